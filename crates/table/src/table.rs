@@ -84,18 +84,28 @@ pub struct ClaimCounts {
 impl Table {
     /// Advances the clock, fires the timers that are due, and returns one outcome for each command.
     pub fn apply(&mut self, batch: &Batch) -> Vec<Outcome> {
-        let elapsed = if batch.after == self.batches { batch.elapsed } else { Duration::ZERO };
-        // From version 4 on, the clock also tells the batches apart.
-        let least = Duration::from_nanos(self.tasks.events().is_on().into());
-        self.clock = self.clock.saturating_add(elapsed.max(least));
+        // Time that a leader measured before it knew all earlier batches must not shorten the
+        // leases that they have granted.
+        let mut elapsed = if batch.after == self.batches { batch.elapsed } else { Duration::ZERO };
+        if self.tasks.has_version_4() {
+            // The clock also tells the batches apart.
+            elapsed = elapsed.max(Duration::from_nanos(1));
+        }
+        self.clock = self.clock.saturating_add(elapsed);
         self.batches = self.batches.saturating_add(1);
+
         while self.by_end.first().is_some_and(|(end, _)| *end <= self.clock)
             && let Some((_, name)) = self.by_end.pop_first()
         {
             self.end(&name, ClaimState::Expired);
         }
         self.tasks.advance(self.clock);
-        let outcomes = batch.commands.iter().map(|command| self.execute(command.clone())).collect();
+
+        let mut outcomes = Vec::with_capacity(batch.commands.len());
+        for command in batch.commands.iter() {
+            outcomes.push(self.execute(command.clone()));
+        }
+
         self.tasks.evict_for_budget(self.clock);
         self.tasks.events_mut().end_batch();
         self.tasks.page_out();
@@ -109,7 +119,9 @@ impl Table {
                 self.founders.entry(region).or_insert(VoterAddress { id: voter, node });
             }
             Command::Import(import) if !self.is_open => {
-                import.leases.into_iter().for_each(|lease| self.insert(lease));
+                for lease in import.leases {
+                    self.insert(lease);
+                }
                 self.last_fence = self.last_fence.max(import.last_fence);
                 self.is_open = import.is_last;
             }
@@ -124,17 +136,22 @@ impl Table {
                 self.is_version_2 = true;
                 self.tasks.set_wall_clock(unix_ms, self.clock);
             }
-            Command::Budget(budget) if self.version() >= 4 => self.tasks.set_budget(Some(budget)),
-            Command::Throttles(all) if !self.is_open && self.version() >= 4 => {
-                self.tasks.import_throttles(all);
+            Command::Budget(budget) if self.tasks.has_version_4() => {
+                self.tasks.set_budget(Some(budget));
             }
-            Command::Settings(all) if (!self.is_open || all.is_empty()) && self.version() >= 4 => {
+            Command::Throttles(throttles) if !self.is_open && self.tasks.has_version_4() => {
+                self.tasks.import_throttles(throttles);
+            }
+            // An empty chunk only marks the version, so an open table accepts it too.
+            Command::Settings(chunk)
+                if (!self.is_open || chunk.is_empty()) && self.tasks.has_version_4() =>
+            {
                 self.tasks.set_version_5(true);
-                for settings in all {
+                for settings in chunk {
                     self.tasks.import_settings(settings, self.clock);
                 }
             }
-            Command::ChangeBudget { change, unix_ms } if self.version() >= 4 => {
+            Command::ChangeBudget { change, unix_ms } if self.tasks.has_version_4() => {
                 self.tasks.set_version_5(true);
                 self.tasks.change_budget(change, unix_ms);
             }
@@ -144,11 +161,13 @@ impl Table {
                 self.is_version_2 = true;
                 self.tasks.begin_events(random);
             }
-            Command::Events(chunk) if !self.is_open && self.version() >= 4 => {
+            Command::Events(chunk) if !self.is_open && self.tasks.has_version_4() => {
                 self.tasks.events_mut().cursor.is_inherited = true;
                 self.import_events(chunk);
             }
-            Command::Import(_) | Command::Tasks(_) | Command::Events(_) | Command::Tick => {}
+            Command::Tick => {}
+            // The table is open already, or lacks the protocol version for these.
+            Command::Import(_) | Command::Tasks(_) | Command::Events(_) => {}
             Command::Budget(_) | Command::Throttles(_) => {}
             Command::Settings(_) | Command::ChangeBudget { .. } => {}
         }
@@ -160,18 +179,27 @@ impl Table {
         self.is_open && !self.founders.contains_key(region)
     }
 
-    /// Whether an export of `region`, or of all that this group decides about, has the region `of`.
-    fn exports(&self, region: Option<&str>, of: &str) -> bool {
-        region.map_or_else(|| self.decides(of), |region| of == region)
+    /// Whether an export of `region`, or of all that this group decides about, has `candidate`.
+    fn exports(&self, region: Option<&str>, candidate: &str) -> bool {
+        match region {
+            Some(region) => candidate == region,
+            None => self.decides(candidate),
+        }
     }
 
     fn claim(&mut self, name: Name, holder: Holder, action: Action) -> Outcome {
         if !self.decides(&name.region) {
             return Outcome::Elsewhere;
         }
+
         let lease = self.leases.get(&name).map(|lease| lease.seen_at(self.clock));
-        let own = lease.as_ref().filter(|lease| lease.holder == holder).map(|lease| lease.state);
-        match (action, lease, own) {
+        let own_state = match &lease {
+            Some(lease) if lease.holder == holder => Some(lease.state),
+            _ => None,
+        };
+
+        // A holder may repeat a request that has succeeded, and gets the same outcome.
+        match (action, lease, own_state) {
             (Action::Take(ttl), None, _) => self.grant(name, holder, ttl),
             (Action::Take(ttl) | Action::Renew(ttl), Some(lease), Some(ClaimState::Held)) => {
                 let fence = lease.fence;
@@ -193,6 +221,7 @@ impl Table {
         if !self.has_quota(&holder.node, 1) {
             return Outcome::Full;
         }
+
         self.last_fence = self.last_fence.saturating_add(1);
         let fence = self.last_fence;
         let lease = Lease { name, holder, fence, state: ClaimState::Held, left: ttl };
@@ -204,17 +233,15 @@ impl Table {
     /// The number of claims of `node`, and its limit. If held and done claims have separate limits,
     /// this is the pair that is closer to its limit.
     pub fn quota_of(&self, node: &NodeKey) -> Use<u32> {
-        let quota = |own: usize, all: usize| Use {
-            used: own as u32,
-            limit: MAX_CLAIMS.saturating_sub(all - own).div_ceil(2) as u32,
-        };
         let own = self.by_node.get(node).copied().unwrap_or(0);
-        if !self.is_version_2 {
-            return quota(own, self.leases.len());
+        if !self.has_version_2() {
+            return claim_quota(own, self.leases.len());
         }
+
         let own_done = self.done_by_node.get(node).copied().unwrap_or(0);
-        let done = quota(own_done, self.done);
-        let held = quota(own - own_done, self.leases.len() - self.done);
+        let done = claim_quota(own_done, self.done);
+        let held = claim_quota(own - own_done, self.leases.len() - self.done);
+
         let is_done_fuller = u64::from(done.used) * u64::from(held.limit)
             > u64::from(held.used) * u64::from(done.limit);
         if is_done_fuller { done } else { held }
@@ -222,6 +249,7 @@ impl Table {
 
     fn insert(&mut self, lease: Lease) {
         self.remove(&lease.name);
+
         let lease = lease.stored_at(self.clock);
         self.by_end.insert((lease.expires_at, lease.name.clone()));
         *self.by_node.entry(lease.holder.node).or_default() += 1;
@@ -231,20 +259,18 @@ impl Table {
         } else {
             self.by_fence.insert((lease.fence, lease.name.clone()));
         }
+
         self.leases.insert(lease.name.clone(), lease);
     }
 
     fn remove(&mut self, name: &Name) -> Option<StoredLease> {
         let (name, lease) = self.leases.remove_entry(name)?;
         self.by_end.remove(&(lease.expires_at, name));
-        if let Some(count @ 2..) = self.by_node.remove(&lease.holder.node) {
-            self.by_node.insert(lease.holder.node, count - 1);
-        }
+        decrement(&mut self.by_node, lease.holder.node);
+
         if lease.state == ClaimState::Done {
             self.done = self.done.saturating_sub(1);
-            if let Some(count @ 2..) = self.done_by_node.remove(&lease.holder.node) {
-                self.done_by_node.insert(lease.holder.node, count - 1);
-            }
+            decrement(&mut self.done_by_node, lease.holder.node);
         } else {
             self.by_fence.remove(&(lease.fence, lease.name.clone()));
         }
@@ -268,16 +294,25 @@ impl Table {
 
     /// The time from the last batch until the next claim expires, or something is due for a task.
     pub fn next_expiry(&self) -> Option<Duration> {
-        let ends = self.by_end.first().map(|(end, _)| *end).into_iter();
-        ends.chain(self.tasks.next_due()).min().map(|end| end.saturating_sub(self.clock))
+        let next_claim = self.by_end.first().map(|(end, _)| *end);
+        let next_task = self.tasks.next_due();
+        let earliest = [next_claim, next_task].into_iter().flatten().min()?;
+        Some(earliest.saturating_sub(self.clock))
     }
 
     /// A page of the claims under `prefix` that follow `after`, `elapsed` after the last batch.
     pub fn list(&self, prefix: &Name, after: Option<&Name>, elapsed: Duration) -> Vec<Lease> {
         let start = after.map_or(Bound::Included(prefix), Bound::Excluded);
-        let leases = self.leases.range((start, Bound::Unbounded)).map(|(_, lease)| lease);
-        let leases = leases.take_while(|lease| lease.name.starts_with(prefix)).take(PAGE);
-        leases.map(|lease| lease.seen_at(self.clock.saturating_add(elapsed))).collect()
+        let now = self.clock.saturating_add(elapsed);
+
+        let mut page = Vec::new();
+        for (_, lease) in self.leases.range((start, Bound::Unbounded)).take(PAGE) {
+            if !lease.name.starts_with(prefix) {
+                break;
+            }
+            page.push(lease.seen_at(now));
+        }
+        page
     }
 
     /// The number of all changes so far.
@@ -289,13 +324,16 @@ impl Table {
     /// one; `None` if they are not kept any more.
     pub fn changes(&self, prefix: &Name, from: u64) -> Option<(Vec<Lease>, u64)> {
         let skipped = usize::try_from(from.checked_sub(self.forgotten)?).ok()?;
+
         let mut page = Vec::new();
         let mut next = from;
         for change in self.changes.iter().skip(skipped) {
             if page.len() == PAGE {
                 break;
             }
-            page.extend(change.name.starts_with(prefix).then(|| change.clone()));
+            if change.name.starts_with(prefix) {
+                page.push(change.clone());
+            }
             next = next.saturating_add(1);
         }
         Some((page, next))
@@ -335,7 +373,8 @@ impl Table {
     /// The regions that have claims or tasks here.
     pub fn regions(&self) -> BTreeSet<String> {
         let names = self.leases.keys().chain(self.tasks.names());
-        BTreeSet::from_iter(names.map(|name| &name.region)).into_iter().cloned().collect()
+        let regions: BTreeSet<&String> = names.map(|name| &name.region).collect();
+        regions.into_iter().cloned().collect()
     }
 
     /// The claims of `region`, whose times count from the last batch.
@@ -349,12 +388,28 @@ impl Table {
         let leases = self.leases.values().filter(|lease| self.exports(region, &lease.name.region));
         let leases: Vec<Lease> = leases.map(|lease| lease.seen_at(self.clock)).collect();
         let last_fence = self.last_fence.max(u64::from(epoch) << 48);
-        let part = |leases: &[Lease]| Import {
-            leases: leases.to_vec(),
-            last_fence,
-            is_last: leases.is_empty(),
-        };
-        leases.chunks(PAGE).chain([&[][..]]).map(part).collect()
+
+        let mut imports = Vec::new();
+        for page in leases.chunks(PAGE) {
+            imports.push(Import { leases: page.to_vec(), last_fence, is_last: false });
+        }
+        imports.push(Import { leases: Vec::new(), last_fence, is_last: true });
+        imports
+    }
+}
+
+/// The quota of a node that has `own` of `total` claims: half of what the others leave.
+fn claim_quota(own: usize, total: usize) -> Use<u32> {
+    let left_by_others = MAX_CLAIMS.saturating_sub(total - own);
+    Use { used: own as u32, limit: left_by_others.div_ceil(2) as u32 }
+}
+
+/// Lowers the count of `node`, and removes its entry at zero.
+fn decrement(counts: &mut BTreeMap<NodeKey, usize>, node: NodeKey) {
+    if let Some(count) = counts.remove(&node)
+        && count > 1
+    {
+        counts.insert(node, count - 1);
     }
 }
 

@@ -18,6 +18,7 @@ pub(super) struct ClaimEvents {
 
 impl ClaimEvents {
     pub(super) fn note_done(&mut self, name: &Name, event: EventId) {
+        // Before version 4, events have no ids.
         if event != 0 {
             self.done.insert(name.clone(), event);
         }
@@ -27,11 +28,14 @@ impl ClaimEvents {
         if event == 0 {
             return;
         }
-        let newest = self.reopened.values().map(|it| it.order).max().unwrap_or(0);
+
+        let newest = self.reopened.values().map(|reopening| reopening.order).max().unwrap_or(0);
         let reopening = Reopening { event, fence, order: newest.saturating_add(1) };
         self.reopened.insert(name.clone(), reopening);
+
         if self.reopened.len() > MAX_REOPENED
-            && let Some((oldest, _)) = self.reopened.iter().min_by_key(|(_, it)| it.order)
+            && let Some((oldest, _)) =
+                self.reopened.iter().min_by_key(|(_, reopening)| reopening.order)
         {
             self.reopened.remove(&oldest.clone());
         }
@@ -42,6 +46,15 @@ impl ClaimEvents {
         let reset = self.reopened.get(name).map_or(0, |reopening| reopening.event);
         Events { created: done, reset, last: done }
     }
+}
+
+/// The entries for the claims of the regions that are wanted.
+fn entries_in<T: Copy>(
+    by_claim: &BTreeMap<Name, T>,
+    is_wanted: impl Fn(&str) -> bool,
+) -> Vec<(Name, T)> {
+    let wanted = by_claim.iter().filter(|(name, _)| is_wanted(&name.region));
+    wanted.map(|(name, value)| (name.clone(), *value)).collect()
 }
 
 impl Table {
@@ -57,17 +70,15 @@ impl Table {
 
     /// The events of the claims of the regions that are wanted.
     pub(super) fn claim_chunks(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<EventChunk> {
-        fn pages<T: Copy>(
-            all: &BTreeMap<Name, T>,
-            is_wanted: impl Fn(&str) -> bool,
-        ) -> Vec<Vec<(Name, T)>> {
-            let wanted = all.iter().filter(|(name, _)| is_wanted(&name.region));
-            let wanted = Vec::from_iter(wanted.map(|(name, it)| (name.clone(), *it)));
-            wanted.chunks(PAGE).map(<[_]>::to_vec).collect()
-        }
         let ClaimEvents { done, reopened } = &self.claim_events;
-        let mut chunks = Vec::from_iter(pages(done, &is_wanted).into_iter().map(EventChunk::Done));
-        chunks.extend(pages(reopened, &is_wanted).into_iter().map(EventChunk::Reopened));
+
+        let mut chunks = Vec::new();
+        for page in entries_in(done, &is_wanted).chunks(PAGE) {
+            chunks.push(EventChunk::Done(page.to_vec()));
+        }
+        for page in entries_in(reopened, &is_wanted).chunks(PAGE) {
+            chunks.push(EventChunk::Reopened(page.to_vec()));
+        }
         chunks
     }
 
@@ -75,12 +86,15 @@ impl Table {
         match chunk {
             EventChunk::Known(ranges) => self.tasks.events_mut().import(ranges),
             EventChunk::Tasks { queue, events } => self.tasks.import_events(&queue, events),
-            // A claim may expire while a new group imports its table.
-            EventChunk::Done(all) => {
-                let kept = all.into_iter().filter(|(name, _)| self.leases.contains_key(name));
-                self.claim_events.done.extend(kept);
+            EventChunk::Done(events) => {
+                for (name, event) in events {
+                    // A claim may expire while a new group imports its table.
+                    if self.leases.contains_key(&name) {
+                        self.claim_events.done.insert(name, event);
+                    }
+                }
             }
-            EventChunk::Reopened(all) => self.claim_events.reopened.extend(all),
+            EventChunk::Reopened(reopenings) => self.claim_events.reopened.extend(reopenings),
         }
     }
 
@@ -89,9 +103,14 @@ impl Table {
     }
 
     pub(super) fn done_events(&self, region: &str, names: &[String]) -> Vec<EventRow> {
-        let names = names.iter().map(|text| Name { region: region.into(), text: text.clone() });
-        let done = names.take(PAGE).filter(|name| self.is_done(name));
-        done.map(|name| EventRow { number: 0, events: self.claim_events.of(&name), id: name.text })
-            .collect()
+        let mut rows = Vec::new();
+        for text in names.iter().take(PAGE) {
+            let name = Name { region: region.into(), text: text.clone() };
+            if self.is_done(&name) {
+                let events = self.claim_events.of(&name);
+                rows.push(EventRow { number: 0, id: name.text, events });
+            }
+        }
+        rows
     }
 }

@@ -12,6 +12,8 @@ impl Table {
     pub(super) fn exclude(&mut self, nodes: Excluded) {
         self.is_version_2 = true;
         let before = std::mem::take(&mut self.tasks.exclusions.nodes);
+
+        // When the exclusion of a node ends, its reopenings count again.
         for node in before.keys().filter(|node| !nodes.contains_key(*node)) {
             for done in self.tasks.journal.reopened_by(node) {
                 if self.leases.get(&done.name) == Some(&done) {
@@ -19,6 +21,7 @@ impl Table {
                 }
             }
         }
+
         for node in nodes.keys().filter(|node| !before.contains_key(*node)) {
             for done in self.tasks.journal.reopened_by(node) {
                 if done.expires_at > self.clock && !self.leases.contains_key(&done.name) {
@@ -27,6 +30,7 @@ impl Table {
                 }
             }
         }
+
         self.tasks.exclude(nodes, self.clock);
     }
 
@@ -34,18 +38,28 @@ impl Table {
     pub(super) fn reopen(&mut self, name: &Name, by: &Holder, revoked: Option<u64>) -> Outcome {
         let Some(lease) = self.leases.get(name).cloned() else { return Outcome::Lost };
         let is_held = lease.state == ClaimState::Held;
-        if revoked.map_or(is_held, |fence| fence != lease.fence) {
+        let may_reopen = match revoked {
+            Some(fence) => fence == lease.fence,
+            None => !is_held,
+        };
+        if !may_reopen {
             return Outcome::Taken(Box::new(lease.seen_at(self.clock)));
         }
+
         self.end(name, ClaimState::Released);
         if !is_held {
             let event = self.tasks.events_mut().next();
             self.claim_events.note_reopening(name, event, lease.fence);
         }
-        if let Some(at_ms) = self.tasks.unix_ms(self.clock) {
+
+        if self.tasks.has_version_3()
+            && let Some(at_ms) = self.tasks.unix_ms(self.clock)
+        {
             let note = Note::Reopened { fence: lease.fence };
-            let of_other = (!is_held && lease.holder.node != by.node).then(|| Box::new(lease));
-            self.tasks.journal.note(at_ms, name, by, note, of_other);
+            // The journal keeps the done claim of another node, so that `exclude` can restore it.
+            let is_done_by_other = !is_held && lease.holder.node != by.node;
+            let reopened = if is_done_by_other { Some(Box::new(lease)) } else { None };
+            self.tasks.journal.note(at_ms, name, by, note, reopened);
         }
         Outcome::Applied
     }

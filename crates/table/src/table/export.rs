@@ -14,18 +14,18 @@ pub type Commands = Box<dyn Iterator<Item = Command> + Send + Sync>;
 impl Table {
     /// The tasks of `region`, whose times count from the last batch.
     pub fn tasks_of(&self, region: &str) -> Parts {
-        self.tasks.export(|of| of == region, self.clock)
+        self.tasks.export(|candidate| candidate == region, self.clock)
     }
 
     /// The budget, and the settings of the queues of `region`, as far as there are any.
     pub fn settings_of(&self, region: &str) -> Vec<Settings> {
-        let mut all = Vec::new();
+        let mut chosen = Vec::new();
         let mut after = None;
         loop {
             let page = self.tasks.settings_page(region, after.as_deref(), self.clock);
-            let Some(last) = page.last() else { return all };
+            let Some(last) = page.last() else { return chosen };
             after = Some(last.name.text.clone());
-            all.extend(page.into_iter().filter(|settings| !settings.is_default()));
+            chosen.extend(page.into_iter().filter(|settings| !settings.is_default()));
         }
     }
 
@@ -40,6 +40,7 @@ impl Table {
         if self.is_open {
             return;
         }
+
         for part in tasks {
             self.execute(Command::Tasks(part));
             self.tasks.page_out();
@@ -47,6 +48,7 @@ impl Table {
         for settings in settings {
             self.tasks.import_settings(settings, self.clock);
         }
+
         self.execute(Command::Import(Import { leases, last_fence: 0, is_last: true }));
     }
 
@@ -70,17 +72,17 @@ impl Table {
     ) -> Commands {
         let mut further = self.settings_commands(region, true, version);
         // The tasks of a backup may have more results than version 3 would keep.
-        if self.version() >= 4 || !further.is_empty() || self.tasks.needs_budget() {
+        if self.tasks.has_version_4() || !further.is_empty() || self.tasks.needs_budget() {
             further.insert(0, Command::Begin { random });
         }
-        if self.version() < 4 {
+        if !self.tasks.has_version_4() {
             return self.commands_with(region, epoch, further.into_iter());
         }
 
-        let is_wanted = |of: &str| self.exports(region, of);
-        let events = (self.tasks.range_chunks().into_iter())
-            .chain(task_chunks(self.tasks.task_maps(is_wanted)))
-            .chain(self.claim_chunks(is_wanted));
+        let ranges = self.tasks.range_chunks();
+        let queues = self.tasks.task_maps(|candidate| self.exports(region, candidate));
+        let claims = self.claim_chunks(|candidate| self.exports(region, candidate));
+        let events = ranges.into_iter().chain(task_chunks(queues)).chain(claims);
         self.commands_with(region, epoch, further.into_iter().chain(events.map(Command::Events)))
     }
 
@@ -94,21 +96,31 @@ impl Table {
         let mut commands = Vec::new();
         if version.max(self.version()) < 5 {
             // Version 4 has commands only for the limits themselves.
-            if with_budget {
-                commands.extend(self.tasks.chosen_budget().map(Command::Budget));
+            if with_budget && let Some(budget) = self.tasks.chosen_budget() {
+                commands.push(Command::Budget(budget));
             }
-            commands.extend(self.tasks.throttle_commands(|of| self.exports(region, of)));
+            let throttles =
+                self.tasks.throttle_commands(|candidate| self.exports(region, candidate));
+            commands.extend(throttles);
             return commands;
         }
 
-        let mut all = Vec::new();
+        // The budget is in the settings with an empty name, which every region lists.
+        let mut exported = Vec::new();
         if with_budget {
-            all.extend(self.settings_of("").into_iter().filter(|it| it.name.text.is_empty()));
+            let listed = self.settings_of("").into_iter();
+            exported.extend(listed.filter(|settings| settings.name.text.is_empty()));
         }
-        for of in self.regions().iter().filter(|of| self.exports(region, of)) {
-            all.extend(self.settings_of(of).into_iter().filter(|it| !it.name.text.is_empty()));
+        for candidate in self.regions() {
+            if self.exports(region, &candidate) {
+                let listed = self.settings_of(&candidate).into_iter();
+                exported.extend(listed.filter(|settings| !settings.name.text.is_empty()));
+            }
         }
-        commands.extend(all.chunks(PAGE).map(|some| Command::Settings(some.into())));
+
+        for page in exported.chunks(PAGE) {
+            commands.push(Command::Settings(page.into()));
+        }
         if commands.is_empty() && self.tasks.lost() > 0 {
             // Only a table of version 5 replaces placeholders.
             commands.push(Command::Settings(Vec::new()));
@@ -147,12 +159,15 @@ impl Table {
             done_by_node: _,
         } = self;
 
-        let parts = tasks.export(|of| self.exports(region, of), *clock).map(Command::Tasks);
-        let mut claims =
-            Vec::from_iter(self.export(region, epoch).into_iter().map(Command::Import));
+        let parts = tasks.export(|candidate| self.exports(region, candidate), *clock);
+        let mut claims: Vec<Command> =
+            self.export(region, epoch).into_iter().map(Command::Import).collect();
+        // An open table ignores imports, so the one that opens it comes last.
         let opening = claims.pop();
+        let commands = parts.map(Command::Tasks).chain(claims).chain(further).chain(opening);
+
+        // The new table must not open if a task could not be read.
         let fault = tasks.paging().fault.clone();
-        let all = parts.chain(claims).chain(further).chain(opening);
-        Box::new(all.take_while(move |_| fault.check().is_ok()))
+        Box::new(commands.take_while(move |_| fault.check().is_ok()))
     }
 }

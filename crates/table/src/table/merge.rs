@@ -19,6 +19,7 @@ use crate::tasks::merge::{Step, derived_id};
 /// A merge raises the fence up to this number within its epoch, which leaves 2^44 further ones.
 const MAX_MERGED_FENCE: u64 = 0xf0 << 40;
 
+/// The event that marked a claim as done. Before version 4 it has no id, so one is derived.
 fn done_event(lease: &Lease, events: Events) -> EventId {
     match events.created {
         0 => derived_id(&(&lease.name, lease.fence, lease.holder.nonce)),
@@ -31,16 +32,20 @@ impl Table {
         let Merge { items, terms } = merge;
         let highest = u64::from(self.epoch()) << 48 | MAX_MERGED_FENCE;
         self.last_fence = self.last_fence.max(terms.last_fence.min(highest));
-        let mut tasks = 0;
-        let merge_one = |item: MergeItem| {
+
+        let mut outcomes = Vec::with_capacity(items.len());
+        let mut merged_tasks = 0;
+        for item in items {
             let is_task = item.task().is_some() || matches!(item, MergeItem::Cleared { .. });
             let outcome = self.merge_item(name, by, item, &terms);
-            tasks += u64::from(is_task && outcome == Merged);
-            outcome
-        };
-        let outcomes = items.into_iter().map(merge_one).collect();
-        if tasks > 0 {
-            self.note_merge(name, by, tasks);
+            if is_task && outcome == Merged {
+                merged_tasks += 1;
+            }
+            outcomes.push(outcome);
+        }
+
+        if merged_tasks > 0 {
+            self.note_merge(name, by, merged_tasks);
         }
         self.tasks.evict(self.clock);
         Outcome::Task(TaskOutcome::Merged(outcomes))
@@ -66,31 +71,42 @@ impl Table {
                 }
             }
             MergeItem::Cleared { id, last, .. } => {
-                self.tasks.number_if_unchanged(name, id, *last).is_none().then_some(Known)
+                let is_unchanged = self.tasks.number_if_unchanged(name, id, *last).is_some();
+                if is_unchanged { None } else { Some(Known) }
             }
             MergeItem::Done { lease, events } => self.outcome_for_done(lease, *events),
             MergeItem::Reopened { name: text, done, .. } => {
                 let claim = Name { region: name.region.clone(), text: text.clone() };
-                (self.claim_events.done.get(&claim) != Some(done)).then_some(Known)
+                let is_unchanged = self.claim_events.done.get(&claim) == Some(done);
+                if is_unchanged { None } else { Some(Known) }
             }
         }
     }
 
+    /// The outcome for a done claim of the copy, or `None` if it has to be merged.
     fn outcome_for_done(&self, lease: &Lease, events: Events) -> Option<MergeOutcome> {
         let is_reopened_there = events.reset != 0 && !self.knows(events.reset);
-        let is_reopened_here =
-            self.claim_events.reopened.get(&lease.name).is_some_and(|own| match events.last {
-                0 => own.fence >= lease.fence,
-                _ => own.event != events.reset && !is_reopened_there,
-            });
+        let is_reopened_here = match self.claim_events.reopened.get(&lease.name) {
+            None => false,
+            // A backup, or a claim from before version 4, has no events. The fences tell the order.
+            Some(own) if events.last == 0 => own.fence >= lease.fence,
+            Some(own) => own.event != events.reset && !is_reopened_there,
+        };
         if self.knows(done_event(lease, events)) || is_reopened_here {
             return Some(Known);
         }
-        match self.leases.get(&lease.name).filter(|own| own.state == ClaimState::Done) {
-            Some(own) if own.fence == lease.fence && own.holder == lease.holder => Some(Known),
-            Some(_) => None,
-            None => (self.done_quota_used(&lease.holder.node) >= MAX_CLAIMS).then_some(Unmerged),
+
+        if let Some(own) = self.leases.get(&lease.name)
+            && own.state == ClaimState::Done
+        {
+            let is_same = own.fence == lease.fence && own.holder == lease.holder;
+            return if is_same { Some(Known) } else { None };
         }
+
+        if self.done_quota_used(&lease.holder.node) >= MAX_CLAIMS {
+            return Some(Unmerged);
+        }
+        None
     }
 
     fn merge_item(
@@ -103,6 +119,7 @@ impl Table {
         if let Some(outcome) = self.outcome_without_change(name, &item, terms) {
             return outcome;
         }
+
         match item {
             MergeItem::Task { task, events, seen } => {
                 let step = self.tasks.step_for(name, &task, events, seen, terms);
@@ -121,9 +138,10 @@ impl Table {
                 Err(outcome) => return outcome,
             },
             MergeItem::Cleared { id, last, was_done } => {
-                let number = self.tasks.number_if_unchanged(name, &id, last);
-                let clear = |number| self.tasks.merge_clear(name, number, was_done, self.clock);
-                return number.map_or(Known, clear);
+                let Some(number) = self.tasks.number_if_unchanged(name, &id, last) else {
+                    return Known;
+                };
+                return self.tasks.merge_clear(name, number, was_done, self.clock);
             }
             MergeItem::Done { lease, events } => return self.merge_done(*lease, events, by),
             MergeItem::Reopened { name: text, reopened, .. } => {
@@ -143,14 +161,20 @@ impl Table {
         let name = lease.name.clone();
         let event = done_event(&lease, events);
         self.tasks.events_mut().insert(event);
-        let own = self.leases.get(&name).filter(|own| own.state == ClaimState::Done);
-        if own.is_some_and(|own| own.seen_at(self.clock).left >= lease.left) {
+
+        if let Some(own) = self.leases.get(&name)
+            && own.state == ClaimState::Done
+            && own.seen_at(self.clock).left >= lease.left
+        {
             return Known;
         }
+
+        // The copy has reopened the claim before it did it again.
         if events.reset != 0 && !self.knows(events.reset) {
             self.claim_events.note_reopening(&name, events.reset, 0);
             self.tasks.events_mut().insert(events.reset);
         }
+
         self.claim_events.note_done(&name, event);
         self.note(lease.clone());
         self.insert(lease);
@@ -160,7 +184,9 @@ impl Table {
 
     /// A count of 0 stands for the claim `name`.
     fn note_merge(&mut self, name: &Name, by: &Holder, tasks: u64) {
-        if let Some(at_ms) = self.tasks.unix_ms(self.clock) {
+        if self.tasks.has_version_3()
+            && let Some(at_ms) = self.tasks.unix_ms(self.clock)
+        {
             self.tasks.journal.note(at_ms, name, by, Note::Merged { count: tasks }, None);
         }
     }
@@ -172,30 +198,36 @@ impl Table {
 
     /// The done claims of `region`, as items of a merge.
     pub fn done_items(&self, region: &str) -> Vec<MergeItem> {
-        let done = self.leases_of(region).into_iter().filter(|it| it.state == ClaimState::Done);
-        let item = |lease: Lease| {
-            let events = self.claim_events.of(&lease.name);
-            MergeItem::Done { lease: lease.into(), events }
-        };
-        done.map(item).collect()
+        let mut items = Vec::new();
+        for lease in self.leases_of(region) {
+            if lease.state == ClaimState::Done {
+                let events = self.claim_events.of(&lease.name);
+                items.push(MergeItem::Done { lease: lease.into(), events });
+            }
+        }
+        items
     }
 
     /// The claims of `region` that were reopened, and are not done again.
     pub fn reopened_claims(&self, region: &str) -> Vec<String> {
-        let all = self.claim_events.reopened.keys();
-        let open = all.filter(|name| name.region == region && !self.is_done(name));
+        let reopened = self.claim_events.reopened.keys();
+        let open = reopened.filter(|name| name.region == region && !self.is_done(name));
         open.map(|name| name.text.clone()).collect()
     }
 
     /// What this copy has reopened of the done claims that the group lists as `theirs`.
     pub fn reopened_items(&self, region: &str, theirs: Vec<EventRow>) -> Vec<MergeItem> {
-        let item = |EventRow { id, events, .. }| {
+        let mut items = Vec::new();
+        for EventRow { id, events, .. } in theirs {
             let name = Name { region: region.into(), text: id };
             let done = events.created;
             let reopened = self.claim_events.of(&name).reset;
-            let is_since = self.knows(done) && reopened != events.reset;
-            is_since.then_some(MergeItem::Reopened { name: name.text, done, reopened })
-        };
-        theirs.into_iter().filter_map(item).collect()
+
+            // If this copy does not know `done`, the group did the claim after they parted.
+            if self.knows(done) && reopened != events.reset {
+                items.push(MergeItem::Reopened { name: name.text, done, reopened });
+            }
+        }
+        items
     }
 }

@@ -18,38 +18,58 @@ pub struct Renewal {
 impl Table {
     /// The leases of `group` that the node of `renewals` holds.
     pub fn held_of(&self, renewals: &Renewals, group: &LeaseGroup) -> Vec<Renewal> {
-        let Renewals { node, region, .. } = renewals;
+        match &group.queue {
+            Some(queue) => self.held_attempts(renewals, group, queue),
+            None => self.held_claims(renewals, group),
+        }
+    }
+
+    fn held_claims(&self, renewals: &Renewals, group: &LeaseGroup) -> Vec<Renewal> {
+        let mut held = Vec::new();
+        for fence in group.fences() {
+            // After a restore, claims of two scopes can have the same fence.
+            let first = (fence, Name { region: renewals.region.clone(), text: String::new() });
+            for (_, name) in self.by_fence.range(first..).take_while(|(other, _)| *other == fence) {
+                let Some(lease) = self.leases.get(name) else { continue };
+                if lease.holder.node != renewals.node || lease.name.region != renewals.region {
+                    continue;
+                }
+
+                let command = Command::Claim {
+                    name: lease.name.clone(),
+                    holder: lease.holder.clone(),
+                    action: Action::Renew(group.ttl),
+                };
+                held.push(Renewal { fence: lease.fence, command });
+            }
+        }
+        held
+    }
+
+    fn held_attempts(&self, renewals: &Renewals, group: &LeaseGroup, queue: &str) -> Vec<Renewal> {
+        let name = Name { region: renewals.region.clone(), text: queue.into() };
+        let Some(queue) = self.tasks.queue(&name) else { return Vec::new() };
         let fences = group.fences();
-        let Some(queue) = &group.queue else {
-            let with_fence = |&fence: &u64| {
-                let first = (fence, Name { region: region.clone(), text: String::new() });
-                self.by_fence.range(first..).take_while(move |(other, _)| *other == fence)
-            };
-            let leases =
-                fences.iter().flat_map(with_fence).filter_map(|(_, it)| self.leases.get(it));
-            let own = leases.filter(|it| it.holder.node == *node && it.name.region == *region);
-            return Vec::from_iter(own.map(|lease| {
-                let name = lease.name.clone();
-                let holder = lease.holder.clone();
-                let command = Command::Claim { name, holder, action: Action::Renew(group.ttl) };
-                Renewal { fence: lease.fence, command }
-            }));
-        };
-        let name = Name { region: region.clone(), text: queue.clone() };
-        let held = self.tasks.queue(&name).into_iter().flat_map(|queue| queue.held_at(*node));
-        let wanted = held.filter(|task| fences.contains(&task.fence));
-        Vec::from_iter(wanted.filter_map(|task| {
-            let action = TaskAction::Renew(task.fence, group.ttl);
-            let op = TaskOp::Act { id: task.spec.id.clone(), action };
-            let request = TaskRequest { name: name.clone(), holder: task.holder.clone()?, op };
-            Some(Renewal { fence: task.fence, command: Command::TaskRequest(request) })
-        }))
+
+        let mut held = Vec::new();
+        for task in queue.held_at(renewals.node) {
+            if fences.contains(&task.fence)
+                && let Some(holder) = &task.holder
+            {
+                let action = TaskAction::Renew(task.fence, group.ttl);
+                let op = TaskOp::Act { id: task.spec.id.clone(), action };
+                let request = TaskRequest { name: name.clone(), holder: holder.clone(), op };
+                held.push(Renewal { fence: task.fence, command: Command::TaskRequest(request) });
+            }
+        }
+        held
     }
 
     pub(super) fn renew(&mut self, renewals: &Renewals) -> Outcome {
         if !self.decides(&renewals.region) {
             return Outcome::Elsewhere;
         }
+
         let mut missing = BTreeSet::new();
         for group in &renewals.groups {
             let mut fences = group.fences();

@@ -33,7 +33,10 @@ pub struct Salvage {
 /// The task and the fence of the attempt that `op` reports on.
 fn attempt_in(op: &TaskOp) -> Option<(&str, u64)> {
     match op {
-        TaskOp::Act { id, action } => Some((id, action.on_attempt()?.0)),
+        TaskOp::Act { id, action } => {
+            let (fence, _) = action.on_attempt()?;
+            Some((id, fence))
+        }
         TaskOp::Finish { id, fence, .. } | TaskOp::Log { id, fence, .. } => Some((id, *fence)),
         TaskOp::Checkpoint { id, checkpoint } => Some((id, checkpoint.fence)),
         _ => None,
@@ -54,6 +57,7 @@ impl Salvage {
             for event in [events.created, events.reset, events.last] {
                 tasks.events_mut().remove(event);
             }
+
             let (id, is_known) = tasks.add_placeholder(&task, *clock);
             salvage.placeholders.insert((task.queue.clone(), id), task.number);
             if !is_known {
@@ -66,13 +70,16 @@ impl Salvage {
     /// Notes that something is missing. Sound copies do not count as a part of this table then,
     /// and later events get other ids than they have there.
     pub fn diverge(&mut self) {
-        if std::mem::replace(&mut self.has_diverged, true) {
+        if self.has_diverged {
             return;
         }
+
+        self.has_diverged = true;
         self.known_fence = self.table.last_fence;
         self.diverged_at = self.table.clock;
-        let events = self.table.tasks.events_mut();
-        if events.is_on() {
+
+        if self.table.tasks.has_version_4() {
+            let events = self.table.tasks.events_mut();
             events.forget_batches();
             events.begin(derived_id(&events.cursor));
         }
@@ -85,8 +92,10 @@ impl Salvage {
             return;
         }
 
+        // An empty batch advances the clock, and fires the timers.
         let after = self.table.batches;
         self.table.apply(&Batch { after, elapsed: batch.elapsed, commands: [].into() });
+
         for command in batch.commands.iter().cloned() {
             match command {
                 Command::TaskRequest(request) => self.replay_request(request),
@@ -98,7 +107,9 @@ impl Salvage {
                     self.table.claim(name.clone(), holder.clone(), Action::Take(Duration::ZERO));
                     self.table.claim(name, holder, Action::Done);
                 }
-                other => drop(self.table.execute(other)),
+                other => {
+                    self.table.execute(other);
+                }
             }
         }
     }
@@ -108,6 +119,7 @@ impl Salvage {
         let TaskRequest { name, holder, op } = &mut request;
         match op {
             TaskOp::Take { .. } | TaskOp::TakeAs(_) | TaskOp::Prefetch(_) => {
+                // It is skipped, but may have used a fence in the sound copies.
                 table.last_fence = table.last_fence.saturating_add(1);
                 return;
             }
@@ -116,6 +128,7 @@ impl Salvage {
                 *op = both.without_take();
             }
             TaskOp::DoneFor(_) => {
+                // The claim may have expired here, as in `apply`.
                 table.claim(name.clone(), holder.clone(), Action::Take(Duration::ZERO));
             }
             TaskOp::Add(specs) => {
@@ -130,16 +143,23 @@ impl Salvage {
             }
             _ => {}
         }
-        if let Some(attempt) = attempt_in(op) {
-            table.last_fence = table.last_fence.max(attempt.1);
-            if attempt.1 > self.known_fence {
-                table.tasks.replay_attempt(name, attempt, holder, self.diverged_at, table.clock);
+
+        if let Some((id, fence)) = attempt_in(op) {
+            table.last_fence = table.last_fence.max(fence);
+            if fence > self.known_fence {
+                table.tasks.replay_attempt(
+                    name,
+                    (id, fence),
+                    holder,
+                    self.diverged_at,
+                    table.clock,
+                );
             }
         }
 
         // Neither a lost task nor a lost dependency may take a whole list of new tasks with it.
         // Only version 5 replaces placeholders, but older members have to read this table.
-        let stays_version_5 = table.tasks.is_version_5() || request.op.version() >= 5;
+        let stays_version_5 = table.tasks.has_version_5() || request.op.version() >= 5;
         table.tasks.set_version_5(true);
         while let Outcome::Task(TaskOutcome::Unknown { id }) = table.request(request.clone())
             && request.op.adds_tasks()
@@ -155,6 +175,7 @@ impl Salvage {
         if has_diverged {
             table.tasks.release_all(table.clock);
         }
+
         for ((queue, id), number) in placeholders {
             if !table.tasks.renew_placeholder(&queue, &id, table.clock) {
                 // It was cleared as a failed task, although the lost one may be unfinished.
@@ -163,6 +184,7 @@ impl Salvage {
                 *first = number.min(*first);
             }
         }
+
         for (queue, number) in unnamed {
             table.tasks.fail_possible_dependents(&queue, number, table.clock);
         }

@@ -10,7 +10,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
-use std::iter::once;
+use std::iter::{once, once_with};
 use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
@@ -93,6 +93,7 @@ impl Read for Encoded {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         while self.piece.position() == self.piece.get_ref().len() as u64 {
             let next = self.pieces.next();
+            // The iterator skips a task that cannot be read, so only the fault shows it.
             self.fault.check()?;
             let Some(next) = next else { break };
             self.piece = io::Cursor::new(next);
@@ -116,10 +117,9 @@ impl Frozen {
 
     /// Encodes the table with all its tasks.
     pub fn whole(self) -> Encoded {
-        let tasks = |tasks: TaskMap| tasks.into_values().map(|task| encode(&*task));
         let events = self.queues.clone().unwrap_or_default();
         let claims = self.claims.to_vec();
-        self.encoded(claims, tasks, events)
+        self.encoded(claims, whole_rows, events)
     }
 
     /// Encodes it for [`Table::read_stored`], which finds the tasks in their blocks. Without any
@@ -128,23 +128,9 @@ impl Frozen {
         if self.blocks.is_empty() {
             return self.whole();
         }
-        let rows = |tasks: TaskMap| {
-            let mut before = [0; 3];
-            tasks.slots.into_entries().map(move |(_, slot)| {
-                let ids = [slot.events.created, slot.events.reset, slot.events.last];
-                let events = std::array::from_fn(|at| ids[at].wrapping_sub(before[at]) as i64);
-                before = ids;
-                let place = match &slot.place {
-                    Place::Memory(task) => RowPlace::Inline(&**task),
-                    Place::Block(Location { block, offset, len }) => {
-                        RowPlace::Block { index: block.index, offset: *offset, len: *len }
-                    }
-                };
-                encode(&Row { events, place })
-            })
-        };
+
         let head = [&INDEX_MARK[..], &self.claims, &encode(&self.blocks)].concat();
-        self.encoded(head, rows, Vec::new())
+        self.encoded(head, index_rows, Vec::new())
     }
 
     /// `rows` encodes the tasks of a queue. The events of the queues in `events` follow later.
@@ -155,22 +141,65 @@ impl Frozen {
         events: Vec<(Name, TaskMap)>,
     ) -> Encoded {
         let Frozen { queues, version_3, version_4, fault, .. } = self;
-        let queues = queues.into_iter().flat_map(move |all| {
-            once(encode(&all.len())).chain(all.into_iter().flat_map(move |(name, tasks)| {
-                once(encode(&(name, tasks.slots.len()))).chain(rows(tasks))
-            }))
-        });
-        let version_4 = version_4.into_iter().zip(once(events)).flat_map(|(it, events)| {
-            let count = it.ranges.len() + task_chunks(events.clone()).count() + it.claims.len();
-            let chunks = it.ranges.into_iter().chain(task_chunks(events)).chain(it.claims);
-            let head = once(encode(&(it.cursor, count)));
-            head.chain(chunks.map(|chunk| encode(&chunk)))
-                .chain([encode(&(it.budget, it.throttles))])
-                .chain(it.version_5.map(|times| encode(&times)))
-        });
-        let pieces = once(head).chain(queues).chain([version_3.to_vec()]).chain(version_4);
-        Encoded { pieces: Box::new(pieces), piece: io::Cursor::default(), fault }
+        let mut sections: Vec<Pieces> = vec![Box::new(once(head))];
+
+        if let Some(queues) = queues {
+            sections.push(Box::new(once(encode(&queues.len()))));
+            sections.push(Box::new(queues.into_iter().flat_map(move |(name, tasks)| {
+                let header = encode(&(name, tasks.slots.len()));
+                once(header).chain(rows(tasks))
+            })));
+        }
+
+        sections.push(Box::new(once(version_3.to_vec())));
+        if let Some(version_4) = version_4 {
+            // This visits all tasks to count their chunks, so it waits until it is read.
+            sections.push(Box::new(once_with(move || version_4.into_pieces(events)).flatten()));
+        }
+
+        let pieces = Box::new(sections.into_iter().flatten());
+        Encoded { pieces, piece: io::Cursor::default(), fault }
     }
+}
+
+impl Version4 {
+    /// Encodes what versions 4 and 5 add, with the events of the tasks in `queues`.
+    fn into_pieces(self, queues: Vec<(Name, TaskMap)>) -> impl Iterator<Item = Vec<u8>> {
+        let Version4 { cursor, ranges, claims, budget, throttles, version_5 } = self;
+        let count = ranges.len() + task_chunks(queues.clone()).count() + claims.len();
+        let header = encode(&(cursor, count));
+        let chunks = ranges.into_iter().chain(task_chunks(queues)).chain(claims);
+
+        let mut trailer = vec![encode(&(budget, throttles))];
+        if let Some(times) = version_5 {
+            trailer.push(encode(&times));
+        }
+
+        once(header).chain(chunks.map(|chunk| encode(&chunk))).chain(trailer)
+    }
+}
+
+/// Encodes the tasks of a queue for a whole table.
+fn whole_rows(tasks: TaskMap) -> impl Iterator<Item = Vec<u8>> {
+    tasks.into_values().map(|task| encode(&*task))
+}
+
+/// Encodes the tasks of a queue for an index, without reading any block.
+fn index_rows(tasks: TaskMap) -> impl Iterator<Item = Vec<u8>> {
+    let mut before = [0; 3];
+    tasks.slots.into_entries().map(move |(_, slot)| {
+        let ids = [slot.events.created, slot.events.reset, slot.events.last];
+        let events = std::array::from_fn(|at| ids[at].wrapping_sub(before[at]) as i64);
+        before = ids;
+
+        let place = match &slot.place {
+            Place::Memory(task) => RowPlace::Inline(&**task),
+            Place::Block(Location { block, offset, len }) => {
+                RowPlace::Block { index: block.index, offset: *offset, len: *len }
+            }
+        };
+        encode(&Row { events, place })
+    })
 }
 
 /// The claims are one value, and this is above their maximum number with the longest names.
@@ -195,9 +224,12 @@ impl<R: Read> Decoder<R> {
     /// Doubles what the buffer has. Returns false at the end of the stream.
     fn fill(&mut self) -> io::Result<bool> {
         self.passed = self.position();
-        self.buffer.drain(..std::mem::take(&mut self.used));
-        let more = self.buffer.len().max(READ_BYTES) as u64;
-        Ok(self.from.by_ref().take(more).read_to_end(&mut self.buffer)? > 0)
+        self.buffer.drain(..self.used);
+        self.used = 0;
+
+        let wanted = self.buffer.len().max(READ_BYTES) as u64;
+        let received = self.from.by_ref().take(wanted).read_to_end(&mut self.buffer)?;
+        Ok(received > 0)
     }
 
     /// How many bytes were decoded.
@@ -220,8 +252,11 @@ impl<R: Read> Decoder<R> {
                 }
                 Err(error) => error,
             };
+
+            // A value has no length prefix, so it is decoded again with more bytes.
+            let is_incomplete = error == postcard::Error::DeserializeUnexpectedEnd;
             let may_grow = self.buffer.len() - self.used < MAX_VALUE_BYTES;
-            if error != postcard::Error::DeserializeUnexpectedEnd || !may_grow || !self.fill()? {
+            if !is_incomplete || !may_grow || !self.fill()? {
                 return Err(io::Error::new(io::ErrorKind::InvalidData, error));
             }
         }
@@ -231,30 +266,38 @@ impl<R: Read> Decoder<R> {
 impl Table {
     /// Copies the table for a snapshot.
     pub fn freeze(&self) -> Frozen {
-        let events = self.tasks.events();
-        let row = |block: &Block| BlockRow { index: block.index, seed: block.seed, len: block.len };
-        Frozen {
+        let paging = self.tasks.paging();
+        let mut frozen = Frozen {
             is_open: self.is_open,
             claims: encode(self).into(),
-            queues: self.is_version_2.then(|| self.tasks.task_maps(|_| true)),
-            blocks: self.tasks.paging().blocks().map(row).collect(),
-            version_3: self
-                .tasks
-                .version_3()
-                .iter()
-                .filter(|_| self.is_version_2)
-                .flat_map(encode)
-                .collect(),
-            version_4: events.is_on().then(|| Version4 {
-                cursor: events.cursor,
+            queues: None,
+            blocks: Vec::new(),
+            version_3: Arc::default(),
+            version_4: None,
+            fault: paging.fault.clone(),
+        };
+        for block in paging.blocks() {
+            frozen.blocks.push(BlockRow { index: block.index, seed: block.seed, len: block.len });
+        }
+
+        if self.has_version_2() {
+            frozen.queues = Some(self.tasks.task_maps(|_| true));
+            if let Some(version_3) = self.tasks.version_3() {
+                frozen.version_3 = encode(&version_3).into();
+            }
+        }
+
+        if self.tasks.has_version_4() {
+            frozen.version_4 = Some(Version4 {
+                cursor: self.tasks.events().cursor,
                 ranges: self.tasks.range_chunks(),
                 claims: self.claim_chunks(|_| true),
                 budget: self.tasks.chosen_budget(),
                 throttles: self.tasks.saved_throttles(),
                 version_5: self.tasks.version_5(),
-            }),
-            fault: self.tasks.paging().fault.clone(),
+            });
         }
+        frozen
     }
 
     /// Reads a whole table of this or an earlier protocol version into memory.
@@ -271,6 +314,7 @@ impl Table {
         if let Some(store) = store {
             table.tasks.store_in(Arc::clone(&store), store.cache_bytes());
         }
+
         table.read_tasks(from, |table, from, queue, count| {
             for _ in 0..count {
                 let part = Part { queue: queue.clone(), tasks: vec![from.value()?] };
@@ -290,7 +334,8 @@ impl Table {
         store: &Arc<dyn BlockStore>,
         may_write: bool,
     ) -> io::Result<Table> {
-        Table::read_index(from, store, may_write.then(|| Arc::clone(store)), None)
+        let writable = if may_write { Some(Arc::clone(store)) } else { None };
+        Table::read_index(from, store, writable, None)
     }
 
     /// With `unreadable`, a task that cannot be read goes to that list, and is no error.
@@ -306,12 +351,13 @@ impl Table {
             return Table::read(from, writable);
         }
         from.used = INDEX_MARK.len();
+
         let mut table = Table::read_claims(from)?;
-        let retain = |BlockRow { index, seed, len }| {
-            (index, Block::retained(store, index, seed, len).into())
-        };
-        let blocks: BTreeMap<u32, Arc<Block>> =
-            from.value::<Vec<_>>()?.into_iter().map(retain).collect();
+        let mut blocks = BTreeMap::new();
+        for BlockRow { index, seed, len } in from.value::<Vec<BlockRow>>()? {
+            blocks.insert(index, Arc::new(Block::retained(store, index, seed, len)));
+        }
+
         table.read_tasks(from, |table, from, queue, count| {
             let mut ids = [0_u64; 3];
             let mut previous = 0;
@@ -328,24 +374,27 @@ impl Table {
                         let block = Arc::clone(blocks.get(&index).ok_or_else(damaged)?);
                         let location = Location { block, offset, len };
                         let task = location.read();
-                        if let (Err(_), Some(list)) = (&task, &mut unreadable) {
+                        if task.is_err()
+                            && let Some(list) = &mut unreadable
+                        {
+                            // Its number is lost with its record, so it gets the next free one.
                             number = number.saturating_add(1);
                             let id = location.unverified_id(queue);
-                            list.push((
-                                Unreadable { queue: queue.clone(), number, previous, id },
-                                events,
-                            ));
+                            let lost = Unreadable { queue: queue.clone(), number, previous, id };
+                            list.push((lost, events));
                             continue;
                         }
                         (task?, Place::Block(location))
                     }
                 };
+
                 number = task.number;
                 previous = number;
                 table.tasks.restore_task(queue, &task, place, events);
             }
             Ok(())
         })?;
+
         if let Some(store) = writable {
             table.tasks.store_in(Arc::clone(&store), store.cache_bytes());
         }
@@ -354,12 +403,15 @@ impl Table {
 
     fn read_claims(from: &mut Decoder<impl Read>) -> io::Result<Table> {
         let mut table: Table = from.value()?;
+
+        // Serde has only the fields of version 1, so the later indexes are rebuilt.
         for lease in table.leases.values().filter(|lease| lease.state == ClaimState::Done) {
             *table.done_by_node.entry(lease.holder.node).or_default() += 1;
             table.done += 1;
         }
         let held = table.leases.values().filter(|lease| lease.state != ClaimState::Done);
         table.by_fence = held.map(|lease| (lease.fence, lease.name.clone())).collect();
+
         table.tasks.forget_removals(table.clock);
         Ok(table)
     }
@@ -370,6 +422,7 @@ impl Table {
         from: &mut Decoder<R>,
         mut read_queue: impl FnMut(&mut Table, &mut Decoder<R>, &Name, usize) -> io::Result<()>,
     ) -> io::Result<()> {
+        // Version 2: the queues with their tasks.
         if !from.is_at_end()? {
             self.is_version_2 = true;
             for _ in 0..from.value::<usize>()? {
@@ -377,9 +430,13 @@ impl Table {
                 read_queue(self, from, &name, count)?;
             }
         }
+
+        // Version 3: the wall clock, the forgotten tasks, the exclusions and the journal.
         if !from.is_at_end()? {
             self.tasks.restore(from.value()?);
         }
+
+        // Version 4: the events, the budget and the throttles.
         if !from.is_at_end()? {
             self.tasks.events_mut().cursor = from.value()?;
             for _ in 0..from.value::<usize>()? {
@@ -388,9 +445,12 @@ impl Table {
             self.tasks.set_budget(from.value()?);
             self.tasks.restore_throttles(from.value()?);
         }
+
+        // Version 5: when the limits were changed.
         if !from.is_at_end()? {
             self.tasks.restore_version_5(from.value()?);
         }
+
         self.tasks.check_store()
     }
 }

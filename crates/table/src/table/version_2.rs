@@ -13,12 +13,22 @@ use crate::protocol::{Action, ClaimState, Holder, Lease, Name, NodeKey, Outcome,
 impl Table {
     /// The protocol version that a voter has to read.
     pub fn version(&self) -> u8 {
-        match (self.tasks.events().is_on(), self.tasks.is_version_3()) {
-            (true, _) if self.tasks.is_version_5() => 5,
-            (true, _) => 4,
-            (_, true) => 3,
-            _ => 1 + u8::from(self.is_version_2),
+        if self.tasks.has_version_4() && self.tasks.has_version_5() {
+            5
+        } else if self.tasks.has_version_4() {
+            4
+        } else if self.tasks.has_version_3() {
+            3
+        } else if self.has_version_2() {
+            2
+        } else {
+            1
         }
+    }
+
+    /// Whether the table follows the rules of protocol version 2 or later.
+    pub(super) const fn has_version_2(&self) -> bool {
+        self.is_version_2
     }
 
     /// The time that the history of a task would get `elapsed` after the last batch.
@@ -35,14 +45,18 @@ impl Table {
     /// Whether done claims may soon crowd out held ones, with which they share a limit in version
     /// 1.
     pub fn wants_version_2(&self) -> bool {
-        !self.is_version_2 && self.done >= MAX_CLAIMS / 8
+        !self.has_version_2() && self.done >= MAX_CLAIMS / 8
     }
 
     /// Whether the quota of `node` allows `count` more claims.
     pub(super) fn has_quota(&self, node: &NodeKey, count: usize) -> bool {
-        let all = self.leases.len() + self.by_node.get(node).copied().unwrap_or(0);
-        let done = if self.is_version_2 { self.done_quota_used(node) } else { 0 };
-        all.saturating_sub(done) + 2 * count <= MAX_CLAIMS + 1
+        // The node's own claims count twice, so that it gets half of what the others leave.
+        let mut used = self.leases.len() + self.by_node.get(node).copied().unwrap_or(0);
+        if self.has_version_2() {
+            // Done claims have a limit of their own (ADR 0077).
+            used = used.saturating_sub(self.done_quota_used(node));
+        }
+        used + 2 * count <= MAX_CLAIMS + 1
     }
 
     /// The done claims, with those of `node` counted twice.
@@ -51,9 +65,10 @@ impl Table {
     }
 
     pub(super) fn mark_done(&mut self, held: Lease, left: Duration) -> Outcome {
-        if self.is_version_2 && self.done_quota_used(&held.holder.node) >= MAX_CLAIMS {
+        if self.has_version_2() && self.done_quota_used(&held.holder.node) >= MAX_CLAIMS {
             return Outcome::Full;
         }
+
         let done = Lease { state: ClaimState::Done, left, ..held };
         let event = self.tasks.events_mut().next();
         self.claim_events.note_done(&done.name, event);
@@ -66,46 +81,61 @@ impl Table {
         if !self.decides(&request.name.region) {
             return Outcome::Elsewhere;
         }
+
         self.is_version_2 = true;
         if self.tasks.exclusions.nodes.contains_key(&request.holder.node) {
             // The leader accepted it just before it heard of the exclusion, or of its end.
             return Outcome::Elsewhere;
         }
+
         if request.op.version() >= 5 {
-            if self.version() < 4 {
+            if !self.tasks.has_version_4() {
                 return Outcome::Outdated;
             }
             self.tasks.set_version_5(true);
         }
-        if let TaskOp::MergeCopy(merge) = request.op {
-            return self.merge(&request.name, &request.holder, *merge);
-        }
-        let lease =
-            |table: &Table| table.leases.get(&request.name).map(|lease| lease.seen_at(table.clock));
-        match &request.op {
-            TaskOp::Paths { paths: names, action } => {
-                let name = |text: &String| Name { text: text.clone(), ..request.name.clone() };
-                self.paths(&names.iter().map(name).collect::<Vec<_>>(), &request.holder, *action)
+
+        match request.op {
+            TaskOp::MergeCopy(merge) => self.merge(&request.name, &request.holder, *merge),
+            TaskOp::Paths { paths, action } => {
+                let region = &request.name.region;
+                let names: Vec<Name> =
+                    paths.into_iter().map(|text| Name { region: region.clone(), text }).collect();
+                self.paths(&names, &request.holder, action)
             }
-            TaskOp::DoneFor(time) => {
-                match lease(self).filter(|lease| lease.holder == request.holder) {
-                    Some(held) if held.state == ClaimState::Held => self.mark_done(held, *time),
-                    Some(_) => Outcome::Applied,
-                    None => Outcome::Lost,
-                }
-            }
+            TaskOp::DoneFor(time) => self.done_for(&request.name, &request.holder, time),
             TaskOp::Reopen => self.reopen(&request.name, &request.holder, None),
             TaskOp::Revoke { fence, .. } => {
-                self.reopen(&request.name, &request.holder, Some(*fence))
+                self.reopen(&request.name, &request.holder, Some(fence))
             }
             _ => self.tasks.execute(request, self.clock, &mut self.last_fence),
         }
     }
 
+    /// Marks the claim of `holder` as done for `time`, unless it is done already.
+    fn done_for(&mut self, name: &Name, holder: &Holder, time: Duration) -> Outcome {
+        let Some(lease) = self.leases.get(name) else { return Outcome::Lost };
+        if lease.holder != *holder {
+            return Outcome::Lost;
+        }
+        if lease.state != ClaimState::Held {
+            return Outcome::Applied;
+        }
+
+        let held = lease.seen_at(self.clock);
+        self.mark_done(held, time)
+    }
+
+    /// Applies `action` to several paths. A grant has the greatest of their fences.
     fn paths(&mut self, names: &[Name], holder: &Holder, action: Action) -> Outcome {
-        let is_own =
-            |name: &Name| self.leases.get(name).is_some_and(|lease| lease.holder == *holder);
-        let missing = names.iter().filter(|name| !is_own(name)).count();
+        let mut missing = 0;
+        for name in names {
+            if self.leases.get(name).is_none_or(|lease| lease.holder != *holder) {
+                missing += 1;
+            }
+        }
+
+        // The checks come first, so that either all paths are taken or renewed, or none.
         match action {
             Action::Take(_) => {
                 if let Some(other) = names.iter().find_map(|name| self.overlap(name, holder)) {
@@ -118,26 +148,36 @@ impl Table {
             Action::Renew(_) if missing > 0 => return Outcome::Lost,
             _ => {}
         }
-        let outcomes = names.iter().map(|name| self.claim(name.clone(), holder.clone(), action));
-        let fences = outcomes.filter_map(|outcome| match outcome {
-            Outcome::Granted { fence } => Some(fence),
-            _ => None,
-        });
-        fences.max().map_or(Outcome::Applied, |fence| Outcome::Granted { fence })
+
+        let mut greatest_fence: Option<u64> = None;
+        for name in names {
+            if let Outcome::Granted { fence } = self.claim(name.clone(), holder.clone(), action) {
+                greatest_fence = greatest_fence.max(Some(fence));
+            }
+        }
+        match greatest_fence {
+            Some(fence) => Outcome::Granted { fence },
+            None => Outcome::Applied,
+        }
     }
 
     /// A claim of another holder on this path, on a folder above it, or on a path below it.
     fn overlap(&self, path: &Name, holder: &Holder) -> Option<&StoredLease> {
-        let named = |text: String| Name { region: path.region.clone(), text };
-        let inside = named(format!("{}/", path.text));
-        let above = inside.text.match_indices('/');
-        let above = above.filter_map(|(end, _)| self.leases.get(&named(inside.text[..end].into())));
-        let below = self.leases.range(inside.clone()..).map(|(_, lease)| lease);
-        let mut all = above.chain(below.take_while(|lease| lease.name.starts_with(&inside)));
-        all.find(|lease| match lease.state {
-            ClaimState::Held => lease.holder != *holder,
-            _ => lease.name == *path,
-        })
+        let inside = Name { region: path.region.clone(), text: format!("{}/", path.text) };
+
+        // The last slash stands for the path itself.
+        for (end, _) in inside.text.match_indices('/') {
+            let above = Name { region: path.region.clone(), text: inside.text[..end].into() };
+            if let Some(lease) = self.leases.get(&above)
+                && blocks_path(lease, path, holder)
+            {
+                return Some(lease);
+            }
+        }
+
+        let following = self.leases.range(inside.clone()..).map(|(_, lease)| lease);
+        let mut below = following.take_while(|lease| lease.name.starts_with(&inside));
+        below.find(|lease| blocks_path(lease, path, holder))
     }
 
     /// Answers a query about tasks, `elapsed` after the last batch.
@@ -157,5 +197,13 @@ impl Table {
     /// The name and the counts of each queue that has visible tasks.
     pub fn queues(&self) -> impl Iterator<Item = (&str, Counts)> {
         self.tasks.all_counts()
+    }
+}
+
+/// Whether an overlapping `lease` keeps `holder` from `path`. A done one blocks only its own path.
+fn blocks_path(lease: &StoredLease, path: &Name, holder: &Holder) -> bool {
+    match lease.state {
+        ClaimState::Held => lease.holder != *holder,
+        _ => lease.name == *path,
     }
 }
