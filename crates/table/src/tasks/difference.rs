@@ -8,7 +8,7 @@ use super::Tasks;
 use super::ids::{NameHash, batch_name, hash_of};
 use super::queue::Queue;
 use crate::protocol::Name;
-use crate::protocol::merge::{EventId, EventRow, MergeItem};
+use crate::protocol::merge::{EventId, EventRow, Events, MergeItem};
 use crate::sorted::SortedMap;
 
 /// Compares one queue of a copy with the tasks that the group lists.
@@ -21,8 +21,10 @@ pub struct Difference<'a> {
     seen: SortedMap<u64, Option<EventId>>,
     /// The ids and last events of the group's tasks that the copy has cleared.
     cleared: Vec<(Box<str>, EventId)>,
-    /// The number of the group's last task, and the number that this task has in the copy, or 0.
-    last: (u64, u64),
+    /// The number of the group's last task.
+    last_in_group: u64,
+    /// The number that this task has in the copy, or 0.
+    last_in_copy: u64,
 }
 
 impl<'a> Difference<'a> {
@@ -34,7 +36,8 @@ impl<'a> Difference<'a> {
             clock,
             seen: SortedMap::default(),
             cleared: Vec::new(),
-            last: (0, 0),
+            last_in_group: 0,
+            last_in_copy: 0,
         }
     }
 
@@ -42,21 +45,29 @@ impl<'a> Difference<'a> {
     pub fn compare(&mut self, theirs: &[EventRow]) {
         let known = self.copy.events();
         for EventRow { number, id, events } in theirs {
-            self.last = (*number, 0);
-            let mut own = None;
+            self.last_in_group = *number;
+            self.last_in_copy = 0;
+
+            let mut has_same_task = false;
             if let Some(queue) = self.queue
                 && let Some(task) = queue.find(id)
             {
                 let own_events = queue.tasks.events(task.number);
-                let seen = [events.last, events.created].into_iter().find(|it| known.contains(*it));
+                has_same_task = own_events.created == 0 || own_events.created == events.created;
+                self.last_in_copy = task.number;
+
                 // A checkpoint or a reply is no event.
-                let may_differ = own_events != *events || task.has_progress();
-                self.seen.insert(task.number, may_differ.then(|| seen.unwrap_or(0)));
-                self.last.1 = task.number;
-                own = Some(own_events);
+                if own_events != *events || task.has_progress() {
+                    let newest_first = [events.last, events.created];
+                    let seen = newest_first.into_iter().find(|event| known.contains(*event));
+                    self.seen.insert(task.number, Some(seen.unwrap_or(0)));
+                } else {
+                    self.seen.insert(task.number, None);
+                }
             }
-            let is_other = own.is_none_or(|own| own.created != 0 && own.created != events.created);
-            if is_other && known.contains(events.last) {
+
+            // What the copy has seen, and no longer has, was cleared there.
+            if !has_same_task && known.contains(events.last) {
                 self.cleared.push((id[..].into(), events.last));
             }
         }
@@ -64,41 +75,59 @@ impl<'a> Difference<'a> {
 
     /// What the copy has cleared, the last first so that no dependent becomes ready in between.
     pub fn cleared_items(&self) -> impl Iterator<Item = MergeItem> {
+        // A task that is not blocked shows that its dependencies have not failed.
         let mut done: BTreeSet<NameHash> = BTreeSet::new();
-        let queue = self.queue.filter(|_| !self.cleared.is_empty());
-        for task in queue.into_iter().flat_map(|queue| queue.tasks.values()) {
-            let names = task.spec.after.iter().chain(&task.details.after_batches);
-            done.extend(names.filter(|_| task.details.blocked_by.is_none()).map(|it| hash_of(it)));
+        if !self.cleared.is_empty()
+            && let Some(queue) = self.queue
+        {
+            for task in queue.tasks.values() {
+                if task.details.blocked_by.is_some() {
+                    continue;
+                }
+                for name in task.spec.after.iter().chain(&task.details.after_batches) {
+                    done.insert(hash_of(name));
+                }
+            }
         }
+
         self.cleared.iter().rev().map(move |(id, last)| {
-            let mut names = batch_name(id).into_iter().chain([&id[..]]);
-            let was_done = names.any(|name| done.contains(&hash_of(name)));
+            let is_batch_done = batch_name(id).is_some_and(|batch| done.contains(&hash_of(batch)));
+            let was_done = is_batch_done || done.contains(&hash_of(id));
             MergeItem::Cleared { id: id.to_string(), last: *last, was_done }
         })
     }
 
     /// The tasks of the copy, except those that the group has with the same events.
     pub fn task_items(&self) -> impl Iterator<Item = MergeItem> {
-        self.queue.into_iter().flat_map(move |queue| {
-            queue.tasks.slots.iter().filter_map(move |(number, slot)| {
-                let seen = self.seen.get(number).copied().unwrap_or(Some(0))?;
-                let task = queue.tasks.get(*number).filter(|task| !task.is_lost())?;
-                Some(MergeItem::Task {
-                    task: task.seen_at(self.clock).into(),
-                    events: slot.events,
-                    seen,
-                })
-            })
-        })
+        let slots = self.queue.into_iter().flat_map(|queue| queue.tasks.slots.iter());
+        slots.filter_map(move |(number, slot)| self.task_item(*number, slot.events))
     }
 
-    /// The same for a group of version 5. The tasks that it lacks follow its last one, and keep
+    fn task_item(&self, number: u64, events: Events) -> Option<MergeItem> {
+        let seen = match self.seen.get(&number) {
+            Some(Some(event)) => *event,
+            // The group has it with the same events.
+            Some(None) => return None,
+            // The group has not listed it.
+            None => 0,
+        };
+
+        let task = self.queue?.tasks.get(number)?;
+        if task.is_lost() {
+            return None;
+        }
+        Some(MergeItem::Task { task: task.seen_at(self.clock).into(), events, seen })
+    }
+
+    /// The task items for a group of version 5. Those that it lacks follow its last task, and keep
     /// their distances. So one that is merged later finds its place free.
     pub fn numbered_task_items(&self) -> impl Iterator<Item = MergeItem> {
-        let (in_group, in_copy) = self.last;
         self.task_items().map(move |item| match item {
             MergeItem::Task { mut task, events, seen } if self.seen.get(&task.number).is_none() => {
-                task.number = task.number.saturating_add(in_group).saturating_sub(in_copy);
+                task.number = task
+                    .number
+                    .saturating_add(self.last_in_group)
+                    .saturating_sub(self.last_in_copy);
                 MergeItem::NumberedTask { task, events, seen }
             }
             item => item,

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Tasks;
 use super::queue_mut::QueueMut;
-use super::task_map::{Slot, TaskMap};
+use super::task_map::TaskMap;
 use crate::protocol::Name;
 use crate::protocol::merge::{EventChunk, EventId, EventRange, EventRow, Events};
 use crate::protocol::quotas::Size;
@@ -40,6 +40,7 @@ pub(crate) struct EventSet {
 }
 
 impl EventSet {
+    /// Whether events get ids, which is the mark of protocol version 4.
     pub(crate) const fn is_on(&self) -> bool {
         self.cursor.last != 0
     }
@@ -74,18 +75,34 @@ impl EventSet {
         if id == 0 || self.contains(id) {
             return;
         }
-        let last = id.checked_add(1).and_then(|next| self.ranges.remove(&next)).unwrap_or(id);
-        match self.ranges.range_mut(..id).next_back().filter(|(_, end)| **end == id - 1) {
-            Some((_, end)) => *end = last,
-            None => drop(self.ranges.insert(id, last)),
+
+        // The id joins the ranges that begin right after it and end right before it.
+        let mut last = id;
+        if let Some(next) = id.checked_add(1)
+            && let Some(end) = self.ranges.remove(&next)
+        {
+            last = end;
         }
+        if let Some((_, end)) = self.ranges.range_mut(..id).next_back()
+            && *end == id - 1
+        {
+            *end = last;
+        } else {
+            self.ranges.insert(id, last);
+        }
+
         if self.ranges.len() > MAX_RANGES {
-            let lengths = self.ranges.iter().map(|(first, last)| (last - first, *first));
-            let mut lengths = Vec::from_iter(lengths);
-            lengths.sort_unstable();
-            for (_, first) in &lengths[..MAX_RANGES / 4] {
-                self.ranges.remove(first);
-            }
+            self.forget_shortest_ranges();
+        }
+    }
+
+    fn forget_shortest_ranges(&mut self) {
+        let mut by_length: Vec<_> =
+            self.ranges.iter().map(|(first, last)| (last - first, *first)).collect();
+        by_length.sort_unstable();
+
+        for (_, first) in &by_length[..MAX_RANGES / 4] {
+            self.ranges.remove(first);
         }
     }
 
@@ -94,6 +111,7 @@ impl EventSet {
         if id > last {
             return;
         }
+
         self.ranges.remove(&first);
         if first < id {
             self.ranges.insert(first, id - 1);
@@ -109,8 +127,11 @@ impl EventSet {
     }
 
     pub(crate) fn import(&mut self, ranges: Vec<EventRange>) {
-        let valid = ranges.into_iter().filter(|range| (1..=range.last).contains(&range.first));
-        self.ranges.extend(valid.map(|range| (range.first, range.last)));
+        for EventRange { first, last } in ranges {
+            if first != 0 && first <= last {
+                self.ranges.insert(first, last);
+            }
+        }
     }
 }
 
@@ -138,53 +159,65 @@ impl Tasks {
 
     /// Marks the table as one of version 4, and starts new sequences of ids.
     pub fn begin_events(&mut self, random: u64) {
-        self.totals.origin_ms.get_or_insert(0);
+        self.totals.enable_version_3();
+
         // A backup and the move of a region bring their tasks without the budget.
-        if !self.events().is_on() && !self.size().fits(Size::DEFAULT_BUDGET) {
-            self.set_budget(Some(
-                self.size().map(|it| it / 2 * 3).zip(Size::DEFAULT_BUDGET, u64::max),
-            ));
+        if !self.has_version_4() && !self.size().fits(Size::DEFAULT_BUDGET) {
+            let with_headroom = self.size().map(|used| used / 2 * 3);
+            self.set_budget(Some(with_headroom.zip(Size::DEFAULT_BUDGET, u64::max)));
         }
+
         self.totals.events.begin(random);
     }
 
     /// The known ranges.
     pub(crate) fn range_chunks(&self) -> Vec<EventChunk> {
         let ranges = self.events().ranges.iter();
-        let ranges = Vec::from_iter(ranges.map(|(&first, &last)| EventRange { first, last }));
-        ranges.chunks(CHUNK).map(|some| EventChunk::Known(some.into())).collect()
+        let ranges: Vec<_> = ranges.map(|(&first, &last)| EventRange { first, last }).collect();
+        ranges.chunks(CHUNK).map(|chunk| EventChunk::Known(chunk.into())).collect()
     }
 
-    pub(crate) fn import_events(&mut self, name: &Name, all: Vec<(u64, Events)>) {
+    pub(crate) fn import_events(&mut self, name: &Name, by_number: Vec<(u64, Events)>) {
         let Some(queue) = self.queues.get_mut(name) else { return };
-        for (number, events) in all {
-            queue.tasks.events_mut(number).into_iter().for_each(|own| *own = events);
+        for (number, events) in by_number {
+            if let Some(own) = queue.tasks.events_mut(number) {
+                *own = events;
+            }
         }
     }
 
     /// A page of the events of the tasks whose numbers follow `after`.
     pub(super) fn event_rows(&self, name: &Name, after: u64) -> Vec<EventRow> {
         let Some(queue) = self.queues.get(name) else { return Vec::new() };
-        let row = |(number, slot): &(u64, Slot)| {
-            let events = Some(slot.events).filter(|it| *it != Events::default())?;
-            Some(EventRow {
-                number: *number,
-                id: queue.tasks.get(*number)?.spec.id.clone(),
-                events,
-            })
-        };
-        queue.tasks.slots.range(after.saturating_add(1)..).filter_map(row).take(ROWS).collect()
+
+        let mut rows = Vec::new();
+        for (number, slot) in queue.tasks.slots.range(after.saturating_add(1)..) {
+            if slot.events == Events::default() {
+                continue;
+            }
+            let Some(task) = queue.tasks.get(*number) else { continue };
+
+            rows.push(EventRow { number: *number, id: task.spec.id.clone(), events: slot.events });
+            if rows.len() == ROWS {
+                break;
+            }
+        }
+        rows
     }
 }
 
 /// The events of the tasks of these queues.
 pub(crate) fn task_chunks(queues: Vec<(Name, TaskMap)>) -> impl Iterator<Item = EventChunk> {
     queues.into_iter().flat_map(|(queue, tasks)| {
-        let all = tasks.slots.into_entries().map(|(number, slot)| (number, slot.events));
-        let mut all = all.filter(|(_, events)| *events != Events::default());
+        let by_number = tasks.slots.into_entries().map(|(number, slot)| (number, slot.events));
+        let mut remaining = by_number.filter(|(_, events)| *events != Events::default());
+
         std::iter::from_fn(move || {
-            let events = Vec::from_iter(all.by_ref().take(CHUNK));
-            (!events.is_empty()).then(|| EventChunk::Tasks { queue: queue.clone(), events })
+            let events: Vec<_> = remaining.by_ref().take(CHUNK).collect();
+            if events.is_empty() {
+                return None;
+            }
+            Some(EventChunk::Tasks { queue: queue.clone(), events })
         })
     })
 }

@@ -49,7 +49,8 @@ struct TaskKey {
 impl Tasks {
     /// Replaces the excluded nodes, and begins a sweep.
     pub(crate) fn exclude(&mut self, nodes: Excluded, clock: Duration) {
-        self.totals.origin_ms.get_or_insert(0);
+        self.totals.enable_version_3();
+
         let sweep =
             self.queues.keys().next().map(|first| TaskKey { queue: first.clone(), number: 0 });
         self.exclusions = Exclusions { nodes, sweep, is_stale: false };
@@ -70,19 +71,24 @@ impl Tasks {
     /// Takes one step of the sweep, if there is one.
     pub(super) fn sweep(&mut self, clock: Duration) {
         let Some(start) = self.exclusions.sweep.take() else { return };
-        let all = self.queues.range(&start.queue..).flat_map(|(name, queue)| {
+
+        let remaining = self.queues.range(&start.queue..).flat_map(|(name, queue)| {
             let from = if *name == start.queue { start.number } else { 0 };
             queue.tasks.numbers(from..).map(move |number| TaskKey { queue: name.clone(), number })
         });
-        let mut step: Vec<_> = all.take(FORGOTTEN_AT_ONCE + 1).collect();
+        // The one task beyond the limit is where the next step continues.
+        let mut step: Vec<_> = remaining.take(FORGOTTEN_AT_ONCE + 1).collect();
         if step.len() > FORGOTTEN_AT_ONCE {
             self.exclusions.sweep = step.pop();
         }
+
+        // The nodes are moved out meanwhile, because `at` borrows all of `self`.
         let nodes = std::mem::take(&mut self.exclusions.nodes);
         for TaskKey { queue, number } in step {
             self.at(&queue, clock, |edit| edit.apply_exclusions(number, &nodes));
         }
         self.exclusions.nodes = nodes;
+
         self.evict(clock);
     }
 }
@@ -101,19 +107,27 @@ impl QueueMut<'_> {
             }
             return;
         }
+
         self.show(number);
-        if let Some(undone) = self.task(number).and_then(|task| task.marks().undone) {
+        if let Some(task) = self.task(number)
+            && let Some(undone) = task.marks().undone
+        {
             if nodes.contains_key(&undone.by) {
                 return;
             }
             self.redo(number, undone.state, undone.attempts);
         }
+
         self.undo(number, nodes);
     }
 
     /// Cancelling the task stops its worker, and fails the tasks that wait for it.
     fn hide(&mut self, number: u64) {
-        let Some(task) = self.task(number).filter(|task| !task.is_hidden()) else { return };
+        let Some(task) = self.task(number) else { return };
+        if task.is_hidden() {
+            return;
+        }
+
         // The sweep may have cancelled one of its dependencies first.
         let was_open = !task.state().is_finished() || task.details.blocked_by.is_some();
         if !task.state().is_finished() {
@@ -121,6 +135,7 @@ impl QueueMut<'_> {
             self.queue.removals.note(&task, self.clock);
             self.set_state(number, Cancelled, None);
         }
+
         self.change(number, |task| {
             task.change_marks(|marks| {
                 marks.is_hidden = true;
@@ -129,44 +144,66 @@ impl QueueMut<'_> {
         });
     }
 
+    /// Reverses `hide`.
     fn show(&mut self, number: u64) {
-        let Some(task) = self.task(number).filter(|task| task.is_hidden()) else { return };
-        let waits = task.marks().was_open;
+        let Some(task) = self.task(number) else { return };
+        if !task.is_hidden() {
+            return;
+        }
+
+        let was_open = task.marks().was_open;
         self.change(number, |task| {
             task.change_marks(|marks| {
                 marks.is_hidden = false;
                 marks.was_open = false;
             });
         });
-        if waits {
+        if was_open {
             self.set_state(number, Waiting, None);
         }
     }
 
+    /// Takes back what one of the excluded `nodes` did to a task, and records that for `redo`.
     fn undo(&mut self, number: u64, nodes: &Excluded) {
-        let Some(task) = self.task(number).filter(|task| task.details.blocked_by.is_none()) else {
+        let Some(task) = self.task(number) else { return };
+        if task.details.blocked_by.is_some() {
             return;
+        }
+
+        let excluded_worker = match &task.holder {
+            Some(holder) if nodes.contains_key(&holder.node) => Some(holder.node),
+            _ => None,
         };
-        let worker = task.holder.as_ref().map(|it| it.node).filter(|it| nodes.contains_key(it));
-        let managed = task.marks().managed.filter(|it| {
-            nodes.contains_key(&it.by) && it.state_before != task.state() && it.fence == task.fence
+        // A cancellation or a retry stays once the task was taken again, with a new fence.
+        let managed = task.marks().managed.filter(|managed| {
+            nodes.contains_key(&managed.by)
+                && managed.state_before != task.state()
+                && managed.fence == task.fence
         });
-        let has_result =
-            task.details.history.last().and_then(|it| it.end) == Some(AttemptEnd::Done);
-        let (by, state) = match (task.state(), worker, managed) {
-            (Held, Some(_), _) => return self.release(number),
+        let last_end = task.details.history.last().and_then(|attempt| attempt.end);
+        let has_result = last_end == Some(AttemptEnd::Done);
+
+        let (by, state) = match (task.state(), excluded_worker, managed) {
+            (Held, Some(_), _) => {
+                self.release(number);
+                return;
+            }
             // The work may have had effects, so a person decides whether it runs again.
             (Done, Some(by), _) => (by, Failed),
             (Waiting | Failed | Cancelled, _, Some(managed)) => (managed.by, managed.state_before),
             (Failed, Some(by), None) if !has_result => (by, Waiting),
             _ => return,
         };
+
+        // What is left of its retention tells how long ago the task has ended.
         let kept_for = task.status.timer().unwrap_or_default().saturating_sub(self.clock);
         if state == Waiting && kept_for < RETENTION - REVIVED_WITHIN {
             return;
         }
+
         let undone = Undone { by, state: task.state(), attempts: task.attempts };
-        self.set_state(number, state, (state == Waiting).then_some(0));
+        let attempts = if state == Waiting { Some(0) } else { None };
+        self.set_state(number, state, attempts);
         self.change(number, |task| {
             task.change_marks(|marks| marks.undone = Some(undone));
             if undone.state == Done {
@@ -175,6 +212,7 @@ impl QueueMut<'_> {
         });
     }
 
+    /// Reverses `undo`.
     fn redo(&mut self, number: u64, state: TaskState, attempts: u32) {
         self.set_state(number, state, Some(attempts));
         self.change(number, |task| {
@@ -193,12 +231,15 @@ impl QueueMut<'_> {
         }
         let Some(task) = self.task(number) else { return };
         let attempts = attempts.unwrap_or(task.attempts);
-        if matches!((task.state(), state), (Failed | Cancelled, Waiting | Done))
-            && self.retry(number) != Outcome::Applied
-            && state == Waiting
-        {
-            self.fail_if_blocked(number);
+
+        if matches!((task.state(), state), (Failed | Cancelled, Waiting | Done)) {
+            // Also on the way to `Done`, because its dependents have failed with it.
+            let outcome = self.retry(number);
+            if outcome != Outcome::Applied && state == Waiting {
+                self.fail_if_blocked(number);
+            }
         }
+
         if state.is_finished() {
             self.finish(number, state, |task| task.details.blocked_by = None);
         }
@@ -207,14 +248,18 @@ impl QueueMut<'_> {
 
     /// Notes that `by` is about to cancel or retry a task.
     pub(super) fn note_managed(&mut self, number: u64, by: NodeKey) {
-        if self.totals.origin_ms.is_none() {
+        if !self.totals.has_version_3() {
             return;
         }
+
         self.change(number, |task| {
             let state_before = if task.state() == Held { Waiting } else { task.state() };
             let fence = task.fence;
-            let own = task.marks().managed.filter(|it| it.by == by && it.fence == fence);
-            let managed = own.unwrap_or(Managed { by, state_before, fence });
+            let managed = match task.marks().managed {
+                // Several changes by one node are undone together, to the state before the first.
+                Some(earlier) if earlier.by == by && earlier.fence == fence => earlier,
+                _ => Managed { by, state_before, fence },
+            };
             task.change_marks(|marks| marks.managed = Some(managed));
             keep_undone(task);
         });

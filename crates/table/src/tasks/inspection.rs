@@ -44,7 +44,11 @@ struct AttemptKey {
 impl AttemptIndex {
     /// Enters the attempts of a task, or takes them out.
     pub(super) fn index(&mut self, task: &Task, is_in: bool) {
-        for (at, attempt) in task.details.history.iter().enumerate().filter(|_| !task.is_hidden()) {
+        if task.is_hidden() {
+            return;
+        }
+
+        for (at, attempt) in task.details.history.iter().enumerate() {
             let ended_ms = match attempt.end {
                 Some(_) => attempt.started_ms.saturating_add(attempt.duration_ms),
                 None => u64::MAX,
@@ -53,6 +57,7 @@ impl AttemptIndex {
             if self.by_end.len() > MAX_INDEXED {
                 self.by_end.pop_first();
             }
+
             let is_done = match end_of(task, attempt) {
                 Some(AttemptEnd::Released | AttemptEnd::Cancelled) | None => continue,
                 Some(end) => end == AttemptEnd::Done,
@@ -75,11 +80,13 @@ impl Queue {
         let mut last = search.after;
         let mut searched = 0;
         let mut bytes = 0;
+
         for task in self.following(search.state, search.after) {
             let task = &*task;
             if searched >= SEARCHED_BYTES {
                 return SearchStep { found, next: Some(last) };
             }
+
             if !task.is_hidden() && matches(task) {
                 if found.len() >= limit || bytes >= PART_BYTES {
                     return SearchStep { found, next: Some(last) };
@@ -88,6 +95,7 @@ impl Queue {
                 bytes += seen.weight();
                 found.push(seen);
             }
+
             searched += searched_texts(task).map(<[u8]>::len).sum::<usize>().max(TASK_BYTES);
             last = task.number;
         }
@@ -95,25 +103,34 @@ impl Queue {
     }
 
     pub(super) fn failures(&self) -> Vec<FailureGroup> {
-        group_failures(self.numbered(self.by_state[Failed as usize].keys().rev().take(MAX_GROUPED)))
+        let newest = self.by_state[Failed as usize].keys().rev().take(MAX_GROUPED);
+        group_failures(self.numbered(newest))
     }
 
     pub(super) fn last_hour(&self, now_ms: u64) -> LastHour {
         let now = now_ms / INTERVAL_MS;
         let first = now.saturating_sub(INTERVALS as u64 - 1);
+
         let mut intervals = vec![Interval::default(); INTERVALS];
         for (at, interval) in self.attempts.intervals.range(first..) {
-            let sum = &mut intervals[INTERVALS - 1 - now.saturating_sub(*at) as usize];
+            // An interval that lies ahead of the wall clock counts as the current one.
+            let age = now.saturating_sub(*at) as usize;
+            let sum = &mut intervals[INTERVALS - 1 - age];
             sum.done += interval.done;
             sum.failed += interval.failed;
         }
+
         let oldest = AttemptKey { ended_ms: first * INTERVAL_MS, ..AttemptKey::default() };
-        let latest = self.attempts.by_end.range(oldest..).rev();
-        let spans = latest.take(MAX_SPANS).filter_map(|key| {
-            let task = self.tasks.get(key.task)?;
-            Some(span(&task, task.details.history.get(key.at)?, now_ms))
-        });
-        LastHour { now_ms, intervals, spans: spans.collect() }
+        let mut spans = Vec::new();
+        for key in self.attempts.by_end.range(oldest..).rev().take(MAX_SPANS) {
+            if let Some(task) = self.tasks.get(key.task)
+                && let Some(attempt) = task.details.history.get(key.at)
+            {
+                spans.push(span(&task, attempt, now_ms));
+            }
+        }
+
+        LastHour { now_ms, intervals, spans }
     }
 }
 

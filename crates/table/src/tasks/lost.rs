@@ -67,7 +67,10 @@ fn id_beside(neighbour: &Task, number: u64) -> Option<String> {
     let batch = batch_name(&neighbour.spec.id)?;
     let index: u64 = neighbour.spec.id[batch.len() + 1..].parse().ok()?;
     let index = index.checked_add(number)?.checked_sub(neighbour.number)?;
-    (index > 0).then(|| format!("{batch}-{index}"))
+    if index == 0 {
+        return None;
+    }
+    Some(format!("{batch}-{index}"))
 }
 
 impl QueueMut<'_> {
@@ -76,10 +79,12 @@ impl QueueMut<'_> {
     fn id_of(&self, unreadable: &Unreadable) -> Option<String> {
         let tasks = &self.queue.tasks;
         let number = unreadable.number;
-        let by_previous = tasks.get(unreadable.previous).and_then(|it| id_beside(&it, number));
+        let previous = tasks.get(unreadable.previous);
+        let by_previous = previous.and_then(|previous| id_beside(&previous, number));
         let next = tasks.numbers(number..).next().and_then(|next| tasks.get(next));
         let by_next = next.and_then(|next| id_beside(&next, number));
 
+        // The task's own bytes are damaged, so neighbours that agree take precedence.
         let agree = by_next.is_some() && (unreadable.previous == 0 || by_previous == by_next);
         let id = if agree { by_next } else { unreadable.id.clone() };
         id.filter(|id| self.queue.find(id).is_none())
@@ -96,6 +101,7 @@ impl QueueMut<'_> {
         let number = task.number;
         let dependents = self.queue.named_dependents_of(number);
         let blocked = self.queue.dependents_of(number);
+
         self.remove(number);
         self.insert(task);
         for dependent in dependents {
@@ -103,8 +109,8 @@ impl QueueMut<'_> {
         }
 
         for dependent in blocked {
-            let task = self.queue.tasks.get(dependent);
-            if task.is_some_and(|it| it.details.blocked_by.is_some() && !it.is_hidden()) {
+            let Some(task) = self.queue.tasks.get(dependent) else { continue };
+            if task.details.blocked_by.is_some() && !task.is_hidden() {
                 self.retry(dependent);
             }
         }
@@ -155,11 +161,12 @@ impl Tasks {
     /// without it. `task retry` lets them run.
     pub(crate) fn fail_possible_dependents(&mut self, name: &Name, lost: u64, clock: Duration) {
         self.at(name, clock, |edit| {
-            for number in Vec::from_iter(edit.queue.with_dependencies.keys_in(lost..)) {
+            let later: Vec<u64> = edit.queue.with_dependencies.keys_in(lost..).collect();
+            for number in later {
                 let Some(task) = edit.queue.tasks.get(number) else { continue };
-                let lacks_one = !task.details.after_batches.is_empty()
+                let may_depend = !task.details.after_batches.is_empty()
                     || edit.queue.named_dependencies(&task).count() < task.spec.after.len();
-                if lacks_one && task.state() == Waiting && task.fence == 0 {
+                if may_depend && task.state() == Waiting && task.fence == 0 {
                     edit.finish(number, Failed, |task| task.error = DEPENDENCY_LOST.into());
                 }
             }
@@ -180,6 +187,7 @@ impl Tasks {
             if task.fence >= fence || task.is_lost() || task.state() == Cancelled {
                 return;
             }
+
             // A result from the replay yields: this later attempt shows that it was refused.
             if let Status::Done { kept_until } = task.status
                 && kept_until <= Some(diverged_at.saturating_add(RETENTION))
@@ -192,6 +200,7 @@ impl Tasks {
                 task.details.result_signature = None;
                 task.details.blocked_by = None;
             });
+
             let take = TakeRequest { ttl: task.spec.limit, ..TakeRequest::default() };
             edit.begin(task.number, Holder { nonce: fence, ..holder.clone() }, &take, fence, false);
         });
@@ -199,9 +208,11 @@ impl Tasks {
 
     /// Ends all running attempts so that they do not count.
     pub(crate) fn release_all(&mut self, clock: Duration) {
-        for name in Vec::from_iter(self.queues.keys().cloned()) {
+        let names: Vec<Name> = self.queues.keys().cloned().collect();
+        for name in names {
             self.at(&name, clock, |edit| {
-                for number in Vec::from_iter(edit.queue.holders.values().copied()) {
+                let held: Vec<u64> = edit.queue.holders.values().copied().collect();
+                for number in held {
                     edit.release(number);
                 }
             });

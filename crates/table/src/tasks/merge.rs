@@ -49,8 +49,8 @@ pub(crate) enum Step {
 }
 
 /// Stands in for the id of an event before version 4, so that it too is merged only once.
-pub(crate) fn derived_id(of: &impl serde::Serialize) -> EventId {
-    let hash = blake3::hash(&encode(of));
+pub(crate) fn derived_id(value: &impl serde::Serialize) -> EventId {
+    let hash = blake3::hash(&encode(value));
     // The ids of real events have one of the two highest bits.
     hash_prefix(hash.as_bytes()) >> 2
 }
@@ -70,7 +70,14 @@ pub(super) fn has_same_body(a: &Task, b: &Task) -> bool {
     a.spec.body.fingerprint() == b.spec.body.fingerprint()
 }
 
+/// Whether the time at which `task` was added shows that both copies had it before they parted.
+fn was_shared(task: &Task, terms: &MergeTerms) -> bool {
+    (1..=terms.shared_until_ms).contains(&task.details.added_ms)
+}
+
 impl Tasks {
+    /// Decides what to do with the task `theirs`, which has `events` in the other copy. `seen` is
+    /// the latest event that the copy knows of this table's task with the same id, or 0.
     pub(crate) fn step_for(
         &self,
         name: &Name,
@@ -80,14 +87,19 @@ impl Tasks {
         terms: &MergeTerms,
     ) -> Step {
         let known = self.events();
-        let own = self.queue(name).and_then(|queue| {
-            let own = queue.find(&theirs.spec.id)?;
-            Some((queue.tasks.events(own.number), own))
-        });
-        let own = own.as_ref().map(|(events, own)| (&**own, *events));
-        if let Some((own, _)) = own
+        let mut own = None;
+        let mut own_events = Events::default();
+        if let Some(queue) = self.queue(name)
+            && let Some(task) = queue.find(&theirs.spec.id)
+        {
+            own_events = queue.tasks.events(task.number);
+            own = Some(task);
+        }
+        let own = own.as_deref();
+
+        if self.has_version_5()
+            && let Some(own) = own
             && own.is_lost()
-            && self.is_version_5()
         {
             // The salvage has forgotten the events of the lost task, but not those of an earlier
             // task with its id. Without events, the two cannot be told apart.
@@ -97,32 +109,45 @@ impl Tasks {
                 _ => Step::ReplaceLost { number: own.number },
             };
         }
+
         if known.contains(events.last) {
             return Step::Nothing(Known);
         }
-        if let Some((own, own_events)) = own
+
+        // Both copies have the same task if time, body and creation agree. Backups and tasks from
+        // before version 4 have no event for their creation.
+        let lacks_creation = own_events.created == 0 || events.created == 0;
+        if let Some(own) = own
             && own.details.added_ms == theirs.details.added_ms
             && has_same_body(own, theirs)
-            && (own_events.created == events.created || own_events.created.min(events.created) == 0)
+            && (own_events.created == events.created || lacks_creation)
         {
             let may_retry = terms.adds_unfinished || own_events.last == seen;
             return self.step_for_same(own, own_events, theirs, events, may_retry);
         }
-        let was_shared = |task: &Task| (1..=terms.shared_until_ms).contains(&task.details.added_ms);
+
+        // What this table has seen, and no longer has, was cleared here.
         let lacks_ids = events.created == 0 || !known.cursor.is_inherited;
-        if known.contains(creation_of(name, theirs, events)) || (lacks_ids && was_shared(theirs)) {
+        if known.contains(creation_of(name, theirs, events))
+            || (lacks_ids && was_shared(theirs, terms))
+        {
             return Step::Nothing(Known);
         }
+
+        // An unfinished task may have been added again under a new id, and would then run twice.
+        // So a person has to ask for it.
         let is_finished = theirs.state().is_finished();
         let has_room = self.totals.has_room(size_of_task(theirs));
         let may_add = is_finished || (terms.adds_unfinished && has_room);
-        let Some((own, _)) = own else {
+        let Some(own) = own else {
             return if may_add { Step::Append } else { Step::Nothing(Unmerged) };
         };
+
         // A backup or a file does not tell what was cleared, so only the times show it.
-        if theirs.reuses_id_of(own) && was_shared(own) && terms.adds_unfinished && may_add {
+        if theirs.reuses_id_of(own) && was_shared(own, terms) && terms.adds_unfinished && may_add {
             return Step::Replace { number: own.number };
         }
+
         // Somebody has added the task again, and nothing of the other one is missing.
         let is_repeated = has_same_body(own, theirs)
             && match theirs.state() {
@@ -142,13 +167,19 @@ impl Tasks {
         may_retry: bool,
     ) -> Step {
         let is_retried_there = events.reset != 0 && !self.events().contains(events.reset);
-        let is_retried_here = match events.last {
-            0 => own_events.reset != 0 && own.fence >= theirs.fence,
-            _ => own_events.reset != events.reset && !is_retried_there,
+        let is_retried_here = if events.last == 0 {
+            // Their task has no events, so the fences tell the order.
+            own_events.reset != 0 && own.fence >= theirs.fence
+        } else {
+            own_events.reset != events.reset && !is_retried_there
         };
         let has_later_attempt = own.fence > theirs.fence;
+
+        if own.is_hidden() || theirs.is_hidden() {
+            return Step::Nothing(Unmerged);
+        }
+
         match (theirs.state(), own.state()) {
-            _ if own.is_hidden() || theirs.is_hidden() => Step::Nothing(Unmerged),
             (Done, Done) if result_of(own) == result_of(theirs) => Step::Nothing(Known),
             (Done, Done) => Step::Nothing(Unmerged),
             (Done, Cancelled) if !is_retried_there => Step::Nothing(Unmerged),
@@ -162,10 +193,13 @@ impl Tasks {
             (Failed, Waiting | Held) if !is_retried_here && !has_later_attempt => {
                 Step::TakeOver { number: own.number }
             }
-            (Waiting | Held, Failed | Cancelled) if is_retried_there => match may_retry {
-                true => Step::Retry { number: own.number },
-                false => Step::Nothing(Unmerged),
-            },
+            (Waiting | Held, Failed | Cancelled) if is_retried_there => {
+                if may_retry {
+                    Step::Retry { number: own.number }
+                } else {
+                    Step::Nothing(Unmerged)
+                }
+            }
             _ => Step::Nothing(Known),
         }
     }
@@ -183,15 +217,22 @@ impl Tasks {
         if matches!(step, Step::Append | Step::Insert) && !self.admits_to_queue(name, by) {
             return Unmerged;
         }
+
         let creation = creation_of(name, &task, events);
-        self.exclusions.is_stale |= task.details.marks.is_some();
+        if task.details.marks.is_some() {
+            // The marks stem from the exclusions of the other copy, which may differ.
+            self.exclusions.is_stale = true;
+        }
+
         self.at(name, clock, |edit| {
             let number = match step {
                 Step::Nothing(outcome) => return outcome,
-                Step::Retry { number } if edit.retry(number) != Outcome::Applied => {
-                    return Unmerged;
+                Step::Retry { number } => {
+                    if edit.retry(number) != Outcome::Applied {
+                        return Unmerged;
+                    }
+                    number
                 }
-                Step::Retry { number } => number,
                 Step::TakeOver { number } => {
                     edit.take_over(number, task);
                     number
@@ -205,6 +246,7 @@ impl Tasks {
                     edit.append_released(task)
                 }
             };
+
             edit.adopt_events(number, events, creation);
             Merged
         })
@@ -214,7 +256,10 @@ impl Tasks {
     pub(crate) fn number_if_unchanged(&self, name: &Name, id: &str, last: EventId) -> Option<u64> {
         let queue = self.queue(name)?;
         let task = queue.find(id)?;
-        (last != 0 && queue.tasks.events(task.number).last == last).then_some(task.number)
+        if last == 0 || queue.tasks.events(task.number).last != last {
+            return None;
+        }
+        Some(task.number)
     }
 
     /// Removes a task that the other copy has finished and cleared. It stays if a dependent waits
@@ -229,6 +274,7 @@ impl Tasks {
         self.at(name, clock, |edit| {
             let queue = &*edit.queue;
             let Some(task) = queue.tasks.get(number) else { return Known };
+
             if !task.state().is_finished() {
                 let is_awaited = queue.batch_of(&task).is_some()
                     || !queue.named_dependents_of(number).is_empty();
@@ -237,6 +283,7 @@ impl Tasks {
                 }
                 edit.finish(number, Done, |_| ());
             }
+
             edit.remove(number);
             Merged
         })
@@ -246,12 +293,13 @@ impl Tasks {
 impl QueueMut<'_> {
     /// Adds a task whose times count from now, and returns its number.
     pub(super) fn append(&mut self, mut task: Task) -> u64 {
-        let last = self.queue.tasks.last_number().unwrap_or(0);
         if task.state().is_finished() {
             task.status = Status::new(task.state(), Some(RETENTION));
         }
-        self.import(Task { number: last.saturating_add(1), ..task });
-        last.saturating_add(1)
+
+        let number = self.queue.tasks.last_number().unwrap_or(0).saturating_add(1);
+        self.import(Task { number, ..task });
+        number
     }
 
     /// The same, but a running attempt ends without counting: its fence is of the other copy.
@@ -276,16 +324,24 @@ impl QueueMut<'_> {
             return false;
         }
 
-        let mut own = task.spec.after.iter().filter_map(|id| self.queue.find(id));
-        if own.any(|it| it.number > task.number)
-            || !task.details.after_batches.is_empty()
-            || with_dependencies.keys_in(task.number..).nth(MAX_LATER_DEPENDENTS).is_some()
-        {
+        for id in &task.spec.after {
+            if self.queue.find(id).is_some_and(|dependency| dependency.number > task.number) {
+                return false;
+            }
+        }
+        if !task.details.after_batches.is_empty() {
             return false;
         }
-        let mut later = self.queue.numbered(with_dependencies.keys_in(task.number..));
-        later
-            .all(|it| it.details.after_batches.is_empty() && !it.spec.after.contains(&task.spec.id))
+
+        if with_dependencies.keys_in(task.number..).nth(MAX_LATER_DEPENDENTS).is_some() {
+            return false;
+        }
+        for later in self.queue.numbered(with_dependencies.keys_in(task.number..)) {
+            if !later.details.after_batches.is_empty() || later.spec.after.contains(&task.spec.id) {
+                return false;
+            }
+        }
+        true
     }
 
     /// Like `append_released`, at the task's own number, which is free or has a placeholder.
@@ -296,6 +352,7 @@ impl QueueMut<'_> {
             task.status = Status::new(state, Some(RETENTION));
         }
         task.shift_times(|time| time.saturating_add(self.clock));
+
         self.replace_lost(task);
         if state == Held {
             self.release(number);
@@ -303,12 +360,14 @@ impl QueueMut<'_> {
         number
     }
 
+    /// Ends the task `number` as it has ended in the other copy.
     pub(super) fn take_over(&mut self, number: u64, other: Task) {
         let state = self.queue.tasks.get(number).map(|own| own.state());
         if matches!(state, Some(Failed | Cancelled)) && other.state() == Done {
             // Its dependents have failed with it.
             self.retry(number);
         }
+
         self.finish(number, other.state(), |task| {
             task.change_marks(|marks| marks.undone = None);
             task.result = other.result;
@@ -328,6 +387,7 @@ impl QueueMut<'_> {
         for id in [creation, theirs.reset, theirs.last] {
             self.totals.events.insert(id);
         }
+
         if theirs.last != 0
             && let Some(own) = self.queue.tasks.events_mut(number)
         {

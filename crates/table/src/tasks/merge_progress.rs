@@ -26,11 +26,14 @@ fn has_further_reply(one: &Progress, other: &Progress) -> bool {
 /// Whether `task` has had the attempt that has this fence in `other`. A disk that goes back in time
 /// can give one fence to two attempts, so their times count too.
 fn shares_attempt(task: &Task, other: &Task, fence: u64) -> bool {
-    let Some(attempt) = other.details.history.iter().find(|it| it.fence == fence) else {
+    let Some(attempt) = other.details.history.iter().find(|attempt| attempt.fence == fence) else {
         // Only the oldest attempts leave a history.
         return fence <= task.fence;
     };
-    task.details.history.iter().any(|it| (it.fence, it.started_ms) == (fence, attempt.started_ms))
+    task.details
+        .history
+        .iter()
+        .any(|own| own.fence == fence && own.started_ms == attempt.started_ms)
 }
 
 /// Makes sure that one state is adopted only once, however far the task has come since.
@@ -42,10 +45,10 @@ impl Task {
     /// Whether it has a checkpoint, a question or a reply that a further attempt may need.
     pub fn has_progress(&self) -> bool {
         let Some(progress) = &self.details.progress else { return false };
-        !matches!(self.state(), Done | Cancelled)
-            && (progress.checkpoint.is_some()
-                || progress.question.is_some()
-                || !progress.replies.is_empty())
+        if matches!(self.state(), Done | Cancelled) {
+            return false;
+        }
+        progress.checkpoint.is_some() || progress.question.is_some() || !progress.replies.is_empty()
     }
 
     /// Whether another copy of this task has such progress that this one has never had.
@@ -59,18 +62,20 @@ impl Task {
         if let Some(checkpoint) = &theirs.checkpoint
             && own.checkpoint.as_ref() != Some(checkpoint)
         {
-            let is_replaced = own.checkpoint.as_ref().is_some_and(|it| it.fence > checkpoint.fence)
-                && shares_attempt(self, other, checkpoint.fence);
+            let has_later = own.checkpoint.as_ref().is_some_and(|own| own.fence > checkpoint.fence);
+            let is_replaced = has_later && shares_attempt(self, other, checkpoint.fence);
             if !is_replaced {
                 return true;
             }
         }
+
         if let Some(question) = &theirs.question
             && own.question.as_ref() != Some(question)
             && own.replies.iter().all(|reply| reply.question != *question)
         {
             return true;
         }
+
         has_further_reply(&theirs, &own)
     }
 }
@@ -101,14 +106,14 @@ impl Tasks {
         theirs: Task,
         clock: Duration,
     ) -> MergeOutcome {
-        match self.adopter_of(name, &theirs) {
-            Ok(number) => {
-                self.totals.events.insert(event_of(name, &theirs));
-                self.at(name, clock, |edit| edit.adopt_progress(number, theirs));
-                MergeOutcome::Merged
-            }
-            Err(outcome) => outcome,
-        }
+        let number = match self.adopter_of(name, &theirs) {
+            Ok(number) => number,
+            Err(outcome) => return outcome,
+        };
+
+        self.totals.events.insert(event_of(name, &theirs));
+        self.at(name, clock, |edit| edit.adopt_progress(number, theirs));
+        MergeOutcome::Merged
     }
 }
 
@@ -119,7 +124,8 @@ impl QueueMut<'_> {
         let has_ended = own.state() == Failed || theirs.state() == Failed;
         if has_ended || (is_held_there && own.fence == theirs.fence) {
             // This table knows at least as much about the attempts.
-            return self.change(number, |task| task.details.progress = theirs.details.progress);
+            self.change(number, |task| task.details.progress = theirs.details.progress);
+            return;
         }
 
         // A reply names the attempt that has asked, so the attempts come along.
@@ -136,6 +142,7 @@ impl QueueMut<'_> {
         if is_held_there {
             self.release(number);
         }
+
         // Those who wait for the task look again, and find its question.
         self.queue.removals.note_time(clock);
     }

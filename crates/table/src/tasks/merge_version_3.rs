@@ -17,6 +17,7 @@ impl Task {
                 own.is_finished() && !theirs.is_finished() && known.fence <= self.fence
             }
         };
+
         is_further
             && self.details.added_ms == known.details.added_ms
             && self.spec.body.fingerprint() == known.spec.body.fingerprint()
@@ -37,9 +38,12 @@ impl QueueMut<'_> {
         if size.is_some_and(|size| !self.totals.has_room(size)) {
             return Outcome::Full;
         }
+
         for task in tasks {
             match self.queue.find(&task.spec.id) {
-                None => drop(self.append(task)),
+                None => {
+                    self.append(task);
+                }
                 Some(known) if task.ends_unfinished(&known) => self.take_over(known.number, task),
                 Some(known) if task.reuses_id_of(&known) => {
                     self.remove(known.number);

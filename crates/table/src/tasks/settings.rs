@@ -41,13 +41,14 @@ impl Totals {
     }
 
     fn set_throttle_times(&mut self, name: &Name, times: ThrottleTimes) {
-        let all = &mut self.change_times.throttles;
-        if all.len() >= 2 * MAX_QUEUES {
+        let by_queue = &mut self.change_times.throttles;
+        if by_queue.len() >= 2 * MAX_QUEUES {
             // A later merge may bring back one of the removed throttles, and lifts none.
-            all.retain(|name, _| self.buckets.contains_key(name));
+            by_queue.retain(|name, _| self.buckets.contains_key(name));
         }
+
         if times != ThrottleTimes::default() {
-            all.insert(name.clone(), times);
+            by_queue.insert(name.clone(), times);
         }
     }
 }
@@ -58,7 +59,7 @@ impl QueueMut<'_> {
         let old = self.totals.buckets.get(self.name).copied().unwrap_or_default().throttle;
         let Some(new) = change.applied_to(old) else { return Outcome::Lost };
         let outcome = self.set_throttle(new);
-        if outcome != Outcome::Applied || !self.totals.is_version_5 {
+        if outcome != Outcome::Applied || !self.totals.has_version_5() {
             return outcome;
         }
 
@@ -114,17 +115,16 @@ impl Queue {
 }
 
 impl Tasks {
-    pub(crate) const fn is_version_5(&self) -> bool {
-        self.totals.is_version_5
-    }
-
     pub(crate) const fn set_version_5(&mut self, is_version_5: bool) {
         self.totals.is_version_5 = is_version_5;
     }
 
     /// What a snapshot has from version 5 on.
     pub(crate) fn version_5(&self) -> Option<ChangeTimes> {
-        self.is_version_5().then(|| self.totals.change_times.clone())
+        if !self.has_version_5() {
+            return None;
+        }
+        Some(self.totals.change_times.clone())
     }
 
     pub(crate) fn restore_version_5(&mut self, times: ChangeTimes) {
@@ -200,13 +200,16 @@ impl Tasks {
     ) -> Vec<Settings> {
         let start = Name { region: region.into(), text: after.unwrap_or_default().into() };
         let later = (Excluded(&start), Unbounded);
+
+        // A queue without tasks may still have a throttle, or the time at which one was removed.
         let mut names = BTreeSet::new();
         if after.is_none() {
             names.insert(&start);
         }
         names.extend(self.queues.range(later).map(|(name, _)| name).take(PAGE));
         names.extend(self.totals.buckets.range(later).map(|(name, _)| name).take(PAGE));
-        names.extend(self.totals.change_times.throttles.range(later).map(|it| it.0).take(PAGE));
+        let throttle_times = &self.totals.change_times.throttles;
+        names.extend(throttle_times.range(later).map(|(name, _)| name).take(PAGE));
 
         let mut page = Vec::new();
         for name in names.into_iter().filter(|name| name.region == region).take(PAGE) {
@@ -269,6 +272,7 @@ impl Tasks {
             merged.refill = Duration::ZERO;
         }
 
+        // A merge must not evict tasks by a smaller budget, or exceed the limit of throttles.
         let budget = merged.budget.value.unwrap_or(Size::DEFAULT_BUDGET);
         let would_forget = merged.budget.value != own.budget.value && !self.size().fits(budget);
         let is_new = own.throttle() == Throttle::default() && merged.throttle() != own.throttle();
