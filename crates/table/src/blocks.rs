@@ -69,11 +69,20 @@ pub(crate) struct Fault(Arc<OnceLock<(io::ErrorKind, String)>>);
 impl Fault {
     /// Returns the value of `result`, or records its error.
     pub(crate) fn note<T>(&self, result: io::Result<T>) -> Option<T> {
-        result.map_err(|error| self.0.set((error.kind(), error.to_string()))).ok()
+        match result {
+            Ok(value) => Some(value),
+            Err(error) => {
+                self.0.get_or_init(|| (error.kind(), error.to_string()));
+                None
+            }
+        }
     }
 
     pub(crate) fn check(&self) -> io::Result<()> {
-        self.0.get().map_or(Ok(()), |(kind, why)| Err(io::Error::new(*kind, why.clone())))
+        match self.0.get() {
+            Some((kind, reason)) => Err(io::Error::new(*kind, reason.clone())),
+            None => Ok(()),
+        }
     }
 }
 
@@ -94,29 +103,32 @@ impl Block {
 
     /// The content of the first record of `bytes`, and the bytes after it.
     fn split_record<'a>(&self, bytes: &'a [u8]) -> io::Result<(&'a [u8], &'a [u8])> {
-        let split = || {
-            let (len, rest) = bytes.split_first_chunk()?;
-            let (sum, rest) = rest.split_first_chunk()?;
-            let (content, rest) = rest.split_at_checked(u32::from_le_bytes(*len) as usize)?;
-            (checksum(content) ^ self.seed == u64::from_le_bytes(*sum)).then_some((content, rest))
-        };
-        split().ok_or_else(damaged)
+        let (len, rest) = bytes.split_first_chunk().ok_or_else(damaged)?;
+        let (sum, rest) = rest.split_first_chunk().ok_or_else(damaged)?;
+        let len = u32::from_le_bytes(*len) as usize;
+        let (content, rest) = rest.split_at_checked(len).ok_or_else(damaged)?;
+
+        if checksum(content) ^ self.seed != u64::from_le_bytes(*sum) {
+            return Err(damaged());
+        }
+        Ok((content, rest))
     }
 
     /// All its records, each with its offset. Some may be outdated.
     pub(crate) fn read_all(&self) -> io::Result<Vec<(u32, Name, Task)>> {
         let mut bytes = vec![0; self.len as usize];
         self.store.read(self.index, 0, &mut bytes)?;
-        let mut all = Vec::new();
+
+        let mut records = Vec::new();
         let mut rest = &bytes[..];
         while !rest.is_empty() {
             let offset = self.len - rest.len() as u32;
-            let content;
-            (content, rest) = self.split_record(rest)?;
+            let (content, following) = self.split_record(rest)?;
             let (name, task) = postcard::from_bytes(content).map_err(|_| damaged())?;
-            all.push((offset, name, task));
+            records.push((offset, name, task));
+            rest = following;
         }
-        Ok(all)
+        Ok(records)
     }
 }
 
@@ -129,14 +141,19 @@ impl Location {
     pub(crate) fn unverified_id(&self, queue: &Name) -> Option<String> {
         let mut bytes = vec![0; self.len.get() as usize];
         self.block.store.read(self.block.index, self.offset, &mut bytes).ok()?;
+
         let (name, _number, id): (Name, u64, String) =
             postcard::from_bytes(bytes.get(HEAD_BYTES..)?).ok()?;
-        (name == *queue && TaskSpec::is_id(&id)).then_some(id)
+        if name != *queue || !TaskSpec::is_id(&id) {
+            return None;
+        }
+        Some(id)
     }
 
     pub(crate) fn read(&self) -> io::Result<Task> {
         let mut bytes = vec![0; self.len.get() as usize];
         self.block.store.read(self.block.index, self.offset, &mut bytes)?;
+
         let (content, _) = self.block.split_record(&bytes)?;
         let record = postcard::from_bytes::<((&str, &str), Task)>(content);
         record.map(|(_name, task)| task).map_err(|_| damaged())
@@ -154,14 +171,16 @@ pub(crate) struct NewBlock {
 impl NewBlock {
     /// Appends a record with this content, unless the block is too full for it.
     pub(crate) fn push(&mut self, content: &[u8]) -> bool {
-        let fits = self.bytes.len() + HEAD_BYTES + content.len() <= BLOCK_BYTES;
-        if fits {
-            self.records.push((self.bytes.len(), checksum(content)));
-            self.bytes.extend((content.len() as u32).to_le_bytes());
-            self.bytes.extend([0; 8]);
-            self.bytes.extend(content);
+        if self.bytes.len() + HEAD_BYTES + content.len() > BLOCK_BYTES {
+            return false;
         }
-        fits
+
+        self.records.push((self.bytes.len(), checksum(content)));
+        self.bytes.extend((content.len() as u32).to_le_bytes());
+        // `write` fills in the checksum, because the seed depends on all records.
+        self.bytes.extend([0; 8]);
+        self.bytes.extend(content);
+        true
     }
 
     /// Returns the location of each record.
@@ -171,18 +190,19 @@ impl NewBlock {
             self.bytes[offset + 4..offset + HEAD_BYTES]
                 .copy_from_slice(&(sum ^ seed).to_le_bytes());
         }
+
         let index = store.write(&self.bytes)?;
         let len = self.bytes.len() as u32;
         let block = Arc::new(Block { store: Arc::clone(store), index, seed, len });
-        let starts = self.records.iter().map(|(offset, _)| *offset as u32);
-        let locations =
-            starts.clone().zip(starts.skip(1).chain([len])).filter_map(|(offset, end)| {
-                Some(Location {
-                    block: Arc::clone(&block),
-                    offset,
-                    len: NonZeroU32::new(end - offset)?,
-                })
-            });
-        Ok(locations.collect())
+
+        let mut locations = Vec::with_capacity(self.records.len());
+        for (at, (offset, _)) in self.records.iter().enumerate() {
+            let offset = *offset as u32;
+            let end = self.records.get(at + 1).map_or(len, |(next, _)| *next as u32);
+            if let Some(len) = NonZeroU32::new(end - offset) {
+                locations.push(Location { block: Arc::clone(&block), offset, len });
+            }
+        }
+        Ok(locations)
     }
 }

@@ -42,32 +42,43 @@ impl<K: Copy + Ord, V: Clone> SortedMap<K, V> {
     }
 
     pub(crate) fn get(&self, key: &K) -> Option<&V> {
-        let (chunk, at) = self.search(key);
-        at.ok().map(|at| &self.chunks[chunk].1[at].1)
+        let (chunk, Ok(at)) = self.search(key) else { return None };
+        let (_, entries) = &self.chunks[chunk];
+        Some(&entries[at].1)
     }
 
     pub(crate) fn get_mut(&mut self, key: &K) -> Option<&mut V> {
-        let (chunk, at) = self.search(key);
-        at.ok().map(|at| &mut Arc::make_mut(&mut self.chunks[chunk].1)[at].1)
+        let (chunk, Ok(at)) = self.search(key) else { return None };
+        let (_, entries) = &mut self.chunks[chunk];
+        Some(&mut Arc::make_mut(entries)[at].1)
     }
 
     pub(crate) fn insert(&mut self, key: K, value: V) {
         let (chunk, at) = match self.search(&key) {
-            (chunk, Ok(at)) => return Arc::make_mut(&mut self.chunks[chunk].1)[at].1 = value,
+            (chunk, Ok(at)) => {
+                let (_, entries) = &mut self.chunks[chunk];
+                Arc::make_mut(entries)[at].1 = value;
+                return;
+            }
             (chunk, Err(at)) => (chunk, at),
         };
         self.len += 1;
+
         // Ascending keys leave full chunks behind.
         if self.chunks.is_empty() || (at == CHUNK && chunk + 1 == self.chunks.len()) {
-            return self.chunks.push((key, Arc::new(vec![(key, value)])));
+            self.chunks.push((key, Arc::new(vec![(key, value)])));
+            return;
         }
+
         let (first, entries) = &mut self.chunks[chunk];
         let entries = Arc::make_mut(entries);
         if entries.len() == entries.capacity() {
+            // By itself, the vector would double its capacity.
             entries.reserve_exact(entries.len().min(GROWTH));
         }
         entries.insert(at, (key, value));
         *first = entries[0].0;
+
         if entries.len() > CHUNK {
             let upper = entries.split_off(CHUNK / 2);
             shrink(entries);
@@ -78,20 +89,21 @@ impl<K: Copy + Ord, V: Clone> SortedMap<K, V> {
     pub(crate) fn remove(&mut self, key: &K) -> Option<V> {
         let (chunk, Ok(at)) = self.search(key) else { return None };
         self.len -= 1;
+
         let (first, entries) = &mut self.chunks[chunk];
         let entries = Arc::make_mut(entries);
         let (_, value) = entries.remove(at);
-        match entries.first() {
-            None => drop(self.chunks.remove(chunk)),
-            Some((key, _)) => {
-                *first = *key;
-                if entries.capacity() > entries.len() * 3 / 2 + GROWTH {
-                    shrink(entries);
-                }
-                self.join_if_small(chunk);
-                self.join_if_small(chunk.saturating_sub(1));
-            }
+        if entries.is_empty() {
+            self.chunks.remove(chunk);
+            return Some(value);
         }
+        *first = entries[0].0;
+
+        if entries.capacity() > entries.len() * 3 / 2 + GROWTH {
+            shrink(entries);
+        }
+        self.join_if_small(chunk);
+        self.join_if_small(chunk.saturating_sub(1));
         Some(value)
     }
 
@@ -110,31 +122,43 @@ impl<K: Copy + Ord, V: Clone> SortedMap<K, V> {
     }
 
     pub(crate) fn last_key(&self) -> Option<&K> {
-        self.chunks.last()?.1.last().map(|(key, _)| key)
+        let (_, entries) = self.chunks.last()?;
+        entries.last().map(|(key, _)| key)
+    }
+
+    /// The chunk, and the position in it, at which the keys from `key` on begin.
+    fn position_before(&self, key: &K) -> (usize, usize) {
+        let (chunk, Ok(at) | Err(at)) = self.search(key);
+        (chunk, at)
+    }
+
+    /// The chunk, and the position in it, at which the keys above `key` begin.
+    fn position_after(&self, key: &K) -> (usize, usize) {
+        match self.search(key) {
+            (chunk, Ok(at)) => (chunk, at + 1),
+            (chunk, Err(at)) => (chunk, at),
+        }
     }
 
     pub(crate) fn range<R: RangeBounds<K>>(
         &self,
         range: R,
     ) -> impl DoubleEndedIterator<Item = &(K, V)> + use<'_, K, V, R> {
-        let position = |key: &K, is_after: bool| match self.search(key) {
-            (chunk, Ok(at)) => (chunk, at + usize::from(is_after)),
-            (chunk, Err(at)) => (chunk, at),
-        };
-        let start = match range.start_bound() {
-            Bound::Included(key) => position(key, false),
-            Bound::Excluded(key) => position(key, true),
+        let (first_chunk, start) = match range.start_bound() {
+            Bound::Included(key) => self.position_before(key),
+            Bound::Excluded(key) => self.position_after(key),
             Bound::Unbounded => (0, 0),
         };
-        let end = match range.end_bound() {
-            Bound::Included(key) => position(key, true),
-            Bound::Excluded(key) => position(key, false),
+        let (last_chunk, end) = match range.end_bound() {
+            Bound::Included(key) => self.position_after(key),
+            Bound::Excluded(key) => self.position_before(key),
             Bound::Unbounded => (self.chunks.len(), 0),
         };
-        (start.0..self.chunks.len().min(end.0 + 1)).flat_map(move |chunk| {
-            let entries = &self.chunks[chunk].1;
-            let from = if chunk == start.0 { start.1 } else { 0 };
-            let to = if chunk == end.0 { end.1 } else { entries.len() };
+
+        (first_chunk..self.chunks.len().min(last_chunk + 1)).flat_map(move |chunk| {
+            let (_, entries) = &self.chunks[chunk];
+            let from = if chunk == first_chunk { start } else { 0 };
+            let to = if chunk == last_chunk { end } else { entries.len() };
             entries.get(from..to).unwrap_or_default()
         })
     }

@@ -115,9 +115,11 @@ impl Details {
 
     /// Changes its progress, and drops that if it is empty then.
     pub fn change_progress(&mut self, change: impl FnOnce(&mut Progress)) {
-        let mut progress = self.progress.take().map(|it| *it).unwrap_or_default();
+        let mut progress = self.progress.take().map(|boxed| *boxed).unwrap_or_default();
         change(&mut progress);
-        self.progress = (progress != Progress::default()).then(|| Box::new(progress));
+        if progress != Progress::default() {
+            self.progress = Some(Box::new(progress));
+        }
     }
 
     /// The workers at which an attempt failed, timed out or was lost.

@@ -50,16 +50,15 @@ impl Search {
     pub fn matcher(&self) -> impl FnMut(&Task) -> bool {
         let wanted = self.text.to_ascii_lowercase();
         let mut buffer = String::new();
+
         move |task| {
-            let contains = |bytes: &[u8]| {
-                buffer.clear();
-                buffer.push_str(&String::from_utf8_lossy(bytes));
-                buffer.make_ascii_lowercase();
-                buffer.contains(&wanted)
-            };
-            self.state.is_none_or(|state| state == task.state())
-                && (wanted.is_empty() || searched_texts(task).any(contains))
-                && self.cause.as_ref().is_none_or(|it| *it == cause_of(main_line(&task.error)))
+            if self.state.is_some_and(|state| state != task.state()) {
+                return false;
+            }
+            if !wanted.is_empty() && !contains_text(task, &wanted, &mut buffer) {
+                return false;
+            }
+            self.cause.as_ref().is_none_or(|cause| *cause == cause_of(main_line(&task.error)))
         }
     }
 }
@@ -83,24 +82,40 @@ pub(crate) fn searched_texts(task: &Task) -> impl Iterator<Item = &[u8]> {
     [task.spec.id.as_bytes(), task.error.as_bytes()].into_iter().chain(inline)
 }
 
+/// Whether a text of `task` contains `wanted`, which is in lower case. `buffer` saves allocations.
+fn contains_text(task: &Task, wanted: &str, buffer: &mut String) -> bool {
+    for bytes in searched_texts(task) {
+        buffer.clear();
+        buffer.push_str(&String::from_utf8_lossy(bytes));
+        buffer.make_ascii_lowercase();
+        if buffer.contains(wanted) {
+            return true;
+        }
+    }
+    false
+}
+
 /// The line of an error that says what went wrong: the last one that is neither a stack frame nor
 /// the closing remark of a runtime.
 fn main_line(error: &str) -> &str {
     const SKIPPED: [&str; 6] = [" ", "\t", "}", "note: ", "Node.js v", "stack backtrace:"];
+
     let mut lines = error.lines().rev().filter(|line| !line.trim().is_empty());
     let last = lines.clone().next().unwrap_or_default();
-    lines.find(|line| !SKIPPED.iter().any(|start| line.starts_with(start))).unwrap_or(last).trim()
+    let main = lines.find(|line| !SKIPPED.iter().any(|start| line.starts_with(start)));
+    main.unwrap_or(last).trim()
 }
 
 /// Replaces the words that tend to differ between tasks by `*`: those with a digit or a slash, and
 /// quoted ones.
 fn cause_of(line: &str) -> String {
-    let varies = |word: &str| {
-        word.starts_with(['\'', '"', '`'])
-            || word.contains(|c: char| c.is_ascii_digit() || c == '/')
-    };
-    let words = line.split_whitespace().map(|word| if varies(word) { "*" } else { word });
-    let mut words = Vec::from_iter(words);
+    let mut words = Vec::new();
+    for word in line.split_whitespace() {
+        let is_quoted = word.starts_with(['\'', '"', '`']);
+        let is_number_or_path = word.contains(|c: char| c.is_ascii_digit() || c == '/');
+        words.push(if is_quoted || is_number_or_path { "*" } else { word });
+    }
+
     words.dedup_by(|a, b| *a == "*" && *b == "*");
     words.join(" ").chars().take(MAX_SEARCH).collect()
 }
@@ -135,6 +150,7 @@ pub fn group_failures<T: Deref<Target = Task>>(
         count: u64,
         first: T,
     }
+
     let mut by_cause = BTreeMap::new();
     for task in failed {
         let cause = cause_of(main_line(&task.error));
@@ -142,13 +158,16 @@ pub fn group_failures<T: Deref<Target = Task>>(
             by_cause.entry(cause).or_insert(Counted { count: 0, first: task }).count += 1;
         }
     }
-    let mut all = Vec::from_iter(by_cause);
-    all.sort_unstable_by_key(|(_, group)| (Reverse(group.count), group.first.number));
-    let largest = all.into_iter().take(MAX_GROUPS).map(|(cause, Counted { count, first })| {
+
+    let mut groups: Vec<_> = by_cause.into_iter().collect();
+    groups.sort_unstable_by_key(|(_, group)| (Reverse(group.count), group.first.number));
+
+    let mut largest = Vec::new();
+    for (cause, Counted { count, first }) in groups.into_iter().take(MAX_GROUPS) {
         let example = main_line(&first.error).into();
-        FailureGroup { cause, count, task: first.spec.id.clone(), example }
-    });
-    largest.collect()
+        largest.push(FailureGroup { cause, count, task: first.spec.id.clone(), example });
+    }
+    largest
 }
 
 /// How many attempts ended in one interval.

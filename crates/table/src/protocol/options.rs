@@ -28,13 +28,15 @@ impl Options {
 
     /// The value of an option; `None` if it is missing or is no `T`.
     pub fn get<T: DeserializeOwned>(&self, tag: Tag) -> Option<T> {
-        postcard::from_bytes(&self.0.iter().find(|(other, _)| *other == tag)?.1).ok()
+        let (_, bytes) = self.0.iter().find(|(other, _)| *other == tag)?;
+        postcard::from_bytes(bytes).ok()
     }
 
     /// Adds an option, or replaces its value.
     pub fn set(&mut self, tag: Tag, value: &impl Serialize) {
         self.0.retain(|(other, _)| *other != tag);
-        self.0.insert(self.0.partition_point(|(other, _)| *other < tag), (tag, encode(value)));
+        let position = self.0.partition_point(|(other, _)| *other < tag);
+        self.0.insert(position, (tag, encode(value)));
     }
 
     /// Whether they are short enough and sorted, and no tag repeats.

@@ -39,11 +39,11 @@ impl Payload {
         match (self, media_type.into()) {
             (Payload::Bytes(bytes) | Payload::TypedBytes(_, bytes), None) => Payload::Bytes(bytes),
             (Payload::File(name) | Payload::TypedFile(_, name), None) => Payload::File(name),
-            (Payload::Bytes(bytes) | Payload::TypedBytes(_, bytes), Some(of)) => {
-                Payload::TypedBytes(of.into(), bytes)
+            (Payload::Bytes(bytes) | Payload::TypedBytes(_, bytes), Some(media_type)) => {
+                Payload::TypedBytes(media_type.into(), bytes)
             }
-            (Payload::File(name) | Payload::TypedFile(_, name), Some(of)) => {
-                Payload::TypedFile(of.into(), name)
+            (Payload::File(name) | Payload::TypedFile(_, name), Some(media_type)) => {
+                Payload::TypedFile(media_type.into(), name)
             }
         }
     }
@@ -53,7 +53,9 @@ impl Payload {
     pub fn media_type(&self) -> Option<&str> {
         match self {
             Payload::Bytes(_) | Payload::File(_) => None,
-            Payload::TypedBytes(of, _) | Payload::TypedFile(of, _) => Some(of),
+            Payload::TypedBytes(media_type, _) | Payload::TypedFile(media_type, _) => {
+                Some(media_type)
+            }
         }
     }
 
@@ -78,8 +80,8 @@ impl Payload {
         match self {
             Payload::Bytes(bytes) => bytes.len(),
             Payload::File(name) => name.len(),
-            Payload::TypedBytes(of, bytes) => 1 + of.len() + bytes.len(),
-            Payload::TypedFile(of, name) => 1 + of.len() + name.len(),
+            Payload::TypedBytes(media_type, bytes) => 1 + media_type.len() + bytes.len(),
+            Payload::TypedFile(media_type, name) => 1 + media_type.len() + name.len(),
         }
     }
 
@@ -100,21 +102,29 @@ impl Payload {
             PayloadRef::Bytes(bytes) => return fingerprint(blake3::hash(bytes).as_bytes()),
             PayloadRef::File(name) => name,
         };
-        let in_name = || {
-            let (_, hex) = name.strip_prefix("tasks/")?.rsplit_once('-')?;
-            data_encoding::HEXLOWER.decode(hex.as_bytes()).ok()?.try_into().ok()
-        };
-        let of_name = || fingerprint(blake3::keyed_hash(&[0; 32], name.as_bytes()).as_bytes());
-        self.stored()
-            .map(|stored| fingerprint(&stored.hash))
-            .or_else(in_name)
-            .unwrap_or_else(of_name)
+
+        if let Some(stored) = self.stored() {
+            return fingerprint(&stored.hash);
+        }
+        if let Some(in_name) = fingerprint_in_name(name) {
+            return in_name;
+        }
+
+        // The hash is keyed, so that a file differs from inline bytes that spell its name.
+        fingerprint(blake3::keyed_hash(&[0; 32], name.as_bytes()).as_bytes())
     }
 }
 
 /// The fingerprint of the bytes with this BLAKE3 hash.
 pub fn fingerprint(hash: &[u8; 32]) -> Fingerprint {
     std::array::from_fn(|at| hash[at])
+}
+
+/// The fingerprint at the end of a file name of version 2.
+fn fingerprint_in_name(name: &str) -> Option<Fingerprint> {
+    let (_, hex) = name.strip_prefix("tasks/")?.rsplit_once('-')?;
+    let bytes = data_encoding::HEXLOWER.decode(hex.as_bytes()).ok()?;
+    bytes.try_into().ok()
 }
 
 impl<T: Into<Vec<u8>>> From<T> for Payload {

@@ -43,29 +43,38 @@ impl Renewals {
 
     /// An upper bound of its encoded length in bytes.
     pub fn weight(&self) -> usize {
-        let of_gap = |gap: &u64| (gap.max(&1).ilog2() / 7 + 1) as usize;
-        let of_group = |group: &LeaseGroup| {
-            let name = group.queue.as_ref().map_or(0, String::len);
-            20 + name + group.gaps.iter().map(of_gap).sum::<usize>()
-        };
-        40 + self.region.len() + self.groups.iter().map(of_group).sum::<usize>()
+        let mut bytes = 40 + self.region.len();
+        for group in &self.groups {
+            bytes += 20 + group.queue.as_ref().map_or(0, String::len);
+            for &gap in &group.gaps {
+                // A varint has seven bits in each byte.
+                bytes += (gap.max(1).ilog2() / 7 + 1) as usize;
+            }
+        }
+        bytes
     }
 }
 
 impl LeaseGroup {
     /// The leases with these fences.
     pub fn new(queue: Option<String>, ttl: Duration, fences: &BTreeSet<u64>) -> Self {
-        let before = std::iter::once(&0).chain(fences);
-        let gaps = fences.iter().zip(before).map(|(fence, before)| fence - before).collect();
+        let mut gaps = Vec::with_capacity(fences.len());
+        let mut previous = 0;
+        for &fence in fences {
+            gaps.push(fence - previous);
+            previous = fence;
+        }
         LeaseGroup { queue, ttl, gaps }
     }
 
     /// The fences of the leases.
     pub fn fences(&self) -> BTreeSet<u64> {
-        let next = |fence: &mut u64, gap: &u64| {
-            *fence = fence.saturating_add(*gap);
-            Some(*fence)
-        };
-        self.gaps.iter().scan(0, next).collect()
+        let mut fences = Vec::with_capacity(self.gaps.len());
+        let mut fence: u64 = 0;
+        for &gap in &self.gaps {
+            fence = fence.saturating_add(gap);
+            fences.push(fence);
+        }
+        fences.into_iter().collect()
     }
 }

@@ -32,7 +32,8 @@ impl<T: PartialEq> Stamped<T> {
             Ordering::Greater => Some(theirs),
             Ordering::Less => Some(self),
             Ordering::Equal if theirs.value.is_none() || theirs.value == self.value => Some(self),
-            Ordering::Equal => prefers_theirs.then_some(theirs),
+            Ordering::Equal if prefers_theirs => Some(theirs),
+            Ordering::Equal => None,
         }
     }
 }

@@ -74,9 +74,12 @@ impl Signature {
         let Signature { dependencies, file, .. } = self;
         let fields =
             (queue, id, body, max_attempts, limit, trace, agent, priority, dependencies, file);
-        match options.is_empty() {
-            true => hash(&TASK, &fields),
-            false => hash(&TASK_WITH_OPTIONS, &(fields, options)),
+
+        // A task without options keeps the leaf that it has in version 3.
+        if options.is_empty() {
+            hash(&TASK, &fields)
+        } else {
+            hash(&TASK_WITH_OPTIONS, &(fields, options))
         }
     }
 
@@ -110,24 +113,28 @@ impl Signature {
 
 /// Completes signatures of [`Signature::for_task`] and [`Signature::for_result`]. Returns the roots
 /// that it has signed.
-pub fn sign_all(all: &mut [&mut Signature], mesh: &MeshId, key: &dyn Signer) -> Vec<Hash> {
-    let sign = |some: &mut [&mut Signature]| {
-        let leaves: Vec<Hash> = some
-            .iter_mut()
-            .map(|pending| *pending.unsigned_leaf.take().unwrap_or_default())
-            .collect();
-        let nodes = merkle::tree(&leaves);
-        let root = nodes[nodes.len() - 1];
-        let bytes = key.sign(&statement(mesh, &root));
-        for (index, signature) in (0..).zip(some) {
-            signature.halves = [0, 32].map(|half| std::array::from_fn(|at| bytes[half + at]));
-            signature.index = index;
-            signature.count = leaves.len() as u8;
-            signature.path = merkle::path_in(&nodes, leaves.len(), index.into());
-        }
-        root
-    };
-    all.chunks_mut(MAX_LEAVES).map(sign).collect()
+pub fn sign_all(pending: &mut [&mut Signature], mesh: &MeshId, key: &dyn Signer) -> Vec<Hash> {
+    pending.chunks_mut(MAX_LEAVES).map(|chunk| sign_tree(chunk, mesh, key)).collect()
+}
+
+/// Signs the root of one Merkle tree over `pending`, and returns that root.
+fn sign_tree(pending: &mut [&mut Signature], mesh: &MeshId, key: &dyn Signer) -> Hash {
+    let mut leaves: Vec<Hash> = Vec::with_capacity(pending.len());
+    for signature in pending.iter_mut() {
+        leaves.push(*signature.unsigned_leaf.take().unwrap_or_default());
+    }
+
+    let nodes = merkle::tree(&leaves);
+    let root = nodes[nodes.len() - 1];
+    let bytes = key.sign(&statement(mesh, &root));
+
+    for (index, signature) in (0..).zip(pending) {
+        signature.halves = [0, 32].map(|half| std::array::from_fn(|at| bytes[half + at]));
+        signature.index = index;
+        signature.count = leaves.len() as u8;
+        signature.path = merkle::path_in(&nodes, leaves.len(), index.into());
+    }
+    root
 }
 
 /// What a result answers: the attempt of `agent` with `fence` at this body. It has only what a
@@ -148,10 +155,14 @@ pub fn leaf_of_reply(queue: &Name, spec: &TaskSpec, reply: &Reply) -> Hash {
 }
 
 /// Ignores the order, because the table keeps ids and batches apart.
-pub fn hash_of_dependencies<'a>(all: impl IntoIterator<Item = &'a String>) -> Option<Hash> {
-    let mut sorted = Vec::from_iter(all);
+pub fn hash_of_dependencies<'a>(ids: impl IntoIterator<Item = &'a String>) -> Option<Hash> {
+    let mut sorted: Vec<&String> = ids.into_iter().collect();
+    if sorted.is_empty() {
+        return None;
+    }
+
     sorted.sort_unstable();
-    (!sorted.is_empty()).then(|| hash(&DEPENDENCIES, &sorted))
+    Some(hash(&DEPENDENCIES, &sorted))
 }
 
 fn hash(domain: &Hash, fields: &impl Serialize) -> Hash {

@@ -77,16 +77,19 @@ enum EncodedEnd<'a> {
 impl Serialize for TaskSpec {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         let trace = self.trace.as_deref().copied();
+        let end = if self.options.is_empty() {
+            trace.map_or(EncodedEnd::Empty, EncodedEnd::Trace)
+        } else {
+            EncodedEnd::Options(trace, Cow::Borrowed(&self.options))
+        };
+
         let encoded = EncodedSpec {
             id: Cow::Borrowed(&self.id),
             body: Cow::Borrowed(&self.body),
             after: Cow::Borrowed(&self.after),
             max_attempts: self.max_attempts,
             limit: self.limit,
-            end: match self.options.is_empty() {
-                true => trace.map_or(EncodedEnd::Empty, EncodedEnd::Trace),
-                false => EncodedEnd::Options(trace, Cow::Borrowed(&self.options)),
-            },
+            end,
         };
         encoded.serialize(to)
     }
@@ -100,6 +103,7 @@ impl<'de> Deserialize<'de> for TaskSpec {
             EncodedEnd::Trace(trace) => (Some(trace), Options::default()),
             EncodedEnd::Options(trace, options) => (trace, options.into_owned()),
         };
+
         Ok(TaskSpec {
             id: encoded.id.into_owned(),
             body: encoded.body.into_owned(),

@@ -21,17 +21,25 @@ impl StoredName {
 
     /// Returns `None` if `name` does not have this form, or if no blob can have its hash and size.
     pub fn parse(name: &str) -> Option<Self> {
-        let bytes = |hex: &str| -> Option<[u8; 32]> {
-            HEXLOWER.decode(hex.as_bytes()).ok()?.try_into().ok()
-        };
         let (_queue, rest) = name.strip_prefix("tasks/")?.split_once('/')?;
         let (_purpose, rest) = rest.split_once('-')?;
         let (hash, rest) = rest.split_once('-')?;
         let (size, node) = rest.split_once('-')?;
-        let name =
-            StoredName { hash: bytes(hash)?, size: size.parse().ok()?, node: NodeId(bytes(node)?) };
+        let name = StoredName {
+            hash: decode_hex(hash)?,
+            size: size.parse().ok()?,
+            node: NodeId(decode_hex(node)?),
+        };
+
         // An empty blob has no range that would prove its hash.
         let is_provable = name.size > 0 || blake3::hash(b"") == name.hash;
-        (is_provable && name.size <= Self::MAX_SIZE).then_some(name)
+        if !is_provable || name.size > Self::MAX_SIZE {
+            return None;
+        }
+        Some(name)
     }
+}
+
+fn decode_hex(hex: &str) -> Option<[u8; 32]> {
+    HEXLOWER.decode(hex.as_bytes()).ok()?.try_into().ok()
 }

@@ -97,6 +97,11 @@ pub struct Task {
     pub details: Details,
 }
 
+/// How many bytes of `text` a preview keeps, so that it ends with a whole character.
+fn preview_len(text: &str) -> usize {
+    (0..=PREVIEW).rfind(|end| text.is_char_boundary(*end)).unwrap_or(0)
+}
+
 impl Task {
     /// How far it has come.
     #[inline]
@@ -112,7 +117,7 @@ impl Task {
 
     /// The end of the delay with which it was added, if it has had no attempt.
     pub(crate) fn delay_end(&self) -> Option<Duration> {
-        (self.fence == 0).then_some(self.deadline)
+        if self.fence == 0 { Some(self.deadline) } else { None }
     }
 
     /// Moves its times to another clock.
@@ -137,7 +142,7 @@ impl Task {
     pub(crate) fn change_marks(&mut self, change: impl FnOnce(&mut Marks)) {
         let mut marks = self.marks();
         change(&mut marks);
-        self.details.marks = (marks != Marks::default()).then(|| Box::new(marks));
+        self.details.marks = if marks == Marks::default() { None } else { Some(Box::new(marks)) };
     }
 
     /// Whether it counts against the capacity for finished tasks. One that was only hidden keeps
@@ -167,23 +172,26 @@ impl Task {
         let details = author + blocked_by.as_ref().map_or(0, String::len) + self.details.weight();
         let signatures: usize = self.details.signatures().map(Signature::weight).sum();
         let marks = self.details.marks.as_deref().map_or(0, size_of_val);
-        let texts = agent + self.error.len() + details + signatures + marks;
-        FIXED_BYTES + self.spec.weight() + self.result.as_ref().map_or(0, Payload::weight) + texts
+        let result = self.result.as_ref().map_or(0, Payload::weight);
+
+        let metadata = agent + details + signatures + marks;
+        FIXED_BYTES + self.spec.weight() + result + self.error.len() + metadata
     }
 
     /// Cuts its texts for a sample.
     pub fn shorten(&mut self) {
-        let end_of =
-            |text: &str| (0..=PREVIEW).rfind(|end| text.is_char_boundary(*end)).unwrap_or(0);
         for payload in self.result.iter_mut().chain([&mut self.spec.body]) {
             if let Payload::Bytes(bytes) | Payload::TypedBytes(_, bytes) = payload {
-                let end = str::from_utf8(bytes).map_or(PREVIEW, end_of);
+                let end = str::from_utf8(bytes).map_or(PREVIEW, preview_len);
                 bytes.truncate(end);
             }
         }
-        self.error.truncate(end_of(&self.error));
+
+        self.error.truncate(preview_len(&self.error));
         self.details.change_progress(|progress| {
-            progress.question.iter_mut().for_each(|text| text.truncate(end_of(text)));
+            if let Some(question) = &mut progress.question {
+                question.truncate(preview_len(question));
+            }
         });
     }
 
@@ -198,7 +206,7 @@ impl Task {
     pub fn stored(&self) -> impl Iterator<Item = StoredName> {
         let logs = self.details.history.iter().filter_map(|attempt| attempt.logs.as_deref());
         let logs = logs.flatten().map(|tail| &tail.bytes);
-        let checkpoint = self.details.checkpoint().map(|it| &it.state);
+        let checkpoint = self.details.checkpoint().map(|checkpoint| &checkpoint.state);
         logs.chain([&self.spec.body])
             .chain(&self.result)
             .chain(checkpoint)
@@ -234,16 +242,17 @@ enum EncodedDetails<'a> {
 
 impl Serialize for Task {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        let details = match (&self.details.progress, &self.details.blocked_by) {
-            (Some(progress), _) => {
-                EncodedDetails::WithProgress(Cow::Borrowed(&self.details), Cow::Borrowed(progress))
-            }
-            _ if self.details.needs_version_3() => {
-                EncodedDetails::All(Cow::Borrowed(&self.details))
-            }
-            (_, Some(id)) => EncodedDetails::BlockedBy(Cow::Borrowed(id)),
-            _ => EncodedDetails::Empty,
+        // A task gets the oldest encoding that holds it, so that older releases can read it.
+        let details = if let Some(progress) = &self.details.progress {
+            EncodedDetails::WithProgress(Cow::Borrowed(&self.details), Cow::Borrowed(progress))
+        } else if self.details.needs_version_3() {
+            EncodedDetails::All(Cow::Borrowed(&self.details))
+        } else if let Some(id) = &self.details.blocked_by {
+            EncodedDetails::BlockedBy(Cow::Borrowed(id))
+        } else {
+            EncodedDetails::Empty
         };
+
         let encoded = EncodedTask {
             number: self.number,
             spec: Cow::Borrowed(&self.spec),
@@ -274,6 +283,7 @@ impl<'de> Deserialize<'de> for Task {
                 Details { progress: Some(Box::new(progress.into_owned())), ..details.into_owned() }
             }
         };
+
         Ok(Task {
             number: encoded.number,
             spec: encoded.spec.into_owned(),

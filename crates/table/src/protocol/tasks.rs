@@ -238,7 +238,7 @@ impl TaskOp {
     /// Whether it may put tasks into its queue.
     pub fn adds_tasks(&self) -> bool {
         match self {
-            TaskOp::MergeCopy(merge) => merge.items.iter().any(|it| it.task().is_some()),
+            TaskOp::MergeCopy(merge) => merge.items.iter().any(|item| item.task().is_some()),
             _ => matches!(self, TaskOp::Add(_) | TaskOp::Submit(_) | TaskOp::Merge(_)),
         }
     }
@@ -339,13 +339,15 @@ impl TaskRequest {
                     | TaskAction::GiveUp(_, text)
                     | TaskAction::NeedsInput(_, text),
             } => id.len() + text.len(),
-            TaskOp::Act { id, action: TaskAction::RetryLater(_, it) } => id.len() + it.reason.len(),
+            TaskOp::Act { id, action: TaskAction::RetryLater(_, retry) } => {
+                id.len() + retry.reason.len()
+            }
             TaskOp::Checkpoint { id, checkpoint } => id.len() + checkpoint.weight(),
             TaskOp::Reply { id, reply } => id.len() + reply.weight(),
             TaskOp::Act { id, .. } | TaskOp::Confirm { id, .. } => id.len(),
             TaskOp::Submit(tasks) => tasks.iter().map(Submission::weight).sum(),
-            TaskOp::Finish { id, result, signature: by, .. } => {
-                id.len() + result.weight() + by.weight()
+            TaskOp::Finish { id, result, signature, .. } => {
+                id.len() + result.weight() + signature.weight()
             }
             TaskOp::TakeAs(take) | TaskOp::Prefetch(take) => take.weight(),
             TaskOp::FinishAndTake(both) => {
@@ -360,6 +362,7 @@ impl TaskRequest {
             }
             _ => 0,
         };
+
         FIXED_BYTES + name.region.len() + name.text.len() + holder.agent.len() + own
     }
 }

@@ -100,7 +100,8 @@ impl fmt::Display for Rate {
         let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s")];
         let ms = self.period.as_millis();
         let (size, unit) =
-            units.into_iter().find(|it| ms.is_multiple_of(it.0)).unwrap_or((1, "ms"));
+            units.into_iter().find(|(size, _)| ms.is_multiple_of(*size)).unwrap_or((1, "ms"));
+
         match ms / size {
             1 => write!(f, "{}/{unit}", self.tokens),
             count => write!(f, "{}/{count}{unit}", self.tokens),

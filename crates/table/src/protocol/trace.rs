@@ -52,19 +52,21 @@ impl FromStr for TraceContext {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let mut parts = text.trim().split('-');
-        let mut next = |len: usize| {
-            let part = parts.next().filter(|part| part.len() == 2 * len);
-            part.and_then(|part| HEXLOWER.decode(part.as_bytes()).ok()).ok_or(NotATraceparent)
-        };
-        let version = next(1)?[0];
-        let trace = next(16)?;
-        let span = next(8)?;
-        let flags = next(1)?[0];
+        let version = decode_field(parts.next(), 1)?[0];
+        let trace = decode_field(parts.next(), 16)?;
+        let span = decode_field(parts.next(), 8)?;
+        let flags = decode_field(parts.next(), 1)?[0];
+
         // Only a later version may have further fields.
-        let fits = version != 0xff && (version > 0 || parts.next().is_none());
-        let has_ids = [&trace, &span].iter().all(|id| id.iter().any(|byte| *byte != 0));
-        let ids = [trace, span].concat().try_into().ok().filter(|_| fits && has_ids);
-        Ok(TraceContext { ids: ids.ok_or(NotATraceparent)?, is_sampled: flags & 1 == 1 })
+        if version == 0xff || (version == 0 && parts.next().is_some()) {
+            return Err(NotATraceparent);
+        }
+        if trace == [0_u8; 16] || span == [0_u8; 8] {
+            return Err(NotATraceparent);
+        }
+
+        let ids = [trace, span].concat().try_into().map_err(|_| NotATraceparent)?;
+        Ok(TraceContext { ids, is_sampled: flags & 1 == 1 })
     }
 }
 
@@ -73,6 +75,15 @@ impl fmt::Display for TraceContext {
         let [trace, span] = [&self.ids[..16], &self.ids[16..]].map(|id| HEXLOWER.encode(id));
         write!(f, "00-{trace}-{span}-{:02x}", u8::from(self.is_sampled))
     }
+}
+
+/// Decodes a field of a `traceparent` that has `len` bytes, in lower-case hexadecimal.
+fn decode_field(field: Option<&str>, len: usize) -> Result<Vec<u8>, NotATraceparent> {
+    let hex = field.ok_or(NotATraceparent)?;
+    if hex.len() != 2 * len {
+        return Err(NotATraceparent);
+    }
+    HEXLOWER.decode(hex.as_bytes()).map_err(|_| NotATraceparent)
 }
 
 #[cfg(test)]
