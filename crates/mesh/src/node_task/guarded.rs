@@ -31,6 +31,24 @@ pub(crate) enum Write {
     Send { draft: Draft, reply: Reply },
 }
 
+impl Write {
+    /// Returns the key for the write's receipt, and its reply channel.
+    fn into_key_and_reply(self) -> Option<(Key, Reply)> {
+        match self {
+            Write::Edit { edit, reply, .. } => Some((edit.key().clone(), reply)),
+            Write::Publish { topic, reply, .. } => Some((topic, reply)),
+            Write::Send { draft, reply } => Some((Key::new(draft.to.to_string()).ok()?, reply)),
+        }
+    }
+
+    fn refuse(self, why: WriteError) {
+        if let Some((_, reply)) = self.into_key_and_reply() {
+            // The caller may have stopped waiting.
+            let _ = reply.send(Err(why));
+        }
+    }
+}
+
 /// A precondition, which gets the node and the mesh time. If it returns false, it has told the
 /// caller why.
 pub(crate) type Check = Box<dyn FnOnce(&Node, WallMs) -> bool + Send>;
@@ -48,25 +66,22 @@ pub(crate) struct Guarded {
 }
 
 impl Guarded {
+    /// Whether the state shows all writes that the check has to see.
     fn is_due(&self, mark: Mark, node: &Node) -> bool {
-        (self.check.is_none() || node.shows(mark))
-            && self.settled.as_ref().is_none_or(|(scope, key)| node.has_settled(*scope, key))
+        if self.check.is_some() && !node.shows(mark) {
+            return false;
+        }
+
+        match &self.settled {
+            Some((scope, key)) => node.has_settled(*scope, key),
+            None => true,
+        }
     }
 
     fn refuse(self, why: &WriteError) {
-        for (_, reply) in self.writes.into_iter().filter_map(|(_, write)| parts_of(write)) {
-            // The caller may have stopped waiting.
-            let _ = reply.send(Err(why.clone()));
+        for (_, write) in self.writes {
+            write.refuse(why.clone());
         }
-    }
-}
-
-/// Returns the key for the write's receipt, and its reply channel.
-fn parts_of(write: Write) -> Option<(Key, Reply)> {
-    match write {
-        Write::Edit { edit, reply, .. } => Some((edit.key().clone(), reply)),
-        Write::Publish { topic, reply, .. } => Some((topic, reply)),
-        Write::Send { draft, reply } => Some((Key::new(draft.to.to_string()).ok()?, reply)),
     }
 }
 
@@ -80,34 +95,36 @@ impl NodeTask {
     ) {
         match write {
             Write::Edit { edit, scope, agent, is_limited, reply } => {
-                if let Some(id) = self.effects.expect_stored(reply, key, false) {
-                    self.effects.write_traces.extend(trace.map(|parent| (id, parent)));
-                    let write = if is_limited { Node::edit_within_share } else { Node::edit };
-                    write(
-                        &mut self.node,
-                        self.clock.now(),
-                        id,
-                        scope,
-                        &agent,
-                        edit,
-                        &mut self.effects,
-                    );
-                    self.follow_up();
+                let Some(id) = self.effects.expect_stored(reply, key, false) else { return };
+                if let Some(parent) = trace {
+                    self.effects.write_traces.insert(id, parent);
                 }
+
+                let now = self.clock.now();
+                if is_limited {
+                    self.node.edit_within_share(now, id, scope, &agent, edit, &mut self.effects);
+                } else {
+                    self.node.edit(now, id, scope, &agent, edit, &mut self.effects);
+                }
+                self.follow_up();
             }
             Write::Publish { topic, payload, scope, agent, reply } => {
                 let id = self.effects.expect_reply(reply, key);
-                self.effects.write_traces.extend(trace.map(|parent| (id, parent)));
+                if let Some(parent) = trace {
+                    self.effects.write_traces.insert(id, parent);
+                }
+
                 self.input(Input::Publish(id, scope, &agent, &topic, &payload));
             }
             Write::Send { draft, reply } => {
+                // A leaving node refuses messages, except those that hand over its mail.
                 let is_forwarded = draft.from_agent == TO_FORWARD;
-                if let Some(id) = self.effects.expect_stored(reply, key, is_forwarded) {
-                    if let Some(context) = trace {
-                        self.effects.mail_traces.expect(id, context, draft.to, &self.node);
-                    }
-                    self.input(Input::Send(id, &draft));
+                let Some(id) = self.effects.expect_stored(reply, key, is_forwarded) else { return };
+                if let Some(context) = trace {
+                    self.effects.mail_traces.expect(id, context, draft.to, &self.node);
                 }
+
+                self.input(Input::Send(id, &draft));
             }
         }
     }
@@ -115,14 +132,17 @@ impl NodeTask {
     /// Makes guarded writes now, or queues them until the state is new enough for their check.
     pub(super) fn guard(&mut self, guarded: Guarded) {
         let mark = self.node.mark();
-        let waiting = self.effects.unchecked.len();
         if guarded.is_due(mark, &self.node) {
             self.write_guarded(guarded);
-        } else if waiting >= MAX_COMMANDS {
-            guarded.refuse(&WriteError::Busy { waiting });
-        } else {
-            self.effects.unchecked.push((mark, guarded));
+            return;
         }
+
+        let waiting = self.effects.unchecked.len();
+        if waiting >= MAX_COMMANDS {
+            guarded.refuse(&WriteError::Busy { waiting });
+            return;
+        }
+        self.effects.unchecked.push((mark, guarded));
     }
 
     /// Makes the queued writes for whose checks the state is now new enough.
@@ -136,35 +156,61 @@ impl NodeTask {
         }
     }
 
+    /// Runs the check and makes the new writes. A retry gets the result of its first attempt.
     fn write_guarded(&mut self, mut guarded: Guarded) {
-        let dedup = &self.effects.dedup;
-        let knows = |(key, _): &(Option<_>, _)| key.map_or(Known::No, |key| dedup.knows(&key));
-        let known: Vec<Known> = guarded.writes.iter().map(knows).collect();
-        if known.contains(&Known::Reused) {
-            return guarded.refuse(&WriteError::KeyReused);
+        let mut known = Vec::with_capacity(guarded.writes.len());
+        for (idempotency, _) in &guarded.writes {
+            known.push(match idempotency {
+                Some(key) => self.effects.dedup.knows(key),
+                None => Known::No,
+            });
         }
-        let new = known.iter().filter(|known| **known == Known::No).count();
-        if let Some(check) = guarded.check.take().filter(|_| new > 0)
-            && !check(&self.node, self.node.mesh_time(self.clock.now()))
-        {
+        if known.contains(&Known::Reused) {
+            guarded.refuse(&WriteError::KeyReused);
             return;
         }
-        // The node itself refuses a single write if it is busy.
-        let load = (new > 1).then(|| self.node.waiting_writes());
-        let busy = load.filter(|(waiting, limit)| waiting + new > *limit);
+
+        // A retry is not checked, because its first attempt may have made the condition false.
+        let new_writes = known.iter().filter(|known| **known == Known::No).count();
+        if let Some(check) = guarded.check.take()
+            && new_writes > 0
+        {
+            let now = self.node.mesh_time(self.clock.now());
+            if !check(&self.node, now) {
+                // The check has told the caller why.
+                return;
+            }
+        }
+
+        let refusal = self.refusal_of_batch(new_writes);
         self.effects.withheld.belongs_to(&self.node);
+
         for ((idempotency, write), known) in guarded.writes.into_iter().zip(known) {
-            if let (Some(idempotency), Known::Yes) = (idempotency, known) {
-                let Some((key, reply)) = parts_of(write) else { continue };
+            if known == Known::Yes
+                && let Some(idempotency) = idempotency
+            {
+                let Some((key, reply)) = write.into_key_and_reply() else { continue };
                 let disk = self.effects.health();
                 self.effects.dedup.repeat(&idempotency, key, reply, disk);
-            } else if let Some((waiting, _)) = busy {
-                let Some((_, reply)) = parts_of(write) else { continue };
-                // The caller may have stopped waiting.
-                let _ = reply.send(Err(WriteError::Busy { waiting }));
+            } else if let Some(why) = &refusal {
+                write.refuse(why.clone());
             } else {
                 self.write(write, idempotency, guarded.trace);
             }
         }
+    }
+
+    /// The error for all new writes of a batch, if the node's queue cannot take every one of them.
+    fn refusal_of_batch(&self, new_writes: usize) -> Option<WriteError> {
+        // The node itself refuses a single write if it is busy.
+        if new_writes <= 1 {
+            return None;
+        }
+
+        let (waiting, limit) = self.node.waiting_writes();
+        if waiting + new_writes > limit {
+            return Some(WriteError::Busy { waiting });
+        }
+        None
     }
 }

@@ -14,45 +14,62 @@ impl NodeTask {
     /// Checks and verifies a message, and gives it to the node.
     pub(super) fn message(&mut self, via: PeerIx, lane: Lane, bytes: &Bytes) {
         if Tag::of(bytes).is_some() {
-            return self.signed(via, lane, bytes);
+            self.signed(via, lane, bytes);
+            return;
         }
-        match Message::decode(bytes) {
-            Ok(message) => {
-                self.effects.observe(|observer| observer.received(lane, &message));
-                if let (Message::Digest(digest), Some(link)) =
-                    (&message, self.effects.links.get(via))
-                {
-                    self.trust.doubts.lock().hear_clock(link.node(), digest.wall, self.trust.now());
-                }
-                self.input(Input::Control(via, &message));
+
+        let message = match Message::decode(bytes) {
+            Ok(message) => message,
+            Err(why) => {
+                self.input(Input::Refused(via, why));
+                return;
             }
-            Err(why) => self.input(Input::Refused(via, why)),
+        };
+        self.effects.observe(|observer| observer.received(lane, &message));
+
+        // A digest has the time of its sender, from which the health report learns of wrong clocks.
+        if let Message::Digest(digest) = &message
+            && let Some(link) = self.effects.links.get(via)
+        {
+            self.trust.doubts.lock().hear_clock(link.node(), digest.wall, self.trust.now());
         }
+
+        self.input(Input::Control(via, &message));
     }
 
     /// Handles a signed message. Duplicates and malformed ones never reach the signature check.
     fn signed(&mut self, via: PeerIx, lane: Lane, bytes: &Bytes) {
         self.effects.observe(|observer| observer.frame_arrived(lane));
+
         let now = self.clock.now();
         let job = match self.node.check(now, via, bytes) {
             Checked::Duplicate(message) => {
-                return self.input(Input::Duplicate(via, lane, &message));
+                self.input(Input::Duplicate(via, lane, &message));
+                return;
             }
-            Checked::Refused(why) => return self.input(Input::Refused(via, why)),
+            Checked::Refused(why) => {
+                self.input(Input::Refused(via, why));
+                return;
+            }
             Checked::Verify(job) => job,
         };
+
         let is_traced = job.message().is_traced();
         self.effects.begin(Operation::Verify);
         let verified = frame::verify(*job);
         self.effects.end(Operation::Verify);
-        match &verified {
-            Ok(message) => {
-                self.input(Input::Verified(via, lane, message));
-                self.effects.arrivals.note(&self.node, now, via, message);
-                let handled = Handled { node: &self.node, now, via, lane, message, is_traced };
-                self.effects.observe(|observer| observer.frame_handled(&handled));
+        let message = match &verified {
+            Ok(message) => message,
+            Err(why) => {
+                self.input(Input::Refused(via, *why));
+                return;
             }
-            Err(why) => self.input(Input::Refused(via, *why)),
-        }
+        };
+
+        self.input(Input::Verified(via, lane, message));
+        self.effects.arrivals.note(&self.node, now, via, message);
+
+        let handled = Handled { node: &self.node, now, via, lane, message, is_traced };
+        self.effects.observe(|observer| observer.frame_handled(&handled));
     }
 }
