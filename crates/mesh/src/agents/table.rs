@@ -167,8 +167,10 @@ impl Table {
 
     fn attached(&mut self, name: &str) -> Result<&mut Entry, AgentError> {
         let is_attached = self.gone.iter().all(|gone| **gone != *name);
-        let entry = self.agents.get_mut(name).filter(|_| is_attached).map(Box::as_mut);
-        entry.ok_or_else(|| AgentError::NotAttached(name.into()))
+        match self.agents.get_mut(name) {
+            Some(entry) if is_attached => Ok(Box::as_mut(entry)),
+            _ => Err(AgentError::NotAttached(name.into())),
+        }
     }
 
     pub(crate) fn detach(&mut self, name: &Arc<str>) {

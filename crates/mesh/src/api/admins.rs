@@ -56,7 +56,11 @@ impl Mesh {
     ) -> Result<Denial, AdmissionError> {
         let own = self.handle().read(|view| (view.trust(), view.node.is_admin(&view.node.id())));
         let (trust, is_admin) = own.await.ok_or(AdmissionError::Stopped)?;
-        let pass = trust.admin_pass().filter(|_| is_admin).ok_or(AdmissionError::NotAnAdmin)?;
+        if !is_admin {
+            return Err(AdmissionError::NotAnAdmin);
+        }
+
+        let pass = trust.admin_pass().ok_or(AdmissionError::NotAnAdmin)?;
         if for_ever && pass.inviters().any(|inviter| inviter == node) {
             return Err(AdmissionError::OwnInviter);
         }

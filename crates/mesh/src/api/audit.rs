@@ -157,7 +157,8 @@ impl Mesh {
                 .task_query(&name, typed::changes_by(query.clone()))
                 .await?;
             all.is_truncated |= has_gap;
-            query.before = page.last().filter(|_| page.len() >= CHANGES_PER_PAGE).cloned();
+            let is_full = page.len() >= CHANGES_PER_PAGE;
+            query.before = if is_full { page.last().cloned() } else { None };
             all.changes.extend(page.into_iter().map(|change| NodeChange::of_work(scope, change)));
             if query.before.is_none() {
                 break;

@@ -72,9 +72,11 @@ impl Mesh {
         drop(pause);
         // Other nodes remove a file soon after it is replaced, so theirs are fetched first.
         needed.sort_by_key(|(_, pin)| pin.is_some());
-        let Some(store) = blobs.store.as_ref().filter(|_| !needed.is_empty()) else {
-            return Ok((database, Head::default()));
+        let store = match blobs.store.as_ref() {
+            Some(store) if !needed.is_empty() => store,
+            _ => return Ok((database, Head::default())),
         };
+
         let (new, mut file, mut head) = blocking(move || {
             let (new, mut file) = NewFile::create(&to)?;
             Head::default().write(&mut file)?;

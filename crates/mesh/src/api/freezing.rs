@@ -197,10 +197,8 @@ fn sign(
     let (key, pass) = match operator.or(trust.operator.as_deref()) {
         Some(key) if key.node_id() == admission_key => (key, None),
         Some(_) => return Err(FreezeError::NotAllowed),
-        None => {
-            let pass = trust.admin_pass().filter(|_| view.node.is_admin(&own));
-            (&*trust.keypair, Some(pass.ok_or(FreezeError::NotAllowed)?))
-        }
+        None if !view.node.is_admin(&own) => return Err(FreezeError::NotAllowed),
+        None => (&*trust.keypair, Some(trust.admin_pass().ok_or(FreezeError::NotAllowed)?)),
     };
     if store.denial_of(&node).is_some_and(|it| it.is_exclusion()) {
         return Err(FreezeError::Denied(node));

@@ -268,7 +268,9 @@ impl Mesh {
         fields: &Map<String, Value>,
     ) -> Result<Result<MergeOutcome, &'static str>, MergeError> {
         let text = |name: &str| fields.get(name).and_then(Value::as_str);
-        if let Some(name) = text("name").filter(|_| text("kind") == Some("claim")) {
+        if text("kind") == Some("claim")
+            && let Some(name) = text("name")
+        {
             return Ok(match self.claim(name, Duration::from_secs(60)).await {
                 Ok(claim) => Ok(claim.done().await.map(|()| MergeOutcome::Merged)?),
                 Err(ClaimError::Taken(by)) if by.state == crate::protocol::ClaimState::Done => {

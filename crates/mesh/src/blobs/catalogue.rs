@@ -84,7 +84,8 @@ pub(super) fn restorable(view: &NodeView<'_>) -> BTreeMap<Content, WallMs> {
     let mut note = |record: Record<'_>, changed: WallMs| {
         if let Ok(payload) = Payload::decode(record.head.kind, record.payload)
             && let (Some(_), Body::Lww(value)) = (file_name(payload.key), payload.body)
-            && let Some((content, _)) = Content::decode(value).filter(|_| !record.expired(now))
+            && let Some((content, _)) = Content::decode(value)
+            && !record.expired(now)
         {
             let at = all.entry(content).or_insert(WallMs(0));
             *at = changed.max(*at);
@@ -177,8 +178,12 @@ impl Blobs {
             (id, view.node.is_ephemeral(&id))
         });
         let (own, is_ephemeral) = own.await.ok_or(WriteError::Stopped)?;
+        if is_ephemeral {
+            return Ok(());
+        }
+
         let mut receipts = Vec::new();
-        for (content, is_held) in all.into_iter().filter(|_| !is_ephemeral) {
+        for (content, is_held) in all {
             let key = Key::new([CATALOGUE, HOLDERS, &content.encode(), &own.0].concat())?;
             let op = match is_held {
                 true => Op::Set { key, value: Bytes::new(), ttl: None },

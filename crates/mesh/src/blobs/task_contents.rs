@@ -149,8 +149,9 @@ impl Blobs {
         let is_lasting = !self.handle.is_ephemeral().await.ok_or(Stopped)?;
         let wanted = COPIES - usize::from(is_lasting);
         let holders = self.copy_to_all(content, in_sync).await?;
-        let Some(holder) = holders.first().filter(|_| holders.len() >= wanted) else {
-            return self.copy_task_content(content, wanted).await;
+        let holder = match holders.first() {
+            Some(holder) if holders.len() >= wanted => holder,
+            _ => return self.copy_task_content(content, wanted).await,
         };
         if let Some(tracked) = self.state.lock().tasks.contents.get_mut(&content) {
             tracked.other = Some((*holder, Instant::now()));

@@ -145,7 +145,10 @@ impl Key {
     pub(super) fn time(&self, text: &str) -> Option<u64> {
         let ns = crate::parse_duration(text).ok()?.as_nanos();
         let unit = unit_of(&self.path)?.as_nanos();
-        u64::try_from(ns / unit).ok().filter(|_| ns % unit == 0)
+        if !ns.is_multiple_of(unit) {
+            return None;
+        }
+        u64::try_from(ns / unit).ok()
     }
 
     /// A description of the allowed values.

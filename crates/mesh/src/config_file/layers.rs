@@ -67,8 +67,12 @@ impl Files {
 
     /// Notes in `config` which file has set each key.
     pub(super) fn record_origin_files(&self, config: &mut NodeConfig) {
-        let origins = config.origins.iter().filter(|_| !self.layers.is_empty());
-        let files = origins.filter_map(|(path, origin)| {
+        if self.layers.is_empty() {
+            config.files.clear();
+            return;
+        }
+
+        let files = config.origins.iter().filter_map(|(path, origin)| {
             let Origin::File(place) = origin else { return None };
             let entry = (path.clone(), *place);
             let layer = self.layers.iter().find(|layer| layer.places.contains(&entry));
@@ -141,9 +145,9 @@ impl Layer {
                 let value = self.values.pointer(&format!("/{}", path.replace('.', "/")));
                 let value = value.cloned().unwrap_or_default();
                 let is_allowed = value.is_null() || key.is_none_or(|key| key.allows(&value));
-                match config.with(path, value).filter(|_| is_allowed) {
-                    Some(config) => reader.config = config,
-                    None => reader.problems.push(wrong_value(path, "", origin.clone())),
+                match config.with(path, value) {
+                    Some(config) if is_allowed => reader.config = config,
+                    _ => reader.problems.push(wrong_value(path, "", origin.clone())),
                 }
                 let items = format!("{path}[");
                 reader.config.origins.retain(|path, _| !path.starts_with(&items));

@@ -34,9 +34,9 @@ fn is_collector(url: &str) -> bool {
     let rest = secure.or_else(|| url.strip_prefix("http://"));
     let address =
         rest.map_or(url.trim_end_matches('/'), |rest| rest.split('/').next().unwrap_or(rest));
-    let (host, has_port) = match address.rsplit_once(':').filter(|_| !address.ends_with(']')) {
-        Some((host, port)) => (host, port.parse::<u16>().is_ok()),
-        None => (address, secure.is_some()),
+    let (host, has_port) = match address.rsplit_once(':') {
+        Some((host, port)) if !address.ends_with(']') => (host, port.parse::<u16>().is_ok()),
+        _ => (address, secure.is_some()),
     };
     has_port && !host.is_empty() && !host.contains('/') && !url.contains(['@', ' ', '?'])
 }

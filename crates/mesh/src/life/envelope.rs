@@ -51,9 +51,11 @@ pub(super) fn pack(
             len <= MAX_BYTES
         };
         let (part, rest) = mails.split_at(mails.iter().take(MAX_MESSAGES).take_while(fits).count());
-        let Some(sealed) = seal(own, mesh, to, part).filter(|_| !part.is_empty()) else {
+        let Some(sealed) = seal(own, mesh, to, part) else { return envelopes };
+        if part.is_empty() {
             return envelopes;
-        };
+        }
+
         envelopes.push((part.iter().map(|mail| mail.id).collect(), sealed));
         mails = rest;
     }

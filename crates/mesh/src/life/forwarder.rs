@@ -90,8 +90,10 @@ fn first(node: &Node, agent: &str) -> Option<Envelope> {
     let payload = &received.mail.payload;
     // The notice that an envelope could not be delivered comes from the node itself, and names
     // nobody.
-    let named = payload.first_chunk().filter(|_| received.sender != node.id());
-    let named = named.map_or(node.id(), |bytes| NodeId(*bytes));
+    let named = match payload.first_chunk() {
+        Some(bytes) if received.sender != node.id() => NodeId(*bytes),
+        _ => node.id(),
+    };
     let sealed = payload.slice(payload.len().min(32)..);
     Some(Envelope { id, via: received.sender, named, sealed })
 }

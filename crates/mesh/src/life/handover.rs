@@ -179,8 +179,10 @@ async fn hand_records(handle: &NodeHandle, handover: &mut Handover) -> Result<()
             own.confirm_all();
         }
         let mut answers = JoinSet::new();
-        for peer in asked.into_iter().filter(|_| !own.is_confirmed()) {
-            answers.spawn(holdings_of(handle.clone(), peer));
+        if !own.is_confirmed() {
+            for peer in asked {
+                answers.spawn(holdings_of(handle.clone(), peer));
+            }
         }
         while !own.is_confirmed()
             && let Some(answer) = answers.join_next().await
@@ -265,7 +267,10 @@ async fn forward_mail(handle: &NodeHandle) -> Option<BTreeSet<MailId>> {
         })
         .await?;
     let stays = async |peer| holdings_of(handle.clone(), peer).await;
-    for forwarder in forwarders.into_iter().filter(|_| !waiting.is_empty()).take(MAX_ASKED) {
+    for forwarder in forwarders.into_iter().take(MAX_ASKED) {
+        if waiting.is_empty() {
+            break;
+        }
         if stays(forwarder).await.is_none() {
             continue;
         }
@@ -366,7 +371,7 @@ impl Round {
         let by = round % lasting_peers.len().max(1);
         lasting_peers.rotate_left(by);
         // A frame may have been lost, and the next round of gossip can be seconds away.
-        let compare_with = lasting_peers.first().copied().filter(|_| round % 5 == 1);
+        let compare_with = if round % 5 == 1 { lasting_peers.first().copied() } else { None };
         // A node of protocol version 1 cannot be asked.
         let has_old = lasting_peers.iter().any(|peer| !reads_version_2(node, peer));
         let agree = has_old && round > 0 && status.converged;

@@ -93,7 +93,10 @@ fn is_partial_mesh(view: &NodeView<'_>) -> bool {
 pub(crate) fn presence(view: &NodeView<'_>, id: &NodeId, is_linked: bool) -> Presence {
     let Some(peer) = view.node.peer(id) else {
         let stopped = view.node.presence(id) == Some(knhk_mesh_core::membership::Presence::Stopped);
-        let record = view.node.store(Scope::Mesh).record(id, Slot::MEMBER).filter(|_| stopped);
+        if !stopped {
+            return Presence::Asleep { since: None };
+        }
+        let record = view.node.store(Scope::Mesh).record(id, Slot::MEMBER);
         let ago = |at: WallMs| view.mesh_time().0.saturating_sub(at.0);
         let since = record.map(|live| Duration::from_millis(ago(live.record.head.hlc.wall())));
         return Presence::Asleep { since };

@@ -64,15 +64,19 @@ fn replace_symptoms(
     });
     let correction = view.mesh_time().0.abs_diff(view.now.wall.0);
     let is_right = is_confirmed && u128::from(correction) <= MAX_AHEAD.as_millis();
-    let own_clock = doubts.iter().filter(|_| !is_right).find_map(|(node, doubt)| match *doubt {
-        Doubt::Clock(ahead_ms) => Some(Problem::Clock { ahead_ms: ahead_ms.saturating_neg() }),
-        Doubt::FarClock(ahead_ms) => Some(Problem::FarClock {
-            ahead_ms: ahead_ms.saturating_neg(),
-            shows: view.now.wall,
-            from: name_of(names, node),
-        }),
-        Doubt::Pass | Doubt::Certificate => None,
-    });
+    let own_clock = if is_right {
+        None
+    } else {
+        doubts.iter().find_map(|(node, doubt)| match *doubt {
+            Doubt::Clock(ahead_ms) => Some(Problem::Clock { ahead_ms: ahead_ms.saturating_neg() }),
+            Doubt::FarClock(ahead_ms) => Some(Problem::FarClock {
+                ahead_ms: ahead_ms.saturating_neg(),
+                shows: view.now.wall,
+                from: name_of(names, node),
+            }),
+            Doubt::Pass | Doubt::Certificate => None,
+        })
+    };
     let until = trust.pass().map(|pass| pass.terms().until).filter(|at| *at <= view.now.wall);
     let ended = until.map(|at| Problem::PassEnded { at, shows: view.now.wall });
     if let Some(cause) = own_clock.or(ended) {

@@ -227,12 +227,16 @@ impl Monitor {
         // A failed part comes first, because other problems may be its effects.
         let mut problems = self.failed_parts();
         problems.extend(writes::problems(view, status, claims, &names));
-        problems.extend(of_claims.into_iter().filter(|_| !view.node.is_retired(&status.node)));
+        if !view.node.is_retired(&status.node) {
+            problems.extend(of_claims);
+        }
         problems.extend(self.leaders.voters.superseded.unmerged.problem());
         problems.extend(self.disk.problems());
         problems.extend(damage::recent(view, &self.leaders.voters));
         let (undelivered, of_mail) = mail::assess(view, &names);
-        problems.extend(of_mail.into_iter().filter(|_| status.phase == Phase::Ready));
+        if status.phase == Phase::Ready {
+            problems.extend(of_mail);
+        }
         let quotas = quotas::all(view, slots, self, &undelivered, &names);
         problems
             .extend(quotas.iter().filter(|quota| quota.is_problem()).cloned().map(Problem::Quota));

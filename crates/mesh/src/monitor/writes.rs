@@ -47,8 +47,14 @@ pub(super) fn problems(
             let why = seed.failure?.to_string();
             Some(Problem::Unreached { seed: seed.seed, why })
         });
-        let refused = dialler.refused_by().map(Problem::Refused);
-        problems.extend(refused.or(unreached.filter(|_| is_alone() && !has_met_others)));
+        if let Some(refusal) = dialler.refused_by() {
+            problems.push(Problem::Refused(refusal));
+        } else if let Some(unreached) = unreached
+            && is_alone()
+            && !has_met_others
+        {
+            problems.push(unreached);
+        }
     }
     problems.extend(dialler.other_versions().map(|(addr, other)| {
         let name = other.node.and_then(|node| names.get(&node));
@@ -68,16 +74,13 @@ pub(super) fn problems(
             is_empty_in_fleet: view.node.recovers_silently(),
         });
     }
-    problems.extend(
-        not_counted(view, status, names).or(partition(status, claims)).filter(|_| takes_part),
-    );
+    if takes_part {
+        problems.extend(not_counted(view, status, names).or(partition(status, claims)));
+    }
     problems.extend(disk(view));
-    let behind = view.node.behind(view.now).filter(|_| takes_part);
-    problems.extend(behind.map(|Behind { records, expected, bytes }| Problem::Behind {
-        records,
-        expected,
-        bytes,
-    }));
+    if takes_part && let Some(Behind { records, expected, bytes }) = view.node.behind(view.now) {
+        problems.push(Problem::Behind { records, expected, bytes });
+    }
     problems
 }
 

@@ -92,9 +92,11 @@ impl NodeTask {
 
     /// Asks an inviter for a new pass once half of the old one's lifetime is over.
     pub(super) fn renew_pass(&mut self) {
-        let Some(asker) = self.transport.asker().filter(|_| self.trust.wants_renewal()) else {
+        let Some(asker) = self.transport.asker() else { return };
+        if !self.trust.wants_renewal() {
             return;
-        };
+        }
+
         // An inviter behind a router is reached only on the path of a link.
         let on_link = |node: &NodeId| {
             self.effects.links.iter().find(|link| link.node() == *node).map(Link::addr_to_dial)

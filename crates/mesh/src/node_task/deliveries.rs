@@ -82,7 +82,8 @@ impl Deliveries {
         let end = self.end.cursor();
         let first = match self.kept.partition_point(|(before, _)| before.number <= number) {
             all if number == end.number => all,
-            later => later.checked_sub(1).filter(|_| number < end.number)?,
+            later if number < end.number => later.checked_sub(1)?,
+            _ => return None,
         };
         Some(self.kept.range(first..))
     }

@@ -521,7 +521,7 @@ mod tests {
             assert_eq!(is_due(&dialler), !linked);
             let member = Target { node: Some(NodeId([7; 32])), addr: addr(9) };
             let ended = dialler.dial_failed(member, &DialError::AlreadyLinked, linked, now);
-            assert_eq!(ended, member.node.filter(|_| linked));
+            assert_eq!(ended, if linked { member.node } else { None });
         }
     }
 

@@ -122,7 +122,11 @@ impl PeerCache {
 
     /// Refreshes the cache from the peers of `node` and writes the file, at most once a minute.
     pub(crate) fn update(&mut self, node: &Node, now: Instant) {
-        let Some(file) = self.file.clone().filter(|_| now >= self.next_write) else { return };
+        if now < self.next_write {
+            return;
+        }
+
+        let Some(file) = self.file.clone() else { return };
         self.next_write = now + WRITE_EVERY;
         let mut peers =
             contacts(node.registry(), &node.linked().collect::<Vec<_>>(), self.per_region);

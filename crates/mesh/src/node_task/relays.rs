@@ -116,7 +116,11 @@ impl NodeTask {
     pub(super) fn late_batch(&mut self, link: LinkId, lane: Lane, messages: &[Bytes]) -> usize {
         let node = self.effects.links.superseded.get(&link);
         let Some(via) = node.and_then(|node| self.node.peer(node)) else { return 1 };
-        for message in messages.iter().filter(|_| matches!(lane, Lane::Control | Lane::Bulk)) {
+        if !matches!(lane, Lane::Control | Lane::Bulk) {
+            return messages.len();
+        }
+
+        for message in messages {
             if matches!(Message::decode(message), Ok(Message::Call(_))) {
                 self.message(via, lane, message);
             }

@@ -157,7 +157,7 @@ impl Subscription {
         let queue = subscribers.queue(scope, start);
         let Subscribers { deliveries, copies, .. } = subscribers;
         let deliveries = deliveries[scope as usize].get_or_insert_with(Deliveries::new);
-        let rest = deliveries.after(number).filter(|_| log == Some(deliveries.end.log));
+        let rest = if log == Some(deliveries.end.log) { deliveries.after(number) } else { None };
         let Some(rest) = rest else {
             // The position is not in the log. Resume by time, after the newest message the reader
             // has.

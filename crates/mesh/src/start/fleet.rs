@@ -109,8 +109,11 @@ pub(super) async fn redeem(
     options: &mut MeshBuilder,
     keypair: &Arc<Keypair>,
 ) -> Result<bool, JoinError> {
-    let needs_one = matches!(options.credentials, Credentials::None);
-    let Some(invitation) = options.standing.take().filter(|_| needs_one) else { return Ok(false) };
+    let Some(invitation) = options.standing.take() else { return Ok(false) };
+    if !matches!(options.credentials, Credentials::None) {
+        return Ok(false);
+    }
+
     let own = keypair.node_id();
     match options.data_dir.as_ref().map(Membership::read).transpose()?.flatten() {
         Some(stored) if stored.mesh_id() != invitation.mesh_id() => {

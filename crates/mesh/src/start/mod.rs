@@ -127,7 +127,7 @@ pub(crate) fn node(
         let new_key = key.made || key.unused.is_some();
         let is_admitted = fleet::redeem(&mut options, &keypair).await?;
         let (options, joined, gate) = legacy::become_member(options, &keypair, new_key).await?;
-        let founder = joined.operator.clone().filter(|_| joined.has_founded);
+        let founder = if joined.has_founded { joined.operator.clone() } else { None };
         let start = Start { keypair, new_key, unused_key: key.unused, random, founder, gate };
         let has_pass = matches!(options.credentials, Credentials::Membership(_));
         let mut running = launch(options, start, joined.operator, open_store).await?;
@@ -190,7 +190,7 @@ async fn launch(
         Err(error) => return Err(give_up(error.into(), others, store).await),
     };
     // A key in a read-only folder always looks new, but the store shows that the node has run.
-    let founder = founder.filter(|_| restored.incarnation.is_none());
+    let founder = if restored.incarnation.is_none() { founder } else { None };
     let is_empty = restored.incarnation.is_none() && restored.records.is_empty();
     let own_scopes = restored.records.iter().filter_map(scope_of_values).collect();
     let restored = (Restored { new_key, ..restored }, kept);

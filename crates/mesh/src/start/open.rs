@@ -48,7 +48,7 @@ pub(crate) fn restore(
     seed: u64,
     now: Now,
 ) -> Node {
-    let last = restored.incarnation.filter(|_| !restored.outdated);
+    let last = if restored.outdated { None } else { restored.incarnation };
     let mut node = Node::restoring(settings, Box::new(keypair), restored, others, seed, now);
     node.restore_topics(now, last, topics);
     node

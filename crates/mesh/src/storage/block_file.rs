@@ -90,7 +90,9 @@ impl BlockFile {
 
     fn file(&self, to_write: bool) -> io::Result<Arc<File>> {
         let mut state = self.state.lock();
-        if let Some(file) = state.file.as_ref().filter(|_| state.is_writable || !to_write) {
+        if let Some(file) = &state.file
+            && (state.is_writable || !to_write)
+        {
             return Ok(Arc::clone(file));
         }
         if to_write && !self.path.exists() && !self.path.with_extension("redb").exists() {

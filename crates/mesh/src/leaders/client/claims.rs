@@ -29,7 +29,7 @@ impl Client {
             let result = self.ask_to_act(&key, name, holder, action).await;
             self.note_result(&name.region, &result);
             if matches!(result, Ok(_) | Err(ClaimError::Lost)) {
-                let ttl = action.ttl().filter(|_| result.is_ok());
+                let ttl = if result.is_ok() { action.ttl() } else { None };
                 self.holds.note(&holder.agent, &name.text, holder.nonce, ttl);
                 let fence = result.clone().ok().flatten();
                 self.renewer.note(key, fence.zip(ttl).map(|(fence, ttl)| Grant { fence, ttl }));

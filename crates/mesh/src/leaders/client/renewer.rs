@@ -141,7 +141,11 @@ impl Renewer {
     pub(super) async fn renew(&self, key: &LeaseKey, ttl: Duration) -> Option<u64> {
         let fence = {
             let leases = self.leases.lock();
-            leases.all.get(key).filter(|_| self.is_shared(&leases, ttl))?.fence
+            let lease = leases.all.get(key)?;
+            if !self.is_shared(&leases, ttl) {
+                return None;
+            }
+            lease.fence
         };
         let queue = match &key.subject {
             Subject::Claim { .. } => None,

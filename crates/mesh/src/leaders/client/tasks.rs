@@ -268,9 +268,14 @@ impl Client {
             ) => note_attempt(id, *fence, None),
             (TaskOp::GiveBack, Outcome::Granted { fence }) => note(&name.text, *fence, None),
             (TaskOp::Paths { paths, action }, _) => {
-                let ttl = action.ttl().filter(|_| matches!(outcome, Outcome::Granted { .. }));
+                let is_granted = matches!(outcome, Outcome::Granted { .. });
+                let ttl = if is_granted { action.ttl() } else { None };
                 let is_known = !matches!(outcome, Outcome::Taken(_) | Outcome::Full);
-                paths.iter().filter(|_| is_known).for_each(|path| note(path, holder.nonce, ttl));
+                if is_known {
+                    for path in paths {
+                        note(path, holder.nonce, ttl);
+                    }
+                }
             }
             (TaskOp::DoneFor(_), _) => {
                 note(&name.text, holder.nonce, None);

@@ -119,7 +119,11 @@ fn needs_tick(voter: &Voter) -> bool {
 }
 
 pub(crate) fn announcement(voter: &Voter) -> Option<Announcement> {
-    let vote = voter.leads().filter(|_| voter.log.state().table.is_open)?;
+    let vote = voter.leads()?;
+    if !voter.log.state().table.is_open {
+        return None;
+    }
+
     let members = voter.members();
     let with_node = |id| Some(VoterAddress { id, node: *members.membership().get_node(&id)? });
     Some(Announcement {

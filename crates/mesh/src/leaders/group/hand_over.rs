@@ -76,8 +76,10 @@ pub(crate) async fn give_up_seats(voters: &Voters, for_good: bool) -> Vec<KeptSe
     context.deadlines.lock().stops_until = Instant::now() + limit + STOP_TIMEOUT;
     let of = async |scope| {
         let given_up = timeout(limit, give_up_seat(voters, scope, for_good)).await;
-        let why = given_up.unwrap_or(Err(Some(WhyKept::TimedOut))).err()?;
-        let why = why.filter(|_| has_seat(voters, scope))?;
+        let why = given_up.unwrap_or(Err(Some(WhyKept::TimedOut))).err().flatten()?;
+        if !has_seat(voters, scope) {
+            return None;
+        }
         let region = (scope == Scope::Region).then(|| context.region_of(scope).to_owned());
         Some(KeptSeat { region, why })
     };

@@ -142,7 +142,11 @@ impl Reconfigurer {
         self.forget_moved_tasks().await;
         let regions: BTreeSet<&String> = all.iter().map(|candidate| &candidate.region).collect();
         let spans_regions = regions.len() > 1 || self.voter.spans_regions.load(Relaxed);
-        for &region in regions.iter().filter(|_| spans_regions && group.region.is_empty()) {
+        if !spans_regions || !group.region.is_empty() {
+            return Ok(());
+        }
+
+        for &region in &regions {
             if self.voter.context.announced(region).is_none() {
                 let there = all.iter().filter(|candidate| candidate.region == *region);
                 let first =
@@ -303,7 +307,10 @@ impl Reconfigurer {
         // Nodes that never failed come first, so that many dead ones do not hide a living one.
         self.paused.retain(|_, until| until.elapsed() < 60 * PAUSE);
         self.end_pauses_of_returned(&all);
-        all.sort_by_key(|c| self.paused.get(&c.node).filter(|_| c.seat.is_none()).copied());
+        all.sort_by_key(|c| match c.seat {
+            Some(_) => None,
+            None => self.paused.get(&c.node).copied(),
+        });
         all.retain(|candidate| candidate.seat.is_some() || !self.is_paused(candidate.node));
         Ok((all, max))
     }

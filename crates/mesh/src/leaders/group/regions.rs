@@ -19,16 +19,17 @@ pub(super) async fn defer_other_regions(
     let is_foreign = |it: &Candidate| it.region != own;
     // The region is empty if the member's record is missing.
     let spans_regions = all.iter().any(|it| is_foreign(it) && !it.region.is_empty());
-    if !voter.log.owner.group.region.is_empty() {
+    if !spans_regions || !voter.log.owner.group.region.is_empty() {
         return Ok(Vec::new());
     }
-    if spans_regions && !voter.spans_regions.swap(true, Relaxed) {
+
+    if !voter.spans_regions.swap(true, Relaxed) {
         // Tasks that were admitted before are in the table after this.
         voter.propose_best_effort(Command::Tick).await;
     }
     let (has_own, has_any, until, saved) = {
         let state = voter.log.state();
-        let Some(until) = state.regional_entries_until().filter(|_| spans_regions) else {
+        let Some(until) = state.regional_entries_until() else {
             return Ok(Vec::new());
         };
         let tasks = &state.table.tasks;

@@ -173,12 +173,16 @@ impl Unmerged {
     /// Ends the problem if its file is gone. Returns whether the file still has to be watched.
     pub(crate) async fn review(&self) -> bool {
         let _alone = self.writing.lock().await;
-        let Some(folder) = self.folder.as_ref().filter(|_| self.problem().is_some()) else {
+        let Some(folder) = self.folder.as_ref() else { return false };
+        if self.problem().is_none() {
             return false;
-        };
+        }
+
         let path = folder.join(FILE);
         let exists = blocking(move || path.exists()).await;
-        self.problem.lock().take_if(|_| !exists);
+        if !exists {
+            *self.problem.lock() = None;
+        }
         exists
     }
 }

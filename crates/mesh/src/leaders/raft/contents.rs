@@ -113,7 +113,8 @@ pub(crate) async fn confirm_copies(voter: Arc<Voter>) {
                 async move { (id, digest.is_none() || has_contents(&voter, id, node).await) }
             });
             let answers = JoinSet::from_iter(asked).join_all().await;
-            confirmed = wanted.filter(|_| answers.iter().all(|(_, is_whole)| *is_whole));
+            let are_whole = answers.iter().all(|(_, is_whole)| *is_whole);
+            confirmed = if are_whole { wanted } else { None };
             *voter.learners.has_contents.lock() = answers.into_iter().collect();
         }
         // A learner that leaves the set is asked again when it returns.

@@ -258,7 +258,10 @@ impl RaftNetwork<Types> for Replica {
             }
             _ => false,
         });
-        let last_batch = request.entries.last().filter(|_| are_batches).map(|entry| entry.log_id);
+        let last_batch = match request.entries.last() {
+            Some(entry) if are_batches => Some(entry.log_id),
+            _ => None,
+        };
         let commands = request.entries.iter().flat_map(|entry| match &entry.payload {
             EntryPayload::Normal(batch) => &batch.commands[..],
             _ => &[],
@@ -284,7 +287,10 @@ impl RaftNetwork<Types> for Replica {
             self.peers.log.until_synced().await.map_err(|why| Unreachable::new(&why))?;
             // A learner gets no heartbeats, which would show that a late commit was lost.
             let is_voter = self.peers.log.is_voter(self.remote.id);
-            self.taken = last_batch.filter(|_| is_voter).map(|last| Taken { last, committed });
+            self.taken = match last_batch {
+                Some(last) if is_voter => Some(Taken { last, committed }),
+                _ => None,
+            };
             if !is_backlog {
                 self.pause_unless_needed(sent).await;
             }

@@ -160,9 +160,11 @@ pub(super) async fn add_backup_to(
     scope: Scope,
     table: &mut Table,
 ) -> io::Result<Option<u64>> {
-    let Some(note) = read_note(voters).await?.filter(|_| voters.is_restored()) else {
+    let Some(note) = read_note(voters).await? else { return Ok(None) };
+    if !voters.is_restored() {
         return Ok(None);
-    };
+    }
+
     // Whoever recovers the voters says that the others are gone.
     voters.context.handle.end_recovery_if(|view| !view.has_links()).await;
     let taken = note.claims.as_ref().map(|saved| saved.taken);

@@ -64,8 +64,10 @@ async fn merge_copy(client: &Client, scope: Scope, copy: &LogCopy) -> Result<Lef
     let context = &client.context;
     let known = context.announced(context.region_of(scope));
     let group = known.as_ref().map(|known| ShortGroupId::of(&known.group));
-    let origin = known.and_then(|known| known.trailer.origin);
-    let origin = origin.filter(|_| group > Some(copy.position.group));
+    let origin = match known {
+        Some(known) if group > Some(copy.position.group) => known.trailer.origin,
+        _ => None,
+    };
     let source = origin.and_then(|origin| origin.source);
     let is_covered = source.is_some_and(|source| source.covers(&copy.position));
     let terms = terms_of(copy, origin);

@@ -75,7 +75,9 @@ pub(super) fn open(
             return Err(no_pass(why).into());
         }
     };
-    if let Some(path) = path.filter(|_| kept.as_ref() != Some(&own)) {
+    if let Some(path) = path
+        && kept.as_ref() != Some(&own)
+    {
         new_file::replace(&path, &own).map_err(|why| unusable(&path, why))?;
     }
     Ok(Tokens { own, ..tokens })

@@ -50,8 +50,13 @@ impl Reconfigurer {
         let before = std::mem::take(&mut self.placement.absent);
         for (&id, &node) in &present {
             let is_absent = pool.iter().all(|candidate| candidate.node != node);
-            let since = before.get(&id).copied().filter(|_| is_absent).unwrap_or_else(Instant::now);
-            self.placement.absent.extend(is_absent.then_some((id, since)));
+            let since = match before.get(&id) {
+                Some(&since) if is_absent => since,
+                _ => Instant::now(),
+            };
+            if is_absent {
+                self.placement.absent.insert(id, since);
+            }
             let has_room = wanted.len() < COPIES - 1 && wanted.values().all(|other| *other != node);
             if has_room && since.elapsed() < REPLACE_AFTER {
                 wanted.insert(id, node);
@@ -117,6 +122,6 @@ impl Reconfigurer {
         let since = &mut self.placement.alone_since;
         *since = is_alone.then(|| since.unwrap_or_else(Instant::now));
         let is_overdue = since.is_some_and(|since| since.elapsed() >= OVERDUE_AFTER);
-        *self.voter.learners.overdue.lock() = best.filter(|_| is_overdue);
+        *self.voter.learners.overdue.lock() = if is_overdue { best } else { None };
     }
 }

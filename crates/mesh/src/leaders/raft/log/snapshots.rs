@@ -149,9 +149,11 @@ impl Log {
 
     /// Makes it safe for a row to refer to these blocks.
     pub(super) async fn prepare_blocks(&self, indexes: Vec<u32>) -> io::Result<()> {
-        let Some(blocks) = self.blocks.clone().filter(|_| !indexes.is_empty()) else {
+        let Some(blocks) = self.blocks.clone() else { return Ok(()) };
+        if indexes.is_empty() {
             return Ok(());
-        };
+        }
+
         blocks.pin(Pin::NextSnapshot, indexes);
         blocking(move || blocks.sync()).await?;
         self.store(RowFile::allow_blocks).await

@@ -153,7 +153,7 @@ impl Log {
         let Some(file) = self.file.clone() else { return };
         let mut order = self.order.lock().await;
         let may_resume = std::mem::take(&mut order.allows_background) && !order.lacks_entry;
-        let vote = self.state().vote.filter(|_| may_resume);
+        let vote = if may_resume { self.state().vote } else { None };
         let blocks = self.blocks.clone();
         let close = move || {
             // The lock is held until the file can be opened again.

@@ -26,11 +26,11 @@ impl Voter {
             let metrics = metrics.borrow();
             (metrics.current_leader, metrics.vote)
         };
-        let leader = leader.filter(|_| self.timers.lock().deposed != Some(vote));
+        let is_deposed = self.timers.lock().deposed == Some(vote);
         let needed = self.members().voter_ids().count() / 2;
         let mut rtts = Vec::new();
         for (id, node) in self.seats() {
-            if leader.is_none_or(|leader| leader == id) {
+            if is_deposed || leader.is_none_or(|leader| leader == id) {
                 rtts.push(self.context.handle.rtt(node).await);
             }
         }

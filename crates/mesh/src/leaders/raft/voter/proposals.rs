@@ -109,7 +109,11 @@ impl Voter {
     }
 
     async fn write(&self, mut commands: Vec<Command>) -> Result<Vec<Outcome>, CommitError> {
-        let vote = self.leads().filter(|_| self.has_quorum()).ok_or(CommitError::NoQuorum)?;
+        let vote = self.leads().ok_or(CommitError::NoQuorum)?;
+        if !self.has_quorum() {
+            return Err(CommitError::NoQuorum);
+        }
+
         // The table shows its version only once the entries of earlier terms are applied.
         self.until_applied(vote).await?;
         let begins = self.begins_events(vote, &commands).await;
