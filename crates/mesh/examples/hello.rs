@@ -21,7 +21,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let author = greeting.author.short();
     println!("bob reads {text:?}, signed by {author}");
 
-    bob.leave().await;
-    ada.leave().await;
+    bob.close().await;
+    ada.close().await;
     Ok(())
 }

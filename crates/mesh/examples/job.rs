@@ -1,6 +1,6 @@
 //! A whole job in one process: a worker with a function, a throttle, and results in order.
 //!
-//! `cargo run --example job`
+//! `cargo run -p knhk-mesh --example job`
 
 #![allow(clippy::print_stdout, reason = "an example talks to people")]
 
@@ -26,7 +26,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mesh = Mesh::builder().found().join().await?;
     let queue = mesh.queue("words");
     queue.set_throttle(Throttle::default().rate(Rate::new(20, Duration::from_secs(1)))).await?;
-    tokio::spawn(Worker::new([queue.clone()]).concurrency(4).run(count_words));
+    let worker = tokio::spawn(Worker::new([queue.clone()]).concurrency(4).run(count_words));
 
     let texts = ["one two three", "", "a busy server"];
     let added = queue.add_all(texts.map(NewTask::new).into()).await?;
@@ -37,5 +37,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
             None => println!("failed: {}", task.error.unwrap_or_default()),
         }
     }
+
+    worker.abort();
+    mesh.close().await;
     Ok(())
 }

@@ -12,7 +12,17 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let prefix = args.next().unwrap_or_default();
 
     let mesh = Mesh::builder().seed(seed).join().await?;
-    let mut watch = mesh.watch_with_existing(&prefix).await?;
+    let outcome = tokio::select! {
+        outcome = print_changes(&mesh, &prefix) => outcome,
+        _ = tokio::signal::ctrl_c() => Ok(()),
+    };
+
+    mesh.close().await;
+    outcome
+}
+
+async fn print_changes(mesh: &Mesh, prefix: &str) -> Result<(), Box<dyn std::error::Error>> {
+    let mut watch = mesh.watch_with_existing(prefix).await?;
     while let Some(change) = watch.next().await {
         match change {
             Ok(change) => println!("{} {}", change.key, describe(change.value)),

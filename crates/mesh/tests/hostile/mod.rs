@@ -3,21 +3,21 @@
 #![allow(clippy::print_stdout, clippy::unwrap_used, clippy::panic, reason = "a test")]
 #![allow(dead_code, reason = "the example uses the rest")]
 
-#[path = "../../examples/hostile/allocate.rs"]
+#[path = "../../benches/hostile/allocate.rs"]
 mod allocate;
-#[path = "../../examples/hostile/answer.rs"]
+#[path = "../../benches/hostile/answer.rs"]
 mod answer;
-#[path = "../../examples/hostile/bounds.rs"]
+#[path = "../../benches/hostile/bounds.rs"]
 mod bounds;
-#[path = "../../examples/hostile/process.rs"]
+#[path = "../../benches/hostile/process.rs"]
 mod process;
-#[path = "../../examples/hostile/relay.rs"]
+#[path = "../../benches/hostile/relay.rs"]
 mod relay;
-#[path = "../../examples/hostile/tls.rs"]
+#[path = "../../benches/hostile/tls.rs"]
 mod tls;
-#[path = "../../examples/hostile/trust.rs"]
+#[path = "../../benches/hostile/trust.rs"]
 mod trust;
-#[path = "../../examples/hostile/wire.rs"]
+#[path = "../../benches/hostile/wire.rs"]
 pub(crate) mod wire;
 
 use std::time::Duration;
