@@ -14,11 +14,16 @@
 //!
 //! let bob = Mesh::builder().invitation(line.parse()?).join().await?;
 //! assert_eq!(bob.mesh_id(), ada.mesh_id());
+//! bob.close().await;
+//! ada.close().await;
 //! # Ok(())
 //! # }
 //! ```
+//!
+//! With the feature `authority`, the module `authority` makes X.509 certificates that admit nodes.
 
 #[cfg(feature = "authority")]
+#[cfg_attr(docsrs, doc(cfg(feature = "authority")))]
 pub use knhk_mesh_net::admission::authority;
 pub(crate) use knhk_mesh_net::admission::*;
 pub use knhk_mesh_net::admission::{

@@ -11,6 +11,7 @@
 //! mesh.set_with_ttl("lease", "mine", std::time::Duration::from_secs(5)).await?;
 //! clock.set(WallMs(1_800_000_006_000));
 //! assert_eq!(mesh.get("lease").await?, None);
+//! mesh.close().await;
 //! # Ok(())
 //! # }
 //! ```

@@ -1,26 +1,245 @@
 //! A peer-to-peer mesh for swarms of AI agents. Nodes find each other, share signed state that
-//! merges, and need no coordinator.
+//! merges, exchange messages and divide work through queues, with no server to install.
+//!
+//! The node runs inside your process, on a tokio runtime. [`Mesh::builder`] starts it, [`Mesh`] is
+//! its handle, and [`Mesh::close`] stops it. The examples need tokio with the features `macros`,
+//! `rt-multi-thread` and `signal`.
+//!
+//! | you want to | begin with |
+//! |---|---|
+//! | [share values](#share-values) | [`Mesh::set`], [`Mesh::get`], [`Mesh::watch`] |
+//! | [talk](#talk) | [`Mesh::send`], [`Mesh::inbox`], [`Mesh::publish`], [`Mesh::ask`] |
+//! | [divide work](#divide-work) | [`Mesh::queue`], [`tasks::Worker`] |
+//! | [join two machines](#join-two-machines) | [`Mesh::invite`], [`MeshBuilder::invitation`] |
+//! | [stop and start again](#stop-and-start-again) | [`MeshBuilder::data_dir`], [`Mesh::close`] |
+//!
+//! [A complete worker](#a-complete-worker) combines the last three, for a mesh of `knhk-mesh up`.
+//!
+//! # Share values
+//!
+//! Every node has a copy of all values. A read is local, and a write reaches the other nodes in the
+//! background. Without any setting, a node listens on loopback, admits every node there and keeps
+//! nothing on disk.
 //!
 //! ```
-//! use knhk_mesh::Mesh;
-//!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! use knhk_mesh::Mesh;
+//!
 //! let ada = Mesh::builder().join().await?;
 //! let bob = Mesh::builder().seed(ada.local_addr()).join().await?;
 //!
-//! let mut news = bob.watch("greeting").await?;
-//! ada.set("greeting", "hello from ada").await?;
-//! if let Some(change) = news.next().await {
-//!     println!("bob sees {:?}", change?.value);
-//! }
+//! let mut changes = bob.watch("greeting").await?;
+//! ada.set("greeting", "hello").await?;
+//!
+//! // Wait until the write has reached bob.
+//! changes.next().await.ok_or("the node has stopped")??;
+//! let greeting = bob.get("greeting").await?.ok_or("no such key")?;
+//! assert_eq!(greeting.value, "hello");
+//!
+//! bob.close().await;
+//! ada.close().await;
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! [`Mesh`] is the handle of a node. Its documentation lists the types of values and what happens
-//! when two nodes write at once. [`MeshBuilder`] has the settings of a node: its address, its
-//! seeds, the nodes that it admits and its data folder. A node needs a tokio runtime.
+//! [`Mesh`] lists the other types of values, such as counters and sets, and what happens when two
+//! nodes write at once. For more than 64,000 bytes, use [`Mesh::put_file`].
+//!
+//! # Talk
+//!
+//! A direct message waits for its one receiver. A message on a topic goes to all subscribers.
+//!
+//! ```
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! use knhk_mesh::Mesh;
+//! use knhk_mesh::admission::Grant;
+//!
+//! let ada = Mesh::builder().name("ada").found().join().await?;
+//! let mut inbox = ada.inbox();
+//! let mut builds = ada.subscribe("build/*").await?;
+//!
+//! let invitation = ada.invite(Grant::default()).await?;
+//! let bob = Mesh::builder().name("bob").invitation(invitation).join().await?;
+//!
+//! bob.send("ada", "please review parser.rs").await?;
+//! assert_eq!(inbox.next().await?.payload, "please review parser.rs");
+//!
+//! bob.publish("build/done", "all green").await?;
+//! let message = builds.next().await.ok_or("the node has stopped")??;
+//! assert_eq!(message.payload, "all green");
+//!
+//! bob.close().await;
+//! ada.close().await;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! [`Mesh::ask`] waits for an answer. [`Mesh::attach`] gives an agent a name and an inbox of its
+//! own, and [`Mesh::find`] finds agents by their skills.
+//!
+//! # Divide work
+//!
+//! Any node adds tasks to a [`Queue`](tasks::Queue), and a [`Worker`](tasks::Worker) on any node
+//! runs a function for each. A task can run more than once, but only one result counts. Queues are
+//! stored by [voters](leaders), and the node that [founds](MeshBuilder::found) a mesh is the first.
+//!
+//! ```
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! use knhk_mesh::Mesh;
+//! use knhk_mesh::tasks::{NewTask, Stop, Work, Worker};
+//!
+//! async fn shout(work: Work) -> Result<String, Stop> {
+//!     Ok(String::from_utf8(work.body)?.to_uppercase())
+//! }
+//!
+//! let mesh = Mesh::builder().found().join().await?;
+//! let queue = mesh.queue("shout");
+//! let first = queue.add(NewTask::new("one")).await?;
+//! let second = queue.add(NewTask::new("two")).await?;
+//!
+//! // Without `until_empty`, a worker goes on waiting for new tasks.
+//! Worker::new([queue.clone()]).concurrency(4).until_empty().run(shout).await?;
+//!
+//! let mut finished = queue.in_order([first, second]);
+//! let mut results = Vec::new();
+//! while let Some(task) = finished.next().await? {
+//!     let result = task.result.ok_or("the task has failed")?;
+//!     results.push(String::from_utf8(queue.read(&result).await?)?);
+//! }
+//! assert_eq!(results, ["ONE", "TWO"]);
+//!
+//! mesh.close().await;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! For a lock without a queue, use [`Mesh::claim`].
+//!
+//! # Join two machines
+//!
+//! The first node founds the mesh, as `knhk-mesh up` does. Others join with an invitation, which is
+//! a secret line of text such as `knhk-mesh invite` prints. They have to reach the inviter's UDP
+//! port.
+//!
+//! ```
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! use knhk_mesh::Mesh;
+//! use knhk_mesh::admission::{Grant, InvitationLine};
+//!
+//! // A node on loopback reaches no other machine. On real ones, use `([0, 0, 0, 0], 9000)`.
+//! let address = ([127, 0, 0, 1], 0);
+//!
+//! // On the first machine:
+//! let ada = Mesh::builder().name("ada").bind(address).found().join().await?;
+//! let invitation = ada.invite(Grant::default()).await?;
+//! let text = ada.invitation_line(invitation).await?.to_string();
+//!
+//! // On the second machine. `via` passes on the host names in the line, if it has any.
+//! let line: InvitationLine = text.parse()?;
+//! let builder = Mesh::builder().name("bob").bind(address);
+//! let bob = builder.invitation(line.invitation).via(line.hosts).join().await?;
+//! assert_eq!(bob.mesh_id(), ada.mesh_id());
+//!
+//! bob.close().await;
+//! ada.close().await;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! If the first machine's public address is not on one of its interfaces, name it with
+//! [`MeshBuilder::advertise_host`]. If something does not work, [`Mesh::health`] says why.
+//!
+//! # Stop and start again
+//!
+//! A data folder keeps a node's key, its membership, its data and the addresses of its peers. After
+//! [`Mesh::close`] or a crash, the node starts from that folder as the same member, and needs no
+//! invitation. Settings such as [`name`](MeshBuilder::name) and [`bind`](MeshBuilder::bind) are
+//! given at every start. A node that others dial should keep its port.
+//!
+//! **[`Mesh::leave`] and [`Mesh::depart`] end the membership for good**, so do not use them to shut
+//! a program down.
+//!
+//! ```
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! # use knhk_mesh::Mesh;
+//! # use knhk_mesh::admission::Grant;
+//! # use knhk_mesh::tasks::{NewTask, Stop, Work, Worker};
+//! # async fn shout(work: Work) -> Result<String, Stop> {
+//! #     Ok(String::from_utf8(work.body)?.to_uppercase())
+//! # }
+//! # let temporary = tempfile::tempdir()?;
+//! # let folder = temporary.path();
+//! let ada = Mesh::builder().data_dir(folder.join("ada")).always_on(true).found().join().await?;
+//! let invitation = ada.invite(Grant::default()).await?;
+//! let task = ada.queue("shout").add(NewTask::new("still here")).await?;
+//!
+//! let bob = Mesh::builder().data_dir(folder.join("bob")).invitation(invitation).join().await?;
+//! let node_id = bob.node_id();
+//! bob.close().await;
+//!
+//! let bob = Mesh::builder().data_dir(folder.join("bob")).join().await?;
+//! assert_eq!(bob.node_id(), node_id);
+//!
+//! // The node reconnects in the background, and the worker waits for that.
+//! Worker::new([bob.queue("shout")]).until_empty().run(shout).await?;
+//! assert_eq!(ada.queue("shout").wait(&task).await?.result, Some("STILL HERE".into()));
+//!
+//! bob.close().await;
+//! ada.close().await;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! # A complete worker
+//!
+//! This program joins a mesh of the command `knhk-mesh`, and serves a queue until Ctrl-C. It is a
+//! member of its own, also on a machine where the command runs a node, so it needs its own data
+//! folder and port. This crate does not connect to the node of another process as a client.
+//!
+//! ```no_run
+//! use knhk_mesh::Mesh;
+//! use knhk_mesh::admission::InvitationLine;
+//! use knhk_mesh::tasks::{Stop, Work, Worker};
+//!
+//! async fn shout(work: Work) -> Result<String, Stop> {
+//!     Ok(String::from_utf8(work.body)?.to_uppercase())
+//! }
+//!
+//! #[tokio::main]
+//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     let mut builder = Mesh::builder().name("worker").data_dir("data").bind(([0, 0, 0, 0], 0));
+//!     if let Some(text) = std::env::args().nth(1) {
+//!         let line: InvitationLine = text.parse()?;
+//!         builder = builder.invitation(line.invitation).via(line.hosts);
+//!     }
+//!     let mesh = builder.join().await?;
+//!
+//!     let worker = Worker::new([mesh.queue("shout")]).concurrency(4);
+//!     let outcome = tokio::select! {
+//!         outcome = worker.run(shout) => outcome.map(drop),
+//!         _ = tokio::signal::ctrl_c() => Ok(()),
+//!     };
+//!
+//!     mesh.close().await;
+//!     Ok(outcome?)
+//! }
+//! ```
+//!
+//! ```text
+//! cloud$ knhk-mesh up --detach --always-on
+//! cloud$ knhk-mesh invite                         # prints knhk1...
+//! bob$   cargo run -- knhk1...                    # later starts need no invitation
+//! cloud$ echo hello | knhk-mesh task run shout
+//! HELLO
+//! ```
+//!
+//! The tasks of a worker that stops return to the queue, at the latest when their leases expire.
+//! With `--always-on`, the first machine is the only voter, so queues work while workers are off.
 //!
 //! # Logging
 //!
@@ -29,15 +248,18 @@
 //!
 //! # Features
 //!
-//! No feature is enabled by default, and none changes the protocol.
+//! No feature is enabled by default, and none changes the protocol. `cargo doc` shows their modules
+//! with `--all-features`.
 //!
 //! - `authority` lets the certificates of an X.509 authority admit nodes, and makes them
 //!   (`admission::authority`).
 //! - `config-file` starts a node from a YAML file, environment variables and flags (`config_file`).
 #![forbid(unsafe_code)]
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 // The layers, from the top. A module uses only those below its own (ARCHITECTURE.md).
 #[cfg(feature = "config-file")]
+#[cfg_attr(docsrs, doc(cfg(feature = "config-file")))]
 pub mod config_file;
 
 mod api;
@@ -138,7 +360,9 @@ pub use node_task::topics::{Message, SubscribeError, Subscription};
 pub use node_task::watch::{Change, Watch, WatchError};
 pub use node_task::{LinkInfo, Network, observer};
 pub use protocol::{Agent, AgentState, Filter, NotATraceparent, TraceContext, Unanswerable};
-pub use start::{Identity, JoinError, MeshBuilder, data_folder};
+#[doc(hidden)]
+pub use start::data_folder;
+pub use start::{Identity, JoinError, MeshBuilder};
 #[doc(inline)]
 pub use transport::{
     BindError, Datagrams, DialError, NotAProxy, Path, Profile, Proxy, Relaying, TcpStatus, Traffic,

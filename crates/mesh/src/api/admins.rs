@@ -75,6 +75,7 @@ impl Mesh {
     ///
     /// # Errors
     /// Fails only if the node has stopped.
+    #[doc(hidden)]
     pub async fn incarnation_so_far(&self, node: NodeId) -> Result<Incarnation, Stopped> {
         self.query(move |view| {
             let heads = Scope::ALL.into_iter().filter_map(|it| view.node.store(it).head(&node));

@@ -38,6 +38,7 @@ impl Role {
     }
 }
 
+/// # Inviting and denying
 impl Mesh {
     /// Makes an invitation, which this node exchanges for passes. So it works while this node runs,
     /// also after a restart.
@@ -49,6 +50,7 @@ impl Mesh {
     /// let mesh = Mesh::builder().found().join().await?;
     /// let for_one = Grant { uses: Some(1), ..Grant::default() };
     /// println!("run on the next machine: knhk-mesh join {}", mesh.invite(for_one).await?);
+    /// mesh.close().await;
     /// # Ok(())
     /// # }
     /// ```
@@ -206,6 +208,7 @@ impl Mesh {
     ///
     /// # Errors
     /// [`AdmissionError`]; they may be open again after a restart.
+    #[doc(hidden)]
     pub async fn end_invitations(&self) -> Result<bool, AdmissionError> {
         let trust = self.handle().trust().await.ok_or(AdmissionError::Stopped)?;
         let ended = trust.state.lock().invitations.end_all();

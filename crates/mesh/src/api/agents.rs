@@ -82,6 +82,7 @@ impl Mesh {
     ///
     /// let found = mesh.find(Filter { skill: Some("rust".into()), ..Filter::default() }).await?;
     /// assert_eq!(found.agents[0].address, "reviewer@ada");
+    /// mesh.close().await;
     /// # Ok(())
     /// # }
     /// ```
@@ -178,6 +179,7 @@ impl Mesh {
     ///
     /// # Errors
     /// Fails only if the node has stopped.
+    #[doc(hidden)]
     pub async fn agent_names(&self, node: NodeId) -> Result<Option<Vec<String>>, Stopped> {
         names_at(&self.inner.agents, &self.inner.handle, self.node_id(), node).await
     }

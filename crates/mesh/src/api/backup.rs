@@ -22,6 +22,7 @@ use crate::storage::restored::Note;
 /// The node task encodes about this many bytes of records before it does other work.
 const BYTES_PER_TURN: usize = 256 << 10;
 
+/// # Backups
 impl Mesh {
     /// Writes the new file `to`, with the records of this node and of all others, its direct
     /// messages, the claims and the files, but without keys: see [`Mesh::back_up_with`]. It has

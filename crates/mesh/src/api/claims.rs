@@ -31,6 +31,7 @@ impl Mesh {
     ///     () = fix_it(claim.fence()) => claim.done().await?,
     ///     () = claim.keep() => println!("the claim is lost, so the work was stopped"),
     /// }
+    /// mesh.close().await;
     /// # Ok(())
     /// # }
     /// ```
@@ -123,6 +124,7 @@ impl Mesh {
     /// let take = knhk_mesh::leaders::Action::Take(std::time::Duration::from_secs(30));
     /// mesh.act_on_paths("shop", &["src/**"], 1, take).await?;
     /// assert!(mesh.act_on_paths("shop", &["./src/parser.rs"], 2, take).await.is_err());
+    /// mesh.close().await;
     /// # Ok(())
     /// # }
     /// ```
@@ -151,6 +153,7 @@ impl Mesh {
     ///
     /// # Errors
     /// [`ClaimError::Invalid`] if [`Mesh::act_on_paths`] would refuse the project or a path.
+    #[doc(hidden)]
     pub fn claims_of_paths(
         project: &str,
         paths: &[impl AsRef<str>],

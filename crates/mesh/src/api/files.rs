@@ -134,6 +134,7 @@ impl Mesh {
     /// let mut bytes = Vec::new();
     /// mesh.get_file("logs/build", &mut bytes).await?;
     /// assert_eq!(bytes, b"all green");
+    /// mesh.close().await;
     /// # Ok(())
     /// # }
     /// ```

@@ -147,6 +147,7 @@ impl Mesh {
     ///
     /// # Errors
     /// Fails only if the node has stopped.
+    #[doc(hidden)]
     pub async fn is_excluded(&self, node: NodeId) -> Result<bool, Stopped> {
         self.query(move |view| view.node.is_excluded(&node)).await
     }

@@ -37,6 +37,7 @@ impl Mesh {
     /// for problem in mesh.health().await?.problems {
     ///     eprintln!("{}: {problem}", problem.name());
     /// }
+    /// mesh.close().await;
     /// # Ok(())
     /// # }
     /// ```
@@ -54,6 +55,7 @@ impl Mesh {
     ///
     /// # Errors
     /// Fails only if the node has stopped.
+    #[doc(hidden)]
     pub async fn recent_health(&self) -> Result<Health, Stopped> {
         self.inner.monitor.recent_health(self.handle()).await.ok_or(Stopped)
     }

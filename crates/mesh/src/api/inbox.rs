@@ -53,6 +53,7 @@ impl Mesh {
     ///
     /// # Errors
     /// Fails only if the node has stopped.
+    #[doc(hidden)]
     pub async fn unread_by_agent(&self) -> Result<BTreeMap<String, usize>, Stopped> {
         self.handle().unread_counts().await.ok_or(Stopped)
     }

@@ -43,6 +43,7 @@ pub enum RevokeError {
     Stopped(#[from] Stopped),
 }
 
+/// # Open invitations
 impl Mesh {
     /// Asks all inviters for the invitations that still admit; with `used_by`, only for those with
     /// which that node may have joined. They answer only members with all rights.

@@ -35,6 +35,7 @@ impl Mesh {
 
     /// Asks the leader of each group which voters are silent. The result is `None` for a group
     /// whose leader does not answer or has no majority.
+    #[doc(hidden)]
     pub async fn check_leaders(&self) -> Vec<(Group, Option<Vec<NodeId>>)> {
         let mut asked = JoinSet::new();
         for group in self.leaders() {
@@ -85,6 +86,7 @@ impl Mesh {
     /// let mesh = knhk_mesh::Mesh::builder().name("ada").found().join().await?;
     /// let check = mesh.check_claims().await?;
     /// assert_eq!((check.obstacle, check.only_voter), (None, Some("ada".into())));
+    /// mesh.close().await;
     /// # Ok(())
     /// # }
     /// ```
@@ -110,6 +112,7 @@ impl Mesh {
     ///
     /// # Errors
     /// Fails only if the node has stopped.
+    #[doc(hidden)]
     pub async fn has_lost_majority(&self) -> Result<bool, Stopped> {
         let groups = self.leaders();
         self.query(move |view| {

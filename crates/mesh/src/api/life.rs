@@ -40,6 +40,7 @@ impl Mesh {
     /// job.set("result", "42").await?;
     /// assert!(job.depart(false).await?.losses().is_empty());
     /// assert!(ada.get("result").await?.is_some());
+    /// ada.close().await;
     /// # Ok(())
     /// # }
     /// ```
@@ -68,6 +69,9 @@ impl Mesh {
     }
 
     /// Leaves the mesh for good like [`Mesh::depart`], also if something is lost by that.
+    ///
+    /// A member that has left cannot start again with its data folder. To shut a program down, use
+    /// [`Mesh::close`].
     pub async fn leave(&self) {
         // Another handle is stopping the node, and this waits until its folder is free.
         if self.depart(true).await.is_err() {
@@ -111,6 +115,7 @@ impl Mesh {
 
     /// Whether this node has stopped because it left the mesh.
     #[must_use]
+    #[doc(hidden)]
     pub fn has_left(&self) -> bool {
         self.inner.has_left.load(Ordering::Acquire)
     }
@@ -125,6 +130,7 @@ impl Mesh {
 
     /// Whether a later process uses this node's key, and this one is still passing its records to
     /// it. That takes five seconds or a little more, in which the node should not be closed.
+    #[doc(hidden)]
     pub async fn is_yielding(&self) -> bool {
         self.handle().read(|view| view.node.is_yielding()).await.unwrap_or(false)
     }

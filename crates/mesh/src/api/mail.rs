@@ -54,6 +54,8 @@ impl Mesh {
     /// ada.send("bob", "hello").await?;
     /// let message = inbox.next().await?;
     /// assert_eq!((message.sender, &message.payload[..]), (ada.node_id(), &b"hello"[..]));
+    /// bob.close().await;
+    /// ada.close().await;
     /// # Ok(())
     /// # }
     /// ```
@@ -70,6 +72,7 @@ impl Mesh {
     ///
     /// # Errors
     /// The errors are those of [`Mesh::send`].
+    #[doc(hidden)]
     pub async fn resolve_and_send(
         &self,
         address: &str,

@@ -13,6 +13,7 @@ use crate::protocol::survey::Report;
 use crate::survey::MAX_HOPS;
 use crate::survey::{self, Member};
 
+/// # Members
 impl Mesh {
     /// The node with this name or id. Four characters of an id are enough if they are unique.
     /// Nodes that left are found if no member matches. The case of letters counts only if some node
@@ -24,6 +25,7 @@ impl Mesh {
     /// let mesh = knhk_mesh::Mesh::builder().name("ada").join().await?;
     /// assert_eq!(mesh.find_node("ada").await?, mesh.node_id());
     /// assert_eq!(mesh.find_node(&mesh.node_id().short()).await?, mesh.node_id());
+    /// mesh.close().await;
     /// # Ok(())
     /// # }
     /// ```
@@ -68,6 +70,7 @@ impl Mesh {
     ///
     /// # Errors
     /// Fails only if the node has stopped.
+    #[doc(hidden)]
     pub async fn records_of(&self, node: NodeId) -> Result<usize, Stopped> {
         self.query(move |view| {
             Scope::ALL.into_iter().map(|scope| view.node.holdings(scope, &node).0).sum()

@@ -61,7 +61,8 @@ use crate::storage::repeats::KeyHash;
 use crate::storage::{Health, OthersFile, Store};
 
 /// A node of a mesh. Clones are handles of the same node, and every method may be called from any
-/// task. [`Mesh::builder`] starts a node.
+/// task. [`Mesh::builder`] starts a node, and [`Mesh::close`] stops it. The [front page](crate)
+/// has an index by job, with examples.
 ///
 /// The types of values:
 ///
@@ -88,7 +89,7 @@ pub struct Mesh {
 
 impl MeshBuilder {
     /// Starts the node and returns as soon as it listens; it joins the mesh in the background. Must
-    /// be called inside a tokio runtime. The node runs until [`Mesh::leave`] or [`Mesh::close`] is
+    /// be called inside a tokio runtime. The node runs until [`Mesh::close`] or [`Mesh::leave`] is
     /// called, or its last handle is dropped.
     ///
     /// # Errors
@@ -110,7 +111,7 @@ impl Mesh {
     /// mesh.set("greeting", "hello").await?;
     /// let greeting = mesh.get("greeting").await?.ok_or("absent")?;
     /// assert_eq!(greeting.value, "hello");
-    /// mesh.leave().await;
+    /// mesh.close().await;
     /// # Ok(())
     /// # }
     /// ```
@@ -143,6 +144,7 @@ impl Mesh {
     /// Returns a handle whose agent cannot use up the node's slots for large values: it gets seven
     /// eighths of those that the others leave. Agents with a token write through such a handle.
     #[must_use]
+    #[doc(hidden)]
     pub fn within_share(&self) -> Mesh {
         Mesh { is_limited: true, ..self.clone() }
     }
@@ -209,6 +211,7 @@ impl Mesh {
     ///
     /// # Errors
     /// Fails only if the node has stopped.
+    #[doc(hidden)]
     pub async fn others_file(&self) -> Result<Option<OthersFile>, Stopped> {
         self.handle().others_file().await.ok_or(Stopped)
     }

@@ -12,6 +12,7 @@ use crate::node_task::seeds::SeedResolver;
 use crate::node_task::{LinkInfo, Network};
 use crate::transport::{Path, Relaying, TcpStatus};
 
+/// # Links and addresses
 impl Mesh {
     /// Every link that is up, in no particular order.
     ///
@@ -79,6 +80,7 @@ impl Mesh {
     /// The addresses at which peers see this node, unless they are those of its machine. So there
     /// are some only behind NAT.
     #[must_use]
+    #[doc(hidden)]
     pub fn seen_at(&self) -> Vec<SocketAddr> {
         let own = if_addrs::get_if_addrs().unwrap_or_default();
         let mut seen = self.inner.discovery.learned.findings.lock().seen.clone();
@@ -88,12 +90,14 @@ impl Mesh {
 
     /// The advertised names that this machine could not look up the last time, and why.
     #[must_use]
+    #[doc(hidden)]
     pub fn unknown_names(&self) -> Vec<(Host, String)> {
         self.inner.discovery.learned.findings.lock().unknown.clone()
     }
 
     /// Dials `hosts` now, and again while this node misses members. The newest sixteen are kept,
     /// until the node stops. The default port is 9000.
+    #[doc(hidden)]
     pub fn look_at(&self, hosts: impl IntoIterator<Item = Host>) {
         self.inner.discovery.via.add(hosts.into_iter().collect());
     }

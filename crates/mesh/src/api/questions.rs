@@ -89,6 +89,7 @@ impl Mesh {
     /// });
     /// let answer = mesh.ask("oracle", "six times seven?", Duration::from_secs(30)).await?;
     /// assert_eq!(answer.payload, "42");
+    /// mesh.close().await;
     /// # Ok(())
     /// # }
     /// ```

@@ -88,6 +88,7 @@ impl Mesh {
     ///
     /// # Errors
     /// Fails only if the node has stopped.
+    #[doc(hidden)]
     pub async fn is_denied_by_admin(&self) -> Result<bool, Stopped> {
         self.query(|view| view.node.revocable_denial().is_some()).await
     }
@@ -132,6 +133,7 @@ impl Mesh {
     ///
     /// # Errors
     /// Fails only if the node has stopped.
+    #[doc(hidden)]
     pub async fn absent_namesakes(&self, name: &str) -> Result<Vec<String>, Stopped> {
         let mut members = self.member_states().await?;
         members.retain(|member| {

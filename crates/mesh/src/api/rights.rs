@@ -30,6 +30,8 @@ impl Mesh {
     /// ci.set("ci/state", "green").await?;
     /// let refusal = ci.set("release", "now").await.unwrap_err();
     /// assert_eq!(refusal.to_string(), "the right `write:release` is missing");
+    /// ci.close().await;
+    /// ada.close().await;
     /// # Ok(())
     /// # }
     /// ```

@@ -19,6 +19,7 @@ impl Mesh {
     /// mesh.in_trace(parent).send(&mesh.node_id().to_string(), "hello").await?;
     /// let message = mesh.inbox().next().await?;
     /// assert_eq!(mesh.trace_of(message.id), Some(parent));
+    /// mesh.close().await;
     /// # Ok(())
     /// # }
     /// ```

@@ -99,6 +99,7 @@ impl Mesh {
     /// let versions = mesh.versions().await?;
     /// assert_eq!(versions.mesh, knhk_mesh::PROTOCOL_VERSION);
     /// assert_eq!(versions.members[&mesh.node_id()].release, knhk_mesh::RELEASE);
+    /// mesh.close().await;
     /// # Ok(())
     /// # }
     /// ```

@@ -7,6 +7,7 @@ use crate::error::Stopped;
 use crate::node_task::position::Position;
 use crate::node_task::watch::{Start, Watch};
 
+/// # Watching values
 impl Mesh {
     /// Watches the keys that begin with `prefix` (empty: all keys), from now on. The node's own
     /// writes are changes as well.

@@ -1,6 +1,8 @@
 //! The configuration of a node: a YAML file, environment variables and flags become one checked
 //! [`NodeConfig`], which makes a [`MeshBuilder`](crate::MeshBuilder).
 //!
+//! This module needs the feature `config-file`.
+//!
 //! ```
 //! use knhk_mesh::config_file;
 //! let refused = config_file::parse("mesh.yaml", "gossip:\n  fanout: 0\n", &[], []).unwrap_err();

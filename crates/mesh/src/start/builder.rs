@@ -61,6 +61,7 @@ pub enum Identity {
 ///     .invitation(invitation)
 ///     .join()
 ///     .await?;
+/// mesh.close().await;
 /// # Ok(())
 /// # }
 /// ```
@@ -163,7 +164,7 @@ impl MeshBuilder {
 
     /// Sets the folder for the key, the membership and the node's own records, which is created if
     /// it does not exist. Only one node at a time can use it. If it holds a membership, that
-    /// determines the mesh, and no other setting is needed to start again.
+    /// determines the mesh, and the node starts again without an invitation or a seed.
     pub fn data_dir(mut self, folder: impl Into<PathBuf>) -> Self {
         self.data_dir = Some(folder.into());
         self
