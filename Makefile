@@ -28,8 +28,12 @@ CLIENTS_ARGS ?=
 CLIENTS_FILES ?= clients/checks
 PYTHON ?= python3
 
+##@ Every day
+
+# A line that begins with `##@` is the heading of a group.
 help: ## Prints this list.
-	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^##@ / { printf "%s%s\n", gap, substr($$0, 5); gap = "\n" } \
+		/^[a-z0-9-]+:.*## / { printf "  make %-21s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 demo: binary ## Shows a value, a job, a partition and a lying aggregator on seven nodes, and checks each step.
 	@demo/run "$${KNHK_MESH_BIN:-$${CARGO_TARGET_DIR:-target}/debug/knhk-mesh}"
@@ -41,6 +45,17 @@ ifeq ($(origin T),command line)
 else
 	@.ci/test
 endif
+
+lint: fmt-check deny clippy docs features ## Runs rustfmt, cargo-deny, and clippy and rustdoc of the oldest supported Rust; LINT_RUST.
+	@echo "make lint: all passed"
+
+fix: ## Formats, and applies what clippy can repair.
+	$(CARGO) clippy --workspace --all-targets --fix --allow-dirty --allow-staged
+	$(CARGO) fmt --all
+
+verify: test lint ## Runs test and lint.
+
+##@ More tests and checks
 
 test-large: ## Runs the large sizes and long waits of those tests.
 	@.ci/test --large
@@ -61,10 +76,15 @@ tools-test: ## Runs the tests that need curl, git, Git LFS, promtool and prometh
 chart-test: ## Lints and renders the Helm chart; needs helm.
 	$(CARGO) test $(LOCKED) --workspace --test all -- --ignored chart::
 
-verify: test lint ## Runs test and lint.
+machines: ## Runs the tests in network namespaces, which need root; TIMED=1 also enforces their time limits.
+	$(CARGO) test $(LOCKED) --workspace --test all -- --include-ignored --nocapture three_machines:: namespaces::
 
-lint: fmt-check deny clippy docs features ## Runs rustfmt, cargo-deny, and clippy and rustdoc of the oldest supported Rust; LINT_RUST.
-	@echo "make lint: all passed"
+help-accept: ## Stores the current help texts of the command line as the expected ones.
+	UPDATE_EXPECTED=1 .ci/test --only --crate cli every_help_text
+	@git diff --stat -- crates/cli/tests/help
+
+coverage: ## Prints the line coverage of each crate, and writes target/coverage/lcov.info.
+	@.ci/coverage
 
 # The lints use the oldest supported Rust, which checks that promise without a further build.
 LINT_RUST ?= $(shell sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
@@ -104,9 +124,7 @@ advisories: ## Checks the dependencies against RustSec's database; run it before
 	@.ci/install cargo-deny
 	$(CARGO) deny $(LOCKED) check --hide-inclusion-graph advisories
 
-fix: ## Formats, and applies what clippy can repair.
-	$(CARGO) clippy --workspace --all-targets --fix --allow-dirty --allow-staged
-	$(CARGO) fmt --all
+##@ Simulations and fault tests
 
 sim-check: ## Compares small simulations with their baseline; part of test.
 	.ci/test --only --crate sim baseline
@@ -115,24 +133,9 @@ sim-accept: ## Stores the current figures as the new baseline.
 	UPDATE_EXPECTED=1 .ci/test --only --crate sim baseline
 	@git diff --stat -- crates/sim/tests/baseline.json
 
-kill-loop: ## Kills three processes ROUNDS (200) times while they write; part of test with fewer rounds.
-	KILL_ROUNDS=$(ROUNDS) $(CARGO) test $(LOCKED) --workspace --test all kill_loop -- --nocapture
-
-lives: ## Lets 300 ephemeral processes come and go, and 10,000 in virtual time; needs an idle machine.
-	.ci/test --only --crate cli life::three_hundred --ignored
-	$(CARGO) run $(LOCKED) --release -p knhk-mesh-sim --example lives
-
-scale: ## Runs whole nodes in virtual time, for docs/SCALE.md; SCALE="fleet [NODES]" or SCALE="claims [REGION]".
-	$(CARGO) run $(LOCKED) --release -p knhk-mesh-cli --example scale -- $(or $(SCALE),claims)
-
-machines: ## Runs the tests in network namespaces, which need root; TIMED=1 also enforces their time limits.
-	$(CARGO) test $(LOCKED) --workspace --test all -- --include-ignored --nocapture three_machines:: namespaces::
-
-chaos: ## Runs whole nodes with faults in virtual time; CHAOS_NODES (50, at most 1,000), CHAOS_SEED (1).
-	CHAOS_NODES=$(CHAOS_NODES) .ci/test --only --crate mesh chaos
-
-leaders: ## Kills leaders 100 times, and prints how long the failovers take; part of test with fewer.
-	FAILOVERS=100 .ci/test --only --crate mesh leaders::
+sim-nightly: SEEDS ?= 1000
+sim-nightly: ## Runs all scenarios, and SEEDS (1000) random ones, on all cores.
+	$(CARGO) run $(LOCKED) --release -p knhk-mesh-sim --example nightly -- --files --seeds $(SEEDS)
 
 # Only the command line sets an option, because a shell may have variables such as JOBS or SEED.
 explore_option = $(if $(filter command line,$(origin $(1))),--$(2)='$($(1))')
@@ -146,9 +149,57 @@ explore: ## Searches for faults in simulated meshes; MINUTES (5), SEEDS, FROM, J
 explore-planted: ## Plants ten faults, one at a time, and checks that explore finds them; FAULT, SEEDS (100), FROM (1).
 	@crates/explore/plant $(FAULT)
 
+chaos: ## Runs whole nodes with faults in virtual time; CHAOS_NODES (50, at most 1,000), CHAOS_SEED (1).
+	CHAOS_NODES=$(CHAOS_NODES) .ci/test --only --crate mesh chaos
+
+leaders: ## Kills leaders 100 times, and prints how long the failovers take; part of test with fewer.
+	FAILOVERS=100 .ci/test --only --crate mesh leaders::
+
+kill-loop: ## Kills three processes ROUNDS (200) times while they write; part of test with fewer rounds.
+	KILL_ROUNDS=$(ROUNDS) $(CARGO) test $(LOCKED) --workspace --test all kill_loop -- --nocapture
+
+lives: ## Lets 300 ephemeral processes come and go, and 10,000 in virtual time; needs an idle machine.
+	.ci/test --only --crate cli life::three_hundred --ignored
+	$(CARGO) run $(LOCKED) --release -p knhk-mesh-sim --example lives
+
 hostile: ## Checks what a hostile node can make another one store, send and compute; HOSTILE_ARGS="-o json".
 	$(CARGO) run $(LOCKED) --release -p knhk-mesh --example hostile -- $(HOSTILE_ARGS)
 attacker: hostile
+
+##@ Fuzzing
+
+# The report of a crash needs the symbols.
+fuzz fuzz-keep: export CARGO_PROFILE_RELEASE_STRIP := false
+fuzz: fuzz-unpack ## Runs every fuzz target for SECONDS_PER_TARGET (60) seconds.
+	@if ! command -v cargo-fuzz >/dev/null; then \
+		echo "fuzz: cargo-fuzz is missing; to install: cargo install cargo-fuzz --locked"; exit 1; \
+	fi
+	$(CARGO) fuzz build -s none --features engine
+	@for target in $$($(CARGO) fuzz list); do \
+		echo "fuzz: $$target, $(SECONDS_PER_TARGET) s"; \
+		mkdir -p "fuzz/found/$$target" "fuzz/corpus/$$target"; \
+		$(CARGO) fuzz run -s none --features engine "$$target" "fuzz/found/$$target" "fuzz/corpus/$$target" "fuzz/seeds/$$target" -- \
+			-max_total_time=$(SECONDS_PER_TARGET) -max_len=4096 -print_final_stats=1 || exit 1; \
+	done
+
+fuzz-unpack: ## Unpacks the archives of fuzz/corpus into folders beside them.
+	@for archive in fuzz/corpus/*.tar.gz; do tar -xzf "$$archive" -C fuzz/corpus; done
+
+# The name of an input is its hash, so an archive with the same names is left as it is.
+fuzz-keep: fuzz-unpack ## Adds the inputs of `make fuzz` that reach new code to the archives of fuzz/corpus.
+	@for target in $$($(CARGO) fuzz list); do \
+		mkdir -p "fuzz/found/$$target" "fuzz/corpus/$$target"; \
+		$(CARGO) fuzz run -s none --features engine "$$target" "fuzz/corpus/$$target" "fuzz/found/$$target" "fuzz/seeds/$$target" -- -merge=1 || exit 1; \
+		archive="fuzz/corpus/$$target.tar.gz"; \
+		inputs=$$(cd fuzz/corpus && find "$$target" -type f | LC_ALL=C sort); \
+		if [ -f "$$archive" ] && [ "$$inputs" = "$$(tar -tzf "$$archive")" ]; then continue; fi; \
+		[ -n "$$inputs" ] || continue; \
+		tar -czf "$$archive.new" --owner=0 --group=0 --numeric-owner -C fuzz/corpus -T - <<<"$$inputs"; \
+		mv "$$archive.new" "$$archive"; \
+		echo "fuzz-keep: renewed $$archive"; \
+	done
+
+##@ Python and TypeScript clients
 
 clients-python: target/clients/requirements.txt
 target/clients/requirements.txt: clients/checks/requirements.txt
@@ -208,6 +259,8 @@ ruff: clients-python ## Lints the Python files that ruff.toml does not leave out
 	target/clients/bin/ruff check
 	target/clients/bin/ruff format --check
 
+##@ Packages
+
 wheel: ## Builds the Python package into target/wheels, with a release build or KNHK_MESH_BIN in it.
 	$(PYTHON) -m pip wheel --no-deps -w target/wheels ./clients/python
 
@@ -229,49 +282,12 @@ dist-check: target/dist-tools/requirements.txt ## Runs the README with each pack
 	@$(DIST_PYTHON) -m release.check "$(DIST)" $(CHECKS) --profile $(or $(PROFILE),release) \
 		--target-dir "$(or $(TARGET_DIR),target/dist-check)"
 
-help-accept: ## Stores the current help texts of the command line as the expected ones.
-	UPDATE_EXPECTED=1 .ci/test --only --crate cli every_help_text
-	@git diff --stat -- crates/cli/tests/help
-
-coverage: ## Prints the line coverage of each crate, and writes target/coverage/lcov.info.
-	@.ci/coverage
-
-# The report of a crash needs the symbols.
-fuzz fuzz-keep: export CARGO_PROFILE_RELEASE_STRIP := false
-fuzz: fuzz-unpack ## Runs every fuzz target for SECONDS_PER_TARGET (60) seconds.
-	@if ! command -v cargo-fuzz >/dev/null; then \
-		echo "fuzz: cargo-fuzz is missing; to install: cargo install cargo-fuzz --locked"; exit 1; \
-	fi
-	$(CARGO) fuzz build -s none --features engine
-	@for target in $$($(CARGO) fuzz list); do \
-		echo "fuzz: $$target, $(SECONDS_PER_TARGET) s"; \
-		mkdir -p "fuzz/found/$$target" "fuzz/corpus/$$target"; \
-		$(CARGO) fuzz run -s none --features engine "$$target" "fuzz/found/$$target" "fuzz/corpus/$$target" "fuzz/seeds/$$target" -- \
-			-max_total_time=$(SECONDS_PER_TARGET) -max_len=4096 -print_final_stats=1 || exit 1; \
-	done
-
-fuzz-unpack: ## Unpacks the archives of fuzz/corpus into folders beside them.
-	@for archive in fuzz/corpus/*.tar.gz; do tar -xzf "$$archive" -C fuzz/corpus; done
-
-# The name of an input is its hash, so an archive with the same names is left as it is.
-fuzz-keep: fuzz-unpack ## Adds the inputs of `make fuzz` that reach new code to the archives of fuzz/corpus.
-	@for target in $$($(CARGO) fuzz list); do \
-		mkdir -p "fuzz/found/$$target" "fuzz/corpus/$$target"; \
-		$(CARGO) fuzz run -s none --features engine "$$target" "fuzz/corpus/$$target" "fuzz/found/$$target" "fuzz/seeds/$$target" -- -merge=1 || exit 1; \
-		archive="fuzz/corpus/$$target.tar.gz"; \
-		inputs=$$(cd fuzz/corpus && find "$$target" -type f | LC_ALL=C sort); \
-		if [ -f "$$archive" ] && [ "$$inputs" = "$$(tar -tzf "$$archive")" ]; then continue; fi; \
-		[ -n "$$inputs" ] || continue; \
-		tar -czf "$$archive.new" --owner=0 --group=0 --numeric-owner -C fuzz/corpus -T - <<<"$$inputs"; \
-		mv "$$archive.new" "$$archive"; \
-		echo "fuzz-keep: renewed $$archive"; \
-	done
+##@ Benchmarks in one process
 
 bench: ## Measures the cost of a record; BENCH (hot_path), BENCH_ARGS (--json).
 	$(CARGO) bench $(LOCKED) -p knhk-mesh-core --bench $(BENCH) -- $(BENCH_ARGS)
 
-sim-nightly: SEEDS ?= 1000
-sim-nightly: ## Runs all scenarios, and SEEDS (1000) random ones, on all cores.
-	$(CARGO) run $(LOCKED) --release -p knhk-mesh-sim --example nightly -- --files --seeds $(SEEDS)
+scale: ## Runs whole nodes in virtual time, for docs/SCALE.md; SCALE="fleet [NODES]" or SCALE="claims [REGION]".
+	$(CARGO) run $(LOCKED) --release -p knhk-mesh-cli --example scale -- $(or $(SCALE),claims)
 
 include labs/labs.mk release/compat.mk

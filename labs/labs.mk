@@ -14,85 +14,7 @@ LAB_SEEDS = $(if $(SEED),--seeds "$(SEED)-$(SEED)",$(if $(SEEDS),--seeds "$(SEED
 CONDITIONS = $(PYTHON) -B -m labs.conditions $(@:bench-%=%) $(BENCH_BINARY) $(LAB_SEEDS) $(CONDITIONS_ARGS)
 lab_size = $(if $(2),--$(1) "$(2)")
 
-faults: $(LAB_BUILD) faults-rules ## Runs real nodes under faults; SEEDS (10) or SEED, BINARY, FAULTS_ARGS.
-	$(PYTHON) -B -m labs.faults $(LAB_BINARY) $(LAB_SEEDS) $(FAULTS_ARGS)
-
-faults-rules: ## Checks that each rule of `make faults` finds a violation.
-	$(PYTHON) -B -m unittest -q labs.faults.test_rules labs.faults.test_merges labs.harness.test_snapshot
-
-survival: release-binary ## Destroys the always-on node during a job, recovers and replaces it; SEEDS (10) or SEED, TASKS (2000), BINARY.
-	@$(CONDITIONS) $(call lab_size,tasks,$(TASKS))
-
-bad-line: release-binary ## Holds claims and tasks while files fill slow, lossy lines; SEED, DURATION (600 s), BINARY.
-	@$(CONDITIONS) $(call lab_size,seconds,$(DURATION))
-
-at-rest: release-binary ## Measures the traffic and wake-ups of idle nodes; SEED, DURATION (600 s), KEYS (100000), FILES (1000), BINARY.
-	@$(CONDITIONS) $(call lab_size,seconds,$(DURATION)) $(call lab_size,keys,$(KEYS)) $(call lab_size,files,$(FILES))
-
-partition-time: release-binary ## Checks that a partition on a local network is noticed within 1 s; SEED, TRIALS (10), BINARY.
-	@$(CONDITIONS) $(call lab_size,trials,$(TRIALS))
-
-failover-time: release-binary ## Checks that a dead leader on a local network is replaced within 1 s; SEED, TRIALS (10), BINARY.
-	@$(CONDITIONS) $(call lab_size,trials,$(TRIALS))
-
-calibration: ## Checks the slow lines and disks of the labs, without a node.
-	@$(PYTHON) -B -m labs.conditions $@ "$$(command -v sh)"
-
-networks: $(LAB_BUILD) ## Runs real nodes behind routers, firewalls and proxies; CASES, BINARY, NETWORKS_ARGS.
-	$(PYTHON) -B -m labs.networks $(LAB_BINARY) $(CASES) $(NETWORKS_ARGS)
-
-cluster: $(LAB_BUILD) released-source released-binary ## Runs the Helm chart on a real kubelet; needs root; CASES, BINARY, RELEASED_BIN.
-	$(PYTHON) -B -m labs.cluster $(LAB_BINARY) $(RELEASED_BIN) $(COMPAT)/source $(CASES)
-
-agents: $(LAB_BUILD) ## Runs git tasks with Claude Code and Codex against a scripted model; BINARY, SCRIPTS.
-	@.ci/install git ip jq npm python tmux
-	labs/agents/run $(LAB_BINARY) $(SCRIPTS)
-
-agents-lab: $(LAB_BUILD) clients-python ## Lets three MCP clients behind routers do 200 tasks, and takes a screenshot of the page; BINARY.
-	target/clients/bin/python -B -m labs.networks $(LAB_BINARY) agents
-
-.PHONY: a2a
-A2A_TOOLS ?= target/a2a
-$(A2A_TOOLS)/installed: labs/a2a/requirements.txt labs/a2a/package.json
-	$(PYTHON) -m venv $(@D)
-	$(@D)/bin/pip install --quiet --disable-pip-version-check -r labs/a2a/requirements.txt
-	cp labs/a2a/package.json $(@D)
-	npm install --silent --no-audit --no-fund --no-package-lock --ignore-scripts --prefix $(@D)
-	touch $@
-
-# Node.js looks for packages beside a script, so the scripts are copied to them.
-a2a: $(LAB_BUILD) $(A2A_TOOLS)/installed ## Compares the A2A SDKs directly and through the mesh, and times a call; BINARY, CASES, TIMED=1.
-	cp labs/a2a/*.mjs $(A2A_TOOLS)
-	A2A_TOOLS=$(abspath $(A2A_TOOLS)) $(PYTHON) -B -m labs.networks $(LAB_BINARY) \
-		$(or $(CASES),a2a a2a_relayed a2a_round_trips a2a_time) --jobs 1 $(NETWORKS_ARGS)
-
-.PHONY: pools
-POOL_TOOLS ?= target/pools
-$(POOL_TOOLS)/installed: labs/pools/requirements.txt
-	$(PYTHON) -m venv $(@D)
-	$(@D)/bin/pip install --quiet --disable-pip-version-check -r $<
-	$(@D)/bin/python -B -m labs.pools.convert $(@D)/model.gguf
-	touch $@
-
-pools: $(LAB_BUILD) $(POOL_TOOLS)/installed ## Loads a pool of mocks, and streams from two llama.cpp servers; needs llama-server; BINARY, CASES.
-	POOL_TOOLS=$(abspath $(POOL_TOOLS)) $(PYTHON) -B -m labs.networks $(LAB_BINARY) \
-		$(or $(CASES),pool pool_llama) --jobs 1 $(NETWORKS_ARGS)
-
-.PHONY: models
-MODELS_TOOLS ?= target/models
-$(MODELS_TOOLS)/installed: labs/models/requirements.txt
-	$(PYTHON) -m venv $(@D)
-	$(@D)/bin/pip install --quiet --disable-pip-version-check -r $<
-	touch $@
-
-models: release-binary $(MODELS_TOOLS)/installed ## Runs the jobs of docs/MODELS.md with a real model and a mock API; BINARY, BENCH_ARGS.
-	@$(MODELS_TOOLS)/bin/python -B -m labs.models $(BENCH_BINARY) $(BENCH_ARGS)
-
-s3-lab: $(LAB_BUILD) ## Destroys a mesh, and restores it from SeaweedFS; BINARY, WEED (weed).
-	WEED="$(or $(WEED),weed)" $(PYTHON) -B -m labs.networks $(LAB_BINARY) s3
-
-unit-check: $(LAB_BUILD) ## Rates the systemd unit, and runs a node within its limits; BINARY.
-	$(PYTHON) -B -m labs.networks $(LAB_BINARY) unit
+##@ Benchmarks of real nodes
 
 release-binary:
 	@[ -n "$(BINARY)" ] || $(CARGO) build $(LOCKED) --release -p knhk-mesh-cli
@@ -141,3 +63,89 @@ bench-large: release-binary clients-python ## Holds a million tasks, does 200,00
 
 bench-turnover: release-binary clients-python ## Adds, does and clears 100,000 tasks with results of 5 KB; BINARY, BENCH_ARGS.
 	@$(BENCH_CLIENTS).turnover $(BENCH_BINARY) $(BENCH_ARGS)
+
+##@ Labs: faults and networks
+
+faults: $(LAB_BUILD) faults-rules ## Runs real nodes under faults; SEEDS (10) or SEED, BINARY, FAULTS_ARGS.
+	$(PYTHON) -B -m labs.faults $(LAB_BINARY) $(LAB_SEEDS) $(FAULTS_ARGS)
+
+faults-rules: ## Checks that each rule of `make faults` finds a violation.
+	$(PYTHON) -B -m unittest -q labs.faults.test_rules labs.faults.test_merges labs.harness.test_snapshot
+
+survival: release-binary ## Destroys the always-on node during a job, recovers and replaces it; SEEDS (10) or SEED, TASKS (2000), BINARY.
+	@$(CONDITIONS) $(call lab_size,tasks,$(TASKS))
+
+bad-line: release-binary ## Holds claims and tasks while files fill slow, lossy lines; SEED, DURATION (600 s), BINARY.
+	@$(CONDITIONS) $(call lab_size,seconds,$(DURATION))
+
+at-rest: release-binary ## Measures the traffic and wake-ups of idle nodes; SEED, DURATION (600 s), KEYS (100000), FILES (1000), BINARY.
+	@$(CONDITIONS) $(call lab_size,seconds,$(DURATION)) $(call lab_size,keys,$(KEYS)) $(call lab_size,files,$(FILES))
+
+partition-time: release-binary ## Checks that a partition on a local network is noticed within 1 s; SEED, TRIALS (10), BINARY.
+	@$(CONDITIONS) $(call lab_size,trials,$(TRIALS))
+
+failover-time: release-binary ## Checks that a dead leader on a local network is replaced within 1 s; SEED, TRIALS (10), BINARY.
+	@$(CONDITIONS) $(call lab_size,trials,$(TRIALS))
+
+calibration: ## Checks the slow lines and disks of the labs, without a node.
+	@$(PYTHON) -B -m labs.conditions $@ "$$(command -v sh)"
+
+networks: $(LAB_BUILD) ## Runs real nodes behind routers, firewalls and proxies; CASES, BINARY, NETWORKS_ARGS.
+	$(PYTHON) -B -m labs.networks $(LAB_BINARY) $(CASES) $(NETWORKS_ARGS)
+
+##@ Labs: deployment
+
+cluster: $(LAB_BUILD) released-source released-binary ## Runs the Helm chart on a real kubelet; needs root; CASES, BINARY, RELEASED_BIN.
+	$(PYTHON) -B -m labs.cluster $(LAB_BINARY) $(RELEASED_BIN) $(COMPAT)/source $(CASES)
+
+s3-lab: $(LAB_BUILD) ## Destroys a mesh, and restores it from SeaweedFS; BINARY, WEED (weed).
+	WEED="$(or $(WEED),weed)" $(PYTHON) -B -m labs.networks $(LAB_BINARY) s3
+
+unit-check: $(LAB_BUILD) ## Rates the systemd unit, and runs a node within its limits; BINARY.
+	$(PYTHON) -B -m labs.networks $(LAB_BINARY) unit
+
+##@ Labs: agents and models
+
+agents: $(LAB_BUILD) ## Runs git tasks with Claude Code and Codex against a scripted model; BINARY, SCRIPTS.
+	@.ci/install git ip jq npm python tmux
+	labs/agents/run $(LAB_BINARY) $(SCRIPTS)
+
+agents-lab: $(LAB_BUILD) clients-python ## Lets three MCP clients behind routers do 200 tasks, and takes a screenshot of the page; BINARY.
+	target/clients/bin/python -B -m labs.networks $(LAB_BINARY) agents
+
+.PHONY: a2a
+A2A_TOOLS ?= target/a2a
+$(A2A_TOOLS)/installed: labs/a2a/requirements.txt labs/a2a/package.json
+	$(PYTHON) -m venv $(@D)
+	$(@D)/bin/pip install --quiet --disable-pip-version-check -r labs/a2a/requirements.txt
+	cp labs/a2a/package.json $(@D)
+	npm install --silent --no-audit --no-fund --no-package-lock --ignore-scripts --prefix $(@D)
+	touch $@
+
+# Node.js looks for packages beside a script, so the scripts are copied to them.
+a2a: $(LAB_BUILD) $(A2A_TOOLS)/installed ## Compares the A2A SDKs directly and through the mesh, and times a call; BINARY, CASES, TIMED=1.
+	cp labs/a2a/*.mjs $(A2A_TOOLS)
+	A2A_TOOLS=$(abspath $(A2A_TOOLS)) $(PYTHON) -B -m labs.networks $(LAB_BINARY) \
+		$(or $(CASES),a2a a2a_relayed a2a_round_trips a2a_time) --jobs 1 $(NETWORKS_ARGS)
+
+.PHONY: pools
+POOL_TOOLS ?= target/pools
+$(POOL_TOOLS)/installed: labs/pools/requirements.txt
+	$(PYTHON) -m venv $(@D)
+	$(@D)/bin/pip install --quiet --disable-pip-version-check -r $<
+	$(@D)/bin/python -B -m labs.pools.convert $(@D)/model.gguf
+	touch $@
+
+pools: $(LAB_BUILD) $(POOL_TOOLS)/installed ## Loads a pool of mocks, and streams from two llama.cpp servers; needs llama-server; BINARY, CASES.
+	POOL_TOOLS=$(abspath $(POOL_TOOLS)) $(PYTHON) -B -m labs.networks $(LAB_BINARY) \
+		$(or $(CASES),pool pool_llama) --jobs 1 $(NETWORKS_ARGS)
+
+.PHONY: models
+MODELS_TOOLS ?= target/models
+$(MODELS_TOOLS)/installed: labs/models/requirements.txt
+	$(PYTHON) -m venv $(@D)
+	$(@D)/bin/pip install --quiet --disable-pip-version-check -r $<
+	touch $@
+
+models: release-binary $(MODELS_TOOLS)/installed ## Runs the jobs of docs/MODELS.md with a real model and a mock API; BINARY, BENCH_ARGS.
+	@$(MODELS_TOOLS)/bin/python -B -m labs.models $(BENCH_BINARY) $(BENCH_ARGS)

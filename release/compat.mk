@@ -14,6 +14,8 @@ RELEASED_CRATES := knhk-mesh $(addprefix knhk-mesh-,base cli core gateway net si
 STABLE_LIBRARIES := knhk_mesh knhk_mesh_core knhk_mesh_gateway knhk_mesh_sim knhk_mesh_telemetry
 API := $(PYTHON) -B -m release.api target/lint/doc/knhk_mesh*.json
 
+##@ Compatibility with earlier releases
+
 compat: compat-api compat-python compat-typescript compat-new-python compat-new-typescript compat-upgrade ## Tests against the last release; needs git history, Python and npm.
 	@echo "make compat: all passed"
 
