@@ -34,6 +34,7 @@ pub(crate) async fn rights_of(context: &Context, from: &Caller) -> Result<Rights
     if from.may_lead {
         return Ok(Rights::all());
     }
+
     let node = from.node;
     let read = context.handle.read_now(move |view| {
         view.node.rights_of(&node).or_else(|| view.trust().rights_of_peer(&node))
@@ -53,12 +54,13 @@ pub(crate) fn check_name(voter: &Voter, from: &Caller, name: &Name) -> Result<()
     let decides = name.region == *region
         || (region.is_empty() && voter.context.announced(&name.region).is_none());
     if !decides {
-        Err(RefusalCause::OtherGroup)
-    } else if !name.region.is_empty() && name.region != from.region {
-        Err(RefusalCause::CallerOutsideRegion)
-    } else {
-        Ok(())
+        return Err(RefusalCause::OtherGroup);
     }
+
+    if !name.region.is_empty() && name.region != from.region {
+        return Err(RefusalCause::CallerOutsideRegion);
+    }
+    Ok(())
 }
 
 /// Checks that `table` still has the region of `name`.
@@ -78,6 +80,7 @@ pub(super) fn admit_claim(
     check_holder(from, holder)?;
     check_claim(name, holder, action).map_err(RefusalCause::Invalid)?;
     check_name(voter, from, name)?;
+
     if action != Action::Release && !rights.allows(Verb::Claim, &name.text) {
         return Err(RefusalCause::MissingRight { verb: Verb::Claim, position: 0 });
     }
@@ -97,12 +100,17 @@ pub(super) async fn admit_task_request(
     }
     check_request(request).map_err(RefusalCause::Invalid)?;
     check_name(voter, from, &request.name)?;
+
     if let Some(verb) = needed(&request.op)
         && let Some(position) = names(request).iter().position(|name| !rights.allows(verb, name))
-        && !(verb == Verb::Manage && narrow_to_own_tasks(voter, request)?)
     {
-        return Err(RefusalCause::MissingRight { verb, position: position as u8 });
+        // The right `manage` is needed only for tasks that other nodes have added.
+        let manages_own_tasks = verb == Verb::Manage && narrow_to_own_tasks(voter, request)?;
+        if !manages_own_tasks {
+            return Err(RefusalCause::MissingRight { verb, position: position as u8 });
+        }
     }
+
     match &mut request.op {
         TaskOp::Revoke { fence, signature } => {
             check_revocation(voter, from.node, &request.name, *fence, signature).await?;
@@ -118,38 +126,56 @@ pub(super) async fn admit_task_request(
         TaskOp::FinishAndTake(both)
             if check_reads_tasks(voter, from.node, &request.name).await.is_err() =>
         {
+            // The result still counts, although its worker gets no next task.
             request.op = both.without_take();
         }
         _ => {}
     }
-    if request.op.adds_tasks() && voter.log.blocks.as_ref().is_some_and(|it| !it.has_room_for(0)) {
+
+    if request.op.adds_tasks()
+        && let Some(blocks) = &voter.log.blocks
+        && !blocks.has_room_for(0)
+    {
         voter.require_current()?;
         let sender = from.node.0;
         let reads_it = voter.context.handle.read(move |view| reads_version(view.node, sender, 4));
         return Err(RefusalCause::DiskFull { caller_reads_it: reads_it.await.ok_or(Stopped)? });
     }
+
     keep_in_region(voter, from, request).await
 }
 
 /// A node of an older release may join a mesh that has moved on. It must not hold a task that it
 /// cannot decode.
 async fn check_reads_tasks(voter: &Voter, from: NodeId, queue: &Name) -> Result<(), RefusalCause> {
-    let matters = from.0 != voter.context.me
-        && voter.log.state().table.tasks.queue(queue).is_some_and(Queue::needs_version_4);
-    match matters && lacks_version_4(voter, from).await {
-        true => Err(RefusalCause::Outdated { needed: 4 }),
-        false => Ok(()),
+    if from.0 == voter.context.me {
+        return Ok(());
     }
+
+    let needs_version_4 =
+        voter.log.state().table.tasks.queue(queue).is_some_and(Queue::needs_version_4);
+    if needs_version_4 && lacks_version_4(voter, from).await {
+        return Err(RefusalCause::Outdated { needed: 4 });
+    }
+    Ok(())
 }
 
 async fn lacks_version_4(voter: &Voter, node: NodeId) -> bool {
-    node.0 != voter.context.me
-        && voter.context.handle.protocol_of(node).await.flatten().is_some_and(|it| it < 4)
+    if node.0 == voter.context.me {
+        return false;
+    }
+
+    let version = voter.context.handle.protocol_of(node).await.flatten();
+    version.is_some_and(|version| version < 4)
 }
 
 /// Tells a node without protocol version 4 of a pause or a task in the form that it can decode.
-pub(super) async fn downgrade_outcomes(voter: &Voter, to: NodeId, all: &mut [Option<Outcome>]) {
-    for outcome in all.iter_mut().flatten() {
+pub(super) async fn downgrade_outcomes(
+    voter: &Voter,
+    to: NodeId,
+    outcomes: &mut [Option<Outcome>],
+) {
+    for outcome in outcomes.iter_mut().flatten() {
         match outcome {
             Outcome::Task(TaskOutcome::Blamed { pause, counts })
                 if lacks_version_4(voter, to).await =>
@@ -172,7 +198,9 @@ pub(super) async fn downgrade_reply(voter: &Voter, to: NodeId, reply: &mut TaskR
         && tasks.iter().any(|task| task.details.progress.is_some())
         && lacks_version_4(voter, to).await
     {
-        tasks.iter_mut().for_each(|task| task.details.progress = None);
+        for task in tasks {
+            task.details.progress = None;
+        }
     }
 }
 
@@ -187,6 +215,7 @@ pub(super) async fn admit_budget(
     if !voter.may_use_version(needed).await {
         return Err(RefusalCause::Outdated { needed });
     }
+
     let is_voter = voter.is_seated(from.0);
     let is_admin = voter.context.handle.read(move |view| view.node.is_admin(&from));
     if is_voter || is_admin.await.ok_or(Stopped)? { Ok(()) } else { Err(RefusalCause::NotAdmin) }
@@ -199,9 +228,11 @@ async fn screen_settings(voter: &Voter, from: NodeId, merge: &mut Merge) {
     for item in &mut merge.items {
         let MergeItem::Settings(settings) = item else { continue };
         let Settings { name, budget, rate, concurrency, .. } = &**settings;
+
         let is_ahead =
             budget.changed_ms.max(rate.changed_ms).max(concurrency.changed_ms) > latest_ms;
-        if is_ahead || (name.text.is_empty() && check_backup_merge(voter, from).await.is_err()) {
+        let is_budget = name.text.is_empty();
+        if is_ahead || (is_budget && check_backup_merge(voter, from).await.is_err()) {
             *item = MergeItem::Decided(MergeOutcome::Unmerged);
         }
     }
@@ -209,11 +240,14 @@ async fn screen_settings(voter: &Voter, from: NodeId, merge: &mut Merge) {
 
 /// Merged tasks keep the authors and the states that the sender names, so it has to be trusted.
 async fn check_backup_merge(voter: &Voter, from: NodeId) -> Result<(), RefusalCause> {
-    let age = |origin: Origin| voter.context.clock.now().0.saturating_sub(origin.founded_ms);
-    let is_recent = trailer(voter).origin.is_some_and(|origin| age(origin) < MERGE_WITHIN_MS);
-    if (is_recent && voter.log.owner.group.epoch > 0) || voter.is_seated(from.0) {
+    let is_recent = trailer(voter).origin.is_some_and(|Origin { founded_ms, .. }| {
+        voter.context.clock.now().0.saturating_sub(founded_ms) < MERGE_WITHIN_MS
+    });
+    let is_recovered = voter.log.owner.group.epoch > 0;
+    if (is_recent && is_recovered) || voter.is_seated(from.0) {
         return Ok(());
     }
+
     // A follower's refusal would be final, although it may lack the newest voters.
     voter.require_current()?;
     let is_admin = voter.context.handle.read(move |view| view.node.is_admin(&from));
@@ -226,10 +260,12 @@ fn narrow_to_own_tasks(voter: &Voter, request: &mut TaskRequest) -> Result<bool,
     let state = voter.log.state();
     check_decides(&state.table, &request.name)?;
     let Some(queue) = state.table.tasks.queue(&request.name) else { return Ok(false) };
+
     let own = Some(request.holder.node);
     if let TaskOp::Act { id, .. } | TaskOp::Reply { id, .. } = &request.op {
         return Ok(queue.find_shown(id).is_some_and(|task| task.author() == own));
     }
+
     let clears = matches!(request.op, TaskOp::Clear | TaskOp::ClearOwn);
     let has_finished = clears && queue.finished(own).next().is_some();
     if has_finished {
@@ -246,9 +282,11 @@ async fn check_revocation(
     signature: &[u8],
 ) -> Result<(), RefusalCause> {
     voter.require_current()?;
+
     let settings = &voter.context.node;
     let statement = revocation(&settings.mesh, name, fence);
     let is_operator = is_signed_by_operator(settings, &statement, signature);
+
     // Without a holder, this is a repetition. The fence keeps it from any later one.
     let holder = voter.log.state().table.holder_with(name, fence);
     let is_allowed = voter.context.handle.read(move |view| {

@@ -23,18 +23,28 @@ impl BatchLog {
         from: &Caller,
         results: impl IntoIterator<Item = Result<Outcome, RefusalCause>>,
     ) -> Vec<Option<Outcome>> {
+        let results = results.into_iter();
         let mut descriptions = self.0.into_iter();
-        let tell = |result: Result<Outcome, RefusalCause>| {
+        let mut outcomes = Vec::with_capacity(results.size_hint().0);
+
+        for result in results {
             if let Some(request) = descriptions.next() {
-                match result.as_ref().map(refusal_by_table) {
-                    Ok(None) => {}
-                    Ok(Some(cause)) => log.record(from.node, request, cause),
+                match &result {
+                    Ok(outcome) => {
+                        if let Some(cause) = refusal_by_table(outcome) {
+                            log.record(from.node, request, cause);
+                        }
+                    }
                     Err(cause) => log.record(from.node, request, cause),
                 }
             }
-            result.map_or_else(|cause| cause.outcome(), Some)
-        };
-        results.into_iter().map(tell).collect()
+
+            outcomes.push(match result {
+                Ok(outcome) => Some(outcome),
+                Err(cause) => cause.outcome(),
+            });
+        }
+        outcomes
     }
 }
 
@@ -55,7 +65,7 @@ fn refusal_by_table(outcome: &Outcome) -> Option<&'static str> {
         Outcome::Task(TaskOutcome::Paused { .. } | TaskOutcome::Blamed { .. }) => {
             "the worker is paused after its failures"
         }
-        Outcome::Task(TaskOutcome::Merged(all)) if all.contains(&MergeOutcome::Rejected) => {
+        Outcome::Task(TaskOutcome::Merged(items)) if items.contains(&MergeOutcome::Rejected) => {
             "a merged task or claim has a wrong signature, or its signer lacks the right"
         }
         _ => return None,
@@ -66,9 +76,9 @@ fn refusal_by_table(outcome: &Outcome) -> Option<&'static str> {
 pub(crate) fn describe_query(query: &Query) -> String {
     match query {
         Query::Claim { name, action, .. } => describe_claim(name, *action),
-        Query::Claims(all) => format!("{} actions on claims", all.len()),
-        Query::TaskRequests(all) => format!("{} requests about tasks", all.len()),
-        Query::Renew(all) => format!("renew {} leases", all.count()),
+        Query::Claims(requests) => format!("{} actions on claims", requests.len()),
+        Query::TaskRequests(requests) => format!("{} requests about tasks", requests.len()),
+        Query::Renew(renewals) => format!("renew {} leases", renewals.count()),
         Query::List { prefix, .. } => describe("list claims", prefix),
         Query::Changes { prefix, .. } => describe("watch claims", prefix),
         Query::Silent => "list silent voters".into(),

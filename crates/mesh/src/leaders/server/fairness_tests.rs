@@ -97,7 +97,9 @@ impl Leader {
         let report =
             AttemptReport::of(&TaskRequest { name: name(), holder: holder(0), op: op.clone() });
         let outcome = self.request(0, op);
-        if let Some(report) = report.filter(|_| outcome == Outcome::Applied) {
+        if outcome == Outcome::Applied
+            && let Some(report) = report
+        {
             self.workers.on_report(&self.table.tasks, &report, self.now);
         }
     }

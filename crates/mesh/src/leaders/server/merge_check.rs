@@ -1,6 +1,8 @@
 //! What a leader checks before a merge enters its log: the signatures of tasks and results, and the
 //! rights of their signers (ADR 0114). A forged result would otherwise end a task that waits.
 
+use std::sync::Arc;
+
 use knhk_mesh_core::admission::Verb;
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::node::Node;
@@ -32,48 +34,82 @@ impl Source {
         if id.is_some_and(|id| own.is_excluded(&id)) {
             return Some(false);
         }
+
         let Some(verb) = self.verb else { return Some(true) };
-        match (id.and_then(|id| own.rights_of(&id)), id.filter(|_| self.is_signed)) {
-            (Some(rights), _) if !rights.allows(verb, queue) => Some(false),
-            (_, None) => Some(accepts_unsigned(own)),
-            (Some(_), Some(_)) => Some(true),
-            (None, Some(id)) => {
-                (is_forgotten(own, &id) || may_have_dropped_passes(own)).then_some(true)
-            }
+        let Some(id) = id else { return Some(accepts_unsigned(own)) };
+        let rights = own.rights_of(&id);
+        if let Some(rights) = &rights
+            && !rights.allows(verb, queue)
+        {
+            return Some(false);
         }
+
+        if !self.is_signed {
+            return Some(accepts_unsigned(own));
+        }
+        if rights.is_some() || is_forgotten(own, &id) || may_have_dropped_passes(own) {
+            return Some(true);
+        }
+        None
     }
 }
 
 /// The sources of a task and of its result; `None` if a signature is wrong.
 fn sources_of(voter: &Voter, queue: &Name, task: &Task) -> Option<Vec<Source>> {
-    let context = &voter.context;
+    let verifier = &voter.context.verifier;
+    let mesh = &voter.context.node.mesh;
     let details = &task.details;
-    let verify = |node: NodeKey, leaf, signature| {
-        context.verifier.verify(&context.node.mesh, &NodeId(node), leaf, signature).then_some(())
-    };
+
     if let Some(signature) = details.signature.as_deref() {
         let Author { node, agent } = details.author.as_ref()?;
         let after = hash_of_dependencies(task.spec.after.iter().chain(&details.after_batches));
-        (after == signature.dependencies).then_some(())?;
+        if after != signature.dependencies {
+            return None;
+        }
         let leaf = signature.leaf_of_task(queue, &task.spec, agent, details.priority);
-        verify(*node, leaf, signature)?;
+        if !verifier.verify(mesh, &NodeId(*node), leaf, signature) {
+            return None;
+        }
     }
     let is_signed = details.signature.is_some();
     let mut sources = vec![Source { node: task.author(), verb: Some(Verb::Add), is_signed }];
+
     let node = task.holder.as_ref().map(|holder| holder.node);
     if task.state() == TaskState::Done {
         let result = task.result.as_ref()?;
         if let Some(signature) = details.result_signature.as_deref() {
             let holder = task.holder.as_ref()?;
             let attempt = hash_of_attempt(queue, &task.spec, task.fence, &holder.agent);
-            verify(holder.node, signature.leaf_of_result(&attempt, result), signature)?;
+            let leaf = signature.leaf_of_result(&attempt, result);
+            if !verifier.verify(mesh, &NodeId(holder.node), leaf, signature) {
+                return None;
+            }
         }
         let is_signed = details.result_signature.is_some();
         sources.push(Source { node, verb: Some(Verb::Work), is_signed });
     } else if task.state() == TaskState::Failed {
         sources.push(Source { node, verb: None, is_signed: false });
     }
+
     Some(sources)
+}
+
+/// Like [`sources_of`], for any item of a merge.
+fn sources_of_item(voter: &Voter, queue: &Name, item: &MergeItem) -> Option<Vec<Source>> {
+    if let MergeItem::Done { lease, .. } = item {
+        return Some(vec![Source { node: Some(lease.holder.node), verb: None, is_signed: false }]);
+    }
+
+    match item.task() {
+        Some(task) => sources_of(voter, queue, task),
+        None => Some(Vec::new()),
+    }
+}
+
+/// Whether an item has no wrong signature, and each of its sources is known and accepted.
+fn is_item_accepted(sources: Option<&[Source]>, own: &Node, queue: &str) -> bool {
+    let Some(sources) = sources else { return false };
+    sources.iter().all(|source| source.is_accepted(own, queue) == Some(true))
 }
 
 /// Replaces the items that would change nothing, or that readers would reject, by their
@@ -84,6 +120,7 @@ pub(super) async fn screen_merge(
     merge: &mut Merge,
 ) -> Result<(), RefusalCause> {
     voter.require_current()?;
+
     let Merge { items, terms } = merge;
     {
         let table = &voter.log.state().table;
@@ -93,32 +130,32 @@ pub(super) async fn screen_merge(
             }
         }
     }
-    let sources = items.iter().map(|item| match item {
-        MergeItem::Done { lease, .. } => {
-            Some(vec![Source { node: Some(lease.holder.node), verb: None, is_signed: false }])
-        }
-        _ => item.task().map_or(Some(Vec::new()), |task| sources_of(voter, queue, task)),
-    });
-    let sources: std::sync::Arc<[Option<Vec<Source>>]> = sources.collect();
-    let all = sources.clone();
-    let name = queue.text.clone();
-    let are_known = move |own: &Node| {
-        all.iter().flatten().flatten().all(|source| source.is_accepted(own, &name).is_some())
-    };
+
+    let sources_by_item: Arc<[Option<Vec<Source>>]> =
+        items.iter().map(|item| sources_of_item(voter, queue, item)).collect();
+
     // A worker that joined on the other side is known only once its record has arrived.
-    let known = voter.context.handle.wait_until(move |view| are_known(view.node));
+    let awaited = Arc::clone(&sources_by_item);
+    let name = queue.text.clone();
+    let known = voter.context.handle.wait_until(move |view| {
+        let mut sources = awaited.iter().flatten().flatten();
+        sources.all(|source| source.is_accepted(view.node, &name).is_some())
+    });
     drop(timeout_at(voter.context.verifier.gossip_deadline(true), known).await);
+
     let name = queue.text.clone();
     let accepted = voter.context.handle.read(move |view| {
-        let accepts = |source: &Source| source.is_accepted(view.node, &name) == Some(true);
-        let accepts_all =
-            |all: &Option<Vec<_>>| all.as_ref().is_some_and(|it| it.iter().all(accepts));
-        Vec::from_iter(sources.iter().map(accepts_all))
+        sources_by_item
+            .iter()
+            .map(|sources| is_item_accepted(sources.as_deref(), view.node, &name))
+            .collect::<Vec<_>>()
     });
-    for (item, _) in
-        items.iter_mut().zip(accepted.await.ok_or(Stopped)?).filter(|(_, is_accepted)| !is_accepted)
-    {
-        *item = MergeItem::Decided(MergeOutcome::Rejected);
+    let accepted = accepted.await.ok_or(Stopped)?;
+
+    for (item, is_accepted) in items.iter_mut().zip(accepted) {
+        if !is_accepted {
+            *item = MergeItem::Decided(MergeOutcome::Rejected);
+        }
     }
     Ok(())
 }

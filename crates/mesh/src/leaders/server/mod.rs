@@ -52,6 +52,7 @@ impl Service {
         query: Query,
     ) -> Result<Answer, RefusalCause> {
         self.voter.comparison.until_started().await;
+
         let is_probe = matches!(
             query,
             Query::Silent
@@ -60,6 +61,7 @@ impl Service {
                 | Query::Changes { since: None, .. }
         );
         let answer = self.answer(from, query).await?;
+
         // A task that cannot be read looks like one that does not exist.
         self.voter.log.state().table.tasks.check_store()?;
         if !is_probe {
@@ -77,35 +79,29 @@ impl Service {
                     self.on_claims(from, vec![ClaimRequest { name, holder, action }]).await?;
                 Ok(outcomes.pop().flatten().map_or(Answer::No, Answer::Outcome))
             }
-            Query::Claims(all) => self.on_claims(from, all).await.map(Answer::Outcomes),
-            Query::TaskRequests(all) => {
-                let mut outcomes = self.on_task_requests(from, all).await?;
+            Query::Claims(requests) => self.on_claims(from, requests).await.map(Answer::Outcomes),
+            Query::TaskRequests(requests) => {
+                let mut outcomes = self.on_task_requests(from, requests).await?;
                 access::downgrade_outcomes(voter, from.node, &mut outcomes).await;
                 Ok(Answer::Outcomes(outcomes))
             }
-            Query::Renew(all) => self.on_renewals(from, all).await.map(Answer::Outcome),
+            Query::Renew(renewals) => self.on_renewals(from, renewals).await.map(Answer::Outcome),
             Query::ReadQueue { name, query } => self.read_queue(from, &name, &query).await,
             Query::List { prefix, after } => self.read(from, &prefix, |state| {
                 let elapsed = state.since_last_batch();
                 Answer::Leases(state.table.list(&prefix, after.as_ref(), elapsed))
             }),
-            Query::Changes { prefix, since: position } => {
-                self.read(from, &prefix, |State { table, .. }| {
-                    let group = voter.log.owner.group.clone();
-                    let from = position.filter(|position| position.group == group);
-                    let (page, next) =
-                        from.and_then(|from| table.changes(&prefix, from.changed)).unzip();
-                    let changed = next.unwrap_or_else(|| table.changed());
-                    Answer::Changes { page, next: Position { group, changed } }
-                })
+            Query::Changes { prefix, since } => {
+                self.read(from, &prefix, |state| self.changes(state, &prefix, since))
             }
             Query::Quota { name, node } => {
                 self.read(from, &name, |State { table, .. }| Answer::Quota(table.quota_of(&node)))
             }
             Query::GroupQuotas { name, node } => {
                 self.read(from, &name, |State { table, .. }| {
-                    let mut quotas =
-                        table.tasks.quotas(Some(node).filter(|it| *it != voter.context.me));
+                    // For the leader's own node, the answer has the fullest shares of all nodes.
+                    let owner = if node == voter.context.me { None } else { Some(node) };
+                    let mut quotas = table.tasks.quotas(owner);
                     quotas.claims = table.quota_of(&node);
                     Answer::GroupQuotas(Box::new(quotas))
                 })
@@ -129,6 +125,20 @@ impl Service {
         }
     }
 
+    /// A page of the changes of claims. If `since` is of another group or too old, the answer has
+    /// only the present position.
+    fn changes(&self, state: &State, prefix: &Name, since: Option<Position>) -> Answer {
+        let group = self.voter.log.owner.group.clone();
+        if let Some(since) = since
+            && since.group == group
+            && let Some((page, changed)) = state.table.changes(prefix, since.changed)
+        {
+            return Answer::Changes { page: Some(page), next: Position { group, changed } };
+        }
+
+        Answer::Changes { page: None, next: Position { group, changed: state.table.changed() } }
+    }
+
     async fn read_queue(
         &self,
         from: &Caller,
@@ -139,6 +149,7 @@ impl Service {
         if matches!(query, TaskQuery::Export { .. }) && !from.may_lead {
             return Err(RefusalCause::MayNotLead);
         }
+
         let mut reply = self.queues.on_query(name, query).await?;
         access::downgrade_reply(&self.voter, from.node, &mut reply).await;
         Ok(Answer::TaskReply(reply))
@@ -150,8 +161,9 @@ impl Service {
         name: &Name,
         budget: Size,
     ) -> Result<Answer, RefusalCause> {
-        self.read(from, name, |_| Answer::Yes)?;
+        self.check_leads(from, name)?;
         admit_budget(&self.voter, from.node, budget, 4).await?;
+
         Ok(Answer::Outcome(self.voter.propose(Command::Budget(budget)).await?))
     }
 
@@ -161,10 +173,17 @@ impl Service {
         name: &Name,
         change: BudgetChange,
     ) -> Result<Answer, RefusalCause> {
-        self.read(from, name, |_| Answer::Yes)?;
+        self.check_leads(from, name)?;
         admit_budget(&self.voter, from.node, change.applied_to(Size::DEFAULT_BUDGET), 5).await?;
+
         let unix_ms = self.voter.context.clock.now().0;
         Ok(Answer::Outcome(self.voter.propose(Command::ChangeBudget { change, unix_ms }).await?))
+    }
+
+    /// Makes the checks of [`Service::read`] without reading.
+    fn check_leads(&self, from: &Caller, name: &Name) -> Result<(), RefusalCause> {
+        self.read(from, name, |_| Answer::Yes)?;
+        Ok(())
     }
 
     /// Answers from the table, if that is current and decides about `name`.
@@ -176,6 +195,7 @@ impl Service {
     ) -> Result<Answer, RefusalCause> {
         check_name(&self.voter, from, name)?;
         self.voter.require_current()?;
+
         let state = self.voter.log.state();
         check_decides(&state.table, name)?;
         Ok(answer(&state))
@@ -184,19 +204,23 @@ impl Service {
     async fn on_claims(
         &self,
         from: &Caller,
-        all: Vec<ClaimRequest>,
+        requests: Vec<ClaimRequest>,
     ) -> Result<Vec<Option<Outcome>>, RefusalCause> {
         let rights = rights_of(&self.voter.context, from).await?;
-        let log = BatchLog::new(all.iter().map(|it| describe_claim(&it.name, it.action)));
-        let mut commands = Vec::with_capacity(all.len());
-        let mut checks = Vec::with_capacity(all.len());
-        for ClaimRequest { name, holder, action } in all {
+        let log =
+            BatchLog::new(requests.iter().map(|claim| describe_claim(&claim.name, claim.action)));
+
+        let mut commands = Vec::with_capacity(requests.len());
+        let mut checks = Vec::with_capacity(requests.len());
+        for ClaimRequest { name, holder, action } in requests {
             let check = admit_claim(&self.voter, from, &rights, &name, &holder, action);
             if check.is_ok() {
                 commands.push(Command::Claim { name, holder, action });
             }
             checks.push(check);
         }
+
+        // Only the requests that passed their checks have a result from the log.
         let mut committed = self.voter.propose_all(commands).await.into_iter();
         let results = checks.into_iter().map(|check| {
             check?;
@@ -208,23 +232,28 @@ impl Service {
     async fn on_task_requests(
         &self,
         from: &Caller,
-        all: Vec<TaskRequest>,
+        requests: Vec<TaskRequest>,
     ) -> Result<Vec<Option<Outcome>>, RefusalCause> {
         let rights = rights_of(&self.voter.context, from).await?;
-        let log = BatchLog::new(all.iter().map(describe_task_request));
-        let mut checked = Vec::with_capacity(all.len());
-        for mut request in all {
+        let log = BatchLog::new(requests.iter().map(describe_task_request));
+
+        let mut checked = Vec::with_capacity(requests.len());
+        for mut request in requests {
             let check = admit_task_request(&self.voter, from, &rights, &mut request).await;
             checked.push(check.map(|()| request));
         }
+
         let results = self.queues.on_requests(checked).await;
         let mut outcomes = log.finish(&self.voter.context.refusals, from, results);
+
         let mut bytes = 0;
         for outcome in &mut outcomes {
             if let Some(Outcome::Task(TaskOutcome::Taken(task))) = outcome {
                 bytes += task.weight();
-                // The worker asks again with the same nonce, and gets its task then.
-                outcome.take_if(|_| bytes > MAX_TAKEN_BYTES);
+                if bytes > MAX_TAKEN_BYTES {
+                    // The worker asks again with the same nonce, and gets its task then.
+                    *outcome = None;
+                }
             }
         }
         Ok(outcomes)

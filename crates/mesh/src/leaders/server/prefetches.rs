@@ -53,51 +53,61 @@ impl WaitingPrefetches {
         workers: &Mutex<Workers>,
         mut request: TaskRequest,
     ) -> Result<Outcome, RefusalCause> {
-        let (reply, mut served) = oneshot::channel();
-        let empty = |tasks: &Tasks, name| Outcome::Task(TaskOutcome::Empty(tasks.counts(name)));
         voter.require_current()?;
+
+        let (reply, mut served) = oneshot::channel();
         {
             let table = &voter.log.state().table;
             check_decides(table, &request.name)?;
+
             let TaskRequest { name, holder, op } = &mut request;
-            let may_take = table.version() >= 3
-                && match op {
-                    TaskOp::Prefetch(take) => {
-                        workers.lock().on_prefetch(&table.tasks, name, holder, take, Instant::now())
-                    }
-                    _ => false,
-                };
+            let may_take = match op {
+                TaskOp::Prefetch(take) if table.version() >= 3 => {
+                    workers.lock().on_prefetch(&table.tasks, name, holder, take, Instant::now())
+                }
+                _ => false,
+            };
+            if !may_take {
+                return Ok(no_task(&table.tasks, name));
+            }
+
             let mut queues = self.0.lock();
-            let is_full = queues.get(name).is_some_and(|all| all.len() >= MAX_WAITING);
-            if may_take && is_full {
+            if queues.get(name).is_some_and(|waiting| waiting.len() >= MAX_WAITING) {
                 let caller = NodeId(holder.node);
                 let request = format_args!("prefetch task of {}", name.text);
                 voter.context.refusals.record(caller, request, "too many prefetches wait");
+                return Ok(no_task(&table.tasks, name));
             }
-            if !may_take || is_full {
-                return Ok(empty(&table.tasks, &request.name));
-            }
+
             let waiting = queues.entry(name.clone()).or_default();
             waiting.push_back(WaitingPrefetch { request: request.clone(), reply });
         }
         let registration = Registration { prefetches: self, request: &request };
+
         // A task may also be ready already, or become so without being added.
-        let has_task =
-            |tasks: &Tasks| tasks.counts_if_no_task_for(&request, Duration::ZERO).is_none();
         let limit = voter.context.settings.failover / 4;
+        let until_ready = until_tasks(voter, limit, |tasks| {
+            tasks.counts_if_no_task_for(&request, Duration::ZERO).is_none()
+        });
         let is_ready = tokio::select! {
             biased;
             result = &mut served => return Ok(result.unwrap_or(Err(CommitError::Stopped))?),
-            is_ready = until_tasks(voter, limit, has_task) => is_ready,
+            is_ready = until_ready => is_ready,
         };
+
         if !registration.withdraw() {
-            Ok(served.await.unwrap_or(Err(CommitError::Stopped))?)
-        } else if is_ready {
-            Ok(voter.propose(Command::TaskRequest(request.clone())).await?)
-        } else {
-            Ok(empty(&voter.log.state().table.tasks, &request.name))
+            // It has joined a commit meanwhile, which may give it a task.
+            return Ok(served.await.unwrap_or(Err(CommitError::Stopped))?);
         }
+        if is_ready {
+            return Ok(voter.propose(Command::TaskRequest(request.clone())).await?);
+        }
+        Ok(no_task(&voter.log.state().table.tasks, &request.name))
     }
+}
+
+fn no_task(tasks: &Tasks, queue: &Name) -> Outcome {
+    Outcome::Task(TaskOutcome::Empty(tasks.counts(queue)))
 }
 
 /// Withdraws a prefetch when it is dropped.
@@ -112,12 +122,15 @@ impl Registration<'_> {
         let TaskRequest { name, holder, .. } = self.request;
         let mut queues = self.prefetches.0.lock();
         let Some(waiting) = queues.get_mut(name) else { return false };
+
         let position = waiting.iter().position(|other| other.request.holder == *holder);
-        let was_waiting = position.and_then(|position| waiting.remove(position)).is_some();
+        if let Some(position) = position {
+            waiting.remove(position);
+        }
         if waiting.is_empty() {
             queues.remove(name);
         }
-        was_waiting
+        position.is_some()
     }
 }
 
@@ -130,18 +143,20 @@ impl Drop for Registration<'_> {
 /// Waits until the `pending` prefetches are confirmed or given back. The timeout is reached only if
 /// the node of a worker does not answer.
 pub(super) async fn until_settled(voter: &Voter, pending: &[Pending]) {
-    if !pending.is_empty() {
-        let is_settled = |tasks: &Tasks| pending.iter().all(|it| tasks.is_settled(it));
-        until_tasks(voter, voter.context.settings.failover / 2, is_settled).await;
+    if pending.is_empty() {
+        return;
     }
+
+    let limit = voter.context.settings.failover / 2;
+    until_tasks(voter, limit, |tasks| pending.iter().all(|prefetch| tasks.is_settled(prefetch)))
+        .await;
 }
 
 /// Checks `holds` now and after each commit. Returns false after `limit`.
 async fn until_tasks(voter: &Voter, limit: Duration, holds: impl Fn(&Tasks) -> bool) -> bool {
     let mut commits = voter.raft.metrics();
-    let holds_now = || holds(&voter.log.state().table.tasks);
     let waiting = async {
-        while !holds_now() {
+        while !holds(&voter.log.state().table.tasks) {
             if commits.changed().await.is_err() {
                 return false;
             }

@@ -18,7 +18,7 @@ use crate::leaders::raft::voter::Voter;
 use crate::leaders::refusal::{CommitError, RefusalCause};
 use crate::leaders::timeouts::LONG_POLL;
 use crate::leaders::validation::MAX_IDS;
-use crate::protocol::attempts::{TakeRequest, worker_key};
+use crate::protocol::attempts::{Pause, TakeRequest, worker_key};
 use crate::protocol::results::ResultCursor;
 use crate::protocol::tasks::{TaskAction, TaskOp, TaskOutcome, TaskQuery, TaskReply, TaskRequest};
 use crate::protocol::{Command, Holder, Name, Outcome};
@@ -69,25 +69,30 @@ impl QueueService {
     /// until these are confirmed or given back.
     pub(super) async fn on_requests(
         &self,
-        all: Vec<Checked>,
+        batch: Vec<Checked>,
     ) -> Vec<Result<Outcome, RefusalCause>> {
-        if let [Ok(request @ TaskRequest { op: TaskOp::Prefetch(_), .. })] = &all[..] {
+        if let [Ok(request @ TaskRequest { op: TaskOp::Prefetch(_), .. })] = &batch[..] {
             let served = self.prefetches.serve(&self.voter, &self.workers, request.clone());
             return vec![Box::pin(served).await];
         }
-        let mut ready = Vec::with_capacity(all.len());
+
+        let mut ready = Vec::with_capacity(batch.len());
         let mut delayed = Vec::new();
         let mut positions = Vec::new();
         let mut pending = Vec::new();
         {
             let state = self.voter.log.state();
             let mut workers = self.workers.lock();
-            for (position, checked) in all.into_iter().enumerate() {
-                let waits_for = checked.as_ref().ok().and_then(|request| {
-                    state.table.tasks.pending_for_request(request, |take: &TakeRequest| {
-                        let worker = worker_key(&request.holder, take.worker);
-                        workers.prefetches(&request.name, worker, Instant::now())
-                    })
+            for (position, checked) in batch.into_iter().enumerate() {
+                let Ok(request) = &checked else {
+                    ready.push(checked);
+                    continue;
+                };
+
+                let tasks = &state.table.tasks;
+                let waits_for = tasks.pending_for_request(request, |take: &TakeRequest| {
+                    let worker = worker_key(&request.holder, take.worker);
+                    workers.prefetches(&request.name, worker, Instant::now())
                 });
                 if let Some(prefetch) = waits_for {
                     pending.push(prefetch);
@@ -98,109 +103,124 @@ impl QueueService {
                 }
             }
         }
+
         let mut results = self.apply(ready).await;
-        if !delayed.is_empty() {
-            until_settled(&self.voter, &pending).await;
-            for (position, result) in positions.into_iter().zip(Box::pin(self.apply(delayed)).await)
-            {
-                results.insert(position, result);
+        if delayed.is_empty() {
+            return results;
+        }
+
+        until_settled(&self.voter, &pending).await;
+        let delayed_results = Box::pin(self.apply(delayed)).await;
+        for (position, result) in positions.into_iter().zip(delayed_results) {
+            results.insert(position, result);
+        }
+        results
+    }
+
+    /// Commits the requests that need it, and returns a result for each request.
+    async fn apply(&self, batch: Vec<Checked>) -> Vec<Result<Outcome, RefusalCause>> {
+        if !self.voter.has_quorum() {
+            return batch.into_iter().map(refuse_without_quorum).collect();
+        }
+
+        let version = self.usable_version(&batch).await;
+        let Plan { steps, wall_clock, requests } = self.plan(batch, version);
+        let prefetches = self.prefetches.served_by(&requests);
+
+        // The log gets the wall clock, the requests, and then the prefetches for the added tasks.
+        let requests_start = usize::from(wall_clock.is_some());
+        let requests_end = requests_start + requests.len();
+        let mut commands = Vec::with_capacity(requests_end + prefetches.len());
+        commands.extend(wall_clock);
+        commands.extend(requests.into_iter().map(Command::TaskRequest));
+        let mut replies = Vec::with_capacity(prefetches.len());
+        for prefetch in prefetches {
+            commands.push(Command::TaskRequest(prefetch.request));
+            replies.push(prefetch.reply);
+        }
+
+        let mut committed = self.voter.propose_all(commands).await;
+        for (reply, result) in replies.into_iter().zip(committed.drain(requests_end..)) {
+            // Its handler may have ended.
+            let _ = reply.send(result);
+        }
+
+        let mut committed = committed.drain(requests_start..requests_end);
+        let state = self.voter.log.state();
+        let mut workers = self.workers.lock();
+        let mut results = Vec::with_capacity(steps.len());
+        for step in steps {
+            match step {
+                Step::Answered(result) => results.push(result),
+                Step::Proposed(report) => {
+                    let result = committed.next().unwrap_or(Err(CommitError::Stopped));
+                    if let Some(report) = report
+                        && result.as_ref().is_ok_and(ends_attempt)
+                    {
+                        workers.on_report(&state.table.tasks, &report, Instant::now());
+                    }
+                    results.push(result.map_err(RefusalCause::from));
+                }
             }
         }
         results
     }
 
-    async fn apply(&self, all: Vec<Checked>) -> Vec<Result<Outcome, RefusalCause>> {
-        if !self.voter.has_quorum() {
-            // A voter without its majority gives no final answer, so that the caller asks again.
-            let refuse = |checked: Checked| match checked {
-                Err(cause) if cause.outcome().is_none() => Err(cause),
-                _ => Err(CommitError::NoQuorum.into()),
-            };
-            return all.into_iter().map(refuse).collect();
-        }
-        let version = self.usable_version(&all).await;
-        let Plan { steps, wall_clock, requests } = self.plan(all, version);
-        let (prefetches, replies): (Vec<_>, Vec<_>) = self
-            .prefetches
-            .served_by(&requests)
-            .into_iter()
-            .map(|it| (it.request, it.reply))
-            .unzip();
-        let own =
-            usize::from(wall_clock.is_some())..usize::from(wall_clock.is_some()) + requests.len();
-        let commands = requests.into_iter().chain(prefetches).map(Command::TaskRequest);
-        let mut committed =
-            self.voter.propose_all(wall_clock.into_iter().chain(commands).collect()).await;
-        for (reply, result) in replies.into_iter().zip(committed.drain(own.end..)) {
-            // Its handler may have ended.
-            let _ = reply.send(result);
-        }
-        let mut committed = committed.drain(own);
-        let state = self.voter.log.state();
-        let mut workers = self.workers.lock();
-        let finish = |step| match step {
-            Step::Answered(result) => result,
-            Step::Proposed(report) => {
-                let outcome = committed.next().unwrap_or(Err(CommitError::Stopped))?;
-                if let Some(report) = report.filter(|_| ends_attempt(&outcome)) {
-                    workers.on_report(&state.table.tasks, &report, Instant::now());
-                }
-                Ok(outcome)
-            }
-        };
-        steps.into_iter().map(finish).collect()
-    }
-
     /// Answers the requests that need no commit. The log may get commands up to `version`.
-    fn plan(&self, all: Vec<Checked>, version: u8) -> Plan {
+    fn plan(&self, batch: Vec<Checked>, version: u8) -> Plan {
         let is_current = self.voter.is_current();
         let state = self.voter.log.state();
         let mut workers = self.workers.lock();
-        let mut requests = Vec::with_capacity(all.len());
+        let table = &state.table;
         let elapsed = state.since_last_batch();
-        let decide = |checked: Checked| {
+
+        let mut steps = Vec::with_capacity(batch.len());
+        let mut requests = Vec::with_capacity(batch.len());
+        for checked in batch {
             let mut request = match checked {
                 Ok(request) => request,
-                Err(cause) => return Step::Answered(Err(cause)),
+                Err(cause) => {
+                    steps.push(Step::Answered(Err(cause)));
+                    continue;
+                }
             };
+
             let needed = request.op.version();
             if needed > version {
-                return Step::Answered(Err(RefusalCause::Outdated { needed }));
+                steps.push(Step::Answered(Err(RefusalCause::Outdated { needed })));
+                continue;
             }
-            match answer_without_commit(
-                &state.table,
-                &mut workers,
-                &mut request,
-                is_current,
-                elapsed,
-            ) {
-                Some(outcome) => Step::Answered(Ok(outcome)),
+
+            match answer_without_commit(table, &mut workers, &mut request, is_current, elapsed) {
+                Some(outcome) => steps.push(Step::Answered(Ok(outcome))),
                 None => {
-                    let report = AttemptReport::of(&request);
+                    steps.push(Step::Proposed(AttemptReport::of(&request)));
                     requests.push(request);
-                    Step::Proposed(report)
                 }
             }
-        };
-        let steps = all.into_iter().map(decide).collect();
-        let now = self.voter.context.clock.now().0;
-        let table_ms = state.table.unix_ms(elapsed);
-        let is_off = table_ms.is_none_or(|table_ms| table_ms.abs_diff(now) > MAX_DRIFT_MS);
-        let sets_clock = version >= 3 && is_off && !requests.is_empty();
-        Plan {
-            steps,
-            wall_clock: sets_clock.then_some(Command::WallClock { unix_ms: now }),
-            requests,
         }
+
+        // The clock is set only along with requests, because an idle worker must cause no write.
+        let now = self.voter.context.clock.now().0;
+        let table_ms = table.unix_ms(elapsed);
+        let is_off = table_ms.is_none_or(|table_ms| table_ms.abs_diff(now) > MAX_DRIFT_MS);
+        let wall_clock = if version >= 3 && is_off && !requests.is_empty() {
+            Some(Command::WallClock { unix_ms: now })
+        } else {
+            None
+        };
+
+        Plan { steps, wall_clock, requests }
     }
 
-    async fn usable_version(&self, all: &[Checked]) -> u8 {
+    /// The highest protocol version whose commands `batch` may put into the log.
+    async fn usable_version(&self, batch: &[Checked]) -> u8 {
         // A table moves to version 5 only when it has to. Until then, this check is slow.
-        if all.iter().flatten().any(|it| it.op.version() >= 5)
-            && self.voter.may_use_version(5).await
-        {
+        let needs_version_5 = batch.iter().flatten().any(|request| request.op.version() >= 5);
+        if needs_version_5 && self.voter.may_use_version(5).await {
             return 5;
         }
+
         for version in [4, 3, 2] {
             if self.voter.may_use_version(version).await {
                 return version;
@@ -209,6 +229,7 @@ impl QueueService {
         1
     }
 
+    /// Answers a query. A long poll is read again after each commit, for up to [`LONG_POLL`].
     pub(crate) async fn on_query(
         &self,
         name: &Name,
@@ -219,8 +240,10 @@ impl QueueService {
         if needed >= 3 && voter.is_current() && !voter.may_use_version(needed).await {
             return Err(RefusalCause::Outdated { needed });
         }
+
         let pending = voter.log.state().table.tasks.pending_for_query(name, query);
         until_settled(voter, &pending).await;
+
         let is_scan = query.is_scan();
         let _alone = if is_scan { Some(self.scanning.lock().await) } else { None };
         let mut changes = voter.raft.metrics();
@@ -233,6 +256,7 @@ impl QueueService {
             if let TaskReply::Workers(rows) = reply {
                 reply = TaskReply::Workers(without_offline(&voter.context, rows).await?);
             }
+
             if is_scan {
                 // A short scan blocks the log, so those get at most a third of the time.
                 sleep(MAX_SCAN_PAUSE.min(2 * began.elapsed())).await;
@@ -241,27 +265,20 @@ impl QueueService {
                 // After a recovery at the same node, the answer may come before the announcement.
                 *epoch = voter.log.owner.group.epoch;
             }
-            let goes_on = match (query, &reply) {
-                (TaskQuery::Wait { until_empty }, TaskReply::Counts(counts)) => {
-                    counts.ready == 0 && !(*until_empty && counts.is_empty())
-                }
-                (TaskQuery::Attempt { fence, state, .. }, TaskReply::Tasks(found)) => {
-                    found.iter().any(|task| (task.fence, task.state()) == (*fence, *state))
-                }
-                (_, TaskReply::Finished(finished)) => {
-                    finished.ids.as_ref().is_some_and(Vec::is_empty)
-                }
-                _ => false,
-            };
-            if !goes_on {
+            if !keeps_waiting(query, &reply) {
                 return Ok(reply);
             }
+
             let end = began + LONG_POLL;
-            let start = self.next_start(name).filter(|_| matches!(query, TaskQuery::Wait { .. }));
-            let start = start.filter(|start| *start < end);
-            match timeout_at(start.unwrap_or(end), changes.changed()).await {
+            let mut wake_at = end;
+            if let Some(start) = self.next_start(name)
+                && matches!(query, TaskQuery::Wait { .. })
+            {
+                wake_at = start.min(end);
+            }
+            match timeout_at(wake_at, changes.changed()).await {
                 Ok(Ok(())) => {}
-                Err(_) if start.is_some() => {}
+                Err(_) if wake_at < end => {}
                 _ => return Ok(reply),
             }
         }
@@ -278,6 +295,7 @@ impl QueueService {
         self.voter.require_current()?;
         let state = self.voter.log.state();
         check_decides(&state.table, name)?;
+
         let elapsed = state.since_last_batch();
         match query {
             TaskQuery::Search { search, .. } if !search.is_bounded() => {
@@ -292,7 +310,8 @@ impl QueueService {
                 let reply = in_group(self.voter.log.owner.group.random, query, |query| {
                     state.table.task_query(name, query, elapsed)
                 });
-                Ok(state.table.tasks.check_store().map(|()| reply)?)
+                state.table.tasks.check_store()?;
+                Ok(reply)
             }
         }
     }
@@ -302,10 +321,13 @@ impl QueueService {
         self.voter.require_current()?;
         let table = self.voter.log.state().table.clone();
         check_decides(&table, name)?;
-        let (name, query) = (name.clone(), query.clone());
+
+        let name = name.clone();
+        let query = query.clone();
         blocking(move || {
             let reply = table.task_query(&name, &query, Duration::ZERO);
-            Ok(table.tasks.check_store().map(|()| reply)?)
+            table.tasks.check_store()?;
+            Ok(reply)
         })
         .await
     }
@@ -322,15 +344,38 @@ impl QueueService {
     }
 }
 
+/// A voter without its majority gives no final answer, so that the caller asks again.
+fn refuse_without_quorum(checked: Checked) -> Result<Outcome, RefusalCause> {
+    match checked {
+        Err(cause) if cause.outcome().is_none() => Err(cause),
+        _ => Err(CommitError::NoQuorum.into()),
+    }
+}
+
+/// Whether `query` is a long poll, and `reply` lacks what it waits for.
+fn keeps_waiting(query: &TaskQuery, reply: &TaskReply) -> bool {
+    match (query, reply) {
+        (TaskQuery::Wait { until_empty }, TaskReply::Counts(counts)) => {
+            counts.ready == 0 && !(*until_empty && counts.is_empty())
+        }
+        (TaskQuery::Attempt { fence, state, .. }, TaskReply::Tasks(found)) => {
+            found.iter().any(|task| task.fence == *fence && task.state() == *state)
+        }
+        (_, TaskReply::Finished(finished)) => finished.ids.as_ref().is_some_and(Vec::is_empty),
+        _ => false,
+    }
+}
+
 /// Marks the positions in the reply to `query` as those of the group with this random number. The
 /// clock of another group says nothing here.
 fn in_group(group: u64, query: &TaskQuery, ask: impl FnOnce(&TaskQuery) -> TaskReply) -> TaskReply {
     let mut reply = match query {
         TaskQuery::Finished { after } => {
-            ask(&TaskQuery::Finished { after: after.filter(|it| it.group == group) })
+            ask(&TaskQuery::Finished { after: after.filter(|time| time.group == group) })
         }
         _ => ask(query),
     };
+
     match &mut reply {
         TaskReply::Finished(finished) => finished.next.group = group,
         TaskReply::Results(page) => {
@@ -368,9 +413,10 @@ fn answer_without_commit(
         TaskOp::FinishAndTake(both) => {
             let tasks = &table.tasks;
             let now = Instant::now();
-            let may_take = match both.is_prefetch {
-                true => workers.on_prefetch(tasks, name, holder, &mut both.take, now),
-                false => workers.on_take(tasks, name, holder, &mut both.take, now).is_none(),
+            let may_take = if both.is_prefetch {
+                workers.on_prefetch(tasks, name, holder, &mut both.take, now)
+            } else {
+                workers.on_take(tasks, name, holder, &mut both.take, now).is_none()
             };
             if !may_take {
                 *op = both.without_take();
@@ -387,8 +433,12 @@ fn answer_without_commit(
         TaskOp::WorkerEnded { worker } => {
             let key = worker_key(holder, *worker);
             workers.on_end(name, key, Instant::now());
-            let held = table.tasks.queue(name).and_then(|it| it.numbers_held_by(key).next());
-            return (is_current && held.is_none()).then_some(Outcome::Applied);
+
+            let held = table.tasks.queue(name).and_then(|queue| queue.numbers_held_by(key).next());
+            if is_current && held.is_none() {
+                return Some(Outcome::Applied);
+            }
+            return None;
         }
         TaskOp::GiveBack => {
             workers.on_give_back(name, holder, Instant::now());
@@ -396,24 +446,40 @@ fn answer_without_commit(
         }
         _ => None,
     };
+
     if !is_current || !table.decides(&name.region) {
         return None;
     }
-    let yields = matches!(op, TaskOp::TakeAs(take)
-        if workers.yields_to_holder(&table.tasks, name, holder, take, Instant::now()));
-    let leaves = op.take_request().is_some_and(|take| take.until_empty);
-    Some(Outcome::Task(match pause {
-        Some(_) if leaves && table.tasks.counts(name).needs_input => {
-            TaskOutcome::NeedsInput(table.tasks.counts(name))
+
+    let yields = match op {
+        TaskOp::TakeAs(take) => {
+            workers.yields_to_holder(&table.tasks, name, holder, take, Instant::now())
         }
-        Some(pause) if pause.others_succeed && table.version() >= 4 => {
-            TaskOutcome::Blamed { pause, counts: table.tasks.counts(name) }
-        }
-        Some(pause) => TaskOutcome::Paused { pause, counts: table.tasks.counts(name) },
-        None if yields => TaskOutcome::Empty(table.tasks.counts(name)),
-        None => match table.tasks.counts_if_no_task_for(request, elapsed)? {
-            counts if counts.needs_input && leaves => TaskOutcome::NeedsInput(counts),
-            counts => TaskOutcome::Empty(counts),
-        },
-    }))
+        _ => false,
+    };
+    let until_empty = op.take_request().is_some_and(|take| take.until_empty);
+    if let Some(pause) = pause {
+        return Some(Outcome::Task(outcome_of_pause(table, name, pause, until_empty)));
+    }
+    if yields {
+        return Some(Outcome::Task(TaskOutcome::Empty(table.tasks.counts(name))));
+    }
+
+    let counts = table.tasks.counts_if_no_task_for(request, elapsed)?;
+    if until_empty && counts.needs_input {
+        return Some(Outcome::Task(TaskOutcome::NeedsInput(counts)));
+    }
+    Some(Outcome::Task(TaskOutcome::Empty(counts)))
+}
+
+/// What a paused worker is told when it asks for a task.
+fn outcome_of_pause(table: &Table, name: &Name, pause: Pause, until_empty: bool) -> TaskOutcome {
+    let counts = table.tasks.counts(name);
+    if until_empty && counts.needs_input {
+        TaskOutcome::NeedsInput(counts)
+    } else if pause.others_succeed && table.version() >= 4 {
+        TaskOutcome::Blamed { pause, counts }
+    } else {
+        TaskOutcome::Paused { pause, counts }
+    }
 }

@@ -3,7 +3,6 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::messages::sink::Caller;
 
 use crate::error::Stopped;
@@ -21,6 +20,7 @@ pub(super) async fn keep_in_region(
     if name.region == voter.log.owner.group.region {
         return Ok(());
     }
+
     let has_moved = voter.log.state().table.founders.contains_key(&name.region);
     if has_moved {
         // The table would refuse it too, but only after the log has stored it.
@@ -30,28 +30,35 @@ pub(super) async fn keep_in_region(
     if !op.adds_tasks() {
         return Ok(());
     }
+
     let members = voter.members();
     let region = name.region.clone();
     let sender = from.node.0;
     let read = voter.context.handle.read(move |view| {
         let node = view.node;
-        let registry = view.node.registry();
-        let peers = registry.all().filter_map(|peer| registry.get(peer));
-        let mut there = peers.filter(|peer| peer.region == region).map(|peer| peer.id);
-        let may_found = |id: NodeId| {
-            node.may_lead(&id) && !is_gone(node, id.0) && reaches(view, id.0) != Some(false)
-        };
         let spans_regions = members.nodes().any(|(_, key)| is_outside(node, *key, &region));
-        let has_founder = node.settings().region == region || there.any(may_found);
+
+        let registry = node.registry();
+        let mut peers = registry.all().filter_map(|peer| registry.get(peer));
+        let has_founder = node.settings().region == region
+            || peers.any(|peer| {
+                peer.region == region
+                    && node.may_lead(&peer.id)
+                    && !is_gone(node, peer.id.0)
+                    && reaches(view, peer.id.0) != Some(false)
+            });
+
         (spans_regions, has_founder, reads_version(node, sender, 3))
     });
     let (spans_regions, has_founder, caller_reads_it) = read.await.ok_or(Stopped)?;
+
     if !spans_regions && !voter.spans_regions.load(Relaxed) {
         return Ok(());
     }
     if !has_founder {
         return Err(RefusalCause::NoRegionLeaders { caller_reads_it });
     }
+
     // The region gets its group in a moment, and the client waits for that.
     voter.spans_regions.store(true, Relaxed);
     voter.context.begin_hand_over();

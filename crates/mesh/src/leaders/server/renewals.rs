@@ -28,33 +28,46 @@ impl Service {
         check_renewals(&renewals).map_err(RefusalCause::Invalid)?;
         check_name(voter, from, &Name { region: renewals.region.clone(), text: String::new() })?;
         let rights = rights_of(&voter.context, from).await?;
+
         // A table that is not current may lack leases whose names have to be checked.
         voter.require_current()?;
         if !voter.may_use_version(VERSION).await {
             return Err(RefusalCause::Outdated { needed: VERSION });
         }
+
         self.admit_renewals(&rights, &renewals)?;
         Ok(voter.propose(Command::Renew(renewals)).await?)
     }
 
     /// Checks the rights for each lease, and updates the list of workers.
     fn admit_renewals(&self, rights: &Rights, renewals: &Renewals) -> Result<(), RefusalCause> {
-        let require = |verb, name: &Name| match rights.allows(verb, &name.text) {
-            true => Ok(()),
-            false => Err(RefusalCause::MissingRight { verb, position: 0 }),
-        };
         let state = self.voter.log.state();
-        let groups = renewals.groups.iter().filter(|it| it.queue.is_some() || !rights.is_all());
-        for held in groups.flat_map(|group| state.table.held_of(renewals, group)) {
-            match held.command {
-                Command::Claim { name, .. } => require(Verb::Claim, &name)?,
-                Command::TaskRequest(TaskRequest { name, op: TaskOp::Act { id, .. }, .. }) => {
-                    require(Verb::Work, &name)?;
-                    self.queues.on_renew(&state.table, &name, &id, held.fence);
+        for group in &renewals.groups {
+            // Claims are looked up only to check the rights for their names.
+            if group.queue.is_none() && rights.is_all() {
+                continue;
+            }
+
+            for held in state.table.held_of(renewals, group) {
+                match held.command {
+                    Command::Claim { name, .. } => check_right(rights, Verb::Claim, &name)?,
+                    Command::TaskRequest(TaskRequest {
+                        name, op: TaskOp::Act { id, .. }, ..
+                    }) => {
+                        check_right(rights, Verb::Work, &name)?;
+                        self.queues.on_renew(&state.table, &name, &id, held.fence);
+                    }
+                    _ => {}
                 }
-                _ => {}
             }
         }
         Ok(())
     }
+}
+
+fn check_right(rights: &Rights, verb: Verb, name: &Name) -> Result<(), RefusalCause> {
+    if !rights.allows(verb, &name.text) {
+        return Err(RefusalCause::MissingRight { verb, position: 0 });
+    }
+    Ok(())
 }

@@ -12,7 +12,6 @@ use tokio::time::Instant;
 
 use crate::error::Stopped;
 use crate::leaders::context::Context;
-
 use crate::leaders::timeouts::REFRESH;
 use crate::members::{Presence, presence};
 use crate::protocol::attempts::{MAX_OTHERS, Pause, TakeRequest, WorkerKey, WorkerRow, worker_key};
@@ -111,6 +110,7 @@ impl AttemptReport {
             TaskOp::FinishAndTake(both) => (&both.id, both.fence, Ending::Success),
             _ => return None,
         };
+
         Some(AttemptReport { queue: request.name.clone(), id: id.clone(), fence, ending })
     }
 }
@@ -136,25 +136,61 @@ impl View<'_> {
     }
 
     fn present(&self) -> impl Iterator<Item = (WorkerKey, &Worker)> {
-        let all = self.workers.iter().map(|(key, worker)| (*key, worker));
-        all.filter(|(key, worker)| self.now < worker.present_until || self.is_busy(*key))
+        self.workers
+            .iter()
+            .map(|(key, worker)| (*key, worker))
+            .filter(|(key, worker)| self.now < worker.present_until || self.is_busy(*key))
     }
 
     fn has_healthy(&self) -> bool {
         self.present().any(|(_, worker)| worker.streak.is_none())
     }
 
-    /// If all workers fail, the tasks are the likely cause, and nobody pauses.
+    /// The pause of a worker, if it has one. `has_healthy` is lazy, because it scans the workers.
     fn pause(&self, key: WorkerKey, has_healthy: impl FnOnce() -> bool) -> Option<Pause> {
-        let streak = self.workers.get(&key)?.streak.as_ref().filter(|streak| streak.pauses > 0)?;
-        let left = streak.pause_left(self.now);
+        let streak = self.workers.get(&key)?.streak.as_ref()?;
+        if streak.pauses == 0 {
+            return None;
+        }
+
         // After a pause, it tries one task at a time.
-        let is_paused =
-            (!left.is_zero() || self.is_busy(key)) && (streak.is_broken() || has_healthy());
-        let mut pause = is_paused.then_some(Pause::new(streak.failures, left))?;
-        let succeeds = |worker: &Worker| worker.succeeded_at >= Some(streak.began_at);
-        pause.others_succeed = streak.done_elsewhere > 0 || self.workers.values().any(succeeds);
+        let left = streak.pause_left(self.now);
+        if left.is_zero() && !self.is_busy(key) {
+            return None;
+        }
+
+        // If all workers fail, the tasks are the likely cause, and nobody pauses.
+        if !streak.is_broken() && !has_healthy() {
+            return None;
+        }
+
+        let mut pause = Pause::new(streak.failures, left);
+        pause.others_succeed = streak.done_elsewhere > 0
+            || self.workers.values().any(|worker| worker.succeeded_at >= Some(streak.began_at));
         Some(pause)
+    }
+
+    /// Names in `take` the other workers that could get a retry. The table knows only what is in
+    /// the request, so that all voters choose the same task.
+    fn fill_in_others(&self, key: WorkerKey, take: &mut TakeRequest) {
+        let has_healthy = self.has_healthy();
+        take.is_failing =
+            has_healthy && self.workers.get(&key).is_some_and(Worker::has_only_failed);
+
+        for (other, worker) in self.present() {
+            if other == key || worker.is_selective {
+                continue;
+            }
+            let both_fail = take.is_failing && worker.has_only_failed();
+            if both_fail || self.pause(other, || has_healthy).is_some() {
+                continue;
+            }
+
+            take.others.push(other);
+            if take.others.len() == MAX_OTHERS {
+                break;
+            }
+        }
     }
 }
 
@@ -172,6 +208,7 @@ impl Workers {
         let key = worker_key(holder, take.worker);
         let queue = tasks.queue(name);
         let leaves = take.until_empty && tasks.counts(name).is_over();
+
         self.expire(tasks, now);
         if let Some(worker) = self.register(name, key, holder, now) {
             if worker.present_until <= now {
@@ -182,25 +219,22 @@ impl Workers {
             worker.is_selective = !take.authors.is_empty();
             worker.is_disconnected = false;
         }
+
+        // Only the leader sets these fields, whatever the sender has put there.
         take.others = Vec::new();
         take.is_failing = false;
         let view = View { workers: self.queues.get(name)?, queue, now };
+
+        // A repeated request gets the task that it holds already, even during a pause.
         let is_repeated = queue.is_some_and(|queue| queue.is_holder(holder));
-        let pause = view.pause(key, || view.has_healthy()).filter(|_| !is_repeated);
-        if pause.is_none() && queue.is_some_and(Queue::has_retries) {
-            let has_healthy = view.has_healthy();
-            let has_only_failed =
-                |worker: &Worker| worker.streak.is_some() && worker.succeeded_at.is_none();
-            take.is_failing = has_healthy && view.workers.get(&key).is_some_and(has_only_failed);
-            let others = view.present().filter(|(other, worker)| {
-                *other != key
-                    && !worker.is_selective
-                    && !(take.is_failing && has_only_failed(worker))
-                    && view.pause(*other, || has_healthy).is_none()
-            });
-            take.others = others.map(|(other, _)| other).take(MAX_OTHERS).collect();
+        if !is_repeated && let Some(pause) = view.pause(key, || view.has_healthy()) {
+            return Some(pause);
         }
-        pause
+
+        if queue.is_some_and(Queue::has_retries) {
+            view.fill_in_others(key, take);
+        }
+        None
     }
 
     /// Does the same for a prefetch, and returns whether the worker may get a task. It keeps the
@@ -215,11 +249,13 @@ impl Workers {
     ) -> bool {
         let key = worker_key(holder, take.worker);
         let own_nonce = self.find(name, key).map(|worker| worker.holder.nonce);
+
         let pause = self.on_take(tasks, name, holder, take, now);
         if let Some(worker) = self.find(name, key) {
             worker.holder.nonce = own_nonce.unwrap_or(0);
             worker.prefetched_at = Some(now);
         }
+
         pause.is_none() && !tasks.is_limited(name)
     }
 
@@ -242,17 +278,20 @@ impl Workers {
         take: &TakeRequest,
         now: Instant,
     ) -> bool {
-        let Some(queue) = tasks.queue(name).filter(|queue| queue.has_retries()) else {
+        let Some(queue) = tasks.queue(name) else { return false };
+        if !queue.has_retries() {
             return false;
-        };
-        let worker =
-            self.queues.get(name).and_then(|all| all.get(&worker_key(holder, take.worker)));
+        }
+
+        let key = worker_key(holder, take.worker);
+        let worker = self.queues.get(name).and_then(|workers| workers.get(&key));
         take.wait > GRACE
             && worker.is_some_and(|worker| now < worker.arrived_at + GRACE)
             && !queue.is_holder(holder)
             && queue.has_expired_lease()
     }
 
+    /// Finds or adds a worker. Returns `None` if there is no capacity for a new one.
     fn register(
         &mut self,
         name: &Name,
@@ -267,10 +306,9 @@ impl Workers {
             }
             self.count += 1;
             *of_node += 1;
-            let holder = holder.clone();
 
             let worker = Worker {
-                holder,
+                holder: holder.clone(),
                 present_until: now,
                 arrived_at: now,
                 succeeded_at: None,
@@ -281,16 +319,19 @@ impl Workers {
             };
             self.queues.entry(name.clone()).or_default().insert(key, worker);
         }
+
         let worker = self.find(name, key)?;
         worker.holder.nonce = holder.nonce;
         Some(worker)
     }
 
+    /// Forgets absent workers that hold no task, at most once in each [`REFRESH`].
     fn expire(&mut self, tasks: &Tasks, now: Instant) {
         if self.next_expiry.is_some_and(|at| now < at) {
             return;
         }
         self.next_expiry = Some(now + REFRESH);
+
         self.queues.retain(|name, workers| {
             workers.retain(|key, worker| {
                 let kept = if worker.streak.is_some() { EXPIRY } else { REFRESH };
@@ -301,6 +342,7 @@ impl Workers {
             });
             !workers.is_empty()
         });
+
         self.by_node.clear();
         for worker in self.queues.values().flat_map(BTreeMap::values) {
             *self.by_node.entry(worker.holder.node).or_default() += 1;
@@ -310,26 +352,32 @@ impl Workers {
 
     /// A worker has withdrawn its request, so it is about to stop.
     pub(super) fn on_give_back(&mut self, name: &Name, holder: &Holder, now: Instant) {
-        let workers = self.queues.get_mut(name).into_iter().flat_map(BTreeMap::values_mut);
-        workers
-            .filter(|worker| worker.holder == *holder)
-            .for_each(|worker| worker.present_until = now);
+        let Some(workers) = self.queues.get_mut(name) else { return };
+        for worker in workers.values_mut() {
+            if worker.holder == *holder {
+                worker.present_until = now;
+            }
+        }
     }
 
     /// The process of a worker has ended, so no task waits for it.
     pub(super) fn on_end(&mut self, name: &Name, key: WorkerKey, now: Instant) {
-        self.find(name, key).into_iter().for_each(|worker| worker.present_until = now);
+        if let Some(worker) = self.find(name, key) {
+            worker.present_until = now;
+        }
     }
 
     /// The connection between the worker with this `id` and its node has ended.
     pub(super) fn on_disconnect(&mut self, tasks: &Tasks, name: &Name, holder: &Holder, id: u64) {
         let key = worker_key(holder, id);
+
         // After an election, a busy worker is known only by its tasks.
         let held = tasks.queue(name).and_then(|queue| queue.held_by(key).next()?.holder.clone());
         let worker = match held {
             Some(holder) => self.register(name, key, &holder, Instant::now()),
             None => self.find(name, key),
         };
+
         if let Some(worker) = worker {
             worker.is_disconnected = true;
         }
@@ -337,10 +385,12 @@ impl Workers {
 
     /// A worker renews its attempt with `fence` at the task `id`, so it is connected.
     pub(super) fn on_renew(&mut self, tasks: &Tasks, name: &Name, id: &str, fence: u64) {
-        let task = tasks.queue(name).and_then(|queue| queue.find(id));
-        let last = task.as_ref().and_then(|task| task.details.history.last());
-        let key = last.filter(|last| last.fence == fence).map(|last| last.worker);
-        if let Some(worker) = key.and_then(|key| self.find(name, key)) {
+        let Some(task) = tasks.queue(name).and_then(|queue| queue.find(id)) else { return };
+
+        if let Some(last) = task.details.history.last()
+            && last.fence == fence
+            && let Some(worker) = self.find(name, last.worker)
+        {
             worker.is_disconnected = false;
         }
     }
@@ -351,22 +401,28 @@ impl Workers {
             return;
         };
         let details = &task.details;
-        let Some(last) = details.history.last().filter(|last| last.fence == report.fence) else {
+        let Some(last) = details.history.last() else { return };
+        if last.fence != report.fence {
             return;
-        };
+        }
+
         let key = last.worker;
         let Some(workers) = self.queues.get_mut(&report.queue) else { return };
         let earlier = BTreeSet::from_iter(details.failed_at().filter(|other| *other != key));
         let Some(worker) = workers.get_mut(&key) else { return };
         worker.present_until = worker.present_until.max(now + GRACE);
+
         match report.ending {
             Ending::Stop => worker.present_until = now,
             Ending::Success => {
                 worker.succeeded_at = Some(now);
                 worker.streak = None;
                 for other in &earlier {
-                    let streak = workers.get_mut(other).and_then(|worker| worker.streak.as_mut());
-                    streak.into_iter().for_each(|streak| streak.done_elsewhere += 1);
+                    if let Some(other) = workers.get_mut(other)
+                        && let Some(streak) = &mut other.streak
+                    {
+                        streak.done_elsewhere += 1;
+                    }
                 }
             }
             // The task also fails at a worker that can succeed, so it is the task's fault.
@@ -376,8 +432,10 @@ impl Workers {
                     && !earlier.is_empty() =>
             {
                 for other in &earlier {
-                    if let Some(other) = workers.get_mut(other) {
-                        other.streak.take_if(|streak| !streak.is_broken());
+                    if let Some(other) = workers.get_mut(other)
+                        && !other.streak.as_ref().is_some_and(Streak::is_broken)
+                    {
+                        other.streak = None;
                     }
                 }
             }
@@ -385,56 +443,84 @@ impl Workers {
         }
     }
 
-    /// The workers of the queue `of`, or of all queues of its region if its text is empty.
-    pub(crate) fn list(&self, tasks: &Tasks, of: &Name, now: Instant) -> Vec<WorkerRow> {
+    /// The workers of the queue `wanted`, or of all queues of its region if its text is empty.
+    pub(crate) fn list(&self, tasks: &Tasks, wanted: &Name, now: Instant) -> Vec<WorkerRow> {
         let mut rows: BTreeMap<(&Name, WorkerKey), WorkerRow> = BTreeMap::new();
-        let is_wanted =
-            |name: &Name| name == of || (name.region == of.region && of.text.is_empty());
-        let row = |name: &Name, key, holder: &Holder| WorkerRow {
-            queue: name.text.clone(),
-            node: holder.node,
-            agent: holder.agent.clone(),
-            key,
-            tasks: Vec::new(),
-            failures: 0,
-            pause: None,
-        };
-        for (name, workers) in self.queues.iter().filter(|(name, _)| is_wanted(name)) {
+        for (name, workers) in &self.queues {
+            if !is_selected(name, wanted) {
+                continue;
+            }
+
             let view = View { workers, queue: tasks.queue(name), now };
             let has_healthy = view.has_healthy();
             for (key, worker) in view.present() {
-                let failures = worker.streak.as_ref().map_or(0, |streak| streak.failures);
-                let pause = view.pause(key, || has_healthy).map(|pause| pause.left);
-                rows.insert(
-                    (name, key),
-                    WorkerRow { failures, pause, ..row(name, key, &worker.holder) },
-                );
+                let mut row = idle_row(name, key, &worker.holder);
+                row.failures = worker.streak.as_ref().map_or(0, |streak| streak.failures);
+                row.pause = view.pause(key, || has_healthy).map(|pause| pause.left);
+                rows.insert((name, key), row);
             }
         }
-        for name in tasks.names_in(&of.region).filter(|name| is_wanted(name)) {
-            for task in tasks.queue(name).into_iter().flat_map(Queue::held) {
+
+        // After an election, a busy worker is known only by its tasks.
+        for name in tasks.names_in(&wanted.region) {
+            if !is_selected(name, wanted) {
+                continue;
+            }
+
+            let Some(queue) = tasks.queue(name) else { continue };
+            for task in queue.held() {
                 let Some(holder) = &task.holder else { continue };
-                let last = task.details.history.last();
-                let key = last.map_or_else(|| worker_key(holder, 0), |last| last.worker);
-                let row = rows.entry((name, key)).or_insert_with(|| row(name, key, holder));
+                let key = match task.details.history.last() {
+                    Some(last) => last.worker,
+                    None => worker_key(holder, 0),
+                };
+                let row = rows.entry((name, key)).or_insert_with(|| idle_row(name, key, holder));
                 row.tasks.push(task.spec.id.clone());
             }
         }
+
         rows.retain(|(name, key), _| {
             let worker = self.queues.get(*name).and_then(|workers| workers.get(key));
             worker.is_none_or(|worker| !worker.is_disconnected)
         });
+
+        // The answer has to fit into a message.
+        let mut listed = Vec::new();
         let mut bytes = 0;
-        let fits = |row: &WorkerRow| {
+        for row in rows.into_values() {
             let ids: usize = row.tasks.iter().map(|id| id.len() + 2).sum();
             bytes += 64 + row.queue.len() + row.agent.len() + ids;
-            bytes <= 3 * PART_BYTES
-        };
-        rows.into_values().take_while(fits).collect()
+            if bytes > 3 * PART_BYTES {
+                break;
+            }
+            listed.push(row);
+        }
+        listed
+    }
+}
+
+/// Whether `wanted` names `queue`, or its whole region.
+fn is_selected(queue: &Name, wanted: &Name) -> bool {
+    queue == wanted || (queue.region == wanted.region && wanted.text.is_empty())
+}
+
+fn idle_row(queue: &Name, key: WorkerKey, holder: &Holder) -> WorkerRow {
+    WorkerRow {
+        queue: queue.text.clone(),
+        node: holder.node,
+        agent: holder.agent.clone(),
+        key,
+        tasks: Vec::new(),
+        failures: 0,
+        pause: None,
     }
 }
 
 impl Worker {
+    const fn has_only_failed(&self) -> bool {
+        self.streak.is_some() && self.succeeded_at.is_none()
+    }
+
     fn count_failure(&mut self, fence: u64, now: Instant) {
         let limit = if self.succeeded_at.is_some() { FAILURES_OF_PROVEN } else { FAILURES_OF_NEW };
         let new = Streak {
@@ -446,12 +532,17 @@ impl Worker {
             done_elsewhere: 0,
         };
         let streak = self.streak.get_or_insert(new);
-        if std::mem::replace(&mut streak.last_fence, fence) != fence {
-            streak.failures = streak.failures.saturating_add(1);
-            if streak.failures >= limit && streak.pause_left(now).is_zero() {
-                streak.paused_at = now;
-                streak.pauses = streak.pauses.saturating_add(1);
-            }
+
+        // A repeated report counts once.
+        if streak.last_fence == fence {
+            return;
+        }
+        streak.last_fence = fence;
+        streak.failures = streak.failures.saturating_add(1);
+
+        if streak.failures >= limit && streak.pause_left(now).is_zero() {
+            streak.paused_at = now;
+            streak.pauses = streak.pauses.saturating_add(1);
         }
     }
 }
