@@ -19,6 +19,14 @@ fn added(id: String, novelty: Novelty) -> Added {
     Added { id, is_new: novelty == Novelty::New, differs: novelty == Novelty::OtherBody }
 }
 
+/// Fails if a task of a list has a known id and another body.
+fn check_same_bodies(list: &[Added]) -> Result<(), TaskError> {
+    match list.iter().find(|task| task.differs) {
+        Some(first) => Err(TaskError::OtherBody(first.id.clone())),
+        None => Ok(()),
+    }
+}
+
 /// Splits tasks into chunks, each of which is added atomically. A long body counts as if it were
 /// inline, which keeps the time between its replication and the commit of its task short.
 fn split(tasks: Part) -> Vec<Part> {
@@ -28,6 +36,7 @@ fn split(tasks: Part) -> Vec<Part> {
         let body = &task.spec.body;
         let size = if body.stored().is_some() { MAX_INLINE } else { body.weight().min(MAX_INLINE) };
         let weight = task.spec.weight() - body.weight() + size;
+
         match parts.last_mut() {
             Some(part) if part.len() < ADDED_AT_ONCE && bytes <= PART_BYTES => {
                 part.push(task);
@@ -67,33 +76,42 @@ impl Queue {
     /// not at all. Of a longer list, the first ones may have been added.
     pub async fn add_all(&self, tasks: Vec<NewTask>) -> Result<Vec<Added>, TaskError> {
         check_queue(&self.name.text)?;
-        let step = || Step::TasksAdded(self.name.text.clone(), tasks.len());
-        let span = self.mesh.inner.spans.begin(self.mesh.trace, step);
+        let spans = &self.mesh.inner.spans;
+        let span =
+            spans.begin(self.mesh.trace, || Step::TasksAdded(self.name.text.clone(), tasks.len()));
+
         let is_list = tasks.len() > 1;
         let has_ids = tasks.iter().any(|task| task.id.is_some());
         let mut specs = self.specs(tasks)?;
-        specs.iter_mut().for_each(|task| task.spec.trace = span.context.map(Box::new));
-        let refuse = |all: &[Added]| match all.iter().find(|added| added.differs && is_list) {
-            Some(first) => Err(TaskError::OtherBody(first.id.clone())),
-            None => Ok(()),
-        };
+        for task in &mut specs {
+            task.spec.trace = span.context.map(Box::new);
+        }
+
+        // Only a part is atomic, so a conflict in a later one has to be found before any is added.
         let parts = split(specs);
         if has_ids && parts.len() > 1 {
-            refuse(&self.compare_specs(&parts.iter().flatten().collect::<Vec<_>>()).await?)?;
+            let tasks: Vec<_> = parts.iter().flatten().collect();
+            check_same_bodies(&self.compare_specs(&tasks).await?)?;
         }
-        let mut all = Vec::new();
+
+        let mut outcomes = Vec::new();
         for mut part in parts {
             for Submission { spec, .. } in &mut part {
                 self.store_if_long(&mut spec.body, Purpose::Body).await?;
             }
+
             let uploads = self.uploads(part.iter().map(|task| &task.spec.body));
             let added = self.with_uploads(&uploads, self.submit(part, has_ids, is_list)).await?;
-            refuse(&added)?;
+            if is_list {
+                check_same_bodies(&added)?;
+            }
+
             self.count(Deed::TaskAdded, added.iter().filter(|added| added.is_new).count());
-            all.extend(added);
+            outcomes.extend(added);
         }
+
         span.end(true);
-        Ok(all)
+        Ok(outcomes)
     }
 
     /// Tells for each task whether it would be new, or has a known id and another body. Adds none.
@@ -101,33 +119,34 @@ impl Queue {
     /// # Errors
     /// Fails if a task is not valid, or if no leader with a majority answers in time.
     pub async fn compare(&self, tasks: Vec<NewTask>) -> Result<Vec<Added>, TaskError> {
-        self.compare_specs(&Vec::from_iter(&self.specs(tasks)?)).await
+        let specs = self.specs(tasks)?;
+        self.compare_specs(&Vec::from_iter(&specs)).await
     }
 
     fn specs(&self, tasks: Vec<NewTask>) -> Result<Part, TaskError> {
-        let spec =
-            |NewTask { body, id, after, attempts, limit, priority, delay, weight, mut options }| {
-                if weight != 1 {
-                    options.set(WEIGHT, &weight);
-                }
-                let id = id.unwrap_or_else(|| {
-                    format!("{:016x}", self.mesh.inner.leaders.context.random())
-                });
-                let spec = TaskSpec {
-                    id,
-                    body,
-                    after,
-                    max_attempts: attempts,
-                    limit,
-                    trace: None,
-                    options,
-                };
-                check_spec(&spec).and(check_delay(delay))?;
-                Ok(Submission::new(spec, Schedule { priority, delay }))
-            };
-        tasks.into_iter().map(spec).collect()
+        tasks.into_iter().map(|task| self.submission(task)).collect()
     }
 
+    /// Validates a task, and gives it a random id if it has none.
+    fn submission(&self, task: NewTask) -> Result<Submission, TaskError> {
+        let NewTask { body, id, after, attempts, limit, priority, delay, weight, mut options } =
+            task;
+        if weight != 1 {
+            options.set(WEIGHT, &weight);
+        }
+        let id = match id {
+            Some(id) => id,
+            None => format!("{:016x}", self.mesh.inner.leaders.context.random()),
+        };
+
+        let spec =
+            TaskSpec { id, body, after, max_attempts: attempts, limit, trace: None, options };
+        check_spec(&spec)?;
+        check_delay(delay)?;
+        Ok(Submission::new(spec, Schedule { priority, delay }))
+    }
+
+    /// Adds one part. Falls back to the request of protocol version 2 if the leader needs that.
     async fn submit(
         &self,
         mut part: Part,
@@ -138,19 +157,20 @@ impl Queue {
         let needs_version_3 = part
             .iter()
             .any(|task| task.schedule != Schedule::default() || task.spec.needs_version_4());
+
         self.sign_tasks(&mut part).await;
         let outdated = match self.request(0, TaskOp::Submit(part.clone())).await {
-            Ok(Outcome::Task(TaskOutcome::Submitted(all))) if all.len() == ids.len() => {
-                return Ok(ids
-                    .into_iter()
-                    .zip(all)
-                    .map(|(id, novelty)| added(id, novelty))
-                    .collect());
+            Ok(Outcome::Task(TaskOutcome::Submitted(novelties)))
+                if novelties.len() == ids.len() =>
+            {
+                let answers = ids.into_iter().zip(novelties);
+                return Ok(answers.map(|(id, novelty)| added(id, novelty)).collect());
             }
             Ok(_) => return Err(ClaimError::Unavailable.into()),
             Err(error @ TaskError::Leaders(ClaimError::Version(_))) if !needs_version_3 => error,
             Err(error) => return Err(error),
         };
+
         // Leaders of version 2 do not compare bodies.
         if has_ids && self.counts().await?.total() > 0 {
             let compared = self.compare_specs(&Vec::from_iter(&part)).await?;
@@ -158,12 +178,15 @@ impl Queue {
                 return Ok(compared);
             }
         }
-        match self.request(0, TaskOp::Add(part.into_iter().map(|task| task.spec).collect())).await {
+
+        let specs = part.into_iter().map(|task| task.spec).collect();
+        match self.request(0, TaskOp::Add(specs)).await {
             Ok(Outcome::Task(TaskOutcome::Added { are_new })) => {
-                let added = |(id, is_new)| Added { id, is_new, differs: false };
-                Ok(ids.into_iter().zip(are_new).map(added).collect())
+                let answers = ids.into_iter().zip(are_new);
+                Ok(answers.map(|(id, is_new)| Added { id, is_new, differs: false }).collect())
             }
             Ok(_) => Err(ClaimError::Unavailable.into()),
+            // The dependency is a batch, which version 2 does not know.
             Err(TaskError::Unknown(id)) if self.get(&format!("{id}-1")).await.is_ok() => {
                 Err(outdated)
             }
@@ -172,7 +195,7 @@ impl Queue {
     }
 
     async fn compare_specs(&self, tasks: &[&Submission]) -> Result<Vec<Added>, TaskError> {
-        let mut all = Vec::new();
+        let mut outcomes = Vec::new();
         let mut earlier = BTreeMap::new();
         for page in tasks.chunks(ADDED_AT_ONCE) {
             let page: Vec<_> = page
@@ -185,28 +208,42 @@ impl Queue {
                 Err(ClaimError::Version(_)) => self.compare_one_by_one(&page).await?,
                 Err(error) => return Err(error.into()),
             };
-            for ((id, body), novelty) in page.into_iter().zip(novelties) {
-                let in_list = earlier.insert(id.clone(), body).filter(|_| novelty == Novelty::New);
-                all.push(added(id, in_list.map_or(novelty, |other| compared(other, body))));
+
+            for ((id, body), mut novelty) in page.into_iter().zip(novelties) {
+                // An id that is new to the queue may still occur twice in the list.
+                let earlier_body = earlier.insert(id.clone(), body);
+                if novelty == Novelty::New
+                    && let Some(earlier_body) = earlier_body
+                {
+                    novelty = compared(earlier_body, body);
+                }
+                outcomes.push(added(id, novelty));
             }
         }
-        Ok(all)
+        Ok(outcomes)
     }
 
     async fn compare_one_by_one(
         &self,
         tasks: &[(String, Fingerprint)],
     ) -> Result<Vec<Novelty>, TaskError> {
-        let mut all = Vec::new();
-        for some in tasks.chunks(32) {
-            let asked = some.iter().map(async |(id, body)| match self.get(id).await {
-                Ok(known) => Ok(compared(Payload::fingerprint(&known.body), *body)),
-                Err(TaskError::Unknown(_)) => Ok(Novelty::New),
-                Err(error) => Err(error),
-            });
-            all.extend(futures_util::future::try_join_all(Vec::from_iter(asked)).await?);
+        let mut novelties = Vec::new();
+        for chunk in tasks.chunks(32) {
+            let mut requests = Vec::with_capacity(chunk.len());
+            for (id, body) in chunk {
+                requests.push(self.compare_one(id, *body));
+            }
+            novelties.extend(futures_util::future::try_join_all(requests).await?);
         }
-        Ok(all)
+        Ok(novelties)
+    }
+
+    async fn compare_one(&self, id: &str, body: Fingerprint) -> Result<Novelty, TaskError> {
+        match self.get(id).await {
+            Ok(known) => Ok(compared(Payload::fingerprint(&known.body), body)),
+            Err(TaskError::Unknown(_)) => Ok(Novelty::New),
+            Err(error) => Err(error),
+        }
     }
 }
 

@@ -73,9 +73,18 @@ pub(super) struct ReleaseGuard {
     pub(super) nonce: Option<u64>,
 }
 
+impl ReleaseGuard {
+    pub(super) const fn disarm(&mut self) {
+        self.nonce = None;
+    }
+}
+
 impl Drop for ReleaseGuard {
     fn drop(&mut self) {
-        drop(self.nonce.map(|nonce| self.queue.lease(nonce)));
+        if let Some(nonce) = self.nonce {
+            // A lease that is dropped gives its task back.
+            drop(self.queue.lease(nonce));
+        }
     }
 }
 
@@ -121,6 +130,7 @@ impl Queue {
         let client = &self.mesh.inner.leaders.client;
         let nonce = client.context.random();
         let options = TakeOptions { until_empty, ..TakeOptions::new(nonce, client.worker_id()) };
+
         let mut guard = ReleaseGuard { queue: self.clone(), nonce: None };
         let mut backoff = BACKOFF;
         loop {
@@ -131,6 +141,7 @@ impl Queue {
                     return Ok(Some(Attempt::new(*task, guard, until_empty)));
                 }
                 Ok(_) => return Ok(None),
+                // An answer that was lost may have had a task.
                 Err(error) if error.is_transient() => guard.nonce = Some(nonce),
                 Err(error) => return Err(error),
             }
@@ -168,7 +179,8 @@ impl Queue {
         may_prefetch: bool,
     ) -> Result<Next, TaskError> {
         let end = Instant::now() + options.wait.min(FOREVER);
-        let mut logged = 0;
+        let mut logged_failures = 0;
+
         loop {
             let (pause, counts) = match self.take_next(options, may_prefetch).await? {
                 Next::Paused(pause, counts) => (pause, counts),
@@ -181,11 +193,14 @@ impl Queue {
                 }
                 next => return Ok(next),
             };
-            if std::mem::replace(&mut logged, pause.failures) != pause.failures {
+
+            if logged_failures != pause.failures {
+                logged_failures = pause.failures;
                 let queue = &self.name.text;
                 let failures = pause.failures;
                 tracing::warn!(target: "knhk_mesh", queue, failures, "a failing worker is paused");
             }
+
             options.wait = end.saturating_duration_since(Instant::now());
             if options.wait.is_zero() {
                 return Ok(Next::Nothing(counts));
@@ -210,8 +225,8 @@ impl Queue {
         Box::pin(async move {
             let end = Instant::now() + options.wait.min(FOREVER);
             let options = TakeOptions { wait: options.wait.min(REFRESH), ..options };
-            let mut asking =
-                may_prefetch.then(|| self.begin_asking(options)).transpose()?.flatten();
+            let mut asking = if may_prefetch { self.begin_asking(options)? } else { None };
+
             let prefetched = match &asking {
                 Some(asking) => self.take_prefetched(asking, options).await?,
                 None => None,
@@ -220,7 +235,10 @@ impl Queue {
                 Some(next) => next,
                 None => Box::pin(self.take_from_leader(options, end, asking.as_mut())).await?,
             };
-            if let (Some(asking), Next::Task(task)) = (&asking, &next) {
+
+            if let Some(asking) = &asking
+                && let Next::Task(task) = &next
+            {
                 asking.note_attempt(task.fence);
             }
             Ok(next)
@@ -241,12 +259,14 @@ impl Queue {
         if let Some(asking) = &asking {
             asking.until_given_back().await;
         }
+
         let until_empty = options.until_empty;
-        let until_work = || self.mesh.inner.leaders.client.until_work(&self.name, until_empty);
+        let client = &self.mesh.inner.leaders.client;
         // The long poll stays open across the periodic requests with which the worker shows that it
         // is alive.
-        let mut work = Box::pin(until_work());
+        let mut work = Box::pin(client.until_work(&self.name, until_empty));
         let mut was_woken = false;
+
         loop {
             let wait = end.saturating_duration_since(Instant::now()).min(REFRESH);
             let (counts, pause) = match self.ask_for_task(TakeOptions { wait, ..options }).await? {
@@ -257,7 +277,10 @@ impl Queue {
                 Outcome::Task(TaskOutcome::Paused { pause, counts }) => (counts, Some(pause)),
                 _ => return Err(ClaimError::Unavailable.into()),
             };
-            asking.as_deref_mut().into_iter().for_each(Asking::note_empty);
+            if let Some(asking) = &mut asking {
+                asking.note_empty();
+            }
+
             if until_empty && counts.is_over() {
                 return Ok(Next::Nothing(counts));
             }
@@ -265,17 +288,20 @@ impl Queue {
                 sleep(wait.min(PAUSE_CHECK)).await;
                 return Ok(Next::Paused(pause, counts));
             }
-            let was_for_others = std::mem::take(&mut was_woken) && !self.authors.is_empty();
+
+            let was_for_others = was_woken && !self.authors.is_empty();
+            was_woken = false;
             if counts.ready > 0 || was_for_others {
                 // The ready tasks are of other authors, or are reserved for other workers as long
                 // as those are present.
-                work.set(until_work());
+                work.set(client.until_work(&self.name, until_empty));
                 sleep(wait.min(RESERVED_CHECK)).await;
             } else if !wait.is_zero() && timeout(wait, &mut work).await.is_ok() {
-                work.set(until_work());
+                work.set(client.until_work(&self.name, until_empty));
                 was_woken = true;
                 continue;
             }
+
             if Instant::now() >= end {
                 return Ok(Next::Nothing(counts));
             }
@@ -284,6 +310,7 @@ impl Queue {
 
     /// Verifies a task that the leader has granted. If it is rejected, this ends its attempt.
     pub(super) async fn accept(&self, task: Task, options: TakeOptions) -> Result<Next, TaskError> {
+        // Until it is kept, the lease gives the task back if this call fails or is cancelled.
         let lease = self.lease(options.nonce);
         let task = self.verified(vec![task], Source::Take).await?.pop();
         let task = task.ok_or(ClaimError::Unavailable)?;
@@ -291,22 +318,20 @@ impl Queue {
             lease.keep();
             return Ok(Next::Task(Box::new(self.note_taken(task, options.ttl))));
         };
+
         let queue = &self.name.text;
         let id = task.id;
         let why = rejection.to_string();
         tracing::warn!(target: "knhk_mesh", queue, id, why, "a task is not run");
+
         // After an error, the worker gets the task again under its nonce, or the attempt expires.
         if !rejection.cause.spares_task() {
-            drop(
-                self.request(
-                    0,
-                    TaskOp::Act { id: id.clone(), action: TaskAction::Fail(task.fence, why) },
-                )
-                .await,
-            );
+            let action = TaskAction::Fail(task.fence, why);
+            drop(self.request(0, TaskOp::Act { id: id.clone(), action }).await);
         }
         drop(self.give_back(options.nonce).await);
         lease.keep();
+
         // A leader that lies can repeat it without end.
         sleep(RESERVED_CHECK).await;
         Ok(Next::Rejected(id, rejection))
@@ -315,14 +340,18 @@ impl Queue {
     pub(super) async fn ask_for_task(&self, options: TakeOptions) -> Result<Outcome, TaskError> {
         let TakeOptions { nonce, worker, ttl, until_empty, .. } = options;
         let take = self.take_request(options);
+
+        // If this call is cancelled, the lease gives back what the request may have taken.
         let lease = self.lease(nonce);
         let outcome = match self.request(nonce, TaskOp::TakeAs(take)).await {
+            // The request of protocol version 2 cannot name authors.
             Err(TaskError::Leaders(ClaimError::Version(_))) if self.authors.is_empty() => {
                 self.request(nonce, TaskOp::Take { ttl }).await
             }
             outcome => outcome,
         };
         lease.keep();
+
         let outcome = outcome?;
         if until_empty {
             self.check_for_lost_tasks(worker, &outcome).await?;
@@ -348,13 +377,16 @@ impl Queue {
         let seen = &self.mesh.inner.leaders.client.seen_queues;
         let epoch = self.epoch();
         let key = self.queue_worker(worker);
+
         match outcome {
             Outcome::Task(TaskOutcome::Taken(_)) => seen.note_task(key, epoch),
             Outcome::Task(TaskOutcome::Empty(counts) | TaskOutcome::Paused { counts, .. }) => {
                 // This node may not have heard of the recovery yet, so it asks the leader.
                 let has_shrunk = seen.total(&key) > counts.total();
                 let epoch = if has_shrunk { self.counts().await?.epoch } else { epoch };
-                if let lost @ 1.. = seen.note_counts(key, counts.in_epoch(epoch)) {
+
+                let lost = seen.note_counts(key, counts.in_epoch(epoch));
+                if lost > 0 {
                     return Err(TaskError::Vanished(lost));
                 }
             }
@@ -368,12 +400,9 @@ impl Queue {
     /// # Errors
     /// After an error, the task is free when its lease ends.
     pub async fn give_back(&self, nonce: u64) -> Result<(), TaskError> {
-        self.mesh
-            .inner
-            .leaders
-            .prefetcher
-            .bypass_prefetch(&self.name, &self.mesh.holder(nonce))
-            .await?;
+        let prefetcher = &self.mesh.inner.leaders.prefetcher;
+        prefetcher.bypass_prefetch(&self.name, &self.mesh.holder(nonce)).await?;
+
         if let Outcome::Granted { fence } = self.request(nonce, TaskOp::GiveBack).await? {
             self.mesh.inner.spans.end_attempt((self.mesh.scope, fence), false);
         }
@@ -398,16 +427,21 @@ pub struct Attempt {
 
 impl Drop for Attempt {
     fn drop(&mut self) {
-        if std::thread::panicking()
-            && let Ok(runtime) = tokio::runtime::Handle::try_current()
-            && self.guard.nonce.take().is_some()
-        {
-            let queue = self.guard.queue.clone();
-            let id = self.task.id.clone();
-            let action = TaskAction::Fail(self.task.fence, "the worker panicked".into());
-            // If this fails, the attempt expires.
-            runtime.spawn(boxed(async move { queue.act(&id, action).await }));
+        if !std::thread::panicking() {
+            return;
         }
+        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
+
+        // The guard is disarmed, because an attempt that it gives back would not count.
+        if self.guard.nonce.take().is_none() {
+            return;
+        }
+
+        let queue = self.guard.queue.clone();
+        let id = self.task.id.clone();
+        let action = TaskAction::Fail(self.task.fence, "the worker panicked".into());
+        // If this fails, the attempt expires.
+        runtime.spawn(boxed(async move { queue.act(&id, action).await }));
     }
 }
 
@@ -452,14 +486,19 @@ impl Attempt {
     pub async fn keep(&mut self) {
         let queue = &self.guard.queue;
         let TaskInfo { id, fence, .. } = &self.task;
+
         let renewing = async {
+            let renewer = &queue.mesh.inner.leaders.client.renewer;
             let mut backoff = BACKOFF;
             loop {
-                sleep_until(queue.mesh.inner.leaders.client.renewer.schedule(self.renew_at, TTL))
-                    .await;
+                sleep_until(renewer.schedule(self.renew_at, TTL)).await;
+
                 let asked_at = Instant::now();
                 match queue.act(id, TaskAction::Renew(*fence, TTL)).await {
-                    Ok(()) => (self.renew_at, backoff) = (asked_at + TTL / 3, BACKOFF),
+                    Ok(()) => {
+                        self.renew_at = asked_at + TTL / 3;
+                        backoff = BACKOFF;
+                    }
                     Err(error) if error.is_transient() => {
                         queue.pause_before_retry(&mut backoff).await;
                     }
@@ -467,10 +506,11 @@ impl Attempt {
                 }
             }
         };
+
         tokio::select! {
             () = renewing => {}
             // An attempt that reaches its limit counts, so it must not be released.
-            () = sleep_until(self.ends) => self.guard.nonce = None,
+            () = sleep_until(self.ends) => self.guard.disarm(),
         }
     }
 
@@ -495,13 +535,16 @@ impl Attempt {
         let queue = self.guard.queue.clone();
         let until_empty = self.until_empty;
         let client = &queue.mesh.inner.leaders.client;
-        let next = TakeOptions::new(client.context.random(), client.worker_id());
+        let nonce = client.context.random();
+        let next = TakeOptions { until_empty, ..TakeOptions::new(nonce, client.worker_id()) };
+
         // An answer that was lost may have had a task.
-        let mut guard = ReleaseGuard { queue, nonce: Some(next.nonce) };
-        let next = TakeOptions { until_empty, ..next };
-        let task = self.finish_with(result.into(), Some(next)).await?;
-        guard.nonce = guard.nonce.filter(|_| task.is_some());
-        Ok(task.map(|task| Attempt::new(task, guard, until_empty)))
+        let mut guard = ReleaseGuard { queue, nonce: Some(nonce) };
+        let Some(task) = self.finish_with(result.into(), Some(next)).await? else {
+            guard.disarm();
+            return Ok(None);
+        };
+        Ok(Some(Attempt::new(task, guard, until_empty)))
     }
 
     async fn finish_with(
@@ -510,6 +553,7 @@ impl Attempt {
         next: Option<TakeOptions>,
     ) -> Result<Option<TaskInfo>, TaskError> {
         let queue = self.guard.queue.clone();
+
         // Storing a long result may take longer than the lease.
         let stored = tokio::select! {
             biased;
@@ -520,6 +564,7 @@ impl Attempt {
             drop(self.fail(format!("the result cannot be stored: {error}")).await);
             return Err(error);
         }
+
         let action = TaskAction::Finish(self.task.fence, result);
         self.end(action, next).await
     }
@@ -555,21 +600,24 @@ impl Attempt {
         action: TaskAction,
         next: Option<TakeOptions>,
     ) -> Result<Option<TaskInfo>, TaskError> {
-        self.guard.nonce = None;
+        self.guard.disarm();
         let queue = &self.guard.queue;
         let mut backoff = BACKOFF;
         let has_result = matches!(action, TaskAction::Finish(..));
-        loop {
-            let outcome = queue.act_and_take(&self.task.id, action.clone(), next).await;
-            match outcome {
+
+        let outcome = loop {
+            match queue.act_and_take(&self.task.id, action.clone(), next).await {
+                Ok(outcome) => break outcome,
                 Err(error)
                     if error.is_transient() && (has_result || Instant::now() < self.ends) =>
                 {
                     queue.pause_before_retry(&mut backoff).await;
                 }
-                // The result counts even if the next task cannot be verified and is given back.
-                outcome => return Ok(queue.accept_next(outcome?, next).await.unwrap_or_default()),
+                Err(error) => return Err(error),
             }
-        }
+        };
+
+        // The result counts even if the next task cannot be verified and is given back.
+        Ok(queue.accept_next(outcome, next).await.unwrap_or_default())
     }
 }

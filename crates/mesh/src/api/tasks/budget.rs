@@ -40,6 +40,7 @@ impl Mesh {
         let client = &self.inner.leaders.client;
         let query = typed::group_quotas(name.clone(), client.context.me);
         let quotas = client.ask_from_version(4, &name.region, query).await?;
+
         // A table gets its budget with its next task.
         let Size { bytes, tasks } = quotas.budget.unwrap_or(Size::DEFAULT_BUDGET);
         Ok(Budget { bytes, tasks, used_bytes: quotas.used.bytes, used_tasks: quotas.used.tasks })
@@ -72,6 +73,7 @@ impl Mesh {
         let query = typed::change_budget(name.clone(), change);
         let mut outcome = client.ask_from_version(5, &name.region, query).await;
         if matches!(outcome, Err(ClaimError::Version(_))) {
+            // Protocol version 4 can only replace both limits.
             let _alone = client.tasks.changing_limits.lock().await;
             let Budget { bytes, tasks, .. } = self.task_budget().await?;
             let query = typed::set_budget(name.clone(), change.applied_to(Size { bytes, tasks }));

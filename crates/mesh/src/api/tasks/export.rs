@@ -38,6 +38,7 @@ pub(crate) async fn run(node: Weak<Running>, mut rounds: watch::Receiver<()>) {
         let is_needed = mesh.handle().read(|view| {
             view.node.announced_by_members().any(|(_, announced)| announced.protocol < 3)
         });
+
         if Instant::now() >= next && is_needed.await == Some(true) {
             next = Instant::now() + EXPORT_EVERY;
             for mesh in [mesh.region(), mesh] {
@@ -48,27 +49,31 @@ pub(crate) async fn run(node: Weak<Running>, mut rounds: watch::Receiver<()>) {
 }
 
 async fn export(mesh: &Mesh) -> Result<(), TaskError> {
-    let Some(store) =
-        mesh.inner.blobs.store.as_ref().filter(|store| store.has_task_contents(mesh.scope))
-    else {
+    let Some(store) = mesh.inner.blobs.store.as_ref() else { return Ok(()) };
+    if !store.has_task_contents(mesh.scope) {
         return Ok(());
-    };
+    }
+
     for (name, _) in mesh.queues().await? {
         let queue = mesh.queue(&name);
         let mut bodies = Vec::new();
         let mut results = Vec::new();
         for task in queue.list(None, 0, usize::MAX).await? {
-            match task.state.is_finished() {
-                true => results.extend(task.result.filter(|result| result.stored().is_some())),
-                false => bodies.push(task.body),
+            if !task.state.is_finished() {
+                bodies.push(task.body);
+            } else if let Some(result) = task.result
+                && result.stored().is_some()
+            {
+                results.push(result);
             }
         }
+
         let newest = results.split_off(results.len().saturating_sub(MAX_RESULTS));
         for (purpose, payloads) in [(Purpose::Body, bodies), (Purpose::Result, newest)] {
             for payload in payloads {
-                let (Payload::File(name), Some(stored)) = (&payload, payload.stored()) else {
-                    continue;
-                };
+                let Payload::File(name) = &payload else { continue };
+                let Some(stored) = payload.stored() else { continue };
+
                 if store.is_whole(&content_of(&stored, mesh.scope))
                     && mesh.file_at(name, catalogue::key_of(name)?).await.is_err()
                 {

@@ -24,6 +24,11 @@ fn files_of(task: TaskInfo) -> impl Iterator<Item = FileInfo> {
     })
 }
 
+/// Whether `text` is a prefix of the part of a file's name between its queue and its hash.
+fn is_prefix_of_stem(text: &str) -> bool {
+    "body-".starts_with(text) || "result-".starts_with(text)
+}
+
 impl Mesh {
     /// The first `limit` stored bodies and results whose names follow `after` and begin with
     /// `prefix`, if that is a whole name, or reaches from `tasks/` at most to the hash.
@@ -34,28 +39,37 @@ impl Mesh {
         limit: usize,
     ) -> Result<Vec<FileInfo>, Stopped> {
         let Some(rest) = prefix.strip_prefix("tasks/") else { return Ok(Vec::new()) };
-        let is_stem = |rest| ["body-", "result-"].iter().any(|stem| stem.starts_with(rest));
         let queues = match rest.split_once('/') {
             None => {
-                let all = self.queues().await.or_warn(UNLISTED).into_iter().flatten();
-                all.map(|queue| queue.0).filter(|name| name.starts_with(rest)).collect()
+                let queues = self.queues().await.or_warn(UNLISTED).unwrap_or_default();
+                let names = queues.into_iter().map(|(name, _)| name);
+                names.filter(|name| name.starts_with(rest)).collect()
             }
-            Some((queue, rest)) if is_stem(rest) => vec![queue.to_owned()],
+            Some((queue, rest)) if is_prefix_of_stem(rest) => vec![queue.to_owned()],
             // Clients look a name up before each download, so this asks no other member.
             Some(_) => {
-                let file = FileInfo::of_task(prefix).filter(|_| prefix > after);
-                return Ok(Vec::from_iter(file.map(|file| self.with_known_holders(file))));
+                if let Some(file) = FileInfo::of_task(prefix)
+                    && prefix > after
+                {
+                    return Ok(vec![self.with_known_holders(file)]);
+                }
+                return Ok(Vec::new());
             }
         };
+
         let mut files = BTreeMap::new();
-        for queue in queues.iter().map(|name| self.queue(name)) {
+        for name in &queues {
+            let queue = self.queue(name);
             let mut number = 0;
             while let Some(page) = queue.list(None, number, PAGE).await.or_warn(UNLISTED)
                 && let Some(last) = page.last()
             {
                 number = last.number;
-                let found = page.into_iter().flat_map(files_of);
-                for file in found.filter(|it| it.name.starts_with(prefix) && *it.name > *after) {
+                for file in page.into_iter().flat_map(files_of) {
+                    if !file.name.starts_with(prefix) || *file.name <= *after {
+                        continue;
+                    }
+
                     files.entry(file.name.clone()).or_insert(file);
                     if files.len() > limit {
                         files.pop_last();
@@ -63,6 +77,7 @@ impl Mesh {
                 }
             }
         }
+
         self.with_holders(files.into_values().collect()).await
     }
 
@@ -81,14 +96,18 @@ impl Mesh {
         let likely = files.iter().map(|file| file.author).chain(in_sync).collect();
         let region = self.name_of_claim("").region;
         let answers = self.inner.blobs.ask_for_copies(&region, &contents, likely).await?;
-        let complete = |(at, file): (usize, FileInfo)| {
+
+        let mut completed = Vec::with_capacity(files.len());
+        for (index, file) in files.into_iter().enumerate() {
             let mut file = self.with_known_holders(file);
             for (node, held) in &answers {
                 file.holders.retain(|holder| holder != node);
-                file.holders.extend(held[at].then_some(*node));
+                if held[index] {
+                    file.holders.push(*node);
+                }
             }
-            file
-        };
-        Ok(files.into_iter().enumerate().map(complete).collect())
+            completed.push(file);
+        }
+        Ok(completed)
     }
 }

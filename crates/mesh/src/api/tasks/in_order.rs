@@ -30,12 +30,15 @@ impl InOrder {
     pub async fn next(&mut self) -> Result<Option<TaskInfo>, TaskError> {
         while self.finished.is_empty() && !self.unread.is_empty() {
             let ids = Vec::from_iter(self.unread.iter().take(MAX_IDS).cloned());
-            let read = || self.queue.wait_in_order(&ids, None, FOREVER);
-            let mut tasks = Box::pin(self.queue.until_answered(read)).await?;
+            let queue = &self.queue;
+            let mut tasks =
+                Box::pin(queue.until_answered(|| queue.wait_in_order(&ids, None, FOREVER))).await?;
+
             tasks.retain(|task| task.state.is_finished());
             self.unread.drain(..tasks.len());
             self.finished = tasks.into();
         }
+
         Ok(self.finished.pop_front())
     }
 }
@@ -64,17 +67,21 @@ impl Queue {
         check_ids(ids)?;
         let began = Instant::now();
         let mut listener = self.listen(Awaited::Task(ids[0].clone()))?;
+
         loop {
             let tasks = self.task_query(typed::tasks(TaskQuery::InOrder(ids.into()))).await?;
             let first = tasks.first().ok_or_else(|| TaskError::Unknown(ids[0].clone()))?;
+
+            // The leader is not trusted to send the tasks that were asked for.
             if tasks.len() > ids.len()
                 || tasks.iter().zip(ids).any(|(task, id)| task.spec.id != *id)
                 || (tasks.len() > 1 && tasks.iter().any(|task| !task.state().is_finished()))
             {
                 return Err(ClaimError::Unavailable.into());
             }
+
             let asks = first.details.question().is_some()
-                && known_fence.is_some_and(|it| it != first.fence);
+                && known_fence.is_some_and(|known| known != first.fence);
             let left = wait.saturating_sub(began.elapsed());
             if first.state().is_finished() || asks || timeout(left, listener.woken()).await.is_err()
             {

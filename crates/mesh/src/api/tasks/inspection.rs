@@ -54,6 +54,7 @@ impl Queue {
         if !search.is_bounded() {
             return Err(ClaimError::Invalid("a search has up to 200 characters").into());
         }
+
         let limit = u16::try_from(limit.max(1)).unwrap_or(u16::MAX);
         let SearchStep { mut found, mut next } =
             match self.task_query(typed::search(&search, limit)).await {
@@ -64,6 +65,7 @@ impl Queue {
                 }
                 answer => answer?,
             };
+
         if found.len() > limit.into() {
             found.truncate(limit.into());
             next = found.last().map(|last| last.number);
@@ -84,6 +86,7 @@ impl Queue {
             }
             answer => answer?,
         };
+
         groups.retain(|group| check_id(&group.task).is_ok());
         groups.truncate(MAX_GROUPS);
         Ok(groups)
@@ -95,8 +98,11 @@ impl Queue {
     /// Fails if no leader with a majority answers in time, or if the mesh needs an upgrade.
     pub async fn activity(&self) -> Result<Activity, TaskError> {
         let LastHour { now_ms, mut intervals, spans } = self.task_query(typed::last_hour()).await?;
+
         intervals.resize(INTERVALS, Interval::default());
-        let (done, failed) = intervals.into_iter().map(|it| (it.done, it.failed)).unzip();
+        let done = intervals.iter().map(|interval| interval.done).collect();
+        let failed = intervals.iter().map(|interval| interval.failed).collect();
+
         let spans = spans.into_iter().filter(|span| check_id(&span.task).is_ok());
         let attempts = spans.take(MAX_SPANS).map(attempt_of).collect();
         let interval = Duration::from_millis(INTERVAL_MS);
@@ -113,10 +119,10 @@ impl Queue {
         let mut found = Vec::new();
         for _ in 0..MAX_OLD_PAGES {
             let page = client.page(&self.name, state, after, false).await?;
-            let Some(last) = page.last().filter(|last| last.number > after) else {
-                return Ok(SearchStep { found, next: None });
-            };
-            after = last.number;
+            match page.last() {
+                Some(last) if last.number > after => after = last.number,
+                _ => return Ok(SearchStep { found, next: None }),
+            }
             found.extend(page);
         }
         Ok(SearchStep { found, next: Some(after) })

@@ -53,13 +53,16 @@ impl Mesh {
         let queue = self.name_of_claim(queue);
         let own = Keypair::from_secret(&self.inner.trust.keypair.secret());
         let mut liar = Liar { mesh, queue, own, first_done: None };
+
         let verifier = &self.inner.leaders.context.verifier;
         let Some(lie) = lie else { return verifier.set_tamper(None) };
         verifier.set_tamper(Some(Box::new(move |answer| match answer {
             Answer::TaskReply(
                 TaskReply::Tasks(tasks) | TaskReply::Found(SearchStep { found: tasks, .. }),
             ) => {
-                tasks.iter_mut().for_each(|task| liar.tell(lie, task));
+                for task in tasks {
+                    liar.tell(lie, task);
+                }
             }
             Answer::Outcomes(outcomes) => {
                 for outcome in outcomes.iter_mut().flatten() {
@@ -86,7 +89,11 @@ impl Liar {
             Lie::Body => task.spec.body = FORGED.into(),
             Lie::Id => task.spec.id = FORGED.into(),
             Lie::Limit => task.spec.limit *= 2,
-            Lie::Agent => task.details.author.iter_mut().for_each(|by| by.agent = FORGED.into()),
+            Lie::Agent => {
+                if let Some(author) = &mut task.details.author {
+                    author.agent = FORGED.into();
+                }
+            }
             Lie::TaskOf(node) => self.invent_task(task, node, &self.own),
             Lie::UnsignedTask => {
                 task.spec.body = FORGED.into();
@@ -96,7 +103,11 @@ impl Liar {
                 let key = Keypair::from_secret(&secret);
                 self.invent_task(task, key.node_id(), &key);
             }
-            Lie::Result => task.result.iter_mut().for_each(|result| *result = FORGED.into()),
+            Lie::Result => {
+                if let Some(result) = &mut task.result {
+                    *result = FORGED.into();
+                }
+            }
             Lie::ResultOfOtherTask => {
                 if task.state() == TaskState::Done {
                     let first = self.first_done.get_or_insert_with(|| task.clone()).clone();
@@ -121,6 +132,7 @@ impl Liar {
     fn invent_task(&self, task: &mut Task, author: NodeId, key: &Keypair) {
         task.spec.body = FORGED.into();
         task.details.author = Some(Author { node: author.0, agent: String::new() });
+
         let mut signature =
             Signature::for_task(&self.queue, &task.spec, "", task.details.priority, None);
         sign_all(&mut [&mut *signature], &self.mesh, key);
@@ -132,6 +144,7 @@ impl Liar {
         let attempt = hash_of_attempt(&self.queue, &task.spec, task.fence, "");
         let mut signature = Signature::for_result(&attempt, &result, None);
         sign_all(&mut [&mut *signature], &self.mesh, key);
+
         task.holder = Some(Holder { node: worker.0, agent: String::new(), nonce: 0 });
         task.status = Status::Done { kept_until: task.status.timer() };
         task.result = Some(result);

@@ -77,11 +77,15 @@ impl Queue {
         offset: u64,
         bytes: &[u8],
     ) -> Result<(), TaskError> {
-        check_queue(&self.name.text).and(check_id(id))?;
+        check_queue(&self.name.text)?;
+        check_id(id)?;
+
         let Mesh { inner, scope, .. } = &self.mesh;
         let written =
             inner.live_logs.write(&(self.name.clone(), fence), stream as usize, offset, bytes);
-        if written.ok_or(TaskError::TooManyLogs)? {
+        let is_first_write = written.ok_or(TaskError::TooManyLogs)?;
+
+        if is_first_write {
             let node = Arc::downgrade(inner);
             let scope = *scope;
             let name = self.name.clone();
@@ -103,11 +107,13 @@ impl Queue {
             return self.log_without_history(&task, fence, offsets).await;
         };
         let log = Log { fence, attempt: attempt.number, ..Log::default() };
+
         // A worker that ends its attempt itself has stored the output before.
         let is_final = matches!(attempt.end, Some(AttemptEnd::Done | AttemptEnd::Failed));
         if is_final || (attempt.end.is_some() && attempt.logs.is_some()) {
             return self.stored_log(&task, log, offsets).await;
         }
+
         match self.live_log(attempt.node.0, fence, offsets).await? {
             Some(tails) => self.with_chunks(log, tails, offsets).await,
             // The node may have stored it since the task was read.
@@ -125,16 +131,20 @@ impl Queue {
         if fence != task.fence {
             return Err(TaskError::NoLog("the task has no record of this attempt"));
         }
+
         let log = Log { fence, attempt: task.attempts, ..Log::default() };
-        let live = match task.node.filter(|_| task.state == TaskState::Held) {
-            Some(node) => self.live_log(node.0, fence, offsets).await?,
-            None if fence == 0 || task.state == TaskState::Done => None,
-            None => {
+        let live = match task.node {
+            Some(node) if task.state == TaskState::Held => {
+                self.live_log(node.0, fence, offsets).await?
+            }
+            _ if fence == 0 || task.state == TaskState::Done => None,
+            _ => {
                 return Err(TaskError::NoLog(
                     "the attempt ran before all members had protocol version 3",
                 ));
             }
         };
+
         match live {
             Some(tails) => self.with_chunks(log, tails, offsets).await,
             None => self.stored_log(task, log, offsets).await,
@@ -147,14 +157,15 @@ impl Queue {
         fence: u64,
         offsets: [u64; 2],
     ) -> Result<Option<Logs>, TaskError> {
-        let told = self.mesh.handle().protocol_of(NodeId(node)).await;
-        if told.ok_or(ClaimError::from(Stopped))?.is_some_and(|protocol| protocol < 3) {
+        let version = self.mesh.handle().protocol_of(NodeId(node)).await;
+        if version.ok_or(ClaimError::from(Stopped))?.is_some_and(|version| version < 3) {
             return Err(TaskError::NoLog("the node of the worker runs a release that keeps none"));
         }
+
         let request = typed::live_log(self.name.clone(), fence, offsets);
         match self.mesh.inner.handle.ask(node, request, TIMEOUT).await {
-            Ok(tails) => Ok(Some(*tails).filter(|tails| tails.iter().all(is_inline))),
-            Err(RequestError::Refused | RequestError::Unreadable) => Ok(None),
+            Ok(tails) if tails.iter().all(is_inline) => Ok(Some(*tails)),
+            Ok(_) | Err(RequestError::Refused | RequestError::Unreadable) => Ok(None),
             Err(RequestError::Stopped) => Err(ClaimError::from(Stopped).into()),
             Err(RequestError::Timeout) => {
                 Err(TaskError::NoLog("it is at the node of the worker, which does not answer"))
@@ -171,11 +182,17 @@ impl Queue {
         let attempt = task.history.iter().find(|attempt| attempt.fence == log.fence);
         let is_last = log.fence == task.fence;
         log.has_ended = log.fence != 0 && !(is_last && task.state == TaskState::Held);
+
         let stored = attempt.and_then(|attempt| attempt.logs.as_deref()).cloned();
         let mut tails = stored.unwrap_or([EMPTY, EMPTY]);
-        if let Some(result) = task.result.as_ref().filter(|_| is_last && tails[0] == EMPTY) {
+        // Standard output is not stored if it is the result.
+        if is_last
+            && tails[0] == EMPTY
+            && let Some(result) = &task.result
+        {
             tails[0].bytes = result.clone();
         }
+
         self.with_chunks(log, tails, offsets).await
     }
 
@@ -192,24 +209,25 @@ impl Queue {
 
     /// Reads `tail` from the position `wanted` on, but no more than its last [`MAX_LOG`] bytes.
     async fn chunk(&self, Tail { start, bytes }: Tail, wanted: u64) -> Result<LogChunk, TaskError> {
-        let skipped =
-            |size: u64| wanted.saturating_sub(start).max(size.saturating_sub(MAX_LOG as u64));
+        let unwanted = wanted.saturating_sub(start);
         let (skipped, bytes) = match bytes.borrowed() {
             PayloadRef::Bytes(bytes) => {
-                let skipped = skipped(bytes.len() as u64);
+                let skipped = bytes_to_skip(bytes.len() as u64, unwanted);
                 (skipped, bytes[skipped.min(bytes.len() as u64) as usize..].to_vec())
             }
             PayloadRef::File(name) => {
                 let mut reader = self.mesh.open_file(name).await?;
-                let mut bytes = Vec::new();
-                let skipped = skipped(reader.info().size);
+                let skipped = bytes_to_skip(reader.info().size, unwanted);
                 reader.seek(skipped);
+
+                let mut bytes = Vec::new();
                 while let Some(piece) = reader.next().await? {
                     bytes.extend(piece);
                 }
                 (skipped, bytes)
             }
         };
+
         Ok(LogChunk { offset: start.saturating_add(skipped), bytes })
     }
 
@@ -233,19 +251,22 @@ impl Queue {
         if result.is_some_and(|result| is_end_of(result, &tails[0])) {
             tails[0] = EMPTY;
         }
+
         let version = self.mesh.handle().mesh_version();
         if tails.iter().all(|tail| tail.bytes == EMPTY.bytes)
             || version.await.ok_or(ClaimError::from(Stopped))? < 3
         {
             return Ok(());
         }
+
         for Tail { start, bytes: tail } in &mut tails {
             let Payload::Bytes(bytes) = tail else { continue };
             let excess = bytes.len().saturating_sub(MAX_INLINE_LOG);
-            let stored = match excess {
-                0 => None,
-                _ => self.store_tail(bytes).await.or_warn("the log of an attempt is cut"),
-            };
+            if excess == 0 {
+                continue;
+            }
+
+            let stored = self.store_tail(bytes).await.or_warn("the log of an attempt is cut");
             if let Some(stored) = stored {
                 *tail = stored;
             } else {
@@ -254,6 +275,7 @@ impl Queue {
                 *start = start.saturating_add(excess as u64);
             }
         }
+
         let uploads = self.uploads(tails.iter().map(|tail| &tail.bytes));
         let request = self.request(0, TaskOp::Log { id: id.into(), fence, logs: tails.into() });
         match self.with_uploads(&uploads, request).await {
@@ -264,6 +286,11 @@ impl Queue {
 }
 
 const EMPTY: Tail = Tail { start: 0, bytes: Payload::Bytes(Vec::new()) };
+
+/// Skips the `unwanted` first bytes, and more if over [`MAX_LOG`] of `size` would be left.
+fn bytes_to_skip(size: u64, unwanted: u64) -> u64 {
+    unwanted.max(size.saturating_sub(MAX_LOG as u64))
+}
 
 const fn is_inline(tail: &Tail) -> bool {
     matches!(tail.bytes, Payload::Bytes(_))
@@ -291,6 +318,7 @@ async fn store_when_abandoned(
     let key = (name.clone(), fence);
     let mut stored_ends = None;
     let mut idle_checks = 0;
+
     loop {
         sleep(CHECK_EVERY).await;
         let Some(inner) = node.upgrade() else { return };
@@ -299,19 +327,21 @@ async fn store_when_abandoned(
             idle_checks += 1;
             continue;
         }
+
         let mesh = Mesh::of_node(inner, scope);
         let queue = Queue { mesh, name: name.clone(), authors: Arc::default() };
         match queue.get(&id).await {
             Ok(task) if task.state == TaskState::Held && task.fence == fence => {}
             Ok(_) if stored_ends != Some(ends) => {
                 let is_stored = queue.store_log(&id, fence, None).await.is_ok();
-                stored_ends = is_stored.then_some(ends);
+                stored_ends = if is_stored { Some(ends) } else { None };
                 idle_checks = 0;
             }
             Err(error) if error.is_transient() => {}
             _ => break,
         }
     }
+
     if let Some(node) = node.upgrade() {
         node.live_logs.remove(&key);
     }

@@ -98,15 +98,16 @@ impl Mesh {
     /// # Errors
     /// Fails if no leader with a majority answers in time.
     pub async fn queues(&self) -> Result<Vec<(String, Counts)>, TaskError> {
-        let mut all: Vec<(String, Counts)> = Vec::new();
+        let mut queues: Vec<(String, Counts)> = Vec::new();
         loop {
-            let after = self.name_of_claim(all.last().map_or("", |last| &last.0));
+            let after = self.name_of_claim(queues.last().map_or("", |(name, _)| name));
             let mut page = self.inner.leaders.client.task_query(&after, typed::queues()).await?;
             page.retain(|(name, _)| is_name(name) && *name > after.text);
+
             let is_last = page.len() < PAGE;
-            all.extend(page);
+            queues.extend(page);
             if is_last {
-                return Ok(all);
+                return Ok(queues);
             }
         }
     }
@@ -151,6 +152,7 @@ impl Queue {
         let mut authors: Vec<_> = authors.into_iter().map(|author| author.0).collect();
         authors.sort_unstable();
         authors.dedup();
+
         if !(1..=MAX_AUTHORS).contains(&authors.len()) {
             return Err(ClaimError::Invalid("a worker names 1 to 32 authors").into());
         }
@@ -177,42 +179,51 @@ impl Queue {
             | TaskAction::GiveUp(_, error)
             | TaskAction::RetryLater(_, RetryLater { reason: error, .. }) = &mut action
             {
-                let excess = error.len().saturating_sub(MAX_ERROR);
-                let start = (excess..=error.len()).find(|at| error.is_char_boundary(*at));
-                error.drain(..start.unwrap_or(0));
+                truncate_error(error);
             }
+
             let effect = observed::Effect::of(&action);
+            let ended_fence = effect.and_then(observed::Effect::ended_fence);
+            let ending = ended_fence.map(|fence| (self.name.clone(), fence));
+            let mut result = match &mut action {
+                TaskAction::Finish(_, result) => Some(result),
+                _ => None,
+            };
+
+            // Readers take the output of an ended attempt as complete, so it is stored first.
             let live_logs = &self.mesh.inner.live_logs;
-            let ending = effect
-                .and_then(observed::Effect::ended_fence)
-                .map(|fence| (self.name.clone(), fence));
             let with_output = ending.as_ref().filter(|attempt| live_logs.ends(attempt).is_some());
-            let mut result =
-                if let TaskAction::Finish(_, result) = &mut action { Some(result) } else { None };
             if let Some((_, fence)) = with_output {
                 Box::pin(self.store_log(id, *fence, result.as_deref())).await?;
             }
             if let Some(result) = &mut result {
                 self.store_if_long(result, Purpose::Result).await?;
             }
+
             let has_result = result.is_some();
             let uploads = self.uploads(result.as_deref());
             let request = self.send_action(id, action, next);
-            let result = self.with_uploads(&uploads, request).await;
-            if let Some(attempt) =
-                with_output.filter(|_| matches!(result, Ok(_) | Err(TaskError::Lost)))
+            let outcome = self.with_uploads(&uploads, request).await;
+
+            if let Some(attempt) = with_output
+                && matches!(outcome, Ok(_) | Err(TaskError::Lost))
             {
-                if has_result && result.is_err() {
+                if has_result && outcome.is_err() {
                     // Standard output was left out as the result, which has been refused.
                     Box::pin(self.store_log(id, attempt.1, None)).await?;
                 }
                 live_logs.remove(attempt);
             }
-            if let Some((name, fence)) = ending.filter(|_| result.is_ok()) {
+
+            if outcome.is_ok()
+                && let Some((name, fence)) = ending
+            {
                 self.mesh.inner.leaders.prefetcher.needs_no_confirmation(name, fence);
             }
-            effect.into_iter().for_each(|effect| self.note_action(effect, &result));
-            result
+            if let Some(effect) = effect {
+                self.note_action(effect, &outcome);
+            }
+            outcome
         })
     }
 
@@ -221,16 +232,18 @@ impl Queue {
     /// # Errors
     /// Fails if no leader with a majority answers in time.
     pub async fn clear(&self) -> Result<u64, TaskError> {
-        let mut all = 0;
-        while let Outcome::Task(TaskOutcome::Removed { count }) =
-            self.request(0, TaskOp::Clear).await?
-        {
-            all += count;
+        let mut removed = 0;
+        loop {
+            let outcome = self.request(0, TaskOp::Clear).await?;
+            let Outcome::Task(TaskOutcome::Removed { count }) = outcome else {
+                return Err(ClaimError::Unavailable.into());
+            };
+
+            removed += count;
             if count < FORGOTTEN_AT_ONCE as u64 {
-                return Ok(all);
+                return Ok(removed);
             }
         }
-        Err(ClaimError::Unavailable.into())
     }
 
     /// How many tasks are in each state.
@@ -262,19 +275,24 @@ impl Queue {
     /// # Errors
     /// [`TaskError::Unknown`] if it was never added, or has been forgotten.
     pub async fn get(&self, id: &str) -> Result<TaskInfo, TaskError> {
-        let found = self.verified(vec![self.unverified(id).await?], Source::Get).await?.pop();
+        let tasks = vec![self.unverified(id).await?];
+        let found = self.verified(tasks, Source::Get).await?.pop();
         Ok(found.ok_or(ClaimError::Unavailable)?)
     }
 
     async fn unverified(&self, id: &str) -> Result<Task, TaskError> {
         check_id(id)?;
-        // The leader would wait for that confirmation.
-        let is_of_task =
-            |it: &TaskRequest| matches!(&it.op, TaskOp::Confirm { id: of, .. } if of == id);
-        self.mesh.inner.leaders.prefetcher.confirm_now(&self.name, is_of_task).await?;
+
+        // If this node has prefetched the task, the leader would wait for its confirmation.
+        let prefetcher = &self.mesh.inner.leaders.prefetcher;
+        prefetcher.confirm_now(&self.name, |request| confirms_task(request, id)).await?;
+
         let query = typed::tasks(TaskQuery::TaskInFull { id: id.into() });
         let found = self.task_query_or(query, TaskQuery::Task { id: id.into() }).await?.pop();
-        found.filter(|task| task.spec.id == id).ok_or_else(|| TaskError::Unknown(id.into()))
+        match found {
+            Some(task) if task.spec.id == id => Ok(task),
+            _ => Err(TaskError::Unknown(id.into())),
+        }
     }
 
     /// Up to `limit` tasks, or tasks in `state`, whose [numbers](TaskInfo::number) follow `after`.
@@ -293,17 +311,21 @@ impl Queue {
             let confirmed = self.mesh.inner.leaders.prefetcher.confirm_now(&self.name, |_| true);
             confirmed.await.or_debug("a prefetched task is confirmed later");
         }
-        let mut all = Vec::new();
-        while all.len() < limit {
-            let page = self.mesh.inner.leaders.client.page(&self.name, state, after, false);
-            let mut page = page.await?;
-            page.truncate(limit - all.len());
+
+        let client = &self.mesh.inner.leaders.client;
+        let mut tasks = Vec::new();
+        while tasks.len() < limit {
+            let mut page = client.page(&self.name, state, after, false).await?;
+            page.truncate(limit - tasks.len());
             let page = self.verified(page, Source::List).await?;
-            let Some(last) = page.last().filter(|last| last.number > after) else { break };
-            after = last.number;
-            all.extend(page);
+
+            match page.last() {
+                Some(last) if last.number > after => after = last.number,
+                _ => break,
+            }
+            tasks.extend(page);
         }
-        Ok(all)
+        Ok(tasks)
     }
 
     /// Up to 20 held tasks, and the last five failed and done ones, with the first 200 bytes of
@@ -341,6 +363,19 @@ impl Queue {
     async fn request(&self, nonce: u64, op: TaskOp) -> Result<Outcome, TaskError> {
         refusal_as_error(self.mesh.inner.leaders.client.request(self.request_for(nonce, op)).await?)
     }
+}
+
+/// Keeps the last [`MAX_ERROR`] bytes, in whole characters.
+fn truncate_error(error: &mut String) {
+    let mut start = error.len().saturating_sub(MAX_ERROR);
+    while !error.is_char_boundary(start) {
+        start += 1;
+    }
+    error.drain(..start);
+}
+
+fn confirms_task(request: &TaskRequest, task_id: &str) -> bool {
+    matches!(&request.op, TaskOp::Confirm { id, .. } if id == task_id)
 }
 
 fn refusal_as_error(outcome: Outcome) -> Result<Outcome, TaskError> {

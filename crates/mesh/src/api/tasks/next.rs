@@ -38,16 +38,16 @@ impl Queue {
         outcome: Outcome,
         next: Option<TakeOptions>,
     ) -> Result<Option<TaskInfo>, TaskError> {
-        let (Outcome::Task(TaskOutcome::Taken(task)), Some(next)) = (outcome, next) else {
-            return Ok(None);
-        };
+        let Some(next) = next else { return Ok(None) };
+        let Outcome::Task(TaskOutcome::Taken(task)) = outcome else { return Ok(None) };
         if next.until_empty {
             self.note_seen_task(next.worker);
         }
-        Ok(match Box::pin(self.accept(*task, next)).await? {
-            Next::Task(task) => Some(*task),
-            _ => None,
-        })
+
+        match Box::pin(self.accept(*task, next)).await? {
+            Next::Task(task) => Ok(Some(*task)),
+            _ => Ok(None),
+        }
     }
 
     pub(super) fn take_request(&self, options: TakeOptions) -> TakeRequest {
@@ -66,9 +66,12 @@ impl Queue {
         let Some(next) = next else {
             return super::refusal_as_error(prefetcher.finish(self.request_for(0, finish)).await?);
         };
+
         let holder = self.mesh.holder(next.nonce);
         prefetcher.bypass_prefetch(&self.name, &holder).await?;
         let take = self.take_request(TakeOptions { wait: Duration::ZERO, ..next });
+
+        // If this call is cancelled, the lease gives back what the request may have taken.
         let lease = prefetcher.task_lease(&self.name, holder);
         let outcome = self.request(next.nonce, FinishAndTake::of(finish, take, false)).await;
         lease.keep();
@@ -91,8 +94,9 @@ impl Queue {
         if options.until_empty {
             self.note_seen_task(options.worker);
         }
-        let next = Box::pin(self.accept(*task, TakeOptions { nonce: lease.keep(), ..options }));
-        let mut next = next.await?;
+
+        let nonce = lease.keep();
+        let mut next = Box::pin(self.accept(*task, TakeOptions { nonce, ..options })).await?;
         if let Next::Task(task) = &mut next {
             asking.hand_over(&task.id, task.fence, options.ttl);
             task.left = Some(options.ttl.min(task.limit));

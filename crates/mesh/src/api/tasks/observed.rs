@@ -40,10 +40,12 @@ impl Queue {
 
     pub(super) fn note_taken(&self, mut task: TaskInfo, ttl: Duration) -> TaskInfo {
         self.count(Deed::TaskTaken, 1);
+
         if let Some(parent) = task.trace {
-            let step = || Step::Attempt(self.name.text.clone(), task.id.clone(), task.attempts);
             let attempt = (self.mesh.scope, task.fence);
-            task.trace = self.mesh.inner.spans.begin_attempt(attempt, parent, ttl, step);
+            task.trace = self.mesh.inner.spans.begin_attempt(attempt, parent, ttl, || {
+                Step::Attempt(self.name.text.clone(), task.id.clone(), task.attempts)
+            });
         }
         task
     }
@@ -51,10 +53,13 @@ impl Queue {
     pub(super) fn note_action<T>(&self, effect: Effect, result: &Result<T, TaskError>) {
         let spans = &self.mesh.inner.spans;
         let scope = self.mesh.scope;
+
         match (effect, result) {
             (Effect::Renews { fence, ttl }, Ok(_)) => spans.renew_attempt((scope, fence), ttl),
             (Effect::Ends { fence, deed }, Ok(_)) => {
-                deed.into_iter().for_each(|deed| self.count(deed, 1));
+                if let Some(deed) = deed {
+                    self.count(deed, 1);
+                }
                 spans.end_attempt((scope, fence), deed == Some(Deed::TaskFinished));
             }
             (Effect::Renews { fence, .. } | Effect::Ends { fence, .. }, Err(TaskError::Lost)) => {

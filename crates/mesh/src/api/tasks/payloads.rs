@@ -67,14 +67,13 @@ pub(crate) fn hash_in_name(name: &str) -> Option<[u8; 16]> {
 #[doc(hidden)]
 #[must_use]
 pub fn fits_name(name: &str, bytes: &[u8]) -> bool {
-    match (StoredName::parse(name), hash_in_name(name)) {
-        (Some(stored), _) => blake3::hash(bytes) == stored.hash,
-        (_, Some(half)) => {
-            blake3::hash(bytes).as_bytes().starts_with(&half)
-                || Sha256::digest(bytes).starts_with(&half)
-        }
-        _ => true,
+    if let Some(stored) = StoredName::parse(name) {
+        return blake3::hash(bytes) == stored.hash;
     }
+
+    // The Python client of protocol version 2 uses SHA-256.
+    let Some(half) = hash_in_name(name) else { return true };
+    blake3::hash(bytes).as_bytes().starts_with(&half) || Sha256::digest(bytes).starts_with(&half)
 }
 
 /// Reads all of a file whose name does not have its BLAKE3 hash. The Python client of that version
@@ -84,10 +83,11 @@ pub(crate) async fn require_sha256(mut file: FileReader, half: [u8; 16]) -> Resu
     while let Some(bytes) = file.next().await? {
         hasher.update(&bytes);
     }
-    match hasher.finalize().starts_with(&half) {
-        true => Ok(()),
-        false => Err(FileError::Replaced(file.info().name.clone())),
+
+    if !hasher.finalize().starts_with(&half) {
+        return Err(FileError::Replaced(file.info().name.clone()));
     }
+    Ok(())
 }
 
 impl Mesh {
@@ -109,8 +109,8 @@ impl Queue {
             PayloadRef::Bytes(bytes) => return Ok(bytes.to_vec()),
             PayloadRef::File(name) => name,
         };
+
         let signed = self.verifier().expected_file(&self.name.region, name);
-        let mut bytes = Vec::new();
         let mut backoff = BACKOFF;
         let began = Instant::now();
         let mut file = loop {
@@ -126,6 +126,8 @@ impl Queue {
             }
             sleep(backoff.next_delay()).await;
         };
+
+        let mut bytes = Vec::new();
         while let Some(piece) = file.next().await? {
             bytes.extend_from_slice(&piece);
         }
@@ -139,16 +141,19 @@ impl Queue {
     /// [`TaskError::File`] if the node has no data folder.
     pub async fn create_payload(&self, purpose: Purpose) -> Result<FileWriter, TaskError> {
         check_queue(&self.name.text)?;
-        let all_read_it = self.mesh.handle().read_versions(|view| {
+
+        let may_use_blobs = self.mesh.handle().read_versions(|view| {
             let mut members = view.node.announced_by_members();
             // Older releases ignore a limited node, which may not write the name of a file either.
             view.node.is_limited(&view.node.id())
                 || (view.node.mesh_version() >= 3 && members.all(|(_, told)| told.protocol >= 3))
         });
-        let target = match all_read_it.await.ok_or(FileError::from(Stopped))? {
-            true => Target::Task(purpose.stem(&self.name.text)),
-            false => Target::TaskFile { queue: self.name.text.clone(), purpose },
+        let target = if may_use_blobs.await.ok_or(FileError::from(Stopped))? {
+            Target::Task(purpose.stem(&self.name.text))
+        } else {
+            Target::TaskFile { queue: self.name.text.clone(), purpose }
         };
+
         Ok(self.mesh.create_writer(target).await?)
     }
 
@@ -175,9 +180,15 @@ impl Queue {
         &self,
         payloads: impl IntoIterator<Item = &'a Payload>,
     ) -> Vec<Content> {
-        let own = payloads.into_iter().filter_map(Payload::stored);
-        let own = own.filter(|name| name.node == self.mesh.node_id());
-        own.map(|name| content_of(&name, self.mesh.scope)).collect()
+        let mut uploads = Vec::new();
+        for payload in payloads {
+            if let Some(name) = payload.stored()
+                && name.node == self.mesh.node_id()
+            {
+                uploads.push(content_of(&name, self.mesh.scope));
+            }
+        }
+        uploads
     }
 
     /// Sends the `request` that attaches `uploads` to tasks. Before that, this checks that they are
@@ -193,14 +204,19 @@ impl Queue {
                 let name = content.stored_name("tasks/...", self.mesh.node_id());
                 return Err(FileError::NotFound(name).into());
             }
+
             let copies = self.mesh.inner.leaders.context.copies_in_sync(content.scope);
             let ensured = blobs.ensure_task_content_copy(*content, copies);
             Box::pin(ensured).await.map_err(FileError::from)?;
         }
+
         let result = request.await;
+
         // After an error of the voters, the request may still take effect, or be repeated.
         if !matches!(result, Err(TaskError::Leaders(_))) {
-            uploads.iter().for_each(|content| blobs.end_upload(content));
+            for content in uploads {
+                blobs.end_upload(content);
+            }
         }
         result
     }

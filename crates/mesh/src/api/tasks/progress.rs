@@ -47,10 +47,12 @@ impl Queue {
         let mut state = state.into();
         self.store_if_long(&mut state, Purpose::Result).await?;
         let uploads = self.uploads([&state]);
-        let signature =
-            Signature::for_leaf(leaf_of_checkpoint(&self.own_attempt(id, fence).await?, &state));
+
+        let attempt = self.own_attempt(id, fence).await?;
+        let signature = Signature::for_leaf(leaf_of_checkpoint(&attempt, &state));
         let by = self.signer();
         let checkpoint = Box::new(Checkpoint { state, by, fence, signature });
+
         let request = self.request(0, TaskOp::Checkpoint { id: id.into(), checkpoint });
         Box::pin(self.with_uploads(&uploads, request)).await.map(drop)
     }
@@ -64,16 +66,19 @@ impl Queue {
         mut after: u64,
         limit: usize,
     ) -> Result<Vec<TaskInfo>, TaskError> {
-        let mut all = Vec::new();
-        while all.len() < limit {
+        let mut tasks = Vec::new();
+        while tasks.len() < limit {
             let mut page = self.task_query(typed::tasks(TaskQuery::Questions { after })).await?;
-            page.truncate(limit - all.len());
+            page.truncate(limit - tasks.len());
             let page = self.verified(page, Source::List).await?;
-            let Some(last) = page.last().filter(|last| last.number > after) else { break };
-            after = last.number;
-            all.extend(page);
+
+            match page.last() {
+                Some(last) if last.number > after => after = last.number,
+                _ => break,
+            }
+            tasks.extend(page);
         }
-        Ok(all)
+        Ok(tasks)
     }
 
     /// Answers the question of a task, which then runs again. With the [`TaskInfo::fence`] that
@@ -87,16 +92,28 @@ impl Queue {
         let task = Box::pin(self.unverified(id)).await?;
         let progress = task.details.progress.as_deref().cloned().unwrap_or_default();
         let fence = fence.unwrap_or(task.fence);
-        if progress.replies.iter().any(|it| it.fence == fence && it.text == text) {
+
+        let is_repeated =
+            progress.replies.iter().any(|reply| reply.fence == fence && reply.text == text);
+        if is_repeated {
             return Ok(());
         }
+        if fence != task.fence {
+            return Err(TaskError::NoQuestion);
+        }
+
         let number = progress.next_reply();
-        let question =
-            progress.question.filter(|_| fence == task.fence).ok_or(TaskError::NoQuestion)?;
-        let (by, signature) = (self.signer(), Box::default());
-        let mut reply =
-            Box::new(progress::Reply { number, fence, question, text: text.into(), by, signature });
+        let question = progress.question.ok_or(TaskError::NoQuestion)?;
+        let mut reply = Box::new(progress::Reply {
+            number,
+            fence,
+            question,
+            text: text.into(),
+            by: self.signer(),
+            signature: Box::default(),
+        });
         reply.signature = Signature::for_leaf(leaf_of_reply(&self.name, &task.spec, &reply));
+
         self.request(0, TaskOp::Reply { id: id.into(), reply }).await.map(drop)
     }
 }

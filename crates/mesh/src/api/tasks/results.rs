@@ -117,7 +117,10 @@ impl Queue {
         mut after: Cursor,
         wait: Duration,
     ) -> Result<Results, TaskError> {
-        batch.map_or(Ok(()), check_id)?;
+        if let Some(batch) = batch {
+            check_id(batch)?;
+        }
+
         let began = tokio::time::Instant::now();
         let mut listener = self.listen(Awaited::AnyTask)?;
         loop {
@@ -127,18 +130,23 @@ impl Queue {
             if after.group().is_some_and(|group| Cursor(next).group() != Some(group)) {
                 return Err(TaskError::StaleCursor);
             }
+
             let has_advanced = has_more && next != after.0;
             after = Cursor(next);
             let is_last = !has_more && unfinished == 0;
-            let left = wait.saturating_sub(began.elapsed());
-            let goes_on = match (tasks.is_empty() && !is_last, has_advanced) {
-                (false, _) => false,
-                (true, true) => began.elapsed() < MAX_SKIPPING,
-                (true, false) => timeout(left, listener.woken()).await.is_ok(),
-            };
-            if goes_on {
-                continue;
+            if tasks.is_empty() && !is_last {
+                let reads_again = if has_advanced {
+                    // The page had only tasks of other batches.
+                    began.elapsed() < MAX_SKIPPING
+                } else {
+                    let left = wait.saturating_sub(began.elapsed());
+                    timeout(left, listener.woken()).await.is_ok()
+                };
+                if reads_again {
+                    continue;
+                }
             }
+
             counts.forgotten = forgotten;
             let (cursors, tasks): (Vec<_>, Vec<_>) = tasks.into_iter().unzip();
             let tasks = self.verified(tasks, Source::List).await?;

@@ -29,6 +29,7 @@ pub async fn take_from_any(
     let client = &first.mesh.inner.leaders.client;
     let last_asked = &client.tasks.last_asked;
     let end = Instant::now() + options.wait.min(FOREVER);
+
     // If the call is repeated, the leader may hold a task for it in the queue that was asked last.
     let mut repeated = last_asked.lock().get(&options.nonce).filter(|at| *at < queues.len());
     let mut was_woken = false;
@@ -46,26 +47,34 @@ pub async fn take_from_any(
                 _ => return Err(ClaimError::Unavailable.into()),
             };
         }
-        let is_over = |at: &usize| answers[*at].0.is_over();
-        let all = 0..queues.len();
-        let busy = all.clone().find(|at| !is_over(at));
-        let told = busy.or_else(|| all.clone().find(|at| answers[*at].0.needs_input)).unwrap_or(0);
+
+        // The caller gets the counts of the first queue with work left, or else with a question.
+        let busy = answers.iter().position(|(counts, _)| !counts.is_over());
+        let asking = answers.iter().position(|(counts, _)| counts.needs_input);
+        let reported = busy.or(asking).unwrap_or(0);
         if wait.is_zero() || (options.until_empty && busy.is_none()) {
-            return Ok((told, Next::Nothing(answers[told].0)));
+            return Ok((reported, Next::Nothing(answers[reported].0)));
         }
+
         // Ready tasks that it has not got are reserved for others, or of other authors.
-        let has_others = std::mem::take(&mut was_woken) && !first.authors.is_empty();
+        let has_others = was_woken && !first.authors.is_empty();
+        was_woken = false;
         if has_others || answers.iter().any(|(counts, _)| counts.ready > 0) {
             sleep(wait.min(RESERVED_CHECK)).await;
         } else {
-            let until_work = |at: usize| {
-                let until_empty = options.until_empty && !is_over(&at);
-                Box::pin(client.join_poll_for_work(&queues[at].name, until_empty))
-            };
-            was_woken = timeout(wait, select_all(all.clone().map(until_work))).await.is_ok();
+            let mut polls = Vec::with_capacity(queues.len());
+            for (queue, (counts, _)) in queues.iter().zip(&answers) {
+                // A queue that is empty already would end the wait at once.
+                let until_empty = options.until_empty && !counts.is_over();
+                polls.push(Box::pin(client.join_poll_for_work(&queue.name, until_empty)));
+            }
+            was_woken = timeout(wait, select_all(polls)).await.is_ok();
         }
-        if let Some((at, pause)) = all.clone().find_map(|at| Some((at, answers[at].1?))) {
-            return Ok((at, Next::Paused(pause, answers[told].0)));
+
+        for (at, (_, pause)) in answers.iter().enumerate() {
+            if let Some(pause) = pause {
+                return Ok((at, Next::Paused(*pause, answers[reported].0)));
+            }
         }
     }
 }
@@ -82,6 +91,7 @@ pub(super) async fn attempt_from(
     let client = &first.mesh.inner.leaders.client;
     let nonce = client.context.random();
     let options = TakeOptions { until_empty, ..TakeOptions::new(nonce, client.worker_id()) };
+
     let mut guards = Vec::from_iter(
         queues.iter().map(|queue| ReleaseGuard { queue: queue.clone(), nonce: None }),
     );
@@ -89,14 +99,19 @@ pub(super) async fn attempt_from(
     loop {
         match take_from_any(queues, options).await {
             Ok((at, Next::Task(task))) => {
-                guards.iter_mut().for_each(|guard| guard.nonce = None);
+                for guard in &mut guards {
+                    guard.disarm();
+                }
                 guards[at].nonce = Some(nonce);
                 return Ok(Some(Attempt::new(*task, guards.swap_remove(at), until_empty)));
             }
             Ok((_, Next::Nothing(_))) => return Ok(None),
             Ok(_) => {}
             Err(error) if error.is_transient() => {
-                guards.iter_mut().for_each(|guard| guard.nonce = Some(nonce));
+                // An answer that was lost may have had a task of any queue.
+                for guard in &mut guards {
+                    guard.nonce = Some(nonce);
+                }
                 first.pause_before_retry(&mut backoff).await;
             }
             Err(error) => return Err(error),

@@ -37,10 +37,10 @@ pub struct Hold {
 
 fn queue_and_obstacles(row: throttle::Obstacles) -> (String, Obstacles) {
     let throttle::Obstacles { queue, throttle, hold, questions } = row;
-    let hold = hold.map(|it| Hold {
-        node: NodeId(it.by.node),
-        agent: checked_name(it.by.agent),
-        left: it.until,
+    let hold = hold.map(|hold| Hold {
+        node: NodeId(hold.by.node),
+        agent: checked_name(hold.by.agent),
+        left: hold.until,
     });
     (queue, Obstacles { throttle, hold, questions })
 }
@@ -57,18 +57,19 @@ impl Mesh {
     /// # Errors
     /// Fails if no leader with a majority answers in time.
     pub async fn queue_obstacles(&self) -> Result<Vec<(String, Obstacles)>, TaskError> {
-        let mut all: Vec<(String, Obstacles)> = Vec::new();
+        let mut queues: Vec<(String, Obstacles)> = Vec::new();
         let region = self.name_of_claim("");
         loop {
-            let after = all.last().map(|last| last.0.clone()).unwrap_or_default();
+            let after = queues.last().map(|(name, _)| name.clone()).unwrap_or_default();
             let page =
                 self.inner.leaders.client.task_query(&region, typed::obstacles(after.clone()));
             let mut page = none_if_outdated(page.await)?;
             page.retain(|row| is_name(&row.queue) && row.queue > after);
+
             let is_last = page.len() < PAGE;
-            all.extend(page.into_iter().map(queue_and_obstacles));
+            queues.extend(page.into_iter().map(queue_and_obstacles));
             if is_last {
-                return Ok(all);
+                return Ok(queues);
             }
         }
     }
@@ -101,6 +102,7 @@ impl Queue {
     pub async fn change_throttle(&self, change: ThrottleChange) -> Result<(), TaskError> {
         let mut outcome = self.request(0, TaskOp::ChangeThrottle(change)).await;
         if matches!(outcome, Err(TaskError::Leaders(ClaimError::Version(_)))) {
+            // Protocol version 4 can only replace the whole throttle.
             let _alone = self.mesh.inner.leaders.client.tasks.changing_limits.lock().await;
             let old = self.obstacles().await?.throttle;
             let new = change.applied_to(old).ok_or(TaskError::NoRate)?;

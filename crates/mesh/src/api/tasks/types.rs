@@ -257,7 +257,7 @@ impl From<AttemptRecord> for AttemptInfo {
             started: WallMs(record.started_ms),
             duration: Duration::from_millis(record.duration_ms),
             end: record.end,
-            error: Some(record.error).filter(|error| !error.is_empty()),
+            error: non_empty(record.error),
             logs: record.logs,
         }
     }
@@ -299,7 +299,17 @@ pub(super) fn checked_name(name: String) -> String {
 }
 
 fn type_of(payload: Option<&Payload>) -> Option<String> {
-    payload?.media_type().filter(|it| is_media_type(it)).map(String::from)
+    let media_type = payload?.media_type()?;
+    if is_media_type(media_type) { Some(media_type.into()) } else { None }
+}
+
+fn non_empty(text: String) -> Option<String> {
+    if text.is_empty() { None } else { Some(text) }
+}
+
+fn public_reply(reply: progress::Reply) -> Reply {
+    let progress::Reply { number, question, text, by, .. } = reply;
+    Reply { number, question, text, node: NodeId(by.node), agent: checked_name(by.agent) }
 }
 
 #[doc(hidden)]
@@ -310,7 +320,8 @@ impl From<Task> for TaskInfo {
         let Details { author, added_ms, priority, after_batches, history, progress, .. } =
             task.details;
         let Progress { checkpoint, question, replies, is_throttled, .. } =
-            progress.map(|it| *it).unwrap_or_default();
+            progress.map(|boxed| *boxed).unwrap_or_default();
+
         let checkpoint = checkpoint.map(|checkpoint| checkpoint.state);
         let waits_for = match status {
             Status::Waiting { .. } if question.is_some() => Some(WaitsFor::Input),
@@ -319,14 +330,8 @@ impl From<Task> for TaskInfo {
             Status::Waiting { .. } if is_throttled => Some(WaitsFor::Throttle),
             _ => None,
         };
-        let reply = |progress::Reply { number, question, text, by, .. }| Reply {
-            number,
-            question,
-            text,
-            node: NodeId(by.node),
-            agent: checked_name(by.agent),
-        };
         let agent = holder.as_ref().map(|holder| checked_name(holder.agent.clone()));
+
         TaskInfo {
             body_type: type_of(Some(&spec.body)),
             result_type: type_of(result.as_ref()),
@@ -335,7 +340,7 @@ impl From<Task> for TaskInfo {
             question,
             checkpoint_type: type_of(checkpoint.as_ref()),
             checkpoint: checkpoint.map(|state| state.with_type(None)),
-            replies: replies.into_iter().map(reply).collect(),
+            replies: replies.into_iter().map(public_reply).collect(),
             id: if check_id(&spec.id).is_ok() { spec.id } else { String::new() },
             number,
             state,
@@ -349,7 +354,7 @@ impl From<Task> for TaskInfo {
             fence,
             left: status.timer(),
             result: result.map(|result| result.with_type(None)),
-            error: Some(error).filter(|error| !error.is_empty()),
+            error: non_empty(error),
             trace: spec.trace.map(|context| *context),
             priority,
             added: author.as_ref().map(|_| WallMs(added_ms)),

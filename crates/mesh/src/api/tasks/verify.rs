@@ -21,6 +21,7 @@ use crate::leaders::verifier::{
     Verifier, accepts_unsigned, is_forgotten, may_have_dropped_passes, older_members,
 };
 use crate::protocol::attempts::{Author, Details, Submission};
+use crate::protocol::progress::Checkpoint;
 use crate::protocol::signatures::{
     Signature, hash_of_attempt, hash_of_dependencies, leaf_of_checkpoint, leaf_of_reply,
 };
@@ -85,9 +86,14 @@ impl RejectionCause {
 
     /// Whether the task may be good later or for another worker, so that it loses no attempt.
     pub(super) const fn spares_task(&self) -> bool {
-        use RejectionCause::{Excluded, OlderMemberFrozen, OtherAuthor, UnknownSigner};
-        matches!(self, UnknownSigner(_) | Excluded(_) | OlderMemberFrozen(_) | OtherAuthor)
-            || matches!(self, Self::UnknownOption(_))
+        matches!(
+            self,
+            Self::UnknownSigner(_)
+                | Self::Excluded(_)
+                | Self::OlderMemberFrozen(_)
+                | Self::OtherAuthor
+                | Self::UnknownOption(_)
+        )
     }
 }
 
@@ -113,6 +119,11 @@ struct Origin {
 /// Whether something that is accepted counts as signed.
 type Verdict = Result<bool, RejectionCause>;
 
+/// Whether `verdict` is a rejection that gossip could still change.
+fn may_change(verdict: &Verdict) -> bool {
+    verdict.as_ref().is_err_and(RejectionCause::may_be_lag)
+}
+
 impl Origin {
     /// `worker` has the authors that a worker has named, and is `None` for a reader.
     fn judge(self, node: &Node, queue: &str, worker: Option<&[NodeKey]>) -> Verdict {
@@ -128,6 +139,7 @@ impl Origin {
                 _ => {}
             }
         }
+
         if accepts_unsigned(node) {
             return Ok(false);
         }
@@ -140,12 +152,38 @@ impl Origin {
 /// a worker has named it.
 fn judge_unknown(node: &Node, signer: NodeId, worker: Option<&[NodeKey]>) -> Verdict {
     let is_named = worker.is_some_and(|authors| authors.contains(&signer.0));
-    // An invented key looks like that of a member whose pass was dropped.
-    let may_be_anybody = || worker.is_none() || is_named || accepts_unsigned(node);
-    match is_forgotten(node, &signer) || (may_have_dropped_passes(node) && may_be_anybody()) {
-        true => Ok(is_named),
-        false => Err(RejectionCause::UnknownSigner(signer)),
+    if is_forgotten(node, &signer) {
+        return Ok(is_named);
     }
+
+    // An invented key looks like that of a member whose pass was dropped.
+    if may_have_dropped_passes(node) && (worker.is_none() || is_named || accepts_unsigned(node)) {
+        return Ok(is_named);
+    }
+    Err(RejectionCause::UnknownSigner(signer))
+}
+
+/// Judges each of `origins`, in which `None` stands for a forgery.
+fn judge_each(
+    origins: &[Option<Origin>],
+    node: &Node,
+    queue: &str,
+    worker: Option<&[NodeKey]>,
+) -> Vec<Verdict> {
+    let mut verdicts = Vec::with_capacity(origins.len());
+    for origin in origins {
+        verdicts.push(match origin {
+            Some(origin) => origin.judge(node, queue, worker),
+            None => Err(RejectionCause::Forged),
+        });
+    }
+    verdicts
+}
+
+/// Looks up the verdict on `origin`, where `None` stands for a forgery.
+fn verdict_on(origin: Option<Origin>, judged: &BTreeMap<Origin, Verdict>) -> Verdict {
+    let Some(origin) = origin else { return Err(RejectionCause::Forged) };
+    judged.get(&origin).cloned().unwrap_or(Err(RejectionCause::Forged))
 }
 
 /// The origins of a task and of its result, if it has one. `None` stands for a forgery.
@@ -158,9 +196,11 @@ impl Queue {
 
     /// The file that `payload` names, if it is one that can be replaced.
     async fn ordinary_file(&self, payload: &Payload) -> Option<FileInfo> {
-        let (PayloadRef::File(name), None) = (payload.borrowed(), payload.stored()) else {
+        let PayloadRef::File(name) = payload.borrowed() else { return None };
+        if payload.stored().is_some() {
             return None;
-        };
+        }
+
         let key = catalogue::key_of(name).ok()?;
         Box::pin(self.mesh.file_at(name, key)).await.ok()
     }
@@ -194,6 +234,7 @@ impl Queue {
             // This keeps a long attempt in the cache.
             self.verifier().attempt(&self.name, id, fence);
         }
+
         if let TaskAction::Finish(fence, result) = &action {
             let attempt = self.own_attempt(id, *fence).await?;
             let signature =
@@ -205,7 +246,9 @@ impl Queue {
                 outcome => return outcome,
             }
         }
+
         match self.request(0, TaskOp::Act { id: id.into(), action }).await {
+            // The table reports a lost task as one that is blocked by itself.
             Err(TaskError::Blocked(dependency)) if dependency == id => Err(TaskError::Destroyed),
             outcome => outcome,
         }
@@ -219,56 +262,102 @@ impl Queue {
         }
     }
 
+    /// The authors that the worker has named; `None` for a reader.
+    fn named_authors(&self, source: Source) -> Option<Arc<[NodeKey]>> {
+        if source == Source::Take { Some(Arc::clone(&self.authors)) } else { None }
+    }
+
+    /// Returns `None` unless `node` has signed `leaf`.
+    fn signed_origin(
+        &self,
+        node: NodeId,
+        leaf: Hash,
+        signature: &Signature,
+        verb: Verb,
+    ) -> Option<Origin> {
+        if !self.verifier().verify(&self.mesh.inner.mesh, &node, leaf, signature) {
+            return None;
+        }
+        Some(Origin { node: Some(node), is_signed: true, verb })
+    }
+
+    /// The origin of a checkpoint or a reply. A worker that has named authors accepts only theirs,
+    /// and the checkpoints of its own node.
+    fn progress_origin(
+        &self,
+        by: &Author,
+        leaf: Hash,
+        signature: &Signature,
+        verb: Verb,
+        source: Source,
+    ) -> Option<Origin> {
+        let is_named = source != Source::Take
+            || self.authors.is_empty()
+            || self.authors.contains(&by.node)
+            || (verb == Verb::Work && by.node == self.mesh.node_id().0);
+        if !is_named {
+            return None;
+        }
+        self.signed_origin(NodeId(by.node), leaf, signature, verb)
+    }
+
+    /// The origins of the checkpoint of `task`, if it has one, and then of its replies.
+    fn progress_origins(&self, task: &Task, source: Source) -> Vec<Option<Origin>> {
+        let mut origins = Vec::new();
+        let Some(progress) = &task.details.progress else { return origins };
+
+        if let Some(Checkpoint { state, by, fence, signature }) = &progress.checkpoint {
+            let attempt = hash_of_attempt(&self.name, &task.spec, *fence, &by.agent);
+            let leaf = leaf_of_checkpoint(&attempt, state);
+            origins.push(self.progress_origin(by, leaf, signature, Verb::Work, source));
+        }
+
+        for reply in &progress.replies {
+            let verb = if task.author() == Some(reply.by.node) { Verb::Add } else { Verb::Manage };
+            let leaf = leaf_of_reply(&self.name, &task.spec, reply);
+            origins.push(self.progress_origin(&reply.by, leaf, &reply.signature, verb, source));
+        }
+        origins
+    }
+
     /// Drops the checkpoint and the replies that are forged, or whose signer is not accepted. The
     /// task then starts anew, or asks again.
     async fn verify_progress(&self, task: &mut Task, source: Source) -> Result<(), ClaimError> {
-        let author = task.author();
+        let origins = self.progress_origins(task, source);
         let Some(progress) = &mut task.details.progress else { return Ok(()) };
-        let origin = |by: &Author, leaf, signature, verb| {
-            let is_named = source != Source::Take
-                || self.authors.is_empty()
-                || self.authors.contains(&by.node)
-                || (verb == Verb::Work && by.node == self.mesh.node_id().0);
-            let node = NodeId(by.node);
-            let is_valid =
-                is_named && self.verifier().verify(&self.mesh.inner.mesh, &node, leaf, signature);
-            is_valid.then_some(Origin { node: Some(node), is_signed: true, verb })
-        };
-        let of_checkpoint = progress.checkpoint.iter().map(|it| {
-            let attempt = hash_of_attempt(&self.name, &task.spec, it.fence, &it.by.agent);
-            origin(&it.by, leaf_of_checkpoint(&attempt, &it.state), &it.signature, Verb::Work)
-        });
-        let of_replies = progress.replies.iter().map(|it| {
-            let verb = if author == Some(it.by.node) { Verb::Add } else { Verb::Manage };
-            origin(&it.by, leaf_of_reply(&self.name, &task.spec, it), &it.signature, verb)
-        });
-        let origins: Arc<[Option<Origin>]> = of_checkpoint.chain(of_replies).collect();
         if origins.is_empty() {
             return Ok(());
         }
-        let (queue, worker) =
-            (self.name.text.clone(), (source == Source::Take).then(|| Arc::clone(&self.authors)));
-        let judge = move |node: &Node| {
-            Vec::from_iter(origins.iter().map(|it| {
-                it.map_or(Err(RejectionCause::Forged), |it| {
-                    it.judge(node, &queue, worker.as_deref())
-                })
-            }))
-        };
-        let judged = judge.clone();
+
+        // The pass of a signer arrives by gossip, and so may come after the task.
+        let awaited = origins.clone();
+        let queue = self.name.text.clone();
+        let worker = self.named_authors(source);
         let is_known = self.mesh.handle().wait_until(move |view| {
-            !judged(view.node).iter().any(|it| it.as_ref().is_err_and(RejectionCause::may_be_lag))
+            !judge_each(&awaited, view.node, &queue, worker.as_deref()).iter().any(may_change)
         });
         drop(timeout_at(self.verifier().gossip_deadline(source == Source::Take), is_known).await);
-        let verdicts =
-            self.mesh.handle().read_now(move |view| judge(view.node)).await.ok_or(Stopped)?;
+
+        let queue = self.name.text.clone();
+        let worker = self.named_authors(source);
+        let verdicts = self
+            .mesh
+            .handle()
+            .read_now(move |view| judge_each(&origins, view.node, &queue, worker.as_deref()))
+            .await
+            .ok_or(Stopped)?;
         if source == Source::Take && verdicts.iter().any(Result::is_err) {
-            let (queue, id) = (&self.name.text, &task.spec.id);
+            let queue = &self.name.text;
+            let id = &task.spec.id;
             tracing::warn!(target: "knhk_mesh", queue, id,
                 "a checkpoint or a reply is dropped: it is forged, or its signer is not accepted");
         }
+
+        // The verdicts are in the order of the origins: the checkpoint's comes first.
         let mut accepted = verdicts.iter().map(Result::is_ok);
-        progress.checkpoint.take_if(|_| accepted.next() != Some(true));
+        if progress.checkpoint.is_some() && accepted.next() != Some(true) {
+            progress.checkpoint = None;
+        }
         progress.replies.retain(|_| accepted.next() == Some(true));
         Ok(())
     }
@@ -280,37 +369,48 @@ impl Queue {
 
     /// Verifies the signatures of `task`.
     fn origins(&self, task: &Task, source: Source) -> Origins {
-        let Details { author, priority, after_batches, signature, result_signature, .. } =
-            &task.details;
-        let signed_by = |node: Option<NodeId>, leaf, signature, verb| {
-            let is_valid = self.verifier().verify(&self.mesh.inner.mesh, &node?, leaf, signature);
-            is_valid.then_some(Origin { node, is_signed: true, verb })
-        };
-        let (node, agent) =
-            author.as_ref().map_or((None, ""), |by| (Some(NodeId(by.node)), &by.agent[..]));
-        let of_task = match signature.as_deref() {
-            None => Some(Origin { node, is_signed: false, verb: Verb::Add }),
-            Some(signature) => {
-                let after = hash_of_dependencies(task.spec.after.iter().chain(after_batches));
-                let has_all = matches!(source, Source::Get | Source::List);
-                let leaf = signature.leaf_of_task(&self.name, &task.spec, agent, *priority);
-                signed_by(node, leaf, signature, Verb::Add)
-                    .filter(|_| after == signature.dependencies.filter(|_| has_all))
-            }
-        };
-        let node = task.holder.as_ref().map(|holder| NodeId(holder.node));
-        let of_result = match (&task.result, result_signature.as_deref(), task.state()) {
-            (Some(result), Some(signature), TaskState::Done) => {
-                let leaf = signature.leaf_of_result(&self.attempt_of(task, task.fence), result);
-                Some(signed_by(node, leaf, signature, Verb::Work))
-            }
-            (Some(_), None, TaskState::Done) => {
-                Some(Some(Origin { node, is_signed: false, verb: Verb::Work }))
-            }
-            (Some(_), ..) | (None, _, TaskState::Done) => Some(None),
-            (None, ..) => None,
+        let of_task = self.task_origin(task, source);
+        let of_result = match (&task.result, task.state()) {
+            (Some(result), TaskState::Done) => Some(self.result_origin(task, result)),
+            // A genuine task has a result exactly if it is done.
+            (Some(_), _) | (None, TaskState::Done) => Some(None),
+            (None, _) => None,
         };
         (of_task, of_result)
+    }
+
+    /// Returns `None` if the task is forged.
+    fn task_origin(&self, task: &Task, source: Source) -> Option<Origin> {
+        let Details { author, priority, after_batches, signature, .. } = &task.details;
+        let Some(signature) = signature.as_deref() else {
+            let node = author.as_ref().map(|author| NodeId(author.node));
+            return Some(Origin { node, is_signed: false, verb: Verb::Add });
+        };
+
+        let author = author.as_ref()?;
+        let leaf = signature.leaf_of_task(&self.name, &task.spec, &author.agent, *priority);
+        let origin = self.signed_origin(NodeId(author.node), leaf, signature, Verb::Add)?;
+
+        // A task comes without its dependencies when it is taken, and in a sample.
+        let expected = match source {
+            Source::Get | Source::List => signature.dependencies,
+            Source::Take | Source::Sample => None,
+        };
+        if hash_of_dependencies(task.spec.after.iter().chain(after_batches)) != expected {
+            return None;
+        }
+        Some(origin)
+    }
+
+    /// Returns `None` if the result is forged.
+    fn result_origin(&self, task: &Task, result: &Payload) -> Option<Origin> {
+        let node = task.holder.as_ref().map(|holder| NodeId(holder.node));
+        let Some(signature) = task.details.result_signature.as_deref() else {
+            return Some(Origin { node, is_signed: false, verb: Verb::Work });
+        };
+
+        let leaf = signature.leaf_of_result(&self.attempt_of(task, task.fence), result);
+        self.signed_origin(node?, leaf, signature, Verb::Work)
     }
 
     /// Whether the files of the body and of the result differ from those that were signed. If the
@@ -321,11 +421,14 @@ impl Queue {
             (Some(&task.spec.body), signature, author.as_ref().map(|by| by.node)),
             (task.result.as_ref(), result_signature, task.holder.as_ref().map(|by| by.node)),
         ];
+
         let mut are_replaced = [false; 2];
         for (at, (payload, signature, signer)) in both.into_iter().enumerate() {
-            let signed = signature.as_mut().and_then(|signature| signature.file.as_mut());
-            let (Some(payload), Some(signed)) = (payload, signed) else { continue };
+            let Some(payload) = payload else { continue };
+            let Some(signature) = signature else { continue };
+            let Some(signed) = &mut signature.file else { continue };
             let Some(file) = self.ordinary_file(payload).await else { continue };
+
             if signer == Some(file.author.0) && file.written.0 > *added_ms {
                 *signed = file.hash;
             }
@@ -338,7 +441,10 @@ impl Queue {
     fn expect_files(&self, task: &TaskInfo) {
         let both = [(Some(&task.body), task.body_hash), (task.result.as_ref(), task.result_hash)];
         for (payload, hash) in both {
-            if let Some(Payload::File(name)) = payload.filter(|it| it.stored().is_none()) {
+            if let Some(payload) = payload
+                && let Payload::File(name) = payload
+                && payload.stored().is_none()
+            {
                 self.verifier().expect_file(&self.name.region, name, hash);
             }
         }
@@ -351,28 +457,40 @@ impl Queue {
         origins: &[Origins],
         source: Source,
     ) -> Result<Vec<[Verdict; 2]>, ClaimError> {
-        let distinct = origins.iter().flat_map(|(task, result)| [*task, result.flatten()]);
-        let distinct = BTreeSet::from_iter(distinct.flatten());
+        let mut distinct: BTreeSet<Origin> = BTreeSet::new();
+        for (of_task, of_result) in origins {
+            distinct.extend(*of_task);
+            distinct.extend(of_result.flatten());
+        }
+
         let queue = self.name.text.clone();
-        let worker = (source == Source::Take).then(|| Arc::clone(&self.authors));
+        let worker = self.named_authors(source);
         let judged = self.mesh.handle().read_now(move |view| {
-            let judge = |origin: Origin| origin.judge(view.node, &queue, worker.as_deref());
-            BTreeMap::from_iter(distinct.into_iter().map(|it| (it, judge(it))))
+            let mut judged = BTreeMap::new();
+            for origin in distinct {
+                judged.insert(origin, origin.judge(view.node, &queue, worker.as_deref()));
+            }
+            judged
         });
         let judged = judged.await.ok_or(Stopped)?;
-        let verdict = |origin: Option<Origin>| {
-            origin.and_then(|it| judged.get(&it).cloned()).unwrap_or(Err(RejectionCause::Forged))
-        };
-        let mut all = Vec::with_capacity(tasks.len());
+
+        let mut verdicts = Vec::with_capacity(tasks.len());
         for (task, (of_task, of_result)) in tasks.iter_mut().zip(origins) {
             if task.is_lost() && source != Source::Take {
                 // Nobody signs a placeholder, so nothing is taken from the leader but its id.
                 *task = Task::lost(task.number, task.spec.id.clone(), Duration::ZERO);
-                all.push([Ok(false), Ok(false)]);
+                verdicts.push([Ok(false), Ok(false)]);
                 continue;
             }
-            let mut both = [verdict(*of_task), of_result.map_or(Ok(false), verdict)];
-            // Only the file that the caller is about to read counts.
+
+            let on_result = match of_result {
+                Some(origin) => verdict_on(*origin, &judged),
+                None => Ok(false),
+            };
+            let mut both = [verdict_on(*of_task, &judged), on_result];
+
+            // Only the file that the caller is about to read counts: the body after a take, and the
+            // result after a get. The hashes are updated for every source.
             let at = usize::from(source == Source::Get);
             if both.iter().all(Result::is_ok)
                 && self.replaced_files(task).await[at]
@@ -380,9 +498,9 @@ impl Queue {
             {
                 both[at] = Err(RejectionCause::FileReplaced);
             }
-            all.push(both);
+            verdicts.push(both);
         }
-        Ok(all)
+        Ok(verdicts)
     }
 
     /// Checks tasks that a leader has sent, and removes from them what is rejected.
@@ -393,49 +511,61 @@ impl Queue {
     ) -> BoxFuture<'_, Result<Vec<TaskInfo>, ClaimError>> {
         Box::pin(async move {
             let origins: Vec<_> = tasks.iter().map(|task| self.origins(task, source)).collect();
+
+            // Passes and the names of files arrive by gossip, and so may come after their task.
             let mut deadline = None;
             let mut backoff = BACKOFF;
             let verdicts = loop {
                 let verdicts = self.verdicts(&mut tasks, &origins, source).await?;
-                let may_be_lag = verdicts
-                    .iter()
-                    .flatten()
-                    .any(|it| it.as_ref().is_err_and(|it| it.may_be_lag()));
-                let begin = || self.verifier().gossip_deadline(source == Source::Take);
-                if !may_be_lag || Instant::now() >= *deadline.get_or_insert_with(begin) {
+                if !verdicts.iter().flatten().any(may_change) {
+                    break verdicts;
+                }
+
+                let now = Instant::now();
+                let deadline = *deadline
+                    .get_or_insert_with(|| self.verifier().gossip_deadline(source == Source::Take));
+                if now >= deadline {
                     break verdicts;
                 }
                 sleep(backoff.next_delay()).await;
             };
-            for task in tasks.iter_mut().filter(|task| task.details.progress.is_some()) {
-                Box::pin(self.verify_progress(task, source)).await?;
+
+            for task in &mut tasks {
+                if task.details.progress.is_some() {
+                    Box::pin(self.verify_progress(task, source)).await?;
+                }
             }
-            let checked =
-                tasks.into_iter().zip(verdicts).map(|(mut task, [of_task, of_result])| {
-                    let of_task = match source {
-                        Source::Take => of_task.and_then(|is_signed| self.begin(&task, is_signed)),
-                        _ => of_task,
-                    };
-                    if source == Source::Sample {
-                        task.shorten();
-                    }
-                    let task = shown(task, of_task, of_result);
-                    self.expect_files(&task);
-                    task
-                });
-            Ok(checked.collect())
+
+            let mut checked = Vec::with_capacity(tasks.len());
+            for (mut task, [mut of_task, of_result]) in tasks.into_iter().zip(verdicts) {
+                if source == Source::Take
+                    && let Ok(is_signed) = of_task
+                {
+                    of_task = self.begin(&task, is_signed);
+                }
+                if source == Source::Sample {
+                    task.shorten();
+                }
+
+                let task = shown(task, of_task, of_result);
+                self.expect_files(&task);
+                checked.push(task);
+            }
+            Ok(checked)
         })
     }
 
     /// The last checks of a task that a worker of this node has taken.
     fn begin(&self, task: &Task, is_signed: bool) -> Verdict {
-        let author = task.details.author.as_ref().filter(|_| is_signed);
-        if !self.authors.is_empty() && author.is_none_or(|by| !self.authors.contains(&by.node)) {
+        let author = task.details.author.as_ref();
+        let is_named = is_signed && author.is_some_and(|by| self.authors.contains(&by.node));
+        if !self.authors.is_empty() && !is_named {
             return Err(RejectionCause::OtherAuthor);
         }
         if let Some(tag) = task.spec.options.unknown_critical() {
             return Err(RejectionCause::UnknownOption(tag));
         }
+
         let attempt = hash_of_attempt(&self.name, &task.spec, task.fence, &self.mesh.agent);
         let is_only = self.verifier().begin_attempt(&self.name, &task.spec.id, task.fence, attempt);
         if is_only { Ok(is_signed) } else { Err(RejectionCause::Forged) }
@@ -446,7 +576,9 @@ impl Queue {
 /// takes the lack of a result for an empty one.
 fn shown(task: Task, of_task: Verdict, of_result: Verdict) -> TaskInfo {
     let Details { signature, result_signature, .. } = &task.details;
-    let [body_hash, result_hash] = [signature, result_signature].map(|it| it.as_ref()?.file);
+    let body_hash = signature.as_ref().and_then(|signature| signature.file);
+    let result_hash = result_signature.as_ref().and_then(|signature| signature.file);
+
     let mut info = TaskInfo::from(task);
     info.is_signed = of_task == Ok(true);
     info.body_hash = body_hash;
@@ -456,18 +588,23 @@ fn shown(task: Task, of_task: Verdict, of_result: Verdict) -> TaskInfo {
         info.author = None;
         info.added = None;
     }
+
     let rejection = match (of_task, of_result) {
         (Err(cause), _) => {
             info.body = Payload::Bytes(Vec::new());
             info.body_hash = None;
             info.after = Vec::new();
             info.trace = None;
-            (info.body_type, info.question, info.checkpoint, info.replies) = Default::default();
+            info.body_type = None;
+            info.question = None;
+            info.checkpoint = None;
+            info.replies = Vec::new();
             Rejection { of_result: false, cause }
         }
         (_, Err(cause)) => Rejection { of_result: true, cause },
         _ => return info,
     };
+
     info.result = None;
     info.result_hash = None;
     info.result_type = None;
@@ -478,6 +615,7 @@ fn shown(task: Task, of_task: Verdict, of_result: Verdict) -> TaskInfo {
     if info.state == TaskState::Done {
         info.state = TaskState::Failed;
     }
+
     info.error = Some(rejection.to_string());
     info.rejected = Some(rejection);
     info

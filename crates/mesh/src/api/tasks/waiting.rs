@@ -18,6 +18,10 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 /// The pause after a long poll has failed, and the interval of polling before protocol version 4.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
+fn is_finished(task: &TaskInfo) -> bool {
+    task.state.is_finished()
+}
+
 impl Queue {
     pub(super) fn listen(&self, awaited: Awaited) -> Result<Listener, ClaimError> {
         check_queue(&self.name.text)?;
@@ -78,10 +82,11 @@ impl Queue {
     #[doc(hidden)]
     pub async fn wait_for_task(&self, id: &str, fence: Option<u64>) -> Result<TaskInfo, TaskError> {
         check_id(id)?;
-        let is_finished = |task: &TaskInfo| task.state.is_finished();
         let Some(fence) = fence else {
-            return self.read_until(Awaited::Task(id.into()), || self.get(id), is_finished).await;
+            let awaited = Awaited::Task(id.into());
+            return self.read_until(awaited, || self.get(id), is_finished).await;
         };
+
         loop {
             let task = Box::pin(self.get(id)).await?;
             if is_finished(&task) || task.fence > fence {
@@ -98,9 +103,14 @@ impl Queue {
         let progress = async {
             let Some(known) = unfinished else { return pending().await };
             sleep(PROGRESS_INTERVAL).await;
-            let differs = |counts: &Counts| counts.waiting + counts.held != known;
-            self.read_until(Awaited::AnyTask, || self.counts(), differs).await
+            self.read_until(
+                Awaited::AnyTask,
+                || self.counts(),
+                |counts: &Counts| counts.waiting + counts.held != known,
+            )
+            .await
         };
+
         tokio::select! {
             biased;
             counts = self.read_until(Awaited::Empty, || self.counts(), Counts::is_empty) => counts,
@@ -111,11 +121,14 @@ impl Queue {
     /// Waits until the number of open questions is another than `known`, or may be.
     #[doc(hidden)]
     pub async fn wait_for_questions(&self, known: u64) -> Result<(), TaskError> {
-        let read = || async {
+        let mut listener = self.listen(Awaited::AnyTask)?;
+        loop {
             sleep(PROGRESS_INTERVAL).await;
-            self.obstacles().await
-        };
-        self.read_until(Awaited::AnyTask, read, |it| it.questions != known).await.map(drop)
+            if Box::pin(self.obstacles()).await?.questions != known {
+                return Ok(());
+            }
+            listener.woken().await;
+        }
     }
 
     /// Like [`Queue::log`], but waits until there is output or the attempt has ended. Cancel safe.
@@ -136,16 +149,18 @@ impl Queue {
             if has_output || log.has_ended || (log.fence == 0 && task.state.is_finished()) {
                 return Ok(log);
             }
-            match task.node.filter(|_| task.state == TaskState::Held && task.fence == log.fence) {
-                Some(node) => {
-                    tokio::select! {
-                        () = self.until_written(node, log.fence, offsets) => {}
-                        () = self.until_attempt_changes(&task) => {}
-                    }
+
+            let is_running = task.state == TaskState::Held && task.fence == log.fence;
+            if is_running && let Some(node) = task.node {
+                tokio::select! {
+                    () = self.until_written(node, log.fence, offsets) => {}
+                    () = self.until_attempt_changes(&task) => {}
                 }
-                None if log.fence == 0 => self.until_attempt_changes(&task).await,
+            } else if log.fence == 0 {
+                self.until_attempt_changes(&task).await;
+            } else {
                 // The attempt was lost, and its node is about to store the output.
-                None => drop(timeout(RETRY_DELAY, self.until_attempt_changes(&task)).await),
+                drop(timeout(RETRY_DELAY, self.until_attempt_changes(&task)).await);
             }
         }
     }
@@ -153,9 +168,11 @@ impl Queue {
     /// Returns when the attempt with `fence` at `node` may have output beyond `offsets`.
     async fn until_written(&self, node: NodeId, fence: u64, offsets: [u64; 2]) {
         let handle = &self.mesh.inner.handle;
-        let is_older = handle.protocol_of(node).await.flatten().is_some_and(|it| it < 4);
+        let version = handle.protocol_of(node).await.flatten();
+        let lacks_version_4 = version.is_some_and(|version| version < 4);
+
         let request = typed::wait_for_log(self.name.clone(), fence, offsets);
-        if is_older || handle.ask(node.0, request, 2 * LONG_POLL).await.is_err() {
+        if lacks_version_4 || handle.ask(node.0, request, 2 * LONG_POLL).await.is_err() {
             sleep(RETRY_DELAY).await;
         }
     }
@@ -165,10 +182,12 @@ impl Queue {
         if self.mesh.handle().mesh_version().await < Some(4) {
             return sleep(RETRY_DELAY).await;
         }
+
         let query =
             TaskQuery::Attempt { id: task.id.clone(), fence: task.fence, state: task.state };
         let client = &self.mesh.inner.leaders.client;
         let found = Box::pin(client.long_poll(&self.name, typed::tasks(query))).await;
+
         // This node shows a rejected result as a failure, so the leader may answer at once.
         if found.is_none() || task.rejected.is_some() {
             client.pause_before_retry(RETRY_DELAY).await;

@@ -95,19 +95,40 @@ impl Worker {
         R: Into<Payload> + Send + 'static,
     {
         let function = Arc::new(function);
-        let slot = async || {
-            let mut finished = 0;
-            while let Some(attempt) = Box::pin(attempt_from(&self.queues, self.until_empty)).await?
-            {
-                let (queue, task) = (attempt.queue().clone(), attempt.task().clone());
-                let function = Arc::clone(&function);
-                let mut running = JoinSet::new();
-                running.spawn(async move { function(load(queue, task).await?).await.map(R::into) });
-                finished += u64::from(Box::pin(report(attempt, running)).await);
+        let mut slots = Vec::with_capacity(self.concurrency);
+        for _ in 0..self.concurrency {
+            slots.push(self.run_slot(&function));
+        }
+
+        let finished = try_join_all(slots).await?;
+        Ok(finished.into_iter().sum())
+    }
+
+    /// Runs one task at a time, and returns how many it has finished.
+    async fn run_slot<F, R, W>(&self, function: &Arc<F>) -> Result<u64, TaskError>
+    where
+        F: Fn(Work) -> W + Send + Sync + 'static,
+        W: Future<Output = Result<R, Stop>> + Send + 'static,
+        R: Into<Payload> + Send + 'static,
+    {
+        let mut finished = 0;
+        while let Some(attempt) = Box::pin(attempt_from(&self.queues, self.until_empty)).await? {
+            let queue = attempt.queue().clone();
+            let task = attempt.task().clone();
+            let function = Arc::clone(function);
+
+            // Unlike a `JoinHandle`, a `JoinSet` aborts its task when it is dropped.
+            let mut running = JoinSet::new();
+            running.spawn(async move {
+                let work = load(queue, task).await?;
+                function(work).await.map(R::into)
+            });
+
+            if Box::pin(report(attempt, running)).await {
+                finished += 1;
             }
-            Ok::<u64, TaskError>(finished)
-        };
-        Ok(try_join_all((0..self.concurrency).map(|_| slot())).await?.into_iter().sum())
+        }
+        Ok(finished)
     }
 }
 
@@ -115,6 +136,7 @@ async fn load(mut queue: Queue, task: TaskInfo) -> Result<Work, Stop> {
     if let Some(parent) = task.trace {
         queue.mesh = queue.mesh.in_trace(parent);
     }
+
     loop {
         match queue.read(&task.body).await {
             Ok(body) => return Ok(Work { queue, task, body }),
@@ -131,6 +153,7 @@ async fn report(mut attempt: Attempt, mut running: JoinSet<Result<Payload, Stop>
         ended = running.join_next() => ended.and_then(Result::ok),
         () = attempt.keep() => return false,
     };
+
     let id = attempt.task().id.clone();
     let is_result = matches!(outcome, Some(Ok(_)));
     let reported = match outcome {
@@ -138,6 +161,7 @@ async fn report(mut attempt: Attempt, mut running: JoinSet<Result<Payload, Stop>
         Some(Err(stop)) => attempt.stop(stop).await,
         None => attempt.fail("the worker panicked").await,
     };
+
     if let Err(error) = &reported {
         tracing::warn!(target: "knhk_mesh", id, %error, "the end of an attempt was not accepted");
     }
