@@ -132,7 +132,9 @@ impl Background {
     }
 }
 
-fn panic_text(panic: &(dyn Any + Send)) -> &str {
+/// The message in the payload of a panic, or "no text" if the payload is not a string.
+#[must_use]
+pub fn panic_text(panic: &(dyn Any + Send)) -> &str {
     if let Some(text) = panic.downcast_ref::<String>() {
         return text;
     }

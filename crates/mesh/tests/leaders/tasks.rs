@@ -1,7 +1,7 @@
 //! Queues, reserved paths and reopened claims on whole nodes.
 
 use knhk_mesh::leaders::Action;
-use knhk_mesh::tasks::{NewTask, TaskAction, TaskError, TaskState};
+use knhk_mesh::tasks::{NewTask, Stop, TaskAction, TaskError, TaskState, Work, Worker};
 use knhk_mesh::{Agent, AgentState, ClaimError, Filter};
 use knhk_mesh_testkit::{InTime, eventually, on_loopback};
 use tokio::time::{sleep, timeout};
@@ -120,4 +120,59 @@ async fn a_long_body_or_result_is_a_file() {
         assert_eq!(queue.read(&result).await.unwrap(), vec![2; size]);
         assert_eq!(mesh.files("tasks/q/").await.unwrap().len(), files);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_worker_keeps_the_text_of_a_panic() {
+    async fn panics(work: Work) -> Result<String, Stop> {
+        match work.task.id.as_str() {
+            "constant" => panic!("no model"),
+            "formatted" => panic!("{} bytes", work.body.len()),
+            "long" => panic!("{}", "é".repeat(600)),
+            _ => std::panic::panic_any(7),
+        }
+    }
+
+    let cluster = Cluster::without_disks("a").await;
+    let queue = cluster.nodes[0].queue("q");
+    let cut = "é".repeat(501);
+    let cases = [
+        ("constant", "no model"),
+        ("formatted", "4 bytes"),
+        ("long", cut.as_str()),
+        ("number", "no text"),
+    ];
+    for (id, _) in cases {
+        queue.add(NewTask::new("body").id(id).attempts(1)).await.unwrap();
+    }
+
+    let worker = Worker::new([queue.clone()]).until_empty();
+    assert_eq!(worker.run(panics).in_time().await.unwrap(), 0);
+
+    for (id, text) in cases {
+        let task = queue.get(id).await.unwrap();
+        assert_eq!(task.state, TaskState::Failed);
+        assert_eq!(task.error, Some(format!("the worker panicked: {text}")));
+    }
+}
+
+#[test]
+fn from_error_keeps_the_sources_that_the_conversion_drops() {
+    #[derive(Debug, thiserror::Error)]
+    #[error("{message}")]
+    struct Context {
+        message: &'static str,
+        source: Box<dyn std::error::Error + Send + Sync>,
+    }
+
+    fn nested() -> Context {
+        let inner = Context { message: "cannot read", source: "bad disk".into() };
+        Context { message: "no model", source: Box::new(inner) }
+    }
+
+    assert_eq!(Stop::from(nested()), Stop::Fail("no model".into()));
+    assert_eq!(Stop::from_error(nested()), Stop::Fail("no model: cannot read: bad disk".into()));
+
+    let repeating = Context { message: "cannot read: bad disk", source: "bad disk".into() };
+    assert_eq!(Stop::from_error(repeating), Stop::Fail("cannot read: bad disk".into()));
 }

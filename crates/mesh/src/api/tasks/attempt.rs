@@ -28,6 +28,7 @@ const PAUSE_CHECK: Duration = Duration::from_secs(1);
 /// How a worker in another process asks for a task: see [`Queue::take_with`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
+#[doc(hidden)]
 pub struct TakeOptions {
     /// A random number for each attempt. While a task is held under it, that one is returned.
     pub nonce: u64,
@@ -53,6 +54,7 @@ impl TakeOptions {
 /// What a worker that asks for a task gets.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
+#[doc(hidden)]
 pub enum Next {
     /// It holds this task now.
     Task(Box<TaskInfo>),
@@ -161,6 +163,7 @@ impl Queue {
     /// # Errors
     /// After [`ClaimError::Unavailable`], repeat the call with the same nonce, or
     /// [give back](Queue::give_back) what it may have taken.
+    #[doc(hidden)]
     pub async fn take_as(
         &self,
         nonce: u64,
@@ -213,6 +216,7 @@ impl Queue {
     ///
     /// # Errors
     /// Fails like [`Queue::take_as`].
+    #[doc(hidden)]
     pub async fn take_with(&self, options: TakeOptions) -> Result<Next, TaskError> {
         self.take_next(options, true).await
     }
@@ -399,6 +403,7 @@ impl Queue {
     ///
     /// # Errors
     /// After an error, the task is free when its lease ends.
+    #[doc(hidden)]
     pub async fn give_back(&self, nonce: u64) -> Result<(), TaskError> {
         let prefetcher = &self.mesh.inner.leaders.prefetcher;
         prefetcher.bypass_prefetch(&self.name, &self.mesh.holder(nonce)).await?;
@@ -412,6 +417,32 @@ impl Queue {
 
 /// A task that this worker holds. It expires within 30 s unless it is [kept](Attempt::keep).
 /// Dropping it gives the task back, and the attempt does not count. A panic fails the attempt.
+///
+/// A [`Worker`](super::Worker) takes, keeps and ends attempts for you. Without one:
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # async fn review(_: Vec<u8>) -> String { "fine".into() }
+/// use knhk_mesh::tasks::NewTask;
+///
+/// let mesh = knhk_mesh::Mesh::builder().found().join().await?;
+/// let queue = mesh.queue("review");
+/// let id = queue.add(NewTask::new("parser.rs")).await?;
+///
+/// while let Some(mut attempt) = queue.take_until_empty().await? {
+///     let body = queue.read(&attempt.task().body).await?;
+///     tokio::select! {
+///         result = review(body) => attempt.finish(result).await?,
+///         () = attempt.keep() => println!("the attempt is over, so the work was stopped"),
+///     }
+/// }
+/// assert_eq!(queue.wait(&id).await?.result, Some("fine".into()));
+///
+/// mesh.close().await;
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug)]
 #[must_use = "dropping an attempt gives its task back"]
 pub struct Attempt {

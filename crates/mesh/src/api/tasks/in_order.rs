@@ -26,7 +26,8 @@ impl InOrder {
     /// Returns `None` after the last one. Cancel safe.
     ///
     /// # Errors
-    /// Fails like [`Queue::wait_in_order`].
+    /// [`TaskError::Unknown`] if the next task is not in the queue. It also fails if the mesh needs
+    /// an upgrade.
     pub async fn next(&mut self) -> Result<Option<TaskInfo>, TaskError> {
         while self.finished.is_empty() && !self.unread.is_empty() {
             let ids = Vec::from_iter(self.unread.iter().take(MAX_IDS).cloned());

@@ -30,6 +30,7 @@ pub struct Matches {
 /// The attempts of a queue in the last hour, as the voters report them. Nothing here is signed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
+#[doc(hidden)]
 pub struct Activity {
     /// The time at the leader.
     pub now: WallMs,
@@ -96,6 +97,7 @@ impl Queue {
     ///
     /// # Errors
     /// Fails if no leader with a majority answers in time, or if the mesh needs an upgrade.
+    #[doc(hidden)]
     pub async fn activity(&self) -> Result<Activity, TaskError> {
         let LastHour { now_ms, mut intervals, spans } = self.task_query(typed::last_hour()).await?;
 

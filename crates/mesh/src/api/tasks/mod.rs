@@ -1,25 +1,50 @@
 //! Queues of tasks. A task runs at least once, and exactly one result is accepted.
 //!
+//! A job has three parts, which may run on different members of the mesh:
+//!
+//! - a [`Worker`] runs a function for each task;
+//! - [`Queue::add`] adds a task;
+//! - [`Queue::in_order`] waits for the results.
+//!
 //! ```
+//! use knhk_mesh::Mesh;
+//! use knhk_mesh::tasks::{NewTask, Stop, Work, Worker};
+//!
+//! async fn capitalise(work: Work) -> Result<String, Stop> {
+//!     let text = String::from_utf8(work.body)?;
+//!     Ok(text.to_uppercase())
+//! }
+//!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! # async fn review(_: Vec<u8>) -> String { "fine".into() }
-//! use knhk_mesh::tasks::NewTask;
+//! let mesh = Mesh::builder().found().join().await?;
+//! let queue = mesh.queue("capitalise");
+//! let worker = tokio::spawn(Worker::new([queue.clone()]).concurrency(4).run(capitalise));
 //!
-//! let mesh = knhk_mesh::Mesh::builder().found().join().await?;
-//! let queue = mesh.queue("review");
-//! let id = queue.add(NewTask::new("parser.rs")).await?;
-//! while let Some(mut attempt) = queue.take_until_empty().await? {
-//!     let body = queue.read(&attempt.task().body).await?;
-//!     tokio::select! {
-//!         result = review(body) => attempt.finish(result).await?,
-//!         () = attempt.keep() => println!("the attempt is over, so the work was stopped"),
+//! let mut ids = Vec::new();
+//! for word in ["one", "two"] {
+//!     ids.push(queue.add(NewTask::new(word)).await?);
+//! }
+//!
+//! let mut words = Vec::new();
+//! let mut finished = queue.in_order(ids);
+//! while let Some(task) = finished.next().await? {
+//!     match &task.result {
+//!         Some(result) => words.push(String::from_utf8(queue.read(result).await?)?),
+//!         None => eprintln!("{} has no result: {:?}", task.id, task.error),
 //!     }
 //! }
-//! assert_eq!(queue.wait(&id).await?.result, Some("fine".into()));
+//! assert_eq!(words, ["ONE", "TWO"]);
+//!
+//! worker.abort();
+//! mesh.close().await;
 //! # Ok(())
 //! # }
 //! ```
+//!
+//! [`NewTask`] sets dependencies, priorities and limits. With [`Stop`], a function fails, postpones
+//! its task or asks a question. [`Queue`] lists the other operations by purpose, and [`Attempt`]
+//! shows how to write a worker loop of your own.
 
 mod add;
 mod attempt;
@@ -128,6 +153,44 @@ impl Mesh {
 
 /// A queue of tasks: see [`Mesh::queue`]. Of the tasks that are ready, workers get the oldest one
 /// with the highest priority.
+///
+/// A [`Worker`] does the tasks, [`add`](Self::add) adds one, and [`in_order`](Self::in_order) waits
+/// for their results:
+///
+/// ```
+/// use knhk_mesh::tasks::{NewTask, Work, Worker};
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// let mesh = knhk_mesh::Mesh::builder().found().join().await?;
+/// let queue = mesh.queue("measure");
+/// let id = queue.add(NewTask::new("hello")).await?;
+///
+/// let worker = Worker::new([queue.clone()]).until_empty();
+/// worker.run(|work: Work| async move { Ok(work.body.len().to_string()) }).await?;
+///
+/// let mut finished = queue.in_order([id]);
+/// while let Some(task) = finished.next().await? {
+///     assert_eq!(task.result, Some("5".into()));
+/// }
+///
+/// mesh.close().await;
+/// # Ok(())
+/// # }
+/// ```
+///
+/// | to | use |
+/// |---|---|
+/// | add many tasks at once | [`add_all`](Self::add_all) |
+/// | get the bytes of a body or a result | [`read`](Self::read) |
+/// | wait for tasks | [`wait`](Self::wait), [`wait_until_empty`](Self::wait_until_empty) |
+/// | get results as they come | [`results`](Self::results) |
+/// | look at tasks | [`get`](Self::get), [`list`](Self::list), [`counts`](Self::counts) |
+/// | see why tasks fail | [`failures`](Self::failures), [`log`](Self::log) |
+/// | cancel or retry | [`withdraw`](Self::withdraw), [`act`](Self::act) |
+/// | answer a task's question | [`questions`](Self::questions), [`reply`](Self::reply) |
+/// | limit the rate | [`set_throttle`](Self::set_throttle) |
+/// | write a worker loop of your own | [`take`](Self::take), [`Attempt`] |
 #[derive(Clone, Debug)]
 pub struct Queue {
     mesh: Mesh,
@@ -333,6 +396,7 @@ impl Queue {
     ///
     /// # Errors
     /// Fails if no leader with a majority answers in time.
+    #[doc(hidden)]
     pub async fn sample(&self) -> Result<Vec<TaskInfo>, TaskError> {
         let sample = self.task_query_or(typed::tasks(TaskQuery::SampleInFull), TaskQuery::Sample);
         Ok(self.verified(sample.await?, Source::Sample).await?)

@@ -21,6 +21,7 @@ impl Queue {
     /// [`Queue::get`] shows whether the result counts. That task is given back in the background,
     /// which could also free a later one with the same nonce. So this case does not return `None`,
     /// and the next take needs a new nonce.
+    #[doc(hidden)]
     pub async fn finish_and_take(
         &self,
         id: &str,

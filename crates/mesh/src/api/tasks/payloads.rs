@@ -37,6 +37,7 @@ impl Purpose {
     /// The name of the file for these bytes in protocol version 2. A late attempt cannot replace
     /// the result of another.
     #[must_use]
+    #[doc(hidden)]
     pub fn file_name(self, queue: &str, bytes: &[u8]) -> String {
         self.name_for_hash(queue, blake3::hash(bytes))
     }
@@ -50,6 +51,7 @@ impl Purpose {
     }
 
     /// How long that file is kept. A result outlasts its task.
+    #[doc(hidden)]
     #[must_use]
     pub const fn life(self) -> Duration {
         Duration::from_secs(if matches!(self, Purpose::Body) { 30 * DAY } else { 8 * DAY })

@@ -98,12 +98,16 @@ impl Queue {
     /// let mut after = Cursor::AS_FINISHED;
     /// loop {
     ///     let page = queue.results(None, after, std::time::Duration::from_secs(30)).await?;
-    ///     page.tasks.iter().for_each(|(_, task)| println!("{}: {:?}", task.id, task.result));
+    ///     for (_, task) in &page.tasks {
+    ///         println!("{}: {:?}", task.id, task.result);
+    ///     }
     ///     after = page.next;
     ///     if page.is_last {
     ///         break;
     ///     }
     /// }
+    ///
+    /// mesh.close().await;
     /// # Ok(())
     /// # }
     /// ```

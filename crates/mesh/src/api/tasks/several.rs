@@ -17,6 +17,7 @@ pub const MAX_QUEUES_OF_WORKER: usize = 16;
 ///
 /// # Errors
 /// Fails like [`Queue::take_with`]. Give the nonce back at each queue then, or repeat the call.
+#[doc(hidden)]
 pub async fn take_from_any(
     queues: &[Queue],
     options: TakeOptions,

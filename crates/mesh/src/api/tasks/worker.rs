@@ -1,21 +1,25 @@
 //! A worker loop that runs a function for each task.
 
+use std::error::Error;
 use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
-use tokio::task::JoinSet;
+use knhk_mesh_base::background::panic_text;
+use tokio::task::{JoinError, JoinSet};
 use tokio::time::sleep;
 
 use super::several::attempt_from;
 use super::{Attempt, Payload, Queue, RetryLater, TaskError, TaskInfo};
+use crate::leaders::validation::MAX_ERROR;
 use crate::storage::blob_store::FileError;
 
 /// The pause before a long body is read again, if no node that holds it has answered.
 const READ_RETRY: Duration = Duration::from_secs(1);
 
-/// Why an attempt ends without a result. `?` turns any error into [`Stop::Fail`].
+/// Why an attempt ends without a result. `?` turns any error into [`Stop::Fail`] with its message.
+/// [`Stop::from_error`] also keeps its sources.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Stop {
@@ -27,6 +31,37 @@ pub enum Stop {
     GiveUp(String),
     /// The task waits for a [reply](Queue::reply) to this question, and the attempt does not count.
     NeedsInput(String),
+}
+
+impl Stop {
+    /// A [`Stop::Fail`] with the messages of `error` and of its [sources](Error::source), joined by
+    /// colons. The task keeps the last 1,024 bytes.
+    ///
+    /// ```
+    /// use knhk_mesh::tasks::{Stop, Work};
+    ///
+    /// async fn read_file(work: Work) -> Result<Vec<u8>, Stop> {
+    ///     let path = String::from_utf8(work.body)?;
+    ///     std::fs::read(path).map_err(Stop::from_error)
+    /// }
+    /// ```
+    #[must_use]
+    pub fn from_error(error: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
+        let error: Box<dyn Error + Send + Sync> = error.into();
+        let mut text = error.to_string();
+
+        let mut next = error.source();
+        while let Some(source) = next {
+            // Some errors have their source in their own message already.
+            let suffix = format!(": {source}");
+            if !text.ends_with(&suffix) {
+                text.push_str(&suffix);
+            }
+            next = source.source();
+        }
+
+        Stop::Fail(text)
+    }
 }
 
 impl<E: Display> From<E> for Stop {
@@ -57,7 +92,7 @@ impl Work {
     }
 }
 
-/// Does the tasks of some queues with a function. `examples/job.rs` has a whole job.
+/// Does the tasks of some queues with a function. The [module](crate::tasks) shows a whole job.
 #[derive(Clone, Debug)]
 #[must_use = "a worker does nothing until it is run"]
 pub struct Worker {
@@ -83,8 +118,9 @@ impl Worker {
     }
 
     /// Runs `function` for each task on a tokio task of its own, renews the lease meanwhile, and
-    /// aborts it if the attempt is lost. An error or a panic ends only its attempt. Dropping the
-    /// future gives the tasks back. Returns how many it has finished.
+    /// aborts it if the attempt is lost. An error or a panic ends only its attempt, and its text
+    /// becomes [`TaskInfo::error`]. Dropping the future gives the tasks back. Returns how many it
+    /// has finished.
     ///
     /// # Errors
     /// Fails like [`Queue::take_until_empty`].
@@ -150,20 +186,34 @@ async fn load(mut queue: Queue, task: TaskInfo) -> Result<Work, Stop> {
 /// Keeps the attempt until its function ends. Returns whether its result counts.
 async fn report(mut attempt: Attempt, mut running: JoinSet<Result<Payload, Stop>>) -> bool {
     let outcome = tokio::select! {
-        ended = running.join_next() => ended.and_then(Result::ok),
+        Some(ended) = running.join_next() => ended,
         () = attempt.keep() => return false,
     };
 
     let id = attempt.task().id.clone();
-    let is_result = matches!(outcome, Some(Ok(_)));
+    let is_result = matches!(outcome, Ok(Ok(_)));
     let reported = match outcome {
-        Some(Ok(result)) => attempt.finish(result).await,
-        Some(Err(stop)) => attempt.stop(stop).await,
-        None => attempt.fail("the worker panicked").await,
+        Ok(Ok(result)) => attempt.finish(result).await,
+        Ok(Err(stop)) => attempt.stop(stop).await,
+        Err(error) => attempt.fail(describe_panic(error)).await,
     };
 
     if let Err(error) = &reported {
         tracing::warn!(target: "knhk_mesh", id, %error, "the end of an attempt was not accepted");
     }
     is_result && reported.is_ok()
+}
+
+/// The error of an attempt whose function has not returned.
+fn describe_panic(error: JoinError) -> String {
+    let Ok(panic) = error.try_into_panic() else { return "the worker was cancelled".into() };
+    let mut text = format!("the worker panicked: {}", panic_text(&*panic));
+
+    // A task keeps the end of a long error, but a panic names its cause at the start.
+    let mut end = text.len().min(MAX_ERROR);
+    while !text.is_char_boundary(end) {
+        end -= 1;
+    }
+    text.truncate(end);
+    text
 }
