@@ -74,7 +74,9 @@ async fn join(count: usize, progress: &dyn Fn(&str)) -> Vec<Mesh> {
         terms.ephemeral = !number.is_multiple_of(10);
         terms.may_lead = !terms.ephemeral;
         let node = builder(number).always_on(terms.may_lead).seed(address(0));
-        if let Some(secret) = secrets.get(number / 10).filter(|_| terms.may_lead) {
+        if terms.may_lead
+            && let Some(secret) = secrets.get(number / 10)
+        {
             return tokio::spawn(node.secret(secret.clone()).join());
         }
         let invitation = StandingInvitation::sign(&operator, mesh, terms, WallMs(1)).unwrap();

@@ -200,9 +200,12 @@ fn open(dir: &Path) -> Result<Authority, Failure> {
         eprint("An admin signs this, so all members need release 0.1.2 or later.\n");
         return Ok(Authority::Admin(key, Box::new(own)));
     }
-    let Some(Membership { genesis, .. }) = kept.filter(|_| path.exists()) else {
-        let message = format!("{} lacks {OPERATOR_FILE} or the file membership", dir.display());
-        return Err(Failure::new(Code::NotFound, &message, help));
+    let genesis = match kept {
+        Some(membership) if path.exists() => membership.genesis,
+        _ => {
+            let message = format!("{} lacks {OPERATOR_FILE} or the file membership", dir.display());
+            return Err(Failure::new(Code::NotFound, &message, help));
+        }
     };
     let operator = key::load(&path)?;
     if genesis.admission_key != Some(operator.node_id()) {

@@ -273,8 +273,10 @@ fn changed(event: Event) -> Result<String, String> {
 /// The rows of `list`. On a terminal, which has `columns`, they have a title, and long values are
 /// cut.
 fn rows(items: &[Item], columns: Option<usize>) -> String {
-    let title = ["key", "author", "age", "value"].map(String::from);
-    let mut rows = Vec::from_iter(Some(title).filter(|_| columns.is_some() && !items.is_empty()));
+    let mut rows = Vec::new();
+    if columns.is_some() && !items.is_empty() {
+        rows.push(["key", "author", "age", "value"].map(String::from));
+    }
     rows.extend(items.iter().map(|item| {
         let id = item.author.as_deref().unwrap_or("-");
         let author = address(item.agent.as_deref(), item.author_name.as_deref(), id);

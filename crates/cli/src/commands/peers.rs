@@ -95,8 +95,10 @@ fn round_trip(PeerRow { peer, path, mesh_version, .. }: &PeerRow) -> Result<Stri
         let message = format!("the link with {id} uses TCP, which does not measure round trips");
         return Err(Failure::new(Code::Failed, &message, "use QUIC: `network.transport: QUIC`"));
     };
-    let address = peer.address.as_ref().filter(|_| path.relay.is_none());
-    let address = address.map(|address| format!(" at {address}")).unwrap_or_default();
+    let address = match &peer.address {
+        Some(address) if path.relay.is_none() => format!(" at {address}"),
+        _ => String::new(),
+    };
     let path = path.in_words().map(|words| format!(", {words}")).unwrap_or_default();
     Ok(format!("{id}{address}{path}: {ms} ms\n"))
 }
@@ -117,8 +119,11 @@ fn peers(peers: &[PeerRow], on_terminal: bool) -> String {
     row(&mut out, TITLES);
     for PeerRow { peer, release, mesh_version, path, admin, frozen, rights, .. } in peers {
         let relay = path.relay.as_deref();
-        let by = relay.filter(|_| on_terminal).map(|relay| format!("by {relay}"));
-        let joined = relay.filter(|_| !on_terminal).map(|relay| format!("relayed:{relay}"));
+        let (by, joined) = match relay {
+            Some(relay) if on_terminal => (Some(format!("by {relay}")), None),
+            Some(relay) => (None, Some(format!("relayed:{relay}"))),
+            None => (None, None),
+        };
         // Scripts read the columns, so a pipe gets the state as JSON has it.
         let state = if on_terminal { member_state(&peer.state) } else { &peer.state };
         let cells: [&str; 11] = [
@@ -136,16 +141,20 @@ fn peers(peers: &[PeerRow], on_terminal: bool) -> String {
         ];
         row(&mut out, cells);
     }
+    if !on_terminal {
+        return out;
+    }
+
     let admins: Vec<_> = peers.iter().filter(|row| row.admin).map(|row| &*row.peer.name).collect();
-    if on_terminal && !admins.is_empty() {
+    if !admins.is_empty() {
         let _ = writeln!(out, "admins among them: {}", admins.join(", "));
     }
-    for PeerRow { peer, rights, .. } in peers.iter().filter(|_| on_terminal) {
+    for PeerRow { peer, rights, .. } in peers {
         if let Some(rights) = rights {
             let _ = writeln!(out, "rights of {}: {}", peer.name, rights_in_words(rights));
         }
     }
-    if let Some(version) = peers.first().and_then(|row| row.mesh_version).filter(|_| on_terminal) {
+    if let Some(version) = peers.first().and_then(|row| row.mesh_version) {
         let _ = writeln!(out, "the mesh speaks protocol version {version}");
     }
     out

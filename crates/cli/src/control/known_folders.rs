@@ -111,7 +111,7 @@ pub(crate) fn socket_to_start() -> Result<PathBuf, Failure> {
         found => return found,
     };
     let usual = socket::default_data_dir();
-    let hidden = registry_dir().filter(|_| variable("XDG_DATA_HOME").is_none());
+    let hidden = if variable("XDG_DATA_HOME").is_none() { registry_dir() } else { None };
     let hidden = hidden.and_then(|registry_dir| registry_dir.join(DEFAULT).canonicalize().ok());
     let is_meant = |folder: &PathBuf| Some(folder) == hidden.as_ref() || has_unit(folder);
     let found = usual.clone().filter(|folder| has_node(folder));

@@ -20,7 +20,10 @@ pub(crate) struct Project {
 fn git(folder: &Path, arguments: &[&str]) -> Option<String> {
     let mut git = Command::new("git");
     let output = git.args(arguments).current_dir(folder).stdin(Stdio::null()).output().ok()?;
-    let text = String::from_utf8(output.stdout).ok().filter(|_| output.status.success())?;
+    if !output.status.success() {
+        return None;
+    }
+    let text = String::from_utf8(output.stdout).ok()?;
     Some(text.trim_end_matches('\n').to_owned())
 }
 

@@ -77,8 +77,10 @@ fn flag_of(socket: &Path) -> String {
 pub(crate) fn shell_quote(text: &impl ToString) -> String {
     let text = text.to_string();
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=,@".contains(c);
-    let quoted = shlex::try_quote(&text).ok().filter(|_| !text.chars().all(is_plain));
-    quoted.map_or_else(|| text.clone(), String::from)
+    if text.chars().all(is_plain) {
+        return text;
+    }
+    shlex::try_quote(&text).map_or_else(|_| text.clone(), String::from)
 }
 
 /// The flag to append to a suggested command so that it reaches the node at `socket`. Empty if that

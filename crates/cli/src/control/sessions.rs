@@ -161,7 +161,8 @@ pub(crate) fn of_conversation(sessions: &Path, client: u32, conversation: &str) 
 /// The conversation that is `agent` now.
 pub(crate) fn conversation_of(sessions: &Path, agent: &str) -> Option<String> {
     let file = lock_file(sessions, agent);
-    Started::read(&file)?.conversation.filter(|_| is_locked(&file))
+    let conversation = Started::read(&file)?.conversation?;
+    if is_locked(&file) { Some(conversation) } else { None }
 }
 
 /// Like [`of_conversation`], but asks `mcp` for an agent if there is none, and blocks until then.

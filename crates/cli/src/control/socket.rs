@@ -116,7 +116,10 @@ impl From<SocketError> for Failure {
     fn from(why: SocketError) -> Self {
         match why {
             SocketError::InUse(path) => {
-                let folder = path.parent().filter(|_| path.ends_with(NAME)).unwrap_or(&path);
+                let folder = match path.parent() {
+                    Some(folder) if path.ends_with(NAME) => folder,
+                    _ => &path,
+                };
                 let message = format!("a node already runs in {}", folder.display());
                 let help = "`knhk-mesh status` shows it and `knhk-mesh down` stops it; a second \
                             node on this machine needs its own folder: --data-dir DIR";

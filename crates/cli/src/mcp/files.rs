@@ -115,8 +115,10 @@ fn locate(path: &str, may_create: bool) -> Result<(OwnedFd, OsString), Failure> 
     let whole = resolve(&here, Path::new(path));
     // An MCP client without a project may start its servers in `/`. That would allow every path, so
     // none is allowed then.
-    let inside = whole.strip_prefix(&here).ok().filter(|_| here.parent().is_some());
-    let mut parts = inside.ok_or_else(|| refused("is outside your working folder"))?.iter();
+    let mut parts = match whole.strip_prefix(&here) {
+        Ok(inside) if here.parent().is_some() => inside.iter(),
+        _ => return Err(refused("is outside your working folder")),
+    };
     if parts.clone().any(|part| part.as_encoded_bytes().starts_with(b".")) {
         return Err(refused("is hidden"));
     }

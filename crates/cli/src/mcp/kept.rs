@@ -101,7 +101,11 @@ impl Kept {
             self.write(&all).map_err(|error| self.failure(&error))?;
         }
         self.merged.lock().clone_from(&own);
-        for holding in Vec::from_iter(all.difference(&own).filter(|_| adopts).cloned()) {
+        if !adopts {
+            return Ok(());
+        }
+
+        for holding in Vec::from_iter(all.difference(&own).cloned()) {
             timeout_at(end, adopt(session, holding.clone())).await.unwrap_or_else(|_| {
                 let message = "the voters have not confirmed what you hold";
                 let help = "repeat the call; `whoami` shows the problems of the node";

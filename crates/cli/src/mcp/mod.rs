@@ -233,7 +233,9 @@ impl Server {
         let mut claims_lock = None;
         let answering = async {
             node::restart_if_stopped(&session.link.socket).await?;
-            if let Some(kept) = session.kept.as_ref().filter(|_| tool.needs.is_for_claiming()) {
+            if let Some(kept) = &session.kept
+                && tool.needs.is_for_claiming()
+            {
                 claims_lock = Some(kept.lock_claims(within).await?);
             }
             match session.merge_kept(true, within).await {
@@ -272,7 +274,9 @@ impl Server {
         if context.ct.is_cancelled() {
             return Ok(answer);
         }
-        if let Some(advice) = advice.filter(|_| !caller.is_coding_client()) {
+        if let Some(advice) = advice
+            && !caller.is_coding_client()
+        {
             eprint(&format!("warning: {advice}\n"));
             answer["advice"] = advice.into();
         }

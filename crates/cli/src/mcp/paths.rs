@@ -233,7 +233,10 @@ impl Paths {
 
     fn of_subagents(&self) -> SubagentPaths {
         let each = self.select(|owner, held| {
-            let subagent = owner.0.as_ref().filter(|_| !held.lease.is_lost())?;
+            let subagent = owner.0.as_ref()?;
+            if held.lease.is_lost() {
+                return None;
+            }
             let Claimant { name, paths, .. } = &held.claimant;
             let claims = paths.iter().filter_map(|path| Mesh::claims_of_paths(name, &[path]).ok());
             Some(Vec::from_iter(claims.flatten().map(|claim| (claim, subagent.clone()))))

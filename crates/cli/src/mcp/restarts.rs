@@ -34,7 +34,10 @@ impl Restarts {
         let file = sessions::state_file(registry, agent, "restarts");
         let read = || -> Option<History> {
             let age = fs::metadata(&file).ok()?.modified().ok()?.elapsed().ok()?;
-            serde_json::from_str(&text_file::read(&file).ok()?).ok().filter(|_| age < MAX_AGE)
+            if age >= MAX_AGE {
+                return None;
+            }
+            serde_json::from_str(&text_file::read(&file).ok()?).ok()
         };
         let before = read().unwrap_or_default();
         let restarts = Restarts { file, before, calls: AtomicUsize::new(0) };

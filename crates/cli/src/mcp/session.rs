@@ -162,9 +162,9 @@ impl Session {
         adopts: bool,
         within: Duration,
     ) -> Result<(), Failure> {
-        match self.kept.as_ref().filter(|_| !self.is_closed()) {
-            Some(kept) => kept.merge(self, adopts, within).await,
-            None => Ok(()),
+        match &self.kept {
+            Some(kept) if !self.is_closed() => kept.merge(self, adopts, within).await,
+            _ => Ok(()),
         }
     }
 

@@ -115,7 +115,9 @@ impl Tool {
     pub(super) fn waiting_at_most(mut self, max: Duration) -> Tool {
         let schema = Arc::make_mut(&mut self.declaration.input_schema);
         let wait = schema.get_mut("properties").and_then(|all| all.get_mut("wait_seconds"));
-        if let Some(wait) = wait.filter(|_| max < MAX_WAIT) {
+        if let Some(wait) = wait
+            && max < MAX_WAIT
+        {
             let max = max.as_secs_f64();
             wait["description"] = format!("How long to wait. A call returns after {max} s.").into();
             wait["default"] = wait["default"].as_f64().unwrap_or_default().min(max).into();

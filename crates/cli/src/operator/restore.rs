@@ -147,8 +147,11 @@ fn from_file(
     // Whatever is wrong with the file is reported below, after what is wrong with the folder.
     let contents = backup::inspect(file).ok().flatten();
     let has_keys = contents.is_some_and(|contents| contents.has_keys);
-    let default = || socket::default_data_dir().filter(|_| has_keys);
-    let folder = config.node.data_dir.clone().or_else(default).ok_or_else(no_folder)?;
+    let folder = match &config.node.data_dir {
+        Some(folder) => folder.clone(),
+        None if has_keys => socket::default_data_dir().ok_or_else(no_folder)?,
+        None => return Err(no_folder()),
+    };
     let trust = if restore.newest { Trust::Newest } else { Trust::AskPeers };
     let key = config.key_file().unwrap_or_else(|| folder.join(key_file::KEY_FILE));
     let replaced =
@@ -168,10 +171,13 @@ fn from_file(
         }
         _ => refused(&error),
     })?;
-    if let Some(kept) = replaced.and_then(Replaced::keep).filter(|_| !json) {
+    let kept = replaced.and_then(Replaced::keep);
+    if !json && let Some(kept) = kept {
         eprint(&format!("The former files, with all later values, are in {}.\n", kept.display()));
     }
-    if let Some(twin) = running::twin_of(&folder).filter(|_| !json) {
+    if let Some(twin) = running::twin_of(&folder)
+        && !json
+    {
         eprint(&format!("warning: {twin}\n"));
     }
     let flag = running::selecting_flag(&socket::in_folder(&folder));

@@ -101,7 +101,7 @@ fn credentials_in(file: &Path, profile: &str) -> Result<BTreeMap<String, String>
     for line in text.lines().map(str::trim) {
         if let Some(heading) = line.strip_prefix('[') {
             counts = heading.trim_end_matches(']').trim() == profile;
-        } else if let Some((name, value)) = line.split_once('=').filter(|_| counts) {
+        } else if counts && let Some((name, value)) = line.split_once('=') {
             let name = name.trim_start_matches("export ").trim().to_lowercase();
             if [ID, KEY, TOKEN].contains(&name.as_str()) {
                 found.insert(name, value.trim().trim_matches(['"', '\'']).to_owned());

@@ -232,9 +232,13 @@ impl Bucket {
         own.retain(|one| {
             one.name.as_ref().is_some_and(|name| name.is_scheduled && name.at >= since)
         });
+        if own.len() <= keep {
+            return Ok(0);
+        }
+
         let (mut kept, mut has_complete, mut deleted) = (0, false, 0);
         let mut refusal = None;
-        for one in own.iter().filter(|_| own.len() > keep) {
+        for one in &own {
             if self.decryptor(one).await?.is_err() {
                 continue;
             }

@@ -78,7 +78,9 @@ impl Leftovers {
         let jobs = HashSet::<Pid>::from_iter(jobs.map(|process| process.pid));
         let jobs = tree::subtrees(&all, |process| jobs.contains(&process.pid));
         let is_unlisted = all.is_empty() && test_kill_process_group(self.group).is_ok();
-        if let Some(last_stdout) = last_stdout.filter(|_| is_unlisted || !jobs.is_empty()) {
+        if let Some(last_stdout) = last_stdout
+            && (is_unlisted || !jobs.is_empty())
+        {
             let job = jobs.first().map_or_else(String::new, |job| format!(" ({})", job.name));
             let is_idle = last_stdout.max(self.exited).elapsed() >= self.idle
                 && jobs.iter().all(|process| !process.is_busy);
@@ -100,12 +102,10 @@ impl Leftovers {
             && tree::subtrees(&all, |process| self.filters.contains(&process.pid))
                 .iter()
                 .all(|process| !process.is_busy);
-        let Some(filter) = filters.first().filter(|_| last_stdout.is_some() || !is_idle) else {
-            return if self.awaited.elapsed() >= SETTLE_TIME {
-                Verdict::Complete
-            } else {
-                Verdict::Wait
-            };
+        let filter = match filters.first() {
+            Some(filter) if last_stdout.is_some() || !is_idle => filter,
+            _ if self.awaited.elapsed() >= SETTLE_TIME => return Verdict::Complete,
+            _ => return Verdict::Wait,
         };
         self.awaited = Instant::now();
         if !others.is_empty() && self.exited.elapsed() >= SETTLE_TIME {

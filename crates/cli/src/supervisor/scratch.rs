@@ -58,8 +58,10 @@ pub(super) fn remove_if_abandoned(folder: &Path) {
         _ => return,
     };
     let _ = lock.as_ref().map(|mut lock| lock.read_to_string(&mut also_in));
-    let other = folder.file_name().filter(|_| also_in.starts_with('/'));
-    let is_other_gone = other.is_none_or(|name| remove(&Path::new(&also_in).join(name)));
+    let is_other_gone = match folder.file_name() {
+        Some(name) if also_in.starts_with('/') => remove(&Path::new(&also_in).join(name)),
+        _ => true,
+    };
     if remove(folder) && is_other_gone {
         let _ = fs::remove_file(path);
     }

@@ -76,7 +76,9 @@ fn work(data: &Path, i: usize, ledger: &Mutex<Ledger>, stop: &AtomicBool) {
         ledger.increments += u64::from(counted);
         ledger.increments_in_doubt += u64::from(!counted);
         ledger.granted.extend(fence.map(|fence| (tried, fence)));
-        ledger.done.extend(fence.filter(|_| is_done).map(|fence| (tried, fence)));
+        if is_done {
+            ledger.done.extend(fence.map(|fence| (tried, fence)));
+        }
         ledger.rounds += usize::from(written && counted && sent && is_decided);
         drop(ledger);
         std::thread::sleep(PAUSE);

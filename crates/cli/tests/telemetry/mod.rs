@@ -75,7 +75,7 @@ fn a_simulated_mesh_emits_them_too_and_traces_lead_from_node_to_node() {
                 .name(format!("node-{i}"))
                 .region(["a", "b", "c"][i % 3])
                 .clock(clock.clone())
-                .seeds(nodes.first().filter(|_| i < 9).map(Mesh::local_addr));
+                .seeds(if i < 9 { nodes.first().map(Mesh::local_addr) } else { None });
             nodes.push(node.join().await.unwrap());
             telemetry.observe(&nodes[i]).await.unwrap();
         }

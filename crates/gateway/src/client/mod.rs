@@ -56,15 +56,16 @@ async fn open_socket(path: &Path) -> io::Result<(UnixStream, Option<i32>)> {
 /// Returns the header for an agent token. The socket would ignore any other text, and so grant all
 /// rights.
 pub(crate) fn authorization(token: &str) -> io::Result<HeaderValue> {
-    let value = HeaderValue::try_from(format!("Bearer {token}")).ok();
-    let mut value = value
-        .filter(|_| token.is_ascii() && token.starts_with(AGENT_TOKEN_PREFIX))
-        .ok_or_else(|| {
-            let help = "use one of `knhk-mesh token create`";
-            io::Error::other(Error::with_code(Code::Unauthorized, "this is no agent token", help))
-        })?;
-    value.set_sensitive(true);
-    Ok(value)
+    if token.is_ascii()
+        && token.starts_with(AGENT_TOKEN_PREFIX)
+        && let Ok(mut value) = HeaderValue::try_from(format!("Bearer {token}"))
+    {
+        value.set_sensitive(true);
+        return Ok(value);
+    }
+
+    let help = "use one of `knhk-mesh token create`";
+    Err(io::Error::other(Error::with_code(Code::Unauthorized, "this is no agent token", help)))
 }
 
 impl Client {

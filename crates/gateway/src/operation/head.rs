@@ -82,7 +82,9 @@ impl HeadBuilder {
         };
         // A key with values of several types has one cursor, so they stay on one page.
         let end = items.partition_point(|item| cursor(item) <= last);
-        if let Some(mut parts) = self.parts().filter(|_| end < items.len()) {
+        if end < items.len()
+            && let Some(mut parts) = self.parts()
+        {
             let after = form_urlencoded::byte_serialize(last.text().as_bytes()).collect::<String>();
             let link = format!("<{}{after}>; rel=\"next\"", parts.next);
             parts.head.headers.push(("link", link));

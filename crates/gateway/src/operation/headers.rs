@@ -78,8 +78,12 @@ impl Headers {
 
     /// Refuses what `route` cannot honour, and drops what has no meaning there.
     pub(super) fn check_for(&mut self, route: &Route) -> Result<(), Error> {
-        self.idempotency_key.take_if(|_| !route.counts_once);
-        self.traceparent.take_if(|_| !route.is_traced);
+        if !route.counts_once {
+            self.idempotency_key = None;
+        }
+        if !route.is_traced {
+            self.traceparent = None;
+        }
         if self.idempotency_key.as_ref().is_some_and(|key| !is_key(key)) {
             let message = "an Idempotency-Key has 1 to 255 characters of ASCII, and no spaces";
             return Err(Error::usage(message));

@@ -239,7 +239,7 @@ async fn invite(Invite { grant }: Invite, call: Call) -> Result<WholeInvited, Er
     })?;
     let line = call.node.invitation_line(made).await?;
     let invited = Invited { invitation: line.to_string(), until_ms: line.invitation.until.0 };
-    let advice = line.advice().filter(|_| hosts.is_empty());
+    let advice = if hosts.is_empty() { line.advice() } else { None };
     call.node.dial_invited(hosts);
     let id = admission::invitation_id(&line.invitation).to_string();
     Ok(WholeInvited { invited, addresses: line.addresses(), advice, id })

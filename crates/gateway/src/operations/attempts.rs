@@ -153,7 +153,9 @@ async fn take_task(wanted: TakeTask, call: Call) -> Result<Taken, Error> {
     let mut queues = Vec::new();
     for name in wanted.queues().take(MAX_QUEUES_OF_WORKER + 1) {
         let queue = call.node.queue(name);
-        if let Some(workers) = call.may.workers().filter(|_| worker != 0) {
+        if worker != 0
+            && let Some(workers) = call.may.workers()
+        {
             workers.add(
                 (worker, name.into(), call.agent.clone(), call.scope.name()),
                 &queue,

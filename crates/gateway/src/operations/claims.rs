@@ -239,9 +239,11 @@ async fn act_on_claim(wanted: ActOnClaim, call: Call) -> Result<Acted, Error> {
         Verb::Release => Action::Release,
         Verb::Done => Action::Done,
     };
-    let acted = match done_for.filter(|_| action == Action::Done) {
-        Some(time) => call.node.mark_claim_done(&name, nonce, time).await.map(|()| None),
-        None => call.node.act_on_claim(&name, nonce, action).await,
+    let acted = match done_for {
+        Some(time) if action == Action::Done => {
+            call.node.mark_claim_done(&name, nonce, time).await.map(|()| None)
+        }
+        _ => call.node.act_on_claim(&name, nonce, action).await,
     };
     match acted {
         Err(ClaimError::Taken(by)) => Err(taken(&describe(*by, &call.node.names().await?))),

@@ -329,7 +329,7 @@ fn explain(standing: &Standing, name: String, peer: Option<Peer>) -> Peer {
         convicted: standing.convicted,
         key_convicted: standing.key_convicted,
         denied,
-        void_up_to: standing.void_up_to().filter(|_| !denied).map(|up_to| up_to.0),
+        void_up_to: if denied { None } else { standing.void_up_to().map(|up_to| up_to.0) },
     };
     Peer { explained: Some(explained), ..peer }
 }

@@ -133,7 +133,8 @@ impl WholeStatus {
             // An offline learner is normal, and only a single voter has learners. A node of an
             // older release lists an offline voter as current.
             let are_voters = copies.region.is_none() && self.status.only_voter.is_none();
-            let voters = copies.current.iter().chain(copies.behind.iter().filter(|_| are_voters));
+            let voters_behind = if are_voters { &copies.behind[..] } else { &[] };
+            let voters = copies.current.iter().chain(voters_behind);
             let offline = Vec::from_iter(voters.filter(is_offline).cloned());
             let of = copies.region.as_ref().map(|region| format!(" of region {region}"));
             let (of, names) = (of.unwrap_or_default(), offline.join(", "));

@@ -206,7 +206,8 @@ pub(super) async fn describe(call: &Call, all: Vec<TaskInfo>) -> Result<Vec<Task
     let names = Names::of(call, nodes).await?;
     let describe = |task: TaskInfo| {
         let rejected = task.rejected.map(|it| if it.of_result { "result" } else { "task" });
-        let (body, body_file) = data_or_file(Some(task.body).filter(|_| rejected != Some("task")));
+        let body = if rejected == Some("task") { None } else { Some(task.body) };
+        let (body, body_file) = data_or_file(body);
         let hex = |hash: [u8; 32]| HEXLOWER.encode(&hash);
         let (result, result_file) = data_or_file(task.result);
         let (checkpoint, checkpoint_file) = data_or_file(task.checkpoint);
@@ -227,7 +228,10 @@ pub(super) async fn describe(call: &Call, all: Vec<TaskInfo>) -> Result<Vec<Task
             checkpoint_file,
             checkpoint_type: task.checkpoint_type,
             signed_by: task.author.as_ref().map(|(node, _)| node.to_string()),
-            result_signed_by: task.node.filter(|_| task.is_result_signed).map(|it| it.to_string()),
+            result_signed_by: match task.node {
+                Some(node) if task.is_result_signed => Some(node.to_string()),
+                _ => None,
+            },
             body_hash: task.body_hash.map(hex),
             result_hash: task.result_hash.map(hex),
             rejected: rejected.map(String::from),

@@ -38,6 +38,6 @@ async fn get_usage(GetUsage { name }: GetUsage, call: Call) -> Result<Usage, Err
     let quota = |(name, used, limit)| Quota { name, used: used as usize, limit: limit as usize };
     Ok(Usage {
         quotas: quotas.map(|all| all.into_iter().map(quota).collect()),
-        unread: unread.filter(|_| call.may.token().is_none()),
+        unread: if call.may.token().is_none() { unread } else { None },
     })
 }

@@ -42,7 +42,9 @@ fn split(url: &str) -> Option<(String, u16, &str)> {
     };
     let (authority, rest) = rest.split_at(rest.find(['/', '\\', '?', '#']).unwrap_or(rest.len()));
     let authority = authority.rsplit('@').next()?;
-    let (host, port) = match authority.rsplit_once(':').filter(|_| !authority.ends_with(']')) {
+    let (host, port) = match authority.rsplit_once(':') {
+        // The colon is a part of an IPv6 address.
+        Some(_) if authority.ends_with(']') => (authority, default_port),
         Some((host, "")) => (host, default_port),
         Some((host, port)) => (host, port.parse().ok()?),
         None => (authority, default_port),
@@ -182,14 +184,13 @@ impl ServerUrl {
         let (path, _) = split_query(link);
         let first = path.split(['/', '\\']).next().unwrap_or_default();
         let is_relative = !first.is_empty() && !first.contains(':');
-        match self
-            .path_for(rest)
-            .ok()
-            .filter(|_| is_relative && (rest.is_empty() || !stays_below(path)))
+        if is_relative
+            && (rest.is_empty() || !stays_below(path))
+            && let Ok(own) = self.path_for(rest)
         {
-            Some(own) => format!("{}{link}", own.trim_end_matches(|c| c != '/')),
-            None => link.into(),
+            return format!("{}{link}", own.trim_end_matches(|c| c != '/'));
         }
+        link.into()
     }
 
     /// What a link of the server, such as a `Location`, is for a client at `base`. Returns `None`
@@ -200,7 +201,11 @@ impl ServerUrl {
         let absolute = if slashes > 1 { format!("http:{plain}") } else { plain };
         match split(&absolute) {
             Some((host, port, path)) if self.is_own_machine(&host) => {
-                self.rebase(path, base).filter(|_| port == self.port)
+                if port == self.port {
+                    self.rebase(path, base)
+                } else {
+                    None
+                }
             }
             None if slashes == 1 => self.rebase(&absolute, base),
             _ => Some(link.into()),
@@ -218,7 +223,10 @@ impl ServerUrl {
         let needs_port = named.iter().any(|url| has_port(url));
         let rewritten = |url: &Value, binding: &Value| {
             let is_grpc = binding.as_str().is_some_and(|it| it.eq_ignore_ascii_case("grpc"));
-            let url = url.as_str().filter(|_| !is_grpc)?;
+            if is_grpc {
+                return None;
+            }
+            let url = url.as_str()?;
             match split(url) {
                 Some((.., path)) if !needs_port || has_port(url) => self.rebase(path, base),
                 None if url.starts_with('/') => self.rebase(url, base),
@@ -246,7 +254,9 @@ impl ServerUrl {
                 card.extend([("url".into(), url.into()), ("preferredTransport".into(), binding)]);
             }
         }
-        if let Some(first) = named.first().filter(|_| kept.is_empty()) {
+        if kept.is_empty()
+            && let Some(first) = named.first()
+        {
             let message = format!("the card names {first:?}, and no HTTP interface below {self}");
             let help = "expose a URL that includes the card's interface; gRPC is not forwarded";
             return Err(Error::with_code(Code::Unavailable, message, help));

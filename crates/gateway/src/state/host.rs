@@ -110,7 +110,9 @@ impl Host {
         let mut timer = JoinSet::new();
         let ttl = request.ttl_ms.map(Duration::from_millis);
         programs.retain(|other, (at, ttl)| Some(*other) != program && at.elapsed() < *ttl);
-        if let Some(program) = program.filter(|_| programs.len() < MAX_PROGRAMS) {
+        if let Some(program) = program
+            && programs.len() < MAX_PROGRAMS
+        {
             programs.insert(program, (renewed, ttl.unwrap_or(Duration::MAX)));
         }
         if let Some(ttl) = ttl {

@@ -56,10 +56,12 @@ impl ConnectedWorkers {
         let State { workers, sessions } = &mut *self.state.lock();
         // The peer may be a proxy, and the ids of another PID namespace mean nothing here.
         let is_known = processes.first().is_some_and(|own| pid(*own) == self.peer);
-        for session in processes.iter().skip(1).filter(|_| is_known).filter_map(|it| pid(*it)) {
-            sessions.retain(|other| *other != session);
-            sessions.push(session);
-            sessions.drain(..sessions.len().saturating_sub(MAX_SESSIONS));
+        if is_known {
+            for session in processes.iter().skip(1).filter_map(|id| pid(*id)) {
+                sessions.retain(|other| *other != session);
+                sessions.push(session);
+                sessions.drain(..sessions.len().saturating_sub(MAX_SESSIONS));
+            }
         }
         if workers.len() < MAX_WORKERS || workers.contains_key(&key) {
             workers.entry(key).or_insert_with(|| (queue.clone(), true)).1 &= is_known;
@@ -79,7 +81,8 @@ impl Drop for ConnectedWorkers {
                     queue.report_disconnected(*worker).await;
                 }
                 workers.retain(|_, (_, ends_with_process)| *ends_with_process);
-                if let Some(processes) = processes.filter(|_| !workers.is_empty())
+                if !workers.is_empty()
+                    && let Some(processes) = processes
                     && let Ok(_permit) = WATCHES.try_acquire()
                     && timeout(WATCH_FOR, processes.have_ended()).await == Ok(true)
                 {

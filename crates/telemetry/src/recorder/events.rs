@@ -107,7 +107,10 @@ impl Recorder {
             last.changed = Some((now.mono, round));
             return;
         }
-        let Some((since, first_round)) = last.changed.filter(|_| has_digest) else { return };
+        if !has_digest {
+            return;
+        }
+        let Some((since, first_round)) = last.changed else { return };
         let status = node.status(now);
         if !status.converged || !status.lag.is_zero() {
             return;

@@ -200,9 +200,12 @@ impl Recorder {
         let answers = |peer| node.reaches(peer, now) != Some(false);
         let is_reachable = |id: &&NodeId| **id == self.node || node.peer(id).is_some_and(answers);
         let first = node.hierarchy().aggregators(&node.settings().region).iter().find(is_reachable);
-        let summary = match self.aggregation {
-            true => node.hierarchy().summary(Stage::Region).filter(|_| first == Some(&self.node)),
-            false => node.hierarchy().summary(Stage::Node),
+        let summary = if !self.aggregation {
+            node.hierarchy().summary(Stage::Node)
+        } else if first == Some(&self.node) {
+            node.hierarchy().summary(Stage::Region)
+        } else {
+            None
         };
         for (key, stats) in summary.into_iter().flat_map(Summary::stats) {
             if self.keys.len() < MAX_AGENT_KEYS || self.keys.contains(&key) {

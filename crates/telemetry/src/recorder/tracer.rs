@@ -24,7 +24,10 @@ pub(super) struct NodeTracer {
 impl Tracer for NodeTracer {
     fn begin(&self, parent: Option<TraceContext>) -> Option<TraceContext> {
         let sampler = self.region.sampler;
-        let decided = parent.filter(|_| sampler.follows_parent).map(|parent| parent.is_sampled());
+        let decided = match parent {
+            Some(parent) if sampler.follows_parent => Some(parent.is_sampled()),
+            _ => None,
+        };
         if !decided.unwrap_or(sampler.rate > 0.0) {
             return None;
         }

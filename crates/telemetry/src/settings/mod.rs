@@ -107,16 +107,19 @@ impl Otlp {
         let targets =
             ["METRICS", "TRACES", "LOGS"].map(|signal| Target::read(&mut variables, signal, keys));
         let from_env = read_interval(&mut variables, "OTEL_METRIC_EXPORT_INTERVAL");
-        let from_env = from_env.filter(|_| !is_set("metrics_interval_sec"));
-        let interval = from_env.unwrap_or(Duration::from_secs(keys.metrics_interval_sec));
+        let interval = match from_env {
+            Some(interval) if !is_set("metrics_interval_sec") => interval,
+            _ => Duration::from_secs(keys.metrics_interval_sec),
+        };
         let batches = [
             Batching { interval, ..DEFAULT_BATCHING },
             batches(&mut variables, "BSP"),
             batches(&mut variables, "BLRP"),
         ];
-        let sampler = sampler(&mut variables).filter(|_| !is_set("trace_sample_rate"));
-        let sampler =
-            sampler.unwrap_or(Sampler { rate: keys.trace_sample_rate, follows_parent: true });
+        let sampler = match sampler(&mut variables) {
+            Some(sampler) if !is_set("trace_sample_rate") => sampler,
+            _ => Sampler { rate: keys.trace_sample_rate, follows_parent: true },
+        };
         let resource = variables.get("OTEL_RESOURCE_ATTRIBUTES", "name=value,name=value", pairs);
         let mut resource = resource.unwrap_or_default();
         resource

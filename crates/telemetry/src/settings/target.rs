@@ -55,14 +55,14 @@ impl Target {
         let has_keys = keys.collectors().next().is_some();
         // The token and the protocol of one collector must not be used with another one.
         let mut none = Variables::new([]);
-        let variables = match variables.strict(signal, "ENDPOINT").filter(|_| has_keys) {
-            Some((name, _)) => {
+        let variables = match variables.strict(signal, "ENDPOINT") {
+            Some((name, _)) if has_keys => {
                 let why = "it is ignored with its options, because the node's configuration names \
                            a collector; unset one of the two";
                 variables.warn(&name, why);
                 &mut none
             }
-            None => variables,
+            _ => variables,
         };
         let read = Target::options(variables, signal, has_keys);
         let mut target = match read {
@@ -149,9 +149,11 @@ impl Target {
         let own = self.url.as_ref().map(|url| url.replace("{region}", region));
         let url = own.or_else(|| keys.collector(region))?;
         let url = if url.contains("://") { url } else { format!("http://{url}") };
-        Some(match self.path.as_ref().filter(|_| self.protocol == Protocol::Http) {
-            Some(path) => format!("{}{path}", url.trim_end_matches('/')),
-            None => url,
+        Some(match &self.path {
+            Some(path) if self.protocol == Protocol::Http => {
+                format!("{}{path}", url.trim_end_matches('/'))
+            }
+            _ => url,
         })
     }
 }

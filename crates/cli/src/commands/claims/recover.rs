@@ -55,7 +55,7 @@ pub(super) async fn run(key: Option<PathBuf>, mut at: InScope, json: bool) -> Re
     let with_recovery = |group: &Group| {
         let is_recovered = copies.is_some_and(|Copies { region, .. }| *region == group.region);
         let mut object = json!(group);
-        object["recovery"] = json!(recovery.filter(|_| is_recovered));
+        object["recovery"] = if is_recovered { json!(recovery) } else { json!(null) };
         object
     };
     stdout::print_line(&all.iter().map(with_recovery).collect::<serde_json::Value>())

@@ -189,7 +189,7 @@ impl Setup {
         let [servers, hooks] = client.files().ok_or_else(unknown)?;
         let (mut servers, mut hooks) = (Settings::read(servers)?, Settings::read(hooks)?);
         let (server, line) = self.entries()?;
-        let server = Some(&server).filter(|_| !undo);
+        let server = if undo { None } else { Some(&server) };
         servers.change(|edit| match client {
             Client::Claude => json::server(edit, server),
             Client::Codex => {
@@ -206,7 +206,8 @@ impl Setup {
             if let Some(tools) = tools {
                 group["matcher"] = tools.into();
             }
-            hooks.change(|edit| json::hook(edit, client, event, Some(&group).filter(|_| !undo)))?;
+            let group = if undo { None } else { Some(&group) };
+            hooks.change(|edit| json::hook(edit, client, event, group))?;
         }
         let (is_approved, settings) = match client {
             Client::Claude => (json::is_approved(&hooks.edit.text), &mut hooks),

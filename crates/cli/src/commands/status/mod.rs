@@ -90,9 +90,14 @@ pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
 }
 
 fn whole_status(whole: &WholeStatus, explain: bool) -> String {
-    status(whole)
-        + &whole.health.as_ref().filter(|_| explain).map(details).unwrap_or_default()
-        + &whole.status.topology.as_ref().map(topology::text).unwrap_or_default()
+    let mut out = status(whole);
+    if explain && let Some(health) = &whole.health {
+        out += &details(health);
+    }
+    if let Some(topology) = &whole.status.topology {
+        out += &topology::text(topology);
+    }
+    out
 }
 
 /// The state of a node for people: whether it is a member, who is here or offline, and what is
@@ -124,7 +129,7 @@ fn status(whole: &WholeStatus) -> String {
     let address_width = addresses.map(String::len).max().unwrap_or_default();
     for other in here {
         let is_relayed = paths.get(&other.name).is_some_and(|path| path.relay.is_some());
-        let address = other.address.as_deref().filter(|_| !is_relayed).unwrap_or("-");
+        let address = if is_relayed { "-" } else { other.address.as_deref().unwrap_or("-") };
         let member = versions.and_then(|versions| versions.releases.get(&other.name));
         let release = member.map_or("", |member| &member.release);
         let path = paths.get(&other.name).and_then(Path::in_words).unwrap_or_default();
@@ -140,12 +145,14 @@ fn status(whole: &WholeStatus) -> String {
         let _ = writeln!(out, "frozen: {}", whole.frozen.join(", "));
     }
     out.push_str(&versions_in_words(name, versions));
-    if let Some(only) = status.only_voter.as_ref().filter(|_| !others.is_empty()) {
-        let why = "because it is the only voter";
-        let _ = writeln!(out, "tasks and claims stop while {only} is offline, {why}");
-    }
-    for copies in copies.iter().filter(|_| !others.is_empty()) {
-        out.push_str(&copies_in_words(copies, status));
+    if !others.is_empty() {
+        if let Some(only) = &status.only_voter {
+            let why = "because it is the only voter";
+            let _ = writeln!(out, "tasks and claims stop while {only} is offline, {why}");
+        }
+        for copies in copies {
+            out.push_str(&copies_in_words(copies, status));
+        }
     }
     let warnings = whole.warnings();
     for warning in &warnings {

@@ -54,7 +54,8 @@ pub(super) async fn reply(
     }
     let (link, path) = (Link::in_scope(&at)?, format!("{queue}/{id}"));
     let task = link.call_retrying(GetTask::new(&path)).await?;
-    if let Some(git) = GitTask::of(&task).filter(|_| !["waiting", "held"].contains(&&*task.state)) {
+    let is_finished = !["waiting", "held"].contains(&&*task.state);
+    if is_finished && let Some(git) = GitTask::of(&task) {
         let new = Box::pin(follow_up::add(&link, &queue, &task, &git, &text)).await?;
         if json {
             return stdout::print_line(&json!({ "replied": id, "added": new }).to_string());
@@ -102,9 +103,12 @@ pub(super) async fn announce(
         while let Some(number) = after {
             let list = ListTasks::new().queue(queue.to_owned()).questions(true).limit(PAGE_SIZE);
             let page = link.call_until_answered(&quiet, list.after(number)).await?;
-            after = page.last().filter(|_| page.len() == PAGE_SIZE).map(|last| last.number);
+            after =
+                if page.len() == PAGE_SIZE { page.last().map(|last| last.number) } else { None };
             for task in page.into_iter().filter(|task| is_wanted(&task.id)) {
-                if let Some(question) = task.question.filter(|_| !shown.contains(&task.fence)) {
+                if let Some(question) = task.question
+                    && !shown.contains(&task.fence)
+                {
                     bar.suspend(|| eprint(&describe(queue, &task.id, &question, json)));
                 }
                 open.insert(task.fence);

@@ -74,7 +74,7 @@ fn facts(task: &Task) -> Vec<[String; 2]> {
         ("result", payload(task.result.as_ref(), task.result_file.as_deref())),
         ("checkpoint", payload(task.checkpoint.as_ref(), task.checkpoint_file.as_deref())),
         ("worker", (task.state == "done").then(|| worker(task))),
-        ("error", task.error.clone().filter(|_| task.state != "done")),
+        ("error", if task.state == "done" { None } else { task.error.clone() }),
     ];
     let row = |(name, text): (&str, Option<String>)| Some([name.into(), escaped(text?.trim_end())]);
     let replies = task.replies.iter().flat_map(|it| {

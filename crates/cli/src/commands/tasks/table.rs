@@ -60,6 +60,10 @@ fn state(task: &Task) -> String {
 
 /// Lists tasks. Only on a terminal, which has `columns`, bodies and results are cut.
 pub(super) fn of_tasks(tasks: &[Task], columns: Option<usize>) -> String {
+    if tasks.is_empty() {
+        return String::new();
+    }
+
     let row = |task: &Task| {
         let question =
             task.question.as_ref().map(|text| escaped(&format!("asks: {}", text.trim_end())));
@@ -76,8 +80,8 @@ pub(super) fn of_tasks(tasks: &[Task], columns: Option<usize>) -> String {
         ]
     };
     let titles = ["id", "state", "attempts", "author", "worker", "body", "result or error"];
-    let titles = Some(titles.map(String::from)).filter(|_| !tasks.is_empty());
-    let mut rows: Vec<_> = titles.into_iter().chain(tasks.iter().map(row)).collect();
+    let mut rows = vec![titles.map(String::from)];
+    rows.extend(tasks.iter().map(row));
     let Some(columns) = columns else { return aligned(&rows) };
     let fixed: usize = (0..5).map(|column| width(&rows, column) + GAP.len()).sum();
     let free = columns.saturating_sub(fixed + GAP.len()).max(2 * MIN_TEXT_WIDTH);

@@ -83,8 +83,10 @@ impl Agents {
         loop {
             let pause = report_at.map_or(Duration::MAX, |at| at - Instant::now());
             let Ok(mut first) = timeout(pause, all.first_mut()?.subscription.next()).await else {
-                for agent in all.iter().filter(|_| self.report) {
-                    agent.handle.report(RECEIVED, agent.received).ok()?;
+                if self.report {
+                    for agent in all.iter() {
+                        agent.handle.report(RECEIVED, agent.received).ok()?;
+                    }
                 }
                 report_at = None;
                 continue;

@@ -13,13 +13,16 @@ use crate::output::stdout;
 /// The network for the faults, if the plan allows an exercise.
 pub(super) fn network(plan: &Plan) -> Result<&Network, Failure> {
     let regions = plan.shape.regions.len();
-    plan.network.as_ref().filter(|_| regions > 1 && plan.shape.nodes() >= 3 * regions).ok_or_else(
-        || {
-            let message = "an exercise needs QUIC, and several regions with three nodes each";
-            let help = "run `knhk-mesh dev --agents 10 --exercise`";
-            Failure::new(Code::Usage, &message, help)
-        },
-    )
+    if let Some(network) = &plan.network
+        && regions > 1
+        && plan.shape.nodes() >= 3 * regions
+    {
+        return Ok(network);
+    }
+
+    let message = "an exercise needs QUIC, and several regions with three nodes each";
+    let help = "run `knhk-mesh dev --agents 10 --exercise`";
+    Err(Failure::new(Code::Usage, &message, help))
 }
 
 pub(super) async fn run(

@@ -191,7 +191,9 @@ impl Session<'_> {
             Err(_) => return Err(too_late(&join_progress(swarm).await)),
         }
         let setup = self.started.elapsed();
-        if let Some(first) = swarm.nodes.get(0).filter(|_| plan.shape.leaders() > 0) {
+        if plan.shape.leaders() > 0
+            && let Some(first) = swarm.nodes.get(0)
+        {
             let received = 0;
             let totals = measure_agents::settled(&first, received, end).await;
             if totals.is_none_or(|totals| totals.coverage < 1.0) {

@@ -116,11 +116,14 @@ impl Plan {
             export: Export::start(&telemetry(args, file.as_ref(), &shape)?, log, false).await?,
             agents: (is_complete || are_described).then(|| Agents::new(report, args.scope.into())),
             wire,
-            fanout: args.fanout.filter(|_| file.is_none()).map_or(config.fanout, usize::from),
-            interval: args
-                .interval_ms
-                .filter(|_| file.is_none())
-                .map_or(config.interval, Duration::from_millis),
+            fanout: match args.fanout {
+                Some(fanout) if file.is_none() => fanout.into(),
+                _ => config.fanout,
+            },
+            interval: match args.interval_ms {
+                Some(ms) if file.is_none() => Duration::from_millis(ms),
+                _ => config.interval,
+            },
             detect,
             data_dir: args.data_dir.clone(),
             file,
@@ -190,9 +193,10 @@ impl Plan {
     /// The identity in the data folder. Without a folder, a node draws a key at its first start and
     /// keeps it.
     fn identity(&self, i: usize, again: bool) -> Result<Identity, Failure> {
-        let Some(kept) = self.keys.get(i).filter(|_| self.data_dir.is_none()) else {
+        if self.data_dir.is_some() {
             return Ok(Identity::Auto);
-        };
+        }
+        let Some(kept) = self.keys.get(i) else { return Ok(Identity::Auto) };
         if kept.get().is_none() {
             // If another task set a key first, that one counts.
             let _ = kept.set(key_file::fresh().map_err(|error| not_started(&error.into()))?);

@@ -157,8 +157,10 @@ async fn connect(plan: &Plan, nodes: &[Mesh], rng: &mut Rng) -> Result<(), Failu
         }
         connected = next;
         // Nodes that detect partitions would suspect those that start slowly.
-        for node in nodes[..connected].iter().filter(|_| plan.detects()) {
-            wait_for_members(node, connected).await?;
+        if plan.detects() {
+            for node in &nodes[..connected] {
+                wait_for_members(node, connected).await?;
+            }
         }
         progress_bar(connected, plan.shape.nodes(), "nodes connected");
     }

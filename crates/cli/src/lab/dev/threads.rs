@@ -27,8 +27,10 @@ impl Threads {
         let leaders = shape.leaders().max(1);
         let shared = start(MAX_SHARED.min(shape.nodes().saturating_sub(leaders)))?;
         // A leader needs five times the CPU of another node, and would only get an equal share.
-        for thread in shared.iter().filter(|_| shared.len() > EQUAL_UP_TO) {
-            thread.runtime.spawn(async { lower_priority_of_thread() });
+        if shared.len() > EQUAL_UP_TO {
+            for thread in &shared {
+                thread.runtime.spawn(async { lower_priority_of_thread() });
+            }
         }
         Ok(Threads { of_leaders: start(leaders)?, shared })
     }

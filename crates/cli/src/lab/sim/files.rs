@@ -34,8 +34,10 @@ impl OutputFile {
             let help = "choose a file in a folder that this user may write to";
             usage_failure(Local::Unwritable, &format!("{}: {e}", path.display()), help)
         };
-        let name = path.file_name().filter(|_| !path.is_dir());
-        let mut temporary = name.ok_or_else(|| wrong(&"not the name of a file"))?.to_owned();
+        let mut temporary = match path.file_name() {
+            Some(name) if !path.is_dir() => name.to_owned(),
+            _ => return Err(wrong(&"not the name of a file")),
+        };
         temporary.push(format!(".{}.part", std::process::id()));
         let temporary = path.with_file_name(temporary);
         let file = OpenOptions::new().create_new(true).write(true).open(&temporary);

@@ -131,7 +131,9 @@ fn cost(report: &mut Report, before: Option<Duration>) {
     let spent = now.zip(before).map(|(now, before)| now.saturating_sub(before));
     let memory = process::peak_resident_bytes();
     report.cost(spent.unwrap_or_default(), memory.unwrap_or(0));
-    if let Some(bytes) = memory.filter(|_| report.agents >= MEMORY_COUNTS_FROM) {
+    if let Some(bytes) = memory
+        && report.agents >= MEMORY_COUNTS_FROM
+    {
         let measured = bytes as f64 / f64::from(report.agents);
         report.targets.push(Target {
             name: "memory a node".into(),

@@ -82,8 +82,12 @@ pub(super) fn key(config: &NodeConfig) -> Key {
         }
         Err(error) => {
             let check = Check::fail(KEY, error.to_string(), key_help(&error));
-            let found = Finding::of(&error.into()).filter(|_| config.node.identity.is_none());
-            without(found.map_or(check, |found| Check::fail(KEY, found.problem, found.advice)))
+            match Finding::of(&error.into()) {
+                Some(found) if config.node.identity.is_none() => {
+                    without(Check::fail(KEY, found.problem, found.advice))
+                }
+                _ => without(check),
+            }
         }
     }
 }

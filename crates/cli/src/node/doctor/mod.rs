@@ -126,7 +126,8 @@ fn load(mut doctor: Doctor) -> Result<(NodeConfig, Option<Check>), Failure> {
     let file = node_yaml::find(&folder);
     let check = file.as_deref().and_then(files::saved_options);
     let is_usable = check.as_ref().is_none_or(|check| check.state != State::Fail);
-    Ok((config::load(file.as_deref().filter(|_| is_usable), &doctor.node)?, check))
+    let usable_file = if is_usable { file.as_deref() } else { None };
+    Ok((config::load(usable_file, &doctor.node)?, check))
 }
 
 async fn examine(config: &NodeConfig, reference: Option<clock::Reading>) -> Vec<Check> {

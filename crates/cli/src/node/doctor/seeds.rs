@@ -76,7 +76,7 @@ pub(super) async fn check(
         ));
     }
     let open = matches!(credentials(config), Credentials::None) && !is_listed;
-    let holder = port.taken.filter(|_| open);
+    let holder = if open { port.taken } else { None };
     if names.is_empty() && holder.is_none() {
         return only(no_seeds());
     }

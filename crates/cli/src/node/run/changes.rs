@@ -163,7 +163,9 @@ impl Service<'_> {
     }
 
     fn log_others(&mut self, now: Option<String>) {
-        if let Some(why) = now.as_ref().filter(|_| self.others != now) {
+        if self.others != now
+            && let Some(why) = &now
+        {
             self.log.warn("the records of others are not safe on disk", &[("why", text(why))]);
         }
         self.others = now;

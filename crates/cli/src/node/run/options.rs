@@ -62,14 +62,17 @@ impl Run {
     /// The socket that a flag, a variable or the file names, else that of the data folder.
     pub(super) fn socket(&self, config: &NodeConfig) -> Option<PathBuf> {
         let flag = self.control_socket.as_deref();
-        let of_file = config.control_socket.clone().filter(|_| !socket::is_named_by_variable());
-        socket::named(flag.or(of_file.as_deref()), config.node.data_dir.as_deref())
+        let of_file =
+            if socket::is_named_by_variable() { None } else { config.control_socket.as_deref() };
+        socket::named(flag.or(of_file), config.node.data_dir.as_deref())
     }
 
     /// The format of the log that the flag names, or the file unless the variable does.
     pub(crate) fn log_format(&self, config: &NodeConfig) -> Option<LogFormat> {
         let has_variable = std::env::var_os(log::VARIABLE).is_some_and(|form| !form.is_empty());
-        let of_file = config.log.as_ref().filter(|_| !has_variable);
-        self.log.or_else(|| LogFormat::from_str(of_file?, true).ok())
+        if self.log.is_some() || has_variable {
+            return self.log;
+        }
+        LogFormat::from_str(config.log.as_ref()?, true).ok()
     }
 }

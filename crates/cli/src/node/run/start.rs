@@ -96,7 +96,7 @@ pub(super) fn until_joined<'a>(
 ) -> Result<impl Future<Output = Result<Mesh, Failure>> + 'a, Failure> {
     let mut candidates = addresses(config, entry, any_port)?;
     let is_join = log.is_none() && entry.invited_to().is_some();
-    let log = log.filter(|_| matches!(entry, Entry::Standing(_)));
+    let log = if matches!(entry, Entry::Standing(_)) { log } else { None };
     Ok(async move {
         loop {
             match (join(config, entry, candidates).await, log) {

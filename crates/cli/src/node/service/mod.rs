@@ -232,7 +232,8 @@ impl Node {
         }
         let is_known =
             known_folders::has_node(&self.folder) && mark.is_none_or(|mark| mark.is_readable());
-        let Some(file) = node_yaml::find(&self.folder).filter(|_| is_known) else {
+        let file = if is_known { node_yaml::find(&self.folder) } else { None };
+        let Some(file) = file else {
             let message =
                 format!("{} holds no node whose options are known", self.folder.display());
             let help = "start it once with `knhk-mesh up --detach`, `join` or `run`, or name its \

@@ -32,7 +32,9 @@ impl Worker<'_> {
         }
         self.node.check_exists()?;
         let command: Vec<_> = self.command.iter().map(OsString::from).collect();
-        if let Some(warning) = self.options.check(&command)?.filter(|_| !json) {
+        if let Some(warning) = self.options.check(&command)?
+            && !json
+        {
             eprint(&warning);
         }
         Ok(())

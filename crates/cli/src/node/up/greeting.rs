@@ -109,10 +109,14 @@ impl Greeter {
         // The warnings have waited for the first link, so an invitation can now name a relay.
         let invitation = match mesh.invite(Grant::default()).await {
             Ok(invitation) => Some(invitation),
-            Err(InviteError::NotAnInviter | InviteError::NotNeeded) => {
-                let unexpired = self.joined_with.clone().filter(|it| seconds_until(it.until.0) > 0);
-                unexpired.filter(|_| mesh.rights().is_all())
-            }
+            Err(InviteError::NotAnInviter | InviteError::NotNeeded) => match &self.joined_with {
+                Some(invitation)
+                    if seconds_until(invitation.until.0) > 0 && mesh.rights().is_all() =>
+                {
+                    Some(invitation.clone())
+                }
+                _ => None,
+            },
             Err(InviteError::Frozen) => None,
             // It keeps running for a moment, to hand over what it wrote last.
             Err(InviteError::Denied) if mesh.is_retired().await == Ok(true) => None,

@@ -69,14 +69,16 @@ pub(crate) fn up(up: &Up, json: bool) -> Result<ExitCode, Failure> {
 
 /// Runs `join`.
 pub(crate) fn join(join: &Join, json: bool) -> Result<ExitCode, Failure> {
-    // The shell splits an invitation that was broken into lines.
-    let argument = Some(join.invitation.join(" ")).filter(|_| !join.invitation.is_empty());
     let mut up = join.up.clone();
-    let of_file =
-        |file: &String| run::entry::read(Path::new(file), "name the file of an invitation");
-    let is_given = argument.is_some();
-    let of_file = up.run.node.invitation_file.as_ref().filter(|_| !is_given).map(of_file);
-    let argument = argument.or(of_file.transpose()?);
+    let is_given = !join.invitation.is_empty();
+    let argument = if is_given {
+        // The shell splits an invitation that was broken into lines.
+        Some(join.invitation.join(" "))
+    } else if let Some(file) = &up.run.node.invitation_file {
+        Some(run::entry::read(Path::new(file), "name the file of an invitation")?)
+    } else {
+        None
+    };
     let entry = match invitation::read(argument.as_deref(), json)? {
         Given::Line(line) => {
             let configured = || (!line.hosts.is_empty()).then(|| configured_via(&up.run))?;
@@ -140,8 +142,8 @@ fn start_in(
             if let Entry::Secret(secret) = entry { Some(secret.name().into()) } else { None };
         run.node.name = Some(of_secret.unwrap_or_else(host_name));
     }
-    if let Some(mark) =
-        ServiceMark::read(folder).filter(|_| running::has_ended(&socket::in_folder(folder)))
+    if let Some(mark) = ServiceMark::read(folder)
+        && running::has_ended(&socket::in_folder(folder))
     {
         marking::warn_of_up(&mark, log);
     }

@@ -95,22 +95,32 @@ impl Options {
     /// options, so it overrides them.
     fn with_file(&self, text: &str) -> String {
         let text = node_yaml::upgraded(text);
-        let Some(file) = self.file.as_ref().filter(|_| self.is_new_file(&text)) else {
+        let Some(file) = &self.file else { return text };
+        if !self.is_new_file(&text) {
             return text;
-        };
+        }
+
         let both = self.in_both(&text);
         let text = both.into_iter().fold(text, |text, (path, _)| edit::unset(&text, path));
         edit::set(&text, "extends", &file.display().to_string().into())
     }
 
     fn warn_of_differences(&self, text: &str, log: Log) {
+        if self.run.config.is_none() {
+            return;
+        }
+        let Some(file) = &self.file else { return };
+
         let flags = self.run.flags();
         let is_open =
             |path: &str| !PATHS.contains(&path) && flags.iter().all(|flag| flag.key != path);
-        let both = self.in_both(text).into_iter().filter(|_| self.run.config.is_some());
+        let both = self.in_both(text).into_iter();
         let both = both.filter(|(path, differs)| *differs && is_open(path));
         let paths: Vec<_> = both.map(|(path, _)| path).collect();
-        let Some(file) = self.file.as_ref().filter(|_| !paths.is_empty()) else { return };
+        if paths.is_empty() {
+            return;
+        }
+
         let (file, own) = (file.display(), node_yaml::path(&self.folder));
         let own = own.display();
         let (what, help) = match self.is_new_file(text) {
@@ -155,9 +165,13 @@ impl Options {
         let value = |path: &str| {
             let value = values.pointer(&format!("/{}", path.replace('.', "/")));
             let value = value.cloned().unwrap_or_default();
-            let file = value.as_str().filter(|_| PATHS.contains(&path));
-            let whole = file.and_then(|file| std::path::absolute(file).ok());
-            whole.map_or(value, |whole| whole.display().to_string().into())
+            if PATHS.contains(&path)
+                && let Some(file) = value.as_str()
+                && let Ok(whole) = std::path::absolute(file)
+            {
+                return whole.display().to_string().into();
+            }
+            value
         };
         let flags = self.run.flags();
         let is_flag = |path: &str| flags.iter().any(|flag| flag.key == path);

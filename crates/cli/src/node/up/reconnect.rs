@@ -45,7 +45,7 @@ pub(super) async fn running_node(
     if invitation.is_limited() && whole.rights.is_none() {
         return Err(Failure::new(Local::Admission, &AdmissionError::WiderRights, ""));
     }
-    if let Some(rights) = whole.rights.as_ref().filter(|_| !json) {
+    if !json && let Some(rights) = &whole.rights {
         let rights = rights_in_words(rights);
         progress.suspend(|| eprint(&format!("The running node keeps its rights: {rights}\n")));
     }

@@ -141,7 +141,11 @@ fn measure(
     if let Some(extent) = known.get(oid) {
         return Some(*extent);
     }
-    let Tree { own, subtrees } = trees.get(oid).filter(|_| depth < MAX_DEPTH)?;
+    if depth >= MAX_DEPTH {
+        return None;
+    }
+
+    let Tree { own, subtrees } = trees.get(oid)?;
     let mut sum = *own;
     for subtree in subtrees {
         let Extent { entries, bytes } = measure(subtree, trees, known, depth + 1)?;

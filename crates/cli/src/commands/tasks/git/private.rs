@@ -128,5 +128,8 @@ pub(super) fn read_file(path: &Path) -> Option<String> {
 pub(super) fn metadata_inside(root: &Path, path: &Path) -> Option<fs::Metadata> {
     let mut parents = path.ancestors().skip(1).filter(|it| !it.as_os_str().is_empty());
     let is_direct = parents.all(|it| root.join(it).symlink_metadata().is_ok_and(|it| it.is_dir()));
-    root.join(path).symlink_metadata().ok().filter(|_| is_direct)
+    if !is_direct {
+        return None;
+    }
+    root.join(path).symlink_metadata().ok()
 }

@@ -34,7 +34,8 @@ impl Repository {
 
     /// The next depth for [`Self::fetch_remote`] after so many steps, if the clone is shallow.
     pub(super) fn next_depth(&self, steps: usize) -> Option<u32> {
-        DEPTHS.get(steps).copied().filter(|_| self.common.join("shallow").exists())
+        let depth = *DEPTHS.get(steps)?;
+        if self.common.join("shallow").exists() { Some(depth) } else { None }
     }
 
     /// Gets the commit at which a task has this submodule. Returns whether that has worked.

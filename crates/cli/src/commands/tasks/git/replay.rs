@@ -77,7 +77,7 @@ impl Checkout<'_> {
                 ));
             }
         }
-        let mut own_head = head.filter(|_| current == *start);
+        let mut own_head = if current == *start { head } else { None };
         if let Some(head) = own_head.as_ref().filter(|head| *head != start)
             && self.git(&["merge-base", "--is-ancestor", start, head]).run().await.is_err()
         {

@@ -102,23 +102,23 @@ impl<'a> Worktree<'a> {
                 listed(&included.skipped)
             ));
         }
-        let (base, dependencies, excluded) =
-            (base.clone(), dependencies.into(), included.copied.into_iter().collect());
-        let conflicts = unfinished.iter().filter(|_| is_resumed).flat_map(|it| &it.conflicts);
-        let (conflicts, setup) = (conflicts.map(PathBuf::from).collect(), Setup::default());
+        let conflicts = match unfinished {
+            Some(earlier) if is_resumed => earlier.conflicts.iter().map(PathBuf::from).collect(),
+            _ => Vec::new(),
+        };
         Ok(Worktree {
             repository,
             checkout,
             folder,
-            base,
-            dependencies,
+            base: base.clone(),
+            dependencies: dependencies.into(),
             start,
             first,
             is_resumed,
             notes,
-            excluded,
+            excluded: included.copied.into_iter().collect(),
             conflicts,
-            setup,
+            setup: Setup::default(),
         })
     }
 

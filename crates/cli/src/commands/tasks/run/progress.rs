@@ -52,12 +52,15 @@ impl Progress {
         }
         let obstacle = self.obstacle(job, queue);
         let is_lasting = self.active.elapsed() >= REPORT_AFTER;
-        if let Some(text) = obstacle.as_ref().filter(|_| bar.is_hidden() && is_lasting && !job.json)
+        if let Some(text) = &obstacle
+            && bar.is_hidden()
+            && is_lasting
+            && !job.json
             && self.reported.replace(text.clone()).as_ref() != Some(text)
         {
             eprint(&format!("{text}\n"));
         }
-        let failed = Some(format!("{failed} failed")).filter(|_| failed > 0);
+        let failed = if failed > 0 { Some(format!("{failed} failed")) } else { None };
         let parts = [self.time_left(bar), failed, obstacle];
         let mut parts: Vec<_> = parts.into_iter().flatten().collect();
         if parts.is_empty() {

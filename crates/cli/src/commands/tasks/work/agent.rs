@@ -74,7 +74,8 @@ impl Agent {
     /// Detaches the agent if the worker has attached it, and nobody has given it skills or a note
     /// since. If that fails, it falls asleep.
     pub(super) async fn leave(&self) {
-        if let Some(name) = self.link.agent.as_ref().filter(|_| self.role.get() == Role::Owner)
+        if self.role.get() == Role::Owner
+            && let Some(name) = &self.link.agent
             && let Ok(agent) = self.renew(name).await
             && agent.skills.is_empty()
             && agent.note.is_empty()

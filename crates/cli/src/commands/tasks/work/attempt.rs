@@ -355,7 +355,9 @@ impl<'a> Attempt<'a> {
     fn declare(&self, verb: TaskVerb, cause: &str) -> Outcome {
         let mut act = TaskAct::new(verb, self.task.fence);
         act.error = Some(self.logs.error(cause));
-        act.delay_ms = self.logs.retry_after().filter(|_| verb == TaskVerb::RetryLater).map(millis);
+        if verb == TaskVerb::RetryLater {
+            act.delay_ms = self.logs.retry_after().map(millis);
+        }
         act.hold_queue = act.delay_ms.is_some();
         Outcome::Declared(Box::new(act))
     }

@@ -173,7 +173,11 @@ impl Attempt<'_> {
         script: &str,
     ) -> Result<(), Failure> {
         let is_ready = &self.shared.failures.is_worktree_ready;
-        let Some(top) = clone.top.as_ref().filter(|_| !is_ready.get()) else { return Ok(()) };
+        if is_ready.get() {
+            return Ok(());
+        }
+
+        let Some(top) = &clone.top else { return Ok(()) };
         let Some(head) = clone.resolve("HEAD").await else { return Ok(()) };
         let Some(fresh) = self.run_fresh(slot, clone, (&head, &[]), Some(script)).await? else {
             return Ok(());

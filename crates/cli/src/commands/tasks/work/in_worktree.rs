@@ -71,7 +71,8 @@ impl Attempt<'_> {
             };
             let (prompt, earlier, unfinished) = self.shared.retry(obtain).await?;
             let feedback = self.feedback(unfinished.as_ref());
-            let resumed = unfinished.as_ref().filter(|_| self.shared.work.options.resumes());
+            let resumed =
+                if self.shared.work.options.resumes() { unfinished.as_ref() } else { None };
             Ok((
                 prompt,
                 feedback,

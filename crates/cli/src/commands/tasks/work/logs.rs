@@ -71,7 +71,7 @@ impl<'a> Logs<'a> {
     async fn send(&self, with_stdout: bool) -> Result<(), Failure> {
         // Output that comes meanwhile waits for the next call, which limits the rate of requests.
         for _ in 0..TAIL_BYTES / CHUNK {
-            let stdout = self.stdout.borrow().unsent().filter(|_| with_stdout);
+            let stdout = if with_stdout { self.stdout.borrow().unsent() } else { None };
             let stderr = self.stderr.borrow().unsent();
             if stdout.is_none() && stderr.is_none() {
                 break;
@@ -152,9 +152,9 @@ impl Tail {
         // Bytes that are not UTF-8 grow, so the text is cut again.
         let text = String::from_utf8_lossy(&bytes[bytes.len().saturating_sub(ERROR_BYTES + 3)..]);
         let end = last_bytes(&text, ERROR_BYTES);
-        match end.split_once('\n').filter(|_| end.len() < text.len()) {
-            Some((_, whole_lines)) => format!("...\n{whole_lines}"),
-            None => end.into(),
+        match end.split_once('\n') {
+            Some((_, whole_lines)) if end.len() < text.len() => format!("...\n{whole_lines}"),
+            _ => end.into(),
         }
     }
 }

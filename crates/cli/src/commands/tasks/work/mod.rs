@@ -110,7 +110,9 @@ struct Shared {
 }
 
 pub(super) async fn run(mut work: Work, json: bool) -> Result<(), Failure> {
-    if let Some(warning) = work.options.check(&work.command)?.filter(|_| !json) {
+    if let Some(warning) = work.options.check(&work.command)?
+        && !json
+    {
         eprint(&warning);
     }
     for (option, script) in [("--check", &work.options.check), ("--setup", &work.options.setup)] {
@@ -269,7 +271,9 @@ impl Shared {
     /// Says once for each pause that the voters have paused this worker.
     async fn note_pause(&self, taken: &Taken) {
         let Some(Paused { failures, left_ms, others_succeed, .. }) = taken.paused else {
-            self.paused_for.set(self.paused_for.get().filter(|_| taken.task.is_none()));
+            if taken.task.is_some() {
+                self.paused_for.set(None);
+            }
             return;
         };
         // Without time left, it only waits for the one task that it tries.
