@@ -2,7 +2,7 @@
 
 // The command line has no library, so this includes its source.
 #[allow(dead_code)]
-#[path = "../../crates/cli/src/control/git_format.rs"]
+#[path = "../../crates/cli/src/git/format.rs"]
 mod format;
 
 use format::{GitResult, GitTask, branch};

@@ -7,6 +7,9 @@ use clap::{Args, ValueEnum};
 use knhk_mesh::identity::Scope;
 use knhk_mesh::{InvalidRight, Rights};
 
+/// The help text of `--scope` in `task` and `work`.
+pub(crate) const QUEUE_SCOPE: &str = "The queues of the whole mesh, or those of the region";
+
 /// How long an answer may take without --timeout.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 

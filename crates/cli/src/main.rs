@@ -8,9 +8,11 @@
 //!   commands  mcp  lab     requests to a running node; the same for coding agents; dev, chaos, sim
 //!   operator               keys, certificates and restoring, without a running node
 //!   node                   up, run, down, service, config, doctor, and the log
-//!   s3                     backups in object storage
+//!   worker  s3             work, which runs a command for each task; backups in object storage
+//!   git  coding_agent      clones, worktrees and bundles; the sessions of Claude Code and Codex
 //!   control                finds the nodes of this machine, and sends requests to them
 //!   supervisor             runs the commands of work and claim, and ends their descendants
+//!   replace                replaces a file, and keeps its owner and mode
 //!   flags  output  process shared options; printing; the runtime and limits of this process
 //!   failure  allocator     errors and exit codes; the memory allocator
 //! ```
@@ -18,19 +20,23 @@
 
 #[cfg(target_os = "linux")]
 mod allocator;
+mod coding_agent;
 mod commands;
 mod control;
 mod failure;
 mod flags;
+mod git;
 mod lab;
 mod mcp;
 mod node;
 mod operator;
 mod output;
 mod process;
+mod replace;
 mod s3;
 mod supervisor;
 mod usage;
+mod worker;
 
 fn main() -> std::process::ExitCode {
     #[cfg(target_os = "linux")]

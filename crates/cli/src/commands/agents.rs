@@ -13,8 +13,8 @@ use knhk_mesh_gateway::operations::{
 use serde_json::{Value, json};
 
 use super::{print_json, show, show_nothing, without_controls};
+use crate::coding_agent::waking::CANNOT_BE_WOKEN;
 use crate::control::link::Link;
-use crate::control::waking::CANNOT_BE_WOKEN;
 use crate::failure::Failure;
 use crate::flags::{ConnectionFlags, duration, millis};
 use crate::output::table::table;

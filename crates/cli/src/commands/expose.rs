@@ -11,11 +11,11 @@ use tokio::time::timeout;
 
 use super::{print_json, without_controls};
 use crate::control::link::Link;
-use crate::control::proxy_options::{Expose, Reach};
 use crate::control::retry::Retry;
 use crate::failure::{Code, Failure, Local};
 use crate::flags::ConnectionFlags;
 use crate::node::log::{LibraryEvents, Log};
+use crate::node::proxy_options::{Expose, Reach};
 use crate::output::terminal::{escaped, escaped_json};
 use crate::output::{eprint, stdout};
 use crate::process::allow_open_files;

@@ -1,30 +1,22 @@
 //! Finds the nodes of this machine, and sends requests to them. Each node serves its API on a Unix
 //! socket, the control socket. That grants full access, so only the node's user can open it.
 
+pub(crate) mod batch;
 pub(crate) mod claimant;
-pub(crate) mod client_process;
-pub(crate) mod coding_client;
 pub(crate) mod former_member;
-mod git_format;
-pub(crate) mod git_task;
 pub(crate) mod known_folders;
 pub(crate) mod lease;
 pub(crate) mod letters;
 pub(crate) mod link;
 pub(crate) mod payloads;
-pub(crate) mod project;
-pub(crate) mod proxy_options;
-pub(crate) mod replace;
+pub(crate) mod queues;
 pub(crate) mod retry;
 pub(crate) mod running;
 pub(crate) mod sandbox;
 pub(crate) mod service_mark;
-pub(crate) mod sessions;
 pub(crate) mod socket;
 pub(crate) mod source;
 pub(crate) mod transfer;
-pub(crate) mod waking;
-pub(crate) mod work_options;
 pub(crate) mod worker;
 
 use std::io;

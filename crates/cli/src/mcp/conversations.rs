@@ -12,8 +12,8 @@ use tokio::time::{sleep, timeout};
 use super::caller::{Caller, Owner};
 use super::session::Session;
 use super::{Mcp, SHUTDOWN_TIMEOUT};
-use crate::control::sessions::{EVENT_INTERVAL, Event, Events};
-use crate::control::waking;
+use crate::coding_agent::sessions::{EVENT_INTERVAL, Event, Events};
+use crate::coding_agent::waking;
 use crate::failure::{Code, Failure};
 use crate::process::boxed;
 

@@ -19,15 +19,15 @@ use super::access::Needs;
 use super::answer::{Answer, MAX_ITEMS, Page};
 use super::secrets;
 use super::tool::{Call, Tool};
+use crate::coding_agent::project::resolve;
 use crate::control::claimant::random_nonce;
 use crate::control::link::Link;
-use crate::control::project::resolve;
-use crate::control::replace::Target;
 use crate::control::source::Source;
 use crate::control::transfer;
 use crate::failure::{Code, Failure};
 use crate::output::formatting::address;
 use crate::process::spawn_blocking;
+use crate::replace::Target;
 
 pub(super) fn tools() -> Vec<Tool> {
     let put = "Shares a file of your working folder under a name, which it replaces.";

@@ -20,7 +20,7 @@ use super::caller::Owner;
 use super::session::Session;
 use super::topics::{self, Cursor};
 use super::{claims, paths, tasks};
-use crate::control::sessions;
+use crate::coding_agent::sessions;
 use crate::failure::{Failure, Local};
 
 const LOCK_INTERVAL: Duration = Duration::from_millis(20);

@@ -19,10 +19,10 @@ use super::caller::Owner;
 use super::kept::{Grant, Holding, still_holds};
 use super::session::Session;
 use super::tool::{Call, Tool};
+use crate::coding_agent::project::Project;
+use crate::coding_agent::sessions::{self, SubagentPaths};
 use crate::control::claimant::{Claimant, random_nonce};
 use crate::control::lease::{Held, OnExpiry};
-use crate::control::project::Project;
-use crate::control::sessions::{self, SubagentPaths};
 use crate::failure::{Code, Failure};
 
 /// The maximum number of subagents of a session that have paths, or are told that they lost them.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use knhk_mesh::storage::text_file;
 use serde::{Deserialize, Serialize};
 
-use crate::control::sessions;
+use crate::coding_agent::sessions;
 
 /// An earlier start counts for this long.
 const MAX_AGE: Duration = Duration::from_secs(600);

@@ -26,9 +26,9 @@ use super::restarts::Restarts;
 use super::tasks::Tasks;
 use super::topics::Cursors;
 use super::undo::Undo;
+use crate::coding_agent::sessions::{self, Started};
+use crate::coding_agent::waking;
 use crate::control::link::Link;
-use crate::control::sessions::{self, Started};
-use crate::control::waking;
 use crate::failure::{Code, Failure, Local};
 use crate::process::boxed;
 

@@ -22,13 +22,13 @@ use super::caller::Owner;
 use super::kept::{Grant, Holding, still_holds};
 use super::session::Session;
 use super::tool::{Call, Tool, seconds, wait_deadline};
-use crate::control::git_task::{GitTask, needs_worktree};
 use crate::control::lease::Held;
 use crate::control::payloads;
 use crate::control::retry::Retry;
 use crate::control::worker::{self, Worker};
 use crate::failure::{Code, Failure};
 use crate::flags::millis;
+use crate::git::task::{GitTask, needs_worktree};
 use crate::process::boxed;
 
 /// The maximum number of tasks that a session holds.

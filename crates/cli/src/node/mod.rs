@@ -8,6 +8,7 @@ pub(crate) mod fixed_access;
 pub(crate) mod log;
 pub(crate) mod node_yaml;
 pub(crate) mod probes;
+pub(crate) mod proxy_options;
 pub(crate) mod run;
 pub(crate) mod service;
 pub(crate) mod serving;

@@ -6,6 +6,7 @@ use knhk_mesh_gateway::Data;
 
 use super::terminal::{escaped, escaped_lines};
 
+pub(crate) const ELLIPSIS: &str = "...";
 /// The length of the short ids, as `dev` prints them.
 const SHORT_ID: usize = 8;
 
@@ -17,6 +18,22 @@ pub(crate) fn first_bytes(text: &str, count: usize) -> &str {
 /// The whole characters within the last `count` bytes.
 pub(crate) fn last_bytes(text: &str, count: usize) -> &str {
     (text.len().saturating_sub(count)..text.len()).find_map(|at| text.get(at..)).unwrap_or_default()
+}
+
+/// Cuts `text` to `max_chars` characters, which include an ellipsis.
+pub(crate) fn keep_start(text: &str, max_chars: usize) -> String {
+    if text.chars().count() <= max_chars {
+        return text.into();
+    }
+    text.chars().take(max_chars.saturating_sub(ELLIPSIS.len())).chain(ELLIPSIS.chars()).collect()
+}
+
+/// The last `count` characters.
+pub(crate) fn end_of(text: &str, count: usize) -> String {
+    match text.char_indices().rev().nth(count) {
+        Some((at, _)) => format!("...{}", &text[at..]),
+        None => text.into(),
+    }
 }
 
 /// The start of an id, which is enough to name a node.

@@ -13,12 +13,35 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressStyle};
 use serde_json::json;
 
 use crate::failure::{Failure, Local, exit};
-use terminal::{continued, escaped_lines, safe};
+use terminal::{continued, escaped, escaped_json, escaped_lines, safe};
 
 /// Writes to standard error.
 pub(crate) fn eprint(text: &str) {
     // If standard error is closed, nothing can be reported.
     let _ = io::stderr().lock().write_all(safe(text).as_bytes());
+}
+
+/// Writes a line to standard error. With `json`, it is an object.
+pub(crate) fn warn(text: &str, json: bool) {
+    eprint(&warning_line(text, json));
+}
+
+pub(crate) fn warning_line(text: &str, json: bool) -> String {
+    let message = text.trim_start_matches("warning: ");
+    match json {
+        true => escaped_json(&json!({ "warning": message }).to_string()) + "\n",
+        false => escaped(text) + "\n",
+    }
+}
+
+/// The lines for standard error that show a question.
+pub(crate) fn question_lines(queue: &str, id: &str, question: &str, json: bool) -> String {
+    if json {
+        let asked = json!({ "question": { "queue": queue, "id": id, "question": question } });
+        return format!("{}\n", escaped_json(&asked.to_string()));
+    }
+    let (id, question) = (escaped(id), continued(question.trim_end()));
+    format!("{id} asks: {question}\n  help: knhk-mesh task reply {queue} {id} TEXT\n")
 }
 
 /// Asks a person for a yes or a no. Returns `None` without a terminal.

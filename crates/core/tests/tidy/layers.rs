@@ -1,7 +1,7 @@
 //! The top-level modules of each crate stand in layers, and a module uses only layers below its
 //! own. So there is no import cycle. A name that the crate root re-exports counts as the module
 //! that it comes from. The root itself is above all layers, and only its constants are for
-//! everybody. The same holds inside `leaders`, the largest module.
+//! everybody. The same holds inside `leaders`, and inside `git` and `worker` of the command line.
 
 use std::collections::BTreeMap;
 
@@ -175,13 +175,43 @@ const CLI: Crate = Crate {
     layers: &[
         &["failure", "allocator"],
         &["flags", "output", "process"],
-        &["supervisor"],
+        &["replace", "supervisor"],
         &["control"],
-        &["s3"],
+        &["coding_agent", "git"],
+        &["s3", "worker"],
         &["node"],
         &["operator"],
         &["commands", "mcp", "lab"],
         &["usage"],
+    ],
+    beside: &[],
+};
+
+const GIT: Crate = Crate {
+    root: "crates/cli/src/git/mod.rs",
+    layers: &[
+        &["format", "change"],
+        &["task"],
+        &["command"],
+        &["settings"],
+        &["repository"],
+        &["bounds", "branches", "private", "remote", "review"],
+        &["base", "checkout", "include"],
+        &["dependencies", "trees"],
+        &["replay", "worktree"],
+        &["capture"],
+    ],
+    beside: &[],
+};
+
+const WORKER: Crate = Crate {
+    root: "crates/cli/src/worker/mod.rs",
+    layers: &[
+        &["agent", "client", "failures", "logs", "options", "ports", "stderr"],
+        &["shared"],
+        &["attempt"],
+        &["check", "in_worktree", "probe", "unfinished"],
+        &["jobs"],
     ],
     beside: &[],
 };
@@ -208,8 +238,8 @@ const EXPLORE: Crate = Crate {
 };
 
 const CRATES: &[Crate] = &[
-    CORE, BASE, NET, TABLE, MESH, LEADERS, RAFT, GROUP, SIM, TELEMETRY, GATEWAY, CLI, MACHINE,
-    EXPLORE,
+    CORE, BASE, NET, TABLE, MESH, LEADERS, RAFT, GROUP, SIM, TELEMETRY, GATEWAY, CLI, GIT, WORKER,
+    MACHINE, EXPLORE,
 ];
 
 impl Crate {
@@ -292,7 +322,8 @@ fn name_in_root<'a>(ancestors: &[&str], depth: usize, segments: &'a [String]) ->
         _ => (ancestors.len().checked_sub(ups.checked_sub(depth)?)?, &segments[ups..]),
     };
     let entered = &ancestors[skipped..];
-    rest.get(entered.len()).copied().filter(|_| rest[..entered.len()] == *entered)
+    let name = *rest.get(entered.len())?;
+    if rest[..entered.len()] == *entered { Some(name) } else { None }
 }
 
 fn modules_use_lower_layers(tree: &Tree) -> Vec<Violation> {

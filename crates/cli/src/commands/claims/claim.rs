@@ -11,10 +11,10 @@ use knhk_mesh_gateway::claims::Verb;
 use knhk_mesh_gateway::operations::ListQueues;
 use tokio::time::Instant;
 
+use crate::coding_agent::project::Project;
 use crate::control::claimant::{Claimant, random_nonce};
 use crate::control::lease::{Held, OnExpiry};
 use crate::control::link::Link;
-use crate::control::project::Project;
 use crate::control::retry::Retry;
 use crate::failure::{Code, Failure, Local, exit};
 use crate::flags::{InScope, duration};

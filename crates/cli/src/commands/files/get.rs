@@ -11,11 +11,11 @@ use knhk_mesh_gateway::files::File;
 
 use super::{Get, bar, is_dash};
 use crate::control::link::Link;
-use crate::control::replace::Target;
 use crate::control::transfer;
 use crate::failure::{Code, Failure};
 use crate::output::stdout::{self, Reader};
 use crate::output::terminal::{escaped_json, escaped_lines};
+use crate::replace::Target;
 
 /// The file is flushed after this many bytes, because the commits of a node may share its disk.
 const FLUSH_BYTES: u64 = 64 << 20;

@@ -24,9 +24,9 @@ use tokio_tungstenite::{WebSocketStream, client_async};
 
 use super::mailbox::Mailbox;
 use super::{Client, codex_home};
+use crate::coding_agent::sessions::{self, Event};
+use crate::coding_agent::waking::{self, Waiter};
 use crate::control::link::Link;
-use crate::control::sessions::{self, Event};
-use crate::control::waking::{self, Waiter};
 
 const SOCKET: &str = "app-server-control/app-server-control.sock";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);

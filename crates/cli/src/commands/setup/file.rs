@@ -7,7 +7,7 @@ use std::path::{Component, Path, PathBuf};
 use knhk_mesh::storage::text_file;
 use tempfile::NamedTempFile;
 
-use crate::control::replace::Target;
+use crate::replace::Target;
 
 /// The size limit of a coding agent's settings, which may hold its history.
 const MAX_BYTES: u64 = 64 << 20;

@@ -15,10 +15,10 @@ use serde_json::Value as Json;
 
 use super::mailbox::{Mailbox, POLL_INTERVAL};
 use super::{Client, codex, reserved};
-use crate::control::client_process;
+use crate::coding_agent::client_process;
+use crate::coding_agent::sessions::{self, Event};
+use crate::coding_agent::waking::{self, Waiter};
 use crate::control::link::Link;
-use crate::control::sessions::{self, Event};
-use crate::control::waking::{self, Waiter};
 use crate::failure::{Failure, Local};
 use crate::flags::ConnectionFlags;
 use crate::process::block_on_current_thread;

@@ -8,9 +8,9 @@ use knhk_mesh::storage::text_file;
 use knhk_mesh_gateway::WholeUnread;
 use tokio::time::sleep;
 
+use crate::coding_agent::sessions;
+use crate::coding_agent::waking::{self, MIN_WAKE_INTERVAL};
 use crate::control::link::Link;
-use crate::control::sessions;
-use crate::control::waking::{self, MIN_WAKE_INTERVAL};
 use crate::output::formatting::counted;
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -18,7 +18,7 @@ use clap::{Args, Subcommand};
 use serde_json::{Value as Json, json};
 
 use super::absolute_path;
-use crate::control::coding_client::Client;
+use crate::coding_agent::client::Client;
 use crate::control::socket::variable;
 use crate::failure::{Code, Failure, Local};
 use crate::output::terminal::escaped_lines;

@@ -13,9 +13,9 @@ use tokio::time::timeout;
 
 use super::hook::Input;
 use super::patch;
+use crate::coding_agent::project::{self, Project};
+use crate::coding_agent::sessions;
 use crate::control::link::Link;
-use crate::control::project::{self, Project};
-use crate::control::sessions;
 use crate::failure::{Failure, Local};
 use crate::flags::ConnectionFlags;
 use crate::output::stdout;

@@ -13,20 +13,20 @@ use knhk_mesh_gateway::queues::{Added, NewTask};
 use serde_json::json;
 
 use super::git::add::GitOptions;
-use super::{SCOPE, batch, budget, lines, warn};
+use super::{budget, lines};
 use crate::control::link::Link;
 use crate::control::payloads::{self, MAX_PAYLOAD};
-use crate::control::worker;
+use crate::control::{batch, worker};
 use crate::failure::{Code, Failure, Local};
-use crate::flags::{InScope, duration, millis};
+use crate::flags::{InScope, QUEUE_SCOPE, duration, millis};
 use crate::output::formatting::counted;
-use crate::output::{eprint, stdout};
+use crate::output::{eprint, stdout, warn};
 
 /// The maximum size of a list in bytes, which the command holds in memory.
 const MAX_LIST: usize = 2 << 30;
 
 #[derive(Debug, Args)]
-#[command(mut_arg("scope", |arg| arg.help(SCOPE)))]
+#[command(mut_arg("scope", |arg| arg.help(QUEUE_SCOPE)))]
 pub(crate) struct Add {
     /// The name of the queue, such as review
     queue: String,

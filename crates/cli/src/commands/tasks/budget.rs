@@ -8,18 +8,18 @@ use knhk_mesh_gateway::budget::{Budget, BudgetChange};
 use knhk_mesh_gateway::operations::{GetBudget, GetStatus, SetBudget};
 use tokio::time::timeout;
 
-use super::{SCOPE, warn};
 use crate::commands::show;
 use crate::control::link::Link;
 use crate::failure::Failure;
-use crate::flags::InScope;
+use crate::flags::{InScope, QUEUE_SCOPE};
 use crate::output::table::aligned;
+use crate::output::warn;
 
 /// How long a command that has added tasks waits for the status of its node.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Args)]
-#[command(mut_arg("scope", |arg| arg.help(SCOPE)))]
+#[command(mut_arg("scope", |arg| arg.help(QUEUE_SCOPE)))]
 pub(crate) struct Options {
     /// Set the size of all tasks with their results, which each voter and learner needs on its disk
     #[arg(long, value_name = "N")]

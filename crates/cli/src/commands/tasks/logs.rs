@@ -13,17 +13,16 @@ use tokio::time::sleep;
 
 use super::outcome::End;
 use super::waiting::{self, POLL_INTERVAL};
-use super::{SCOPE, warn};
 use crate::commands::until_timeout;
 use crate::control::link::Link;
 use crate::failure::{Code, Failure};
-use crate::flags::InScope;
+use crate::flags::{InScope, QUEUE_SCOPE};
 use crate::output::formatting::{bytes, counted, task_state};
-use crate::output::stdout;
 use crate::output::terminal::{escaped_json, escaped_lines};
+use crate::output::{stdout, warn};
 
 #[derive(Debug, Args)]
-#[command(mut_arg("scope", |arg| arg.help(SCOPE)))]
+#[command(mut_arg("scope", |arg| arg.help(QUEUE_SCOPE)))]
 pub(crate) struct Logs {
     /// The name of the queue
     queue: String,

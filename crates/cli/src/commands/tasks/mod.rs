@@ -1,7 +1,6 @@
 //! `task` and `work`: queues.
 
 mod add;
-mod batch;
 mod budget;
 mod git;
 mod lines;
@@ -16,7 +15,6 @@ mod show;
 mod table;
 mod throttle;
 mod waiting;
-mod work;
 
 use std::collections::BTreeSet;
 
@@ -27,16 +25,16 @@ use serde_json::json;
 
 use super::until_interrupted;
 use crate::control::link::Link;
+use crate::control::{batch, queues};
 use crate::failure::{Code, Failure};
-use crate::flags::InScope;
+use crate::flags::{InScope, QUEUE_SCOPE};
 use crate::output::formatting::counted;
-use crate::output::terminal::{escaped, escaped_json};
-use crate::output::{eprint, stdout};
+use crate::output::{stdout, warn};
 use crate::process::{block_on_current_thread, spawn};
+use crate::worker;
 
 /// How many tasks are retried or cancelled at a time.
 const MAX_CONCURRENT: usize = 64;
-const SCOPE: &str = "The queues of the whole mesh, or those of the region";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -64,7 +62,7 @@ pub(crate) enum Command {
     ///
     /// In a clone, `knhk-mesh work shop --agent claude` gives each task of `task add --git` to a
     /// coding agent in a worktree of its own. docs/BRANCHES.md is a guide.
-    Work(work::Work),
+    Work(worker::options::Work),
 }
 
 #[derive(Debug, Subcommand)]
@@ -141,7 +139,7 @@ pub(crate) enum Task {
 }
 
 #[derive(Debug, Args)]
-#[command(mut_arg("scope", |arg| arg.help(SCOPE)))]
+#[command(mut_arg("scope", |arg| arg.help(QUEUE_SCOPE)))]
 pub(crate) struct Chosen {
     /// The name of the queue
     queue: String,
@@ -159,7 +157,7 @@ pub(crate) struct Chosen {
 }
 
 #[derive(Debug, Args)]
-#[command(mut_arg("scope", |arg| arg.help(SCOPE)))]
+#[command(mut_arg("scope", |arg| arg.help(QUEUE_SCOPE)))]
 pub(crate) struct Clear {
     /// The name of the queue
     queue: String,
@@ -173,7 +171,7 @@ pub(crate) struct Clear {
 pub(crate) fn run(command: Command, json: bool) -> Result<(), Failure> {
     match command {
         // It ends its commands when a signal arrives.
-        Command::Work(options) => block_on_current_thread(work::run(options, json)),
+        Command::Work(options) => block_on_current_thread(worker::run(options, json)),
         // It says how to go on when a signal arrives.
         Command::Task(command @ Task::Run(_)) => block_on_current_thread(task(command, json)),
         Command::Task(command) => until_interrupted(task(command, json)),
@@ -222,19 +220,6 @@ async fn clear(Clear { queue, force, at }: Clear, json: bool) -> Result<(), Fail
     Ok(())
 }
 
-/// Writes a line to standard error. With `json`, it is an object.
-fn warn(text: &str, json: bool) {
-    eprint(&warning_line(text, json));
-}
-
-fn warning_line(text: &str, json: bool) -> String {
-    let message = text.trim_start_matches("warning: ");
-    match json {
-        true => escaped_json(&json!({ "warning": message }).to_string()) + "\n",
-        false => escaped(text) + "\n",
-    }
-}
-
 /// Checks that all `ids` exist before anything changes. Leaves out duplicates, and for a retry the
 /// tasks that wait or are running.
 async fn applicable_ids(
@@ -272,7 +257,7 @@ async fn act(chosen: Chosen, verb: TaskVerb, json: bool) -> Result<(), Failure> 
             tasks.retain(|task| states.contains(&task.state.as_str()));
         } else {
             for state in states {
-                tasks.extend(read::all(&link, &queue, Some(state)).await?);
+                tasks.extend(queues::all(&link, &queue, Some(state)).await?);
             }
         }
         // Dependencies are retried first and cancelled last, so that no other task fails for them.

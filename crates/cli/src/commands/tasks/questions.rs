@@ -10,23 +10,22 @@ use knhk_mesh_gateway::operations::{GetTask, ListTasks, WaitForQueue};
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::SCOPE;
 use super::git::follow_up;
-use super::read::PAGE_SIZE;
 use super::waiting::{DISPLAY_INTERVAL, LONG_POLL};
-use crate::control::git_task::{GitTask, branch};
 use crate::control::link::Link;
+use crate::control::queues::PAGE_SIZE;
 use crate::control::worker;
 use crate::failure::{Failure, Local};
-use crate::flags::InScope;
-use crate::output::terminal::{continued, escaped, escaped_json, escaped_lines};
-use crate::output::{eprint, stdout};
+use crate::flags::{InScope, QUEUE_SCOPE};
+use crate::git::task::{GitTask, branch};
+use crate::output::terminal::{escaped, escaped_lines};
+use crate::output::{eprint, question_lines, stdout};
 
 /// How much of standard input is read, which is more than the node takes.
 const MAX_INPUT: u64 = 64 << 10;
 
 #[derive(Debug, Args)]
-#[command(mut_arg("scope", |arg| arg.help(SCOPE)))]
+#[command(mut_arg("scope", |arg| arg.help(QUEUE_SCOPE)))]
 pub(crate) struct Reply {
     /// The name of the queue
     queue: String,
@@ -73,16 +72,6 @@ pub(super) async fn reply(
     }
 }
 
-/// The lines for standard error that show a question.
-pub(super) fn describe(queue: &str, id: &str, question: &str, json: bool) -> String {
-    if json {
-        let asked = json!({ "question": { "queue": queue, "id": id, "question": question } });
-        return format!("{}\n", escaped_json(&asked.to_string()));
-    }
-    let (id, question) = (escaped(id), continued(question.trim_end()));
-    format!("{id} asks: {question}\n  help: knhk-mesh task reply {queue} {id} TEXT\n")
-}
-
 /// Prints each question of the tasks that are wanted once. It fails at an older node.
 pub(super) async fn announce(
     link: &Link,
@@ -109,7 +98,7 @@ pub(super) async fn announce(
                 if let Some(question) = task.question
                     && !shown.contains(&task.fence)
                 {
-                    bar.suspend(|| eprint(&describe(queue, &task.id, &question, json)));
+                    bar.suspend(|| eprint(&question_lines(queue, &task.id, &question, json)));
                 }
                 open.insert(task.fence);
             }

@@ -1,34 +1,31 @@
 //! `task list`, `task wait` and `task result`.
 
-use std::time::Duration;
-
 use clap::Args;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use knhk_mesh::tasks::Purpose;
-use knhk_mesh_gateway::operations::{GetQueue, GetTask, ListQueues, ListTasks};
+use knhk_mesh_gateway::operations::{GetQueue, GetTask, ListQueues};
 use knhk_mesh_gateway::queues::Queue;
-use knhk_mesh_gateway::tasks::Task;
 use serde_json::json;
 
 use super::git::guards;
 use super::git::view::{self, View};
-use super::{SCOPE, previews, questions, table, throttle, waiting};
+use super::{previews, questions, table, throttle, waiting};
 use crate::commands::{show, until_timeout};
 use crate::control::link::Link;
-use crate::control::payloads;
+use crate::control::queues::{self, has_no_tasks, is_lost, total};
+use crate::control::{batch, payloads};
 use crate::failure::{Code, Failure};
-use crate::flags::InScope;
+use crate::flags::{InScope, QUEUE_SCOPE};
 use crate::output::formatting::{counted, standalone_value, task_state};
 use crate::output::terminal::{escaped, escaped_json};
 use crate::output::{eprint, stdout};
 
 pub(super) const NO_LIMIT: &str = "Give up after this time, such as 2m [default: never]";
-pub(super) const PAGE_SIZE: usize = 500;
 /// How much of a long body or result a list shows.
 const PREVIEW_BYTES: usize = 200;
 
 #[derive(Debug, Args)]
-#[command(mut_arg("scope", |arg| arg.help(SCOPE)))]
+#[command(mut_arg("scope", |arg| arg.help(QUEUE_SCOPE)))]
 pub(crate) struct List {
     /// The name of the queue [default: list the queues]
     queue: Option<String>,
@@ -41,7 +38,7 @@ pub(crate) struct List {
 }
 
 #[derive(Debug, Args)]
-#[command(mut_arg("scope", |arg| arg.help(SCOPE)))]
+#[command(mut_arg("scope", |arg| arg.help(QUEUE_SCOPE)))]
 #[command(mut_arg("timeout", |arg| arg.help(NO_LIMIT)))]
 pub(crate) struct Wait {
     /// The name of the queue
@@ -57,7 +54,7 @@ pub(crate) struct Wait {
 }
 
 #[derive(Debug, Args)]
-#[command(mut_arg("scope", |arg| arg.help(SCOPE)))]
+#[command(mut_arg("scope", |arg| arg.help(QUEUE_SCOPE)))]
 pub(crate) struct OneTask {
     /// The name of the queue
     pub(super) queue: String,
@@ -65,36 +62,6 @@ pub(crate) struct OneTask {
     pub(super) id: String,
     #[command(flatten)]
     pub(super) at: InScope,
-}
-
-/// Up to [`PAGE_SIZE`] tasks whose numbers follow `after`.
-pub(super) async fn page(
-    link: &Link,
-    queue: &str,
-    state: Option<&str>,
-    after: u64,
-) -> Result<Vec<Task>, Failure> {
-    let list = ListTasks::new().queue(queue.to_owned()).state(state.map(String::from));
-    // The leader rate-limits long pages.
-    link.with_extra_timeout(Duration::from_secs(5))
-        .call_retrying(list.limit(PAGE_SIZE).after(after))
-        .await
-}
-
-pub(super) async fn all(
-    link: &Link,
-    queue: &str,
-    state: Option<&str>,
-) -> Result<Vec<Task>, Failure> {
-    let mut all: Vec<Task> = Vec::new();
-    loop {
-        let page = page(link, queue, state, all.last().map_or(0, |last| last.number)).await?;
-        let is_last = page.len() < PAGE_SIZE;
-        all.extend(page);
-        if is_last {
-            return Ok(all);
-        }
-    }
 }
 
 pub(super) async fn list(List { queue, state, at }: List, json: bool) -> Result<(), Failure> {
@@ -109,7 +76,7 @@ pub(super) async fn list(List { queue, state, at }: List, json: bool) -> Result<
         .await;
     };
     let state = state.map(|state| state.replace("running", "held"));
-    let mut tasks = all(&link, &queue, state.as_deref()).await?;
+    let mut tasks = queues::all(&link, &queue, state.as_deref()).await?;
     if !json {
         tasks.iter_mut().for_each(|task| view::for_list(&queue, task));
         previews::load(&link, &mut tasks, PREVIEW_BYTES).await;
@@ -128,14 +95,6 @@ pub(super) async fn list(List { queue, state, at }: List, json: bool) -> Result<
         }
     }
     Ok(())
-}
-
-pub(super) fn total(queue: &Queue) -> u64 {
-    queue.waiting + queue.held + queue.done + queue.failed + queue.cancelled
-}
-
-pub(super) fn has_no_tasks(queue: &Queue) -> bool {
-    total(queue) == 0
 }
 
 fn in_words(queue: &Queue) -> String {
@@ -187,11 +146,9 @@ pub(super) async fn wait(wait: Wait, json: bool) -> Result<(), Failure> {
     }
     if let Some(batch) = batch {
         if first.failed > 0 {
-            super::batch::warn_of_lost_ids(&link, &queue, json).await?;
+            batch::warn_of_lost_ids(&link, &queue, json).await?;
         }
-        ids.extend(
-            super::batch::tasks(&link, &queue, &batch).await?.into_iter().map(|task| task.id),
-        );
+        ids.extend(batch::tasks(&link, &queue, &batch).await?.into_iter().map(|task| task.id));
     }
     let bar = progress_bar(ids.len() as u64);
     until_timeout(&link, async {
@@ -259,11 +216,6 @@ async fn some_tasks(
         bar.inc(1);
     }
     Ok(counts)
-}
-
-/// Whether `task` only stands for one that a damaged disk has lost.
-pub(super) fn is_lost(task: &Task) -> bool {
-    task.fence == 0 && task.error.as_deref() == Some(knhk_mesh::tasks::TaskInfo::LOST)
 }
 
 pub(super) async fn result(OneTask { queue, id, at }: OneTask, json: bool) -> Result<(), Failure> {

@@ -9,19 +9,19 @@ use knhk_mesh_gateway::queues::Queue;
 use knhk_mesh_gateway::tasks::Task;
 
 use super::outcome::{End, MAX_CONCURRENT_FETCHES, Outcome, Tally, fetch, fetched};
-use super::read::{PAGE_SIZE, page, total};
 use super::waiting::LONG_POLL;
-use super::{SCOPE, batch, warn};
 use crate::commands::until_timeout;
+use crate::control::batch;
 use crate::control::link::Link;
+use crate::control::queues::{PAGE_SIZE, page, total};
 use crate::failure::{Code, Failure};
-use crate::flags::InScope;
-use crate::output::eprint;
+use crate::flags::{InScope, QUEUE_SCOPE};
 use crate::output::formatting::counted;
 use crate::output::stdout::{self, Reader};
+use crate::output::{eprint, warn};
 
 #[derive(Debug, Args)]
-#[command(mut_arg("scope", |arg| arg.help(SCOPE)))]
+#[command(mut_arg("scope", |arg| arg.help(QUEUE_SCOPE)))]
 pub(crate) struct Results {
     /// The name of the queue
     queue: String,

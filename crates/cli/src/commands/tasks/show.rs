@@ -10,24 +10,24 @@ use knhk_mesh_gateway::tasks::{PastAttempt, Task};
 use knhk_mesh_gateway::workers::Worker;
 use serde_json::json;
 
-use super::git::has_unfinished_work;
 use super::git::view::{self, View};
+use super::previews;
 use super::read::OneTask;
 use super::table::{author, payload, worker};
-use super::{SCOPE, previews, warn};
 use crate::control::link::Link;
 use crate::failure::Failure;
-use crate::flags::InScope;
+use crate::flags::{InScope, QUEUE_SCOPE};
+use crate::git::task::has_unfinished_work;
 use crate::output::formatting::{age, counted};
 use crate::output::table::aligned;
 use crate::output::terminal::{escaped, escaped_json};
-use crate::output::{eprint, stdout};
+use crate::output::{eprint, stdout, warn};
 
 /// How much of a long body or result is shown.
 const PREVIEW_BYTES: usize = 1_000;
 
 #[derive(Debug, Args)]
-#[command(mut_arg("scope", |arg| arg.help(SCOPE)))]
+#[command(mut_arg("scope", |arg| arg.help(QUEUE_SCOPE)))]
 pub(crate) struct Workers {
     /// The name of the queue [default: all queues]
     queue: Option<String>,

@@ -3,23 +3,15 @@
 use knhk_mesh_gateway::Data;
 use knhk_mesh_gateway::tasks::Task;
 
-use crate::output::formatting::{line_of, task_state};
+use crate::output::formatting::{ELLIPSIS, keep_start, line_of, task_state};
 use crate::output::table::{GAP, aligned};
 use crate::output::terminal::escaped;
 
 /// The minimum width of a body and of a result on a narrow terminal.
 const MIN_TEXT_WIDTH: usize = 12;
-const ELLIPSIS: &str = "...";
 
 fn width<const N: usize>(rows: &[[String; N]], column: usize) -> usize {
     rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0)
-}
-
-pub(super) fn keep_start(text: &str, max_chars: usize) -> String {
-    if text.chars().count() <= max_chars {
-        return text.into();
-    }
-    text.chars().take(max_chars.saturating_sub(ELLIPSIS.len())).chain(ELLIPSIS.chars()).collect()
 }
 
 /// Shortens a body. Paths and addresses differ at their ends, and sentences at their starts.

@@ -5,18 +5,17 @@ use knhk_mesh_gateway::operations::{GetQueue, SetThrottle};
 use knhk_mesh_gateway::queues::Queue;
 use knhk_mesh_gateway::throttles::{Concurrency, Off, Throttle, ThrottleChange};
 
-use super::SCOPE;
-use super::read::has_no_tasks;
 use crate::commands::show;
 use crate::control::link::Link;
+use crate::control::queues::has_no_tasks;
 use crate::failure::Failure;
-use crate::flags::InScope;
+use crate::flags::{InScope, QUEUE_SCOPE};
 use crate::output::eprint;
 use crate::output::formatting::counted;
 use crate::output::terminal::escaped;
 
 #[derive(Debug, Args)]
-#[command(mut_arg("scope", |arg| arg.help(SCOPE)))]
+#[command(mut_arg("scope", |arg| arg.help(QUEUE_SCOPE)))]
 pub(crate) struct Options {
     /// The name of the queue, which may have no tasks yet
     queue: String,

@@ -31,13 +31,13 @@ use serde_json::json;
 
 use crate::control::running::{self, shell_quote};
 use crate::control::service_mark::{Invocation, ServiceMark};
-use crate::control::work_options::WorkOptions;
 use crate::control::{known_folders, socket};
 use crate::failure::{Code, Failure, Local};
 use crate::flags::ScopeFlag;
 use crate::node::{down, log, node_yaml};
 use crate::output::stdout;
 use crate::output::terminal::escaped_lines;
+use crate::worker::options::WorkOptions;
 use init_system::InitSystem;
 use unit::Role;
 use worker::Worker;

@@ -7,8 +7,8 @@ use knhk_mesh_gateway::Forwarder;
 use super::Node;
 use super::companion::Companion;
 use super::unit::{self, Role};
-use crate::control::proxy_options::{Expose, Reach};
 use crate::failure::{Code, Failure};
+use crate::node::proxy_options::{Expose, Reach};
 
 const HELP: &str = "name `expose NAME URL` or `reach NAME --port PORT` after --, or the queue of a \
                     worker with --work";

@@ -5,13 +5,13 @@ use std::ffi::OsString;
 use super::Node;
 use super::companion::Companion;
 use super::unit::{self, Role};
+use crate::coding_agent::client::Client;
 use crate::control::check_name;
-use crate::control::coding_client::Client;
-use crate::control::work_options::WorkOptions;
 use crate::failure::{Code, Failure};
 use crate::flags::ScopeFlag;
 use crate::output::eprint;
 use crate::supervisor;
+use crate::worker::options::WorkOptions;
 
 /// A worker of `node`.
 pub(super) struct Worker<'a> {

@@ -7,15 +7,15 @@ use indicatif::HumanBytes;
 use knhk_mesh::tasks::Purpose;
 use knhk_mesh_gateway::operations::GetTask;
 
-use super::super::{batch, warn};
-use super::base::upload;
-use super::repository::{Repository, unwritable};
-use crate::control::git_task::{GitResult, GitTask, Oid, branch, prompt_file};
+use crate::control::batch;
 use crate::control::link::Link;
 use crate::control::payloads::Payload;
 use crate::failure::{Code, Failure};
-use crate::output::eprint;
+use crate::git::base::upload;
+use crate::git::repository::{Repository, unwritable};
+use crate::git::task::{GitResult, GitTask, Oid, branch, prompt_file};
 use crate::output::formatting::counted;
+use crate::output::{eprint, warn};
 
 #[derive(Debug, Args)]
 pub(crate) struct GitOptions {

@@ -9,26 +9,28 @@ use knhk_mesh_gateway::tasks::Task;
 use serde::Serialize;
 use serde_json::json;
 
-use super::super::{SCOPE, batch, read, table, warn};
-use super::command::{NUMSTAT, listed};
-use super::repository::Repository;
-use super::review::{self, Branch, Review};
-use super::{dependencies, guards, has_unfinished_work};
-use crate::control::git_task::{GitTask, Oid, Size, branch, denial};
+use super::super::read;
+use super::guards;
 use crate::control::link::Link;
+use crate::control::{batch, queues};
 use crate::failure::{Code, Failure, Local};
-use crate::flags::InScope;
-use crate::output::formatting::counted;
+use crate::flags::{InScope, QUEUE_SCOPE};
+use crate::git::command::{NUMSTAT, listed};
+use crate::git::dependencies;
+use crate::git::repository::Repository;
+use crate::git::review::{self, Branch, Review};
+use crate::git::task::{GitTask, Oid, Size, branch, denial, has_unfinished_work, only_git_tasks};
+use crate::output::formatting::{counted, end_of, keep_start};
 use crate::output::table::aligned;
 use crate::output::terminal::{escaped, escaped_json};
-use crate::output::{eprint, stdout};
+use crate::output::{eprint, stdout, warn};
 
 const MAX_PROMPT_CHARS: usize = 60;
 /// How many characters of the end of an agent's last words are printed.
 const MAX_MESSAGE_CHARS: usize = 300;
 
 #[derive(Debug, Args)]
-#[command(mut_arg("scope", |arg| arg.help(SCOPE)))]
+#[command(mut_arg("scope", |arg| arg.help(QUEUE_SCOPE)))]
 pub(crate) struct Fetch {
     /// The name of the queue
     queue: String,
@@ -81,7 +83,7 @@ pub(crate) async fn run(options: Fetch, json: bool) -> Result<(), Failure> {
     let (repository, link) = (Repository::here().await?, Link::in_scope(&at)?.persistent());
     let mut tasks = match batch {
         Some(name) => batch::tasks(&link, &queue, &name).await?,
-        None if ids.is_empty() => read::all(&link, &queue, None).await?,
+        None if ids.is_empty() => queues::all(&link, &queue, None).await?,
         None => Vec::new(),
     };
     for id in &ids {
@@ -89,7 +91,7 @@ pub(crate) async fn run(options: Fetch, json: bool) -> Result<(), Failure> {
         tasks.push(task.map_err(|why| with_hint(why, id, push.is_some()))?);
     }
 
-    let (wanted, others): (Vec<_>, Vec<_>) = super::only_git_tasks(tasks)
+    let (wanted, others): (Vec<_>, Vec<_>) = only_git_tasks(tasks)
         .into_iter()
         .partition(|(task, _)| task.state == "done" || (failed && has_unfinished_work(task)));
     if wanted.is_empty() && others.is_empty() {
@@ -188,52 +190,6 @@ async fn fetch(
     })
 }
 
-impl Repository {
-    /// Returns the tip of the branch, and whether it is new. Only a branch that is still at
-    /// unfinished work, and is not checked out, moves on to later work.
-    async fn make_branch(
-        &self,
-        branch: &str,
-        commit: &Oid,
-        is_unfinished: bool,
-    ) -> Result<(Oid, bool), Failure> {
-        let (name, mark) =
-            (format!("refs/heads/{branch}"), format!("refs/knhk-mesh/unfinished/{branch}"));
-        let mut is_new = true;
-        match self.resolve(&name).await {
-            // The empty old value makes git refuse a branch that exists.
-            None => self.git(&["update-ref", "--create-reflog", &name, commit, ""]).run().await?,
-            Some(tip) if self.resolve(&mark).await.as_ref() == Some(&tip) => {
-                is_new = tip != *commit;
-                if is_new {
-                    self.git(&["branch", "--force", "--no-track", branch, commit]).run().await?;
-                }
-            }
-            Some(tip) if self.stems_from(&name, &tip, commit).await => return Ok((tip, false)),
-            Some(_) => {
-                let message = format!("the branch {branch} has other commits, and stays as it is");
-                let help = format!("rename it with `git branch -m {branch} NAME`, and fetch again");
-                return Err(Failure::new(Code::Conflict, &message, &help));
-            }
-        }
-        if is_unfinished {
-            self.git(&["update-ref", &mark, commit]).run().await?;
-        } else if self.resolve(&mark).await.is_some() {
-            self.git(&["update-ref", "-d", &mark]).run().await?;
-        }
-        Ok((commit.clone(), is_new))
-    }
-
-    /// Whether the ref `name` has `commit`, or had it before the user rebased or amended it.
-    pub(super) async fn stems_from(&self, name: &str, tip: &Oid, commit: &Oid) -> bool {
-        if self.is_ancestor(commit, tip).await {
-            return true;
-        }
-        let log = self.git(&["rev-list", "--walk-reflogs", name, "--"]).text().await;
-        log.is_ok_and(|log| log.lines().any(|line| line == &**commit))
-    }
-}
-
 /// Standard output has a line for each branch, and standard error what there is to know about it.
 fn print(all: &[Fetched], json: bool) -> Result<(), Failure> {
     if json {
@@ -246,14 +202,13 @@ fn print(all: &[Fetched], json: bool) -> Result<(), Failure> {
         [
             one.branch.clone(),
             format!("{}{from}{state}", one.size),
-            table::keep_start(&prompt, MAX_PROMPT_CHARS),
+            keep_start(&prompt, MAX_PROMPT_CHARS),
         ]
     };
     for (line, one) in aligned(&all.iter().map(row).collect::<Vec<_>>()).lines().zip(all) {
         stdout::print_line(&line)?;
         let words = Vec::from_iter(one.message.split_whitespace()).join(" ");
-        let words =
-            (!words.is_empty()).then(|| format!("> {}", super::end_of(&words, MAX_MESSAGE_CHARS)));
+        let words = (!words.is_empty()).then(|| format!("> {}", end_of(&words, MAX_MESSAGE_CHARS)));
         for note in words.into_iter().chain(one.review.lines(&one.local)) {
             eprint(&format!("  {}\n", escaped(&note)));
         }

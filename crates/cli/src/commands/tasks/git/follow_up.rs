@@ -4,12 +4,13 @@ use knhk_mesh_gateway::operations::GetTask;
 use knhk_mesh_gateway::queues::{Added, NewTask};
 use knhk_mesh_gateway::tasks::Task;
 
-use super::repository::Repository;
-use super::{add, dependencies, has_unfinished_work};
-use crate::control::git_task::{GitTask, branch};
+use super::add;
 use crate::control::link::Link;
 use crate::control::worker;
 use crate::failure::{Code, Failure};
+use crate::git::repository::Repository;
+use crate::git::task::{GitTask, branch, has_unfinished_work};
+use crate::git::{self, dependencies};
 
 /// Returns the id of the new task: `ID.2`, or the next one that is free.
 pub(crate) async fn add(
@@ -44,7 +45,8 @@ pub(crate) async fn add(
         return Err(Failure::new(Code::Conflict, &message, &help));
     }
     repository.send_base(link, &name, &tip, None).await?;
-    let earlier = String::from_utf8_lossy(&super::prompt(link, git).await?).trim_end().to_owned();
+    let earlier =
+        String::from_utf8_lossy(&git::task::prompt(link, git).await?).trim_end().to_owned();
     let prompt = format!(
         "{earlier}\n\nThe work on this so far is in the current commit. Go on from it. \
          A reviewer says:\n\n{words}"

@@ -8,12 +8,11 @@ use knhk_mesh_gateway::inspection::SearchTasks;
 use knhk_mesh_gateway::tasks::Task;
 use serde_json::json;
 
-use super::super::read::{self, PAGE_SIZE};
-use super::has_unfinished_work;
-use super::repository::unwritable;
-use crate::control::git_task::{GitTask, NO_BRANCH, lacks_branch};
 use crate::control::link::Link;
+use crate::control::queues::{self, PAGE_SIZE};
 use crate::failure::{Code, Failure};
+use crate::git::repository::{cache, unwritable};
+use crate::git::task::{GitTask, NO_BRANCH, has_unfinished_work, lacks_branch};
 use crate::output::formatting::counted;
 
 /// All git tasks of a queue.
@@ -28,7 +27,7 @@ async fn git_tasks(link: &Link, queue: &str) -> Result<Vec<Task>, Failure> {
         _ => {}
     }
     loop {
-        let page = read::page(link, queue, None, after).await?;
+        let page = queues::page(link, queue, None, after).await?;
         let is_last = page.len() < PAGE_SIZE;
         after = page.last().map_or(after, |last| last.number);
         found.extend(page.into_iter().filter(|task| GitTask::of(task).is_some()));
@@ -60,12 +59,12 @@ fn marker(task: &Task) -> Result<PathBuf, Failure> {
         false => json!([task.id, task.checkpoint, task.checkpoint_file]),
     }
     .to_string();
-    Ok(super::cache("fetched")?.join(&blake3::hash(result.as_bytes()).to_hex()[..32]))
+    Ok(cache("fetched")?.join(&blake3::hash(result.as_bytes()).to_hex()[..32]))
 }
 
 pub(super) fn note_fetched(task: &Task) -> Result<(), Failure> {
     let file = marker(task)?;
-    let written = fs::create_dir_all(super::cache("fetched")?).and_then(|()| fs::write(&file, ""));
+    let written = fs::create_dir_all(cache("fetched")?).and_then(|()| fs::write(&file, ""));
     written.map_err(|error| unwritable(&file, &error))
 }
 

@@ -4,10 +4,10 @@ use knhk_mesh::tasks::Purpose;
 use knhk_mesh_gateway::tasks::Task;
 use serde_json::{Value, json};
 
-use crate::control::git_task::{GitResult, GitTask, NO_BRANCH, Oid, branch, lacks_branch};
 use crate::control::link::Link;
 use crate::control::payloads::Payload;
 use crate::failure::Failure;
+use crate::git::task::{GitResult, GitTask, NO_BRANCH, Oid, branch, lacks_branch};
 
 /// What a git task has beside a body and a result.
 pub(crate) struct View {

@@ -12,14 +12,15 @@ use knhk_mesh_gateway::tasks::Task;
 use tokio::time::{sleep, timeout};
 
 use super::super::outcome::{End, MAX_CONCURRENT_FETCHES, Outcome, fetch, fetched};
-use super::super::read::{PAGE_SIZE, is_lost};
 use super::super::waiting::{DISPLAY_INTERVAL, POLL_INTERVAL};
-use super::super::{batch, warn};
 use super::Job;
 use super::progress::Progress;
+use crate::control::batch;
+use crate::control::queues::{PAGE_SIZE, is_lost};
 use crate::failure::{Code, Failure};
 use crate::flags::millis;
 use crate::output::formatting::bytes;
+use crate::output::warn;
 use crate::process::spawn;
 
 /// The cursor pauses at this many unfinished tasks, not counting held ones.

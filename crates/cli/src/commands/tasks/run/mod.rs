@@ -25,17 +25,17 @@ use tokio::time::sleep;
 use super::add::{Settings, Source};
 use super::outcome::{End, Outcome, Tally};
 use super::read::{NO_LIMIT, progress_bar};
-use super::{SCOPE, batch, budget, table, warn};
+use super::{budget, table};
 use crate::commands::until_timeout;
 use crate::control::link::Link;
 use crate::control::retry::Retry;
-use crate::control::worker;
+use crate::control::{batch, worker};
 use crate::failure::{Code, Failure, Local};
-use crate::flags::{InScope, ScopeFlag};
-use crate::output::eprint;
+use crate::flags::{InScope, QUEUE_SCOPE, ScopeFlag};
 use crate::output::formatting::counted;
 use crate::output::stdout::{self, Reader};
 use crate::output::terminal::escaped;
+use crate::output::{eprint, warn};
 use crate::process::{StopSignals, spawn_blocking};
 use collect::Collector;
 use spool::Spool;
@@ -50,7 +50,7 @@ const MAX_COUNT: i64 = 128 << 20;
 const MAX_FORGOTTEN_NAMED: u64 = 20;
 
 #[derive(Debug, Args)]
-#[command(mut_arg("scope", |arg| arg.help(SCOPE)))]
+#[command(mut_arg("scope", |arg| arg.help(QUEUE_SCOPE)))]
 #[command(mut_arg("timeout", |arg| arg.help(NO_LIMIT)))]
 pub(crate) struct Run {
     /// The name of the queue, such as review

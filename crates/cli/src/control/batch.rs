@@ -1,0 +1,101 @@
+//! A batch: the tasks BATCH-1, BATCH-2 and so on, which were added as one list.
+
+use knhk_mesh_gateway::operations::GetTask;
+use knhk_mesh_gateway::tasks::Task;
+
+use super::claimant::random_nonce;
+use super::link::Link;
+use super::queues;
+use crate::failure::{Code, Failure};
+use crate::output::formatting::counted;
+use crate::output::warn;
+
+/// The maximum number of entries of `after` that a node accepts.
+const MAX_DEPENDENCIES: usize = 256;
+
+pub(crate) fn random_name() -> String {
+    format!("{:012x}", random_nonce() & 0xffff_ffff_ffff)
+}
+
+/// The id of the task at `index`, which counts from 0.
+pub(crate) fn id(batch: &str, index: usize) -> String {
+    format!("{batch}-{}", index + 1)
+}
+
+/// The inverse of [`id`].
+fn parse(id: &str) -> Option<(&str, usize)> {
+    let (batch, number) = id.rsplit_once('-')?;
+    let index = number.parse::<usize>().ok()?.checked_sub(1)?;
+    (!number.starts_with(['0', '+'])).then_some((batch, index))
+}
+
+/// The index of a task, if it belongs to `batch`.
+pub(crate) fn index(batch: &str, id: &str) -> Option<usize> {
+    parse(id).filter(|(name, _)| *name == batch).map(|(_, index)| index)
+}
+
+/// The tasks of `batch` in the queue. Fails if there is none, because the name may be mistyped.
+pub(crate) async fn tasks(link: &Link, queue: &str, batch: &str) -> Result<Vec<Task>, Failure> {
+    let mut tasks = queues::all(link, queue, None).await?;
+    tasks.retain(|task| index(batch, &task.id).is_some());
+    if tasks.is_empty() {
+        let message = format!("the queue {queue} has no tasks of the batch {batch}");
+        let help = format!("`knhk-mesh task list {queue}` shows the ids");
+        return Err(Failure::new(Code::NotFound, &message, &help));
+    }
+    Ok(tasks)
+}
+
+/// Warns if a damaged disk has lost the ids of some tasks, which may have been in any batch.
+pub(crate) async fn warn_of_lost_ids(link: &Link, queue: &str, json: bool) -> Result<(), Failure> {
+    let mut failed = queues::all(link, queue, Some("failed")).await?;
+    failed.retain(|task| queues::is_lost(task) && task.id.starts_with("lost."));
+    if !failed.is_empty() {
+        let count = counted(failed.len(), "task");
+        let text = format!(
+            "warning: a damaged disk has lost {count} with unknown ids, perhaps of this batch. \
+             Adding the list again with the same --id adds only what is missing"
+        );
+        warn(&text, json);
+    }
+    Ok(())
+}
+
+/// If there are too many dependencies, replaces the ids of a complete batch by the batch's name.
+pub(crate) async fn dependencies(
+    link: &Link,
+    queue: &str,
+    mut ids: Vec<String>,
+) -> Result<Vec<String>, Failure> {
+    if ids.len() <= MAX_DEPENDENCIES {
+        return Ok(ids);
+    }
+    let exists =
+        async |id: &str| match link.call_retrying(GetTask::new(format!("{queue}/{id}"))).await {
+            Err(why) if why.is(Code::NotFound) => Ok(false),
+            answer => answer.map(|_| true),
+        };
+    ids.sort_unstable();
+    ids.dedup();
+    let firsts = ids.iter().filter_map(|id| parse(id)).filter(|(_, index)| *index == 0);
+    for batch in firsts.map(|(batch, _)| batch.to_owned()).collect::<Vec<_>>() {
+        let indexes: Vec<_> = ids.iter().filter_map(|id| index(&batch, id)).collect();
+        let count = indexes.len();
+        if ids.len() > MAX_DEPENDENCIES
+            && indexes.iter().all(|index| *index < count)
+            && exists(&id(&batch, count - 1)).await?
+            && !exists(&id(&batch, count)).await?
+            && !exists(&batch).await?
+        {
+            ids.retain(|id| index(&batch, id).is_none());
+            ids.push(batch);
+        }
+    }
+    if ids.len() <= MAX_DEPENDENCIES {
+        return Ok(ids);
+    }
+    let message = format!("--after takes up to {MAX_DEPENDENCIES} ids, and got {}", ids.len());
+    let help = "wait for a whole batch: add its tasks with `--lines --id NAME`, and then use \
+                `--after NAME`";
+    Err(Failure::new(Code::Usage, &message, help))
+}

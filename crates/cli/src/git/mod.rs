@@ -1,0 +1,29 @@
+//! Git tasks: a commit and a prompt go in, and a branch comes out (ADR 0103).
+//!
+//! ```text
+//!   task add --git ──> base.rs: bundles in the mesh's files
+//!   work --worktree ─> base.rs, dependencies.rs ─> worktree.rs, capture.rs, replay.rs ─> result
+//!   task fetch ──────> branches.rs, review.rs ─> mesh/QUEUE/ID
+//! ```
+//!
+//! Only `task`, `base` and `dependencies` send requests to a node.
+
+pub(crate) mod base;
+mod bounds;
+mod branches;
+mod capture;
+mod change;
+mod checkout;
+pub(crate) mod command;
+pub(crate) mod dependencies;
+mod format;
+mod include;
+mod private;
+mod remote;
+mod replay;
+pub(crate) mod repository;
+pub(crate) mod review;
+mod settings;
+pub(crate) mod task;
+mod trees;
+pub(crate) mod worktree;

@@ -1,0 +1,113 @@
+//! `work`: takes tasks, runs a command for each, and reports how it ended. It keeps running through
+//! elections and restarts of its node.
+
+mod agent;
+mod attempt;
+mod check;
+mod client;
+mod failures;
+mod in_worktree;
+mod jobs;
+mod logs;
+pub(crate) mod options;
+mod ports;
+mod probe;
+mod shared;
+mod stderr;
+mod unfinished;
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use knhk_mesh_gateway::operations::GetQueue;
+use tokio::sync::{Semaphore, watch};
+use tokio::task::LocalSet;
+
+use crate::control::link::Link;
+use crate::control::queues::has_no_tasks;
+use crate::control::worker::ids_of_authors;
+use crate::failure::Failure;
+use crate::git::repository::Repository;
+use crate::output::eprint;
+use crate::output::terminal::escaped;
+use crate::process::{Hangup, StopSignals};
+use crate::supervisor;
+use agent::Agent;
+use failures::Failures;
+use options::Work;
+use shared::{Phase, Shared};
+use stderr::Stderr;
+
+pub(crate) async fn run(mut work: Work, json: bool) -> Result<(), Failure> {
+    if let Some(warning) = work.options.check(&work.command)?
+        && !json
+    {
+        eprint(&warning);
+    }
+    for (option, script) in [("--check", &work.options.check), ("--setup", &work.options.setup)] {
+        script.as_deref().map_or(Ok(()), |script| check::parse(option, script))?;
+    }
+    work.at.connection.number = work.options.node_number().unwrap_or(work.at.connection.number);
+    work.command = work.options.command(&work.command);
+    // Not an error: the program may be installed before the first task comes.
+    let program = work.command.first().and_then(|program| program.to_str());
+    if let Some(program) = program.filter(|it| !json && !supervisor::is_executable(it)) {
+        eprint(&format!(
+            "warning: {} is not found or not executable, so this worker ends at its first task\n  \
+             help: check its name, its permissions and PATH\n",
+            escaped(program)
+        ));
+    }
+    let repository = match work.options.has_worktrees() {
+        true => Some(Repository::for_worker().await?),
+        false => None,
+    };
+    let link = Link::in_scope(&work.at)?.for_agent(work.options.as_agent.clone()).persistent();
+    // Only now does a missing node end the command. Later it means that the node restarts.
+    for name in &work.queues {
+        match link.call(GetQueue::new(name)).await {
+            Err(why) if !why.is_transient() || why.is_node_down() => return Err(why),
+            Ok(queue) if has_no_tasks(&queue) && !json => {
+                eprint(&format!("the queue {name} has no tasks yet\n"));
+            }
+            _ => {}
+        }
+    }
+    let authors = ids_of_authors(&link, &work.options.authors).await?;
+    let signals = StopSignals::listen()?;
+    let mut hangup = Hangup::listen()?;
+    let agent = Agent::new(&link);
+    let shared = Rc::new(Shared {
+        removals: Arc::new(Semaphore::new(work.options.jobs.into())),
+        repository,
+        work,
+        link,
+        authors,
+        json,
+        phase: watch::Sender::new(Phase::Working),
+        stderr: Stderr::default(),
+        failures: Failures::default(),
+        has_reported_outage: Cell::new(false),
+        paused_for: Cell::new(None),
+        questions: Cell::default(),
+    });
+    let background = async {
+        let signals = shared.handle_signals(signals);
+        let hangup = shared.handle_hangup(&mut hangup);
+        tokio::join!(signals, hangup, agent.stay_attached(), supervisor::reap_forever());
+        std::future::pending().await
+    };
+    let jobs = LocalSet::new();
+    let result = tokio::select! {
+        biased;
+        never = background => never,
+        result = jobs.run_until(Rc::clone(&shared).run_jobs()) => result,
+    };
+    agent.leave().await;
+    let _ = shared.removals.acquire_many(shared.work.options.jobs.into()).await;
+    if hangup.has_arrived() {
+        supervisor::die_of_hangup();
+    }
+    result
+}

@@ -1,0 +1,255 @@
+//! The options of a worker, which `work` and `service install --work` share.
+
+use std::ffi::OsString;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::Path;
+use std::time::Duration;
+
+use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
+
+use crate::coding_agent::client::Client;
+use crate::failure::{Code, Failure};
+use crate::flags::{InScope, QUEUE_SCOPE, duration, millis};
+
+/// The longest argument that Linux passes to a program.
+const MAX_ARGUMENT: usize = (128 << 10) - 1;
+pub(crate) const TOO_LONG: &str =
+    "the body is too long for an argument; without -I, the command gets it on standard input";
+const SHELLS: [&str; 6] = ["sh", "bash", "dash", "ash", "ksh", "zsh"];
+
+/// The value of `--agent`. In released commands, that is the old name of `--node`.
+#[derive(Clone, Copy, Debug)]
+enum AgentFlag {
+    Client(Client),
+    Node(usize),
+}
+
+fn agent_flag(text: &str) -> Result<AgentFlag, &'static str> {
+    match text {
+        "claude" => Ok(AgentFlag::Client(Client::Claude)),
+        "codex" => Ok(AgentFlag::Client(Client::Codex)),
+        _ => text.parse().map(AgentFlag::Node).or(Err("use claude or codex, or else --worktree")),
+    }
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct WorkOptions {
+    /// How many tasks to do at a time, up to 100
+    #[arg(short, long, value_name = "N", default_value_t = 1)]
+    #[arg(value_parser = clap::value_parser!(u8).range(1..=100))]
+    pub(crate) jobs: u8,
+    /// Put the body in place of this text in the arguments, as in -I{}, and not on standard input
+    #[arg(short = 'I', long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
+    pub(crate) replace: Option<String>,
+    /// The exit codes with which a task is done, such as 0,1
+    #[arg(long, value_name = "CODES", value_delimiter = ',', default_value = "0")]
+    pub(crate) ok_exit: Vec<u8>,
+    /// The exit codes with which a task runs again later, at no cost of an attempt, such as 75.
+    /// With a line `Retry-After: SECONDS` on standard error, the whole queue waits that long
+    #[arg(long, value_name = "CODES", value_delimiter = ',')]
+    pub(crate) retry_exit: Vec<u8>,
+    /// The exit codes with which a task fails at once, such as 65
+    #[arg(long, value_name = "CODES", value_delimiter = ',')]
+    pub(crate) fail_exit: Vec<u8>,
+    /// After SIGTERM or Ctrl-C, take no new task, and give running commands this time to finish
+    #[arg(long, value_name = "D", value_parser = duration)]
+    pub(crate) drain: Option<Duration>,
+    /// How long others have to wait if this machine dies or is cut off, from 1s to 24h
+    #[arg(long, value_name = "D", value_parser = duration, default_value = "30s")]
+    pub(crate) ttl: Duration,
+    /// Work as this agent, which is attached meanwhile [default: the node itself]
+    #[arg(long = "as", value_name = "AGENT")]
+    pub(crate) as_agent: Option<String>,
+    /// Take only tasks that this node has signed: its id or its name; can be repeated
+    #[arg(long = "author", value_name = "NODE", value_parser = NonEmptyStringValueParser::new())]
+    pub(crate) authors: Vec<String>,
+    /// Run the command in a new worktree of this clone, and commit what it leaves as the result
+    #[arg(long)]
+    worktree: bool,
+    /// Like --worktree, with claude or codex as the command; its own arguments follow --
+    #[arg(long, value_name = "CLIENT", value_parser = agent_flag)]
+    agent: Option<AgentFlag>,
+    /// A shell command that has to succeed after the command, such as 'cargo test'
+    #[arg(long, value_name = "COMMAND", value_parser = NonEmptyStringValueParser::new())]
+    pub(crate) check: Option<String>,
+    /// A shell command that prepares each worktree before the command, such as 'npm ci'
+    #[arg(long, value_name = "COMMAND", value_parser = NonEmptyStringValueParser::new())]
+    pub(crate) setup: Option<String>,
+    /// With --worktree, go on from the unfinished work of an earlier attempt, as --agent does
+    #[arg(long)]
+    resume: bool,
+}
+
+impl WorkOptions {
+    /// The arguments that give these options to `work`.
+    pub(crate) fn arguments(&self) -> Vec<String> {
+        let WorkOptions {
+            jobs,
+            replace,
+            ok_exit,
+            retry_exit,
+            fail_exit,
+            drain,
+            ttl,
+            as_agent,
+            authors,
+            worktree,
+            agent: _,
+            check,
+            setup,
+            resume,
+        } = self;
+        let codes = ok_exit.iter().map(u8::to_string).collect::<Vec<_>>().join(",");
+        let mut all = vec![format!("--jobs={jobs}"), format!("--ok-exit={codes}")];
+        all.push(format!("--ttl={}ms", millis(*ttl)));
+        all.extend(retry_exit.iter().map(|code| format!("--retry-exit={code}")));
+        all.extend(fail_exit.iter().map(|code| format!("--fail-exit={code}")));
+        all.extend(replace.iter().map(|text| format!("--replace={text}")));
+        all.extend(drain.map(|time| format!("--drain={}ms", millis(time))));
+        all.extend(as_agent.iter().map(|name| format!("--as={name}")));
+        all.extend(authors.iter().map(|node| format!("--author={node}")));
+        all.extend(worktree.then(|| "--worktree".into()));
+        all.extend(self.client().map(|client| format!("--agent={}", client.program())));
+        all.extend(check.iter().map(|command| format!("--check={command}")));
+        all.extend(setup.iter().map(|command| format!("--setup={command}")));
+        all.extend(resume.then(|| "--resume".into()));
+        all
+    }
+
+    pub(crate) fn has_worktrees(&self) -> bool {
+        self.worktree || self.client().is_some()
+    }
+
+    pub(crate) fn resumes(&self) -> bool {
+        self.resume || self.client().is_some()
+    }
+
+    pub(crate) fn client(&self) -> Option<Client> {
+        if let Some(AgentFlag::Client(client)) = self.agent { Some(client) } else { None }
+    }
+
+    pub(crate) fn node_number(&self) -> Option<usize> {
+        if let Some(AgentFlag::Node(number)) = self.agent { Some(number) } else { None }
+    }
+
+    /// The program and its arguments, given the `words` after `--`.
+    pub(crate) fn command(&self, words: &[OsString]) -> Vec<OsString> {
+        let mut command =
+            self.client().map_or_else(|| words.into(), |client| client.command(words));
+        // `./script` is the user's file, and not one in the worktree that a task has filled.
+        if let Some(program) = command.first_mut()
+            && self.worktree
+            && program.as_bytes().contains(&b'/')
+            && let Ok(path) = std::path::absolute(&*program)
+        {
+            *program = path.into();
+        }
+        command
+    }
+
+    /// Refuses a `command` that does not fit `-I`. Returns a warning if `-I` would inject the body
+    /// into a shell script, or if `-I` seems to be missing.
+    pub(crate) fn check(&self, command: &[OsString]) -> Result<Option<String>, Failure> {
+        let lists = [&self.ok_exit, &self.retry_exit, &self.fail_exit];
+        let is_ambiguous = |code: &u8| lists.iter().filter(|list| list.contains(code)).count() > 1;
+        if let Some(code) = lists.into_iter().flatten().find(|code| is_ambiguous(code)) {
+            let message = format!("the exit code {code} has two meanings");
+            let help = "give it to only one of --ok-exit, --retry-exit and --fail-exit";
+            return Err(Failure::new(Code::Usage, &message, help));
+        }
+        if (self.setup.is_some() || self.resume) && !self.has_worktrees() {
+            return Err(Failure::new(
+                Code::Usage,
+                &"--setup and --resume are for worktrees",
+                "add --worktree or --agent",
+            ));
+        }
+        if self.client().is_none() && command.is_empty() {
+            return Err(Failure::new(Code::Usage, &"there is no command", "name it after --"));
+        } else if self.client().is_some() && self.replace.is_some() {
+            let help = "leave out -I: the agent gets the prompt on standard input";
+            return Err(Failure::new(Code::Usage, &"-I and --agent exclude each other", help));
+        }
+        let (Some(text), [program, arguments @ ..]) = (&self.replace, command) else {
+            let has_braces =
+                matches!(command, [program, .., last] if last == "{}" && program != "xargs");
+            return Ok(has_braces.then(|| "warning: without -I{}, {} stays as it is\n".into()));
+        };
+        let has_text = |word: &OsString| find(word.as_bytes(), text).is_some();
+        if has_text(program) {
+            let message =
+                format!("{text} is in the name of the program, so a body would choose it");
+            let help = format!("use it in an argument: -- PROGRAM {text}");
+            return Err(Failure::new(Code::Usage, &message, &help));
+        }
+        if !arguments.iter().any(has_text) {
+            let message = format!("no argument of the command contains {text}");
+            let help = format!("put {text} where the body belongs, or leave out -I");
+            return Err(Failure::new(Code::Usage, &message, &help));
+        }
+        let is_shell = |word: &OsString| {
+            Path::new(word)
+                .file_name()
+                .is_some_and(|name| SHELLS.iter().any(|shell| name == *shell))
+        };
+        let is_script =
+            |two: &[OsString]| matches!(two[0].as_bytes(), [b'-', .., b'c']) && has_text(&two[1]);
+        let shell = command.iter().position(is_shell).unwrap_or(command.len());
+        Ok(command[shell..].windows(2).any(is_script).then(|| {
+            format!(
+                "warning: {text} is inside a shell script, so a body runs as shell code\n  \
+                 help: pass it as an argument: sh -c 'COMMAND \"$1\"' sh {text}\n"
+            )
+        }))
+    }
+
+    /// The arguments and the standard input for a task, or why its body cannot be an argument.
+    pub(crate) fn apply(
+        &self,
+        arguments: &[OsString],
+        body: Vec<u8>,
+    ) -> Result<(Vec<OsString>, Vec<u8>), &'static str> {
+        let Some(text) = &self.replace else { return Ok((arguments.into(), body)) };
+        if body.len() > MAX_ARGUMENT {
+            return Err(TOO_LONG);
+        }
+        if body.contains(&0) {
+            return Err("the body has a NUL byte, which no argument can; without -I, the command \
+                        gets it on standard input");
+        }
+        let replaced = |word: &OsString| {
+            let (mut new, mut rest) = (Vec::new(), word.as_bytes());
+            while let Some(at) = find(rest, text) {
+                new.extend(rest[..at].iter().chain(&body));
+                rest = &rest[at + text.len()..];
+            }
+            OsString::from_vec([&new, rest].concat())
+        };
+        Ok((arguments.iter().map(replaced).collect(), Vec::new()))
+    }
+}
+
+fn find(word: &[u8], text: &str) -> Option<usize> {
+    word.windows(text.len()).position(|part| part == text.as_bytes())
+}
+
+#[derive(Debug, Args)]
+#[command(mut_arg("scope", |arg| arg.help(QUEUE_SCOPE)))]
+// Its alias `--agent` is an option of its own here.
+#[command(mut_arg("number", |arg| arg.alias(None)))]
+pub(crate) struct Work {
+    /// The name of the queue, or several in the order of preference, as in gpu,cpu
+    #[arg(value_name = "QUEUE", required = true, value_delimiter = ',')]
+    pub(super) queues: Vec<String>,
+    #[command(flatten)]
+    pub(super) options: WorkOptions,
+    /// End when no task waits or is running, or only those that depend on a reply
+    #[arg(long)]
+    pub(super) until_empty: bool,
+    #[command(flatten)]
+    pub(super) at: InScope,
+    /// The command and its arguments
+    #[arg(last = true, required_unless_present = "agent")]
+    pub(super) command: Vec<OsString>,
+}
