@@ -247,15 +247,11 @@ impl Server {
                 }),
             }
         };
-        let interrupted = async {
-            tokio::select! {
-                () = context.ct.cancelled() => {}
-                () = session.closed() => {}
-            }
-        };
         let answer = tokio::select! {
             biased;
-            () = interrupted, if tool.may_be_cancelled => Err(Failure::interrupted()),
+            () = interrupted(context, &session), if tool.may_be_cancelled => {
+                Err(Failure::interrupted())
+            }
             answer = answering => answer,
         };
         // The cancellation may have arrived before the tool registered its undo step.
@@ -283,6 +279,14 @@ impl Server {
         session.add_notices(&caller.owner, &mut answer).await;
         session.undo.restore_notices_on_cancel(context.id.clone(), &answer);
         Ok(answer)
+    }
+}
+
+/// Returns when the client cancels the call, or the session ends.
+async fn interrupted(context: &RequestContext<RoleServer>, session: &session::Session) {
+    tokio::select! {
+        () = context.ct.cancelled() => {}
+        () = session.closed() => {}
     }
 }
 

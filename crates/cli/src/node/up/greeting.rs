@@ -11,9 +11,8 @@ use knhk_mesh::identity::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::options::Options;
-use crate::control::OPERATOR_FILE;
 use crate::control::service_mark::ServiceMark;
-use crate::control::{former_member, running, socket};
+use crate::control::{OPERATOR_FILE, former_member, running, socket};
 use crate::failure::{Code, Failure, Local};
 use crate::output::formatting::{rights_in_words, seconds_until};
 use crate::output::stdout;
@@ -109,14 +108,9 @@ impl Greeter {
         // The warnings have waited for the first link, so an invitation can now name a relay.
         let invitation = match mesh.invite(Grant::default()).await {
             Ok(invitation) => Some(invitation),
-            Err(InviteError::NotAnInviter | InviteError::NotNeeded) => match &self.joined_with {
-                Some(invitation)
-                    if seconds_until(invitation.until.0) > 0 && mesh.rights().is_all() =>
-                {
-                    Some(invitation.clone())
-                }
-                _ => None,
-            },
+            Err(InviteError::NotAnInviter | InviteError::NotNeeded) => {
+                self.invitation_to_pass_on(mesh)
+            }
             Err(InviteError::Frozen) => None,
             // It keeps running for a moment, to hand over what it wrote last.
             Err(InviteError::Denied) if mesh.is_retired().await == Ok(true) => None,
@@ -159,6 +153,15 @@ impl Greeter {
             warnings,
         };
         self.print(&greeting)
+    }
+
+    /// The invitation with which this node has joined, unless it has expired or limits rights.
+    fn invitation_to_pass_on(&self, mesh: &Mesh) -> Option<Invitation> {
+        let invitation = self.joined_with.as_ref()?;
+        if seconds_until(invitation.until.0) == 0 || !mesh.rights().is_all() {
+            return None;
+        }
+        Some(invitation.clone())
     }
 
     pub(super) fn print(&self, greeting: &Greeting) -> Result<(), Failure> {
