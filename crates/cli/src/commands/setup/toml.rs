@@ -1,7 +1,11 @@
-//! Edits the settings of Codex line by line, so that comments and layout stay. Each step is checked
-//! by parsing its result.
+//! Edits the settings of Codex. `toml_edit` finds the lines of a setting, and only those are
+//! replaced: its own writer would drop carriage returns, a byte order mark, and the comments above
+//! a removed key. Each step is checked by parsing its result.
+
+use std::ops::Range;
 
 use serde_json::{Value as Json, json};
+use toml_edit::{Document, Item, Table};
 
 use super::Client;
 use super::edit::{Edit, SERVER};
@@ -22,36 +26,52 @@ fn get<'a>(all: &'a Json, path: &[&str]) -> Option<&'a Json> {
     path.iter().try_fold(all, |table, name| table.get(name))
 }
 
-/// A header, a key with its value, a comment or an empty line.
-struct Item<'a> {
-    text: &'a str,
-    /// The path of the table that it belongs to or begins.
-    table: Vec<String>,
-    key: Option<String>,
-    is_header: bool,
+/// The table at `path`, with the spans of its parts in `text`. It is empty if there is none, or
+/// only an inline table.
+fn find_table(text: &str, path: &[&str]) -> Table {
+    let Ok(document) = Document::parse(text) else { return Table::new() };
+    let item = path.iter().try_fold(document.as_item(), |item, name| item.get(name));
+    item.and_then(Item::as_table).cloned().unwrap_or_default()
 }
 
-/// Splits valid TOML. An item ends with the first line with which it can be parsed.
-fn items(text: &str) -> Vec<Item<'_>> {
-    let (mut all, mut table, mut start, mut end) = (Vec::new(), Vec::new(), 0, 0);
-    for line in text.split_inclusive('\n') {
-        end += line.len();
-        let text = &text[start..end];
-        let Ok(value) = parse(text) else { continue };
-        let entries = std::iter::successors(first(&value), |(_, inner)| first(inner));
-        let mut names = entries.map(|(name, _)| name.clone());
-        let is_header = text.trim_start().starts_with('[');
-        if is_header {
-            table = names.by_ref().collect();
+/// The offset after the byte order mark, if there is one.
+fn content_start(text: &str) -> usize {
+    text.len() - text.trim_start_matches('\u{feff}').len()
+}
+
+/// Widens `span` to whole lines, with the last line break.
+fn whole_lines(text: &str, span: Range<usize>) -> Range<usize> {
+    let start = text[..span.start].rfind('\n').map_or(content_start(text), |at| at + 1);
+    let end = text[span.end..].find('\n').map_or(text.len(), |at| span.end + at + 1);
+    start..end
+}
+
+/// The lines with `key` and its value.
+fn lines_of_key(text: &str, table: &Table, key: &str) -> Option<Range<usize>> {
+    Some(whole_lines(text, table.get(key)?.as_value()?.span()?))
+}
+
+/// The lines of the header of `table`, with an empty line before it, and those of each value.
+fn lines_of_table(text: &str, table: &Table) -> Vec<Range<usize>> {
+    let mut lines = Vec::new();
+    // The span of the root table is empty.
+    if !table.is_implicit()
+        && let Some(span) = table.span()
+        && !span.is_empty()
+    {
+        let mut header = whole_lines(text, span);
+        if text[..header.start].ends_with("\n\n") {
+            header.start -= 1;
         }
-        all.push(Item { text, table: table.clone(), key: names.next(), is_header });
-        start = end;
+        lines.push(header);
     }
-    all
-}
 
-fn first(table: &Json) -> Option<(&String, &Json)> {
-    table.as_object()?.iter().next()
+    for (_, value) in table.get_values() {
+        if let Some(span) = value.span() {
+            lines.push(whole_lines(text, span));
+        }
+    }
+    lines
 }
 
 /// Replaces the text, if that changes no more than the entry `key` of `table` to `new`.
@@ -84,17 +104,21 @@ fn set(
     new: Option<&Json>,
     comment: &str,
 ) -> Result<(), String> {
-    let items = items(&edit.text);
-    let old = items.iter().position(|it| it.table == table && it.key.as_deref() == Some(key));
-    let last = items.iter().rposition(|it| it.table == table && (it.is_header || it.key.is_some()));
-    let at = old.or(last.map(|last| last + 1)).unwrap_or(0);
-    let mut text: String = items[..at].iter().map(|item| item.text).collect();
+    let mut text = edit.text.clone();
+    let found = find_table(&text, table);
+    let end = lines_of_table(&text, &found).iter().map(|lines| lines.end).max();
+    let end = end.unwrap_or(content_start(&text));
+    let replaced = lines_of_key(&text, &found, key).unwrap_or(end..end);
+
+    let mut line = String::new();
     if let Some(new) = new {
-        let gap = if text.is_empty() || text.ends_with('\n') { "" } else { "\n" };
+        if replaced.start > content_start(&text) && !text[..replaced.start].ends_with('\n') {
+            line.push('\n');
+        }
         // A number, a string or a list of strings in JSON is one in TOML too.
-        text += &format!("{gap}{key} = {new}{comment}\n");
+        line += &format!("{key} = {new}{comment}\n");
     }
-    text.extend(items[at + usize::from(old.is_some())..].iter().map(|item| item.text));
+    text.replace_range(replaced, &line);
     commit(edit, text, (table, key), new)
 }
 
@@ -102,9 +126,8 @@ fn set(
 fn set_marked(edit: &mut Edit, at: (&[&str], &str), new: Option<&Json>) -> Result<(), String> {
     let (table, key) = at;
     let old = get(&parse(&edit.text)?, table).and_then(|table| table.get(key)).cloned();
-    let is_marked = items(&edit.text).iter().any(|it| {
-        it.table == table && it.key.as_deref() == Some(key) && it.text.trim_end().ends_with(MARK)
-    });
+    let lines = lines_of_key(&edit.text, &find_table(&edit.text, table), key);
+    let is_marked = lines.is_some_and(|lines| edit.text[lines].trim_end().ends_with(MARK));
     if old.as_ref() == new || (new.is_none() && !is_marked) {
         return Ok(());
     }
@@ -115,15 +138,20 @@ fn set_marked(edit: &mut Edit, at: (&[&str], &str), new: Option<&Json>) -> Resul
 
 /// Removes the server with all its tables.
 fn remove_server(edit: &mut Edit) -> Result<(), String> {
-    let mut text = String::new();
-    for item in items(&edit.text) {
-        if item.table.get(..OWN.len()).is_none_or(|start| start != OWN) {
-            text += item.text;
-        } else if item.is_header && text.ends_with("\n\n") {
-            text.pop();
-        } else if !item.is_header && item.key.is_none() {
-            text += item.text;
-        }
+    let server = find_table(&edit.text, OWN);
+    let mut tables = vec![&server];
+    let mut removed = Vec::new();
+    while let Some(table) = tables.pop() {
+        removed.extend(lines_of_table(&edit.text, table));
+        tables.extend(table.iter().filter_map(|(_, item)| item.as_table()));
+    }
+    removed.sort_by_key(|lines| lines.start);
+    // The line of a dotted key is found in each table that the key names.
+    removed.dedup();
+
+    let mut text = edit.text.clone();
+    for lines in removed.into_iter().rev() {
+        text.replace_range(lines, "");
     }
     commit(edit, text, (&OWN[..1], SERVER), None)
 }
@@ -186,4 +214,39 @@ pub(super) fn waking(edit: &mut Edit, is_wanted: bool, has_own_home: bool) -> Re
         _ => {}
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn edited(text: &str, is_wanted: bool) -> String {
+        let mut edit = Edit { text: text.into(), ..Edit::default() };
+        let new = json!({ "command": "knhk-mesh", "args": ["mcp"] });
+        server(&mut edit, is_wanted.then_some(&new)).unwrap();
+        waking(&mut edit, is_wanted, true).unwrap();
+        approval(&mut edit, is_wanted).unwrap();
+        edit.text
+    }
+
+    #[test]
+    fn comments_line_endings_and_a_byte_order_mark_survive() {
+        for before in [
+            "",
+            "# mine\r\na.x = 1 # kept\r\nb = [\r\n1,\r\n]\na.y = 2\r\n\r\n# end\r\n",
+            "\u{feff}model = \"m\"\r\n",
+            "\u{feff}[mcp_servers.other]\ncommand = '''\n[mcp_servers.mesh]\n'''\n",
+        ] {
+            let after = edited(before, true);
+            assert!(is_approved(&after), "{after}");
+            assert_eq!(edited(&after, false), before);
+        }
+    }
+
+    #[test]
+    fn removing_the_server_keeps_the_comments_around_its_keys() {
+        let text = "# above\n[mcp_servers.mesh]\ncommand = 'knhk-mesh'\n# between\n\
+                    args = ['mcp']\ntools.inbox.approval_mode = 'approve'\n";
+        assert_eq!(edited(text, false), "# above\n# between\n");
+    }
 }
