@@ -1,7 +1,6 @@
 //! The commands for values, counters and sets. A value is printed as it is, a text with a newline
 //! at the end, and escaped on a terminal.
 
-use std::borrow::Cow;
 use std::fmt::Write as _;
 use std::time::Duration;
 
@@ -15,6 +14,8 @@ use crate::control::{running, socket};
 use crate::failure::Failure;
 use crate::flags::{InScope, duration, millis};
 use crate::output::formatting::{address, age, bytes, short, shown, standalone_value};
+use crate::output::table::{Column, GAP, cut_end, display_width, in_columns};
+use crate::output::terminal::escaped;
 use crate::output::{eprint, stdout};
 
 /// The widest column of keys. Longer keys move the rest of their row.
@@ -274,34 +275,29 @@ fn changed(event: Event) -> Result<String, String> {
 /// cut.
 fn rows(items: &[Item], columns: Option<usize>) -> String {
     let mut rows = Vec::new();
+    let mut values = Vec::new();
     if columns.is_some() && !items.is_empty() {
-        rows.push(["key", "author", "age", "value"].map(String::from));
+        rows.push(["key", "author", "age"].map(String::from));
+        values.push("value".to_owned());
     }
-    rows.extend(items.iter().map(|item| {
+    for item in items {
         let id = item.author.as_deref().unwrap_or("-");
         let author = address(item.agent.as_deref(), item.author_name.as_deref(), id);
-        let age = item.at_ms.map_or("-".into(), age);
-        [shown(&item.key), author, age, in_one_line(item)]
-    }));
-    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
-    let [keys, authors, ages] = [0, 1, 2].map(|column| width(column).unwrap_or_default());
-    let keys = keys.min(MAX_KEY_WIDTH);
+        rows.push([shown(&item.key), escaped(&author), item.at_ms.map_or("-".into(), age)]);
+        values.push(in_one_line(item));
+    }
+
+    // A value is no cell: it keeps the spaces at its end, and gets the room that its row leaves.
+    let layout = [Column::LEFT.at_most(MAX_KEY_WIDTH), Column::LEFT, Column::RIGHT];
     let mut out = String::new();
-    for [key, author, age, value] in &rows {
-        let row = format!("{key:<keys$}  {author:<authors$}  {age:>ages$}  ");
-        let value_width = columns.map(|columns| columns.saturating_sub(row.chars().count()));
-        let _ = writeln!(out, "{row}{}", cut(value, value_width));
+    for (row, mut value) in in_columns(layout, &rows).lines().zip(values) {
+        if let Some(columns) = columns {
+            let room = columns.saturating_sub(display_width(row) + GAP.len());
+            value = cut_end(&value, room.max(MIN_VALUE_WIDTH));
+        }
+        let _ = writeln!(out, "{row}{GAP}{value}");
     }
     out
-}
-
-fn cut(value: &str, width: Option<usize>) -> Cow<'_, str> {
-    let width = width.map_or(usize::MAX, |width| width.max(MIN_VALUE_WIDTH));
-    if value.chars().count() <= width {
-        return value.into();
-    }
-    let kept: String = value.chars().take(width - 3).collect();
-    format!("{kept}...").into()
 }
 
 #[cfg(test)]

@@ -16,13 +16,13 @@ use knhk_mesh_gateway::{Denied, Excluded, Status};
 use super::invitations::{self, Invite, rejoin_advice};
 use super::key_path::KeyPath;
 use super::{print_json, show, until_interrupted, without_controls};
-use crate::control::OPERATOR_FILE;
 use crate::control::link::Link;
-use crate::control::socket;
+use crate::control::{OPERATOR_FILE, socket};
 use crate::failure::{Code, Failure, Local};
 use crate::flags::ConnectionFlags;
 use crate::operator;
 use crate::output::formatting::{counted, short};
+use crate::output::table::{Column, in_columns};
 use crate::output::terminal::escaped;
 use crate::output::{ask, eprint, stdout};
 use crate::process::block_on_current_thread;
@@ -140,13 +140,17 @@ pub(crate) fn run(command: Command, json: bool) -> Result<(), Failure> {
 }
 
 async fn list_denied(connection: &ConnectionFlags, json: bool) -> Result<(), Failure> {
-    let line = |one: Excluded| {
-        let what = if one.up_to.is_none() { "denied" } else { "forgotten" };
-        let by = one.by.map(|admin| format!("  by the admin {admin}")).unwrap_or_default();
-        format!("{what:<9}  {}{by}\n", one.node)
-    };
-    let text = |all: Vec<Excluded>| all.into_iter().map(line).collect();
-    show(&Link::to(connection)?, ListDenials::new(), json, text).await
+    show(&Link::to(connection)?, ListDenials::new(), json, denials).await
+}
+
+fn denials(excluded: Vec<Excluded>) -> String {
+    let mut rows = Vec::new();
+    for Excluded { node, up_to, by, .. } in excluded {
+        let what = if up_to.is_none() { "denied" } else { "forgotten" };
+        let by = by.map(|admin| format!("by the admin {admin}")).unwrap_or_default();
+        rows.push([what.into(), node, by]);
+    }
+    in_columns([Column::LEFT.at_least(9), Column::LEFT, Column::LEFT], &rows)
 }
 
 fn with_default_timeout(connection: &ConnectionFlags) -> ConnectionFlags {

@@ -12,21 +12,8 @@ use crate::failure::{Code, Failure};
 use crate::flags::ConnectionFlags;
 use crate::output::formatting::{member_state, rights_in_words};
 use crate::output::stdout;
+use crate::output::table::{Column, in_columns};
 use crate::output::terminal::escaped;
-
-const TITLES: [&str; 11] = [
-    "name",
-    "state",
-    "address",
-    "region",
-    "rtt_ms",
-    "link",
-    "node",
-    "release",
-    "mesh_version",
-    "path",
-    "role",
-];
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -103,48 +90,88 @@ fn round_trip(PeerRow { peer, path, mesh_version, .. }: &PeerRow) -> Result<Stri
     Ok(format!("{id}{address}{path}: {ms} ms\n"))
 }
 
-/// A table of the peers. On a terminal, it omits the ids and the direction of the link to fit the
-/// width, and shows a relay in place of the address.
-fn peers(peers: &[PeerRow], on_terminal: bool) -> String {
-    let mut out = String::new();
-    let (states, width) = if on_terminal { (7, 9) } else { (6, 12) };
-    let row = |out: &mut String, cells: [&str; 11]| {
-        let [name, state, address, region, rtt, link, id, release, mesh, path, role] = cells;
-        let _ = write!(out, "{name:<15} {state:<states$} {address:<21} {region:<width$} {rtt:>8} ");
-        let _ = match on_terminal {
-            true => writeln!(out, "{path:<7} {release}"),
-            false => writeln!(out, "{link:<8} {release:<7} {mesh:<12} {path:<16} {role:<6} {id}"),
-        };
-    };
-    row(&mut out, TITLES);
+/// A table of the peers. Scripts read its columns, so each cell is one word, and the state is as
+/// JSON has it.
+fn table_for_pipe(peers: &[PeerRow]) -> String {
+    let titles = [
+        "name",
+        "state",
+        "address",
+        "region",
+        "rtt_ms",
+        "link",
+        "release",
+        "mesh_version",
+        "path",
+        "role",
+        "node",
+    ];
+    let mut rows = vec![titles.map(String::from)];
     for PeerRow { peer, release, mesh_version, path, admin, frozen, rights, .. } in peers {
-        let relay = path.relay.as_deref();
-        let (by, joined) = match relay {
-            Some(relay) if on_terminal => (Some(format!("by {relay}")), None),
-            Some(relay) => (None, Some(format!("relayed:{relay}"))),
-            None => (None, None),
+        let path = match &path.relay {
+            Some(relay) => format!("relayed:{relay}"),
+            None => or_dash(path.path.as_ref()),
         };
-        // Scripts read the columns, so a pipe gets the state as JSON has it.
-        let state = if on_terminal { member_state(&peer.state) } else { &peer.state };
-        let cells: [&str; 11] = [
-            &peer.name,
-            if *frozen { "frozen" } else { state },
-            by.as_deref().or(peer.address.as_deref()).unwrap_or("-"),
-            &peer.region,
-            &peer.rtt_ms.map_or("-".into(), |ms| ms.to_string()),
-            peer.link.as_deref().unwrap_or("-"),
-            &peer.node,
-            release.as_deref().unwrap_or("-"),
-            &mesh_version.map_or("-".into(), |version| version.to_string()),
-            joined.as_deref().or(path.path.as_deref()).unwrap_or("-"),
-            &role(*admin, rights.as_deref()),
-        ];
-        row(&mut out, cells);
+        rows.push([
+            peer.name.clone(),
+            if *frozen { "frozen".into() } else { peer.state.clone() },
+            or_dash(peer.address.as_ref()),
+            peer.region.clone(),
+            or_dash(peer.rtt_ms),
+            or_dash(peer.link.as_ref()),
+            or_dash(release.as_ref()),
+            or_dash(*mesh_version),
+            path,
+            role(*admin, rights.as_deref()),
+            peer.node.clone(),
+        ]);
     }
+    in_columns(columns([15, 6, 21, 12, 8, 8, 7, 12, 16, 6, 0]), &rows)
+}
+
+/// To fit the width, this omits the ids and the direction of the link, and shows a relay in place
+/// of the address.
+fn table_for_terminal(peers: &[PeerRow]) -> String {
+    let titles = ["name", "state", "address", "region", "rtt_ms", "path", "release"];
+    let mut rows = vec![titles.map(String::from)];
+    for PeerRow { peer, release, path, frozen, .. } in peers {
+        let state = if *frozen { "frozen" } else { member_state(&peer.state) };
+        let address = match &path.relay {
+            Some(relay) => format!("by {relay}"),
+            None => or_dash(peer.address.as_ref()),
+        };
+        rows.push([
+            peer.name.clone(),
+            state.into(),
+            address,
+            peer.region.clone(),
+            or_dash(peer.rtt_ms),
+            or_dash(path.path.as_ref()),
+            or_dash(release.as_ref()),
+        ]);
+    }
+    in_columns(columns([15, 7, 21, 9, 8, 7, 0]), &rows)
+}
+
+fn columns<const N: usize>(min_widths: [usize; N]) -> [Column; N] {
+    const ROUND_TRIP: usize = 4;
+    std::array::from_fn(|at| {
+        let column = if at == ROUND_TRIP { Column::RIGHT } else { Column::LEFT };
+        column.at_least(min_widths[at]).tight()
+    })
+}
+
+fn or_dash(value: Option<impl ToString>) -> String {
+    value.map_or("-".into(), |value| value.to_string())
+}
+
+/// The text of `peers`. A terminal gets the roles and the protocol version below the table.
+fn peers(peers: &[PeerRow], on_terminal: bool) -> String {
     if !on_terminal {
-        return out;
+        return table_for_pipe(peers);
     }
 
+    let mut out = table_for_terminal(peers);
     let admins: Vec<_> = peers.iter().filter(|row| row.admin).map(|row| &*row.peer.name).collect();
     if !admins.is_empty() {
         let _ = writeln!(out, "admins among them: {}", admins.join(", "));
@@ -245,6 +272,24 @@ fn reasons(reputation: f64, peer: &Explained) -> Vec<String> {
 mod tests {
     use super::*;
     use serde_json::{from_value, json};
+
+    #[test]
+    fn a_long_name_does_not_shift_the_columns() {
+        let rows: [PeerRow; 2] = ["ada", "gpu-worker-eu-central-1a"].map(|name| {
+            let peer = json!({
+                "name": name, "node": "id", "address": "203.0.113.250:65535", "region": name,
+                "state": "here", "rtt_ms": 1.5, "reputation": 1.0, "link": "accepted",
+                "release": "0.1.1", "protocol": 2, "mesh_version": 1, "path": "direct",
+            });
+            from_value(peer).unwrap()
+        });
+        for table in [table_for_pipe(&rows), table_for_terminal(&rows)] {
+            for row in table.lines().skip(1) {
+                assert_eq!(row.find("203."), table.find("address"), "{table}");
+                assert_eq!(row.find("direct"), table.find("path"), "{table}");
+            }
+        }
+    }
 
     #[test]
     fn a_row_of_peers_fits_into_a_terminal_and_has_the_id_elsewhere() {

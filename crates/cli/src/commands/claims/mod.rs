@@ -18,6 +18,7 @@ use crate::control::link::Link;
 use crate::failure::{Code, Failure};
 use crate::flags::InScope;
 use crate::output::eprint;
+use crate::output::table::{Column, in_columns};
 use crate::process::block_on;
 
 const RISKS: &str = "recovering replaces the voters by this node, and risks that work is done \
@@ -180,14 +181,17 @@ fn group(group: &Group) -> String {
     let Group { epoch, term, voters, .. } = group;
     let scope = group.region.as_ref().map_or("the mesh".into(), |name| format!("region {name}"));
     let mut text = format!("{scope} (epoch {epoch}, term {term})\n");
+    let mut rows = Vec::new();
     for voter in voters {
         let role = match &group.leader {
             Some(leader) if leader == voter => "leader",
             _ if group.silent.contains(voter) => "voter, offline",
             _ => "voter",
         };
-        text += &format!("  {voter:<15} {role}\n");
+        rows.push([format!("  {voter}"), role.into()]);
     }
+    text += &in_columns([Column::LEFT.at_least(17).tight(), Column::LEFT], &rows);
+
     if group.leader.is_none() {
         text += &format!(
             "  Claims of {scope} are stopped until this node reaches {} of these voters.\n  \
@@ -202,10 +206,10 @@ fn group(group: &Group) -> String {
 }
 
 fn claims(claims: &[Claim]) -> String {
-    let width = claims.iter().map(|claim| claim.name.chars().count()).max().unwrap_or(0);
-    let row = |Claim { name, state, holder, fence, left_ms, .. }: &Claim| {
+    let mut rows = Vec::new();
+    for Claim { name, state, holder, fence, left_ms, .. } in claims {
         let left = in_words(Duration::from_millis(*left_ms));
-        format!("{name:<width$}  {state} by {holder}, fence {fence}, {left} left\n")
-    };
-    claims.iter().map(row).collect()
+        rows.push([name.clone(), format!("{state} by {holder}, fence {fence}, {left} left")]);
+    }
+    in_columns([Column::LEFT; 2], &rows)
 }

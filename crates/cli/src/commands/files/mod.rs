@@ -4,7 +4,6 @@
 mod get;
 mod put;
 
-use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -12,7 +11,6 @@ use clap::{Args, Subcommand};
 use indicatif::HumanBytes;
 use knhk_mesh_gateway::files::File;
 use knhk_mesh_gateway::operations::{DeleteFile, ListFiles};
-use unicode_width::UnicodeWidthStr;
 
 use super::{show, show_nothing, until_timeout};
 use crate::control::link::Link;
@@ -20,6 +18,7 @@ use crate::control::transfer::list_normalized;
 use crate::failure::{Failure, Local};
 use crate::flags::{InScope, duration};
 use crate::output::formatting::{address, age, seconds_until};
+use crate::output::table::{Column, in_columns};
 use crate::output::{bar, eprint};
 
 #[derive(Debug, Subcommand)]
@@ -152,14 +151,6 @@ fn table(files: &[File]) -> String {
     };
     let titles = ["NAME", "SIZE", "AUTHOR", "AGE", "EXPIRES", "COPIES"].map(String::from);
     let rows: Vec<_> = [titles].into_iter().chain(files.iter().map(row)).collect();
-    let widest = |at: usize| rows.iter().map(|row| row[at].width()).max().unwrap_or(0);
-    let [a, b, c, d, e] = std::array::from_fn(widest);
-    let mut text = String::new();
-    for [name, size, author, age, expires, copies] in &rows {
-        // A character can take no column, or two.
-        let name = format!("{name}{}", " ".repeat(a - name.width()));
-        // Writing to a string cannot fail.
-        let _ = writeln!(text, "{name}  {size:>b$}  {author:c$}  {age:d$}  {expires:e$}  {copies}");
-    }
-    text
+    let left = Column::LEFT;
+    in_columns([left, Column::RIGHT, left, left, left, left], &rows)
 }

@@ -5,7 +5,6 @@ mod questions;
 mod wake;
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
@@ -23,6 +22,7 @@ use crate::output::eprint;
 use crate::output::formatting::{address, age, line_of};
 use crate::output::pipe::ConfirmedStdout;
 use crate::output::stdout::{self, Reader};
+use crate::output::table::{Column, in_columns};
 use crate::output::terminal::escaped_json;
 use wake::Wake;
 
@@ -228,12 +228,10 @@ fn in_lines(link: &Link, WholeLetter { letter, answer_by_ms, .. }: &WholeLetter)
 
 /// The messages that were sent, and their states.
 fn sent(sent: &[Outcome]) -> String {
-    let mut out = String::new();
+    let mut rows = Vec::new();
     for one in sent {
         let to = address(one.agent.as_deref(), one.to_name.as_deref(), &one.to);
-        let state = one.state.replace('_', " ");
-        // Writing into a text cannot fail.
-        let _ = writeln!(out, "{state:<10}  {:>7}  {to}", age(one.at_ms));
+        rows.push([one.state.replace('_', " "), age(one.at_ms), to]);
     }
-    out
+    in_columns([Column::LEFT.at_least(10), Column::RIGHT.at_least(7), Column::LEFT], &rows)
 }

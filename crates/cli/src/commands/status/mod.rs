@@ -19,6 +19,7 @@ use crate::failure::{Failure, Local};
 use crate::flags::{ConnectionFlags, InScope};
 use crate::output::formatting::{member_state, rights_in_words, short};
 use crate::output::stdout;
+use crate::output::table::{Column, in_columns};
 
 /// How many absent members `status` names.
 const MAX_NAMED: usize = 3;
@@ -124,19 +125,27 @@ fn status(whole: &WholeStatus) -> String {
     if others.is_empty() {
         out.push_str("no other members\n");
     }
-    let here = others.iter().filter(|other| other.state != "asleep");
-    let addresses = here.clone().filter_map(|other| other.address.as_ref());
-    let address_width = addresses.map(String::len).max().unwrap_or_default();
-    for other in here {
+    let mut rows = Vec::new();
+    let mut address_width = 0;
+    for other in others.iter().filter(|other| other.state != "asleep") {
+        address_width = address_width.max(other.address.as_ref().map_or(0, String::len));
         let is_relayed = paths.get(&other.name).is_some_and(|path| path.relay.is_some());
         let address = if is_relayed { "-" } else { other.address.as_deref().unwrap_or("-") };
         let member = versions.and_then(|versions| versions.releases.get(&other.name));
         let release = member.map_or("", |member| &member.release);
         let path = paths.get(&other.name).and_then(Path::in_words).unwrap_or_default();
-        let (name, state) = (&other.name, member_state(&other.state));
-        let row = format!("  {name:<15} {state}  {address:<address_width$}  {release}  {path}");
-        let _ = writeln!(out, "{}", row.trim_end());
+        let state = member_state(&other.state);
+        rows.push([
+            format!("  {}", other.name),
+            state.into(),
+            address.into(),
+            release.into(),
+            path,
+        ]);
     }
+    let left = Column::LEFT;
+    let columns = [left.at_least(17).tight(), left, left.at_least(address_width), left, left];
+    out += &in_columns(columns, &rows);
     out.push_str(&absent(status));
     if !admins.is_empty() {
         let _ = writeln!(out, "admins: {}", admins.join(", "));
@@ -239,11 +248,13 @@ fn details(health: &Health) -> String {
         let left = in_words(Duration::from_secs(credential.left_s));
         let _ = writeln!(out, "time left of the {}: {left}", credential.kind);
     }
-    let _ = writeln!(out, "{:<20} {:>12} {:>12}", "QUOTA", "USED", "LIMIT");
+
+    let mut rows = vec![["QUOTA", "USED", "LIMIT"].map(String::from)];
     for quota in &health.quotas {
-        let _ = writeln!(out, "{:<20} {:>12} {:>12}", quota.name, quota.used, quota.limit);
+        rows.push([quota.name.clone(), quota.used.to_string(), quota.limit.to_string()]);
     }
-    out
+    let number = Column::RIGHT.at_least(12).tight();
+    out + &in_columns([Column::LEFT.at_least(20).tight(), number, number], &rows)
 }
 
 #[cfg(test)]

@@ -4,6 +4,8 @@ use std::fmt::Write as _;
 
 use knhk_mesh_gateway::topology::{Distance, Regrouping, Rtt, Topology};
 
+use crate::output::table::{Column, GAP, in_columns};
+
 /// The answer as text.
 pub(super) fn text(topology: &Topology) -> String {
     let Topology { strategy, selections, rebalances, peers, changes } = topology;
@@ -14,9 +16,8 @@ pub(super) fn text(topology: &Topology) -> String {
     }
     let _ = writeln!(out, "; rebalancings: {rebalances}");
     if !peers.is_empty() {
-        out.push_str("round trips in ms   group     now     min     avg     p99     max samples\n");
+        out += &round_trips(peers);
     }
-    out.extend(peers.iter().map(row));
     if !changes.is_empty() {
         out.push_str("changes\n");
     }
@@ -24,17 +25,33 @@ pub(super) fn text(topology: &Topology) -> String {
     out
 }
 
-fn row(peer: &Distance) -> String {
+fn round_trips(peers: &[Distance]) -> String {
+    let titles = ["round trips in ms", "group", "now", "min", "avg", "p99", "max", "samples", ""];
+    let mut rows = vec![titles.map(String::from)];
+    rows.extend(peers.iter().map(row));
+
+    let ms = Column::RIGHT.at_least(7).tight();
+    in_columns([Column::LEFT.tight(), ms, ms, ms, ms, ms, ms, Column::RIGHT, Column::LEFT], &rows)
+}
+
+fn row(peer: &Distance) -> [String; 9] {
+    let mut remarks = Vec::new();
+    if peer.rtt.is_none() {
+        remarks.push("not measured");
+    }
+    if !peer.preferred {
+        remarks.push("chosen less often");
+    }
+
     let group = peer.group_ms.map_or("-".into(), |ms| format!("{ms:.1}"));
-    let times = match peer.rtt {
-        Some(Rtt { current_ms, min_ms, max_ms, avg_ms, p99_ms, sample_count }) => {
-            let times = [current_ms, min_ms, avg_ms, p99_ms, max_ms].map(|ms| format!("{ms:7.1}"));
-            format!("{} {sample_count:7}", times.join(" "))
+    let [now, min, avg, p99, max] = match peer.rtt {
+        Some(Rtt { current_ms, min_ms, max_ms, avg_ms, p99_ms, .. }) => {
+            [current_ms, min_ms, avg_ms, p99_ms, max_ms].map(|ms| format!("{ms:.1}"))
         }
-        None => "    not measured".into(),
+        None => Default::default(),
     };
-    let mark = if peer.preferred { "" } else { "  chosen less often" };
-    format!("  {:<15} {group:>7} {times}{mark}\n", peer.name)
+    let samples = peer.rtt.as_ref().map(|rtt| rtt.sample_count.to_string()).unwrap_or_default();
+    [format!("  {}", peer.name), group, now, min, avg, p99, max, samples, remarks.join(GAP)]
 }
 
 fn change(change: &Regrouping) -> String {

@@ -19,8 +19,8 @@ use crate::process::spawn;
 
 /// How many long results are fetched at a time.
 pub(super) const MAX_CONCURRENT_FETCHES: usize = 8;
-/// The maximum number of characters of a body in a remark.
-const MAX_BODY_CHARS: usize = 200;
+/// The maximum display width of a body in a remark.
+const MAX_BODY_WIDTH: usize = 200;
 /// The maximum number of lines from the end of an error in a remark.
 const MAX_ERROR_LINES: usize = 12;
 
@@ -77,7 +77,7 @@ fn json_line(object: &serde_json::Value) -> Vec<u8> {
 
 fn remark(id: &str, body: Option<String>, what: &str) -> String {
     let body =
-        body.map(|body| format!(" ({})", shortened(&body, MAX_BODY_CHARS))).unwrap_or_default();
+        body.map(|body| format!(" ({})", shortened(&body, MAX_BODY_WIDTH))).unwrap_or_default();
     format!("{}{body} {}\n", escaped(id), continued(what.trim_end()))
 }
 

@@ -17,6 +17,7 @@ use crate::control::{batch, payloads};
 use crate::failure::{Code, Failure};
 use crate::flags::{InScope, QUEUE_SCOPE};
 use crate::output::formatting::{counted, standalone_value, task_state};
+use crate::output::table::aligned;
 use crate::output::terminal::{escaped, escaped_json};
 use crate::output::{eprint, stdout};
 
@@ -68,10 +69,9 @@ pub(super) async fn list(List { queue, state, at }: List, json: bool) -> Result<
     let link = Link::in_scope(&at)?;
     let Some(queue) = queue else {
         return show(&link, ListQueues::new(), json, |all| {
-            let width = all.iter().map(|queue| queue.name.len()).max().unwrap_or(0);
-            all.iter()
-                .map(|queue| format!("{:width$}  {}\n", queue.name, in_words(queue)))
-                .collect()
+            let rows: Vec<_> =
+                all.iter().map(|queue| [queue.name.clone(), in_words(queue)]).collect();
+            aligned(&rows)
         })
         .await;
     };

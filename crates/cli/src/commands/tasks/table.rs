@@ -3,24 +3,21 @@
 use knhk_mesh_gateway::Data;
 use knhk_mesh_gateway::tasks::Task;
 
-use crate::output::formatting::{ELLIPSIS, keep_start, line_of, task_state};
-use crate::output::table::{GAP, aligned};
+use crate::output::formatting::{line_of, task_state};
+use crate::output::table::{GAP, aligned, cut_end, cut_start, display_width};
 use crate::output::terminal::escaped;
 
 /// The minimum width of a body and of a result on a narrow terminal.
 const MIN_TEXT_WIDTH: usize = 12;
 
 fn width<const N: usize>(rows: &[[String; N]], column: usize) -> usize {
-    rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0)
+    rows.iter().map(|row| display_width(&row[column])).max().unwrap_or(0)
 }
 
 /// Shortens a body. Paths and addresses differ at their ends, and sentences at their starts.
-pub(super) fn shortened(body: &str, max_chars: usize) -> String {
-    let length = body.chars().count();
-    if length <= max_chars || (body.contains(' ') && !body.contains('/')) {
-        return keep_start(body, max_chars);
-    }
-    ELLIPSIS.chars().chain(body.chars().skip(length + ELLIPSIS.len() - max_chars)).collect()
+pub(super) fn shortened(body: &str, max_width: usize) -> String {
+    let is_sentence = body.contains(' ') && !body.contains('/');
+    if is_sentence { cut_end(body, max_width) } else { cut_start(body, max_width) }
 }
 
 /// A body or a result in one line. With both `data` and `file`, the data is a preview.
@@ -83,10 +80,10 @@ pub(super) fn of_tasks(tasks: &[Task], columns: Option<usize>) -> String {
     for ([.., body, end], is_preview) in
         rows.iter_mut().zip([false].into_iter().chain(are_previews))
     {
-        let shortened = if is_preview { keep_start } else { shortened };
+        let shortened = if is_preview { cut_end } else { shortened };
         // A tab has no fixed width.
         *body = shortened(&body.replace('\t', " "), of_body);
-        *end = keep_start(&end.replace('\t', " "), free - of_body);
+        *end = cut_end(&end.replace('\t', " "), free - of_body);
     }
     aligned(&rows)
 }

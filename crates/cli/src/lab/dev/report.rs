@@ -11,6 +11,7 @@ use serde::Serialize;
 
 use super::load::LoadReport;
 use super::measure_agents::AgentFigures;
+use crate::output::table::{Column, in_columns};
 
 /// With more nodes, a summary replaces the table.
 const MAX_TABLE_ROWS: usize = 20;
@@ -204,20 +205,23 @@ pub(crate) fn table(nodes: &[(SocketAddr, Status)], shape: &Shape) -> String {
         }
         return out;
     }
-    let _ =
-        write!(out, "{:<5} {:<9} {:<21} {:>5} {:>7}", "node", "id", "address", "links", "members");
-    out.push_str(if has_regions { "  region" } else { "" });
+
+    let region_title = if has_regions { "region" } else { "" };
+    let mut rows =
+        vec![["node", "id", "address", "links", "members", region_title].map(String::from)];
     for (i, (addr, status)) in nodes.iter().enumerate() {
-        let id = status.node.short();
-        let addr = addr.to_string();
-        let links = status.links;
-        let members = status.members;
-        let _ = write!(out, "\n{i:<5} {id:<9} {addr:<21} {links:>5} {members:>7}");
-        if has_regions {
-            let _ = write!(out, "  {}", shape.region(i));
-        }
+        rows.push([
+            i.to_string(),
+            status.node.short(),
+            addr.to_string(),
+            status.links.to_string(),
+            status.members.to_string(),
+            if has_regions { shape.region(i).to_string() } else { String::new() },
+        ]);
     }
-    out
+    let [node, id, address] = [5, 9, 21].map(|width| Column::LEFT.at_least(width).tight());
+    let columns = [node, id, address, Column::RIGHT.tight(), Column::RIGHT, Column::LEFT];
+    in_columns(columns, &rows).trim_end().into()
 }
 
 /// A line that the next one overwrites, on a terminal only. The terminal cuts it off instead of

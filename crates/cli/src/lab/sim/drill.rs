@@ -19,6 +19,7 @@ use crate::flags::Output;
 use crate::lab::latency;
 use crate::node::config::{self, NodeFlags};
 use crate::output::stdout::print_line;
+use crate::output::table::{Column, in_columns};
 
 pub(super) fn run(drill: &Drill, output: Output) -> Result<(), Failure> {
     match drill {
@@ -137,7 +138,8 @@ fn byzantine(args: &ByzantineDrill) -> Result<Byzantine, Failure> {
 
 /// A table with a line for each kind of malicious nodes.
 fn table(figures: &byzantine::Figures) -> String {
-    let heads = [
+    let titles = [
+        "kind",
         "malicious",
         "rounds",
         "bound",
@@ -147,30 +149,32 @@ fn table(figures: &byzantine::Figures) -> String {
         "forged",
         "lost",
         "proof",
+        "",
     ];
-    let mut out = format!("{:<12}", "kind");
-    out.extend(heads.map(|head| format!(" {head:>11}")));
-    for of in &figures.kinds {
-        let _ = write!(out, "\n{:<12}", of.kind);
-        let cells = [
-            of.liars.into(),
-            of.rounds,
-            of.bound,
-            of.honest_convicted,
-            of.honest_evicted,
-            of.equivocators_unconvicted,
-            of.forged_accepted,
-            of.lost_writes,
-        ];
-        out.extend(cells.map(|cell: u64| format!(" {cell:>11}")));
-        let proof = of.conviction_rounds.map_or("-".into(), |rounds| rounds.to_string());
-        let _ = write!(out, " {proof:>11}");
-        out.push_str(if of.converged { "" } else { "  NOT CONVERGED" });
+    let mut rows = vec![titles.map(String::from)];
+    for kind in &figures.kinds {
+        rows.push([
+            kind.kind.to_string(),
+            kind.liars.to_string(),
+            kind.rounds.to_string(),
+            kind.bound.to_string(),
+            kind.honest_convicted.to_string(),
+            kind.honest_evicted.to_string(),
+            kind.equivocators_unconvicted.to_string(),
+            kind.forged_accepted.to_string(),
+            kind.lost_writes.to_string(),
+            kind.conviction_rounds.map_or("-".into(), |rounds| rounds.to_string()),
+            if kind.converged { String::new() } else { " NOT CONVERGED".into() },
+        ]);
     }
+    let mut columns = [Column::RIGHT.at_least(11).tight(); 11];
+    columns[0] = Column::LEFT.at_least(12).tight();
+    let mut out = in_columns(columns, &rows);
+
     let verdict =
         if figures.broken().is_none() { "all guarantees held" } else { "a guarantee was BROKEN" };
     let (agents, runs) = figures.kinds.first().map_or((0, 0), |of| (of.agents, of.runs));
-    let _ = write!(out, "\n{agents} agents, {runs} runs of each kind: {verdict}");
+    let _ = write!(out, "{agents} agents, {runs} runs of each kind: {verdict}");
     out
 }
 
@@ -200,10 +204,8 @@ fn partition(args: &PartitionDrill, file: &topology::Topology) -> Result<Partiti
 }
 
 fn text(Results { figures, availability }: &Results) -> String {
-    let mut out = String::new();
-    let mut line = |name: &str, value: String| {
-        let _ = writeln!(out, "{name:<24} {value}");
-    };
+    let mut rows = Vec::new();
+    let mut line = |name: &str, value: String| rows.push([name.to_owned(), value]);
     let measure = |m: Measure| format!("p50 {:>6}   p99 {:>6}   max {:>6}", m.p50, m.p99, m.max);
     line("agents", figures.agents.to_string());
     line("minority", figures.minority.to_string());
@@ -228,5 +230,5 @@ fn text(Results { figures, availability }: &Results) -> String {
         line("bytes_per_s", measure(writers.bytes_per_s));
         line("healthy_ms", measure(writers.healthy_ms));
     }
-    out
+    in_columns([Column::LEFT.at_least(24).tight(), Column::LEFT], &rows)
 }

@@ -20,12 +20,12 @@ use crate::git::dependencies;
 use crate::git::repository::Repository;
 use crate::git::review::{self, Branch, Review};
 use crate::git::task::{GitTask, Oid, Size, branch, denial, has_unfinished_work, only_git_tasks};
-use crate::output::formatting::{counted, end_of, keep_start};
-use crate::output::table::aligned;
+use crate::output::formatting::{counted, end_of};
+use crate::output::table::{aligned, cut_end};
 use crate::output::terminal::{escaped, escaped_json};
 use crate::output::{eprint, stdout, warn};
 
-const MAX_PROMPT_CHARS: usize = 60;
+const MAX_PROMPT_WIDTH: usize = 60;
 /// How many characters of the end of an agent's last words are printed.
 const MAX_MESSAGE_CHARS: usize = 300;
 
@@ -202,7 +202,7 @@ fn print(all: &[Fetched], json: bool) -> Result<(), Failure> {
         [
             one.branch.clone(),
             format!("{}{from}{state}", one.size),
-            keep_start(&prompt, MAX_PROMPT_CHARS),
+            cut_end(&prompt, MAX_PROMPT_WIDTH),
         ]
     };
     for (line, one) in aligned(&all.iter().map(row).collect::<Vec<_>>()).lines().zip(all) {

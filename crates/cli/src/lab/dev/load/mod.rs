@@ -25,6 +25,7 @@ use super::report::{progress, progress_done, round};
 use super::swarm::{Swarm, stopped};
 use crate::failure::{Failure, Local, exit};
 use crate::flags::Output;
+use crate::output::table::{Column, in_columns};
 use crate::process::{self, boxed};
 use recorder::Figures;
 use work::{Host, Recorders, Schedule};
@@ -289,17 +290,18 @@ impl LoadReport {
     pub(super) fn text(&self) -> String {
         let show = |value: Option<f64>| value.map_or("-".into(), |value| format!("{value:.1}"));
         let mut out = format!("load {} for {} s\n", self.factor, self.seconds);
-        out.push_str(
-            "              offered       done       lost     p50 ms     p99 ms     max ms\n",
-        );
+        let titles = ["", "offered", "done", "lost", "p50 ms", "p99 ms", "max ms"];
+        let mut rows = vec![titles.map(String::from)];
         for (name, figures) in self.kinds() {
-            let Figures { offered, done, lost, .. } = figures;
+            let [offered, done, lost] =
+                [figures.offered, figures.done, figures.lost].map(|count| count.to_string());
             let [p50, p99, max] = [figures.p50_ms, figures.p99_ms, figures.max_ms].map(show);
-            let _ = writeln!(
-                out,
-                "  {name:<8} {offered:>10} {done:>10} {lost:>10} {p50:>10} {p99:>10} {max:>10}"
-            );
+            rows.push([format!("  {name}"), offered, done, lost, p50, p99, max]);
         }
+        let mut columns = [Column::RIGHT.at_least(10).tight(); 7];
+        columns[0] = Column::LEFT.at_least(10).tight();
+        out += &in_columns(columns, &rows);
+
         let cpu = show(self.cpu_ms_per_node_per_s);
         let memory = show(self.peak_rss_bytes.map(|bytes| bytes as f64 / 1_048_576.0));
         out + &format!("  CPU of one node {cpu} ms a second, peak memory of all {memory} MiB")
