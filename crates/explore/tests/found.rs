@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
+use knhk_mesh::tasks::Throttle;
 use knhk_mesh_explore::cluster::Cluster;
+use knhk_mesh_explore::network::LineFault;
 use knhk_mesh_explore::node::Node;
 use knhk_mesh_explore::plan::Layout;
 use tokio::time::sleep;
@@ -106,6 +108,31 @@ async fn leave_beside_slow_disk() {
     set(job, "result").await;
     job.call(|mesh| async move { mesh.depart(false).await }).await.unwrap();
     assert!(has(cluster.node(0), "result").await);
+}
+
+simulated!(a_person_can_merge_a_throttle_that_a_wrong_clock_has_dated, 1, throttle_of_the_future);
+async fn throttle_of_the_future() {
+    let cluster = Cluster::start(Layout::of(2)).await;
+    cluster.until_copied().await;
+    let [voter, learner] = [0, 1].map(|number| cluster.node(number));
+    let cut = cluster.lines.impair(&[0], LineFault::Cut);
+    learner.call(|mesh| async move { mesh.recover_leaders(None).await }).await.unwrap();
+
+    let paused = Throttle::default().concurrency(0);
+    voter.machine.set_clock_offset(7_200_000);
+    voter.call(|mesh| async move { mesh.queue("q").set_throttle(paused).await }).await.unwrap();
+    voter.machine.set_clock_offset(0);
+    drop(cut);
+    sleep(30 * SECOND).await;
+
+    for expected in [1, 0] {
+        let list = voter.folder.join("unmerged.jsonl");
+        let done = voter.call(|mesh| async move { mesh.merge_unmerged(&list, None).await });
+        let done = done.await.unwrap();
+        assert_eq!((done.merged, done.left), (expected, 0));
+    }
+    let obstacles = learner.call(|mesh| async move { mesh.queue("q").obstacles().await });
+    assert_eq!(obstacles.await.unwrap().throttle, paused);
 }
 
 simulated!(the_crash_of_a_drill_leaves_the_write_ahead_logs, 1, crash_of_drill);

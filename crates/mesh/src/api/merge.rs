@@ -114,8 +114,8 @@ impl Merged {
                 "the mesh keeps another result, or has retried, cancelled or replaced the task"
             }
             MergeOutcome::Unmerged if line.is_settings => {
-                "the mesh needs an upgrade first, or the limit does not fit its tasks; set it with \
-                 `task throttle` or `task budget`"
+                "the mesh needs an upgrade first, the limit does not fit its tasks, or a wrong \
+                 clock has dated it; set it with `task throttle` or `task budget`"
             }
             MergeOutcome::Unmerged if line.has_progress => {
                 "the mesh has gone on with this task, has no capacity for it, or needs an upgrade; \

@@ -249,6 +249,22 @@ impl Tasks {
         }
     }
 
+    /// `theirs` without the times of their changes. Returns `None` if a merge of those would keep
+    /// another limit of this table, although nobody knows which of the two is later.
+    pub fn undated_settings(&self, theirs: &Settings) -> Option<Settings> {
+        let mut undated = theirs.clone();
+        undated.budget.changed_ms = 0;
+        undated.rate.changed_ms = 0;
+        undated.concurrency.changed_ms = 0;
+
+        let own = self.settings_of(theirs.name.clone(), self.totals.clock);
+        let merged = own.merged_with(&undated, true)?;
+        if merged.throttle() != theirs.throttle() || merged.budget.value != theirs.budget.value {
+            return None;
+        }
+        Some(undated)
+    }
+
     /// The settings after a merge with `theirs`, or the outcome if that changes nothing.
     pub(crate) fn merged_settings(
         &self,

@@ -221,8 +221,8 @@ pub(super) async fn admit_budget(
     if is_voter || is_admin.await.ok_or(Stopped)? { Ok(()) } else { Err(RefusalCause::NotAdmin) }
 }
 
-/// Leaves those settings of a merge to a person that would outlast later changes, because a wrong
-/// clock has dated them, and the budget from a node that may not change it.
+/// Settings that a wrong clock has dated would outlast later changes, so they lose their dates, and
+/// only a person's merge adopts them. The budget from a node that may not change it is left.
 async fn screen_settings(voter: &Voter, from: NodeId, merge: &mut Merge) {
     let latest_ms = voter.context.clock.now().0.saturating_add(MAX_SETTINGS_AHEAD_MS);
     for item in &mut merge.items {
@@ -232,8 +232,13 @@ async fn screen_settings(voter: &Voter, from: NodeId, merge: &mut Merge) {
         let is_ahead =
             budget.changed_ms.max(rate.changed_ms).max(concurrency.changed_ms) > latest_ms;
         let is_budget = name.text.is_empty();
-        if is_ahead || (is_budget && check_backup_merge(voter, from).await.is_err()) {
+        if is_budget && check_backup_merge(voter, from).await.is_err() {
             *item = MergeItem::Decided(MergeOutcome::Unmerged);
+        } else if is_ahead {
+            *item = match voter.log.state().table.tasks.undated_settings(settings) {
+                Some(undated) => MergeItem::Settings(undated.into()),
+                None => MergeItem::Decided(MergeOutcome::Unmerged),
+            };
         }
     }
 }
