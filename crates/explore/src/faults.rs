@@ -84,10 +84,10 @@ impl Faults {
     async fn inject(&self, fault: Fault, node: &'static Node, time: Duration) {
         match fault {
             Fault::Loss => {
-                self.impair(node, LineFault::Loss(one_of(&[0.02, 0.1, 0.3])), time).await
+                self.impair(node, LineFault::Loss(one_of(&[0.02, 0.1, 0.3])), time).await;
             }
             Fault::Delay => {
-                self.impair(node, LineFault::DelayMs(one_of(&[20, 100, 400])), time).await
+                self.impair(node, LineFault::DelayMs(one_of(&[20, 100, 400])), time).await;
             }
             Fault::NarrowLine => {
                 let rate = one_of(&[16_000, 64_000, 250_000]);

@@ -148,6 +148,10 @@ impl Plan {
             if !plan.work.contains(&Tasks) && chance(0.6) {
                 plan.work.push(Tasks);
             }
+            // Only values show whether a rolled-back node displaces its own records.
+            if !plan.work.contains(&Values) && plan.disaster == Some(Rollback) {
+                plan.work.push(Values);
+            }
         } else if (3..6).contains(&nodes) && chance(0.12) {
             plan.is_rolling_restart = true;
             plan.layout.has_one_voter = false;

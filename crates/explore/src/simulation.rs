@@ -22,9 +22,9 @@ const MAX_VIRTUAL_TIME: Duration = Duration::from_secs(1_200);
 const MIN_FREE_BYTES: u64 = 1 << 30;
 
 /// Runs `scenario` in the current folder, prints its timeline and its report, and ends the process.
-pub fn run_here<F: Future<Output = ()>>(seed: u64, scenario: fn() -> F) -> !
+pub fn run_here<F>(seed: u64, scenario: fn() -> F) -> !
 where
-    F: 'static,
+    F: Future<Output = ()> + 'static,
 {
     random::set_seed(seed);
     log::install();

@@ -120,7 +120,7 @@ fn tree_at(
         }
     }
     let last = || segments.iter().rfind(|segment| *segment != "self").cloned();
-    let imported_as = alias.or_else(last).filter(|_| groups);
+    let imported_as = if groups { alias.or_else(last) } else { None };
     found.push(CodePath { segments, imported_as, line });
     at
 }

@@ -90,16 +90,16 @@ impl Workload {
             note!("checking {work:?}");
             match work {
                 Work::Values => {
-                    self.at_each(rules::WRITES_STAY, |it| boxed(values::check(it))).await
+                    self.at_each(rules::WRITES_STAY, |it| boxed(values::check(it))).await;
                 }
                 Work::Topics => {
-                    self.at_each(rules::GAPS_ARE_REPORTED, |it| boxed(topics::check(it))).await
+                    self.at_each(rules::GAPS_ARE_REPORTED, |it| boxed(topics::check(it))).await;
                 }
                 Work::Messages => {
                     self.at_one(rules::MESSAGES_ONCE, |it| {
                         boxed(async move { messages::check(&it) })
                     })
-                    .await
+                    .await;
                 }
                 Work::Files => self.at_one(rules::FILES_STAY, |it| boxed(files::check(it))).await,
                 Work::Claims => {
