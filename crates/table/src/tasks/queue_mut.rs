@@ -88,9 +88,11 @@ impl Queue {
     /// Enters a held task into the indexes of holders, workers and prefetches, or takes it out.
     fn index_held(&mut self, task: &Task, is_in: bool) {
         let Some(holder) = &task.holder else { return };
+
+        // A merged task is held until it is released, and its holder may have another task here.
         if is_in {
-            self.holders.insert(holder.clone(), task.number);
-        } else {
+            self.holders.entry(holder.clone()).or_insert(task.number);
+        } else if self.holders.get(holder) == Some(&task.number) {
             self.holders.remove(holder);
         }
 

@@ -275,3 +275,23 @@ fn a_task_that_was_cancelled_and_cleared_releases_no_new_dependent() {
     merge(&mut winner, &loser.0);
     assert_eq!((winner.take(1), winner.take(2)), (Some(("a".into(), 1)), None));
 }
+
+#[test]
+fn a_merged_attempt_leaves_its_holder_the_task_that_it_has_here() {
+    let [mut here, there] = [1, 2].map(|mark| {
+        let mut bench = Side::new(Bench::of_version_4().0, mark).bench;
+        bench.request(0, TaskOp::Add(vec![spec(&mark.to_string(), &[])]));
+        bench.take(7).unwrap();
+        bench
+    });
+    let held = here.take(7);
+
+    let task = tasks_in(&there.0).remove(0).into();
+    let items = vec![MergeItem::Task { task, events: Events::default(), seen: 0 }];
+    let terms = MergeTerms { adds_unfinished: true, ..MergeTerms::default() };
+    here.request(0, TaskOp::MergeCopy(Merge { items, terms }.into()));
+
+    assert_eq!(here.states(), [Held, Waiting]);
+    assert_eq!(here.0.tasks.check_indexes(), Ok(()));
+    assert_eq!(here.take(7), held, "a repeated take gets the same task");
+}
