@@ -135,6 +135,30 @@ async fn throttle_of_the_future() {
     assert_eq!(obstacles.await.unwrap().throttle, paused);
 }
 
+simulated!(each_message_to_a_member_that_is_leaving_returns, 2, messages_during_leave);
+async fn messages_during_leave() {
+    let cluster = Cluster::start(Layout::of(2)).await;
+    let [sender, leaver] = [0, 1].map(|number| cluster.node(number));
+    leaver.machine.set_sync_time(SECOND / 10);
+    let sending = sender.call(|mesh| async move {
+        let mut sent = 0;
+        while mesh.send("n1", "hello").await.is_ok() {
+            sent += 1;
+            sleep(SECOND / 100).await;
+        }
+        sleep(30 * SECOND).await;
+        mesh.unread_by_agent().await.map(|unread| (sent, unread.values().sum::<usize>()))
+    });
+    let leaving = async {
+        sleep(SECOND / 5).await;
+        leaver.call(|mesh| async move { mesh.depart(true).await }).await.unwrap();
+    };
+
+    let (sent, returned) = tokio::join!(sending, leaving).0.unwrap();
+    assert!(sent > 10);
+    assert_eq!(returned, sent);
+}
+
 simulated!(the_crash_of_a_drill_leaves_the_write_ahead_logs, 1, crash_of_drill);
 async fn crash_of_drill() {
     let node = Cluster::start(Layout::of(1)).await.node(0);

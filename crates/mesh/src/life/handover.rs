@@ -133,6 +133,9 @@ pub(crate) fn hand_over(handle: &NodeHandle) -> BoxFuture<'_, Option<Handover>> 
     Box::pin(async move {
         let mut handover = Handover::default();
         hand_records(handle, &mut handover).await.ok()?;
+        // A message that is being stored is not in the inbox yet. A stalled disk acknowledges none.
+        let _ =
+            timeout(STEP_TIMEOUT, handle.wait_until(|view| view.disk_silence().is_none())).await;
         hand_mail(handle, &mut handover).await.ok()?;
         handle
             .read_with_status(move |view, status| {

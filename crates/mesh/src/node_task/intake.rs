@@ -1,5 +1,7 @@
 //! Decodes or verifies a received message, and passes it to the node.
 
+use std::sync::atomic::Ordering::Relaxed;
+
 use bytes::Bytes;
 use knhk_mesh_core::frame::{self, Tag};
 use knhk_mesh_core::identity::PeerIx;
@@ -26,6 +28,11 @@ impl NodeTask {
             }
         };
         self.effects.observe(|observer| observer.received(lane, &message));
+
+        // A node that leaves could no longer return a message. So it stays with its sender.
+        if matches!(message, Message::Mail(..)) && self.effects.is_leaving.load(Relaxed) {
+            return;
+        }
 
         // A digest has the time of its sender, from which the health report learns of wrong clocks.
         if let Message::Digest(digest) = &message
