@@ -7,7 +7,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use knhk_mesh::storage::{CHECK_THREAD, Space};
-use knhk_mesh_machine::{disable_address_randomization, simulate};
+use knhk_mesh_machine::simulate;
 use tempfile::TempDir;
 
 use crate::report::{self, Report};
@@ -54,7 +54,6 @@ pub fn run_process(
     mut on_line: impl FnMut(&str) -> io::Result<()>,
 ) -> io::Result<Report> {
     let folder = empty_folder()?;
-    disable_address_randomization();
     let mut child =
         command.current_dir(&folder).stdin(Stdio::null()).stdout(Stdio::piped()).spawn()?;
     let output = BufReader::new(child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?);

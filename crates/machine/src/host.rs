@@ -1,5 +1,5 @@
 //! Calls of the real operating system.
-#![allow(unsafe_code, reason = "std has no semaphore, affinity or personality")]
+#![allow(unsafe_code, reason = "std has no semaphore and no affinity")]
 
 use std::cell::UnsafeCell;
 use std::fs;
@@ -50,13 +50,6 @@ pub fn pin_to_core(number: usize) {
         // A thread that is woken would otherwise preempt the one that is about to wait anyway.
         libc::sched_setscheduler(0, libc::SCHED_BATCH, &libc::sched_param { sched_priority: 0 });
     }
-}
-
-/// Gives the child processes of this thread fixed addresses, where the system allows that.
-/// parking_lot derives from the address of a contended lock when it is unlocked fairly.
-pub fn disable_address_randomization() {
-    // SAFETY: it only sets a flag for the next `exec`.
-    unsafe { libc::personality(libc::ADDR_NO_RANDOMIZE as _) };
 }
 
 /// Closes the descriptors of all files below `folder`, which releases their locks.

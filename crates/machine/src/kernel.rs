@@ -53,6 +53,9 @@ pub(crate) struct Thread {
     wake_at: Duration,
     /// The address of a futex, or the id of a thread. It is cleared by a wake, not by a timeout.
     pub(crate) waits_for: Option<usize>,
+    /// Whether it waits in parking_lot, and so runs before the thread that wakes it goes on.
+    /// parking_lot would otherwise decide by the address of a lock which of the two gets it.
+    pub(crate) preempts_waker: bool,
 }
 
 /// Makes the calling thread the first of the simulation.
@@ -63,7 +66,14 @@ pub(crate) fn start(seed: u64) {
         rng: Rng::new(mix(seed) ^ 1),
         entropy: Rng::new(mix(seed) ^ 2),
         machines: Vec::new(),
-        running: Thread { id: 0, machine: None, turn, wake_at: Duration::ZERO, waits_for: None },
+        running: Thread {
+            id: 0,
+            machine: None,
+            turn,
+            wake_at: Duration::ZERO,
+            waits_for: None,
+            preempts_waker: false,
+        },
         waiting: Vec::new(),
         last_id: 0,
         ended: None,
@@ -106,6 +116,7 @@ impl Kernel {
             turn: Semaphore::leaked(),
             wake_at: self.now + self.rng.part_of(MAX_WAKE_DELAY),
             waits_for: None,
+            preempts_waker: false,
         };
         self.waiting.push(thread);
         thread
@@ -122,6 +133,18 @@ impl Kernel {
             }
         }
         woken
+    }
+
+    /// Wakes a thread that waits for `key` and preempts its waker. Returns whether there is one.
+    pub(crate) fn wake_at_once(&mut self, key: usize) -> bool {
+        for thread in &mut self.waiting {
+            if thread.waits_for == Some(key) && thread.preempts_waker {
+                thread.waits_for = None;
+                thread.wake_at = Duration::ZERO;
+                return true;
+            }
+        }
+        false
     }
 
     /// Makes the running thread wait, and returns it.
@@ -147,6 +170,7 @@ impl Kernel {
         self.now = self.now.max(due);
         self.clock_reads = 0;
         self.running = self.waiting.swap_remove(index);
+        self.running.preempts_waker = false;
         self.running
     }
 }

@@ -20,5 +20,5 @@ mod kernel;
 mod machine;
 
 pub use disk::{DiskFault, Snapshot};
-pub use host::{disable_address_randomization, pin_to_core};
+pub use host::pin_to_core;
 pub use machine::{Machine, now, simulate};

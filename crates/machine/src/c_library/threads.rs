@@ -129,10 +129,15 @@ unsafe extern "C" fn syscall(
 }
 
 unsafe fn futex(address: usize, operation: c_int, value: u32, time: *const timespec) -> c_long {
-    let timeout = match operation & !libc::FUTEX_PRIVATE_FLAG {
+    let operation = operation & !libc::FUTEX_PRIVATE_FLAG;
+    let timeout = match operation {
         libc::FUTEX_WAIT => duration(time),
         libc::FUTEX_WAIT_BITSET => time_until(time),
         libc::FUTEX_WAKE => {
+            if with_kernel(|kernel| kernel.wake_at_once(address)) == Some(true) {
+                block(None, Duration::ZERO);
+                return 1;
+            }
             return with_kernel(|kernel| kernel.wake(address, value as usize)).unwrap_or(0) as _;
         }
         _ => return fail(libc::ENOSYS),
@@ -140,6 +145,9 @@ unsafe fn futex(address: usize, operation: c_int, value: u32, time: *const times
     if *(address as *const u32) != value {
         return fail(libc::EAGAIN);
     }
+
+    // std waits with the other operation.
+    with_kernel(|kernel| kernel.running.preempts_waker = operation == libc::FUTEX_WAIT);
     if block(Some(address), timeout) { 0 } else { fail(libc::ETIMEDOUT) }
 }
 
