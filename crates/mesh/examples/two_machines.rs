@@ -6,7 +6,8 @@
 //! ```
 //!
 //! `submit` prints the invitation; one of `knhk-mesh invite` works too. Both programs can start
-//! again with their folders, and `work` then needs no invitation. On one machine, use 127.0.0.1.
+//! again with their folders, and `work` then needs no invitation. Each start of `submit` adds one
+//! task. On one machine, use 127.0.0.1.
 #![allow(clippy::print_stdout, reason = "an example talks to people")]
 
 use std::error::Error;

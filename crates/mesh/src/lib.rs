@@ -17,9 +17,9 @@
 //!
 //! # Share values
 //!
-//! Every node has a copy of all values. A read is local, and a write reaches the other nodes in the
-//! background. Without any setting, a node listens on loopback, admits every node there and keeps
-//! nothing on disk.
+//! Every node has a copy of the values of the mesh. A read is local, and a write reaches the other
+//! nodes in the background. Without any setting, a node listens on loopback, admits every node
+//! there and keeps nothing on disk.
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")]
@@ -239,7 +239,7 @@
 //! ```
 //!
 //! The tasks of a worker that stops return to the queue, at the latest when their leases expire.
-//! With `--always-on`, the first machine is the only voter, so queues work while workers are off.
+//! If a member has `--always-on`, only such members vote, so queues work while workers are off.
 //!
 //! # Logging
 //!

@@ -95,27 +95,32 @@ pub(crate) fn display_width(text: &str) -> usize {
     safe(text).width()
 }
 
+/// Combining characters take no column, so their number has a limit of its own.
+fn fits(text: &str, width: usize) -> bool {
+    display_width(text) <= width && text.chars().count() <= width.saturating_mul(4)
+}
+
 /// Replaces the end of `text` by an ellipsis, if it is wider than `max_width`.
 pub(crate) fn cut_end(text: &str, max_width: usize) -> String {
-    if display_width(text) <= max_width {
+    if fits(text, max_width) {
         return text.into();
     }
 
     let room = max_width.saturating_sub(ELLIPSIS.len());
     let ends: Vec<usize> = text.char_indices().map(|(at, _)| at).collect();
-    let fitting = ends.partition_point(|&end| display_width(&text[..end]) <= room);
+    let fitting = ends.partition_point(|&end| fits(&text[..end], room));
     format!("{}{ELLIPSIS}", &text[..ends[fitting.saturating_sub(1)]])
 }
 
 /// Replaces the start of `text` by an ellipsis, if it is wider than `max_width`.
 pub(crate) fn cut_start(text: &str, max_width: usize) -> String {
-    if display_width(text) <= max_width {
+    if fits(text, max_width) {
         return text.into();
     }
 
     let room = max_width.saturating_sub(ELLIPSIS.len());
     let starts: Vec<usize> = text.char_indices().map(|(at, _)| at).collect();
-    let too_wide = starts.partition_point(|&start| display_width(&text[start..]) > room);
+    let too_wide = starts.partition_point(|&start| !fits(&text[start..], room));
     let kept = starts.get(too_wide).map_or("", |&start| &text[start..]);
     format!("{ELLIPSIS}{kept}")
 }
@@ -123,6 +128,14 @@ pub(crate) fn cut_start(text: &str, max_width: usize) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_text_without_width_is_cut_too() {
+        let text = "\u{301}".repeat(1_000);
+        for cut in [cut_end(&text, 10), cut_start(&text, 10)] {
+            assert!(cut.chars().count() <= 40 && cut.contains(ELLIPSIS));
+        }
+    }
 
     #[test]
     fn wide_and_combining_characters_do_not_shift_a_column() {

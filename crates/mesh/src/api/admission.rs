@@ -187,7 +187,7 @@ impl Mesh {
 
     /// Denies a node for ever, or its records up to an incarnation. All members delete the records
     /// that become void. Returns when the denial is on this node's disk, with false if it was
-    /// known.
+    /// known. Also call [`Mesh::end_invitations`] if that node has seen one.
     ///
     /// # Errors
     /// [`AdmissionError`]; nobody was denied.
@@ -208,7 +208,6 @@ impl Mesh {
     ///
     /// # Errors
     /// [`AdmissionError`]; they may be open again after a restart.
-    #[doc(hidden)]
     pub async fn end_invitations(&self) -> Result<bool, AdmissionError> {
         let trust = self.handle().trust().await.ok_or(AdmissionError::Stopped)?;
         let ended = trust.state.lock().invitations.end_all();

@@ -143,7 +143,12 @@ fn remove_server(edit: &mut Edit) -> Result<(), String> {
     let mut removed = Vec::new();
     while let Some(table) = tables.pop() {
         removed.extend(lines_of_table(&edit.text, table));
-        tables.extend(table.iter().filter_map(|(_, item)| item.as_table()));
+        for (_, item) in table {
+            tables.extend(item.as_table());
+            if let Some(array) = item.as_array_of_tables() {
+                tables.extend(array);
+            }
+        }
     }
     removed.sort_by_key(|lines| lines.start);
     // The line of a dotted key is found in each table that the key names.

@@ -54,7 +54,7 @@ impl Stop {
         while let Some(source) = next {
             // Some errors have their source in their own message already.
             let suffix = format!(": {source}");
-            if !text.ends_with(&suffix) {
+            if !text.ends_with(&suffix) && text != source.to_string() {
                 text.push_str(&suffix);
             }
             next = source.source();
