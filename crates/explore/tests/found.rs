@@ -159,6 +159,24 @@ async fn messages_during_leave() {
     assert_eq!(returned, sent);
 }
 
+simulated!(a_file_keeps_its_bytes_until_its_deletion_is_on_disk, 1, deletion_not_stored);
+async fn deletion_not_stored() {
+    let node = Cluster::start(Layout::of(1)).await.node(0);
+    node.call(|mesh| async move { mesh.put_file("file", &b"bytes"[..], None).await })
+        .await
+        .unwrap();
+    sleep(SECOND).await;
+    node.machine.set_disk_fault(Some(knhk_mesh_machine::DiskFault::Failing));
+    node.call(|mesh| async move { mesh.delete_file("file").await }).await.unwrap_err();
+    sleep(10 * SECOND).await;
+
+    node.kill();
+    node.machine.set_disk_fault(None);
+    node.until_running().await;
+    let read = node.call(|mesh| async move { mesh.get_file("file", Vec::new()).await });
+    assert_eq!(read.await.unwrap().size, 5);
+}
+
 simulated!(the_crash_of_a_drill_leaves_the_write_ahead_logs, 1, crash_of_drill);
 async fn crash_of_drill() {
     let node = Cluster::start(Layout::of(1)).await.node(0);

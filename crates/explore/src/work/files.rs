@@ -85,7 +85,8 @@ fn must_stay(agent: &Agent, file: &File) -> bool {
     } else {
         file.has_two_copies || !losses.affects(Data::Contents)
     };
-    has_name && has_bytes && !file.may_be_deleted
+    // A disaster can take a deletion after the bytes have gone.
+    has_name && has_bytes && !(file.may_be_deleted && losses.affects(Data::Contents))
 }
 
 pub(super) async fn check(agent: Agent) -> Result<(), String> {
@@ -97,7 +98,10 @@ pub(super) async fn check(agent: Agent) -> Result<(), String> {
                 return Err(format!("the deleted file #{number} is back"));
             }
         } else if must_stay(&agent, &file) {
-            get(&agent, number).await.map_err(|error| format!("file #{number}: {error}"))?;
+            match get(&agent, number).await {
+                Err(FileError::NotFound(_)) if file.may_be_deleted => {}
+                other => other.map_err(|error| format!("file #{number}: {error}"))?,
+            }
         }
     }
     Ok(())

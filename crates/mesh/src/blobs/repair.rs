@@ -204,7 +204,18 @@ impl Blobs {
         }
         hidden.sort_by_key(|content| restorable.get(content));
         if !gone.is_empty() {
-            blocking(move || gone.iter().for_each(|content| store.remove(content, epoch))).await;
+            // A crash must not bring back a name whose bytes are gone.
+            let is_stored = self.handle.until_stored().await.ok_or(Stopped)?;
+            self.handle.sync_others().await.ok_or(Stopped)?;
+            blocking(move || {
+                // A full disk stores nothing until something is removed.
+                if is_stored || store.usable_space().is_some_and(|space| !space.has_room_for(0)) {
+                    for content in &gone {
+                        store.remove(content, epoch);
+                    }
+                }
+            })
+            .await;
         }
         Ok((named, hidden))
     }

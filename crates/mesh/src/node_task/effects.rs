@@ -69,7 +69,9 @@ pub(super) struct Effects {
     /// The file with other nodes' records, if there is a data folder.
     pub(super) others: Option<OthersThread>,
     /// The last batch that the disk has not answered yet.
-    storing: Option<PersistId>,
+    pub(super) storing: Option<PersistId>,
+    /// The last batch that the disk has answered.
+    pub(super) answered: Option<PersistId>,
     /// Answers for batches that need no disk.
     pub(super) stored: VecDeque<Answer>,
     /// Links whose lane was full.
@@ -127,6 +129,7 @@ impl Effects {
             store,
             others,
             storing: None,
+            answered: None,
             stored: VecDeque::new(),
             congested: Vec::new(),
             denied: Vec::new(),
@@ -197,6 +200,7 @@ impl Effects {
     /// The disk answered for all batches up to `id`.
     pub(super) fn disk_answered(&mut self, id: PersistId, result: &Result<(), StoreFault>) {
         self.storing.take_if(|last| *last <= id);
+        self.answered = Some(id);
         self.writes.disk_answered(self.storing.is_some());
         if result.is_ok() {
             self.dedup.disk_works();

@@ -120,6 +120,13 @@ impl NodeHandle {
         self.run(|task| task.effects.others.as_ref().map(OthersThread::status)).await
     }
 
+    /// Waits until the disk has answered all own records so far. Returns whether it has them.
+    pub(crate) async fn until_stored(&self) -> Option<bool> {
+        let last = self.run(|task| task.effects.storing).await?;
+        self.wait(Box::new(move |task| task.effects.answered >= last)).await?;
+        Some(!matches!(self.disk_health().await?, Health::Failed(_)))
+    }
+
     /// Syncs the records of others. Returns false if the node has a disk that has not taken them.
     pub(crate) async fn sync_others(&self) -> Option<bool> {
         match self.run(|task| task.effects.others.as_ref().map(OthersThread::sync)).await? {
