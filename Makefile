@@ -140,7 +140,7 @@ sim-nightly: ## Runs all scenarios, and SEEDS (1000) random ones, on all cores.
 # Only the command line sets an option, because a shell may have variables such as JOBS or SEED.
 explore_option = $(if $(filter command line,$(origin $(1))),--$(2)='$($(1))')
 explore: ## Searches for faults in simulated meshes; MINUTES (5), SEEDS, FROM, JOBS, FAILURES, OUTPUT=json. SEED=N replays one.
-	@$(CARGO) build $(LOCKED) --workspace --example explore
+	@$(CARGO) build $(LOCKED) $(SAME_FEATURES) --example explore
 	@"$${CARGO_TARGET_DIR:-target}/debug/examples/explore" $(call explore_option,SEED,seed) \
 		$(call explore_option,MINUTES,minutes) $(call explore_option,SEEDS,seeds) \
 		$(call explore_option,FROM,from) $(call explore_option,JOBS,jobs) \

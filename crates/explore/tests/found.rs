@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use knhk_mesh::tasks::Throttle;
+use knhk_mesh::storage::backup::{Keys, Trust, restore_with_keys};
+use knhk_mesh::tasks::{NewTask, Throttle};
 use knhk_mesh_explore::cluster::Cluster;
 use knhk_mesh_explore::network::LineFault;
 use knhk_mesh_explore::node::Node;
@@ -175,6 +176,40 @@ async fn deletion_not_stored() {
     node.until_running().await;
     let read = node.call(|mesh| async move { mesh.get_file("file", Vec::new()).await });
     assert_eq!(read.await.unwrap().size, 5);
+}
+
+simulated!(a_task_that_a_fast_clock_has_dated_hides_none_of_a_newer_backup, 1, task_of_the_future);
+async fn task_of_the_future() {
+    let cluster = Cluster::start(Layout::of(2)).await;
+    let voter = cluster.node(0);
+    for (node, offset) in cluster.members().into_iter().zip([7_200_000, 0]) {
+        voter.machine.set_clock_offset(offset);
+        voter
+            .call(|mesh| async move { mesh.queue("q").add(NewTask::new("")).await })
+            .await
+            .unwrap();
+        voter.machine.set_clock_offset(0);
+        sleep(10 * SECOND).await;
+        let file = node.folder.with_extension("backup");
+        node.call(|mesh| async move { mesh.back_up_with(file, Keys::Included).await })
+            .await
+            .unwrap();
+    }
+
+    let down = Vec::from_iter(cluster.members().into_iter().map(Node::keep_down));
+    for node in cluster.members() {
+        node.kill();
+        node.machine.erase_disk().unwrap();
+        let file = node.folder.with_extension("backup");
+        restore_with_keys(&file, &node.folder, Trust::AskPeers).unwrap();
+    }
+    drop(down);
+    sleep(10 * SECOND).await;
+    voter.call(|mesh| async move { mesh.recover_leaders(None).await }).await.unwrap();
+    sleep(10 * SECOND).await;
+
+    let counts = voter.call(|mesh| async move { mesh.queue("q").counts().await }).await.unwrap();
+    assert_eq!(counts.waiting, 2);
 }
 
 simulated!(the_crash_of_a_drill_leaves_the_write_ahead_logs, 1, crash_of_drill);

@@ -322,9 +322,13 @@ impl Tasks {
     }
 
     /// When the newest task was added, in milliseconds since 1970. This reads all tasks.
-    pub fn last_added_ms(&self) -> u64 {
+    ///
+    /// A time after `latest_ms` comes from a clock that was ahead, and is left out. A merge would
+    /// otherwise take each task that was added before that time for one that this table has seen.
+    pub fn last_added_ms(&self, latest_ms: u64) -> u64 {
         let tasks = self.queues.values().flat_map(|queue| queue.tasks.values());
-        tasks.map(|task| task.details.added_ms).max().unwrap_or(0)
+        let times = tasks.map(|task| task.details.added_ms);
+        times.filter(|added_ms| *added_ms <= latest_ms).max().unwrap_or(0)
     }
 
     /// What protocol version 3 adds to a snapshot; `None` before that version.

@@ -37,7 +37,7 @@ impl Totals {
 }
 
 impl Queue {
-    /// A task runs alone once `max_losses` workers have died with it.
+    /// A task runs alone once `max_losses` of its attempts were lost.
     fn select(&self, holder: &Holder, take: &TakeRequest, max_losses: usize) -> Option<u64> {
         if !self.has_retries() {
             return self.candidates(take).next();

@@ -71,7 +71,8 @@ pub(crate) async fn found(
     let (source, as_of_ms) = fall_back_on_backup(voters, &mut table, &group, holder).await?;
     let as_of_ms = position.and(table.changed_ms()).unwrap_or(as_of_ms);
     let founded_ms = context.clock.now().0;
-    let (last_added_ms, table) = blocking(move || (table.tasks.last_added_ms(), table)).await;
+    let (last_added_ms, table) =
+        blocking(move || (table.tasks.last_added_ms(as_of_ms), table)).await;
     let origin = Origin { founded_ms, as_of_ms, last_added_ms, source: position };
     let region = (scope == Scope::Region).then_some(&group.region[..]);
     let version = context.version_of_all().await?;
