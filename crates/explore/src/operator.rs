@@ -1,4 +1,4 @@
-//! The repairs of docs/RECOVERY.md and docs/BACKUPS.md. Each is sometimes interrupted, and repeated.
+//! The repairs of docs/RECOVERY.md and docs/BACKUPS.md. Some are interrupted, and repeated.
 
 use std::collections::BTreeMap;
 use std::fs;

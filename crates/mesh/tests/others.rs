@@ -129,7 +129,10 @@ async fn a_damaged_file_is_reported_and_peers_send_the_records_again() {
     bob.close().await;
     let path = machines.folders[1].path().join("others.log");
     let mut bytes = std::fs::read(&path).unwrap();
-    bytes[40] ^= 1;
+    // Each sync has begun a new entry, and no entry is shorter than this step.
+    for at in (40..bytes.len()).step_by(32) {
+        bytes[at] ^= 1;
+    }
     std::fs::write(&path, &bytes).unwrap();
     let bob = machines.start(1, &[]).await;
     let file = bob.others_file().await.unwrap().unwrap();

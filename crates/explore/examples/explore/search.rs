@@ -108,7 +108,8 @@ fn run_seed(
 
 fn describe(seed: u64, Failure { rule, promise, detail }: &Failure) -> String {
     format!(
-        "seed {seed} breaks {rule}: {detail}\n  rule:   {promise}\n  replay: make explore SEED={seed}"
+        "seed {seed} breaks {rule}: {detail}\n  rule:   {promise}\n  \
+         replay: make explore SEED={seed}"
     )
 }
 
