@@ -10,6 +10,7 @@
 //! The gap between the two factors is hysteresis: it keeps jitter from moving a peer back and
 //! forth.
 
+mod distance;
 mod preference;
 
 use core::time::Duration;
@@ -20,6 +21,7 @@ use crate::identity::PeerIx;
 use crate::peer_registry::PeerRegistry;
 use crate::telemetry::{Cause, Regrouping};
 use crate::time::Time;
+pub use distance::{Distance, Locality};
 pub use preference::Preference;
 
 /// The number of rounds between two rebalancings.

@@ -1,6 +1,6 @@
 //! Which peers a strategy considers near, and how it draws the partners of a round.
 
-use super::Topology;
+use super::{Distance, Locality, Topology};
 use crate::config::{Config, Strategy};
 use crate::identity::PeerIx;
 use crate::peer_registry::PeerRegistry;
@@ -45,14 +45,6 @@ impl Topology {
     }
 }
 
-/// Where a peer is, relative to this node; the nearest first.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Locality {
-    SameZone,
-    SameRegion,
-    Elsewhere,
-}
-
 /// Where `peer` is; `None` if it is not known as a member.
 fn locality(peer: PeerIx, registry: &PeerRegistry, config: &Config) -> Option<Locality> {
     let view = registry.get(peer)?;
@@ -60,13 +52,7 @@ fn locality(peer: PeerIx, registry: &PeerRegistry, config: &Config) -> Option<Lo
         return None;
     }
 
-    if view.region != config.region {
-        Some(Locality::Elsewhere)
-    } else if view.zone != config.zone {
-        Some(Locality::SameRegion)
-    } else {
-        Some(Locality::SameZone)
-    }
+    Some(Distance::to(&view, config).locality)
 }
 
 /// The peers that are outranked by at least `enough` others, sorted.
