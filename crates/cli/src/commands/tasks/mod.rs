@@ -74,9 +74,10 @@ pub(crate) enum Task {
     /// For example: `ls *.py | knhk-mesh task run lint`, while `knhk-mesh work lint ...` runs on
     /// any machines.
     ///
-    /// A result is printed as soon as all earlier ones are there, with nothing between them.
-    /// Standard error shows the progress, and the lines that failed. The exit code is 1 unless all
-    /// are done. After Ctrl-C, the tasks stay in the queue, and the command says how to go on.
+    /// A result is printed as soon as all earlier ones are there, with nothing between them, but
+    /// the JSON that a function returns is a line. Standard error shows the progress, and the lines
+    /// that failed. The exit code is 1 unless all are done. After Ctrl-C, the tasks stay in the
+    /// queue, and the command says how to go on.
     Run(run::Run),
     /// List the tasks of a queue, or the queues
     List(read::List),
