@@ -82,8 +82,13 @@ impl Authority {
         Authority { origin, pass }
     }
 
-    pub(crate) fn workers(&self) -> Option<&ConnectedWorkers> {
-        self.origin.workers.as_deref()
+    /// The token, for work that outlasts the request.
+    pub(crate) fn owned_token(&self) -> Option<Arc<AgentToken>> {
+        self.origin.token.clone()
+    }
+
+    pub(crate) fn workers(&self) -> Option<&Arc<ConnectedWorkers>> {
+        self.origin.workers.as_ref()
     }
 
     pub(crate) fn token(&self) -> Option<&AgentToken> {

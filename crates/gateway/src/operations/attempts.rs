@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use knhk_mesh::Verb;
 use knhk_mesh::tasks::{
-    MAX_AUTHORS, MAX_QUEUES_OF_WORKER, Next, Queue, TakeOptions, take_from_any,
+    MAX_AUTHORS, MAX_QUEUES_OF_WORKER, Next, Queue, TakeOptions, TaskInfo, take_from_any,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -15,6 +15,7 @@ use super::progress::{Question, open_questions};
 use super::tasks::{LEADER_ERRORS, Task, describe, is_default, ttl, with_advice};
 use crate::error::Error;
 use crate::operation::{Authority, Call, JsonBody, Needs, operation};
+use crate::state::kept::Lease;
 use crate::types::NAME;
 
 const PROCESSES: &str = "^[1-9][0-9]{0,8}(,[1-9][0-9]{0,8}){0,7}$";
@@ -105,6 +106,9 @@ operation! {
             /// runs commands. When all have ended, the attempts of `worker` are lost at once. This
             /// has an effect only on a long connection over the socket.
             ends_with: Option<String> = json!({ "pattern": PROCESSES }),
+            /// With `ends_with`: the node renews the lease if the worker is late, for as long as
+            /// its process is connected and not stopped. This needs Linux.
+            keep: bool,
         },
         body: { taking: Taking },
         answer: Taken,
@@ -143,6 +147,21 @@ async fn only_from(call: &Call, queue: &Queue, authors: &str) -> Result<Queue, E
         nodes.push(super::life::find(&call.node, author).await?);
     }
     with_advice(call, queue.only_from(nodes)).await
+}
+
+fn keep(call: &Call, queue: &Queue, task: &TaskInfo, ttl: Duration, processes: &[i32]) {
+    let Some(worker) = call.may.workers().and_then(|workers| workers.peer(processes)) else {
+        return;
+    };
+    let lease = Lease {
+        queue: queue.clone(),
+        id: task.id.clone(),
+        fence: task.fence,
+        ttl,
+        worker,
+        token: call.may.owned_token(),
+    };
+    call.served.kept.keep(call.scope.name(), lease);
 }
 
 async fn take_task(wanted: TakeTask, call: Call) -> Result<Taken, Error> {
@@ -186,7 +205,12 @@ async fn take_task(wanted: TakeTask, call: Call) -> Result<Taken, Error> {
         rejected: None,
     };
     match next {
-        Next::Task(task) => taken.task = describe(&call, vec![*task]).await?.pop(),
+        Next::Task(task) => {
+            if wanted.keep {
+                keep(&call, &queues[at], &task, options.ttl, &processes);
+            }
+            taken.task = describe(&call, vec![*task]).await?.pop();
+        }
         Next::Paused(pause, counts) => {
             let left_ms = pause.left.as_millis() as u64;
             taken.paused = Some(Paused {
@@ -216,6 +240,11 @@ operation! {
         query: {
             /// The nonce.
             nonce: u64,
+            /// Instead of a nonce: the id of a worker whose process has ended. All its attempts are
+            /// lost at once.
+            worker: Option<u64>,
+            /// With `worker`: why it has ended. The first 960 bytes are kept.
+            cause: Option<String>,
         },
         answer: (),
         errors: [; LEADER_ERRORS],
@@ -225,5 +254,18 @@ operation! {
 }
 
 async fn give_back_task(wanted: GiveBackTask, call: Call) -> Result<(), Error> {
-    with_advice(&call, call.node.queue(&wanted.queue).give_back(wanted.nonce).await).await
+    let queue = call.node.queue(&wanted.queue);
+    let outcome = match wanted.worker {
+        Some(worker) => queue.report_crashed(worker, cause(wanted.cause.unwrap_or_default())).await,
+        None => queue.give_back(wanted.nonce).await,
+    };
+    with_advice(&call, outcome).await
+}
+
+/// A long cause is cut, so that the report still counts.
+fn cause(mut text: String) -> String {
+    while text.len() > 960 {
+        text.pop();
+    }
+    text
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use data_encoding::HEXLOWER;
 use knhk_mesh::identity::NodeId;
 use knhk_mesh::tasks::{
-    AttemptInfo, Payload, RetryLater, TaskAction, TaskError, TaskInfo, TaskState,
+    AttemptInfo, Payload, Queue, RetryLater, TaskAction, TaskError, TaskInfo, TaskState,
 };
 use knhk_mesh::{ClaimError, Stopped, Verb};
 use schemars::JsonSchema;
@@ -422,6 +422,9 @@ pub enum TaskVerb {
     GiveUp,
     /// Ends it so that it does not count. The task waits for a reply to `question`.
     NeedsInput,
+    /// Ends it with an error that does not count, and leaves the task to a worker that has not
+    /// tried it. Without one, or before protocol version 5, this is `give_up`.
+    Decline,
 }
 
 /// A request about one task. It can be repeated.
@@ -551,7 +554,11 @@ async fn act_on_task(ActOnTask { task, act }: ActOnTask, call: Call) -> Result<(
         // Only from version 3 on do the voters tell the agents of a node apart.
         check_holder(&call, (queue, id), fence).await?;
     }
+
+    let key = (call.scope.name(), queue.to_owned(), fence);
+    let is_renewal = action == TaskVerb::Renew;
     let action = match action {
+        TaskVerb::Decline => TaskAction::Decline(fence, error.unwrap_or_default()),
         TaskVerb::Renew => TaskAction::Renew(fence, ttl(ttl_ms)),
         TaskVerb::Finish => TaskAction::Finish(fence, result),
         TaskVerb::Fail => TaskAction::Fail(fence, error.unwrap_or_default()),
@@ -567,7 +574,26 @@ async fn act_on_task(ActOnTask { task, act }: ActOnTask, call: Call) -> Result<(
             TaskAction::RetryLater(fence, retry)
         }
     };
-    with_advice(&call, call.node.queue(queue).act(id, action).await).await
+    let outcome = act_in_any_version(&call.node.queue(queue), id, action).await;
+
+    // A request that was refused may have been that of another agent.
+    match &outcome {
+        Err(error) if !error.is_transient() => {}
+        _ if is_renewal => call.served.kept.note_renewal(&key),
+        _ => call.served.kept.note_end(&key),
+    }
+    with_advice(&call, outcome).await
+}
+
+async fn act_in_any_version(queue: &Queue, id: &str, action: TaskAction) -> Result<(), TaskError> {
+    let TaskAction::Decline(fence, error) = action else { return queue.act(id, action).await };
+
+    match queue.act(id, TaskAction::Decline(fence, error.clone())).await {
+        Err(TaskError::Leaders(ClaimError::Version(_))) => {
+            queue.act(id, TaskAction::GiveUp(fence, error)).await
+        }
+        outcome => outcome,
+    }
 }
 
 pub(super) fn ttl(ms: Option<u64>) -> Duration {

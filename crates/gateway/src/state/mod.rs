@@ -1,6 +1,7 @@
 //! The nodes that are served, and the state that the server keeps for their clients.
 
 mod host;
+pub(crate) mod kept;
 mod nodes;
 mod page_tokens;
 mod processes;
@@ -49,6 +50,7 @@ pub struct Served {
     /// The cached picture, and when it expires.
     pub(crate) picture: Arc<Mutex<Option<(Picture, Instant)>>>,
     pub(crate) refusals: Arc<RefusalLog>,
+    pub(crate) kept: Arc<kept::KeptAttempts>,
 }
 
 /// A semaphore that fails with `busy` instead of waiting.
@@ -104,6 +106,7 @@ impl Served {
             freeze_token: LazySecret::default(),
             picture: Arc::default(),
             refusals: Arc::default(),
+            kept: Arc::default(),
         };
         served.report_tokens();
         served

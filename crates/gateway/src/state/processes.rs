@@ -50,6 +50,15 @@ async fn is_reaped(pid: Pid) -> bool {
     true
 }
 
+/// Whether the process exists and is not stopped. Without `/proc`, that cannot be told.
+pub(super) fn is_running(pid: Pid) -> bool {
+    let Ok(stat) = std::fs::read(format!("/proc/{}/stat", pid.as_raw_nonzero())) else {
+        return false;
+    };
+    let stat = String::from_utf8_lossy(&stat);
+    stat.rsplit_once(") ").is_some_and(|(_, fields)| fields.starts_with(['R', 'S', 'D']))
+}
+
 /// Whether a process of one of these sessions still runs. Without `/proc`, none is found.
 fn has_members(sessions: &[Pid]) -> bool {
     let session_of = |entry: std::fs::DirEntry| {

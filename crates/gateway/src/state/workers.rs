@@ -2,7 +2,7 @@
 //! their process has died, long before their leases run out.
 
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -12,7 +12,7 @@ use rustix::process::Pid;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::processes::Processes;
+use super::processes::{Processes, is_running};
 
 /// Limit on the workers that are tracked. Further ones are listed until their leases end.
 const MAX_WORKERS: usize = 1_024;
@@ -41,6 +41,22 @@ struct State {
     sessions: Vec<Pid>,
 }
 
+/// The process at the other end of a long connection.
+pub(crate) struct Peer {
+    pid: Pid,
+    connection: Weak<ConnectedWorkers>,
+}
+
+impl Peer {
+    pub(super) fn is_connected(&self) -> bool {
+        self.connection.strong_count() > 0
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        is_running(self.pid)
+    }
+}
+
 fn pid(number: i32) -> Option<Pid> {
     (number > 0).then(|| Pid::from_raw(number)).flatten()
 }
@@ -48,6 +64,15 @@ fn pid(number: i32) -> Option<Pid> {
 impl ConnectedWorkers {
     pub(crate) fn new(peer: Option<i32>) -> Arc<Self> {
         Arc::new(ConnectedWorkers { peer: peer.and_then(pid), state: Mutex::default() })
+    }
+
+    /// The peer, if it is the first of `processes` and so no proxy.
+    pub(crate) fn peer(self: &Arc<Self>, processes: &[i32]) -> Option<Peer> {
+        let own = pid(*processes.first()?)?;
+        if self.peer != Some(own) {
+            return None;
+        }
+        Some(Peer { pid: own, connection: Arc::downgrade(self) })
     }
 
     /// `processes` are the ids of the worker's process and of its sessions, as the worker sees

@@ -18,7 +18,9 @@ pub(crate) const fn needed(op: &TaskOp) -> Option<Verb> {
         TaskOp::Reply { .. } | TaskOp::Throttle(_) | TaskOp::LiftHold => Verb::Manage,
         TaskOp::ChangeThrottle(_) => Verb::Manage,
         TaskOp::Withdraw { .. } => Verb::Add,
-        TaskOp::Checkpoint { .. } | TaskOp::WorkerEnded { .. } => Verb::Work,
+        TaskOp::Checkpoint { .. } | TaskOp::WorkerEnded { .. } | TaskOp::WorkerCrashed { .. } => {
+            Verb::Work
+        }
         TaskOp::Take { .. } | TaskOp::TakeAs(_) | TaskOp::Log { .. } => Verb::Work,
         TaskOp::Act { .. } | TaskOp::Finish { .. } | TaskOp::FinishAndTake(_) => Verb::Work,
         TaskOp::Prefetch(_) | TaskOp::Confirm { .. } => Verb::Work,

@@ -242,6 +242,11 @@ pub(super) fn check_request(request: &TaskRequest) -> Checked {
     check_contents(request)
 }
 
+/// The table puts a prefix before it, and the whole has to fit into [`MAX_ERROR`].
+fn check_cause(cause: &str) -> Checked {
+    require(cause.len() <= 960, "a cause has up to 960 bytes")
+}
+
 /// Checks what a request carries beside its name and its holder.
 fn check_contents(request: &TaskRequest) -> Checked {
     let TaskRequest { name, holder, op } = request;
@@ -272,10 +277,15 @@ fn check_contents(request: &TaskRequest) -> Checked {
         }
         TaskOp::Throttle(throttle) => check_throttle(*throttle),
         TaskOp::ChangeThrottle(change) => check_throttle_change(*change),
+        TaskOp::WorkerCrashed { cause, .. } => check_cause(cause),
         TaskOp::Withdraw { ids, .. } => check_ids(ids),
-        TaskOp::Act { id, action: TaskAction::Fail(_, error) | TaskAction::GiveUp(_, error) } => {
-            check_id(id).and(require(error.len() <= MAX_ERROR, "an error has up to 1,024 bytes"))
-        }
+        TaskOp::Act {
+            id,
+            action:
+                TaskAction::Fail(_, error)
+                | TaskAction::GiveUp(_, error)
+                | TaskAction::Decline(_, error),
+        } => check_id(id).and(require(error.len() <= MAX_ERROR, "an error has up to 1,024 bytes")),
         TaskOp::Act { id, .. } | TaskOp::Confirm { id, .. } => check_id(id),
         TaskOp::Submit(tasks) => {
             require(request.weight() <= MAX_SUBMIT_BYTES, "too many tasks are added at once")?;

@@ -174,7 +174,8 @@ const fn is_idempotent(op: &tasks::TaskOp) -> bool {
         Op::Add(_) | Op::Submit(_) | Op::Paths { .. } | Op::DoneFor(_) => true,
         Op::Take { .. } | Op::TakeAs(_) | Op::Prefetch(_) | Op::Confirm { .. } => true,
         Op::Finish { .. } | Op::FinishAndTake(_) | Op::GiveBack => true,
-        Op::Log { .. } | Op::Checkpoint { .. } | Op::WorkerEnded { .. } => true,
+        Op::Log { .. } | Op::Checkpoint { .. } => true,
+        Op::WorkerEnded { .. } | Op::WorkerCrashed { .. } => true,
         _ => false,
     }
 }

@@ -176,3 +176,22 @@ fn from_error_keeps_the_sources_that_the_conversion_drops() {
     let repeating = Context { message: "cannot read: bad disk", source: "bad disk".into() };
     assert_eq!(Stop::from_error(repeating), Stop::Fail("cannot read: bad disk".into()));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_worker_that_drains_finishes_its_tasks_and_takes_no_more() {
+    async fn slow(_: Work) -> Result<String, Stop> {
+        sleep(seconds(60)).await;
+        Ok("done".into())
+    }
+
+    let cluster = Cluster::without_disks("a").await;
+    let queue = cluster.nodes[0].queue("q");
+    for id in ["a", "b", "c"] {
+        queue.add(NewTask::new("body").id(id)).await.unwrap();
+    }
+
+    let worker = Worker::new([queue.clone()]).concurrency(2);
+    assert_eq!(worker.run_until(slow, sleep(seconds(30))).await.unwrap(), 2);
+    let left = queue.get("c").await.unwrap();
+    assert_eq!((left.state, left.fence), (TaskState::Waiting, 0));
+}

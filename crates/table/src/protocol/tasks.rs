@@ -206,6 +206,13 @@ pub enum TaskOp {
     },
     /// Changes some limits of the queue. Since version 5.
     ChangeThrottle(ThrottleChange),
+    /// Like [`TaskOp::WorkerEnded`], from a parent process that knows why. Since version 5.
+    WorkerCrashed {
+        /// The [`TakeRequest::worker`].
+        worker: u64,
+        /// It becomes part of the error of each attempt.
+        cause: String,
+    },
 }
 
 impl TaskOp {
@@ -213,7 +220,8 @@ impl TaskOp {
     pub fn version(&self) -> u8 {
         use TaskOp::{Act, Add, Clear, DoneFor, GiveBack, Paths, Reopen, Take};
         match self {
-            TaskOp::ChangeThrottle(_) => 5,
+            TaskOp::ChangeThrottle(_) | TaskOp::WorkerCrashed { .. } => 5,
+            Act { action: TaskAction::Decline(..), .. } => 5,
             TaskOp::MergeCopy(merge) if merge.items.iter().any(MergeItem::needs_version_5) => 5,
             Add(specs) if specs.iter().any(TaskSpec::needs_version_4) => 4,
             TaskOp::Submit(tasks) if tasks.iter().any(|task| task.spec.needs_version_4()) => 4,
@@ -284,13 +292,16 @@ pub enum TaskAction {
     /// Cancels a task that waits or is held.
     Cancel,
     /// Ends the attempt with this fence so that it does not count, and lets the task wait. Since
-    /// protocol version 4, like all that follow.
+    /// protocol version 4, like the next two.
     RetryLater(u64, RetryLater),
     /// Ends the attempt with this fence with an error, and fails the task at once.
     GiveUp(u64, String),
     /// Ends the attempt with this fence so that it does not count. The task waits for a reply to
     /// this question.
     NeedsInput(u64, String),
+    /// Ends the attempt with this fence with an error that does not count, and leaves the task to a
+    /// worker that has not tried it. Without one, it fails at once. Since protocol version 5.
+    Decline(u64, String),
 }
 
 /// What a [`TaskAction`] does to its attempt if it is applied.
@@ -314,9 +325,9 @@ impl TaskAction {
         match self {
             TaskAction::Renew(fence, ttl) => Some((*fence, AttemptChange::Renewed(*ttl))),
             TaskAction::Finish(fence, _) => Some((*fence, AttemptChange::Finished)),
-            TaskAction::Fail(fence, _) | TaskAction::GiveUp(fence, _) => {
-                Some((*fence, AttemptChange::Failed))
-            }
+            TaskAction::Fail(fence, _)
+            | TaskAction::GiveUp(fence, _)
+            | TaskAction::Decline(fence, _) => Some((*fence, AttemptChange::Failed)),
             TaskAction::Release(fence)
             | TaskAction::RetryLater(fence, _)
             | TaskAction::NeedsInput(fence, _) => Some((*fence, AttemptChange::Released)),
@@ -337,6 +348,7 @@ impl TaskRequest {
                 action:
                     TaskAction::Fail(_, text)
                     | TaskAction::GiveUp(_, text)
+                    | TaskAction::Decline(_, text)
                     | TaskAction::NeedsInput(_, text),
             } => id.len() + text.len(),
             TaskOp::Act { id, action: TaskAction::RetryLater(_, retry) } => {
@@ -356,6 +368,7 @@ impl TaskRequest {
             TaskOp::Log { id, logs, .. } => id.len() + weight_of_logs(logs),
             TaskOp::Merge(tasks) => tasks.iter().map(Task::weight).sum(),
             TaskOp::MergeCopy(merge) => merge.items.iter().map(MergeItem::weight).sum(),
+            TaskOp::WorkerCrashed { cause, .. } => cause.len(),
             TaskOp::Revoke { signature, .. } => signature.len(),
             TaskOp::Paths { paths: names, .. } | TaskOp::Withdraw { ids: names, .. } => {
                 names.iter().map(|name| name.len() + 2).sum()

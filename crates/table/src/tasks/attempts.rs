@@ -9,6 +9,9 @@ use super::prefetch::{is_prefetched, set_prefetched};
 use super::queue::Detail;
 use super::queue_mut::QueueMut;
 use crate::protocol::attempts::{AttemptEnd, AttemptRecord, Logs, TakeRequest, worker_key};
+use crate::protocol::tasks::TaskAction::{
+    Cancel, Decline, Fail, Finish, GiveUp, NeedsInput, Release, Renew, Retry, RetryLater,
+};
 use crate::protocol::tasks::TaskState::{Cancelled, Done, Failed, Held, Waiting};
 use crate::protocol::tasks::{Status, Task, TaskAction, TaskOutcome};
 use crate::protocol::{Holder, NodeKey, Outcome};
@@ -135,10 +138,6 @@ impl QueueMut<'_> {
     }
 
     pub(super) fn act(&mut self, id: String, by: &Holder, action: TaskAction) -> Outcome {
-        use TaskAction::{
-            Cancel, Fail, Finish, GiveUp, NeedsInput, Release, Renew, Retry, RetryLater,
-        };
-
         let found = match action {
             Cancel | Retry => self.queue.find_shown(&id),
             _ => self.queue.find(&id),
@@ -188,6 +187,7 @@ impl QueueMut<'_> {
             (Release(_), Held) => self.release(number),
             (RetryLater(_, request), Held) => self.retry_later(&task, request),
             (GiveUp(_, error), Held) => self.give_up(number, error),
+            (Decline(_, error), Held) => self.decline(&task, error),
             (NeedsInput(_, question), Held) => self.ask(number, question),
             (Cancel, Waiting | Held) => {
                 self.note_managed(number, by.node);
@@ -201,7 +201,7 @@ impl QueueMut<'_> {
             | (Release(_), Waiting | Failed)
             | (Cancel, Cancelled)
             | (Retry, Waiting | Held) => {}
-            (RetryLater(..) | GiveUp(..) | NeedsInput(..), Waiting | Failed)
+            (RetryLater(..) | GiveUp(..) | NeedsInput(..) | Decline(..), Waiting | Failed)
                 if matches!(last_end, Some(AttemptEnd::Released | AttemptEnd::Failed)) => {}
             (Cancel | Retry, _) => return Outcome::Task(TaskOutcome::State(state)),
             _ => return Outcome::Lost,

@@ -251,7 +251,8 @@ impl Tasks {
             TaskOp::ChangeThrottle(change) => edit.change_throttle(change),
             TaskOp::LiftHold => edit.lift_hold(),
             TaskOp::Withdraw { ids, forgets } => edit.withdraw(&ids, &holder, forgets),
-            TaskOp::WorkerEnded { worker } => edit.lose_attempts(&holder, worker),
+            TaskOp::WorkerEnded { worker } => edit.lose_attempts(&holder, worker, ""),
+            TaskOp::WorkerCrashed { worker, cause } => edit.lose_attempts(&holder, worker, &cause),
             TaskOp::Clear => edit.clear(None),
             TaskOp::ClearOwn => edit.clear(Some(holder.node)),
             // The table executes these.

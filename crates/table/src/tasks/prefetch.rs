@@ -173,7 +173,7 @@ impl Tasks {
                 let highest = tasks.iter().map(|task| task.schedule.priority).max();
                 highest > queue.lowest_prefetched_priority()
             }
-            TaskOp::Take { .. } | TaskOp::WorkerEnded { .. } => true,
+            TaskOp::Take { .. } | TaskOp::WorkerEnded { .. } | TaskOp::WorkerCrashed { .. } => true,
             TaskOp::TakeAs(take) => {
                 if prefetches(take) {
                     let clock = self.totals.clock;

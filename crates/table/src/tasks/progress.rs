@@ -26,7 +26,9 @@ const QUESTION_IN_HISTORY: usize = 200;
 const RECENT_QUESTIONS: usize = 1_024;
 /// The shortest lease after a checkpoint.
 const CHECKPOINT_LEASE: Duration = Duration::from_secs(1);
-/// The error of an attempt whose worker is known to be dead.
+/// A task that has failed so often is not declined again. The history holds more attempts.
+const MAX_DECLINES: usize = 64;
+/// How the error begins for an attempt whose worker is known to be dead.
 pub(super) const PROCESS_ENDED: &str = "the process of the worker has ended";
 
 /// When the last questions were asked, and by which tasks. Voters may differ in it, because it only
@@ -93,6 +95,30 @@ impl QueueMut<'_> {
             end_attempt(task, AttemptEnd::Failed, &error, clock);
             task.error = error;
         });
+    }
+
+    /// The leader has found a worker that has not tried the task (ADR 0139).
+    pub(super) fn decline(&mut self, task: &Task, error: String) {
+        if task.details.failed_at().count() >= MAX_DECLINES {
+            self.give_up(task.number, error);
+            return;
+        }
+
+        // It returns to the same worker while the other one is paused, and must not spin then.
+        let clock = self.clock;
+        let worker = task.details.history.last().map(|attempt| attempt.worker);
+        let not_before = match task.details.failed_at().filter(|at| Some(*at) == worker).count() {
+            0 => None,
+            repeats => Some(clock.saturating_add(backoff(repeats).min(MAX_BACKOFF))),
+        };
+
+        self.change(task.number, |task| {
+            end_attempt(task, AttemptEnd::Failed, &error, clock);
+            task.attempts = task.attempts.saturating_sub(1);
+            task.status = Status::Waiting { not_before };
+            task.error = error;
+        });
+        self.fail_if_blocked(task.number);
     }
 
     pub(super) fn ask(&mut self, number: u64, question: String) {
@@ -191,13 +217,16 @@ impl QueueMut<'_> {
     }
 
     /// Ends the attempts of a dead worker. After its first loss, a task is ready at once.
-    pub(super) fn lose_attempts(&mut self, by: &Holder, worker: u64) -> Outcome {
+    pub(super) fn lose_attempts(&mut self, by: &Holder, worker: u64, cause: &str) -> Outcome {
+        let separator = if cause.is_empty() { "" } else { ": " };
+        let error = format!("{PROCESS_ENDED}{separator}{cause}");
+
         let held: Vec<_> = self.queue.held_by(worker_key(by, worker)).collect();
         for task in held {
             if is_prefetched(&task) {
                 self.expire_prefetch(task.number);
             } else if task.state() == Held {
-                self.fail(task.number, AttemptEnd::Lost, PROCESS_ENDED.into());
+                self.fail(task.number, AttemptEnd::Lost, error.clone());
                 self.change(task.number, |task| {
                     if task.state() == Waiting && task.details.losses() == 1 {
                         task.status = Status::Waiting { not_before: None };

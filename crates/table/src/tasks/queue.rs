@@ -265,7 +265,7 @@ impl Queue {
         for task in self.numbered(self.retried.keys().take(MAX_SEARCHED)) {
             if let Some(last) = task.details.history.last()
                 && last.end == Some(AttemptEnd::Lost)
-                && last.error != PROCESS_ENDED
+                && !last.error.starts_with(PROCESS_ENDED)
             {
                 return true;
             }

@@ -128,6 +128,15 @@ impl Queue {
         self.request(0, TaskOp::WorkerEnded { worker }).await.map(drop)
     }
 
+    /// Does the same with a `cause`, which is dropped before protocol version 5.
+    #[doc(hidden)]
+    pub async fn report_crashed(&self, worker: u64, cause: String) -> Result<(), TaskError> {
+        match self.request(0, TaskOp::WorkerCrashed { worker, cause }).await {
+            Err(TaskError::Leaders(ClaimError::Version(_))) => self.report_ended(worker).await,
+            outcome => outcome.map(drop),
+        }
+    }
+
     pub(super) async fn attempt(&self, until_empty: bool) -> Result<Option<Attempt>, TaskError> {
         let client = &self.mesh.inner.leaders.client;
         let nonce = client.context.random();

@@ -240,6 +240,7 @@ impl Queue {
         Box::pin(async move {
             if let TaskAction::Fail(_, error)
             | TaskAction::GiveUp(_, error)
+            | TaskAction::Decline(_, error)
             | TaskAction::RetryLater(_, RetryLater { reason: error, .. }) = &mut action
             {
                 truncate_error(error);

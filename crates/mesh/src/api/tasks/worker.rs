@@ -5,6 +5,7 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::try_join_all;
 use knhk_mesh_base::background::panic_text;
 use tokio::task::{JoinError, JoinSet};
@@ -130,10 +131,29 @@ impl Worker {
         W: Future<Output = Result<R, Stop>> + Send + 'static,
         R: Into<Payload> + Send + 'static,
     {
+        self.run_until(function, std::future::pending()).await
+    }
+
+    /// Like [`Worker::run`], with a graceful shutdown: once `drain` has completed, it takes no more
+    /// tasks, and returns when the running ones have ended. Drop the future to stop sooner.
+    ///
+    /// # Errors
+    /// Fails like [`Worker::run`].
+    pub async fn run_until<F, R, W>(
+        self,
+        function: F,
+        drain: impl Future<Output = ()>,
+    ) -> Result<u64, TaskError>
+    where
+        F: Fn(Work) -> W + Send + Sync + 'static,
+        W: Future<Output = Result<R, Stop>> + Send + 'static,
+        R: Into<Payload> + Send + 'static,
+    {
+        let drain = drain.shared();
         let function = Arc::new(function);
         let mut slots = Vec::with_capacity(self.concurrency);
         for _ in 0..self.concurrency {
-            slots.push(self.run_slot(&function));
+            slots.push(self.run_slot(&function, drain.clone()));
         }
 
         let finished = try_join_all(slots).await?;
@@ -141,14 +161,25 @@ impl Worker {
     }
 
     /// Runs one task at a time, and returns how many it has finished.
-    async fn run_slot<F, R, W>(&self, function: &Arc<F>) -> Result<u64, TaskError>
+    async fn run_slot<F, R, W>(
+        &self,
+        function: &Arc<F>,
+        mut drain: impl Future<Output = ()> + Unpin,
+    ) -> Result<u64, TaskError>
     where
         F: Fn(Work) -> W + Send + Sync + 'static,
         W: Future<Output = Result<R, Stop>> + Send + 'static,
         R: Into<Payload> + Send + 'static,
     {
         let mut finished = 0;
-        while let Some(attempt) = Box::pin(attempt_from(&self.queues, self.until_empty)).await? {
+        loop {
+            let next = tokio::select! {
+                biased;
+                () = &mut drain => None,
+                next = Box::pin(attempt_from(&self.queues, self.until_empty)) => next?,
+            };
+            let Some(attempt) = next else { break };
+
             let queue = attempt.queue().clone();
             let task = attempt.task().clone();
             let function = Arc::clone(function);
@@ -187,7 +218,11 @@ async fn load(mut queue: Queue, task: TaskInfo) -> Result<Work, Stop> {
 async fn report(mut attempt: Attempt, mut running: JoinSet<Result<Payload, Stop>>) -> bool {
     let outcome = tokio::select! {
         Some(ended) = running.join_next() => ended,
-        () = attempt.keep() => return false,
+        () = attempt.keep() => {
+            let id = &attempt.task().id;
+            tracing::warn!(target: "knhk_mesh", id, "a task was cancelled, lost or over its limit");
+            return false;
+        }
     };
 
     let id = attempt.task().id.clone();

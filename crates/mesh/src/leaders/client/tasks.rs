@@ -261,6 +261,7 @@ impl Client {
                         | TaskAction::Release(fence)
                         | TaskAction::RetryLater(fence, _)
                         | TaskAction::GiveUp(fence, _)
+                        | TaskAction::Decline(fence, _)
                         | TaskAction::NeedsInput(fence, _),
                 }
                 | TaskOp::Finish { id, fence, .. },

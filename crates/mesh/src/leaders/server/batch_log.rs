@@ -119,7 +119,7 @@ pub(super) fn describe_task_request(request: &TaskRequest) -> String {
         TaskOp::Reply { .. } => "reply to task of",
         TaskOp::Throttle(_) | TaskOp::ChangeThrottle(_) | TaskOp::LiftHold => "throttle queue",
         TaskOp::Withdraw { .. } => "withdraw tasks of",
-        TaskOp::WorkerEnded { .. } => "report dead worker of",
+        TaskOp::WorkerEnded { .. } | TaskOp::WorkerCrashed { .. } => "report dead worker of",
         TaskOp::Log { .. } => "store output of task of",
         TaskOp::Clear | TaskOp::ClearOwn => "clear queue",
         TaskOp::Merge { .. } | TaskOp::MergeCopy { .. } => "merge into",

@@ -92,7 +92,8 @@ impl Leader {
     }
 
     fn end(&mut self, id: &str, action: impl Fn(u64) -> TaskAction) {
-        let action = action(self.task(id).fence);
+        let mut action = action(self.task(id).fence);
+        self.workers.decide_decline(&self.table.tasks, &name(), id, &mut action, self.now);
         let op = TaskOp::Act { id: id.into(), action };
         let report =
             AttemptReport::of(&TaskRequest { name: name(), holder: holder(0), op: op.clone() });
@@ -206,4 +207,20 @@ fn nobody_pauses_if_the_tasks_fail_everywhere() {
         leader.fail(&id);
     }
     assert_eq!(leader.table.tasks.counts(&name()).ready, 0);
+}
+
+#[test]
+fn a_declined_task_visits_each_worker_at_no_cost_and_then_fails() {
+    let mut leader = Leader::with(&[]);
+    leader.apply(Duration::ZERO, vec![Command::Begin { random: 1 }]);
+    assert_eq!([1, 2, 3, 4, 5].map(|id| leader.take(id)), ["-"; 5]);
+    leader.submit("a");
+
+    for worker in 1..=5 {
+        assert_eq!((leader.task("a").state(), leader.task("a").attempts), (Waiting, 0));
+        assert_eq!(leader.take(worker), "a");
+        leader.end("a", |fence| TaskAction::Decline(fence, "misfit".into()));
+        assert_eq!(leader.take(worker), "-");
+    }
+    assert_eq!((leader.task("a").state(), leader.task("a").attempts), (Failed, 1));
 }

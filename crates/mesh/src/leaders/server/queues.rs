@@ -430,7 +430,11 @@ fn answer_without_commit(
             workers.on_renew(&table.tasks, name, id, *fence);
             None
         }
-        TaskOp::WorkerEnded { worker } => {
+        TaskOp::Act { id, action } => {
+            workers.decide_decline(&table.tasks, name, id, action, Instant::now());
+            None
+        }
+        TaskOp::WorkerEnded { worker } | TaskOp::WorkerCrashed { worker, .. } => {
             let key = worker_key(holder, *worker);
             workers.on_end(name, key, Instant::now());
 

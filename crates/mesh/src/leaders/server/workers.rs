@@ -103,7 +103,10 @@ impl AttemptReport {
             }
             TaskOp::Act {
                 id,
-                action: TaskAction::Fail(fence, _) | TaskAction::GiveUp(fence, _),
+                action:
+                    TaskAction::Fail(fence, _)
+                    | TaskAction::GiveUp(fence, _)
+                    | TaskAction::Decline(fence, _),
             } => (id, *fence, Ending::Failure),
             TaskOp::Act { id, action: TaskAction::Release(fence) } => (id, *fence, Ending::Stop),
             TaskOp::Finish { id, fence, .. } => (id, *fence, Ending::Success),
@@ -392,6 +395,34 @@ impl Workers {
             && let Some(worker) = self.find(name, last.worker)
         {
             worker.is_disconnected = false;
+        }
+    }
+
+    /// Turns a [`TaskAction::Decline`] into a [`TaskAction::GiveUp`] if all workers have tried the
+    /// task. The table cannot tell that, because idle workers are in no log.
+    pub(super) fn decide_decline(
+        &self,
+        tasks: &Tasks,
+        name: &Name,
+        id: &str,
+        action: &mut TaskAction,
+        now: Instant,
+    ) {
+        let TaskAction::Decline(fence, error) = action else { return };
+        let Some(queue) = tasks.queue(name) else { return };
+        let Some(task) = queue.find(id) else { return };
+
+        // After an election, the task goes round again, and the workers are known by then.
+        let Some(workers) = self.queues.get(name) else { return };
+        let mut tried = BTreeSet::from_iter(task.details.failed_at());
+        tried.extend(task.details.history.last().map(|attempt| attempt.worker));
+
+        let view = View { workers, queue: Some(queue), now };
+        let has_untried = view.present().any(|(key, worker)| {
+            !tried.contains(&key) && !worker.is_selective && !worker.is_disconnected
+        });
+        if !has_untried {
+            *action = TaskAction::GiveUp(*fence, std::mem::take(error));
         }
     }
 

@@ -137,3 +137,25 @@ fn a_merge_adopts_a_question_once_unless_an_attempt_has_begun_since() {
     merge(&mut group, Known);
     assert!(group.take(1).is_some());
 }
+
+#[test]
+fn declining_can_be_repeated_and_has_a_bound() {
+    let mut bench = bench_with(vec![TaskSpec { max_attempts: 1, ..spec("a", &[]) }]);
+    for _ in 0..=64 {
+        let (_, fence) = bench.take(1).unwrap();
+        for _ in 0..2 {
+            let action = TaskAction::Decline(fence, "e".repeat(1_024));
+            assert_eq!(bench.act("a", action), Outcome::Applied);
+        }
+        bench.pass(Duration::from_secs(300));
+    }
+    assert_eq!(bench.states(), [Failed]);
+}
+
+#[test]
+fn the_cause_of_a_crash_becomes_the_error_of_the_task() {
+    let mut bench = bench_with(vec![spec("a", &[])]);
+    bench.request(1, TaskOp::TakeAs(TakeRequest { ttl: TTL, worker: 7, ..TakeRequest::default() }));
+    bench.request(0, TaskOp::WorkerCrashed { worker: 7, cause: "SIGSEGV".into() });
+    assert_eq!(bench.task("a").error, "the process of the worker has ended: SIGSEGV");
+}
