@@ -17,7 +17,7 @@ mod machines;
 
 use core::cmp::Reverse;
 use core::time::Duration;
-use std::collections::{BTreeSet, BinaryHeap};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -54,6 +54,8 @@ pub struct World {
     /// When the round-trip times of the links are measured next.
     next_measuring: Ms,
     keys: Vec<[u8; 32]>,
+    /// The zones that differ from that of the configuration.
+    zones: BTreeMap<NodeIx, String>,
     rng: Rng,
     seed: u64,
     /// How many dials and writes there were.
@@ -90,6 +92,7 @@ impl World {
             dials: BinaryHeap::new(),
             next_measuring: 0,
             keys: Vec::new(),
+            zones: BTreeMap::new(),
             rng: Rng::new(seed),
             seed,
             count: 0,

@@ -41,3 +41,4 @@ mod tree;
 mod versions;
 mod watching;
 mod wrong_clocks;
+mod zones;

@@ -61,6 +61,13 @@ impl Membership {
         }
     }
 
+    /// Sets whether the missing members are in one zone, so that a majority is a quorum.
+    pub(crate) const fn set_lacks_one_zone(&mut self, lacks_one_zone: bool) {
+        if let Some(detector) = &mut self.detector {
+            detector.lacks_one_zone = lacks_one_zone;
+        }
+    }
+
     /// Records that a message came from `peer`.
     pub fn heard(&mut self, peer: PeerIx, now: Time) {
         if let Some(detector) = &mut self.detector {
@@ -236,7 +243,12 @@ impl Membership {
     /// in a large one, or a small one that is growing, a random sample.
     pub(super) fn draw_witnesses<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) {
         let rotate = self.detector.is_some() && self.is_healthy() && self.rotate(context);
-        let members = census(context).members;
+        let mut members = census(context).members;
+        // Without a returning node the region is still small, so that node has to meet half of it.
+        let is_returning = self.detector.as_ref().is_some_and(|it| it.own_vote == OwnVote::Awaited);
+        if is_returning && members == WATCH_ALL_UP_TO + 1 {
+            members = WATCH_ALL_UP_TO;
+        }
         self.count_members(members, context.now);
         let is_large = context.settings.mode == Mode::ReadOnly && members > WATCH_ALL_UP_TO;
         // The sampler needs its neighbours also while the region grows.

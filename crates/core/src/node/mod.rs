@@ -38,6 +38,7 @@ mod pacing;
 mod phase;
 mod presence;
 mod publisher;
+mod quorum;
 mod reading;
 mod recovery;
 mod regional;

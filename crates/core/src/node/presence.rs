@@ -9,23 +9,19 @@
 //!                           or its record is new
 //!   left, or was retired    no                      no
 //! ```
-//!
-//! The others may keep writing without a node that has stopped. So in mode `read_only`, a restarted
-//! node writes and counts again only when it has links with so many counted members that the rest
-//! could not form a quorum.
 
 use core::time::Duration;
 use std::collections::BTreeMap;
 
+use super::quorum::Rejoin;
 use super::{Node, NodeId, Now, Phase, Scope};
 use crate::admission::Pass;
-use crate::config::{Admission, Mode};
+use crate::config::Admission;
 use crate::frame::Slot;
 use crate::identity::PeerIx;
 use crate::membership::{Announced, Conduct, Presence, Reliance};
 use crate::messages::{Close, Sink};
-use crate::partition::{OwnVote, PartitionStatus, WATCH_ALL_UP_TO};
-use crate::peer_registry::quorum;
+use crate::partition::{OwnVote, PartitionStatus};
 use crate::telemetry::Event;
 use crate::time::{Time, WallMs};
 
@@ -35,10 +31,6 @@ pub const EPHEMERAL_SILENCE: Duration = Duration::from_secs(600);
 const RENEW_INTERVAL: Duration = Duration::from_secs(180);
 /// How often a node checks for lapsed ephemeral members, and dials a member that stopped long ago.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
-/// How long a returning node waits for newer member records of its linked peers: if it has already
-/// agreed with some peer, and if it has not because many nodes are writing.
-const RECORD_WAIT: Duration = Duration::from_millis(250);
-const RECORD_WAIT_UNDER_LOAD: Duration = Duration::from_secs(2);
 /// How often a node dials a member that stopped within [`RECENT_STOP`].
 const DIAL_INTERVAL: Duration = Duration::from_secs(1);
 const RECENT_STOP: Duration = Duration::from_secs(3_600);
@@ -50,8 +42,7 @@ pub(super) struct Presences {
     pub(super) reliance: Reliance,
     /// The members that said that they stop, and when. Some may be gone since.
     pub(super) stopped: BTreeMap<NodeId, WallMs>,
-    /// Since when a returning node has links with enough members that seem to count.
-    met: Option<Time>,
+    pub(super) rejoin: Rejoin,
     next_sweep: Time,
     next_dial: Time,
 }
@@ -154,7 +145,7 @@ impl Node {
     }
 
     /// When `node` signed its member record.
-    fn announced_at(&self, node: &NodeId) -> Option<WallMs> {
+    pub(super) fn announced_at(&self, node: &NodeId) -> Option<WallMs> {
         Some(self.store(Scope::Mesh).record(node, Slot::MEMBER)?.record.head.hlc.wall())
     }
 
@@ -192,8 +183,9 @@ impl Node {
         let has_stopped = is_out && !member.left && !has_lapsed;
         if has_stopped && (self.registry.is_known(node) || self.admits(node, &member, at)) {
             self.presences.stopped.insert(*node, at);
-        } else if !has_stopped {
-            self.presences.stopped.remove(node);
+        } else if !has_stopped && self.presences.stopped.remove(node).is_some() {
+            // It may count again, and is not reachable for the detector until it is a witness.
+            self.membership.check_soon(now.mono);
         }
         let is_linked = self.peer(node).is_some_and(|peer| self.has_link(peer));
         let is_absent = !is_linked && (has_stopped || has_lapsed);
@@ -212,25 +204,6 @@ impl Node {
         }
     }
 
-    /// Reads from the records that were on disk how the last process of this node ended.
-    pub(super) fn restore_presence(&mut self) {
-        let last = self.announced_by(&self.id()).map(|last| last.conduct).unwrap_or_default();
-        self.presences.own.returning = last.is_out()
-            && self.settings.mode == Mode::ReadOnly
-            && self.membership.detector().is_some()
-            && self.counted_members().next().is_some();
-    }
-
-    /// The other members of the region that may be writing. A returning node waits for them.
-    pub fn counted_members(&self) -> impl Iterator<Item = NodeId> {
-        let listed = self.registry.all().filter(|peer| self.registry.is_counted(*peer));
-        let listed = listed.filter_map(|peer| self.registry.get(peer)).map(|peer| peer.id);
-        let is_near = |node: &NodeId| {
-            self.member(node).is_some_and(|member| member.region == self.settings.region)
-        };
-        listed.chain(self.registry.failed().copied()).filter(is_near)
-    }
-
     /// Whether writes are held because the node expects to count for the quorum again shortly, or
     /// is finding out whether it is cut off. If it reports a partition, it refuses them.
     pub(super) fn holds_writes(&self) -> bool {
@@ -238,28 +211,12 @@ impl Node {
             && self.partition() == PartitionStatus::Healthy
     }
 
-    fn is_counted_again(&mut self, now: Time) -> bool {
-        let is_linked = |node: &NodeId| self.peer(node).is_some_and(|peer| self.has_link(peer));
-        let counted: Vec<NodeId> = self.counted_members().collect();
-        // The unlinked members must not be able to form a quorum. In a large region, the partition
-        // detector's witnesses ensure that instead.
-        let all = counted.len();
-        let needed = if all < WATCH_ALL_UP_TO { all - quorum(all) + 1 } else { 1 };
-        if counted.into_iter().filter(is_linked).count() < needed {
-            self.presences.met = None;
-            return all == 0;
-        }
-        // A member that seems to count may have stopped too, with its newer record still in
-        // transit.
-        let wait = if self.was_confirmed { RECORD_WAIT } else { RECORD_WAIT_UNDER_LOAD };
-        now.since(*self.presences.met.get_or_insert(now)) >= wait
-    }
-
     pub(super) fn presence_timeout(&mut self, now: Now, sink: &mut dyn Sink) {
+        self.update_zone_quorum(now.mono);
         if self.phase != Phase::Ready || self.presences.own.stopped {
             return;
         }
-        if self.is_returning() && self.is_counted_again(now.mono) {
+        if self.is_returning() && self.try_to_count_again(now, sink) {
             self.presences.own.returning = false;
             self.announce(now, Scope::Mesh, false, sink);
         }

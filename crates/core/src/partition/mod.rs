@@ -19,7 +19,8 @@
 //!      `--------------------------------------------------------- Recovering
 //! ```
 //!
-//! With up to 64 members, the quorum is two thirds of them. In a larger mesh, and while a small one
+//! With up to 64 members, the quorum is two thirds of them, or more than half if all that are
+//! missing are in one of at least three zones (ADR 0135). In a larger mesh, and while a small one
 //! grows fast, it is half of the witnesses, and six in ten to recover; by default in mode
 //! `read_only`, `sampler.rs` decides instead. Failed members still count: otherwise every minority
 //! would soon be a quorum of its own. In a mesh of two, the other member is usually asleep and not
@@ -37,7 +38,8 @@ use crate::config::{Mode, Settings};
 use crate::identity::PeerIx;
 use crate::time::Time;
 pub use pace::{LARGE_MESH, Pace, WATCH_ALL_UP_TO};
-pub(crate) use quorum::OwnVote;
+use quorum::Counting;
+pub(crate) use quorum::{OwnVote, is_one_of_enough_zones, may_count_again};
 pub(crate) use sample::Population;
 pub(crate) use sampler::{NEIGHBOURS, Region, Sampler};
 
@@ -124,6 +126,8 @@ pub struct Detector {
     pace: Pace,
     mode: Mode,
     pub(crate) own_vote: OwnVote,
+    /// Whether the missing members are in one zone, so that a majority is a quorum.
+    pub(crate) lacks_one_zone: bool,
     /// If this is set, it decides instead of the witnesses.
     verdict: Option<Verdict>,
     /// By peer; at most as many as there may be links and witnesses.
@@ -219,6 +223,7 @@ impl Detector {
             pace,
             mode: settings.mode,
             own_vote: OwnVote::Counts,
+            lacks_one_zone: false,
             verdict: None,
             contacts: Vec::new(),
             state: State::Healthy,
@@ -347,6 +352,12 @@ impl Detector {
             .map(|contact| contact.peer)
     }
 
+    /// The number of witnesses that are not reachable.
+    pub(crate) fn unreachable(&self, now: Time) -> usize {
+        let silence = self.pace.silence;
+        self.witness_contacts().filter(|contact| !contact.is_reachable(now, silence)).count()
+    }
+
     /// The shortest silence among the silent witnesses.
     #[must_use]
     pub fn latest_silence(&self, now: Time) -> Option<Duration> {
@@ -435,7 +446,7 @@ impl Detector {
             if contact.is_distant && contact.is_reachable(now, self.pace.silence) {
                 continue;
             }
-            // A distant witness sends a heartbeat only if it is asked for one.
+            // Distant witnesses exchange no regular heartbeats, so this one asks for an answer.
             heartbeats.push(self.heartbeat(contact, now, contact.is_distant));
         }
         heartbeats
@@ -526,16 +537,14 @@ impl Detector {
         }
 
         // Both counts include this node.
-        let mut watched = 1;
-        let mut reachable = 1;
-        for contact in self.witness_contacts() {
-            watched += 1;
-            if contact.is_reachable(now, self.pace.silence) {
-                reachable += 1;
-            }
-        }
-        let exact = self.pace.watches_all;
-        let needed = self.own_vote.thresholds(census, watched, reachable, exact, self.mode);
+        let watched = 1 + self.witnesses().count();
+        let reachable = watched - self.unreachable(now);
+        let counting = match (self.pace.watches_all, self.lacks_one_zone) {
+            (false, _) => Counting::Sample,
+            (true, false) => Counting::All,
+            (true, true) => Counting::WithoutOneZone,
+        };
+        let needed = self.own_vote.thresholds(census, watched, reachable, counting, self.mode);
 
         if 4 * census.members > 5 * self.members {
             // The directory has just arrived. Its members need time to be linked.
@@ -648,5 +657,7 @@ impl Detector {
     }
 }
 
+#[cfg(test)]
+mod cuts;
 #[cfg(test)]
 mod tests;

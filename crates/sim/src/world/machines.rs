@@ -147,6 +147,9 @@ impl World {
         if latency.regions().len() > 1 {
             config.region = latency.region(i).into();
         }
+        if let Some(zone) = self.zones.get(&i) {
+            config.zone.clone_from(zone);
+        }
         config.addresses = vec![self.address(i)];
         let Ok(settings) = Settings::new(config) else { unreachable!() };
         let signer = Box::new(Keypair::from_secret(&self.keys[i]));
@@ -237,6 +240,11 @@ impl World {
     pub fn move_away(&mut self, i: NodeIx) {
         let host = self.engine.host_mut(i);
         host.moves = host.moves.wrapping_add(1);
+    }
+
+    /// Puts node `i` into `zone` from its next start on. It need not have been added yet.
+    pub fn set_zone(&mut self, i: NodeIx, zone: &str) {
+        self.zones.insert(i, zone.into());
     }
 
     /// Kills the process of node `i`.
