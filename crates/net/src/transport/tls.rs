@@ -12,6 +12,7 @@
 //! to check the peer again after every handshake.
 
 mod certificate;
+pub(super) mod tickets;
 
 use std::fmt;
 use std::sync::Arc;
@@ -22,10 +23,7 @@ use data_encoding::BASE32_NOPAD;
 use knhk_mesh_core::identity::{Keypair, NodeId};
 use parking_lot::{Mutex, RwLock};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{
-    ClientSessionMemoryCache, ClientSessionStore, ResolvesClientCert, Resumption,
-    Tls12ClientSessionValue, Tls13ClientSessionValue,
-};
+use rustls::client::{ResolvesClientCert, Resumption};
 use rustls::crypto::{WebPkiSupportedAlgorithms, ring, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -37,8 +35,8 @@ use rustls::sign::CertifiedKey;
 use rustls::time_provider::TimeProvider;
 use rustls::version::TLS13;
 use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, Error, NamedGroup,
-    OtherError, ServerConfig, SignatureScheme,
+    CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, Error, OtherError,
+    ServerConfig, SignatureScheme,
 };
 use webpki::KeyUsage;
 use webpki::ring::ED25519;
@@ -48,6 +46,7 @@ use crate::admission::{AdmissionError, Trust, Unproven};
 use crate::clock::{WallClock, WallMs};
 use crate::dropped::Dropped;
 use certificate::IdentityCertificate;
+use tickets::Tickets;
 
 /// The ALPN prefix, with the version of the handshake and of batches. The mesh id follows.
 const PROTOCOL: &str = "knhk-mesh/1/";
@@ -60,7 +59,7 @@ const NAME_SUFFIX: &str = ".mesh.invalid";
 const SEED_NAME: &str = "seed.mesh.invalid";
 /// A leaf is valid for two rotations, so one failed rotation does no harm.
 const LEAF_TTL_IN_ROTATIONS: u32 = 2;
-/// The size of each session cache, per link.
+/// The size of the acceptor's session cache, per link.
 const SESSIONS_PER_LINK: usize = 2;
 /// A leaf that was issued this far in the future was issued with a wrong clock.
 const MAX_FUTURE_MS: u64 = 5_000;
@@ -73,10 +72,8 @@ pub(crate) fn server_name(node: Option<NodeId>) -> String {
 
 /// The TLS configuration of a node, as client and as server.
 pub(crate) struct Tls {
-    /// Resumes sessions, if the settings allow it.
+    /// Resumes no session; [`tickets::DialCrypto`] adds that.
     pub(crate) client: Arc<ClientConfig>,
-    /// Never resumes sessions.
-    pub(crate) without_resumption: Arc<ClientConfig>,
     pub(crate) server: Arc<ServerConfig>,
     trust: Arc<Trust>,
     keypair: Arc<Keypair>,
@@ -85,7 +82,7 @@ pub(crate) struct Tls {
     leaf: Arc<Leaf>,
     /// When the leaf was made, by the wall clock.
     made_ms: AtomicU64,
-    sessions: Option<(Arc<ServerSessions>, Arc<ClientSessions>)>,
+    sessions: Option<(Arc<ServerSessions>, Tickets)>,
 }
 
 impl Tls {
@@ -100,9 +97,9 @@ impl Tls {
         trust.certificates_changed(&leaf.cert);
         let leaf = Arc::new(Leaf(RwLock::new(leaf)));
         let capacity = SESSIONS_PER_LINK * settings.max_links;
-        let sessions = settings.zero_rtt.then(|| {
-            (Arc::new(ServerSessions::new(capacity)), Arc::new(ClientSessions::new(capacity)))
-        });
+        let sessions = settings
+            .zero_rtt
+            .then(|| (Arc::new(ServerSessions::new(capacity)), Tickets::new(settings.max_links)));
         let mut provider = ring::default_provider();
         // If the two ends prefer different groups, the handshake costs several times as much.
         provider.kx_groups = vec![ring::kx_group::X25519];
@@ -121,16 +118,14 @@ impl Tls {
             protocols.insert(0, (protocol + WITH_RELAYS).into_bytes());
         }
 
-        let mut without_resumption =
-            ClientConfig::builder_with_details(provider.clone(), clock.clone())
-                .with_protocol_versions(&[&TLS13])?
-                .dangerous()
-                .with_custom_certificate_verifier(verifier.clone())
-                .with_client_cert_resolver(leaf.clone());
-        without_resumption.alpn_protocols.clone_from(&protocols);
-        without_resumption.enable_sni = false;
-        without_resumption.resumption = Resumption::disabled();
-        let mut client = without_resumption.clone();
+        let mut client = ClientConfig::builder_with_details(provider.clone(), clock.clone())
+            .with_protocol_versions(&[&TLS13])?
+            .dangerous()
+            .with_custom_certificate_verifier(verifier.clone())
+            .with_client_cert_resolver(leaf.clone());
+        client.alpn_protocols.clone_from(&protocols);
+        client.enable_sni = false;
+        client.resumption = Resumption::disabled();
 
         let mut server = ServerConfig::builder_with_details(provider, clock)
             .with_protocol_versions(&[&TLS13])?
@@ -139,22 +134,18 @@ impl Tls {
         server.alpn_protocols = protocols;
         server.send_tls13_tickets = 0;
         server.session_storage = Arc::new(NoServerSessionStorage {});
-        if let Some((accepted, dialled)) = &sessions {
-            client.resumption = Resumption::store(dialled.clone());
-            client.enable_early_data = true;
+        if let Some((accepted, _)) = &sessions {
             server.send_tls13_tickets = 1;
             server.session_storage = accepted.clone();
             // QUIC allows only this value, and limits early data itself (RFC 9001, 4.6.1).
             server.max_early_data_size = u32::MAX;
         }
         let client = Arc::new(client);
-        let without_resumption = Arc::new(without_resumption);
         let server = Arc::new(server);
         let trust = trust.clone();
         let identity = Mutex::new(identity);
         Ok(Tls {
             client,
-            without_resumption,
             server,
             trust,
             keypair,
@@ -208,6 +199,11 @@ impl Tls {
             // handshake.
             dialled.clear();
         }
+    }
+
+    /// The tickets of peers, unless 0-RTT is off.
+    pub(crate) fn tickets(&self) -> Option<&Tickets> {
+        self.sessions.as_ref().map(|(_, dialled)| dialled)
     }
 
     /// Makes all peers prove their identity again.
@@ -441,62 +437,6 @@ impl fmt::Debug for ServerSessions {
     }
 }
 
-/// Sessions that this node resumes with peers, by the names under which it dials them.
-struct ClientSessions {
-    capacity: usize,
-    cache: RwLock<Arc<ClientSessionMemoryCache>>,
-}
-
-impl ClientSessions {
-    fn new(capacity: usize) -> Self {
-        ClientSessions {
-            capacity,
-            cache: RwLock::new(Arc::new(ClientSessionMemoryCache::new(capacity))),
-        }
-    }
-
-    fn clear(&self) {
-        let empty = Arc::new(ClientSessionMemoryCache::new(self.capacity));
-        *self.cache.write() = empty;
-    }
-
-    fn cache(&self) -> Arc<ClientSessionMemoryCache> {
-        self.cache.read().clone()
-    }
-}
-
-impl ClientSessionStore for ClientSessions {
-    fn set_kx_hint(&self, name: ServerName<'static>, group: NamedGroup) {
-        self.cache().set_kx_hint(name, group);
-    }
-
-    fn kx_hint(&self, name: &ServerName<'_>) -> Option<NamedGroup> {
-        self.cache().kx_hint(name)
-    }
-
-    fn set_tls12_session(&self, _name: ServerName<'static>, _value: Tls12ClientSessionValue) {}
-
-    fn tls12_session(&self, _name: &ServerName<'_>) -> Option<Tls12ClientSessionValue> {
-        None
-    }
-
-    fn remove_tls12_session(&self, _name: &ServerName<'static>) {}
-
-    fn insert_tls13_ticket(&self, name: ServerName<'static>, value: Tls13ClientSessionValue) {
-        self.cache().insert_tls13_ticket(name, value);
-    }
-
-    fn take_tls13_ticket(&self, name: &ServerName<'static>) -> Option<Tls13ClientSessionValue> {
-        self.cache().take_tls13_ticket(name)
-    }
-}
-
-impl fmt::Debug for ClientSessions {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("ClientSessions")
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::super::Profile;
@@ -508,10 +448,9 @@ mod tests {
         let keypair = Arc::new(Keypair::from_secret(&[1; 32]));
         let settings = Settings::new(keypair, MeshId([7; 32]), Profile::Normal);
         let tls = Tls::new(&settings, &settings.trust(Default::default()).unwrap()).unwrap();
-        let clients = [&tls.client, &tls.without_resumption].map(|config| config.crypto_provider());
-        for provider in clients.into_iter().chain([tls.server.crypto_provider()]) {
+        for provider in [tls.client.crypto_provider(), tls.server.crypto_provider()] {
             let groups = provider.kx_groups.iter().map(|group| group.name());
-            assert!(groups.eq([NamedGroup::X25519]), "{:?}", provider.kx_groups);
+            assert!(groups.eq([rustls::NamedGroup::X25519]), "{:?}", provider.kx_groups);
         }
     }
 }

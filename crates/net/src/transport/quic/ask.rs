@@ -155,8 +155,7 @@ impl Asker {
         let opened = endpoint::open(settings, &tls)?;
         opened.endpoint.set_server_config(None);
         let handshake_timeout = settings.handshake_timeout;
-        let client = opened.without_resumption;
-        let Opened { endpoint, carriers, .. } = opened;
+        let Opened { endpoint, carriers, client, .. } = opened;
         let tcp = tcp.connector(settings, &carriers, None);
         Ok(Asker { endpoint, carriers, client, trust, handshake_timeout, tcp })
     }

@@ -35,15 +35,15 @@ const INCOMING_BYTES_TOTAL: u64 = 1 << 20;
 /// The receive window before a peer is admitted: enough for a hello.
 const HELLO_WINDOW: VarInt = VarInt::from_u32(4 << 10);
 
-/// A bound endpoint and its two client configurations.
+/// A bound endpoint and its client configuration.
 pub(super) struct Opened {
     pub(super) endpoint: Endpoint,
     pub(super) socket: Arc<ClosableSocket>,
     pub(super) carriers: Arc<Carriers>,
-    /// Resumes sessions.
-    pub(super) client: ClientConfig,
     /// Always makes a full handshake.
-    pub(super) without_resumption: ClientConfig,
+    pub(super) client: ClientConfig,
+    /// The transport settings of `client`.
+    pub(super) transport: Arc<TransportConfig>,
 }
 
 pub(super) fn open(settings: &Settings, tls: &Tls) -> Result<Opened, BindError> {
@@ -68,13 +68,8 @@ pub(super) fn open(settings: &Settings, tls: &Tls) -> Result<Opened, BindError> 
         .incoming_buffer_size_total(INCOMING_BYTES_TOTAL)
         .migration(settings.profile == Profile::Normal);
 
-    let client = |tls: &Arc<rustls::ClientConfig>| {
-        let crypto = QuicClientConfig::with_initial(tls.clone(), initial).map_err(no_suite)?;
-        let mut client = ClientConfig::new(Arc::new(crypto));
-        client.transport_config(transport.clone()).token_store(Arc::new(NoneTokenStore));
-        Ok::<_, BindError>(client)
-    };
-    let (client, without_resumption) = (client(&tls.client)?, client(&tls.without_resumption)?);
+    let crypto = QuicClientConfig::with_initial(tls.client.clone(), initial).map_err(no_suite)?;
+    let client = client_config(Arc::new(crypto), transport.clone());
 
     let failed = |source| BindError::Socket { addr: settings.bind, source };
     let carriers = Arc::<Carriers>::default();
@@ -85,7 +80,16 @@ pub(super) fn open(settings: &Settings, tls: &Tls) -> Result<Opened, BindError> 
     let runtime = Arc::new(TokioRuntime);
     let endpoint = Endpoint::new_with_abstract_socket(config, Some(server), wrapped, runtime);
     let endpoint = endpoint.map_err(failed)?;
-    Ok(Opened { endpoint, socket, carriers, client, without_resumption })
+    Ok(Opened { endpoint, socket, carriers, client, transport })
+}
+
+pub(super) fn client_config(
+    crypto: Arc<dyn quinn::crypto::ClientConfig>,
+    transport: Arc<TransportConfig>,
+) -> ClientConfig {
+    let mut client = ClientConfig::new(crypto);
+    client.transport_config(transport).token_store(Arc::new(NoneTokenStore));
+    client
 }
 
 /// Derives the keys of stateless resets from the identity (RFC 9000, 10.3). A process that restarts
@@ -101,7 +105,7 @@ fn endpoint_config(keypair: &Keypair) -> EndpointConfig {
 }
 
 /// The cipher suite of Initial packets, which is always AES-128 (RFC 9001, 5.2).
-fn initial_suite() -> Result<Suite, BindError> {
+pub(super) fn initial_suite() -> Result<Suite, BindError> {
     let suite = TLS13_AES_128_GCM_SHA256.tls13().and_then(|suite| suite.quic_suite());
     suite.ok_or_else(|| BindError::Certificate("no suite for the first packets".into()))
 }

@@ -32,6 +32,7 @@ use tokio::time::{Instant, timeout};
 use super::super::limits::{HalfOpen, HandshakeRefused};
 use super::super::state::{Dial, Handshake, TransportState};
 use super::super::tls::server_name;
+use super::super::tls::tickets::DialCrypto;
 use super::super::{DialError, Down, Event, Link, LinkId, Path, Target};
 use super::carrier::is_mapped;
 use super::close::{self, close_for, code, dial_error, malformed};
@@ -182,7 +183,9 @@ async fn accept_hello(
         ask::answer(shared, connection, node, question, hello.pass.as_ref()).await?;
         return Ok(None);
     }
-    if !early {
+    // An early hello has no pass, also if it was lost and comes again after the handshake. Then the
+    // pass that this key has shown before must still admit it.
+    if hello.pass.is_some() {
         check_pass(shared, node, &hello)?;
     }
     let peer = shared.admitted(connection).map_err(|_| DialError::NotAdmitted)?;
@@ -239,7 +242,7 @@ async fn run_dial(
 ) {
     let path = shared.carriers.path(target.addr);
     dial.set_path(path);
-    let connected = connect(shared, target, &mut dial, resumes && !renews).await;
+    let connected = connect(shared, target, &mut dial, resumes).await;
     if let (Some(node), None) = (&target.node, path.relay())
         && connected.as_ref().map_or_else(is_refused_by_target, |_| true)
     {
@@ -294,18 +297,37 @@ async fn connect(
     resumes: bool,
 ) -> Result<(Connection, Admitted), DialError> {
     shared.tls.follow_clock();
-    // All seeds have the same server name, so a session found under it could be that of another
-    // node.
-    let mut resumed = target.node.is_some() && resumes;
+    let mut resumed = resumes;
     let connected = connect_once(shared, target, dial, &mut resumed).await;
     match connected {
         // The session may be stale: certificates were renewed, or the peer has forgotten our pass.
         // A full handshake presents both again.
         Err(DialError::NotAdmitted) if resumed => {
+            if let Some((tickets, node)) = shared.tls.tickets().zip(target.node) {
+                tickets.forget(node);
+            }
             connect_once(shared, target, dial, &mut false).await
         }
         other => other,
     }
+}
+
+/// The configuration of one dial, with the ticket of `peer` if there is one. Unless 0-RTT is off,
+/// also returns what will receive the next ticket.
+pub(super) fn dial_config(
+    shared: &Shared,
+    peer: Option<NodeId>,
+) -> (quinn::ClientConfig, Option<Arc<DialCrypto>>) {
+    if let Some(tickets) = shared.tls.tickets()
+        && let Ok(initial) = endpoint::initial_suite()
+    {
+        let ticket = peer.and_then(|peer| tickets.get(peer));
+        if let Some(crypto) = DialCrypto::new(&shared.tls.client, initial, ticket) {
+            let config = endpoint::client_config(crypto.clone(), shared.transport.clone());
+            return (config, Some(crypto));
+        }
+    }
+    (shared.without_resumption.clone(), None)
 }
 
 /// Connects under an earlier session if `resume` is set, and sets it to whether there was one. If
@@ -320,10 +342,10 @@ async fn connect_once(
     resume: &mut bool,
 ) -> Result<(Connection, Admitted), DialError> {
     let limit = shared.local.settings.handshake_timeout;
-    let config = if *resume { &shared.client } else { &shared.without_resumption };
+    let (config, crypto) = dial_config(shared, if *resume { target.node } else { None });
     let connecting = shared
         .endpoint
-        .connect_with(config.clone(), target.addr, &server_name(target.node))
+        .connect_with(config, target.addr, &server_name(target.node))
         .map_err(|error| DialError::Unreachable(error.to_string()))?;
     let (connection, early) = match connecting.into_0rtt() {
         Ok((connection, accepted)) => (connection, Some(accepted)),
@@ -333,36 +355,76 @@ async fn connect_once(
         }
     };
     *resume = early.is_some();
-    let exchange = async {
-        match early {
-            None => exchange_hellos(shared, &connection, dial).await,
-            Some(accepted) => exchange_early_hellos(shared, &connection, accepted, dial).await,
-        }
-    };
-    let admitted = timeout(limit, exchange).await.unwrap_or(Err(DialError::TimedOut));
+    let admitted = exchange(shared, target, &connection, early, dial).await;
     if let Err(why) = &admitted {
         close::receive_denial(&connection, &shared.local.trust);
         connection.close(code(close_for(why)), b"");
     }
-    Ok((connection, admitted?))
+
+    let admitted = admitted?;
+    if let Some((tickets, crypto)) = shared.tls.tickets().zip(crypto) {
+        tickets.keep(admitted.peer.node, crypto);
+    }
+    Ok((connection, admitted))
 }
 
-/// Exchanges hellos on a resumed session, sending ours as 0-RTT data.
-async fn exchange_early_hellos(
+/// Exchanges hellos, with ours as `early` data if the peer accepts that.
+async fn exchange(
     shared: &Shared,
+    target: Target,
     connection: &Connection,
-    accepted: ZeroRttAccepted,
+    early: Option<ZeroRttAccepted>,
     dial: &mut Dial<'_>,
 ) -> Result<Admitted, DialError> {
-    let sent = hello_with_digest(&shared.local, false).send(connection).await;
-    if !accepted.await {
-        if let Some(error) = connection.close_reason() {
-            return Err(dial_error(&error));
+    let limit = shared.local.settings.handshake_timeout;
+    if let Some(accepted) = early {
+        let sent = timeout(limit, send_early_hello(shared, target, connection, accepted)).await;
+        if sent.unwrap_or(Err(DialError::TimedOut))? {
+            let answer = timeout(limit, receive_early_answer(shared, connection, dial)).await;
+            return answer.unwrap_or(Err(DialError::TimedOut));
         }
-        // The peer has lost the session, and drops the early data.
-        return exchange_hellos(shared, connection, dial).await;
     }
-    sent?;
+
+    let answer = timeout(limit, exchange_hellos(shared, connection, dial)).await;
+    answer.unwrap_or(Err(DialError::TimedOut))
+}
+
+/// Sends our hello as 0-RTT data, and waits for the end of TLS. Returns false if the peer has lost
+/// the session, and so has dropped the hello.
+async fn send_early_hello(
+    shared: &Shared,
+    target: Target,
+    connection: &Connection,
+    accepted: ZeroRttAccepted,
+) -> Result<bool, DialError> {
+    let sent = hello_with_digest(&shared.local, false).send(connection).await;
+
+    // After a partition, both ends dial. Once TLS ends, the peer may give up a link that has come
+    // up meanwhile for this hello, so the dial has to end before that.
+    let links = &shared.local.links;
+    let other_link =
+        links.wait_for(|| links.get(&target.node?).filter(|link| link.path() == Path::Direct));
+    let is_accepted = tokio::select! {
+        biased;
+        is_accepted = accepted => is_accepted,
+        _ = other_link => return Err(DialError::AlreadyLinked),
+    };
+
+    if is_accepted {
+        return sent.map(|()| true);
+    }
+    match connection.close_reason() {
+        Some(error) => Err(dial_error(&error)),
+        None => Ok(false),
+    }
+}
+
+/// Waits for the hello of a peer that has resumed the session.
+async fn receive_early_answer(
+    shared: &Shared,
+    connection: &Connection,
+    dial: &mut Dial<'_>,
+) -> Result<Admitted, DialError> {
     let peer = shared.admitted(connection).map_err(|_| DialError::NotAdmitted)?;
     dial.set_node(peer.node)?;
     let hello = Hello::receive(connection).await?;

@@ -85,8 +85,8 @@ struct Shared {
     endpoint: Endpoint,
     carriers: Arc<Carriers>,
     relays: Arc<Relays>,
-    /// Resumes sessions.
-    client: quinn::ClientConfig,
+    /// The transport settings of dials.
+    transport: Arc<quinn::TransportConfig>,
     /// Always makes a full handshake.
     without_resumption: quinn::ClientConfig,
     tls: Tls,
@@ -107,7 +107,7 @@ impl Quic {
     ) -> Result<Self, BindError> {
         let tls = Tls::new(&settings, &trust)?;
         let failed = |source| BindError::Socket { addr: settings.bind, source };
-        let Opened { endpoint, socket, carriers, client, without_resumption } =
+        let Opened { endpoint, socket, carriers, client, transport } =
             endpoint::open(&settings, &tls)?;
         let local_addr = endpoint.local_addr().map_err(failed)?;
         let relays = Relays::new(Arc::clone(&carriers));
@@ -117,8 +117,8 @@ impl Quic {
             endpoint,
             carriers,
             relays,
-            client,
-            without_resumption,
+            transport,
+            without_resumption: client,
             tls,
             tcp: OnceLock::new(),
             joining: OnceLock::new(),
@@ -148,17 +148,15 @@ impl Quic {
     }
 
     pub(super) fn dial(&self, target: Target) {
-        let dial = websocket::dial(self.shared.clone(), target, false, true);
+        let dial = websocket::dial(self.shared.clone(), target, false);
         self.runtime.spawn(self.shared.watch_link(dial));
     }
 
-    /// Dials all addresses of a node at once. 0-RTT would open a link over each of them, so with
-    /// several addresses no session is resumed.
+    /// Dials all addresses of a node at once. It accepts early data from only one of these dials.
     pub(super) fn dial_all(&self, node: Option<NodeId>, addresses: &[SocketAddr], renews: bool) {
-        let resumes = addresses.len() == 1;
         for &addr in addresses {
             let target = Target { node, addr };
-            let dial = websocket::dial(self.shared.clone(), target, renews, resumes);
+            let dial = websocket::dial(self.shared.clone(), target, renews);
             self.runtime.spawn(self.shared.watch_link(dial));
         }
     }
@@ -301,7 +299,7 @@ async fn watch_admission(shared: Arc<Shared>) {
     // A new link replaces the old one.
     let on_renewal = |link: &Link| {
         let target = Target { node: Some(link.node()), addr: link.addr_to_dial() };
-        tokio::spawn(shared.watch_link(handshake::dial(shared.clone(), target, true, true)));
+        tokio::spawn(shared.watch_link(handshake::dial(shared.clone(), target, true, false)));
     };
     shared.local.clone().watch_admission(|| shared.tls.forget_sessions(), on_renewal).await;
 }

@@ -11,6 +11,7 @@ use super::*;
 use crate::admission::authority::Authority;
 use crate::admission::{Credentials, InvitationRefused, Membership};
 use crate::clock::WallClock;
+use crate::transport::quic::faults::Network;
 use tempfile::TempDir;
 
 const NOW: WallMs = WallMs(1_800_000_000_000);
@@ -166,7 +167,7 @@ async fn the_peer_of_a_resumed_session_is_checked_again() {
     let mut b = bound_with(operator.settings(2, &clock));
     get_session(&mut a, &mut b).await;
     clock.set(after(HOUR + Duration::from_secs(2)));
-    let config = a.0.shared.client.clone();
+    let (config, _) = handshake::dial_config(&a.0.shared, Some(node(2)));
     let name = server_name(Some(node(2)));
     let connecting = a.0.shared.endpoint.connect_with(config, b.0.local_addr(), &name).unwrap();
     let (connection, accepted) = connecting.into_0rtt().expect("a session to resume");
@@ -307,4 +308,78 @@ async fn a_peer_whose_address_has_to_be_proved_still_gets_its_link() {
     let mut b = bound(2);
     linked(&mut b, &mut a).await;
     get_session(&mut bound(3), &mut a).await;
+}
+
+const ROUND_TRIP: Duration = Duration::from_millis(100);
+
+/// Two members that a cut separates. The first one has dialled the second as a seed before.
+async fn members_across_a_cut() -> (Network, Node, Node) {
+    let net = Network::in_memory(1);
+    net.set_one_way(|_, _, _| ROUND_TRIP / 2);
+    let clock = WallClock::virtual_from(NOW);
+    let [mut a, mut b] = [1_u8, 2].map(|secret| {
+        let network = Some(net.of_node(secret.into()));
+        bound_with(Settings { network, ..with_pass(secret, OPERATOR, HOUR, &clock) })
+    });
+
+    a.0.dial(Target { node: None, addr: b.0.local_addr() });
+    let link = up(&mut a.1).await;
+    up(&mut b.1).await;
+    tokio::time::sleep(5 * ROUND_TRIP).await;
+    link.close(Close::Leaving);
+    down(&mut a.1).await;
+    down(&mut b.1).await;
+
+    net.cut([b.0.local_addr()], false);
+    (net, a, b)
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_a_long_cut_a_link_returns_in_one_round_trip() {
+    for (addresses, renews) in [(1, false), (2, false), (1, true)] {
+        let (net, mut a, mut b) = members_across_a_cut().await;
+        // Two minutes, which is more than the error that TLS allows in the age of a ticket.
+        for _ in 0..40 {
+            a.0.dial(target(&b.0));
+            assert_eq!(refused(&mut a.1).await, DialError::TimedOut);
+        }
+
+        net.heal();
+        let healed = tokio::time::Instant::now();
+        a.0.dial_all(Some(node(2)), &vec![b.0.local_addr(); addresses], renews);
+        let at_a = loop {
+            if let Event::Up(link) = next(&mut a.1).await {
+                break link;
+            }
+        };
+        assert!(healed.elapsed() < ROUND_TRIP * 3 / 2, "{:?}", healed.elapsed());
+
+        let at_b = up(&mut b.1).await;
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        assert_eq!((at_a.ended(), at_b.ended()), (None, None));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_whose_early_hello_was_lost_in_a_cut_is_not_refused() {
+    let (net, mut a, mut b) = members_across_a_cut().await;
+    a.0.dial(target(&b.0));
+    tokio::time::sleep(ROUND_TRIP).await;
+    net.heal();
+
+    up(&mut a.1).await;
+    up(&mut b.1).await;
+    assert_eq!(b.0.shared.local.counters.refused(Refusal::NotAdmitted), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_early_hello_from_a_cut_does_not_end_the_link_that_the_peer_dials() {
+    let (net, mut a, mut b) = members_across_a_cut().await;
+    a.0.dial(target(&b.0));
+    tokio::time::sleep(ROUND_TRIP / 10).await;
+    net.heal();
+
+    let links = linked(&mut b, &mut a).await;
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    assert!(links.iter().all(|link| link.ended().is_none()));
 }

@@ -150,7 +150,7 @@ async fn a_replayed_first_flight_has_no_effect() {
 async fn early_data_with_anything_but_a_digest_closes_the_connection() {
     let [mut a, mut b] = pair();
     get_session(&mut a, &mut b).await;
-    let config = a.0.shared.client.clone();
+    let (config, _) = handshake::dial_config(&a.0.shared, Some(node(2)));
     let name = server_name(Some(b.0.shared.local.own));
     let connecting = a.0.shared.endpoint.connect_with(config, b.0.local_addr(), &name).unwrap();
     let (connection, accepted) = connecting.into_0rtt().expect("a session to resume");

@@ -167,7 +167,7 @@ impl Quic {
 }
 
 /// Dials like [`handshake::dial`], and also over TCP if UDP stays silent.
-pub(super) async fn dial(shared: Arc<Shared>, target: Target, renews: bool, resumes: bool) {
+pub(super) async fn dial(shared: Arc<Shared>, target: Target, renews: bool) {
     let tcp = shared.tcp.get().filter(|tcp| tcp.connector.may_dial(target.addr));
     let old = match target.node {
         Some(node) if renews => shared.local.links.get(&node),
@@ -185,7 +185,7 @@ pub(super) async fn dial(shared: Arc<Shared>, target: Target, renews: bool, resu
     let mut over_udp = pin!(async {
         match silent {
             Some(_) => handshake::dial_unless_heard(shared, target, silent).await,
-            None => handshake::dial(shared, target, renews, resumes).await,
+            None => handshake::dial(shared, target, renews, true).await,
         }
     });
     if let Some((connector, fallback)) = fallback {
