@@ -103,6 +103,21 @@ fn a_simulated_mesh_emits_them_too_and_traces_lead_from_node_to_node() {
         forwarded += usize::from(parent.name == span.name);
     }
     assert!(forwarded > 0);
+
+    // Three nodes share each resource, and still each span names its own.
+    let mut names = HashMap::new();
+    let mut statuses = HashMap::new();
+    for span in &received.spans {
+        let [id, name] = ["mesh.node.id", "mesh.node.name"]
+            .map(|key| collector::attribute(&span.attributes, key));
+        assert_eq!(*names.entry(name).or_insert_with(|| id.clone()), id);
+        if span.name == "mesh.partition.detection" {
+            let status = collector::attribute(&span.attributes, "mesh.partition.status");
+            let before = statuses.insert(id, status.clone());
+            assert_ne!(before.as_deref().unwrap_or("healthy"), status);
+        }
+    }
+    assert!(names.len() >= 9 && names.contains_key("node-8"), "{names:?}");
 }
 
 #[test]

@@ -22,6 +22,7 @@ use knhk_mesh::health::Health;
 use knhk_mesh::identity::{NodeId, Scope};
 use knhk_mesh::leaders::Group;
 use knhk_mesh::observer::{Handled, Observer, Shell, Tracer, Work};
+use knhk_mesh::status::PartitionStatus;
 use knhk_mesh::{ClaimError, TraceContext, WriteError};
 use knhk_mesh_core::codec::Reader;
 use knhk_mesh_core::frame::SignedHeader;
@@ -36,7 +37,7 @@ use parking_lot::Mutex;
 use tokio::sync::broadcast;
 
 use crate::region::{FinishedSpan, Notice, Region, unix_nanos};
-use crate::registry::{FrameSize, HierarchyLevel, MessageType, TransportType, metric, span};
+use crate::registry::{FrameSize, HierarchyLevel, MessageType, Span, TransportType, metric, span};
 use crate::settings::Sampler;
 use crate::table::Table;
 use tracer::NodeTracer;
@@ -77,6 +78,8 @@ pub(crate) struct Recorder {
     events: Vec<Event>,
     /// The sampled operations of the current turn, with their end times.
     sampled: Vec<(Operation, u64)>,
+    /// The name of the partition status that was traced last.
+    partition: &'static str,
     convergence: events::Convergence,
     /// The node's Raft groups at the last flush, by scope.
     groups: [Option<Group>; 2],
@@ -118,6 +121,8 @@ impl Recorder {
         let mut rng = Rng::new(unix_nanos() ^ Reader::new(&node.id().0).u64().unwrap_or(0));
         let tracer = Arc::new(NodeTracer {
             id: node.id().to_string(),
+            name: node.settings().name.clone(),
+            zone: node.settings().zone.clone(),
             region: Arc::clone(&region),
             rng: Mutex::new(Rng::new(rng.next_u64())),
         });
@@ -140,6 +145,7 @@ impl Recorder {
             fanout: 0,
             events: Vec::new(),
             sampled: Vec::new(),
+            partition: PartitionStatus::Healthy.name(),
             convergence: events::Convergence::default(),
             groups: Default::default(),
             peer_regions: BTreeSet::new(),
@@ -151,6 +157,11 @@ impl Recorder {
             work: work::Tables::default(),
             tracer,
         }
+    }
+
+    fn send_span(&self, scope: Scope, len: usize) -> Span {
+        let NodeTracer { id, name, zone, .. } = &*self.tracer;
+        span::message_send(id, scope.into(), len as i64, name, zone)
     }
 
     fn is_timed(&self, operation: Operation) -> bool {
@@ -222,7 +233,7 @@ impl Observer for Recorder {
 
     fn trace(&mut self, scope: Scope, len: usize) -> Option<[u8; 24]> {
         self.rng.chance(self.sample_rate).then(|| {
-            let span = span::message_send(&self.id, scope.into(), len as i64);
+            let span = self.send_span(scope, len);
             self.begin_trace(span, unix_nanos(), Duration::ZERO)
         })
     }
@@ -230,7 +241,7 @@ impl Observer for Recorder {
     fn trace_below(&mut self, parent: TraceContext, scope: Scope, len: usize) -> Option<[u8; 24]> {
         let context = self.tracer.begin(Some(parent))?.ids();
         let end = unix_nanos();
-        let span = span::message_send(&self.id, scope.into(), len as i64);
+        let span = self.send_span(scope, len);
         let parent = Some(parent.ids());
         self.region.add_span(FinishedSpan {
             span,

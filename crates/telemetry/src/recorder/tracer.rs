@@ -17,6 +17,9 @@ const MAX_ADDRESS_CHARS: usize = 129;
 pub(super) struct NodeTracer {
     /// The id of the node.
     pub(super) id: String,
+    /// Each span has these, because the nodes of one process share an OTLP resource.
+    pub(super) name: String,
+    pub(super) zone: String,
     pub(super) region: Arc<Region>,
     pub(super) rng: Mutex<Rng>,
 }
@@ -45,17 +48,22 @@ impl Tracer for NodeTracer {
     }
 
     fn end(&self, ended: &EndedSpan) {
-        let id = &self.id;
+        let NodeTracer { id, name, zone, .. } = self;
         let span = match &ended.step {
-            Step::MailSent(to) => span::mail_send(id, &to.to_string()),
-            Step::MailReceived(from) => span::mail_receive(id, &from.to_string()),
-            Step::Asked(address) => {
-                span::question_ask(id, &address.chars().take(MAX_ADDRESS_CHARS).collect::<String>())
+            Step::MailSent(to) => span::mail_send(id, &to.to_string(), name, zone),
+            Step::MailReceived(from) => span::mail_receive(id, &from.to_string(), name, zone),
+            Step::Asked(address) => span::question_ask(
+                id,
+                &address.chars().take(MAX_ADDRESS_CHARS).collect::<String>(),
+                name,
+                zone,
+            ),
+            Step::QuestionReceived(from) => {
+                span::question_receive(id, &from.to_string(), name, zone)
             }
-            Step::QuestionReceived(from) => span::question_receive(id, &from.to_string()),
-            Step::TasksAdded(queue, count) => span::task_add(id, queue, *count as i64),
+            Step::TasksAdded(queue, count) => span::task_add(id, queue, *count as i64, name, zone),
             Step::Attempt(queue, task, number) => {
-                span::task_attempt(id, queue, task, (*number).into())
+                span::task_attempt(id, queue, task, (*number).into(), name, zone)
             }
             _ => return,
         };

@@ -11,7 +11,7 @@ use knhk_mesh_core::node::Node;
 use knhk_mesh_core::telemetry::Operation;
 use knhk_mesh_core::time::Now;
 
-use super::{Recorder, labels, state};
+use super::{NodeTracer, Recorder, labels, state};
 use crate::region::{FinishedSpan, unix_nanos};
 use crate::registry::{Span, TelemetrySignal, span};
 
@@ -22,6 +22,11 @@ const MAX_SPANS_PER_AUTHOR: usize = 256;
 
 impl Recorder {
     pub(super) fn samples(&mut self, operation: Operation) -> bool {
+        // Only a change of the status makes a span, and that is too rare for sampling.
+        if operation == Operation::PartitionCheck {
+            return self.sample_rate > 0.0;
+        }
+
         // Only one round in 100 rebalances, so it is sampled 100 times as often.
         let weight = if operation == Operation::Rebalance { 100.0 } else { 1.0 };
         self.rng.chance((self.sample_rate * weight).min(1.0))
@@ -43,18 +48,30 @@ impl Recorder {
         node: &Node,
         now: Now,
     ) {
-        let id = &self.id;
+        let NodeTracer { id, name, zone, .. } = &*self.tracer;
         let span = match (operation, node.detector()) {
-            (Operation::Round, _) => {
-                span::gossip_round(id, node.counters().rounds.into(), self.fanout.into())
-            }
-            (Operation::Rebalance, _) => {
-                span::topology_rebalance(id, state::clusters(&node.topology(now)) as i64)
-            }
+            (Operation::Round, _) => span::gossip_round(
+                id,
+                node.counters().rounds.into(),
+                self.fanout.into(),
+                name,
+                zone,
+            ),
+            (Operation::Rebalance, _) => span::topology_rebalance(
+                id,
+                state::clusters(&node.topology(now)) as i64,
+                name,
+                zone,
+            ),
             (Operation::PartitionCheck, Some(detector)) => {
+                if self.partition == detector.status().name() {
+                    return;
+                }
+                self.partition = detector.status().name();
+
                 let (reachable, required) = detector.counted();
                 let status = labels::partition(detector.status());
-                span::partition_detection(id, status, reachable.into(), required.into())
+                span::partition_detection(id, status, reachable.into(), required.into(), name, zone)
             }
             _ => return,
         };
@@ -69,13 +86,14 @@ impl Recorder {
             return;
         }
         let end = unix_nanos();
+        let NodeTracer { id, name, zone, .. } = &*self.tracer;
         let sender = peer.to_string();
         let mut all = message.leaves().iter().filter_map(|leaf| message.record(leaf)?.head.trace);
         let traced = self.traced.entry(fields.author).or_default();
         for first in all.by_ref().take(MAX_SPANS_PER_AUTHOR - *traced) {
             *traced += 1;
             self.region.add_span(FinishedSpan {
-                span: span::message_receive(&self.id, &sender, labels::frame(lane)),
+                span: span::message_receive(id, &sender, labels::frame(lane), name, zone),
                 context: context_at(&self.node, first),
                 parent: Some(if peer == fields.author { first } else { context_at(&peer, first) }),
                 start: end,
