@@ -1,12 +1,16 @@
 //! The measurements of `docs/SCALE.md`, at small sizes.
+#![allow(clippy::print_stdout, reason = "figures for whoever runs it with --nocapture")]
 
 #[path = "../examples/scale/claims.rs"]
 mod claims;
 #[path = "../examples/scale/fleet.rs"]
 mod fleet;
+#[path = "../examples/scale/writes.rs"]
+mod writes;
 
 use std::time::Duration;
 
+use clap::Parser;
 use knhk_mesh_testkit::{Folder, json, sized, text};
 
 use crate::common::{repository, run};
@@ -14,11 +18,26 @@ use crate::common::{repository, run};
 #[tokio::test(start_paused = true)]
 async fn many_nodes_at_once_join_claim_work_and_reach_one_node() {
     // The third founder is the 21st node.
-    let figures = fleet::run(sized(21, 110), &|_| ()).await;
+    let options = fleet::Fleet::parse_from(["fleet", sized("21", "110")]);
+    let figures = fleet::run(&options, &|_| ()).await;
     assert!(
         figures.joined <= Duration::from_secs(30) && figures.links > sized(19, 96),
         "{figures:?}"
     );
+}
+
+/// `FLEET` replaces the size, as in `FLEET="200 --writes 200"`.
+#[tokio::test(start_paused = true)]
+async fn writes_reach_three_regions_in_time_with_loss_and_a_killed_leader() {
+    let usual = sized("21 --writes 20", "45 --writes 200");
+    let size = std::env::var("FLEET").unwrap_or_else(|_| usual.into());
+    let line = format!("fleet {size} --regions 3 --loss-percent 1 --kill-leader");
+    let options = fleet::Fleet::try_parse_from(line.split_whitespace()).unwrap();
+
+    let figures = fleet::write(&options, &|step| println!("{step}")).await;
+    println!("{figures:?}");
+    assert!(figures.meet_target() && !figures.killed.is_empty(), "{figures:?}");
+    assert!(figures.median >= Duration::from_millis(65), "faster than the lines: {figures:?}");
 }
 
 #[tokio::test(start_paused = true)]

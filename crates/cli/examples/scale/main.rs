@@ -1,36 +1,46 @@
 //! Runs whole nodes with QUIC in virtual time, at sizes that are too large for the tests.
-//! `scale fleet [NODES]` lets a fleet join through one seed and work. `scale claims [REGION]` takes
-//! claims from voters in five regions, of which this one (0-4) has the founder.
 #![allow(clippy::print_stdout, reason = "it prints its result")]
 #![allow(clippy::unwrap_used, reason = "an error ends the measurement")]
 
 mod claims;
 mod fleet;
+mod writes;
 
 use std::time::Duration;
 
+use clap::{Parser, value_parser};
+
+#[derive(Parser)]
+enum Scale {
+    Fleet(fleet::Fleet),
+    /// Takes claims from voters in five regions.
+    Claims {
+        /// The region of the founder
+        #[arg(default_value_t = 0, value_parser = value_parser!(u8).range(0..5))]
+        region: u8,
+    },
+}
+
 #[tokio::main(flavor = "current_thread", start_paused = true)]
 async fn main() {
-    let mut args = std::env::args().skip(1);
-    let what = args.next().unwrap_or_default();
-    let number = args.next().map(|number| number.parse().unwrap());
     let began = std::time::Instant::now();
     let progress = |step: &str| println!("{:>4} s  {step}", began.elapsed().as_secs());
-    let holds = match &*what {
-        "fleet" => {
-            let figures = fleet::run(number.unwrap_or(1_000), &progress).await;
+    let holds = match Scale::parse() {
+        Scale::Fleet(options) if options.writes.is_some() => {
+            let figures = fleet::write(&options, &progress).await;
+            println!("{figures:?}");
+            figures.meet_target()
+        }
+        Scale::Fleet(options) => {
+            let figures = fleet::run(&options, &progress).await;
             println!("{figures:?}");
             figures.joined <= Duration::from_secs(60)
         }
-        "claims" => {
+        Scale::Claims { region } => {
             let load = claims::Load { nodes: 50, per_second: 11_000, seconds: 10 };
-            let figures = claims::run(&load, number.unwrap_or(0), &progress).await;
+            let figures = claims::run(&load, region.into(), &progress).await;
             println!("{figures:?}");
             figures.failed == 0 && figures.granted_per_second >= 10_000
-        }
-        _ => {
-            println!("usage: scale fleet [NODES] | scale claims [REGION]");
-            false
         }
     };
     // Stopping a thousand nodes one by one would take longer than the measurement.
