@@ -4,7 +4,8 @@ use std::net::{SocketAddr, UdpSocket};
 use std::process::Output;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::common::run;
+use crate::common::home::Home;
+use crate::common::{free_port, run};
 use knhk_mesh::admission::Grant;
 use knhk_mesh::clock::WallClock;
 use knhk_mesh_core::time::WallMs;
@@ -202,4 +203,37 @@ async fn a_seed_that_admits_members_only_is_asked_with_the_own_pass() {
     assert_eq!(found(&checks, "seed", "answers")["state"], "ok");
     fails(&format!("{seeds} --data-dir {}", folder.at("eve")), "seed", "another mesh");
     seed.close().await;
+}
+
+#[test]
+fn a_member_is_checked_and_run_with_a_shared_file_where_up_has_placed_it() {
+    let home = Home::new();
+    let port = free_port();
+    let yaml = format!(
+        "topology: multi_region_leaders\nregions: [{{name: us}}, {{name: eu}}]\n\
+         network: {{port: {port}}}\nbootstrap: {{seeds: ['127.0.0.1:{port}']}}\n"
+    );
+    let file = home.folder.write("mesh.yaml", &yaml);
+    home.tell("up --detach --data-dir n --bind 127.0.0.1:0 --name eu1 --region eu --zone z7");
+    home.tell("down --data-dir n");
+
+    let checks = home.json("doctor -c mesh.yaml --data-dir n");
+    assert!(!found(&checks, "port", "is free").to_string().contains("127.0.0.1"), "{checks}");
+    assert_eq!(found(&checks, "seed", "this node itself")["state"], "ok");
+
+    // A flag moves the node, and it does not move back without one.
+    for (flags, region) in [(&[][..], "eu"), (&["--region", "us"][..], "us"), (&[][..], "us")] {
+        let args = [&["-c", file.as_str(), "--bind", "127.0.0.1:0"][..], flags].concat();
+        let node = Node::start(&home.folder.path("n"), &args);
+        assert_eq!(node.json(&["status"])["region"], region);
+        node.stop();
+
+        let (shown, _) = home.tell("config show -c mesh.yaml --data-dir n");
+        assert!(shown.contains("eu1"), "{shown}");
+        assert_eq!(shown.contains("z7"), region == "eu", "{shown}");
+    }
+
+    let other = home.folder.write("other.yaml", &yaml.replace("name: us", "name: ap"));
+    let options = format!("-c {other} --data-dir {}", home.folder.at("n"));
+    fails(&options, "configuration", "several regions");
 }

@@ -289,6 +289,13 @@ impl NodeConfig {
         Membership::read(self.node.data_dir.as_ref()?).ok().flatten()
     }
 
+    /// The region to which the node of the data folder has moved last, if it has ever moved.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn changed_region(&self) -> Option<String> {
+        crate::start::region::changed_to(self.node.data_dir.as_ref()?).ok().flatten()
+    }
+
     /// The genesis of the membership, otherwise that of the configuration.
     fn genesis(&self) -> Genesis {
         let mesh = &self.mesh;

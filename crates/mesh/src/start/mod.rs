@@ -15,7 +15,7 @@ mod fleet;
 pub(crate) mod legacy;
 mod membership;
 mod open;
-mod region;
+pub(crate) mod region;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};

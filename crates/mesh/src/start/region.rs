@@ -50,6 +50,15 @@ fn folder_of(data_folder: &Path, region: &str) -> PathBuf {
     data_folder.join(format!("{FILE}-{region}"))
 }
 
+/// The region to which the node of `folder` has moved last, if it has ever moved.
+pub(crate) fn changed_to(folder: &Path) -> io::Result<Option<String>> {
+    let bytes = new_file::read(&folder.join(FILE), 4_096)?.unwrap_or_default();
+    Ok(match sealed::open(&bytes, FORMAT) {
+        Ok((_, name)) if name.len() < bytes.len() => String::from_utf8(name.into()).ok(),
+        _ => None,
+    })
+}
+
 /// The scope of a signed message, if it has values.
 pub(super) fn scope_of_values(message: &Bytes) -> Option<ScopeId> {
     let message = Unverified::read(message).ok()?;
@@ -164,11 +173,7 @@ impl Regions {
     }
 
     fn previous(&self) -> io::Result<Option<String>> {
-        let bytes = new_file::read(&self.folder.join(FILE), 4_096)?.unwrap_or_default();
-        let name = match sealed::open(&bytes, FORMAT) {
-            Ok((_, name)) if name.len() < bytes.len() => String::from_utf8(name.into()).ok(),
-            _ => self.recorded.clone(),
-        };
+        let name = changed_to(&self.folder)?.or_else(|| self.recorded.clone());
         Ok(name.filter(|name| is_name(name)))
     }
 

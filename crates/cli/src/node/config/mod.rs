@@ -7,6 +7,7 @@
 //! ```
 
 mod flags;
+pub(crate) mod placement;
 mod report;
 
 use std::path::{Path, PathBuf};
@@ -89,7 +90,7 @@ pub(crate) fn load_with(
     more: impl IntoIterator<Item = FlagValue>,
 ) -> Result<NodeConfig, Failure> {
     let flags: Vec<FlagValue> = flags.values().into_iter().chain(more).collect();
-    config_file::load(named(file).as_deref(), &flags, environment()).map_err(Into::into)
+    placement::load(named(file).as_deref(), &flags).map_err(Into::into)
 }
 
 /// `file`, else the file that `KNHK_MESH_CONFIG` names.

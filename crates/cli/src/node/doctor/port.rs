@@ -6,6 +6,7 @@ use std::net::{SocketAddr, TcpListener, UdpSocket};
 use knhk_mesh::config_file::{NodeConfig, Transport};
 
 use super::{Check, port_owner};
+use crate::node::run::start;
 
 const PORT: &str = "port";
 
@@ -14,9 +15,27 @@ pub(super) struct Port {
     pub(super) check: Check,
     /// The addresses of this node. A seed with one of them is the node itself. Empty if the node
     /// cannot listen.
-    pub(super) ours: Vec<SocketAddr>,
+    ours: Vec<SocketAddr>,
     /// The address at which another process listens, which may be this node.
     pub(super) taken: Option<SocketAddr>,
+}
+
+impl Port {
+    /// Whether a seed at `addr` is this node itself.
+    pub(super) fn is_ours(&self, addr: &SocketAddr) -> bool {
+        if self.ours.contains(addr) {
+            return true;
+        }
+
+        // Only an address of this host can be bound.
+        self.ours.iter().any(|own| own.ip().is_unspecified() && own.port() == addr.port())
+            && UdpSocket::bind((addr.ip(), 0)).is_ok()
+    }
+}
+
+/// The addresses that `run` would try.
+pub(super) fn candidates(config: &NodeConfig) -> Box<dyn Iterator<Item = SocketAddr>> {
+    start::listen_addresses(config, config.membership().is_some(), false)
 }
 
 /// Tries the addresses in order until one is free.
@@ -28,7 +47,7 @@ pub(super) fn check(config: &NodeConfig) -> Port {
     };
     let mut refused = None;
     let mut taken = 0;
-    for addr in config.bind_candidates() {
+    for addr in candidates(config) {
         match bind(addr) {
             Ok(()) => {
                 let before = match taken {

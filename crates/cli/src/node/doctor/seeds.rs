@@ -32,7 +32,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::Check;
 use super::clock::Reading;
-use super::port::Port;
+use super::port::{self, Port};
 use crate::process::spawn;
 
 const SEED: &str = "seed";
@@ -101,10 +101,10 @@ pub(super) async fn check(
     match bind(config, key, event) {
         Ok(transport) => {
             let tried = resolved.iter().filter_map(|(_, found)| found.as_ref().ok()).flatten();
-            let tried = tried.filter(|addr| !port.ours.contains(addr)).copied().chain(holder);
+            let tried = tried.filter(|addr| !port.is_ours(addr)).copied().chain(holder);
             let answers = Attempts::start(&transport, tried).listen(events).await;
             transport.shutdown(GRACE).await;
-            report(&resolved, &port.ours, &answers)
+            report(&resolved, port, &answers)
         }
         Err(why) => only(Check::warn(SEED, format!("not checked: {why}"), "repair the port first")),
     }
@@ -143,7 +143,7 @@ fn bind(
     event: mpsc::Sender<Event>,
 ) -> Result<Transport, knhk_mesh::transport::BindError> {
     let core = config.core_config();
-    let own = config.bind_candidates().next().map(|addr| addr.ip());
+    let own = port::candidates(config).next().map(|addr| addr.ip());
     let settings = Settings {
         credentials: credentials(config),
         admission_key: core.genesis.admission_key,
@@ -259,11 +259,7 @@ fn ask(link: &Link) {
     let _ = link.send(Lane::Digest, Message::Digest(digest).encode());
 }
 
-fn report(
-    resolved: &[Resolved],
-    ours: &[SocketAddr],
-    answers: &BTreeMap<SocketAddr, Answer>,
-) -> Seeds {
+fn report(resolved: &[Resolved], port: &Port, answers: &BTreeMap<SocketAddr, Answer>) -> Seeds {
     let mut seeds = Seeds::default();
     for (name, found) in resolved {
         seeds.checks.push(match found {
@@ -271,7 +267,7 @@ fn report(
                 let help = "check the name in bootstrap.seeds and the name server of this host";
                 Check::fail(SEED, format!("{name} has no address: {why}"), help)
             }
-            Ok(addresses) if addresses.iter().any(|addr| ours.contains(addr)) => {
+            Ok(addresses) if addresses.iter().any(|addr| port.is_ours(addr)) => {
                 Check::ok(SEED, format!("{name} is this node itself"))
             }
             Ok(addresses) => {

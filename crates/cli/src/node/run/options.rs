@@ -21,7 +21,7 @@ pub(crate) fn load(run: &Run) -> Result<NodeConfig, Failure> {
             let name = file.display().to_string();
             config_file::parse(&name, text, &run.flags(), config::environment())
         }
-        None => config_file::load(file.as_deref(), &run.flags(), config::environment()),
+        None => config::placement::load(file.as_deref(), &run.flags()),
     };
     Ok(loaded?)
 }

@@ -65,13 +65,22 @@ fn addresses(
         let message = "this node is not a member of a mesh";
         return Err(Failure::new(Local::NotAMember, &message, help));
     }
+    Ok(listen_addresses(config, is_member, any_port))
+}
+
+/// The same as [`addresses`], without the checks.
+pub(crate) fn listen_addresses(
+    config: &NodeConfig,
+    is_member: bool,
+    any_port: bool,
+) -> Box<dyn Iterator<Item = SocketAddr>> {
     if config.node.bind.is_some() || !is_member {
-        return Ok(Box::new(config.bind_candidates()));
+        return Box::new(config.bind_candidates());
     }
     let is_quic = config.network.transport == Transport::Quic;
     let more = any_port.then_some(FIRST_PORT..=u16::MAX).into_iter().flatten();
     let ports = config.bind_candidates().map(|address| address.port()).chain(more);
-    Ok(Box::new(ports.filter_map(move |port| {
+    Box::new(ports.filter_map(move |port| {
         let ipv4 = SocketAddr::from((Ipv4Addr::UNSPECIFIED, port));
         let both = SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
         let is_free = |address| UdpSocket::bind(address).is_ok();
@@ -82,7 +91,7 @@ fn addresses(
             // the node.
             false => (!any_port).then_some(ipv4),
         }
-    })))
+    }))
 }
 
 /// Checks that the node may start, and returns the future that starts it. With a standing
