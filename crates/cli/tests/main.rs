@@ -67,3 +67,4 @@ mod three_machines;
 mod trust;
 #[cfg(target_os = "linux")]
 mod work;
+mod zones;

@@ -29,12 +29,13 @@ export const useUsage = (node) => useGet(`usage/${encode(node)}`, {}, { every: 5
 function useMachines() {
     const [status, peers] = [useStatus(), useGet("nodes", {}, { every: 3000 })];
     if (!status.data || !peers.data) return { error: status.error ?? peers.error };
-    const { name, node, region, release, admin, rights, reach, others, copies } = status.data;
+    const { name, node, region, zone, release, admin, rights, reach, others, copies } = status.data;
     const addresses = [...reach.addresses, ...reach.seen_at];
     const own = {
         name,
         node,
         region,
+        zone,
         release,
         admin,
         rights,
@@ -93,12 +94,17 @@ export function machinesView({ query: { text = "" } }) {
         const found = all.filter((machine) =>
             machine.name.toLowerCase().includes(text.toLowerCase()),
         );
+        const hasZones = all.some((machine) => machine.zone);
+        const cells = (machine) => ({
+            ...(hasZones && { Zone: `${machine.region}/${machine.zone ?? "-"}` }),
+            ...describe(machine),
+        });
         const row = (machine) => [
             link(href(["machines", machine.node]), machine.name),
             stateOf(machine),
-            ...Object.values(describe(machine)),
+            ...Object.values(cells(machine)),
         ];
-        const titles = ["Machine", "State", ...Object.keys(describe(all[0]))];
+        const titles = ["Machine", "State", ...Object.keys(cells(all[0]))];
         return [
             table(titles, found.slice(0, MAX_ROWS).map(row), "No machine has such a name."),
             found.length > MAX_ROWS &&
@@ -156,7 +162,12 @@ export function machineView({ parts: [, id] }) {
         html(
             "section",
             { id: "about", class: "card content", "aria-label": "About" },
-            facts({ ...describe(machine), Region: machine.region, Id: mono(machine.node) }),
+            facts({
+                ...describe(machine),
+                Region: machine.region,
+                ...(machine.zone && { Zone: machine.zone }),
+                Id: mono(machine.node),
+            }),
         ),
         card(
             "quotas",

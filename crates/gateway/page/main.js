@@ -78,6 +78,7 @@ function content() {
     const messages = [
         ...(node?.problems ?? []).map((it) => it.message),
         ...(node?.copies ?? []).map((it) => it.warning),
+        ...(node?.zone_warnings ?? []).map((it) => it.message),
     ];
     fill(
         "viewer",

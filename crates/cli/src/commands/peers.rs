@@ -93,6 +93,7 @@ fn round_trip(PeerRow { peer, path, mesh_version, .. }: &PeerRow) -> Result<Stri
 /// A table of the peers. Scripts read its columns, so each cell is one word, and the state is as
 /// JSON has it.
 fn table_for_pipe(peers: &[PeerRow]) -> String {
+    let has_zones = peers.iter().any(|row| row.zone.is_some());
     let titles = [
         "name",
         "state",
@@ -105,9 +106,10 @@ fn table_for_pipe(peers: &[PeerRow]) -> String {
         "path",
         "role",
         "node",
+        if has_zones { "zone" } else { "" },
     ];
     let mut rows = vec![titles.map(String::from)];
-    for PeerRow { peer, release, mesh_version, path, admin, frozen, rights, .. } in peers {
+    for PeerRow { peer, release, mesh_version, path, admin, frozen, rights, zone, .. } in peers {
         let path = match &path.relay {
             Some(relay) => format!("relayed:{relay}"),
             None => or_dash(path.path.as_ref()),
@@ -124,17 +126,20 @@ fn table_for_pipe(peers: &[PeerRow]) -> String {
             path,
             role(*admin, rights.as_deref()),
             peer.node.clone(),
+            if has_zones { or_dash(zone.as_ref()).replace(' ', "%20") } else { String::new() },
         ]);
     }
-    in_columns(columns([15, 6, 21, 12, 8, 8, 7, 12, 16, 6, 0]), &rows)
+    in_columns(columns([15, 6, 21, 12, 8, 8, 7, 12, 16, 6, 0, 0]), &rows)
 }
 
 /// To fit the width, this omits the ids and the direction of the link, and shows a relay in place
 /// of the address.
 fn table_for_terminal(peers: &[PeerRow]) -> String {
-    let titles = ["name", "state", "address", "region", "rtt_ms", "path", "release"];
+    let has_zones = peers.iter().any(|row| row.zone.is_some());
+    let place = if has_zones { "region/zone" } else { "region" };
+    let titles = ["name", "state", "address", place, "rtt_ms", "path", "release"];
     let mut rows = vec![titles.map(String::from)];
-    for PeerRow { peer, release, path, frozen, .. } in peers {
+    for PeerRow { peer, release, path, frozen, zone, .. } in peers {
         let state = if *frozen { "frozen" } else { member_state(&peer.state) };
         let address = match &path.relay {
             Some(relay) => format!("by {relay}"),
@@ -144,7 +149,10 @@ fn table_for_terminal(peers: &[PeerRow]) -> String {
             peer.name.clone(),
             state.into(),
             address,
-            peer.region.clone(),
+            match zone {
+                Some(zone) => format!("{}/{zone}", peer.region),
+                None => peer.region.clone(),
+            },
             or_dash(peer.rtt_ms),
             or_dash(path.path.as_ref()),
             or_dash(release.as_ref()),
@@ -272,6 +280,23 @@ fn reasons(reputation: f64, peer: &Explained) -> Vec<String> {
 mod tests {
     use super::*;
     use serde_json::{from_value, json};
+
+    #[test]
+    fn zones_are_shown_only_if_a_peer_has_one() {
+        let rows: [PeerRow; 2] = [Some("rack 1"), None].map(|zone| {
+            let peer = json!({
+                "name": "ada", "node": "id", "region": "us", "zone": zone, "state": "here",
+                "reputation": 1.0,
+            });
+            from_value(peer).unwrap()
+        });
+        let piped = table_for_pipe(&rows);
+        let last = Vec::from_iter(piped.lines().filter_map(|row| row.split_whitespace().nth(11)));
+        assert_eq!(last, ["zone", "rack%201", "-"]);
+        assert!(table_for_terminal(&rows).contains(" us/rack 1 "));
+        assert!(!peers(&rows[1..], true).contains("zone"));
+        assert!(!peers(&rows[1..], false).contains("zone"));
+    }
 
     #[test]
     fn a_long_name_does_not_shift_the_columns() {

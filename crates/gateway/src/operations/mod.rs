@@ -45,6 +45,7 @@ pub mod versions;
 mod waits;
 pub mod watch;
 pub mod workers;
+pub mod zones;
 
 use crate::operation::Entry;
 

@@ -45,6 +45,9 @@ pub struct PeerRow {
     /// The node.
     #[serde(flatten)]
     pub peer: Peer,
+    /// Its zone; null if it has none, or is not a member.
+    #[serde(default)]
+    pub zone: Option<String>,
     /// The release that it runs; null if it is not a member.
     pub release: Option<String>,
     /// The highest protocol version that it reads; null if it is not a member.
@@ -65,17 +68,19 @@ pub struct PeerRow {
     pub path: Path,
 }
 
-/// Adds the version, the rights and the path to each peer.
+/// Adds the zone, the version, the rights and the path to each peer.
 async fn rows(call: &Call, peers: Vec<Peer>) -> Result<Vec<PeerRow>, Error> {
     let versions = call.node.versions().await?;
     let paths = paths::of(&call.node).await?;
     let (admins, frozen) = (call.node.admins().await?, call.node.frozen().await?);
     let limited = call.node.limited_members().await?;
+    let zones = call.node.zones().await?;
     let row = |peer: Peer| {
         let id: Option<NodeId> = peer.node.parse().ok();
         let member = id.and_then(|id| versions.members.get(&id));
         PeerRow {
             peer,
+            zone: id.and_then(|id| zones.get(&id)).map(|(_, zone)| zone.clone()),
             release: member.map(|member| member.release.clone()),
             protocol: member.map(|member| member.protocol),
             mesh_version: Some(versions.mesh),

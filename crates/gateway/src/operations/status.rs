@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::paths::{self, Path, Reach};
 use super::topology::{self, Topology};
 use super::versions::Versions;
+use super::zones::{self, ZoneWarning};
 use crate::error::Error;
 use crate::operation::{Call, Needs, Scope, operation};
 use crate::types::{Copies, Problem};
@@ -119,6 +120,15 @@ pub struct WholeStatus {
     /// Where the claims and tasks of the mesh, and then of the node's region, are stored.
     #[serde(default)]
     pub copies: Vec<Copies>,
+    /// The zone of the node; null if it has none.
+    #[serde(default)]
+    pub zone: Option<String>,
+    /// The zone of each member that has one, this node included, by its name.
+    #[serde(default)]
+    pub zones: BTreeMap<String, String>,
+    /// The groups that have most of their voters in one zone.
+    #[serde(default)]
+    pub zone_warnings: Vec<ZoneWarning>,
 }
 
 impl WholeStatus {
@@ -142,7 +152,13 @@ impl WholeStatus {
                 format!("an offline copy may lack the latest tasks and claims{of}: {names}");
             copies.warning.clone().or((!offline.is_empty()).then_some(stale))
         };
-        self.copies.iter().filter_map(warning).chain(self.budget_warnings()).collect()
+        let of_zones = self.zone_warnings.iter().map(|warning| warning.message.clone());
+        self.copies
+            .iter()
+            .filter_map(warning)
+            .chain(of_zones)
+            .chain(self.budget_warnings())
+            .collect()
     }
 
     /// Those of the [warnings](Self::warnings) that say that results may be forgotten early.
@@ -254,6 +270,13 @@ async fn get_status(GetStatus { explain }: GetStatus, call: Call) -> Result<Whol
     let copies = call.node.copies().await?.into_iter().map(Copies::from).collect();
     let health = Some((&health).into());
     let rights = call.node.rights().texts();
+
+    let places = call.node.zones().await?;
+    let groups = call.node.leaders();
+    let zone_warnings = groups.iter().filter_map(|group| zones::warning(group, &places)).collect();
+    let zone = places.get(&call.node.node_id()).map(|(_, zone)| zone.clone());
+    let zones = places.into_iter().map(|(id, (_, zone))| (name(id), zone)).collect();
+
     Ok(WholeStatus {
         status,
         versions,
@@ -266,6 +289,9 @@ async fn get_status(GetStatus { explain }: GetStatus, call: Call) -> Result<Whol
         paths,
         reach,
         copies,
+        zone,
+        zones,
+        zone_warnings,
     })
 }
 

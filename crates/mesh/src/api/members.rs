@@ -7,7 +7,7 @@ use knhk_mesh_core::node::Standing;
 
 use super::Mesh;
 use crate::error::Stopped;
-use crate::members::{FindError, MemberStatus, all_labels, find, member_states};
+use crate::members::{FindError, MemberStatus, all_labels, find, member_states, members};
 use crate::protocol::survey::Report;
 #[cfg(doc)]
 use crate::survey::MAX_HOPS;
@@ -63,6 +63,26 @@ impl Mesh {
     /// Fails only if the node has stopped.
     pub async fn region_of(&self, node: NodeId) -> Result<Option<String>, Stopped> {
         self.query(move |view| view.node.member(&node).map(|member| member.region)).await
+    }
+
+    /// The region and the zone of each member that has a zone, this node included.
+    ///
+    /// # Errors
+    /// Fails only if the node has stopped.
+    #[doc(hidden)]
+    pub async fn zones(&self) -> Result<BTreeMap<NodeId, (String, String)>, Stopped> {
+        self.query(|view| {
+            let mut zones = BTreeMap::new();
+            for (node, _) in members(view.node) {
+                if let Some(member) = view.node.member(&node)
+                    && !member.zone.is_empty()
+                {
+                    zones.insert(node, (member.region, member.zone));
+                }
+            }
+            zones
+        })
+        .await
     }
 
     /// The number of records of applications that this node holds of `node`, deletions included.

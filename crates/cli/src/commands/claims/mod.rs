@@ -1,6 +1,7 @@
 //! `claim`, `reserve`, `claims`, `reopen` and `leaders`.
 
 mod claim;
+mod groups;
 mod merge;
 mod recover;
 
@@ -10,7 +11,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand, ValueEnum};
 use knhk_mesh::in_words;
 use knhk_mesh_gateway::claims::{Claim, Founding, Group};
-use knhk_mesh_gateway::operations::{ListClaims, ListLeaders, ReopenClaim, StartLeaders};
+use knhk_mesh_gateway::operations::{ListClaims, ReopenClaim, StartLeaders};
 
 use super::key_path::KeyPath;
 use super::{show, until_interrupted};
@@ -143,9 +144,9 @@ async fn leaders(
     Leaders { action, path, key, yes, at }: Leaders,
     json: bool,
 ) -> Result<(), Failure> {
-    let text = |all: Vec<Group>| groups(&all);
+    let text = |all: Vec<Group>| groups::text(&all, None);
     let Some(action) = action else {
-        return show(&Link::in_scope(&at)?, ListLeaders::new(), json, text).await;
+        return groups::list(&Link::in_scope(&at)?, json).await;
     };
     if action != Action::Merge && path.is_some() {
         return Err(Failure::new(
@@ -168,41 +169,6 @@ async fn leaders(
     }
     let found = StartLeaders::new(Founding { recover: false, key });
     show(&Link::in_scope(&at)?, found, json, text).await
-}
-
-fn groups(groups: &[Group]) -> String {
-    if groups.is_empty() {
-        return "no voters are known; `knhk-mesh leaders init` starts the first group\n".into();
-    }
-    groups.iter().map(group).collect()
-}
-
-fn group(group: &Group) -> String {
-    let Group { epoch, term, voters, .. } = group;
-    let scope = group.region.as_ref().map_or("the mesh".into(), |name| format!("region {name}"));
-    let mut text = format!("{scope} (epoch {epoch}, term {term})\n");
-    let mut rows = Vec::new();
-    for voter in voters {
-        let role = match &group.leader {
-            Some(leader) if leader == voter => "leader",
-            _ if group.silent.contains(voter) => "voter, offline",
-            _ => "voter",
-        };
-        rows.push([format!("  {voter}"), role.into()]);
-    }
-    text += &in_columns([Column::LEFT.at_least(17).tight(), Column::LEFT], &rows);
-
-    if group.leader.is_none() {
-        text += &format!(
-            "  Claims of {scope} are stopped until this node reaches {} of these voters.\n  \
-             `knhk-mesh status` tells why. If they are gone for good, see `knhk-mesh leaders \
-             recover`.\n",
-            voters.len() / 2 + 1
-        );
-    } else if let [only] = &voters[..] {
-        text += &format!("  Claims of {scope} stop while {only} is offline.\n");
-    }
-    text
 }
 
 fn claims(claims: &[Claim]) -> String {

@@ -50,7 +50,8 @@ pub(super) async fn run(key: Option<PathBuf>, mut at: InScope, json: bool) -> Re
     }
     let all: Vec<Group> = without_controls(&all)?;
     if !json {
-        return stdout::print(&(recovery.map(kept).unwrap_or_default() + &groups(&all)));
+        let groups = groups::text(&all, Some(&status));
+        return stdout::print(&(recovery.map(kept).unwrap_or_default() + &groups));
     }
     let with_recovery = |group: &Group| {
         let is_recovered = copies.is_some_and(|Copies { region, .. }| *region == group.region);

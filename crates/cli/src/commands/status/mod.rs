@@ -104,12 +104,13 @@ fn whole_status(whole: &WholeStatus, explain: bool) -> String {
 /// The state of a node for people: whether it is a member, who is here or offline, and what is
 /// wrong.
 fn status(whole: &WholeStatus) -> String {
-    let WholeStatus { status, versions, ephemeral, admins, paths, copies, .. } = whole;
+    let WholeStatus { status, versions, ephemeral, admins, copies, .. } = whole;
     let versions = versions.as_ref();
     let Status { name, mesh, region, state, others, problems, .. } = status;
     let mesh = short(mesh);
+    let zone = whole.zone.as_ref().map(|zone| format!(", zone {zone}")).unwrap_or_default();
     let mut out = match &**state {
-        "ready" => format!("{name} is a member of the mesh {mesh} (region {region})\n"),
+        "ready" => format!("{name} is a member of the mesh {mesh} (region {region}{zone})\n"),
         "starting" | "recovering" => format!("{name} is {state}, and writes wait\n"),
         _ if problems.iter().any(|problem| problem.code == "retired") => {
             format!("{name} is NOT a member of the mesh {mesh}: retired\n")
@@ -125,27 +126,7 @@ fn status(whole: &WholeStatus) -> String {
     if others.is_empty() {
         out.push_str("no other members\n");
     }
-    let mut rows = Vec::new();
-    let mut address_width = 0;
-    for other in others.iter().filter(|other| other.state != "asleep") {
-        address_width = address_width.max(other.address.as_ref().map_or(0, String::len));
-        let is_relayed = paths.get(&other.name).is_some_and(|path| path.relay.is_some());
-        let address = if is_relayed { "-" } else { other.address.as_deref().unwrap_or("-") };
-        let member = versions.and_then(|versions| versions.releases.get(&other.name));
-        let release = member.map_or("", |member| &member.release);
-        let path = paths.get(&other.name).and_then(Path::in_words).unwrap_or_default();
-        let state = member_state(&other.state);
-        rows.push([
-            format!("  {}", other.name),
-            state.into(),
-            address.into(),
-            release.into(),
-            path,
-        ]);
-    }
-    let left = Column::LEFT;
-    let columns = [left.at_least(17).tight(), left, left.at_least(address_width), left, left];
-    out += &in_columns(columns, &rows);
+    out.push_str(&present(whole));
     out.push_str(&absent(status));
     if !admins.is_empty() {
         let _ = writeln!(out, "admins: {}", admins.join(", "));
@@ -174,6 +155,33 @@ fn status(whole: &WholeStatus) -> String {
         out.push_str("no problems\n");
     }
     out
+}
+
+/// A line for each other member that is here.
+fn present(whole: &WholeStatus) -> String {
+    let WholeStatus { status, versions, paths, zones, .. } = whole;
+    let mut rows = Vec::new();
+    let mut address_width = 0;
+    for other in status.others.iter().filter(|other| other.state != "asleep") {
+        address_width = address_width.max(other.address.as_ref().map_or(0, String::len));
+        let is_relayed = paths.get(&other.name).is_some_and(|path| path.relay.is_some());
+        let address = if is_relayed { "-" } else { other.address.as_deref().unwrap_or("-") };
+        let member = versions.as_ref().and_then(|versions| versions.releases.get(&other.name));
+        let release = member.map_or("", |member| &member.release);
+        let path = paths.get(&other.name).and_then(Path::in_words).unwrap_or_default();
+        let state = member_state(&other.state);
+        rows.push([
+            format!("  {}", other.name),
+            state.into(),
+            address.into(),
+            release.into(),
+            path,
+            zones.get(&other.name).map(|zone| format!("zone {zone}")).unwrap_or_default(),
+        ]);
+    }
+    let left = Column::LEFT;
+    let columns = [left.at_least(17).tight(), left, left.at_least(address_width), left, left, left];
+    in_columns(columns, &rows)
 }
 
 fn copies_in_words(copies: &Copies, status: &Status) -> String {
