@@ -392,3 +392,22 @@ async fn a_stream_that_ends_within_its_body_ends_the_call() {
     client.shutdown().await.unwrap();
     assert_eq!(rest(server).await, "");
 }
+
+#[tokio::test]
+async fn a_forwarded_port_reaches_the_server_under_a_name_of_loopback() {
+    let pair = Pair::start().await;
+    for (host, is_allowed) in [
+        ("localhost:18000", true),
+        ("[::1]", true),
+        ("host.docker.internal:8000", true),
+        ("localhost.site.test:8000", false),
+        ("localhost:80@site.test", false),
+    ] {
+        let mut client = TcpStream::connect(&pair.host).await.unwrap();
+        write(&mut client, &format!("GET {}/ HTTP/1.0\r\nhost: {host}\r\n\r\n", pair.base)).await;
+        if is_allowed {
+            write(&mut accept(&pair.server).await.0, &ok(&json!({}))).await;
+        }
+        assert!(rest(client).await.contains(if is_allowed { " 200 " } else { " 403 " }), "{host}");
+    }
+}

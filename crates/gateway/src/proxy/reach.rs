@@ -41,6 +41,10 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long the rest of a request is discarded before its connection is closed. Otherwise TCP
 /// resets the connection, and an early response can get lost.
 const LINGER: Duration = Duration::from_secs(2);
+/// The names under which a client or a container reaches loopback. Any other may be that of a web
+/// site which resolves to 127.0.0.1.
+const LOOPBACK_NAMES: [&str; 5] =
+    ["127.0.0.1", "localhost", "[::1]", "host.docker.internal", "host.containers.internal"];
 
 /// Forwards requests to an exposed server, through a node of this machine.
 #[derive(Clone, Debug, Default)]
@@ -60,10 +64,9 @@ pub struct Forwarder {
     pub pool: Option<PoolOptions>,
 }
 
-/// The local port, and the secret with which the path of each request has to begin.
+/// A forwarder, and the secret with which the path of each request has to begin.
 struct Endpoint {
     forwarder: Forwarder,
-    port: u16,
     secret: String,
     refusals: RefusalLog,
 }
@@ -146,7 +149,7 @@ impl Forwarder {
     ) -> io::Result<(String, BoxFuture<'static, ()>)> {
         let port = listener.local_addr()?.port();
         let url = Self::url(port, &secret);
-        let endpoint = Endpoint { forwarder: self, port, secret, refusals: RefusalLog::default() };
+        let endpoint = Endpoint { forwarder: self, secret, refusals: RefusalLog::default() };
         Ok((url, serve(listener, Arc::new(endpoint))))
     }
 
@@ -245,12 +248,16 @@ impl Endpoint {
     async fn forward(&self, request: Request<Body>) -> Result<Response, Error> {
         let help = "use the whole URL that `knhk-mesh reach` has printed";
         let host = text(request.headers(), "host").unwrap_or_default().to_ascii_lowercase();
-        // Any other name may be that of a web site which resolves to 127.0.0.1.
-        let is_own =
-            |name| host == format!("{name}:{}", self.port) || (self.port == 80 && host == name);
-        if !["127.0.0.1", "localhost"].into_iter().any(is_own) || request.uri().host().is_some() {
-            return Err(Error::with_code(Code::Denied, "the request is for another host", help));
+        // A forwarded port, as of `ssh -L`, can have any number.
+        let name = match host.rsplit_once(':') {
+            Some((name, port)) if port.parse::<u16>().is_ok() => name,
+            _ => host.as_str(),
+        };
+        if !LOOPBACK_NAMES.contains(&name) || request.uri().host().is_some() {
+            let help = format!("use no HTTP proxy, and one of {}", LOOPBACK_NAMES.join(", "));
+            return Err(Error::with_code(Code::Denied, "the request is for another host", &help));
         }
+
         let path = request.uri().path().strip_prefix('/').unwrap_or_default().to_owned();
         let (secret, rest) = path.split_at(path.find('/').unwrap_or(path.len()));
         if !bool::from(secret.as_bytes().ct_eq(self.secret.as_bytes())) {
