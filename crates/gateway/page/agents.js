@@ -79,12 +79,22 @@ function agentTable(agents) {
     );
 }
 
+function suspicion({ frozen, status }) {
+    if (frozen) return "it answers nothing, not even for its card";
+    return status ? `its calls fail with the status ${status}` : "its calls get no whole answer";
+}
+
+function serverState(load) {
+    if (!load) return quiet("unknown");
+    if (load.down) return badge("failed", "down");
+    if (!load.suspect) return badge("here", "up");
+    return [badge("cut_off", "suspect"), html("div", {}, quiet(suspicion(load.suspect)))];
+}
+
 function serverTable(servers) {
-    const state = (load) =>
-        load ? (load.down ? badge("failed", "down") : badge("here", "up")) : quiet("unknown");
     const row = ({ address, limited, load }) => [
         [bold(address), limited && quiet(" limited member")],
-        state(load),
+        serverState(load),
         load && [number(load.open), load.concurrency && quiet(` of ${load.concurrency}`)],
         load && number(load.calls),
         load && number(load.failures),

@@ -98,6 +98,16 @@ impl Site {
         self.arrivals.recv().in_time().await.unwrap()
     }
 
+    /// Makes a call, to which each server would answer with its status. Returns the one that did.
+    async fn exchange(&mut self, url: &(String, String), statuses: [&str; 2]) -> usize {
+        let client = call(url).await;
+        let (number, mut socket) = self.arrival().await;
+        write(&mut socket, &OK.replace("200", statuses[number])).await;
+        assert!(rest(client).await.starts_with(&format!("HTTP/1.1 {}", statuses[number])));
+        assert!(self.arrivals.is_empty());
+        number
+    }
+
     async fn until_load(&self, number: usize, holds: impl Fn(Load) -> bool) {
         eventually(|| async {
             let all = self.nodes[0].client().await.call(ListExposed::new()).await.unwrap();
@@ -211,4 +221,51 @@ async fn more_agents_than_there_are_streams_call_one_pool() {
         write(&mut site.arrival().await.1, OK).await;
         assert!(rest(client).await.starts_with("HTTP/1.1 200"));
     }
+}
+
+#[tokio::test]
+async fn a_failing_server_is_avoided_until_a_trial_succeeds_or_all_fail() {
+    let mut site = Site::start(&[1, 8]).await;
+    let url = reach(site.pool(0, |_| ())).await;
+    // While the first server is busy, a call shows that the pool knows the second.
+    let mut direct = forwarder(&site.nodes[0], None);
+    direct.address = "web@ada".into();
+    let direct = reach(direct).await;
+    let client = call(&direct).await;
+    let (_, mut held) = site.arrival().await;
+    assert_eq!(site.exchange(&url, ["200", "200"]).await, 1);
+    write(&mut held, OK).await;
+    rest(client).await;
+
+    for _ in 0..3 {
+        site.exchange(&direct, ["404", "200"]).await;
+    }
+    site.until_load(0, |load| load.suspect.is_some_and(|it| it.status == Some(404))).await;
+    for _ in 0..5 {
+        assert_eq!(site.exchange(&url, ["404", "200"]).await, 1);
+    }
+
+    let recovery = async { while site.exchange(&url, ["200", "200"]).await != 0 {} };
+    recovery.in_time().await;
+    site.until_load(0, |load| load.suspect.is_none() && load.failures == 3).await;
+
+    for _ in 0..12 {
+        site.exchange(&url, ["500", "429"]).await;
+    }
+    site.until_load(1, |load| load.suspect.is_some()).await;
+}
+
+#[tokio::test]
+async fn models_are_listed_while_all_slots_are_taken_and_calls_wait() {
+    let mut site = Site::start(&[1]).await;
+    let pool = reach(site.pool(0, |_| ())).await;
+    let _clients = [call(&pool).await, call(&pool).await];
+    let _held = site.arrival().await;
+    for (host, base) in [pool, reach(forwarder(&site.nodes[0], None)).await] {
+        for (method, path) in [("GET", "v1/models?a=b"), ("GET", "api/tags"), ("HEAD", "")] {
+            let response = rest(send(&host, &format!("{method} {base}/{path}"), "").await).await;
+            assert!(response.contains(" 404 ") && !response.contains("knhk-mesh-error"));
+        }
+    }
+    site.until_load(0, |load| (load.open, load.calls, load.failures) == (1, 7, 0)).await;
 }

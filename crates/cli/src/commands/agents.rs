@@ -192,7 +192,12 @@ async fn find_agents(link: &Link, find: FindAgents, json: bool) -> Result<(), Fa
 
 fn list_servers(servers: &[Listed]) -> String {
     let row = |Listed { address, limited, load, .. }: &Listed| {
-        let state = load.map_or("unknown", |load| if load.down { "down" } else { "up" });
+        let state = match load {
+            None => "unknown",
+            Some(load) if load.down => "down",
+            Some(load) if load.suspect.is_some() => "suspect",
+            Some(_) => "up",
+        };
         let [open, calls, failures] = load.map_or_else(Default::default, |load| {
             let slots = load.concurrency.map(|slots| format!(" of {slots}")).unwrap_or_default();
             [format!("{}{slots}", load.open), load.calls.to_string(), load.failures.to_string()]
@@ -200,13 +205,18 @@ fn list_servers(servers: &[Listed]) -> String {
         let member = if *limited { ", limited member" } else { "" };
         [address.clone(), format!("{state}{member}"), open, calls, failures]
     };
-    match servers {
-        [] => String::new(),
-        _ => format!(
-            "\n{}",
-            table(["server", "state", "open", "calls", "failures"], servers.iter().map(row))
-        ),
+    if servers.is_empty() {
+        return String::new();
     }
+
+    let titles = ["server", "state", "open", "calls", "failures"];
+    let mut text = format!("\n{}", table(titles, servers.iter().map(row)));
+    for server in servers {
+        if let Some(why) = server.load.and_then(|load| load.suspect) {
+            text += &format!("{} is suspect: {why}\n", escaped(&server.address));
+        }
+    }
+    text
 }
 
 fn state() -> impl TypedValueParser<Value = AgentState> {

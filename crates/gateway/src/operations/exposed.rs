@@ -18,6 +18,7 @@ use tokio::time::{sleep, timeout};
 use crate::error::Error;
 use crate::operation::{Call, JsonBody, Needs, Streamed, operation};
 use crate::proxy::ServerUrl;
+pub use crate::proxy::health::Suspicion;
 pub use crate::proxy::members::SERVER_SKILL;
 use crate::proxy::members::{self, Reports};
 pub use crate::proxy::slots::Load;
@@ -179,10 +180,14 @@ async fn follow_card(
 ) {
     let Upstream { host, url: server, slots } = upstream;
     loop {
-        let permit = slots.permit().await;
+        let permit = slots.permit_for_card().await;
+        let activity = slots.activity();
         let card = match timeout(CARD_TIMEOUT, upstream.fetch_card()).await {
             Ok(card) => card.map_err(|error| error.message),
-            Err(_) => Err(format!("{server} has not sent its card within {CARD_TIMEOUT:?}")),
+            Err(_) => {
+                slots.note_timeout(activity);
+                Err(format!("{server} has not sent its card within {CARD_TIMEOUT:?}"))
+            }
         };
         drop(permit);
         let has_failed = card.is_err();
@@ -213,7 +218,11 @@ async fn follow_card(
         if has_failed {
             sleep(RETRY_INTERVAL).await;
         } else {
-            drop(timeout(REFRESH_INTERVAL, slots.until_retry()).await);
+            tokio::select! {
+                () = sleep(REFRESH_INTERVAL) => {}
+                () = slots.until_retry() => {}
+                () = slots.until_check() => {}
+            }
         }
     }
 }

@@ -13,11 +13,12 @@ use knhk_mesh::{Address, FindError, Mesh, SendError, Verb};
 use percent_encoding::percent_decode_str;
 use serde_json::json;
 
+use super::health::Kind;
 use super::members::Channel;
 use super::pool::Pools;
 use super::{
     AGENT, AUTHORIZATION, BASE, CALL_PATH, NODE, OWN_PREFIX, POOL, PROBE, PoolOptions, SERVER,
-    STREAM_PATH, ServerUrl, cards, read_ahead, remove_headers, retarget, set, text,
+    STREAM_PATH, ServerUrl, cards, has_version_5, read_ahead, remove_headers, retarget, set, text,
 };
 use crate::error::{Code, Error};
 use crate::operation::{Authority, Origin};
@@ -59,7 +60,9 @@ pub(crate) async fn call(
     let channel = match pool {
         Some(options) if is_probe => return pools.probe((&node, &agent), &address, &options).await,
         Some(options) => {
-            let waiting = pools.acquire((&node, &agent), &address, &options);
+            let kind = Kind::of(request.method(), rest);
+            let for_metadata = kind == Kind::Metadata && has_version_5(&node).await;
+            let waiting = pools.acquire((&node, &agent), &address, &options, for_metadata);
             read_ahead::during(request.body_mut(), waiting).await?
         }
         None => {

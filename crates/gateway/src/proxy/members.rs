@@ -14,8 +14,11 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use super::health::Tier;
 use super::slots::Load;
-use super::{Connection, PROBE, PROBE_LOAD, PROBE_SLOT, SLOT, STREAM_PATH, with_guard};
+use super::{
+    Connection, METADATA, PROBE, PROBE_LOAD, PROBE_SLOT, SLOT, STREAM_PATH, text, with_guard,
+};
 
 /// The skill that marks the agent of an exposed server.
 pub const SERVER_SKILL: &str = "exposed-http";
@@ -75,8 +78,11 @@ impl Channel {
         response.map_err(|_| self.status.error().unwrap_or(StreamError::Lost))
     }
 
-    async fn probe(&mut self, kind: &str) -> Result<Response, StreamError> {
-        let request = Request::get(STREAM_PATH).header("host", "mesh").header(PROBE, kind);
+    async fn probe(&mut self, kind: &str, for_metadata: bool) -> Result<Response, StreamError> {
+        let mut request = Request::get(STREAM_PATH).header("host", "mesh").header(PROBE, kind);
+        if for_metadata {
+            request = request.header(METADATA, "1");
+        }
         self.send(request.body(Body::empty()).or(Err(StreamError::Lost))?).await
     }
 
@@ -86,15 +92,17 @@ impl Channel {
         Ok(with_guard(self.connection.pass_on(response), (self.status, self.counter)))
     }
 
-    /// Waits for a slot. Returns `None` if the server refuses the connection.
+    /// Waits for a slot, which comes with the server's tier at that moment. Returns `None` if the
+    /// server refuses the connection.
     pub(super) async fn with_slot(
         node: &Mesh,
         to: NodeId,
         name: &str,
-    ) -> Result<Option<Self>, StreamError> {
+        for_metadata: bool,
+    ) -> Result<Option<(Self, Tier)>, StreamError> {
         let mut channel = Channel::open(node, to, name).await?;
-        let answer = channel.probe(PROBE_SLOT).await?;
-        Ok(answer.headers().contains_key(SLOT).then_some(channel))
+        let answer = channel.probe(PROBE_SLOT, for_metadata).await?;
+        Ok(text(answer.headers(), SLOT).map(|tier| (channel, Tier::from_header(tier))))
     }
 }
 
@@ -113,7 +121,7 @@ impl Reports {
         name: &str,
     ) -> Result<Option<Self>, StreamError> {
         let mut channel = Channel::open(node, to, name).await?;
-        let answer = channel.probe(PROBE_LOAD).await?;
+        let answer = channel.probe(PROBE_LOAD, false).await?;
         let has_reports = answer.status() == StatusCode::OK;
         let lines = answer.into_body().into_data_stream();
         Ok(has_reports.then(|| Reports { lines, read: Vec::new(), _channel: channel }))

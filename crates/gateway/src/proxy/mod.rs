@@ -15,6 +15,7 @@ mod addresses;
 pub(crate) mod caller;
 mod cards;
 mod half_close;
+pub(crate) mod health;
 pub(crate) mod members;
 pub(crate) mod pool;
 mod reach;
@@ -64,8 +65,10 @@ const PROBE: &str = "knhk-mesh-probe";
 const PROBE_LOAD: &str = "load";
 /// The answer comes when the stream has a slot, and a connection to the server.
 const PROBE_SLOT: &str = "slot";
-/// Marks that answer.
+/// Marks that answer, and has the [`health::Tier`] of the server.
 const SLOT: &str = "knhk-mesh-slot";
+/// With [`PROBE_SLOT`], from version 5: the call asks for metadata, and waits for no other call.
+const METADATA: &str = "knhk-mesh-metadata";
 /// From a client: the [`PoolOptions`] in JSON. In the answer to a probe: the number of servers.
 const POOL: &str = "knhk-mesh-pool";
 /// To the server: the address of the caller, and the id of its node.
@@ -92,6 +95,11 @@ const HOP_BY_HOP: [&str; 9] = [
 const MAX_BUFFER_BYTES: usize = 64 << 10;
 /// A connection is closed after this long without a request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Whether the mesh speaks the protocol version with suspect servers and [`METADATA`].
+async fn has_version_5(node: &knhk_mesh::Mesh) -> bool {
+    node.versions().await.is_ok_and(|versions| versions.mesh >= 5)
+}
 
 fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name)?.to_str().ok()

@@ -2,6 +2,9 @@
 //!
 //! A pool asks the least busy servers for as many slots as calls wait. If all are busy, it has one
 //! open request at each. Whichever slot comes first goes to the call that has waited longest.
+//!
+//! Suspect servers get only trial calls while there is a better one (ADR 0141). Requests for
+//! metadata have a pool of their own, so they never wait behind other calls.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
@@ -20,6 +23,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::POOL;
+use super::health::Tier;
 use super::members::{self, Channel, Servers, Subscriptions};
 use super::slots::Load;
 use crate::error::{Code, Error};
@@ -39,6 +43,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The most calls of a pool to one server, which leaves some of the 128 streams between two nodes
 /// to others. A server without a concurrency is taken to have so many slots.
 const MAX_OPEN: u32 = 120;
+/// While other servers have free slots, they get so many calls between two trial calls. With the
+/// pause alone, each call of an occasional caller would be a trial.
+const CALLS_PER_TRIAL: u64 = 20;
 
 /// How calls use all servers with one name.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -81,8 +88,15 @@ impl PoolOptions {
     }
 }
 
-/// The caller's node and agent, the name of the servers, and the limited members.
-type Key = (NodeId, String, String, Vec<String>);
+#[derive(PartialEq, Eq, Hash)]
+struct Key {
+    /// The caller's node and agent.
+    caller: (NodeId, String),
+    name: String,
+    with: Vec<String>,
+    for_metadata: bool,
+}
+
 /// A node in the name of an agent, and that name.
 type Caller<'a> = (&'a Mesh, &'a str);
 
@@ -109,11 +123,14 @@ impl Pools {
         (node, agent): Caller<'_>,
         name: &str,
         with: &[String],
+        for_metadata: bool,
     ) -> Result<mpsc::UnboundedSender<Waiter>, Error> {
-        let key: Key = (node.node_id(), agent.into(), name.into(), with.into());
+        let caller = (node.node_id(), agent.into());
+        let key = Key { caller, name: name.into(), with: with.into(), for_metadata };
         let mut all = self.all.lock();
         all.retain(|_, (calls, _)| !calls.is_closed());
-        if all.len() >= MAX_POOLS && !all.contains_key(&key) {
+        let count = all.keys().filter(|other| other.for_metadata == for_metadata).count();
+        if count >= MAX_POOLS && !all.contains_key(&key) {
             let message = format!("this node has reached its limit of {MAX_POOLS} pools");
             return Err(Error::with_code(
                 Code::Busy,
@@ -123,7 +140,7 @@ impl Pools {
         }
         let start = || {
             let (sender, calls) = mpsc::unbounded_channel();
-            let pool = Pool::new(node, name, with, &self.subscriptions);
+            let pool = Pool::new(node, name, with, for_metadata, &self.subscriptions);
             (sender, JoinSet::from_iter([node.background().watch("server pool", pool.run(calls))]))
         };
         Ok(all.entry(key).or_insert_with(start).0.clone())
@@ -140,7 +157,7 @@ impl Pools {
             caller.0.resolve(&format!("{name}@{member}")).await?;
         }
         let count = check_members(caller.0, name, with).await?.len();
-        self.get(caller, name, with)?;
+        self.get(caller, name, with, false)?;
         Ok((StatusCode::NO_CONTENT, [(POOL, count.to_string())]).into_response())
     }
 
@@ -166,13 +183,14 @@ impl Pools {
         caller: Caller<'_>,
         name: &str,
         PoolOptions { with, wait_ms, max_waiting }: &PoolOptions,
+        for_metadata: bool,
     ) -> Result<Channel, Error> {
         let waiting = async {
             // A pool may end just as a call arrives.
             for _ in 0..2 {
                 let (slot, granted) = oneshot::channel();
                 let waiter = Waiter { max_waiting: *max_waiting as usize, slot };
-                drop(self.get(caller, name, with)?.send(waiter));
+                drop(self.get(caller, name, with, for_metadata)?.send(waiter));
                 if let Ok(channel) = granted.await {
                     return Ok(channel);
                 }
@@ -219,7 +237,7 @@ enum Event {
     Found(Result<Vec<(NodeId, Duration)>, Stopped>),
     /// Without a load, the server has left.
     Report(NodeId, Option<Load>),
-    Slot(NodeId, Result<Option<Channel>, StreamError>),
+    Slot(NodeId, Result<Option<(Channel, Tier)>, StreamError>),
 }
 
 struct Server {
@@ -231,6 +249,10 @@ struct Server {
     /// The requests for a slot that have no answer yet.
     asking: u32,
     paused_until: Instant,
+    /// Whether the pool has a server of a better tier.
+    is_avoided: bool,
+    /// How many calls the pool had sent when this server got its last one.
+    last_call: u64,
     /// Its reports end when this is dropped.
     _reports: watch::Sender<()>,
     /// The same for its requests.
@@ -259,10 +281,20 @@ impl Server {
 
     /// How many requests for a slot would get one at once.
     fn free(&self, now: Instant) -> Option<u32> {
+        if self.is_avoided {
+            return None;
+        }
+
         let (open, slots) = self.usage(now)?;
         let free = self.load?.concurrency.map(|_| slots.saturating_sub(open));
         let left = MAX_OPEN.checked_sub(self.own_calls()).filter(|left| *left > 0)?;
         Some(free.unwrap_or(left).min(left))
+    }
+
+    fn awaits_trial(&self, now: Instant) -> bool {
+        let is_due = self.load.and_then(|load| load.suspect).is_some_and(|it| it.trial_due);
+        let has_slot = self.usage(now).is_some_and(|(open, slots)| open < slots.min(MAX_OPEN));
+        self.is_avoided && is_due && has_slot
     }
 
     /// The share of its slots that is taken or asked for, in millionths, and its round trip.
@@ -277,6 +309,9 @@ struct Pool {
     node: Mesh,
     name: Arc<str>,
     with: Arc<[String]>,
+    for_metadata: bool,
+    /// How many calls it has sent.
+    calls: u64,
     subscriptions: Arc<Subscriptions>,
     servers: BTreeMap<NodeId, Server>,
     waiters: VecDeque<Waiter>,
@@ -286,11 +321,19 @@ struct Pool {
 }
 
 impl Pool {
-    fn new(node: &Mesh, name: &str, with: &[String], subscriptions: &Arc<Subscriptions>) -> Self {
+    fn new(
+        node: &Mesh,
+        name: &str,
+        with: &[String],
+        for_metadata: bool,
+        subscriptions: &Arc<Subscriptions>,
+    ) -> Self {
         Pool {
             node: node.clone(),
             name: name.into(),
             with: with.into(),
+            for_metadata,
+            calls: 0,
             subscriptions: Arc::clone(subscriptions),
             servers: BTreeMap::new(),
             waiters: VecDeque::new(),
@@ -375,6 +418,8 @@ impl Pool {
             counter: Arc::default(),
             asking: 0,
             paused_until: Instant::now(),
+            is_avoided: false,
+            last_call: self.calls,
             _reports: owner,
             requests: watch::Sender::default(),
         };
@@ -387,28 +432,74 @@ impl Pool {
                 found?.into_iter().for_each(|(id, round_trip)| self.add(id, round_trip));
                 self.search(SEARCH_INTERVAL);
             }
-            Event::Report(id, load @ Some(_)) => {
-                self.servers.entry(id).and_modify(|server| server.load = load);
-            }
-            Event::Slot(id, answer @ (Ok(_) | Err(StreamError::Full))) => {
-                let Some(server) = self.servers.get_mut(&id) else { return Ok(()) };
-                server.asking -= 1;
-                let Ok(Some(mut channel)) = answer else {
-                    server.paused_until = Instant::now() + RETRY_DELAY;
-                    return Ok(());
-                };
-                channel.counter = Arc::clone(&server.counter);
-                let mut unused = Some(channel);
-                while unused.is_some()
-                    && let Some(waiter) = self.waiters.pop_front()
-                {
-                    unused = waiter.slot.send(unused).err().flatten();
+            Event::Report(id, Some(mut load)) => {
+                if self.for_metadata {
+                    load.concurrency = None;
                 }
+                self.servers.entry(id).and_modify(|server| server.load = Some(load));
             }
+            Event::Slot(id, Ok(slot)) => self.use_slot(id, slot),
+            Event::Slot(id, Err(StreamError::Full)) => self.use_slot(id, None),
             // The next search adds it again.
             Event::Report(id, None) | Event::Slot(id, Err(_)) => drop(self.servers.remove(&id)),
         }
+
+        let best = self.best_tier();
+        for server in self.servers.values_mut() {
+            server.is_avoided = server.load.is_some_and(|load| Tier::of(load.suspect) > best);
+        }
         Ok(())
+    }
+
+    fn best_tier(&self) -> Tier {
+        let loads = self.servers.values().filter_map(|server| server.load);
+        let tiers = loads.filter(|load| !load.down).map(|load| Tier::of(load.suspect));
+        tiers.min().unwrap_or(Tier::Healthy)
+    }
+
+    /// Gives a slot to the call that has waited longest.
+    fn use_slot(&mut self, id: NodeId, slot: Option<(Channel, Tier)>) {
+        // The server may have become suspect since it was asked.
+        let slot = slot.filter(|(_, tier)| *tier <= self.best_tier());
+        let Some(server) = self.servers.get_mut(&id) else { return };
+        server.asking -= 1;
+        let Some((mut channel, _)) = slot else {
+            server.paused_until = Instant::now() + RETRY_DELAY;
+            return;
+        };
+
+        channel.counter = Arc::clone(&server.counter);
+        let mut unused = Some(channel);
+        while unused.is_some()
+            && let Some(waiter) = self.waiters.pop_front()
+        {
+            unused = waiter.slot.send(unused).err().flatten();
+        }
+        if unused.is_none() {
+            self.calls += 1;
+            server.last_call = self.calls;
+        }
+    }
+
+    /// Asks the suspect servers whose trial call is due. Returns how many such slots are coming.
+    fn ask_for_trials(&mut self, now: Instant) -> usize {
+        if self.for_metadata {
+            return 0;
+        }
+
+        let free: u32 = self.servers.values().filter_map(|server| server.free(now)).sum();
+        let needs_slots = self.waiters.len() > free as usize;
+        let mut due = Vec::new();
+        for (id, server) in &self.servers {
+            let has_turn = needs_slots || self.calls - server.last_call >= CALLS_PER_TRIAL;
+            if has_turn && server.asking == 0 && server.awaits_trial(now) {
+                due.push(*id);
+            }
+        }
+        for id in due {
+            self.ask(id);
+        }
+        self.servers.values().filter(|it| it.asking > 0 && it.awaits_trial(now)).count()
     }
 
     fn ask_for_slots(&mut self, now: Instant) {
@@ -429,8 +520,10 @@ impl Pool {
             }
             return;
         }
+
+        let trials = self.ask_for_trials(now);
         let coming = |server: &Server| server.asking.min(server.free(now).unwrap_or(0)) as usize;
-        for _ in self.servers.values().map(coming).sum()..self.waiters.len() {
+        for _ in trials + self.servers.values().map(coming).sum::<usize>()..self.waiters.len() {
             let free = self.servers.iter().filter(|(_, it)| it.free(now) > Some(it.asking));
             if let Some((id, _)) = free.min_by_key(|(_, server)| server.rank(now)) {
                 self.ask(*id);
@@ -444,7 +537,10 @@ impl Pool {
     fn ask(&mut self, id: NodeId) {
         let Some(server) = self.servers.get_mut(&id) else { return };
         let (node, name) = (self.node.clone(), Arc::clone(&self.name));
-        let answer = async move { Event::Slot(id, Channel::with_slot(&node, id, &name).await) };
+        let for_metadata = self.for_metadata;
+        let answer = async move {
+            Event::Slot(id, Channel::with_slot(&node, id, &name, for_metadata).await)
+        };
         server.asking += 1;
         self.events.push(owned_by(&server.requests, stream::once(answer)));
     }

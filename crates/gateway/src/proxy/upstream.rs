@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::fmt::Display;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -20,14 +21,15 @@ use knhk_mesh::streams::{Accepted, Stream};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::cards::read_card;
+use super::health::{Fault, Kind};
 use super::slots::{Slot, Slots};
 use super::{
-    CALLER, CALLER_ID, Connection, OWN_PREFIX, PROBE, PROBE_LOAD, PROBE_SLOT, SERVER, SLOT,
-    STREAM_PATH, ServerUrl, close_after, failure, remove_headers, retarget, server_builder, set,
-    text,
+    CALLER, CALLER_ID, Connection, METADATA, OWN_PREFIX, PROBE, PROBE_LOAD, PROBE_SLOT, SERVER,
+    SLOT, STREAM_PATH, ServerUrl, close_after, failure, has_version_5, remove_headers, retarget,
+    server_builder, set, text,
 };
 use crate::error::{Code, Error};
 use crate::state::Host;
@@ -47,7 +49,7 @@ const PROXY_HEADERS: [&str; 5] =
 pub(crate) struct Upstream {
     pub(crate) host: Arc<Host>,
     pub(crate) url: ServerUrl,
-    pub(crate) slots: Slots,
+    pub(crate) slots: Arc<Slots>,
 }
 
 /// The stream of one call.
@@ -100,21 +102,25 @@ impl Inbound<'_> {
         let reserved = self.reserved.lock().take();
         match text(request.headers(), PROBE) {
             Some(PROBE_LOAD) => Ok(reports(Arc::clone(self.server))),
-            Some(PROBE_SLOT) if reserved.is_none() => self.reserve().await,
+            Some(PROBE_SLOT) if reserved.is_none() => {
+                let for_metadata = request.headers().contains_key(METADATA);
+                self.reserve(if for_metadata { Kind::Metadata } else { Kind::Write }).await
+            }
             Some(_) => Ok(StatusCode::NO_CONTENT.into_response()),
             None => self.forward(request, reserved).await,
         }
     }
 
     /// Connects to the server at once, so that a refusal comes before the call is sent.
-    async fn reserve(&self) -> Result<Response, Error> {
-        let slot = self.server.slots.acquire().await;
+    async fn reserve(&self, kind: Kind) -> Result<Response, Error> {
+        let slot = self.server.slots.reserve(kind).await;
         if self.server.slots.load().down {
             return Err(self.server.unreachable(&"it is down"));
         }
         let connection = self.server.connect_for_call().await?;
+        let tier = slot.tier();
         *self.reserved.lock() = Some((slot, connection));
-        Ok((StatusCode::NO_CONTENT, [(SLOT, "1")]).into_response())
+        Ok((StatusCode::NO_CONTENT, [(SLOT, tier.header())]).into_response())
     }
 
     async fn forward(
@@ -125,7 +131,9 @@ impl Inbound<'_> {
         let Inbound { server, node, agent, .. } = self;
         let Upstream { host, url, .. } = &**self.server;
         let rest = request.uri().path().strip_prefix(STREAM_PATH);
-        let path = url.path_for(rest.ok_or_else(|| Error::no_such_path("that path"))?)?;
+        let rest = rest.ok_or_else(|| Error::no_such_path("that path"))?;
+        let kind = Kind::of(request.method(), rest);
+        let path = url.path_for(rest)?;
         retarget(&mut request, &url.authority, &path)?;
         let headers = request.headers_mut();
         remove_headers(headers, |name| {
@@ -135,7 +143,7 @@ impl Inbound<'_> {
         set(headers, CALLER, &if agent.is_empty() { label } else { format!("{agent}@{label}") })?;
         set(headers, CALLER_ID, &node.to_string())?;
         headers.append(header::VIA, HeaderValue::from_static("1.1 knhk-mesh"));
-        let mut response = server.call(request, reserved).await.map_err(|error| Error {
+        let mut response = server.call(request, kind, reserved).await.map_err(|error| Error {
             message: format!("at the node {}, {}", host.node.name(), error.message),
             ..error
         })?;
@@ -148,13 +156,19 @@ impl Inbound<'_> {
 fn reports(server: Arc<Upstream>) -> Response {
     let mut changes = server.slots.subscribe();
     changes.mark_changed();
-    let lines = stream::unfold((server, changes), |(server, mut changes)| async move {
+    let state = (server, changes, Instant::now());
+    let lines = stream::unfold(state, |(server, mut changes, reported_at)| async move {
         if let excess @ 1.. = server.slots.subscribers().saturating_sub(PROMPT_READERS) {
             sleep(REPORT_PAUSE * excess as u32).await;
         }
-        changes.changed().await.ok()?;
+        tokio::select! {
+            changed = changes.changed() => changed.ok()?,
+            () = server.slots.until_trial(reported_at) => {}
+        }
+
+        let now = Instant::now();
         let line = format!("{}\n", json!(server.slots.load()));
-        Some((Ok::<_, Infallible>(line), (server, changes)))
+        Some((Ok::<_, Infallible>(line), (server, changes, now)))
     });
     Body::from_stream(lines).into_response()
 }
@@ -183,44 +197,58 @@ impl Upstream {
         let sending = async {
             let mut connection = Connection::new(Box::new(socket)).await?;
             let mut response = connection.send(request).await?;
+            self.slots.note_activity();
             remove_headers(response.headers_mut(), |name| name.starts_with(OWN_PREFIX));
             Ok::<_, hyper::Error>(connection.pass_on(response))
         };
         sending.await.map_err(|why| self.unreachable(&why))
     }
 
+    /// Lets the reports have a suspicion as soon as all members know of that.
+    async fn follow_version(&self) {
+        if !self.slots.reports_suspicion.load(Relaxed) && has_version_5(&self.host.node).await {
+            self.slots.reports_suspicion.store(true, Relaxed);
+        }
+    }
+
     async fn call(
         &self,
         request: Request<Body>,
+        kind: Kind,
         reserved: Option<(Slot, TcpStream)>,
     ) -> Result<Response, Error> {
-        let (slot, socket) = if let Some(reserved) = reserved {
+        self.follow_version().await;
+        // A caller must not get around the concurrency by announcing a request for metadata.
+        let reserved = reserved.filter(|(slot, _)| slot.is_for(kind));
+        let (mut slot, socket) = if let Some(reserved) = reserved {
             reserved
         } else {
-            let slot = timeout(SLOT_TIMEOUT, self.slots.acquire()).await.map_err(|_| {
+            let slot = timeout(SLOT_TIMEOUT, self.slots.acquire(kind)).await.map_err(|_| {
                 let message = format!("{} had no free slot for {SLOT_TIMEOUT:?}", self.url);
                 Error::with_code(Code::Busy, message, "nothing was sent; try again later")
             })?;
             (slot, self.connect_for_call().await?)
         };
-        self.slots.count_call();
+
         // A server that ends may still accept the connection of the next call.
-        let response = self.send(socket, request).await;
-        let response = response.inspect_err(|_| self.slots.count_failure(true))?;
-        self.slots.note_answer();
-        if response.status().is_server_error() {
-            self.slots.count_failure(false);
-        }
-        let note = move |error| {
-            slot.count_failure();
+        let response = slot.call(kind, self.send(socket, request)).await;
+        let response = response.inspect_err(|_| slot.note_failure(Fault::NoAnswer))?;
+        slot.note_status(response.status());
+
+        let slots = Arc::clone(&self.slots);
+        let (head, body) = response.into_parts();
+        let body = body.inspect_frame(move |_| slots.note_activity());
+        let body = body.map_err(move |error| {
+            slot.note_failure(Fault::BrokenOff);
             error
-        };
-        Ok(response.map(|body| Body::new(body.map_err(note))))
+        });
+        Ok(Response::from_parts(head, Body::new(body)))
     }
 
     /// The server's A2A card; `None` if it answers, but has none. This also finds out whether the
     /// server is down. A model server answers 503 while it loads its model.
     pub(crate) async fn fetch_card(&self) -> Result<Option<Value>, Error> {
+        self.follow_version().await;
         for file in ["agent-card.json", "agent.json"] {
             let mut request = Request::new(Body::empty());
             let path = self.url.path_for(&format!("/.well-known/{file}"))?;
