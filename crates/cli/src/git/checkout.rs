@@ -55,7 +55,7 @@ impl<'a> Checkout<'a> {
         (parent, folder): (&Path, &Path),
         commit: &Oid,
     ) -> Result<Self, Failure> {
-        let list = source.git(&["for-each-ref", "--format=%(objectname) %(refname)"]);
+        let list = source.git(&["for-each-ref", "--format=%(objectname) %(refname) %(symref)"]);
         let refs = list.arguments(["refs/heads", "refs/remotes", "refs/tags"]).bytes().await?;
         let pair = Pair::inside(parent, source);
         pair.create(source, commit, &refs).map_err(|error| unwritable(parent, &error))?;

@@ -1,11 +1,13 @@
 //! Copies the ignored files that `.worktreeinclude` of the worker's own clone names.
 
+use std::collections::BTreeSet;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use super::command::{split_paths, with_nuls};
+use super::command::{listed, split_paths, with_nuls};
 use super::private::metadata_inside;
+use super::python::is_environment;
 use super::repository::{Repository, unwritable};
 use crate::failure::Failure;
 use crate::process::spawn_blocking;
@@ -17,6 +19,21 @@ pub(super) struct Included {
     pub(super) copied: Vec<PathBuf>,
     /// Links that lead out of the clone, and files for which the worktree has no place.
     pub(super) skipped: Vec<PathBuf>,
+    /// The Python environments, which are left out. A copy would use and change the original.
+    pub(super) environments: Vec<PathBuf>,
+}
+
+impl Included {
+    /// What was skipped, for the log.
+    pub(super) fn note(&self) -> Option<String> {
+        if self.skipped.is_empty() {
+            return None;
+        }
+        Some(format!(
+            "not copied, because it leads out of the clone, or the task has that path: {}",
+            listed(&self.skipped)
+        ))
+    }
 }
 
 pub(super) async fn copy(clone: &Repository, worktree: &Path) -> Result<Included, Failure> {
@@ -31,8 +48,11 @@ pub(super) async fn copy(clone: &Repository, worktree: &Path) -> Result<Included
         .input(with_nuls(&named.paths().await?));
     let (paths, worktree) = (split_paths(&ignored.code_and_bytes().await?.1), worktree.to_owned());
     let copying = spawn_blocking(move || {
-        let mut all = Included::default();
+        let mut all = Included { environments: environments(&top, &paths), ..Included::default() };
         for path in paths {
+            if all.environments.iter().any(|folder| path.starts_with(folder)) {
+                continue;
+            }
             match copy_one(&top, &worktree, &path) {
                 Ok(true) => all.copied.push(path),
                 // The user may have deleted it meanwhile.
@@ -45,6 +65,13 @@ pub(super) async fn copy(clone: &Repository, worktree: &Path) -> Result<Included
         Ok(all)
     });
     copying.await.map_err(|_| Failure::interrupted())?
+}
+
+/// The Python environments that contain any of `paths`.
+fn environments(top: &Path, paths: &[PathBuf]) -> Vec<PathBuf> {
+    let mut folders = BTreeSet::from_iter(paths.iter().flat_map(|path| path.ancestors().skip(1)));
+    folders.remove(Path::new(""));
+    folders.into_iter().filter(|it| is_environment(&top.join(it))).map(Path::to_owned).collect()
 }
 
 fn copy_one(top: &Path, worktree: &Path, path: &Path) -> io::Result<bool> {

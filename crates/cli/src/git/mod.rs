@@ -19,6 +19,7 @@ pub(crate) mod dependencies;
 mod format;
 mod include;
 mod private;
+pub(crate) mod python;
 mod remote;
 mod replay;
 pub(crate) mod repository;

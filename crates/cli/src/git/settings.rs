@@ -140,13 +140,14 @@ impl Settings {
 }
 
 /// Runs Git LFS in the clone and with the user's environment, so that it has the user's server and
-/// credentials, and sees nothing of a task but pointers.
+/// credentials, and sees nothing of a task but pointers. It must not install its hooks there.
 fn lfs_command(common: &Path, skips: bool) -> String {
     let quote = |text: &str| shlex::try_quote(text).unwrap_or_default().into_owned();
     let restored = own_variables().filter(|(name, _)| !LOCATION_VARIABLES.contains(&&name[..]));
     let restored = Vec::from_iter(restored.map(|(name, value)| quote(&format!("{name}={value}"))));
     format!(
-        "unset {} GIT_CONFIG_NOSYSTEM; cd {} && exec env {} GIT_DIR=. git-lfs filter-process{}",
+        "unset {} GIT_CONFIG_NOSYSTEM; cd {} && exec env {} GIT_DIR=. \
+         git -c core.hooksPath=/dev/null lfs filter-process{}",
         LOCATION_VARIABLES.join(" "),
         quote(&common.to_string_lossy()),
         restored.join(" "),

@@ -28,6 +28,8 @@ pub(crate) struct Worktree<'a> {
     pub(crate) is_resumed: bool,
     /// What it lacks, for the log.
     pub(crate) notes: Vec<String>,
+    /// The Python environments that `.worktreeinclude` names in vain.
+    pub(crate) environments: Vec<PathBuf>,
     /// The paths that never enter a result.
     pub(super) excluded: HashSet<PathBuf>,
     /// The files of the earlier attempt that conflict with the base.
@@ -106,12 +108,7 @@ impl<'a> Worktree<'a> {
             ));
         }
         let included = include::copy(repository, folder).await?;
-        if !included.skipped.is_empty() {
-            notes.push(format!(
-                "not copied, because it leads out of the clone, or the task has that path: {}",
-                listed(&included.skipped)
-            ));
-        }
+        notes.extend(included.note());
         let conflicts = match unfinished {
             Some(earlier) if is_resumed => earlier.conflicts.iter().map(PathBuf::from).collect(),
             _ => Vec::new(),
@@ -126,6 +123,7 @@ impl<'a> Worktree<'a> {
             first,
             is_resumed,
             notes,
+            environments: included.environments,
             excluded: included.copied.into_iter().collect(),
             conflicts,
             setup: Setup::default(),

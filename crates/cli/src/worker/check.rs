@@ -12,6 +12,7 @@ use super::attempt::{Attempt, Outcome};
 use super::client::brief;
 use crate::failure::{Code, Failure, Local};
 use crate::git::dependencies::Dependency;
+use crate::git::python;
 use crate::git::repository::Repository;
 use crate::git::task::Oid;
 use crate::git::worktree::Worktree;
@@ -194,7 +195,7 @@ impl Attempt<'_> {
                      not in a new worktree of its HEAD"
                 );
                 let remedy = "name the ignored files that it needs in .worktreeinclude, or \
-                              install them with --setup";
+                              install them with --setup, as a Python environment has to be";
                 return Err(self.unready(&what, &fresh, remedy));
             }
         }
@@ -266,7 +267,15 @@ impl Attempt<'_> {
                 ],
             ),
         };
-        let request = self.request(&"sh".into(), words, folder);
+        let mut request = self.request(&"sh".into(), words, folder);
+        // The command does not get this, because an agent's hooks would import the task's code.
+        if let Some(folder) = folder
+            && let Some(Repository { top: Some(top), .. }) = &self.shared.repository
+            && let Some(path) = python::search_path(top, folder, script)
+        {
+            request.environment.push(("PYTHONPATH".into(), Some(path)));
+        }
+
         let mut printed = [Vec::new(), Vec::new()];
         let output = async |stream: Stream, bytes: &[u8]| {
             self.logs.append(Stream::Stderr, bytes);

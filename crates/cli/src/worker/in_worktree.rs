@@ -12,6 +12,7 @@ use super::ports::Ports;
 use crate::coding_agent::sessions;
 use crate::control::link::Link;
 use crate::failure::{Code, Failure, Local};
+use crate::git::python::SETUP_ADVICE;
 use crate::git::repository::Repository;
 use crate::git::task::{GitTask, Tokens};
 use crate::git::worktree::{Work, Worktree};
@@ -141,6 +142,20 @@ impl Attempt<'_> {
         })
     }
 
+    async fn report_what_is_missing(&self, tree: &Worktree<'_>) {
+        for note in &tree.notes {
+            self.logs.note(note);
+        }
+        for folder in &tree.environments {
+            let warning = format!(
+                "warning: {} is not copied, because it would run the code of the clone; take it \
+                 out of .worktreeinclude, and {SETUP_ADVICE}",
+                folder.display()
+            );
+            self.warn(&warning).await;
+        }
+    }
+
     async fn work_in(
         &self,
         slot: &mut Slot,
@@ -152,9 +167,7 @@ impl Attempt<'_> {
         let text = String::from_utf8_lossy(&prompt).trim().to_owned();
         let quoted: String = text.lines().flat_map(|line| ["> ", line, "\n"]).collect();
         self.logs.append(Stream::Stdout, format!("{quoted}\n").as_bytes());
-        for note in &tree.notes {
-            self.logs.note(note);
-        }
+        self.report_what_is_missing(&tree).await;
         match self.set_up(slot, &mut tree).await? {
             None => {}
             // The earlier attempt may have broken the setup, and only the command can mend that.

@@ -28,9 +28,10 @@ use crate::control::link::Link;
 use crate::control::queues::has_no_tasks;
 use crate::control::worker::ids_of_authors;
 use crate::failure::Failure;
+use crate::git::python::{self, SETUP_ADVICE};
 use crate::git::repository::Repository;
-use crate::output::eprint;
 use crate::output::terminal::escaped;
+use crate::output::{eprint, warning_line};
 use crate::process::{Hangup, StopSignals};
 use crate::supervisor;
 use agent::Agent;
@@ -60,7 +61,7 @@ pub(crate) async fn run(mut work: Work, json: bool) -> Result<(), Failure> {
         ));
     }
     let repository = match work.options.has_worktrees() {
-        true => Some(Repository::for_worker().await?),
+        true => Some(open_clone(json).await?),
         false => None,
     };
     let link = Link::in_scope(&work.at)?.for_agent(work.options.as_agent.clone()).persistent();
@@ -110,4 +111,19 @@ pub(crate) async fn run(mut work: Work, json: bool) -> Result<(), Failure> {
         supervisor::die_of_hangup();
     }
     result
+}
+
+async fn open_clone(json: bool) -> Result<Repository, Failure> {
+    let clone = Repository::for_worker().await?;
+    if let Some(top) = &clone.top
+        && !python::imported_folders(top, "").is_empty()
+    {
+        let warning = format!(
+            "warning: Python imports from this clone, through PYTHONPATH or the active \
+             environment, so a task's command may test the clone, or change that environment; \
+             start the worker without them, and {SETUP_ADVICE}"
+        );
+        eprint(&warning_line(&warning, json));
+    }
+    Ok(clone)
 }

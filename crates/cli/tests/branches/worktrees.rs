@@ -141,3 +141,78 @@ fn a_commit_that_names_a_billion_files_is_refused() {
     site.ok("bare", "task add q 'touch x' --git --id x --attempts 1");
     has(&site.work(""), "over 200,000 files");
 }
+
+#[test]
+#[ignore = "needs git"]
+fn the_hooks_of_the_clone_run_and_cannot_be_changed() {
+    let site = Site::new();
+    site.sh(".", "printf '#!/bin/sh\\necho hook >ran\\n' >lint; chmod +x lint; cp lint before");
+    let script = "set -e; git commit --allow-empty -m own; cd $(git rev-parse --git-path hooks); \
+                  echo false >>pre-commit; touch pre-push";
+    for (id, folder, configure) in
+        [("x", ".git/hooks", "true"), ("y", "~/hooks", "git config core.hooksPath ~/hooks")]
+    {
+        let links = "ln -s ~/lint pre-commit; ln -s . cycle; ln -s gone dangling";
+        site.sh("bob", &format!("{configure}; mkdir -p {folder}; cd {folder}; {links}"));
+        site.add(id, script, "");
+        site.work("");
+        site.ok("ada", "task fetch q");
+        assert_eq!(site.file(id, "ran"), "hook\n");
+        site.sh("bob", &format!("cmp ~/lint ~/before; test ! -e {folder}/pre-push"));
+    }
+}
+
+#[test]
+#[ignore = "needs git"]
+fn the_lfs_objects_of_the_clone_are_read_and_cannot_be_pruned() {
+    let site = Site::new();
+    site.sh(".", "git lfs install --skip-repo");
+    site.commit("git lfs track '*.bin'; echo large >c.bin");
+    let script = "set -e; rm c.bin; git checkout c.bin; grep large c.bin >seen; git lfs prune";
+    for (id, configure) in
+        [("x", "true"), ("y", "mv .git/lfs ~/store; git config lfs.storage ~/store")]
+    {
+        site.sh("ada", &format!("{configure}; echo only-{id} >c.bin; git stash -q"));
+        site.add(id, script, "");
+        site.sh("ada", "rm -f .git/hooks/pre-push");
+        has(&site.ok("ada", "work q --worktree --until-empty -- sh"), &format!("{id} done"));
+        site.sh("ada", "test ! -e .git/hooks/pre-push; git stash pop -q; grep only c.bin");
+    }
+}
+
+#[test]
+#[ignore = "needs git"]
+fn a_merged_worktree_borrows_only_from_the_clone_and_has_its_symbolic_refs() {
+    let site = Site::new();
+    site.sh("bob", "git update-ref refs/remotes/up/main HEAD");
+    site.sh("bob", "git symbolic-ref refs/remotes/up/HEAD refs/remotes/up/main");
+    site.add("p-1", "sed -i 1s/.*/first/ a", "");
+    site.add("p-2", "sed -i 9s/.*/last/ a", "");
+    let script = "set -e; git fsck; git symbolic-ref refs/remotes/up/HEAD >seen; \
+                  grep -c . $(git rev-parse --git-path objects/info/alternates) >>seen";
+    site.add("x", script, "--after p");
+    site.work("");
+    site.ok("ada", "task fetch q");
+    assert_eq!(site.file("x", "seen"), "refs/remotes/up/main\n1\n");
+}
+
+#[test]
+#[ignore = "needs git"]
+fn a_python_environment_is_not_copied_and_an_active_one_checks_the_worktree() {
+    let site = Site::new();
+    let install = r#"echo env | tee .worktreeinclude >>.git/info/exclude
+        packages=env/lib/python3/site-packages; mkdir -p $packages src flat; touch env/pyvenv.cfg
+        echo $PWD/src >$packages/a.pth
+        echo "MAPPING = {'b': '$PWD/flat/b'}" >$packages/__editable___b_finder.py"#;
+    site.sh("bob", install);
+    site.add("x", "test ! -e env && touch x", "");
+
+    let check = "echo $PYTHONPATH | grep $PWD/src | grep $PWD/flat";
+    let line = format!("work q --worktree --until-empty --check '{check}' -- sh");
+    let programs = site.folder.path("bob/env/bin");
+    let path = format!("{}:{}", programs.display(), std::env::var("PATH").unwrap());
+    let output = said(&site.mesh("bob", &line).env("PATH", path).finish(), true);
+    for expected in ["x done", "env is not copied", "Python imports from this clone"] {
+        has(&output, expected);
+    }
+}
