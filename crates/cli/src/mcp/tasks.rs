@@ -136,6 +136,15 @@ struct Finish {
 }
 
 impl Finish {
+    /// Some clients fill each optional number with 0. Alone, it still means "try again now".
+    fn ignore_zero_delay(&mut self) {
+        let texts = [&self.result, &self.error, &self.question, &self.checkpoint];
+        let says_more = self.give_up || texts.iter().any(|text| !text.is_empty());
+        if self.retry_seconds == Some(0) && says_more && !self.hold_queue {
+            self.retry_seconds = None;
+        }
+    }
+
     /// How the attempt ends, and the word for that in the answer; `None` if it goes on.
     fn verb(&self) -> Result<Option<(TaskVerb, &'static str)>, Failure> {
         let (asks, has_error) = (!self.question.is_empty(), !self.error.is_empty());
@@ -194,8 +203,10 @@ async fn task_add(Call { session, .. }: Call, Add { queue, tasks, limit_minutes 
         (task.body, task.body_file) = stored.await?;
         task.id = Some(id).filter(|id| !id.is_empty());
         task.after = after;
-        task.limit_ms = limit_minutes.map(|minutes| u64::from(minutes) * 60_000);
-        (task.priority, task.weight) = (priority, weight);
+        // Some clients fill each optional number with 0.
+        task.limit_ms =
+            limit_minutes.filter(|it| *it > 0).map(|minutes| u64::from(minutes) * 60_000);
+        (task.priority, task.weight) = (priority, weight.filter(|it| *it > 0));
         all.push(task);
     }
     if all.len() > 1
@@ -321,7 +332,8 @@ fn author(task: &Task) -> &str {
     task.author.as_deref().unwrap_or("(unsigned)")
 }
 
-async fn task_finish(Call { session, .. }: Call, finish: Finish) -> Answer {
+async fn task_finish(Call { session, .. }: Call, mut finish: Finish) -> Answer {
+    finish.ignore_zero_delay();
     let verb = finish.verb()?;
     let Finish {
         queue, id, result, error, retry_seconds, hold_queue, question, checkpoint, ..

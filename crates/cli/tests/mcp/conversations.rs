@@ -243,3 +243,22 @@ fn an_agent_asks_a_person_and_goes_on_from_its_checkpoint() {
     let taken = eve.call("task_take", json!({ "queue": "q" })).to_string();
     assert!(taken.contains("built") && taken.contains("yes, tonight"), "{taken}");
 }
+
+#[test]
+fn optional_numbers_that_a_client_fills_with_zero_are_absent() {
+    let folder = Folder::new();
+    let ada = leader(&folder);
+    let mut eve = Client::start(&ada.data, &["--name", "eve"]);
+    for (queue, result, error, end) in [
+        ("p", "fine", "", "done"),
+        ("q", "", "broken", "attempt_failed"),
+        ("r", "", "", "postponed"),
+    ] {
+        let tasks = json!([{ "text": "one", "id": "a", "weight": 0 }]);
+        eve.call("task_add", json!({ "queue": queue, "tasks": tasks, "limit_minutes": 0 }));
+        eve.call("task_take", json!({ "queue": queue }));
+        let mut finish = json!({ "queue": queue, "id": "a", "result": result, "error": error });
+        finish["retry_seconds"] = 0.into();
+        assert_eq!(eve.call("task_finish", finish)[end], true, "{end}");
+    }
+}
