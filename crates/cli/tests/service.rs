@@ -159,6 +159,7 @@ fn expose_and_reach_have_units_and_the_url_is_in_none() {
     let unit = home.read(".config/systemd/user/knhk-mesh-reach-llm.service");
     assert!(unit.contains("\"--pool\"") && unit.contains("StandardOutput=null"), "{unit}");
     assert!(!unit.contains("--new-secret"), "{unit}");
+    assert!(unit.contains("\nWorkingDirectory=-/"), "{unit}");
 
     assert!(service(&home, "uninstall --reach llm", "nothing").status.success());
     let units = json(&service(&home, "status", "nothing").stdout);

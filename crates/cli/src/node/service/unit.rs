@@ -175,6 +175,8 @@ impl Companion<'_> {
             true => format!("worker for the queue {}", role.name),
             false => format!("{} {}", role.command, role.name),
         };
+        // Only a worker must not run in another folder if its own is gone.
+        let optional = if role.is_worker() { "" } else { "-" };
         // The URL that `reach` prints has a secret.
         let output = if role.command == "reach" {
             "StandardOutput=null\nStandardError=journal\n"
@@ -193,7 +195,7 @@ impl Companion<'_> {
              [Service]\n\
              Type=exec\n\
              {user}\
-             WorkingDirectory={directory}\n\
+             WorkingDirectory={optional}{directory}\n\
              {path}\
              {output}\
              ExecStart={command}\n\
