@@ -107,3 +107,16 @@ fn the_last_variable_of_a_name_counts_and_maintenance_starts_no_node_or_agent() 
             && idle["containers"][0]["args"].to_string().contains("--idle")
     );
 }
+
+#[test]
+#[ignore = "needs helm: make chart-test"]
+fn an_overridden_variable_comes_before_its_users_and_after_those_that_it_uses() {
+    let variable = |name, value| json!({ "name": name, "value": value });
+    let objects = render(&json!({
+        "extraEnv": [variable("A", "old"), variable("C", "old"), variable("B", "$(A)")],
+        "lasting": { "extraEnv": [variable("C", "$(B)"), variable("A", "new")] },
+    }));
+    let pod = &find(&objects, "StatefulSet", "mesh")["spec"]["template"]["spec"];
+    let expected = [variable("A", "new"), variable("B", "$(A)"), variable("C", "$(B)")];
+    assert!(pod["containers"][0]["env"].as_array().unwrap().ends_with(&expected), "{pod}");
+}

@@ -38,14 +38,31 @@ image: "{{ required "set image.repository to your build of deploy/Containerfile"
 imagePullPolicy: {{ $image.pullPolicy }}
 {{- end }}
 
-{{/* Takes a list of variables. Of those with one name it keeps the last, as Helm 4 demands. */}}
+{{/*
+Takes a list of variables. Of those with one name it keeps the last, as Helm 4 demands. Kubernetes
+expands $(NAME) only from earlier variables, so it gets the first position behind all that it uses.
+*/}}
 {{- define "knhk-mesh.env" -}}
-{{- $names := dict }}
+{{- $all := . }}
+{{- $pending := dict }}
+{{- range $position, $variable := $all }}
+{{- $_ := set $pending $variable.name $position }}
+{{- end }}
 {{- $kept := list }}
-{{- range reverse . }}
-{{- if not (hasKey $names .name) }}
-{{- $_ := set $names .name true }}
-{{- $kept = prepend $kept . }}
+{{- range $position, $variable := $all }}
+{{- if hasKey $pending $variable.name }}
+{{- $last := get $pending $variable.name }}
+{{- $winner := index $all $last }}
+{{- $isReady := true }}
+{{- range keys $pending }}
+{{- if contains (printf "$(%s)" .) (toString $winner.value) }}
+{{- $isReady = false }}
+{{- end }}
+{{- end }}
+{{- if or $isReady (eq $position $last) }}
+{{- $_ := unset $pending $variable.name }}
+{{- $kept = append $kept $winner }}
+{{- end }}
 {{- end }}
 {{- end }}
 {{- toYaml $kept }}
