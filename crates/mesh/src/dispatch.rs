@@ -233,6 +233,11 @@ impl Dispatcher {
         Ok(Answer::Holdings(holdings))
     }
 
+    async fn seen_at(&self, asker: NodeId) -> Answered {
+        let seen = self.handle.read_now(move |view| discovery::seen::of_peer(view, &asker)).await;
+        seen.ok_or(Stopped)?.map(Answer::SeenAt).ok_or(RefusalCause::NotHere("a direct link"))
+    }
+
     async fn usage(&self) -> Answered {
         let usage = self.monitor.upgrade().ok_or(Stopped)?.usage(&self.handle).await;
         Ok(Answer::Usage(usage.ok_or(Stopped)?))
@@ -264,11 +269,7 @@ impl Dispatcher {
                 report.map(Answer::Survey).ok_or(NotHere("a report from that path"))
             }
             Request::Holdings => self.holdings(asker).await,
-            Request::SeenAt => {
-                let seen =
-                    handle.read_now(move |view| discovery::seen::of_peer(view, &asker)).await;
-                seen.ok_or(Stopped)?.map(Answer::SeenAt).ok_or(NotHere("a direct link"))
-            }
+            Request::SeenAt => self.seen_at(asker).await,
             Request::Leader { region, query } => {
                 let answer = voters.on_query(from, &region, query).await?;
                 Ok(leaders.context.verifier.tampered(answer))
@@ -295,6 +296,10 @@ impl Dispatcher {
             Request::Invitations { used_by } => self.invitations(asker, used_by).await,
             Request::EndInvitations { id, operator } => self.revoke(asker, id, operator).await,
             Request::Usage => self.usage().await,
+            Request::Reachability { unanswered, heard } => {
+                handle.note_reachability(asker, unanswered, heard).await.ok_or(Stopped)?;
+                Ok(Answer::Yes)
+            }
             // The node task answers these itself.
             Request::Inbox(_) => Err(NotHere("that inbox")),
             // Raft tolerates no liars, so the rest is for nodes whose pass allows them to lead.
@@ -356,6 +361,7 @@ fn describe(request: &Request) -> Cow<'static, str> {
         Request::LiveLog { .. } | Request::WaitForLog { .. } => "read the output of an attempt",
         Request::HoldsBlobs { .. } => "list copies of long bodies and results",
         Request::Usage => "read quotas",
+        Request::Reachability { .. } => "report members that do not answer",
         Request::Invitations { .. } => "list invitations",
         Request::EndInvitations { .. } => "end invitations",
         Request::Inbox { .. } => "ask an agent",

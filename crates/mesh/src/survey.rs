@@ -54,12 +54,11 @@ pub(crate) fn census(view: &NodeView<'_>) -> Vec<Member> {
     let describe = |(id, name): (NodeId, String)| {
         let agents = node.agent_index(&id).and_then(|index| Some(read_index(index, "")?.0));
         let region = node.member(&id).map(|member| member.region);
-        let is_silent = |peer| node.reaches(peer, view.now) == Some(false);
         Member {
             id,
             name,
             region: region.unwrap_or_else(|| node.settings().region.clone()),
-            is_off: id != node.id() && node.peer(&id).is_none_or(is_silent),
+            is_off: id != node.id() && view.is_offline(&id),
             agents: agents.unwrap_or_default(),
         }
     };

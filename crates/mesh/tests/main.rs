@@ -27,6 +27,7 @@ mod life;
 mod links;
 mod mail;
 mod moving;
+mod offline;
 mod once;
 mod others;
 mod questions;

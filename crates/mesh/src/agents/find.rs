@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::node::Node;
-use knhk_mesh_core::time::Now;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -15,7 +14,7 @@ use super::{Agents, REQUEST_TIMEOUT};
 #[cfg(doc)]
 use crate::api::Mesh;
 use crate::members::{labels, members};
-use crate::node_task::NodeHandle;
+use crate::node_task::{NodeHandle, NodeView};
 use crate::protocol::{Agent, AgentState, Filter, typed};
 
 /// After this time, no further nodes are asked.
@@ -91,11 +90,12 @@ impl Search {
         self.agents.extend(agents.filter(fits).take(missing).map(|agent| (node, agent)));
     }
 
-    fn read_indexes(&mut self, node: &Node, now: Now) {
+    fn read_indexes(&mut self, view: &NodeView<'_>) {
+        let node = view.node;
         let registry = node.registry();
         for peer in registry.all().filter_map(|peer| registry.get(peer)) {
             if self.filter.includes(peer.region) {
-                self.read_index(node, peer.id, node.reaches(peer.ix, now) == Some(false));
+                self.read_index(node, peer.id, view.is_offline(&peer.id));
             }
         }
         for id in registry.failed().copied().chain(node.stopped_members().map(|(id, _)| id)) {
@@ -158,7 +158,7 @@ pub(crate) async fn find(own: &Arc<Agents>, handle: &NodeHandle, filter: Filter)
             search.total = own.count(&search.filter);
             search.agents = own.list(&search.filter, "").map(|agent| (me, agent)).collect();
         }
-        search.read_indexes(view.node, view.now);
+        search.read_indexes(view);
         search
     });
     let mut search = search.await?;

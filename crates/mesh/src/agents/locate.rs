@@ -180,10 +180,7 @@ impl Agents {
         };
         let mut dials = 0;
         for node in others() {
-            let is_off = view
-                .node
-                .peer(&node)
-                .is_none_or(|peer| view.node.reaches(peer, view.now) == Some(false));
+            let is_off = view.is_offline(&node);
             let is_listed = search.read(node, index(node).map(|record| record.payload), is_off);
             let is_linked = view.is_linked(&node);
             let is_current =

@@ -169,7 +169,7 @@ pub(super) fn resolve(
         return Err(SendError::AgentName(agent.into()));
     }
     let found = match node.strip_prefix("nearest:") {
-        Some(region) => nearest(view.node, region).ok_or_else(|| FindError::Unknown(node.into())),
+        Some(region) => nearest(view, region).ok_or_else(|| FindError::Unknown(node.into())),
         None => node.parse().or_else(|_| find(view.node, node.into())),
     };
     if !is_name(address) || address.parse::<NodeId>().is_ok() {
@@ -211,8 +211,9 @@ fn member_ids(node: &Node) -> Vec<NodeId> {
 }
 
 /// The nearest trusted member in `region`, or anywhere if that is empty. Members with a link come
-/// first, because the others may be gone.
-fn nearest(node: &Node, region: &str) -> Option<NodeId> {
+/// first, because the others may be gone, and offline ones last.
+fn nearest(view: &NodeView<'_>, region: &str) -> Option<NodeId> {
+    let node = view.node;
     let settings = node.settings();
     let peers = node.registry().all().filter_map(|peer| node.registry().get(peer));
     let nearest = peers
@@ -220,7 +221,12 @@ fn nearest(node: &Node, region: &str) -> Option<NodeId> {
         .filter(|peer| region.is_empty() || peer.region == region)
         .min_by_key(|peer| {
             let rtt = peer.latency.unwrap_or(Duration::MAX);
-            (!node.has_link(peer.ix), rtt, peer.region != settings.region)
+            (
+                view.is_offline(&peer.id),
+                !node.has_link(peer.ix),
+                rtt,
+                peer.region != settings.region,
+            )
         });
     nearest.map(|peer| peer.id)
 }

@@ -51,6 +51,10 @@ pub(super) fn all() -> [(&'static str, Samples); 4] {
             encode(&Request::WaitForLog { queue: name("q"), fence: 1, offsets: [2, 3] }),
         ),
         ("holds_blobs", encode(&Request::HoldsBlobs { region: "eu".into(), blobs })),
+        (
+            "reachability",
+            encode(&Request::Reachability { unanswered: vec![[1; 32]], heard: vec![[2; 32]] }),
+        ),
         ("invitations", encode(&Request::Invitations { used_by: Some([3; 32]) })),
         (
             "end_invitations",

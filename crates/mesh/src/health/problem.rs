@@ -458,6 +458,22 @@ pub enum Problem {
         /// The first of their keys, quoted.
         keys: String,
     },
+    /// No member of a region or zone answers, and some have not shut down cleanly.
+    #[error(
+        "the {} {name} is offline: none of its nodes answers ({members}). Start them, or repair \
+         the network to them if they still run. Only if they are gone for good, run `knhk-mesh \
+         retire` for each",
+        if *is_zone { "zone" } else { "region" }
+    )]
+    #[non_exhaustive]
+    DomainOffline {
+        /// The region, or `REGION/ZONE`.
+        name: String,
+        /// Whether it is a zone.
+        is_zone: bool,
+        /// The names of its first permanent members.
+        members: String,
+    },
 }
 
 fn how_to_read(address: &str) -> String {
@@ -524,6 +540,8 @@ impl Problem {
             Problem::TasksDamaged(_) | Problem::FileDeleted(_) => "damaged_file",
             Problem::WritesDisplaced { .. } => "writes_displaced",
             Problem::NotCounted(_) => "not_counted",
+            Problem::DomainOffline { is_zone: false, .. } => "region_offline",
+            Problem::DomainOffline { is_zone: true, .. } => "zone_offline",
         }
     }
 
@@ -538,6 +556,7 @@ impl Problem {
             Problem::MailStuck { to, .. } | Problem::InboxFull(to) => to,
             Problem::Quota(quota) => quota.kind.name(),
             Problem::PartFailed { part, .. } => part,
+            Problem::DomainOffline { name, .. } => name,
             Problem::SetAside { folder: path, .. } | Problem::FileDeleted(path) => {
                 path.to_str().unwrap_or_default()
             }

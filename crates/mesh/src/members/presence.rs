@@ -108,6 +108,9 @@ pub(crate) fn presence(view: &NodeView<'_>, id: &NodeId, is_linked: bool) -> Pre
         Some(silence) if is_linked => silence,
         silence => view.now.mono.since(known.last_seen).max(silence.unwrap_or_default()),
     });
+    if view.is_offline(id) {
+        return Presence::Asleep { since };
+    }
     if view.node.is_ephemeral(id) {
         // It keeps links only with lasting members, so only those of its region can miss it.
         let node = view.node;

@@ -13,6 +13,7 @@ mod claims;
 mod credentials;
 mod damage;
 mod disk;
+mod domains;
 mod mail;
 mod quotas;
 mod work;
@@ -235,6 +236,7 @@ impl Monitor {
         problems.extend(damage::recent(view, &self.leaders.voters));
         let (undelivered, of_mail) = mail::assess(view, &names);
         if status.phase == Phase::Ready {
+            problems.extend(domains::problems(view, &names));
             problems.extend(of_mail);
         }
         let quotas = quotas::all(view, slots, self, &undelivered, &names);

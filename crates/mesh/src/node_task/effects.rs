@@ -27,6 +27,7 @@ use super::inboxes::Inboxes;
 use super::mail_traces::MailTraces;
 use super::observer::{Observer, Services};
 use super::questions::Questions;
+use super::reachability::Reachability;
 use super::relays::Needs;
 use super::requests::Requests;
 use super::spans::Spans;
@@ -64,6 +65,7 @@ pub(super) struct Effects {
     pub(super) requests: Requests,
     pub(super) dialler: Dialler,
     pub(super) needs: Needs,
+    pub(super) reachability: Reachability,
     hello_digest: Arc<HelloDigest>,
     pub(super) store: Store,
     /// The file with other nodes' records, if there is a data folder.
@@ -122,6 +124,7 @@ impl Effects {
             requests,
             dialler,
             needs: Needs::default(),
+            reachability: Reachability::default(),
             hello_digest,
             dedup: Dedup::new(store.take_remembered()),
             withheld: Withheld::default(),

@@ -31,6 +31,7 @@ pub mod observer;
 mod peer_cache;
 pub(crate) mod position;
 pub(crate) mod questions;
+mod reachability;
 mod relays;
 mod requests;
 pub(crate) mod seeds;
@@ -257,6 +258,10 @@ impl NodeTask {
         if self.node.next_timeout() <= self.clock.now().mono {
             self.input(Input::Timeout);
         }
+        if self.effects.reachability.is_due(self.clock.now().mono) {
+            self.context().check_reachability();
+            self.follow_up();
+        }
         self.effects.release_calls();
         for node in self.effects.dialler.dial_due(Instant::now(), &self.transport) {
             self.input(Input::DialFailed(node));
@@ -320,6 +325,7 @@ impl NodeTask {
                 match self.node.add_peer(self.clock.now(), node, &mut self.effects) {
                     Some(peer) => {
                         self.effects.links.insert(peer, link);
+                        self.effects.reachability.note_heard(&self.node, node);
                         self.input(Input::LinkUp { node, dialled });
                         self.send_requests(node);
                     }
@@ -332,6 +338,7 @@ impl NodeTask {
                 self.effects.dialler.link_down(link, why, Instant::now());
                 self.suspect_twin(link, why);
                 if let Some(peer) = self.effects.links.remove(link) {
+                    self.effects.reachability.link_down(&self.node, peer, why);
                     self.link_down(peer);
                 }
                 if self.effects.links.is_empty() {
@@ -342,6 +349,7 @@ impl NodeTask {
                 let linked = self.effects.links.has(target.node.as_ref());
                 let now = Instant::now();
                 if let Some(node) = self.effects.dialler.dial_failed(target, &why, linked, now) {
+                    self.effects.reachability.dial_failed(&self.node, node, &why);
                     let is_full = why.is_at_capacity();
                     self.input(if is_full { Input::NoRoom(node) } else { Input::DialFailed(node) });
                 }

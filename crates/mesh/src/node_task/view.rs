@@ -10,6 +10,7 @@ use knhk_mesh_core::node::Node;
 use knhk_mesh_core::time::{Now, WallMs};
 use tokio::time::Instant;
 
+use super::reachability::LostDomains;
 use super::{Dialler, Effects, LinkInfo, TaskContext};
 use crate::admission::Trust;
 use crate::clock::Clock;
@@ -54,6 +55,32 @@ impl NodeView<'_> {
     pub(crate) fn is_linked(&self, node: &NodeId) -> bool {
         let has_link = |peer| self.effects.links.get(peer).is_some();
         *node == self.node.id() || self.node.peer(node).is_some_and(has_link)
+    }
+
+    /// Whether another member is known not to answer: it is not listed, or the partition detector
+    /// or the probes of this node do not reach it.
+    pub(crate) fn is_offline(&self, node: &NodeId) -> bool {
+        let Some(peer) = self.node.peer(node) else { return true };
+        match self.node.reaches(peer, self.now) {
+            Some(false) => true,
+            Some(true) if self.node.has_link(peer) => false,
+            _ => self.effects.reachability.is_offline(node),
+        }
+    }
+
+    /// Whether `node` is being probed, because it is offline or may be.
+    pub(crate) fn is_suspect(&self, node: &NodeId) -> bool {
+        self.effects.reachability.is_suspect(node)
+    }
+
+    /// The regions and zones in which no member answers.
+    pub(crate) fn lost_domains(&self) -> &LostDomains {
+        &self.effects.reachability.lost
+    }
+
+    /// Whether any link has brought a message lately.
+    pub(crate) fn hears_anybody(&self) -> bool {
+        self.effects.reachability.hears_anybody()
     }
 
     /// All links, in no particular order.

@@ -147,6 +147,9 @@ pub(crate) enum Request {
     /// From an admin to an inviter: it ends this invitation, or all. A node that is no admin adds a
     /// signature of the operator's key.
     EndInvitations { id: Option<[u8; 32]>, operator: Vec<u8> },
+    /// From any member to any other: the members that do not answer its probes, and those of the
+    /// receiver's last report that it hears. Since version 5.
+    Reachability { unanswered: Vec<NodeKey>, heard: Vec<NodeKey> },
 }
 
 impl Request {

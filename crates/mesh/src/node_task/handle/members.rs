@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 use super::{Command, NodeHandle};
 use crate::admission::{AdmissionError, Denial};
 use crate::node_task::NodeView;
-use crate::protocol::{Announcement, encode};
+use crate::protocol::{Announcement, NodeKey, encode};
 use crate::storage::Health;
 
 impl NodeHandle {
@@ -34,6 +34,21 @@ impl NodeHandle {
             registry.by_id(&id).is_some_and(|peer| registry.touch(peer, task.now.mono))
         })
         .await
+    }
+
+    /// Has a member that did not reply in time probed, until it is heard.
+    pub(crate) async fn suspect(&self, id: NodeId) -> Option<()> {
+        self.run_now(move |task| task.effects.reachability.suspect(task.node, id)).await
+    }
+
+    /// Takes a peer's report of the members that it does not reach, and of those that it hears.
+    pub(crate) async fn note_reachability(
+        &self,
+        from: NodeId,
+        unanswered: Vec<NodeKey>,
+        heard: Vec<NodeKey>,
+    ) -> Option<()> {
+        self.run_now(move |task| task.on_reachability(from, &unanswered, &heard)).await
     }
 
     /// Removes the peers that were not heard for `timeout`. Returns their number.
