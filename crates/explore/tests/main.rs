@@ -27,6 +27,7 @@ macro_rules! simulated {
     };
 }
 
+mod copies;
 mod found;
 mod machines;
 mod search;

@@ -1,5 +1,5 @@
 //! Reads the ranges of a content in order, with read-ahead. Each range comes from the local store
-//! if it is there, or else from the first holder whose bytes pass verification.
+//! if it is there, or else from the nearest holder whose bytes pass verification.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::identity::NodeId;
+use knhk_mesh_core::topology::Locality;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-use super::peers::{FetchError, Peer, peers_for};
+use super::peers::{FetchError, Peer, likely_holders, peers_for};
 use super::{Blobs, catalogue};
 use crate::error::Stopped;
 use crate::fs::blocking;
@@ -152,7 +153,7 @@ impl Source {
                     Err(error) => errors.push(format!("{} {error}", holder.name)),
                 }
             }
-            if let Some(range) = self.ask_other_members(index, deadline).await? {
+            if let Some(range) = self.ask_other_members(index).await? {
                 return Ok(range);
             }
             round += 1;
@@ -167,16 +168,18 @@ impl Source {
 
     /// Asks the members that are not known as holders. A holder withdraws a damaged copy, which
     /// still has most of its ranges, and all holders may have done so.
-    async fn ask_other_members(
-        &self,
-        index: u32,
-        until: Instant,
-    ) -> Result<Option<Range>, Stopped> {
+    async fn ask_other_members(&self, index: u32) -> Result<Option<Range>, Stopped> {
+        // The time that a dead holder has taken does not count.
+        let until = Instant::now() + GIVE_UP_AFTER;
         let content = self.content;
-        let mut others =
-            self.blobs.handle.read(move |view| peers_for(view, &content)).await.ok_or(Stopped)?;
+        let mut others = self
+            .blobs
+            .handle
+            .read(move |view| likely_holders(view, &content))
+            .await
+            .ok_or(Stopped)?;
         let known: Vec<_> = self.state.lock().holders.iter().map(|holder| holder.id).collect();
-        others.retain(|peer| peer.is_here && peer.is_lasting && !known.contains(&peer.id));
+        others.retain(|peer| !known.contains(&peer.id));
         for other in others.into_iter().take_while(|_| Instant::now() < until) {
             if let Ok(range) = self.ask(&other, index).await {
                 let holders = &mut self.state.lock().holders;
@@ -203,10 +206,22 @@ impl Source {
     async fn find_holders(&self) -> Result<(), Stopped> {
         let content = self.content;
         let hint = self.hint;
+        let is_task_read = content.of_task && !self.is_missing;
         let found = self.blobs.handle.read(move |view| {
             let announcements = catalogue::holders(view, &content);
             let mut all = peers_for(view, &content);
-            all.retain(|peer| announcements.contains(&peer.id) || Some(peer.id) == hint);
+            // Nobody announces the contents of tasks. If the author has placed a copy in this
+            // region, its first choice has it.
+            let mut near = None;
+            let author = all.iter().find(|peer| Some(peer.id) == hint);
+            if is_task_read && author.is_some_and(|it| it.distance.locality == Locality::Elsewhere)
+            {
+                let mut choices = all.iter().filter(|peer| peer.is_here && peer.takes_copies);
+                near =
+                    choices.find(|it| it.distance.locality < Locality::Elsewhere).map(|it| it.id);
+            }
+
+            all.retain(|it| announcements.contains(&it.id) || [hint, near].contains(&Some(it.id)));
             all.extend(hint.and_then(|hint| Peer::if_retired(view, hint)));
             all
         });
@@ -216,7 +231,9 @@ impl Source {
         let has_withdrawn = |old: &&Peer| found.iter().all(|peer| peer.id != old.id);
         let former: Vec<_> = state.holders.iter().filter(has_withdrawn).cloned().collect();
         let old_position = |peer: &Peer| state.holders.iter().position(|old| old.id == peer.id);
-        found.sort_by_key(|peer| (!peer.is_here, old_position(peer)));
+        found.sort_by_key(|peer| {
+            (!peer.is_here, peer.is_suspect, old_position(peer), peer.distance)
+        });
         found.extend(former);
         found.truncate(MAX_HOLDERS_ASKED);
         state.holders = found;
@@ -230,6 +247,10 @@ impl Source {
             Ok(link) => self.blobs.fetch(&link, (self.content, index), timeout).await,
             Err(error) => Err(error),
         };
+        if holder.is_here && matches!(fetched, Err(FetchError::Absent | FetchError::Silent)) {
+            self.blobs.handle.suspect(holder.id).await;
+        }
+
         let mut state = self.state.lock();
         if begun.elapsed() >= timeout {
             state.timeout = MAX_TIMEOUT.min(2 * timeout);

@@ -5,7 +5,8 @@
 //! ```text
 //!   put ──► store ──► catalogue.rs: name and holder ──► replicate.rs: ask for a copy, verify it
 //!   peer ─► serving.rs ──► a range from the store, or copying.rs ──► download.rs ──► store
-//!   get ──► download.rs: the local store, or else any holder
+//!   get ──► download.rs: the local store, or else the nearest holder
+//!   placement.rs: chooses a member in another region or zone for a copy
 //!   repair.rs: collects garbage, announces local contents, and replaces lost copies
 //!   task_contents.rs: the same for the contents of tasks, which have no names
 //! ```
@@ -15,6 +16,7 @@ mod copying;
 pub(crate) mod download;
 mod holders;
 mod peers;
+mod placement;
 mod repair;
 pub(crate) mod replicate;
 mod serving;

@@ -1,9 +1,11 @@
 //! Selects the members that can hold or send a file, and fetches ranges from them.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::membership::Presence as Announced;
+use knhk_mesh_core::topology::{Distance, Locality};
 use tokio::time::{Instant, timeout_at};
 
 use super::Blobs;
@@ -21,12 +23,56 @@ const REDIAL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a holder has to check its copy.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The region and the zone of a member.
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Place {
+    pub(super) region: String,
+    pub(super) zone: String,
+}
+
+impl Place {
+    /// That of this node; `None` if it is ephemeral, so that its copies do not count.
+    pub(super) fn of_own_copies(view: &NodeView<'_>) -> Option<Place> {
+        if view.node.is_ephemeral(&view.node.id()) {
+            return None;
+        }
+
+        let settings = view.node.settings();
+        Some(Place { region: settings.region.clone(), zone: settings.zone.clone() })
+    }
+
+    fn of(view: &NodeView<'_>, id: &NodeId) -> Place {
+        let member = view.node.member(id).unwrap_or_default();
+        Place { region: member.region, zone: member.zone }
+    }
+
+    /// Where `other` is, seen from this place.
+    pub(super) fn locality_of(&self, other: &Place) -> Locality {
+        if self.region != other.region {
+            Locality::Elsewhere
+        } else if self.zone != other.zone {
+            Locality::SameRegion
+        } else {
+            Locality::SameZone
+        }
+    }
+}
+
+fn distance_to(view: &NodeView<'_>, id: &NodeId) -> Distance {
+    let listed = view.node.peer(id).and_then(|peer| view.node.registry().get(peer));
+    listed.map_or(Distance::UNKNOWN, |peer| Distance::to(&peer, view.node.settings()))
+}
+
 /// Another member whose protocol version supports files.
 #[derive(Clone)]
 pub(super) struct Peer {
     pub(super) id: NodeId,
     pub(super) name: String,
+    pub(super) place: Place,
+    pub(super) distance: Distance,
     pub(super) is_here: bool,
+    /// Whether it is being probed, because it may be offline.
+    pub(super) is_suspect: bool,
     pub(super) is_lasting: bool,
     /// Whether it is given copies: it is permanent, and has all rights.
     pub(super) takes_copies: bool,
@@ -41,7 +87,10 @@ impl Peer {
         (view.node.is_retired(&id) && view.has_link(&id)).then(|| Peer {
             id,
             name: id.short(),
+            place: Place::of(view, &id),
+            distance: Distance::UNKNOWN,
             is_here: true,
+            is_suspect: false,
             is_lasting: false,
             takes_copies: false,
             is_always_on: false,
@@ -76,8 +125,8 @@ pub(super) fn peers(view: &NodeView<'_>, scope: Scope) -> Vec<Peer> {
     peers_in_version(view, scope, 2)
 }
 
-/// The members that could hold `content`, in the order in which they are asked for a copy: the
-/// always-on ones, and then by rendezvous hashing.
+/// The members that could hold `content`, in the order in which those of one failure domain are
+/// asked for a copy: the always-on ones, and then by rendezvous hashing.
 pub(super) fn peers_for(view: &NodeView<'_>, content: &Content) -> Vec<Peer> {
     let mut all = peers_in_version(view, content.scope, if content.of_task { 3 } else { 2 });
     all.sort_by_cached_key(|peer| {
@@ -85,6 +134,23 @@ pub(super) fn peers_for(view: &NodeView<'_>, content: &Content) -> Vec<Peer> {
         (!peer.is_always_on, distance)
     });
     all
+}
+
+/// The permanent members that are here, in the order in which they are searched for a copy that
+/// nobody has announced: the first choice of each zone, the nearest first, and then the second.
+pub(super) fn likely_holders(view: &NodeView<'_>, content: &Content) -> Vec<Peer> {
+    let mut counts: BTreeMap<Place, usize> = BTreeMap::new();
+    let mut ranked = Vec::new();
+    for peer in peers_for(view, content) {
+        if peer.is_here && peer.is_lasting {
+            let count = counts.entry(peer.place.clone()).or_default();
+            *count += 1;
+            ranked.push((*count, peer));
+        }
+    }
+
+    ranked.sort_by_key(|(rank, peer)| (peer.is_suspect, *rank, peer.distance));
+    ranked.into_iter().map(|(_, peer)| peer).collect()
 }
 
 /// The other members in `scope` that read at least this protocol `version`.
@@ -99,7 +165,10 @@ pub(super) fn peers_in_version(view: &NodeView<'_>, scope: Scope, version: u8) -
         .map(|member| Peer {
             id: member.id,
             name: member.name,
+            place: Place::of(view, &member.id),
+            distance: distance_to(view, &member.id),
             is_here: member.presence == Presence::Here,
+            is_suspect: view.is_suspect(&member.id),
             is_lasting: !node.is_ephemeral(&member.id),
             takes_copies: !node.is_ephemeral(&member.id) && !node.is_limited(&member.id),
             is_always_on: node.is_always_on(&member.id),

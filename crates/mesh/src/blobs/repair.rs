@@ -1,6 +1,7 @@
 //! The repair task, which reconciles the blob store with the catalogue. Each round removes contents
 //! that have no name, announces the ones that are here, completes partial copies, and replicates
-//! contents with too few copies. A node without files runs a round only when the catalogue changes.
+//! contents with too few copies, or with all in one failure domain. A node without files runs a
+//! round only when the catalogue changes.
 //!
 //! A content whose name another node has hidden stays as long as the hidden record, or until its
 //! space is needed (ADR 0095).
@@ -15,8 +16,9 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::peers::{Peer, peers};
-use super::replicate::COPIES;
+use super::peers::{Peer, Place, peers};
+use super::placement::can_spread;
+use super::replicate::{COPIES, Purpose};
 use super::{Blobs, catalogue};
 use crate::dropped::Dropped;
 use crate::error::Stopped;
@@ -48,11 +50,15 @@ const MAX_ANNOUNCEMENTS: usize = 256;
 const EVICTED_AT_ONCE: usize = 64;
 /// The limit on queued replications. Rounds can be seconds apart, so each queues more than can run.
 const MAX_QUEUED: usize = 512;
+/// The limit for a content that only lacks a copy in another failure domain, so that those with a
+/// single copy do not wait long.
+const MAX_QUEUED_TO_SPREAD: usize = 64;
 
 /// What a round needs from the node, besides the names.
 struct Snapshot {
     is_ready: bool,
-    is_lasting: bool,
+    /// `None` if this node is ephemeral.
+    place: Option<Place>,
     own_announcements: BTreeSet<Content>,
     announcements: BTreeSet<(Content, NodeId)>,
     /// The other members that are given copies, by scope.
@@ -71,10 +77,9 @@ impl Snapshot {
             .collect();
         let lasting =
             |scope| peers(view, scope).into_iter().filter(|peer| peer.takes_copies).collect();
-        let is_lasting = !view.node.is_ephemeral(&own);
         Snapshot {
             is_ready,
-            is_lasting,
+            place: Place::of_own_copies(view),
             own_announcements,
             announcements,
             peers: Scope::ALL.map(lasting),
@@ -90,7 +95,7 @@ struct Repair {
     here: BTreeSet<NodeId>,
     /// The earliest time of the next attempt for a content.
     retry_at: HashMap<Content, Instant>,
-    /// Each returns its content, and whether that has enough copies now.
+    /// Each returns its content, and whether that has a further copy and enough of them now.
     replications: JoinSet<(Content, bool)>,
     replicating: BTreeSet<Content>,
     permits: Arc<Semaphore>,
@@ -297,7 +302,7 @@ impl Repair {
             let holders = view.announcements.range(range).map(|(_, id)| id);
             let others =
                 holders.filter(|id| peers.iter().any(|peer| peer.id == **id) && !is_lost(*id));
-            others.count() + usize::from(view.is_lasting) >= COPIES
+            others.count() + usize::from(view.place.is_some()) >= COPIES
         };
         let whole = || named.iter().filter(|(_, item, _)| item.is_whole);
         let enough = whole().filter(|(content, ..)| has_enough(content)).count();
@@ -309,7 +314,7 @@ impl Repair {
         let held = named.iter().filter(|(content, item, _)| {
             item.is_whole
                 && item.pins == 0
-                && view.is_lasting
+                && view.place.is_some()
                 && !view.own_announcements.contains(content)
         });
         let changes =
@@ -322,7 +327,8 @@ impl Repair {
         }
     }
 
-    /// Completes a partial copy, or starts a replication if too few verified copies exist.
+    /// Completes a partial copy, or starts a replication if the verified copies are too few or too
+    /// close to each other.
     fn repair_content(&mut self, view: &Snapshot, content: Content, item: &Item, name: String) {
         if item.pins > 0 || self.retry_at.contains_key(&content) {
             return;
@@ -341,10 +347,20 @@ impl Repair {
                     None => self.blobs.state.lock().confirmed.contains_key(&(content, peer.id)),
                 }
         };
-        let wanted = COPIES - usize::from(view.is_lasting);
-        if peers.iter().filter(counts).count() < wanted
-            && peers.iter().any(|peer| peer.is_here)
-            && self.replications.len() < MAX_QUEUED
+        let holders = Vec::from_iter(peers.iter().filter(counts));
+        let places = Vec::from_iter(holders.iter().map(|peer| &peer.place).chain(&view.place));
+        let max_queued = if places.len() < COPIES {
+            MAX_QUEUED
+        } else if view.place.is_some() && can_spread(&places, peers) {
+            MAX_QUEUED_TO_SPREAD
+        } else {
+            return;
+        };
+
+        let wanted = COPIES - usize::from(view.place.is_some());
+        let before = Vec::from_iter(holders.iter().map(|peer| peer.id));
+        if peers.iter().any(|peer| peer.is_here)
+            && self.replications.len() < max_queued
             && self.replicating.insert(content)
         {
             let blobs = Arc::clone(&self.blobs);
@@ -355,9 +371,10 @@ impl Repair {
                 if !blobs.store.as_ref().is_some_and(|store| store.is_whole(&content)) {
                     return (content, false);
                 }
-                let replicated = blobs.replicate(content, &name, wanted).await;
+                let replicated = blobs.replicate_for(Purpose::Repair, content, &name, wanted).await;
                 blobs.changed.notify_one();
-                (content, replicated.is_ok_and(|replicated| replicated.holders.len() >= wanted))
+                let holders = replicated.unwrap_or_default().holders;
+                (content, holders.len() >= wanted && holders.iter().any(|id| !before.contains(id)))
             });
         }
     }

@@ -2,13 +2,15 @@
 //! keyed hash of a randomly chosen range. One of protocol version 2 sends the range itself.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use knhk_mesh_base::future::BoxFuture;
 use knhk_mesh_core::identity::{NodeId, Scope};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
-use super::peers::{FetchError, Peer, peers_for};
+use super::peers::{FetchError, Peer, Place, peers_for};
+use super::placement::Placement;
 use super::{Blobs, catalogue};
 use crate::error::Stopped;
 use crate::fs::blocking;
@@ -34,6 +36,16 @@ pub(super) fn copy_deadline(begun: Instant, done: u32) -> Instant {
     Instant::now().min(begun + TIME_PER_RANGE * done) + STALL_TIMEOUT
 }
 
+/// Why copies are asked for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// A caller waits, so a member that does not reply soon is passed over.
+    Write,
+    Repair,
+    /// This node leaves, so it does not matter where its own copy is.
+    HandOver,
+}
+
 /// The result of asking for copies.
 #[derive(Default)]
 pub(crate) struct Replicated {
@@ -53,39 +65,99 @@ impl Drop for ProgressGuard<'_> {
 }
 
 impl Blobs {
-    /// Asks lasting members until `wanted` of them hold the file. Those that have announced it come
-    /// first, then the always-on ones. The hash spreads files over the rest.
+    /// Asks permanent members until `wanted` of them hold a file that is being written.
     pub(crate) fn replicate<'a>(
         &'a self,
         content: Content,
         name: &'a str,
         wanted: usize,
     ) -> BoxFuture<'a, Result<Replicated, Stopped>> {
+        self.replicate_for(Purpose::Write, content, name, wanted)
+    }
+
+    /// Asks permanent members, in the order of a [`Placement`], until `wanted` hold `content`.
+    pub(super) fn replicate_for<'a>(
+        &'a self,
+        purpose: Purpose,
+        content: Content,
+        name: &'a str,
+        wanted: usize,
+    ) -> BoxFuture<'a, Result<Replicated, Stopped>> {
         Box::pin(async move {
-            let found = self.handle.read(move |view| {
-                let announcements = catalogue::holders(view, &content);
+            let other = self.other_holder(&content);
+            let placement = self.handle.read(move |view| {
+                let mut known = catalogue::holders(view, &content);
+                known.extend(other);
                 let mut all = peers_for(view, &content);
                 all.retain(|peer| peer.takes_copies);
-                all.sort_by_key(|peer| (!peer.is_here, !announcements.contains(&peer.id)));
-                all
-            });
-            let mut replicated = Replicated::default();
-            for peer in found.await.ok_or(Stopped)?.into_iter().take(MAX_PEERS_ASKED) {
-                if replicated.holders.len() >= wanted {
-                    break;
+                if purpose == Purpose::Repair {
+                    // It can wait, and must not add a copy because a holder is being probed.
+                    for peer in &mut all {
+                        peer.is_suspect &= !known.contains(&peer.id);
+                    }
                 }
-                match self.confirm(&peer, content, name).await {
-                    Ok(()) => {
+
+                match purpose {
+                    Purpose::HandOver => Placement::new(all, known, None),
+                    _ => Placement::new(all, known, Place::of_own_copies(view)),
+                }
+            });
+            let mut placement = placement.await.ok_or(Stopped)?;
+
+            let mut replicated = Replicated::default();
+            let mut postponed = 0;
+            while replicated.holders.len() < wanted
+                && replicated.holders.len() + replicated.refusals.len() < MAX_PEERS_ASKED
+                && let Some(peer) = placement.take_best()
+            {
+                let mut patience = None;
+                if purpose == Purpose::Write && !peer.is_suspect && postponed < MAX_PEERS_ASKED {
+                    patience = placement.patience_with(&peer);
+                }
+
+                match self.confirm_within(patience, &peer, content, name).await {
+                    Some(Ok(())) => {
                         if !content.of_task {
                             self.state.lock().confirmed.insert((content, peer.id), Instant::now());
                         }
+                        placement.note_copy(&peer);
                         replicated.holders.push(peer.id);
                     }
-                    Err(why) => replicated.refusals.push(format!("{} {why}", peer.name)),
+                    Some(Err(why)) => {
+                        placement.note_failure(&peer);
+                        replicated.refusals.push(format!("{} {why}", peer.name));
+                    }
+                    None => {
+                        // Later writes then avoid it, until it is heard.
+                        self.handle.suspect(peer.id).await.ok_or(Stopped)?;
+                        placement.postpone(peer);
+                        postponed += 1;
+                    }
                 }
             }
             Ok(replicated)
         })
+    }
+
+    /// Like [`Blobs::confirm`], but returns `None` if `peer` sends no reply within `patience`.
+    async fn confirm_within(
+        &self,
+        patience: Option<Duration>,
+        peer: &Peer,
+        content: Content,
+        name: &str,
+    ) -> Option<Result<(), String>> {
+        let has_replied = AtomicBool::new(false);
+        let mut confirming = Box::pin(self.confirm_noting_reply(peer, content, name, &has_replied));
+        if let Some(patience) = patience {
+            if let Ok(result) = timeout(patience, &mut confirming).await {
+                return Some(result);
+            }
+            if !has_replied.load(Ordering::Relaxed) {
+                return None;
+            }
+        }
+        Some(confirming.await)
     }
 
     /// Waits until `peer` has a copy, and verifies a random range of it.
@@ -94,6 +166,16 @@ impl Blobs {
         peer: &Peer,
         content: Content,
         name: &str,
+    ) -> Result<(), String> {
+        self.confirm_noting_reply(peer, content, name, &AtomicBool::new(false)).await
+    }
+
+    async fn confirm_noting_reply(
+        &self,
+        peer: &Peer,
+        content: Content,
+        name: &str,
+        has_replied: &AtomicBool,
     ) -> Result<(), String> {
         if !peer.is_here {
             return Err(FetchError::Absent.to_string());
@@ -108,6 +190,7 @@ impl Blobs {
             let reply =
                 self.exchange.ask(&link, content, Ask::Keep(name.into()), REPLY_TIMEOUT).await;
             unanswered = if reply.is_none() { unanswered + 1 } else { 0 };
+            has_replied.fetch_or(reply.is_some(), Ordering::Relaxed);
             match reply {
                 Some(Reply::Kept) => break link,
                 Some(Reply::Declined(why)) => return Err(why.to_string()),
@@ -165,7 +248,7 @@ impl Blobs {
         let mut unconfirmed = 0;
         for (content, name) in self.names().await? {
             if store.is_whole(&content) {
-                let replicated = self.replicate(content, &name, 1).await?;
+                let replicated = self.replicate_for(Purpose::HandOver, content, &name, 1).await?;
                 unconfirmed += usize::from(replicated.holders.is_empty());
             }
         }

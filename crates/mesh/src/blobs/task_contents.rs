@@ -7,13 +7,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
+use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use knhk_mesh_core::identity::{NodeId, Scope};
 use tokio::time::{Instant, timeout_at};
 
 use super::Blobs;
-use super::peers::{Peer, peers_for, peers_in_version};
-use super::replicate::COPIES;
+use super::copying::MAX_COPIES_PER_ASKER;
+use super::peers::{Peer, Place, peers_for, peers_in_version};
+use super::placement::can_spread;
+use super::replicate::{COPIES, Purpose};
 use super::shares::share_of;
 use crate::error::Stopped;
 use crate::fs::blocking;
@@ -31,16 +34,26 @@ const CONFIRMATION_TTL: Duration = Duration::from_secs(10);
 const SLOWER_COPY_WAIT: Duration = Duration::from_millis(500);
 /// An absent holder still counts for this long, so that a restart causes no copying.
 const ABSENCE_GRACE: Duration = Duration::from_secs(60);
-/// How long one round may spend on copies, and the delay after a failed one.
-const ROUND_TIME_LIMIT: Duration = Duration::from_secs(2);
+/// How long one round may spend on each kind of [`Lack`], and the delay after a failed copy.
+const ROUND_TIME_LIMIT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_secs(30);
+
+/// Why a content needs another copy.
+#[derive(Clone, Copy)]
+enum Lack {
+    /// No other member is known to hold it.
+    Holder,
+    /// The other holder is in the same failure domain.
+    Domain,
+}
 
 #[derive(Default)]
 pub(super) struct Tracker {
     contents: BTreeMap<Content, Tracked>,
     absent_since: HashMap<NodeId, Instant>,
-    /// The last content that could not be replicated, and when to resume with the one after it.
-    failed: Option<(Content, Instant)>,
+    /// For each [`Lack`], the last content that could not be replicated, and when to resume with
+    /// the one after it.
+    failed: [Option<(Content, Instant)>; 2],
 }
 
 #[derive(Default)]
@@ -135,7 +148,8 @@ impl Blobs {
     }
 
     /// Replicates a content, unless a copy was confirmed recently. It goes to the nodes that are
-    /// `in_sync` with the log, or else to others. Returns whether another member has one.
+    /// `in_sync` with the log, and to others if those are too few or too close. Returns
+    /// whether another member has one.
     pub(crate) async fn ensure_task_content_copy(
         &self,
         content: Content,
@@ -146,33 +160,31 @@ impl Blobs {
         if other.is_some_and(|(_, at)| at.elapsed() < CONFIRMATION_TTL) {
             return Ok(true);
         }
-        let is_lasting = !self.handle.is_ephemeral().await.ok_or(Stopped)?;
-        let wanted = COPIES - usize::from(is_lasting);
-        let holders = self.copy_to_all(content, in_sync).await?;
-        let holder = match holders.first() {
-            Some(holder) if holders.len() >= wanted => holder,
-            _ => return self.copy_task_content(content, wanted).await,
-        };
-        if let Some(tracked) = self.state.lock().tasks.contents.get_mut(&content) {
-            tracked.other = Some((*holder, Instant::now()));
+
+        let found =
+            self.handle.read(move |view| (Place::of_own_copies(view), peers_for(view, &content)));
+        let (own, mut peers) = found.await.ok_or(Stopped)?;
+        let wanted = COPIES - usize::from(own.is_some());
+        let asked = peers.iter().filter(|peer| in_sync.contains(&peer.id)).cloned().collect();
+        let holders = self.copy_to_all(content, asked).await;
+        if let Some(farthest) = holders.iter().max_by_key(|peer| peer.distance.locality)
+            && let Some(tracked) = self.state.lock().tasks.contents.get_mut(&content)
+        {
+            tracked.other = Some((farthest.id, Instant::now()));
         }
-        Ok(true)
+
+        peers.retain(|peer| peer.takes_copies);
+        let places = Vec::from_iter(holders.iter().map(|peer| &peer.place).chain(&own));
+        if holders.len() >= wanted && !can_spread(&places, &peers) {
+            return Ok(true);
+        }
+        self.copy_task_content(Purpose::Write, content, wanted).await
     }
 
-    /// Asks `nodes` for copies at once, and returns those that have one. A node that is much slower
+    /// Asks `peers` for copies at once, and returns those that have one. A node that is much slower
     /// than the first is not waited for, and completes its copy by itself.
-    async fn copy_to_all(
-        &self,
-        content: Content,
-        nodes: Vec<NodeId>,
-    ) -> Result<Vec<NodeId>, Stopped> {
-        if nodes.is_empty() {
-            return Ok(nodes);
-        }
-        let mut peers =
-            self.handle.read(move |view| peers_for(view, &content)).await.ok_or(Stopped)?;
-        peers.retain(|peer| nodes.contains(&peer.id));
-        let confirm = async |peer: Peer| self.confirm(&peer, content, "").await.map(|()| peer.id);
+    async fn copy_to_all(&self, content: Content, peers: Vec<Peer>) -> Vec<Peer> {
+        let confirm = async |peer: Peer| self.confirm(&peer, content, "").await.map(|()| peer);
         let mut asked = FuturesUnordered::from_iter(peers.into_iter().map(&confirm));
         let began = Instant::now();
         let mut holders = Vec::new();
@@ -185,7 +197,7 @@ impl Blobs {
         while let Ok(Some(answer)) = timeout_at(deadline, asked.next()).await {
             holders.extend(answer);
         }
-        Ok(holders)
+        holders
     }
 
     /// Copies a content that `owner` has stored into this node's store. Returns whether it is here.
@@ -205,8 +217,14 @@ impl Blobs {
         Some(*ended.ok()? == Reply::Kept)
     }
 
-    async fn copy_task_content(&self, content: Content, wanted: usize) -> Result<bool, Stopped> {
-        let holder = self.replicate(content, "", wanted).await?.holders.first().copied();
+    async fn copy_task_content(
+        &self,
+        purpose: Purpose,
+        content: Content,
+        wanted: usize,
+    ) -> Result<bool, Stopped> {
+        let holder =
+            self.replicate_for(purpose, content, "", wanted).await?.holders.first().copied();
         if let Some(tracked) = self.state.lock().tasks.contents.get_mut(&content) {
             tracked.other = holder.map(|holder| (holder, Instant::now()));
         }
@@ -256,8 +274,9 @@ impl Blobs {
         }
     }
 
-    /// The contents in use that no other member is known to hold, if one could take a copy.
-    async fn under_replicated_task_contents(&self) -> Result<Vec<Content>, Stopped> {
+    /// The contents in use with each [`Lack`], if a member could take the copy.
+    async fn under_replicated_task_contents(&self) -> Result<[Vec<Content>; 2], Stopped> {
+        let own = self.handle.read(Place::of_own_copies).await.ok_or(Stopped)?;
         let lasting = self.handle.read(|view| {
             Scope::ALL.map(|scope| {
                 let peers = peers_in_version(view, scope, 3).into_iter();
@@ -273,20 +292,37 @@ impl Blobs {
         *absent_since = absent.map(|peer| (peer.id, since(peer.id))).collect();
         let counts =
             |id: &NodeId| absent_since.get(id).is_none_or(|since| since.elapsed() < ABSENCE_GRACE);
-        let holders: BTreeSet<_> = others.iter().map(|peer| peer.id).filter(counts).collect();
-        let under_replicated = contents.iter().filter(|(content, tracked)| {
-            has_target[content.scope as usize]
-                && tracked.is_in_use != Some(false)
-                && tracked.other.is_none_or(|(id, _)| !holders.contains(&id))
-        });
-        Ok(under_replicated.map(|(content, _)| *content).collect())
+        let holders = others.iter().filter(|peer| counts(&peer.id));
+        let places = BTreeMap::from_iter(holders.map(|peer| (peer.id, &peer.place)));
+
+        let mut single = Vec::new();
+        let mut close = Vec::new();
+        // There are many contents, and few places.
+        let mut is_close = BTreeMap::new();
+        for (content, tracked) in contents.iter() {
+            let scope = content.scope as usize;
+            if !has_target[scope] || tracked.is_in_use == Some(false) {
+                continue;
+            }
+
+            let Some(&other) = tracked.other.and_then(|(id, _)| places.get(&id)) else {
+                single.push(*content);
+                continue;
+            };
+            let Some(own) = &own else { continue };
+            let cached = is_close.entry((scope, other));
+            if *cached.or_insert_with(|| can_spread(&[own, other], &lasting[scope])) {
+                close.push(*content);
+            }
+        }
+        Ok([single, close])
     }
 
     /// Repairs damaged contents, and replaces the copies of members that are gone.
     pub(crate) async fn replicate_task_contents(self: &Arc<Self>) -> Result<(), Stopped> {
         let Some(store) = &self.store else { return Ok(()) };
-        let mut under_replicated = self.under_replicated_task_contents().await?;
-        let failed = self.state.lock().tasks.failed;
+        let [single, close] = self.under_replicated_task_contents().await?;
+        let failed = self.state.lock().tasks.failed[Lack::Holder as usize];
         if failed.is_some_and(|(_, retry_at)| Instant::now() < retry_at) {
             return Ok(());
         }
@@ -297,19 +333,51 @@ impl Blobs {
                 break;
             }
         }
-        // Start after the last failure, so that one content that nobody takes cannot starve the
-        // others.
-        let first = failed
-            .map_or(0, |(last, _)| under_replicated.partition_point(|content| *content <= last));
-        under_replicated.rotate_left(first);
+
+        self.add_task_copies(Lack::Holder, single).await?;
+        self.add_task_copies(Lack::Domain, close).await
+    }
+
+    /// Asks for another copy of each of `contents`, until one fails or the round is over.
+    async fn add_task_copies(&self, lack: Lack, mut contents: Vec<Content>) -> Result<(), Stopped> {
+        let failed = self.state.lock().tasks.failed[lack as usize];
+        if let Some((last, retry_at)) = failed {
+            if Instant::now() < retry_at {
+                return Ok(());
+            }
+            // Start after the last failure, so that one content that nobody takes cannot starve the
+            // others.
+            let first = contents.partition_point(|content| *content <= last);
+            contents.rotate_left(first);
+        }
+
         let end = Instant::now() + ROUND_TIME_LIMIT;
-        for content in under_replicated.into_iter().take_while(|_| Instant::now() < end) {
-            if store.is_whole(&content) && !self.copy_task_content(content, 1).await? {
-                self.state.lock().tasks.failed = Some((content, Instant::now() + RETRY_DELAY));
+        for some in contents.chunks(MAX_COPIES_PER_ASKER) {
+            let copies = Vec::from_iter(some.iter().map(|content| self.add_task_copy(*content)));
+            let results = join_all(copies).await;
+            for (content, is_done) in some.iter().zip(results) {
+                if !is_done? {
+                    let retry_at = Instant::now() + RETRY_DELAY;
+                    self.state.lock().tasks.failed[lack as usize] = Some((*content, retry_at));
+                    return Ok(());
+                }
+            }
+            if Instant::now() >= end {
                 break;
             }
         }
         Ok(())
+    }
+
+    /// Returns false if `content` is here, and no further member has taken a copy.
+    async fn add_task_copy(&self, content: Content) -> Result<bool, Stopped> {
+        if !self.store.as_ref().is_some_and(|store| store.is_whole(&content)) {
+            return Ok(true);
+        }
+
+        let before = self.other_holder(&content);
+        let has_copy = self.copy_task_content(Purpose::Repair, content, 1).await?;
+        Ok(has_copy && self.other_holder(&content) != before)
     }
 
     /// Gets another lasting member to hold each content, before this node leaves. Returns the
@@ -320,7 +388,8 @@ impl Blobs {
         // A known holder is asked too, because it may be leaving as well.
         for content in store.task_contents().0 {
             if self.is_in_use(&content) != Some(false) && store.is_whole(&content) {
-                unconfirmed += usize::from(!self.copy_task_content(content, 1).await?);
+                unconfirmed +=
+                    usize::from(!self.copy_task_content(Purpose::HandOver, content, 1).await?);
             }
         }
         Ok(unconfirmed)
