@@ -91,6 +91,7 @@ impl Gossip {
         rest.extend(open.iter().filter(|peer| !to.contains(peer)));
         let more = fanout - to.len();
         preference.draw(&rest, more, context.rng, &mut to);
+        preference.limit_far(&mut to, fanout, context.rng);
         context.counters.selections[strategy as usize] += to.len() as u64;
         to
     }

@@ -19,9 +19,9 @@ pub struct Preference {
 }
 
 impl Topology {
-    /// Divides `peers` into near and far ones. The nearest groups that together fill a round are
-    /// near, and so are peers of which nothing is known yet. The groups of [`Strategy::Geographic`]
-    /// are this node's zone, its region and the rest.
+    /// Divides `peers` into near and far ones. The nearest groups that together have three peers
+    /// are near, and so are peers of which nothing is known yet. The groups of
+    /// [`Strategy::Geographic`] are this node's zone, its region and the rest.
     pub fn preference(
         &self,
         strategy: Strategy,
@@ -32,13 +32,12 @@ impl Topology {
         // Without any draws among all peers, rounds would not carry updates between groups.
         let uniform_every = if strategy == Strategy::Hybrid { 5 } else { 16 };
 
-        let enough = config.fanout.max(MIN_NEAR);
         let far = if self.is_flat(strategy) {
             Vec::new()
         } else if strategy == Strategy::Geographic {
-            far_among(peers, enough, |peer| locality(peer, registry, config))
+            far_among(peers, |peer| locality(peer, registry, config))
         } else {
-            far_among(peers, enough, |peer| self.group_of(peer))
+            far_among(peers, |peer| self.group_of(peer))
         };
 
         Preference { far, uniform_every }
@@ -55,15 +54,14 @@ fn locality(peer: PeerIx, registry: &PeerRegistry, config: &Config) -> Option<Lo
     Some(Distance::to(&view, config).locality)
 }
 
-/// The peers that are outranked by at least `enough` others, sorted.
+/// The peers that are outranked by at least [`MIN_NEAR`] others, sorted.
 fn far_among<R: Ord + Copy>(
     peers: impl Iterator<Item = PeerIx>,
-    enough: usize,
     rank: impl Fn(PeerIx) -> Option<R>,
 ) -> Vec<PeerIx> {
     let mut ranked: Vec<(R, PeerIx)> = peers.filter_map(|peer| Some((rank(peer)?, peer))).collect();
     ranked.sort_unstable();
-    let Some(&(limit, _)) = ranked.get(enough - 1) else { return Vec::new() };
+    let Some(&(limit, _)) = ranked.get(MIN_NEAR - 1) else { return Vec::new() };
 
     let beyond = ranked.into_iter().filter(|(rank, _)| *rank > limit);
     let mut far: Vec<PeerIx> = beyond.map(|(_, peer)| peer).collect();
@@ -76,6 +74,19 @@ impl Preference {
     #[must_use]
     pub fn is_far(&self, peer: PeerIx) -> bool {
         self.far.binary_search(&peer).is_ok()
+    }
+
+    /// Removes the far peers beyond their share of `fanout` from a round. With a fanout above the
+    /// number of near peers, they would fill most of it. Three peers always stay.
+    pub(crate) fn limit_far(&self, round: &mut Vec<PeerIx>, fanout: usize, rng: &mut Rng) {
+        let (far, near): (Vec<PeerIx>, Vec<PeerIx>) =
+            round.iter().partition(|peer| self.is_far(**peer));
+        let share = fanout.div_ceil(self.uniform_every as usize);
+        let allowed = share.max(MIN_NEAR.saturating_sub(near.len()));
+        if far.len() > allowed {
+            *round = near;
+            rng.sample(&far, allowed, round);
+        }
     }
 
     /// Appends `k` distinct peers of `from`, or all if there are fewer. Far peers fill in if there

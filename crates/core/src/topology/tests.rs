@@ -123,3 +123,18 @@ fn two_very_near_peers_do_not_make_all_others_far() {
     let far: Vec<bool> = fixture.registry.all().map(|peer| preference.is_far(peer)).collect();
     assert_eq!(far, [false, false, false, false, true]);
 }
+
+#[test]
+fn far_peers_get_only_their_share_of_a_round_that_near_ones_cannot_fill() {
+    let Fixture { topology, registry, .. } = Fixture::new(&[&[1; 5][..], &[80; 12]].concat());
+    let config = Config { fanout: 10, ..Config::default() };
+    let preference = topology.preference(Strategy::Hybrid, registry.all(), &registry, &config);
+    let all: Vec<PeerIx> = registry.all().collect();
+    let mut rng = Rng::new(1);
+    for (among, far) in [(&all[..], 2), (&all[5..], 3)] {
+        let mut round = Vec::new();
+        preference.draw(among, 10, &mut rng, &mut round);
+        preference.limit_far(&mut round, 10, &mut rng);
+        assert_eq!(round.iter().filter(|peer| peer.index() >= 5).count(), far);
+    }
+}
