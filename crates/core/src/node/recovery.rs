@@ -39,6 +39,9 @@ const MAX_NODES: usize = 64;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for peers that are still sending, if another one has sent everything.
 const SENDING_TIMEOUT: Duration = Duration::from_secs(60);
+/// The limit of extensions for one page, because other traffic of the peer looks the same. It lets
+/// a page through a line of 128 kbit/s.
+const MAX_EXTENSIONS: u8 = 8;
 /// The size of one page in bytes, which fits the queue of a link.
 pub(super) const MAX_ANSWER: usize = 512 * 1024;
 pub(super) const FIRST_PAGE: Page = (Scope::Mesh, Slot(0));
@@ -66,8 +69,12 @@ struct Asked {
     received: u32,
     /// The message that ends this page, once it has arrived.
     answer: Option<Recovered>,
-    /// Whether the peer answered each request within [`ANSWER_TIMEOUT`].
+    /// Whether the peer has sent a page, or a part of one, in each [`ANSWER_TIMEOUT`].
     is_sending: bool,
+    /// Its [`Sink::large_batch_bytes`] at the first request, or at the last timeout.
+    arrived: u64,
+    /// How often the timeout of this request has started again.
+    extensions: u8,
 }
 
 impl Recovery {
@@ -114,6 +121,7 @@ impl Recovery {
                 Some(next) => {
                     (asked.at, asked.page, asked.received) = (now, next, 0);
                     (asked.answer, asked.is_sending) = (None, true);
+                    asked.extensions = 0;
                     requests.push((asked.peer, next));
                 }
                 None => {
@@ -129,12 +137,30 @@ impl Recovery {
         requests
     }
 
+    /// Gives more time to the pages that are arriving. On a slow line, another request would only
+    /// queue the same page again.
+    fn extend_if_arriving(&mut self, now: Time, arrived_from: impl Fn(PeerIx) -> u64) {
+        for asked in &mut self.asked {
+            if now.since(asked.at) < ANSWER_TIMEOUT {
+                continue;
+            }
+            let bytes = arrived_from(asked.peer).saturating_sub(asked.arrived);
+            asked.arrived += bytes;
+            if bytes > 0 && asked.extensions < MAX_EXTENSIONS {
+                asked.extensions += 1;
+                asked.at = now;
+                asked.is_sending = true;
+            }
+        }
+    }
+
     /// Repeats the overdue requests.
     fn ask_again(&mut self, now: Time) -> Vec<(PeerIx, Page)> {
         let overdue = self.asked.iter_mut().filter(|asked| now.since(asked.at) >= ANSWER_TIMEOUT);
         let again = overdue.map(|asked| {
             (asked.at, asked.received, asked.answer) = (now, 0, None);
             asked.is_sending = false;
+            asked.extensions = 0;
             (asked.peer, asked.page)
         });
         again.collect()
@@ -182,7 +208,18 @@ impl Node {
         if !recovery.done.contains(&node) {
             let (page, at) = (FIRST_PAGE, now.mono);
             let (answer, is_sending, received) = (None, false, 0);
-            recovery.asked.push(Asked { peer, node, at, page, received, answer, is_sending });
+            let arrived = sink.large_batch_bytes(peer);
+            recovery.asked.push(Asked {
+                peer,
+                node,
+                at,
+                page,
+                received,
+                answer,
+                is_sending,
+                arrived,
+                extensions: 0,
+            });
             sink.send(&[peer], Lane::Control, &Message::Recover(page));
         }
     }
@@ -309,6 +346,7 @@ impl Node {
     pub(super) fn continue_recovery(&mut self, now: Now, sink: &mut dyn Sink) {
         let Some(recovery) = &mut self.recovery else { return };
         let mut requests = recovery.settle(now.mono, self.settings.scope_id(Scope::Region));
+        recovery.extend_if_arriving(now.mono, |peer| sink.large_batch_bytes(peer));
         if !recovery.enough(now.mono) {
             requests.extend(recovery.ask_again(now.mono));
             for (peer, page) in requests {
@@ -340,5 +378,34 @@ impl Node {
         }
         self.start_above(last);
         sink.emit(Event::Recovered { peers, records });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_page_is_requested_again_only_when_it_has_stopped_arriving_or_takes_too_long() {
+        for (arrives_for, repeated_after) in [(0, 5), (12, 20), (99, 45)] {
+            let asked = Asked {
+                peer: PeerIx::new(0, 0),
+                node: NodeId([1; 32]),
+                at: Time::ZERO,
+                page: FIRST_PAGE,
+                received: 0,
+                answer: None,
+                is_sending: false,
+                arrived: 0,
+                extensions: 0,
+            };
+            let mut recovery = Recovery { asked: vec![asked], ..Recovery::default() };
+            let second = (1..99_u64).find(|&second| {
+                let now = Time::from_ms(1_000 * second);
+                recovery.extend_if_arriving(now, |_| 16_000 * second.min(arrives_for));
+                !recovery.ask_again(now).is_empty()
+            });
+            assert_eq!(second, Some(repeated_after));
+        }
     }
 }
