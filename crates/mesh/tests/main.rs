@@ -14,6 +14,7 @@ mod chaos;
 mod clocks;
 #[cfg(feature = "config-file")]
 mod config_file;
+mod distant_lines;
 mod durability;
 mod files;
 mod fleet;

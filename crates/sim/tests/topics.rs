@@ -130,3 +130,39 @@ fn nodes_that_lack_nothing_rarely_exchange_headers() {
     let headers = duplicates(&world) - before;
     assert!(headers < 500, "{headers} headers for 900 deliveries");
 }
+
+#[test]
+fn the_messages_of_a_member_that_left_are_kept_for_an_hour_and_reach_a_node_that_was_cut_off() {
+    let mut world = settled(3, Config::default(), 1);
+    world.take_deliveries(0);
+    world.cut_off(&[0]);
+    world.end_cut_links();
+    publish(&mut world, 2, Scope::Mesh, "result");
+    world.leave(2);
+    world.run_for(seconds(1));
+    world.kill(2);
+    world.heal(3);
+    world.run_for(seconds(3_500));
+    assert_eq!(delivered(&mut world, 0)[&world.id(2)], ["result"]);
+
+    let frame = world.node(1).topics(Scope::Mesh).kept().next().unwrap().clone();
+    world.run_for(seconds(120));
+    world.inject(1, 0, Lane::Bulk, &Message::Signed(frame).encode());
+    world.run_for(seconds(5));
+    assert!(delivered(&mut world, 0).is_empty());
+    assert!((0..2).all(|i| world.node(i).topics(Scope::Mesh).is_empty()));
+}
+
+#[test]
+fn a_purge_or_a_later_denial_drops_the_messages_of_a_member_that_left() {
+    let mut world = settled(4, Config::default(), 1);
+    (2..4).for_each(|i| publish(&mut world, i, Scope::Mesh, "result"));
+    world.run_for(seconds(1));
+    world.purge(2);
+    world.leave(3);
+    world.run_for(seconds(1));
+    assert_eq!(world.node(0).topics(Scope::Mesh).len(), 1);
+    world.deny(1, world.id(3), Incarnation(u64::MAX));
+    world.run_for(seconds(1));
+    assert!(world.node(0).topics(Scope::Mesh).is_empty());
+}

@@ -4,9 +4,10 @@
 //!
 //! Meanwhile the node has one session at a time, because all peers would send the same records, and
 //! it reports its progress. A session that is silent for longer than all records took so far does
-//! not hold up the next one.
+//! not hold up the next one. A far peer gets no session while a nearer one has more records.
 
 use core::time::Duration;
+use std::collections::BTreeMap;
 
 use super::{Context, Gossip};
 use crate::config::Delivery;
@@ -27,6 +28,9 @@ const LARGE_GAP: usize = 32;
 /// So many links can raise the number of expected records. A large mesh makes new links all the
 /// time, and while it grows, each would move the target out of reach again.
 const COUNTED_LINKS: u8 = 8;
+/// How long far peers wait for a nearer one that sends nothing. A backlog waits only once, because
+/// that peer may only claim to have the records.
+const NEAR_TIMEOUT: Duration = Duration::from_secs(5);
 /// A congested link gets sessions in one second of so many, so that repair cannot starve.
 const CONGESTED_CYCLE_S: u64 = 15;
 
@@ -55,6 +59,10 @@ pub(super) struct Backlog {
     requested: Time,
     /// When `bytes` last passed a multiple of [`LARGE_REPAIR`].
     progress: Time,
+    /// The number of records of each linked peer whose last root was unknown.
+    counts: BTreeMap<PeerIx, usize>,
+    /// Whether it has ever been without progress for [`NEAR_TIMEOUT`].
+    has_stalled: bool,
 }
 
 impl Backlog {
@@ -72,6 +80,8 @@ impl Backlog {
             since: now,
             requested,
             progress: now,
+            counts: BTreeMap::new(),
+            has_stalled: false,
         })
     }
 
@@ -89,10 +99,11 @@ impl Backlog {
         self.bytes >= LARGE_REPAIR as u64
     }
 
-    pub(super) const fn add(&mut self, bytes: usize, now: Time) {
+    pub(super) fn add(&mut self, bytes: usize, now: Time) {
         let before = self.bytes / LARGE_REPAIR as u64;
         self.bytes += bytes as u64;
         if self.bytes / LARGE_REPAIR as u64 > before {
+            self.has_stalled |= now.since(self.progress) >= NEAR_TIMEOUT;
             self.progress = now;
         }
     }
@@ -111,6 +122,7 @@ impl Backlog {
 
     pub(super) fn forget(&mut self, peer: PeerIx) {
         self.expected.take_if(|(source, _)| *source == peer);
+        self.counts.remove(&peer);
     }
 
     /// How many records a node that has `records` lacks at least.
@@ -153,10 +165,37 @@ impl Gossip {
         }
         if let Some(backlog) = &mut self.sessions.backlog {
             backlog.note_count(from, theirs.count as usize, is_first);
+            if is_known {
+                backlog.counts.remove(&from);
+            } else {
+                backlog.counts.insert(from, theirs.count as usize);
+            }
         }
         if is_known {
             self.sessions.note_complete(context.store.len());
         }
+    }
+
+    /// Whether the node lacks many records, and can get them from a peer nearer than `peer`.
+    pub(super) fn has_nearer_source<S: Sink + ?Sized>(
+        &self,
+        context: &Context<'_, S>,
+        peer: PeerIx,
+    ) -> bool {
+        let Some(backlog) = &self.sessions.backlog else { return false };
+        if backlog.has_stalled || context.now.mono.since(backlog.progress) >= NEAR_TIMEOUT {
+            return false;
+        }
+        let records = context.store.len();
+        if !backlog.is_large() && backlog.gap(records) <= LARGE_GAP {
+            return false;
+        }
+
+        // After a restart, a peer with as many records probably has newer versions of them.
+        let needed = if self.is_catching_up() { records } else { records + 1 };
+        let distance = context.distance(peer);
+        let mut ahead = backlog.counts.iter().filter(|(_, count)| **count >= needed);
+        ahead.any(|(other, _)| distance.is_beyond(context.distance(*other)))
     }
 
     /// Starts the next session of a backlog. The peer is chosen at random, so that none can keep
@@ -170,6 +209,7 @@ impl Gossip {
             link.role() != Role::Bridge
                 && in_scope.last_root.is_some_and(|(root, _)| root != mine)
                 && context.debts.allows_own_session(link.peer, context.now.mono)
+                && !self.has_nearer_source(context, link.peer)
         });
         let peers: Vec<PeerIx> = differing.map(|(link, _)| link.peer).collect();
         if !peers.is_empty() {

@@ -41,13 +41,14 @@ use crate::rng::Rng;
 use crate::security::{Debts, Request, price_of};
 use crate::telemetry::{Counters, Event, Operation};
 use crate::time::{Now, Time};
-use crate::topology::Topology;
+use crate::topology::{Distance, Topology};
 use active::{ACTIVE_GRACE, Unsent};
 use load::ScopeLoad;
 use sessions::Sessions;
 
 pub use backlog::Behind;
 pub(crate) use load::MAX_INTERVAL as MAX_BATCH_INTERVAL;
+pub(crate) use regional::CROSS_REGION_DELAY;
 
 /// The number of its own earlier roots that a node remembers.
 pub const ROOTS: usize = 16;
@@ -173,6 +174,10 @@ pub struct Context<'a, S: Sink + ?Sized> {
 impl<S: Sink + ?Sized> Context<'_, S> {
     fn send(&mut self, to: PeerIx, lane: Lane, message: &Message) {
         self.sink.send(&[to], lane, message);
+    }
+
+    fn distance(&self, peer: PeerIx) -> Distance {
+        Distance::of_link(peer, self.registry, self.settings, self.sink.round_trip(peer))
     }
 
     /// Sends the admission proofs of these entries' authors, and returns their size in bytes. The

@@ -90,7 +90,7 @@ impl Gossip {
         context: &mut Context<'_, S>,
         peer: PeerIx,
     ) -> bool {
-        if self.delays_session(context.now.mono) {
+        if self.delays_session(context.now.mono) || self.has_nearer_source(context, peer) {
             return false;
         }
         let distrusted = context.links.get(peer).is_some_and(Link::distrusted);
@@ -116,7 +116,8 @@ impl Gossip {
             let children = context.store.children(Prefix::ROOT);
             reply.add(Prefix::ROOT, RangeContent::Branches(Box::new(children)));
         }
-        let session = Session::new(peer, id, true, context.now.mono);
+        let round_trip = context.distance(peer).round_trip_for_timeouts();
+        let session = Session::new(peer, id, true, round_trip, context.now.mono);
         self.sessions.add(Session { digest_bytes: reply.bytes, ..session });
         context.debts.charge(peer, Request::Session, SESSION_COST, context.now.mono);
         context.counters.sessions += 1;
@@ -224,7 +225,11 @@ impl Gossip {
             }
         }
         let is_full = sessions.full(false, now, context.settings.interval);
-        if !granted || is_full || context.defers_session(from) {
+        if !granted
+            || is_full
+            || context.defers_session(from)
+            || self.has_nearer_source(context, from)
+        {
             // The empty answer tells the peer to ask another node.
             self.send_step(context, from, (theirs.session, 1), Vec::new());
             return None;
@@ -272,7 +277,8 @@ impl Gossip {
         let now = context.now.mono;
         context.debts.charge(from, Request::Session, SESSION_COST, now);
         let sessions = &mut self.sessions;
-        let session = Session::new(from, theirs.session, false, now);
+        let round_trip = context.distance(from).round_trip_for_timeouts();
+        let session = Session::new(from, theirs.session, false, round_trip, now);
         sessions.add(Session { expects: theirs.step, ..session });
         sessions.running.len() - 1
     }

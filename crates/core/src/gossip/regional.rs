@@ -26,7 +26,7 @@ use crate::time::Time;
 
 /// The time allowed for leaders to forward a frame to any region. If repair began earlier, many
 /// lazy links would carry the frame as well.
-const CROSS_REGION_DELAY: Duration = Duration::from_millis(500);
+pub(crate) const CROSS_REGION_DELAY: Duration = Duration::from_millis(500);
 
 /// The rendezvous hash: the leader with the greatest weight forwards the frames of `author`.
 fn weight(leader: &NodeId, author: &NodeId) -> u64 {

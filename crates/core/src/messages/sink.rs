@@ -201,6 +201,10 @@ pub trait Sink {
     fn large_batch_bytes(&self, _peer: PeerIx) -> u64 {
         0
     }
+    /// The transport's present estimate of the round-trip time to `peer`, if it has one.
+    fn round_trip(&self, _peer: PeerIx) -> Option<core::time::Duration> {
+        None
+    }
     /// Whether the caller has more inputs ready, which could share the next frame. If so, it has to
     /// call [`Node::sign_due`](crate::node::Node::sign_due) after them.
     fn has_more(&self) -> bool {

@@ -148,6 +148,7 @@ impl Node {
         gossip.note_changes(&mut context, &[entry]);
         gossip.push(&mut context, &Message::Denial(denial.clone()), via);
         self.store_denial(denial, &revoked, &freezes, sink);
+        self.forget_denied_messages(denial);
         let excludes = denial.is_exclusion();
         if !void_before {
             self.make_void(denial, sink);
@@ -251,7 +252,6 @@ impl Node {
             return;
         }
         self.forget_delayed(node);
-        self.forget_messages(node, denial.up_to);
         // The goodbye of a node that leaves comes after its denial, over the same links.
         let leaves = denial.is_of_itself();
         if (for_ever && !leaves) || self.store(Scope::Mesh).record(node, Slot::MEMBER).is_none() {

@@ -477,6 +477,9 @@ impl Node {
         }
 
         if let Some(scope) = self.settings.topics_of(fields.scope) {
+            if lane == Lane::Bulk && message.tag() == Tag::Frame {
+                self.on_repair_frame(now, via, scope, message.bytes().len(), sink);
+            }
             return self.on_duplicate_delta(now, via, lane, scope, &fields.author, sink);
         }
 

@@ -188,7 +188,11 @@ impl Node {
         {
             self.end_link(peer, why, sink);
         }
-        self.forget_messages(node, Incarnation(u64::MAX));
+        if why == Close::Leaving {
+            self.keep_messages_of_departed(node);
+        } else {
+            self.forget_messages(node, Incarnation(u64::MAX));
+        }
         self.registry.forget(node)
     }
 

@@ -57,6 +57,7 @@ mod status;
 mod summaries;
 mod tidy;
 mod timekeeping;
+mod topic_repair;
 mod topics;
 mod topology;
 mod twin;

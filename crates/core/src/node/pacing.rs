@@ -128,6 +128,9 @@ impl Sink for PacedSink<'_> {
     fn large_batch_bytes(&self, peer: PeerIx) -> u64 {
         self.inner.large_batch_bytes(peer)
     }
+    fn round_trip(&self, peer: PeerIx) -> Option<Duration> {
+        self.inner.round_trip(peer)
+    }
     fn has_more(&self) -> bool {
         self.inner.has_more()
     }

@@ -150,7 +150,7 @@ impl Node {
     }
 
     /// Whether the member record of `node` is at least this old.
-    fn is_silent_for(&self, now: Now, node: &NodeId, time: Duration) -> bool {
+    pub(super) fn is_silent_for(&self, now: Now, node: &NodeId, time: Duration) -> bool {
         let since = |at: WallMs| self.stamping_time(now).0.saturating_sub(at.0);
         self.announced_at(node).is_some_and(|at| u128::from(since(at)) >= time.as_millis())
     }
@@ -226,6 +226,7 @@ impl Node {
         if sweeps {
             self.presences.next_sweep = now.mono + SWEEP_INTERVAL;
             self.sweep(now, sink);
+            self.expire_messages(now);
         }
         if now.mono >= self.presences.next_dial && !self.presences.stopped.is_empty() {
             self.presences.next_dial = now.mono + DIAL_INTERVAL;

@@ -67,12 +67,15 @@ impl Node {
             let fields = &header.fields;
             let job = Job::new(message, self.settings.mesh).with_known_header(&header);
             if let Some(scope) = self.settings.topics_of(fields.scope)
-                && !self.drops_messages_of(&fields.author)
+                && !self.drops_messages_of(now, &fields.author)
                 && self.check_not_void(&fields.author, fields.incarnation).is_ok()
                 && self.store(scope).refuses(&fields.author, fields.incarnation).is_none()
                 && let Ok(verified) = verify(job)
             {
-                self.replicas[scope as usize].topics.restore(now.mono, &verified);
+                let has_departed = self.has_departed(now, &fields.author);
+                let topics = &mut self.replicas[scope as usize].topics;
+                topics.restore(now.mono, &verified);
+                topics.set_departed(&fields.author, has_departed);
             }
         }
         for replica in self.replicas.iter_mut().filter(|replica| !replica.topics.is_empty()) {

@@ -1,27 +1,20 @@
-//! Topic messages of other authors: how they are checked, delivered and forwarded, and how nodes
-//! detect and repair losses.
-//!
-//! ```text
-//!   a round of gossip ─> digest ─> unequal ─> digest back ─> still unequal: both send headers
-//!   a header shows that messages are missing ─> "missing" to a random peer ─> frames
-//! ```
+//! Topic messages of other authors: how they are checked, delivered, forwarded and dropped.
+
+use core::time::Duration;
 
 use super::{Checked, Node, Now, Scope};
-use crate::admission::Verb;
+use crate::admission::{Denial, Verb};
 use crate::error::Refused;
 use crate::frame::header::MAX_AHEAD;
 use crate::frame::{Header, Job, Tag, Unverified, Verified};
 use crate::identity::{Incarnation, NodeId, PeerIx};
-use crate::messages::{Digest, Lane, MAX_REFS, Message, Sink};
-use crate::security::{Request, SESSION_COST, price_of};
+use crate::messages::{Lane, Message, Sink};
 use crate::time::Hlc;
-use crate::topics::{Delivery, Span, Topics};
+use crate::topics::{Delivery, Topics};
 
-/// The maximum number of bytes that are sent in answer to one request.
-const MAX_ANSWER: usize = 256 * 1_024;
-/// The probability that unequal digests lead to an exchange of headers while messages are still
-/// spreading.
-const EXCHANGES_IF_SPREADING: f64 = 0.2;
+/// How long the messages of a member that has left are kept, from its last member record on.
+/// Without a limit, each new node would fetch the logs of all short-lived nodes before it.
+const KEPT_AFTER_LEAVING: Duration = Duration::from_secs(3_600);
 
 impl Node {
     /// The messages on topics in `scope`.
@@ -41,7 +34,7 @@ impl Node {
             return Err(Refused::Malformed);
         }
         let fields = &message.header().fields;
-        self.accepts_messages(scope, fields)?;
+        self.accepts_messages(now, scope, fields)?;
         if fields.hlc_max.ahead_of(self.mesh_time(now)) > MAX_AHEAD {
             return Err(Refused::Future);
         }
@@ -52,11 +45,11 @@ impl Node {
     }
 
     /// Whether the author is a member that may publish, and may have written in this incarnation.
-    fn accepts_messages(&self, scope: Scope, fields: &Header) -> Result<(), Refused> {
+    fn accepts_messages(&self, now: Now, scope: Scope, fields: &Header) -> Result<(), Refused> {
         let (author, incarnation) = (&fields.author, fields.incarnation);
         self.check_not_void(author, incarnation)?;
         if !self.is_admitted(author)
-            || self.drops_messages_of(author)
+            || self.drops_messages_of(now, author)
             || self.lacks(author, Verb::Pub)
         {
             return Err(Refused::NotAdmitted);
@@ -66,9 +59,43 @@ impl Node {
 
     /// Whether the messages of `author` were dropped. If a peer brought them back, they would be
     /// delivered a second time.
-    pub(super) fn drops_messages_of(&self, author: &NodeId) -> bool {
-        let has_left = self.member(author).is_some_and(|member| member.left);
-        has_left || self.is_frozen(author) || self.is_retired(author)
+    pub(super) fn drops_messages_of(&self, now: Now, author: &NodeId) -> bool {
+        if self.is_frozen(author) || self.is_retired(author) {
+            return true;
+        }
+        self.has_departed(now, author)
+            && (self.is_silent_for(now, author, KEPT_AFTER_LEAVING) || self.has_purged(author))
+    }
+
+    /// Whether `author` has left, or is an ephemeral member that has been offline for too long.
+    pub(super) fn has_departed(&self, now: Now, author: &NodeId) -> bool {
+        self.member(author).is_some_and(|member| member.left) || self.has_lapsed(now, author)
+    }
+
+    /// Whether the last frame of `author` deletes all that it wrote before.
+    fn has_purged(&self, author: &NodeId) -> bool {
+        let last = self.store(Scope::Mesh).head(author).map(|head| &head.fields);
+        last.is_some_and(|last| last.seq_lo.0 > 0 && last.floor == (last.incarnation, last.seq_lo))
+    }
+
+    /// Keeps the messages of a member that has left for the subscribers that still lack them.
+    pub(super) fn keep_messages_of_departed(&mut self, author: &NodeId) {
+        if self.has_purged(author) {
+            return self.forget_messages(author, Incarnation(u64::MAX));
+        }
+        for replica in &mut self.replicas {
+            replica.topics.set_departed(author, true);
+        }
+    }
+
+    /// Drops the messages of members that left long ago.
+    pub(super) fn expire_messages(&mut self, now: Now) {
+        let departed = self.replicas.iter().flat_map(|replica| replica.topics.departed());
+        for author in departed.collect::<Vec<_>>() {
+            if self.member(&author).is_none() || self.drops_messages_of(now, &author) {
+                self.forget_messages(&author, Incarnation(u64::MAX));
+            }
+        }
     }
 
     pub(super) fn on_messages(
@@ -82,15 +109,20 @@ impl Node {
     ) {
         let author = message.header().fields.author;
         // The author may have been denied while the signature was checked.
-        if let Err(why) = self.accepts_messages(scope, &message.header().fields) {
+        if let Err(why) = self.accepts_messages(now, scope, &message.header().fields) {
             return self.on_refused(now, via, why, sink);
         }
         let age = Hlc::at(self.mesh_time(now)).ahead_of(message.header().fields.hlc_max.wall());
         let mut deliveries = Vec::new();
+        let has_departed = self.has_departed(now, &author);
         let topics = &mut self.replicas[scope as usize].topics;
         if !topics.add(now.mono, message, &mut deliveries) {
             return self.on_duplicate_delta(now, via, lane, scope, &author, sink);
         }
+        topics.set_departed(&author, has_departed);
+        let is_repair = lane == Lane::Bulk && message.tag() == Tag::Frame;
+        topics.note_sender(author, via, is_repair, now.mono);
+
         // Several messages in a frame show a busy author. Old frames do not count, because a peer
         // may be holding them back.
         if lane != Lane::Bulk && message.leaves().len() > 1 && age < MAX_AHEAD {
@@ -98,6 +130,10 @@ impl Node {
         }
         let is_last = topics.ends_with(message.header());
         self.deliver(scope, &deliveries, sink);
+        if is_repair {
+            self.on_repair_frame(now, via, scope, message.bytes().len(), sink);
+        }
+
         let (gossip, mut context) = self.gossip_context(scope, now, sink);
         gossip.compare_soon(&mut context);
         if message.tag() != Tag::Frame {
@@ -122,108 +158,17 @@ impl Node {
         }
     }
 
-    /// Handles a control message about messages on topics.
-    pub(super) fn on_topics(
-        &mut self,
-        now: Now,
-        via: PeerIx,
-        scope: Scope,
-        message: &Message,
-        sink: &mut dyn Sink,
-    ) {
-        if self.links.get(via).is_none_or(|link| link.in_scope(scope).is_none()) {
+    /// Drops the messages of another node that `denial` makes void.
+    pub(super) fn forget_denied_messages(&mut self, denial: &Denial) {
+        if denial.node == self.id() {
             return;
         }
-        match message {
-            Message::Digest(theirs) => {
-                let topics = self.topics(scope);
-                if topics.digest() == theirs.root {
-                    return;
-                }
-                if !theirs.reply {
-                    self.compare_topics(now, scope, &[via], true, sink);
-                } else if !topics.is_spreading(now.mono) || self.rng.chance(EXCHANGES_IF_SPREADING)
-                {
-                    let nothing_named = Message::Missing(theirs.scope, Vec::new());
-                    sink.send(&[via], Lane::Control, &nothing_named);
-                    self.repair_messages(now, via, scope, &[], sink);
-                }
-            }
-            Message::Missing(_, spans) => self.repair_messages(now, via, scope, spans, sink),
-            _ => self.on_refused(now, via, Refused::Malformed, sink),
-        }
-    }
 
-    /// Sends what a peer lacks, or the newest headers if it does not know what it lacks.
-    fn repair_messages(
-        &mut self,
-        now: Now,
-        to: PeerIx,
-        scope: Scope,
-        spans: &[Span],
-        sink: &mut dyn Sink,
-    ) {
-        if !self.debts.allows(to, Request::Frames, now.mono) {
-            return;
+        // A node that leaves denies only its later incarnations.
+        let first = if denial.is_of_itself() { denial.from } else { Incarnation(0) };
+        for replica in &mut self.replicas {
+            replica.topics.forget_range(&denial.node, &(first..=denial.up_to));
         }
-        let topics = &self.replicas[scope as usize].topics;
-        let mut len = 0;
-        let mut send = |bytes: &bytes::Bytes| {
-            len += bytes.len();
-            sink.send(&[to], Lane::Bulk, &Message::Signed(bytes.clone()));
-            len < MAX_ANSWER
-        };
-        let price = if spans.is_empty() {
-            topics.heads(&mut self.rng).iter().all(&mut send);
-            // Charged like a session, because all logs were searched.
-            SESSION_COST
-        } else {
-            spans.iter().flat_map(|span| topics.frames_in(span)).all(&mut send);
-            price_of(len)
-        };
-        self.debts.charge(to, Request::Frames, price, now.mono);
-    }
-
-    /// Sends the digest of the messages to some peers.
-    pub(super) fn compare_topics(
-        &self,
-        now: Now,
-        scope: Scope,
-        to: &[PeerIx],
-        reply: bool,
-        sink: &mut dyn Sink,
-    ) {
-        let topics = self.topics(scope);
-        if to.is_empty() || (topics.is_empty() && !reply) {
-            return;
-        }
-        let root = topics.digest();
-        let count = topics.len() as u32;
-        let scope = self.settings.scope_id(scope).topics();
-        let digest = Digest { scope, reply, root, count, wall: now.wall };
-        sink.send(to, Lane::Digest, &Message::Digest(digest));
-    }
-
-    pub(super) fn topics_timeout(&mut self, now: Now, scope: Scope, sink: &mut dyn Sink) {
-        let mut deliveries = Vec::new();
-        let topics = &mut self.replicas[scope as usize].topics;
-        // A third of the links may be silent, and there is time for only ten to twenty requests.
-        let links = if topics.is_retry_due(now.mono) { 2 } else { 1 };
-        let missing = topics.missing(now.mono, &mut deliveries);
-        self.deliver(scope, &deliveries, sink);
-        let id = self.settings.scope_id(scope).topics();
-        for part in missing.chunks(MAX_REFS) {
-            let request = Message::Missing(id, part.to_vec());
-            sink.send(&self.some_links(scope, links), Lane::Control, &request);
-        }
-    }
-
-    fn some_links(&mut self, scope: Scope, count: usize) -> Vec<PeerIx> {
-        let trusted = self.links.carrying(scope).filter(|(link, _)| !link.distrusted());
-        let trusted: Vec<PeerIx> = trusted.map(|(link, _)| link.peer).collect();
-        let mut some = Vec::new();
-        self.rng.sample(&trusted, count, &mut some);
-        some
     }
 
     /// Drops the messages that `author` published up to the incarnation `up_to`.
@@ -231,7 +176,7 @@ impl Node {
         self.replicas.iter_mut().for_each(|replica| replica.topics.forget(author, up_to));
     }
 
-    fn deliver(&self, scope: Scope, deliveries: &[Delivery], sink: &mut dyn Sink) {
+    pub(super) fn deliver(&self, scope: Scope, deliveries: &[Delivery], sink: &mut dyn Sink) {
         let allowed = deliveries.iter().filter(|delivery| self.may_deliver(delivery));
         allowed.for_each(|delivery| sink.deliver(scope, delivery));
     }

@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::confirmation::Confirmation;
 use super::{Delivery, Span};
 use crate::digest::Id;
 use crate::frame::SignedHeader;
@@ -19,10 +20,10 @@ use crate::hash;
 use crate::identity::Seq;
 use crate::time::{Hlc, Time};
 
-/// How long a node waits for missing messages before it requests them, and between two requests.
+/// How long a node waits for missing messages before it requests them, and between two checks.
 /// Frames of one link may arrive in another order than they were sent.
 pub(super) const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a node waits for a missing message before it skips the gap.
+/// The shortest time that a node waits for a missing message before it skips the gap.
 pub(super) const GAP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of gaps of one log in a request. An author can leave as many as it likes.
 const MAX_GAPS: usize = 16;
@@ -62,6 +63,10 @@ pub(super) struct Log {
     give_up_at: Time,
     /// The end of the first request since the last progress. Giving up skips all gaps before it.
     asked_to: Option<Seq>,
+    /// Whether its author has left the mesh.
+    pub(super) is_departed: bool,
+    /// Only in a log of this node, once that begins to stop.
+    pub(super) confirmation: Option<Box<Confirmation>>,
 }
 
 #[derive(Debug)]
@@ -84,6 +89,8 @@ impl Log {
             tree_until: Time::ZERO,
             give_up_at: Time::NEVER,
             asked_to: None,
+            is_departed: false,
+            confirmation: None,
         }
     }
 
@@ -189,33 +196,36 @@ impl Log {
         self.frames.values().next().map_or(self.head.fields.hlc_max, |kept| kept.hlc_max)
     }
 
-    /// Whether a request is due although the last one has brought nothing.
-    pub(super) fn is_retry_due(&self, now: Time) -> bool {
-        now >= self.ask_at && self.asked_to.is_some()
-    }
-
-    /// If it is time to request what is missing, appends that to `missing`.
-    pub(super) fn ask(&mut self, now: Time, missing: &mut Vec<Span>, out: &mut Vec<Delivery>) {
+    /// If it is time to request what is missing, appends that to `missing`. No gap is skipped while
+    /// the node `is_searching`.
+    pub(super) fn ask(
+        &mut self,
+        now: Time,
+        is_searching: bool,
+        missing: &mut Vec<Span>,
+        out: &mut Vec<Delivery>,
+    ) {
         if now < self.ask_at || self.turn == Turn::Waits {
             return;
         }
-        if now >= self.give_up_at {
+        if now >= self.give_up_at && !is_searching {
             let asked_to = self.asked_to.unwrap_or_default();
             self.skip(now, out);
             self.skip_to(asked_to, now, out);
             return;
         }
         self.ask_at = now + REQUEST_INTERVAL;
-        if self.last_frame() < Some(self.next) && now < self.tree_until {
-            return;
-        }
-        let gaps = self.gaps();
+        let gaps = self.gaps(now);
         self.asked_to = self.asked_to.or(gaps.last().map(|gap| gap.to));
         missing.extend(gaps);
     }
 
-    /// The first gaps after the delivered messages.
-    fn gaps(&self) -> Vec<Span> {
+    /// The first gaps after the delivered messages, unless the tree is still bringing those.
+    pub(super) fn gaps(&self, now: Time) -> Vec<Span> {
+        if self.last_frame() < Some(self.next) && now < self.tree_until {
+            return Vec::new();
+        }
+
         let author = self.head.fields.author;
         let incarnation = self.head.fields.incarnation;
         let waiting = self.frames.range(self.next..).map(|(seq, kept)| (*seq, kept.end));

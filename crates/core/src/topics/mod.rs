@@ -5,7 +5,7 @@
 //! ```text
 //!   frame of an author --add--> log --in order--> Delivery::Frame ---> subscribers
 //!                                |                Delivery::Missed --'
-//!                                |-- messages are missing: ask a random peer, every 100 ms
+//!                                |-- messages are missing: ask one peer at a time (repair.rs)
 //!                                `-- kept up to 4 MiB an author and 64 MiB in all
 //! ```
 //!
@@ -14,11 +14,15 @@
 //! they send each other the newest header of some logs. Headers are signed, so nobody can invent
 //! messages for which others would search.
 
+mod confirmation;
+mod departed;
 mod log;
 mod message;
+pub(crate) mod repair;
 mod succession;
 
 use core::cmp::Reverse;
+use core::ops::RangeInclusive;
 use core::time::Duration;
 use std::collections::BTreeMap;
 
@@ -27,11 +31,12 @@ use bytes::Bytes;
 use crate::digest::Root;
 use crate::digest::lthash::LtHash;
 use crate::frame::{SignedHeader, Tag, Verified, write_head};
-use crate::identity::{Incarnation, NodeId, Seq};
+use crate::identity::{Incarnation, NodeId, PeerIx, Seq};
 use crate::rng::Rng;
 use crate::time::{Hlc, Time};
 use log::{Log, Turn};
 pub use message::{Published, encode, for_each};
+use repair::{Candidate, Repair};
 pub(crate) use succession::unknown_end;
 
 /// The maximum number of bytes that are kept of one author.
@@ -89,6 +94,10 @@ pub struct Topics {
     ask_at: Time,
     /// The hash over the ends of all logs. It takes 2 KiB, and many scopes never have a message.
     ends: Option<Box<LtHash>>,
+    /// The same without authors that have left; `None` until one has.
+    ends_of_members: Option<Box<LtHash>>,
+    /// `None` while nothing is missing.
+    repair: Option<Box<Repair>>,
     /// When the last frame or header was added.
     changed: Time,
 }
@@ -100,6 +109,8 @@ impl Default for Topics {
             size: 0,
             ask_at: Time::NEVER,
             ends: None,
+            ends_of_members: None,
+            repair: None,
             changed: Time::ZERO,
         }
     }
@@ -145,13 +156,21 @@ impl Topics {
         }
         let (author, incarnation) = (header.fields.author, header.fields.incarnation);
         let turn = self.first_turn(&header.fields);
-        let ends = self.ends.get_or_insert_default();
-        let log = self.logs.entry((author, incarnation)).and_modify(|log| ends.remove(&log.id()));
+        let old_id = self.logs.get(&(author, incarnation)).map(Log::id);
+        let log = self.logs.entry((author, incarnation));
         let log = log.or_insert_with(|| Log::new(header.clone(), now, turn));
         let before = log.size;
         let frame = (message.tag() == Tag::Frame).then(|| message.bytes());
         log.add(now, header, frame, out);
-        ends.add(&log.id());
+
+        let of_members = if log.is_departed { None } else { self.ends_of_members.as_mut() };
+        for ends in [self.ends.get_or_insert_default()].into_iter().chain(of_members) {
+            if let Some(old_id) = &old_id {
+                ends.remove(old_id);
+            }
+            ends.add(&log.id());
+        }
+
         self.changed = now;
         self.ask_at = self.ask_at.min(log.ask_at);
         self.size += log.size - before;
@@ -211,6 +230,11 @@ impl Topics {
         if let Some(log) = key.and_then(|key| self.logs.remove(&key)) {
             self.size -= log.size;
             self.ends.iter_mut().for_each(|ends| ends.remove(&log.id()));
+            if !log.is_departed
+                && let Some(ends) = &mut self.ends_of_members
+            {
+                ends.remove(&log.id());
+            }
         }
     }
 
@@ -259,8 +283,13 @@ impl Topics {
 
     /// Drops everything that `author` published up to the incarnation `up_to`.
     pub fn forget(&mut self, author: &NodeId, up_to: Incarnation) {
-        let all = (*author, Incarnation(0))..=(*author, up_to);
-        let keys: Vec<_> = self.logs.range(all).map(|(key, _)| *key).collect();
+        self.forget_range(author, &(Incarnation(0)..=up_to));
+    }
+
+    /// Drops everything that `author` published in these incarnations.
+    pub(crate) fn forget_range(&mut self, author: &NodeId, void: &RangeInclusive<Incarnation>) {
+        let kept = self.of(author, *void.start()).map(|log| (*author, log.head.fields.incarnation));
+        let keys: Vec<_> = kept.filter(|key| void.contains(&key.1)).collect();
         keys.into_iter().for_each(|key| self.remove(Some(key)));
     }
 
@@ -270,12 +299,55 @@ impl Topics {
         self.ask_at
     }
 
-    /// Whether [`Topics::missing`] repeats a request that has brought nothing.
-    pub(crate) fn is_retry_due(&self, now: Time) -> bool {
-        now >= self.ask_at && self.logs.values().any(|log| log.is_retry_due(now))
+    fn has_gap(&self, author: &NodeId) -> bool {
+        self.of(author, Incarnation(0)).any(|log| log.ask_at < Time::NEVER)
     }
 
-    /// The messages that have to be requested now. Logs that have timed out skip their gaps.
+    /// Records that `peer` has sent what was just added: a missing frame (`is_repair`), or else a
+    /// frame or header that may show a gap.
+    pub(crate) fn note_sender(&mut self, author: NodeId, peer: PeerIx, is_repair: bool, now: Time) {
+        if self.has_gap(&author) {
+            self.repair.get_or_insert_default().note_news(author, peer, is_repair, now);
+        }
+    }
+
+    pub(crate) fn repair(&mut self) -> Option<&mut Repair> {
+        self.repair.as_deref_mut()
+    }
+
+    /// Whether this node lacks messages in `span` too, and is getting them.
+    pub(crate) fn is_fetching(&self, span: &Span, now: Time) -> bool {
+        self.logs.get(&(span.author, span.incarnation)).is_some_and(|log| log.next < span.to)
+            && self.repair.as_ref().is_some_and(|repair| repair.is_fetching(&span.author, now))
+    }
+
+    /// Runs the timers of the logs. Call [`Topics::next_requests`] afterwards.
+    pub(crate) fn on_timeout(&mut self, now: Time, out: &mut Vec<Delivery>) {
+        for span in self.missing(now, out) {
+            self.repair.get_or_insert_default().set_due(span.author);
+        }
+    }
+
+    /// The requests that have to be sent now.
+    pub(crate) fn next_requests(
+        &mut self,
+        candidates: &[Candidate],
+        rng: &mut Rng,
+        now: Time,
+    ) -> Vec<(PeerIx, Vec<Span>)> {
+        let Some(mut repair) = self.repair.take() else { return Vec::new() };
+        if !repair.retain(|author| self.has_gap(author)) {
+            return Vec::new();
+        }
+
+        let requests =
+            repair.next_requests(candidates, |author| self.gaps_of(author, now), rng, now);
+        self.repair = Some(repair);
+        requests
+    }
+
+    /// The messages that are overdue. Logs that have timed out skip their gaps, unless the node
+    /// still expects them from a peer.
     pub fn missing(&mut self, now: Time, out: &mut Vec<Delivery>) -> Vec<Span> {
         let mut missing = Vec::new();
         if now < self.ask_at {
@@ -284,7 +356,8 @@ impl Topics {
         self.ask_at = Time::NEVER;
         let mut waiting = Vec::new();
         for ((author, _), log) in &mut self.logs {
-            log.ask(now, &mut missing, out);
+            let is_searching = self.repair.as_ref().is_some_and(|it| it.is_searching(author));
+            log.ask(now, is_searching, &mut missing, out);
             match log.turn {
                 Turn::Waits => waiting.push(*author),
                 _ => self.ask_at = self.ask_at.min(log.ask_at),
@@ -315,14 +388,25 @@ impl Topics {
     /// Whether a message is so new that peers may still get it over the tree.
     #[must_use]
     pub fn is_spreading(&self, now: Time) -> bool {
-        now.since(self.changed) < SPREAD_TIME
+        self.quiet_for(now) < SPREAD_TIME
+    }
+
+    /// The time since the last frame or header was added.
+    pub(crate) const fn quiet_for(&self, now: Time) -> Duration {
+        now.since(self.changed)
     }
 
     /// The newest headers of some logs, for a peer with another digest: those that changed last,
     /// and a random sample of the rest, so that the peer gets all of them eventually.
     #[must_use]
     pub fn heads(&self, rng: &mut Rng) -> Vec<Bytes> {
-        let mut logs: Vec<&Log> = self.logs.values().collect();
+        self.heads_with(true, rng)
+    }
+
+    /// [`Topics::heads`], with or without the logs of authors that have left.
+    pub(crate) fn heads_with(&self, departed: bool, rng: &mut Rng) -> Vec<Bytes> {
+        let mut logs: Vec<&Log> =
+            self.logs.values().filter(|log| departed || !log.is_departed).collect();
         logs.sort_by_key(|log| Reverse(log.advanced));
         let rest = logs.split_off(logs.len().min(MAX_HEADS / 2));
         let indexes: Vec<usize> = (0..rest.len()).collect();

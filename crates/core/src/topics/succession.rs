@@ -16,7 +16,7 @@ use crate::identity::{Incarnation, NodeId, Seq};
 use crate::time::{Hlc, Time, WallMs};
 
 const UNKNOWN: u64 = 1 << 63;
-/// How long peers are asked for the last messages of a process that crashed.
+/// The shortest time that peers are asked for the last messages of a process that crashed.
 const CRASH_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// The marker that a process starting at `now` uses if it does not know the end of the previous
@@ -83,6 +83,13 @@ impl Topics {
         (from < to).then_some(Span { author: key.0, incarnation, from, to })
     }
 
+    /// What has to be requested so that the logs of `author` can go on.
+    pub(super) fn gaps_of(&self, author: &NodeId, now: Time) -> Vec<Span> {
+        let begun = self.of(author, Incarnation(0)).filter(|log| log.turn != Turn::Waits);
+        let awaited = self.first_waiting(author).and_then(|key| self.awaited(key));
+        begun.flat_map(|log| log.gaps(now)).chain(awaited).collect()
+    }
+
     /// Opens the logs of `author` whose predecessors are complete, and requests the messages that
     /// the next one waits for.
     pub(super) fn take_turns(
@@ -94,6 +101,8 @@ impl Topics {
     ) {
         while let Some(key) = self.first_waiting(author) {
             let awaited = self.awaited(key);
+            let is_searching =
+                awaited.is_some() && self.repair.as_ref().is_some_and(|it| it.is_searching(author));
             let before = self.before(key).filter(|log| log.turn == Turn::Open);
             let (has_gaps, advanced) =
                 before.map_or((false, Time::ZERO), |log| (log.next < log.end(), log.advanced));
@@ -102,7 +111,8 @@ impl Topics {
             let timeout = if is_crash { CRASH_TIMEOUT } else { GAP_TIMEOUT };
             // Headers come in any order, so that of the crashed process may follow this one.
             let expects_more = awaited.is_some() || (is_crash && log.last_frame().is_none());
-            if has_gaps || (expects_more && now < log.advanced.max(advanced) + timeout) {
+            let is_early = expects_more && now < log.advanced.max(advanced) + timeout;
+            if has_gaps || is_searching || is_early {
                 if log.ask_at <= now {
                     missing.extend(awaited);
                 }

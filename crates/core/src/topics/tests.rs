@@ -262,3 +262,72 @@ fn after_a_crash_subscribers_hear_that_messages_may_be_missing() {
     wait(&mut topics, &mut out);
     assert_eq!(seen(&out), [Ok(0), Err(0), Ok(0)]);
 }
+
+#[test]
+fn an_older_peer_gets_the_digest_and_headers_without_authors_that_have_left() {
+    let (mut ada, mut bob) = (Author::new(1, 1), Author::new(2, 1));
+    let (mut topics, mut older, mut out) = (Topics::default(), Topics::default(), Vec::new());
+    for _ in 0..2 {
+        let frame = ada.frame(&[1]);
+        topics.add(START, &frame, &mut out);
+        older.add(START, &frame, &mut out);
+        topics.add(START, &bob.frame(&[1]), &mut out);
+        topics.set_departed(&bob.key.node_id(), true);
+        assert_eq!(topics.digest_with(false), older.digest());
+        assert_ne!(topics.digest(), older.digest());
+    }
+    assert_eq!(topics.heads_with(false, &mut Rng::new(1)), older.heads(&mut Rng::new(1)));
+    topics.forget(&bob.key.node_id(), Incarnation(1));
+    assert_eq!([topics.digest(), topics.digest_with(false)], [older.digest(); 2]);
+}
+
+/// Lets a node search for a message at peer 0, which is its author and 200 ms away, and at peer 1,
+/// which is near and lacks it. Returns the requests, and the millisecond of the skip.
+fn search(author_replies: bool, reply_of_author: Option<u64>) -> (Vec<(u64, usize)>, u64) {
+    use crate::frame::FrameRef;
+    use crate::topology::Distance;
+
+    let mut ada = Author::new(1, 1);
+    let author = ada.key.node_id();
+    let peers = [(0, author, 200, author_replies), (1, NodeId([9; 32]), 1, true)];
+    let peers = peers.map(|(index, node, ms, replies)| {
+        let distance = Distance { round_trip: Duration::from_millis(ms), ..Distance::UNKNOWN };
+        Candidate { peer: PeerIx::new(index, 0), node, distance, replies, arrived: 0 }
+    });
+    let (mut topics, mut out, mut rng) = (Topics::default(), Vec::new(), Rng::new(1));
+    ada.frame(&[1]);
+    topics.add(START, &ada.frame(&[1]), &mut out);
+
+    let mut requests = Vec::new();
+    for ms in (0..60_000).step_by(100) {
+        let now = START + Duration::from_millis(ms);
+        topics.on_timeout(now, &mut out);
+        if !out.is_empty() {
+            assert_eq!(seen(&out), [Err(1), Ok(1)]);
+            return (requests, ms);
+        }
+        for (peer, _) in topics.next_requests(&peers, &mut rng, now) {
+            requests.push((ms, peer.index()));
+            if let Some(tag) = [reply_of_author, Some(0)][peer.index()] {
+                let reply = FrameRef { author, incarnation: Incarnation(1), seq_lo: Seq(0), tag };
+                topics.repair().unwrap().on_reply(peer, &[reply], now);
+            }
+        }
+    }
+    panic!("the gap is never skipped");
+}
+
+#[test]
+fn the_near_peer_is_asked_first_and_nobody_else_while_a_request_is_open() {
+    assert_eq!(search(true, None).0[..3], [(100, 1), (200, 0), (1_000, 1)]);
+    assert_eq!(search(true, Some(1)).0[..3], [(100, 1), (200, 0), (2_400, 1)]);
+}
+
+#[test]
+fn a_gap_is_skipped_when_all_peers_lack_it_and_no_peer_can_prevent_that() {
+    assert_eq!(search(true, Some(0)).1, 2_000);
+    assert!(search(false, None).1 < 3_000, "an older peer never says that it lacks a message");
+    for reply in [None, Some(1), Some(repair::ASK_LATER)] {
+        assert!(search(true, reply).1 >= 45_000, "{reply:?}");
+    }
+}

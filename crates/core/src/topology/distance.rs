@@ -3,7 +3,13 @@
 use core::time::Duration;
 
 use crate::config::Config;
-use crate::peer_registry::PeerView;
+use crate::identity::PeerIx;
+use crate::peer_registry::{PeerRegistry, PeerView};
+
+/// Round-trip times that differ by less count as equal, because a busy peer answers later.
+const JITTER: Duration = Duration::from_millis(20);
+/// The longest round-trip time that timeouts follow. A peer can make its own look longer.
+const MAX_ROUND_TRIP: Duration = Duration::from_secs(2);
 
 /// Where a peer is, relative to this node; the nearest first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -42,5 +48,34 @@ impl Distance {
         };
 
         Self { locality, round_trip: peer.latency.unwrap_or(Duration::MAX) }
+    }
+
+    /// The distance to a linked peer. The registry learns the `round_trip` of a new link only after
+    /// some seconds, in which a new node fetches most.
+    pub(crate) fn of_link(
+        peer: PeerIx,
+        registry: &PeerRegistry,
+        config: &Config,
+        round_trip: Option<Duration>,
+    ) -> Self {
+        let known = registry.get(peer).map_or(Self::UNKNOWN, |view| Self::to(&view, config));
+        Self { round_trip: round_trip.unwrap_or(known.round_trip), ..known }
+    }
+
+    /// Whether this distance is clearly greater than `other`.
+    pub(crate) fn is_beyond(self, other: Self) -> bool {
+        if self.locality != other.locality {
+            return self.locality > other.locality;
+        }
+        self.round_trip < Duration::MAX
+            && self.round_trip.saturating_sub(other.round_trip) > JITTER.max(other.round_trip / 2)
+    }
+
+    /// The round-trip time within its bound; zero if none was measured.
+    pub(crate) fn round_trip_for_timeouts(self) -> Duration {
+        if self.round_trip == Duration::MAX {
+            return Duration::ZERO;
+        }
+        self.round_trip.min(MAX_ROUND_TRIP)
     }
 }

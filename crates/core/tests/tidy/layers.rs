@@ -32,6 +32,7 @@ const CORE: Crate = Crate {
     ],
     beside: &[
         ("codec", "error"),
+        ("topics", "topology"),
         ("digest", "rng"),
         ("digest", "codec"),
         ("digest", "error"),

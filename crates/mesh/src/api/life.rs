@@ -6,7 +6,7 @@ use super::Mesh;
 use crate::dropped::Dropped;
 use crate::error::Stopped;
 use crate::leaders::group::hand_over::give_up_seats;
-use crate::life::{Handover, hand_over, return_unread};
+use crate::life::{Handover, hand_over, hand_over_topics, return_unread};
 use crate::node_task::Farewell;
 
 /// Why a node has not left. It goes on as a member.
@@ -53,8 +53,11 @@ impl Mesh {
         let _leaving = self.handle().begin_leaving().await.ok_or(Stopped)?;
         let files_unconfirmed =
             self.inner.blobs.hand_over().await? + self.hand_over_task_contents().await?;
+        // Records may be queued behind topic messages, and would seem to make no progress.
+        let messages = hand_over_topics(self.handle()).await.ok_or(Stopped)?;
         let mut handover = hand_over(&self.inner.handle).await.ok_or(Stopped)?;
         handover.files_unconfirmed = files_unconfirmed;
+        handover.topic_messages_unconfirmed = messages;
         if force || handover.losses().is_empty() {
             handover.kept_seats = give_up_seats(&self.inner.leaders.voters, true).await;
         }
@@ -88,12 +91,22 @@ impl Mesh {
     /// Stops the node, which remains a member and can start again with its data folder. Until then
     /// it does not count for the quorum. Queued messages are sent for up to 1 s, and waiting writes
     /// are stored. Afterwards the address and the folder are free. Does nothing if the node has
-    /// stopped.
+    /// stopped. A node that has published on topics first waits until a peer holds those messages,
+    /// for up to 25 s on a slow line.
     ///
     /// An ephemeral node leaves instead, unless something would be lost by that. Then it can start
     /// again within ten minutes. Call [`Mesh::depart`] first to learn which it is.
     pub async fn close(&self) {
-        if self.is_ephemeral().await != Ok(true) || self.depart(false).await.is_err() {
+        let is_ephemeral = self.is_ephemeral().await == Ok(true);
+        if !is_ephemeral && let Some(count @ 1..) = hand_over_topics(self.handle()).await {
+            tracing::warn!(
+                target: "knhk_mesh",
+                count,
+                "no peer has confirmed the last topic messages; with a data folder, the next \
+                 start sends them"
+            );
+        }
+        if !is_ephemeral || self.depart(false).await.is_err() {
             give_up_seats(&self.inner.leaders.voters, false).await;
         }
         self.stop(Farewell::Silent).await;

@@ -24,14 +24,16 @@ use crate::members::{all_labels, members};
 use crate::node_task::{NodeHandle, NodeView};
 use crate::protocol::{Holding, Holdings, TO_FORWARD, typed};
 
-/// How long each step may take: the records, the mail for members that are here, and the rest.
+/// How long a step may take on a slow line, while it makes progress.
+pub(super) const MAX_STEP_TIME: Duration = Duration::from_secs(25);
+/// How long a step waits for progress: the records, the mail for linked members, and the rest.
 const STEP_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long one member may take to answer. It waits up to 2 s for its disk.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause between two rounds of asking.
 const PAUSE: Duration = Duration::from_millis(50);
 /// How many members are asked at a time.
-const MAX_ASKED: usize = 3;
+pub(super) const MAX_ASKED: usize = 3;
 
 /// What a leaving node could and could not hand over: [`Mesh::depart`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -41,6 +43,8 @@ pub struct Handover {
     pub records: usize,
     /// How many of them no permanent member has confirmed.
     pub records_unconfirmed: usize,
+    /// The number of its topic messages that its peers were asked for, and have not confirmed.
+    pub topic_messages_unconfirmed: usize,
     /// The number of direct messages for absent members that another member will forward.
     pub mail_forwarded: usize,
     /// The numbers of direct messages that nobody has taken, by the name of their receiver.
@@ -80,6 +84,9 @@ impl Handover {
             losses
                 .push(format!("no permanent member has confirmed a copy of {count} of its files"));
         }
+        if let count @ 1.. = self.topic_messages_unconfirmed {
+            losses.push(format!("no member has confirmed the last {count} of its topic messages"));
+        }
         losses.extend(self.mail_undelivered.iter().map(|(name, count)| match count {
             1 => format!("1 message for {name} was not delivered"),
             _ => format!("{count} messages for {name} were not delivered"),
@@ -103,7 +110,7 @@ pub(crate) fn holdings(view: &NodeView<'_>, author: &NodeId) -> Option<Holdings>
 }
 
 /// The lasting members with a link: those of this node's region first, then the always-on ones.
-fn lasting_peers(node: &Node) -> Vec<NodeId> {
+pub(super) fn lasting_peers(node: &Node) -> Vec<NodeId> {
     let registry = node.registry();
     let counted = node.linked().filter(|peer| registry.is_counted(*peer));
     let mut all: Vec<_> = counted.filter_map(|peer| registry.get(peer)).collect();
@@ -168,7 +175,9 @@ pub(crate) fn return_unread(handle: &NodeHandle) -> BoxFuture<'_, Result<(), Sto
 
 /// Waits until lasting members hold what this node holds.
 async fn hand_records(handle: &NodeHandle, handover: &mut Handover) -> Result<(), Stopped> {
-    let deadline = Instant::now() + STEP_TIMEOUT;
+    let began = Instant::now();
+    let mut deadline = began + STEP_TIMEOUT;
+    let mut seen = BTreeSet::new();
     handle.sign_all().await.ok_or(Stopped)?;
     let mut own = handle.read(Unconfirmed::of).await.ok_or(Stopped)?;
     for round in 0.. {
@@ -190,7 +199,12 @@ async fn hand_records(handle: &NodeHandle, handover: &mut Handover) -> Result<()
         while !own.is_confirmed()
             && let Some(answer) = answers.join_next().await
         {
-            answer.ok().flatten().iter().for_each(|held| own.confirm(held));
+            let Ok(Some(held)) = answer else { continue };
+            own.confirm(&held);
+            // A new hash shows that records are still arriving.
+            if seen.insert([held[0].hash, held[1].hash]) {
+                deadline = (Instant::now() + STEP_TIMEOUT).min(began + MAX_STEP_TIME);
+            }
         }
         handover.is_ahead = has_lasting_peers && own.entries.iter().any(|entries| *entries > 0);
         if own.is_confirmed() || !has_lasting_peers || Instant::now() >= deadline {
@@ -204,14 +218,24 @@ async fn hand_records(handle: &NodeHandle, handover: &mut Handover) -> Result<()
     Ok(())
 }
 
-/// Waits while `waits` holds, for [`STEP_TIMEOUT`] at most. Returns false if that time ran out.
+/// Waits while `waits` holds and the outbox shrinks. Returns false if the time ran out.
 async fn wait_while(
     handle: &NodeHandle,
-    waits: impl Fn(&Node) -> bool + Send + 'static,
+    waits: impl Fn(&Node) -> bool + Copy + Send + 'static,
 ) -> Option<bool> {
-    match timeout(STEP_TIMEOUT, handle.wait_until(move |view| !waits(view.node))).await {
-        Ok(ended) => ended.map(|()| true),
-        Err(_) => Some(false),
+    let began = Instant::now();
+    let mut before = handle.read(|view| view.node.outbox().queued().count()).await?;
+    loop {
+        let ended = handle.wait_until(move |view| !waits(view.node));
+        if let Ok(ended) = timeout(STEP_TIMEOUT, ended).await {
+            return ended.map(|()| true);
+        }
+
+        let left = handle.read(|view| view.node.outbox().queued().count()).await?;
+        if left >= before || began.elapsed() >= MAX_STEP_TIME {
+            return Some(false);
+        }
+        before = left;
     }
 }
 

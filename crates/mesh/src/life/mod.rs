@@ -8,6 +8,8 @@
 mod envelope;
 pub(crate) mod forwarder;
 mod handover;
+mod topics;
 
 pub use handover::Handover;
 pub(crate) use handover::{hand_over, holdings, return_unread};
+pub(crate) use topics::hand_over_topics;

@@ -371,6 +371,10 @@ impl Sink for Effects {
         self.links.get(peer).map_or(0, Link::large_batch_bytes)
     }
 
+    fn round_trip(&self, peer: PeerIx) -> Option<Duration> {
+        self.links.get(peer)?.rtt()
+    }
+
     fn has_more(&self) -> bool {
         self.has_more
     }

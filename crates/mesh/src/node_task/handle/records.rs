@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use knhk_mesh_core::crdt::{Key, ValueKind};
 use knhk_mesh_core::digest::Root;
-use knhk_mesh_core::identity::Scope;
+use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::partition::PartitionStatus;
 use knhk_mesh_core::time::WallMs;
 
@@ -89,6 +89,11 @@ impl NodeHandle {
     /// Signs all of the node's records that are not signed yet.
     pub(crate) async fn sign_all(&self) -> Option<()> {
         self.run(|task| task.node.sign_all(task.now, task.effects)).await
+    }
+
+    /// Asks `peer` how many of this node's topic messages it has.
+    pub(crate) async fn confirm_messages(&self, scope: Scope, peer: NodeId) -> Option<()> {
+        self.run(move |task| task.node.confirm_messages(scope, &peer, task.effects)).await
     }
 
     /// This node's part of a survey. The node records its arrivals for a while afterwards.
