@@ -1,7 +1,6 @@
 //! The background work of a leader: it announces its group, advances the table's clock so that
 //! claims expire, and tells the table who is excluded.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -97,19 +96,34 @@ pub(crate) async fn announce(voter: &Voter) -> Option<Announcement> {
     is_written.then_some(new)
 }
 
-/// Puts the members that are configured as coordinators first, and spreads them over the regions.
+/// Puts the members that are configured as coordinators first, and spreads them over the regions
+/// and zones.
 fn order_voters(node: &Node, announcement: &mut Announcement) {
     let member = |voter: &VoterAddress| node.member(&NodeId(voter.node)).unwrap_or_default();
     announcement.voters.sort_by_key(|voter| member(voter).level != Level::Coordinator);
-    spread(&mut announcement.voters, |voter| member(voter).region);
+    spread(&mut announcement.voters, |voter| {
+        let member = member(voter);
+        (member.region, member.zone)
+    });
 }
 
-/// Puts one voter of each region first. The first three are the coordinators, and the loss of one
-/// region must leave two of them.
-fn spread<V: Copy, R: Ord>(voters: &mut Vec<V>, region_of: impl Fn(&V) -> R) {
-    let mut regions = BTreeSet::new();
-    let (first, rest): (Vec<V>, Vec<V>) = voters.iter().partition(|v| regions.insert(region_of(v)));
-    *voters = [first, rest].concat();
+/// Orders `voters` so that each is from the region, and then the zone, with the fewest before it.
+/// The first few compute the totals, and the loss of a region or zone must leave most of them.
+fn spread<V, P: Eq>(voters: &mut Vec<V>, region_and_zone: impl Fn(&V) -> (P, P)) {
+    let mut rest: Vec<_> = voters.drain(..).map(|it| (region_and_zone(&it), it)).collect();
+    let mut taken: Vec<(P, P)> = Vec::new();
+    loop {
+        let next = rest.iter().enumerate().min_by_key(|(_, (place, _))| {
+            let in_region = taken.iter().filter(|other| other.0 == place.0).count();
+            let in_zone = taken.iter().filter(|other| *other == place).count();
+            (in_region, in_zone)
+        });
+        let Some((index, _)) = next else { return };
+
+        let (place, voter) = rest.remove(index);
+        taken.push(place);
+        voters.push(voter);
+    }
 }
 
 fn needs_tick(voter: &Voter) -> bool {
@@ -151,10 +165,17 @@ async fn overtake_lost_announcement(voter: &Voter) {
 mod tests {
     use super::*;
 
+    /// Each voter is a region and a zone.
+    fn ordered(voters: &str) -> String {
+        let mut voters = Vec::from_iter(voters.split(' '));
+        spread(&mut voters, |voter| (voter.as_bytes()[0], voter.as_bytes()[1]));
+        voters.join(" ")
+    }
+
     #[test]
-    fn the_first_three_voters_are_in_three_regions() {
-        let mut voters = vec!["a1", "a2", "b1", "b2", "c1"];
-        spread(&mut voters, |voter| voter.chars().next());
-        assert_eq!(voters, ["a1", "b1", "c1", "a2", "b2"]);
+    fn the_first_three_voters_are_in_three_regions_or_else_in_three_zones() {
+        assert_eq!(ordered("a1 a2 b1 b2 c1"), "a1 b1 c1 a2 b2");
+        assert_eq!(ordered("a1 a1 a2 a2 a3"), "a1 a2 a3 a1 a2");
+        assert_eq!(ordered("a1 a1 b1 b1 a2"), "a1 b1 a2 b1 a1");
     }
 }
