@@ -8,6 +8,7 @@ mod events;
 mod exclusion;
 mod export;
 mod merge;
+mod regions;
 mod renewals;
 mod salvage;
 mod snapshot;
@@ -156,7 +157,7 @@ impl Table {
                 self.tasks.change_budget(change, unix_ms);
             }
             Command::Exclude(nodes) => self.exclude(nodes),
-            Command::Moved { region } => self.tasks.forget_region(&region),
+            Command::Moved { region } => self.forget_region(&region),
             Command::Begin { random } => {
                 self.is_version_2 = true;
                 self.tasks.begin_events(random);

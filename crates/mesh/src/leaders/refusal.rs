@@ -82,7 +82,7 @@ pub(crate) enum RefusalCause {
     /// A caller before protocol version 3 cannot read this refusal.
     #[error("no member of the region can lead its group, and its tasks must not leave it")]
     NoRegionLeaders { caller_reads_it: bool },
-    #[error("the tasks of the region move to a group of its own")]
+    #[error("the tasks and claims of the region move to a group of its own")]
     RegionMoves,
     #[error("the request needs protocol version {needed}, which a member or a voter lacks")]
     Outdated { needed: u8 },

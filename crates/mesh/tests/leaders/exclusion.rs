@@ -121,6 +121,7 @@ async fn a_region_without_a_member_that_may_lead_has_no_tasks() {
     assert!(matches!(refused, Err(TaskError::Leaders(ClaimError::NoRegionLeaders))), "{refused:?}");
     eu.queue("q").add(NewTask::new("for-all")).await.unwrap();
     assert!(is_on_disk(folder.path(), "for-all") && !is_on_disk(folder.path(), "only-for-eu"));
+    eu.region().claim("still-works", HOUR).await.unwrap().done().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -137,4 +138,32 @@ async fn a_member_of_another_region_gets_a_log_without_the_tasks_of_the_first() 
     eventually(|| async { is_on_disk(&folder(1), "for-all") }).await;
     assert!(!is_on_disk(&folder(1), "only-for-a") && !is_on_disk(&folder(0), "only-for-b"));
     assert_eq!(queue.get("t").await.unwrap().body, "only-for-a".into());
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_names_of_claims_reach_no_disk_in_another_region() {
+    let mut cluster = Cluster::new("aaabc", 3, 1).await;
+    cluster.complete(0, None, 3).await;
+    let home = cluster.nodes[1].region();
+    let mut held = claim(&home, "only-for-a/held").await.unwrap();
+    claim(&home, "only-for-a/done").await.unwrap().done().await.unwrap();
+    claim(&home, "only-for-a/released").await.unwrap().release().await.unwrap();
+    let _shared = claim(&cluster.nodes[1], "for-all").await.unwrap();
+
+    // This claim is made before its region has a group.
+    cluster.add().await;
+    let _early = claim(&cluster.nodes[3].region(), "only-for-b").await.unwrap();
+    let folders = Vec::from_iter((0..5).map(|node| cluster.folder.path().join(node.to_string())));
+    sleep(seconds(10)).await;
+    eventually(|| async { is_on_disk(&folders[3], "for-all") }).await;
+    held.renew().await.unwrap();
+    assert!(is_taken(&home, "only-for-a/done").await);
+
+    // The next leader may be a voter that still has the old entries.
+    cluster.kill(cluster.leader_of(&cluster.complete(1, None, 3).await)).await;
+    cluster.add().await;
+    sleep(seconds(10)).await;
+    eventually(|| async { is_on_disk(&folders[4], "for-all") }).await;
+    assert!(!folders[3..].iter().any(|folder| is_on_disk(folder, "only-for-a")));
+    assert!(!folders[..3].iter().any(|folder| is_on_disk(folder, "only-for-b")));
 }

@@ -188,7 +188,8 @@ pub enum Command {
     TaskRequest(TaskRequest),
     /// A chunk of the initial tasks of a new group.
     Tasks(Part),
-    /// Forgets the tasks of a region, whose own group has them now.
+    /// Forgets the tasks of a region, whose own group has them now. A table of version 5 forgets
+    /// its claims too.
     Moved {
         /// The name of the region.
         region: String,

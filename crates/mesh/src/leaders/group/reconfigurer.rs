@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::choice::{Candidate, State, plan};
 use super::duties::{announce, until_leading};
-use super::regions::defer_other_regions;
+use super::regions::{defer_other_regions, forget_moved_regions};
 use crate::dropped::Dropped;
 use crate::error::Stopped;
 use crate::leaders::members::{reaches, until_unlinked};
@@ -139,7 +139,7 @@ impl Reconfigurer {
         all.extend(deferred);
         all.retain(Candidate::is_awake);
         let group = self.voter.log.owner.group.clone();
-        self.forget_moved_tasks().await;
+        forget_moved_regions(&self.voter).await;
         let regions: BTreeSet<&String> = all.iter().map(|candidate| &candidate.region).collect();
         let spans_regions = regions.len() > 1 || self.voter.spans_regions.load(Relaxed);
         if !spans_regions || !group.region.is_empty() {
@@ -184,23 +184,6 @@ impl Reconfigurer {
         // A node that refuses may not know this one yet.
         let pause = if error == RequestError::Refused { Duration::ZERO } else { PAUSE };
         self.paused.insert(node, Instant::now() + pause);
-    }
-
-    /// Deletes the tasks that the groups of regions have taken over.
-    async fn forget_moved_tasks(&self) {
-        let mut regions = {
-            let table = &self.voter.log.state().table;
-            table
-                .founders
-                .keys()
-                .filter(|region| table.tasks.has_region(region))
-                .cloned()
-                .collect::<Vec<_>>()
-        };
-        regions.retain(|region| self.voter.context.announced(region).is_some());
-        for region in regions {
-            self.voter.propose_best_effort(Command::Moved { region }).await;
-        }
     }
 
     /// Reconfigures the group so that it works without `node`.

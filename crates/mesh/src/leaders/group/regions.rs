@@ -1,5 +1,5 @@
-//! Before a member of another region gets the log of the mesh, the tasks of a region move to a
-//! group of their own, and a snapshot replaces the entries that had them (ADR 0098).
+//! Before a member of another region gets the log of the mesh, the tasks and claims of a region
+//! move to a group of their own, and a snapshot replaces the entries that had them (ADR 0137).
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -9,8 +9,8 @@ use crate::leaders::members::is_outside;
 use crate::leaders::raft::voter::Voter;
 use crate::protocol::Command;
 
-/// Removes the candidates of other regions from `all` while the log has tasks of this one.
-/// Returns those that it has removed.
+/// Removes the candidates of other regions from `all` while the log has tasks or claims of this
+/// one. Returns those that it has removed.
 pub(super) async fn defer_other_regions(
     voter: &Voter,
     all: &mut Vec<Candidate>,
@@ -24,32 +24,72 @@ pub(super) async fn defer_other_regions(
     }
 
     if !voter.spans_regions.swap(true, Relaxed) {
-        // Tasks that were admitted before are in the table after this.
+        // What was admitted before is in the table after this.
         voter.propose_best_effort(Command::Tick).await;
     }
-    let (has_own, has_any, until, saved) = {
-        let state = voter.log.state();
-        let Some(until) = state.regional_entries_until() else {
-            return Ok(Vec::new());
-        };
-        let tasks = &state.table.tasks;
-        let saved = state.snapshot.meta.last_log_id.map(|last| last.index);
-        (tasks.has_region(&own), tasks.has_regional(), until, saved)
+    let (has_own_tasks, has_any_tasks, has_own_claims) = {
+        let table = &voter.log.state().table;
+        (table.tasks.has_region(&own), table.tasks.has_regional(), table.has_claims_of(&own))
     };
+
+    let waits = if has_own_tasks || (has_own_claims && voter.may_use_version(5).await) {
+        // An older release may have stored them elsewhere already, and they may never move.
+        !is_stored_outside(voter, own.clone()).await?
+    } else {
+        // A new leader does this too, because each voter purges only its own log.
+        !has_any_tasks && purge_regional_entries(voter).await?
+    };
+    if !waits {
+        return Ok(Vec::new());
+    }
+    Ok(all.extract_if(.., |it| it.seat.is_none() && is_foreign(it)).collect())
+}
+
+/// Whether a voter or learner is outside `region`.
+async fn is_stored_outside(voter: &Voter, region: String) -> Result<bool, Stopped> {
     let members = voter.members();
-    let region = own.clone();
-    let is_stored_outside = voter
+    let read = voter
         .context
         .handle
         .read(move |view| members.nodes().any(|(_, key)| is_outside(view.node, *key, &region)));
-    // An older release has stored them elsewhere already, and they may never move.
-    if is_stored_outside.await.ok_or(Stopped)? || (has_any && !has_own) {
-        return Ok(Vec::new());
-    }
-    if !has_any && saved < Some(until) {
+    read.await.ok_or(Stopped)
+}
+
+/// Begins the next step towards a log without entries of a region. Returns false if it has none.
+async fn purge_regional_entries(voter: &Voter) -> Result<bool, Stopped> {
+    let (until, saved) = {
+        let state = voter.log.state();
+        (state.regional_entries_until(), state.snapshot.meta.last_log_id.map(|last| last.index))
+    };
+    let Some(until) = until else { return Ok(false) };
+
+    if saved < Some(until) {
         voter.raft.trigger().snapshot().await.map_err(|_| Stopped)?;
-    } else if !has_any {
+    } else {
         voter.raft.trigger().purge_log(until).await.map_err(|_| Stopped)?;
     }
-    Ok(all.extract_if(.., |it| it.seat.is_none() && is_foreign(it)).collect())
+    Ok(true)
+}
+
+/// Deletes the tasks and claims that the groups of regions have taken over.
+pub(super) async fn forget_moved_regions(voter: &Voter) {
+    let regions = Vec::from_iter(voter.log.state().table.founders.keys().cloned());
+    for region in regions {
+        if voter.context.announced(&region).is_none() {
+            continue;
+        }
+
+        let (has_tasks, has_claims) = {
+            let table = &voter.log.state().table;
+            (table.tasks.has_region(&region), table.has_claims_of(&region))
+        };
+        let forgets_claims = has_claims && voter.may_use_version(5).await;
+        if forgets_claims {
+            // This only marks the table as one of version 5.
+            voter.propose_best_effort(Command::Settings(Vec::new())).await;
+        }
+        if has_tasks || forgets_claims {
+            voter.propose_best_effort(Command::Moved { region }).await;
+        }
+    }
 }

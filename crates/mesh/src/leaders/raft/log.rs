@@ -137,7 +137,7 @@ pub(crate) struct State {
     pub(crate) background: Background,
     /// Whether a panic has left the table in the middle of a batch.
     is_half_applied: bool,
-    /// A snapshot and entries before this index may have tasks of a region.
+    /// A snapshot and entries before this index may have tasks or claims of a region.
     regional_until: Option<u64>,
 }
 
@@ -182,8 +182,8 @@ impl State {
         Ok(())
     }
 
-    /// The index up to which the log has to be purged so that it has no tasks of a region; `None`
-    /// if it has none.
+    /// The index up to which the log has to be purged so that it has no tasks or claims of a
+    /// region; `None` if it has none.
     pub(crate) fn regional_entries_until(&self) -> Option<u64> {
         let purged = self.purged.map(|last| last.index);
         self.regional_until.filter(|until| purged < Some(*until))
@@ -192,6 +192,30 @@ impl State {
     fn note_regional_tasks(&mut self) {
         if self.table.tasks.has_regional() {
             self.regional_until = self.applied.last_log_id.map(|it| it.index.saturating_add(1));
+        }
+    }
+
+    /// Notes the claims of a region in a snapshot of the table.
+    fn note_regional_snapshot(&mut self) {
+        if self.table.founders.is_empty() && self.table.has_regional_claims() {
+            self.regional_until = self.applied.last_log_id.map(|it| it.index.saturating_add(1));
+        }
+    }
+
+    /// Notes the claims of a region in the entry `index`.
+    ///
+    /// Once regions have groups, only a move counts. A region in which nobody may lead goes on
+    /// claiming here, and new voters would wait for ever for a log without its claims.
+    fn note_regional_commands(&mut self, index: u64, commands: &[Command]) {
+        let is_only_group = self.table.founders.is_empty();
+        let is_regional = commands.iter().any(|command| match command {
+            Command::Moved { .. } => true,
+            Command::Claim { name, .. } => is_only_group && !name.region.is_empty(),
+            Command::TaskRequest(request) => is_only_group && !request.name.region.is_empty(),
+            _ => false,
+        });
+        if is_regional {
+            self.regional_until = self.regional_until.max(Some(index));
         }
     }
 
@@ -219,6 +243,7 @@ impl State {
         self.growth = Growth::default();
         let old = std::mem::replace(&mut self.table, table);
         self.note_regional_tasks();
+        self.note_regional_snapshot();
         old
     }
 }
@@ -348,6 +373,7 @@ impl RaftSnapshotBuilder<Types> for Log {
                 assert_eq!(state.table.tasks.check_indexes(), Ok(()));
             }
             state.growth = Growth::default();
+            state.note_regional_snapshot();
             (state.applied.clone(), Arc::new(state.table.freeze()))
         };
         meta.snapshot_id = format!("{:?}", meta.last_log_id);
@@ -387,6 +413,7 @@ impl RaftStateMachine<Types> for Log {
                         self.snapshot_due.notify_one();
                     }
                     state.last_batch = Some(Instant::now());
+                    state.note_regional_commands(entry.log_id.index, &batch.commands);
                     let outcomes = state.table.apply(&batch);
                     state.note_regional_tasks();
                     return outcomes;

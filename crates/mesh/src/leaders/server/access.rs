@@ -7,7 +7,7 @@ use knhk_mesh_core::messages::sink::Caller;
 use knhk_mesh_table::{Queue, Table};
 
 use super::merge_check::screen_merge;
-use super::regions::keep_in_region;
+use super::regions::{Adds, keep_in_region};
 use crate::admission::is_signed_by_operator;
 use crate::error::Stopped;
 use crate::leaders::context::Context;
@@ -142,7 +142,7 @@ pub(super) async fn admit_task_request(
         return Err(RefusalCause::DiskFull { caller_reads_it: reads_it.await.ok_or(Stopped)? });
     }
 
-    keep_in_region(voter, from, request).await
+    keep_in_region(voter, from, &request.name, Adds::of_op(&request.op)).await
 }
 
 /// A node of an older release may join a mesh that has moved on. It must not hold a task that it

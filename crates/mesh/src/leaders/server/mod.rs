@@ -30,6 +30,7 @@ use access::{
 };
 use batch_log::{BatchLog, describe_claim, describe_task_request};
 use queues::QueueService;
+use regions::{Adds, keep_in_region};
 
 /// The most bytes of tasks in the answer to one batch, which has to fit into a message.
 const MAX_TAKEN_BYTES: usize = 4 * PART_BYTES;
@@ -212,8 +213,15 @@ impl Service {
 
         let mut commands = Vec::with_capacity(requests.len());
         let mut checks = Vec::with_capacity(requests.len());
+        // A caller has one region, so one look at the members serves its whole batch.
+        let mut takes_regional_claims = false;
         for ClaimRequest { name, holder, action } in requests {
-            let check = admit_claim(&self.voter, from, &rights, &name, &holder, action);
+            let mut check = admit_claim(&self.voter, from, &rights, &name, &holder, action);
+            if check.is_ok() && !name.region.is_empty() && !takes_regional_claims {
+                let adds = Adds::of_action(action);
+                check = keep_in_region(&self.voter, from, &name, adds).await;
+                takes_regional_claims = check.is_ok() && adds == Adds::Claims;
+            }
             if check.is_ok() {
                 commands.push(Command::Claim { name, holder, action });
             }

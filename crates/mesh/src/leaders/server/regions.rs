@@ -1,5 +1,5 @@
-//! Keeps the tasks of a region in that region (ADR 0098). The group of the mesh takes them only
-//! while all its members are there.
+//! Keeps the tasks and claims of a region in that region (ADR 0137). The group of the mesh takes
+//! them only while all its members are there.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -9,13 +9,38 @@ use crate::error::Stopped;
 use crate::leaders::members::{is_gone, is_outside, reaches, reads_version};
 use crate::leaders::raft::voter::Voter;
 use crate::leaders::refusal::RefusalCause;
-use crate::protocol::tasks::TaskRequest;
+use crate::protocol::tasks::TaskOp;
+use crate::protocol::{Action, Name};
 
-/// Refuses a request that would store a task outside its region.
+/// What a request may add to the table.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Adds {
+    Nothing,
+    Claims,
+    Tasks,
+}
+
+impl Adds {
+    pub(super) const fn of_action(action: Action) -> Self {
+        if matches!(action, Action::Take(_)) { Adds::Claims } else { Adds::Nothing }
+    }
+
+    pub(super) fn of_op(op: &TaskOp) -> Self {
+        match op {
+            _ if op.adds_tasks() => Adds::Tasks,
+            TaskOp::Paths { action, .. } => Adds::of_action(*action),
+            TaskOp::MergeCopy(_) => Adds::Claims,
+            _ => Adds::Nothing,
+        }
+    }
+}
+
+/// Refuses a request that would store a task or a claim outside its region.
 pub(super) async fn keep_in_region(
     voter: &Voter,
     from: &Caller,
-    TaskRequest { name, op, .. }: &TaskRequest,
+    name: &Name,
+    adds: Adds,
 ) -> Result<(), RefusalCause> {
     if name.region == voter.log.owner.group.region {
         return Ok(());
@@ -27,14 +52,14 @@ pub(super) async fn keep_in_region(
         voter.context.begin_hand_over();
         return Err(RefusalCause::RegionMoves);
     }
-    if !op.adds_tasks() {
+    if adds == Adds::Nothing {
         return Ok(());
     }
 
     let members = voter.members();
     let region = name.region.clone();
     let sender = from.node.0;
-    let read = voter.context.handle.read(move |view| {
+    let read = voter.context.handle.read_now(move |view| {
         let node = view.node;
         let spans_regions = members.nodes().any(|(_, key)| is_outside(node, *key, &region));
 
@@ -53,6 +78,10 @@ pub(super) async fn keep_in_region(
     let (spans_regions, has_founder, caller_reads_it) = read.await.ok_or(Stopped)?;
 
     if !spans_regions && !voter.spans_regions.load(Relaxed) {
+        return Ok(());
+    }
+    if !has_founder && adds == Adds::Claims {
+        // Such a region never gets a group, and programs rely on its claims.
         return Ok(());
     }
     if !has_founder {

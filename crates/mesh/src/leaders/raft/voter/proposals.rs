@@ -193,6 +193,7 @@ impl Voter {
                     | Command::Renew(_)
                     | Command::Exclude(_)
                     | Command::Budget(_)
+                    | Command::Settings(_)
                     | Command::ChangeBudget { .. }
                     | Command::Claim { action: Action::Done, .. }
             )
