@@ -338,6 +338,7 @@ fn describe(request: &Request) -> Cow<'static, str> {
             Rpc::Vote { .. } => "Raft vote",
             Rpc::Append { .. } => "Raft append",
             Rpc::Snapshot { .. } => "Raft snapshot",
+            Rpc::ReachesMajority { .. } => "measure the round trip to a majority",
             Rpc::Campaign { .. } => "Raft leadership transfer",
             Rpc::FoundGroup { .. } | Rpc::FoundWith { .. } | Rpc::FoundWithSettings(_) => {
                 "start a group"

@@ -43,7 +43,9 @@ pub(super) fn all() -> [(&'static str, Samples); 4] {
     let to_leader = |query| encode(&Request::Leader { region: "eu".into(), query });
     let read = |query| to_leader(Query::ReadQueue { name: name("q"), query });
     let rpc = Box::new(Rpc::FoundWithSettings(Command::Settings(settings)));
+    let reaches = Box::new(Rpc::ReachesMajority { within: TIME });
     let requests = vec![
+        ("reaches_majority", encode(&Request::Voter { voter: 8, rpc: reaches })),
         ("settings", read(TaskQuery::Settings { after: Some("p".into()) })),
         ("export", read(TaskQuery::Export { after: 3 })),
         ("change_budget", to_leader(Query::ChangeBudget { name: name(""), change })),

@@ -103,6 +103,8 @@ pub(crate) enum RefusalCause {
     Resigned,
     #[error("this voter hears a leader")]
     HearsLeader,
+    #[error("this voter is not much nearer to a majority than the leader")]
+    NotNearer,
     #[error("the log of the candidate is behind this one")]
     CandidateBehind,
     #[error("this voter is in another term")]

@@ -68,6 +68,10 @@ pub(crate) enum Rpc {
     FoundWith(super::tasks::Part),
     /// The same for the commands that carry the settings of queues. Since version 5.
     FoundWithSettings(super::Command),
+    /// Asks whether a majority answers the receiver in this time. Since version 5.
+    ReachesMajority {
+        within: std::time::Duration,
+    },
 }
 
 /// The status of a voter, as its own node reports it.

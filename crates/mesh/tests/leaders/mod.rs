@@ -3,6 +3,7 @@
 mod attempts;
 mod cluster;
 mod copies;
+mod distance;
 mod exclusion;
 mod large_tables;
 mod merge;

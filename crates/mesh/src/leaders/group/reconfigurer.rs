@@ -2,6 +2,7 @@
 //! of regions. One task makes all changes, so they never overlap. A step that fails is retried.
 
 mod candidates;
+mod distance;
 mod placement;
 mod resignation;
 
@@ -80,6 +81,7 @@ pub(crate) async fn run(voter: Arc<Voter>, mut stops: mpsc::Receiver<StopRequest
         unreached: BTreeSet::new(),
         imports: BTreeMap::new(),
         placement: placement::Placement::default(),
+        distance: distance::DistanceCheck::default(),
         knows_founder: None,
     };
     loop {
@@ -90,6 +92,7 @@ pub(crate) async fn run(voter: Arc<Voter>, mut stops: mpsc::Receiver<StopRequest
             {
                 checked.or_debug(NOT_CHANGED);
             }
+            reconfigurer.distance.resign_if_far(&voter).await;
             sleep(CHECK_EVERY).await;
             Ok::<_, Stopped>(())
         };
@@ -117,6 +120,7 @@ struct Reconfigurer {
     /// The chunks of the initial table that the founder of each region still lacks.
     imports: BTreeMap<String, Peekable<Commands>>,
     placement: placement::Placement,
+    distance: distance::DistanceCheck,
     /// Whether the group's id names a known node as its founder. It is cached, because that scans
     /// all members.
     knows_founder: Option<bool>,

@@ -5,6 +5,7 @@
 
 mod elections;
 mod proposals;
+mod round_trips;
 mod rpc;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,4 @@
-//! The transfer of the leadership, by a leader that stops or has no seat left.
+//! The transfer of the leadership, by a leader that stops, has no seat left or is far away.
 
 use tokio::time::timeout;
 

@@ -91,6 +91,10 @@ impl Voter {
                 self.campaign_as_successor(of_leader).await?;
                 Ok(Answer::Yes)
             }
+            Rpc::ReachesMajority { within } => match self.reaches_majority(within).await {
+                true => Ok(Answer::Yes),
+                false => Err(RefusalCause::NotNearer),
+            },
             Rpc::PreVote { last } => {
                 if self.election_timeout().await > self.silence_of_leader() {
                     Err(RefusalCause::HearsLeader)
