@@ -235,9 +235,18 @@ fn retired(retired: Retired) -> String {
     let state = if new { "is retired" } else { "was no member any more" };
     let kept = counted(records, "record");
     let mut text = format!("{name} {state}. The mesh keeps what it wrote: {kept}.\n");
-    if majority_lost {
+    // A node of release 0.1.3 names no group.
+    let groups = &retired.majority_lost_in;
+    if majority_lost && (groups.is_empty() || groups.contains(&None)) {
         text +=
             "Too few voters are left, so claims are stopped: see `knhk-mesh leaders recover`.\n";
+    }
+    for region in groups.iter().flatten() {
+        text += &format!(
+            "Too few voters are left in the region {region}, so its own claims are stopped. To \
+             close it, retire its other members. To keep it, see `knhk-mesh leaders recover \
+             --scope region` on one of them.\n"
+        );
     }
     text += &rejoin_advice(&retired.joined_with, false);
     if retired.was_admin {

@@ -104,6 +104,9 @@ pub struct Retired {
     pub new: bool,
     /// Whether too few voters are left, so that claims need `leaders recover`.
     pub majority_lost: bool,
+    /// The regions whose groups have too few voters left; null stands for the group of the mesh.
+    #[serde(default)]
+    pub majority_lost_in: Vec<Option<String>>,
     /// The invitations with which the machine could join again, as a new member.
     #[serde(default)]
     pub joined_with: Invitations,
@@ -185,10 +188,12 @@ async fn retire(Retire { retirement }: Retire, call: Call) -> Result<Retired, Er
     let (id, author) = author(&call.node, &node).await?;
     let was_admin = call.node.admins().await?.contains(&id);
     let new = call.node.retire(id, key).await.map_err(not_retired)?;
+    let stopped = call.node.groups_without_majority().await?;
     Ok(Retired {
         author,
         new,
-        majority_lost: call.node.has_lost_majority().await?,
+        majority_lost: !stopped.is_empty(),
+        majority_lost_in: stopped.into_iter().map(|group| group.region).collect(),
         joined_with: used_by(&call.node, id).await?,
         still_serving: call.node.versions().await?.below(4),
         was_admin,

@@ -10,7 +10,7 @@ use super::Mesh;
 use crate::error::Stopped;
 use crate::health::obstacle::Obstacle;
 use crate::leaders::recovery::founding::init;
-use crate::leaders::{ClaimsCheck, Copies, FoundError};
+use crate::leaders::{ClaimsCheck, Copies, FoundError, is_closed};
 use crate::protocol::Group;
 
 /// # Leaders
@@ -24,6 +24,16 @@ impl Mesh {
         self.inner.leaders.context.announcements.groups()
     }
 
+    /// The groups, without those of regions that have no members any more.
+    async fn groups_in_use(&self) -> Result<Vec<Group>, Stopped> {
+        let mut groups = self.leaders();
+        self.query(move |view| {
+            groups.retain(|group| !is_closed(view.node, group));
+            groups
+        })
+        .await
+    }
+
     /// Where the claims and tasks of the mesh, and then of this node's region, are stored.
     ///
     /// # Errors
@@ -34,11 +44,11 @@ impl Mesh {
     }
 
     /// Asks the leader of each group which voters are silent. The result is `None` for a group
-    /// whose leader does not answer or has no majority.
+    /// whose leader does not answer or has no majority. Regions without members are left out.
     #[doc(hidden)]
     pub async fn check_leaders(&self) -> Vec<(Group, Option<Vec<NodeId>>)> {
         let mut asked = JoinSet::new();
-        for group in self.leaders() {
+        for group in self.groups_in_use().await.unwrap_or_else(|_| self.leaders()) {
             let client = Arc::clone(&self.inner.leaders.client);
             asked.spawn(async move {
                 let silent = client.silent_voters(group.region.as_deref().unwrap_or("")).await;
@@ -114,10 +124,23 @@ impl Mesh {
     /// Fails only if the node has stopped.
     #[doc(hidden)]
     pub async fn has_lost_majority(&self) -> Result<bool, Stopped> {
-        let groups = self.leaders();
+        Ok(!self.groups_without_majority().await?.is_empty())
+    }
+
+    /// The groups for which [`Mesh::has_lost_majority`] holds.
+    ///
+    /// # Errors
+    /// Fails only if the node has stopped.
+    #[doc(hidden)]
+    pub async fn groups_without_majority(&self) -> Result<Vec<Group>, Stopped> {
+        let mut groups = self.groups_in_use().await?;
         self.query(move |view| {
-            let stays = |id: &&NodeId| view.node.presence(id) != Some(Said::Gone);
-            groups.iter().any(|it| 2 * it.voters.iter().filter(stays).count() <= it.voters.len())
+            groups.retain(|group| {
+                let left =
+                    group.voters.iter().filter(|id| view.node.presence(id) != Some(Said::Gone));
+                2 * left.count() <= group.voters.len()
+            });
+            groups
         })
         .await
     }

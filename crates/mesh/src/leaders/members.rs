@@ -6,7 +6,7 @@ use knhk_mesh_core::node::Node;
 
 use crate::members::{labels, members};
 use crate::node_task::{NodeHandle, NodeView};
-use crate::protocol::NodeKey;
+use crate::protocol::{Group, NodeKey};
 
 /// Whether a node is this one, or has a link with it.
 pub(crate) fn is_linked(view: &NodeView<'_>, key: NodeKey) -> bool {
@@ -81,4 +81,20 @@ pub(super) fn is_outside(node: &Node, key: NodeKey, region: &str) -> bool {
         true => node.settings().region != region,
         false => node.member(&NodeId(key)).is_some_and(|member| member.region != region),
     }
+}
+
+/// Whether `group` belongs to a region that has no members any more, so that nobody misses it.
+pub(crate) fn is_closed(node: &Node, group: &Group) -> bool {
+    let Some(region) = &group.region else { return false };
+    // The records of a region's members may arrive after its announcement.
+    let has_voter =
+        group.voters.iter().any(|id| !is_gone(node, id.0) && !is_outside(node, id.0, region));
+    if has_voter || node.settings().region == *region {
+        return false;
+    }
+
+    !node.store(Scope::Mesh).authors().any(|id| {
+        node.member(id).is_some_and(|member| member.region == *region)
+            && node.presence(id) != Some(Presence::Gone)
+    })
 }

@@ -74,6 +74,7 @@ pub use crate::lease::Deadline;
 pub use crate::protocol::{Action, ClaimError, ClaimInfo, ClaimState, Group};
 pub use client::claim::Claim;
 pub use group::hand_over::{KeptSeat, WhyKept};
+pub(crate) use members::is_closed;
 pub use merge::sending::{MergeError, Merged};
 pub use recovery::error::FoundError;
 pub use recovery::report::{Recovery, RecoverySource};

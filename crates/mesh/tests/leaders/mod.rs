@@ -10,6 +10,7 @@ mod merge;
 mod prefetch;
 mod recovery;
 mod refusals;
+mod regions;
 mod repairs;
 mod rollback;
 mod slow;
