@@ -254,6 +254,12 @@ fn the_totals_of_a_hierarchy_outvote_liars_and_name_a_lost_region() {
     await_sum(3, 600.0, object!([]));
     ask("report received 8 --as agent-100 --node 19");
     await_sum(2, 307.0, object!([]));
+    until_within(DETECTION_TIMEOUT, "the node with the greatest number", || {
+        let by_node = ["aggregate", "max", "received", "--by", "node"];
+        let table = String::from_utf8(in_folder(&folder).args(by_node).finish().stdout).unwrap();
+        let first = table.lines().nth(1)?.split_whitespace();
+        first.take(3).eq(["node-019", "region-2", "8"]).then_some(())
+    });
     dev.chaos("partition --region region-2");
     await_sum(2, 200.0, object!(["region-2"]));
     dev.chaos("heal");

@@ -10,6 +10,7 @@
 //! A receiver acknowledges a report with the version that it holds, and gets the full summary only
 //! if that version is out of date. A report that is not repeated expires.
 
+use core::ops::Bound;
 use core::time::Duration;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -294,6 +295,21 @@ impl Hierarchy {
         if let Some(receiver) = self.outgoing[stage as usize].receivers.get_mut(from) {
             *receiver = Receiver { holds, dial_at: None };
         }
+    }
+
+    /// What the nodes that follow `after` have reported to this aggregator under `key`.
+    pub fn totals_by_node(
+        &self,
+        key: &str,
+        after: Option<NodeId>,
+        now: Time,
+    ) -> impl Iterator<Item = (NodeId, Totals)> {
+        let start = after.map_or(Bound::Unbounded, Bound::Excluded);
+        let reports = self.incoming[Stage::Node as usize].range((start, Bound::Unbounded));
+        reports.filter_map(move |(node, report)| {
+            let keys = BTreeMap::from([(key.to_owned(), report.summary.stats_of(key)?)]);
+            Some((*node, Totals { keys, nodes: 1, expected_nodes: 1, age: now.since(report.at) }))
+        })
     }
 
     /// The cached totals, unless they are due to be recomputed.

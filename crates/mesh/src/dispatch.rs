@@ -13,11 +13,12 @@ use knhk_mesh_base::permits::Permits;
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::messages::Call;
 use knhk_mesh_core::messages::sink::Caller;
+use knhk_mesh_core::summary::Aggregate;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::agents::Agents;
+use crate::agents::{Agents, by_node};
 use crate::error::Stopped;
 use crate::leaders::Leaders;
 use crate::leaders::group::bootstrap::knows_no_group;
@@ -238,6 +239,11 @@ impl Dispatcher {
         seen.ok_or(Stopped)?.map(Answer::SeenAt).ok_or(RefusalCause::NotHere("a direct link"))
     }
 
+    async fn totals_by_node(&self, key: String, after: Option<[u8; 32]>) -> Answered {
+        let page = self.handle.read(move |view| by_node::page(view, &key, after.map(NodeId)));
+        totals_answer(page.await.ok_or(Stopped)?)
+    }
+
     async fn usage(&self) -> Answered {
         let usage = self.monitor.upgrade().ok_or(Stopped)?.usage(&self.handle).await;
         Ok(Answer::Usage(usage.ok_or(Stopped)?))
@@ -260,10 +266,8 @@ impl Dispatcher {
             Request::Agents { filter, after } => {
                 Ok(Answer::Agents(agents.page(&filter, &after).await))
             }
-            Request::Totals => {
-                let totals = handle.totals().await.ok_or(Stopped)?.ok_or(NotHere("totals"))?;
-                Ok(Answer::Totals(totals.encode()))
-            }
+            Request::Totals => totals_answer(handle.totals().await.ok_or(Stopped)?),
+            Request::TotalsByNode { key, after } => self.totals_by_node(key, after).await,
             Request::Survey { path } => {
                 let report = survey::ask_along(handle, &path).await;
                 report.map(Answer::Survey).ok_or(NotHere("a report from that path"))
@@ -322,6 +326,10 @@ impl Dispatcher {
     }
 }
 
+fn totals_answer(totals: Option<Aggregate>) -> Answered {
+    Ok(Answer::Totals(totals.ok_or(RefusalCause::NotHere("totals"))?.encode()))
+}
+
 /// Refuses a request about another region than that of the caller. The empty one is the mesh.
 fn check_region(from: &Caller, region: &str) -> Result<(), RefusalCause> {
     let is_inside = region.is_empty() || region == from.region;
@@ -355,7 +363,7 @@ fn describe(request: &Request) -> Cow<'static, str> {
         Request::DiscardLog { .. } => "discard a diverged log",
         Request::HasContents { .. } => "confirm long bodies and results",
         Request::Agents { .. } => "list agents",
-        Request::Totals => "read totals",
+        Request::Totals | Request::TotalsByNode { .. } => "read totals",
         Request::Survey { .. } => "read a report",
         Request::Holdings => "confirm records",
         Request::SeenAt => "tell the observed address",

@@ -302,6 +302,7 @@ pub mod clock;
 
 use knhk_mesh_base::{dropped, error, fs, host};
 
+pub use agents::by_node::NodeTotals;
 pub use agents::{AgentError, Found, FoundAgent};
 pub use api::address::Address;
 pub use api::agents::{AggregateError, Attached};

@@ -5,10 +5,10 @@ use std::time::Duration;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand, ValueEnum};
 use knhk_mesh::AgentState;
-use knhk_mesh_gateway::agents::{self, Found, Summary, Totals};
+use knhk_mesh_gateway::agents::{self, Found, Reports, Summary, Totals};
 use knhk_mesh_gateway::exposed::{Listed, SERVER_SKILL};
 use knhk_mesh_gateway::operations::{
-    AttachAgent, DetachAgent, FindAgents, GetSummary, ListExposed, ReportNumber,
+    AttachAgent, DetachAgent, FindAgents, GetSummary, ListExposed, ListReports, ReportNumber,
 };
 use serde_json::{Value, json};
 
@@ -120,8 +120,8 @@ pub(crate) struct Aggregate {
     function: Function,
     /// The key under which agents report
     key: String,
-    /// Print a line for each region
-    #[arg(long, value_parser = ["region"])]
+    /// Print a line for each region, or for each node with the greatest value first
+    #[arg(long, value_parser = ["region", "node"])]
     by: Option<String>,
     #[command(flatten)]
     connection: ConnectionFlags,
@@ -156,6 +156,10 @@ pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
         Command::Report(Report { key, value, weight, as_agent, connection }) => {
             let report = ReportNumber::new(key, agents::Report { value, weight });
             show_nothing(&Link::to(&connection)?.for_agent(as_agent), report, json).await
+        }
+        Command::Aggregate(aggregate) if aggregate.by.as_deref() == Some("node") => {
+            let list = ListReports::new(&aggregate.key);
+            show(&Link::to(&aggregate.connection)?, list, json, |all| aggregate.by_node(all)).await
         }
         Command::Aggregate(aggregate) => {
             let get = GetSummary::new(&aggregate.key);
@@ -226,8 +230,8 @@ fn state() -> impl TypedValueParser<Value = AgentState> {
 }
 
 impl Aggregate {
-    fn value(&self, totals: &Totals) -> String {
-        let value = match self.function {
+    fn number(&self, totals: &Totals) -> Option<f64> {
+        match self.function {
             Function::Sum => totals.sum,
             Function::Avg => totals.avg,
             Function::Min => totals.min,
@@ -236,8 +240,37 @@ impl Aggregate {
             Function::P90 => totals.p90,
             Function::P99 => totals.p99,
             Function::Count => Some(totals.count as f64),
-        };
-        value.map_or("-".into(), |value| value.to_string())
+        }
+    }
+
+    fn value(&self, totals: &Totals) -> String {
+        self.number(totals).map_or("-".into(), |value| value.to_string())
+    }
+
+    /// Returns a table of the nodes. The regions that it lacks go to standard error.
+    fn by_node(&self, reports: Reports) -> String {
+        let Reports { summary, mut nodes, unlisted_regions, outdated, .. } = reports;
+        for region in unlisted_regions {
+            eprint(&format!(
+                "(the nodes of {region} are missing, because too few of its voters have answered: \
+                 see `knhk-mesh leaders`)\n"
+            ));
+        }
+        if !outdated.is_empty() {
+            let names = outdated.join(", ");
+            eprint(&format!("(these voters cannot answer until they are upgraded: {names})\n"));
+        }
+
+        nodes.sort_by(|a, b| {
+            let [a, b] = [a, b].map(|node| self.number(&node.totals).unwrap_or(f64::MIN));
+            b.total_cmp(&a)
+        });
+        let all = ("all".to_owned(), String::new(), summary.mesh);
+        let rows = nodes.into_iter().map(|node| (node.name, node.region, node.totals)).chain([all]);
+        let rows = rows.map(|(name, region, totals)| {
+            [name, region, self.value(&totals), totals.count.to_string()]
+        });
+        table(["node", "region", "value", "agents"], rows)
     }
 
     /// Returns the value alone, so that scripts can use it. Coverage and age go to standard error.

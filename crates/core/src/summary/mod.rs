@@ -110,6 +110,10 @@ impl Summary {
         self.0.iter().map(|(key, numbers)| (key.clone(), numbers.stats())).collect()
     }
 
+    pub(crate) fn stats_of(&self, key: &str) -> Option<Stats> {
+        self.0.get(key).map(Numbers::stats)
+    }
+
     fn read(r: &mut Reader<'_>) -> Result<Self, Refused> {
         let count = r.count(MAX_KEYS, 44)?;
         let mut keys: BTreeMap<String, Numbers> = BTreeMap::new();

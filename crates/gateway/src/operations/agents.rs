@@ -1,4 +1,4 @@
-//! Agents and their numbers: `/v1/agents` and `/v1/summaries/{key}`.
+//! Agents and their numbers: `/v1/agents`, `/v1/summaries/{key}` and `/v1/reports/{key}`.
 
 use std::collections::BTreeMap;
 
@@ -9,6 +9,7 @@ use knhk_mesh::{
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use tokio::task::JoinSet;
 
 use crate::error::{Code, Error};
 use crate::operation::{Call, JsonBody, Needs, operation};
@@ -266,7 +267,11 @@ operation! {
 }
 
 async fn get_summary(GetSummary { key }: GetSummary, call: Call) -> Result<Summary, Error> {
-    let all = call.node.aggregate().await.map_err(|error| match error {
+    summary_of(&call.node, key).await
+}
+
+async fn summary_of(node: &Mesh, key: String) -> Result<Summary, Error> {
+    let all = node.aggregate().await.map_err(|error| match error {
         AggregateError::NoLeaders => {
             Error::with_code(Code::NoLeaders, error, "see `knhk-mesh leaders`")
         }
@@ -288,6 +293,83 @@ async fn get_summary(GetSummary { key }: GetSummary, call: Call) -> Result<Summa
         regions: regions.collect(),
         key,
     })
+}
+
+/// The totals of a key, and what each node contributes to them.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct Reports {
+    /// The totals of the mesh and its regions.
+    #[serde(flatten)]
+    pub summary: Summary,
+    /// The nodes that report the key, sorted by name.
+    pub nodes: Vec<NodeReport>,
+    /// The regions whose nodes are missing, because too few of their aggregators have answered.
+    pub unlisted_regions: Vec<String>,
+    /// The names of their aggregators that run release 0.1.3 or older, and so cannot answer.
+    pub outdated: Vec<String>,
+}
+
+/// What the agents of one node report under a key.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct NodeReport {
+    /// The name of the node.
+    pub name: String,
+    /// Its id.
+    pub node: String,
+    /// Its region.
+    pub region: String,
+    /// Its figures.
+    #[serde(flatten)]
+    pub totals: Totals,
+}
+
+operation! {
+    /// Returns the totals of a key, and what each node reports under it.
+    ListReports {
+        route: get("/v1/reports/{key}"),
+        path: { key: String },
+        answer: Reports,
+        errors: [NoLeaders, NoMajority],
+        needs: Needs::Look,
+        handler: list_reports,
+    }
+}
+
+async fn list_reports(ListReports { key }: ListReports, call: Call) -> Result<Reports, Error> {
+    let summary = summary_of(&call.node, key.clone()).await?;
+    let mut asked = JoinSet::new();
+    for region in summary.regions.keys() {
+        let (node, region, key) = (call.node.clone(), region.clone(), key.clone());
+        asked.spawn(async move { (node.aggregate_by_node(&region, &key).await, region) });
+    }
+
+    let names = call.node.names().await?;
+    let mut nodes = Vec::new();
+    let mut unlisted_regions = Vec::new();
+    let mut outdated = Vec::new();
+    for (answer, region) in asked.join_all().await {
+        let answer = answer?;
+        let Some(listed) = answer.nodes else {
+            unlisted_regions.push(region);
+            outdated.extend(answer.outdated.iter().filter_map(|id| names.get(id).cloned()));
+            continue;
+        };
+        for (id, totals) in listed {
+            nodes.push(NodeReport {
+                name: names.get(&id).cloned().unwrap_or_else(|| id.short()),
+                node: id.to_string(),
+                region: region.clone(),
+                totals: Totals::of(&totals, &key),
+            });
+        }
+    }
+
+    nodes.sort_by(|a, b| a.name.cmp(&b.name));
+    unlisted_regions.sort_unstable();
+    outdated.sort_unstable();
+    Ok(Reports { summary, nodes, unlisted_regions, outdated })
 }
 
 /// The number of an agent.

@@ -69,7 +69,7 @@ table! {
     mail: SendMail, ListSent, GetInbox, RemoveRead;
     inbox: BorrowLetters;
     questions: Ask, Answer;
-    agents: FindAgents, GetAgent, AttachAgent, DetachAgent, GetSummary, ReportNumber;
+    agents: FindAgents, GetAgent, AttachAgent, DetachAgent, GetSummary, ListReports, ReportNumber;
     exposed: Expose, ListExposed;
     claims: ListClaims, ActOnClaim, ReopenClaim, ListLeaders, StartLeaders;
     merge: MergeUnmerged;

@@ -5,6 +5,7 @@
 //!   report ────────────>   '────> summary ─> aggregators ─> coordinators ─> aggregate
 //! ```
 
+pub(crate) mod by_node;
 mod find;
 mod known;
 mod locate;

@@ -9,6 +9,7 @@ use knhk_mesh_core::summary::Aggregate;
 use tokio::task::JoinSet;
 
 use super::Mesh;
+use crate::agents::by_node::{self, NodeTotals};
 use crate::agents::{
     AgentError, Found, MAX_NOTE, Table, check_limit, check_name, find, names_at, totals_of,
 };
@@ -159,6 +160,15 @@ impl Mesh {
         let error =
             if voters == 0 { AggregateError::NoLeaders } else { AggregateError::NoMajority };
         Aggregate::median(&answers, voters).ok_or(error)
+    }
+
+    /// What each node of `region` contributes to `key` in [`Mesh::aggregate`], which lists the
+    /// regions. The region's aggregators are asked, and their median counts.
+    ///
+    /// # Errors
+    /// Fails only if the node has stopped.
+    pub async fn aggregate_by_node(&self, region: &str, key: &str) -> Result<NodeTotals, Stopped> {
+        by_node::of_region(&self.inner.handle, region, key).await
     }
 
     /// Finds [attached](Mesh::attach) agents in the whole mesh.

@@ -45,6 +45,7 @@ pub(super) fn all() -> [(&'static str, Samples); 4] {
     let rpc = Box::new(Rpc::FoundWithSettings(Command::Settings(settings)));
     let reaches = Box::new(Rpc::ReachesMajority { within: TIME });
     let requests = vec![
+        ("totals_by_node", encode(&Request::TotalsByNode { key: "k".into(), after: None })),
         ("reaches_majority", encode(&Request::Voter { voter: 8, rpc: reaches })),
         ("settings", read(TaskQuery::Settings { after: Some("p".into()) })),
         ("export", read(TaskQuery::Export { after: 3 })),

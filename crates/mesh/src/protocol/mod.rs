@@ -150,6 +150,9 @@ pub(crate) enum Request {
     /// From any member to any other: the members that do not answer its probes, and those of the
     /// receiver's last report that it hears. Since version 5.
     Reachability { unanswered: Vec<NodeKey>, heard: Vec<NodeKey> },
+    /// From any member to an aggregator: a page of what the nodes after this one report under a
+    /// key. Since version 5.
+    TotalsByNode { key: String, after: Option<NodeKey> },
 }
 
 impl Request {

@@ -115,6 +115,10 @@ pub(crate) fn totals() -> Typed<Vec<u8>> {
     typed!(Request::Totals, Answer::Totals(encoded) => encoded)
 }
 
+pub(crate) fn totals_by_node(key: String, after: Option<NodeKey>) -> Typed<Vec<u8>> {
+    typed!(Request::TotalsByNode { key, after }, Answer::Totals(encoded) => encoded)
+}
+
 pub(crate) fn survey(path: Vec<NodeKey>) -> Typed<Report> {
     typed!(Request::Survey { path }, Answer::Survey(report) => report)
 }
