@@ -1,16 +1,36 @@
-"""Converts the arguments and results of functions to bytes with a media type, and back."""
+"""Converts the arguments and results of functions to bytes with a media type, and back.
+
+A value that is annotated with its class arrives equal, or is refused. Only the sender can tell
+whether JSON keeps the value, and only the receiver has the annotation. So the sender reads its
+own JSON back, and names the classes that change in a trailer (ADR 0140).
+"""
 
 import inspect
 import typing
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from decimal import Decimal
+from functools import lru_cache
+from numbers import Integral
 from typing import Any
 
-from pydantic import PydanticUserError, TypeAdapter, ValidationError
+from pydantic import TypeAdapter, ValidationError
 from pydantic_core import PydanticSerializationError, from_json, to_json
 
+from . import _arrays, _objects
+from ._builder import Builder, Kind, adapter_for, hints_of, needs_builder
+from ._trailer import Layouts, Trailer, trailer_of
 from .models import Data, as_bytes
 
 TEXT, BYTES, JSON = "text/plain", "application/octet-stream", "application/json"
+# What pydantic writes in the place of a secret.
+MASK = b"**********"
+CHANGE_HELP = (
+    "Give a field one `alias` for both directions, allow infinity and NaN with "
+    "`ser_json_inf_nan='constants'`, and annotate a field with the exact class of its value. "
+    "Excluded fields and private attributes are not sent, and validators run again. "
+    "To accept the change, annotate the value as `dict`"
+)
 
 
 def _as_list(value: object) -> object:
@@ -20,16 +40,90 @@ def _as_list(value: object) -> object:
     return value.tolist()
 
 
-def encode(value: object) -> tuple[bytes, str]:
+def _to_json(value: object) -> bytes:
+    try:
+        return to_json(value, fallback=_as_list)
+    except PydanticSerializationError as error:
+        hint = "; JSON has no bytes: pass them alone, or as base64" if "utf-8" in str(error) else ""
+        raise TypeError(f"{error}{hint}") from None
+
+
+def encode(value: object, *, with_trailer: bool = True) -> tuple[bytes, str]:
     if isinstance(value, str):
         return value.encode(), TEXT
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value), BYTES
-    try:
-        return to_json(value, fallback=_as_list), JSON
-    except PydanticSerializationError as error:
-        hint = "; JSON has no bytes: pass them alone, or as base64" if "utf-8" in str(error) else ""
-        raise TypeError(f"{error}{hint}") from None
+
+    parts = [it for it in _objects.parts_of(value) if type(it) not in (list, dict, tuple)]
+    if any(map(_objects.has_random_order, parts)):
+        # The second run of a batch has to send the same bytes. A cycle, or an item that only
+        # its model can serialise, leaves the sets as they are.
+        with suppress(RecursionError, TypeError):
+            value = _objects.with_sorted_sets(value, _to_json)
+
+    raw = _to_json(value)
+    if parts and with_trailer:
+        raw += _trailer_for(value, parts)
+    return raw, JSON
+
+
+def _trailer_for(value: object, parts: list[Any]) -> bytes:
+    layouts: Layouts = {}
+    # An array in a field that is not sent need not have JSON.
+    with suppress(PydanticSerializationError):
+        layouts = _arrays.layouts_of([it for it in parts if _objects.is_array(it)])
+
+    changed = dict(_changes(value, layouts))
+    if layouts or changed or any(map(_has_long_integer, parts)):
+        return Trailer(arrays=layouts, changed=changed).as_whitespace()
+    return b""
+
+
+def _has_long_integer(part: Any) -> bool:  # noqa: ANN401
+    """Whether TypeScript could take it for one of its own numbers, and so change its digits."""
+    if _objects.is_array(part) and part.dtype.kind in "iu":
+        limit = _objects.MAX_SAFE_INTEGER
+        return bool((part > limit).any() or (part < -limit).any())
+    if not isinstance(part, Integral) or abs(number := int(part)) >= 10**21:
+        return False
+    is_exact, prints_alike = float(number) == number, Decimal(repr(float(number))) == number
+    return is_exact != prints_alike
+
+
+def _changes(value: object, layouts: Layouts) -> Iterator[tuple[str, str]]:
+    """The classes in `value` that read another value from their JSON, each with a field."""
+    for part in _objects.parts_of(value, enters_records=False):
+        if _objects.is_collection(part) or isinstance(part, int) or hasattr(part, "tolist"):
+            continue
+
+        kind: Kind = type(part)
+        try:
+            copy = _decoder_for(kind).convert(_to_json(part), JSON, layouts)
+            if _objects.is_same(part, copy):
+                continue
+            names = _objects.changed_fields(part, copy) or [""]
+            hints = hints_of(kind) if getattr(kind, "__parameters__", ()) else {}
+        except Exception:
+            # A receiver with this annotation gets the same error, and others need none.
+            continue
+
+        for name in names:
+            hint = hints.get(name)
+            if isinstance(hint, typing.TypeVar) or getattr(hint, "__parameters__", None):
+                # Only the receiver's annotation says what the field of a generic class holds.
+                yield from _changes(getattr(part, name), layouts)
+            else:
+                yield _class_name(part), name
+
+
+def _class_name(value: object) -> str:
+    """It has no module, because the sender or the receiver may know that as `__main__`."""
+    return type(value).__name__.partition("[")[0]
+
+
+@lru_cache(maxsize=1024)
+def _decoder_for(kind: Kind) -> "Decoder":
+    return Decoder(kind)
 
 
 def decode(data: Data, media_type: str | None) -> Any:  # noqa: ANN401
@@ -41,29 +135,65 @@ def decode(data: Data, media_type: str | None) -> Any:  # noqa: ANN401
 class Decoder:
     """Decodes to a type such as a dataclass. It raises `ValueError` for what does not fit."""
 
-    def __init__(self, kind: Any = None) -> None:  # noqa: ANN401
-        self._adapter: TypeAdapter[Any] | None = None
-        self._is_plain = kind in (str, bytes)
-        if kind not in (None, Any, object):
-            try:
-                self._adapter = TypeAdapter(kind)
-            except PydanticUserError:
-                # pydantic does not know the class, so the value comes as it was sent.
-                pass
+    def __init__(self, kind: Kind = None) -> None:
+        self._kind = None if kind in (Any, object) else kind
+        self._adapter = None if self._kind is None else adapter_for(kind)
+        self._builder = Builder()
 
     def __call__(self, data: Data, media_type: str | None) -> Any:  # noqa: ANN401
-        if self._adapter is None:
+        if self._kind is None:
             return decode(data, media_type)
+        if media_type != JSON:
+            return self.convert(data, media_type, {})
+
+        trailer = trailer_of(data)
+        value = self.convert(data, media_type, trailer.arrays)
+        if trailer.changed or MASK in as_bytes(data):
+            _refuse_changes(value, trailer.changed)
+        return value
+
+    def convert(self, data: Data, media_type: str | None, layouts: Layouts) -> object:
+        """Makes a value of the type, also if that differs from what was sent."""
+        if self._adapter is not None:
+            try:
+                return self._validate(self._adapter, data, media_type)
+            except ValidationError as error:
+                if not needs_builder(error):
+                    raise
+
+        try:
+            return self._builder.build(self._kind, decode(data, media_type), layouts)
+        except ValueError:
+            if media_type is not None:
+                raise
+        return self._builder.build(self._kind, from_json(data), layouts)
+
+    def _validate(self, adapter: TypeAdapter[Any], data: Data, media_type: str | None) -> object:
         if media_type == JSON:
-            return self._adapter.validate_json(data)
-        if media_type is None and not self._is_plain:
+            return adapter.validate_json(data)
+        if media_type is None and self._kind not in (str, bytes):
             # Commands and `add_task` send JSON as a text without a type.
             try:
-                return self._adapter.validate_json(data)
+                return adapter.validate_json(data)
             except ValidationError:
                 if as_bytes(data[:64]).lstrip()[:1] in (b"{", b"["):
                     raise
-        return self._adapter.validate_python(decode(data, media_type))
+        return adapter.validate_python(decode(data, media_type))
+
+
+def _refuse_changes(value: object, changed: dict[str, str]) -> None:
+    parts = list(_objects.parts_of(value))
+    for part in parts:
+        if hasattr(part, "get_secret_value") and part.get_secret_value() in (MASK.decode(), MASK):
+            raise ValueError(
+                "a secret has arrived as asterisks, because pydantic does not serialise it. Other "
+                "members can read tasks, so keep the secret in the receiver's environment"
+            )
+
+    for name in map(_class_name, parts):
+        if name in changed:
+            place = f"{name}.{changed[name]}" if changed[name] else f"a {name}"
+            raise ValueError(f"{place} would differ from what was sent. {CHANGE_HELP}")
 
 
 def argument_type(function: Callable[..., object], is_list: bool) -> object:

@@ -1,0 +1,47 @@
+"""What a sender knows about a value that its JSON does not show (ADR 0140).
+
+It follows the JSON as whitespace, with a space for each bit 0 and a tab for each bit 1. So every
+other reader, such as a released client or `jq`, gets the same value as without it.
+"""
+
+from pydantic import BaseModel, Field, ValidationError
+
+from .models import Data, as_bytes
+
+TO_WHITESPACE, TO_BITS = bytes.maketrans(b"01", b" \t"), bytes.maketrans(b" \t", b"01")
+
+Layouts = dict[str, tuple[str, list[int]]]
+"""By the checksum of an array, or `*` for all: its dtype, and its shape if it is empty."""
+
+
+class Trailer(BaseModel):
+    """Even an empty one tells TypeScript that every digit of the integers counts."""
+
+    arrays: Layouts = Field(default_factory=dict)
+    changed: dict[str, str] = Field(default_factory=dict)
+    """The classes that read another value from the JSON, each with a field that differs."""
+
+    def as_whitespace(self) -> bytes:
+        text = self.model_dump_json(exclude={name for name, it in self if not it}).encode()
+        return f"{int.from_bytes(text, 'big'):b}".encode().translate(TO_WHITESPACE)
+
+
+NO_TRAILER = Trailer()
+
+
+def without_trailer(raw: bytes) -> bytes:
+    return raw.rstrip(b" \t")
+
+
+def trailer_of(data: Data) -> Trailer:
+    # The last bit of a closing brace is 1.
+    if as_bytes(data[-1:]) != b"\t":
+        return NO_TRAILER
+
+    raw = as_bytes(data)
+    bits = raw[len(without_trailer(raw)) :].translate(TO_BITS)
+    try:
+        return Trailer.model_validate_json(int(bits, 2).to_bytes((len(bits) + 7) // 8, "big"))
+    except ValidationError:
+        # It is ordinary whitespace.
+        return NO_TRAILER
