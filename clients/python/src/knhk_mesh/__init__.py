@@ -19,7 +19,7 @@ from ._errors import (
     TaskFailed,
     WaitTimeout,
 )
-from ._futures import Future
+from ._futures import Future, as_completed
 from ._logs import LogWriter
 from ._mesh import Mesh, connect
 from ._queues import NewTask
@@ -46,6 +46,7 @@ __all__ = [
     "TaskFailed",
     "WaitTimeout",
     "as_bytes",
+    "as_completed",
     "connect",
     "current_task",
     "models",

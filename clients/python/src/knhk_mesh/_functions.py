@@ -120,6 +120,9 @@ class Functions:
         It raises `TaskFailed`, or yields that with `return_exceptions`, and raises `WaitTimeout`
         if one result takes longer than `timeout`. `returns` is a type that decodes the results.
         `weight` may be a function of the item. The other options are those of `add_task`.
+
+        An item that is an exception, as from an earlier `map`, gets no task. It is raised or
+        yielded at its position, and so is the `TypeError` for an item that cannot be sent.
         """
         mapper = self._mapper(
             queue,
@@ -157,7 +160,7 @@ class Functions:
         await _futures.require_functions(self._client)
         task = NewTask(body, id, after, attempts, limit, priority, delay, weight, media_type)
         (id,) = await _queues.add_part(
-            self._client, queue, await _queues.all_fields(self._client, queue, [task])
+            self._client, queue, await _futures.repeatable_fields(self._client, queue, [task])
         )
         return Future(self._client, queue, id, _values.Decoder(returns))
 

@@ -1,15 +1,22 @@
-"""The outcome of a task as a value or an exception, and `submit`."""
+"""The outcome of a task as a value or an exception, futures, and `as_completed`."""
 
-from collections.abc import Sequence
-from functools import partial
-from typing import Any
+import asyncio
+import math
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterable
+from dataclasses import replace
+from typing import Any, NoReturn
 
-from . import _logs, _payloads, _queues, _stalls
-from ._client import NEWER, Client, Json, escape, logger, outlast
-from ._errors import MeshError, TaskFailed
-from ._queues import OPEN_STATES
-from ._time import Duration
-from ._values import Decoder
+from . import _completions, _logs, _payloads, _queues, _stalls
+from ._client import NEWER, Client, Json
+from ._completions import warn_of_question as warn_of_question
+from ._errors import MeshError, TaskFailed, WaitTimeout
+from ._queues import OPEN_STATES, Fields, NewTask
+from ._time import Duration, seconds
+from ._trailer import without_trailer
+from ._values import JSON, Decoder
+
+# Even with no time, `as_completed` asks the node once.
+MIN_TIMEOUT = 0.1
 
 
 async def require_functions(client: Client) -> None:
@@ -17,30 +24,22 @@ async def require_functions(client: Client) -> None:
         raise MeshError("usage", "this node knows no functions as tasks", NEWER)
 
 
-async def next_finished(client: Client, queue: str, ids: Sequence[str]) -> list[Json]:
-    """Waits for the first of `ids`, and returns it with the finished ones that follow it."""
-    path, fence = f"results/{escape(queue)}", 0
-    while True:
-        try:
-            wait = partial(client.wait, path, {"ids": ids, "fence": fence})
-            tasks: list[Json] = await outlast(wait)
-        except MeshError as error:
-            if error.code != "not_found":
-                raise
-            message = f"the task {ids[0]} has vanished from {queue} before its result was read"
-            help = "it was cleared, forgotten, or lost with the former leaders; add it again"
-            raise MeshError("not_found", message, help) from None
-        first = tasks[0]
-        if first["state"] not in OPEN_STATES:
-            return tasks
-        if "question" in first and first["fence"] != fence:
-            fence = first["fence"]
-            warn_of_question(queue, ids[0], first["question"])
+async def repeatable_fields(client: Client, queue: str, tasks: list[NewTask]) -> list[Fields]:
+    """The fields of tasks that the queue may have from release 0.1.3, which sent no trailers."""
+    fields = await _queues.all_fields(client, queue, tasks)
+    bare = {}
+    for task in tasks:
+        body = _payloads.to_bytes(task.body)
+        if task.id and task.media_type == JSON and (json := without_trailer(body)) != body:
+            bare[task.id] = replace(task, body=json)
 
-
-def warn_of_question(queue: str, id: str, question: str) -> None:
-    what = (id, question, queue, id)
-    logger.warning("%s asks %r; answer with `knhk-mesh task reply %s %s TEXT`", *what)
+    stored: dict[object, Fields] = {}
+    for part in _queues.parts([it for it in fields if it["id"] in bare]):
+        if ids := await _queues.differing(client, queue, part):
+            older = await _queues.all_fields(client, queue, [bare[id] for id in ids])
+            changed = await _queues.differing(client, queue, older)
+            stored |= {it["id"]: it for it in older if it["id"] not in changed}
+    return [stored.get(it["id"], it) for it in fields]
 
 
 async def failure_of(client: Client, queue: str, task: Json) -> TaskFailed:
@@ -57,6 +56,19 @@ async def failure_of(client: Client, queue: str, task: Json) -> TaskFailed:
     return TaskFailed(state, message, help, id=id, queue=queue, traceback=traceback)
 
 
+class _Answer:
+    """An awaitable that is no condition. A coroutine would make `if future.done()` always true."""
+
+    def __init__(self, ask: Callable[[], Awaitable[bool]]) -> None:
+        self._ask = ask
+
+    def __await__(self) -> Generator[Any, None, bool]:
+        return self._ask().__await__()
+
+    def __bool__(self) -> NoReturn:
+        raise TypeError("`done` asks the node: write `await future.done()`")
+
+
 class Future:
     """A task that `Mesh.submit` has added. It stays in its queue like any other."""
 
@@ -64,13 +76,28 @@ class Future:
         self.queue = queue
         self.id = id
         self._client, self._decode = client, decode
+        # The done task that `as_completed` has read, until `result` takes it.
+        self._prefetched: Json = None
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        return self.result().__await__()
+
+    def done(self) -> Awaitable[bool]:
+        """Asks whether `result` would not wait: the task is done, failed, cancelled or gone."""
+        return _Answer(self._is_done)
+
+    async def _is_done(self) -> bool:
+        task = await _completions.read(self._client, self.queue, self.id)
+        return task is None or task["state"] not in OPEN_STATES
 
     async def result(self, timeout: Duration | None = None) -> Any:  # noqa: ANN401
         """Waits for the result, or raises `TaskFailed`. After `WaitTimeout`, the task goes on."""
         client, queue = self._client, self.queue
         client.check_caller()
-        waiting = next_finished(client, queue, [self.id])
-        (task,) = await _stalls.within(client, queue, timeout, waiting)
+        task, self._prefetched = self._prefetched, None
+        if task is None:
+            waiting = _completions.finished(client, queue, self.id)
+            task = await _stalls.within(client, queue, timeout, waiting)
         if task["state"] != "done":
             raise await failure_of(client, queue, task)
         data = await _payloads.load(client, task, "result")
@@ -79,3 +106,56 @@ class Future:
     async def cancel(self) -> None:
         """Cancels the task, unless it is finished."""
         await _queues.withdraw(self._client, self.queue, [self.id], forget=False)
+
+    async def _wait(self) -> None:
+        """Waits until `done` is true, and leaves the errors of the task itself to `result`."""
+        self._client.check_caller()
+        try:
+            with _stalls.watching(self._client, self.queue):
+                task = await _completions.finished(self._client, self.queue, self.id)
+        except MeshError as error:
+            if error.code != "not_found":
+                raise
+        else:
+            # A failed task may be retried before `result` is called.
+            self._prefetched = task if task["state"] == "done" else None
+
+    async def _timed_out(self, timeout: float) -> WaitTimeout:
+        return await timed_out(self._client, self.queue, self.id, timeout)
+
+
+async def timed_out(client: Client, queue: str, id: str, timeout: float) -> WaitTimeout:
+    """The error of a wait for several tasks, of which `id` is the first unfinished one."""
+    error = await _stalls.timed_out(client, queue, timeout)
+    return WaitTimeout(error.code, f"{error.message}; {id} is unfinished", error.help, id=id)
+
+
+async def as_completed(
+    futures: Iterable[Future], timeout: Duration | None = None
+) -> AsyncGenerator[Future, None]:
+    """Yields each future once, as soon as it is done. They may be of different queues.
+
+    It raises `WaitTimeout` if some are unfinished after `timeout`. It cancels no task.
+    """
+    unique = dict.fromkeys(futures)
+    if not all(isinstance(it, Future) for it in unique):
+        raise TypeError("pass futures from `await mesh.submit`; or use `sync.as_completed`")
+
+    limit = math.inf if timeout is None else seconds(timeout)
+    ended: asyncio.Queue[asyncio.Task[None] | None] = asyncio.Queue()
+    timer = asyncio.get_running_loop().call_later(max(limit, MIN_TIMEOUT), ended.put_nowait, None)
+    waits = {asyncio.create_task(it._wait()): it for it in unique}
+    for one in waits:
+        one.add_done_callback(ended.put_nowait)
+
+    try:
+        while waits:
+            wait = await ended.get()
+            if wait is None:
+                raise await next(iter(waits.values()))._timed_out(limit)
+            wait.result()
+            yield waits.pop(wait)
+    finally:
+        timer.cancel()
+        for one in waits:
+            one.cancel()

@@ -1,11 +1,13 @@
 """`map`: keeps a window of tasks in a queue, and gives their results in order.
 
-The tasks are numbered from 1, and each passes these counters in turn:
+Each task passes these counters in turn:
 
     pushed -> sent -> added -> read -> consumed -> forgotten
 
 The program pushes and consumes, on any thread. Three coroutines on the client's loop do the rest.
 Without a batch name, they add and withdraw tasks through `MapTasks`.
+
+An item that is an error has a position in the window, but no task, and passes no counter.
 """
 
 import asyncio
@@ -13,6 +15,7 @@ import math
 import secrets
 import threading
 import time
+import weakref
 from collections import deque
 from collections.abc import (
     AsyncGenerator,
@@ -25,17 +28,19 @@ from collections.abc import (
     Sized,
 )
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, is_dataclass, replace
 from functools import partial
+from itertools import islice
 from typing import Any
 
-from . import _futures, _payloads, _progress, _queues, _stalls
+from . import _completions, _futures, _payloads, _progress, _queues, _stalls
 from ._client import TIMEOUT, Json, escape, insist, logger, outlast
 from ._errors import MeshError, TaskFailed
 from ._keeper import wait_for_thread
 from ._map_tasks import MapTasks
 from ._queues import MAX_BATCH_TASKS, MAX_GROUP_BYTES, PARALLEL_TRANSFERS, Fields, NewTask
 from ._session import Session
+from ._stragglers import Stragglers
 from ._time import Duration, seconds
 from ._values import Decoder, encode
 from .models import Data
@@ -48,6 +53,7 @@ FORGET_DELAY = 0.05
 CLOSE_TIMEOUT = 5.0
 # For how long items are taken from the iterable while results wait.
 FILL_TIME = 0.01
+NEVER_READ = "the map of %s has added no task, because nobody read it: put it into a `for` loop"
 CHANGED_BATCH = (
     "keep each item at its position, and add new ones at the end. The agent that has added a "
     "failed or cancelled item may change it. Under another batch name, all items run again"
@@ -106,8 +112,11 @@ class Mapper:
         self._pushed = self._sent = self._added = self._read = self._consumed = 0
         self._tasks = MapTasks(session, queue, self._prefix)
         self._unsent: deque[NewTask] = deque()
-        self._sizes: deque[int] = deque()
-        self.ready: deque[tuple[Data, str | None] | TaskFailed] = deque()
+        self._unread: deque[str] = deque()
+        self._position = 0
+        # For each item that is not consumed: the size of its body, or its error.
+        self._window: deque[int | Exception] = deque()
+        self._outcomes: deque[tuple[Data, str | None] | TaskFailed] = deque()
         # Each counter of bytes is changed by one thread only.
         self._bytes_pushed = self._bytes_freed = self._bytes_read = self._bytes_consumed = 0
         self._busy_since = 0.0
@@ -120,9 +129,11 @@ class Mapper:
         self._notify: Callable[[], object] = lambda: None
         self._progress: _progress.Progress | None = None
         self._total = len(items) if isinstance(items, Sized) else None
+        self._never_read = weakref.finalize(self, logger.warning, NEVER_READ, queue)
 
     async def start(self, notify: Callable[[], object]) -> None:
         """`notify` is called when there is a result or an error."""
+        self._never_read.detach()
         self._client.check_caller()
         await _futures.require_functions(self._client)
         self._notify = notify
@@ -142,32 +153,62 @@ class Mapper:
     @property
     def has_room(self) -> bool:
         is_light = self._bytes_pushed - self._bytes_freed < MAX_BYTES
-        return is_light and self._pushed - self._consumed < self._options.window
+        return is_light and len(self._window) < self._options.window
 
     @property
     def is_drained(self) -> bool:
-        return self._consumed == self._pushed
+        return not self._window
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether the first item of the window has its outcome."""
+        if not self._window:
+            return False
+        return bool(self._outcomes) or isinstance(self._window[0], Exception)
 
     def push(self, item: object) -> None:
-        if isinstance(item, TaskFailed):
-            raise item
         if self.is_drained:
             self._busy_since = time.monotonic()
-        weight, number = self._options.weight, self._pushed + 1
-        body, media_type = encode(item)
+        # An exception that is a dataclass has JSON, and no map yields one as a failure.
+        if isinstance(item, Exception) and not is_dataclass(type(item)):
+            return self._push_error(item)
+        try:
+            body, media_type = encode(item)
+        except (TypeError, ValueError) as error:
+            return self._push_error(error)
+
+        weight = self._options.weight
         weight = weight(item) if callable(weight) else weight
+        self._position += 1
+        self._pushed += 1
+        # A batch leaves the id of a failed item free for its next run.
+        number = self._position if self._options.batch else self._pushed
         task = replace(self._options.task, body=body, id=f"{self._prefix}-{number}", weight=weight)
         task.media_type = media_type
-        self._sizes.append(len(body))
+        self._window.append(len(body))
         self._bytes_pushed += len(body)
         self._unsent.append(task)
-        self._pushed = number
         self._on_push.set()
 
+    def _push_error(self, error: Exception) -> None:
+        if not self._options.return_exceptions:
+            raise error
+        self._position += 1
+        self._window.append(error)
+        self._notify()
+
     def consume(self) -> object:
-        """Returns the first of `ready`."""
-        outcome = self.ready.popleft()
-        self._bytes_freed += self._sizes.popleft()
+        """Returns the outcome of the first item, which `is_ready`."""
+        first = self._window.popleft()
+        value = first if isinstance(first, Exception) else self._consume_task(first)
+        if self._progress:
+            self._progress.update(self._position - len(self._window))
+            self._progress.hide()
+        return value
+
+    def _consume_task(self, size: int) -> object:
+        outcome = self._outcomes.popleft()
+        self._bytes_freed += size
         if isinstance(outcome, TaskFailed):
             if not self._options.return_exceptions:
                 self._tasks.kept = self._consumed + 1
@@ -184,23 +225,21 @@ class Mapper:
         self._consumed += 1
         self._on_consume.set()
         self._on_space.set()
-        if self._progress:
-            self._progress.update(self._consumed)
-            self._progress.hide()
         return value
 
     def idle_time(self, since: float) -> float:
         """How long the program may sleep before it calls this again; 0 after the timeout."""
         left = max(0, max(since, self._busy_since) + self.timeout - time.monotonic())
         if self._progress:
-            self._progress.update(self._consumed)
+            self._progress.update(self._position - len(self._window))
         return min(left, _progress.INTERVAL if self._progress else 3600)
 
     async def timed_out(self) -> Exception:
+        if self._unread:
+            return await _futures.timed_out(
+                self._client, self._queue, self._unread[0], self.timeout
+            )
         return await _stalls.timed_out(self._client, self._queue, self.timeout)
-
-    def _ids(self, after: int, last: int) -> list[str]:
-        return [f"{self._prefix}-{n}" for n in range(after + 1, last + 1)]
 
     async def _send_all(self) -> None:
         client, queue = self._client, self._queue
@@ -214,7 +253,11 @@ class Mapper:
             if not group:
                 await self._on_push.wait()
                 continue
-            for part in _queues.parts(await _queues.all_fields(client, queue, group)):
+            if self._options.batch:
+                fields = await outlast(partial(_futures.repeatable_fields, client, queue, group))
+            else:
+                fields = await _queues.all_fields(client, queue, group)
+            for part in _queues.parts(fields):
                 self._sent += len(part)
                 try:
                     await self._add(part, retried)
@@ -225,6 +268,7 @@ class Mapper:
                 again = (str(it["id"]) for it in part if it["id"] in retried)
                 await asyncio.gather(*map(self._retry, again))
                 self._added = self._sent
+                self._unread.extend(str(it["id"]) for it in part)
                 self._on_add.set()
 
     async def _add(self, part: list[Fields], unsuccessful: set[str]) -> None:
@@ -279,12 +323,15 @@ class Mapper:
 
     async def _read_all(self) -> None:
         client, queue, count = self._client, self._queue, 16
+        stragglers = Stragglers(client, queue, self._unread)
         while True:
-            while self._read == self._added:
+            while not self._unread:
                 await self._on_add.wait()
-            ids = self._ids(self._read, min(self._added, self._read + count))
-            with _stalls.watching(client, queue):
-                tasks = await _futures.next_finished(client, queue, ids)
+            ids = list(islice(self._unread, count))
+            with _stalls.watching(client, queue), stragglers.watching():
+                tasks = await _completions.next_finished(client, queue, ids)
+            for _ in tasks:
+                self._unread.popleft()
             count = min(2 * len(tasks) + 16, MAX_BATCH_TASKS)
             for at in range(0, len(tasks), PARALLEL_TRANSFERS):
                 await self._load(tasks[at : at + PARALLEL_TRANSFERS])
@@ -301,7 +348,7 @@ class Mapper:
             outcomes = await asyncio.gather(*map(self._outcome, tasks))
         self._bytes_read += sum(len(it[0]) for it in outcomes if isinstance(it, tuple))
         self._read += len(outcomes)
-        self.ready.extend(outcomes)
+        self._outcomes.extend(outcomes)
 
     async def _outcome(self, task: Json) -> tuple[Data, str | None] | TaskFailed:
         if task["state"] != "done":
@@ -430,7 +477,7 @@ async def results(
     try:
         since = time.monotonic()
         while not (feeding.done() and mapper.is_drained):
-            if mapper.ready:
+            if mapper.is_ready:
                 room.set()
                 yield mapper.consume()
                 since = time.monotonic()
@@ -469,17 +516,19 @@ def blocking_results(
                 source = None
             except Exception as raised:
                 source, error = None, raised
-            if mapper.ready and time.monotonic() >= end:
+            if mapper.is_ready and time.monotonic() >= end:
                 break
         since = time.monotonic()
-        while not (mapper.ready or mapper.error or mapper.is_drained):
+        while not (mapper.is_ready or mapper.error or mapper.is_drained):
             if not (idle := mapper.idle_time(since)):
                 raise timed_out()
             woken.wait(idle)
             woken.clear()
-        if mapper.error and not mapper.ready:
+        if mapper.error and not mapper.is_ready:
             raise mapper.error
-        for _ in range(min(len(mapper.ready), MAX_BATCH_TASKS)):
+        for _ in range(MAX_BATCH_TASKS):
+            if not mapper.is_ready:
+                break
             yield mapper.consume()
     if error:
         raise error

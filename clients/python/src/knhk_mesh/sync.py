@@ -7,22 +7,24 @@ import asyncio
 import os
 import sys
 import threading
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable, Iterator
 from concurrent import futures
 from contextlib import AbstractAsyncContextManager as AsyncContext
 from contextlib import AbstractContextManager as Context
 from contextlib import ExitStack, contextmanager
 from functools import partial, wraps
+from queue import Empty, SimpleQueue
 from typing import Any, Concatenate, NoReturn, ParamSpec, TypeVar
 
 from . import _futures, _map, _mesh, _process
 from ._attempt import Attempt, running
-from ._client import FORKED, UNPICKLABLE
+from ._client import FORKED, UNPICKLABLE, YEAR
 from ._errors import MeshError
 from ._mesh import Mesh as _Async
-from ._time import Duration
+from ._time import Duration, seconds
 
-__all__ = ["Future", "Mesh", "connect"]
+__all__ = ["Future", "Mesh", "as_completed", "connect"]
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -209,6 +211,10 @@ class Future:
         self.id = future.id
         self._loop, self._future = loop, future
 
+    def done(self) -> bool:
+        """Asks whether `result` would not wait: the task is done, failed, cancelled or gone."""
+        return self._loop.call(self._future.done)
+
     def result(self, timeout: Duration | None = None) -> Any:
         """Waits for the result, or raises `TaskFailed`. After `WaitTimeout`, the task goes on."""
         return self._loop.call(lambda: self._future.result(timeout))
@@ -216,6 +222,45 @@ class Future:
     def cancel(self) -> None:
         """Cancels the task, unless it is finished."""
         self._loop.call(self._future.cancel)
+
+    @property
+    def _condition(self) -> NoReturn:
+        """The functions of `concurrent.futures` read this first."""
+        raise AttributeError("this is a future of the mesh: use `knhk_mesh.sync.as_completed`")
+
+
+def as_completed(
+    futures: Iterable[Future], timeout: Duration | None = None
+) -> Generator[Future, None, None]:
+    """Yields each future once, as soon as it is done. They may be of different queues.
+
+    It raises `WaitTimeout` if some are unfinished after `timeout`. It cancels no task.
+    """
+    unique = dict.fromkeys(futures)
+    if not all(isinstance(it, Future) for it in unique):
+        raise TypeError("pass futures from `submit`; with asyncio, use `knhk_mesh.as_completed`")
+
+    limit = 100 * YEAR if timeout is None else min(seconds(timeout), 100 * YEAR)
+    deadline = time.monotonic() + max(limit, _futures.MIN_TIMEOUT)
+    ended: SimpleQueue[Any] = SimpleQueue()
+    waits = {}
+    try:
+        for future in unique:
+            wait = future._loop.start(future._future._wait)
+            wait.add_done_callback(ended.put)
+            waits[wait] = future
+
+        while waits:
+            try:
+                wait = ended.get(timeout=max(0, deadline - time.monotonic()))
+            except Empty:
+                first = next(iter(waits.values()))
+                raise first._loop.call(partial(first._future._timed_out, limit)) from None
+            wait.result()
+            yield waits.pop(wait)
+    finally:
+        for wait in waits:
+            wait.cancel()
 
 
 def _submit(

@@ -1,0 +1,213 @@
+"""A value that is annotated with its class arrives equal, or there is an error."""
+
+import array
+import json
+import math
+import os
+import subprocess
+import sys
+import threading
+from dataclasses import dataclass
+from typing import Any, Generic, NamedTuple, Protocol, TypedDict, TypeVar
+
+import numpy
+import pytest
+from conftest import PATIENCE, ROOT
+from knhk_mesh import TaskFailed, _trailer
+from knhk_mesh._payloads import to_data
+from knhk_mesh._values import Decoder, encode
+from numpy.typing import ArrayLike, NDArray
+from pydantic import BaseModel, Field, PrivateAttr, SecretStr, field_validator
+from test_python import fails
+from test_python_functions import Point, worker
+from test_python_functions import mesh as mesh
+
+T = TypeVar("T")
+
+
+class Request(BaseModel):
+    max_tokens: int = Field(16, serialization_alias="maxTokens")
+
+
+class Incoming(BaseModel):
+    max_tokens: int = Field(16, validation_alias="maxTokens")
+
+
+class Login(BaseModel):
+    word: SecretStr
+
+
+class Score(BaseModel):
+    logprob: float | None = None
+
+
+class ExactScore(Score, ser_json_inf_nan="constants"):
+    _lock: object = PrivateAttr(default_factory=threading.Lock)
+
+
+class Doubled(BaseModel):
+    n: int
+    double = field_validator("n")(lambda n: 2 * n)
+
+
+class Image(BaseModel, arbitrary_types_allowed=True):
+    pixels: numpy.ndarray
+
+
+@dataclass
+class Loose:
+    anything: Any
+
+
+@dataclass
+class Box(Generic[T]):
+    item: T
+
+
+@dataclass(frozen=True)
+class Page:
+    at: Point
+    vector: numpy.ndarray
+    mask: numpy.ndarray | None = None
+
+
+class Pair(NamedTuple):
+    name: str
+    vector: numpy.ndarray
+
+
+class Options(TypedDict):
+    n: int
+
+
+class HasLength(Protocol):
+    def __len__(self): ...
+
+
+class Name(str):
+    pass
+
+
+def sent(value, kind):
+    raw, media_type = encode(value)
+    return Decoder(kind)(to_data(raw), media_type)
+
+
+@pytest.mark.parametrize(
+    ("value", "cause", "unannotated"),
+    [
+        (Request(max_tokens=900), "Request.max_tokens", {"maxTokens": 900}),
+        (Incoming(maxTokens=900), "Incoming.max_tokens", {"max_tokens": 900}),
+        (Login(word="made up"), "secret", {"word": "**********"}),
+        (SecretStr("made up"), "secret", "**********"),
+        (Score(logprob=-math.inf), "Score.logprob", {"logprob": None}),
+        (Doubled(n=1), "Doubled.n", {"n": 2}),
+        (Loose((1, 2)), "Loose.anything", {"anything": [1, 2]}),
+        (array.array("d", [1]), "array.array", [1]),
+        (numpy.array([1, "a"], dtype=object), "dtype", [1, "a"]),
+    ],
+)
+def test_a_change_is_refused_only_where_the_class_is_the_annotation(value, cause, unannotated):
+    for outer, kind in [(value, type(value)), ({"a": [value]}, dict[str, list[type(value)]])]:
+        with pytest.raises(ValueError, match=cause):
+            sent(outer, kind)
+    assert sent(value, None) == sent(value, type(unannotated)) == unannotated
+    assert json.loads(encode(value)[0]) == unannotated
+
+
+@pytest.mark.parametrize(
+    ("value", "kind"),
+    [
+        (Request(), Request),
+        (Box(Point(1, 2)), Box[Point]),
+        ({"n": 1}, Options),
+        ([{"n": 1}, None], list[Options | None]),
+        ([1], HasLength),
+        (Name("a"), Name),
+        (bytearray(b"a"), bytearray),
+        (numpy.float32(0.1), numpy.float32),
+        ([1, 2], numpy.ndarray | list[int]),
+        ([1, 2], ArrayLike),
+        ("1", numpy.ndarray | int | str),
+        (None, numpy.ndarray | None),
+        ({}, dict[str, array.array]),
+        (Loose("**********"), Loose),
+    ],
+)
+def test_what_json_keeps_is_not_refused(value, kind):
+    assert sent(value, kind) == value
+
+
+def test_the_remedies_work():
+    assert sent(Request(max_tokens=900), Incoming).max_tokens == 900
+    assert sent(ExactScore(logprob=-math.inf), ExactScore).logprob == -math.inf
+    assert math.isnan(sent(ExactScore(logprob=math.nan), ExactScore).logprob)
+
+
+@pytest.mark.parametrize(
+    "vector",
+    [
+        numpy.array([[0.1, math.nan], [math.inf, 2]], dtype="float32"),
+        numpy.array([1, 2**64 - 1], dtype="uint64"),
+        numpy.zeros((0, 3), dtype="uint8"),
+        numpy.array(1.5),
+        numpy.array(["a", "bc"]),
+        numpy.array([1 + 2j]),
+        numpy.array(["2020-01-02"], dtype="datetime64[ns]"),
+    ],
+)
+def test_an_array_keeps_its_items_its_shape_and_its_dtype(vector):
+    page = sent(Page(Point(1, 2), vector, numpy.array([True])), Page)
+    assert (page.at, page.mask.dtype) == (Point(1, 2), bool)
+    pair, by_number = sent(Pair("a", vector), Pair), sent({1: vector}, dict[int, NDArray])
+    for got in (sent(vector, numpy.ndarray), page.vector, pair.vector, by_number[1]):
+        assert type(got) is numpy.ndarray
+        numpy.testing.assert_array_equal(got, vector, strict=True)
+
+
+def test_a_list_becomes_an_array_only_if_it_fits():
+    assert sent([0.1], NDArray[numpy.float32]).dtype == "float32"
+    assert Decoder(numpy.ndarray)("[1, 2] \t", None).tolist() == [1, 2]
+    assert sent(Image(pixels=numpy.ones(2, "uint8")), Image).pixels.dtype == "uint8"
+    for misfit in ([1.5], [300], [1, "a"], [[1], [1, 2]], [None], {"a": 1}, "text"):
+        with pytest.raises(ValueError):
+            sent(misfit, NDArray[numpy.uint8])
+
+
+def test_sets_have_the_same_bytes_in_every_process_and_numpy_is_not_imported():
+    code = """
+import sys, pydantic
+from knhk_mesh._payloads import to_data
+from knhk_mesh._values import encode
+class Tags(pydantic.BaseModel, frozen=True):
+    tags: frozenset[str]
+print(encode([{"a": set("abcdef")}, Tags(tags=set("abcdef"))])[0].decode())
+assert "numpy" not in sys.modules
+"""
+    env = os.environ | {"PYTHONPATH": str(ROOT / "clients/python/src"), "PYTHONHASHSEED": "1"}
+    printed = subprocess.check_output([sys.executable, "-B", "-Werror", "-c", code], env=env)
+    assert json.loads(printed) == [{"a": list("abcdef")}, {"tags": list("abcdef")}]
+
+
+def test_arguments_and_results_are_both_checked(ada, mesh):
+    def tokens(request: Request):
+        return Request(max_tokens=request.max_tokens + 1)
+
+    with worker(ada, "q", tokens):
+        with pytest.raises(TaskFailed, match="Request.max_tokens"):
+            mesh.submit("q", Request(max_tokens=900)).result(PATIENCE)
+        with pytest.raises(ValueError, match="Request.max_tokens"):
+            mesh.submit("q", Request(), returns=Request).result(PATIENCE)
+        assert mesh.submit("q", Request()).result(PATIENCE) == {"maxTokens": 17}
+
+
+def test_a_batch_from_a_client_without_trailers_can_be_resumed(ada, mesh, monkeypatch):
+    items = [numpy.ones(size, "float32") for size in (2, 20_000, 3)]
+    with worker(ada, "q", len):
+        with monkeypatch.context() as patch:
+            patch.setattr(_trailer.Trailer, "as_whitespace", lambda _: b"")
+            assert list(mesh.map("q", items[:2], batch="b")) == [2, 20_000]
+        assert list(mesh.map("q", items, batch="b")) == [2, 20_000, 3]
+        assert mesh.submit("q", items[0], id="b-1").result(PATIENCE) == 2
+        with fails("conflict"):
+            list(mesh.map("q", items[2:], batch="b"))
