@@ -27,7 +27,7 @@ export function fromBytes(bytes: Buffer): Data {
 }
 
 /** JSON would silently turn these into `{}`. */
-function refuseLossy(_key: string, value: unknown): unknown {
+export function refuseLossy(_key: string, value: unknown): unknown {
     const kinds = [Map, Set, Promise, Blob];
     const kind = kinds.find((it) => value instanceof it);
     if (kind) throw new TypeError(`a ${kind.name} has no JSON: convert it, or await it`);

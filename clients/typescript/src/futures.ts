@@ -2,6 +2,7 @@
 
 import type { Action } from "./actions.js";
 import type { Client } from "./client.js";
+import { finished, readTask } from "./completions.js";
 import { escape, type Wire } from "./data.js";
 import { hasCode, MeshError, TaskFailed } from "./errors.js";
 import { taskPath, toLog } from "./logs.js";
@@ -9,40 +10,15 @@ import { isOpen } from "./models.js";
 import { checkOptions } from "./options.js";
 import { load } from "./payloads.js";
 import { within, type WaitOptions } from "./stalls.js";
-import type { Abortable } from "./time.js";
+import { ignore, MAX_TIMER, ms, onAbort, type Abortable } from "./time.js";
 import { decodeValue } from "./values.js";
 
-/** Waits for the first of `ids`, and returns it with the finished ones that follow it. */
-export async function nextFinished(
-    client: Client,
-    queue: string,
-    ids: string[],
-    signal: AbortSignal,
-): Promise<[Wire["Task"], ...Wire["Task"][]]> {
-    for (let fence: Wire["Task"]["fence"] = 0; ;) {
-        let tasks: [Wire["Task"]];
-        try {
-            tasks = await client.wait(`results/${escape(queue)}`, {}, signal, { ids, fence });
-        } catch (error) {
-            if (!hasCode(error, "not_found")) throw error;
-            const summary = `the task ${ids[0]} has vanished from ${queue} before its result was read`;
-            const help = "it was cleared, forgotten, or lost with the former leaders; add it again";
-            throw new MeshError("not_found", summary, help);
-        }
-        const [first] = tasks;
-        if (!isOpen(first.state)) return tasks;
-        if (first.question && first.fence !== fence) {
-            fence = first.fence;
-            client.warn(describeQuestion({ queue, id: first.id, question: first.question }));
-        }
-    }
-}
+export { describeQuestion } from "./completions.js";
 
-export function describeQuestion({ queue, id, question }: Wire["Question"]): string {
-    return `${id} asks ${JSON.stringify(question)}; answer with \`knhk-mesh task reply ${queue} ${id} TEXT\``;
-}
+/** Even with no time, `asCompleted` asks the node once. */
+const MIN_TIMEOUT = 100;
 
-/** Returns the result of a finished task, or a `TaskFailed`. */
+/** Returns the result of a finished task, a `TaskFailed`, or the error of decoding it. */
 export async function outcomeOf(
     client: Client,
     queue: string,
@@ -50,8 +26,15 @@ export async function outcomeOf(
     signal?: AbortSignal,
 ): Promise<unknown> {
     const { id, state } = task;
-    if (state === "done")
-        return decodeValue((await load(client, task, "result", signal)) ?? "", task.result_type);
+    if (state === "done") {
+        const data = await load(client, task, "result", signal);
+        try {
+            return decodeValue(data ?? "", task.result_type);
+        } catch (cause) {
+            const what = `the result of the task ${id} of ${queue} cannot be read`;
+            return new SyntaxError(`${what}: ${(cause as Error).message}`, { cause });
+        }
+    }
     if (state === "cancelled")
         return new TaskFailed(state, `the task ${id} of ${queue} was cancelled`, "add it again", {
             id,
@@ -81,6 +64,8 @@ export function withdrawal(queue: string, ids: string[], forget: boolean): Actio
 /** A task that `submit` has added. It stays in its queue like any other. */
 export class Future<T = unknown> {
     readonly #client: Client;
+    /** The done task that `asCompleted` has read, until `result` takes it. */
+    #prefetched: Wire["Task"] | undefined;
 
     /** @internal */
     constructor(
@@ -91,15 +76,20 @@ export class Future<T = unknown> {
         this.#client = client;
     }
 
+    /** Asks whether `result` would not wait: the task is done, failed, cancelled or gone. */
+    async done(options: Abortable = {}): Promise<boolean> {
+        const { signal } = checkOptions(options);
+        const task = await readTask(this.#client, this.queue, this.id, signal);
+        return task === undefined || !isOpen(task.state);
+    }
+
     /** Waits for the result, or rejects with `TaskFailed`. After a timeout, the task goes on. */
     async result(options: WaitOptions = {}): Promise<T> {
         checkOptions(options, "timeout");
-        const [client, { queue, id }] = [this.#client, this];
-        const [task] = await within(client, queue, options, (it) =>
-            nextFinished(client, queue, [id], it),
-        );
-        const outcome = await outcomeOf(client, queue, task, options.signal);
-        if (outcome instanceof TaskFailed) throw outcome;
+        const task = this.#prefetched ?? (await this.#finished(options));
+        this.#prefetched = undefined;
+        const outcome = await outcomeOf(this.#client, this.queue, task, options.signal);
+        if (outcome instanceof Error) throw outcome;
         return outcome as T;
     }
 
@@ -110,5 +100,74 @@ export class Future<T = unknown> {
             json,
             signal: checkOptions(options).signal,
         });
+    }
+
+    #finished(options: WaitOptions): Promise<Wire["Task"]> {
+        const [client, { queue, id }] = [this.#client, this];
+        return within(client, queue, options, (it) => finished(client, queue, id, it));
+    }
+
+    /** @internal Waits until `done` is true, and leaves the errors of the task to `result`. */
+    async wait(options: Abortable): Promise<this> {
+        try {
+            const task = await this.#finished(options);
+            // A failed task may be retried before `result` is called.
+            this.#prefetched = task.state === "done" ? task : undefined;
+        } catch (error) {
+            if (!hasCode(error, "not_found")) throw error;
+        }
+        return this;
+    }
+}
+
+function timedOut({ queue, id }: Future, limit: number): MeshError {
+    const summary = `the wait for ${queue} has timed out after ${limit / 1000} s`;
+    const help = `wait longer, or see \`knhk-mesh task show ${queue} ${id}\``;
+    return new MeshError("timeout", `${summary}; ${id} is unfinished`, help, { id });
+}
+
+/**
+ * Yields each future once, as soon as it is done. They may be of different queues. It throws the code
+ * `timeout` if some are unfinished after `timeout`. It cancels no task.
+ */
+export async function* asCompleted<T>(
+    futures: Iterable<Future<T>>,
+    options: WaitOptions = {},
+): AsyncGenerator<Future<T>, void> {
+    const { timeout, signal } = checkOptions(options, "timeout");
+    const limit = ms(timeout ?? Infinity);
+    const unique = [...new Set(futures)];
+    if (!unique.every((it) => it instanceof Future))
+        throw new TypeError("pass futures from `await mesh.submit`");
+    signal?.throwIfAborted();
+
+    const stop = new AbortController();
+    const stopListening = onAbort(signal, () => stop.abort(signal?.reason));
+    const timer =
+        limit <= MAX_TIMER
+            ? setTimeout(() => stop.abort(), Math.max(limit, MIN_TIMEOUT)).unref()
+            : undefined;
+    const ended: Promise<Future<T>>[] = [];
+    let wake = ignore;
+    for (const future of unique) {
+        const wait = future.wait({ signal: stop.signal }).catch((error: unknown) => {
+            throw stop.signal.aborted && !signal?.aborted ? timedOut(future, limit) : error;
+        });
+        void wait.catch(ignore).then(() => {
+            ended.push(wait);
+            wake();
+        });
+    }
+
+    try {
+        for (let left = unique.length; left > 0;) {
+            if (ended.length === 0) await new Promise<void>((resolve) => (wake = resolve));
+            left -= ended.length;
+            for (const wait of ended.splice(0)) yield await wait;
+        }
+    } finally {
+        clearTimeout(timer);
+        stopListening();
+        stop.abort();
     }
 }

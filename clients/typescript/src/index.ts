@@ -11,7 +11,7 @@ export { asBytes, type Data, type Input, type Name } from "./data.js";
 export { GiveUp, NeedsInput, RetryLater } from "./endings.js";
 export { Done, Empty, Incomplete, Lost, MeshError, Missed, Taken, TaskFailed } from "./errors.js";
 export type { FileSource } from "./files.js";
-export type { Future } from "./futures.js";
+export { asCompleted, type Future } from "./futures.js";
 export type { Inbox } from "./inbox.js";
 export type { Claim } from "./lease.js";
 export type { Log, LogChunk, LogPart } from "./logs.js";

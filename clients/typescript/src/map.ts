@@ -1,10 +1,12 @@
 // `map`: keeps a window of tasks in a queue, and gives their results in order.
 //
-// The tasks are numbered from 1, and each passes these counters in turn:
+// Each task passes these counters in turn:
 //
 //     pushed -> added -> consumed -> forgotten
 //
 // Without a batch name, the keeper adds and withdraws them: see map-tasks.ts.
+//
+// An item that is an error has a position in the window, but no task, and passes no counter.
 
 import { randomBytes } from "node:crypto";
 import { EventEmitter, once } from "node:events";
@@ -18,9 +20,10 @@ import {
     type TaskOptions,
 } from "./adding.js";
 import type { Client } from "./client.js";
+import { nextFinished } from "./completions.js";
 import { requireList, type Input, type Wire } from "./data.js";
 import { closed, hasCode, MeshError, TaskFailed } from "./errors.js";
-import { nextFinished, outcomeOf, withdrawal } from "./futures.js";
+import { outcomeOf, withdrawal } from "./futures.js";
 import type { MapStep } from "./keeper-messages.js";
 import { askKeeper, nextId } from "./keeper.js";
 import { taskPath } from "./logs.js";
@@ -28,6 +31,7 @@ import { PARALLEL_LOADS } from "./payloads.js";
 import { QueueReader } from "./queues.js";
 import type { Held, Session } from "./session.js";
 import { within, type WaitOptions } from "./stalls.js";
+import { Stragglers } from "./stragglers.js";
 import { abortable, ignore, onAbort, TIMEOUT } from "./time.js";
 import { currentTrace } from "./trace.js";
 import { encodeValue } from "./values.js";
@@ -42,7 +46,10 @@ export interface MapOptions<I = Input>
     extends WaitOptions, Pick<TaskOptions, "attempts" | "limit" | "priority"> {
     /** The tasks `x-1`, `x-2` and so on stay, and a second run does only those without a result. */
     batch?: string;
-    /** Yields a `TaskFailed` in the place of a result, instead of throwing it. */
+    /**
+     * Yields a `TaskFailed` in the place of a result, instead of throwing it. The same goes for an
+     * item that is an error, as from an earlier `map`, or that cannot be sent.
+     */
     returnErrors?: boolean;
     /** How many items are read ahead. The default is 4,096. */
     window?: number;
@@ -61,16 +68,29 @@ export const MAP_OPTIONS = [
     "priority",
 ] as const;
 
+/** Lets the timeout of a wait for one of several tasks say which one that is. */
+async function naming<T>(id: string | undefined, wait: Promise<T>): Promise<T> {
+    try {
+        return await wait;
+    } catch (error) {
+        if (!hasCode(error, "timeout")) throw error;
+        throw new MeshError("timeout", `${error.summary}; ${id} is unfinished`, error.help, { id });
+    }
+}
+
 /** It is a lease of its session, so that its tasks are cancelled when the program ends. */
-export class Mapper<I extends Input> implements Held {
+export class Mapper<I extends Input | bigint> implements Held {
     readonly isGranted = true;
     readonly #client: Client;
     readonly #prefix: string;
     readonly #changes = new EventEmitter();
     readonly #closing = new AbortController();
     readonly #unsent: Prepared[] = [];
-    /** The bytes of each body in the window, by its number. */
-    readonly #sizes = new Map<number, number>();
+    readonly #unread: string[] = [];
+    readonly #stragglers: Stragglers;
+    /** By the position of each item that is not yielded: the bytes of its body, or its error. */
+    readonly #window = new Map<number, number | Error>();
+    #yielded = 0;
     #bytes = 0;
     #pushed = 0;
     #added = 0;
@@ -91,6 +111,7 @@ export class Mapper<I extends Input> implements Held {
         requireList("items", items);
         if (!((options.window ?? 1) >= 1)) throw new RangeError("the window is at least 1");
         this.#client = session.client;
+        this.#stragglers = new Stragglers(session.client, queue, this.#unread);
         this.#prefix = options.batch ?? `map-${randomBytes(6).toString("hex")}`;
     }
 
@@ -108,9 +129,10 @@ export class Mapper<I extends Input> implements Held {
         const stopListening = onAbort(signal, () => this.stop());
         try {
             for (;;) {
-                await this.#until(() => this.#added > this.#consumed || this.#isSent, signal);
-                if (this.#added === this.#consumed) break;
-                yield* this.#next();
+                await this.#until(() => this.#hasNext || this.#isSent, signal);
+                if (!this.#hasNext) break;
+                yield* this.#errors();
+                if (this.#added > this.#consumed) yield* this.#next();
             }
             await sending;
             await feeding;
@@ -149,28 +171,43 @@ export class Mapper<I extends Input> implements Held {
         while (!isTrue()) await abortable(once(this.#changes, "change"), signal);
     }
 
-    #ids(after: number, last: number): string[] {
-        const numbers = Array.from({ length: last - after }, (_, at) => after + at + 1);
-        return numbers.map((it) => `${this.#prefix}-${it}`);
+    get #hasNext(): boolean {
+        return this.#added > this.#consumed || this.#window.get(this.#yielded + 1) instanceof Error;
     }
 
     async #feed(): Promise<void> {
-        const { attempts, limit, priority, weight, window = 4096 } = this.options;
-        const hasRoom = (): boolean =>
-            this.#pushed - this.#consumed < window && this.#bytes < MAX_BYTES;
+        const { window = 4096, returnErrors } = this.options;
+        const hasRoom = (): boolean => this.#window.size < window && this.#bytes < MAX_BYTES;
+        let position = 0;
         for await (const item of this.items) {
-            const { data: body, type } = encodeValue(item);
-            const own = {
-                id: `${this.#prefix}-${this.#pushed + 1}`,
-                weight: typeof weight === "function" ? weight(item) : weight,
-            };
-            this.#sizes.set(++this.#pushed, body.length);
-            this.#bytes += body.length;
-            this.#change(() =>
-                this.#unsent.push({ attempts, limit, priority, body, type, ...own }),
-            );
+            const entry = this.#push(item, ++position);
+            if (entry instanceof Error && !returnErrors) throw entry;
+            this.#change(() => this.#window.set(position, entry));
             await this.#until(hasRoom, this.#closing.signal);
         }
+    }
+
+    /** Returns the bytes of the item's task, or why it gets none. */
+    #push(item: I, position: number): number | Error {
+        if (item instanceof Error) return item;
+        let body, type;
+        try {
+            ({ data: body, type } = encodeValue(item));
+        } catch (error) {
+            if (error instanceof Error) return error;
+            throw error;
+        }
+
+        const { attempts, limit, priority, weight, batch } = this.options;
+        const own = {
+            // A batch leaves the id of a failed item free for its next run.
+            id: `${this.#prefix}-${batch === undefined ? this.#pushed + 1 : position}`,
+            weight: typeof weight === "function" ? weight(item) : weight,
+        };
+        this.#pushed++;
+        this.#bytes += body.length;
+        this.#unsent.push({ attempts, limit, priority, body, type, ...own });
+        return body.length;
     }
 
     async #send(): Promise<void> {
@@ -193,6 +230,7 @@ export class Mapper<I extends Input> implements Held {
                         ids.filter((id) => retried.has(id)).map((id) => this.#retry(id)),
                     );
                 }
+                for (const { id = "" } of group.splice(0, part.length)) this.#unread.push(id);
                 this.#change(() => (this.#added += part.length));
             }
         }
@@ -251,26 +289,37 @@ export class Mapper<I extends Input> implements Held {
         }
     }
 
+    /** Yields the items at the start of the window that have no task. */
+    *#errors(): Generator<Error, void> {
+        for (;;) {
+            const first = this.#window.get(this.#yielded + 1);
+            if (!(first instanceof Error)) return;
+            this.#change(() => this.#window.delete(++this.#yielded));
+            yield first;
+        }
+    }
+
     async *#next(): AsyncGenerator<unknown, void> {
         const [client, { queue, options }] = [this.#client, this];
-        const ids = this.#ids(
-            this.#consumed,
-            Math.min(this.#added, this.#consumed + MAX_BATCH_TASKS),
-        );
-        const tasks = await within(client, queue, options, (it) =>
+        const ids = this.#unread.slice(0, MAX_BATCH_TASKS);
+        const waiting = within(client, queue, options, (it) =>
             nextFinished(client, queue, ids, it),
         );
+        const tasks = await this.#stragglers.watch(naming(ids[0], waiting));
+        this.#unread.splice(0, tasks.length);
         while (tasks.length > 0) {
             const loads = tasks
                 .splice(0, PARALLEL_LOADS)
                 .map((it) => outcomeOf(client, queue, it, options.signal));
             for (const outcome of await Promise.all(loads)) {
-                if (outcome instanceof TaskFailed && !options.returnErrors) {
-                    this.#kept = this.#consumed + 1;
+                yield* this.#errors();
+                if (outcome instanceof Error && !options.returnErrors) {
+                    if (outcome instanceof TaskFailed) this.#kept = this.#consumed + 1;
                     throw outcome;
                 }
-                this.#bytes -= this.#sizes.get(this.#consumed + 1) ?? 0;
-                this.#change(() => this.#sizes.delete(++this.#consumed));
+                this.#consumed++;
+                this.#bytes -= Number(this.#window.get(this.#yielded + 1));
+                this.#change(() => this.#window.delete(++this.#yielded));
                 yield outcome;
             }
         }

@@ -494,7 +494,7 @@ export class Mesh implements AsyncDisposable {
      * lazily, forgets each task that it has yielded, and cancels the rest if the loop ends early. A task
      * without a result throws `TaskFailed`, and `timeout` limits the wait for each result.
      */
-    map<T = unknown, I extends Input = Input>(
+    map<T = unknown, I extends Input | bigint = Input>(
         queue: string,
         items: Iterable<I> | AsyncIterable<I>,
         options: MapOptions<I> = {},
@@ -509,10 +509,11 @@ export class Mesh implements AsyncDisposable {
     /** Adds one task as `map` does, and returns what waits for its result. */
     async submit<T = unknown>(
         queue: string,
-        item: Input,
+        item: Input | bigint,
         options: With<TaskOptions & { id?: string }> = {},
     ): Promise<Future<T>> {
         const { signal } = checkOptions(options, "id", ...TASK_OPTIONS);
+        if (item instanceof Error) throw new TypeError("an error is no input", { cause: item });
         const [client, { data: body, type }] = [this.#client, encodeValue(item)];
         await client.requireProtocol(4, "functions as tasks", signal);
         const parts = await toParts(client, queue, [{ ...options, body, type }], signal);

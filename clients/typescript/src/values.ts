@@ -2,6 +2,7 @@
 
 import { isAnyArrayBuffer, isTypedArray } from "node:util/types";
 import { asBytes, serialize, type Data } from "./data.js";
+import { parseExactly, stringifyExactly } from "./numbers.js";
 
 const [TEXT, BYTES, JSON_TYPE] = ["text/plain", "application/octet-stream", "application/json"];
 
@@ -11,19 +12,23 @@ function withLists(value: unknown): unknown {
         throw new TypeError(`${value} has no JSON`);
     const isList = Array.isArray(value) || (isTypedArray(value) && !Buffer.isBuffer(value));
     if (isList) return Array.from(value as Iterable<unknown>, withLists);
-    if (value?.constructor !== Object) return value;
+    // The value itself may have a key `constructor`.
+    if (!value || (Object.getPrototypeOf(value) as object | null)?.constructor !== Object)
+        return value;
     return Object.fromEntries(Object.entries(value).map(([name, it]) => [name, withLists(it)]));
 }
 
-export function encodeValue(value: unknown): { data: Data; type: string } {
+/** For a result, `body` is that of its task. */
+export function encodeValue(value: unknown, body?: Data): { data: Data; type: string } {
     const isBytes =
         value instanceof Uint8Array || value instanceof DataView || isAnyArrayBuffer(value);
-    const data = serialize(typeof value === "string" || isBytes ? value : withLists(value ?? null));
-    if (typeof value === "string") return { data, type: TEXT };
-    return { data, type: typeof data === "string" ? JSON_TYPE : BYTES };
+    if (typeof value === "string") return { data: value, type: TEXT };
+    if (isBytes) return { data: serialize(value), type: BYTES };
+    const data = stringifyExactly(withLists(value ?? null), typeof body === "string" ? body : "");
+    return { data, type: JSON_TYPE };
 }
 
 export function decodeValue(data: Data, type: string | null | undefined): unknown {
-    if (type === JSON_TYPE) return JSON.parse(data.toString());
+    if (type === JSON_TYPE) return parseExactly(data.toString());
     return type === BYTES ? asBytes(data) : data;
 }

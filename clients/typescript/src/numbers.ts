@@ -1,0 +1,90 @@
+// The JSON of arguments and results, in which no integer beyond 2^53 is rounded (ADR 0140).
+//
+// JavaScript prints 2^60 as 1152921504606847000, and release 0.1.3 sends that. So such digits stand
+// for the nearest number, unless a tab after the JSON says that every digit counts.
+
+import { randomUUID } from "node:crypto";
+import { refuseLossy } from "./data.js";
+
+const EXACT = "\t";
+/** A quick test, which also matches in strings. */
+const MAY_BE_LONG = /(?<![\d.])\d{16}/;
+const TOKEN = /\\.|"|-?\d[\d.eE+-]*|NaN|-?Infinity/g;
+/** Begins a string that stands for a number. Node.js 20 has no access to the text of a number. */
+const PLACEHOLDER = randomUUID();
+const PLACEHOLDERS = new RegExp(`"${PLACEHOLDER}([^"]*)"`, "g");
+
+function* numbersIn(json: string): Generator<{ text: string; at: number }> {
+    let isInString = false;
+    for (const { 0: text, index: at } of json.matchAll(TOKEN)) {
+        if (text === '"') isInString = !isInString;
+        else if (!isInString) yield { text, at };
+    }
+}
+
+function needsBigint(text: string, isEveryDigitExact: boolean): boolean {
+    if (!/^-?\d{16,}$/.test(text)) return false;
+    const number = Number(text);
+    const isExact = Number.isFinite(number) && BigInt(number) === BigInt(text);
+    const printsAlike = String(number) === text;
+    // From here on, a number is written with an exponent.
+    if (isEveryDigitExact || Math.abs(number) >= 1e21) return !(isExact && printsAlike);
+    return !isExact && !printsAlike;
+}
+
+function parseWithBigints(json: string): unknown {
+    let marked = "";
+    let end = 0;
+    for (const { text, at } of numbersIn(json)) {
+        if (!needsBigint(text, json.endsWith(EXACT))) continue;
+        marked += `${json.slice(end, at)}"${PLACEHOLDER}${text}"`;
+        end = at + text.length;
+    }
+
+    return JSON.parse(marked + json.slice(end), (_, value: unknown) => {
+        if (typeof value !== "string" || !value.startsWith(PLACEHOLDER)) return value;
+        return BigInt(value.slice(PLACEHOLDER.length));
+    });
+}
+
+/** Like `JSON.parse`, but an integer that a number would change becomes a bigint. */
+export function parseExactly(json: string): unknown {
+    try {
+        return MAY_BE_LONG.test(json) ? parseWithBigints(json) : JSON.parse(json);
+    } catch (cause) {
+        for (const { text } of numbersIn(json)) {
+            if (!/NaN|Infinity/.test(text)) continue;
+            const help = "let its sender replace it, as with null";
+            throw new SyntaxError(`the value has ${text}, which JSON lacks: ${help}`, { cause });
+        }
+        throw cause;
+    }
+}
+
+function markLong(key: string, value: unknown): unknown {
+    if (typeof value === "bigint") return `${PLACEHOLDER}n${value}`;
+    if (typeof value === "number" && Math.abs(value) > 2 ** 53 && Math.abs(value) < 1e21)
+        return `${PLACEHOLDER}${value}`;
+    return refuseLossy(key, value);
+}
+
+/**
+ * Like `JSON.stringify`, but it takes bigints, and writes the exact value of a large number. A result
+ * repeats a number of the JSON `body` as that has written it.
+ */
+export function stringifyExactly(value: unknown, body = ""): string {
+    const marked = JSON.stringify(value, markLong) as string | undefined;
+    if (marked === undefined) throw new TypeError(`${typeof value} cannot be stored`);
+    if (!marked.includes(PLACEHOLDER)) return marked;
+
+    const hasBigint = marked.includes(`${PLACEHOLDER}n`);
+    const received = new Set(Array.from(numbersIn(body), (it) => it.text));
+    const json = marked.replace(PLACEHOLDERS, (_, text: string) => {
+        if (text.startsWith("n")) return text.slice(1);
+        if (received.has(text) && !needsBigint(text, body.endsWith(EXACT))) return text;
+        const digits = String(BigInt(Number(text)));
+        // Beside a bigint, these digits would be read as a bigint too.
+        return hasBigint && digits !== text ? Number(text).toExponential() : digits;
+    });
+    return hasBigint ? json + EXACT : json;
+}
