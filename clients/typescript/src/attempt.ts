@@ -182,6 +182,10 @@ export class AttemptLease extends Lease implements Attempt {
         return action;
     }
 
+    get untilLimit(): number {
+        return Math.max(0, this.#ends - now());
+    }
+
     get value(): unknown {
         return decodeValue(this.body, this.#task?.body_type);
     }

@@ -53,6 +53,8 @@ export interface Settings {
     address: Address;
     /** For how long the client tries to reconnect to a node that is down. */
     reconnect: number;
+    /** Whether `work` waits for the node beyond that time. */
+    workersWait: boolean;
     query: Query;
 }
 

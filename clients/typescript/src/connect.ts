@@ -61,7 +61,8 @@ export async function connect(
     const found = url ? undefined : findNode(options.dataDir, options.start ?? false);
     const address = makeAddress(found && (await abortable(found, signal)), url || undefined, token);
     const warn = options.onWarning ?? emitWarning;
-    const client = new Client({ address, reconnect, query: { agent, scope } }, warn);
+    const workersWait = options.reconnect === undefined;
+    const client = new Client({ address, reconnect, workersWait, query: { agent, scope } }, warn);
     const session = new Session(client, agent, skills, options.handleSignals ?? true);
     const mesh = new Mesh(session);
     try {

@@ -37,7 +37,8 @@ async function causeOf(client: Client, queue: string): Promise<string | undefine
             ...request,
             query: { queue },
         });
-        return workers.length === 0 ? `no worker serves the queue ${queue}` : undefined;
+        if (workers.length > 0) return undefined;
+        return `no worker serves the queue ${queue}, unless it is busy with another queue`;
     } catch {
         return undefined;
     }

@@ -3,10 +3,14 @@
 import { AttemptLease, type Attempt, type Handler, type TakeOptions } from "./attempt.js";
 import type { Wire } from "./data.js";
 import { GiveUp } from "./endings.js";
-import { Empty, MeshError } from "./errors.js";
+import { Empty, hasCode, MeshError, STOPPING } from "./errors.js";
 import { describeQuestion } from "./futures.js";
+import { Hangs } from "./hangs.js";
 import type { Session } from "./session.js";
-import { onAbort } from "./time.js";
+import { now, onAbort, RETRY, sleep } from "./time.js";
+
+/** How often a worker says that its node is away. */
+const WARNING_INTERVAL = 600_000;
 
 export interface WorkOptions extends TakeOptions {
     /** How many tasks run at a time. The default is 1. */
@@ -32,23 +36,44 @@ export async function work(
             "pass a whole number from 1",
         );
     }
+    if (typeof handler !== "function") throw new TypeError("the second argument is the work to do");
     const { client } = session;
     const report =
         options.onError ??
         ((error, { id, queue }) =>
             client.warn(`the task ${id} of ${queue} has failed: ${String(error)}`));
     const taking = new AbortController();
-    const stop = (): void => taking.abort();
+    const hangs = new Hangs(client, concurrency);
+    const stop = (): void => {
+        taking.abort();
+        hangs.noteEnding();
+    };
     const listeners = [signal, drain].map((it) => onAbort(it, stop));
     if (signal?.aborted || drain?.aborted) stop();
     let finished = 0;
     let questions: Wire["Question"][] = [];
 
+    // With `wait`, the caller has limited the time without a task.
+    const waitsForNode = client.settings.workersWait && options.wait === undefined;
+    let warnedAt = -Infinity;
+
+    async function pauseInOutage(error: unknown): Promise<void> {
+        if (now() - warnedAt > WARNING_INTERVAL) {
+            warnedAt = now();
+            client.warn(`the worker waits for its node: ${String(error)}`);
+        }
+        await sleep(RETRY);
+    }
+
     async function loop(): Promise<void> {
         while (!taking.signal.aborted) {
+            hangs.checkBound();
             const attempt = new AttemptLease(session, queues, options, taking.signal);
             try {
-                await attempt.run(handler);
+                await attempt.run((task) => {
+                    const result = handler(task);
+                    return result instanceof Promise ? hangs.guard(attempt, result) : result;
+                });
                 finished++;
             } catch (error) {
                 if (signal?.aborted || client.closing.aborted) return;
@@ -57,6 +82,7 @@ export async function work(
                 if (attempt.ending && error === attempt.ending && !(error instanceof GiveUp))
                     continue;
                 if (attempt.isGranted) report(error, attempt);
+                else if (waitsForNode && hasCode(error, ...STOPPING)) await pauseInOutage(error);
                 else if (error instanceof Empty || error === taking.signal.reason) return;
                 else throw error;
             }
@@ -64,7 +90,7 @@ export async function work(
     }
 
     const loops = Array.from({ length: concurrency }, loop);
-    for (const one of loops) one.catch(stop);
+    for (const one of loops) one.then(() => hangs.noteEnding(), stop);
     await Promise.allSettled(loops);
     for (const remove of listeners) remove();
     signal?.throwIfAborted();

@@ -8,8 +8,7 @@ import asyncio
 import math
 import os
 import time
-import traceback
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any
@@ -46,6 +45,11 @@ LOG_INTERVAL = 0.25
 MIN_RUN, FREE_CANCELLATIONS = 0.1, 2
 # How long a block whose generator was closed waits to see how the program goes on.
 GENERATOR_GRACE = 0.5
+# How the leader words the error of an attempt that took too long.
+TIME_LIMIT = "the attempt reached its time limit"
+# The leader ends an attempt at its limit, and callers then read its log. So the stack is written
+# this many seconds earlier, or a quarter of a short limit.
+STACK_LEAD = 1.0
 # The most entries in each of the two tables below.
 MAX_REMEMBERED = 1_024
 
@@ -129,6 +133,10 @@ class Attempt(Claim):
         self._error: str | None = None
         self._output: Output | None = None
         self._is_taking = self._was_blocked = self._is_abandoned = self._has_warned = False
+        # `work` sets this when it calls its function.
+        self._find_stack: Callable[[], str] | None = None
+        self._stack = ""
+        self._has_reported_limit = False
 
     @property
     def queue(self) -> str:
@@ -173,10 +181,47 @@ class Attempt(Claim):
                     return
             await asyncio.sleep(LOG_INTERVAL)
 
+    async def _keep(self) -> None:
+        logging_stack = asyncio.create_task(self._log_stack())
+        await super()._keep()
+        logging_stack.cancel()
+        # The event loop may be blocked.
+        self._report_limit()
+
+    def _until_stack_is_due(self) -> float:
+        lead: float = min(STACK_LEAD, self._task["limit_ms"] / 4000)
+        return self._ends - lead - time.monotonic()
+
+    async def _log_stack(self) -> None:
+        await asyncio.sleep(self._until_stack_is_due())
+        if not self._find_stack or self._ending or self._has_left:
+            return
+
+        self._stack = self._find_stack()
+        self.stderr.write(f"Just before its time limit {self._limit()}, the call was at:\n")
+        self.stderr.write(self._stack)
+        with suppress(MeshError):
+            await self._open_output().send(self._session.spare)
+
+    def _limit(self) -> str:
+        return f"of {self._task['limit_ms'] / 1000:g} s (`limit=` sets it)"
+
+    def _report_limit(self) -> bool:
+        """Returns whether a call of `work` was lost at its limit, and logs that once."""
+        if not (self._find_stack and self._lost and self._until_stack_is_due() <= 0):
+            return False
+
+        self._error = f"{TIME_LIMIT} {self._limit()}"
+        if not self._has_reported_limit:
+            self._has_reported_limit = True
+            text = f"{self._error}\n{self._stack}".rstrip()
+            logger.warning("the task %s of %s has failed: %s", self.id, self._queue, text)
+        return True
+
     def _is_lost(self) -> bool:
         # The limit does not run out while the leaders are absent, so a result waits for them.
         if time.monotonic() >= self._ends and not self._lost and self._ending != "done":
-            self._error, self._lost = "the attempt reached its time limit", True
+            self._error, self._lost = TIME_LIMIT, True
         return self._lost
 
     def check(self) -> None:
@@ -215,10 +260,13 @@ class Attempt(Claim):
                 left = max(0, min(end - time.monotonic(), WAIT))
                 taken = await self._request_task(self._client, left)
             except MeshError as error:
-                if error.code not in PASSING or time.monotonic() > retry_deadline:
+                if error.code in STOPPING and self._is_loop and self._session.workers_wait:
+                    self._session.warn_of_outage(error)
+                elif error.code not in PASSING or time.monotonic() > retry_deadline:
                     raise
                 await asyncio.sleep(RETRY)
                 continue
+            self._session.has_warned_of_outage = False
             if paused := taken.get("paused"):
                 self._warn_of_pause(taken.get("queue", self._queue), paused)
             if rejected := taken.get("rejected"):
@@ -402,15 +450,10 @@ class Attempt(Claim):
     def _log_traceback(self, error: BaseException) -> None:
         if self._output is None:
             self._output = Output(self._queue, self.id, self.fence)
-        frames = error.__traceback__
-        while (
-            self._is_loop and frames and frames.tb_frame.f_globals.get("__package__") == __package__
-        ):
-            frames = frames.tb_next
-        self.stderr.write("".join(traceback.format_exception(type(error), error, frames)))
+        self.stderr.write(_faults.format_trace(error, self._is_loop))
 
     async def _note_error(self, error: BaseException) -> None:
-        if self._client.is_stopping or _faults.is_stop(error):
+        if self._client.is_stopping or _faults.is_stop(error) or self._report_limit():
             return
         if self._lost:
             # `fail` lets the node store the log at once.

@@ -16,6 +16,8 @@ class Ending(Exception):
     """Ends the attempt in whose function or block it is raised."""
 
     checkpoint: object = None
+    # The traceback, once its frames are dropped.
+    _trace: str | None = None
 
     def fields(self) -> dict[str, object]:
         """What the node is told."""
@@ -54,6 +56,10 @@ class GiveUp(Ending):
 
     def fields(self) -> dict[str, object]:
         return {"action": "give_up", "error": tail(f"GiveUp: {str(self) or self.__cause__ or ''}")}
+
+
+class Misfit(GiveUp):
+    """The body does not fit this worker's annotation. It may fit that of a newer one."""
 
 
 class NeedsInput(Ending):

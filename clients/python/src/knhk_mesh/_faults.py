@@ -1,6 +1,7 @@
 """Tells a fault of a task, which costs it an attempt, from a stop of its worker, which does not."""
 
 import asyncio
+import builtins
 import gc
 import inspect
 import signal
@@ -9,6 +10,8 @@ import traceback
 from collections.abc import Iterator
 from types import CoroutineType, FrameType, MethodType
 
+from ._endings import Ending, GiveUp
+
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
 # The attribute of a `SystemExit` that has cost a task its attempt.
 BLAMED = "_knhk_mesh_blamed"
@@ -16,8 +19,60 @@ BLAMED = "_knhk_mesh_blamed"
 _scans: dict[asyncio.AbstractEventLoop, asyncio.Future[set[object]]] = {}
 
 
+class Failure(Exception):
+    """An exception of a worker's function, as text."""
+
+    def __init__(self, description: str, trace: str) -> None:
+        super().__init__(description)
+        self._trace = trace
+
+
+def detach(error: BaseException) -> Exception:
+    """Returns what stands for `error` without holding the locals of the failed call."""
+    if not isinstance(error, Exception) or isinstance(error, StopIteration | StopAsyncIteration):
+        cause, error = error, RuntimeError(describe(error))
+        error.__cause__ = cause
+
+    if isinstance(error, GiveUp):
+        error._trace = format_trace(error, is_loop=True)
+    detached: Exception = error
+    if not isinstance(error, Ending):
+        detached = Failure(describe(error), format_trace(error, is_loop=True))
+
+    drop_frames(error)
+    return detached
+
+
+def drop_frames(error: BaseException) -> None:
+    """Removes the tracebacks of an exception, and of those that are chained or grouped in it."""
+    waiting: list[BaseException | None] = [error]
+    seen = set()
+    while waiting:
+        one = waiting.pop()
+        if one is None or id(one) in seen:
+            continue
+        seen.add(id(one))
+        one.with_traceback(None)
+        waiting += (one.__cause__, one.__context__)
+        if sys.version_info >= (3, 11) and isinstance(one, builtins.BaseExceptionGroup):
+            waiting += one.exceptions
+
+
+def format_trace(error: BaseException, is_loop: bool) -> str:
+    """In a worker loop, the traceback begins at the function."""
+    if isinstance(error, Failure | Ending) and error._trace is not None:
+        return error._trace
+
+    frames = error.__traceback__
+    while is_loop and frames and frames.tb_frame.f_globals.get("__package__") == __package__:
+        frames = frames.tb_next
+    return "".join(traceback.format_exception(type(error), error, frames))
+
+
 def describe(error: BaseException) -> str:
     """The `error` of the task."""
+    if isinstance(error, Failure):
+        return str(error)
     if isinstance(error, SystemExit):
         return f"SystemExit: the task called sys.exit({error.code!r})"
     try:

@@ -29,6 +29,7 @@ class Functions:
         until_empty: bool = False,
         ttl: Duration = 30,
         authors: Sequence[str] | None = None,
+        drain: Duration | None = None,
     ) -> Worker:
         attempt = partial(
             Attempt,
@@ -38,7 +39,8 @@ class Functions:
             authors=authors,
             is_loop=True,
         )
-        return Worker(self._session, queue, function, concurrency, chunk_size, attempt)
+        drain = None if drain is None else seconds(drain)
+        return Worker(self._session, queue, function, concurrency, chunk_size, attempt, drain)
 
     async def work(
         self,
@@ -50,6 +52,7 @@ class Functions:
         until_empty: bool = False,
         ttl: Duration = 30,
         authors: Sequence[str] | None = None,
+        drain: Duration | None = None,
     ) -> int:
         """Calls `function` with the body of each task, and makes what it returns the result.
 
@@ -61,6 +64,9 @@ class Functions:
         `queue` may be a list in the order of preference, or a mapping from queues to functions.
         With `until_empty`, it returns the number of its results once no task waits or is held, or
         only those that depend on a reply. `ttl` and `authors` are those of `take`.
+
+        With `drain`, it takes no task after SIGTERM, and returns when its running calls have ended.
+        If they take longer than that time, the signal ends the process.
         """
         worker = self._worker(
             queue,
@@ -70,8 +76,10 @@ class Functions:
             until_empty=until_empty,
             ttl=ttl,
             authors=authors,
+            drain=drain,
         )
-        return await worker.run()
+        with worker.handling_sigterm():
+            return await worker.run()
 
     def _mapper(
         self,

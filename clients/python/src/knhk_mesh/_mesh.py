@@ -101,7 +101,7 @@ def connect(
     url: str | None = None,
     token: str | None = None,
     scope: Literal["mesh", "region"] = "mesh",
-    reconnect: Duration = 30,
+    reconnect: Duration | None = None,
 ) -> Connecting:
     """Connects to a node, and attaches `agent` until the end of the block.
 
@@ -116,19 +116,21 @@ def connect(
     With an agent token, the program has the name and the rights of that token. If it has no
     rights, the program can only look, and the agent is not attached.
 
-    If the node stops later, calls and streams wait for `reconnect` seconds until it is back. A
-    write that was under way is repeated, and counts once.
+    If the node stops later, calls and streams wait for `reconnect` seconds until it is back. By
+    default that is 30 s, and `work` waits without a limit. A write that was under way is repeated,
+    and counts once.
     """
     if isinstance(skills, str):
         raise TypeError(f"skills is a list, such as [{skills!r}]")
 
     async def open() -> Mesh:
         path = None if url else await in_thread(lambda: _node.find(data_dir, start))
-        patience, stack = seconds(reconnect), ExitStack()
+        patience, stack = seconds(30 if reconnect is None else reconnect), ExitStack()
         socket = stack.enter_context(_node.short(path)) if path else None
         address = Address(socket, url or "http://localhost", token)
         client = Client(asyncio.get_running_loop(), address, patience, agent=agent, scope=scope)
         mesh = Mesh(Session(client, agent, skills, stack.close))
+        mesh._session.workers_wait = reconnect is None
         try:
             _process.current.handle_signals()
             await client.connect()

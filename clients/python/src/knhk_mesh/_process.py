@@ -8,11 +8,13 @@ import signal
 import socket
 import sys
 import threading
+from collections.abc import Callable, Iterator
 from concurrent import futures
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from typing import Protocol
 
 from . import _connection
+from ._client import logger
 from ._keeper import Keeper
 
 # The longest time for which a program that ends waits for its node, unless it has a map.
@@ -45,6 +47,16 @@ class Process:
         self._starting = threading.RLock()
         self._wakeup: tuple[socket.socket, socket.socket] | None = None
         self.was_probed = False
+        self.at_probe: Callable[[], None] | None = None
+        # The id of the parent, in a process of `python -m knhk_mesh work`.
+        self.supervisor: int | None = None
+        # What lets each worker drain, and how many seconds it gets.
+        self._drains: dict[Callable[[], None], float] = {}
+        # It identifies the drain that is under way.
+        self._drain: object | None = None
+        self._is_drain_over = False
+        # The program's own handler of SIGTERM, while workers that drain have replaced it.
+        self._replaced: Callable[..., object] | int | None = None
 
     @property
     def keeper(self) -> Keeper:
@@ -85,6 +97,64 @@ class Process:
                 signal.signal(number, _on_signal)
                 self._watch_signals()
 
+    @contextmanager
+    def draining(self, drain: Callable[[], None], seconds: float) -> Iterator[None]:
+        """In this block, SIGTERM calls `drain`, and ends the process only after `seconds`."""
+        is_main = threading.current_thread() is threading.main_thread()
+        if signal.getsignal(signal.SIGTERM) is not _on_signal:
+            if not is_main:
+                raise RuntimeError("drain has to handle SIGTERM: call `work` on the main thread")
+            self._replaced = signal.signal(signal.SIGTERM, _on_signal)
+            self._watch_signals()
+
+        self._drains[drain] = seconds
+        if self._drain:
+            drain()
+        try:
+            yield
+        finally:
+            del self._drains[drain]
+            # If another thread has drained, the main one knows of no signal, so the time runs on.
+            if is_main and not self._drains:
+                self._end_drain()
+
+    def _end_drain(self) -> None:
+        was_signalled, self._drain = self._drain is not None, None
+        replaced, self._replaced = self._replaced, None
+        if replaced is not None:
+            signal.signal(signal.SIGTERM, replaced)
+            if was_signalled and callable(replaced):
+                replaced(signal.SIGTERM, sys._getframe())
+
+    def begin_drain(self, number: int) -> bool:
+        """Returns False if the signal has to end the process now."""
+        drains = self._drains.copy()
+        if number != signal.SIGTERM or not drains or self._is_drain_over:
+            return False
+
+        if self._drain is None:
+            self._drain = this = object()
+            loop, seconds = self.keeper.loop, max(drains.values())
+            loop.call_soon_threadsafe(loop.call_later, seconds, self._expire_drain, this)
+            for drain in drains:
+                drain()
+        return True
+
+    def _expire_drain(self, drain: object) -> None:
+        if self._drain is drain:
+            if self._drains:
+                logger.warning("the time to drain is over, so the running tasks are given back")
+            self._is_drain_over = True
+            signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
+
+    def run_on_main_thread(self, function: Callable[[], None]) -> bool:
+        """Runs `function` in a signal handler. Returns False if there is none."""
+        if signal.getsignal(PROBE) is not _on_probe:
+            return False
+        self.at_probe = function
+        signal.pthread_kill(threading.main_thread().ident or 0, PROBE)
+        return True
+
     def _watch_signals(self) -> None:
         """A Python handler does not run during a long call into C, so the keeper listens too."""
         if signal.getsignal(PROBE) == signal.SIG_DFL:
@@ -101,7 +171,8 @@ class Process:
     def _read_signals(self, reader: socket.socket) -> None:
         for number in reader.recv(256):
             if number in SIGNALS and signal.getsignal(number) is _on_signal:
-                self.keeper.spawn(self._terminate(number))
+                if not self.begin_drain(number):
+                    self.keeper.spawn(self._terminate(number))
 
     async def _terminate(self, number: int) -> None:
         """Does the work of `_on_signal` if the main thread cannot."""
@@ -148,7 +219,7 @@ def has_children() -> bool:
 
 def _on_signal(number: int, _frame: object) -> None:
     # A handler that the program installed later may call the one that it replaced.
-    if signal.getsignal(number) is not _on_signal:
+    if signal.getsignal(number) is not _on_signal or current.begin_drain(number):
         return
     # A terminal that closes, and `timeout`, send their signal twice.
     signal.signal(number, lambda _number, _frame: None)
@@ -164,6 +235,9 @@ def _on_signal(number: int, _frame: object) -> None:
 
 def _on_probe(_number: int, _frame: object) -> None:
     current.was_probed = True
+    function, current.at_probe = current.at_probe, None
+    if function:
+        function()
 
 
 def _at_exit() -> None:

@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Protocol
 
 from . import _process
-from ._client import RETRY, Client, escape, ms
+from ._client import RETRY, Client, escape, logger, ms
 from ._errors import MeshError
 from ._keeper import wait_for_thread
 from ._process import STOP_TIMEOUT
@@ -53,6 +53,9 @@ class Session:
         self.deadlines: dict[object, float] = {}
         self.publisher = Publisher(client)
         self.leases: set[Lease] = set()
+        # Whether `work` waits for the node without a limit.
+        self.workers_wait = True
+        self.has_warned_of_outage = False
         self.agent = escape(agent or "")
         self._description: dict[str, object] = {"skills": list(skills), "ttl_ms": ms(AGENT_TTL)}
         self._attaching = asyncio.Lock()
@@ -65,6 +68,11 @@ class Session:
         self._stopping: asyncio.Task[None] | None = None
         self.process.sessions.add(self)
         self.keeper.defer(self._watch)
+
+    def warn_of_outage(self, error: MeshError) -> None:
+        if not self.has_warned_of_outage:
+            self.has_warned_of_outage = True
+            logger.warning("the worker waits for its node: %s", error.message)
 
     async def attach(self, *, patient: bool = True, **changes: str) -> str:
         """Attaches the agent until the end of the session, and returns its address."""

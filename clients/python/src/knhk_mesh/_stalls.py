@@ -34,7 +34,7 @@ async def _cause(client: Client, queue: str) -> str | None:
                 f"{count} of the tasks of {queue} need a reply: see `knhk-mesh task list {queue}`"
             )
         if counts["waiting"] and not await client.ask("GET", "workers", patient=False, queue=queue):
-            return f"no worker serves the queue {queue}"
+            return f"no worker serves the queue {queue}, unless it is busy with another queue"
     except MeshError:
         pass
     return None

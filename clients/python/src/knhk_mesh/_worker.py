@@ -5,97 +5,37 @@ other function on a thread. With chunks, there is one slot for each item of a ch
 """
 
 import asyncio
-import contextvars
-import inspect
 import math
-import queue
-import threading
-import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence, Set
-from contextlib import suppress
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
-from typing import Any
 
 from . import _faults
-from ._attempt import Attempt, running
-from ._client import logger
-from ._endings import GiveUp, RetryLater
-from ._errors import Empty, Lost
+from ._attempt import Attempt
+from ._calls import Call
+from ._calls import Function as Function
+from ._chunks import Chunker
+from ._client import escape, logger
+from ._endings import Ending, GiveUp, Misfit
+from ._errors import Empty, Lost, MeshError
 from ._futures import warn_of_question
+from ._runner import Runner
 from ._session import Session
 from ._values import Decoder, argument_type
 
-# A chunk that is not full waits for more tasks until none has come for the first of these times,
-# and for the second at most.
-LINGER, MAX_LINGER = 0.01, 0.1
-
-Function = Callable[[Any], object]
 Queues = str | Sequence[str] | Mapping[str, Function]
-# A result, or else an exception. A future could not carry `StopIteration`.
-Outcome = tuple[Any, Exception | None]
 
 
-def _as_failure(error: BaseException) -> Exception:
-    """Nothing that one task raises may end the worker."""
-    if isinstance(error, Exception) and not isinstance(error, StopIteration | StopAsyncIteration):
-        return error
-    failure = RuntimeError(_faults.describe(error))
-    failure.__cause__ = error
-    return failure
+def _by_queue(queues: Queues, function: Function | None) -> dict[str, Function]:
+    if callable(queues) or isinstance(queues, Mapping) == (function is not None):
+        raise TypeError("pass queues and a function, or a mapping from queues to functions")
 
-
-def _settle(future: asyncio.Future[Outcome], outcome: Outcome) -> None:
-    if not future.done():
-        future.set_result(outcome)
-
-
-class Threads:
-    """Runs functions on daemon threads, for which the end of the program does not wait."""
-
-    def __init__(self) -> None:
-        self._calls: queue.SimpleQueue[tuple[Callable[[], object], asyncio.Future[Outcome]] | None]
-        self._calls = queue.SimpleQueue()
-
-    def start(self, count: int) -> None:
-        for _ in range(count):
-            threading.Thread(target=self.serve, name="knhk-mesh-work", daemon=True).start()
-
-    def stop(self) -> None:
-        self._calls.put(None)
-
-    def call(self, function: Function, argument: object) -> asyncio.Future[Outcome]:
-        ended: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
-        context = contextvars.copy_context()
-        self._calls.put((lambda: context.run(function, argument), ended))
-        return ended
-
-    def serve(self) -> None:
-        """Lends the calling thread until `stop`."""
-        while call := self._calls.get():
-            function, ended = call
-            try:
-                outcome: Outcome = (function(), None)
-            except BaseException as error:
-                if threading.current_thread() is threading.main_thread() and _faults.is_stop(error):
-                    raise
-                outcome = (None, _as_failure(error))
-            # The loop may be closed.
-            with suppress(RuntimeError):
-                ended.get_loop().call_soon_threadsafe(_settle, ended, outcome)
-        self.stop()
-
-
-def _is_async(function: object) -> bool:
-    inner = inspect.unwrap(getattr(function, "func", function))  # type: ignore[arg-type]
-    return any(map(inspect.iscoroutinefunction, (function, inner, type(function).__call__)))
-
-
-@dataclass
-class _Item:
-    attempt: Attempt
-    value: object
-    ended: asyncio.Future[Outcome]
+    functions: dict[str, Function] = dict(queues) if isinstance(queues, Mapping) else {}
+    if function is not None:
+        functions = dict.fromkeys([queues] if isinstance(queues, str) else queues, function)
+    if not functions or not all(map(callable, functions.values())):
+        raise TypeError("a worker needs a queue, and a function for each queue")
+    return functions
 
 
 class Worker:
@@ -107,82 +47,131 @@ class Worker:
         concurrency: int,
         chunk_size: int | None,
         attempt: Callable[[Sequence[str]], Attempt],
+        drain: float | None = None,
     ) -> None:
-        if callable(queues) or isinstance(queues, Mapping) == (function is not None):
-            raise TypeError("pass queues and a function, or a mapping from queues to functions")
-        self._functions: dict[str, Function] = dict(queues) if isinstance(queues, Mapping) else {}
-        if function is not None:
-            self._functions = dict.fromkeys(
-                [queues] if isinstance(queues, str) else queues, function
-            )
-        names = list(self._functions)
-        if not names or not all(map(callable, self._functions.values())):
-            raise TypeError("a worker needs a queue, and a function for each queue")
+        functions = _by_queue(queues, function)
         if concurrency < 1 or (chunk_size is not None and chunk_size < 1):
             raise ValueError("concurrency and chunk_size are at least 1")
-        kinds = {it: argument_type(f, chunk_size is not None) for it, f in self._functions.items()}
+        if drain is not None and (isinstance(drain, bool) or not drain >= 0):
+            raise ValueError('drain is a time, such as 30 or "5m"')
+
+        kinds = {it: argument_type(f, chunk_size is not None) for it, f in functions.items()}
         self._decoders = {name: Decoder(kind) for name, kind in kinds.items()}
-        self._async = {name for name, it in self._functions.items() if _is_async(it)}
-        self._session, self._new_attempt = session, partial(attempt, names)
-        self._concurrency, self._chunk_size = concurrency, chunk_size
-        self._items: asyncio.Queue[_Item] = asyncio.Queue()
-        self._collecting = asyncio.Lock()
+        self._session = session
+        self._new_attempt = partial(attempt, list(functions))
+        self._concurrency = concurrency
+        self._slot_count = concurrency * (chunk_size or 1)
+        self._drain_time = drain
         self._finished = 0
         self._questions: list[dict[str, str]] = []
-        self.threads = Threads()
+        # The current attempt of each slot.
+        self._attempts: dict[asyncio.Task[None], Attempt] = {}
+        self._is_draining = False
+        self.takes_left = math.inf
+        self.found_empty = False
+
+        self.runner = Runner(functions, concurrency)
+        self.threads = self.runner.threads
+        self._chunker: Chunker | None = None
+        if chunk_size:
+            self._chunker = Chunker(self.runner, chunk_size, self._argument, self._expects_more)
+
+    def handling_sigterm(self) -> AbstractContextManager[None]:
+        """Surrounds `run`, on the thread that has called `work`."""
+        if self._drain_time is None:
+            return nullcontext()
+        return self._session.process.draining(self.drain, self._drain_time)
+
+    def drain(self) -> None:
+        """Lets `run` return after the running calls. Any thread or signal handler may call this."""
+        self._is_draining = True
+        # The loop may be closed.
+        with suppress(RuntimeError):
+            self._session.client.loop.call_soon_threadsafe(self._cancel_takes)
+
+    def _cancel_takes(self) -> None:
+        for slot, attempt in self._attempts.items():
+            if not attempt._is_granted:
+                slot.cancel()
 
     async def run(self, lent_threads: int = 0) -> int:
         """Returns how many tasks it has finished. So many threads call `threads.serve` already."""
-        slots: list[asyncio.Task[None]] = []
-        chunkers: list[asyncio.Task[None]] = []
+        tasks: list[asyncio.Task[None]] = []
+        self.threads.count = lent_threads
         try:
             self._session.client.check_caller()
-            if len(self._async) < len(self._functions):
-                self.threads.start(self._concurrency - lent_threads)
-            for _ in range(self._concurrency):
-                slots += (asyncio.create_task(self._slot()) for _ in range(self._chunk_size or 1))
-                if self._chunk_size:
-                    chunkers.append(asyncio.create_task(self._run_chunks(self._chunk_size)))
-            await asyncio.gather(*slots)
+            tasks += (asyncio.create_task(self._slot()) for _ in range(self._slot_count))
+            slots = set(tasks)
+            if chunker := self._chunker:
+                tasks += (asyncio.create_task(chunker.serve()) for _ in range(self._concurrency))
+
+            pending = set(tasks)
+            while pending & slots:
+                ended, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+                self.runner.note_end_of_slot()
+                for task in ended:
+                    if not (task.cancelled() and self._is_draining):
+                        task.result()
         finally:
-            for task in slots + chunkers:
+            for task in tasks:
                 task.cancel()
             self.threads.stop()
-            await asyncio.gather(*slots, *chunkers, return_exceptions=True)
+            await asyncio.gather(*tasks, return_exceptions=True)
+
         for it in self._questions:
             warn_of_question(it["queue"], it["id"], it["question"])
         return self._finished
 
     async def _slot(self) -> None:
-        while True:
-            attempt, ended = self._new_attempt(), None
-            try:
-                async with attempt._hold(math.inf, False):
-                    value = self._argument(attempt)
-                    if self._chunk_size is None and attempt.queue in self._async:
-                        result, error = await self._call(attempt.queue, value)
-                    else:
-                        ended = self._start(attempt, value)
-                        result, error = await asyncio.shield(ended)
-                    if error:
-                        raise error
-                    attempt.result = result
-            except Exception as error:
-                if isinstance(error, Empty) and not attempt._is_granted:
-                    self._questions = error.details.get("questions", [])
-                    return
-                if not attempt._is_granted:
-                    raise
-                self._report(attempt, error)
-            else:
-                self._finished += attempt._ending_raised is None
-                if isinstance(attempt._ending_raised, GiveUp):
-                    self._report(attempt, attempt._ending_raised)
-            if ended and not ended.done():
-                # The attempt is lost, but its thread cannot be interrupted.
-                await asyncio.shield(ended)
+        slot = asyncio.current_task()
+        assert slot is not None
+        try:
+            while self.takes_left > 0 and not self._is_draining:
+                self.takes_left -= 1
+                self._attempts[slot] = self._new_attempt()
+                await self._do(self._attempts[slot])
+        except Empty as error:
+            self.found_empty = True
+            self._questions = error.details.get("questions", [])
+        finally:
+            self._attempts.pop(slot, None)
+
+    async def _do(self, attempt: Attempt) -> None:
+        """Takes one task, and returns when the slot is free again."""
+        call = item = None
+        try:
+            async with attempt._hold(math.inf, False):
+                value = self._argument(attempt)
+                if self._chunker:
+                    item = self._chunker.add(attempt, value)
+                    attempt.result, error = await self._chunker.outcome(item)
+                else:
+                    call = Call(attempt.queue, attempt._ends)
+                    attempt.result, error = await self.runner.run(call, [attempt], value)
+
+                if isinstance(error, Ending):
+                    attempt._note_ending(error)
+                elif error:
+                    raise error
+        except Exception as raised:
+            if not attempt._is_granted:
+                raise
+            self._report(attempt, raised)
+            # It would form a cycle with this frame, which holds the argument.
+            _faults.drop_frames(raised)
+        else:
+            self._finished += attempt._ending_raised is None
+            if isinstance(attempt._ending_raised, GiveUp):
+                self._report(attempt, attempt._ending_raised)
+
+        if call:
+            await self.runner.reclaim(call)
+        if item:
+            await asyncio.shield(item.ended)
 
     def _report(self, attempt: Attempt, error: Exception) -> None:
+        if attempt._has_reported_limit:
+            return
         if isinstance(error, Lost) and attempt.lost:
             logger.warning("%s", error.message)
             return
@@ -193,71 +182,17 @@ class Worker:
         try:
             return self._decoders[attempt.queue](attempt.body, attempt.media_type)
         except ValueError as error:
-            wants_list = self._chunk_size is None and "should be a valid list" in str(error)
+            wants_list = self._chunker is None and "should be a valid list" in str(error)
             hint = " (without chunk_size, it gets one body)" if wants_list else ""
-            raise GiveUp(f"the body does not fit the function{hint}: {error}") from None
+            raise Misfit(f"the body does not fit the function{hint}: {error}") from None
 
-    def _start(self, attempt: Attempt, value: object) -> asyncio.Future[Outcome]:
-        if self._chunk_size is None:
-            return self.threads.call(self._functions[attempt.queue], value)
-        item = _Item(attempt, value, asyncio.get_running_loop().create_future())
-        self._items.put_nowait(item)
-        return item.ended
-
-    async def _call(self, name: str, argument: object) -> Outcome:
-        function = self._functions[name]
-        if name not in self._async:
-            return await self.threads.call(function, argument)
+    async def _expects_more(self, queue: str) -> bool:
+        """Whether further tasks for a chunk are likely to come at once."""
+        # The counts include the tasks of all authors.
+        if self._is_draining or any(it._authors for it in self._attempts.values()):
+            return False
         try:
-            result = function(argument)
-            return await result if isinstance(result, Awaitable) else result, None
-        except (Exception, SystemExit) as error:
-            if _faults.is_stop(error):
-                raise
-            return None, _as_failure(error)
-        except asyncio.CancelledError as error:
-            if _faults.is_cancelling():
-                raise
-            return None, _as_failure(error)
-
-    async def _run_chunks(self, size: int) -> None:
-        while True:
-            async with self._collecting:
-                chunk = [await self._items.get()]
-                end = time.monotonic() + MAX_LINGER
-                while len(chunk) < size:
-                    if self._items.empty() and time.monotonic() < end:
-                        await asyncio.sleep(LINGER)
-                    if self._items.empty():
-                        break
-                    chunk.append(self._items.get_nowait())
-            for name in self._functions:
-                await self._run_chunk(name, [it for it in chunk if it.attempt.queue == name])
-
-    async def _run_chunk(self, name: str, chunk: list[_Item]) -> None:
-        """After an error, it runs each half again, so that one bad input fails no other."""
-        if not chunk:
-            return
-        with running(chunk[0].attempt if len(chunk) == 1 else None):
-            results, error = await self._call(name, [it.value for it in chunk])
-        if error is None:
-            try:
-                if isinstance(results, str | bytes | Mapping | Set):
-                    raise TypeError(f"the function gave a {type(results).__name__}, and no list")
-                results = list(results)
-                if len(results) != len(chunk):
-                    raise ValueError(f"the function gave {len(results)} results for {len(chunk)}")
-            except Exception as raised:
-                error = _as_failure(raised)
-        if (
-            error
-            and len(chunk) > 1
-            and not (isinstance(error, RetryLater) and error.checkpoint is None)
-        ):
-            for item in chunk:
-                # The function may have changed its arguments.
-                item.value = self._argument(item.attempt)
-            await self._run_chunk(name, chunk[: len(chunk) // 2])
-            return await self._run_chunk(name, chunk[len(chunk) // 2 :])
-        for at, item in enumerate(chunk):
-            _settle(item.ended, (None, error) if error else (results[at], None))
+            counts = await self._session.client.ask("GET", f"queues/{escape(queue)}", patient=False)
+        except MeshError:
+            return False
+        return bool(counts["ready"])

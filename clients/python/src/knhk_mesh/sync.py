@@ -170,14 +170,15 @@ def _work(
     @wraps(method)
     def work(self: "Mesh", /, *args: Any, **kwargs: Any) -> int:
         worker = self._mesh._worker(*args, **kwargs)
-        # The calling thread runs the function too, so one that is bound to it works.
-        ended = self._loop.start(lambda: worker.run(lent_threads=1))
-        ended.add_done_callback(lambda _: worker.threads.stop())
-        try:
-            worker.threads.serve()
-            return ended.result()
-        finally:
-            ended.cancel()
+        with worker.handling_sigterm():
+            # The calling thread runs the function too, so one that is bound to it works.
+            ended = self._loop.start(lambda: worker.run(lent_threads=1))
+            ended.add_done_callback(lambda _: worker.threads.stop())
+            try:
+                worker.threads.serve()
+                return ended.result()
+            finally:
+                ended.cancel()
 
     return work
 

@@ -1,0 +1,145 @@
+"""One call of a worker's function, and the threads on which such calls run."""
+
+import asyncio
+import contextvars
+import queue
+import sys
+import threading
+import traceback
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from types import CoroutineType, FrameType
+from typing import Any
+
+from . import _faults, _process
+
+Function = Callable[[Any], object]
+# A result, or else what `_faults.detach` has made of an exception.
+Outcome = tuple[Any, Exception | None]
+
+# A stack is shown from below the last frame of these modules.
+CALLERS = (__name__, f"{__package__}._runner")
+
+
+class Interrupted(BaseException):
+    """Is raised in a call that hangs. `except Exception` in a retry loop does not catch it."""
+
+
+def settle(future: asyncio.Future[Outcome], outcome: Outcome) -> None:
+    if not future.done():
+        future.set_result(outcome)
+
+
+class Call:
+    def __init__(self, queue: str, deadline: float) -> None:
+        self.queue = queue
+        self.deadline = deadline
+        """When its tasks reach their limit, by `time.monotonic`."""
+        self.ended: asyncio.Future[Outcome] | None = None
+        """Exists while the outcome of a thread is awaited."""
+        self.task: asyncio.Task[Any] | None = None
+        self._loop_thread = threading.get_ident()
+        self._thread: int | None = None
+        self._leaving = threading.Lock()
+
+    def run_here(self, function: Function, argument: object) -> Outcome:
+        try:
+            try:
+                self._thread = threading.get_ident()
+                return function(argument), None
+            finally:
+                # No interrupt may reach the next call of this thread.
+                with self._leaving:
+                    self._thread = None
+        except BaseException as error:
+            if threading.current_thread() is threading.main_thread() and _faults.is_stop(error):
+                raise
+            return None, _faults.detach(error)
+
+    def interrupt(self) -> None:
+        """Raises `Interrupted` in the call. Only the main thread also leaves a system call."""
+        with self._leaving:
+            if self._thread is None:
+                return
+            is_main = self._thread == threading.main_thread().ident
+            if is_main and _process.current.run_on_main_thread(self._raise_if_running):
+                return
+
+            with suppress(ImportError, AttributeError):
+                import ctypes
+
+                thread, kind = ctypes.c_ulong(self._thread), ctypes.py_object(Interrupted)
+                ctypes.pythonapi.PyThreadState_SetAsyncExc(thread, kind)
+
+    def _raise_if_running(self) -> None:
+        if self._thread is not None:
+            raise Interrupted
+
+    def stack(self) -> str:
+        """Where the function is now. Any thread may ask."""
+        shown: list[tuple[FrameType, int]] = []
+        for frame in self._frames():
+            if frame.f_globals.get("__name__") in CALLERS:
+                shown.clear()
+            else:
+                shown.append((frame, frame.f_lineno))
+        return "".join(traceback.StackSummary.extract(shown).format())
+
+    def _frames(self) -> list[FrameType]:
+        """The outermost comes first."""
+        thread, task = self._thread, self.task
+        coroutine: object = task.get_coro() if task else None
+        if thread is None and isinstance(coroutine, CoroutineType) and coroutine.cr_running:
+            # It blocks the event loop.
+            thread = self._loop_thread
+        if thread is not None and (innermost := sys._current_frames().get(thread)):
+            return [frame for frame, _ in traceback.walk_stack(innermost)][::-1]
+
+        frames = []
+        while isinstance(coroutine, CoroutineType) and (frame := coroutine.cr_frame):
+            frames.append(frame)
+            coroutine = coroutine.cr_await
+        return frames
+
+
+class Threads:
+    """Runs calls on daemon threads, for which the end of the program does not wait."""
+
+    def __init__(self) -> None:
+        self._jobs: queue.SimpleQueue[tuple[Callable[[], Outcome], asyncio.Future[Outcome]] | None]
+        self._jobs = queue.SimpleQueue()
+        self.count = 0
+        """How many threads call `serve`."""
+
+    def grow_to(self, count: int) -> None:
+        while self.count < count:
+            threading.Thread(target=self.serve, name="knhk-mesh-work", daemon=True).start()
+            self.count += 1
+
+    def stop(self) -> None:
+        self._jobs.put(None)
+
+    def start(self, call: Call, function: Function, argument: object) -> asyncio.Future[Outcome]:
+        ended: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
+        context = contextvars.copy_context()
+        self._jobs.put((partial(context.run, call.run_here, function, argument), ended))
+        return ended
+
+    def serve(self) -> None:
+        """Lends the calling thread until `stop`."""
+        while self._serve_one():
+            pass
+        self.stop()
+
+    def _serve_one(self) -> bool:
+        """A function of its own, so that an idle thread holds no argument or result."""
+        if (job := self._jobs.get()) is None:
+            return False
+        run, ended = job
+        outcome = run()
+
+        # The loop may be closed.
+        with suppress(RuntimeError):
+            ended.get_loop().call_soon_threadsafe(settle, ended, outcome)
+        return True

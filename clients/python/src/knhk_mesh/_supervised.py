@@ -1,0 +1,175 @@
+"""One process of `python -m knhk_mesh work`. It is an ordinary worker that reports to its parent.
+
+Each report is a line on a pipe:
+
+    ready         it has imported the function, and is connected
+    deadline T    the earliest limit of its running calls, by `time.monotonic`
+    empty         it ends, because no task is left
+    retired       it ends, and may be replaced
+    hung          the same, but a thread hangs, so it has to be killed
+    failed        it cannot work, and the file for errors says why
+"""
+
+import faulthandler
+import fcntl
+import importlib
+import json
+import math
+import operator
+import os
+import signal
+import sys
+import threading
+import time
+import traceback
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+from . import _process, sync
+from ._client import RETRY, STOPPING, logger
+from ._errors import MeshError
+from ._worker import Worker
+
+# The variable with the arguments. Unlike a command line, other users cannot read it.
+ARGUMENTS = "KNHK_SUPERVISED"
+# It prints the stacks of a process and ends it, also while a call holds the GIL.
+DUMP_SIGNAL = signal.SIGUSR2
+
+
+@dataclass
+class Settings:
+    queues: list[str]
+    target: str
+    max_tasks: int | None
+    work: dict[str, Any]
+    connect: dict[str, Any]
+
+
+@dataclass
+class Link:
+    """What a process gets from its parent. The last three are file descriptors."""
+
+    worker: int
+    is_replacement: bool
+    reports: int
+    errors: int
+    parent_alive: int
+
+    def report(self, line: str) -> None:
+        os.write(self.reports, f"{line}\n".encode())
+
+
+class _Reporter:
+    def __init__(self, link: Link, worker: Worker) -> None:
+        self._link = link
+        self._worker = worker
+        self._deadline = math.inf
+
+    def note_deadline(self, deadline: float) -> None:
+        if deadline != self._deadline:
+            self._deadline = deadline
+            self._link.report(f"deadline {deadline}")
+
+    def note_hang(self) -> None:
+        self._worker.drain()
+
+    async def run(self) -> None:
+        """Reports the end from the event loop, because the main thread may hang."""
+        try:
+            await self._worker.run(lent_threads=1)
+        except Exception as error:
+            _report_failure(self._link, error)
+            return
+
+        if self._worker.runner.needs_new_process:
+            self._link.report("hung")
+        else:
+            self._link.report("empty" if self._worker.found_empty else "retired")
+
+
+def _report_failure(link: Link, error: BaseException) -> None:
+    if isinstance(error, MeshError):
+        text = f"error: {error}\n"
+    else:
+        text = "".join(traceback.format_exception(error))
+    os.write(link.errors, text.encode(errors="replace"))
+    link.report("failed")
+
+
+def _end_with_parent(pipe: int) -> None:
+    """Kills this process group when the parent's end of the pipe closes, as after `kill -9`."""
+    if sys.platform == "linux":
+        # The kernel does it, so it also works while a call holds the GIL.
+        fcntl.fcntl(pipe, fcntl.F_SETOWN, -os.getpid())
+        fcntl.fcntl(pipe, fcntl.F_SETSIG, signal.SIGKILL)
+        fcntl.fcntl(pipe, fcntl.F_SETFL, os.O_ASYNC)
+
+    # This is for other systems, and for a parent that has ended already.
+    threading.Thread(target=_kill_at_end_of, args=[pipe], daemon=True).start()
+
+
+def _kill_at_end_of(pipe: int) -> None:
+    os.read(pipe, 1)
+    os.killpg(os.getpid(), signal.SIGKILL)
+
+
+def _connect(settings: Settings, link: Link) -> sync.Mesh:
+    """A replacement waits for the node, as the process before it would have."""
+    patience = settings.connect["reconnect"] if link.is_replacement else 0
+    end = time.monotonic() + (math.inf if patience is None else patience)
+    pause = RETRY
+    while True:
+        try:
+            return sync.connect(**settings.connect).__enter__()
+        except MeshError as error:
+            if error.code not in {*STOPPING, "timeout"} or time.monotonic() >= end:
+                raise
+            if pause == RETRY:
+                logger.warning("the worker waits for its node: %s", error.message)
+        time.sleep(pause)
+        pause = min(2 * pause, 2.0)
+
+
+def main() -> None:
+    arguments = json.loads(os.environ.pop(ARGUMENTS))
+    settings, link = Settings(**arguments["settings"]), Link(**arguments["link"])
+    for descriptor in (link.reports, link.errors, link.parent_alive):
+        os.set_inheritable(descriptor, False)
+    _end_with_parent(link.parent_alive)
+
+    # The parent stops it with SIGHUP, also under `nohup`.
+    signal.signal(signal.SIGHUP, signal.SIG_DFL)
+    faulthandler.enable(link.errors, all_threads=False)
+    faulthandler.register(DUMP_SIGNAL, link.errors, chain=True)
+    _process.current.loop_worker = link.worker
+    _process.current.supervisor = os.getppid()
+
+    # Buffered lines would be lost in a crash.
+    with suppress(AttributeError):
+        sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]
+
+    try:
+        function = _import(settings.target)
+        mesh = _connect(settings, link)
+        worker = mesh._mesh._worker(settings.queues, function, **settings.work)
+    except BaseException as error:
+        _report_failure(link, error)
+        return
+
+    worker.takes_left = settings.max_tasks or math.inf
+    worker.runner.supervisor = reporter = _Reporter(link, worker)
+    with mesh, worker.handling_sigterm():
+        link.report("ready")
+        ended = mesh._loop.start(reporter.run)
+        # The thread that has imported the function calls it too, so one that is bound to it works.
+        worker.threads.serve()
+        ended.result()
+
+
+def _import(target: str) -> Any:  # noqa: ANN401
+    module, _, name = target.partition(":")
+    function = operator.attrgetter(name)(importlib.import_module(module))
+    if not callable(function):
+        raise TypeError(f"{target} is a {type(function).__name__}, and no function")
+    return function

@@ -1,0 +1,252 @@
+"""The parent of `python -m knhk_mesh work`: starts processes, and replaces them (ADR 0139).
+
+It imports no code of the user, and passes no tasks or values.
+"""
+
+import asyncio
+import json
+import math
+import os
+import secrets
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from contextlib import suppress
+from dataclasses import asdict
+
+from ._client import escape, insist, logger
+from ._errors import MeshError
+from ._mesh import connect
+from ._supervised import ARGUMENTS, DUMP_SIGNAL, Link, Settings
+
+# A process is killed if it has not dealt with a call so many seconds after its limit.
+BLOCKED_AFTER = 10.0
+# How long a process gets to print its stacks, and to exit.
+DUMP_TIMEOUT, EXIT_TIMEOUT = 1.0, 10.0
+# The longest pause before a process is replaced that has crashed before its first call.
+MAX_BACKOFF = 30.0
+# `timeout` sends its signal twice, so a second one counts only after this time.
+SAME_SIGNAL = 1.0
+# The characters of a crash report that become part of the errors of tasks.
+MAX_CAUSE = 600
+CHILD = f"from {__package__}._supervised import main; main()"
+
+
+class Child:
+    """A process with a process group of its own, which also has its subprocesses."""
+
+    def __init__(self, settings: Settings, number: int, is_replacement: bool) -> None:
+        self.worker = secrets.randbelow(2**53 - 1) + 1
+        self.state = "starting"
+        self.has_called = False
+        self.exited = asyncio.Event()
+        self.status = 0
+        self._kill_reason: str | None = None
+        self._loop = asyncio.get_running_loop()
+        self._blocked: asyncio.TimerHandle | None = None
+        self._unread = b""
+
+        self._errors = tempfile.TemporaryFile()
+        self._reports, reports = os.pipe()
+        alive, self._alive = os.pipe()
+        link = Link(self.worker, is_replacement, reports, self._errors.fileno(), alive)
+        arguments = json.dumps({"settings": asdict(settings), "link": asdict(link)})
+        # `multiprocessing` passes on options such as -O in the same way.
+        flags = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]
+        self.process = subprocess.Popen(
+            [sys.executable, *flags, "-c", CHILD, settings.target],
+            env=os.environ | {ARGUMENTS: arguments, "KNHK_PROCESS": str(number)},
+            stdin=subprocess.DEVNULL,
+            pass_fds=(reports, link.errors, alive),
+            start_new_session=True,
+        )
+
+        os.close(reports)
+        os.close(alive)
+        os.set_blocking(self._reports, False)
+        self._loop.add_reader(self._reports, self._read_reports)
+
+    def _read_reports(self) -> None:
+        try:
+            data = os.read(self._reports, 1 << 20)
+        except BlockingIOError:
+            return
+        if not data:
+            self._loop.remove_reader(self._reports)
+
+        *lines, self._unread = (self._unread + data).split(b"\n")
+        for line in lines:
+            word, _, value = line.decode().partition(" ")
+            if word == "deadline":
+                self._note_deadline(float(value))
+                continue
+
+            self.state = word
+            if word != "ready":
+                self.kill_after(0 if word == "hung" else EXIT_TIMEOUT, "it did not exit")
+
+    def _note_deadline(self, deadline: float) -> None:
+        self.has_called = True
+        if self._blocked:
+            self._blocked.cancel()
+        if deadline < math.inf:
+            self._blocked = self._loop.call_at(deadline + BLOCKED_AFTER, self._end_blocked)
+
+    def _end_blocked(self) -> None:
+        self._kill_reason = "a call blocked it beyond the time limit of its task"
+        self.send(DUMP_SIGNAL)
+        self.kill_after(DUMP_TIMEOUT, self._kill_reason)
+
+    def send(self, number: int) -> None:
+        if not self.exited.is_set():
+            os.kill(self.process.pid, number)
+
+    def kill_after(self, delay: float, reason: str) -> None:
+        self._loop.call_later(delay, self._kill, reason)
+
+    def _kill(self, reason: str) -> None:
+        self._kill_reason = self._kill_reason or reason
+        self.send(signal.SIGKILL)
+
+    def note_exit(self, status: int) -> None:
+        self.status = self.process.returncode = status
+        self.exited.set()
+        # Its subprocesses must not go on with tasks that other workers get.
+        with suppress(ProcessLookupError, PermissionError):
+            os.killpg(self.process.pid, signal.SIGKILL)
+
+    def close(self) -> str:
+        """Reads the last reports, and returns what the process has written about its end."""
+        self._read_reports()
+        self._loop.remove_reader(self._reports)
+        if self._blocked:
+            self._blocked.cancel()
+        os.close(self._reports)
+        os.close(self._alive)
+
+        with self._errors as errors:
+            errors.seek(0)
+            return errors.read().decode(errors="replace")
+
+    def cause(self) -> str:
+        if self._kill_reason:
+            return f"it was killed, because {self._kill_reason}"
+        if self.status >= 0:
+            return f"it exited with status {self.status}"
+        if self.status == -signal.SIGKILL:
+            return "it got SIGKILL, perhaps for lack of memory"
+        try:
+            return f"it got {signal.Signals(-self.status).name}"
+        except ValueError:
+            return f"it got the signal {-self.status}"
+
+
+class Supervisor:
+    def __init__(self, settings: Settings) -> None:
+        self._settings = settings
+        self._children: dict[int, Child] = {}
+        self._stopping = asyncio.Event()
+        self._signalled_at = math.inf
+        self._failure: str | None = None
+
+    def run(self, processes: int) -> int:
+        """Returns the exit code."""
+        asyncio.run(self._run(processes))
+        return 0 if self._failure is None else 1
+
+    async def _run(self, processes: int) -> None:
+        loop = asyncio.get_running_loop()
+        loop.add_signal_handler(signal.SIGCHLD, self._reap)
+        loop.add_signal_handler(signal.SIGTERM, self._on_signal)
+        for number in (signal.SIGINT, signal.SIGHUP):
+            if signal.getsignal(number) != signal.SIG_IGN:
+                loop.add_signal_handler(number, self._on_signal)
+
+        await asyncio.gather(*map(self._keep_running, range(processes)))
+
+    def _reap(self) -> None:
+        """As process 1 of a container, it also gets the orphans."""
+        with suppress(ChildProcessError):
+            while True:
+                pid, status = os.waitpid(-1, os.WNOHANG)
+                if pid == 0:
+                    return
+                if child := self._children.pop(pid, None):
+                    child.note_exit(os.waitstatus_to_exitcode(status))
+
+    def _on_signal(self) -> None:
+        now = time.monotonic()
+        if now > self._signalled_at + SAME_SIGNAL:
+            self._stop(signal.SIGHUP, 0)
+        elif not self._stopping.is_set():
+            drain = self._settings.work["drain"]
+            logger.warning("running calls get %g s to finish; a second signal ends them", drain)
+            self._stop(signal.SIGTERM, drain)
+        self._signalled_at = min(self._signalled_at, now)
+
+    def _stop(self, number: int, drain: float) -> None:
+        self._stopping.set()
+        for child in self._children.values():
+            child.send(number)
+            child.kill_after(drain + EXIT_TIMEOUT, "it did not stop in time")
+
+    def _fail(self, text: str) -> None:
+        # The other processes most likely fail in the same way.
+        if self._failure is None:
+            self._failure = text
+            logger.error("%s", text.rstrip())
+            self._stop(signal.SIGTERM, self._settings.work["drain"])
+
+    async def _keep_running(self, number: int) -> None:
+        is_replacement, backoff = False, 0.0
+        while not self._stopping.is_set():
+            try:
+                child = Child(self._settings, number, is_replacement)
+            except OSError as error:
+                self._fail(f"error: process {number} cannot start: {error}")
+                return
+
+            self._children[child.process.pid] = child
+            await child.exited.wait()
+            await self._after_exit(child, number, is_replacement)
+            if child.state == "empty":
+                return
+
+            is_replacement = True
+            backoff = 0 if child.has_called else min(max(2 * backoff, 1), MAX_BACKOFF)
+            with suppress(asyncio.TimeoutError):
+                await asyncio.wait_for(self._stopping.wait(), backoff)
+
+    async def _after_exit(self, child: Child, number: int, is_replacement: bool) -> None:
+        errors = child.close()
+        if child.state == "failed":
+            self._fail(errors)
+            return
+
+        cause = f"{child.cause()}\n{errors}".rstrip()
+        was_stopped = self._stopping.is_set() and -child.status in (signal.SIGTERM, signal.SIGHUP)
+        if child.state == "hung":
+            logger.warning("process %d was killed, because a call hung beyond its limit", number)
+        elif child.state == "starting" and not (is_replacement or was_stopped):
+            self._fail(f"error: process {number} has ended during its import: {cause}")
+        elif child.state in ("starting", "ready") and not was_stopped:
+            logger.warning("process %d has ended: %s", number, cause)
+
+        if child.state != "starting":
+            await self._report_end(child.worker, cause[:MAX_CAUSE])
+
+    async def _report_end(self, worker: int, cause: str) -> None:
+        """Frees the tasks of a process. A node before protocol version 5 does that itself."""
+        options = dict(self._settings.connect)
+        options["reconnect"] = 0
+        try:
+            async with connect(**options) as mesh:
+                if not await mesh._client.has_protocol(5):
+                    return
+                for queue in self._settings.queues:
+                    path = f"attempts/{escape(queue)}"
+                    await insist(mesh._client, "DELETE", path, worker=worker, cause=cause)
+        except MeshError as error:
+            logger.warning("the tasks of an ended process wait for their leases: %s", error.message)
