@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use knhk_mesh::admission::{AdmissionError, Grant, Invitation};
 use knhk_mesh::config::{Config, Detect, Mode};
+use knhk_mesh::identity::NodeId;
 use knhk_mesh::storage::StoreError;
 use knhk_mesh::storage::backup::{self, Trust};
 use knhk_mesh::{JoinError, Mesh, MeshBuilder};
@@ -38,6 +39,13 @@ pub struct Cluster {
 impl Cluster {
     /// Founds a mesh, and lets the other nodes of `layout` join.
     pub async fn start(layout: Layout) -> &'static Cluster {
+        let cluster = Cluster::found(layout).await;
+        cluster.grow().await;
+        cluster
+    }
+
+    /// Starts only the founder.
+    pub(crate) async fn found(layout: Layout) -> &'static Cluster {
         knhk_mesh_base::simulation::start(layout.size_divisor);
         let cluster: &Cluster = Box::leak(Box::new(Cluster {
             lines: Lines::new(layout.regions),
@@ -46,10 +54,21 @@ impl Cluster {
             on_start: OnceLock::new(),
             nodes: Mutex::default(),
         }));
-        for _ in 0..cluster.layout.nodes {
-            cluster.add(false).until_running().await;
-        }
+        cluster.add(false).until_running().await;
         cluster
+    }
+
+    /// Lets the other nodes of the layout join.
+    pub(crate) async fn grow(&'static self) {
+        for _ in 1..self.layout.nodes {
+            self.add(false).until_running().await;
+        }
+    }
+
+    /// The failure domain of a member that is not gone.
+    pub(crate) fn domain_of(&self, id: &NodeId) -> Option<usize> {
+        let node = self.members().into_iter().find(|node| node.id.get() == Some(id))?;
+        Some(self.layout.domain_of(node.number))
     }
 
     /// The node with this number.

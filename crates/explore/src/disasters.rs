@@ -20,10 +20,12 @@ use crate::losses::Data;
 use crate::network::LineFault;
 use crate::node::Node;
 use crate::operator;
+use crate::outages;
 use crate::plan::{Disaster, Fault};
 use crate::random::{any_of, below, chance, one_of, up_to_ms};
 use crate::rules::{NODES_RESTART, on_host};
 use crate::timeline::note;
+use crate::work::Workload;
 
 /// After this time, a node has synced the records of others.
 const SYNC_DELAY: Duration = Duration::from_millis(5_200);
@@ -38,7 +40,12 @@ struct Scene {
     calm: Option<RwLockWriteGuard<'static, ()>>,
 }
 
-pub(crate) async fn strike(disaster: Disaster, cluster: &'static Cluster, faults: &'static Faults) {
+pub(crate) async fn strike(
+    disaster: Disaster,
+    cluster: &'static Cluster,
+    faults: &'static Faults,
+    workload: &'static Workload,
+) {
     sleep(Duration::from_secs(5) + up_to_ms(15_000)).await;
     let calm = Some(faults.suspend().await);
     note!("the faults pause before {disaster:?}");
@@ -58,6 +65,7 @@ pub(crate) async fn strike(disaster: Disaster, cluster: &'static Cluster, faults
         Disaster::Rollback => scene.roll_back().await,
         Disaster::FlippedBit => scene.flip_bit().await,
         Disaster::NeedlessRecovery => scene.recover_needlessly().await,
+        Disaster::Outage => outages::strike(cluster, workload, victim).await,
     }
     if scene.calm.is_some() {
         cluster.until_converged().await;

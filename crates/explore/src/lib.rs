@@ -11,8 +11,11 @@ pub mod run;
 
 mod disasters;
 
+mod outages;
+
 mod faults;
 mod operator;
+mod residency;
 mod work;
 
 pub mod cluster;

@@ -32,6 +32,11 @@ impl Layout {
             size_divisor: 1,
         }
     }
+
+    /// The failure domain of a node: its region, or its zone if there is only one region.
+    pub(crate) fn domain_of(&self, node: usize) -> usize {
+        if self.regions > 1 { node % self.regions } else { node % self.zones }
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -78,6 +83,8 @@ pub(crate) enum Disaster {
     FlippedBit,
     /// The operator recovers the voters although they are only cut off.
     NeedlessRecovery,
+    /// A zone or a region is lost for minutes.
+    Outage,
 }
 
 #[derive(Clone, Debug)]
@@ -92,6 +99,8 @@ pub(crate) struct Plan {
     pub(crate) disaster: Option<Disaster>,
     /// Whether the nodes only restart one by one, which must fail no claim.
     pub(crate) is_rolling_restart: bool,
+    /// Whether topics get bursts, under faults that must cost none of their messages.
+    pub(crate) has_bursts: bool,
 }
 
 /// Each with the probability `share`, and at least one.
@@ -132,12 +141,19 @@ impl Plan {
             concurrent_faults: 1 + below(3),
             disaster: None,
             is_rolling_restart: false,
+            has_bursts: false,
         };
         if chance(0.65) {
             plan.work.push(Tasks);
         }
 
-        if chance(0.45) {
+        if nodes >= 3 && nodes != 4 && chance(0.15) {
+            plan.add_outage();
+        } else if nodes > 1 && chance(0.07) {
+            plan.has_bursts = true;
+            plan.work = vec![Topics, Messages];
+            plan.faults = vec![NarrowLine, NarrowLine, Delay, Join, Leave];
+        } else if chance(0.5) {
             let mut disasters = vec![LostMesh, FlippedBit];
             if nodes > 1 {
                 disasters.extend([LostMachine, LostDisk, Rollback, Rollback]);
@@ -162,5 +178,20 @@ impl Plan {
             plan.is_regional = chance(0.15);
         }
         plan
+    }
+
+    /// Makes three failure domains, of which one will be lost.
+    fn add_outage(&mut self) {
+        self.disaster = Some(Disaster::Outage);
+        self.layout.nodes = self.layout.nodes.max(one_of(&[3, 5]));
+        self.layout.has_one_voter = false;
+        self.layout.is_read_only = chance(0.5);
+        self.layout.regions = one_of(&[1, 3]);
+        if self.layout.regions == 1 {
+            self.layout.zones = 3;
+        }
+        if !self.work.contains(&Work::Files) {
+            self.work.push(Work::Files);
+        }
     }
 }

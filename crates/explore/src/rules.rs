@@ -44,6 +44,11 @@ rules! {
     GAPS_ARE_REPORTED: "docs/reference/messages.md",
         "`sub` says on standard error if some are missing";
     FILES_STAY: "docs/reference/files.md", "Two permanent members hold the bytes";
+    TOPICS_ARRIVE: "docs/internals/explore.md", "every subscriber gets every message";
+    COPIES_ARE_SPREAD: "docs/internals/explore.md", "are in different failure domains";
+    OUTAGES_ARE_NOTICED: "docs/internals/explore.md", "its members are offline within a minute";
+    OUTAGES_ARE_SURVIVED: "docs/internals/explore.md", "Writes, claims and reads of files go on";
+    REGIONS_KEEP_THEIR_DATA: "docs/reference/cli.md", "only the nodes of that region hold";
     ONE_HOLDER: "docs/reference/claims.md", "of all who ask for it, one gets it";
     FENCES_RISE: "docs/reference/claims.md", "a number that is greater than all earlier ones";
     DONE_STAYS_DONE: "docs/reference/claims.md", "is done, and nobody gets it for 30 days";

@@ -11,6 +11,7 @@ use crate::disasters;
 use crate::faults::Faults;
 use crate::plan::Plan;
 use crate::random::chance;
+use crate::residency;
 use crate::timeline::note;
 use crate::work::Workload;
 
@@ -20,7 +21,11 @@ const FAULTS_LAST: Duration = Duration::from_secs(60);
 pub async fn random_run() {
     let plan: &Plan = Box::leak(Box::new(Plan::draw()));
     note!("{plan:?}");
-    let cluster = Cluster::start(plan.layout.clone()).await;
+    let cluster = Cluster::found(plan.layout.clone()).await;
+    if plan.is_regional {
+        residency::prepare(cluster).await;
+    }
+    cluster.grow().await;
     if plan.is_rolling_restart {
         sleep(Duration::from_secs(5)).await;
     }
@@ -33,10 +38,10 @@ pub async fn random_run() {
         injectors.spawn(faults.inject_until(now() + FAULTS_LAST));
     }
     if let Some(disaster) = plan.disaster {
-        disasters::strike(disaster, cluster, faults).await;
+        disasters::strike(disaster, cluster, faults, workload).await;
     }
     injectors.join_all().await;
-    if !plan.is_rolling_restart && chance(0.5) {
+    if !plan.is_rolling_restart && !plan.has_bursts && chance(0.5) {
         // The checks then see only what the disks have, and often the table of another voter.
         faults.black_out(Duration::ZERO).await;
     }
@@ -47,5 +52,8 @@ pub async fn random_run() {
 
     note!("==== the final checks begin");
     workload.check().await;
+    if plan.is_regional {
+        residency::check(cluster);
+    }
     cluster.lines.hash_datagrams();
 }

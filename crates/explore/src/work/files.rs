@@ -1,9 +1,9 @@
 //! Files.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use knhk_mesh::FileError;
+use knhk_mesh::{FileError, FileInfo, Presence};
 use knhk_mesh_machine::now;
 use parking_lot::Mutex;
 
@@ -11,7 +11,7 @@ use super::agent::Agent;
 use crate::losses::Data;
 use crate::plan::Disaster;
 use crate::random::{any_of, chance, content, next_number};
-use crate::rules::FILES_STAY;
+use crate::rules::{FILES_STAY, text};
 use crate::timeline::note;
 
 /// Some have more than one range of 128 KiB.
@@ -22,6 +22,8 @@ struct File {
     stored: Option<Duration>,
     author: usize,
     has_two_copies: bool,
+    /// It was seen with copies in two failure domains.
+    was_spread: bool,
     may_be_deleted: bool,
     deleted: Option<Duration>,
 }
@@ -102,6 +104,55 @@ pub(super) async fn check(agent: Agent) -> Result<(), String> {
                 Err(FileError::NotFound(_)) if file.may_be_deleted => {}
                 other => other.map_err(|error| format!("file #{number}: {error}"))?,
             }
+        }
+    }
+    Ok(())
+}
+
+/// The acknowledged files that this node knows, and that nobody has tried to delete.
+async fn listed(agent: &Agent) -> Result<Vec<(u64, FileInfo)>, String> {
+    let mut listed = Vec::new();
+    for info in agent.mesh.files("").await.map_err(text)? {
+        if let Ok(number) = info.name.parse()
+            && HISTORY.lock().get(&number).is_some_and(|file| !file.may_be_deleted)
+        {
+            listed.push((number, info));
+        }
+    }
+    Ok(listed)
+}
+
+/// Each file has copies in two failure domains that are online.
+pub(super) async fn check_spread(agent: Agent) -> Result<(), String> {
+    let mut online = agent.mesh.member_states().await.map_err(text)?;
+    online.retain(|member| member.presence == Presence::Here);
+    let is_outage = online.len() < agent.cluster.members().len();
+
+    for (number, info) in listed(&agent).await? {
+        let holders = online.iter().filter(|member| info.holders.contains(&member.id));
+        let domains = BTreeSet::from_iter(holders.map(|it| agent.cluster.domain_of(&it.id)));
+        if domains.is_empty() && is_outage && !outlasts_outage(&agent, number) {
+            continue;
+        }
+        if domains.len() < 2 {
+            return Err(format!("file #{number} is only in the domains {domains:?}"));
+        }
+        HISTORY.lock().entry(number).or_default().was_spread = true;
+    }
+    Ok(())
+}
+
+/// A domain that is cut off acknowledges its files with the copies that it can make.
+fn outlasts_outage(agent: &Agent, number: u64) -> bool {
+    let file = HISTORY.lock().get(&number).cloned().unwrap_or_default();
+    file.was_spread || !agent.cluster.node(file.author).is_running()
+}
+
+/// The files can be read during an outage.
+pub(super) async fn check_readable(agent: Agent) -> Result<(), String> {
+    for (number, _) in listed(&agent).await? {
+        if outlasts_outage(&agent, number) {
+            get(&agent, number).await.map_err(|error| format!("file #{number}: {error}"))?;
         }
     }
     Ok(())

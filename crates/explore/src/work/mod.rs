@@ -94,6 +94,10 @@ impl Workload {
                 }
                 Work::Topics => {
                     self.at_each(rules::GAPS_ARE_REPORTED, |it| boxed(topics::check(it))).await;
+                    self.at_each(rules::TOPICS_ARRIVE, |it| {
+                        boxed(async move { topics::check_whole(&it) })
+                    })
+                    .await;
                 }
                 Work::Messages => {
                     self.at_one(rules::MESSAGES_ONCE, |it| {
@@ -117,6 +121,22 @@ impl Workload {
             }
         }
         self.at_each(rules::NODES_RESTART, |it| boxed(health::check_no_problem(it))).await;
+    }
+
+    /// Waits until each file has copies in two failure domains.
+    pub(crate) async fn check_spread(&'static self) {
+        self.at_one(rules::COPIES_ARE_SPREAD, |it| boxed(files::check_spread(it))).await;
+    }
+
+    /// Checks the nodes that an outage has left, once they have noticed it.
+    pub(crate) async fn check_survivors(&'static self, survivors: &[&'static Node]) {
+        for node in survivors {
+            self.at(node, rules::OUTAGES_ARE_SURVIVED, |it| boxed(health::check_work(it))).await;
+        }
+
+        let node = one_of(survivors);
+        self.at(node, rules::OUTAGES_ARE_SURVIVED, |it| boxed(files::check_readable(it))).await;
+        self.at(node, rules::COPIES_ARE_SPREAD, |it| boxed(files::check_spread(it))).await;
     }
 
     fn nodes_in_scope(&self) -> Vec<&'static Node> {

@@ -9,11 +9,13 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use super::agent::Agent;
-use crate::random::{content, next_number, number_of};
-use crate::rules::{GAPS_ARE_REPORTED, MESSAGES_IN_ORDER, text};
+use crate::random::{chance, content, next_number, number_of};
+use crate::rules::{GAPS_ARE_REPORTED, MESSAGES_IN_ORDER, TOPICS_ARRIVE, text};
 use crate::timeline::note;
 
-const LONGEST: u32 = 2_000;
+const LONGEST: u32 = 8_000;
+/// All bursts of a node stay far below the 4 MiB that nodes keep of it.
+const BURST: usize = 200;
 const TOPIC: &str = "news";
 
 /// The acknowledged messages, with their senders.
@@ -24,8 +26,11 @@ static RECEIVED: Mutex<BTreeMap<usize, BTreeMap<NodeId, u64>>> = Mutex::new(BTre
 pub(super) async fn run(agent: Agent) {
     let publishing = async {
         while agent.pause(300).await {
-            // The timeline has the error.
-            let _ = publish(&agent).await;
+            let count = if agent.plan.has_bursts && chance(0.04) { BURST } else { 1 };
+            for _ in 0..count {
+                // The timeline has the error.
+                let _ = publish(&agent).await;
+            }
         }
     };
     tokio::join!(subscribe(&agent), publishing);
@@ -52,6 +57,9 @@ async fn subscribe(agent: &Agent) {
             Ok(message) => message,
             Err(error) => {
                 note!("topic: {error:?}");
+                if agent.plan.has_bursts {
+                    TOPICS_ARRIVE.broken(format!("at {node}: {error}"));
+                }
                 if let SubscribeError::Missed { author: Some(author), .. } = error {
                     reported.insert(author);
                 }
@@ -88,6 +96,22 @@ pub(super) async fn check(agent: Agent) -> Result<(), String> {
     for (node, last) in RECEIVED.lock().iter() {
         if !agent.cluster.node(*node).is_gone() && last.get(&agent.mesh.node_id()) < Some(&number) {
             return Err(format!("#{number} has not reached n{node}"));
+        }
+    }
+    Ok(())
+}
+
+/// The subscriber has got the last message of each sender, also of one that has left.
+pub(super) fn check_whole(agent: &Agent) -> Result<(), String> {
+    let node = agent.node.number;
+    if !agent.plan.has_bursts || node >= agent.plan.layout.nodes {
+        return Ok(());
+    }
+
+    let received = RECEIVED.lock().get(&node).cloned().unwrap_or_default();
+    for (sender, number) in PUBLISHED.lock().iter() {
+        if received.get(sender) < Some(number) {
+            return Err(format!("#{number} has not arrived"));
         }
     }
     Ok(())
