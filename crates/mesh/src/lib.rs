@@ -203,11 +203,11 @@
 //!
 //! ```no_run
 //! use knhk_mesh::Mesh;
-//! use knhk_mesh::admission::InvitationLine;
+//! use knhk_mesh::admission::{InvitationLine, Membership};
 //! use knhk_mesh::tasks::{Stop, Work, Worker};
 //!
 //! async fn shout(work: Work) -> Result<String, Stop> {
-//!     Ok(String::from_utf8(work.body)?.to_uppercase())
+//!     Ok(String::from_utf8(work.body)?.to_uppercase() + "\n")
 //! }
 //!
 //! #[tokio::main]
@@ -216,6 +216,8 @@
 //!     if let Some(text) = std::env::args().nth(1) {
 //!         let line: InvitationLine = text.parse()?;
 //!         builder = builder.invitation(line.invitation).via(line.hosts);
+//!     } else if Membership::read("data")?.is_none() {
+//!         return Err("the first start needs the line of `knhk-mesh invite`".into());
 //!     }
 //!     let mesh = builder.join().await?;
 //!
