@@ -128,7 +128,7 @@ a2a: $(LAB_BUILD) $(A2A_TOOLS)/installed ## Compares the A2A SDKs directly and t
 	A2A_TOOLS=$(abspath $(A2A_TOOLS)) $(PYTHON) -B -m labs.networks $(LAB_BINARY) \
 		$(or $(CASES),a2a a2a_relayed a2a_round_trips a2a_time) --jobs 1 $(NETWORKS_ARGS)
 
-.PHONY: pools
+.PHONY: pools pools-ollama
 POOL_TOOLS ?= target/pools
 $(POOL_TOOLS)/installed: labs/pools/requirements.txt
 	$(PYTHON) -m venv $(@D)
@@ -139,6 +139,9 @@ $(POOL_TOOLS)/installed: labs/pools/requirements.txt
 pools: $(LAB_BUILD) $(POOL_TOOLS)/installed ## Loads a pool of mocks, and streams from two llama.cpp servers; needs llama-server; BINARY, CASES.
 	POOL_TOOLS=$(abspath $(POOL_TOOLS)) $(PYTHON) -B -m labs.networks $(LAB_BINARY) \
 		$(or $(CASES),pool pool_llama) --jobs 1 $(NETWORKS_ARGS)
+
+pools-ollama: $(LAB_BUILD) $(POOL_TOOLS)/installed ## Calls two Ollama servers, of which one fails; needs ollama; BINARY.
+	$(POOL_TOOLS)/bin/python -B -m labs.pools.ollama $(LAB_BINARY) $(POOL_TOOLS)/model.gguf
 
 .PHONY: models
 MODELS_TOOLS ?= target/models
