@@ -211,3 +211,9 @@ def test_a_batch_from_a_client_without_trailers_can_be_resumed(ada, mesh, monkey
         assert mesh.submit("q", items[0], id="b-1").result(PATIENCE) == 2
         with fails("conflict"):
             list(mesh.map("q", items[2:], batch="b"))
+
+
+def test_task_run_prints_each_json_result_as_a_line_and_a_text_as_it_is(ada):
+    (ada.home / "list").write_text('1\n2\nnull\n[3]\n"a"\n"b"\n')
+    with worker(ada, "q", json.loads):
+        assert ada.run("task", "run", "q", "--from", "list").stdout == "1\n2\n[3]\nab"

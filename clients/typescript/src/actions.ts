@@ -13,13 +13,16 @@ export interface Action {
     /** Requests that are sent first and may fail, such as the output of an attempt. */
     before?: Action[];
     /** A result, which goes into `json`, or into a file if it is long. */
-    result?: { queue: string; data: Name };
+    result?: { queue: string; data: Name; isUntypedJson?: boolean };
 }
 
 /** Sends an action once, and returns the text of the answer. */
 export async function perform(client: Client, action: Action): Promise<string> {
     if (action.result) {
-        const field = await store(client, action.result.queue, "result", action.result.data);
+        const { queue, data, isUntypedJson } = action.result;
+        const field = await store(client, queue, "result", data);
+        // `task run` prints JSON as a line, and a result without a type as it is.
+        if (isUntypedJson && (await client.hasMediaTypes())) field.result_type = "application/json";
         // In Node.js 20, a spread that adds fields is many times slower.
         action.json = Object.assign(action.json ?? {}, field);
         action.result = undefined;

@@ -172,13 +172,12 @@ export class AttemptLease extends Lease implements Attempt {
         const action = this.#action("finish");
         const json = action.json ?? {};
         if (this.ending) return { ...action, json: { ...json, ...this.ending.fields } };
-        // Only a caller that sends a type expects one, and only its mesh is sure to know types.
-        const typed = this.#task?.body_type ? encodeValue(result) : undefined;
+        // Only the mesh of a caller that sends a type is sure to know types.
+        const typed = this.#task?.body_type ? encodeValue(result, this.body) : undefined;
         json.result_type = typed?.type;
-        action.result = {
-            queue: this.queue,
-            data: typed?.data ?? (result === undefined ? "" : serialize(result)),
-        };
+        const data = typed?.data ?? (result === undefined ? "" : serialize(result));
+        const isJson = typeof data === "string" && typeof result !== "string" && data !== "";
+        action.result = { queue: this.queue, data, isUntypedJson: isJson && !typed };
         return action;
     }
 

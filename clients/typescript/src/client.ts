@@ -109,6 +109,7 @@ export class Client {
     #opening: Promise<Connection> | undefined;
     #reconnectedAt = -Infinity;
     #hasConnected = false;
+    #meshVersion: number | undefined;
     #protocol: Promise<number> | undefined;
     #writes = 0;
     #openWaits = 0;
@@ -154,6 +155,17 @@ export class Client {
         ));
         asked.catch(() => (this.#protocol = undefined));
         return abortable(asked, signal);
+    }
+
+    /** Whether all members know them. It does not wait for a node that is down. */
+    async hasMediaTypes(): Promise<boolean> {
+        if (this.#meshVersion === undefined) {
+            const status = await this.ask<{ mesh_version?: number }>("GET", "status", {
+                once: true,
+            });
+            this.#meshVersion = status.mesh_version ?? 1;
+        }
+        return this.#meshVersion >= 4;
     }
 
     async requireProtocol(version: number, feature: string, signal?: AbortSignal): Promise<void> {

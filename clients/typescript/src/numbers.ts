@@ -69,8 +69,8 @@ function markLong(key: string, value: unknown): unknown {
 }
 
 /**
- * Like `JSON.stringify`, but it takes bigints, and writes the exact value of a large number. A result
- * repeats a number of the JSON `body` as that has written it.
+ * Like `JSON.stringify`, but it takes bigints. A number whose digits would be those of another
+ * integer gets an exponent, unless a result repeats it from the `body` of an older client.
  */
 export function stringifyExactly(value: unknown, body = ""): string {
     const marked = JSON.stringify(value, markLong) as string | undefined;
@@ -81,10 +81,13 @@ export function stringifyExactly(value: unknown, body = ""): string {
     const received = new Set(Array.from(numbersIn(body), (it) => it.text));
     const json = marked.replace(PLACEHOLDERS, (_, text: string) => {
         if (text.startsWith("n")) return text.slice(1);
-        if (received.has(text) && !needsBigint(text, body.endsWith(EXACT))) return text;
         const digits = String(BigInt(Number(text)));
-        // Beside a bigint, these digits would be read as a bigint too.
-        return hasBigint && digits !== text ? Number(text).toExponential() : digits;
+        if (digits === text) return text;
+        if (!body.endsWith(EXACT)) {
+            if (received.has(text)) return text;
+            if (received.has(digits)) return digits;
+        }
+        return Number(text).toExponential();
     });
     return hasBigint ? json + EXACT : json;
 }

@@ -383,13 +383,17 @@ class Attempt(Claim):
                 await self._save(client, ending.checkpoint)
             return ending.fields()
         fields: dict[str, object] = {"action": "finish"}
-        # Only a caller that sends a type expects one, and only its mesh is sure to know types.
         if self.media_type:
             raw, fields["result_type"] = _values.encode(self.result)
-        elif self._is_loop and self.result is not None:
-            raw, _ = _values.encode(self.result)
         else:
-            raw = _payloads.to_bytes(self.result)
+            if self._is_loop and self.result is not None:
+                raw, _ = _values.encode(self.result, with_trailer=False)
+            else:
+                raw = _payloads.to_bytes(self.result)
+            # `task run` prints JSON as a line, and a result without a type as it is.
+            is_json = not isinstance(self.result, str | bytes | bytearray | memoryview | None)
+            if is_json and await client.has_media_types():
+                fields["result_type"] = _values.JSON
         return fields | await _payloads.store(client, self._queue, "result", raw)
 
     async def _act(self, client: Client, action: str) -> None:

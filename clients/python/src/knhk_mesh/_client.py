@@ -117,6 +117,7 @@ class Client:
         self.is_inherited = False
         self._session = secrets.token_hex(12)
         self._writes = 0
+        self._mesh_version = 0
         self.uncertain_requests = 0
         """How many requests have failed and may still take effect, also if a retry succeeded."""
         self._trace = _trace.of_process()
@@ -212,7 +213,15 @@ class Client:
             status = await self.ask("GET", "status")
             assert self._connection is not None
             self._connection.protocol = status.get("protocol", 1)
+            self._mesh_version = status.get("mesh_version", 1)
         return self._connection.protocol >= version
+
+    async def has_media_types(self) -> bool:
+        """Whether all members know them. It does not wait for a node that is down."""
+        if not self._mesh_version:
+            status = await self.ask("GET", "status", patient=False)
+            self._mesh_version = status.get("mesh_version", 1)
+        return self._mesh_version >= 4
 
     @property
     def address(self) -> Address:
