@@ -81,12 +81,15 @@ compat-typescript: binary clients-typescript | $(COMPAT)/source ## Runs today's 
 # release/clients.py lists the released tests that are left out, each with its reason.
 NEW_CLIENT = KNHK_MESH_BIN=$(abspath $(or $(KNHK_MESH_BIN),target/debug/knhk-mesh)) \
 	$(PYTHON) -B -m release.clients $(COMPAT)/source
+BETWEEN_CLIENTS = RELEASED_SOURCE=$(abspath $(COMPAT))/source target/clients/bin/pytest -k last_release
 compat-new-python: binary clients-python | $(COMPAT)/source ## Runs the released Python tests with today's client and node.
 	$(PYTHON) -B -m unittest -q release.test_clients
 	$(NEW_CLIENT) python
+	$(BETWEEN_CLIENTS) clients/checks/test_python_random_values.py
 
-compat-new-typescript: binary clients-typescript | $(COMPAT)/source ## Runs the released TypeScript tests with today's client and node.
+compat-new-typescript: binary clients-python clients-typescript | $(COMPAT)/source ## Runs the released TypeScript tests with today's client and node.
 	$(NEW_CLIENT) typescript
+	$(BETWEEN_CLIENTS) clients/checks/test_typescript_values.py
 
 compat-api: docs ## Compares the Rust API with that of the last release, which release/api/released.txt lists.
 	$(LINT_PATH) $(PYTHON) -B -m unittest -q release.api.test_breaks
