@@ -61,7 +61,9 @@ struct Line {
     updates_needed: u32,
     /// The share of the updates that were everywhere within the loosest time, in per cent.
     in_time_percent: f64,
-    /// Whether this share meets the SLA; `None` without an SLA or with too few updates.
+    /// The same within the strict time.
+    in_strict_time_percent: f64,
+    /// Whether the first share meets the SLA; `None` without an SLA or with too few updates.
     sla_held: Option<bool>,
     /// Whether every run passed within the loosest number of rounds.
     held: bool,
@@ -215,6 +217,7 @@ fn worst(reports: &[Report], size: &Size, fanout: usize, faults: bool) -> Line {
     let mut sim_ms = 0;
     let mut updates = 0u32;
     let mut in_time = 0u32;
+    let mut in_strict_time = 0u32;
     let mut failed = None;
     for report in reports {
         let took = report.sim_ms.div_ceil(report.round_ms) as u32;
@@ -225,6 +228,7 @@ fn worst(reports: &[Report], size: &Size, fanout: usize, faults: bool) -> Line {
         for took in core::iter::once(first).chain(report.further_ms.iter().copied()) {
             updates += 1;
             in_time += u32::from(took.is_some_and(|ms| ms <= size.ms_loose));
+            in_strict_time += u32::from(took.is_some_and(|ms| ms <= size.ms_strict));
         }
         let passed = report.verdict == Verdict::Pass && took <= size.rounds_loose;
         if !passed || !everywhere {
@@ -246,6 +250,7 @@ fn worst(reports: &[Report], size: &Size, fanout: usize, faults: bool) -> Line {
         updates,
         updates_needed: size.updates_needed(),
         in_time_percent: percent(in_time, updates),
+        in_strict_time_percent: percent(in_strict_time, updates),
         sla_held: size.sla_percent.and_then(|sla| {
             let needed = size.updates_needed();
             // Too many updates are late: the SLA fails even if all remaining ones are in time.
@@ -289,6 +294,7 @@ mod tests {
         let share = |line: &Line| (line.updates, line.in_time_percent, line.sla_held);
         assert_eq!(share(&line(Vec::new())), (1, 100.0, None), "one update proves nothing");
         assert_eq!(share(&line(vec![Some(1_000); 999])), (1_000, 100.0, Some(true)));
+        assert_eq!(line(vec![Some(100), Some(101), None]).in_strict_time_percent, 50.0);
         let mut late = vec![Some(5); 999];
         late[7] = Some(1_001);
         assert_eq!(share(&line(late.clone())), (1_000, 99.9, Some(true)));
