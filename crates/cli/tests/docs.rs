@@ -218,10 +218,14 @@ fn a_mesh_grows_to_three_regions_and_to_a_hierarchy_and_loses_nothing() {
     until_within(DETECTION_TIMEOUT, "leaders of the right levels", || {
         let output = shell(folder, "knhk-mesh leaders -o json --data-dir n9").finish();
         let groups = json(&output.stdout);
-        let voters = (0..4).flat_map(|at| groups[at]["voters"].as_array()).flatten();
-        let mut voters = Vec::from_iter(voters.filter_map(|voter| voter.as_str()));
+        let mut voters = [0, 1, 2, 3].map(|at| {
+            let names = groups[at]["voters"].as_array().into_iter().flatten();
+            let mut names = Vec::from_iter(names.filter_map(|voter| voter.as_str()));
+            names.sort_unstable();
+            names.join(" ")
+        });
         voters.sort_unstable();
-        (voters == ["n2", "n3", "n5", "n6", "n8", "n9"]).then_some(())
+        (voters == ["n1 n2 n3", "n3 n6 n9", "n4 n5 n6", "n7 n8 n9"]).then_some(())
     });
     until("the sum", || {
         let sum = shell(folder, "knhk-mesh aggregate sum tasks --data-dir n1").finish();
