@@ -19,6 +19,8 @@ from .calibration import calibration
 from .costs import churn, operations
 from .detection import failover_time, partition_time
 from .lab import Lab
+from .region_loss import region_loss
+from .region_traffic import region_traffic
 from .survival import survival
 
 # For a seed, beyond the `--seconds` of its case.
@@ -54,6 +56,11 @@ LINE = [
 ]
 CASES = [
     Case(survival, [TASKS], seeds=10),
+    Case(region_loss, [Size("seconds", 40, 10, "of work before each loss")], seeds=3),
+    Case(
+        region_traffic,
+        [Size("per_region", 7, 3, "nodes"), Size("seconds", 30, 1, "for each figure")],
+    ),
     Case(bad_line, [SECONDS, Size("mib", 16, 1, "the size of a file")]),
     Case(at_rest, [SECONDS, KEYS, FILES, Size("always_on", 1, 0, "0 makes all three voters")]),
     Case(partition_time, [TRIALS, NODES]),

@@ -49,10 +49,14 @@ def spawn(node: Node, seed: int, job: Callable[[Random], None]) -> threading.Thr
 class Clients:
     """The clients of one node. `receivers` returns the names of the present members."""
 
-    def __init__(self, node: Node, seed: int, receivers: Callable[[], list[str]]) -> None:
+    def __init__(
+        self, node: Node, seed: int, receivers: Callable[[], list[str]], slowdown: float = 1
+    ) -> None:
         self.node = node
         self.seed = seed
         self.receivers = receivers
+        # Multiplies the pauses between requests.
+        self.slowdown = slowdown
 
     def start(self) -> None:
         writers = (self.claim, self.write, self.write_expiring, self.probe)
@@ -67,7 +71,7 @@ class Clients:
 
     def claim(self, rng: Random) -> None:
         """Competes for a few locks, and for tasks of which each may be done once."""
-        while not self.node.quiet.wait(rng.uniform(0.1, 0.5)):
+        while not self.node.quiet.wait(self.slowdown * rng.uniform(0.1, 0.5)):
             is_task = rng.random() < 0.5
             name = (
                 f"task/{int(now()) + rng.randrange(10)}" if is_task else f"lock/{rng.randrange(3)}"
@@ -84,7 +88,7 @@ class Clients:
 
     def write(self, rng: Random) -> None:
         steps = [self._increment, self._add, self._remove, self._set, self._delete, self._send]
-        while not self.node.quiet.wait(rng.uniform(0.05, 0.25)):
+        while not self.node.quiet.wait(self.slowdown * rng.uniform(0.05, 0.25)):
             if rng.random() < 0.2:
                 publish(self.node)
             else:
@@ -127,7 +131,7 @@ class Clients:
         self.node.call("send", f"POST mail/{to}", str(token), name=to, token=token)
 
     def write_expiring(self, rng: Random) -> None:
-        while not self.node.quiet.wait(rng.uniform(1, 2)):
+        while not self.node.quiet.wait(self.slowdown * rng.uniform(1, 2)):
             key = f"expiring/{next(_tokens)}"
             # A node replaces a long value by a deletion when it has expired.
             value = "value".ljust(rng.choice([0, 300]))
@@ -138,18 +142,18 @@ class Clients:
         """Writes and claims what nobody else wants, so that only a fault can make it fail."""
         name = f"probe/{self.node.name}"
         take = {"action": "take", "nonce": 1, "ttl_ms": 1000 * PROBE_TIMEOUT}
-        while not self.node.quiet.wait(0.5):
+        while not self.node.quiet.wait(self.slowdown * 0.5):
             self.node.call("probe_write", f"PUT keys/{name}", str(next(_tokens)))
             self.node.call("probe_claim", f"POST claims/{name}", take, timeout=PROBE_TIMEOUT)
 
     def watch_status(self, _: Random) -> None:
-        while not self.node.gone.wait(1):
+        while not self.node.gone.wait(self.slowdown):
             call = self.node.call("status", "GET status")
             if call.ok:
                 call.answer = call.answer["problems"]
 
     def read_mail(self, _: Random) -> None:
-        while not self.node.gone.wait(0.4):
+        while not self.node.gone.wait(self.slowdown * 0.4):
             asked = now()
             unread = (self.node.read("inbox") or {"messages": []})["messages"]
             # Mail for a retired member bounces. For any other, `mail_arrives` reports the loss.

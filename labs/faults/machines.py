@@ -17,7 +17,14 @@ LOCAL, PUBLIC = "10.0.0.", "203.0.113."
 
 
 class Machine(Box):
-    def __init__(self, name: str, network: Network, address: str, behind_router: bool) -> None:
+    def __init__(
+        self,
+        name: str,
+        network: Network,
+        address: str,
+        behind_router: bool,
+        gateway: Box | None = None,
+    ) -> None:
         super().__init__(name)
         # Where the others see this machine, or its router.
         self.address = address
@@ -31,7 +38,7 @@ class Machine(Box):
             outermost = Box(f"{name}-nat", routes=True)
             self.uplink(outermost, "192.168.1.")
             hide_behind(outermost)
-        self.line = Line(outermost, network.middle, address, network.seed)
+        self.line = Line(outermost, gateway or network.middle, address, network.seed)
 
     def drop(self, senders: Iterable[Machine]) -> None:
         """Drops all that `senders` send to this machine, and nothing else."""

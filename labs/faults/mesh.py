@@ -47,8 +47,8 @@ class Mesh:
         node.can_invite = "--inviter" in rights
         return node
 
-    def use(self, node: Node) -> None:
-        Clients(node, self.seed, lambda: [member.name for member in self.members]).start()
+    def use(self, node: Node, slowdown: float = 1) -> None:
+        Clients(node, self.seed, lambda: [member.name for member in self.members], slowdown).start()
 
     def remove(self, node: Node) -> None:
         """Frees the machine of a member whose process has ended for good."""

@@ -58,7 +58,7 @@ def _make_fault(fault: faults.Fault, scene: faults.Scene) -> None:
     span.ended = now()
 
 
-def _settle(mesh: Mesh) -> None:
+def settle(mesh: Mesh) -> None:
     """Waits until everything has arrived, and notes what each member holds."""
     history, members = mesh.history, mesh.members
     for node in members:
@@ -100,7 +100,7 @@ def _run_five(mesh: Mesh, only: list[faults.Fault], tasks: int) -> None:
     _make_faults(mesh, steps, Random(f"{mesh.seed} victims"))
     workload.finish()
     commands.finish()
-    _settle(mesh)
+    settle(mesh)
 
 
 def _run_always_on(mesh: Mesh, only: list[faults.Fault]) -> None:
@@ -117,7 +117,7 @@ def _run_always_on(mesh: Mesh, only: list[faults.Fault]) -> None:
         copies.await_copies(mesh)
         _make_fault(step.fault, faults.Scene(mesh, victims, step.seconds, rng))
         time.sleep(step.calm)
-    _settle(mesh)
+    settle(mesh)
     rng.choice(backlogs).note_final_tasks()
 
 

@@ -12,7 +12,12 @@ from .common import Violations, grouped, told
 CLOCK_TOLERANCE = 0.05
 # Mesh time lags by as long as the messages of most peers take to arrive. These are the seconds that
 # they take during a fault, and whether that is so only at its victims.
-ONE_WAY_DELAYS = {"delay": (0.62, True), "full_buffer": (0.02, True), "bad_line": (0.3, False)}
+ONE_WAY_DELAYS = {
+    "delay": (0.62, True),
+    "full_buffer": (0.02, True),
+    "bad_line": (0.3, False),
+    "distance": (0.09, False),
+}
 # Within so many seconds, a node has heard the clocks of its peers again.
 CLOCKS_HEARD = 3
 
