@@ -177,7 +177,9 @@ async fn a_new_node_fetches_the_values_from_its_own_region() {
 async fn a_short_message_among_21_nodes_costs_at_most_10_kb_between_three_regions() {
     let regions = Regions::start(10_000, (1..=7).flat_map(|n| [n, 10 + n, 20 + n])).await;
     let mut log = regions.nodes[20].subscribe("log").await.unwrap();
-    sleep(30 * SECOND).await;
+    regions.nodes[0].init_leaders(None).await.unwrap();
+    sleep(40 * SECOND).await;
+    assert_eq!(regions.nodes[0].leaders().len(), 4, "the mesh and each region have voters");
     regions.take_crossed();
     sleep(20 * SECOND).await;
     let idle = regions.take_crossed();
