@@ -103,6 +103,7 @@ def sent(value, kind):
         (Score(logprob=-math.inf), "Score.logprob", {"logprob": None}),
         (Doubled(n=1), "Doubled.n", {"n": 2}),
         (Loose((1, 2)), "Loose.anything", {"anything": [1, 2]}),
+        (Loose(numpy.ones(1)), "Loose.anything", {"anything": [1]}),
         (array.array("d", [1]), "array.array", [1]),
         (numpy.array([1, "a"], dtype=object), "dtype", [1, "a"]),
     ],
@@ -136,6 +137,14 @@ def test_a_change_is_refused_only_where_the_class_is_the_annotation(value, cause
 )
 def test_what_json_keeps_is_not_refused(value, kind):
     assert sent(value, kind) == value
+
+
+def test_a_field_that_is_annotated_as_a_list_takes_an_array():
+    @dataclass
+    class Embedding:
+        vector: list[float]
+
+    assert sent(Embedding(numpy.ones(2, "float32")), Embedding) == Embedding([1, 1])
 
 
 def test_the_remedies_work():

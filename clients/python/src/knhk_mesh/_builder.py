@@ -9,18 +9,14 @@ import types
 import typing
 from collections.abc import Mapping
 from contextlib import suppress
-from functools import lru_cache
-from typing import Annotated, Any, Literal, TypeAlias
+from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, PydanticUserError, TypeAdapter, ValidationError
 from pydantic_core import to_json
 
 from . import _arrays
-from ._objects import COLLECTIONS, is_array
+from ._objects import COLLECTIONS, Kind, hints_of, is_array
 from ._trailer import Layouts
-
-Kind: TypeAlias = Any
-"""An annotation."""
 
 UNIONS = (typing.Union, types.UnionType)
 JSON_KINDS = (Any, object, None, type(None), str, int, float, bool, list, dict)
@@ -37,13 +33,6 @@ def adapter_for(kind: Kind) -> TypeAdapter[Any] | None:
 
 def needs_builder(error: ValidationError) -> bool:
     return any(it["type"] in NEEDS_OBJECT for it in error.errors())
-
-
-@lru_cache(maxsize=1024)
-def hints_of(record: Kind) -> dict[str, Kind]:
-    if issubclass(record, BaseModel):
-        return {name: field.annotation for name, field in record.model_fields.items()}
-    return typing.get_type_hints(record)
 
 
 def _is_json(kind: Kind) -> bool:

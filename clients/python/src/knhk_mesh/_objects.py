@@ -3,13 +3,19 @@
 import copy
 import dataclasses
 import sys
+import typing
 from collections import deque
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from enum import Enum
-from typing import Any
+from functools import lru_cache
+from numbers import Number
+from typing import Any, TypeAlias
 
 from pydantic import BaseModel
+
+Kind: TypeAlias = Any
+"""An annotation."""
 
 SCALARS = frozenset({str, int, float, bool, bytes, type(None)})
 COLLECTIONS = (list, tuple, set, frozenset, deque, dict)
@@ -32,6 +38,13 @@ def fields_of(value: object) -> dict[str, object] | None:
     if isinstance(value, tuple) and hasattr(value, "_asdict"):
         return dict(value._asdict())
     return None
+
+
+@lru_cache(maxsize=1024)
+def hints_of(record: Kind) -> dict[str, Kind]:
+    if issubclass(record, BaseModel):
+        return {name: field.annotation for name, field in record.model_fields.items()}
+    return typing.get_type_hints(record)
 
 
 def is_collection(value: object) -> bool:
@@ -76,15 +89,19 @@ def _has_only_safe_scalars(group: Collection[Any]) -> bool:
 
 def is_same(sent: Any, got: Any) -> bool:  # noqa: ANN401
     """Like `==`, but it compares arrays by their items, and NaN equals NaN."""
+    if is_array(sent):
+        return is_array(got) and sent.shape == got.shape and is_same(sent.tolist(), got.tolist())
     if hasattr(sent, "tolist") and not isinstance(sent, float | str):
-        if is_array(got) and getattr(sent, "shape", got.shape) != got.shape:
-            return False
-        return is_same(sent.tolist(), got.tolist() if hasattr(got, "tolist") else got)
+        # A scalar of NumPy equals a number, but a tensor is no list.
+        items = got.tolist() if hasattr(got, "tolist") else got
+        return not isinstance(got, list) and is_same(sent.tolist(), items)
 
-    # With an array inside, `==` raises an error or returns an array.
+    # With an array inside, `==` raises an error, or takes an array of one item for a list.
     with suppress(Exception):
-        if (sent == got) is True or (sent != sent and got != got):
+        if (sent == got) is True and not any(map(is_array, parts_of(sent))):
             return True
+    if isinstance(sent, Number) and sent != sent:
+        return isinstance(got, Number) and got != got
 
     if isinstance(sent, float | str):
         return isinstance(got, float | int | str) and bool(sent == got)
@@ -108,7 +125,20 @@ def changed_fields(sent: object, got: object) -> list[str]:
     names = list(before | after)
     if dataclasses.is_dataclass(sent):
         names = [it.name for it in dataclasses.fields(sent) if it.compare]
-    return [name for name in names if not is_same(before.get(name, ...), after.get(name, ...))]
+
+    changed = []
+    for name in names:
+        value: Any = before.get(name, ...)
+        if hasattr(value, "tolist") and _asks_for_list(type(sent), name):
+            value = value.tolist()
+        if not is_same(value, after.get(name, ...)):
+            changed.append(name)
+    return changed
+
+
+def _asks_for_list(record: Kind, name: str) -> bool:
+    hint = hints_of(record).get(name)
+    return list in (hint, *map(typing.get_origin, (hint, *typing.get_args(hint))))
 
 
 def has_random_order(value: object) -> bool:

@@ -18,7 +18,8 @@ from pydantic import TypeAdapter, ValidationError
 from pydantic_core import PydanticSerializationError, from_json, to_json
 
 from . import _arrays, _objects
-from ._builder import Builder, Kind, adapter_for, hints_of, needs_builder
+from ._builder import Builder, adapter_for, needs_builder
+from ._objects import Kind, hints_of
 from ._trailer import Layouts, Trailer, trailer_of
 from .models import Data, as_bytes
 
