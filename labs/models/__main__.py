@@ -40,9 +40,9 @@ class Lab:
             node.start("join", invitation, *node.options)
         await_voters(self.nodes[0], 3)
 
-    def start(self, script: str, node: LoopbackNode) -> subprocess.Popen[str]:
+    def start(self, arguments: str, node: LoopbackNode) -> subprocess.Popen[str]:
         env = self.env | {"KNHK_MESH_DATA_DIR": str(node.folder)}
-        line = [sys.executable, "-B", script]
+        line = [sys.executable, "-B", *arguments.split()]
         process = subprocess.Popen(
             line, env=env, cwd=self.folder, stdout=subprocess.PIPE, text=True
         )
@@ -50,11 +50,12 @@ class Lab:
         self._stack.callback(process.kill)
         return process
 
-    def start_workers(self, script: str) -> list[subprocess.Popen[str]]:
+    def start_workers(self, queue: str) -> list[subprocess.Popen[str]]:
         def count() -> int:
             return len(json.loads(self.nodes[0].run("task", "workers", "-o", "json").stdout))
 
-        workers = [self.start(script, node) for node in self.nodes]
+        (arguments,) = re.findall(rf"^python (-m knhk_mesh work {queue} .*)$", GUIDE, re.M)
+        workers = [self.start(arguments, node) for node in self.nodes]
         require("the workers wait", lambda: count() == len(workers), TIMEOUT)
         return workers
 
@@ -65,7 +66,7 @@ def embeddings(lab: Lab) -> dict[str, object]:
     texts = [" ".join(choose.choices(words, k=choose.randint(3, 30))) for _ in range(TEXTS)]
     texts[BAD_TEXT] = ""
     (lab.folder / "texts.txt").write_text("\n".join(texts))
-    workers, began = lab.start_workers("worker.py"), time.monotonic()
+    workers, began = lab.start_workers("embed"), time.monotonic()
     vectors = []
     for line in lab.start("embed.py", lab.nodes[0]).stdout or ():
         vectors.append(json.loads(line))
@@ -88,7 +89,7 @@ def api(lab: Lab) -> dict[str, object]:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         url = f"http://127.0.0.1:{server.server_port}/v1"
         lab.env |= {"OPENAI_BASE_URL": url, "OPENAI_API_KEY": "none", "NO_PROXY": "127.0.0.1"}
-        lab.start_workers("asker.py")
+        lab.start_workers("ask")
         answers = lab.start("ask.py", lab.nodes[0]).communicate()[0].splitlines()
         server.shutdown()
     calls = len(server.accepted)

@@ -27,7 +27,10 @@ export interface ConnectOptions extends Abortable {
     /** With an agent token, the program has the name and the rights of that token. */
     token?: string;
     scope?: "mesh" | "region";
-    /** How long calls and streams wait for a node that has stopped. The default is 30 s. */
+    /**
+     * How long calls and streams wait for a node that has stopped. By default that is 30 s, and
+     * `work` waits without a limit.
+     */
     reconnect?: Duration;
     /** Gets warnings, instead of `process.emitWarning`. */
     onWarning?: (text: string) => void;
