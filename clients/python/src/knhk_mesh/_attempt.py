@@ -30,7 +30,7 @@ from ._client import (
     logger,
     ms,
 )
-from ._endings import Ending, GiveUp, tail
+from ._endings import Ending, GiveUp, Misfit, tail
 from ._errors import Empty, Lost, MeshError
 from ._logs import LogWriter, Output
 from ._session import Session
@@ -236,6 +236,11 @@ class Attempt(Claim):
         query: dict[str, Any] = {"authors": self._authors, "also": ",".join(others) or None}
         if (others or self._is_loop) and await client.has_protocol(4):
             query["ends_with"] = str(os.getpid()) if self._is_loop else None
+            if self._is_loop and await client.has_protocol(5):
+                query["keep"] = True
+                if supervisor := self._session.process.supervisor:
+                    # While that lives, it reports the end of this process, with the cause.
+                    query["ends_with"] += f",{supervisor}"
         elif others:
             raise MeshError("usage", "this node gives a worker only one queue", NEWER)
         request = {"nonce": self._nonce, "ttl_ms": ms(self._ttl), "until_empty": self._until_empty}
@@ -381,6 +386,8 @@ class Attempt(Claim):
         if ending := self._ending_raised:
             if ending.checkpoint is not None:
                 await self._save(client, ending.checkpoint)
+            if isinstance(ending, Misfit) and await client.has_protocol(5):
+                return ending.fields() | {"action": "decline"}
             return ending.fields()
         fields: dict[str, object] = {"action": "finish"}
         if self.media_type:
