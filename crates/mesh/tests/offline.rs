@@ -81,10 +81,12 @@ async fn a_cut_off_region_and_its_agents_are_offline_until_it_returns() {
 #[tokio::test(start_paused = true)]
 async fn a_lost_zone_is_a_problem_and_a_single_crash_or_a_stopped_region_is_none() {
     let (network, mut nodes) = start(sized(12, 210)).await;
+    nodes[1].init_leaders(None).await.unwrap();
+    sleep(MINUTE / 4).await;
+
+    // All at once, so that no leader is left to carry their last records to the other regions.
     let mut offline = take(&mut nodes, "r2");
-    for node in &offline {
-        node.close().await;
-    }
+    futures_util::future::join_all(offline.iter().map(Mesh::close)).await;
     sleep(MINUTE / 6).await;
 
     offline.extend(take(&mut nodes, "r1z1"));

@@ -4,7 +4,7 @@ use super::{Node, Now, Phase, Scope};
 use crate::frame::Tag;
 use crate::identity::PeerIx;
 use crate::links::Role;
-use crate::messages::Sink;
+use crate::messages::{Lane, Message, Sink};
 use crate::summary::Roles;
 
 impl Node {
@@ -62,6 +62,22 @@ impl Node {
             (false, true) => Role::Bridge,
             (false, false) if registry.has_leaders(region) => Role::Lazy,
             (_, false) => Role::Ordinary,
+        }
+    }
+
+    /// Sends the last frame of a node that shuts down over all its links with other regions. The
+    /// leaders that would carry it may be shutting down too, and the region would seem lost.
+    pub(super) fn send_to_other_regions(&self, frame: &Message, sink: &mut dyn Sink) {
+        let mut to = Vec::new();
+        for peer in self.linked().filter_map(|peer| self.registry.get(peer)) {
+            if peer.is_member() && peer.region != self.settings.region && !self.is_retired(&peer.id)
+            {
+                to.push(peer.ix);
+            }
+        }
+
+        if !to.is_empty() {
+            sink.send(&to, Lane::Delta, frame);
         }
     }
 

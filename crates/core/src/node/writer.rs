@@ -354,7 +354,11 @@ impl Node {
         if matches!(sending, Sending::Now { .. }) {
             self.charge_own(now, scope, &frame, sink);
             let (gossip, mut context) = self.gossip_context(scope, now, sink);
-            gossip.push(&mut context, &Message::Signed(frame.bytes().clone()), None);
+            let message = Message::Signed(frame.bytes().clone());
+            gossip.push(&mut context, &message, None);
+            if scope == Scope::Mesh && self.presences.own.stopped {
+                self.send_to_other_regions(&message, sink);
+            }
         } else {
             self.replicas[scope as usize].gossip.note_unsent(&changed);
         }

@@ -16,7 +16,7 @@ use std::time::Duration;
 use knhk_mesh_core::frame::Slot;
 use knhk_mesh_core::identity::{NodeId, PeerIx, Scope};
 use knhk_mesh_core::membership::Version;
-use knhk_mesh_core::messages::{Call, Lane, Message, Sink};
+use knhk_mesh_core::messages::{Call, Close, Lane, Message, Sink};
 use knhk_mesh_core::node::Node;
 use knhk_mesh_core::partition::WATCH_ALL_UP_TO;
 use knhk_mesh_core::rng::Rng;
@@ -84,7 +84,13 @@ impl Reachability {
     }
 
     pub(super) fn link_down(&mut self, node: &Node, peer: PeerIx, why: Down) {
-        if matches!(why, Down::Silent | Down::Stalled | Down::Lost)
+        // The detector closes a silent link long before the transport would. A member that has shut
+        // down cleanly is unlisted, which ends its probes.
+        let is_closed = matches!(
+            why,
+            Down::ClosedHere(Close::Silent) | Down::ClosedByPeer(Some(Close::Leaving))
+        );
+        if (is_closed || matches!(why, Down::Silent | Down::Stalled | Down::Lost))
             && let Some(peer) = node.registry().get(peer)
         {
             self.suspect(node, peer.id);
@@ -194,8 +200,10 @@ impl TaskContext<'_> {
         let all_watch_all = registry.members() <= WATCH_ALL_UP_TO
             && registry.members_outside(region) + registry.uncounted_in(region) == 0;
         let suspects = &self.effects.reachability.suspects;
-        let (offline, new): (Vec<NodeId>, Vec<NodeId>) =
+        let (mut offline, new): (Vec<NodeId>, Vec<NodeId>) =
             suspects.unanswered().partition(|id| suspects.is_offline(id));
+        // If all nodes repeated what they were told, a false report would never end.
+        offline.retain(|id| suspects.is_own(id));
         let is_repeat_due = !offline.is_empty() && suspects.round.is_multiple_of(REPEAT_EVERY);
         if all_watch_all || (new.is_empty() && !is_repeat_due) {
             return;
@@ -234,7 +242,7 @@ impl TaskContext<'_> {
         let state = &mut self.effects.reachability;
         for id in heard.iter().take(MAX_REPORTED).copied().map(NodeId) {
             if state.is_suspect(&id) && !self.node.is_limited(&from) {
-                state.suspects.note_heard(id);
+                state.suspects.note_heard_by_peer(id);
             }
         }
 

@@ -20,6 +20,8 @@ const MAX_OFFLINE_PROBES: usize = 2;
 const MAX_UNVERIFIED: usize = 32;
 /// The rounds for which a peer is ignored after a member that it has reported answers.
 const IGNORE_FOR: u64 = 30;
+/// The rounds for which reports of a member are ignored after a peer has said that it hears it.
+const REFUTED_FOR: u64 = 60;
 /// So many members of a region or zone stand for all of them.
 const SAMPLE: usize = 8;
 
@@ -30,6 +32,7 @@ pub(super) struct Suspects {
     heard: BTreeMap<NodeId, u64>,
     all: BTreeMap<NodeId, Suspect>,
     ignored_until: BTreeMap<NodeId, u64>,
+    refuted_until: BTreeMap<NodeId, u64>,
     /// Whether an offline member was heard since the last probes, so that others may be back too.
     has_return: bool,
 }
@@ -56,6 +59,7 @@ impl Suspects {
     pub(super) fn advance(&mut self, version_of: impl Fn(&NodeId) -> Option<Version>) {
         self.round += 1;
         self.ignored_until.retain(|_, until| self.round < *until);
+        self.refuted_until.retain(|_, until| self.round < *until);
 
         let mut running = Vec::new();
         self.all.retain(|id, suspect| {
@@ -90,6 +94,20 @@ impl Suspects {
         }
     }
 
+    /// `id` runs, although this node cannot dial it. Further probes would fail too.
+    pub(super) fn note_heard_by_peer(&mut self, id: NodeId) {
+        // One that was offline has more likely returned, and may fail again.
+        if !self.is_offline(&id) {
+            self.refuted_until.insert(id, self.round + REFUTED_FOR);
+        }
+        self.note_heard(id);
+    }
+
+    /// Whether this node has its own reason to probe `id`.
+    pub(super) fn is_own(&self, id: &NodeId) -> bool {
+        self.all.get(id).is_some_and(|suspect| suspect.reporter.is_none())
+    }
+
     /// Has `id` probed until it is heard.
     pub(super) fn suspect(&mut self, id: NodeId) {
         self.all.entry(id).or_default().reporter = None;
@@ -104,6 +122,9 @@ impl Suspects {
         let earlier = self.all.values().filter(|suspect| suspect.reporter == Some(reporter));
         let mut unverified = earlier.filter(|suspect| !suspect.is_unanswered(self.round)).count();
         for id in members {
+            if self.refuted_until.contains_key(id) {
+                continue;
+            }
             if unverified < MAX_UNVERIFIED && self.is_silent(id) && !self.contains(id) {
                 self.all.insert(*id, Suspect { reporter: Some(reporter), ..Suspect::default() });
                 unverified += 1;
@@ -239,6 +260,15 @@ mod tests {
 
     fn offline(suspects: &Suspects) -> Vec<NodeId> {
         members().into_iter().filter(|id| suspects.is_offline(id)).collect()
+    }
+
+    #[test]
+    fn a_refuted_report_is_not_taken_up_again() {
+        let mut suspects = Suspects::default();
+        let undialable = &members()[100..101];
+        suspects.note_heard_by_peer(undialable[0]);
+        run(&mut suspects, undialable, undialable);
+        assert!(!suspects.contains(&undialable[0]));
     }
 
     #[test]
