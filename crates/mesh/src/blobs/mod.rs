@@ -63,6 +63,8 @@ struct State {
     progress: HashMap<Content, u64>,
     /// The remote copies that this process has verified, and when.
     confirmed: HashMap<(Content, NodeId), Instant>,
+    /// Until when writes avoid a member whose copy has made no progress.
+    stalled: HashMap<NodeId, Instant>,
     /// A cache of access checks: until when a peer may read a scope.
     allowed: HashMap<(NodeId, Scope), Instant>,
     /// As of the last repair round: how many complete contents have enough copies, and how many

@@ -1,6 +1,6 @@
 //! Selects the members that can hold or send a file, and fetches ranges from them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use knhk_mesh_core::identity::{NodeId, Scope};
@@ -141,7 +141,12 @@ pub(super) fn peers_for(view: &NodeView<'_>, content: &Content) -> Vec<Peer> {
 pub(super) fn likely_holders(view: &NodeView<'_>, content: &Content) -> Vec<Peer> {
     let mut counts: BTreeMap<Place, usize> = BTreeMap::new();
     let mut ranked = Vec::new();
+    // A region with a member that does not answer may just have been lost.
+    let mut doubtful = BTreeSet::new();
     for peer in peers_for(view, content) {
+        if peer.is_suspect {
+            doubtful.insert(peer.place.region.clone());
+        }
         if peer.is_here && peer.is_lasting {
             let count = counts.entry(peer.place.clone()).or_default();
             *count += 1;
@@ -149,7 +154,9 @@ pub(super) fn likely_holders(view: &NodeView<'_>, content: &Content) -> Vec<Peer
         }
     }
 
-    ranked.sort_by_key(|(rank, peer)| (peer.is_suspect, *rank, peer.distance));
+    ranked.sort_by_key(|(rank, peer)| {
+        (peer.is_suspect, *rank, doubtful.contains(&peer.place.region), peer.distance)
+    });
     ranked.into_iter().map(|(_, peer)| peer).collect()
 }
 

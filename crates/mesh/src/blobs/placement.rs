@@ -36,8 +36,10 @@ pub(super) struct Placement {
     /// The distance of the nearest member of each region. Inside a region, the hash spreads the
     /// copies.
     regions: BTreeMap<String, Distance>,
-    /// Where the first copy is.
-    first: Option<Place>,
+    /// Where the copies are.
+    copies: Vec<Place>,
+    /// Whether an always-on member has one. All other holders may be offline at the same time.
+    pub(super) has_always_on_copy: bool,
     failures: Vec<Place>,
 }
 
@@ -49,7 +51,14 @@ impl Placement {
             let nearest = regions.entry(peer.place.region.clone()).or_insert(Distance::UNKNOWN);
             *nearest = peer.distance.min(*nearest);
         }
-        Placement { candidates, known, regions, first: own, failures: Vec::new() }
+        Placement {
+            candidates,
+            known,
+            regions,
+            copies: Vec::from_iter(own),
+            has_always_on_copy: false,
+            failures: Vec::new(),
+        }
     }
 
     /// Removes the member to ask next.
@@ -62,7 +71,7 @@ impl Placement {
     fn rank(&self, peer: &Peer) -> impl Ord + use<> {
         let is_known = self.known.contains(&peer.id);
         let failures = self.failures_near(peer);
-        let mut separation = self.first.as_ref().map(|first| first.locality_of(&peer.place));
+        let mut separation = self.copies.first().map(|first| first.locality_of(&peer.place));
         let mut locality = None;
         if self.failures.len() >= MAX_FAILURES {
             separation = None;
@@ -71,7 +80,9 @@ impl Placement {
 
         let availability = (!peer.is_here, peer.is_suspect, failures >= MAX_FAILURES_IN_DOMAIN);
         let cost = (!is_known, locality, failures, !peer.is_always_on, self.region_distance(peer));
-        (availability, std::cmp::Reverse(separation), cost)
+        let adds_always_on =
+            peer.is_always_on && !self.has_always_on_copy && !self.copies.is_empty();
+        (availability, !adds_always_on, std::cmp::Reverse(separation), cost)
     }
 
     /// The failures in the region of `peer`, or in its zone if it is in the region of this node.
@@ -100,7 +111,16 @@ impl Placement {
     }
 
     pub(super) fn note_copy(&mut self, peer: &Peer) {
-        self.first.get_or_insert_with(|| peer.place.clone());
+        self.copies.push(peer.place.clone());
+        self.has_always_on_copy |= peer.is_always_on;
+    }
+
+    /// Whether a near always-on member has taken the second copy, so that a far one needs a third.
+    pub(super) fn wants_third_copy(&self) -> bool {
+        let [first, second] = &self.copies[..] else { return false };
+        let mut available = self.candidates.iter().filter(|it| it.is_here && !it.is_suspect);
+        self.failures.is_empty()
+            && available.any(|peer| first.locality_of(&peer.place) > first.locality_of(second))
     }
 
     pub(super) fn note_failure(&mut self, peer: &Peer) {
@@ -151,6 +171,18 @@ mod tests {
             asked.push(peer.name);
         }
         asked.join(" ")
+    }
+
+    #[test]
+    fn a_near_always_on_member_gets_a_copy_besides_the_far_one() {
+        let mut all = peers("1a 2a 0a");
+        all[2].is_always_on = true;
+        let mut placement = Placement::new(all, Vec::new(), Some(place("0a")));
+        for expected in [("0a", true), ("1a", false)] {
+            let peer = placement.take_best().unwrap();
+            placement.note_copy(&peer);
+            assert_eq!((peer.name.as_str(), placement.wants_third_copy()), expected);
+        }
     }
 
     #[test]

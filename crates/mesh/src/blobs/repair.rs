@@ -40,6 +40,8 @@ const AUDIT_INTERVAL: Duration = Duration::from_secs(60);
 const ABSENCE_GRACE: Duration = Duration::from_secs(60);
 /// The delay before a failed copy or replication is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
+/// For a copy in another failure domain, the delay doubles up to this.
+const MAX_SPREAD_DELAY: Duration = Duration::from_secs(1_800);
 /// A content whose name this process has never seen is kept this long, because the name may still
 /// be in transit.
 const UNNAMED_GRACE: Duration = Duration::from_secs(600);
@@ -95,6 +97,8 @@ struct Repair {
     here: BTreeSet<NodeId>,
     /// The earliest time of the next attempt for a content.
     retry_at: HashMap<Content, Instant>,
+    /// When a copy in another failure domain was last asked for, and the delay after that.
+    spread_attempts: HashMap<Content, (Instant, Duration)>,
     /// Each returns its content, and whether that has a further copy and enough of them now.
     replications: JoinSet<(Content, bool)>,
     replicating: BTreeSet<Content>,
@@ -111,6 +115,7 @@ pub(super) async fn run(blobs: Arc<Blobs>) {
         absent_since: HashMap::new(),
         here: BTreeSet::new(),
         retry_at: HashMap::new(),
+        spread_attempts: HashMap::new(),
         replications: JoinSet::new(),
         replicating: BTreeSet::new(),
         permits: Arc::new(Semaphore::new(MAX_REPLICATIONS)),
@@ -243,6 +248,7 @@ impl Repair {
         let (items, _) = self.store.items();
         let has_work = !(items.is_empty() && view.own_announcements.is_empty());
         self.note_members(&view);
+        self.spread_attempts.retain(|content, _| items.contains_key(content));
         self.retry_at.retain(|content, at| items.contains_key(content) && Instant::now() < *at);
         self.blobs.state.lock().confirmed.retain(|(content, _), _| items.contains_key(content));
         while let Some(ended) = self.replications.try_join_next() {
@@ -289,6 +295,7 @@ impl Repair {
             all.iter().filter(|peer| peer.is_here).map(|peer| peer.id).collect();
         if !here.is_subset(&self.here) {
             self.retry_at.clear();
+            self.spread_attempts.clear();
         }
         self.here = here;
     }
@@ -327,6 +334,21 @@ impl Repair {
         }
     }
 
+    /// Whether to ask for a copy in another failure domain now. If so, this counts the attempt.
+    fn begin_spread(&mut self, content: Content) -> bool {
+        let last = self.spread_attempts.get(&content).copied();
+        if self.replications.len() >= MAX_QUEUED_TO_SPREAD
+            || self.replicating.contains(&content)
+            || last.is_some_and(|(at, delay)| at.elapsed() < delay)
+        {
+            return false;
+        }
+
+        let delay = last.map_or(ROUND_INTERVAL, |(_, delay)| MAX_SPREAD_DELAY.min(2 * delay));
+        self.spread_attempts.insert(content, (Instant::now(), delay));
+        true
+    }
+
     /// Completes a partial copy, or starts a replication if the verified copies are too few or too
     /// close to each other.
     fn repair_content(&mut self, view: &Snapshot, content: Content, item: &Item, name: String) {
@@ -349,18 +371,20 @@ impl Repair {
         };
         let holders = Vec::from_iter(peers.iter().filter(counts));
         let places = Vec::from_iter(holders.iter().map(|peer| &peer.place).chain(&view.place));
-        let max_queued = if places.len() < COPIES {
-            MAX_QUEUED
-        } else if view.place.is_some() && can_spread(&places, peers) {
-            MAX_QUEUED_TO_SPREAD
-        } else {
-            return;
-        };
+        if places.len() >= COPIES {
+            if view.place.is_none() || !can_spread(&places, peers) {
+                self.spread_attempts.remove(&content);
+                return;
+            }
+            if !self.begin_spread(content) {
+                return;
+            }
+        }
 
         let wanted = COPIES - usize::from(view.place.is_some());
         let before = Vec::from_iter(holders.iter().map(|peer| peer.id));
         if peers.iter().any(|peer| peer.is_here)
-            && self.replications.len() < max_queued
+            && self.replications.len() < MAX_QUEUED
             && self.replicating.insert(content)
         {
             let blobs = Arc::clone(&self.blobs);

@@ -2,7 +2,7 @@
 //! keyed hash of a randomly chosen range. One of protocol version 2 sends the range itself.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use knhk_mesh_base::future::BoxFuture;
@@ -30,6 +30,11 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// The average time allowed per range, so that a member cannot drag a copy out without end. It
 /// allows a line of 64 kbit/s.
 const TIME_PER_RANGE: Duration = Duration::from_secs(16);
+
+/// After its first reply, a write waits this many times as long for each progress of a member.
+const PROGRESS_PATIENCE: u32 = 4;
+/// How long writes avoid a member that has exceeded that.
+const AVOID_STALLED_FOR: Duration = Duration::from_secs(60);
 
 /// The deadline by which a copy that started at `begun` must get beyond `done` ranges.
 pub(super) fn copy_deadline(begun: Instant, done: u32) -> Instant {
@@ -84,29 +89,10 @@ impl Blobs {
         wanted: usize,
     ) -> BoxFuture<'a, Result<Replicated, Stopped>> {
         Box::pin(async move {
-            let other = self.other_holder(&content);
-            let placement = self.handle.read(move |view| {
-                let mut known = catalogue::holders(view, &content);
-                known.extend(other);
-                let mut all = peers_for(view, &content);
-                all.retain(|peer| peer.takes_copies);
-                if purpose == Purpose::Repair {
-                    // It can wait, and must not add a copy because a holder is being probed.
-                    for peer in &mut all {
-                        peer.is_suspect &= !known.contains(&peer.id);
-                    }
-                }
-
-                match purpose {
-                    Purpose::HandOver => Placement::new(all, known, None),
-                    _ => Placement::new(all, known, Place::of_own_copies(view)),
-                }
-            });
-            let mut placement = placement.await.ok_or(Stopped)?;
-
+            let mut placement = self.placement(purpose, content).await?;
             let mut replicated = Replicated::default();
             let mut postponed = 0;
-            while replicated.holders.len() < wanted
+            while (replicated.holders.len() < wanted || placement.wants_third_copy())
                 && replicated.holders.len() + replicated.refusals.len() < MAX_PEERS_ASKED
                 && let Some(peer) = placement.take_best()
             {
@@ -139,7 +125,36 @@ impl Blobs {
         })
     }
 
-    /// Like [`Blobs::confirm`], but returns `None` if `peer` sends no reply within `patience`.
+    async fn placement(&self, purpose: Purpose, content: Content) -> Result<Placement, Stopped> {
+        let other = self.other_holder(&content);
+        self.state.lock().stalled.retain(|_, until| Instant::now() < *until);
+        let stalled = self.state.lock().stalled.clone();
+        let placement = self.handle.read(move |view| {
+            let mut known = catalogue::holders(view, &content);
+            known.extend(other);
+            let mut all = peers_for(view, &content);
+            all.retain(|peer| peer.takes_copies);
+            for peer in &mut all {
+                if purpose == Purpose::Repair {
+                    // It can wait, and must not add a copy because a holder is being probed.
+                    peer.is_suspect &= !known.contains(&peer.id);
+                } else {
+                    peer.is_suspect |= stalled.contains_key(&peer.id);
+                }
+            }
+
+            if purpose == Purpose::HandOver {
+                return Placement::new(all, known, None);
+            }
+            let mut placement = Placement::new(all, known, Place::of_own_copies(view));
+            placement.has_always_on_copy = view.node.is_always_on(&view.node.id());
+            placement
+        });
+        placement.await.ok_or(Stopped)
+    }
+
+    /// Like [`Blobs::confirm`], but returns `None` if `peer` sends no reply within `patience`, or
+    /// stops making progress.
     async fn confirm_within(
         &self,
         patience: Option<Duration>,
@@ -147,17 +162,26 @@ impl Blobs {
         content: Content,
         name: &str,
     ) -> Option<Result<(), String>> {
-        let has_replied = AtomicBool::new(false);
-        let mut confirming = Box::pin(self.confirm_noting_reply(peer, content, name, &has_replied));
-        if let Some(patience) = patience {
-            if let Ok(result) = timeout(patience, &mut confirming).await {
+        let steps = AtomicU32::new(0);
+        let mut confirming = Box::pin(self.confirm_in_steps(peer, content, name, &steps));
+        let Some(patience) = patience else { return Some(confirming.await) };
+
+        let mut done = 0;
+        loop {
+            let limit = if done == 0 { patience } else { PROGRESS_PATIENCE * patience };
+            if let Ok(result) = timeout(limit, &mut confirming).await {
                 return Some(result);
             }
-            if !has_replied.load(Ordering::Relaxed) {
-                return None;
+            if steps.load(Ordering::Relaxed) == done {
+                break;
             }
+            done = steps.load(Ordering::Relaxed);
         }
-        Some(confirming.await)
+
+        if done > 0 {
+            self.state.lock().stalled.insert(peer.id, Instant::now() + AVOID_STALLED_FOR);
+        }
+        None
     }
 
     /// Waits until `peer` has a copy, and verifies a random range of it.
@@ -167,15 +191,16 @@ impl Blobs {
         content: Content,
         name: &str,
     ) -> Result<(), String> {
-        self.confirm_noting_reply(peer, content, name, &AtomicBool::new(false)).await
+        self.confirm_in_steps(peer, content, name, &AtomicU32::new(0)).await
     }
 
-    async fn confirm_noting_reply(
+    /// `steps` counts the first reply and each copied range.
+    async fn confirm_in_steps(
         &self,
         peer: &Peer,
         content: Content,
         name: &str,
-        has_replied: &AtomicBool,
+        steps: &AtomicU32,
     ) -> Result<(), String> {
         if !peer.is_here {
             return Err(FetchError::Absent.to_string());
@@ -190,13 +215,14 @@ impl Blobs {
             let reply =
                 self.exchange.ask(&link, content, Ask::Keep(name.into()), REPLY_TIMEOUT).await;
             unanswered = if reply.is_none() { unanswered + 1 } else { 0 };
-            has_replied.fetch_or(reply.is_some(), Ordering::Relaxed);
+            steps.fetch_max(u32::from(reply.is_some()), Ordering::Relaxed);
             match reply {
                 Some(Reply::Kept) => break link,
                 Some(Reply::Declined(why)) => return Err(why.to_string()),
                 _ if Instant::now() >= deadline => return Err("makes too little progress".into()),
                 Some(Reply::Copying(done)) if copied < done && done <= content.ranges() => {
                     copied = done;
+                    steps.store(done + 1, Ordering::Relaxed);
                     deadline = copy_deadline(begun, done);
                     self.state.lock().progress.insert(content, content.bytes_before(done));
                 }

@@ -224,7 +224,7 @@ impl Blobs {
         wanted: usize,
     ) -> Result<bool, Stopped> {
         let holder =
-            self.replicate_for(purpose, content, "", wanted).await?.holders.first().copied();
+            self.replicate_for(purpose, content, "", wanted).await?.holders.last().copied();
         if let Some(tracked) = self.state.lock().tasks.contents.get_mut(&content) {
             tracked.other = holder.map(|holder| (holder, Instant::now()));
         }
