@@ -170,6 +170,7 @@ fn the_node_that_stopped_last_breaks_a_tie_and_restarts_do_not_make_another_one_
         world.restart(0, true, &[1]);
         world.run_for(seconds(10));
         assert!(writers(&mut world).is_empty() && world.node(0).is_returning());
+        assert_eq!(world.node(0).awaited_stopped_members(), [world.id(5)]);
         world.stop(0);
     }
 

@@ -90,7 +90,7 @@ impl Node {
 
         // In a large region nobody has links with half of the members, and samples decide instead.
         let is_small = met.len() + unmet.len() <= WATCH_ALL_UP_TO;
-        if is_small && !may_count_again(met.len(), unmet.len(), self.wins_tie()) {
+        if is_small && !may_count_again(met.len(), unmet.len(), self.tie_rivals().is_empty()) {
             self.presences.rejoin.met = None;
             self.dial_unmet(now, met.len(), &unmet, sink);
             return false;
@@ -102,9 +102,19 @@ impl Node {
         now.mono.since(*self.presences.rejoin.met.get_or_insert(now.mono)) >= wait
     }
 
-    /// Whether this node stopped later than every member that could be returning out of its reach.
+    /// The stopped members for which this returning node waits, if it has met exactly half of the
+    /// counted ones. It counts again when they are started or retired.
+    #[must_use]
+    pub fn awaited_stopped_members(&self) -> Vec<NodeId> {
+        let met = self.counted_members().filter(|node| self.has_met(node)).count();
+        let is_tie = self.is_returning() && 2 * met == self.counted_members().count();
+        if is_tie { self.tie_rivals() } else { Vec::new() }
+    }
+
+    /// The members that could be returning out of this node's reach, and would win a tie there.
     /// All compare the same signed timestamps, so wrong clocks cannot let two sides win.
-    fn wins_tie(&self) -> bool {
+    fn tie_rivals(&self) -> Vec<NodeId> {
+        let mut rivals = Vec::new();
         let own_stop = self.presences.rejoin.stopped_at.map(|at| (at, self.id()));
         for (node, at) in self.members_that_may_return() {
             if self.has_met(&node) {
@@ -115,10 +125,10 @@ impl Node {
             let is_outdated =
                 self.announced_by(&node).is_none_or(|said| said.protocol < MAJORITY_VERSION);
             if is_outdated || own_stop.is_none_or(|own| own < (at, node)) {
-                return false;
+                rivals.push(node);
             }
         }
-        true
+        rivals
     }
 
     /// In its first seconds, a node dials only as many members as gossip needs. If there are more,

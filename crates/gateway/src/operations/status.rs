@@ -153,12 +153,27 @@ impl WholeStatus {
             copies.warning.clone().or((!offline.is_empty()).then_some(stale))
         };
         let of_zones = self.zone_warnings.iter().map(|warning| warning.message.clone());
+        let of_zones = of_zones.chain(self.zone_quorum_warning());
         self.copies
             .iter()
             .filter_map(warning)
             .chain(of_zones)
             .chain(self.budget_warnings())
             .collect()
+    }
+
+    /// Names an outdated member that may be why a node with a zone has no quorum (ADR 0135).
+    fn zone_quorum_warning(&self) -> Option<String> {
+        if self.zone.is_none() || self.status.partition != "partitioned" {
+            return None;
+        }
+
+        let releases = &self.versions.as_ref()?.releases;
+        let (name, _) = releases.iter().find(|(_, release)| release.protocol < 5)?;
+        Some(format!(
+            "the region of {name} needs two thirds of its members even if only one zone is \
+             missing, because {name} has an older release. Upgrade it, or retire it if it is gone"
+        ))
     }
 
     /// Those of the [warnings](Self::warnings) that say that results may be forgotten early.

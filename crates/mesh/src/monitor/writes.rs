@@ -96,10 +96,19 @@ fn clock(view: &NodeView<'_>) -> Option<Problem> {
 
 /// The problem of a node that stopped gracefully, and has not reached the members that went on.
 fn not_counted(view: &NodeView<'_>, status: &Status, names: &Names<'_>) -> Option<Problem> {
-    (view.node.is_returning() && status.partition != PartitionStatus::Healthy).then(|| {
-        let awaited = view.node.counted_members().take(MAX_NAMED);
-        Problem::NotCounted(awaited.map(|id| name_of(names, &id)).collect::<Vec<_>>().join(", "))
-    })
+    if !view.node.is_returning() || status.partition == PartitionStatus::Healthy {
+        return None;
+    }
+
+    let running = view.node.counted_members().take(MAX_NAMED);
+    let mut awaited = Vec::from_iter(running.map(|id| name_of(names, &id))).join(", ");
+    let stopped = view.node.awaited_stopped_members();
+    if !stopped.is_empty() {
+        let stopped = Vec::from_iter(stopped.iter().take(MAX_NAMED).map(|id| name_of(names, id)));
+        awaited += "; or the stopped members that may have returned out of its reach: ";
+        awaited += &stopped.join(", ");
+    }
+    Some(Problem::NotCounted(awaited))
 }
 
 fn partition(status: &Status, claims: Claims) -> Option<Problem> {

@@ -327,6 +327,9 @@ mod tests {
         calm["copies"] = json!([{ "current": ["ada", "bob"], "behind": ["cat"] }]);
         calm["only_voter"] = "ada".into();
         assert!(status(&from_value(calm).unwrap()).ends_with("no problems\n"), "cat is a learner");
+        let mut cut_off = whole.clone();
+        (cut_off["zone"], cut_off["partition"]) = ("a".into(), "partitioned".into());
+        assert!(status(&from_value(cut_off).unwrap()).contains("because bob has an older release"));
         let mut older = whole.clone();
         let newer = ["release", "protocol", "mesh_version", "upgrade", "releases"];
         older.as_object_mut().unwrap().retain(|name, _| !newer.contains(&name.as_str()));
