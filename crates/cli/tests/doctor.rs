@@ -221,6 +221,11 @@ fn a_member_is_checked_and_run_with_a_shared_file_where_up_has_placed_it() {
     assert!(!found(&checks, "port", "is free").to_string().contains("127.0.0.1"), "{checks}");
     assert_eq!(found(&checks, "seed", "this node itself")["state"], "ok");
 
+    let zoned = home.folder.write("zoned.yaml", &yaml.replace("name: eu", "name: eu, zones: [a]"));
+    let node = Node::start(&home.folder.path("n"), &["-c", &zoned, "--bind", "127.0.0.1:0"]);
+    assert_eq!(node.logged("this node runs without its zone")["zone"], "z7");
+    node.stop();
+
     // A flag moves the node, and it does not move back without one.
     for (flags, region) in [(&[][..], "eu"), (&["--region", "us"][..], "us"), (&[][..], "us")] {
         let args = [&["-c", file.as_str(), "--bind", "127.0.0.1:0"][..], flags].concat();

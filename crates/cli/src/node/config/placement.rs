@@ -13,15 +13,26 @@ const ORIGIN: &str = "--data-dir";
 /// Loads a configuration, and completes it from its data folder.
 pub(crate) fn load(file: Option<&Path>, flags: &[FlagValue]) -> Result<NodeConfig, Diagnostics> {
     let config = config_file::load(file, flags, super::environment())?;
-    let saved = saved_values(&config);
+    let mut saved = saved_values(&config);
     // A pipe cannot be read again.
     if saved.is_empty() || file.is_some_and(|file| !file.is_file()) {
         return Ok(config);
     }
 
-    // If the file does not list the saved region or zone, the user has to choose one.
+    if let Ok(placed) = config_file::load(file, &[flags, &saved[..]].concat(), super::environment())
+    {
+        return Ok(placed);
+    }
+
+    // The file does not list the zone, of which `run` warns, or the region, for which it asks.
+    saved.retain(|value| value.key != "node.zone");
     let flags = [flags, &saved[..]].concat();
     Ok(config_file::load(file, &flags, super::environment()).unwrap_or(config))
+}
+
+/// The zone of `up` or `join`, if [`load`] could not give it to `config`.
+pub(crate) fn dropped_zone(config: &NodeConfig) -> Option<String> {
+    saved_values(config).into_iter().find(|value| value.key == "node.zone").map(|value| value.text)
 }
 
 fn saved_values(config: &NodeConfig) -> Vec<FlagValue> {

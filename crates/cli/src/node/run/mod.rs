@@ -34,7 +34,7 @@ use tokio::signal::unix::{Signal, SignalKind};
 use crate::control::running::{self, Kind};
 use crate::control::{former_member, socket};
 use crate::failure::{Failure, exit};
-use crate::node::config::NodeFlags;
+use crate::node::config::{NodeFlags, placement};
 use crate::node::fixed_access::{self, FixedAccess};
 use crate::node::log::{LibraryEvents, Log, LogFormat, text};
 use crate::node::node_yaml;
@@ -274,9 +274,17 @@ fn warn_of_former_keys(log: Log, config: &NodeConfig) {
     }
 }
 
-/// Logs the damaged files without which the node has started.
+/// Logs the saved zone and the damaged files without which the node has started.
 fn warn_of_files(log: Log, config: &NodeConfig, mesh: &Mesh) {
     fixed_access::warn_if_public(log, config);
+    if let Some(zone) = placement::dropped_zone(config) {
+        let help = "list it in `regions[].zones`, or give a zone with --zone";
+        log.warn(
+            "this node runs without its zone",
+            &[("zone", zone.into()), ("help", help.into())],
+        );
+    }
+
     let Some(folder) = &config.node.data_dir else { return };
     let found = data_folder::examine(folder, None, mesh.mesh_id());
     for found in found.iter().filter(|found| found.verdict == Verdict::Mended) {
