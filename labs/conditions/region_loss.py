@@ -19,7 +19,7 @@ from labs.faults.workers import Workload
 from labs.harness.line import CUT
 from labs.harness.waiting import until
 
-from .lab import REQUEST_TIMEOUT, Lab, nonces, repeating
+from .lab import REQUEST_TIMEOUT, Lab, nonces, repeating, succeed
 from .sites import DELAYS_MS, Sites
 
 PER_REGION = 5
@@ -89,6 +89,7 @@ def region_loss(lab: Lab, seconds: int) -> None:
         workload.start()
     for node in mesh.members:
         mesh.use(node, SLOWDOWN)
+        succeed(node, "PUT", "agents/oracle", {"skills": []})
 
     agents = Agents(lab)
     with repeating(agents.work, mesh.members, 6), repeating(agents.answer, mesh.members, 1):
