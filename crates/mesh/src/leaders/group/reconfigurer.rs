@@ -153,8 +153,11 @@ impl Reconfigurer {
         for &region in &regions {
             if self.voter.context.announced(region).is_none() {
                 let there = all.iter().filter(|candidate| candidate.region == *region);
-                let first =
-                    there.min_by_key(|c| (!c.is_always_on, c.rank(Level::Aggregator), c.state));
+                // One that has just declined must not keep the region from getting a group.
+                let first = there.min_by_key(|c| {
+                    let failed = self.paused.get(&c.node).copied();
+                    (failed, !c.is_always_on, c.rank(Level::Aggregator), c.state)
+                });
                 let first = first.ok_or(ChangeError::NoFounder)?;
                 let group = GroupId { region: region.clone(), ..group.clone() };
                 self.found(group, first.node)

@@ -70,6 +70,7 @@ pub(super) async fn keep_in_region(
                 peer.region == region
                     && node.may_lead(&peer.id)
                     && !is_gone(node, peer.id.0)
+                    && !view.is_offline(&peer.id)
                     && reaches(view, peer.id.0) != Some(false)
             });
 
