@@ -143,7 +143,7 @@ impl Reconfigurer {
         all.extend(deferred);
         all.retain(Candidate::is_awake);
         let group = self.voter.log.owner.group.clone();
-        forget_moved_regions(&self.voter).await;
+        forget_moved_regions(&self.voter, &all).await;
         let regions: BTreeSet<&String> = all.iter().map(|candidate| &candidate.region).collect();
         let spans_regions = regions.len() > 1 || self.voter.spans_regions.load(Relaxed);
         if !spans_regions || !group.region.is_empty() {

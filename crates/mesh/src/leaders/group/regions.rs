@@ -71,11 +71,12 @@ async fn purge_regional_entries(voter: &Voter) -> Result<bool, Stopped> {
     Ok(true)
 }
 
-/// Deletes the tasks and claims that the groups of regions have taken over.
-pub(super) async fn forget_moved_regions(voter: &Voter) {
+/// Deletes the tasks and claims that the groups of regions have taken over. `awake` has the
+/// candidates that can be expected to answer.
+pub(super) async fn forget_moved_regions(voter: &Voter, awake: &[Candidate]) {
     let regions = Vec::from_iter(voter.log.state().table.founders.keys().cloned());
     for region in regions {
-        if voter.context.announced(&region).is_none() {
+        if !has_taken_over(voter, &region, awake) {
             continue;
         }
 
@@ -92,4 +93,19 @@ pub(super) async fn forget_moved_regions(voter: &Voter) {
             voter.propose_best_effort(Command::Moved { region }).await;
         }
     }
+}
+
+/// Whether `region` has a group, and that has a second copy if this log has one in the region.
+/// Otherwise the founder's disk could take with it what several voters have acknowledged.
+fn has_taken_over(voter: &Voter, region: &str, awake: &[Candidate]) -> bool {
+    let Some(group) = voter.context.announced(region) else { return false };
+    if group.voters.len() + group.trailer.learners.in_sync.len() > 1 {
+        return true;
+    }
+
+    let members = voter.members();
+    !awake.iter().any(|other| {
+        let has_this_log = members.nodes().any(|(_, node)| *node == other.node);
+        has_this_log && other.may_learn && other.region == region && other.node != group.leader
+    })
 }
