@@ -165,9 +165,7 @@ impl QueueMut<'_> {
         }
 
         // A worker whose lease has expired may go on while nobody else has the task (ADR 0084).
-        if matches!(action, Renew(..) | Finish(..) | RetryLater(..) | GiveUp(..) | NeedsInput(..))
-            && self.can_resume(&task)
-        {
+        if !matches!(action, Fail(..) | Release(_) | Cancel | Retry) && self.can_resume(&task) {
             self.change(number, resume);
             state = Held;
         }
