@@ -253,6 +253,11 @@ async fn a_failing_server_is_avoided_until_a_trial_succeeds_or_all_fail() {
         site.exchange(&url, ["500", "429"]).await;
     }
     site.until_load(1, |load| load.suspect.is_some()).await;
+
+    // The nearer one does not keep the other from showing that it has recovered.
+    let recovery = async { while site.exchange(&url, ["500", "200"]).await != 1 {} };
+    recovery.in_time().await;
+    site.until_load(1, |load| load.suspect.is_none()).await;
 }
 
 #[tokio::test]

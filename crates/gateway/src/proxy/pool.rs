@@ -43,9 +43,14 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The most calls of a pool to one server, which leaves some of the 128 streams between two nodes
 /// to others. A server without a concurrency is taken to have so many slots.
 const MAX_OPEN: u32 = 120;
-/// While other servers have free slots, they get so many calls between two trial calls. With the
-/// pause alone, each call of an occasional caller would be a trial.
+/// Other servers get so many calls between two trial calls. With the pause alone, each call of an
+/// occasional caller would be a trial.
 const CALLS_PER_TRIAL: u64 = 20;
+/// A call that has waited so long, or half of its limit, may be a trial call in any case.
+const URGENT_AFTER: Duration = Duration::from_secs(10);
+/// A server that seems frozen may only be busy. So calls wait so long for it, before a failing
+/// server gets them all.
+const FROZEN_GRACE: Duration = Duration::from_secs(15);
 
 /// How calls use all servers with one name.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -105,6 +110,7 @@ type Running = (mpsc::UnboundedSender<Waiter>, JoinSet<()>);
 
 struct Waiter {
     max_waiting: usize,
+    urgent_at: Instant,
     /// It gets `None` if too many calls wait.
     slot: oneshot::Sender<Option<Channel>>,
 }
@@ -185,11 +191,13 @@ impl Pools {
         PoolOptions { with, wait_ms, max_waiting }: &PoolOptions,
         for_metadata: bool,
     ) -> Result<Channel, Error> {
+        let wait = Duration::from_millis(*wait_ms);
+        let urgent_at = Instant::now() + URGENT_AFTER.min(wait / 2);
         let waiting = async {
             // A pool may end just as a call arrives.
             for _ in 0..2 {
                 let (slot, granted) = oneshot::channel();
-                let waiter = Waiter { max_waiting: *max_waiting as usize, slot };
+                let waiter = Waiter { max_waiting: *max_waiting as usize, urgent_at, slot };
                 drop(self.get(caller, name, with, for_metadata)?.send(waiter));
                 if let Ok(channel) = granted.await {
                     return Ok(channel);
@@ -197,7 +205,6 @@ impl Pools {
             }
             Err(Error::from(Stopped))
         };
-        let wait = Duration::from_millis(*wait_ms);
         let (message, flag) = if let Ok(granted) = timeout(wait, waiting).await {
             match granted? {
                 Some(channel) => return Ok(channel),
@@ -251,6 +258,7 @@ struct Server {
     paused_until: Instant,
     /// Whether the pool has a server of a better tier.
     is_avoided: bool,
+    frozen_since: Option<Instant>,
     /// How many calls the pool had sent when this server got its last one.
     last_call: u64,
     /// Its reports end when this is dropped.
@@ -269,6 +277,15 @@ fn owned_by(
 }
 
 impl Server {
+    fn set_load(&mut self, load: Load) {
+        self.load = Some(load);
+        if Tier::of(load.suspect) != Tier::Frozen {
+            self.frozen_since = None;
+        } else if self.frozen_since.is_none() {
+            self.frozen_since = Some(Instant::now());
+        }
+    }
+
     fn own_calls(&self) -> u32 {
         Arc::strong_count(&self.counter) as u32 - 1
     }
@@ -297,11 +314,13 @@ impl Server {
         self.is_avoided && is_due && has_slot
     }
 
-    /// The share of its slots that is taken or asked for, in millionths, and its round trip.
-    fn rank(&self, now: Instant) -> Option<(u64, Duration)> {
+    /// The share of its slots that is taken or asked for (in millionths), its turn and round trip.
+    /// Suspect servers take turns, or the nearest would keep a sound one from ever succeeding.
+    fn rank(&self, now: Instant) -> Option<(u64, u64, Duration)> {
         let (open, slots) = self.usage(now)?;
         let busy = (u64::from(open) + u64::from(self.asking)) * 1_000_000 / u64::from(slots);
-        Some((busy, self.round_trip))
+        let turn = if self.load?.suspect.is_some() { self.last_call } else { 0 };
+        Some((busy, turn, self.round_trip))
     }
 }
 
@@ -419,6 +438,7 @@ impl Pool {
             asking: 0,
             paused_until: Instant::now(),
             is_avoided: false,
+            frozen_since: None,
             last_call: self.calls,
             _reports: owner,
             requests: watch::Sender::default(),
@@ -436,7 +456,7 @@ impl Pool {
                 if self.for_metadata {
                     load.concurrency = None;
                 }
-                self.servers.entry(id).and_modify(|server| server.load = Some(load));
+                self.servers.entry(id).and_modify(|server| server.set_load(load));
             }
             Event::Slot(id, Ok(slot)) => self.use_slot(id, slot),
             Event::Slot(id, Err(StreamError::Full)) => self.use_slot(id, None),
@@ -451,10 +471,17 @@ impl Pool {
         Ok(())
     }
 
+    /// The tier whose servers get calls.
     fn best_tier(&self) -> Tier {
         let loads = self.servers.values().filter_map(|server| server.load);
         let tiers = loads.filter(|load| !load.down).map(|load| Tier::of(load.suspect));
-        tiers.min().unwrap_or(Tier::Healthy)
+        let best = tiers.min().unwrap_or(Tier::Healthy);
+
+        let mut frozen = self.servers.values().filter_map(|server| server.frozen_since);
+        if best == Tier::Failing && frozen.any(|since| since.elapsed() < FROZEN_GRACE) {
+            return Tier::Healthy;
+        }
+        best
     }
 
     /// Gives a slot to the call that has waited longest.
@@ -487,11 +514,10 @@ impl Pool {
             return 0;
         }
 
-        let free: u32 = self.servers.values().filter_map(|server| server.free(now)).sum();
-        let needs_slots = self.waiters.len() > free as usize;
+        let is_urgent = self.waiters.front().is_some_and(|waiter| waiter.urgent_at <= now);
         let mut due = Vec::new();
         for (id, server) in &self.servers {
-            let has_turn = needs_slots || self.calls - server.last_call >= CALLS_PER_TRIAL;
+            let has_turn = is_urgent || self.calls - server.last_call >= CALLS_PER_TRIAL;
             if has_turn && server.asking == 0 && server.awaits_trial(now) {
                 due.push(*id);
             }
