@@ -17,10 +17,16 @@ pub(super) fn is_environment(folder: &Path) -> bool {
 /// They are in `PYTHONPATH`, or installed in an environment that `PATH` or the script names.
 pub(crate) fn imported_folders(top: &Path, script: &str) -> Vec<PathBuf> {
     let mut programs = paths_in("PATH");
-    programs.extend(shlex::split(script).unwrap_or_default().into_iter().map(PathBuf::from));
+    let home = env::home_dir().unwrap_or_default();
+    // `pip install --user` installs there.
+    programs.push(home.join(".local/bin"));
+    programs.extend(paths_of_script(script, &home));
+
     let mut all = paths_in("PYTHONPATH");
     for program in programs.iter().filter(|it| it.is_absolute()) {
-        if let Some(environment) = program.ancestors().find(|it| is_environment(it)) {
+        if let Some(bin) = program.ancestors().find(|it| it.ends_with("bin"))
+            && let Some(environment) = bin.parent()
+        {
             all.extend(editable_folders(environment));
         }
     }
@@ -48,11 +54,30 @@ pub(crate) fn search_path(top: &Path, worktree: &Path, script: &str) -> Option<S
     Some(env::join_paths(all).ok()?.to_string_lossy().into())
 }
 
+/// The words of `script` that may be paths, also those in `PATH=A:B` and those below `home`.
+fn paths_of_script(script: &str, home: &Path) -> Vec<PathBuf> {
+    let mut paths = Vec::new();
+    for word in shlex::split(script).unwrap_or_default() {
+        for part in word.split(['=', ':', ';']) {
+            match part.split_once('/') {
+                Some(("~" | "$HOME" | "${HOME}", rest)) => paths.push(home.join(rest)),
+                _ => paths.push(PathBuf::from(part)),
+            }
+        }
+    }
+    paths
+}
+
 /// The folders that `pip install -e` has added to an environment.
 fn editable_folders(environment: &Path) -> Vec<PathBuf> {
     let mut folders = Vec::new();
-    let versions = entries(&environment.join("lib"));
-    for file in versions.iter().flat_map(|it| entries(&it.join("site-packages"))) {
+    let mut files = Vec::new();
+    for version in entries(&environment.join("lib")) {
+        files.extend(entries(&version.join("site-packages")));
+        files.extend(entries(&version.join("dist-packages")));
+    }
+
+    for file in files {
         let name = file.file_name().unwrap_or_default().to_string_lossy();
         if name.ends_with(".pth") {
             folders.extend(read_file(&file).unwrap_or_default().lines().map(PathBuf::from));

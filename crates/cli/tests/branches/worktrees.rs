@@ -215,4 +215,7 @@ fn a_python_environment_is_not_copied_and_an_active_one_checks_the_worktree() {
     for expected in ["x done", "env is not copied", "Python imports from this clone"] {
         has(&output, expected);
     }
+
+    site.add("y", "touch y", "");
+    has(&site.work(&format!("--check 'PATH=~/bob/env/bin:$PATH; {check}'")), "y done");
 }
