@@ -78,7 +78,7 @@ def region_loss(lab: Lab, seconds: int) -> None:
     copies within 3 minutes, and all kinds of work go on.
     """
     Sites(lab, PER_REGION)
-    mesh, history = lab.mesh, lab.history
+    mesh = lab.mesh
     regions = list(DELAYS_MS)
     # Each three seeds lose each region once. The first loses that of the founder.
     zone, region = f"{regions[mesh.seed % 3]}-a", regions[(mesh.seed - 1) % 3]
