@@ -15,7 +15,7 @@ use knhk_mesh::transport::quic::faults::Network;
 use knhk_mesh::{ClaimError, JoinError, Mesh, key_file};
 use knhk_mesh_core::node::Phase;
 use knhk_mesh_testkit::{MINUTE, eventually, over};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -184,6 +184,24 @@ async fn after_the_time_of_the_founding_only_the_operator_starts_leaders() {
     assert!(nodes.iter().all(|node| node.leaders().is_empty()));
     nodes[1].recover_leaders(Some(&fleet.operator)).await.unwrap();
     eventually(|| async { nodes[0].health().await.unwrap().is_ready() }).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_worker_waits_for_an_inviter_that_is_starting_but_not_for_ever() {
+    let mut fleet = Fleet::found(NEVER);
+    let invitation = fleet.invite(|terms| terms.ephemeral = true);
+    // A founder admits nobody until it has met another one.
+    let _first = fleet.start(0).await;
+    let refused = timeout(2 * MINUTE, fleet.join(&invitation, address(0))).await.unwrap();
+    let cause = refused.unwrap_err().to_string();
+    assert!(cause.contains("it is starting"), "{cause}");
+
+    let worker = over(&fleet.net, 99).seed(address(0)).standing_invitation(invitation);
+    let joining = tokio::spawn(worker.join());
+    sleep(Duration::from_secs(15)).await;
+    let _others = [fleet.start(1).await, fleet.start(2).await];
+    let worker = joining.await.unwrap().unwrap();
+    assert!(worker.is_ephemeral().await.unwrap());
 }
 
 #[tokio::test(start_paused = true)]

@@ -42,6 +42,9 @@ use crate::transport::{DialError, Settings, Target};
 const MAX_APPLICATIONS: usize = 64;
 /// How long a node retries at an inviter that is busy with others. It admits 30,000 in this time.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long a node retries at an inviter that is starting. The founders of a fleet alone need 5 to
+/// 10 s after they have met. It is short, because an outdated mesh gives the same answer for ever.
+const STARTING_TIMEOUT: Duration = Duration::from_secs(60);
 /// How many inviters a member names.
 const NAMED_INVITERS: usize = 4;
 
@@ -148,12 +151,12 @@ pub(super) async fn redeem(
     let mut rng = Rng::new(own.0.iter().fold(0, |seed, byte| mix(seed ^ u64::from(*byte))));
     let given = loop {
         let pause = backoff.next_delay_with_jitter(&mut rng);
-        let mut is_busy = false;
+        let mut retry_for = JOIN_TIMEOUT;
         let seeds = look_up(options).await;
-        let asked = ask_all(&asker, &application, seeds, &is_valid, &mut is_busy).await;
-        if is_busy {
-            deadline = (Instant::now() + JOIN_TIMEOUT).min(began + BUSY_TIMEOUT);
-        }
+        let asked = ask_all(&asker, &application, seeds, &is_valid, &mut retry_for).await;
+        // The deadline moves in steps, so that the wait ends soon if the inviter goes away.
+        let extended = (Instant::now() + JOIN_TIMEOUT).min(began + retry_for);
+        deadline = deadline.max(extended);
         match asked {
             Err(InvitationRefused::NoInviter(_)) if Instant::now() + pause < deadline => {}
             Err(why) => {
@@ -186,14 +189,14 @@ pub(super) async fn look_up(options: &MeshBuilder) -> (Vec<SocketAddr>, Vec<Stri
     (addresses, unknown)
 }
 
-/// Asks all addresses at once, and the inviters that other members name. Sets `is_busy` if one
-/// refuses the handshake at its rate limit.
+/// Asks all addresses at once, and the inviters that other members name. Raises `retry_for` if one
+/// is starting, or refuses the handshake at its rate limit.
 async fn ask_all(
     asker: &Arc<Asker>,
     application: &Application,
     (addresses, mut causes): (Vec<SocketAddr>, Vec<String>),
     is_valid: &impl Fn(&Membership) -> bool,
-    is_busy: &mut bool,
+    retry_for: &mut Duration,
 ) -> Result<Membership, InvitationRefused> {
     let mut asked = BTreeSet::new();
     let mut asking = JoinSet::new();
@@ -216,12 +219,15 @@ async fn ask_all(
                 "it is no inviter for this invitation".into()
             }
             Ok(Answer::Refused(InvitationRefused::Busy)) => {
+                *retry_for = STARTING_TIMEOUT.max(*retry_for);
                 "it is starting, or its mesh is not at protocol version 2".into()
             }
             // Anybody may answer at an address, so a pass from another one counts more.
             Ok(Answer::Refused(why)) => refusal.insert(why).to_string(),
             Err(why) => {
-                *is_busy |= matches!(why, DialError::Busy);
+                if matches!(why, DialError::Busy) {
+                    *retry_for = BUSY_TIMEOUT;
+                }
                 why.to_string()
             }
         };
