@@ -135,8 +135,7 @@ fn nodes_that_lack_nothing_rarely_exchange_headers() {
 fn the_messages_of_a_member_that_left_are_kept_for_an_hour_and_reach_a_node_that_was_cut_off() {
     let mut world = settled(3, Config::default(), 1);
     world.take_deliveries(0);
-    world.cut_off(&[0]);
-    world.end_cut_links();
+    world.split(1);
     publish(&mut world, 2, Scope::Mesh, "result");
     world.leave(2);
     world.run_for(seconds(1));
