@@ -281,7 +281,7 @@ impl Node {
         if log.author == self.id() {
             self.replicas[scope as usize].topics.confirm(log, via);
         } else if self.peer(&log.author) == Some(via) {
-            let answer = FrameRef { seq_lo: self.topics(scope).position(log), ..*log };
+            let answer = self.topics(scope).position(log);
             let id = self.settings.scope_id(scope).topics();
             sink.send(&[via], Lane::Control, &Message::Want(id, vec![answer]));
         }

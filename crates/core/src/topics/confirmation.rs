@@ -36,18 +36,27 @@ impl Topics {
         Some((*incarnation, write_head(&log.head, None)))
     }
 
-    /// The position after the last delivered message of the log that `question` names.
-    pub(crate) fn position(&self, question: &FrameRef) -> Seq {
-        self.logs.get(&(question.author, question.incarnation)).map_or(Seq(0), |log| log.next)
+    /// The answer to `question`: the position after the last delivered message of that log, and
+    /// as its tag the end of the last gap that was skipped.
+    pub(crate) fn position(&self, question: &FrameRef) -> FrameRef {
+        let log = self.logs.get(&(question.author, question.incarnation));
+        let (seq_lo, tag) = log.map_or((Seq(0), 0), |log| (log.next, log.skipped_to.0));
+        FrameRef { seq_lo, tag, ..*question }
     }
 
     /// Records the [`Topics::position`] of `peer`.
     pub(crate) fn confirm(&mut self, answer: &FrameRef, peer: PeerIx) {
-        if let Some(log) = self.logs.get_mut(&(answer.author, answer.incarnation))
-            && let Some(confirmation) = &mut log.confirmation
+        let Some(log) = self.logs.get_mut(&(answer.author, answer.incarnation)) else { return };
+        // This node may have the only copy of the messages that the peer has skipped.
+        let limit = match log.first_frame() {
+            Some(first) if first.0 < answer.tag => first,
+            _ => log.next,
+        };
+
+        if let Some(confirmation) = &mut log.confirmation
             && confirmation.asked.contains(&peer)
         {
-            confirmation.position = confirmation.position.max(answer.seq_lo.min(log.next));
+            confirmation.position = confirmation.position.max(answer.seq_lo.min(limit));
         }
     }
 }

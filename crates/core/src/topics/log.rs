@@ -49,6 +49,8 @@ pub(super) struct Log {
     pub(super) head: Arc<SignedHeader>,
     /// The position after the last message that was delivered.
     pub(super) next: Seq,
+    /// The end of the last gap that was skipped.
+    pub(super) skipped_to: Seq,
     /// The frames by their first position.
     frames: BTreeMap<Seq, Kept>,
     /// The bytes used by the frames.
@@ -82,6 +84,7 @@ impl Log {
             turn,
             head,
             next: Seq(0),
+            skipped_to: Seq(0),
             frames: BTreeMap::new(),
             size: 0,
             advanced: now,
@@ -96,6 +99,11 @@ impl Log {
 
     pub(super) fn end(&self) -> Seq {
         self.head.fields.seq_end()
+    }
+
+    /// The first position of the oldest frame that is kept.
+    pub(super) fn first_frame(&self) -> Option<Seq> {
+        self.frames.keys().next().copied()
     }
 
     /// The first position of the latest frame that has arrived.
@@ -180,6 +188,7 @@ impl Log {
         let missed = Delivery::Missed { author: fields.author, messages, before };
         out.extend((self.turn == Turn::Open).then_some(missed));
         self.next = to;
+        self.skipped_to = to;
         self.ask_at = Time::NEVER;
         self.deliver(now, out);
     }

@@ -306,6 +306,9 @@ impl Topics {
     /// Records that `peer` has sent what was just added: a missing frame (`is_repair`), or else a
     /// frame or header that may show a gap.
     pub(crate) fn note_sender(&mut self, author: NodeId, peer: PeerIx, is_repair: bool, now: Time) {
+        if is_repair && let Some(repair) = &mut self.repair {
+            repair.note_new_frame(&author, peer);
+        }
         if self.has_gap(&author) {
             self.repair.get_or_insert_default().note_news(author, peer, is_repair, now);
         }

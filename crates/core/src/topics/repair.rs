@@ -26,6 +26,9 @@ pub(crate) const MAX_SPANS: usize = 256;
 /// For so many passes, the time does not count while answers are full of other authors' frames.
 /// That is over a quarter of an hour, in which a line of 1 Mbit/s carries all that a node keeps.
 const MAX_QUEUED_PASSES: u32 = 1_000;
+/// In so many passes, any peer can promise the last messages of a process that crashed. Usually
+/// there are none, and the author's new messages wait meanwhile.
+const PASSES_AFTER_CRASH: u32 = 2;
 /// So many of the nearest peers are asked before those that are expected to have the messages.
 const NEAR_PEERS: usize = 3;
 /// The most peers of a pass. A node with more links asks a new sample in each pass.
@@ -63,6 +66,8 @@ pub(crate) struct Repair {
 struct Search {
     /// The peer that has sent the last new frame on request, and when.
     source: Option<(PeerIx, Time)>,
+    /// The same peer, but it is not forgotten when another source is tried.
+    holder: Option<PeerIx>,
     /// The peer that has sent the newest header.
     shown_by: Option<PeerIx>,
     /// Whether a request is wanted. The timer of the log sets it.
@@ -83,6 +88,8 @@ struct Attempt {
     next_pass: Time,
     /// Whether a peer of this pass may still send the messages.
     is_inconclusive: bool,
+    /// Whether the last pass could not ask the holder, or anybody. The link may soon be back.
+    awaits_link: bool,
     /// Whether the last pass has shown that no peer has them.
     has_failed: bool,
 }
@@ -95,6 +102,8 @@ struct Request {
     reply: Option<Vec<u64>>,
     frames: u64,
     bytes: usize,
+    /// Whether a frame of a requested author was new.
+    has_news: bool,
     sent: Time,
     timeout: Duration,
     deadline: Time,
@@ -105,7 +114,17 @@ impl Request {
         let timeout = BACKOFF.delay_after(passes + 1) + 3 * to.distance.round_trip_for_timeouts();
         let deadline = now + timeout;
         let spans = Vec::new();
-        Request { to, spans, reply: None, frames: 0, bytes: 0, sent: now, timeout, deadline }
+        Request {
+            to,
+            spans,
+            reply: None,
+            frames: 0,
+            bytes: 0,
+            has_news: false,
+            sent: now,
+            timeout,
+            deadline,
+        }
     }
 
     /// Starts the timeout again. It is longer now, because frames wait behind more urgent traffic.
@@ -118,6 +137,11 @@ impl Request {
         let counts = reply.iter().copied().filter(|count| *count != ASK_LATER);
         self.frames >= counts.fold(0, u64::saturating_add)
     }
+}
+
+/// Whether `span` asks for whatever a process has published last before it crashed.
+const fn is_open_ended(span: &Span) -> bool {
+    span.to.0 == u64::MAX
 }
 
 impl Search {
@@ -142,6 +166,12 @@ impl Search {
             return Some(**source);
         }
 
+        // An older peer takes a whole timeout to show that it has nothing.
+        let is_after_crash = self.attempt.gap.is_some_and(|(gap, _)| is_open_ended(&gap));
+        if is_after_crash && asked.len() >= NEAR_PEERS {
+            left.retain(|it| it.replies || self.expects(author, it));
+        }
+
         let nearest = all.iter().map(|it| it.distance).min()?;
         if asked.len() < NEAR_PEERS && left.iter().any(|it| !it.distance.is_beyond(nearest)) {
             left.retain(|it| !it.distance.is_beyond(nearest));
@@ -154,16 +184,22 @@ impl Search {
         }
         Some(*left[rng.below(left.len() as u32) as usize])
     }
-}
 
-impl Attempt {
-    fn end_pass(&mut self, now: Time) {
-        let is_overdue = self.gap.is_some_and(|(_, since)| now.since(since) >= MAX_WAIT);
-        self.has_failed = !self.is_inconclusive || is_overdue;
-        self.is_inconclusive = false;
-        self.asked.clear();
-        self.passes += 1;
-        self.next_pass = now + BACKOFF.delay_after(self.passes);
+    fn end_pass(&mut self, candidates: &[Candidate], now: Time) {
+        let attempt = &mut self.attempt;
+        let Some((gap, since)) = attempt.gap else { return };
+        let lacks_link = match self.holder {
+            Some(holder) => candidates.iter().all(|it| it.peer != holder),
+            None => candidates.is_empty(),
+        };
+        let is_overdue = now.since(since) >= MAX_WAIT;
+        attempt.awaits_link = lacks_link && !is_overdue && !is_open_ended(&gap);
+        attempt.has_failed = is_overdue || !(attempt.is_inconclusive || attempt.awaits_link);
+
+        attempt.is_inconclusive = false;
+        attempt.asked.clear();
+        attempt.passes += 1;
+        attempt.next_pass = now + BACKOFF.delay_after(attempt.passes);
     }
 }
 
@@ -173,10 +209,19 @@ impl Repair {
         self.searches.get(author).is_some_and(|search| !search.attempt.has_failed)
     }
 
-    /// Whether missing messages of `author` are arriving, which this node can soon pass on.
+    /// Whether missing messages of `author` are arriving, or will when a link is back. This node
+    /// can then soon pass them on.
     pub(super) fn is_fetching(&self, author: &NodeId, now: Time) -> bool {
-        let source = self.searches.get(author).and_then(|search| search.source);
-        source.is_some_and(|(_, at)| now.since(at) < GAP_TIMEOUT)
+        let Some(search) = self.searches.get(author) else { return false };
+        search.attempt.awaits_link
+            || search.source.is_some_and(|(_, at)| now.since(at) < GAP_TIMEOUT)
+    }
+
+    /// Records that an answer of `peer` has brought a new frame of `author`.
+    pub(super) fn note_new_frame(&mut self, author: &NodeId, peer: PeerIx) {
+        if let Some(request) = self.requests.get_mut(&peer) {
+            request.has_news |= request.spans.iter().any(|span| span.author == *author);
+        }
     }
 
     /// Begins or continues a search, because `peer` has sent something new of `author`.
@@ -190,6 +235,7 @@ impl Repair {
 
         if is_repair && search.asking == Some(peer) {
             search.source = Some((peer, now));
+            search.holder = Some(peer);
             search.is_due = true;
         }
     }
@@ -263,16 +309,21 @@ impl Repair {
 
             let is_expected = search.expects(&span.author, &request.to);
             let is_first_pass = search.attempt.passes == 0;
-            search.attempt.is_inconclusive |= match &request.reply {
+            let is_after_crash = is_open_ended(span);
+            let may_send = match &request.reply {
                 Some(reply) => reply[at] > 0,
                 None if request.to.replies => is_expected || is_first_pass,
                 // An older peer says nothing if it lacks them, or if its answer was full.
-                None => request.frames > 0 || (is_expected && is_first_pass),
+                None => request.frames > 0 || (is_expected && is_first_pass && !is_after_crash),
             };
+            if is_expected || !is_after_crash || search.attempt.passes < PASSES_AFTER_CRASH {
+                search.attempt.is_inconclusive |= may_send;
+            }
 
             let may_have = request.reply.as_ref().is_none_or(|reply| reply[at] == ASK_LATER);
             if may_have
-                && request.frames > 0
+                && request.has_news
+                && !is_after_crash
                 && search.attempt.passes < MAX_QUEUED_PASSES
                 && let Some((_, since)) = &mut search.attempt.gap
             {
@@ -314,7 +365,7 @@ impl Repair {
             }
 
             let Some(to) = search.next_peer(author, candidates, rng) else {
-                search.attempt.end_pass(now);
+                search.end_pass(candidates, now);
                 continue;
             };
             // Direct messages share the queue of the answers, so that holds only one.

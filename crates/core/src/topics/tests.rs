@@ -1,7 +1,8 @@
 use super::*;
-use crate::frame::{Chain, sign_frame};
+use crate::frame::{Chain, FrameRef, sign_frame};
 use crate::identity::{Keypair, MeshId, ScopeId, Signer as _};
 use crate::time::WallMs;
+use crate::topology::Distance;
 
 const START: Time = Time::from_ms(1_000);
 
@@ -284,9 +285,6 @@ fn an_older_peer_gets_the_digest_and_headers_without_authors_that_have_left() {
 /// Lets a node search for a message at peer 0, which is its author and 200 ms away, and at peer 1,
 /// which is near and lacks it. Returns the requests, and the millisecond of the skip.
 fn search(author_replies: bool, reply_of_author: Option<u64>) -> (Vec<(u64, usize)>, u64) {
-    use crate::frame::FrameRef;
-    use crate::topology::Distance;
-
     let mut ada = Author::new(1, 1);
     let author = ada.key.node_id();
     let peers = [(0, author, 200, author_replies), (1, NodeId([9; 32]), 1, true)];
@@ -330,4 +328,90 @@ fn a_gap_is_skipped_when_all_peers_lack_it_and_no_peer_can_prevent_that() {
     for reply in [None, Some(1), Some(repair::ASK_LATER)] {
         assert!(search(true, reply).1 >= 45_000, "{reply:?}");
     }
+}
+
+/// A peer that is 150 ms away, and is not the author.
+fn far_peer(index: u8, replies: bool) -> Candidate {
+    let distance = Distance { round_trip: Duration::from_millis(150), ..Distance::UNKNOWN };
+    let peer = PeerIx::new(index.into(), 0);
+    Candidate { peer, node: NodeId([index; 32]), distance, replies, arrived: 0 }
+}
+
+/// The messages of author 1 from position 1 to `to`.
+fn gap_to(to: u64) -> Span {
+    let author = Author::new(1, 1).key.node_id();
+    Span { author, incarnation: Incarnation(1), from: Seq(1), to: Seq(to) }
+}
+
+/// The seconds until the search for `gap` fails. Each peer that replies sends a duplicate frame,
+/// and `tag` as its number of frames.
+fn search_time(mut repair: Repair, gap: Span, peers: &[Candidate], tag: u64) -> u64 {
+    let Span { author, incarnation, from, .. } = gap;
+    let mut rng = Rng::new(1);
+    for ms in (0..60_000).step_by(100) {
+        let now = START + Duration::from_millis(ms);
+        repair.set_due(author);
+        for (peer, _) in repair.next_requests(peers, |_| vec![gap], &mut rng, now) {
+            if peers[peer.index()].replies {
+                repair.on_frame(peer, 100, now);
+                repair.on_reply(peer, &[FrameRef { author, incarnation, seq_lo: from, tag }], now);
+            }
+        }
+        if !repair.is_searching(&author) {
+            return ms / 1_000;
+        }
+    }
+    panic!("the search never ends");
+}
+
+#[test]
+fn duplicate_frames_do_not_prolong_a_search() {
+    let time = search_time(Repair::default(), gap_to(5), &[far_peer(0, true)], repair::ASK_LATER);
+    assert!((45..48).contains(&time), "{time} s");
+}
+
+#[test]
+fn neither_empty_promises_nor_older_peers_hold_back_an_author_that_has_crashed() {
+    let gap = gap_to(u64::MAX);
+    assert!(search_time(Repair::default(), gap, &[far_peer(0, true)], repair::ASK_LATER) < 2);
+    let older: Vec<_> = (0..14).map(|index| far_peer(index, false)).collect();
+    assert!(search_time(Repair::default(), gap, &older, 0) < 3);
+}
+
+#[test]
+fn a_search_waits_for_the_link_to_the_peer_that_was_sending_the_messages() {
+    let gap = gap_to(5);
+    assert_eq!(search_time(Repair::default(), gap, &[far_peer(0, true)], 0), 0);
+    assert!(search_time(Repair::default(), gap, &[], 0) >= 45);
+
+    let holder = far_peer(1, true);
+    let mut repair = Repair::default();
+    repair.set_due(gap.author);
+    repair.next_requests(&[holder], |_| vec![gap], &mut Rng::new(1), START);
+    repair.note_news(gap.author, holder.peer, true, START);
+    assert!(search_time(repair, gap, &[far_peer(0, true)], 0) >= 45);
+}
+
+#[test]
+fn a_peer_does_not_confirm_messages_that_it_has_skipped() {
+    let mut ada = Author::new(1, 1);
+    let author = ada.key.node_id();
+    let frames = [ada.frame(&[1]), ada.frame(&[1])];
+    let (mut own, mut skipping, mut out) = (Topics::default(), Topics::default(), Vec::new());
+    skipping.add(START, &frames[1], &mut out);
+    skipping.missing(START + Duration::from_secs(3), &mut out);
+    assert_eq!(seen(&out), [Err(1), Ok(1)]);
+    for frame in &frames {
+        own.add(START, frame, &mut out);
+    }
+
+    let peer = PeerIx::new(0, 0);
+    let question = FrameRef { author, incarnation: Incarnation(1), seq_lo: Seq(0), tag: 0 };
+    own.await_confirmation(&author, peer).unwrap();
+    own.confirm(&skipping.position(&question), peer);
+    assert_eq!(own.unconfirmed(&author), 0..2);
+
+    let complete = own.position(&question);
+    own.confirm(&complete, peer);
+    assert!(own.unconfirmed(&author).is_empty());
 }
