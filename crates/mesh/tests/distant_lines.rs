@@ -158,6 +158,18 @@ async fn a_node_behind_a_slow_line_leaves_when_its_last_values_have_arrived() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_node_whose_only_peer_stops_during_the_handover_reports_its_messages() {
+    let regions = Regions::start(1_000, [1, 11]).await;
+    agree(&regions.nodes).await;
+    publish(&regions.nodes[1], 100).await;
+    let (handover, ()) = tokio::join!(regions.nodes[1].depart(true), async {
+        sleep(SECOND / 10).await;
+        regions.nodes[0].close().await;
+    });
+    assert!(handover.unwrap().topic_messages_unconfirmed > 0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_new_node_fetches_the_values_from_its_own_region() {
     let mut regions = Regions::start(100_000, [1, 11, 21]).await;
     for number in 0..200 {

@@ -115,7 +115,7 @@ agentCpuRequest: 100m
 # The port on the pod's loopback for agents that have a `token`.
 agentPort: 7700
 
-# The agents stop first, and the node then needs up to 15 s.
+# The agents stop first, and the node then needs up to 15 s, or 45 s behind a slow line.
 terminationGracePeriodSeconds: 60
 
 # These meet the restricted level of the Pod Security Standards.

@@ -11,11 +11,12 @@ use serde_json::json;
 use crate::control::{self, former_member, socket};
 use crate::failure::{Failure, Local};
 use crate::flags::ConnectionFlags;
-use crate::node::run::SHUTDOWN_TIMEOUT;
+use crate::node::run::{HANDOVER_TIMEOUT, SHUTDOWN_TIMEOUT};
 use crate::output::stdout;
 
 /// More than a node may take to stop.
-const DEFAULT_TIMEOUT: Duration = SHUTDOWN_TIMEOUT.saturating_add(Duration::from_secs(10));
+const DEFAULT_TIMEOUT: Duration =
+    HANDOVER_TIMEOUT.saturating_add(SHUTDOWN_TIMEOUT).saturating_add(Duration::from_secs(10));
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Options of `down`.

@@ -6,7 +6,7 @@ use super::Mesh;
 use crate::dropped::Dropped;
 use crate::error::Stopped;
 use crate::leaders::group::hand_over::give_up_seats;
-use crate::life::{Handover, hand_over, hand_over_topics, return_unread};
+use crate::life::{Handover, await_members, hand_over, hand_over_topics, return_unread};
 use crate::node_task::Farewell;
 
 /// Why a node has not left. It goes on as a member.
@@ -51,6 +51,7 @@ impl Mesh {
     /// [`LeaveError::WouldLose`] lists what would be lost. The node then goes on as a member.
     pub async fn depart(&self, force: bool) -> Result<Handover, LeaveError> {
         let _leaving = self.handle().begin_leaving().await.ok_or(Stopped)?;
+        await_members(self.handle()).await.ok_or(Stopped)?;
         let files_unconfirmed =
             self.inner.blobs.hand_over().await? + self.hand_over_task_contents().await?;
         // Records may be queued behind topic messages, and would seem to make no progress.
@@ -97,8 +98,19 @@ impl Mesh {
     /// An ephemeral node leaves instead, unless something would be lost by that. Then it can start
     /// again within ten minutes. Call [`Mesh::depart`] first to learn which it is.
     pub async fn close(&self) {
-        let is_ephemeral = self.is_ephemeral().await == Ok(true);
-        if !is_ephemeral && let Some(count @ 1..) = hand_over_topics(self.handle()).await {
+        if self.is_ephemeral().await != Ok(true) {
+            self.flush_topics().await;
+        } else if self.depart(false).await.is_ok() {
+            return;
+        }
+        self.close_as_member().await;
+    }
+
+    /// The first step of [`Mesh::close`] for a permanent member: waits until a peer holds its
+    /// topic messages.
+    #[doc(hidden)]
+    pub async fn flush_topics(&self) {
+        if let Some(count @ 1..) = hand_over_topics(self.handle()).await {
             tracing::warn!(
                 target: "knhk_mesh",
                 count,
@@ -106,9 +118,12 @@ impl Mesh {
                  start sends them"
             );
         }
-        if !is_ephemeral || self.depart(false).await.is_err() {
-            give_up_seats(&self.inner.leaders.voters, false).await;
-        }
+    }
+
+    /// The last step of [`Mesh::close`]: gives up the seats and stops, without a handover.
+    #[doc(hidden)]
+    pub async fn close_as_member(&self) {
+        give_up_seats(&self.inner.leaders.voters, false).await;
         self.stop(Farewell::Silent).await;
     }
 

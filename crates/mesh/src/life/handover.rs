@@ -23,6 +23,7 @@ use crate::leaders::{KeptSeat, WhyKept};
 use crate::members::{all_labels, members};
 use crate::node_task::{NodeHandle, NodeView};
 use crate::protocol::{Holding, Holdings, TO_FORWARD, typed};
+use crate::transport::Link;
 
 /// How long a step may take on a slow line, while it makes progress.
 pub(super) const MAX_STEP_TIME: Duration = Duration::from_secs(25);
@@ -117,6 +118,39 @@ pub(super) fn lasting_peers(node: &Node) -> Vec<NodeId> {
     all.retain(|peer| peer.is_member() && node.presence(&peer.id) == Some(Presence::Running));
     all.sort_by_key(|peer| (peer.region != node.settings().region, !node.is_always_on(&peer.id)));
     all.into_iter().map(|peer| peer.id).collect()
+}
+
+/// Whether the node knows no lasting peer, but lacks the member record of a linked one.
+fn lacks_member_record(node: &Node) -> bool {
+    let mut linked = node.linked().filter_map(|peer| node.registry().get(peer));
+    linked.any(|peer| !peer.is_member() && node.presence(&peer.id).is_none())
+        && lasting_peers(node).is_empty()
+}
+
+/// Whether a link still has many records or messages to deliver.
+pub(super) fn is_congested(view: &NodeView<'_>) -> bool {
+    view.links().any(Link::is_congested)
+}
+
+/// Waits until a node that has just joined knows whether its peers are lasting members. It would
+/// otherwise take itself for the last member. Returns `None` if the node has stopped.
+pub(crate) async fn await_members(handle: &NodeHandle) -> Option<()> {
+    let began = Instant::now();
+    handle.sign_all().await?;
+    while began.elapsed() + STEP_TIMEOUT <= MAX_STEP_TIME
+        && handle.read(|view| lacks_member_record(view.node)).await?
+    {
+        // The node asks for their records in the queue that also holds its own writes.
+        let was_congested = handle.read(is_congested).await?;
+        let known = handle.wait_until(|view| !lacks_member_record(view.node));
+        if let Ok(known) = timeout(STEP_TIMEOUT, known).await {
+            return known;
+        }
+        if !was_congested && !handle.read(is_congested).await? {
+            break;
+        }
+    }
+    Some(())
 }
 
 /// Whether `other` reads protocol version 2, which a handover needs.

@@ -11,5 +11,5 @@ mod handover;
 mod topics;
 
 pub use handover::Handover;
-pub(crate) use handover::{hand_over, holdings, return_unread};
+pub(crate) use handover::{await_members, hand_over, holdings, return_unread};
 pub(crate) use topics::hand_over_topics;

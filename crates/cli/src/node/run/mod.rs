@@ -30,6 +30,7 @@ use knhk_mesh_core::node::Phase;
 use knhk_mesh_core::partition::PartitionStatus;
 use knhk_mesh_gateway::Nodes;
 use tokio::signal::unix::{Signal, SignalKind};
+use tokio::time::timeout;
 
 use crate::control::running::{self, Kind};
 use crate::control::{former_member, socket};
@@ -52,6 +53,10 @@ pub(crate) use entry::Entry;
 use options::has_own_port;
 pub(crate) use options::load;
 
+/// How long the node may send its last data to its peers, before it begins to stop.
+pub(crate) const HANDOVER_TIMEOUT: Duration = Duration::from_secs(30);
+/// A handover that fails sooner is tried once more, because a link may have returned meanwhile.
+const RETRY_HANDOVER_WITHIN: Duration = Duration::from_secs(7);
 /// How long the node may take to stop. A voter first hands its votes over to other members.
 pub(crate) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long the process lingers after its node has left, to deliver the answer to `leave`.
@@ -222,8 +227,7 @@ pub(crate) async fn serve(
     }
     log.info("stopping", &[("signal", text(&reason.name()))]);
     let stopped = tokio::select! {
-        () = service.close(serving) => true,
-        () = tokio::time::sleep(SHUTDOWN_TIMEOUT) => false,
+        stopped = service.close(serving) => stopped,
         _ = next_signal(&mut signals) => return Ok(ExitCode::from(exit::INTERRUPTED)),
     };
     export.stop().await;
@@ -461,19 +465,61 @@ impl<'a> Service<'a> {
             .await;
     }
 
-    /// Stops the node, which remains a member unless it is ephemeral.
-    async fn close(&mut self, serving: Serving) {
-        self.backups.stop().await;
-        // Removing the socket could wait for a stalled disk, so the node stops meanwhile.
-        let removal = spawn_blocking(move || drop(serving));
+    /// Stops the node, which remains a member unless it is ephemeral. Returns false if the time
+    /// ran out.
+    async fn close(&mut self, serving: Serving) -> bool {
+        let preparing = async {
+            self.backups.stop().await;
+            // Removing the socket could wait for a stalled disk, so the node stops meanwhile.
+            let removal = spawn_blocking(move || drop(serving));
+            (removal, self.mesh.is_ephemeral().await == Ok(true))
+        };
+        let Ok((removal, is_ephemeral)) = timeout(SHUTDOWN_TIMEOUT, preparing).await else {
+            return false;
+        };
+
+        // The handover has its own timeout, so that a slow line cannot turn the stop into a crash.
+        let mut failure = None;
+        if is_ephemeral {
+            failure = self.depart().await.err();
+        } else if timeout(HANDOVER_TIMEOUT, self.mesh.flush_topics()).await.is_err() {
+            self.log.warn("no peer has confirmed the last topic messages", &[]);
+        }
+
+        let stopping = async {
+            self.stop_node(failure).await;
+            let _ = removal.await;
+        };
+        timeout(SHUTDOWN_TIMEOUT, stopping).await.is_ok()
+    }
+
+    /// Leaves the mesh, or says why the node remains a member.
+    async fn depart(&self) -> Result<(), String> {
+        let began = Instant::now();
+        let departing = async {
+            let first = self.mesh.depart(false).await;
+            if first.is_ok() || began.elapsed() >= RETRY_HANDOVER_WITHIN {
+                return first;
+            }
+            self.mesh.depart(false).await
+        };
+        match timeout(HANDOVER_TIMEOUT, departing).await {
+            Ok(Err(why @ LeaveError::WouldLose(_))) => Err(why.to_string()),
+            Err(_) if !self.mesh.has_left() => Err(format!(
+                "this node has not left, because its handover took more than {} s",
+                HANDOVER_TIMEOUT.as_secs()
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    async fn stop_node(&self, handover_failure: Option<String>) {
         // `down` reads the record of a failed handover once the folder is unlocked, so it is
         // written before the node closes.
-        if self.mesh.is_ephemeral().await == Ok(true)
-            && let Err(why @ LeaveError::WouldLose(_)) = self.mesh.depart(false).await
-        {
-            self.report_failed_handover(&why.to_string()).await;
+        if let Some(why) = handover_failure {
+            self.report_failed_handover(&why).await;
         }
-        self.mesh.close().await;
+        self.mesh.close_as_member().await;
         if self.mesh.has_left() {
             former_member::set_handover_failure(self.started.node.data_dir.as_deref(), None).await;
             former_member::mark(self.started.node.data_dir.as_deref(), true).await;
@@ -482,6 +528,5 @@ impl<'a> Service<'a> {
                 false => self.log.info("left the mesh", &[]),
             }
         }
-        let _ = removal.await;
     }
 }
