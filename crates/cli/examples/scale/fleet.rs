@@ -32,7 +32,7 @@ pub(crate) struct Fleet {
     /// Time so many writes, 20 a second, in place of claims, tasks and messages
     #[arg(long, value_parser = value_parser!(u16).range(1..))]
     pub(crate) writes: Option<u16>,
-    /// Kill the leaders of the mesh and of one region after half of the writes
+    /// After half of the writes, kill the mesh's leader, and a region's if a majority remains
     #[arg(long, requires = "writes")]
     kill_leader: bool,
 }

@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use knhk_mesh::Mesh;
+use knhk_mesh::identity::NodeId;
+use knhk_mesh::leaders::Group;
 use knhk_mesh::transport::quic::faults::Network;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
@@ -27,18 +29,20 @@ pub(crate) struct Figures {
     pub(crate) median: Duration,
     pub(crate) slowest: Duration,
     pub(crate) killed: Vec<String>,
-    /// Whether a running node leads each group at the end.
-    pub(crate) has_leaders: bool,
+    /// The groups that no running node leads at the end.
+    pub(crate) leaderless: Vec<Group>,
 }
 
 impl Figures {
     pub(crate) fn meet_target(&self) -> bool {
-        self.refused == 0 && self.incomplete == 0 && self.slowest <= TARGET && self.has_leaders
+        self.refused == 0
+            && self.incomplete == 0
+            && self.slowest <= TARGET
+            && self.leaderless.is_empty()
     }
 }
 
-/// Makes `count` writes. With `kills`, the leaders of the mesh and of one region lose power after
-/// half of them. That can be one node.
+/// Makes `count` writes. With `kills`, the [`leaders_to_kill`] lose power after half of them.
 pub(crate) async fn run(net: &Network, nodes: &[Mesh], count: usize, kills: bool) -> Figures {
     let began = Instant::now();
     let deadline = due(began, count) + PATIENCE;
@@ -51,7 +55,7 @@ pub(crate) async fn run(net: &Network, nodes: &[Mesh], count: usize, kills: bool
     let mut calls = Vec::new();
     for number in 0..count {
         if kills && number == count / 2 {
-            let leaders = Vec::from_iter(nodes[0].leaders().iter().take(2).map(|it| it.leader));
+            let leaders = leaders_to_kill(nodes).await;
             for (node, watcher) in running.extract_if(.., |it| leaders.contains(&it.0.node_id())) {
                 watcher.abort();
                 net.kill(node.local_addr());
@@ -82,7 +86,7 @@ pub(crate) async fn run(net: &Network, nodes: &[Mesh], count: usize, kills: bool
     }
     delays.sort_unstable();
 
-    while !has_leaders(&survivors) && Instant::now() < deadline {
+    while !leaderless(&survivors).is_empty() && Instant::now() < deadline {
         sleep(INTERVAL).await;
     }
     Figures {
@@ -92,8 +96,25 @@ pub(crate) async fn run(net: &Network, nodes: &[Mesh], count: usize, kills: bool
         median: delays.get(delays.len() / 2).copied().unwrap_or_default(),
         slowest: delays.last().copied().unwrap_or_default(),
         killed,
-        has_leaders: has_leaders(&survivors),
+        leaderless: leaderless(&survivors),
     }
+}
+
+/// The leader of the mesh, and that of another region if the mesh keeps its majority. In a small
+/// fleet, those are usually two of its three voters.
+async fn leaders_to_kill(nodes: &[Mesh]) -> Vec<NodeId> {
+    let groups = nodes[0].leaders();
+    let (mesh, regions) = groups.split_first().unwrap();
+    let leader = nodes.iter().find(|node| node.node_id() == mesh.leader).unwrap();
+    let home = Some(leader.status().await.unwrap().region);
+
+    for group in regions {
+        let keeps_majority = mesh.voters.len() >= 5 || !mesh.voters.contains(&group.leader);
+        if group.region != home && keeps_majority {
+            return vec![mesh.leader, group.leader];
+        }
+    }
+    vec![mesh.leader]
 }
 
 /// The first interval is for the watches to begin.
@@ -116,6 +137,8 @@ async fn arrivals(node: Mesh, count: usize, deadline: Instant) -> BTreeMap<Strin
     times
 }
 
-fn has_leaders(nodes: &[&Mesh]) -> bool {
-    nodes[0].leaders().iter().all(|group| nodes.iter().any(|node| node.node_id() == group.leader))
+fn leaderless(nodes: &[&Mesh]) -> Vec<Group> {
+    let mut groups = nodes[0].leaders();
+    groups.retain(|group| nodes.iter().all(|node| node.node_id() != group.leader));
+    groups
 }
