@@ -154,3 +154,9 @@ def test_a_killed_parent_leaves_no_process_and_no_lease(ada, mesh, start):
 )
 def test_it_ends_with_the_cause_if_it_cannot_start(machine, start, module, error):
     assert output(start(machine, "--processes", "2", module=module), 1).count(error) == 1
+
+
+def test_a_replacement_gets_three_tries_to_import(ada, mesh, start):
+    mesh.submit("q", 1)
+    process = start(ada, "--max-tasks", "1", module="open('once', 'x'); run = str")
+    assert output(process, 1).count("FileExistsError") == 3

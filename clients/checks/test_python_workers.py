@@ -207,3 +207,10 @@ def test_a_worker_drains_at_sigterm_for_a_limited_time(ada, mesh):
         assert process.wait() == -signal.SIGTERM
     assert [it.state for it in mesh.tasks("q")] == ["done", "done", "waiting"]
     assert [it.end for it in mesh.task("q", slow.id).history] == ["released"]
+
+
+def test_a_program_that_calls_work_again_after_a_drain_ends(ada, mesh):
+    mesh.submit("q", 0)
+    with running(ada, DRAINING + "while True: asyncio.run(main())") as process:
+        assert process.wait(PATIENCE) == -signal.SIGTERM
+    assert [it.state for it in mesh.tasks("q")] == ["done"]

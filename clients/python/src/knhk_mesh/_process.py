@@ -55,6 +55,7 @@ class Process:
         # It identifies the drain that is under way.
         self._drain: object | None = None
         self._is_drain_over = False
+        self._has_drained = False
         # The program's own handler of SIGTERM, while workers that drain have replaced it.
         self._replaced: Callable[..., object] | int | None = None
 
@@ -121,10 +122,16 @@ class Process:
     def _end_drain(self) -> None:
         was_signalled, self._drain = self._drain is not None, None
         replaced, self._replaced = self._replaced, None
+        self._has_drained = was_signalled and not callable(replaced)
         if replaced is not None:
             signal.signal(signal.SIGTERM, replaced)
             if was_signalled and callable(replaced):
                 replaced(signal.SIGTERM, sys._getframe())
+
+    def end_if_drained(self) -> None:
+        """A program cannot tell a drain from an empty queue, and may call `work` again."""
+        if self._has_drained:
+            signal.raise_signal(signal.SIGTERM)
 
     def begin_drain(self, number: int) -> bool:
         """Returns False if the signal has to end the process now."""

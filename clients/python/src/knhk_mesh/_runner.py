@@ -21,7 +21,7 @@ HUNG_AFTER, HUNG_AFTER_IF_SUPERVISED = 20.0, 2.0
 INTERRUPT_TIMEOUT = 2.0
 # `work` fails if so many more threads than its concurrency hang for good.
 SPARE_THREADS = 16
-OUT_OF_MEMORY = re.compile(r"memory|exhausted|alloc|\boom\b", re.IGNORECASE)
+OUT_OF_MEMORY = re.compile(r"memory|alloc|\boom\b", re.IGNORECASE)
 NESTED_LOOP = re.compile("from a running event loop|loop is (already )?running")
 
 

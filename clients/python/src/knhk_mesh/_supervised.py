@@ -72,6 +72,7 @@ class _Reporter:
             self._link.report(f"deadline {deadline}")
 
     def note_hang(self) -> None:
+        logger.warning("a call hangs: this process finishes its other calls, and takes no more")
         self._worker.drain()
 
     async def run(self) -> None:

@@ -27,6 +27,8 @@ BLOCKED_AFTER = 10.0
 DUMP_TIMEOUT, EXIT_TIMEOUT = 1.0, 10.0
 # The longest pause before a process is replaced that has crashed before its first call.
 MAX_BACKOFF = 30.0
+# The command ends if so many replacements in a row cannot start. A GPU may be free a bit later.
+MAX_FAILED_STARTS = 3
 # `timeout` sends its signal twice, so a second one counts only after this time.
 SAME_SIGNAL = 1.0
 # The characters of a crash report that become part of the errors of tasks.
@@ -40,6 +42,7 @@ class Child:
     def __init__(self, settings: Settings, number: int, is_replacement: bool) -> None:
         self.worker = secrets.randbelow(2**53 - 1) + 1
         self.state = "starting"
+        self.was_ready = False
         self.has_called = False
         self.exited = asyncio.Event()
         self.status = 0
@@ -84,7 +87,9 @@ class Child:
                 continue
 
             self.state = word
-            if word != "ready":
+            if word == "ready":
+                self.was_ready = True
+            else:
                 self.kill_after(0 if word == "hung" else EXIT_TIMEOUT, "it did not exit")
 
     def _note_deadline(self, deadline: float) -> None:
@@ -201,6 +206,7 @@ class Supervisor:
 
     async def _keep_running(self, number: int) -> None:
         is_replacement, backoff = False, 0.0
+        starts_left = 1
         while not self._stopping.is_set():
             try:
                 child = Child(self._settings, number, is_replacement)
@@ -210,7 +216,8 @@ class Supervisor:
 
             self._children[child.process.pid] = child
             await child.exited.wait()
-            await self._after_exit(child, number, is_replacement)
+            await self._after_exit(child, number, may_start_again=starts_left > 1)
+            starts_left = MAX_FAILED_STARTS if child.was_ready else starts_left - 1
             if child.state == "empty":
                 return
 
@@ -219,23 +226,30 @@ class Supervisor:
             with suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(self._stopping.wait(), backoff)
 
-    async def _after_exit(self, child: Child, number: int, is_replacement: bool) -> None:
+    async def _after_exit(self, child: Child, number: int, may_start_again: bool) -> None:
         errors = child.close()
+        cause = f"{child.cause()}\n{errors}".rstrip()
+        was_stopped = self._stopping.is_set() and -child.status in (signal.SIGTERM, signal.SIGHUP)
+
+        if not child.was_ready:
+            if child.state != "failed":
+                errors = f"error: process {number} has ended during its import: {cause}"
+            if was_stopped:
+                return
+            if may_start_again:
+                logger.warning("%s", errors.rstrip())
+            else:
+                self._fail(errors)
+            return
+
         if child.state == "failed":
             self._fail(errors)
             return
-
-        cause = f"{child.cause()}\n{errors}".rstrip()
-        was_stopped = self._stopping.is_set() and -child.status in (signal.SIGTERM, signal.SIGHUP)
         if child.state == "hung":
             logger.warning("process %d was killed, because a call hung beyond its limit", number)
-        elif child.state == "starting" and not (is_replacement or was_stopped):
-            self._fail(f"error: process {number} has ended during its import: {cause}")
-        elif child.state in ("starting", "ready") and not was_stopped:
+        elif child.state == "ready" and not was_stopped:
             logger.warning("process %d has ended: %s", number, cause)
-
-        if child.state != "starting":
-            await self._report_end(child.worker, cause[:MAX_CAUSE])
+        await self._report_end(child.worker, cause[:MAX_CAUSE])
 
     async def _report_end(self, worker: int, cause: str) -> None:
         """Frees the tasks of a process. A node before protocol version 5 does that itself."""

@@ -78,6 +78,7 @@ class Worker:
 
     def handling_sigterm(self) -> AbstractContextManager[None]:
         """Surrounds `run`, on the thread that has called `work`."""
+        self._session.process.end_if_drained()
         if self._drain_time is None:
             return nullcontext()
         return self._session.process.draining(self.drain, self._drain_time)
@@ -163,6 +164,9 @@ class Worker:
             self._finished += attempt._ending_raised is None
             if isinstance(attempt._ending_raised, GiveUp):
                 self._report(attempt, attempt._ending_raised)
+            if isinstance(attempt._ending_raised, Misfit):
+                # Each replacement of the process would be a new worker for this task to try.
+                self.takes_left += 1
 
         if call:
             await self.runner.reclaim(call)
