@@ -24,6 +24,10 @@ def outcome(sender, receiver, kind, value):
         got = receiver._values.Decoder(kind)(to_data(raw), media_type)
     except ValueError:
         return "refused"
+    except NotImplementedError:
+        # The last release passes this on from pydantic 2.5.
+        assert receiver is not knhk_mesh
+        return "refused"
     return "equal" if comparable(got) == comparable(value) else f"{value!r} became {got!r}"
 
 

@@ -13,16 +13,18 @@ from typing import Any, Generic, NamedTuple, Protocol, TypedDict, TypeVar
 import numpy
 import pytest
 from conftest import PATIENCE, ROOT
-from knhk_mesh import TaskFailed, _trailer
+from knhk_mesh import NewTask, TaskFailed
 from knhk_mesh._payloads import to_data
-from knhk_mesh._values import Decoder, encode
+from knhk_mesh._values import JSON, Decoder, encode, encode_body
 from numpy.typing import ArrayLike, NDArray
-from pydantic import BaseModel, Field, PrivateAttr, SecretStr, field_validator
+from pydantic import VERSION, BaseModel, ConfigDict, Field, PrivateAttr, SecretStr, field_validator
+from pydantic_core import to_json
 from test_python import fails
 from test_python_functions import Point, worker
 from test_python_functions import mesh as mesh
 
 T = TypeVar("T")
+NEWER_PYDANTIC = pytest.mark.skipif(VERSION.startswith("2.5."), reason="it cannot serialise this")
 
 
 class Request(BaseModel):
@@ -41,7 +43,8 @@ class Score(BaseModel):
     logprob: float | None = None
 
 
-class ExactScore(Score, ser_json_inf_nan="constants"):
+class ExactScore(Score):
+    model_config = ConfigDict(ser_json_inf_nan="constants")
     _lock: object = PrivateAttr(default_factory=threading.Lock)
 
 
@@ -99,7 +102,7 @@ def sent(value, kind):
         (Request(max_tokens=900), "Request.max_tokens", {"maxTokens": 900}),
         (Incoming(maxTokens=900), "Incoming.max_tokens", {"max_tokens": 900}),
         (Login(word="made up"), "secret", {"word": "**********"}),
-        (SecretStr("made up"), "secret", "**********"),
+        pytest.param(SecretStr("made up"), "secret", "**********", marks=NEWER_PYDANTIC),
         (Score(logprob=-math.inf), "Score.logprob", {"logprob": None}),
         (Doubled(n=1), "Doubled.n", {"n": 2}),
         (Loose((1, 2)), "Loose.anything", {"anything": [1, 2]}),
@@ -147,6 +150,7 @@ def test_a_field_that_is_annotated_as_a_list_takes_an_array():
     assert sent(Embedding(numpy.ones(2, "float32")), Embedding) == Embedding([1, 1])
 
 
+@NEWER_PYDANTIC
 def test_the_remedies_work():
     assert sent(Request(max_tokens=900), Incoming).max_tokens == 900
     assert sent(ExactScore(logprob=-math.inf), ExactScore).logprob == -math.inf
@@ -161,7 +165,7 @@ def test_the_remedies_work():
         numpy.zeros((0, 3), dtype="uint8"),
         numpy.array(1.5),
         numpy.array(["a", "bc"]),
-        numpy.array([1 + 2j]),
+        pytest.param(numpy.array([1 + 2j]), marks=NEWER_PYDANTIC),
         numpy.array(["2020-01-02"], dtype="datetime64[ns]"),
     ],
 )
@@ -186,11 +190,10 @@ def test_a_list_becomes_an_array_only_if_it_fits():
 def test_sets_have_the_same_bytes_in_every_process_and_numpy_is_not_imported():
     code = """
 import sys, pydantic
-from knhk_mesh._payloads import to_data
-from knhk_mesh._values import encode
+from knhk_mesh._values import encode_body
 class Tags(pydantic.BaseModel, frozen=True):
     tags: frozenset[str]
-print(encode([{"a": set("abcdef")}, Tags(tags=set("abcdef"))])[0].decode())
+print(encode_body([{"a": set("abcdef")}, Tags(tags=set("abcdef"))], has_id=True)[0].decode())
 assert "numpy" not in sys.modules
 """
     env = os.environ | {"PYTHONPATH": str(ROOT / "clients/python/src"), "PYTHONHASHSEED": "1"}
@@ -210,13 +213,25 @@ def test_arguments_and_results_are_both_checked(ada, mesh):
         assert mesh.submit("q", Request()).result(PATIENCE) == {"maxTokens": 17}
 
 
-def test_a_batch_from_a_client_without_trailers_can_be_resumed(ada, mesh, monkeypatch):
-    items = [numpy.ones(size, "float32") for size in (2, 20_000, 3)]
+def test_sorting_a_set_does_not_lose_the_items_of_an_iterator():
+    body, *_ = encode_body([{"a"}, (it for it in (1, 2))], has_id=True)
+    assert body == b'[["a"],[1,2]]'
+
+
+def test_plain_json_gets_no_more_than_a_newline_for_a_long_integer():
+    for number, end in [(2**53, b""), (2**60, b"\n"), (-(2**60), b"\n"), (10**400, b"")]:
+        for value in (number, {"a": [0] * 20 + [number]}, Loose(number), [Loose([number])]):
+            assert encode(value)[0] == to_json(value) + end
+
+
+def test_a_batch_from_a_client_without_trailers_and_sorted_sets_can_be_resumed(ada, mesh):
+    items = [numpy.ones(size, "float32") for size in (2, 20_000)]
+    items += [[2**60], {(it, it) for it in range(20)}, numpy.ones(3, "float32")]
+    bodies = [to_json(it, fallback=numpy.ndarray.tolist) for it in items[:-1]]
+    mesh.add_tasks("q", [NewTask(it, media_type=JSON) for it in bodies], batch="b")
     with worker(ada, "q", len):
-        with monkeypatch.context() as patch:
-            patch.setattr(_trailer.Trailer, "as_whitespace", lambda _: b"")
-            assert list(mesh.map("q", items[:2], batch="b")) == [2, 20_000]
-        assert list(mesh.map("q", items, batch="b")) == [2, 20_000, 3]
+        for _ in range(2):
+            assert list(mesh.map("q", items, batch="b")) == [2, 20_000, 1, 20, 3]
         assert mesh.submit("q", items[0], id="b-1").result(PATIENCE) == 2
         with fails("conflict"):
             list(mesh.map("q", items[2:], batch="b"))

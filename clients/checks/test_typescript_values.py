@@ -104,6 +104,23 @@ def test_a_python_worker_returns_all_json_equal_and_nan_fails_alone(ada, typescr
     assert others == [True] * (len(values) - 1)
 
 
+def test_a_batch_from_a_client_that_wrote_no_exponents_can_be_resumed(ada, typescript):
+    bodies = ["1152921504606847000", f'[-1152921504606847000,1e+300,"{"e+" * 30_000}"]']
+    with knhk_mesh.sync.connect(data_dir=ada.data_dir) as mesh:
+        tasks = [knhk_mesh.NewTask(it, media_type="application/json") for it in bodies]
+        mesh.add_tasks("q", tasks, batch="b")
+    code = """
+const items = [2 ** 60, [-(2 ** 60), 1e300, "e+".repeat(30_000)], 2 ** 61];
+for (const _ of [1, 2])
+    for await (const it of mesh.map("q", items, { batch: "b" })) console.log(it);
+console.log(await (await mesh.submit("q", 2 ** 60, { id: "b-1" })).result());
+console.log(await mesh.submit("q", 2 ** 61, { id: "b-1" }).catch((error) => error.code));
+"""
+    with worker(ada, "q", lambda it: type(it).__name__):
+        printed = run(*command(code), cwd=typescript, env=os.environ | ada.env)
+    assert printed.split() == ["int", "list", "float"] * 2 + ["int", "conflict"]
+
+
 def test_task_run_prints_each_json_result_as_a_line_and_a_text_as_it_is(ada, typescript):
     (ada.home / "list").write_text('1\n2\n[3]\n"a"\n"b"\n')
     with serving(ada, typescript, WORKER.replace("task.value", "JSON.parse(task.value)")):

@@ -12,9 +12,11 @@ import {
     type Wire,
 } from "./data.js";
 import { MeshError } from "./errors.js";
+import { formerJson } from "./numbers.js";
 import { requireOptions } from "./options.js";
 import { store } from "./payloads.js";
 import { ms, type Abortable, type Duration } from "./time.js";
+import { JSON_TYPE } from "./values.js";
 
 /** The limits of one request, whose tasks are added atomically. */
 export const MAX_BATCH_TASKS = 256;
@@ -169,6 +171,28 @@ export async function addMany(
 export async function differing(client: Client, queue: string, tasks: object[]): Promise<string[]> {
     const answers = await post(client, queue, { tasks, check: true });
     return answers.filter((it) => it.differs).map((it) => it.id);
+}
+
+/** A task that the queue has from release 0.1.3 keeps the JSON in which that wrote its value. */
+export async function withStoredBodies(
+    client: Client,
+    queue: string,
+    group: Prepared[],
+    signal?: AbortSignal,
+): Promise<Prepared[]> {
+    const former = new Map<string | undefined, Prepared>();
+    for (const task of group) {
+        if (task.id === undefined || task.type !== JSON_TYPE) continue;
+        const body = formerJson(task.body.toString());
+        if (body !== task.body) former.set(task.id, { ...task, body });
+    }
+
+    for (const tasks of await toParts(client, queue, [...former.values()], signal)) {
+        for (const answer of await post(client, queue, { tasks, check: true }, signal)) {
+            if (answer.new || answer.differs) former.delete(answer.id);
+        }
+    }
+    return group.map((task) => former.get(task.id) ?? task);
 }
 
 function refuseDiffering(queue: string, answers: Wire["Added"][]): void {

@@ -16,6 +16,7 @@ import {
     differing,
     MAX_BATCH_TASKS,
     toParts,
+    withStoredBodies,
     type Prepared,
     type TaskOptions,
 } from "./adding.js";
@@ -215,7 +216,7 @@ export class Mapper<I extends Input | bigint> implements Held {
         const retried = await this.#unsuccessful();
         for (;;) {
             await this.#until(() => this.#unsent.length > 0 || this.#isFed, signal);
-            const group = this.#unsent.splice(0, MAX_BATCH_TASKS);
+            const group = await this.#nextGroup();
             if (group.length === 0) return;
             for (const part of await toParts(client, queue, group, signal)) {
                 signal.throwIfAborted();
@@ -234,6 +235,13 @@ export class Mapper<I extends Input | bigint> implements Held {
                 this.#change(() => (this.#added += part.length));
             }
         }
+    }
+
+    async #nextGroup(): Promise<Prepared[]> {
+        const [client, { queue }, { signal }] = [this.#client, this, this.#closing];
+        const group = this.#unsent.splice(0, MAX_BATCH_TASKS);
+        if (this.options.batch === undefined) return group;
+        return client.untilAnswered(() => withStoredBodies(client, queue, group, signal), signal);
     }
 
     /** A changed item replaces a task that has no result. */

@@ -1,6 +1,6 @@
 // The methods of the client.
 
-import { addMany, addOne, addPart, TASK_OPTIONS, toParts } from "./adding.js";
+import { addMany, addOne, addPart, TASK_OPTIONS, toParts, withStoredBodies } from "./adding.js";
 import type { AddTasksOptions, NewTask, TaskOptions } from "./adding.js";
 import { AttemptLease, TAKE_OPTIONS, type Handler, type TakeOptions } from "./attempt.js";
 import { writeMany } from "./batches.js";
@@ -516,7 +516,8 @@ export class Mesh implements AsyncDisposable {
         if (item instanceof Error) throw new TypeError("an error is no input", { cause: item });
         const [client, { data: body, type }] = [this.#client, encodeValue(item)];
         await client.requireProtocol(4, "functions as tasks", signal);
-        const parts = await toParts(client, queue, [{ ...options, body, type }], signal);
+        const tasks = await withStoredBodies(client, queue, [{ ...options, body, type }], signal);
+        const parts = await toParts(client, queue, tasks, signal);
         const [id = ""] = await addPart(client, queue, parts.flat(), signal);
         return new Future(client, queue, id);
     }

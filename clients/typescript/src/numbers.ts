@@ -1,12 +1,11 @@
 // The JSON of arguments and results, in which no integer beyond 2^53 is rounded (ADR 0140).
 //
 // JavaScript prints 2^60 as 1152921504606847000, and release 0.1.3 sends that. So such digits stand
-// for the nearest number, unless a tab after the JSON says that every digit counts.
+// for the nearest number, unless whitespace after the JSON says that every digit counts.
 
 import { randomUUID } from "node:crypto";
 import { refuseLossy } from "./data.js";
 
-const EXACT = "\t";
 /** A quick test, which also matches in strings. */
 const MAY_BE_LONG = /(?<![\d.])\d{16}/;
 const TOKEN = /\\.|"|-?\d[\d.eE+-]*|NaN|-?Infinity/g;
@@ -20,6 +19,11 @@ function* numbersIn(json: string): Generator<{ text: string; at: number }> {
         if (text === '"') isInString = !isInString;
         else if (!isInString) yield { text, at };
     }
+}
+
+/** Python's trailer ends with a tab. */
+function hasExactDigits(json: string): boolean {
+    return json.endsWith("\n") || json.endsWith("\t");
 }
 
 function needsBigint(text: string, isEveryDigitExact: boolean): boolean {
@@ -36,7 +40,7 @@ function parseWithBigints(json: string): unknown {
     let marked = "";
     let end = 0;
     for (const { text, at } of numbersIn(json)) {
-        if (!needsBigint(text, json.endsWith(EXACT))) continue;
+        if (!needsBigint(text, hasExactDigits(json))) continue;
         marked += `${json.slice(end, at)}"${PLACEHOLDER}${text}"`;
         end = at + text.length;
     }
@@ -83,11 +87,17 @@ export function stringifyExactly(value: unknown, body = ""): string {
         if (text.startsWith("n")) return text.slice(1);
         const digits = String(BigInt(Number(text)));
         if (digits === text) return text;
-        if (!body.endsWith(EXACT)) {
+        if (!hasExactDigits(body)) {
             if (received.has(text)) return text;
             if (received.has(digits)) return digits;
         }
         return Number(text).toExponential();
     });
-    return hasBigint ? json + EXACT : json;
+    return hasBigint ? `${json}\n` : json;
+}
+
+/** What release 0.1.3 writes in the place of `stringifyExactly`. It has refused bigints. */
+export function formerJson(json: string): string {
+    if (!json.includes("e+") || hasExactDigits(json)) return json;
+    return JSON.stringify(JSON.parse(json));
 }

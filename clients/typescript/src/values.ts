@@ -4,7 +4,8 @@ import { isAnyArrayBuffer, isTypedArray } from "node:util/types";
 import { asBytes, serialize, type Data } from "./data.js";
 import { parseExactly, stringifyExactly } from "./numbers.js";
 
-const [TEXT, BYTES, JSON_TYPE] = ["text/plain", "application/octet-stream", "application/json"];
+const [TEXT, BYTES] = ["text/plain", "application/octet-stream"];
+export const JSON_TYPE = "application/json";
 
 /** Typed arrays, such as embeddings, become lists. A number that JSON lacks is refused. */
 function withLists(value: unknown): unknown {

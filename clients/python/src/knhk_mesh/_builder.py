@@ -31,7 +31,10 @@ def adapter_for(kind: Kind) -> TypeAdapter[Any] | None:
         return None
 
 
-def needs_builder(error: ValidationError) -> bool:
+def needs_builder(error: ValidationError | NotImplementedError) -> bool:
+    if isinstance(error, NotImplementedError):
+        # This is how pydantic 2.5 says it.
+        return "Cannot check isinstance" in str(error)
     return any(it["type"] in NEEDS_OBJECT for it in error.errors())
 
 
@@ -65,7 +68,7 @@ class Builder:
                 if isinstance(plain, bytes):
                     return adapter.validate_python(plain)
                 return adapter.validate_json(to_json(plain))
-            except ValidationError as error:
+            except (ValidationError, NotImplementedError) as error:
                 if not needs_builder(error):
                     raise
         try:

@@ -7,8 +7,7 @@ from typing import Any, Literal
 from . import _futures, _map, _queues, _values
 from ._attempt import Attempt, current_task
 from ._client import Client, escape, insist
-from ._futures import Future
-from ._queues import NewTask
+from ._futures import Future, ValueTask
 from ._session import Session
 from ._time import Duration, seconds
 from ._worker import Function, Queues, Worker
@@ -97,7 +96,7 @@ class Functions:
         priority: int = 0,
         weight: int | Callable[[Any], int] = 1,
     ) -> _map.Mapper:
-        task = NewTask("", None, (), attempts, limit, priority)
+        task = ValueTask("", None, (), attempts, limit, priority)
         options = _map.Options(
             task, weight, batch, window, returns, return_exceptions, timeout, progress
         )
@@ -164,9 +163,10 @@ class Functions:
     ) -> Future:
         """Adds one task as `map` does, with the options of `add_task`, and returns its future."""
         _queues.check_name(queue)
-        body, media_type = _values.encode(item)
+        body, media_type, former = _values.encode_body(item, has_id=id is not None)
         await _futures.require_functions(self._client)
-        task = NewTask(body, id, after, attempts, limit, priority, delay, weight, media_type)
+        task = ValueTask(body, id, after, attempts, limit, priority, delay, weight, media_type)
+        task.former_body = former
         (id,) = await _queues.add_part(
             self._client, queue, await _futures.repeatable_fields(self._client, queue, [task])
         )

@@ -2,8 +2,8 @@
 
 import asyncio
 import math
-from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterable
-from dataclasses import replace
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterable, Sequence
+from dataclasses import dataclass, replace
 from typing import Any, NoReturn
 
 from . import _completions, _logs, _payloads, _queues, _stalls
@@ -12,8 +12,7 @@ from ._completions import warn_of_question as warn_of_question
 from ._errors import MeshError, TaskFailed, WaitTimeout
 from ._queues import OPEN_STATES, Fields, NewTask
 from ._time import Duration, seconds
-from ._trailer import without_trailer
-from ._values import JSON, Decoder
+from ._values import Decoder
 
 # Even with no time, `as_completed` asks the node once.
 MIN_TIMEOUT = 0.1
@@ -24,19 +23,21 @@ async def require_functions(client: Client) -> None:
         raise MeshError("usage", "this node knows no functions as tasks", NEWER)
 
 
-async def repeatable_fields(client: Client, queue: str, tasks: list[NewTask]) -> list[Fields]:
-    """The fields of tasks that the queue may have from release 0.1.3, which sent no trailers."""
+@dataclass
+class ValueTask(NewTask):
+    former_body: bytes | None = None
+    """What release 0.1.3 sends for the same value, if that differs."""
+
+
+async def repeatable_fields(client: Client, queue: str, tasks: Sequence[ValueTask]) -> list[Fields]:
+    """The fields of tasks. One that the queue has with its former body keeps that."""
     fields = await _queues.all_fields(client, queue, tasks)
-    bare = {}
-    for task in tasks:
-        body = _payloads.to_bytes(task.body)
-        if task.id and task.media_type == JSON and (json := without_trailer(body)) != body:
-            bare[task.id] = replace(task, body=json)
+    former = {it.id: replace(it, body=it.former_body) for it in tasks if it.former_body}
 
     stored: dict[object, Fields] = {}
-    for part in _queues.parts([it for it in fields if it["id"] in bare]):
+    for part in _queues.parts([it for it in fields if it["id"] in former]):
         if ids := await _queues.differing(client, queue, part):
-            older = await _queues.all_fields(client, queue, [bare[id] for id in ids])
+            older = await _queues.all_fields(client, queue, [former[id] for id in ids])
             changed = await _queues.differing(client, queue, older)
             stored |= {it["id"]: it for it in older if it["id"] not in changed}
     return [stored.get(it["id"], it) for it in fields]

@@ -36,13 +36,14 @@ from typing import Any
 from . import _completions, _futures, _payloads, _progress, _queues, _stalls
 from ._client import TIMEOUT, Json, escape, insist, logger, outlast
 from ._errors import MeshError, TaskFailed
+from ._futures import ValueTask
 from ._keeper import wait_for_thread
 from ._map_tasks import MapTasks
-from ._queues import MAX_BATCH_TASKS, MAX_GROUP_BYTES, PARALLEL_TRANSFERS, Fields, NewTask
+from ._queues import MAX_BATCH_TASKS, MAX_GROUP_BYTES, PARALLEL_TRANSFERS, Fields
 from ._session import Session
 from ._stragglers import Stragglers
 from ._time import Duration, seconds
-from ._values import Decoder, encode
+from ._values import Decoder, encode_body
 from .models import Data
 
 # The most bytes of the bodies in the window, and of the results that wait for the program.
@@ -62,7 +63,7 @@ CHANGED_BATCH = (
 
 @dataclass
 class Options:
-    task: NewTask
+    task: ValueTask
     """All but the body."""
     weight: int | Callable[[Any], int]
     batch: str | None
@@ -111,7 +112,7 @@ class Mapper:
         self._prefix = options.batch or f"map-{secrets.token_hex(6)}"
         self._pushed = self._sent = self._added = self._read = self._consumed = 0
         self._tasks = MapTasks(session, queue, self._prefix)
-        self._unsent: deque[NewTask] = deque()
+        self._unsent: deque[ValueTask] = deque()
         self._unread: deque[str] = deque()
         self._position = 0
         # For each item that is not consumed: the size of its body, or its error.
@@ -173,7 +174,7 @@ class Mapper:
         if isinstance(item, Exception) and not is_dataclass(type(item)):
             return self._push_error(item)
         try:
-            body, media_type = encode(item)
+            body, media_type, former = encode_body(item, has_id=bool(self._options.batch))
         except (TypeError, ValueError) as error:
             return self._push_error(error)
 
@@ -184,7 +185,7 @@ class Mapper:
         # A batch leaves the id of a failed item free for its next run.
         number = self._position if self._options.batch else self._pushed
         task = replace(self._options.task, body=body, id=f"{self._prefix}-{number}", weight=weight)
-        task.media_type = media_type
+        task.media_type, task.former_body = media_type, former
         self._window.append(len(body))
         self._bytes_pushed += len(body)
         self._unsent.append(task)
@@ -245,7 +246,7 @@ class Mapper:
         client, queue = self._client, self._queue
         retried = await self._unsuccessful() if self._options.batch else set()
         while not self._is_closing:
-            group: list[NewTask] = []
+            group: list[ValueTask] = []
             size = 0
             while self._unsent and len(group) < MAX_BATCH_TASKS and size < MAX_GROUP_BYTES:
                 group.append(self._unsent.popleft())

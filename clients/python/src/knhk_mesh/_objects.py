@@ -2,6 +2,7 @@
 
 import copy
 import dataclasses
+import math
 import sys
 import typing
 from collections import deque
@@ -18,6 +19,8 @@ Kind: TypeAlias = Any
 """An annotation."""
 
 SCALARS = frozenset({str, int, float, bool, bytes, type(None)})
+SAFE_SCALARS = SCALARS - {int}
+PLAIN = SCALARS | {list, tuple, dict}
 COLLECTIONS = (list, tuple, set, frozenset, deque, dict)
 # JavaScript has a number for every integer up to this one.
 MAX_SAFE_INTEGER = 2**53 - 1
@@ -49,6 +52,27 @@ def hints_of(record: Kind) -> dict[str, Kind]:
 
 def is_collection(value: object) -> bool:
     return isinstance(value, COLLECTIONS) and not hasattr(value, "_asdict")
+
+
+def objects_in(value: object) -> list[object]:
+    """The outermost parts that are no plain JSON, and unsafe integers. `value` has no cycle."""
+    objects = []
+    groups: list[Collection[Any]] = [(value,)]
+    for group in groups:
+        if len(group) > 16 and _has_only_safe_scalars(group):
+            continue
+
+        for part in group:
+            kind = type(part)
+            if kind in SAFE_SCALARS:
+                continue
+            if kind is dict:
+                groups.append(part.values())
+            elif kind is list or kind is tuple:
+                groups.append(part)
+            elif kind is not int or abs(part) > MAX_SAFE_INTEGER:
+                objects.append(part)
+    return objects
 
 
 def parts_of(value: object, *, enters_records: bool = True) -> Iterator[Any]:
@@ -83,8 +107,10 @@ def _has_only_safe_scalars(group: Collection[Any]) -> bool:
     """A fast path for long lists, such as embeddings and tokens."""
     kinds = set(map(type, group))
     if kinds == {int}:
-        return bool(max(map(abs, group)) <= MAX_SAFE_INTEGER)
-    return int not in kinds and kinds <= SCALARS
+        # No item exceeds the norm, which is faster than `min` and `max`.
+        with suppress(OverflowError):
+            return math.hypot(*group) < MAX_SAFE_INTEGER / 2
+    return kinds <= SAFE_SCALARS
 
 
 def is_same(sent: Any, got: Any) -> bool:  # noqa: ANN401

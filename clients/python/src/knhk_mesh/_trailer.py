@@ -8,6 +8,9 @@ from pydantic import BaseModel, Field, ValidationError
 
 from .models import Data, as_bytes
 
+# Any whitespace after the JSON tells TypeScript that every digit of its integers counts. If there
+# is no more to say, it is a newline, which a shell removes.
+EXACT_INTEGERS = b"\n"
 TO_WHITESPACE, TO_BITS = bytes.maketrans(b"01", b" \t"), bytes.maketrans(b" \t", b"01")
 
 Layouts = dict[str, tuple[str, list[int]]]
@@ -15,8 +18,6 @@ Layouts = dict[str, tuple[str, list[int]]]
 
 
 class Trailer(BaseModel):
-    """Even an empty one tells TypeScript that every digit of the integers counts."""
-
     arrays: Layouts = Field(default_factory=dict)
     changed: dict[str, str] = Field(default_factory=dict)
     """The classes that read another value from the JSON, each with a field that differs."""
@@ -30,7 +31,7 @@ NO_TRAILER = Trailer()
 
 
 def without_trailer(raw: bytes) -> bytes:
-    return raw.rstrip(b" \t")
+    return raw.rstrip()
 
 
 def trailer_of(data: Data) -> Trailer:
@@ -39,7 +40,7 @@ def trailer_of(data: Data) -> Trailer:
         return NO_TRAILER
 
     raw = as_bytes(data)
-    bits = raw[len(without_trailer(raw)) :].translate(TO_BITS)
+    bits = raw[len(raw.rstrip(b" \t")) :].translate(TO_BITS)
     try:
         return Trailer.model_validate_json(int(bits, 2).to_bytes((len(bits) + 7) // 8, "big"))
     except ValidationError:

@@ -10,7 +10,7 @@ import typing
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from decimal import Decimal
-from functools import lru_cache
+from functools import lru_cache, partial
 from numbers import Integral
 from typing import Any
 
@@ -20,15 +20,19 @@ from pydantic_core import PydanticSerializationError, from_json, to_json
 from . import _arrays, _objects
 from ._builder import Builder, adapter_for, needs_builder
 from ._objects import Kind, hints_of
-from ._trailer import Layouts, Trailer, trailer_of
+from ._trailer import EXACT_INTEGERS, Layouts, Trailer, trailer_of, without_trailer
 from .models import Data, as_bytes
 
 TEXT, BYTES, JSON = "text/plain", "application/octet-stream", "application/json"
+BINARY = (bytes, bytearray, memoryview)
+# In JSON that is translated like this, a plain search finds the integers with 16 digits or more.
+NUMBER_SHAPES, LONG_INTEGER = bytes.maketrans(b"123456789[:-", b"000000000,,,"), b"," + b"0" * 16
 # What pydantic writes in the place of a secret.
 MASK = b"**********"
 CHANGE_HELP = (
     "Give a field one `alias` for both directions, allow infinity and NaN with "
-    "`ser_json_inf_nan='constants'`, and annotate a field with the exact class of its value. "
+    "`ser_json_inf_nan='constants'` (pydantic 2.5 lacks it), "
+    "and annotate a field with the exact class of its value. "
     "Excluded fields and private attributes are not sent, and validators run again. "
     "To accept the change, annotate the value as `dict`"
 )
@@ -41,9 +45,14 @@ def _as_list(value: object) -> object:
     return value.tolist()
 
 
-def _to_json(value: object) -> bytes:
+def _note_array(arrays: list[object], value: object) -> object:
+    arrays.append(value)
+    return _as_list(value)
+
+
+def _to_json(value: object, fallback: Callable[[object], object] = _as_list) -> bytes:
     try:
-        return to_json(value, fallback=_as_list)
+        return to_json(value, fallback=fallback)
     except PydanticSerializationError as error:
         hint = "; JSON has no bytes: pass them alone, or as base64" if "utf-8" in str(error) else ""
         raise TypeError(f"{error}{hint}") from None
@@ -52,32 +61,71 @@ def _to_json(value: object) -> bytes:
 def encode(value: object, *, with_trailer: bool = True) -> tuple[bytes, str]:
     if isinstance(value, str):
         return value.encode(), TEXT
-    if isinstance(value, bytes | bytearray | memoryview):
+    if isinstance(value, BINARY):
         return bytes(value), BYTES
 
-    parts = [it for it in _objects.parts_of(value) if type(it) not in (list, dict, tuple)]
-    if any(map(_objects.has_random_order, parts)):
-        # The second run of a batch has to send the same bytes. A cycle, or an item that only
-        # its model can serialise, leaves the sets as they are.
-        with suppress(RecursionError, TypeError):
-            value = _objects.with_sorted_sets(value, _to_json)
+    if not with_trailer:
+        return _to_json(value), JSON
+    if type(value) not in _objects.PLAIN:
+        raw, is_kept = _checked_json(value)
+        return raw if is_kept else raw + _trailer_for(value), JSON
 
     raw = _to_json(value)
-    if parts and with_trailer:
-        raw += _trailer_for(value, parts)
+    for part in _objects.objects_in(value):
+        if _objects.is_array(part) or not _checked_json(part)[1]:
+            return raw + _trailer_for(value), JSON
     return raw, JSON
 
 
-def _trailer_for(value: object, parts: list[Any]) -> bytes:
+def encode_body(value: object, *, has_id: bool) -> tuple[bytes, str, bytes | None]:
+    """A task with an id may be added again, so it needs the same body in every process.
+
+    The third item is then the body that release 0.1.3 sends, if that differs.
+    """
+    body, media_type = encode(value)
+    if media_type != JSON or not has_id:
+        return body, media_type, None
+
+    former = without_trailer(body)
+    if b"[" in body and (objects := _objects.objects_in(value)):
+        parts = list(_objects.parts_of(objects))
+        # An iterator is exhausted by now.
+        can_repeat = not any(isinstance(it, Iterator) for it in parts)
+        if can_repeat and any(map(_objects.has_random_order, parts)):
+            # A cycle, or an item that only its model can serialise, leaves the sets as they are.
+            with suppress(RecursionError, TypeError):
+                body = _to_json(_objects.with_sorted_sets(value, _to_json)) + body[len(former) :]
+    return body, JSON, None if former == body else former
+
+
+def _checked_json(part: object) -> tuple[bytes, bool]:
+    """Its JSON, and whether a quick test shows that it needs no trailer."""
+    arrays: list[object] = []
+    raw = _to_json(part, partial(_note_array, arrays))
+    if arrays or LONG_INTEGER in b"," + raw.translate(NUMBER_SHAPES):
+        return raw, False
+
+    kind: Kind = type(part)
+    try:
+        adapter = _decoder_for(kind).adapter
+        return raw, adapter is not None and (part == adapter.validator.validate_json(raw)) is True
+    except Exception:
+        # `_trailer_for` deals with the errors of validators and comparisons.
+        return raw, False
+
+
+def _trailer_for(value: object) -> bytes:
+    parts = list(_objects.parts_of(value))
     layouts: Layouts = {}
     # An array in a field that is not sent need not have JSON.
     with suppress(PydanticSerializationError):
         layouts = _arrays.layouts_of([it for it in parts if _objects.is_array(it)])
 
-    changed = dict(_changes(value, layouts))
-    if layouts or changed or any(map(_has_long_integer, parts)):
+    # Sorted, because the items of a set come in another order in each process.
+    changed = dict(sorted(_changes(value, layouts), reverse=True))
+    if layouts or changed:
         return Trailer(arrays=layouts, changed=changed).as_whitespace()
-    return b""
+    return EXACT_INTEGERS if any(map(_has_long_integer, parts)) else b""
 
 
 def _has_long_integer(part: Any) -> bool:  # noqa: ANN401
@@ -138,7 +186,7 @@ class Decoder:
 
     def __init__(self, kind: Kind = None) -> None:
         self._kind = None if kind in (Any, object) else kind
-        self._adapter = None if self._kind is None else adapter_for(kind)
+        self.adapter = None if self._kind is None else adapter_for(kind)
         self._builder = Builder()
 
     def __call__(self, data: Data, media_type: str | None) -> Any:  # noqa: ANN401
@@ -155,10 +203,10 @@ class Decoder:
 
     def convert(self, data: Data, media_type: str | None, layouts: Layouts) -> object:
         """Makes a value of the type, also if that differs from what was sent."""
-        if self._adapter is not None:
+        if self.adapter is not None:
             try:
-                return self._validate(self._adapter, data, media_type)
-            except ValidationError as error:
+                return self._validate(self.adapter, data, media_type)
+            except (ValidationError, NotImplementedError) as error:
                 if not needs_builder(error):
                     raise
 
