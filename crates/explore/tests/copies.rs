@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use knhk_mesh::Presence;
-use knhk_mesh::tasks::Purpose;
+use knhk_mesh::tasks::{Payload, Purpose};
 use knhk_mesh_explore::cluster::Cluster;
 use knhk_mesh_explore::network::LineFault;
 use knhk_mesh_explore::node::Node;
@@ -19,15 +19,17 @@ async fn start(layout: Layout) -> &'static Cluster {
     cluster
 }
 
-/// Stores a file and a long body, and requires a second copy of each.
-async fn put(node: &Node) {
+/// Stores a file and a long body, and requires a second copy of each. Returns the body.
+async fn put(node: &Node) -> Payload {
     let stored = node.call(|mesh| async move {
         let file = mesh.put_file("f", &[1; 9_000][..], None).await.unwrap();
         let mut body = mesh.queue("q").create_payload(Purpose::Body).await.unwrap();
         body.write(&[2; 9_000]).await.unwrap();
-        body.finish().await.map(|body| [file.shortfall, body.shortfall])
+        body.finish().await.map(|body| (body.file.name, [file.shortfall, body.shortfall]))
     });
-    assert_eq!(stored.await.unwrap(), [None, None]);
+    let (name, shortfalls) = stored.await.unwrap();
+    assert_eq!(shortfalls, [None, None]);
+    Payload::File(name)
 }
 
 /// The numbers of the nodes that have a content in this folder of their store.
@@ -55,6 +57,18 @@ async fn lost_region() {
     sleep(130 * SECOND).await;
     let regions = BTreeSet::from_iter(holders(cluster, "mesh").iter().map(|number| number % 3));
     assert_eq!(regions, [0, 1, 2].into());
+}
+
+simulated!(a_body_is_read_in_a_third_region_as_soon_as_its_own_is_lost, 1, read_at_once);
+async fn read_at_once() {
+    let cluster = start(Layout { regions: 3, zones: 3, ..Layout::of(9) }).await;
+    let body = put(cluster.node(0)).await;
+    let third_region = 3 - holders(cluster, "mesh-tasks")[1] % 3;
+
+    let _cut = cluster.lines.impair(&[0, 3, 6], LineFault::Cut);
+    let reader = cluster.node(third_region);
+    let read = reader.call(|mesh| async move { mesh.queue("q").read(&body).await });
+    assert_eq!(read.await.unwrap(), [2; 9_000]);
 }
 
 simulated!(a_near_copy_acknowledges_a_put_and_repair_adds_a_far_one, 1, near_copy);

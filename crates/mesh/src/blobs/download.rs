@@ -170,7 +170,8 @@ impl Source {
     /// still has most of its ranges, and all holders may have done so.
     async fn ask_other_members(&self, index: u32) -> Result<Option<Range>, Stopped> {
         // The time that a dead holder has taken does not count.
-        let until = Instant::now() + GIVE_UP_AFTER;
+        let mut until = Instant::now() + GIVE_UP_AFTER;
+        let mut is_extended = false;
         let content = self.content;
         let mut others = self
             .blobs
@@ -180,12 +181,27 @@ impl Source {
             .ok_or(Stopped)?;
         let known: Vec<_> = self.state.lock().holders.iter().map(|holder| holder.id).collect();
         others.retain(|peer| !known.contains(&peer.id));
-        for other in others.into_iter().take_while(|_| Instant::now() < until) {
-            if let Ok(range) = self.ask(&other, index).await {
-                let holders = &mut self.state.lock().holders;
-                holders.retain(|holder| holder.id != other.id);
-                holders.insert(0, other);
-                return Ok(Some(range));
+
+        while !others.is_empty() && Instant::now() < until {
+            let other = others.remove(0);
+            match self.ask(&other, index).await {
+                Ok(range) => {
+                    let holders = &mut self.state.lock().holders;
+                    holders.retain(|holder| holder.id != other.id);
+                    holders.insert(0, other);
+                    return Ok(Some(range));
+                }
+                Err(FetchError::Missing | FetchError::Wrong) => continue,
+                Err(FetchError::Absent | FetchError::Silent) => {}
+            }
+
+            // Its region may just have been lost, so the others come first and get the full time.
+            // The time starts again only once, because members can invent regions.
+            let region = other.place.region;
+            others.sort_by_key(|peer| (peer.is_suspect, peer.place.region == region));
+            if !is_extended && others.iter().any(|peer| peer.place.region != region) {
+                is_extended = true;
+                until = Instant::now() + GIVE_UP_AFTER;
             }
         }
         Ok(None)
