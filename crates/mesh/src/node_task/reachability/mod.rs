@@ -26,7 +26,7 @@ use super::TaskContext;
 use crate::protocol::{NodeKey, Request, encode};
 use crate::transport::{DialError, Down};
 pub(crate) use domains::LostDomains;
-use suspects::{SILENT_AFTER, Suspects};
+use suspects::{PROBE_TIMEOUT, SILENT_AFTER, Suspects};
 
 const ROUND: Duration = Duration::from_secs(2);
 /// The most members in a report. If there are more, each report has a random part of them.
@@ -63,12 +63,12 @@ impl Reachability {
     }
 
     pub(super) fn hears_anybody(&self) -> bool {
-        self.received.keys().any(|id| self.hears(id))
+        self.received.keys().any(|id| self.hears(id, SILENT_AFTER + 2))
     }
 
-    /// Whether the link with `id` has brought a message lately.
-    fn hears(&self, id: &NodeId) -> bool {
-        self.received.get(id).is_some_and(|(_, at)| self.suspects.round <= at + SILENT_AFTER + 1)
+    /// Whether the link with `id` has brought a message within so many `rounds`.
+    fn hears(&self, id: &NodeId, rounds: u64) -> bool {
+        self.received.get(id).is_some_and(|(_, at)| self.suspects.round < at + rounds)
     }
 
     pub(super) fn suspect(&mut self, node: &Node, id: NodeId) {
@@ -226,6 +226,9 @@ impl TaskContext<'_> {
         rng.sample(&new, MAX_REPORTED, &mut reported);
         rng.sample(&offline, MAX_REPORTED - reported.len(), &mut reported);
 
+        for receiver in receivers.iter().filter_map(|peer| registry.get(*peer)) {
+            self.effects.reachability.suspects.note_reported(receiver.id, &reported);
+        }
         let unanswered = reported.iter().map(|id| id.0).collect();
         self.send_unawaited(&receivers, &Request::Reachability { unanswered, heard: Vec::new() });
     }
@@ -240,9 +243,9 @@ impl TaskContext<'_> {
     ) {
         let Some(peer) = self.node.peer(&from) else { return };
         let state = &mut self.effects.reachability;
-        for id in heard.iter().take(MAX_REPORTED).copied().map(NodeId) {
-            if state.is_suspect(&id) && !self.node.is_limited(&from) {
-                state.suspects.note_heard_by_peer(id);
+        if !self.node.is_limited(&from) {
+            for id in heard.iter().take(MAX_REPORTED).copied().map(NodeId) {
+                state.suspects.note_heard_by_peer(from, id);
             }
         }
 
@@ -252,7 +255,8 @@ impl TaskContext<'_> {
         state.suspects.take_report(from, &reported);
 
         // Only first-hand knowledge is passed on, or two nodes could keep a dead member here.
-        reported.retain(|id| state.hears(id) && !state.is_suspect(id));
+        // A message from before the sender's probes may have been the member's last.
+        reported.retain(|id| state.hears(id, PROBE_TIMEOUT) && !state.is_suspect(id));
         if !reported.is_empty() {
             let heard = reported.iter().map(|id| id.0).collect();
             self.send_unawaited(&[peer], &Request::Reachability { unanswered: Vec::new(), heard });

@@ -9,7 +9,7 @@ use knhk_mesh_core::membership::Version;
 /// The rounds without a message after which a linked member is probed.
 pub(super) const SILENT_AFTER: u64 = 5;
 /// The rounds after which a probe is unanswered, and is repeated.
-const PROBE_TIMEOUT: u64 = 3;
+pub(super) const PROBE_TIMEOUT: u64 = 3;
 /// A member is offline if it was not heard for so many rounds, and was probed for so many.
 const OFFLINE_AFTER: u64 = 15;
 const PROBE_FOR: u64 = 10;
@@ -45,6 +45,8 @@ struct Suspect {
     version: Option<Version>,
     first_probe: Option<u64>,
     last_probe: Option<u64>,
+    /// The peers to which it was reported lately, each with the round of that report.
+    reported_to: BTreeMap<NodeId, u64>,
     is_offline: bool,
 }
 
@@ -68,6 +70,7 @@ impl Suspects {
                 running.push(*id);
             }
 
+            suspect.reported_to.retain(|_, at| self.round < *at + PROBE_TIMEOUT);
             let is_probed = suspect.first_probe.is_some_and(|at| at + PROBE_FOR <= self.round);
             let is_silent = self.heard.get(id).is_none_or(|at| at + OFFLINE_AFTER <= self.round);
             suspect.is_offline |= is_probed && is_silent;
@@ -94,10 +97,25 @@ impl Suspects {
         }
     }
 
-    /// `id` runs, although this node cannot dial it. Further probes would fail too.
-    pub(super) fn note_heard_by_peer(&mut self, id: NodeId) {
+    /// `peer` gets a report of `members`, and may refute it.
+    pub(super) fn note_reported(&mut self, peer: NodeId, members: &[NodeId]) {
+        for id in members {
+            if let Some(suspect) = self.all.get_mut(id) {
+                suspect.reported_to.insert(peer, self.round);
+            }
+        }
+    }
+
+    /// `peer` says that `id` runs, although this node cannot dial it. Further probes would fail
+    /// too. Only a reply to a report counts, or any member could hide failures from all nodes.
+    pub(super) fn note_heard_by_peer(&mut self, peer: NodeId, id: NodeId) {
+        let Some(suspect) = self.all.get(&id) else { return };
+        if !suspect.reported_to.contains_key(&peer) {
+            return;
+        }
+
         // One that was offline has more likely returned, and may fail again.
-        if !self.is_offline(&id) {
+        if !suspect.is_offline {
             self.refuted_until.insert(id, self.round + REFUTED_FOR);
         }
         self.note_heard(id);
@@ -266,9 +284,27 @@ mod tests {
     fn a_refuted_report_is_not_taken_up_again() {
         let mut suspects = Suspects::default();
         let undialable = &members()[100..101];
-        suspects.note_heard_by_peer(undialable[0]);
+        suspects.suspect(undialable[0]);
+        suspects.note_reported(PEER, undialable);
+        suspects.note_heard_by_peer(PEER, undialable[0]);
         run(&mut suspects, undialable, undialable);
         assert!(!suspects.contains(&undialable[0]));
+    }
+
+    #[test]
+    fn a_peer_that_was_not_just_asked_cannot_restore_a_lost_region() {
+        let mut suspects = Suspects::default();
+        let all = members();
+        suspects.suspect(all[100]);
+        suspects.note_reported(PEER, &all);
+        assert_eq!(run(&mut suspects, &[], &all), (0, true));
+
+        suspects.note_reported(NodeId([254; 32]), &all);
+        for id in &all {
+            suspects.note_heard_by_peer(PEER, *id);
+        }
+        assert!(suspects.judge_domain(&all));
+        assert_eq!(offline(&suspects), all);
     }
 
     #[test]
