@@ -229,25 +229,19 @@ async fn crash_of_drill() {
     assert_eq!(node.call(|mesh| async move { mesh.claims("job").await }).await.unwrap().len(), 1);
 }
 
-simulated!(the_goodbye_of_a_node_that_has_just_joined_reaches_all, 2, brief_visits);
-async fn brief_visits() {
+simulated!(the_goodbye_of_a_node_that_reaches_only_other_regions_arrives, 2, goodbye_from_afar);
+async fn goodbye_from_afar() {
     let cluster = Cluster::start(Layout { regions: 3, ..Layout::of(6) }).await;
-    // Duplicates of these writes prune the links of each guest from the tree.
-    tokio::spawn(async {
-        for number in (0..6).cycle() {
-            let write = |mesh: knhk_mesh::Mesh| async move { mesh.publish("load", "").await };
-            cluster.node(number).call(write).await.unwrap();
-            sleep(SECOND / 20).await;
-        }
-    });
-    for visit in 0..8 {
-        let guest = cluster.add(true);
-        guest.until_running().await;
-        sleep(visit * SECOND / 8).await;
-        guest.stop().await;
+    let guest = cluster.add(true);
+    guest.until_running().await;
+    sleep(10 * SECOND).await;
 
-        sleep(2 * SECOND).await;
-        let names = cluster.node(0).call(|mesh| async move { mesh.names().await }).await.unwrap();
-        assert_eq!(names.len(), 6, "visit {visit}");
-    }
+    // The guest's only links in the broadcast tree are with these two nodes of its region.
+    let cut = cluster.lines.impair(&[0, 3], LineFault::Cut);
+    guest.stop().await;
+    drop(cut);
+
+    sleep(5 * SECOND).await;
+    let members = cluster.node(0).call(|mesh| async move { mesh.member_states().await }).await;
+    assert_eq!(members.unwrap().len(), 6);
 }

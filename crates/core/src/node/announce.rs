@@ -11,7 +11,7 @@ use crate::admission::{Denial, Pass, Proof};
 use crate::error::WriteError;
 use crate::frame::{Kind, RecordHead, Slot};
 use crate::membership::{Member, Reliance, Suspicion};
-use crate::messages::Sink;
+use crate::messages::{Message, Sink};
 use crate::partition::OwnVote;
 use crate::time::{Hlc, WallMs};
 
@@ -187,6 +187,12 @@ impl Node {
         self.phase = Phase::Left;
     }
 
+    /// Whether the node's own member record is its goodbye, which alone is ephemeral.
+    pub(super) fn has_said_goodbye(&self) -> bool {
+        let member = self.store(Scope::Mesh).record(&self.id(), Slot::MEMBER);
+        member.is_some_and(|live| live.record.head.ephemeral)
+    }
+
     /// If the node has a pass, denies its own later incarnations, so that nobody can use a copy of
     /// its key.
     fn deny_later_starts(&mut self, now: Now, sink: &mut dyn Sink) {
@@ -196,5 +202,6 @@ impl Node {
         let wall = self.verified_time(now);
         let denial = Denial::of_itself(&*self.signer, &self.settings.mesh, last, pass, wall);
         self.deny(now, &denial, None, sink);
+        self.send_to_other_regions(&Message::Denial(denial), sink);
     }
 }

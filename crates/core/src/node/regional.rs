@@ -65,8 +65,8 @@ impl Node {
         }
     }
 
-    /// Sends the last frame of a node that shuts down over all its links with other regions. The
-    /// leaders that would carry it may be shutting down too, and the region would seem lost.
+    /// Sends the last messages of a node that stops or leaves over all its links with other
+    /// regions. The leaders that would carry them may be out of reach, or shutting down too.
     pub(super) fn send_to_other_regions(&self, frame: &Message, sink: &mut dyn Sink) {
         let mut to = Vec::new();
         for peer in self.linked().filter_map(|peer| self.registry.get(peer)) {

@@ -356,7 +356,7 @@ impl Node {
             let (gossip, mut context) = self.gossip_context(scope, now, sink);
             let message = Message::Signed(frame.bytes().clone());
             gossip.push(&mut context, &message, None);
-            if scope == Scope::Mesh && self.presences.own.stopped {
+            if scope == Scope::Mesh && (self.presences.own.stopped || self.has_said_goodbye()) {
                 self.send_to_other_regions(&message, sink);
             }
         } else {
