@@ -57,7 +57,7 @@ async fn subscribe(agent: &Agent) {
             Ok(message) => message,
             Err(error) => {
                 note!("topic: {error:?}");
-                if agent.plan.has_bursts {
+                if agent.plan.has_bursts && !matches!(error, SubscribeError::Stopped) {
                     TOPICS_ARRIVE.broken(format!("at {node}: {error}"));
                 }
                 if let SubscribeError::Missed { author: Some(author), .. } = error {
