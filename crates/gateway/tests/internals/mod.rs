@@ -4,10 +4,14 @@
 
 #[path = "../../src/proxy/addresses.rs"]
 mod addresses;
+#[path = "../../src/proxy/health.rs"]
+mod health;
 #[path = "../../src/state/page_tokens.rs"]
 mod page_tokens;
 #[path = "../../src/client/short_path.rs"]
 mod short_path;
+#[path = "../../src/proxy/slots.rs"]
+mod slots;
 #[path = "../../src/state/tokens.rs"]
 mod tokens;
 #[path = "../../src/server/unix_socket.rs"]
@@ -16,6 +20,7 @@ mod unix_socket;
 mod wire;
 
 mod framing;
+mod server_health;
 mod server_urls;
 mod sockets;
 mod token_table;
