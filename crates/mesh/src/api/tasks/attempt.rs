@@ -28,7 +28,6 @@ const PAUSE_CHECK: Duration = Duration::from_secs(1);
 /// How a worker in another process asks for a task: see [`Queue::take_with`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
-#[doc(hidden)]
 pub struct TakeOptions {
     /// A random number for each attempt. While a task is held under it, that one is returned.
     pub nonce: u64,
@@ -54,7 +53,6 @@ impl TakeOptions {
 /// What a worker that asks for a task gets.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
-#[doc(hidden)]
 pub enum Next {
     /// It holds this task now.
     Task(Box<TaskInfo>),

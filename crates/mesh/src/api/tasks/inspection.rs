@@ -30,7 +30,6 @@ pub struct Matches {
 /// The attempts of a queue in the last hour, as the voters report them. Nothing here is signed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
-#[doc(hidden)]
 pub struct Activity {
     /// The time at the leader.
     pub now: WallMs,
