@@ -195,7 +195,8 @@ fn the_node_and_its_peers_are_described() {
     let names = "name node incarnation mesh region state members links converged lag_ms root \
                  records clock_skew_ms partition partition_mode reachable required \
                  recovery_ms storage storage_error others_bytes others_error seeds problems \
-                 only_voter others release protocol mesh_version releases upgrade health ephemeral";
+                 only_voter others release protocol mesh_version releases upgrade health \
+                 ephemeral zone zones zone_warnings";
     let status = until("a heard clock", || {
         let status = a.json(&["status"]);
         (status["clock_skew_ms"].is_i64() && status["converged"] == true).then_some(status)
@@ -217,7 +218,7 @@ fn the_node_and_its_peers_are_described() {
     has_names(
         peer,
         "name node address region state rtt_ms reputation link release protocol mesh_version path \
-         relay admin frozen rights",
+         relay admin frozen rights zone",
     );
     assert_eq!((&peer["path"], &peer["relay"]), (&"direct".into(), &Value::Null));
     assert_eq!(status["paths"][peer["name"].as_str().unwrap()]["path"], "direct");
@@ -241,7 +242,7 @@ fn the_node_and_its_peers_are_described() {
     has_names(
         &ping,
         "name node address region state rtt_ms reputation link release protocol mesh_version path \
-         relay admin frozen rights",
+         relay admin frozen rights zone",
     );
     assert!(ping["rtt_ms"].as_f64().unwrap() > 0.0);
     let pinged = a.tell(&["ping", &id[..8]]);

@@ -44,7 +44,7 @@ const STATUS: &str = "name node incarnation mesh region state problems others me
                       reachable required recovery_ms storage storage_error others_bytes \
                       others_error seeds refused only_voter release protocol mesh_version \
                       releases upgrade health ephemeral admin admins paths reach copies frozen \
-                      rights";
+                      rights zone zones zone_warnings";
 const DRILL: &str = "agents minority runs detection_ms recovery_ms agreement_ms false_alarms \
                      node_seconds lost_writes acknowledged_writes writes_not_refused \
                      majority_writes_refused undetected unrecovered";
@@ -53,9 +53,9 @@ const LIARS: &str = "share converged rounds honest_convicted honest_evicted \
 const MEMBER: &str = "name node mesh addresses invitation invitation_addresses advice inviters \
                       page absent_namesakes retired ephemeral admin rights invitation_until_ms";
 const PEER: &str = "name node address region state rtt_ms reputation link release protocol \
-                    mesh_version admin path relay frozen rights";
+                    mesh_version admin path relay frozen rights zone";
 const AGENT: &str = "address node region skills state note";
-const GROUP: &str = "region epoch term leader voters silent";
+const GROUP: &str = "region epoch term leader voters silent zones zone_warning";
 const CLAIM: &str = "name state holder node fence left_ms";
 const TASK: &str = "id number state body body_file after attempts max_attempts limit_ms holder \
                     fence left_ms result result_file error priority author added_ms \
