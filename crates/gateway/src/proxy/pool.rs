@@ -45,8 +45,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 const MAX_OPEN: u32 = 120;
 /// Other servers get so many calls between two trial calls. With the pause alone, each call of an
 /// occasional caller would be a trial.
-const CALLS_PER_TRIAL: u64 = 20;
-/// A call that has waited so long, or half of its limit, may be a trial call in any case.
+const CALLS_PER_TRIAL: u64 = 25;
+/// A call that has waited so long, or half of its limit, may be the next trial before its turn.
 const URGENT_AFTER: Duration = Duration::from_secs(10);
 /// A server that seems frozen may only be busy. So calls wait so long for it, before a failing
 /// server gets them all.
@@ -261,6 +261,8 @@ struct Server {
     frozen_since: Option<Instant>,
     /// How many calls the pool had sent when this server got its last one.
     last_call: u64,
+    /// How many it has to have sent before the next trial call to this server.
+    trial_turn: u64,
     /// Its reports end when this is dropped.
     _reports: watch::Sender<()>,
     /// The same for its requests.
@@ -440,6 +442,7 @@ impl Pool {
             is_avoided: false,
             frozen_since: None,
             last_call: self.calls,
+            trial_turn: self.calls + CALLS_PER_TRIAL,
             _reports: owner,
             requests: watch::Sender::default(),
         };
@@ -505,6 +508,9 @@ impl Pool {
         if unused.is_none() {
             self.calls += 1;
             server.last_call = self.calls;
+            // An early trial uses up its turn, or slow calls would fail by the clock.
+            let used_turn = if server.is_avoided { server.trial_turn } else { 0 };
+            server.trial_turn = used_turn.max(self.calls) + CALLS_PER_TRIAL;
         }
     }
 
@@ -515,9 +521,10 @@ impl Pool {
         }
 
         let is_urgent = self.waiters.front().is_some_and(|waiter| waiter.urgent_at <= now);
+        let advance = if is_urgent { CALLS_PER_TRIAL } else { 0 };
         let mut due = Vec::new();
         for (id, server) in &self.servers {
-            let has_turn = is_urgent || self.calls - server.last_call >= CALLS_PER_TRIAL;
+            let has_turn = self.calls + advance >= server.trial_turn;
             if has_turn && server.asking == 0 && server.awaits_trial(now) {
                 due.push(*id);
             }
@@ -531,6 +538,10 @@ impl Pool {
     fn ask_for_slots(&mut self, now: Instant) {
         while self.waiters.front().is_some_and(|waiter| waiter.slot.is_closed()) {
             self.waiters.pop_front();
+            // A call has waited in vain, so a trial is no worse than waiting.
+            for server in self.servers.values_mut() {
+                server.trial_turn = 0;
+            }
         }
         let lacks_load =
             self.servers.is_empty() || self.servers.values().any(|it| it.load.is_none());
