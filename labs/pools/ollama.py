@@ -111,7 +111,8 @@ def run(stack: ExitStack, binary: Path, model: Path) -> None:
 
     measure("lacks the model", near, url)
     near.load_model(model)
-    require("calls for the server that has got the model", lambda: is_used(near, url))
+    # Its next trial may be 50 calls away, each of which runs the model.
+    require("calls for the server that has got the model", lambda: is_used(near, url), LOAD_TIMEOUT)
 
     near.server.send_signal(signal.SIGSTOP)
     measure("paused", near, url)
