@@ -126,7 +126,10 @@ pub(crate) fn presence(view: &NodeView<'_>, id: &NodeId, is_linked: bool) -> Pre
         };
     }
     let is_suspected = view.node.standing(id, view.now).suspected.is_some();
-    if is_partial_mesh(view) && !is_suspected && view.node.reaches(peer, view.now).is_none() {
+    // A large mesh rotates its witnesses, and a new one is not offline while it is being dialled.
+    let needs_no_link = view.node.reaches(peer, view.now).is_none()
+        || view.node.registry().members() > WATCH_ALL_UP_TO;
+    if is_partial_mesh(view) && !is_suspected && needs_no_link {
         return Presence::Here;
     }
     if !is_linked && since.is_none() {
