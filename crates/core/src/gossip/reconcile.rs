@@ -116,8 +116,7 @@ impl Gossip {
             let children = context.store.children(Prefix::ROOT);
             reply.add(Prefix::ROOT, RangeContent::Branches(Box::new(children)));
         }
-        let round_trip = context.distance(peer).round_trip_for_timeouts();
-        let session = Session::new(peer, id, true, round_trip, context.now.mono);
+        let session = Session::new(peer, id, true, context.now.mono);
         self.sessions.add(Session { digest_bytes: reply.bytes, ..session });
         context.debts.charge(peer, Request::Session, SESSION_COST, context.now.mono);
         context.counters.sessions += 1;
@@ -277,8 +276,7 @@ impl Gossip {
         let now = context.now.mono;
         context.debts.charge(from, Request::Session, SESSION_COST, now);
         let sessions = &mut self.sessions;
-        let round_trip = context.distance(from).round_trip_for_timeouts();
-        let session = Session::new(from, theirs.session, false, round_trip, now);
+        let session = Session::new(from, theirs.session, false, now);
         sessions.add(Session { expects: theirs.step, ..session });
         sessions.running.len() - 1
     }

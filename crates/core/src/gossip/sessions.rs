@@ -18,7 +18,7 @@ pub const MAX_AGE: Duration = Duration::from_secs(10);
 const TIME_PER_KIB: Duration = Duration::from_millis(64);
 /// The limit of that extension.
 const MAX_EXTENSION: Duration = Duration::from_secs(300);
-/// A session without a step or a new record ends after this time, or three round trips.
+/// A session without a step or a new record ends after this time.
 const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// With a backlog, that timeout starts again while a large batch of the peer is arriving, at most
 /// this often in a row. So a frame of 256 KiB gets through a line of 128 kbit/s.
@@ -43,8 +43,6 @@ pub(super) struct Session {
     pub(super) sent: u32,
     /// The bytes of new records that the peer has sent.
     pub(super) received: usize,
-    /// The round-trip time of the link when the session began.
-    pub(super) round_trip: Duration,
     pub(super) started: Time,
     pub(super) progress: Time,
     /// How often the stall timeout has started again since the last new record, and the peer's
@@ -53,7 +51,7 @@ pub(super) struct Session {
 }
 
 impl Session {
-    pub(super) fn new(peer: PeerIx, id: u32, mine: bool, round_trip: Duration, now: Time) -> Self {
+    pub(super) fn new(peer: PeerIx, id: u32, mine: bool, now: Time) -> Self {
         Session {
             peer,
             id,
@@ -63,7 +61,6 @@ impl Session {
             record_bytes: 0,
             sent: 0,
             received: 0,
-            round_trip,
             started: now,
             progress: now,
             restarts: (0, 0),
@@ -77,15 +74,14 @@ impl Session {
 
     /// Whether the peer answered recently. Only such sessions count towards [`MAX_ACTIVE`].
     pub(super) fn is_active(&self, now: Time, interval: Duration) -> bool {
-        now.since(self.progress) < 2 * interval.max(self.round_trip)
+        now.since(self.progress) < 2 * interval
     }
 
     fn deadline(&self) -> Time {
         let kib = u32::try_from(self.received / 1024).unwrap_or(u32::MAX);
         let extension = (TIME_PER_KIB * kib).min(MAX_EXTENSION);
         let restarts = STALL_TIMEOUT * u32::from(self.restarts.0);
-        let stalled = self.progress + STALL_TIMEOUT.max(3 * self.round_trip);
-        (self.started + MAX_AGE + extension + restarts).min(stalled)
+        (self.started + MAX_AGE + extension + restarts).min(self.progress + STALL_TIMEOUT)
     }
 
     fn restart_if_receiving(&mut self, now: Time, sink: &(impl Sink + ?Sized)) {
