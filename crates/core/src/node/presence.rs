@@ -150,7 +150,7 @@ impl Node {
     }
 
     /// Whether the member record of `node` is at least this old.
-    pub(super) fn is_silent_for(&self, now: Now, node: &NodeId, time: Duration) -> bool {
+    fn is_silent_for(&self, now: Now, node: &NodeId, time: Duration) -> bool {
         let since = |at: WallMs| self.stamping_time(now).0.saturating_sub(at.0);
         self.announced_at(node).is_some_and(|at| u128::from(since(at)) >= time.as_millis())
     }

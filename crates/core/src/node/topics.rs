@@ -63,8 +63,14 @@ impl Node {
         if self.is_frozen(author) || self.is_retired(author) {
             return true;
         }
-        self.has_departed(now, author)
-            && (self.is_silent_for(now, author, KEPT_AFTER_LEAVING) || self.has_purged(author))
+        if !self.has_departed(now, author) {
+            return false;
+        }
+
+        // By a clock that jumps ahead and back, they would be dropped and then accepted again.
+        let reached = Hlc::at(self.verified_time(now));
+        let age = self.announced_at(author).map(|at| reached.ahead_of(at));
+        age.is_some_and(|age| age >= KEPT_AFTER_LEAVING) || self.has_purged(author)
     }
 
     /// Whether `author` has left, or is an ephemeral member that has been offline for too long.
