@@ -8,7 +8,7 @@ use knhk_mesh_explore::cluster::Cluster;
 use knhk_mesh_explore::network::LineFault;
 use knhk_mesh_explore::node::Node;
 use knhk_mesh_explore::plan::Layout;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -244,4 +244,37 @@ async fn goodbye_from_afar() {
     sleep(5 * SECOND).await;
     let members = cluster.node(0).call(|mesh| async move { mesh.member_states().await }).await;
     assert_eq!(members.unwrap().len(), 6);
+}
+
+simulated!(a_clock_step_repeats_no_message_of_a_member_that_left, 1, clock_step_after_leave);
+async fn clock_step_after_leave() {
+    let cluster = Cluster::start(Layout::of(2)).await;
+    let reader = cluster.node(0);
+    let mut news = reader.call(|mesh| async move { mesh.subscribe("news").await }).await.unwrap();
+    let job = cluster.add(true);
+    job.until_running().await;
+    job.call(|mesh| async move { mesh.publish("news", "once").await }).await.unwrap();
+    job.stop().await;
+    news.next().await.unwrap().unwrap();
+
+    reader.machine.set_clock_offset(7_200_000);
+    sleep(40 * SECOND).await;
+    reader.machine.set_clock_offset(0);
+    assert!(timeout(40 * SECOND, news.next()).await.is_err());
+}
+
+simulated!(a_node_that_has_never_met_its_mesh_says_so_after_a_restart, 1, inviter_lost_at_once);
+async fn inviter_lost_at_once() {
+    let cluster = Cluster::start(Layout { regions: 2, ..Layout::of(1) }).await;
+    let new = cluster.add(false);
+    while !new.folder.join("membership").exists() {
+        sleep(SECOND / 1000).await;
+    }
+    let _cut = cluster.lines.impair(&[0], LineFault::Cut);
+    new.until_running().await;
+
+    power_cycle(new).await;
+    sleep(30 * SECOND).await;
+    let health = new.call(|mesh| async move { mesh.health().await }).await.unwrap();
+    assert!(health.problems.iter().any(|problem| problem.name() == "unreached"), "{health:?}");
 }

@@ -8,6 +8,7 @@ use knhk_mesh_machine::now;
 use tokio::time::{sleep, timeout};
 
 use super::agent::Agent;
+use crate::node::Node;
 use crate::random::next_number;
 use crate::rules::{PROBLEMS_ARE_REPORTED, text};
 use crate::timeline::note;
@@ -26,6 +27,11 @@ pub(super) async fn run(agent: Agent) {
         if names != reported {
             note!("problems: {names:?}");
             reported = names;
+        }
+        if reported.contains(&"unreached") && agent.cluster.all().iter().any(|it| it.is_gone()) {
+            note!("its inviter may be gone, so the operator names the other members");
+            let addresses = agent.cluster.running().into_iter().map(Node::address);
+            let _ = agent.mesh.set_seeds(addresses);
         }
         if !reported.is_empty() || agent.node.is_stopping.load(Relaxed) {
             silent_failures = 0;

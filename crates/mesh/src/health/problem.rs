@@ -94,7 +94,7 @@ pub enum Problem {
     /// No seed answers, and the node knows no other member.
     #[error(
         "{seed} does not answer: {why}. Check that the node there runs, and that the firewalls let \
-         its UDP port through"
+         its UDP port through. If it is gone, join again with an invitation of another member"
     )]
     Unreached {
         /// The seed.

@@ -43,13 +43,9 @@ pub(super) fn problems(
     // The seed of a node whose other members have all left is one of them.
     let has_met_others = view.node.store(Scope::Mesh).author_count() > 1;
     if takes_part && status.links == 0 {
-        let unreached = dialler.seeds().into_iter().find_map(|seed| {
-            let why = seed.failure?.to_string();
-            Some(Problem::Unreached { seed: seed.seed, why })
-        });
         if let Some(refusal) = dialler.refused_by() {
             problems.push(Problem::Refused(refusal));
-        } else if let Some(unreached) = unreached
+        } else if let Some(unreached) = unreached(view, status)
             && is_alone()
             && !has_met_others
         {
@@ -129,4 +125,23 @@ fn disk(view: &NodeView<'_>) -> Option<Problem> {
     }
     let silence = view.disk_silence()?;
     (silence >= STALLED_AFTER).then_some(Problem::DiskStalled(silence))
+}
+
+/// Names an address at which a node that knows no member gets no answer.
+fn unreached(view: &NodeView<'_>, status: &Status) -> Option<Problem> {
+    for seed in view.dialler().seeds() {
+        if let Some(why) = seed.failure {
+            return Some(Problem::Unreached { seed: seed.seed, why: why.to_string() });
+        }
+    }
+    if status.phase != Phase::Ready {
+        return None;
+    }
+
+    // After a restart, the inviter is no seed any more, but an entry of the peer cache.
+    let seed = view.dialler().failed_address()?.to_string();
+    Some(Problem::Unreached {
+        seed,
+        why: "this node knew a member there before its restart".into(),
+    })
 }

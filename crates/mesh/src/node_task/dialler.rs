@@ -181,6 +181,12 @@ impl Dialler {
         self.members.get(node).is_some_and(|member| member.state == State::Dialling)
     }
 
+    /// The lowest first address among the members whose last dials have failed.
+    pub(crate) fn failed_address(&self) -> Option<SocketAddr> {
+        let failed = self.members.values().filter(|member| member.backoff.delays.failures() > 0);
+        failed.filter_map(|member| member.addresses.first().copied()).min()
+    }
+
     /// Whether the last dial of a member has failed.
     pub(crate) fn has_failed(&self, node: &NodeId) -> bool {
         self.members.get(node).is_some_and(|member| member.backoff.delays.failures() > 0)
