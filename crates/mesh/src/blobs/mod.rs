@@ -65,6 +65,8 @@ struct State {
     confirmed: HashMap<(Content, NodeId), Instant>,
     /// Until when writes avoid a member whose copy has made no progress.
     stalled: HashMap<NodeId, Instant>,
+    /// When any copy at a member last made progress.
+    last_progress: HashMap<NodeId, Instant>,
     /// A cache of access checks: until when a peer may read a scope.
     allowed: HashMap<(NodeId, Scope), Instant>,
     /// As of the last repair round: how many complete contents have enough copies, and how many

@@ -98,10 +98,11 @@ impl Placement {
         self.regions.get(&peer.place.region).copied().unwrap_or(Distance::UNKNOWN)
     }
 
-    /// How long a write waits for the first reply of `peer`; `None` if no other domain is left.
+    /// How long a write waits for the first reply of `peer`; `None` if the copy is needed, and no
+    /// other domain is left.
     pub(super) fn patience_with(&self, peer: &Peer) -> Option<Duration> {
         let mut others = self.candidates.iter().filter(|it| it.is_here && !it.is_suspect);
-        if !others.any(|other| other.place != peer.place) {
+        if self.copies.len() < 2 && !others.any(|other| other.place != peer.place) {
             return None;
         }
 
@@ -183,6 +184,15 @@ mod tests {
             placement.note_copy(&peer);
             assert_eq!((peer.name.as_str(), placement.wants_third_copy()), expected);
         }
+    }
+
+    #[test]
+    fn the_last_candidate_is_awaited_without_a_timeout_only_for_a_needed_copy() {
+        let all = peers("0a 1a");
+        let mut placement = Placement::new(Vec::new(), Vec::new(), Some(place("0a")));
+        assert_eq!(placement.patience_with(&all[1]), None);
+        placement.note_copy(&all[0]);
+        assert!(placement.patience_with(&all[1]).is_some());
     }
 
     #[test]

@@ -128,6 +128,7 @@ impl Blobs {
     async fn placement(&self, purpose: Purpose, content: Content) -> Result<Placement, Stopped> {
         let other = self.other_holder(&content);
         self.state.lock().stalled.retain(|_, until| Instant::now() < *until);
+        self.state.lock().last_progress.retain(|_, at| at.elapsed() < STALL_TIMEOUT);
         let stalled = self.state.lock().stalled.clone();
         let placement = self.handle.read(move |view| {
             let mut known = catalogue::holders(view, &content);
@@ -172,7 +173,10 @@ impl Blobs {
             if let Ok(result) = timeout(limit, &mut confirming).await {
                 return Some(result);
             }
-            if steps.load(Ordering::Relaxed) == done {
+            // A member makes only a few copies at a time, so this one may wait behind others.
+            let last_progress = self.state.lock().last_progress.get(&peer.id).copied();
+            let is_busy = last_progress.is_some_and(|at| at.elapsed() < limit);
+            if steps.load(Ordering::Relaxed) == done && (done == 0 || !is_busy) {
                 break;
             }
             done = steps.load(Ordering::Relaxed);
@@ -225,6 +229,7 @@ impl Blobs {
                     steps.store(done + 1, Ordering::Relaxed);
                     deadline = copy_deadline(begun, done);
                     self.state.lock().progress.insert(content, content.bytes_before(done));
+                    self.state.lock().last_progress.insert(peer.id, Instant::now());
                 }
                 None if unanswered >= MAX_UNANSWERED => return Err(FetchError::Silent.to_string()),
                 Some(Reply::Later) if !content.of_task && !self.has_name(content, name).await => {
@@ -233,6 +238,8 @@ impl Blobs {
                 _ => sleep(RETRY_DELAY).await,
             }
         };
+        self.state.lock().last_progress.insert(peer.id, Instant::now());
+
         let Some(index) = getrandom::u32().unwrap_or(0).checked_rem(content.ranges()) else {
             return Ok(());
         };
