@@ -8,6 +8,7 @@ import queue
 from logging.handlers import QueueHandler
 
 import knhk_mesh
+import numpy
 import pytest
 from conftest import PATIENCE
 from knhk_mesh import (
@@ -176,3 +177,31 @@ def test_a_map_that_nobody_reads_warns(mesh, caplog):
     gc.collect()
     assert "the map of unread has added no task" in caplog.text
     assert "the map of read" not in caplog.text
+
+
+def test_a_pipeline_keeps_a_dtype_with_returns(ada, mesh):
+    def dtype_of(array: numpy.ndarray):
+        return array.dtype.name
+
+    with worker(ada, {"embed": lambda size: numpy.ones(size, "float32"), "index": dtype_of}):
+        for returns, dtype in [(numpy.ndarray, "float32"), (None, "float64")]:
+            assert list(mesh.map("index", mesh.map("embed", [2], returns=returns))) == [dtype]
+
+
+def test_a_future_shows_its_task(mesh):
+    future = mesh.submit("q", 1, id="first")
+    assert repr(future) == repr(future._future) == "<Future of the task first of q>"
+
+
+def test_a_negative_option_is_named(mesh):
+    for name in ("limit", "delay", "attempts"):
+        with pytest.raises(knhk_mesh.MeshError, match=f"{name}=-1 is negative") as raised:
+            mesh.submit("q", 1, **{name: -1})
+        assert raised.value.code == "usage"
+
+
+def test_a_refused_map_does_not_warn_that_nobody_read_it(mesh, caplog):
+    with pytest.raises(TypeError, match="not iterable"):
+        mesh.map("refused", 5)
+    gc.collect()
+    assert "the map of refused" not in caplog.text

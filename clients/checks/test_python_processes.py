@@ -8,7 +8,7 @@ from collections import Counter
 
 import pytest
 from conftest import PATIENCE, ROOT
-from knhk_mesh import TaskFailed
+from knhk_mesh import TaskFailed, _supervisor
 from test_python_functions import mesh as mesh
 from test_python_workers import until
 
@@ -54,12 +54,12 @@ CAUSES = {
 def start(request):
     """Starts the command. Its output ends only when all processes that it has started have."""
 
-    def start(machine, *options, module=MODULE):
+    def start(machine, *options, module=MODULE, queue="q", target="job:run"):
         file = machine.home / "job.py"
         if not file.exists():
             file.write_text(module)
         process = subprocess.Popen(
-            [sys.executable, "-B", "-m", "knhk_mesh", "work", "q", "job:run", *options],
+            [sys.executable, "-B", "-m", "knhk_mesh", "work", queue, target, *options],
             env=machine.env | {"PYTHONPATH": str(ROOT / "clients/python/src")},
             cwd=machine.home,
             stdout=subprocess.PIPE,
@@ -160,3 +160,41 @@ def test_a_replacement_gets_three_tries_to_import(ada, mesh, start):
     mesh.submit("q", 1)
     process = start(ada, "--max-tasks", "1", module="open('once', 'x'); run = str")
     assert output(process, 1).count("FileExistsError") == 3
+
+
+@pytest.mark.parametrize(
+    ("module", "target", "error"),
+    [
+        ("def run(a, b): pass", "job:run", "cannot be called with one argument"),
+        ("class Model: pass", "job:Model", "cannot be called with one argument"),
+        ("run = 1", "job:run", "no function"),
+        ("", "job:run", "has no attribute 'run'"),
+        ("", "jobs.embed:run", "No module named 'jobs'"),
+    ],
+)
+def test_a_wrong_target_is_refused_in_one_line(machine, start, module, target, error):
+    (line,) = output(start(machine, module=module, target=target), 1).splitlines()
+    assert error in line
+
+
+def test_a_decorator_may_supply_arguments(ada, mesh, start):
+    module = "import functools\nrun = functools.wraps(divmod)(lambda a: divmod(a, 2))"
+    future = mesh.submit("q", 7)
+    output(start(ada, "--until-empty", module=module, queue="other, q"))
+    assert future.result(PATIENCE) == [3, 1]
+
+
+def test_an_empty_queue_name_is_refused(machine, start):
+    assert "is empty" in output(start(machine, queue="q,"), 2)
+
+
+def test_the_stack_of_a_crash_ends_with_the_function(ada, mesh, start):
+    id = mesh.submit("q", "segfault", attempts=1).id
+    output(start(ada, "--until-empty"))
+    assert mesh.task("q", id).error.endswith(" in run")
+
+
+def test_a_long_stack_is_cut_between_lines():
+    line = '  File "model.py", line 1 in forward'
+    short = _supervisor._shorten(f"{line}\n" * 100)
+    assert len(short) <= _supervisor.MAX_CAUSE and set(short.splitlines()) == {line}

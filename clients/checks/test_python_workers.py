@@ -6,7 +6,9 @@ import signal
 import threading
 import time
 import weakref
+from collections.abc import Sequence
 from contextlib import contextmanager
+from typing import Any
 
 import pytest
 from conftest import PATIENCE
@@ -214,3 +216,27 @@ def test_a_program_that_calls_work_again_after_a_drain_ends(ada, mesh):
     with running(ada, DRAINING + "while True: asyncio.run(main())") as process:
         assert process.wait(PATIENCE) == -signal.SIGTERM
     assert [it.state for it in mesh.tasks("q")] == ["done"]
+
+
+def taking(kind):
+    def function(value: kind):
+        return value
+
+    return function
+
+
+def test_a_chunk_size_for_a_function_of_one_body_gets_a_warning(mesh, caplog):
+    for kind in (list, list[str], Sequence, Any, None, str):
+        mesh.work("q", taking(kind), chunk_size=2, until_empty=True)
+        assert ("gets a list, but" in caplog.text) == (kind is str)
+
+
+def test_a_missing_chunk_size_is_named_for_texts_and_json(mesh):
+    for kind, body, is_named in [
+        (list[str], "a", True),
+        (list[dict], {"a": 1}, True),
+        (dict[str, list], {"a": 1}, False),
+    ]:
+        id = mesh.submit("q", body).id
+        mesh.work("q", taking(kind), until_empty=True)
+        assert ("without chunk_size" in mesh.task("q", id).error) == is_named

@@ -31,6 +31,13 @@ def _time(text: str) -> float:
         raise argparse.ArgumentTypeError(str(error)) from None
 
 
+def _queues(text: str) -> list[str]:
+    names = [name.strip() for name in text.split(",")]
+    if not all(names):
+        raise argparse.ArgumentTypeError(f"a name in {text!r} is empty")
+    return names
+
+
 def _target(text: str) -> str:
     module, _, name = text.partition(":")
     if not module or not name or "/" in module or module.endswith(".py"):
@@ -53,7 +60,12 @@ def _parser() -> argparse.ArgumentParser:
     time: dict[str, Any] = {"type": _time, "metavar": "TIME"}
 
     add = work.add_argument
-    add("queue", metavar="QUEUE", help="or several with commas, in the order of preference")
+    add(
+        "queue",
+        metavar="QUEUE",
+        type=_queues,
+        help="or several with commas, in the order of preference",
+    )
     add("target", metavar="module:function", type=_target, help="is called with each body")
     add("--processes", **count, default=1, help="how many run (default 1)")
     add("--max-tasks", **count, help="replaces a process after so many attempts")
@@ -84,7 +96,7 @@ def main() -> int:
     logging.basicConfig(format="%(message)s")
 
     settings = Settings(
-        queues=options["queue"].split(","),
+        queues=options["queue"],
         target=options["target"],
         max_tasks=options["max_tasks"],
         work={name: options[name] for name in WORK_OPTIONS},

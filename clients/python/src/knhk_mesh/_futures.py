@@ -80,6 +80,9 @@ class Future:
         # The done task that `as_completed` has read, until `result` takes it.
         self._prefetched: Json = None
 
+    def __repr__(self) -> str:
+        return f"<Future of the task {self.id} of {self.queue}>"
+
     def __await__(self) -> Generator[Any, None, Any]:
         return self.result().__await__()
 

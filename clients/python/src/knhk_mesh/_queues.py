@@ -59,9 +59,19 @@ class NewTask:
     """Tells a worker how to decode the body, as in `application/json`."""
 
 
+def _check_options(task: NewTask) -> None:
+    """The node refuses these too, but as malformed JSON, and without the name of the option."""
+    numbers = {"limit": ms(task.limit), "delay": ms(task.delay or 0), "attempts": task.attempts}
+    for name, number in numbers.items():
+        if isinstance(number, int) and number < 0:
+            message = f"{name}={getattr(task, name)!r} is negative"
+            raise MeshError("usage", message, "choose another value")
+
+
 async def _fields(client: Client, queue: str, task: NewTask) -> Fields:
     if isinstance(task.after, str):
         raise TypeError(f"after is a list, such as [{task.after!r}]")
+    _check_options(task)
     fields = await _payloads.store(client, queue, "body", _payloads.to_bytes(task.body))
     # With an id, a repetition adds nothing twice.
     fields["id"] = secrets.token_hex(8) if task.id is None else task.id

@@ -13,6 +13,7 @@ Each report is a line on a pipe:
 import faulthandler
 import fcntl
 import importlib
+import inspect
 import json
 import math
 import operator
@@ -24,6 +25,7 @@ import time
 import traceback
 from contextlib import suppress
 from dataclasses import dataclass
+from types import FunctionType, MethodType
 from typing import Any
 
 from . import _process, sync
@@ -170,7 +172,38 @@ def main() -> None:
 
 def _import(target: str) -> Any:  # noqa: ANN401
     module, _, name = target.partition(":")
-    function = operator.attrgetter(name)(importlib.import_module(module))
-    if not callable(function):
-        raise TypeError(f"{target} is a {type(function).__name__}, and no function")
+    try:
+        imported = importlib.import_module(module)
+    except ModuleNotFoundError as error:
+        # A missing dependency of the module keeps its traceback.
+        if not f"{module}.".startswith(f"{error.name}."):
+            raise
+        help = f"the command looks in {os.getcwd()} and in `sys.path`"
+        raise MeshError("usage", str(error), help) from None
+
+    try:
+        function = operator.attrgetter(name)(imported)
+    except AttributeError as error:
+        raise MeshError("usage", str(error), f"it has imported {imported!r}") from None
+    _check_function(target, function)
     return function
+
+
+def _check_function(target: str, function: object) -> None:
+    """A function that cannot be called would use up the attempts of every task in the queue."""
+    help = "name a function with one parameter, or a callable instance"
+    if not callable(function):
+        raise MeshError("usage", f"{target} is a {type(function).__name__}, and no function", help)
+
+    # Proxies and decorators may supply arguments that the declared signature requires.
+    kind: type = type(function)
+    if kind not in (FunctionType, MethodType, type) or hasattr(function, "__signature__"):
+        return
+    try:
+        inspect.signature(function, follow_wrapped=False).bind(None)
+    except TypeError as error:
+        message = f"{target} cannot be called with one argument: {error}"
+        raise MeshError("usage", message, help) from None
+    except ValueError:
+        # Built-in classes have no signature.
+        return

@@ -36,6 +36,19 @@ MAX_CAUSE = 600
 CHILD = f"from {__package__}._supervised import main; main()"
 
 
+def _shorten(cause: str) -> str:
+    """The whole lines of a crash report that fit into an error."""
+    own_frame = f'  File "{os.path.dirname(__file__)}{os.sep}_calls.py'
+    stacks = []
+    for paragraph in cause.split("\n\n"):
+        if not paragraph.startswith("Extension modules:"):
+            # The most recent call is first, so the worker's frames follow those of the function.
+            stacks.append(paragraph.partition(own_frame)[0].rstrip())
+
+    text = "\n\n".join(stacks)
+    return text if len(text) <= MAX_CAUSE else text[:MAX_CAUSE].rsplit("\n", 1)[0]
+
+
 class Child:
     """A process with a process group of its own, which also has its subprocesses."""
 
@@ -249,7 +262,7 @@ class Supervisor:
             logger.warning("process %d was killed, because a call hung beyond its limit", number)
         elif child.state == "ready" and not was_stopped:
             logger.warning("process %d has ended: %s", number, cause)
-        await self._report_end(child.worker, cause[:MAX_CAUSE])
+        await self._report_end(child.worker, _shorten(cause))
 
     async def _report_end(self, worker: int, cause: str) -> None:
         """Frees the tasks of a process. A node before protocol version 5 does that itself."""

@@ -9,6 +9,9 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
+from typing import Any
+
+from pydantic import ValidationError
 
 from . import _faults
 from ._attempt import Attempt
@@ -24,6 +27,10 @@ from ._session import Session
 from ._values import Decoder, argument_type
 
 Queues = str | Sequence[str] | Mapping[str, Function]
+TAKES_NO_LIST = (
+    "with a chunk size, the function of %s gets a list, but its parameter is annotated as %s: "
+    "let it take a `list[...]`, or leave out the chunk size"
+)
 
 
 def _by_queue(queues: Queues, function: Function | None) -> dict[str, Function]:
@@ -36,6 +43,22 @@ def _by_queue(queues: Queues, function: Function | None) -> dict[str, Function]:
     if not functions or not all(map(callable, functions.values())):
         raise TypeError("a worker needs a queue, and a function for each queue")
     return functions
+
+
+def _wants_list(error: ValueError) -> bool:
+    """Whether the body as a whole should have been a list, and not one of its fields."""
+    if not isinstance(error, ValidationError):
+        return False
+    return any(it["type"] == "list_type" and not it["loc"] for it in error.errors())
+
+
+def _warn_unless_it_takes_lists(queue: str, function: Function) -> None:
+    """A function for one text may accept a list too, and return wrong results."""
+    kind = argument_type(function, is_list=False)
+    # `issubclass` refuses generic aliases and most protocols.
+    with suppress(TypeError):
+        if isinstance(kind, type) and kind not in (Any, object) and not issubclass(list, kind):
+            logger.warning(TAKES_NO_LIST, queue, kind.__name__)
 
 
 class Worker:
@@ -74,6 +97,8 @@ class Worker:
         self.threads = self.runner.threads
         self._chunker: Chunker | None = None
         if chunk_size:
+            for name, it in functions.items():
+                _warn_unless_it_takes_lists(name, it)
             self._chunker = Chunker(self.runner, chunk_size, self._argument, self._expects_more)
 
     def handling_sigterm(self) -> AbstractContextManager[None]:
@@ -186,7 +211,7 @@ class Worker:
         try:
             return self._decoders[attempt.queue](attempt.body, attempt.media_type)
         except ValueError as error:
-            wants_list = self._chunker is None and "should be a valid list" in str(error)
+            wants_list = self._chunker is None and _wants_list(error)
             hint = " (without chunk_size, it gets one body)" if wants_list else ""
             raise Misfit(f"the body does not fit the function{hint}: {error}") from None
 

@@ -199,7 +199,9 @@ def _map_method(
 
     @wraps(method)
     def map(self: "Mesh", /, queue: str, items: Iterable[Any], **options: Any) -> Any:
-        return results(self._loop, self._mesh._mapper(queue, items, **options), iter(items))
+        # If this raises, there must be no mapper yet, which would warn that nobody read it.
+        iterator = iter(items)
+        return results(self._loop, self._mesh._mapper(queue, items, **options), iterator)
 
     return map  # type: ignore[return-value]
 
@@ -211,6 +213,9 @@ class Future:
         self.queue = future.queue
         self.id = future.id
         self._loop, self._future = loop, future
+
+    def __repr__(self) -> str:
+        return f"<Future of the task {self.id} of {self.queue}>"
 
     def done(self) -> bool:
         """Asks whether `result` would not wait: the task is done, failed, cancelled or gone."""
