@@ -235,6 +235,9 @@ fn retired(retired: Retired) -> String {
     let state = if new { "is retired" } else { "was no member any more" };
     let kept = counted(records, "record");
     let mut text = format!("{name} {state}. The mesh keeps what it wrote: {kept}.\n");
+    if new {
+        text += "Its messages on topics are dropped, so `sub --since` no longer shows them.\n";
+    }
     // A node of release 0.1.3 names no group.
     let groups = &retired.majority_lost_in;
     if majority_lost && (groups.is_empty() || groups.contains(&None)) {
