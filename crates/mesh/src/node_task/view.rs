@@ -7,6 +7,7 @@ use std::time::Duration;
 use knhk_mesh_core::error::WriteError;
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::node::Node;
+use knhk_mesh_core::partition::WATCH_ALL_UP_TO;
 use knhk_mesh_core::time::{Now, WallMs};
 use tokio::time::Instant;
 
@@ -61,7 +62,13 @@ impl NodeView<'_> {
     /// or the probes of this node do not reach it.
     pub(crate) fn is_offline(&self, node: &NodeId) -> bool {
         let Some(peer) = self.node.peer(node) else { return true };
+        let is_large = self.node.registry().members() > WATCH_ALL_UP_TO;
         match self.node.reaches(peer, self.now) {
+            // After many failures, a new witness can wait for a dial beyond its grace period.
+            Some(false) if is_large && !self.node.has_link(peer) => {
+                self.effects.reachability.is_offline(node)
+                    || (self.is_suspect(node) && self.effects.dialler.has_failed(node))
+            }
             Some(false) => true,
             Some(true) if self.node.has_link(peer) => false,
             _ => self.effects.reachability.is_offline(node),
