@@ -278,3 +278,29 @@ async fn inviter_lost_at_once() {
     let health = new.call(|mesh| async move { mesh.health().await }).await.unwrap();
     assert!(health.problems.iter().any(|problem| problem.name() == "unreached"), "{health:?}");
 }
+
+simulated!(a_voter_merges_the_applied_entries_that_a_new_leader_lacks, 2, leader_behind);
+async fn leader_behind() {
+    let cluster = Cluster::start(Layout::of(3)).await;
+    sleep(10 * SECOND).await;
+    let first = cluster.leader().await.unwrap();
+    let [forgetful, absent] = [1, 2].map(|next| cluster.node((first.number + next) % 3));
+    let snapshot = forgetful.machine.snapshot().unwrap();
+    let down = absent.keep_down();
+    absent.kill();
+    let finished = first
+        .call(|mesh| async move { mesh.claim("job", 30 * SECOND).await.unwrap().done().await });
+    finished.await.unwrap();
+
+    let cut = cluster.lines.impair(&[first.number], LineFault::Cut);
+    forgetful.kill();
+    forgetful.machine.roll_back(&snapshot).unwrap();
+    drop(down);
+    sleep(15 * SECOND).await;
+    let claims = || absent.call(|mesh| async move { mesh.claims("job").await });
+    assert!(claims().await.unwrap().is_empty());
+
+    drop(cut);
+    sleep(30 * SECOND).await;
+    assert_eq!(claims().await.unwrap().len(), 1);
+}

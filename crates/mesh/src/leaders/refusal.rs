@@ -97,7 +97,7 @@ pub(crate) enum RefusalCause {
     MayNotFound,
     #[error("this single voter has just started, and still compares its log with the copies")]
     Comparing,
-    #[error("the caller has another history than this single voter")]
+    #[error("the caller has another history than this voter")]
     WouldOverwrite,
     #[error("this voter is transferring its leadership")]
     Resigned,

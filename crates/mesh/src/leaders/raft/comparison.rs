@@ -29,7 +29,7 @@ pub(crate) struct Comparison {
     pub(crate) members_at_start: Option<LogId<VoterId>>,
     /// The members that may have a newer log, and were not compared yet.
     pub(crate) unanswered: Mutex<BTreeSet<NodeKey>>,
-    /// Whether the group has gone on with other voters, so that this log has to be given up.
+    /// Whether the group has gone on with another history, so that this log has to be given up.
     pub(crate) is_outdated: AtomicBool,
 }
 

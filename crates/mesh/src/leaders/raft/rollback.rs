@@ -13,7 +13,6 @@ use std::collections::BTreeSet;
 use std::io;
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use knhk_mesh_core::identity::NodeId;
@@ -184,7 +183,7 @@ pub(crate) async fn at_start(voter: Arc<Voter>) {
     let Ok(reports) = ask_for_logs(&voter.context, &voter.log).await else { return };
     let logs = || reports.answers.iter().filter_map(|(_, log)| log.as_ref());
     if was_replaced_by_announcement(&voter) || logs().any(|log| was_replaced_in(&voter, log)) {
-        give_up_log(&voter);
+        voter.give_up_log();
         return;
     }
     let own = voter.log.state().end();
@@ -294,11 +293,6 @@ fn was_replaced_by_announcement(voter: &Voter) -> bool {
     })
 }
 
-fn give_up_log(voter: &Voter) {
-    voter.comparison.is_outdated.store(true, Relaxed);
-    voter.context.voter_failed.notify_one();
-}
-
 /// Makes sure that `node` can get entries without losing any of its own.
 pub(crate) async fn compare_with(voter: &Voter, node: NodeKey) -> Result<(), RequestError> {
     if node == voter.context.me || voter.comparison.allows(node) {
@@ -309,7 +303,7 @@ pub(crate) async fn compare_with(voter: &Voter, node: NodeKey) -> Result<(), Req
     let log = ask_for_log(&voter.context, node, group, own).await?;
     if let Some(log) = log.as_ref().filter(|log| !has_all_of(voter, log)) {
         if was_replaced_in(voter, log) {
-            give_up_log(voter);
+            voter.give_up_log();
             return Err(RequestError::Refused);
         }
         // An older release cannot merge its log, so it keeps that until it is upgraded.

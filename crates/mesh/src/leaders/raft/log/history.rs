@@ -1,11 +1,12 @@
 //! What a log says about its own past, for the comparison with another copy (ADR 0114).
 
 use std::borrow::Cow;
+use std::cmp::Ordering;
 use std::io;
 
 use knhk_mesh_core::identity::Scope;
 use knhk_mesh_table::Table;
-use openraft::{EntryPayload, StoredMembership};
+use openraft::{EntryPayload, LogId, StoredMembership, Vote};
 
 use super::{FILES, Log, OWNER, State};
 use crate::leaders::folder::LogFolder;
@@ -31,6 +32,25 @@ impl State {
     /// Keeps a leader that starts from this log from resuming its term.
     pub(crate) fn end_term(&mut self) {
         self.vote.iter_mut().for_each(|vote| vote.committed = false);
+    }
+
+    /// Whether a leader with this `vote`, whose log has these `entries`, lacks one that was applied
+    /// here. Raft rules that out, unless a voter that has elected it has gone back in time.
+    pub(crate) fn has_diverged_from(
+        &self,
+        vote: Vote<VoterId>,
+        mut entries: impl Iterator<Item = LogId<VoterId>>,
+    ) -> bool {
+        let Some(applied) = self.last_applied() else { return false };
+        // A deposed leader may have entries that were never committed.
+        let is_current = vote >= self.vote.unwrap_or_default();
+
+        is_current
+            && entries.any(|entry| match entry.index.cmp(&applied.index) {
+                Ordering::Less => entry > applied,
+                Ordering::Equal => entry != applied,
+                Ordering::Greater => false,
+            })
     }
 
     fn table_after_all_entries(&self) -> Cow<'_, Table> {

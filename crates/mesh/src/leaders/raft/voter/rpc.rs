@@ -1,6 +1,8 @@
 //! Answers the messages of Raft. Raft believes every message, so a voter checks their senders
 //! first: a member that is no voter could otherwise replace a log (ADR 0098).
 
+use std::sync::atomic::Ordering::Relaxed;
+
 use openraft::Vote;
 use openraft::error::RaftError;
 
@@ -16,7 +18,34 @@ impl Voter {
     /// Answers a message of the node `from`.
     pub(crate) async fn on_rpc(&self, from: NodeKey, rpc: Rpc) -> Result<Answer, RefusalCause> {
         self.check_sender(from, &rpc)?;
+
+        // openraft would take the leader's entries for those that are applied already, and the two
+        // tables would differ for good.
+        if self.has_diverged_from(&rpc) {
+            self.give_up_log();
+            return Err(RefusalCause::WouldOverwrite);
+        }
         self.answer_rpc(rpc).await
+    }
+
+    fn has_diverged_from(&self, rpc: &Rpc) -> bool {
+        match rpc {
+            Rpc::Append(request) => {
+                let entries = request.entries.iter().map(|entry| entry.log_id);
+                self.log.state().has_diverged_from(request.vote, entries.chain(request.prev_log_id))
+            }
+            Rpc::Snapshot(request) => {
+                let last = request.meta.last_log_id;
+                self.log.state().has_diverged_from(request.vote, last.into_iter())
+            }
+            _ => false,
+        }
+    }
+
+    /// Has `group/repair.rs` stop this voter, and set its log aside for a merge.
+    pub(crate) fn give_up_log(&self) {
+        self.comparison.is_outdated.store(true, Relaxed);
+        self.context.voter_failed.notify_one();
     }
 
     /// Whether `node` is a voter or the leader according to this log.
