@@ -108,11 +108,16 @@ pub(crate) async fn recover(node: &Node, scope: Scope) -> bool {
 
 /// After a log was destroyed: recovers the voters whenever claims stay stopped although all
 /// members run. Beside other faults, the old voters may only be out of reach.
-pub(crate) async fn recover_when_needed(cluster: &Cluster, is_calm: impl Fn() -> bool) {
+pub(crate) async fn recover_when_needed(cluster: &'static Cluster, is_calm: impl Fn() -> bool) {
     // By the region of each group.
     let mut failing_since = BTreeMap::new();
     loop {
         sleep(Duration::from_secs(1)).await;
+        if lacks_permanent_member(cluster) {
+            // New nodes go to the regions in turn.
+            cluster.add(false);
+        }
+
         let Some(node) = any_of(&cluster.running()) else { continue };
         for scope in Scope::ALL {
             let check =
@@ -139,6 +144,21 @@ pub(crate) async fn recover_when_needed(cluster: &Cluster, is_calm: impl Fn() ->
             break;
         }
     }
+}
+
+/// Whether a region has only ephemeral members left, on which its voters cannot be recovered.
+fn lacks_permanent_member(cluster: &Cluster) -> bool {
+    for region in 0..cluster.layout.regions {
+        let mut nodes = cluster.all();
+        nodes.retain(|node| node.number % cluster.layout.regions == region);
+        let had_one = nodes.iter().any(|node| !node.is_ephemeral);
+
+        nodes.retain(|node| !node.is_gone());
+        if had_one && !nodes.is_empty() && nodes.iter().all(|node| node.is_ephemeral) {
+            return true;
+        }
+    }
+    false
 }
 
 /// Merges each `unmerged.jsonl` that appears or grows.
