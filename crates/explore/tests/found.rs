@@ -304,3 +304,26 @@ async fn leader_behind() {
     sleep(30 * SECOND).await;
     assert_eq!(claims().await.unwrap().len(), 1);
 }
+
+simulated!(a_subscriber_gets_a_message_from_a_time_when_all_clocks_were_behind, 1, clocks_behind);
+async fn clocks_behind() {
+    let cluster = Cluster::start(Layout::of(2)).await;
+    let [author, reader] = [0, 1].map(|number| cluster.node(number));
+    let mut news = reader.call(|mesh| async move { mesh.subscribe("news").await }).await.unwrap();
+    author.call(|mesh| async move { mesh.publish("news", "first").await }).await.unwrap();
+    let first = news.next().await.unwrap().unwrap();
+
+    author.machine.set_clock_offset(-7_200_000);
+    reader.machine.set_clock_offset(-7_200_000);
+    sleep(10 * SECOND).await;
+    let cut = cluster.lines.impair(&[0], LineFault::Cut);
+    author.call(|mesh| async move { mesh.publish("news", "second").await }).await.unwrap();
+    author.machine.set_clock_offset(0);
+    reader.machine.set_clock_offset(0);
+    sleep(3 * SECOND).await;
+    drop(cut);
+
+    let second = timeout(40 * SECOND, news.next()).await.unwrap().unwrap().unwrap();
+    assert_eq!(second.payload, "second");
+    assert!(second.time < first.time);
+}

@@ -26,7 +26,7 @@ use knhk_mesh_core::topics::{Delivery, Published, for_each};
 use parking_lot::Mutex;
 
 use super::TaskContext;
-use super::deliveries::{Cursor, Deliveries, End};
+use super::deliveries::{Cursor, Deliveries, End, Entry};
 use super::position::Position;
 
 /// The most bytes that wait for a subscriber. A node that was away gets the whole log of an author
@@ -175,9 +175,9 @@ impl Subscription {
             return subscription;
         };
         queue.state.lock().read = Cursor { number: Some(number), newest: WallMs(newest) };
-        for (before, delivery) in rest {
+        for entry in rest {
             let copy = |message: &Published<'_>| copies[scope as usize].of(message);
-            distribute(delivery, *before, copy, |cursor, topic| {
+            distribute(entry, copy, |cursor, topic| {
                 let is_wanted = topic.is_none_or(|topic| pattern.matches(topic));
                 (is_wanted && cursor.number > Some(number)).then(|| Arc::clone(&queue))
             });
@@ -358,8 +358,8 @@ impl Queue {
         WallMs(self.since.load(Ordering::Relaxed))
     }
 
-    fn wants(&self, message: &Published<'_>) -> bool {
-        message.hlc.wall() >= self.since()
+    fn wants(&self, published_at: WallMs) -> bool {
+        published_at >= self.since()
     }
 
     fn push(&self, cursor: Cursor, item: Arc<Item>) {
@@ -393,7 +393,7 @@ impl Queue {
         let mut state = self.state.lock();
         for frame in frames {
             for_each(frame, |message| {
-                if self.wants(&message)
+                if self.wants(message.hlc.wall())
                     && pattern.matches(message.topic)
                     && let Some(item) = copies.of(&message)
                 {
@@ -419,27 +419,29 @@ impl Queue {
     }
 }
 
-/// Puts each item of a delivery that begins at `cursor` into the queues that `queues` returns for
-/// its cursor and topic. A report of missed messages has no topic. Returns the last cursor.
+/// Puts each item of an entry into the queues that `queues` returns for its cursor and topic.
+/// A report of missed messages has no topic. Returns the last cursor.
 fn distribute<Q: IntoIterator<Item = Arc<Queue>>>(
-    delivery: &Delivery,
-    mut cursor: Cursor,
+    entry: &Entry,
     mut copy: impl FnMut(&Published<'_>) -> Option<Arc<Item>>,
     queues: impl Fn(Cursor, Option<&[u8]>) -> Q,
 ) -> Cursor {
-    match delivery {
+    let mut cursor = entry.before;
+    let mut time = entry.not_before;
+    match &entry.delivery {
         Delivery::Frame(frame) => for_each(frame, |published| {
+            time = time.max(published.hlc.wall());
             let cursor = cursor.advance(published.hlc.wall());
             let copy = LazyCell::new(|| copy(&published));
             let queues = queues(cursor, Some(published.topic)).into_iter();
-            for queue in queues.filter(|queue| queue.wants(&published)) {
+            for queue in queues.filter(|queue| queue.wants(time)) {
                 copy.iter().for_each(|message| queue.push(cursor, Arc::clone(message)));
             }
         }),
         Delivery::Missed { author, messages, before } => {
             let missed = SubscribeError::Missed { author: Some(*author), messages: *messages };
             let queues = queues(cursor.advance(WallMs(0)), None).into_iter();
-            for queue in queues.filter(|queue| before.wall() >= queue.since()) {
+            for queue in queues.filter(|queue| queue.wants(time.max(before.wall()))) {
                 queue.push(cursor, Arc::new(Err(missed)));
             }
         }
@@ -519,13 +521,14 @@ impl Subscribers {
     pub(crate) fn deliver(&mut self, scope: Scope, delivery: &Delivery) {
         let Some(deliveries) = &mut self.deliveries[scope as usize] else { return };
         let patterns = &self.scopes[scope as usize];
-        let after = distribute(delivery, deliveries.end.cursor(), new_item, |_, topic| {
+        let entry = deliveries.next_entry(delivery);
+        let after = distribute(&entry, new_item, |_, topic| {
             let matching = patterns
                 .iter()
                 .filter(|(pattern, _)| topic.is_none_or(|topic| pattern.matches(topic)));
             matching.flat_map(|(_, queues)| queues).filter_map(Weak::upgrade).collect::<Vec<_>>()
         });
-        deliveries.push(delivery, after);
+        deliveries.push(entry, after);
     }
 }
 
