@@ -28,8 +28,8 @@ fn write_keys(node: &Node) {
     }
 }
 
-/// Returns the founder ada and the joiner bob, when bob has all keys.
-fn catch_up(folder: &Folder, founder: Binary, joiner: Binary) -> [Node; 2] {
+/// Returns the founder ada and the joiner bob, when the command `status` shows all keys at bob.
+fn catch_up(folder: &Folder, founder: Binary, joiner: Binary, status: &[&str]) -> [Node; 2] {
     let (ada, greeting) = start(folder, "ada", &["up"], founder);
     write_keys(&ada);
     let (bob, _) =
@@ -39,7 +39,7 @@ fn catch_up(folder: &Folder, founder: Binary, joiner: Binary) -> [Node; 2] {
     let mut records = 0;
     while records <= KEYS as u64 {
         records = until("further keys", || {
-            bob.json(&["status"])["records"].as_u64().filter(|now| *now > records)
+            bob.json(status)["records"].as_u64().filter(|now| *now > records)
         });
     }
     [ada, bob]
@@ -49,9 +49,11 @@ pub(super) fn assert_joiner_catches_up(release: Binary, founder_is_old: bool) {
     let version = protocol_of(release);
     let folder = Folder::new();
     let ([old, new], outdated) = if founder_is_old {
-        (catch_up(&folder, release, command), "ada")
+        (catch_up(&folder, release, command, &["status"]), "ada")
     } else {
-        let [new, old] = catch_up(&folder, command, release);
+        // While it catches up, the unoptimised release computes for a second before it answers,
+        // with any founder. The default timeout would measure its share of the processor.
+        let [new, old] = catch_up(&folder, command, release, &["status", "--timeout", "30s"]);
         ([old, new], "bob")
     };
     new.await_members(2);
