@@ -356,6 +356,9 @@ operation! {
             after: u64,
             /// Only the tasks that wait for a reply.
             questions: bool,
+            /// Only the tasks `BATCH-1`, `BATCH-2` and so on, and the placeholders `lost.N` of
+            /// tasks whose ids a damaged disk has lost. It needs protocol version 5.
+            batch: Option<String>,
         },
         answer: Vec<Task>,
         errors: [; LEADER_ERRORS],
@@ -365,17 +368,27 @@ operation! {
 }
 
 async fn list_tasks(wanted: ListTasks, call: Call) -> Result<Vec<Task>, Error> {
-    let ListTasks { queue, state, limit, after, questions } = wanted;
+    let ListTasks { queue, state, limit, after, questions, batch } = wanted;
     let state = state.as_deref().map(state_named).transpose()?;
     let Some(queue) = queue else { return Ok(Vec::new()) };
     let limit = if limit == 0 { MAX_LISTED } else { limit.min(MAX_LISTED) };
     // Fetch one extra item to learn whether there is a next page.
     let queue = call.node.queue(&queue);
-    let found = match state {
+    let found = match (&batch, state) {
+        (Some(batch), _) => queue.list_batch(batch, state, questions, after, limit + 1).await,
         _ if !questions => queue.list(state, after, limit + 1).await,
-        None | Some(TaskState::Waiting) => queue.questions(after, limit + 1).await,
-        Some(_) => Ok(Vec::new()),
+        (None, None | Some(TaskState::Waiting)) => queue.questions(after, limit + 1).await,
+        (None, Some(_)) => Ok(Vec::new()),
     };
+
+    // Also while the version is unknown, a client should list the queue instead of waiting.
+    if let Err(TaskError::Leaders(ClaimError::Version(why))) = &found
+        && batch.is_some()
+    {
+        let help = "leave out `batch` until all members are upgraded";
+        return Err(Error::with_code(Code::Conflict, why, help));
+    }
+
     let found = with_advice(&call, found).await?;
     let page = call.answer.page(found, (limit, None), |task| task.number)?;
     Ok(describe(&call, page).await?)

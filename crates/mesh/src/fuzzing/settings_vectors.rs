@@ -49,6 +49,7 @@ pub(super) fn all() -> [(&'static str, Samples); 4] {
         ("reaches_majority", encode(&Request::Voter { voter: 8, rpc: reaches })),
         ("settings", read(TaskQuery::Settings { after: Some("p".into()) })),
         ("export", read(TaskQuery::Export { after: 3 })),
+        ("batch_page", read(TaskQuery::Batch(Box::default()))),
         ("change_budget", to_leader(Query::ChangeBudget { name: name(""), change })),
         ("found_with_settings", encode(&Request::Voter { voter: 8, rpc })),
     ];

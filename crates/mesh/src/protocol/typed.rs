@@ -14,7 +14,7 @@ use openraft::{LogId, Vote};
 use super::attempts::{Fingerprint, Logs, Novelty, WorkerRow};
 use super::changes::{ChangePage, ChangesQuery};
 use super::copies::{LogComparison, LogEnd, LogPosition, Offer};
-use super::inspection::{FailureGroup, LastHour, Search, SearchStep};
+use super::inspection::{BatchQuery, FailureGroup, LastHour, Search, SearchStep};
 use super::merge::EventRow;
 use super::quotas::{BudgetChange, GroupQuotas, Size, Use};
 use super::renewals::Renewals;
@@ -342,6 +342,10 @@ pub(crate) fn changes_by(query: ChangesQuery) -> Typed<ChangePage, TaskQuery> {
 pub(crate) fn search(search: &Search, limit: u16) -> Typed<SearchStep, TaskQuery> {
     let query = TaskQuery::Search { search: Box::new(search.clone()), limit };
     typed!(query, Answer::TaskReply(TaskReply::Found(step)) => step)
+}
+
+pub(crate) fn batch(query: BatchQuery) -> Typed<SearchStep, TaskQuery> {
+    typed!(TaskQuery::Batch(Box::new(query)), Answer::TaskReply(TaskReply::Found(step)) => step)
 }
 
 pub(crate) fn failures() -> Typed<Vec<FailureGroup>, TaskQuery> {

@@ -63,7 +63,20 @@ impl Search {
     }
 }
 
-/// What one step of a [`Search`] has found.
+/// Asks for the next members of a batch. Since version 5.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct BatchQuery {
+    /// The name of the batch.
+    pub batch: String,
+    /// Only tasks in this state.
+    pub state: Option<TaskState>,
+    /// Only tasks that wait for a reply.
+    pub only_questions: bool,
+    /// Only tasks with a greater number.
+    pub after: u64,
+}
+
+/// What one step of a [`Search`] or a [`BatchQuery`] has found.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct SearchStep {
     /// In the order of their numbers.

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::attempts::{Fingerprint, Novelty, WorkerRow};
 use super::changes::{ChangePage, ChangesQuery};
-use super::inspection::{FailureGroup, LastHour, Search, SearchStep};
+use super::inspection::{BatchQuery, FailureGroup, LastHour, Search, SearchStep};
 use super::merge::EventRow;
 use super::results::{FinishedIds, LogTime, ResultPage, ResultQuery};
 use super::settings::Settings;
@@ -116,7 +116,7 @@ pub enum TaskQuery {
     /// The first of these tasks. If it is finished, also the finished ones that follow it directly,
     /// as far as they fit into a page.
     InOrder(Vec<String>),
-    /// A page of the settings of all queues of the region. Since version 5, like the next one.
+    /// A page of the settings of all queues of the region. Since version 5, like all that follow.
     Settings {
         /// Only queues whose names follow this one. Without it, the budget comes first.
         after: Option<String>,
@@ -126,6 +126,8 @@ pub enum TaskQuery {
         /// Only tasks with a greater number.
         after: u64,
     },
+    /// A page of a batch, with the placeholders of lost tasks whose ids are unknown.
+    Batch(Box<BatchQuery>),
 }
 
 impl TaskQuery {
@@ -137,7 +139,7 @@ impl TaskQuery {
             Self::TaskEvents { .. } | Self::DoneEvents { .. } => 4,
             Self::Obstacles { .. } | Self::Questions { .. } | Self::InOrder(_) => 4,
             Self::Finished { .. } | Self::Results(_) | Self::Attempt { .. } => 4,
-            Self::Settings { .. } | Self::Export { .. } => 5,
+            Self::Settings { .. } | Self::Export { .. } | Self::Batch(_) => 5,
             _ => 3,
         }
     }

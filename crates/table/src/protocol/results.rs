@@ -58,7 +58,7 @@ pub struct ResultQuery {
 pub struct ResultPage {
     /// Without their histories, each with the cursor that follows it.
     pub tasks: Vec<(ResultCursor, Task)>,
-    /// It also passes the tasks of other batches.
+    /// It may also pass the tasks of other batches.
     pub next: ResultCursor,
     /// Whether the next page may have tasks without another one finishing.
     pub has_more: bool,

@@ -63,14 +63,15 @@ impl Queue {
 
         let mut batch = Batch::default();
         for number in members {
-            if let Some(state) = self.state_of_member(number) {
+            if let Some(state) = self.state_of(number) {
                 batch.index(number, state, true);
             }
         }
         batch
     }
 
-    fn state_of_member(&self, number: u64) -> Option<TaskState> {
+    /// Reads the task only if it is hidden.
+    pub(super) fn state_of(&self, number: u64) -> Option<TaskState> {
         for &state in TaskState::ALL.iter() {
             if self.by_state[state as usize].contains(&number) {
                 return Some(state);
@@ -86,11 +87,13 @@ impl Queue {
         for name in &dependent.details.after_batches {
             let mut batch = self.batches.remove(name).unwrap_or_else(|| self.index_of_batch(name));
             batch.dependents.set(dependent.number, true);
+            self.with_batch_dependencies.set(dependent.number, true);
             self.batches.insert(name.clone(), batch);
         }
     }
 
     pub(super) fn remove_from_batches(&mut self, dependent: &Task) {
+        self.with_batch_dependencies.set(dependent.number, false);
         for name in &dependent.details.after_batches {
             let Some(batch) = self.batches.get_mut(name) else { continue };
             batch.dependents.remove(&dependent.number);

@@ -48,6 +48,7 @@ impl Tasks {
                 Queue, kept, rebuilt,
                 [
                     by_id, by_state, ready, by_author, holders, dependents, with_dependencies,
+                    by_batch, unmet, with_batch_dependencies, without_id,
                     timers, open, open_batches, with_contents, shares, batches, by_worker,
                     prefetched, retried, attempts, asking, delayed, of_version_4, lost
                 ],

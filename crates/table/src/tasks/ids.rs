@@ -50,14 +50,26 @@ impl IdKey {
 }
 
 impl Queue {
+    /// Enters a task into the indexes of ids and of batches, or takes it out.
+    pub(super) fn index_id(&mut self, id: &str, number: u64, is_in: bool) {
+        let key = IdKey::new(id, number);
+        self.by_id.set(key, is_in);
+        if key.member != 0 {
+            self.by_batch.set(key.name, number, is_in);
+        }
+    }
+
     /// The task with this id, also if it is hidden.
     pub fn find(&self, id: &str) -> Option<Arc<Task>> {
+        self.numbered(self.possible_numbers(id)).find(|task| task.spec.id == id)
+    }
+
+    /// The numbers of the tasks that may have this id. A tag has only 32 bits, so several members
+    /// of a batch can have the same.
+    pub(super) fn possible_numbers(&self, id: &str) -> impl Iterator<Item = u64> + use<'_> {
         let first = IdKey::new(id, 0);
         let last = IdKey { number: u64::MAX, ..first };
-        let numbers = self.by_id.keys_in(first..=last).map(|key| key.number);
-
-        // A tag has only 32 bits, so several members of a batch can have the same.
-        self.numbered(numbers).find(|task| task.spec.id == id)
+        self.by_id.keys_in(first..=last).map(|key| key.number)
     }
 
     /// The task with this id, unless its author is excluded.

@@ -14,6 +14,8 @@ use crate::protocol::tasks::TaskState::{Cancelled, Failed, Waiting};
 use crate::protocol::tasks::{Payload, Status, Task, TaskSpec};
 use crate::protocol::{Holder, Name};
 
+/// With its number, this is the id of a placeholder if that of the task is lost too.
+pub(super) const UNKNOWN_ID_PREFIX: &str = "lost.";
 const DEPENDENCY_LOST: &str = "a task that it may depend on was lost with a damaged disk";
 
 /// A task of a snapshot that cannot be read.
@@ -105,7 +107,7 @@ impl QueueMut<'_> {
         self.remove(number);
         self.insert(task);
         for dependent in dependents {
-            self.queue.dependents.set((number, dependent), true);
+            self.queue.link(number, dependent);
         }
 
         for dependent in blocked {
@@ -132,7 +134,7 @@ impl Tasks {
         self.at(&unreadable.queue, clock, |edit| {
             let id = edit.id_of(unreadable);
             let is_known = id.is_some();
-            let id = id.unwrap_or_else(|| format!("lost.{}", unreadable.number));
+            let id = id.unwrap_or_else(|| format!("{UNKNOWN_ID_PREFIX}{}", unreadable.number));
             edit.insert_placeholder(unreadable.number, id.clone());
             (id, is_known)
         })

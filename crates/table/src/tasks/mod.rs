@@ -5,6 +5,7 @@ mod attempts;
 mod authors;
 mod batch;
 mod consistency;
+mod dependencies;
 pub(crate) mod difference;
 pub(crate) mod events;
 mod eviction;
@@ -13,6 +14,7 @@ mod ids;
 mod inspection;
 pub(crate) mod journal;
 pub(crate) mod lost;
+mod members;
 pub(crate) mod merge;
 mod merge_progress;
 mod merge_version_3;
@@ -52,7 +54,7 @@ use throttle::Bucket;
 use timers::{Timer, pop_due};
 
 use crate::protocol::attempts::{Fingerprint, Novelty, Schedule, Submission, TakeRequest};
-use crate::protocol::inspection::Search;
+use crate::protocol::inspection::{BatchQuery, Search};
 use crate::protocol::merge::Events;
 use crate::protocol::quotas::Size;
 use crate::protocol::tasks::{
@@ -485,14 +487,11 @@ impl Tasks {
                 return TaskReply::Events(self.event_rows(name, *after));
             }
             TaskQuery::Search { search, limit } => return self.search(name, search, *limit, clock),
+            TaskQuery::Batch(query) => return self.batch_page(name, query, clock),
             TaskQuery::Failures => {
                 return TaskReply::Failures(queue.map(Queue::failures).unwrap_or_default());
             }
-            TaskQuery::LastHour => {
-                let now_ms = self.unix_ms(clock).unwrap_or(0);
-                let hour = queue.unwrap_or(&Queue::default()).last_hour(now_ms);
-                return TaskReply::LastHour(Box::new(hour));
-            }
+            TaskQuery::LastHour => return self.last_hour(name, clock),
             TaskQuery::Tasks { state, after } => {
                 queue.map(|queue| queue.page(*state, *after, Detail::Version2, clock))
             }
@@ -520,6 +519,19 @@ impl Tasks {
         let mut step = step.unwrap_or_default();
         self.mark_throttled(name, &mut step.found, clock);
         TaskReply::Found(step)
+    }
+
+    fn batch_page(&self, name: &Name, query: &BatchQuery, clock: Duration) -> TaskReply {
+        let step = self.queues.get(name).map(|queue| queue.batch_page(query, clock));
+        let mut step = step.unwrap_or_default();
+        self.mark_throttled(name, &mut step.found, clock);
+        TaskReply::Found(step)
+    }
+
+    fn last_hour(&self, name: &Name, clock: Duration) -> TaskReply {
+        let now_ms = self.unix_ms(clock).unwrap_or(0);
+        let hour = self.queues.get(name).unwrap_or(&Queue::default()).last_hour(now_ms);
+        TaskReply::LastHour(Box::new(hour))
     }
 
     fn content_use(&self, region: &str, contents: &[Fingerprint]) -> TaskReply {

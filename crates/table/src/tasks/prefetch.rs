@@ -202,6 +202,7 @@ impl Tasks {
                 self.queues.get(name).is_some_and(|queue| queue.is_prefetched(id))
             }
             TaskQuery::Tasks { after, .. } | TasksInFull { after, .. } => *after == 0,
+            TaskQuery::Batch(query) => query.after == 0,
             Counts | AllCounts | Workers | Sample | SampleInFull => true,
             _ => false,
         };

@@ -9,8 +9,10 @@ use std::time::Duration;
 use super::Totals;
 use super::authors::OpenTasks;
 use super::batch::Batch;
+use super::dependencies::Unmet;
 use super::ids::{IdKey, NameHash};
 use super::inspection::AttemptIndex;
+use super::members::Members;
 use super::progress::{PROCESS_ENDED, RecentQuestions};
 use super::results::Removals;
 use super::shares::QueueShare;
@@ -19,7 +21,7 @@ use super::timers::Due;
 use crate::protocol::attempts::{AttemptEnd, Fingerprint, Novelty, WorkerKey};
 use crate::protocol::options::Options;
 use crate::protocol::quotas::Size;
-use crate::protocol::tasks::{Counts, PART_BYTES, Status, Task, TaskState};
+use crate::protocol::tasks::{Counts, PART_BYTES, Task, TaskState};
 use crate::protocol::throttle::Hold;
 use crate::protocol::{Holder, NodeKey};
 use crate::sorted::{SortedMap, SortedSet};
@@ -99,6 +101,7 @@ impl Detail {
 pub struct Queue {
     pub(super) tasks: TaskMap,
     pub(super) by_id: SortedSet<IdKey>,
+    pub(super) by_batch: Members,
     /// The tasks that are not hidden.
     pub(super) by_state: [SortedSet<u64>; TaskState::ALL.len()],
     /// The waiting tasks that have no pause, and no dependency that is not done.
@@ -108,8 +111,11 @@ pub struct Queue {
     pub(super) holders: BTreeMap<Holder, u64>,
     /// A task, and one that depends on it.
     pub(super) dependents: SortedSet<(u64, u64)>,
+    pub(super) unmet: Unmet,
     /// The tasks that name dependencies, whether or not these are still kept.
     pub(super) with_dependencies: SortedSet<u64>,
+    /// Those of them that name a batch.
+    pub(super) with_batch_dependencies: SortedSet<u64>,
     /// The ends of leases, backoffs and delays.
     pub(super) timers: SortedSet<Due>,
     pub(super) open: Size,
@@ -140,6 +146,8 @@ pub struct Queue {
     pub(super) of_version_4: u64,
     /// How many placeholders of lost tasks it has.
     pub(super) lost: u64,
+    /// The placeholders of tasks whose ids are lost too.
+    pub(super) without_id: SortedSet<u64>,
     /// It may have ended.
     pub(super) hold: Option<Hold>,
 }
@@ -193,20 +201,11 @@ impl Queue {
     }
 
     /// The same, and of each batch the tasks that decide whether `task` waits or fails.
+    #[cfg(test)]
     pub(super) fn dependencies(&self, task: &Task) -> impl Iterator<Item = Arc<Task>> {
         let batches = task.details.after_batches.iter().filter_map(|name| self.batches.get(name));
         let numbers = batches.flat_map(|batch| batch.blockers_of(task.number));
         self.named_dependencies(task).chain(self.numbered(numbers))
-    }
-
-    /// The id of a dependency that failed or was cancelled.
-    pub(super) fn obstacle(&self, task: &Task) -> Option<String> {
-        for dependency in self.dependencies(task) {
-            if matches!(dependency.state(), TaskState::Failed | TaskState::Cancelled) {
-                return Some(dependency.spec.id.clone());
-            }
-        }
-        None
     }
 
     pub(super) fn named_dependents_of(&self, number: u64) -> Vec<u64> {
@@ -276,12 +275,6 @@ impl Queue {
     /// Whether a worker at a node of version 3 could get a task that it cannot read.
     pub const fn needs_version_4(&self) -> bool {
         self.of_version_4 > 0
-    }
-
-    pub(super) fn is_ready(&self, task: &Task) -> bool {
-        matches!(task.status, Status::Waiting { not_before: None })
-            && task.details.question().is_none()
-            && self.dependencies(task).all(|dependency| dependency.state() == TaskState::Done)
     }
 
     pub(super) fn counts(&self) -> Counts {

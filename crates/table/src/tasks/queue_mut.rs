@@ -11,7 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::ids::{IdKey, NameHash, batch_name, hash_of};
+use super::ids::{NameHash, batch_name, hash_of};
+use super::lost::UNKNOWN_ID_PREFIX;
 use super::queue::{Queue, ready_key};
 use super::task_map::Place;
 use super::timers::set_timer;
@@ -66,6 +67,7 @@ impl Queue {
         }
         if task.is_lost() {
             adjust(&mut self.lost, 1, is_in);
+            self.without_id.set(task.number, is_in && task.spec.id.starts_with(UNKNOWN_ID_PREFIX));
         }
 
         // An older worker can do without a checkpoint, but not without a reply.
@@ -154,6 +156,7 @@ impl QueueMut<'_> {
         let Some(mut task) = self.queue.tasks.get(number) else { return };
         self.index(&task, false);
 
+        let before = task.state();
         let changed = Arc::make_mut(&mut task);
         change(changed);
         // Only a waiting task can get a reply.
@@ -162,6 +165,7 @@ impl QueueMut<'_> {
         }
 
         self.index(&task, true);
+        self.queue.update_unmet(&task, before);
         self.queue.tasks.put(number, Place::Memory(task), &mut self.totals.paging);
     }
 
@@ -185,14 +189,14 @@ impl QueueMut<'_> {
         let dependencies: Vec<u64> =
             self.queue.named_dependencies(task).map(|dependency| dependency.number).collect();
         for dependency in dependencies {
-            self.queue.dependents.set((dependency, task.number), true);
+            self.queue.link(dependency, task.number);
         }
         if task.has_dependencies() {
             self.queue.with_dependencies.set(task.number, true);
         }
 
         self.index(task, true);
-        self.queue.by_id.set(IdKey::new(&task.spec.id, task.number), true);
+        self.queue.index_id(&task.spec.id, task.number, true);
         self.queue.tasks.put(task.number, place, &mut self.totals.paging);
     }
 
@@ -208,17 +212,17 @@ impl QueueMut<'_> {
         let task = self.queue.tasks.remove(number, &mut self.totals.paging)?;
         self.index(&task, false);
         self.queue.removals.note(&task, self.clock);
-        self.queue.by_id.set(IdKey::new(&task.spec.id, number), false);
+        self.queue.index_id(&task.spec.id, number, false);
         self.queue.with_dependencies.set(number, false);
         self.queue.remove_from_batches(&task);
 
         let dependencies: Vec<u64> =
             self.queue.named_dependencies(&task).map(|dependency| dependency.number).collect();
         for dependency in dependencies {
-            self.queue.dependents.set((dependency, number), false);
+            self.queue.unlink(dependency, number);
         }
         for dependent in self.queue.named_dependents_of(number) {
-            self.queue.dependents.set((number, dependent), false);
+            self.queue.unlink(number, dependent);
         }
 
         Some(task)
@@ -389,16 +393,19 @@ impl QueueMut<'_> {
 
         let mut pending = self.queue.dependents_of(number);
         while let Some(number) = pending.pop() {
+            if self.queue.keeps_waiting(number) {
+                continue;
+            }
             let Some(task) = self.queue.tasks.get(number) else { continue };
             if task.state() != Waiting {
                 continue;
             }
 
-            if let Some(obstacle) = self.queue.obstacle(&task) {
+            if self.queue.is_ready(&task) {
+                self.queue.mark_ready(&task);
+            } else if let Some(obstacle) = self.queue.obstacle(&task) {
                 self.change(number, |task| block(task, obstacle, clock));
                 pending.extend(self.queue.dependents_of(number));
-            } else if self.queue.is_ready(&task) {
-                self.queue.mark_ready(&task);
             }
         }
     }

@@ -1,6 +1,7 @@
 //! Answers the queries about finished tasks (ADR 0121). A task is kept for a fixed time after it
 //! has finished, so its timer also tells when that was, and no further index is needed.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::Duration;
@@ -15,6 +16,8 @@ use crate::protocol::tasks::{PART_BYTES, Task};
 
 /// The most tasks that one reply names or passes.
 const MAX_READ: usize = 1_024;
+/// The most members of a batch that are read to find its next results among those of others.
+const MAX_SORTED: usize = 256;
 
 /// The latest time of the table at which a task had finished that is gone now. Voters may differ in
 /// it, because it only makes waiters look again.
@@ -95,6 +98,32 @@ impl Queue {
         })
     }
 
+    /// Whether `batch` has few members, and a whole reply would pass only the results of others.
+    fn is_small_and_distant(&self, batch: NameHash, after: Due) -> bool {
+        let mut others = self.finished_after(after).take_while(|(_, tag)| *tag != tag_of(batch));
+        others.nth(MAX_READ - 1).is_some()
+            && self.by_batch.after(batch, 0).nth(MAX_SORTED).is_none()
+    }
+
+    /// Like `finished_after`, but of other batches it has only the queue's last timer, so that the
+    /// cursor passes them all.
+    fn members_finished_after(&self, batch: NameHash, after: Due) -> Vec<(Due, u32)> {
+        let mut timers = BTreeMap::new();
+        let lists = self.shares.values().flat_map(|share| &share.timers);
+        if let Some(last) = lists.filter_map(|list| list.last_key()).max() {
+            timers.insert(*last, 0);
+        }
+
+        for task in self.numbered(self.by_batch.after(batch, 0)) {
+            if task.counts_as_finished()
+                && let Some(due) = task.status.timer()
+            {
+                timers.insert(Due { nanos: nanos(due), number: task.number }, tag_of(batch));
+            }
+        }
+        timers.into_iter().filter(|(due, _)| *due > after).collect()
+    }
+
     /// The cursors that follow `after`. Each has the number of its task, unless its tag shows that
     /// the task is not in `batch`.
     fn cursors_after(
@@ -105,14 +134,23 @@ impl Queue {
         match after {
             ResultCursor::Added { number, added_ms } => {
                 let last_read = self.last_number_read(number, added_ms);
-                let numbers = self.tasks.numbers((Excluded(last_read), Unbounded));
+                let numbers: Box<dyn Iterator<Item = u64>> = match batch {
+                    Some(batch) => Box::new(self.by_batch.after(batch, last_read)),
+                    None => Box::new(self.tasks.numbers((Excluded(last_read), Unbounded))),
+                };
                 Box::new(numbers.map(move |number| {
                     let cursor = ResultCursor::Added { number, added_ms: self.added_ms(number) };
                     (cursor, Some(number))
                 }))
             }
             ResultCursor::Finished { time, number } => {
-                let timers = self.finished_after(Due { nanos: time.nanos, number });
+                let after = Due { nanos: time.nanos, number };
+                let timers: Box<dyn Iterator<Item = (Due, u32)>> = match batch {
+                    Some(batch) if self.is_small_and_distant(batch, after) => {
+                        Box::new(self.members_finished_after(batch, after).into_iter())
+                    }
+                    _ => Box::new(self.finished_after(after)),
+                };
                 Box::new(timers.map(move |(Due { nanos, number }, tag)| {
                     let cursor = ResultCursor::Finished { time: LogTime { nanos, ..time }, number };
                     let may_be_wanted = batch.is_none_or(|hash| tag_of(hash) == tag);

@@ -89,12 +89,15 @@ impl Queue {
             recent_questions: _,
             // These follow from the tasks.
             by_id: _,
+            by_batch: _,
             by_state: _,
             ready: _,
             by_author: _,
             holders: _,
             dependents: _,
+            unmet: _,
             with_dependencies: _,
+            with_batch_dependencies: _,
             timers: _,
             open: _,
             open_batches: _,
@@ -109,6 +112,7 @@ impl Queue {
             delayed: _,
             of_version_4: _,
             lost: _,
+            without_id: _,
         } = self;
         (*forgotten, hold.as_ref())
     }

@@ -2,6 +2,7 @@
 
 mod backup;
 mod budget;
+mod cost;
 mod exclusion;
 mod fairness;
 mod inspection;
@@ -227,6 +228,12 @@ proptest! {
             let copy = Table::decode(&bench.0.freeze().encode()).unwrap();
             prop_assert_eq!(format!("{copy:?}"), format!("{:?}", bench.0));
             for queue in bench.0.tasks.queues.values() {
+                for task in queue.tasks.values() {
+                    let mut all = queue.dependencies(&task);
+                    let failed = all.find(|other| matches!(other.state(), Failed | Cancelled));
+                    prop_assert!(failed.is_none() || task.state() != Waiting);
+                    prop_assert_eq!(queue.obstacle(&task), failed.map(|it| it.spec.id.clone()));
+                }
                 for task in queue.tasks.values().filter(|task| task.state() == Held) {
                     prop_assert!(queue.dependencies(&task).all(|other| other.state() == Done));
                 }

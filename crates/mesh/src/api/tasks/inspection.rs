@@ -1,4 +1,4 @@
-//! Looks at a whole queue: a search, its failures by cause, and its last hour.
+//! Looks at a whole queue: a search, one batch, its failures by cause, and its last hour.
 
 use std::time::Duration;
 
@@ -6,16 +6,19 @@ use knhk_mesh_core::time::WallMs;
 
 use super::verify::Source;
 use super::{AttemptInfo, FailureGroup, Queue, Search, TaskError, TaskInfo, TaskState};
+use crate::dropped::Dropped;
 use crate::leaders::validation::check_id;
 use crate::protocol::attempts::AttemptRecord;
 use crate::protocol::inspection::{
-    INTERVAL_MS, INTERVALS, Interval, LastHour, MAX_GROUPS, MAX_SPANS, SearchStep, Span,
-    group_failures,
+    BatchQuery, INTERVAL_MS, INTERVALS, Interval, LastHour, MAX_GROUPS, MAX_SPANS, SearchStep,
+    Span, group_failures,
 };
 use crate::protocol::{ClaimError, typed};
 
 /// How many pages of tasks one call reads from leaders that lack protocol version 3.
 const MAX_OLD_PAGES: usize = 8;
+/// Ends a listing that a leader would prolong forever. So many steps pass 500 million members.
+const MAX_BATCH_STEPS: usize = 1 << 16;
 
 /// One step of [`Queue::search`].
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -72,6 +75,45 @@ impl Queue {
         }
         let tasks = self.verified(found, Source::List).await?;
         Ok(Matches { tasks, next: next.filter(|next| *next > search.after) })
+    }
+
+    /// Like [`Queue::list`], for the members of a batch. It also has the placeholders of lost tasks
+    /// whose ids are unknown, because those may have been members.
+    ///
+    /// # Errors
+    /// Fails if no leader with a majority answers in time, or if the mesh needs an upgrade.
+    #[doc(hidden)]
+    pub async fn list_batch(
+        &self,
+        batch: &str,
+        state: Option<TaskState>,
+        only_questions: bool,
+        mut after: u64,
+        limit: usize,
+    ) -> Result<Vec<TaskInfo>, TaskError> {
+        // No id begins with such a name.
+        if check_id(batch).is_err() {
+            return Ok(Vec::new());
+        }
+        if after == 0 {
+            // A task that lists its own queue would wait for the timer of its confirmation.
+            let confirmed = self.mesh.inner.leaders.prefetcher.confirm_now(&self.name, |_| true);
+            confirmed.await.or_debug("a prefetched task is confirmed later");
+        }
+
+        let mut tasks = Vec::new();
+        for _ in 0..MAX_BATCH_STEPS {
+            let query = BatchQuery { batch: batch.into(), state, only_questions, after };
+            let SearchStep { mut found, next } = self.task_query(typed::batch(query)).await?;
+            found.truncate(limit.saturating_sub(tasks.len()));
+            tasks.extend(self.verified(found, Source::List).await?);
+
+            match next {
+                Some(next) if next > after && tasks.len() < limit => after = next,
+                _ => return Ok(tasks),
+            }
+        }
+        Err(ClaimError::Unavailable.into())
     }
 
     /// The 25 largest groups of failed tasks, the largest first. Of a queue with more than 20,000

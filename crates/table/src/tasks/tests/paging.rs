@@ -2,15 +2,17 @@
 
 use std::io::{self, Read};
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::*;
 use crate::blocks::BlockStore;
 use crate::protocol::changes::Exclusion;
 use crate::table::Decoder;
 
-/// The bytes and the references of each block. A free one is overwritten at once.
+/// The bytes and the references of each block, and the number of reads. A free block is overwritten
+/// at once.
 #[derive(Default)]
-struct Blocks(Mutex<Vec<(Vec<u8>, u32)>>);
+pub(super) struct Blocks(Mutex<Vec<(Vec<u8>, u32)>>, AtomicUsize);
 
 impl BlockStore for Blocks {
     fn write(&self, bytes: &[u8]) -> io::Result<u32> {
@@ -23,6 +25,7 @@ impl BlockStore for Blocks {
     }
 
     fn read(&self, index: u32, offset: u32, into: &mut [u8]) -> io::Result<()> {
+        self.1.fetch_add(1, Ordering::Relaxed);
         let all = self.0.lock().unwrap();
         all[index as usize].0.get(offset as usize..).unwrap_or_default().read_exact(into)
     }
@@ -41,12 +44,17 @@ impl BlockStore for Blocks {
 }
 
 impl Blocks {
+    /// The number of reads since the last call.
+    pub(super) fn take_reads(&self) -> usize {
+        self.1.swap(0, Ordering::Relaxed)
+    }
+
     fn in_use(&self) -> usize {
         self.0.lock().unwrap().iter().filter(|(_, references)| *references > 0).count()
     }
 }
 
-fn paged(cache_limit: usize) -> (Bench, Arc<Blocks>, Arc<dyn BlockStore>) {
+pub(super) fn paged(cache_limit: usize) -> (Bench, Arc<Blocks>, Arc<dyn BlockStore>) {
     let (mut bench, blocks) = (Bench::of_version_4(), Arc::new(Blocks::default()));
     bench.0.tasks.store_in(blocks.clone(), cache_limit);
     (bench, blocks.clone(), blocks)

@@ -3,7 +3,7 @@
 use super::*;
 use crate::protocol::results::{FinishedIds, LogTime, ResultCursor, ResultPage, ResultQuery};
 
-const AS_FINISHED: ResultCursor =
+pub(super) const AS_FINISHED: ResultCursor =
     ResultCursor::Finished { time: LogTime { group: 0, nanos: 0 }, number: 0 };
 
 impl Bench {
@@ -15,7 +15,7 @@ impl Bench {
     }
 
     /// The ids in the page after `cursor`, which then follows them, and how many are unfinished.
-    fn read(&self, batch: Option<&str>, cursor: &mut ResultCursor) -> (String, u64) {
+    pub(super) fn read(&self, batch: Option<&str>, cursor: &mut ResultCursor) -> (String, u64) {
         let query = ResultQuery { batch: batch.map(String::from), after: *cursor };
         let reply = self.0.task_query(&name(), &TaskQuery::Results(query.into()), TTL);
         let TaskReply::Results(page) = reply else { panic!("{reply:?}") };
