@@ -120,3 +120,21 @@ fn a_clear_warns_of_tasks_that_may_need_the_results_and_a_retry_counts_each_task
     work(&ada, &["--until-empty"], "cat").finish();
     assert_eq!(text(&ada.ask(&["task", "clear", "q"]).stderr), "");
 }
+
+#[test]
+fn a_long_list_is_one_array_and_one_table_and_a_bad_last_line_refuses_it_whole() {
+    let folder = Folder::new();
+    let ada = leader(&folder);
+    let list = String::from_iter((1..=2_001).map(|line| format!("{line:040}\n")));
+    let refused = add(&ada, &["q", "--lines"], format!("{list}a\0b").as_bytes());
+    assert_eq!((refused.status.code(), bodies(&ada, "q")), (Some(2), json!([])));
+
+    let added =
+        ada.json(&["task", "add", "q", "--id", "t", "--from", &folder.write("list", &list)]);
+    assert_eq!(added[2_000], json!({ "id": "t-2001", "new": true }));
+    assert_eq!(bodies(&ada, "q"), json!(Vec::from_iter(list.lines())));
+
+    let table = ada.tell(&["task", "list", "q"]);
+    assert_eq!(table.lines().count(), 2_002);
+    assert_eq!(table.lines().last().unwrap().find("0000"), table.find("body"));
+}

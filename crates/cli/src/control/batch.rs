@@ -5,7 +5,7 @@ use knhk_mesh_gateway::tasks::Task;
 
 use super::claimant::random_nonce;
 use super::link::Link;
-use super::queues;
+use super::queues::{Pages, is_lost};
 use crate::failure::{Code, Failure};
 use crate::output::formatting::counted;
 use crate::output::warn;
@@ -36,20 +36,51 @@ pub(crate) fn index(batch: &str, id: &str) -> Option<usize> {
 
 /// The tasks of `batch` in the queue. Fails if there is none, because the name may be mistyped.
 pub(crate) async fn tasks(link: &Link, queue: &str, batch: &str) -> Result<Vec<Task>, Failure> {
-    let mut tasks = queues::all(link, queue, None).await?;
-    tasks.retain(|task| index(batch, &task.id).is_some());
+    let pages = Pages::new(link, queue, None).for_batch(Some(batch));
+    let tasks = pages.matching(|task| index(batch, &task.id).is_some()).await?;
     if tasks.is_empty() {
-        let message = format!("the queue {queue} has no tasks of the batch {batch}");
-        let help = format!("`knhk-mesh task list {queue}` shows the ids");
-        return Err(Failure::new(Code::NotFound, &message, &help));
+        return Err(unknown(queue, batch));
     }
     Ok(tasks)
 }
 
-/// Warns if a damaged disk has lost the ids of some tasks, which may have been in any batch.
-pub(crate) async fn warn_of_lost_ids(link: &Link, queue: &str, json: bool) -> Result<(), Failure> {
-    let mut failed = queues::all(link, queue, Some("failed")).await?;
-    failed.retain(|task| queues::is_lost(task) && task.id.starts_with("lost."));
+/// Like [`tasks`], but keeps only the ids of those that are wanted.
+pub(crate) async fn ids(
+    link: &Link,
+    queue: &str,
+    batch: &str,
+    is_wanted: impl Fn(&Task) -> bool,
+) -> Result<Vec<String>, Failure> {
+    let mut pages = Pages::new(link, queue, None).for_batch(Some(batch));
+    let mut ids = Vec::new();
+    let mut exists = false;
+    while let Some(mut page) = pages.next().await? {
+        page.retain(|task| index(batch, &task.id).is_some());
+        exists |= !page.is_empty();
+        ids.extend(page.into_iter().filter(&is_wanted).map(|task| task.id));
+    }
+
+    if !exists {
+        return Err(unknown(queue, batch));
+    }
+    Ok(ids)
+}
+
+fn unknown(queue: &str, batch: &str) -> Failure {
+    let message = format!("the queue {queue} has no tasks of the batch {batch}");
+    let help = format!("`knhk-mesh task list {queue}` shows the ids");
+    Failure::new(Code::NotFound, &message, &help)
+}
+
+/// Warns if a damaged disk has lost the ids of some tasks, which may have been in `batch`.
+pub(crate) async fn warn_of_lost_ids(
+    link: &Link,
+    queue: &str,
+    batch: &str,
+    json: bool,
+) -> Result<(), Failure> {
+    let pages = Pages::new(link, queue, Some("failed")).for_batch(Some(batch));
+    let failed = pages.matching(|task| is_lost(task) && task.id.starts_with("lost.")).await?;
     if !failed.is_empty() {
         let count = counted(failed.len(), "task");
         let text = format!(

@@ -7,38 +7,68 @@ use knhk_mesh_gateway::queues::Queue;
 use knhk_mesh_gateway::tasks::Task;
 
 use super::link::Link;
-use crate::failure::Failure;
+use crate::failure::{Code, Failure};
 
 pub(crate) const PAGE_SIZE: usize = 500;
 
-/// Up to [`PAGE_SIZE`] tasks whose numbers follow `after`.
-pub(crate) async fn page(
-    link: &Link,
-    queue: &str,
-    state: Option<&str>,
-    after: u64,
-) -> Result<Vec<Task>, Failure> {
-    let list = ListTasks::new().queue(queue.to_owned()).state(state.map(String::from));
-    // The leader rate-limits long pages.
-    link.with_extra_timeout(Duration::from_secs(5))
-        .call_retrying(list.limit(PAGE_SIZE).after(after))
-        .await
+/// The pages of a queue, in the order in which the tasks were added.
+pub(crate) struct Pages {
+    link: Link,
+    request: ListTasks,
+    has_ended: bool,
 }
 
-pub(crate) async fn all(
-    link: &Link,
-    queue: &str,
-    state: Option<&str>,
-) -> Result<Vec<Task>, Failure> {
-    let mut all: Vec<Task> = Vec::new();
-    loop {
-        let page = page(link, queue, state, all.last().map_or(0, |last| last.number)).await?;
-        let is_last = page.len() < PAGE_SIZE;
-        all.extend(page);
-        if is_last {
-            return Ok(all);
-        }
+impl Pages {
+    pub(crate) fn new(link: &Link, queue: &str, state: Option<&str>) -> Self {
+        // The leader rate-limits long pages.
+        let link = link.with_extra_timeout(Duration::from_secs(5));
+        let request = ListTasks::new().queue(queue.to_owned()).state(state.map(String::from));
+        Pages { link, request: request.limit(PAGE_SIZE), has_ended: false }
     }
+
+    /// Lets the leader skip the tasks of other batches. The caller still has to check the ids: an
+    /// older mesh lists all tasks, and any mesh lists those whose ids are lost.
+    pub(crate) fn for_batch(mut self, batch: Option<&str>) -> Self {
+        self.request.batch = batch.map(String::from);
+        self
+    }
+
+    pub(crate) async fn next(&mut self) -> Result<Option<Vec<Task>>, Failure> {
+        if self.has_ended {
+            return Ok(None);
+        }
+
+        let page = match self.link.call_retrying(self.request.clone()).await {
+            Err(why) if self.request.batch.is_some() && cannot_list_batch(&why) => {
+                self.request.batch = None;
+                self.link.call_retrying(self.request.clone()).await?
+            }
+            page => page?,
+        };
+
+        self.has_ended = page.len() < PAGE_SIZE;
+        let Some(last) = page.last() else { return Ok(None) };
+        self.request.after = last.number;
+        Ok(Some(page))
+    }
+
+    /// The tasks of all pages that are wanted.
+    pub(crate) async fn matching(
+        mut self,
+        is_wanted: impl Fn(&Task) -> bool,
+    ) -> Result<Vec<Task>, Failure> {
+        let mut found = Vec::new();
+        while let Some(mut page) = self.next().await? {
+            page.retain(&is_wanted);
+            found.append(&mut page);
+        }
+        Ok(found)
+    }
+}
+
+/// Whether the node or its mesh is too old to list one batch.
+pub(crate) fn cannot_list_batch(why: &Failure) -> bool {
+    why.is_any(&[Code::Usage, Code::Conflict])
 }
 
 pub(crate) fn total(queue: &Queue) -> u64 {

@@ -9,9 +9,10 @@ use knhk_mesh_gateway::tasks::Task;
 use super::command::refused;
 use super::repository::Repository;
 use super::task::{GitResult, GitTask, Oid, only_git_tasks};
+use crate::control::batch;
 use crate::control::link::Link;
 use crate::control::payloads::Payload;
-use crate::control::{batch, queues};
+use crate::control::queues::Pages;
 use crate::failure::{Code, Failure};
 
 /// The id of a task, and the commit of its result.
@@ -146,9 +147,10 @@ async fn find(link: &Link, queue: &str, task: &Task) -> Result<Vec<Task>, Failur
             Ok(earlier) if earlier.number < task.number => vec![earlier],
             Err(why) if !why.is(Code::NotFound) => return Err(why),
             _ => {
-                let mut tasks = queues::all(link, queue, None).await?;
+                let pages = Pages::new(link, queue, None).for_batch(Some(id.as_str()));
+                let mut tasks = pages.matching(|earlier| earlier.number < task.number).await?;
                 let index = |earlier: &Task| batch::index(&id, &earlier.id);
-                tasks.retain(|earlier| earlier.number < task.number && index(earlier).is_some());
+                tasks.retain(|earlier| index(earlier).is_some());
                 let is_whole = tasks.iter().all(|earlier| index(earlier) < Some(tasks.len()));
                 if is_whole { tasks } else { Vec::new() }
             }

@@ -7,7 +7,7 @@ use super::formatting::ELLIPSIS;
 use super::terminal::safe;
 
 /// In a table with the default layout, a longer cell does not widen its column.
-const MAX_COLUMN_WIDTH: usize = 120;
+pub(crate) const MAX_COLUMN_WIDTH: usize = 120;
 /// The default space between two columns.
 pub(crate) const GAP: &str = "  ";
 

@@ -1,5 +1,6 @@
 //! `task add`, and the options that `task run` shares with it.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, IsTerminal, Read};
 use std::path::{Path, PathBuf};
@@ -12,8 +13,10 @@ use knhk_mesh_gateway::operations::GetQueue;
 use knhk_mesh_gateway::queues::{Added, NewTask};
 use serde_json::json;
 
+use super::budget;
 use super::git::add::GitOptions;
-use super::{budget, lines};
+use super::lines::Splitter;
+use super::records::Records;
 use crate::control::link::Link;
 use crate::control::payloads::{self, MAX_PAYLOAD};
 use crate::control::{batch, worker};
@@ -22,8 +25,12 @@ use crate::flags::{InScope, QUEUE_SCOPE, duration, millis};
 use crate::output::formatting::counted;
 use crate::output::{eprint, stdout, warn};
 
-/// The maximum size of a list in bytes, which the command holds in memory.
+/// The maximum size of a list in bytes. It keeps an endless input from filling the disk.
 const MAX_LIST: usize = 2 << 30;
+/// How much is read or printed at a time.
+const CHUNK_BYTES: usize = 64 << 10;
+/// How many tasks of a list are in memory while they are compared with the queue.
+const COMPARED_AT_ONCE: usize = 1_024;
 
 #[derive(Debug, Args)]
 #[command(mut_arg("scope", |arg| arg.help(QUEUE_SCOPE)))]
@@ -90,34 +97,63 @@ impl Source {
         self.from.as_deref().filter(|path| *path != Path::new("-"))
     }
 
-    fn read(&self, max_bytes: usize) -> Result<Vec<u8>, Failure> {
-        let mut input = Vec::new();
-        let mut read =
-            |from: &mut dyn Read| from.take(max_bytes as u64 + 1).read_to_end(&mut input);
-        if let Some(path) = self.file() {
-            File::open(path).and_then(|mut file| read(&mut file)).map_err(|error| {
-                let message = format!("cannot read {}: {error}", path.display());
-                Failure::new(Local::Input, &message, "--from takes a file with one task a line")
-            })?;
-        } else {
-            if io::stdin().is_terminal() {
-                eprint("(reading from the terminal; Ctrl-D ends the text)\n");
-            }
+    fn unreadable(&self, error: &io::Error) -> Failure {
+        let Some(path) = self.file() else {
             let help = "give the text as an argument, or a list with --from";
-            read(&mut io::stdin().lock()).map_err(|why| Failure::new(Local::Input, &why, help))?;
-        }
-        if input.len() > max_bytes {
-            let message =
-                format!("the input has more than {max_bytes} bytes, so nothing was added");
-            return Err(Failure::new(Code::TooLarge, &message, "divide the work into parts"));
-        }
-        Ok(input)
+            return Failure::new(Local::Input, error, help);
+        };
+        let message = format!("cannot read {}: {error}", path.display());
+        Failure::new(Local::Input, &message, "--from takes a file with one task a line")
     }
 
-    pub(super) fn list(&self, json: bool) -> Result<Vec<Vec<u8>>, Failure> {
-        let bodies = lines::split(&self.read(MAX_LIST)?, self.null)?;
+    fn open(&self) -> io::Result<Box<dyn Read>> {
+        if let Some(path) = self.file() {
+            return Ok(Box::new(File::open(path)?));
+        }
+        if io::stdin().is_terminal() {
+            eprint("(reading from the terminal; Ctrl-D ends the text)\n");
+        }
+        Ok(Box::new(io::stdin()))
+    }
+
+    fn read(
+        &self,
+        max_bytes: usize,
+        mut on_chunk: impl FnMut(&[u8]) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let mut input = self.open().map_err(|error| self.unreadable(&error))?;
+        let mut buffer = vec![0; CHUNK_BYTES];
+        let mut total = 0;
+        loop {
+            let length = match input.read(&mut buffer) {
+                Ok(0) => return Ok(()),
+                Ok(length) => length,
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+                Err(error) => return Err(self.unreadable(&error)),
+            };
+
+            total += length;
+            if total > max_bytes {
+                let message =
+                    format!("the input has more than {max_bytes} bytes, so nothing was added");
+                return Err(Failure::new(Code::TooLarge, &message, "divide the work into parts"));
+            }
+            on_chunk(&buffer[..length])?;
+        }
+    }
+
+    pub(super) fn list(&self, json: bool) -> Result<Records, Failure> {
+        let mut splitter = Splitter::new(self.null);
+        self.read(MAX_LIST, |chunk| splitter.push(chunk))?;
+        let mut bodies = splitter.finish()?;
+
         // Trailing spaces are invisible, but may be part of a file name, so they are kept.
-        let padded = bodies.iter().filter(|body| body.ends_with(b" ") && !self.null).count();
+        let mut padded = 0;
+        for body in bodies.read()? {
+            if body?.ends_with(b" ") && !self.null {
+                padded += 1;
+            }
+        }
         if padded > 0 {
             let lines = counted(padded, "line");
             warn(&format!("warning: spaces at the end of {lines} are part of the body"), json);
@@ -126,55 +162,95 @@ impl Source {
     }
 }
 
+/// A list that has been checked, and whose long bodies are stored.
+pub(super) struct Batch {
+    pub(super) name: String,
+    common: NewTask,
+    bodies: Records,
+    /// The names of the long bodies, by their indexes.
+    files: BTreeMap<usize, String>,
+}
+
+impl Batch {
+    /// Builds each task when it is needed.
+    pub(super) fn tasks(
+        &mut self,
+    ) -> Result<impl Iterator<Item = Result<NewTask, Failure>>, Failure> {
+        let Batch { name, common, bodies, files } = self;
+        Ok(bodies.read()?.enumerate().map(move |(index, body)| -> Result<NewTask, Failure> {
+            let body = body?;
+            let mut task = common.clone();
+            task.id = Some(batch::id(name, index));
+            match files.get(&index) {
+                Some(file) => task.body_file = Some(file.clone()),
+                None => task.body = Some(body[..].into()),
+            }
+            Ok(task)
+        }))
+    }
+
+    /// Fails if the queue has one of its ids with another body.
+    async fn check(&mut self, link: &Link, queue: &str) -> Result<(), Failure> {
+        let name = self.name.clone();
+        let mut tasks = self.tasks()?;
+        let mut first: Option<String> = None;
+        let mut count = 0;
+        loop {
+            let part = tasks.by_ref().take(COMPARED_AT_ONCE).collect::<Result<Vec<_>, _>>()?;
+            if part.is_empty() {
+                break;
+            }
+            let differing = worker::check(link, queue, &part).await?;
+            count += differing.len();
+            first = first.or(differing.into_iter().next());
+        }
+
+        let Some(first) = first else { return Ok(()) };
+        let message = format!(
+            "the queue has the batch {name} with another body in {}, first in {first}, so nothing \
+             was added",
+            counted(count, "task"),
+        );
+        let help = "give the changed list another --id, or none; under the same --id, a list can \
+                    only grow at its end";
+        Err(Failure::new(Code::Conflict, &message, help))
+    }
+}
+
 impl Settings {
-    /// A task for each body, without an id. Long bodies are stored.
-    async fn tasks(
-        &self,
-        link: &Link,
-        queue: &str,
-        bodies: Vec<Vec<u8>>,
-    ) -> Result<Vec<NewTask>, Failure> {
+    /// A task without an id and a body.
+    async fn task(&self, link: &Link, queue: &str) -> Result<NewTask, Failure> {
         let mut common = NewTask::default();
         common.after = batch::dependencies(link, queue, self.after.clone()).await?;
         (common.attempts, common.limit_ms) = (Some(self.attempts), Some(millis(self.limit)));
         common.weight = self.weight;
         (common.priority, common.delay_ms) = (self.priority, self.delay.map(millis));
-        let mut tasks = Vec::with_capacity(bodies.len());
-        for body in bodies {
-            let mut task = common.clone();
-            (task.body, task.body_file) = payloads::store(link, queue, Purpose::Body, body).await?;
-            tasks.push(task);
-        }
-        Ok(tasks)
+        Ok(common)
     }
 
-    /// The name and the tasks of a batch. Fails if the queue has one of its ids with another body.
+    /// Does all that can refuse a list because of one line, and adds nothing.
     pub(super) async fn batch(
         &self,
         link: &Link,
         queue: &str,
         chosen: Option<&str>,
-        bodies: Vec<Vec<u8>>,
-    ) -> Result<(String, Vec<NewTask>), Failure> {
+        mut bodies: Records,
+    ) -> Result<Batch, Failure> {
         let name = chosen.map_or_else(batch::random_name, String::from);
-        let mut tasks = self.tasks(link, queue, bodies).await?;
-        for (index, task) in tasks.iter_mut().enumerate() {
-            task.id = Some(batch::id(&name, index));
+        let common = self.task(link, queue).await?;
+
+        let mut files = BTreeMap::new();
+        for (index, body) in bodies.read()?.enumerate() {
+            if let (_, Some(file)) = payloads::store(link, queue, Purpose::Body, body?).await? {
+                files.insert(index, file);
+            }
         }
-        if chosen.is_some()
-            && let differing = worker::check(link, queue, &tasks).await?
-            && let Some(first) = differing.first()
-        {
-            let message = format!(
-                "the queue has the batch {name} with another body in {}, first in {first}, so \
-                 nothing was added",
-                counted(differing.len(), "task"),
-            );
-            let help = "give the changed list another --id, or none; under the same --id, a list \
-                        can only grow at its end";
-            return Err(Failure::new(Code::Conflict, &message, help));
+
+        let mut batch = Batch { name, common, bodies, files };
+        if chosen.is_some() {
+            batch.check(link, queue).await?;
         }
-        Ok((name, tasks))
+        Ok(batch)
     }
 }
 
@@ -188,58 +264,81 @@ impl Add {
         }
     }
 
-    fn bodies(&self, json: bool) -> Result<Vec<Vec<u8>>, Failure> {
+    /// The body of a single task.
+    fn body(&self) -> Result<Vec<u8>, Failure> {
+        if self.text != "-" {
+            return Ok(self.text.clone().into_bytes());
+        }
+
+        let mut body = Vec::new();
+        self.source.read(MAX_PAYLOAD, |chunk| {
+            body.extend_from_slice(chunk);
+            Ok(())
+        })?;
+        if body.is_empty() {
+            let help = "give the text as an argument, or '' for a task without one";
+            return Err(Failure::new(Code::Usage, &"standard input is empty", help));
+        }
+        Ok(body)
+    }
+
+    /// The bodies of a list.
+    fn bodies(&self, json: bool) -> Result<Records, Failure> {
         let Add { text, source, .. } = self;
-        if text != "-" && source.from.is_some() {
+        if text == "-" {
+            return source.list(json);
+        }
+        if source.from.is_some() {
             let help = "leave out the text: each line of the file is the body of a task";
             return Err(Failure::new(Code::Usage, &"a text and --from exclude each other", help));
         }
-        match (text.as_str(), self.lines) {
-            ("-", true) => source.list(json),
-            ("-", false) => match source.read(MAX_PAYLOAD)? {
-                body if body.is_empty() => {
-                    let help = "give the text as an argument, or '' for a task without one";
-                    Err(Failure::new(Code::Usage, &"standard input is empty", help))
-                }
-                body => Ok(vec![body]),
-            },
-            (_, true) => {
-                // `--lines "$(ls)"` may name one file too, so this cannot be refused.
-                if !text.is_empty() && !text.contains(['\n', '\r']) {
-                    let warning = format!(
-                        "warning: {text} itself is the body of the only task; to add the lines of \
-                         a file, use --from FILE"
-                    );
-                    warn(&warning, json);
-                }
-                lines::split(text.as_bytes(), source.null)
-            }
-            (_, false) => Ok(vec![text.clone().into_bytes()]),
+
+        // `--lines "$(ls)"` may name one file too, so this cannot be refused.
+        if !text.is_empty() && !text.contains(['\n', '\r']) {
+            let warning = format!(
+                "warning: {text} itself is the body of the only task; to add the lines of a file, \
+                 use --from FILE"
+            );
+            warn(&warning, json);
         }
+        let mut splitter = Splitter::new(source.null);
+        splitter.push(text.as_bytes())?;
+        splitter.finish()
+    }
+
+    /// The body of a git task for each prompt.
+    async fn git_bodies(
+        &self,
+        link: &Link,
+        prompts: Vec<Vec<u8>>,
+        json: bool,
+    ) -> Result<Vec<Vec<u8>>, Failure> {
+        // Nothing is sent for a queue that cannot be used.
+        link.call_retrying(GetQueue::new(&self.queue)).await?;
+        self.git.bodies(link, &self.queue, &self.settings.after, prompts, json).await
     }
 }
 
 pub(super) async fn run(mut add: Add, json: bool) -> Result<(), Failure> {
     add.recognise_null();
-    add.lines |= add.source.null || add.source.from.is_some();
-    let mut bodies = add.bodies(json)?;
-    let link = Link::in_scope(&add.at)?;
-    if add.git.git {
-        // Nothing is sent for a queue that cannot be used.
-        link.call_retrying(GetQueue::new(&add.queue)).await?;
-        bodies = add.git.bodies(&link, &add.queue, &add.settings.after, bodies, json).await?;
+    if add.lines || add.source.null || add.source.from.is_some() {
+        list(&add, json).await
+    } else {
+        one(&add, json).await
     }
-    match add.lines {
-        true => list(&add, &link, bodies, json).await?,
-        false => one(add, &link, bodies, json).await?,
-    }
-    budget::warn_if_short(&link, json).await;
-    Ok(())
 }
 
-async fn one(add: Add, link: &Link, body: Vec<Vec<u8>>, json: bool) -> Result<(), Failure> {
-    let mut tasks = add.settings.tasks(link, &add.queue, body).await?;
-    tasks.iter_mut().for_each(|task| task.id.clone_from(&add.id));
+async fn one(add: &Add, json: bool) -> Result<(), Failure> {
+    let mut body = add.body()?;
+    let link = Link::in_scope(&add.at)?;
+    if add.git.git {
+        body = add.git_bodies(&link, vec![body], json).await?.concat();
+    }
+
+    let mut task = add.settings.task(&link, &add.queue).await?;
+    task.id.clone_from(&add.id);
+    (task.body, task.body_file) = payloads::store(&link, &add.queue, Purpose::Body, body).await?;
+
     let report = |added: &Added| {
         if added.differs {
             let warning = format!(
@@ -254,39 +353,114 @@ async fn one(add: Add, link: &Link, body: Vec<Vec<u8>>, json: bool) -> Result<()
         }
         stdout::print_line(&if json { json!(added).to_string() } else { added.id.clone() })
     };
-    worker::add(link, &add.queue, tasks, |part| part.iter().try_for_each(report)).await
+    worker::add(&link, &add.queue, [task], |part| part.iter().try_for_each(report)).await?;
+    budget::warn_if_short(&link, json).await;
+    Ok(())
 }
 
-async fn list(add: &Add, link: &Link, bodies: Vec<Vec<u8>>, json: bool) -> Result<(), Failure> {
-    let (name, tasks) = add.settings.batch(link, &add.queue, add.id.as_deref(), bodies).await?;
-    let (count, mut all) = (tasks.len(), Vec::new());
-    let bar = if count > 1 { ProgressBar::new(count as u64) } else { ProgressBar::hidden() };
-    let bar = bar.with_finish(ProgressFinish::AndClear);
-    let on_added = |part: Vec<Added>| {
-        bar.inc(part.len() as u64);
-        let ids: String = part.iter().flat_map(|added| [&added.id, "\n"]).collect();
-        all.extend(part);
-        if json { Ok(()) } else { bar.suspend(|| stdout::print(&ids)) }
-    };
-    let added = worker::add(link, &add.queue, tasks, on_added).await;
-    bar.finish_and_clear();
-    added.map_err(|mut why| {
-        if !all.is_empty() {
-            why.message += &format!("; the first {} of {count} tasks were added", all.len());
+async fn list(add: &Add, json: bool) -> Result<(), Failure> {
+    let mut bodies = add.bodies(json)?;
+    let link = Link::in_scope(&add.at)?;
+    if add.git.git {
+        let prompts = bodies.read()?.collect::<Result<Vec<_>, _>>()?;
+        bodies = Records::new();
+        for body in add.git_bodies(&link, prompts, json).await? {
+            bodies.push(&body)?;
+        }
+    }
+
+    let count = bodies.count();
+    let mut batch = add.settings.batch(&link, &add.queue, add.id.as_deref(), bodies).await?;
+    let mut report = Report::new(count, json);
+    let sent = send(&link, &add.queue, &mut batch, &mut report).await;
+    report.bar.finish_and_clear();
+
+    let name = batch.name;
+    if let Err(mut why) = sent {
+        if report.added > 0 {
+            why.message += &format!("; the first {} of {count} tasks were added", report.added);
             why.help += &format!("; the same list with `--id {name}` adds only the rest");
         }
-        why
-    })?;
-    if json {
-        return stdout::print_line(&json!(all));
+        return Err(why);
     }
-    let old = all.iter().filter(|added| !added.new).count();
-    if count == 0 {
+
+    if let Some(objects) = report.objects {
+        print_array(objects)?;
+    } else if count == 0 {
         eprint("the list is empty, so nothing was added\n");
-    } else if old > 0 && add.id.is_some() {
-        eprint(&format!("not added, because the id is in the queue: {}\n", counted(old, "task")));
+    } else if report.known > 0 && add.id.is_some() {
+        let known = counted(report.known, "task");
+        eprint(&format!("not added, because the id is in the queue: {known}\n"));
     } else if count > 1 && io::stderr().is_terminal() {
         eprint(&format!("added {count} tasks; `--after {name}` waits for all of them\n"));
     }
+    budget::warn_if_short(&link, json).await;
     Ok(())
+}
+
+async fn send(
+    link: &Link,
+    queue: &str,
+    batch: &mut Batch,
+    report: &mut Report,
+) -> Result<(), Failure> {
+    let mut unreadable = None;
+    let tasks = batch.tasks()?.map_while(|task| match task {
+        Ok(task) => Some(task),
+        Err(why) => {
+            unreadable = Some(why);
+            None
+        }
+    });
+    worker::add(link, queue, tasks.fuse(), |part| report.note(&part)).await?;
+    unreadable.map_or(Ok(()), Err)
+}
+
+/// Prints and counts the tasks of a list as they are added.
+struct Report {
+    bar: ProgressBar,
+    added: usize,
+    /// How many of them the queue had before.
+    known: usize,
+    /// The output in JSON. It waits, because a command that fails prints only its error.
+    objects: Option<Records>,
+}
+
+impl Report {
+    fn new(count: usize, json: bool) -> Self {
+        let bar = if count > 1 { ProgressBar::new(count as u64) } else { ProgressBar::hidden() };
+        let bar = bar.with_finish(ProgressFinish::AndClear);
+        Report { bar, added: 0, known: 0, objects: json.then(Records::new) }
+    }
+
+    fn note(&mut self, part: &[Added]) -> Result<(), Failure> {
+        self.bar.inc(part.len() as u64);
+        self.added += part.len();
+        self.known += part.iter().filter(|added| !added.new).count();
+
+        let Some(objects) = &mut self.objects else {
+            let ids: String = part.iter().flat_map(|added| [added.id.as_str(), "\n"]).collect();
+            return self.bar.suspend(|| stdout::print(&ids));
+        };
+        for added in part {
+            objects.push(json!(added).to_string().as_bytes())?;
+        }
+        Ok(())
+    }
+}
+
+fn print_array(mut objects: Records) -> Result<(), Failure> {
+    let mut text = String::from("[");
+    for (index, object) in objects.read()?.enumerate() {
+        if index > 0 {
+            text.push(',');
+        }
+        text.push_str(&String::from_utf8_lossy(&object?));
+
+        if text.len() >= CHUNK_BYTES {
+            stdout::print(&text)?;
+            text.clear();
+        }
+    }
+    stdout::print(&format!("{text}]\n"))
 }

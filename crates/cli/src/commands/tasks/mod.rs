@@ -4,11 +4,13 @@ mod add;
 mod budget;
 mod git;
 mod lines;
+mod listing;
 mod logs;
 mod outcome;
 mod previews;
 mod questions;
 mod read;
+mod records;
 mod results;
 mod run;
 mod show;
@@ -24,8 +26,9 @@ use knhk_mesh_gateway::tasks::{TaskAct, TaskVerb};
 use serde_json::json;
 
 use super::until_interrupted;
+use crate::control::batch;
 use crate::control::link::Link;
-use crate::control::{batch, queues};
+use crate::control::queues::Pages;
 use crate::failure::{Code, Failure};
 use crate::flags::{InScope, QUEUE_SCOPE};
 use crate::output::formatting::counted;
@@ -241,6 +244,28 @@ async fn applicable_ids(
     Ok(applicable_ids)
 }
 
+/// The ids of the tasks of a queue or a batch that are in one of `states`, the oldest first.
+async fn ids_in_states(
+    link: &Link,
+    queue: &str,
+    batch: Option<&str>,
+    states: &[&str],
+) -> Result<Vec<String>, Failure> {
+    if let Some(batch) = batch {
+        return batch::ids(link, queue, batch, |task| states.contains(&task.state.as_str())).await;
+    }
+
+    let mut found = Vec::new();
+    for &state in states {
+        let mut pages = Pages::new(link, queue, Some(state));
+        while let Some(page) = pages.next().await? {
+            found.extend(page.into_iter().map(|task| (task.number, task.id)));
+        }
+    }
+    found.sort_unstable();
+    Ok(found.into_iter().map(|(_, id)| id).collect())
+}
+
 async fn act(chosen: Chosen, verb: TaskVerb, json: bool) -> Result<(), Failure> {
     let Chosen { queue, mut ids, all, batch, at } = chosen;
     let all = all || batch.is_some();
@@ -251,19 +276,12 @@ async fn act(chosen: Chosen, verb: TaskVerb, json: bool) -> Result<(), Failure> 
     let link = Link::in_scope(&at)?.persistent();
     let is_retry = verb == TaskVerb::Retry;
     if all {
-        let mut tasks = Vec::new();
         let states = if is_retry { &["failed"][..] } else { &["waiting", "held"] };
-        if let Some(batch) = &batch {
-            tasks = batch::tasks(&link, &queue, batch).await?;
-            tasks.retain(|task| states.contains(&task.state.as_str()));
-        } else {
-            for state in states {
-                tasks.extend(queues::all(&link, &queue, Some(state)).await?);
-            }
-        }
+        ids = ids_in_states(&link, &queue, batch.as_deref(), states).await?;
         // Dependencies are retried first and cancelled last, so that no other task fails for them.
-        tasks.sort_by_key(|task| if is_retry { task.number } else { u64::MAX - task.number });
-        ids = tasks.into_iter().map(|task| task.id).collect();
+        if !is_retry {
+            ids.reverse();
+        }
     } else {
         ids = applicable_ids(&link, &queue, ids, is_retry).await?;
     }

@@ -12,7 +12,7 @@ use crate::control::transfer;
 use crate::failure::Failure;
 
 /// The time for all previews of a command. The texts after it get only a note.
-const TIME_LIMIT: Duration = Duration::from_secs(3);
+pub(super) const TIME_LIMIT: Duration = Duration::from_secs(3);
 
 /// Whether the node chose this name. It has the queue, the purpose and a hash.
 fn is_generated(name: &str) -> bool {
@@ -38,8 +38,8 @@ async fn preview(link: &Link, name: &str, max_bytes: usize) -> Result<String, Fa
 }
 
 /// Gives each long body and result of `tasks` its first `max_bytes` as inline data.
-pub(super) async fn load(link: &Link, tasks: &mut [Task], max_bytes: usize) {
-    let deadline = Instant::now() + TIME_LIMIT;
+pub(super) async fn load(link: &Link, tasks: &mut [Task], max_bytes: usize, time_left: Duration) {
+    let deadline = Instant::now() + time_left;
     for Task { body, body_file, result, result_file, .. } in tasks {
         for (data, file) in [(body, body_file), (result, result_file)] {
             let Some(name) = file.as_deref().filter(|name| is_generated(name)) else { continue };

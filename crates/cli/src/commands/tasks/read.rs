@@ -9,10 +9,10 @@ use serde_json::json;
 
 use super::git::guards;
 use super::git::view::{self, View};
-use super::{previews, questions, table, throttle, waiting};
+use super::{listing, questions, throttle, waiting};
 use crate::commands::{show, until_timeout};
 use crate::control::link::Link;
-use crate::control::queues::{self, has_no_tasks, is_lost, total};
+use crate::control::queues::{Pages, has_no_tasks, is_lost, total};
 use crate::control::{batch, payloads};
 use crate::failure::{Code, Failure};
 use crate::flags::{InScope, QUEUE_SCOPE};
@@ -22,8 +22,6 @@ use crate::output::terminal::{escaped, escaped_json};
 use crate::output::{eprint, stdout};
 
 pub(super) const NO_LIMIT: &str = "Give up after this time, such as 2m [default: never]";
-/// How much of a long body or result a list shows.
-const PREVIEW_BYTES: usize = 200;
 
 #[derive(Debug, Args)]
 #[command(mut_arg("scope", |arg| arg.help(QUEUE_SCOPE)))]
@@ -76,23 +74,14 @@ pub(super) async fn list(List { queue, state, at }: List, json: bool) -> Result<
         .await;
     };
     let state = state.map(|state| state.replace("running", "held"));
-    let mut tasks = queues::all(&link, &queue, state.as_deref()).await?;
-    if !json {
-        tasks.iter_mut().for_each(|task| view::for_list(&queue, task));
-        previews::load(&link, &mut tasks, PREVIEW_BYTES).await;
+    let pages = Pages::new(&link, &queue, state.as_deref());
+    if json {
+        return listing::print_json(pages).await;
     }
-    if tasks.is_empty() && state.is_none() && !json {
+
+    let count = listing::print_table(&link, &queue, pages).await?;
+    if count == 0 && state.is_none() {
         eprint(&format!("the queue {queue} has no tasks\n"));
-    }
-    match json {
-        true => stdout::print_line(&escaped_json(&json!(tasks).to_string())),
-        false => stdout::print(&table::of_tasks(&tasks, stdout::columns())),
-    }?;
-    if !json && tasks.iter().any(|task| task.waits_for.is_some()) {
-        let obstacles = throttle::obstacles(&link.call_retrying(GetQueue::new(&queue)).await?);
-        if !obstacles.is_empty() {
-            eprint(&format!("{queue}: {obstacles}\n"));
-        }
     }
     Ok(())
 }
@@ -146,28 +135,31 @@ pub(super) async fn wait(wait: Wait, json: bool) -> Result<(), Failure> {
     }
     if let Some(batch) = batch {
         if first.failed > 0 {
-            batch::warn_of_lost_ids(&link, &queue, json).await?;
+            batch::warn_of_lost_ids(&link, &queue, &batch, json).await?;
         }
-        ids.extend(batch::tasks(&link, &queue, &batch).await?.into_iter().map(|task| task.id));
+        ids = batch::ids(&link, &queue, &batch, |_| true).await?;
     }
     let bar = progress_bar(ids.len() as u64);
     until_timeout(&link, async {
         let waiting = async {
             match ids.is_empty() {
-                true => whole_queue(&link, &bar, first).await,
+                true => whole_queue(&link, &bar, first).await.map(|counts| (counts, None)),
                 false => some_tasks(&link, &bar, first, &ids).await,
             }
         };
         let is_wanted = |id: &str| ids.is_empty() || ids.iter().any(|wanted| wanted == id);
-        let counts = tokio::select! {
+        let (counts, missing_branch) = tokio::select! {
             biased;
-            counts = waiting => counts?,
+            waited = waiting => waited?,
             Ok(never) = questions::announce(&link, &bar, &queue, is_wanted, json) => match never {},
         };
         bar.finish_and_clear();
         stdout::print_line(&if json { json!(counts).to_string() } else { in_words(&counts) })?;
         if counts.failed + counts.cancelled == 0 {
-            return guards::check_branches(&link, &queue, &ids).await;
+            if ids.is_empty() {
+                return guards::check_branches(&link, &queue).await;
+            }
+            return missing_branch.map_or(Ok(()), Err);
         }
         let help = format!("`knhk-mesh task list {queue}` says why, and `task retry` tries again");
         Err(Failure::new(Code::Failed, &"not all tasks are done", &help))
@@ -192,12 +184,14 @@ async fn whole_queue(link: &Link, bar: &ProgressBar, first: Queue) -> Result<Que
     }
 }
 
+/// Returns the counts of these tasks, and the error for the first git task without a branch.
 async fn some_tasks(
     link: &Link,
     bar: &ProgressBar,
     mut counts: Queue,
     ids: &[String],
-) -> Result<Queue, Failure> {
+) -> Result<(Queue, Option<Failure>), Failure> {
+    let mut missing_branch = None;
     counts.questions = 0;
     let Queue { name, waiting, ready, held, done, failed, cancelled, .. } = &mut counts;
     (*waiting, *ready, *held, *done, *failed, *cancelled) = Default::default();
@@ -213,9 +207,12 @@ async fn some_tasks(
                 _ => task = waiting::task(link, bar, &path, None).await?,
             }
         }
+        if missing_branch.is_none() {
+            missing_branch = guards::check_branch(&task).err();
+        }
         bar.inc(1);
     }
-    Ok(counts)
+    Ok((counts, missing_branch))
 }
 
 pub(super) async fn result(OneTask { queue, id, at }: OneTask, json: bool) -> Result<(), Failure> {

@@ -13,7 +13,7 @@ use super::waiting::LONG_POLL;
 use crate::commands::until_timeout;
 use crate::control::batch;
 use crate::control::link::Link;
-use crate::control::queues::{PAGE_SIZE, page, total};
+use crate::control::queues::{Pages, total};
 use crate::failure::{Code, Failure};
 use crate::flags::{InScope, QUEUE_SCOPE};
 use crate::output::formatting::counted;
@@ -91,17 +91,14 @@ impl Printer<'_> {
     async fn list(&mut self) -> Result<Option<Queue>, Failure> {
         let queue = &self.options.queue;
         let before = self.link.call_retrying(GetQueue::new(queue)).await?;
-        let mut after = 0;
-        loop {
-            let tasks = page(&self.link, queue, None, after).await?;
-            let is_last = tasks.len() < PAGE_SIZE;
-            after = tasks.last().map_or(after, |last| last.number);
+        let mut pages =
+            Pages::new(&self.link, queue, None).for_batch(self.options.batch.as_deref());
+        while let Some(tasks) = pages.next().await? {
             if self.print(tasks).await? == Reader::Gone {
                 return Ok(None);
-            } else if is_last {
-                return Ok(Some(before));
             }
         }
+        Ok(Some(before))
     }
 
     /// Does the same, until no task is unfinished.
@@ -143,8 +140,10 @@ pub(super) async fn run(options: Results, json: bool) -> Result<(), Failure> {
         let count = counted(counts.forgotten as usize, "finished task");
         warn(&format!("warning: the queue has forgotten {count}, perhaps of this batch"), json);
     }
-    if batch.is_some() && counts.failed > 0 {
-        batch::warn_of_lost_ids(&link, queue, json).await?;
+    if let Some(batch) = batch
+        && counts.failed > 0
+    {
+        batch::warn_of_lost_ids(&link, queue, batch, json).await?;
     }
     if tally.total() == 0 {
         let of = batch.as_ref().map(|name| format!(" of the batch {name}")).unwrap_or_default();

@@ -125,7 +125,8 @@ pub(super) async fn task(OneTask { queue, id, at }: OneTask, json: bool) -> Resu
         // It is a bundle.
         (task.checkpoint, task.checkpoint_file) = (None, None);
     } else {
-        previews::load(&link, std::slice::from_mut(&mut task), PREVIEW_BYTES).await;
+        let tasks = std::slice::from_mut(&mut task);
+        previews::load(&link, tasks, PREVIEW_BYTES, previews::TIME_LIMIT).await;
     }
     let mut rows = facts(&task);
     rows.extend(git.iter().flat_map(|git| git.facts(&queue, &id)));

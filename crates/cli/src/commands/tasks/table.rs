@@ -4,11 +4,15 @@ use knhk_mesh_gateway::Data;
 use knhk_mesh_gateway::tasks::Task;
 
 use crate::output::formatting::{line_of, task_state};
-use crate::output::table::{GAP, aligned, cut_end, cut_start, display_width};
+use crate::output::table::{
+    Column, GAP, MAX_COLUMN_WIDTH, cut_end, cut_start, display_width, in_columns,
+};
 use crate::output::terminal::escaped;
 
 /// The minimum width of a body and of a result on a narrow terminal.
 const MIN_TEXT_WIDTH: usize = 12;
+const TITLES: [&str; 7] =
+    ["id", "state", "attempts", "author", "worker", "body", "result or error"];
 
 fn width<const N: usize>(rows: &[[String; N]], column: usize) -> usize {
     rows.iter().map(|row| display_width(&row[column])).max().unwrap_or(0)
@@ -47,45 +51,72 @@ fn state(task: &Task) -> String {
     }
 }
 
-/// Lists tasks. Only on a terminal, which has `columns`, bodies and results are cut.
-pub(super) fn of_tasks(tasks: &[Task], columns: Option<usize>) -> String {
-    if tasks.is_empty() {
-        return String::new();
+fn row(task: &Task) -> [String; 7] {
+    let question =
+        task.question.as_ref().map(|text| escaped(&format!("asks: {}", text.trim_end())));
+    let error = task.error.as_deref().map(|error| escaped(error.trim_end()));
+    let result = payload(task.result.as_ref(), task.result_file.as_deref());
+    [
+        escaped(&task.id),
+        escaped(&state(task)),
+        format!("{} of {}", task.attempts, task.max_attempts),
+        escaped(&author(task)),
+        escaped(&worker(task)),
+        payload(task.body.as_ref(), task.body_file.as_deref()).unwrap_or_default(),
+        result.or(question).or(error).unwrap_or_default(),
+    ]
+}
+
+/// A list of tasks that is printed in parts. A column is as wide as its widest cell so far.
+pub(super) struct TaskTable {
+    /// Only on a terminal, bodies and results are cut.
+    terminal_width: Option<usize>,
+    widths: [usize; 7],
+    has_titles: bool,
+}
+
+impl TaskTable {
+    pub(super) const fn new(terminal_width: Option<usize>) -> Self {
+        TaskTable { terminal_width, widths: [0; 7], has_titles: false }
     }
 
-    let row = |task: &Task| {
-        let question =
-            task.question.as_ref().map(|text| escaped(&format!("asks: {}", text.trim_end())));
-        let error = || task.error.as_deref().map(|error| escaped(error.trim_end()));
-        let result = payload(task.result.as_ref(), task.result_file.as_deref());
-        [
-            escaped(&task.id),
-            escaped(&state(task)),
-            format!("{} of {}", task.attempts, task.max_attempts),
-            escaped(&author(task)),
-            escaped(&worker(task)),
-            payload(task.body.as_ref(), task.body_file.as_deref()).unwrap_or_default(),
-            result.or(question).or_else(error).unwrap_or_default(),
-        ]
-    };
-    let titles = ["id", "state", "attempts", "author", "worker", "body", "result or error"];
-    let mut rows = vec![titles.map(String::from)];
-    rows.extend(tasks.iter().map(row));
-    let Some(columns) = columns else { return aligned(&rows) };
-    let fixed: usize = (0..5).map(|column| width(&rows, column) + GAP.len()).sum();
-    let free = columns.saturating_sub(fixed + GAP.len()).max(2 * MIN_TEXT_WIDTH);
-    // The body and the result get half each, plus what the other does not need.
-    let of_body = width(&rows, 5).min((free / 2).max(free.saturating_sub(width(&rows, 6))));
-    let are_previews = tasks.iter().map(|task| task.body.is_some() && task.body_file.is_some());
-    for ([.., body, end], is_preview) in
-        rows.iter_mut().zip([false].into_iter().chain(are_previews))
-    {
-        let shortened = if is_preview { cut_end } else { shortened };
-        // A tab has no fixed width.
-        *body = shortened(&body.replace('\t', " "), of_body);
-        *end = cut_end(&end.replace('\t', " "), free - of_body);
+    /// The lines for the next tasks. The first part begins with the titles.
+    pub(super) fn lines(&mut self, tasks: &[Task]) -> String {
+        let mut rows = Vec::new();
+        let mut are_previews = Vec::new();
+        if !self.has_titles {
+            rows.push(TITLES.map(String::from));
+            are_previews.push(false);
+            self.has_titles = true;
+        }
+        for task in tasks {
+            rows.push(row(task));
+            are_previews.push(task.body.is_some() && task.body_file.is_some());
+        }
+
+        for (column, widest) in self.widths.iter_mut().enumerate() {
+            *widest = width(&rows, column).max(*widest);
+        }
+        let mut widths = self.widths;
+
+        if let Some(terminal_width) = self.terminal_width {
+            let [fixed @ .., of_body, of_end] = &mut widths;
+            let fixed: usize = fixed.iter().map(|width| width + GAP.len()).sum();
+            let free = terminal_width.saturating_sub(fixed + GAP.len()).max(2 * MIN_TEXT_WIDTH);
+            // The body and the result get half each, plus what the other does not need.
+            *of_body = (free / 2).max(free.saturating_sub(*of_end)).min(*of_body);
+
+            for ([.., body, end], is_preview) in rows.iter_mut().zip(are_previews) {
+                let shortened = if is_preview { cut_end } else { shortened };
+                // A tab has no fixed width.
+                *body = shortened(&body.replace('\t', " "), *of_body);
+                *end = cut_end(&end.replace('\t', " "), free - *of_body);
+            }
+        }
+
+        let columns = widths.map(|width| Column::LEFT.at_least(width).at_most(MAX_COLUMN_WIDTH));
+        in_columns(columns, &rows)
     }
-    aligned(&rows)
 }
 
 #[cfg(test)]
@@ -101,9 +132,9 @@ mod tests {
             "author": "bo", "signed_by": "b", "result_signed_by": "a",
         });
         let tasks = [serde_json::from_value(task).unwrap()];
-        assert!(of_tasks(&tasks, None).contains(&path));
-        assert!(of_tasks(&tasks, Some(300)).contains(&path));
-        let narrow = of_tasks(&tasks, Some(80));
+        assert!(TaskTable::new(None).lines(&tasks).contains(&path));
+        assert!(TaskTable::new(Some(300)).lines(&tasks).contains(&path));
+        let narrow = TaskTable::new(Some(80)).lines(&tasks);
         assert!(narrow.contains("transport/quic.rs  xxx"), "{narrow}");
         assert_eq!(narrow.lines().map(str::len).max(), Some(80));
         assert_eq!(shortened("fix the parser of dates", 12), "fix the p...");

@@ -11,8 +11,9 @@ use serde_json::json;
 
 use super::super::read;
 use super::guards;
+use crate::control::batch;
 use crate::control::link::Link;
-use crate::control::{batch, queues};
+use crate::control::queues::Pages;
 use crate::failure::{Code, Failure, Local};
 use crate::flags::{InScope, QUEUE_SCOPE};
 use crate::git::command::{NUMSTAT, listed};
@@ -83,7 +84,9 @@ pub(crate) async fn run(options: Fetch, json: bool) -> Result<(), Failure> {
     let (repository, link) = (Repository::here().await?, Link::in_scope(&at)?.persistent());
     let mut tasks = match batch {
         Some(name) => batch::tasks(&link, &queue, &name).await?,
-        None if ids.is_empty() => queues::all(&link, &queue, None).await?,
+        None if ids.is_empty() => {
+            Pages::new(&link, &queue, None).matching(|task| GitTask::of(task).is_some()).await?
+        }
         None => Vec::new(),
     };
     for id in &ids {

@@ -9,7 +9,7 @@ use knhk_mesh_gateway::tasks::Task;
 use serde_json::json;
 
 use crate::control::link::Link;
-use crate::control::queues::{self, PAGE_SIZE};
+use crate::control::queues::Pages;
 use crate::failure::{Code, Failure};
 use crate::git::repository::{cache, unwritable};
 use crate::git::task::{GitTask, NO_BRANCH, has_unfinished_work, lacks_branch};
@@ -17,24 +17,15 @@ use crate::output::formatting::counted;
 
 /// All git tasks of a queue.
 async fn git_tasks(link: &Link, queue: &str) -> Result<Vec<Task>, Failure> {
-    let (mut found, mut after) = (Vec::new(), 0);
     match may_have_git_task(link, queue).await {
-        Ok(false) => return Ok(found),
+        Ok(false) => return Ok(Vec::new()),
         // An older node cannot search.
         Err(why) if !why.is_any(&[Code::NoSuchPath, Code::NotFound, Code::Usage]) => {
             return Err(why);
         }
         _ => {}
     }
-    loop {
-        let page = queues::page(link, queue, None, after).await?;
-        let is_last = page.len() < PAGE_SIZE;
-        after = page.last().map_or(after, |last| last.number);
-        found.extend(page.into_iter().filter(|task| GitTask::of(task).is_some()));
-        if is_last {
-            return Ok(found);
-        }
-    }
+    Pages::new(link, queue, None).matching(|task| GitTask::of(task).is_some()).await
 }
 
 /// Whether a queue may have a git task. The leader searches, so that a long queue is not read.
@@ -105,19 +96,20 @@ pub(crate) async fn check_clear(link: &Link, queue: &str) -> Result<Vec<PathBuf>
     Err(Failure::new(Code::Conflict, &format!("{queue} is not cleared: {message}"), &help))
 }
 
-/// Fails if one of the git tasks `ids`, or of all, is done without a branch. A worker of release
-/// 0.1.1 takes a git task for an ordinary one.
-pub(crate) async fn check_branches(
-    link: &Link,
-    queue: &str,
-    ids: &[String],
-) -> Result<(), Failure> {
+/// Applies [`check_branch`] to a whole queue.
+pub(crate) async fn check_branches(link: &Link, queue: &str) -> Result<(), Failure> {
     // The wait has ended, so an outage of the voters must not fail it now.
     let tasks = git_tasks(link, queue).await.unwrap_or_default();
-    let is_chosen = |task: &Task| ids.is_empty() || ids.contains(&task.id);
-    let Some(task) = tasks.iter().find(|task| is_chosen(task) && lacks_branch(task)) else {
+    tasks.iter().try_for_each(check_branch)
+}
+
+/// Fails if `task` is a git task that is done without a branch. A worker of release 0.1.1 takes a
+/// git task for an ordinary one.
+pub(crate) fn check_branch(task: &Task) -> Result<(), Failure> {
+    if GitTask::of(task).is_none() || !lacks_branch(task) {
         return Ok(());
-    };
+    }
+
     let worker = task.holder.as_deref().unwrap_or_default();
     let help = format!("stop or upgrade the worker at {worker}, and add the task with a new id");
     Err(Failure::new(Code::Failed, &format!("{} is done, but {NO_BRANCH}", task.id), &help))

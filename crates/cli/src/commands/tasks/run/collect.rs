@@ -1,7 +1,7 @@
 //! Finds the finished tasks of a run, in any order, and puts their outcomes into the spool.
 //!
 //! It follows the stream of results. If that ends without all tasks, or the mesh has none, a cursor
-//! scans the queue once, by task number. The unfinished tasks behind it are polled, by pages where
+//! scans the batch once, by task number. The unfinished tasks behind it are polled, by pages where
 //! their numbers are close. The cursor pauses while a window of them is open.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +16,7 @@ use super::super::waiting::{DISPLAY_INTERVAL, POLL_INTERVAL};
 use super::Job;
 use super::progress::Progress;
 use crate::control::batch;
-use crate::control::queues::{PAGE_SIZE, is_lost};
+use crate::control::queues::{PAGE_SIZE, cannot_list_batch, is_lost};
 use crate::failure::{Code, Failure};
 use crate::flags::millis;
 use crate::output::formatting::bytes;
@@ -155,13 +155,14 @@ impl<'a> Collector<'a> {
         }
     }
 
+    /// The next tasks of the batch. An older mesh lists those of other batches too.
     async fn page(&self, after: u64, limit: usize) -> Result<Vec<Task>, Failure> {
-        let Job { link, bar, queue, .. } = self.job;
-        link.call_until_answered(
-            bar,
-            ListTasks::new().queue(queue.clone()).after(after).limit(limit),
-        )
-        .await
+        let Job { link, bar, queue, batch, .. } = self.job;
+        let request = ListTasks::new().queue(queue.clone()).after(after).limit(limit);
+        match link.call_until_answered(bar, request.clone().batch(batch.clone())).await {
+            Err(why) if cannot_list_batch(&why) => link.call_until_answered(bar, request).await,
+            page => page,
+        }
     }
 
     /// Reads the open tasks again.

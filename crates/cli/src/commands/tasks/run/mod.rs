@@ -25,6 +25,7 @@ use tokio::time::sleep;
 use super::add::{Settings, Source};
 use super::outcome::{End, Outcome, Tally};
 use super::read::{NO_LIMIT, progress_bar};
+use super::records::Records;
 use super::{budget, table};
 use crate::commands::until_timeout;
 use crate::control::link::Link;
@@ -106,13 +107,18 @@ struct Job {
 
 pub(super) async fn run(run: Run, json: bool) -> Result<(), Failure> {
     // No signal has a handler yet, so Ctrl-C ends the process while it reads and checks the list.
-    let bodies = if run.resume.is_some() { Vec::new() } else { run.source.list(json)? };
+    let bodies = if run.resume.is_some() { Records::new() } else { run.source.list(json)? };
     let link = Link::in_scope(&run.at)?.persistent().reporting_outages(!json);
     // A node that is down now is an error. Later, it is taken to be restarting.
     link.call_retrying(GetQueue::new(&run.queue)).await?;
     let (batch, tasks) = match &run.resume {
         Some(batch) => (batch.clone(), Vec::new()),
-        None => run.settings.batch(&link, &run.queue, run.id.as_deref(), bodies).await?,
+        None => {
+            let mut batch =
+                run.settings.batch(&link, &run.queue, run.id.as_deref(), bodies).await?;
+            let tasks = batch.tasks()?.collect::<Result<Vec<_>, _>>()?;
+            (batch.name, tasks)
+        }
     };
     let count = run.count.map_or(tasks.len(), |count| count as usize);
     let skipped = run.skip.unwrap_or(0);
