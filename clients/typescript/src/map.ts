@@ -282,8 +282,9 @@ export class Mapper<I extends Input | bigint> implements Held {
     async #unsuccessful(): Promise<Set<string>> {
         if (this.options.batch === undefined) return new Set();
         const reader = new QueueReader(this.#client, this.queue, this.#closing.signal);
-        const tasks = [...(await reader.list("failed")), ...(await reader.list("cancelled"))];
-        return new Set(tasks.map((it) => it.id));
+        const failed = await reader.list("failed", this.options.batch);
+        const cancelled = await reader.list("cancelled", this.options.batch);
+        return new Set([...failed, ...cancelled].map((it) => it.id));
     }
 
     async #retry(id: string): Promise<void> {

@@ -24,15 +24,22 @@ export class QueueReader {
         private readonly signal: AbortSignal | undefined,
     ) {}
 
-    #page(after: number, state?: TaskState): Promise<Wire["Task"][]> {
-        const query = { queue: this.queue, state, limit: PAGE, after };
-        return this.client.askRetrying("GET", "tasks", { query, signal: this.signal });
+    async #page(after: number, state?: TaskState, batch?: string): Promise<Wire["Task"][]> {
+        const query = { queue: this.queue, state, limit: PAGE, after, batch };
+        try {
+            return await this.client.askRetrying("GET", "tasks", { query, signal: this.signal });
+        } catch (error) {
+            if (batch === undefined || !hasCode(error, "usage", "conflict")) throw error;
+            // The node or its mesh is older.
+            return this.#page(after, state);
+        }
     }
 
-    async list(state?: TaskState): Promise<Wire["Task"][]> {
+    /** With `batch`, the leader skips other tasks if it can. The caller still checks the ids. */
+    async list(state?: TaskState, batch?: string): Promise<Wire["Task"][]> {
         const found: Wire["Task"][] = [];
         for (;;) {
-            const page = await this.#page(found.at(-1)?.number ?? 0, state);
+            const page = await this.#page(found.at(-1)?.number ?? 0, state, batch);
             found.push(...page);
             if (page.length < PAGE) return found;
         }
@@ -41,7 +48,7 @@ export class QueueReader {
     async #batch(batch: string): Promise<Wire["Task"][]> {
         const isMember = ({ id }: Wire["Task"]): boolean =>
             id.startsWith(batch) && /^-\d+$/.test(id.slice(batch.length));
-        const members = (await this.list()).filter(isMember);
+        const members = (await this.list(undefined, batch)).filter(isMember);
         if (members.length > 0) return members;
         const help =
             "add it first; finished tasks are forgotten after seven days or when room is short";
@@ -208,7 +215,7 @@ export class QueueReader {
             // Only the page of the first open task is polled.
             while (open[0]) {
                 const after = open[0].number - 1;
-                const page = await this.#untilAnswered(() => this.#page(after));
+                const page = await this.#untilAnswered(() => this.#page(after, undefined, batch));
                 const states = new Map(page.map((it) => [it.id, it.state]));
                 const last = page[PAGE - 1]?.number ?? Infinity;
                 for (const { id, number } of open)

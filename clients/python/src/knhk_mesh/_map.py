@@ -307,7 +307,7 @@ class Mapper:
         for state in ("failed", "cancelled"):
             after = 0
             while page := await outlast(
-                partial(_queues.page, self._client, self._queue, state, after)
+                partial(_queues.page, self._client, self._queue, state, after, self._options.batch)
             ):
                 ids.update(it["id"] for it in page if it["id"].startswith(self._prefix))
                 after = page[-1]["number"]

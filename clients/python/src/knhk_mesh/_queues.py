@@ -250,21 +250,34 @@ async def have_failed(client: Client, queue: str, ids: list[str]) -> bool:
     return all(it["state"] in ("failed", "cancelled") for it in tasks)
 
 
-async def page(client: Client, queue: str, state: str | None, after: int) -> Json:
-    return await insist(client, "GET", "tasks", queue=queue, state=state, limit=PAGE, after=after)
+async def page(
+    client: Client, queue: str, state: str | None, after: int, batch: str | None = None
+) -> Json:
+    """With `batch`, the leader skips other tasks if it can. The caller still checks the ids."""
+    ask = partial(insist, client, "GET", "tasks", queue=queue, state=state, limit=PAGE, after=after)
+    if batch is not None:
+        try:
+            return await ask(batch=batch)
+        except MeshError as error:
+            # The node or its mesh is older.
+            if error.code not in ("usage", "conflict"):
+                raise
+    return await ask()
 
 
-async def _list(client: Client, queue: str, state: str | None = None) -> list[Json]:
+async def _list(
+    client: Client, queue: str, state: str | None = None, batch: str | None = None
+) -> list[Json]:
     found: list[Json] = []
     while True:
-        some = await page(client, queue, state, found[-1]["number"] if found else 0)
+        some = await page(client, queue, state, found[-1]["number"] if found else 0, batch)
         found += some
         if len(some) < PAGE:
             return found
 
 
 async def _batch(client: Client, queue: str, batch: str) -> list[Json]:
-    return _members(await _list(client, queue), queue, batch)
+    return _members(await _list(client, queue, batch=batch), queue, batch)
 
 
 def _members(tasks: list[Json], queue: str, batch: str) -> list[Json]:
@@ -323,15 +336,14 @@ async def _counts(client: Client, queue: str) -> Queue:
     return Queue.model_validate(await insist(client, "GET", f"queues/{escape(queue)}"))
 
 
-def _has_gap_after(tasks: list[Json], last: Json) -> bool:
+async def _has_gap_after(client: Client, queue: str, last: Json) -> bool:
     """Whether tasks were removed between `last` and the next one. A queue numbers them in order."""
-    following = next((it for it in tasks if it["number"] > last["number"]), None)
-    return following is not None and following["number"] > last["number"] + 1
+    following = await insist(client, "GET", "tasks", queue=queue, limit=1, after=last["number"])
+    return any(it["number"] > last["number"] + 1 for it in following)
 
 
 async def results(client: Client, queue: str, batch: str | None) -> dict[str, Data]:
-    everything = await _list(client, queue)
-    found = everything if batch is None else _members(everything, queue, batch)
+    found = await (_list(client, queue) if batch is None else _batch(client, queue, batch))
     # This is asked second, so that it includes tasks that were forgotten during the listing.
     forgotten = (await _counts(client, queue)).forgotten
     if not (found or forgotten):
@@ -345,7 +357,7 @@ async def results(client: Client, queue: str, batch: str | None) -> dict[str, Da
         gaps = max(numbers) - len(numbers)
         if forgotten and not gaps:
             logger.warning("%s has forgotten %d tasks, perhaps of %s", queue, forgotten, batch)
-        elif not gaps and _has_gap_after(everything, found[-1]):
+        elif not gaps and await _has_gap_after(client, queue, found[-1]):
             message = "%s may lack results: tasks that were added right after %s are gone from %s"
             logger.warning(message, batch, found[-1]["id"], queue)
         forgotten = gaps
@@ -425,7 +437,7 @@ async def wait_for_batch(client: Client, queue: str, batch: str) -> Queue:
             continue
         # Only the page of the first open task is polled.
         while open:
-            some = await outlast(partial(page, client, queue, None, min(open) - 1))
+            some = await outlast(partial(page, client, queue, None, min(open) - 1, batch))
             states = {it["id"]: it["state"] for it in some}
             last = some[-1]["number"] if len(some) == PAGE else max(open)
             unseen |= {id for number, id in open.items() if number <= last and id not in states}
