@@ -12,6 +12,21 @@ use knhk_mesh_core::telemetry::Operation;
 use super::NodeTask;
 use super::observer::Handled;
 
+/// Merging so many bytes of short records takes about as long as a signature check.
+const BYTES_PER_WEIGHT: usize = 1_024;
+
+/// As how many messages a batch counts in a turn of the loop. If only their number counted, a node
+/// that catches up would merge megabytes before it runs a command or a timer.
+pub(super) fn weight_of(messages: &[Bytes]) -> usize {
+    let mut weight = messages.len();
+    for message in messages {
+        if Tag::of(message).is_some() {
+            weight += message.len() / BYTES_PER_WEIGHT;
+        }
+    }
+    weight
+}
+
 impl NodeTask {
     /// Checks and verifies a message, and gives it to the node.
     pub(super) fn message(&mut self, via: PeerIx, lane: Lane, bytes: &Bytes) {
@@ -78,5 +93,19 @@ impl NodeTask {
 
         let handled = Handled { node: &self.node, now, via, lane, message, is_traced };
         self.effects.observe(|observer| observer.frame_handled(&handled));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::MESSAGES_PER_TURN;
+    use super::*;
+
+    #[test]
+    fn one_full_batch_of_records_ends_a_turn_and_short_frames_share_one() {
+        let frames = |count, len| vec![Bytes::from(vec![Tag::Frame as u8; len]); count];
+        assert!(weight_of(&frames(1, 65_000)) >= MESSAGES_PER_TURN);
+        assert!(weight_of(&frames(8, 8_000)) >= MESSAGES_PER_TURN);
+        assert_eq!(weight_of(&frames(10, 400)), 10);
     }
 }

@@ -84,7 +84,8 @@ pub(crate) use requests::Requests;
 pub(crate) use spawn::{Parts, Shared};
 pub(crate) use view::NodeView;
 
-/// Most messages that are handled before other tasks run: about 2 ms of signature checks.
+/// Most messages that are handled before other tasks run: about 2 ms of signature checks. A long
+/// one counts as [several](intake::weight_of). A turn always finishes the batch that it has begun.
 const MESSAGES_PER_TURN: usize = 64;
 /// Most commands that are handled before other tasks run: the writes of a full frame.
 const COMMANDS_PER_TURN: usize = 128;
@@ -295,7 +296,7 @@ impl NodeTask {
         self.input(Input::Moved(&addresses));
     }
 
-    /// Handles an event of the transport. Returns how many messages it held, at least 1.
+    /// Handles an event of the transport. Returns as how many messages it counts, at least 1.
     fn event(&mut self, event: Event) -> usize {
         match event {
             Event::Batch { link, lane, messages } => {
@@ -308,7 +309,7 @@ impl NodeTask {
                 for message in &messages {
                     self.message(via, lane, message);
                 }
-                return messages.len();
+                return intake::weight_of(&messages);
             }
             Event::Up(link) if !self.check_new_link(&link) => {}
             Event::Up(link) => {
