@@ -4,7 +4,7 @@
 //! per 4 KiB if it is longer. Messages over the limit are refused, but nobody is blamed: a member
 //! that publishes through many peers makes each of them forward more than its share. The answers
 //! that a peer requests are charged separately ([`Debts`]), because a request of a few bytes can
-//! cause an answer of megabytes.
+//! cause an answer of megabytes. Large frames and large repairs get a bulk discount (ADR 0144).
 //!
 //! A refused message changes no records. It is accepted when another link or a round brings it
 //! again. Accounts and reputations are local to this node and are never sent to others.
@@ -20,6 +20,12 @@ use crate::token_bucket::TokenBucket;
 pub const MAX_MESSAGE: usize = 300 * 1024;
 /// The number of bytes for one token.
 const BYTES_PER_TOKEN: u64 = 4 * 1024;
+/// The protocol version from which a node gives the bulk discount.
+pub(crate) const BULK_DISCOUNT_VERSION: u8 = 5;
+/// With the bulk discount, a token buys this many times the bytes.
+const BULK_DISCOUNT: usize = 8;
+/// With the bulk discount, a token buys the merge of this many records.
+const RECORDS_PER_TOKEN: usize = 64;
 /// A peer can save up unused tokens for this time, so that it can send everything at once after a
 /// break.
 pub(crate) const BURST: Duration = Duration::from_secs(8);
@@ -47,6 +53,13 @@ pub const fn blame(why: Refused) -> f32 {
 pub(crate) fn tokens_for(len: usize, rate: u32) -> Duration {
     let token = 1_000_000_000 / u64::from(rate.max(1));
     Duration::from_nanos(token * (len as u64).max(BYTES_PER_TOKEN) / BYTES_PER_TOKEN)
+}
+
+/// The length that counts for a signed message with the bulk discount: a token for its signature,
+/// plus its bytes and its records. It never exceeds `len`, by which older nodes pace their links.
+pub(crate) fn discounted_len(len: usize, records: usize) -> usize {
+    let token = BYTES_PER_TOKEN as usize;
+    len.min(token + len / BULK_DISCOUNT + records * token / RECORDS_PER_TOKEN)
 }
 
 /// The reputation that a peer has lost for one reason.
@@ -173,6 +186,8 @@ impl Accounts {
 
 /// A peer gets no answers while its debt is larger than this.
 const MAX_DEBT: Duration = Duration::from_secs(1);
+/// The burst of discounted repair for all peers together. One peer alone cannot use it up.
+const BULK_BURST: Duration = Duration::from_secs(2);
 /// The price of a session without its records, which allows four a second.
 pub(crate) const SESSION_COST: Duration = Duration::from_millis(250);
 /// The price of one page, of at most 512 KiB, of the peer's own records.
@@ -194,7 +209,12 @@ pub(crate) enum Request {
 /// The debts of peers, which decrease by one second a second. They are kept when a link ends, so
 /// that a peer gains nothing by reconnecting.
 #[derive(Debug, Default)]
-pub struct Debts(Vec<Debt>);
+pub struct Debts {
+    by_peer: Vec<Debt>,
+    /// The repair that got the bulk discount. All peers share it, so that many malicious ones gain
+    /// no more from the discount than one.
+    bulk: TokenBucket,
+}
 
 #[derive(Debug)]
 struct Debt {
@@ -208,7 +228,7 @@ pub(crate) fn price_of(len: usize) -> Duration {
 
 impl Debts {
     fn is_below(&self, limit: Duration, peer: PeerIx, request: Request, now: Time) -> bool {
-        let debt = self.0.iter().find(|debt| debt.peer == peer);
+        let debt = self.by_peer.iter().find(|debt| debt.peer == peer);
         debt.is_none_or(|debt| debt.buckets[request as usize].has_tokens(now, limit))
     }
 
@@ -224,15 +244,29 @@ impl Debts {
     }
 
     pub(crate) fn charge(&mut self, peer: PeerIx, request: Request, price: Duration, now: Time) {
-        self.0.retain(|debt| debt.buckets.iter().any(|bucket| !bucket.is_full(now)));
+        self.by_peer.retain(|debt| debt.buckets.iter().any(|bucket| !bucket.is_full(now)));
         if price.is_zero() {
             return;
         }
-        let at = self.0.iter().position(|debt| debt.peer == peer).unwrap_or_else(|| {
-            self.0.push(Debt { peer, buckets: [TokenBucket::new(now); 3] });
-            self.0.len() - 1
+        let at = self.by_peer.iter().position(|debt| debt.peer == peer).unwrap_or_else(|| {
+            self.by_peer.push(Debt { peer, buckets: [TokenBucket::new(now); 3] });
+            self.by_peer.len() - 1
         });
-        self.0[at].buckets[request as usize].charge(now, price);
+        self.by_peer[at].buckets[request as usize].charge(now, price);
+    }
+
+    /// Gives back `price` of what a session with `peer` has cost.
+    pub(crate) fn refund_session(&mut self, peer: PeerIx, price: Duration, now: Time) {
+        if let Some(debt) = self.by_peer.iter_mut().find(|debt| debt.peer == peer) {
+            debt.buckets[Request::Session as usize].refund(now, price);
+        }
+    }
+
+    /// Takes `len` bytes of repair from the budget that all peers share, which gets `rate` tokens a
+    /// second. Returns their discounted price, or `None` if the budget is used up.
+    pub(crate) fn take_discount(&mut self, len: usize, rate: u32, now: Time) -> Option<Duration> {
+        let price = tokens_for(len / BULK_DISCOUNT, rate).min(price_of(len));
+        self.bulk.try_charge(now, price, BULK_BURST).then_some(price)
     }
 }
 
@@ -268,6 +302,15 @@ mod tests {
         let large: u64 = (0..10).map(|s| send(&mut accounts, s, 500, 256 * 1024)).sum();
         // 4 MiB a second, and the tokens of eight seconds.
         assert!((16 * 17..=16 * 19).contains(&large), "{large}");
+    }
+
+    #[test]
+    fn a_frame_pays_for_its_signature_bytes_and_records_and_never_more_than_its_length() {
+        let tokens = |len, records| tokens_for(discounted_len(len, records), RATE).as_millis();
+        assert_eq!(tokens(300, 1), 1);
+        assert_eq!(tokens(128 * 1024, 2), 5);
+        assert_eq!(tokens(64 * 1024, 256), 7);
+        assert_eq!(tokens(8 * 1024, 256), 2);
     }
 
     #[test]

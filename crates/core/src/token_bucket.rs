@@ -65,6 +65,11 @@ where
         is_available
     }
 
+    /// Gives back `cost` of an earlier charge.
+    pub(crate) fn refund(&mut self, now: T, cost: Duration) {
+        self.full_at = self.ready_at(now, cost);
+    }
+
     /// Forgives what is used beyond `max`, for callers that charge without waiting.
     pub fn limit_debt(&mut self, now: T, max: Duration) {
         self.full_at = self.full_at.min(now + max);

@@ -8,7 +8,7 @@ use crate::common::{
 };
 use knhk_mesh_core::config::{Admission, Config, Detect};
 use knhk_mesh_core::crdt::{Op, ValueKind};
-use knhk_mesh_core::error::WriteError;
+use knhk_mesh_core::error::{Refused, WriteError};
 use knhk_mesh_core::frame::Slot;
 use knhk_mesh_core::identity::Scope;
 use knhk_mesh_core::messages::Lane;
@@ -351,6 +351,26 @@ fn a_node_without_its_disk_takes_megabytes_back() {
     agree_within(&mut world, seconds(30));
     assert_eq!(status(&mut world, 0).phase, Phase::Ready);
     assert_eq!(records(&world, 0, 2), 5_000 + 100 + 1 + 2);
+}
+
+/// At 4 MiB a second, neither would end in time, even with all bursts.
+#[test]
+fn forty_megabytes_reach_a_peer_and_a_newcomer_within_seconds() {
+    let mut world = settled(2, Config::default(), 12);
+    for n in 0..640 {
+        world.write(0, &of_length(&format!("large-{n}"), 64_000));
+        world.run_for(Duration::from_millis(2));
+    }
+    world.run_for(seconds(1));
+    assert_written(&mut world, 0);
+    assert_eq!(world.node(1).store(Scope::Mesh).keys(b"large-").len(), 640);
+
+    let new = world.add();
+    world.run_for(seconds(4));
+    assert_eq!(world.node(new).store(Scope::Mesh).keys(b"large-").len(), 640);
+    for i in 0..3 {
+        assert_eq!(world.node(i).counters().refused_for(Refused::Rate), 0, "node {i}");
+    }
 }
 
 /// A member forked its records and is gone. What is left of it is the proof, without a member

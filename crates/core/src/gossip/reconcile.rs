@@ -309,8 +309,8 @@ impl Gossip {
         session.digest_bytes += reply.bytes;
         session.expects = step + 1;
         let is_over = ranges.is_empty();
-        let price = price_of(proofs + repair.len);
-        context.debts.charge(peer, Request::Session, price, context.now.mono);
+        charge_records(context, peer, repair.len);
+        context.debts.charge(peer, Request::Session, price_of(proofs), context.now.mono);
         self.send_step(context, peer, (theirs.session, step), ranges);
         if is_over {
             self.end_session(context, at);
@@ -331,6 +331,10 @@ impl Gossip {
         let steps = u32::from(session.expects);
         context.sink.emit(Event::Session { steps, sent: session.sent });
         if session.received >= LARGE_REPAIR {
+            // The records are merged, so this node is ready for more. What it has sent itself may
+            // have earned a part of the refund already.
+            let refund = refund_for(session.received.min(MAX_RECORD_BYTES - session.record_bytes));
+            context.debts.refund_session(session.peer, refund, context.now.mono);
             return self.continue_backlog(context);
         }
         if session.expects > 1 {
@@ -364,6 +368,28 @@ impl Gossip {
         let message = Ranges { scope, session, step, root, ranges };
         context.send(to, Lane::Bulk, &Message::Ranges(message));
     }
+}
+
+/// Charges `peer` for the `len` bytes of records that one step has sent to it.
+fn charge_records<S: Sink + ?Sized>(context: &mut Context<'_, S>, peer: PeerIx, len: usize) {
+    let now = context.now.mono;
+    let rate = context.settings.rate_limit_per_peer;
+
+    let mut price = price_of(len);
+    if len >= LARGE_REPAIR
+        && context.sink.has_bulk_discount(peer)
+        && let Some(discounted) = context.debts.take_discount(len, rate, now)
+    {
+        context.debts.refund_session(peer, refund_for(len), now);
+        price = discounted;
+    }
+    context.debts.charge(peer, Request::Session, price, now);
+}
+
+/// The part of [`SESSION_COST`] that `len` bytes of records earn back. That price limits sessions
+/// which only compare digests, and must not limit a catch-up to four full ones a second.
+fn refund_for(len: usize) -> Duration {
+    SESSION_COST * len.min(MAX_RECORD_BYTES) as u32 / MAX_RECORD_BYTES as u32
 }
 
 /// Whether each digest is one level deeper than in the step before.

@@ -197,6 +197,11 @@ pub trait Sink {
     fn is_rate_limited(&self) -> bool {
         false
     }
+    /// Whether the peer takes large frames and repairs at the bulk discount (ADR 0144). A node
+    /// knows this from the member records, so its caller need not implement it.
+    fn has_bulk_discount(&self, _peer: PeerIx) -> bool {
+        false
+    }
     /// A counter of the bytes of large batches from `peer`, also of those that are still arriving.
     fn large_batch_bytes(&self, _peer: PeerIx) -> u64 {
         0

@@ -18,12 +18,13 @@ use bytes::Bytes;
 
 use super::admitted::{may_prove_admission, proof_in};
 use super::mail::MAIL_DISCOUNT;
+use super::pacer::{topic_scopes, work_of};
 use super::{Node, NodeId, Now, Scope};
 use crate::admission::Proof;
 use crate::crdt::store::{EntryIx, Known};
 use crate::error::Refused;
 use crate::frame::header::{MAX_AHEAD, MAX_CLOCK_SKEW};
-use crate::frame::{FrameRef, Header, Job, SignedHeader, Slot, Tag, Unverified, Verified};
+use crate::frame::{FrameRef, Header, Job, Slot, Tag, Unverified, Verified};
 use crate::identity::{Incarnation, PeerIx};
 use crate::mail::Mail;
 use crate::membership::Member;
@@ -516,8 +517,8 @@ impl Node {
                 return true;
             }
             Input::Control(_, message) => approximate_len(message),
-            Input::Verified(_, _, message) => self.work_of(message.header(), message.bytes()),
-            Input::Duplicate(_, _, message) => self.work_of(message.header(), message.bytes()),
+            Input::Verified(_, _, message) => self.work_here(message.bytes()),
+            Input::Duplicate(_, _, message) => self.work_here(message.bytes()),
             Input::Refused(_, Refused::Rate) => return true,
             _ => 0,
         };
@@ -526,11 +527,10 @@ impl Node {
         true
     }
 
-    /// The bytes that a signed message counts against the rate limit. Topic messages count a
-    /// quarter, because appending to a log takes a quarter of the time of a merge.
-    pub(super) fn work_of(&self, header: &SignedHeader, bytes: &Bytes) -> usize {
-        let is_topics = self.settings.topics_of(header.fields.scope).is_some();
-        if is_topics { bytes.len() / 4 } else { bytes.len() }
+    /// The bytes that this node charges for a signed message. Every sender gets the bulk discount,
+    /// because it may know the version of this node before this node knows that of the sender.
+    fn work_here(&self, signed: &[u8]) -> usize {
+        work_of(signed, topic_scopes(&self.settings), true)
     }
 
     /// Counts a refused message, and lowers the reputation of the sender if the sender is at fault.

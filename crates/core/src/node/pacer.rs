@@ -20,10 +20,10 @@ use super::requests::{CALL_DISCOUNT, price_of_call};
 use super::retirement::is_for_retired;
 use crate::codec::Reader;
 use crate::config::Settings;
-use crate::frame::SignedHeader;
+use crate::frame::{SignedHeader, Tag};
 use crate::identity::{PeerIx, Scope, ScopeId};
 use crate::messages::{Lane, Message, Sink};
-use crate::security::{BURST, tokens_for};
+use crate::security::{BURST, discounted_len, tokens_for};
 use crate::time::Time;
 use crate::token_bucket::TokenBucket;
 
@@ -55,6 +55,36 @@ pub(super) struct RateLimit {
     pub(super) has_discounts: bool,
     /// Whether the peer was retired, and so gets no content at any rate.
     pub(super) is_retired: bool,
+}
+
+/// The scopes whose frames carry topic messages.
+pub(super) fn topic_scopes(settings: &Settings) -> [ScopeId; 2] {
+    Scope::ALL.map(|scope| settings.scope_id(scope).topics())
+}
+
+/// The bytes that a signed message counts against the rate limit, at both ends of a link.
+pub(super) fn work_of(signed: &[u8], topic_scopes: [ScopeId; 2], has_bulk_discount: bool) -> usize {
+    let len = signed.len();
+    // Up to 4 KiB, all messages cost the same.
+    if len <= 4_096 {
+        return len;
+    }
+
+    let mut reader = Reader::new(&signed[1..]);
+    let Ok(header) = SignedHeader::read(&mut reader) else { return len };
+    // Appending to a log takes less time than a merge.
+    if topic_scopes.contains(&header.fields.scope) {
+        return len / 4;
+    }
+    if !has_bulk_discount {
+        return len;
+    }
+
+    let records = match Tag::of(signed) {
+        Some(Tag::Proof) => reader.u16().unwrap_or(header.fields.count),
+        _ => header.fields.count,
+    };
+    discounted_len(len, usize::from(records))
 }
 
 /// The queues of a link.
@@ -189,6 +219,9 @@ pub(super) struct Pacer {
     /// What is assumed of a peer that is not in `limits`.
     usual: RateLimit,
     limits: BTreeMap<PeerIx, RateLimit>,
+    /// The peers that are known to give the bulk discount, sorted. They are not in `limits`, which
+    /// would then have an entry for every link.
+    bulk_peers: Vec<PeerIx>,
     topic_scopes: [ScopeId; 2],
     buckets: Buckets,
     /// When the full buckets are dropped next.
@@ -207,7 +240,8 @@ impl Pacer {
                 is_retired: false,
             },
             limits: BTreeMap::new(),
-            topic_scopes: Scope::ALL.map(|scope| settings.scope_id(scope).topics()),
+            bulk_peers: Vec::new(),
+            topic_scopes: topic_scopes(settings),
             buckets: Buckets::default(),
             next_sweep: Time::ZERO,
             backlogs: BTreeMap::new(),
@@ -235,9 +269,22 @@ impl Pacer {
         }
     }
 
+    pub(super) fn set_bulk_discount(&mut self, peer: PeerIx, has_discount: bool) {
+        match self.bulk_peers.binary_search(&peer) {
+            Err(at) if has_discount => self.bulk_peers.insert(at, peer),
+            Ok(at) if !has_discount => _ = self.bulk_peers.remove(at),
+            _ => {}
+        }
+    }
+
+    pub(super) fn has_bulk_discount(&self, peer: PeerIx) -> bool {
+        self.bulk_peers.binary_search(&peer).is_ok()
+    }
+
     /// Drops what waits for a link that has ended. Its bucket stays, as the peer's account does.
     pub(super) fn forget(&mut self, peer: PeerIx) {
         self.limits.remove(&peer);
+        self.set_bulk_discount(peer, false);
         self.backlogs.remove(&peer);
     }
 
@@ -249,7 +296,10 @@ impl Pacer {
                 let discount = if has_discounts { CALL_DISCOUNT } else { 1 };
                 price_of_call(call.body.len(), per_second) / discount
             }
-            Message::Signed(bytes) => tokens_for(self.work_of(bytes), per_second),
+            Message::Signed(bytes) => {
+                let len = work_of(bytes, self.topic_scopes, self.has_bulk_discount(peer));
+                tokens_for(len, per_second)
+            }
             Message::Mail(_) if !has_discounts => {
                 tokens_for(approximate_len(message) * MAIL_DISCOUNT as usize, per_second)
             }
@@ -257,19 +307,6 @@ impl Pacer {
         };
 
         cost + cost / CLOCK_MARGIN
-    }
-
-    /// Like [`Node::work_of`](super::Node::work_of), for a message that is not decoded.
-    fn work_of(&self, signed: &[u8]) -> usize {
-        // Below 4 KiB, all messages cost the same.
-        if signed.len() > 4_096
-            && let Ok(header) = SignedHeader::read(&mut Reader::new(&signed[1..]))
-            && self.topic_scopes.contains(&header.fields.scope)
-        {
-            return signed.len() / 4;
-        }
-
-        signed.len()
     }
 
     /// Charges a message of `peer` that the peer charges to this node.

@@ -12,6 +12,7 @@ use crate::identity::PeerIx;
 use crate::membership::Announced;
 use crate::messages::sink::{Caller, WriteId};
 use crate::messages::{Call, Close, Lane, Message, Persist, Receipt, Sink};
+use crate::security::BULK_DISCOUNT_VERSION;
 use crate::telemetry::{Event, Operation};
 use crate::time::Time;
 use crate::topics::Delivery;
@@ -33,7 +34,7 @@ impl Node {
         act(self, &mut PacedSink { inner: sink, pacer: &mut pacer, now: now.mono });
         while let Some(peer) = self.changed_peers.pop() {
             match self.has_link(peer) {
-                true => pacer.set_limit(peer, self.rate_limit_of(peer), now.mono),
+                true => self.update_limit(&mut pacer, peer, now.mono),
                 false => pacer.forget(peer),
             }
         }
@@ -43,14 +44,17 @@ impl Node {
 
     /// A release before protocol version 4 does not announce its limit, and is assumed to have that
     /// of this node.
-    fn rate_limit_of(&self, peer: PeerIx) -> RateLimit {
+    fn update_limit(&self, pacer: &mut Pacer, peer: PeerIx, now: Time) {
         let announced = self.registry.get(peer).and_then(|it| self.announced_by(&it.id));
         let per_second = announced.as_ref().and_then(Announced::rate_limit);
-        RateLimit {
+        let protocol = announced.map(|it| it.protocol);
+        let limit = RateLimit {
             per_second: per_second.unwrap_or(self.settings.rate_limit_per_peer),
-            has_discounts: announced.is_none_or(|it| it.protocol >= 3),
+            has_discounts: protocol.is_none_or(|it| it >= 3),
             is_retired: self.has_retired_link(peer),
-        }
+        };
+        pacer.set_limit(peer, limit, now);
+        pacer.set_bulk_discount(peer, protocol.is_some_and(|it| it >= BULK_DISCOUNT_VERSION));
     }
 
     /// Sends the frames that wait for tokens, because the node stops.
@@ -88,6 +92,9 @@ impl Sink for PacedSink<'_> {
     }
     fn is_rate_limited(&self) -> bool {
         self.pacer.frame_delay().is_some() || self.inner.is_rate_limited()
+    }
+    fn has_bulk_discount(&self, peer: PeerIx) -> bool {
+        self.pacer.has_bulk_discount(peer)
     }
     fn persist(&mut self, batch: Persist) {
         self.inner.persist(batch);

@@ -6,8 +6,9 @@
 
 use core::time::Duration;
 
+use super::pacer::{topic_scopes, work_of};
 use super::{Node, Now};
-use crate::security::{BURST, tokens_for};
+use crate::security::{BULK_DISCOUNT_VERSION, BURST, tokens_for};
 use crate::time::Time;
 use crate::token_bucket::TokenBucket;
 
@@ -30,6 +31,13 @@ impl SendBudget {
 }
 
 impl Node {
+    /// The bytes that the members charge for a signed message. It is forwarded to all of them, so
+    /// the bulk discount counts only when the mesh has moved to its version.
+    pub(super) fn work_in_mesh(&self, signed: &[u8]) -> usize {
+        let has_bulk_discount = self.mesh_version() >= BULK_DISCOUNT_VERSION;
+        work_of(signed, topic_scopes(&self.settings), has_bulk_discount)
+    }
+
     /// Charges the budget for a message of `len` bytes, as a peer will.
     pub(super) fn spend(&mut self, now: Now, len: usize) {
         self.spend_time(now, tokens_for(len, self.settings.rate_limit_per_peer));

@@ -141,8 +141,8 @@ impl Load {
             | Load::HandshakesOfMany => {
                 (grew(&["handshakes", "timed_out"]), (125.0 * (s + 2.0)) as u64, "handshakes")
             }
-            // What is merged is counted by records.
-            Load::BigFrames => (checks / 16, (1_000.0 * (s + 8.0)) as u64, "signatures"),
+            // What is merged is counted by records. With its bytes, such a frame costs 1.7 tokens.
+            Load::BigFrames => (checks / 16, (650.0 * (s + 8.0)) as u64, "signatures"),
             Load::Frames
             | Load::FramesBothLanes
             | Load::SameFrame

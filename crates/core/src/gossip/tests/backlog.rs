@@ -136,3 +136,17 @@ fn a_silent_session_holds_up_the_next_one_for_as_long_as_the_records_took() {
         assert_eq!(waited, Some(waits_ms / 100));
     }
 }
+
+#[test]
+fn a_node_asks_again_as_soon_as_it_has_merged_a_full_session() {
+    let [mut a, _] = joiner_and_peer();
+    for _ in 0..20 {
+        assert_eq!(a.peers_in_session(), [peer(0)]);
+        a.gossip.repaired_by(peer(0), MAX_RECORD_BYTES, a.now.mono);
+
+        let session = a.gossip.sessions.running[0].id;
+        let last = Ranges { scope: ScopeId::MESH, session, step: 1, root: 0, ranges: Vec::new() };
+        assert_eq!(a.take(peer(0), &Message::Ranges(last)), Ok(()));
+    }
+    assert_eq!(a.counters.sessions, 21);
+}

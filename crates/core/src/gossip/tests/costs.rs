@@ -61,3 +61,37 @@ fn a_peer_gets_at_most_four_mebibytes_a_second() {
     let second = 4 * 1_024 * 1_024;
     assert!((5 * second..12 * second).contains(&sent), "{sent} bytes in 10 s");
 }
+
+/// The MiB that `peers` with the bulk discount get together if they ask for everything for 2 s.
+fn discounted_mebibytes(peers: usize) -> usize {
+    let mut side = Side::new(1);
+    let key = Keypair::from_secret(&[9; 32]);
+    let mut chain = Chain::start(ScopeId::MESH, Incarnation(1), Default::default());
+    for slot in Slot::LARGE.take(40) {
+        let record = RecordHead::new(Slot(slot), Kind(99), Hlc::at(WallMs(1))).encode(&[7; 60_000]);
+        side.merge(&sign_frame(&mut chain, &[record], &side.settings.mesh, &key));
+    }
+    side.wire.has_bulk_discount = true;
+
+    let nothing = RangeContent::Branches(Box::new([Summary::default(); 16]));
+    let mut sent = 0;
+    for session in 0..100 {
+        for from in 0..peers {
+            assert_eq!(side.take(peer(from), &first_step(session, nothing.clone())), Ok(()));
+        }
+        sent += side.wire.sent.drain(..).map(|(_, message)| message.encode().len()).sum::<usize>();
+        side.later(Duration::from_millis(20));
+    }
+    sent >> 20
+}
+
+#[test]
+fn all_peers_share_one_budget_for_the_bulk_discount() {
+    // 31 MiB a second, and a burst of 1 s.
+    let one = discounted_mebibytes(1);
+    assert!((85..100).contains(&one), "{one} MiB");
+
+    // The same with a burst of 2 s, and at most 10 MiB for each peer at the full price.
+    let eight = discounted_mebibytes(8);
+    assert!((120..210).contains(&eight), "{eight} MiB");
+}

@@ -13,8 +13,8 @@ use crate::frame::Record;
 use crate::identity::{Incarnation, Seq};
 use crate::messages::Sink;
 
-/// The most bytes of deferred records. Peers charge a frame above 4 KiB by its size, so batching
-/// larger records would save no tokens.
+/// The most bytes of deferred records. With its header, their frame stays within the 4 KiB for
+/// which peers charge one token.
 const MAX_BYTES: usize = 3 * 1_024;
 /// Writes are deferred only if the next token comes within this time. That bounds the debt which
 /// [`Node::send_deferred`] can cause.

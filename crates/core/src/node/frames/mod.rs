@@ -395,11 +395,15 @@ impl Node {
         let (gossip, context) = self.gossip_context(scope, now, sink);
         gossip.count_frame(&context, frame);
 
-        let len = self.work_of(frame.header(), frame.bytes());
+        let len = self.work_in_mesh(frame.bytes());
         let price = tokens_for(len, self.settings.rate_limit_per_peer);
-        self.outgoing.rate.charge(now.mono, price + price / 10);
-        self.outgoing.rate.limit_debt(now.mono, BURST);
         self.spend_time(now, price);
+
+        // Without links, nobody gets the frame, so there is no rate limit to keep.
+        if !self.links.is_empty() {
+            self.outgoing.rate.charge(now.mono, price + price / 10);
+            self.outgoing.rate.limit_debt(now.mono, BURST);
+        }
     }
 
     /// When to call [`Node::fill_frames`] next.

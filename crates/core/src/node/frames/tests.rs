@@ -357,3 +357,41 @@ fn busy_links_slow_writers_down_and_do_not_stop_them() {
     node.handle(now, Input::Timeout, &mut driver);
     assert_eq!(driver.receipts, 4 * batch, "the frames were signed all the same");
 }
+
+/// Writes 30 MB within half a second, or until the node holds back its receipts.
+fn write_bulk(author: &mut Author) {
+    for written in 0..500 {
+        if written > author.driver.receipts + 10 {
+            return;
+        }
+        author.set(0, 60_000);
+        author.pass(1_000);
+    }
+}
+
+#[test]
+fn a_node_without_links_does_not_pace_its_writes() {
+    let mut author = Author::new(false);
+    let peer = author.node.peer(&NodeId([2; 32])).unwrap();
+    author.handle(Input::LinkDown(peer));
+    write_bulk(&mut author);
+    assert_eq!(author.driver.receipts, 500);
+}
+
+#[test]
+fn an_author_pays_the_full_price_until_its_mesh_has_moved() {
+    let mut author = Author::new(false);
+    write_bulk(&mut author);
+    // Half of the burst is 15 MB.
+    assert!((240..300).contains(&author.driver.receipts), "{}", author.driver.receipts);
+}
+
+#[test]
+fn a_peer_of_an_unknown_version_gets_no_bulk_discount_in_a_new_mesh() {
+    let mut author = Author::new(false);
+    author.node.found_mesh(&Keypair::from_secret(&[9; 32]));
+    write_bulk(&mut author);
+    // The pacer allows 6 s of the burst, and up to half a second has passed.
+    let sent: usize = author.driver.sent.iter().map(Bytes::len).sum();
+    assert!((24_000_000..27_000_000).contains(&sent), "{sent}");
+}
