@@ -18,6 +18,7 @@ mod tasks;
 mod throttles;
 mod voters;
 mod waiting;
+mod worker_lists;
 
 use std::time::Duration;
 

@@ -17,7 +17,7 @@ use crate::protocol::tasks::{Task, TaskOp, TaskOutcome};
 use crate::protocol::{ClaimError, Outcome};
 
 /// How long others wait for the task of a worker that has died.
-const TTL: Duration = Duration::from_secs(30);
+pub(super) const TTL: Duration = Duration::from_secs(30);
 /// The time that stands for no limit. It can be added to an `Instant`.
 pub(super) const FOREVER: Duration = Duration::from_secs(u32::MAX as u64);
 /// How often a worker asks again while the tasks that are ready are reserved for other workers.
@@ -498,6 +498,16 @@ impl Attempt {
 
     pub(super) const fn queue(&self) -> &Queue {
         &self.guard.queue
+    }
+
+    /// From now on, dropping it gives nothing back. Returns its nonce.
+    pub(super) const fn disarm(&mut self) -> Option<u64> {
+        self.guard.nonce.take()
+    }
+
+    /// Makes the next renewal due at once. That confirms an attempt from a list, so that it counts.
+    pub(super) fn renew_now(&mut self) {
+        self.renew_at = Instant::now();
     }
 
     /// Saves a state that each later attempt gets.

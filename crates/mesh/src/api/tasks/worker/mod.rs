@@ -1,5 +1,7 @@
 //! A worker loop that runs a function for each task.
 
+mod list;
+
 use std::error::Error;
 use std::fmt::Display;
 use std::sync::Arc;
@@ -8,9 +10,11 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::try_join_all;
 use knhk_mesh_base::background::panic_text;
+use knhk_mesh_base::future::boxed;
 use tokio::task::{JoinError, JoinSet};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout_at};
 
+use self::list::{List, warn_of_refusal};
 use super::several::attempt_from;
 use super::{Attempt, Payload, Queue, RetryLater, TaskError, TaskInfo};
 use crate::leaders::validation::MAX_ERROR;
@@ -18,6 +22,9 @@ use crate::storage::blob_store::FileError;
 
 /// The pause before a long body is read again, if no node that holds it has answered.
 const READ_RETRY: Duration = Duration::from_secs(1);
+
+/// The call of the function for one task. Unlike a `JoinHandle`, it is aborted when it is dropped.
+type Call = JoinSet<Result<Payload, Stop>>;
 
 /// Why an attempt ends without a result. `?` turns any error into [`Stop::Fail`] with its message.
 /// [`Stop::from_error`] also keeps its sources.
@@ -100,12 +107,14 @@ pub struct Worker {
     queues: Vec<Queue>,
     concurrency: usize,
     until_empty: bool,
+    uses_lists: bool,
 }
 
 impl Worker {
     /// A worker that takes from the first of `queues` that has a task.
     pub fn new(queues: impl IntoIterator<Item = Queue>) -> Self {
-        Worker { queues: queues.into_iter().collect(), concurrency: 1, until_empty: false }
+        let queues = queues.into_iter().collect();
+        Worker { queues, concurrency: 1, until_empty: false, uses_lists: true }
     }
 
     /// Sets how many tasks run at a time (default 1, which is also the minimum).
@@ -116,6 +125,13 @@ impl Worker {
     /// Lets it end when no task waits or is running, or only those that depend on a reply.
     pub fn until_empty(self) -> Self {
         Worker { until_empty: true, ..self }
+    }
+
+    /// Sets whether a worker of one queue takes short tasks in lists (default `true`). Each slot
+    /// then holds about 10 ms of work, at most 64 tasks, and commits their results together. So a
+    /// crash can repeat that many calls. With `false`, a slot waits for each commit.
+    pub fn lists(self, uses_lists: bool) -> Self {
+        Worker { uses_lists, ..self }
     }
 
     /// Runs `function` for each task on a tokio task of its own, renews the lease meanwhile, and
@@ -164,7 +180,7 @@ impl Worker {
     async fn run_slot<F, R, W>(
         &self,
         function: &Arc<F>,
-        mut drain: impl Future<Output = ()> + Unpin,
+        mut drain: impl Future<Output = ()> + Clone + Unpin,
     ) -> Result<u64, TaskError>
     where
         F: Fn(Work) -> W + Send + Sync + 'static,
@@ -178,25 +194,95 @@ impl Worker {
                 () = &mut drain => None,
                 next = Box::pin(attempt_from(&self.queues, self.until_empty)) => next?,
             };
-            let Some(attempt) = next else { break };
+            let Some(mut attempt) = next else { break };
 
-            let queue = attempt.queue().clone();
-            let task = attempt.task().clone();
-            let function = Arc::clone(function);
-
-            // Unlike a `JoinHandle`, a `JoinSet` aborts its task when it is dropped.
-            let mut running = JoinSet::new();
-            running.spawn(async move {
-                let work = load(queue, task).await?;
-                function(work).await.map(R::into)
-            });
-
-            if Box::pin(report(attempt, running)).await {
-                finished += 1;
+            // With several queues, each take has to look at the preferred ones first.
+            let uses_lists = self.uses_lists && self.queues.len() == 1;
+            let mut list = List::new(attempt.queue().clone(), self.until_empty);
+            let mut call = start(function, &attempt);
+            let outcome = Box::pin(outcome_of(&mut attempt, &mut call)).await;
+            match outcome {
+                Some(Ok(result)) if uses_lists && List::accepts(attempt.task(), &result) => {
+                    list.add_result(attempt, result);
+                    finished += Box::pin(run_lists(list, function, drain.clone())).await;
+                }
+                Some(outcome) => finished += Box::pin(report(attempt, outcome)).await,
+                None => {}
             }
         }
         Ok(finished)
     }
+}
+
+/// Runs list after list, until none comes or the function is too slow for them. Returns how many
+/// tasks it has finished.
+async fn run_lists<F, R, W>(
+    mut list: List,
+    function: &Arc<F>,
+    drain: impl Future<Output = ()> + Clone,
+) -> u64
+where
+    F: Fn(Work) -> W + Send + Sync + 'static,
+    W: Future<Output = Result<R, Stop>> + Send + 'static,
+    R: Into<Payload> + Send + 'static,
+{
+    let mut finished = 0;
+    while !has_completed(&drain) {
+        finished += list.refill().await;
+        if has_completed(&drain) {
+            break;
+        }
+        let Some(attempt) = list.pop() else { break };
+
+        let call = start(function, &attempt);
+        finished += boxed(complete_listed(&mut list, attempt, call)).await;
+    }
+    finished + list.close().await
+}
+
+fn has_completed(drain: &(impl Future<Output = ()> + Clone)) -> bool {
+    drain.clone().now_or_never().is_some()
+}
+
+/// Waits for the call of a task from `list`. Returns how many results were accepted meanwhile.
+async fn complete_listed(list: &mut List, mut attempt: Attempt, mut call: Call) -> u64 {
+    let in_time = timeout_at(list.deadline(), outcome_of(&mut attempt, &mut call)).await;
+    let (accepted, outcome) = match in_time {
+        Ok(Some(Ok(result))) if List::accepts(attempt.task(), &result) => {
+            list.add_result(attempt, result);
+            return 0;
+        }
+        // Any other outcome ends the list, because it may pause the worker or hold the queue. The
+        // earlier results go first, since the leader counts failures in a row.
+        Ok(outcome) => (list.close().await, outcome),
+        Err(_) => {
+            attempt.renew_now();
+            tokio::join!(list.close(), outcome_of(&mut attempt, &mut call))
+        }
+    };
+
+    match outcome {
+        Some(outcome) => accepted + Box::pin(report(attempt, outcome)).await,
+        None => accepted,
+    }
+}
+
+fn start<F, R, W>(function: &Arc<F>, attempt: &Attempt) -> Call
+where
+    F: Fn(Work) -> W + Send + Sync + 'static,
+    W: Future<Output = Result<R, Stop>> + Send + 'static,
+    R: Into<Payload> + Send + 'static,
+{
+    let queue = attempt.queue().clone();
+    let task = attempt.task().clone();
+    let function = Arc::clone(function);
+
+    let mut call = Call::new();
+    call.spawn(async move {
+        let work = load(queue, task).await?;
+        function(work).await.map(R::into)
+    });
+    call
 }
 
 async fn load(mut queue: Queue, task: TaskInfo) -> Result<Work, Stop> {
@@ -214,29 +300,35 @@ async fn load(mut queue: Queue, task: TaskInfo) -> Result<Work, Stop> {
     }
 }
 
-/// Keeps the attempt until its function ends. Returns whether its result counts.
-async fn report(mut attempt: Attempt, mut running: JoinSet<Result<Payload, Stop>>) -> bool {
-    let outcome = tokio::select! {
-        Some(ended) = running.join_next() => ended,
+/// Keeps the attempt until its call ends. If the attempt ends first, this aborts the call and
+/// returns `None`. Cancel safe.
+async fn outcome_of(attempt: &mut Attempt, call: &mut Call) -> Option<Result<Payload, Stop>> {
+    tokio::select! {
+        Some(ended) = call.join_next() => {
+            Some(ended.unwrap_or_else(|error| Err(Stop::Fail(describe_panic(error)))))
+        }
         () = attempt.keep() => {
+            call.abort_all();
             let id = &attempt.task().id;
             tracing::warn!(target: "knhk_mesh", id, "a task was cancelled, lost or over its limit");
-            return false;
+            None
         }
-    };
+    }
+}
 
+/// Ends the attempt with a request of its own. Returns 1 if a result was accepted, and else 0.
+async fn report(attempt: Attempt, outcome: Result<Payload, Stop>) -> u64 {
     let id = attempt.task().id.clone();
-    let is_result = matches!(outcome, Ok(Ok(_)));
+    let is_result = outcome.is_ok();
     let reported = match outcome {
-        Ok(Ok(result)) => attempt.finish(result).await,
-        Ok(Err(stop)) => attempt.stop(stop).await,
-        Err(error) => attempt.fail(describe_panic(error)).await,
+        Ok(result) => attempt.finish(result).await,
+        Err(stop) => attempt.stop(stop).await,
     };
 
     if let Err(error) = &reported {
-        tracing::warn!(target: "knhk_mesh", id, %error, "the end of an attempt was not accepted");
+        warn_of_refusal(&id, error);
     }
-    is_result && reported.is_ok()
+    u64::from(is_result && reported.is_ok())
 }
 
 /// The error of an attempt whose function has not returned.
