@@ -11,6 +11,8 @@ use serde::{Deserialize, Serialize};
 use crate::timeline;
 
 pub(crate) static TORN_WRITES: AtomicU64 = AtomicU64::new(0);
+/// How often a worker got several tasks in one answer.
+pub(crate) static LISTS: AtomicU64 = AtomicU64::new(0);
 pub(crate) static RECOVERIES: AtomicU64 = AtomicU64::new(0);
 
 /// The result of one seed.
@@ -44,6 +46,7 @@ pub(crate) fn finish(failure: Option<Failure>) -> ! {
         ("torn writes", TORN_WRITES.load(Relaxed)),
         ("installed snapshots", count(Rare::InstalledSnapshot)),
         ("reads of paged tasks", count(Rare::PagedTask)),
+        ("lists of tasks", LISTS.load(Relaxed)),
         ("recoveries", RECOVERIES.load(Relaxed)),
         ("merges", count(Rare::Merge)),
     ];

@@ -58,6 +58,7 @@ rules! {
         "An acknowledged task, or a result of up to 4,096 bytes, is on the disks of a majority";
     ONE_RESULT: "docs/reference/tasks.md",
         "That result counts unless another worker has taken the task meanwhile";
+    LOST_LISTS_GO_SINGLY: "docs/internals/explore.md", "is never in a list again";
     DEPENDENCIES_FIRST: "docs/reference/tasks.md",
         "the task starts when this task or batch is done";
     CHECKPOINTS_STAY: "docs/reference/tasks.md", "Each later attempt gets the last one";

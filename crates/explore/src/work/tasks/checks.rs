@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use knhk_mesh::tasks::{Payload, TaskInfo, TaskState};
 
-use super::history::{JOBS, LONGEST, PARKED, PAUSED, TASKS, Task};
+use super::history::{JOBS, LONGEST, PARKED, PAUSED, SHORT, TASKS, Task};
 use super::worker::checkpoint_of;
 use crate::losses::Data;
 use crate::random::number_of;
@@ -19,6 +19,11 @@ fn is_placeholder(task: &TaskInfo) -> bool {
 
 async fn list(agent: &Agent, queue: &str) -> Result<Vec<TaskInfo>, String> {
     agent.mesh.queue(queue).list(None, 0, usize::MAX).await.map_err(text)
+}
+
+/// The tasks that have to be done in the end.
+async fn list_served(agent: &Agent) -> Result<Vec<TaskInfo>, String> {
+    Ok([list(agent, JOBS).await?, list(agent, SHORT).await?].concat())
 }
 
 /// Whether a task has to stay. A merge cannot add one whose dependency is lost.
@@ -42,7 +47,7 @@ async fn read(agent: &Agent, queue: &str, task: &str, payload: &Payload) -> Resu
 /// Each acknowledged task is there with its body and its end, or is reported as destroyed.
 pub(in crate::work) async fn check_kept(agent: Agent) -> Result<(), String> {
     let history = TASKS.lock().clone();
-    let all = [list(&agent, JOBS).await?, list(&agent, PARKED).await?].concat();
+    let all = [list_served(&agent).await?, list(&agent, PARKED).await?].concat();
     let mut placeholders = all.iter().filter(|task| is_placeholder(task)).count() as u64;
     if placeholders > agent.losses.destroyed_tasks() && !agent.losses.affects(Data::Log) {
         return Err(format!("{placeholders} tasks are reported as lost"));
@@ -66,9 +71,8 @@ pub(in crate::work) async fn check_kept(agent: Agent) -> Result<(), String> {
         if is_done && task.state != TaskState::Done {
             return Err(format!("task {id} is {:?}: {known:?}", task.state));
         }
-        let queue = if known.is_parked { PARKED } else { JOBS };
         if must_be_readable(&agent, &task.body, known.added)
-            && read(&agent, queue, &id, &task.body).await? != *number
+            && read(&agent, known.queue, &id, &task.body).await? != *number
         {
             return Err(format!("task {id} has another body"));
         }
@@ -77,7 +81,7 @@ pub(in crate::work) async fn check_kept(agent: Agent) -> Result<(), String> {
 }
 
 pub(in crate::work) async fn check_finished(agent: Agent) -> Result<(), String> {
-    let all = list(&agent, JOBS).await?;
+    let all = list_served(&agent).await?;
     let has_placeholder = all.iter().any(is_placeholder);
     for task in &all {
         let may_fail = is_placeholder(task) || (has_placeholder && !task.after.is_empty());
@@ -93,14 +97,14 @@ pub(in crate::work) async fn check_finished(agent: Agent) -> Result<(), String> 
 
 /// Each result is the acknowledged one. Diverged copies may each have accepted one.
 pub(in crate::work) async fn check_results(agent: Agent) -> Result<(), String> {
-    for task in list(&agent, JOBS).await? {
+    for task in list_served(&agent).await? {
         let Some(payload) = &task.result else { continue };
         let known = TASKS.lock().get(&task.id.parse().unwrap_or(0)).cloned().unwrap_or_default();
         if !known.results.values().all(|time| must_be_readable(&agent, payload, *time)) {
             continue;
         }
 
-        let result = read(&agent, JOBS, &task.id, payload).await?;
+        let result = read(&agent, known.queue, &task.id, payload).await?;
         let is_right = match known.results.get(&result) {
             Some(Some(_)) => true,
             Some(None) => {

@@ -7,6 +7,8 @@ use parking_lot::Mutex;
 
 /// The queue whose tasks all have to be done in the end.
 pub(super) const JOBS: &str = "jobs";
+/// Like [`JOBS`], but without a throttle, so that its tasks travel in lists.
+pub(super) const SHORT: &str = "short";
 /// The queue whose tasks end at their first attempt, or ask a question that nobody answers. So
 /// what a merge or recovery loses of them stays lost.
 pub(super) const PARKED: &str = "parked";
@@ -18,11 +20,13 @@ pub(super) const LONGEST: u32 = 10_000;
 /// The times are those of acknowledgements.
 #[derive(Clone, Default, Debug)]
 pub(super) struct Task {
-    pub(super) is_parked: bool,
+    pub(super) queue: &'static str,
     pub(super) after: Option<u64>,
     pub(super) added: Option<Duration>,
     /// The fences of its attempts.
     pub(super) attempts: Vec<u64>,
+    /// The fence with which a worker got it in a list, and let its lease end.
+    pub(super) abandoned: Option<u64>,
     /// By the numbers of their contents.
     pub(super) results: BTreeMap<u64, Option<Duration>>,
     pub(super) checkpoints: BTreeMap<u64, Option<Duration>>,

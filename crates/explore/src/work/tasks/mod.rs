@@ -2,6 +2,7 @@
 
 mod checks;
 mod history;
+mod lists;
 mod worker;
 
 use std::time::Duration;
@@ -10,7 +11,7 @@ use knhk_mesh::tasks::{NewTask, Throttle};
 use knhk_mesh_machine::now;
 use tokio::time::sleep;
 
-use self::history::{CONCURRENCY, JOBS, LONGEST, PARKED, PAUSED, with_task};
+use self::history::{CONCURRENCY, JOBS, LONGEST, PARKED, PAUSED, SHORT, with_task};
 use super::agent::Agent;
 use crate::random::{below, chance, content, next_number};
 use crate::rules::{THROTTLES_HOLD, text};
@@ -31,7 +32,14 @@ pub(super) async fn prepare(agent: Agent) -> Result<(), String> {
 }
 
 pub(super) async fn run(agent: Agent) {
-    tokio::join!(produce(&agent), manage(&agent), worker::serve_jobs(&agent), worker::park(&agent));
+    tokio::join!(
+        produce(&agent),
+        manage(&agent),
+        worker::serve_jobs(&agent),
+        worker::park(&agent),
+        produce_short(&agent),
+        lists::serve(&agent)
+    );
 }
 
 async fn produce(agent: &Agent) {
@@ -52,12 +60,26 @@ async fn produce(agent: &Agent) {
     }
 }
 
+/// Adds more tasks at once than there are workers, each of which takes its first one singly.
+async fn produce_short(agent: &Agent) {
+    let mut last = None;
+    while agent.pause(6_000).await {
+        let after = if chance(0.3) { last } else { None };
+        last = add(agent, SHORT, agent.plan.layout.nodes + 2 + below(8), after).await.ok();
+    }
+}
+
 /// Adds `count` tasks, and returns the number of the first.
-async fn add(agent: &Agent, queue: &str, count: usize, after: Option<u64>) -> Result<u64, String> {
+async fn add(
+    agent: &Agent,
+    queue: &'static str,
+    count: usize,
+    after: Option<u64>,
+) -> Result<u64, String> {
     let numbers = Vec::from_iter((0..count).map(|_| next_number()));
     let mut tasks = Vec::new();
     for &number in &numbers {
-        with_task(number, |task| (task.is_parked, task.after) = (queue == PARKED, after));
+        with_task(number, |task| (task.queue, task.after) = (queue, after));
         let mut task = NewTask::new(content(number, LONGEST)).id(number.to_string());
         task.after.extend(after.map(|after| after.to_string()));
         tasks.push(task.attempts(ATTEMPTS));

@@ -12,8 +12,8 @@ use crate::rules::{CHECKPOINTS_STAY, DEPENDENCIES_FIRST, ONE_RESULT, REPLIES_STA
 use crate::timeline::note;
 use crate::work::agent::Agent;
 
-const TTL: Duration = Duration::from_secs(4);
-const RETRY: Duration = Duration::from_millis(500);
+pub(super) const TTL: Duration = Duration::from_secs(4);
+pub(super) const RETRY: Duration = Duration::from_millis(500);
 
 pub(super) async fn serve_jobs(agent: &Agent) {
     let queue = agent.mesh.queue(JOBS);
@@ -59,7 +59,7 @@ pub(super) async fn park(agent: &Agent) {
     }
 }
 
-async fn take(agent: &Agent, queue: &Queue, worker: u64) -> (u64, TaskInfo) {
+pub(super) async fn take(agent: &Agent, queue: &Queue, worker: u64) -> (u64, TaskInfo) {
     let mut options = TakeOptions::new(next_number(), worker);
     options.ttl = TTL;
     options.wait = Duration::from_secs(5);
@@ -67,12 +67,7 @@ async fn take(agent: &Agent, queue: &Queue, worker: u64) -> (u64, TaskInfo) {
         let asked = now();
         match queue.take_with(options).await {
             Ok(Next::Task(task)) => {
-                note!("take task {}: fence {}", task.id, task.fence);
-                let number = task.id.parse().unwrap_or(0);
-                with_task(number, |known| known.attempts.push(task.fence));
-                if !agent.losses.may_have_diverged() {
-                    check_attempt(queue, number, &task, asked).await;
-                }
+                let number = note_attempt(agent, queue, &task, asked).await;
                 return (number, *task);
             }
             Ok(Next::Nothing(_)) => {}
@@ -82,6 +77,22 @@ async fn take(agent: &Agent, queue: &Queue, worker: u64) -> (u64, TaskInfo) {
             }
         }
     }
+}
+
+/// Records and checks an attempt, and returns the number of its task.
+pub(super) async fn note_attempt(
+    agent: &Agent,
+    queue: &Queue,
+    task: &TaskInfo,
+    asked: Duration,
+) -> u64 {
+    note!("take task {}: fence {}", task.id, task.fence);
+    let number = task.id.parse().unwrap_or(0);
+    with_task(number, |known| known.attempts.push(task.fence));
+    if !agent.losses.may_have_diverged() {
+        check_attempt(queue, number, task, asked).await;
+    }
+    number
 }
 
 /// The attempt has to show all that was acknowledged before the worker `asked` for it.
@@ -128,21 +139,31 @@ async fn save_checkpoint(queue: &Queue, number: u64, fence: u64) {
 }
 
 async fn finish(agent: &Agent, queue: &Queue, number: u64, fence: u64) {
-    let result = next_number();
-    with_task(number, |task| task.results.insert(result, None));
-    note!("task {number} has the result #{result}");
+    let result = new_result(number);
     if act(queue, number, TaskAction::Finish(fence, content(result, LONGEST).into())).await {
-        with_task(number, |task| {
-            task.results.insert(result, Some(now()));
-            if task.results.values().flatten().count() > 1 && !agent.losses.may_have_diverged() {
-                ONE_RESULT.broken(format!("two results of task {number} were accepted: {task:?}"));
-            }
-        });
+        note_accepted(agent, number, result);
     }
 }
 
+/// Records a result that is about to be sent, and returns the number of its content.
+pub(super) fn new_result(number: u64) -> u64 {
+    let result = next_number();
+    with_task(number, |task| task.results.insert(result, None));
+    note!("task {number} has the result #{result}");
+    result
+}
+
+pub(super) fn note_accepted(agent: &Agent, number: u64, result: u64) {
+    with_task(number, |task| {
+        task.results.insert(result, Some(now()));
+        if task.results.values().flatten().count() > 1 && !agent.losses.may_have_diverged() {
+            ONE_RESULT.broken(format!("two results of task {number} were accepted: {task:?}"));
+        }
+    });
+}
+
 /// Repeats `action` until the voters answer. Returns whether it was accepted.
-async fn act(queue: &Queue, number: u64, action: TaskAction) -> bool {
+pub(super) async fn act(queue: &Queue, number: u64, action: TaskAction) -> bool {
     let name = match &action {
         TaskAction::Finish(fence, _) => format!("Finish({fence})"),
         other => format!("{other:?}"),
