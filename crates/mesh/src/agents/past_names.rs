@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use knhk_mesh_core::config::Admission;
 use knhk_mesh_core::frame::Slot;
 use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::node::Node;
@@ -34,6 +35,11 @@ pub(super) fn owners(node: &Node, name: &str, nodes: &[NodeId]) -> Vec<NodeId> {
 
 /// The next record of `node`, unless it has all `current` names already.
 pub(super) fn updated(node: &Node, current: &BTreeSet<NameHash>) -> Option<Vec<u8>> {
+    // An open mesh has no limited members, so every node would store the record and none read it.
+    if matches!(node.settings().admission, Admission::Open) {
+        return None;
+    }
+
     merged(of(node, &node.id()), current).map(|all| all.concat())
 }
 
@@ -46,6 +52,25 @@ fn merged(stored: &[NameHash], current: &BTreeSet<NameHash>) -> Option<Vec<NameH
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::transport::quic::faults::Network;
+    use crate::{Mesh, TransportKind};
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_mesh_that_can_have_limited_members_records_names() {
+        let open = (Mesh::builder(), Vec::new());
+        let founded = (Mesh::builder().found(), vec![hash("deployer")]);
+        for (builder, expected) in [open, founded] {
+            let net = Network::in_memory(1);
+            let builder = builder.transport(TransportKind::QuicOver(net.of_node(0)));
+            let mesh = builder.join().await.unwrap();
+
+            mesh.inner.agents.change(|table| table.note_name("deployer"));
+            tokio::time::sleep(std::time::Duration::from_secs(5)).await;
+
+            let names = mesh.inner.handle.read(|view| of(view.node, &view.node.id()).to_vec());
+            assert_eq!(names.await, Some(expected));
+        }
+    }
 
     #[test]
     fn new_names_replace_the_oldest_ones_that_are_not_in_use() {
