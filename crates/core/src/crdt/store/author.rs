@@ -9,7 +9,11 @@
 //! from them. When only a few records are live, each of them gets its own path and the tree is
 //! dropped. This needs no new hashes, which would take a quarter of the time of a merge. The proof
 //! of a record costs at most 510 bytes at 128 records a frame, including its share of the header.
+//!
+//! A small frame that only fills empty slots keeps no tree while all its records are live, because
+//! their ids are its leaves. The tree is computed for a proof, and before the first record goes.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use sha2::{Digest as _, Sha256};
@@ -353,11 +357,17 @@ fn position(salt: u64, incarnation: Incarnation) -> Position {
 /// forks.
 pub(super) const NEWEST: usize = 8;
 
+/// The most records of a frame that omits its tree. A peer can ask for a proof, which then takes
+/// this many hashes.
+const MAX_WITHOUT_TREE: usize = 32;
+
 pub(super) struct FrameState {
     pub(super) header: Arc<SignedHeader>,
     live: Live,
     /// All nodes of the Merkle tree, while many records are live.
     tree: Option<Arc<[Hash]>>,
+    /// Whether the tree has to be computed from the records, which are all live.
+    omits_tree: bool,
     /// Whether the whole frame was merged, so that another copy of it is a duplicate.
     pub(super) complete: bool,
 }
@@ -389,7 +399,13 @@ impl Live {
 
 impl FrameState {
     fn new(header: Arc<SignedHeader>) -> Self {
-        FrameState { header, live: Live::Many(Vec::new()), tree: None, complete: false }
+        FrameState {
+            header,
+            live: Live::Many(Vec::new()),
+            tree: None,
+            omits_tree: false,
+            complete: false,
+        }
     }
 
     pub(super) fn key(&self) -> (Incarnation, Seq) {
@@ -468,6 +484,15 @@ impl FrameState {
         }
     }
 
+    /// Drops the tree, if it is cheap to compute from the live records.
+    pub(super) fn omit_tree(&mut self) {
+        let count = usize::from(self.header.fields.count);
+        if self.tree.is_some() && self.live_count() == count && count <= MAX_WITHOUT_TREE {
+            self.tree = None;
+            self.omits_tree = true;
+        }
+    }
+
     /// Whether the paths of the live records take less memory than the tree.
     fn prefers_paths(&self) -> bool {
         let longest = merkle::siblings(0, usize::from(self.header.fields.count));
@@ -491,7 +516,11 @@ impl Store {
     pub(super) fn locate_header(&self, author: u32, header: &SignedHeader) -> HeaderPosition {
         let key = (header.fields.incarnation, header.fields.seq_lo);
         let list = &self.authors[author as usize].frames;
-        let at = list.partition_point(|&f| self.frames[f as usize].key() < key);
+        // Most frames arrive in order, and each step of a search is a cache miss.
+        let at = match list.last() {
+            Some(&last) if self.frames[last as usize].key() < key => list.len(),
+            _ => list.partition_point(|&f| self.frames[f as usize].key() < key),
+        };
 
         let neighbours = at.saturating_sub(1)..list.len().min(at + 1);
         for &frame in &list[neighbours] {
@@ -555,9 +584,28 @@ impl Store {
         }
     }
 
+    /// The Merkle tree of `frame`; `None` if its records have their own paths or need none.
+    pub(super) fn tree_of(&self, frame: u32) -> Option<Cow<'_, [Hash]>> {
+        let state = &self.frames[frame as usize];
+        if !state.omits_tree {
+            return state.tree().map(Cow::Borrowed);
+        }
+
+        let live = state.live.list().iter();
+        let leaves: Vec<Hash> = live.map(|&(_, entry)| self.entries[entry as usize].id).collect();
+        Some(Cow::Owned(merkle::tree(&leaves)))
+    }
+
     /// Removes the record of `entry` from its frame.
     pub(super) fn release(&mut self, entry: EntryIx) {
         let Entry { author, frame, index, .. } = self.entries[entry as usize];
+
+        // The proofs of the other records need the id of this one.
+        if self.frames[frame as usize].omits_tree {
+            let tree = self.tree_of(frame).map(|tree| Arc::<[Hash]>::from(&*tree));
+            self.frames[frame as usize].tree = tree;
+            self.frames[frame as usize].omits_tree = false;
+        }
 
         let state = &mut self.frames[frame as usize];
         state.drop_live(index);

@@ -18,8 +18,13 @@ pub(super) struct Keys {
     /// The entries that a view shows, each with the hashes of its key and its member. Hashes can
     /// collide, so a lookup compares the subjects as well.
     by_hash: BTreeSet<(u32, u32, EntryIx)>,
-    /// The number of entries of each key, by type.
-    in_order: BTreeMap<Box<[u8]>, [u32; ValueKind::ALL.len()]>,
+    /// The keys, each with a [`bit`] for every type of which it has entries.
+    in_order: BTreeMap<Box<[u8]>, u8>,
+}
+
+const fn bit(kind: ValueKind) -> u8 {
+    const { assert!(ValueKind::ALL.len() <= u8::BITS as usize) };
+    1 << (kind as u8)
 }
 
 /// The hashes of the key and the member. No member has the hash [`WHOLE`].
@@ -53,7 +58,7 @@ impl Store {
 
         let (key, member) = hashes(subject, self.hash_seed);
         index.keys.by_hash.insert((key, member, ix));
-        index.keys.in_order.entry(subject.key.into()).or_default()[subject.kind as usize] += 1;
+        *index.keys.in_order.entry(subject.key.into()).or_default() |= bit(subject.kind);
     }
 
     pub(super) fn unlink_key(&mut self, ix: EntryIx) {
@@ -61,11 +66,18 @@ impl Store {
         let Some(subject) = self.entries[ix as usize].subject() else { return };
 
         let (key, member) = hashes(subject, self.hash_seed);
-        if index.keys.by_hash.remove(&(key, member, ix))
-            && let Some(counts) = index.keys.in_order.get_mut(subject.key)
-        {
-            counts[subject.kind as usize] -= 1;
-            if counts.iter().all(|count| *count == 0) {
+        index.keys.by_hash.remove(&(key, member, ix));
+
+        // Unless hashes collide, the first entry decides whether the key is still in use.
+        for other in index.keys.range(key, WHOLE..=u32::MAX) {
+            if self.entries[other as usize].key() == Some((subject.kind, subject.key)) {
+                return;
+            }
+        }
+
+        if let Some(bits) = index.keys.in_order.get_mut(subject.key) {
+            *bits &= !bit(subject.kind);
+            if *bits == 0 {
                 index.keys.in_order.remove(subject.key);
             }
         }
@@ -159,8 +171,8 @@ impl Store {
     ) -> impl Iterator<Item = (Key, ValueKind)> {
         let start = if after < prefix { Included(prefix) } else { Excluded(after) };
         let indexed = self.index.iter().flat_map(move |index| {
-            index.keys.in_order.range::<[u8], _>((start, Unbounded)).flat_map(|(key, counts)| {
-                let kinds = ValueKind::ALL.into_iter().filter(|kind| counts[*kind as usize] > 0);
+            index.keys.in_order.range::<[u8], _>((start, Unbounded)).flat_map(|(key, &bits)| {
+                let kinds = ValueKind::ALL.into_iter().filter(move |kind| bits & bit(*kind) != 0);
                 kinds.map(|kind| (&**key, kind))
             })
         });

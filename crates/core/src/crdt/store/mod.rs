@@ -293,6 +293,7 @@ impl Store {
         let first = changed.len();
         let destinations: Vec<Destination> =
             v.leaves().iter().map(|leaf| self.destination(author, v.record_bytes(leaf))).collect();
+        let fills_empty_slots = destinations.iter().all(|place| place.entry.is_none());
 
         // Merge the newest record first, so that a record overwritten within the same frame is
         // never stored. Otherwise the frame could lose its last live record and be dropped during
@@ -313,6 +314,10 @@ impl Store {
 
         if let Some(tree) = v.tree() {
             self.frames[frame as usize].set_complete(tree, merged.won > 0);
+            // Slots that were overwritten once probably will be again, which needs the tree.
+            if fills_empty_slots {
+                self.frames[frame as usize].omit_tree();
+            }
         }
         self.shrink_frame(frame);
     }

@@ -393,9 +393,9 @@ impl Store {
     fn proof(&self, frame: u32, records: &[(EntryIx, &Entry)]) -> Bytes {
         let state = &self.frames[frame as usize];
         let count = usize::from(state.header.fields.count);
-        let tree_paths: Vec<Vec<Hash>> = match state.tree() {
+        let tree_paths: Vec<Vec<Hash>> = match self.tree_of(frame) {
             Some(tree) => {
-                records.iter().map(|(_, e)| merkle::path_in(tree, count, e.index)).collect()
+                records.iter().map(|(_, e)| merkle::path_in(&tree, count, e.index)).collect()
             }
             None => Vec::new(),
         };

@@ -286,3 +286,35 @@ fn replacing_a_record_takes_the_same_time_if_many_share_its_key() {
     let many_keys = cost(|slot, turn| (slot as u8).wrapping_add(turn));
     assert!(one_key < many_keys.map(|cost| 5 * cost), "{one_key:?} and {many_keys:?}");
 }
+
+#[test]
+fn a_small_frame_of_new_records_keeps_no_hashes_and_still_proves_each() {
+    let mut chain = chain(1);
+    let who = keys(0);
+    let records: Vec<_> = (16..24).map(|slot| lww(slot, 1, 0)).collect();
+    let mut from = store();
+    merge(&mut from, &frame(&mut chain, &who, &records));
+    assert_eq!(heap(&from, &who), 216 + 8 * (records[0].len() + 8));
+
+    for slot in 16..24 {
+        let proof = from.export_alone(&who.node_id(), Slot(23)).unwrap();
+        assert!(deliver(&mut store(), &proof).is_ok());
+        merge(&mut from, &frame(&mut chain, &who, &[lww(slot, 1, 1)]));
+        audit(&mut from);
+    }
+}
+
+#[test]
+fn a_key_leaves_the_index_with_its_last_record() {
+    let mut chain = chain(1);
+    let who = keys(0);
+    let mut store = store();
+    let records: Vec<_> = (16..40).map(|slot| lww(slot, 1, 0)).collect();
+    merge(&mut store, &frame(&mut chain, &who, &records));
+
+    for slot in 16..40 {
+        merge(&mut store, &frame(&mut chain, &who, &[lww(slot, 2, 0)]));
+        let listed = store.stored_keys_after(b"k", b"").count();
+        assert_eq!(listed, if slot < 39 { 2 } else { 1 });
+    }
+}

@@ -156,9 +156,12 @@ fn audit_frames(store: &Store) -> usize {
                 newest || state.live_count() > 0,
                 "only the newest eight may have no live records"
             );
-            if let Some(tree) = state.tree() {
+            let tree = store.tree_of(frame);
+            if let Some(tree) = tree.as_deref() {
                 assert_eq!(tree.last(), Some(&state.header.fields.root));
                 assert_eq!(tree, merkle::tree(&tree[..count]));
+            }
+            if let Some(tree) = state.tree() {
                 let paths = state.live_count() * merkle::siblings(0, count);
                 assert!(paths >= tree.len(), "the tree is kept while it is smaller than the paths");
             }
@@ -167,7 +170,7 @@ fn audit_frames(store: &Store) -> usize {
                 assert_eq!((e.author as usize, e.frame), (a, frame));
                 assert!(store.age(e) >= author.floor(), "records are above the floor");
                 assert!(
-                    count == 1 || e.path.is_some() || state.tree().is_some(),
+                    count == 1 || e.path.is_some() || tree.is_some(),
                     "the record can be proven"
                 );
                 records += 1;
