@@ -1,6 +1,7 @@
 //! The health of a node, and its observer.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use knhk_mesh_base::background::Background;
 use knhk_mesh_core::node::Node;
@@ -58,6 +59,12 @@ impl Mesh {
     #[doc(hidden)]
     pub async fn recent_health(&self) -> Result<Health, Stopped> {
         self.inner.monitor.recent_health(self.handle()).await.ok_or(Stopped)
+    }
+
+    /// Sleeps for about `period`, until the node is awake anyway. For periodic checks.
+    #[doc(hidden)]
+    pub async fn sleep_coalesced(&self, period: Duration) {
+        self.handle().sleep_coalesced(period).await;
     }
 
     /// Reports a gateway's limits as quotas of this node: each with its semaphore and its limit.

@@ -42,7 +42,7 @@ pub(crate) async fn follow(handle: NodeHandle, learned: Learned, port: u16) {
     let mut answers: Vec<(Link, Instant, Option<SocketAddr>)> = Vec::new();
     let mut moves = 0;
     loop {
-        sleep(CHECK_EVERY).await;
+        handle.sleep_coalesced(CHECK_EVERY).await;
         let Some(links) = handle.read_now(links_to_ask).await else { return };
         let has_moved = std::mem::replace(&mut moves, learned.findings.lock().moves) != moves;
         let is_up = |link: &Link| links.iter().any(|up| up.id() == link.id());

@@ -9,6 +9,7 @@ mod members;
 mod network;
 mod questions;
 mod records;
+mod timers;
 
 use std::any::Any;
 use std::ops::RangeInclusive;
@@ -76,6 +77,8 @@ pub(super) enum Command {
     RunNow(Function),
     /// Replies when a condition holds.
     Wait(Waiter),
+    /// Replies in the first turn after a time, and sets no timer for it.
+    WakeAfter(Instant, oneshot::Sender<()>),
     /// Ends the task.
     Stop {
         farewell: Farewell,

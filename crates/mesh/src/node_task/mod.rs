@@ -117,6 +117,8 @@ struct NodeTask {
     functions: VecDeque<(Mark, Function)>,
     /// The callers that wait until a condition holds.
     waiters: Vec<Waiter>,
+    /// The callers of [`NodeHandle::sleep_coalesced`], each with its earliest time.
+    sleepers: Vec<(Instant, oneshot::Sender<()>)>,
     trust: Arc<Trust>,
     peer_cache: PeerCache,
     watchdog: Watchdog,
@@ -423,6 +425,7 @@ impl NodeTask {
                 self.follow_up();
             }
             Some(Command::Wait(waiter)) => self.waiters.push(waiter),
+            Some(Command::WakeAfter(time, reply)) => self.sleepers.push((time, reply)),
             Some(Command::Guarded(guarded)) => self.guard(guarded),
             Some(Command::Request { to, body, may_resend, reply }) => {
                 self.effects.requests.add(to, body, may_resend, reply);
@@ -477,8 +480,15 @@ impl NodeTask {
         }
     }
 
-    /// Replies to the waiters whose condition holds, and forgets those that have given up.
+    /// Replies to the sleepers that are due, and to the waiters whose condition holds. Forgets the
+    /// waiters that have given up.
     fn wake_waiters(&mut self) {
+        let now = Instant::now();
+        for (_, reply) in self.sleepers.extract_if(.., |(earliest, _)| *earliest <= now) {
+            // The sleep may have timed out.
+            let _ = reply.send(());
+        }
+
         for mut waiter in take(&mut self.waiters) {
             if waiter.reply.is_closed() {
                 continue;

@@ -75,6 +75,7 @@ impl Parts {
             commands: self.commands.0,
             functions: VecDeque::new(),
             waiters: Vec::new(),
+            sleepers: Vec::new(),
             peer_cache: self.peer_cache,
             unused_key: self.unused_key,
             compaction: super::compaction::Compaction::default(),

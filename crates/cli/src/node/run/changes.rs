@@ -1,51 +1,42 @@
 //! Logs each change of the node's state once.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
+use knhk_mesh::SeedStatus;
 use knhk_mesh::identity::NodeId;
 use knhk_mesh::storage::Health;
 use knhk_mesh::transport::DialError;
-use knhk_mesh::{LinkInfo, SeedStatus};
-use knhk_mesh_core::node::{Phase, Status};
+use knhk_mesh_core::node::Phase;
 use knhk_mesh_core::partition::PartitionStatus;
 
 use super::Service;
+use super::state::{SEED_LOG_INTERVAL, State};
 use crate::control::former_member;
 use crate::node::log::text;
 
-/// The result of one seed is logged at most this often.
-const SEED_LOG_INTERVAL: Duration = Duration::from_secs(10);
-
 impl Service<'_> {
-    /// Logs what changed; returns `false` if the node stopped.
-    pub(super) async fn log_changes(&mut self) -> bool {
-        let Ok(status) = self.mesh.status().await else { return false };
-        let Ok(network) = self.mesh.network().await else { return false };
-        let Ok(storage) = self.mesh.storage().await else { return false };
-        let Ok(others) = self.mesh.others_file().await else { return false };
-        let counts = (status.members, status.links);
+    /// Logs what changed.
+    pub(super) async fn log_changes(&mut self, now: &State) {
         if self.log.is_interactive() {
-            self.report_connections().await;
-        } else if counts != self.counts {
-            self.counts = counts;
-            self.log.info("peers", &[("members", counts.0.into()), ("links", counts.1.into())]);
+            self.report_connections(now.connected.clone());
+        } else if now.counts != self.counts {
+            self.counts = now.counts;
+            let (members, links) = now.counts;
+            self.log.info("peers", &[("members", members.into()), ("links", links.into())]);
         }
-        if status.phase != Phase::Denied {
-            self.log_seeds(&network.seeds);
+        if now.phase != Phase::Denied {
+            self.log_seeds(&now.seeds);
         }
-        self.log_partition(&status);
-        self.log_retirement().await;
-        self.log_phase(status.phase);
-        self.log_storage(storage);
-        self.log_others(others.and_then(|others| others.problem()));
-        let Ok(health) = self.mesh.recent_health().await else { return false };
-        self.problems.log(self.log, &health.problems);
-        true
+        self.log_partition(now);
+        self.log_retirement(now.is_retired).await;
+        self.log_phase(now.phase);
+        self.log_storage(now.storage.clone());
+        self.log_others(now.others.clone());
+        self.problems.log(self.log, &now.problems);
     }
 
-    async fn log_retirement(&mut self) {
-        let Ok(is_retired) = self.mesh.is_retired().await else { return };
+    async fn log_retirement(&mut self, is_retired: bool) {
         if self.is_retired.replace(is_retired) == Some(is_retired) {
             return;
         }
@@ -57,11 +48,7 @@ impl Service<'_> {
     }
 
     /// Tells an interactive user which members have connected or disconnected.
-    async fn report_connections(&mut self) {
-        let names = self.mesh.names().await.unwrap_or_default();
-        let links = self.mesh.links().await.unwrap_or_default();
-        let name = |link: &LinkInfo| Some((link.node, names.get(&link.node)?.clone()));
-        let here: BTreeMap<NodeId, String> = links.iter().filter_map(name).collect();
+    fn report_connections(&mut self, here: BTreeMap<NodeId, String>) {
         let before = std::mem::replace(&mut self.here, here);
         for (_, name) in self.here.iter().filter(|(node, _)| !before.contains_key(node)) {
             self.log.say(&format!("{name} is connected"));
@@ -97,7 +84,7 @@ impl Service<'_> {
         }
     }
 
-    fn log_partition(&mut self, now: &Status) {
+    fn log_partition(&mut self, now: &State) {
         let before = std::mem::replace(&mut self.partition, now.partition);
         if before.name() == self.partition.name() {
             return;

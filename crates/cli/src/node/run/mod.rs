@@ -13,6 +13,7 @@ mod notify;
 mod options;
 mod problems;
 pub(crate) mod start;
+mod state;
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
@@ -30,6 +31,8 @@ use knhk_mesh_core::node::Phase;
 use knhk_mesh_core::partition::PartitionStatus;
 use knhk_mesh_gateway::Nodes;
 use tokio::signal::unix::{Signal, SignalKind};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::control::running::{self, Kind};
@@ -61,8 +64,6 @@ const RETRY_HANDOVER_WITHIN: Duration = Duration::from_secs(7);
 pub(crate) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long the process lingers after its node has left, to deliver the answer to `leave`.
 const LEAVE_LINGER: Duration = Duration::from_millis(250);
-/// How often the state of the node is checked for changes to log.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Options of `run`.
 #[derive(Clone, Debug, Default, Args)]
@@ -385,20 +386,25 @@ impl<'a> Service<'a> {
 
     /// Logs changes and reloads the configuration, until the node stops by itself.
     async fn run(&mut self, reloads: &mut Option<Signal>) -> StopReason {
-        let mut check = tokio::time::interval(POLL_INTERVAL);
-        check.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let (sender, mut states) = mpsc::channel(1);
+        let following = state::follow(self.mesh.clone(), self.log.is_interactive(), sender);
+        // The task ends when the set is dropped.
+        let mut tasks = JoinSet::new();
+        tasks.spawn(self.mesh.background().watch("log of changes", following));
+
         loop {
             tokio::select! {
                 Some(()) = async { reloads.as_mut()?.recv().await } => {
                     self.reload();
                     self.reload_certificates().await;
                 }
-                _ = check.tick() => {
-                    if !self.log_changes().await {
+                state = states.recv() => {
+                    let Some(state) = state else {
                         let has_left = self.mesh.has_left();
                         return if has_left { StopReason::Left } else { StopReason::Stopped };
-                    }
-                    if self.phase == Phase::KeyInUse && !self.mesh.is_yielding().await {
+                    };
+                    self.log_changes(&state).await;
+                    if state.has_yielded {
                         return StopReason::KeyInUse;
                     }
                 }

@@ -79,9 +79,10 @@ pub(super) async fn announce_and_tick(voter: Arc<Voter>) {
         }
         let exceeds_budget = || voter.log.state().table.tasks.exceeds_budget();
         while exceeds_budget() && voter.propose(Command::Tick).await.is_ok() {}
+        let pause = if announced.is_some() { CHECK_EVERY } else { CHECK_EVERY / 20 };
         tokio::select! {
             biased;
-            () = sleep(if announced.is_some() { CHECK_EVERY } else { CHECK_EVERY / 20 }) => {}
+            () = voter.context.handle.sleep_coalesced(pause) => {}
             Ok(()) = exclusions.changed() => excluded = None,
         }
     }

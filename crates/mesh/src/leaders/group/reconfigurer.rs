@@ -18,7 +18,7 @@ use knhk_mesh_table::Commands;
 use openraft::{ChangeMembers, LogId};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use super::choice::{Candidate, State, plan};
 use super::duties::{announce, until_leading};
@@ -93,7 +93,7 @@ pub(crate) async fn run(voter: Arc<Voter>, mut stops: mpsc::Receiver<StopRequest
                 checked.or_debug(NOT_CHANGED);
             }
             reconfigurer.distance.resign_if_far(&voter).await;
-            sleep(CHECK_EVERY).await;
+            voter.context.handle.sleep_coalesced(CHECK_EVERY).await;
             Ok::<_, Stopped>(())
         };
         let stop = tokio::select! {

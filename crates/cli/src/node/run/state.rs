@@ -1,0 +1,90 @@
+//! Reads the part of the node's state that is logged. This runs on the node's runtime, so the main
+//! thread, which may block on the log, sleeps while nothing changes.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use knhk_mesh::identity::NodeId;
+use knhk_mesh::storage::Health;
+use knhk_mesh::{Mesh, Problem, SeedStatus, Stopped};
+use knhk_mesh_core::config::Mode;
+use knhk_mesh_core::node::Phase;
+use knhk_mesh_core::partition::PartitionStatus;
+use tokio::sync::mpsc;
+
+/// How often the state is read. Problems such as an expiring pass begin without an event.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The result of one seed is logged at most this often.
+pub(super) const SEED_LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// How often the same state is sent, because problems and seeds are logged with a delay.
+const MAX_SENDS: u64 = 2 * SEED_LOG_INTERVAL.as_secs() / POLL_INTERVAL.as_secs();
+
+#[derive(Clone, PartialEq)]
+pub(super) struct State {
+    /// The numbers of members and links.
+    pub(super) counts: (usize, usize),
+    /// The connected nodes and their names, if a person is told of them.
+    pub(super) connected: BTreeMap<NodeId, String>,
+    pub(super) seeds: Vec<SeedStatus>,
+    pub(super) phase: Phase,
+    pub(super) partition: PartitionStatus,
+    pub(super) mode: Mode,
+    /// How long the last recovery from a partition took.
+    pub(super) recovery: Option<Duration>,
+    pub(super) is_retired: bool,
+    /// Whether another process uses the key, and this one has nothing left to hand over.
+    pub(super) has_yielded: bool,
+    pub(super) storage: Health,
+    /// The problem of the file with other nodes' records.
+    pub(super) others: Option<String>,
+    pub(super) problems: Vec<Problem>,
+}
+
+/// Sends the state whenever it has changed, until the node stops.
+pub(super) async fn follow(mesh: Mesh, with_names: bool, states: mpsc::Sender<State>) {
+    let mut last = None;
+    let mut sends = 0;
+    while let Ok(state) = read(&mesh, with_names).await {
+        if last.as_ref() != Some(&state) {
+            last = Some(state.clone());
+            sends = 0;
+        }
+
+        if sends < MAX_SENDS {
+            sends += 1;
+            if states.send(state).await.is_err() {
+                return;
+            }
+        }
+        mesh.sleep_coalesced(POLL_INTERVAL).await;
+    }
+}
+
+async fn read(mesh: &Mesh, with_names: bool) -> Result<State, Stopped> {
+    let status = mesh.status().await?;
+    Ok(State {
+        counts: (status.members, status.links),
+        connected: if with_names { connected(mesh).await? } else { BTreeMap::new() },
+        seeds: mesh.network().await?.seeds,
+        phase: status.phase,
+        partition: status.partition,
+        mode: status.mode,
+        recovery: status.recovery,
+        is_retired: mesh.is_retired().await?,
+        has_yielded: status.phase == Phase::KeyInUse && !mesh.is_yielding().await,
+        storage: mesh.storage().await?,
+        others: mesh.others_file().await?.and_then(|others| others.problem()),
+        problems: mesh.recent_health().await?.problems,
+    })
+}
+
+async fn connected(mesh: &Mesh) -> Result<BTreeMap<NodeId, String>, Stopped> {
+    let names = mesh.names().await?;
+    let mut connected = BTreeMap::new();
+    for link in mesh.links().await? {
+        if let Some(name) = names.get(&link.node) {
+            connected.insert(link.node, name.clone());
+        }
+    }
+    Ok(connected)
+}
