@@ -11,18 +11,23 @@ use std::io::{self, Seek};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use knhk_mesh_base::simulation::{self, Rare};
 use knhk_mesh_core::identity::Scope;
 use knhk_mesh_table::{BLOCK_BYTES, BlockStore, CACHE_BYTES};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use super::Space;
 use crate::fs::new_file::{self, sync_folder_of};
 
 /// The files in the data folder, by scope.
 const FILES: [&str; 2] = ["leaders.tasks", "leaders-region.tasks"];
+/// A disk with so many bytes beyond its reserve is not measured again for [`AMPLE_FOR`].
+const AMPLE_BYTES: u64 = 256 << 20;
+const AMPLE_FOR: Duration = Duration::from_millis(100);
 
 /// What on the disk refers to blocks. They are not reused, whether or not a table has them.
 #[derive(Clone, Copy)]
@@ -38,6 +43,8 @@ pub(crate) enum Pin {
 pub(crate) struct BlockFile {
     pub(crate) path: PathBuf,
     state: Mutex<State>,
+    /// When the disk last had [`AMPLE_BYTES`].
+    was_ample_at: Mutex<Option<Instant>>,
     /// Notified when a task cannot be read, or the file is found to be deleted.
     pub(crate) faults: Notify,
 }
@@ -80,6 +87,7 @@ impl BlockFile {
         Arc::new(BlockFile {
             path: folder.join(FILES[scope as usize]),
             state: Mutex::default(),
+            was_ample_at: Mutex::default(),
             faults: Notify::new(),
         })
     }
@@ -181,6 +189,19 @@ impl BlockFile {
     pub(crate) fn has_room_for(&self, bytes: u64) -> bool {
         let space = self.path.parent().and_then(Space::of);
         space.is_none_or(|space| space.has_room_for(bytes))
+    }
+
+    /// Whether the disk has its reserve. Each request that adds tasks asks this, so it is cached.
+    pub(crate) fn has_room_for_tasks(&self) -> bool {
+        if self.was_ample_at.lock().is_some_and(|at| at.elapsed() < AMPLE_FOR) {
+            return true;
+        }
+
+        let Some(space) = self.path.parent().and_then(Space::of) else { return true };
+        if space.has_room_for(AMPLE_BYTES) {
+            *self.was_ample_at.lock() = Some(Instant::now());
+        }
+        space.has_room_for(0)
     }
 
     /// Returns the free blocks to the file system: those at the end, and on Linux all. Blocks.

@@ -134,7 +134,7 @@ pub(super) async fn admit_task_request(
 
     if request.op.adds_tasks()
         && let Some(blocks) = &voter.log.blocks
-        && !blocks.has_room_for(0)
+        && !blocks.has_room_for_tasks()
     {
         voter.require_current()?;
         let sender = from.node.0;
