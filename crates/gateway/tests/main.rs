@@ -7,6 +7,7 @@ mod exposed;
 mod headers;
 mod internals;
 mod limits;
+mod lists;
 mod long;
 mod loopback;
 mod mail;

@@ -53,6 +53,7 @@ fn samples() -> Vec<Sample> {
         ("put_payload", "x", none(), "add:x"),
         ("put_payload", "x?purpose=result", none(), "work:x"),
         ("take_task", "x", json!({ "nonce": 1 }), "work:x"),
+        ("exchange_tasks", "x", json!({ "take": [2] }), "work:x"),
         ("give_back_task", "x", none(), "work:x"),
         ("append_log", "x/t", json!({ "fence": 1 }), "work:x"),
         ("act_on_task", "x/t", act("renew"), "work:x"),

@@ -28,7 +28,7 @@ use crate::leaders::timeouts::LONG_POLL;
 use crate::monitor::Monitor;
 use crate::node_task::NodeHandle;
 use crate::protocol::tasks::{TaskOp, TaskQuery, TaskRequest};
-use crate::protocol::{Answer, PAGE, Query, Request, Rpc};
+use crate::protocol::{Answer, MAX_ACTIONS, PAGE, Query, Request, Rpc, count_actions};
 use crate::refusals::RefusalLog;
 use crate::task_storage::live::{AttemptKey, LiveLogs};
 use crate::{discovery, invitations, life, survey};
@@ -36,9 +36,6 @@ use crate::{discovery, invitations, life, survey};
 /// The most requests that wait until they are handled.
 pub(crate) const MAX_REQUESTS: usize = 1_024;
 
-/// The actions on claims and tasks that one peer may have open. Over a round trip of 500 ms, that
-/// is 2,000 a second.
-const MAX_ACTIONS: usize = 8 * PAGE;
 /// The queues on which one peer may wait with a long poll. It polls further ones.
 const MAX_SUBSCRIPTIONS: usize = 1_024;
 /// So many leases of a request to renew take one permit.
@@ -115,7 +112,9 @@ fn permits_for(request: &Request) -> u32 {
     let of_batch = |len: usize| if len > PAGE { MAX_ACTIONS + 1 } else { len };
     let permits = match request {
         Request::Leader { query: Query::Claims(all), .. } => of_batch(all.len()),
-        Request::Leader { query: Query::TaskRequests(all), .. } => of_batch(all.len()),
+        Request::Leader { query: Query::TaskRequests(all), .. } => {
+            of_batch(all.len()).max(count_actions(all))
+        }
         Request::Leader { query: Query::Renew(all), .. } => {
             let queues = all.groups.iter().filter(|group| group.queue.is_some()).count();
             all.count() / RENEWALS_PER_PERMIT + queues * PERMITS_PER_QUEUE

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use knhk_mesh::Verb;
 use knhk_mesh::tasks::{
-    MAX_AUTHORS, MAX_QUEUES_OF_WORKER, Next, Queue, TakeOptions, TaskInfo, take_from_any,
+    MAX_AUTHORS, MAX_QUEUES_OF_WORKER, Next, Queue, TakeOptions, take_from_any,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -15,10 +15,10 @@ use super::progress::{Question, open_questions};
 use super::tasks::{LEADER_ERRORS, Task, describe, is_default, ttl, with_advice};
 use crate::error::Error;
 use crate::operation::{Authority, Call, JsonBody, Needs, operation};
-use crate::state::kept::Lease;
+use crate::state::kept::{Attempts, Lease};
 use crate::types::NAME;
 
-const PROCESSES: &str = "^[1-9][0-9]{0,8}(,[1-9][0-9]{0,8}){0,7}$";
+pub(super) const PROCESSES: &str = "^[1-9][0-9]{0,8}(,[1-9][0-9]{0,8}){0,7}$";
 const QUEUES: &str = "^[A-Za-z0-9][A-Za-z0-9._-]{0,63}(,[A-Za-z0-9][A-Za-z0-9._-]{0,63}){0,14}$";
 
 /// A worker asks for the next task. It can repeat this.
@@ -128,7 +128,7 @@ fn may_take(wanted: &TakeTask, may: &Authority) -> Result<(), Error> {
     wanted.queues().try_for_each(|queue| may.require(Verb::Work, queue))
 }
 
-fn processes(text: Option<&str>) -> Result<Vec<i32>, Error> {
+pub(super) fn processes(text: Option<&str>) -> Result<Vec<i32>, Error> {
     let all: Option<Vec<i32>> = text
         .iter()
         .flat_map(|it| it.split(','))
@@ -149,18 +149,40 @@ async fn only_from(call: &Call, queue: &Queue, authors: &str) -> Result<Queue, E
     with_advice(call, queue.only_from(nodes)).await
 }
 
-fn keep(call: &Call, queue: &Queue, task: &TaskInfo, ttl: Duration, processes: &[i32]) {
+/// The queue from which a worker takes. Its connection knows the worker from now on.
+pub(super) async fn queue_of_worker(
+    call: &Call,
+    name: &str,
+    worker: u64,
+    processes: &[i32],
+    authors: Option<&str>,
+) -> Result<Queue, Error> {
+    let queue = call.node.queue(name);
+    if worker != 0
+        && let Some(workers) = call.may.workers()
+    {
+        let key = (worker, name.into(), call.agent.clone(), call.scope.name());
+        workers.add(key, &queue, processes);
+    }
+
+    match authors {
+        Some(authors) => only_from(call, &queue, authors).await,
+        None => Ok(queue),
+    }
+}
+
+pub(super) fn keep(
+    call: &Call,
+    queue: &Queue,
+    attempts: Attempts,
+    ttl: Duration,
+    processes: &[i32],
+) {
     let Some(worker) = call.may.workers().and_then(|workers| workers.peer(processes)) else {
         return;
     };
-    let lease = Lease {
-        queue: queue.clone(),
-        id: task.id.clone(),
-        fence: task.fence,
-        ttl,
-        worker,
-        token: call.may.owned_token(),
-    };
+    let lease =
+        Lease { queue: queue.clone(), attempts, ttl, worker, token: call.may.owned_token() };
     call.served.kept.keep(call.scope.name(), lease);
 }
 
@@ -171,20 +193,8 @@ async fn take_task(wanted: TakeTask, call: Call) -> Result<Taken, Error> {
     let processes = processes(wanted.ends_with.as_deref())?;
     let mut queues = Vec::new();
     for name in wanted.queues().take(MAX_QUEUES_OF_WORKER + 1) {
-        let queue = call.node.queue(name);
-        if worker != 0
-            && let Some(workers) = call.may.workers()
-        {
-            workers.add(
-                (worker, name.into(), call.agent.clone(), call.scope.name()),
-                &queue,
-                &processes,
-            );
-        }
-        queues.push(match &wanted.authors {
-            Some(authors) => only_from(&call, &queue, authors).await?,
-            None => queue,
-        });
+        let authors = wanted.authors.as_deref();
+        queues.push(queue_of_worker(&call, name, worker, &processes, authors).await?);
     }
     let mut options = TakeOptions::new(nonce, worker);
     (options.ttl, options.wait, options.until_empty) = (ttl(ttl_ms), wait, until_empty);
@@ -207,7 +217,7 @@ async fn take_task(wanted: TakeTask, call: Call) -> Result<Taken, Error> {
     match next {
         Next::Task(task) => {
             if wanted.keep {
-                keep(&call, &queues[at], &task, options.ttl, &processes);
+                keep(&call, &queues[at], Attempts::one(&task), options.ttl, &processes);
             }
             taken.task = describe(&call, vec![*task]).await?.pop();
         }

@@ -21,6 +21,7 @@ pub mod inspection;
 pub mod invitations;
 pub mod keys;
 pub mod life;
+pub mod lists;
 pub mod logs;
 pub mod mail;
 pub mod many;
@@ -77,6 +78,7 @@ table! {
     queues: ListQueues, GetQueue, AddTasks, ClearQueue, GetPictureQueues, PutPayload;
     tasks: ListTasks, GetTask, ActOnTask;
     attempts: TakeTask, GiveBackTask;
+    lists: ExchangeTasks;
     progress: SaveCheckpoint, ReplyToTask;
     throttles: SetThrottle;
     inspection: SearchTasks, ListFailures, GetActivity;

@@ -23,6 +23,7 @@ pub(crate) const fn needed(op: &TaskOp) -> Option<Verb> {
         }
         TaskOp::Take { .. } | TaskOp::TakeAs(_) | TaskOp::Log { .. } => Verb::Work,
         TaskOp::Act { .. } | TaskOp::Finish { .. } | TaskOp::FinishAndTake(_) => Verb::Work,
+        TaskOp::TakeList(_) | TaskOp::RenewList { .. } => Verb::Work,
         TaskOp::Prefetch(_) | TaskOp::Confirm { .. } => Verb::Work,
         TaskOp::Paths { .. } | TaskOp::DoneFor(_) | TaskOp::Reopen | TaskOp::Revoke { .. } => {
             Verb::Claim

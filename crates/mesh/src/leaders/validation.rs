@@ -9,6 +9,7 @@ use knhk_mesh_core::config::is_name;
 use crate::protocol::attempts::{
     Author, MAX_AUTHORS, MAX_INLINE_LOG, MAX_OTHERS, Submission, TakeRequest,
 };
+use crate::protocol::lists::MAX_LIST;
 use crate::protocol::merge::MergeItem;
 use crate::protocol::options::WEIGHT;
 use crate::protocol::progress::{Checkpoint, MAX_QUESTION, Reply};
@@ -182,6 +183,15 @@ fn check_take(take: &TakeRequest) -> Checked {
     require(take.others.len() <= MAX_OTHERS, "too many workers")
 }
 
+fn check_nonces(nonces: &[u64]) -> Checked {
+    require((1..=MAX_LIST).contains(&nonces.len()), "a list has 1 to 256 nonces")?;
+
+    let mut sorted = nonces.to_vec();
+    sorted.sort_unstable();
+    sorted.dedup();
+    require(sorted.len() == nonces.len(), "each task of a list needs a nonce of its own")
+}
+
 fn check_merged_task(Task { spec, result, details, .. }: &Task) -> Checked {
     details.signatures().try_for_each(check_signature)?;
     if let Some(progress) = &details.progress {
@@ -212,11 +222,12 @@ fn check_merge_item(queue: &Name, item: &MergeItem) -> Checked {
 }
 
 /// Checks a request about a queue, or about paths.
-pub(super) fn check_request(request: &TaskRequest) -> Checked {
+pub(crate) fn check_request(request: &TaskRequest) -> Checked {
     let TaskRequest { name, holder, op } = request;
     let action = match op {
         TaskOp::Take { ttl }
         | TaskOp::Confirm { ttl, .. }
+        | TaskOp::RenewList { ttl, .. }
         | TaskOp::Act { action: TaskAction::Renew(_, ttl), .. } => Action::Take(*ttl),
         TaskOp::Paths { action, .. } => *action,
         _ => op.take_request().map_or(Action::Release, |take| Action::Take(take.ttl)),
@@ -278,6 +289,7 @@ fn check_contents(request: &TaskRequest) -> Checked {
         TaskOp::Throttle(throttle) => check_throttle(*throttle),
         TaskOp::ChangeThrottle(change) => check_throttle_change(*change),
         TaskOp::WorkerCrashed { cause, .. } => check_cause(cause),
+        TaskOp::TakeList(_) | TaskOp::RenewList { .. } => check_nonces(op.listed_nonces()),
         TaskOp::Withdraw { ids, .. } => check_ids(ids),
         TaskOp::Act {
             id,

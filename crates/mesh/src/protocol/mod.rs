@@ -32,8 +32,8 @@ use knhk_mesh_core::identity::Scope;
 pub use knhk_mesh_table::protocol::{Action, ClaimState, NotATraceparent, TraceContext};
 pub(crate) use knhk_mesh_table::protocol::{
     Batch, Command, Holder, Import, Lease, Name, Outcome, PAGE, Refusal, StoredName, VoterAddress,
-    VoterId, attempts, changes, encode, inspection, merge, options, progress, quotas, renewals,
-    results, settings, signatures, tasks, throttle,
+    VoterId, attempts, changes, encode, inspection, lists, merge, options, progress, quotas,
+    renewals, results, settings, signatures, tasks, throttle,
 };
 use openraft::error::InstallSnapshotError;
 use openraft::raft::{AppendEntriesResponse, InstallSnapshotResponse, VoteResponse};
@@ -172,6 +172,17 @@ impl Request {
     }
 }
 
+/// The actions on claims and tasks that one peer may have open. Over a round trip of 500 ms, that
+/// is 2,000 a second.
+pub(crate) const MAX_ACTIONS: usize = 8 * PAGE;
+/// So many tasks of a list count as one action.
+const LISTED_PER_ACTION: usize = 8;
+
+/// How many of [`MAX_ACTIONS`] these requests take.
+pub(crate) fn count_actions(requests: &[tasks::TaskRequest]) -> usize {
+    requests.iter().map(|request| 1 + request.op.listed_nonces().len() / LISTED_PER_ACTION).sum()
+}
+
 /// Whether `op` names its task, attempt or holder, so that a second copy changes nothing.
 const fn is_idempotent(op: &tasks::TaskOp) -> bool {
     use tasks::TaskOp as Op;
@@ -180,6 +191,7 @@ const fn is_idempotent(op: &tasks::TaskOp) -> bool {
         Op::Add(_) | Op::Submit(_) | Op::Paths { .. } | Op::DoneFor(_) => true,
         Op::Take { .. } | Op::TakeAs(_) | Op::Prefetch(_) | Op::Confirm { .. } => true,
         Op::Finish { .. } | Op::FinishAndTake(_) | Op::GiveBack => true,
+        Op::TakeList(_) | Op::RenewList { .. } => true,
         Op::Log { .. } | Op::Checkpoint { .. } => true,
         Op::WorkerEnded { .. } | Op::WorkerCrashed { .. } => true,
         _ => false,

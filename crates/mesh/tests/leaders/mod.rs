@@ -6,6 +6,7 @@ mod copies;
 mod distance;
 mod exclusion;
 mod large_tables;
+mod lists;
 mod merge;
 mod prefetch;
 mod recovery;

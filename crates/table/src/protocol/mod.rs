@@ -7,6 +7,7 @@ pub mod attempts;
 pub mod changes;
 mod claims;
 pub mod inspection;
+pub mod lists;
 pub mod merge;
 pub mod options;
 mod payload;

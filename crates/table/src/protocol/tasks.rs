@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::attempts::{
     FinishAndTake, Logs, Novelty, Pause, Submission, TakeRequest, weight_of_logs,
 };
+use super::lists::TakeList;
 use super::merge::{Merge, MergeItem, MergeOutcome};
 pub use super::payload::{Payload, PayloadRef, byte_string, fingerprint};
 use super::progress::{Checkpoint, Reply, RetryLater};
@@ -213,6 +214,15 @@ pub enum TaskOp {
         /// It becomes part of the error of each attempt.
         cause: String,
     },
+    /// Takes several tasks. Since version 5.
+    TakeList(Box<TakeList>),
+    /// Extends the leases of a list, and confirms no prefetch. Since version 5.
+    RenewList {
+        /// Those without a task are ignored.
+        nonces: Vec<u64>,
+        /// The length of the leases from now.
+        ttl: Duration,
+    },
 }
 
 impl TaskOp {
@@ -221,6 +231,7 @@ impl TaskOp {
         use TaskOp::{Act, Add, Clear, DoneFor, GiveBack, Paths, Reopen, Take};
         match self {
             TaskOp::ChangeThrottle(_) | TaskOp::WorkerCrashed { .. } => 5,
+            TaskOp::TakeList(_) | TaskOp::RenewList { .. } => 5,
             Act { action: TaskAction::Decline(..), .. } => 5,
             TaskOp::MergeCopy(merge) if merge.items.iter().any(MergeItem::needs_version_5) => 5,
             Add(specs) if specs.iter().any(TaskSpec::needs_version_4) => 4,
@@ -265,11 +276,21 @@ impl TaskOp {
         }
     }
 
+    /// The nonces of its list, if it has one.
+    pub fn listed_nonces(&self) -> &[u64] {
+        match self {
+            TaskOp::TakeList(list) => &list.nonces,
+            TaskOp::RenewList { nonces, .. } => nonces,
+            _ => &[],
+        }
+    }
+
     /// Its request for a task, if it has one of version 3.
     pub fn take_request(&self) -> Option<&TakeRequest> {
         match self {
             TaskOp::TakeAs(take) | TaskOp::Prefetch(take) => Some(take),
             TaskOp::FinishAndTake(both) => Some(&both.take),
+            TaskOp::TakeList(list) => Some(&list.take),
             _ => None,
         }
     }
@@ -369,6 +390,8 @@ impl TaskRequest {
             TaskOp::Merge(tasks) => tasks.iter().map(Task::weight).sum(),
             TaskOp::MergeCopy(merge) => merge.items.iter().map(MergeItem::weight).sum(),
             TaskOp::WorkerCrashed { cause, .. } => cause.len(),
+            TaskOp::TakeList(list) => list.take.weight() + 10 * list.nonces.len(),
+            TaskOp::RenewList { nonces, .. } => 10 * nonces.len(),
             TaskOp::Revoke { signature, .. } => signature.len(),
             TaskOp::Paths { paths: names, .. } | TaskOp::Withdraw { ids: names, .. } => {
                 names.iter().map(|name| name.len() + 2).sum()
@@ -433,6 +456,22 @@ pub enum TaskOutcome {
         /// Those of its queue.
         counts: Counts,
     },
+    /// The task under each nonce of a [`TaskOp::TakeList`], like [`TaskOutcome::Taken`]. It may
+    /// end early. Since version 5.
+    TakenList(Vec<Option<Box<Task>>>),
+}
+
+impl TaskOutcome {
+    /// An upper bound of the encoded length of the tasks that it grants, in bytes.
+    pub fn taken_bytes(&self) -> usize {
+        match self {
+            TaskOutcome::Taken(task) => task.weight(),
+            TaskOutcome::TakenList(tasks) => {
+                tasks.iter().flatten().map(|task| task.weight()).sum::<usize>() + tasks.len()
+            }
+            _ => 0,
+        }
+    }
 }
 
 /// How many tasks of a queue are in each state.

@@ -123,6 +123,10 @@ impl Salvage {
                 table.last_fence = table.last_fence.saturating_add(1);
                 return;
             }
+            TaskOp::TakeList(list) => {
+                table.last_fence = table.last_fence.saturating_add(list.nonces.len() as u64);
+                return;
+            }
             TaskOp::FinishAndTake(both) => {
                 table.last_fence = table.last_fence.saturating_add(1);
                 *op = both.without_take();

@@ -356,7 +356,7 @@ fn backoff_after_release(history: &[AttemptRecord]) -> Option<Duration> {
 }
 
 /// Begins or extends the lease. It never gets shorter, and never passes the limit of the attempt.
-fn hold_until(task: &mut Task, until: Duration) {
+pub(super) fn hold_until(task: &mut Task, until: Duration) {
     let until = match task.status {
         Status::Held { lease_ends: Some(earlier) } => until.max(earlier),
         _ => until,

@@ -13,6 +13,7 @@ mod exclusion;
 mod ids;
 mod inspection;
 pub(crate) mod journal;
+mod lists;
 pub(crate) mod lost;
 mod members;
 pub(crate) mod merge;
@@ -246,6 +247,8 @@ impl Tasks {
             }
             TaskOp::FinishAndTake(both) => edit.finish_and_take(holder.clone(), *both, fence),
             TaskOp::Prefetch(take) => edit.prefetch(holder.clone(), &take, fence),
+            TaskOp::TakeList(list) => edit.take_list(&holder, &list, fence),
+            TaskOp::RenewList { nonces, ttl } => edit.renew_list(&holder, &nonces, ttl),
             TaskOp::Confirm { id, fence, ttl } => edit.confirm(id, &holder, fence, ttl),
             TaskOp::Checkpoint { id, checkpoint } => edit.save(id, &holder, *checkpoint),
             TaskOp::Reply { id, reply } => edit.reply(id, *reply),

@@ -8,11 +8,12 @@
 //!      └── released ◄─────── expiry ┘
 //! ```
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use super::Tasks;
 use super::queue::{Detail, Queue};
 use super::queue_mut::QueueMut;
+use super::{Tasks, Totals};
 use crate::protocol::attempts::{FinishAndTake, TakeRequest};
 use crate::protocol::tasks::TaskState::Held;
 use crate::protocol::tasks::{Status, Task, TaskAction, TaskOp, TaskQuery, TaskRequest};
@@ -28,6 +29,13 @@ pub struct Pending {
     last_fence: u64,
 }
 
+impl Pending {
+    /// The fence of the last of them.
+    pub const fn last_fence(&self) -> u64 {
+        self.last_fence
+    }
+}
+
 pub(super) fn is_prefetched(task: &Task) -> bool {
     task.state() == Held && task.details.history.last().is_some_and(|last| last.is_prefetched)
 }
@@ -35,6 +43,29 @@ pub(super) fn is_prefetched(task: &Task) -> bool {
 pub(super) fn set_prefetched(task: &mut Task, is_prefetched: bool) {
     if let Some(last) = task.details.history.last_mut() {
         last.is_prefetched = is_prefetched;
+    }
+}
+
+impl Totals {
+    /// The task that `take` would get, if it may be prefetched.
+    pub(super) fn next_to_prefetch(
+        &self,
+        name: &Name,
+        queue: &Queue,
+        holder: &Holder,
+        take: &TakeRequest,
+        clock: Duration,
+    ) -> Option<Arc<Task>> {
+        let number = self.select(name, queue, holder, take, clock)?;
+
+        // A prefetched task begins later or never, which would distort a rate.
+        if self.limits(name, queue, clock) {
+            return None;
+        }
+
+        let task = queue.tasks.get(number)?;
+        let is_new = task.fence == 0 && task.details.marks.is_none();
+        if is_new { Some(task) } else { None }
     }
 }
 
@@ -66,25 +97,12 @@ impl QueueMut<'_> {
         if self.queue.is_holder(&holder) {
             return self.take(holder, take, Detail::NoHistory, last_fence);
         }
-        let Some(number) = self.next_to_prefetch(&holder, take) else { return self.empty(take) };
+        let next = self.totals.next_to_prefetch(self.name, self.queue, &holder, take, self.clock);
+        let Some(number) = next.map(|task| task.number) else { return self.empty(take) };
 
         *last_fence = last_fence.saturating_add(1);
         self.begin(number, holder, take, *last_fence, true);
         self.taken(number, Detail::NoHistory)
-    }
-
-    /// The task that `take` would get, if it may be prefetched.
-    fn next_to_prefetch(&self, holder: &Holder, take: &TakeRequest) -> Option<u64> {
-        let number = self.totals.select(self.name, self.queue, holder, take, self.clock)?;
-
-        // A prefetched task begins later or never, which would distort a rate.
-        if self.totals.limits(self.name, self.queue, self.clock) {
-            return None;
-        }
-
-        let task = self.queue.tasks.get(number)?;
-        let is_new = task.fence == 0 && task.details.marks.is_none();
-        if is_new { Some(task.number) } else { None }
     }
 
     /// Makes a prefetched task an ordinary attempt, under the nonce of its worker.
@@ -150,8 +168,10 @@ impl Tasks {
     }
 
     /// Whether all that was prefetched up to then has been confirmed or given back.
-    pub fn is_settled(&self, pending: &Pending) -> bool {
-        let first = self.queues.get(&pending.queue).and_then(|queue| queue.prefetched.first());
+    /// Prefetches with a fence up to `overdue` are ignored.
+    pub fn is_settled(&self, pending: &Pending, overdue: u64) -> bool {
+        let Some(queue) = self.queues.get(&pending.queue) else { return true };
+        let first = queue.prefetched.range((overdue.saturating_add(1), 0)..).next();
         first.is_none_or(|(fence, _)| *fence > pending.last_fence)
     }
 
@@ -174,6 +194,7 @@ impl Tasks {
                 highest > queue.lowest_prefetched_priority()
             }
             TaskOp::Take { .. } | TaskOp::WorkerEnded { .. } | TaskOp::WorkerCrashed { .. } => true,
+            TaskOp::TakeList(list) => !list.is_prefetch && !prefetches(&list.take),
             TaskOp::TakeAs(take) => {
                 if prefetches(take) {
                     let clock = self.totals.clock;

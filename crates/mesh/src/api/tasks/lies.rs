@@ -66,6 +66,11 @@ impl Mesh {
             }
             Answer::Outcomes(outcomes) => {
                 for outcome in outcomes.iter_mut().flatten() {
+                    if let Outcome::Task(TaskOutcome::TakenList(tasks)) = outcome {
+                        for task in tasks.iter_mut().flatten() {
+                            liar.tell(lie, task);
+                        }
+                    }
                     if let Outcome::Task(TaskOutcome::Taken(task)) = outcome {
                         liar.tell(lie, task);
                     }

@@ -55,6 +55,7 @@ mod in_order;
 mod inspection;
 #[doc(hidden)]
 pub mod lies;
+mod lists;
 mod logs;
 mod next;
 mod observed;
@@ -81,6 +82,8 @@ pub use attempt::{Attempt, Next, TakeOptions};
 pub use budget::Budget;
 pub use in_order::InOrder;
 pub use inspection::{Activity, Matches};
+#[doc(hidden)]
+pub use lists::{ListAnswer, ListRequest, ListResult};
 pub use logs::{Log, LogChunk, Stream};
 pub use payloads::{Purpose, fits_name};
 pub use progress::Reply;
@@ -98,6 +101,8 @@ use crate::leaders::validation::{MAX_ERROR, check_id, check_queue};
 use crate::dropped::Dropped;
 pub use crate::protocol::attempts::{AttemptEnd, MAX_AUTHORS, MAX_LOG, Pause};
 pub use crate::protocol::inspection::{FailureGroup, MAX_SEARCH, Search};
+#[doc(hidden)]
+pub use crate::protocol::lists::MAX_LIST;
 pub use crate::protocol::progress::RetryLater;
 pub use crate::protocol::tasks::{Counts, MAX_INLINE, Payload, TaskAction, TaskState};
 use crate::protocol::tasks::{Task, TaskOp, TaskOutcome, TaskQuery, TaskRequest};

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::identity::{Keypair, MeshId, NodeId, Signer};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::{JoinSet, yield_now};
 use tokio::time::{Instant, timeout_at};
 
@@ -18,7 +18,10 @@ use crate::leaders::verifier::Verifier;
 use crate::node_task::NodeHandle;
 use crate::protocol::signatures::sign_all;
 use crate::protocol::tasks::{TaskOp, TaskRequest};
-use crate::protocol::{Action, ClaimRequest, Holder, Name, Outcome, PAGE, Query, typed};
+use crate::protocol::{
+    Action, Answer, ClaimRequest, Holder, MAX_ACTIONS, Name, Outcome, PAGE, Query, count_actions,
+    typed,
+};
 
 /// The longest time that operations wait for the answer to the previous batch, whose leader may be
 /// far away.
@@ -67,7 +70,11 @@ struct Waiting {
 }
 
 /// The queue of the operations that have not been sent yet.
-pub(crate) struct Batcher(mpsc::Sender<(Leader, Waiting)>);
+pub(crate) struct Batcher {
+    queue: mpsc::Sender<(Leader, Waiting)>,
+    /// Lists wait here for a part of [`MAX_ACTIONS`], so that the leader refuses no renewal.
+    list_permits: Semaphore,
+}
 
 impl Batcher {
     /// Starts the sending task, which ends with the queue.
@@ -78,15 +85,41 @@ impl Batcher {
         let (queue, waiting) = mpsc::channel(PAGE);
         let sending = send_all(handle, waiting, time_limit, signing);
         tokio::spawn(context.handle.background.watch("request batching", sending));
-        Batcher(queue)
+        Batcher { queue, list_permits: Semaphore::new(MAX_ACTIONS * 3 / 4) }
     }
 
     /// Returns `None` if the leader refuses or does not answer. An action whose caller stops
     /// waiting before it has left is not sent.
     pub(crate) async fn ask(&self, to: Leader, op: Op) -> Option<Outcome> {
         let (reply, answer) = oneshot::channel();
-        self.0.send((to, Waiting { op, reply })).await.ok()?;
+        self.queue.send((to, Waiting { op, reply })).await.ok()?;
         answer.await.ok()
+    }
+
+    /// Signs a list, and sends it at once as a batch of its own. Returns `None` unless each of its
+    /// requests has a final outcome.
+    pub(crate) async fn ask_list(
+        &self,
+        context: &Context,
+        to: Leader,
+        mut list: Vec<TaskRequest>,
+    ) -> Option<Answer> {
+        let _permits = self.list_permits.acquire_many(count_actions(&list) as u32).await.ok()?;
+        let key = context.handle.read_now(|view| Arc::clone(&view.trust().keypair)).await?;
+        let signing = Signing { mesh: context.node.mesh, verifier: Arc::clone(&context.verifier) };
+        sign_requests(list.iter_mut(), &key, &signing);
+
+        let request = typed::batch(Query::TaskRequests(list)).for_group(to.region);
+        let limit = context.settings.longest_wait();
+        let outcomes = context.handle.ask(to.node, request, limit).await.ok()?;
+        for outcome in &outcomes {
+            match outcome {
+                None | Some(Outcome::Elsewhere) => return None,
+                Some(Outcome::Outdated) => return Some(Answer::Outcome(Outcome::Outdated)),
+                Some(_) => {}
+            }
+        }
+        Some(Answer::Outcomes(outcomes))
     }
 }
 
@@ -137,10 +170,19 @@ async fn send_all(
 }
 
 fn sign(all: &mut [Waiting], key: &Keypair, signing: &Signing) {
-    let pending = all.iter_mut().flat_map(|waiting| match &mut waiting.op {
-        Op::TaskRequest(request) => request.op.own_signatures(),
-        Op::Claim { .. } => Vec::new(),
+    let requests = all.iter_mut().filter_map(|waiting| match &mut waiting.op {
+        Op::TaskRequest(request) => Some(request),
+        Op::Claim { .. } => None,
     });
+    sign_requests(requests, key, signing);
+}
+
+fn sign_requests<'a>(
+    requests: impl Iterator<Item = &'a mut TaskRequest>,
+    key: &Keypair,
+    signing: &Signing,
+) {
+    let pending = requests.flat_map(|request| request.op.own_signatures());
     for root in sign_all(&mut Vec::from_iter(pending), &signing.mesh, key) {
         signing.verifier.note_signed(&key.node_id(), &root);
     }

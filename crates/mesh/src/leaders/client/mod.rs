@@ -171,6 +171,10 @@ impl Client {
     async fn ask_once(&self, node: NodeKey, group: String, query: Query) -> Option<Answer> {
         let op = match query {
             Query::Claim { name, holder, action } => Op::Claim { name, holder, action },
+            Query::TaskRequests(all) if is_list(&all) => {
+                let leader = Leader { node, region: group };
+                return boxed(self.batcher.ask_list(&self.context, leader, all)).await;
+            }
             Query::TaskRequests(mut all) if all.len() == 1 => match all.pop()? {
                 // A long poll would hold up the answers of its batch.
                 request @ TaskRequest { op: TaskOp::Prefetch(_), .. } => {
@@ -258,6 +262,11 @@ impl Client {
     }
 }
 
+/// Whether these requests or their answer may fill a message.
+const fn is_list(requests: &[TaskRequest]) -> bool {
+    matches!(requests, [_, _, ..] | [TaskRequest { op: TaskOp::TakeList(_), .. }])
+}
+
 /// Whether a request only extends a lease, so that a second copy of it does no harm.
 fn is_renewal(query: &Query) -> bool {
     match query {
@@ -266,6 +275,7 @@ fn is_renewal(query: &Query) -> bool {
             matches!(
                 op,
                 TaskOp::Act { action: TaskAction::Renew(..), .. }
+                    | TaskOp::RenewList { .. }
                     | TaskOp::Paths { action: Action::Renew(_), .. }
             )
         }),

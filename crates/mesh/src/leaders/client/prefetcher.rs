@@ -308,13 +308,7 @@ impl Asking {
 
     /// Waits for the tasks that the agent is giving back now, so that it gets the tasks in order.
     pub(crate) async fn until_given_back(&self) {
-        let mut all = self.prefetcher.give_backs.subscribe();
-        let mut own = all.borrow().clone();
-        own.retain(|(name, holder)| *name == self.key.queue && holder.agent == self.holder.agent);
-        if !own.is_empty() {
-            let given_back = all.wait_for(|all| own.iter().all(|entry| !all.contains(entry)));
-            drop(timeout(GIVE_BACK_TIMEOUT, given_back).await);
-        }
+        self.prefetcher.until_given_back(&self.key.queue, &self.holder.agent).await;
     }
 
     /// The worker gets a prefetched task.
@@ -369,6 +363,41 @@ impl Prefetcher {
     pub(crate) fn task_lease(self: &Arc<Self>, name: &Name, holder: Holder) -> TaskLease {
         let give_back = Some(TaskRequest { name: name.clone(), holder, op: TaskOp::GiveBack });
         TaskLease { prefetcher: Arc::downgrade(self), give_back }
+    }
+
+    /// Waits for the tasks of `queue` that `agent` is giving back now.
+    pub(crate) async fn until_given_back(&self, queue: &Name, agent: &str) {
+        let mut all = self.give_backs.subscribe();
+        let mut own = all.borrow().clone();
+        own.retain(|(name, holder)| name == queue && holder.agent == agent);
+        if !own.is_empty() {
+            let given_back = all.wait_for(|all| own.iter().all(|entry| !all.contains(entry)));
+            drop(timeout(GIVE_BACK_TIMEOUT, given_back).await);
+        }
+    }
+
+    /// How many tasks this node keeps for the worker with this `id`.
+    pub(crate) fn count_prefetched(&self, name: &Name, holder: &Holder, id: u64) -> usize {
+        let key = QueueWorker { queue: name.clone(), worker: worker_key(holder, id) };
+        self.with_worker(&key, |worker| worker.prefetched.len()).unwrap_or(0)
+    }
+
+    /// The worker with this `id` has sent results and got no list, so it takes a single task next.
+    pub(crate) fn note_empty_list(
+        self: &Arc<Self>,
+        name: &Name,
+        holder: Holder,
+        id: u64,
+        took: Duration,
+    ) {
+        let key = QueueWorker { queue: name.clone(), worker: worker_key(&holder, id) };
+        let wants_prefetch = self.with_worker(&key, |worker| {
+            worker.finished = Some((Instant::now(), took));
+            worker.wants_prefetch()
+        });
+        if wants_prefetch == Some(true) {
+            self.start_long_poll(key, holder);
+        }
     }
 
     /// Validates and records a [`TaskOp::TakeAs`]; `None` if nothing is prefetched for its worker.

@@ -25,9 +25,9 @@ use crate::node_task::budget::Class;
 use crate::protocol::attempts::TakeRequest;
 use crate::protocol::inspection::SearchStep;
 use crate::protocol::tasks::{
-    Task, TaskAction, TaskOp, TaskOutcome, TaskQuery, TaskReply, TaskRequest, TaskState,
+    PART_BYTES, Task, TaskAction, TaskOp, TaskOutcome, TaskQuery, TaskReply, TaskRequest, TaskState,
 };
-use crate::protocol::{Answer, ClaimError, Holder, Name, Outcome, Query, Typed, typed};
+use crate::protocol::{Answer, ClaimError, Holder, Name, Outcome, PAGE, Query, Typed, typed};
 
 /// The protocol version from which a leader can be told that a worker has disconnected.
 const DISCONNECT_VERSION: u8 = 4;
@@ -70,6 +70,18 @@ fn unflatten(outcome: Outcome) -> Outcome {
         }
         outcome => return outcome,
     })
+}
+
+/// How many of the first `requests` share a message, and their bytes.
+fn first_message(requests: &[TaskRequest]) -> (usize, usize) {
+    let mut bytes = 0;
+    for (count, request) in requests.iter().enumerate() {
+        if count == PAGE || bytes >= 2 * PART_BYTES {
+            return (count, bytes);
+        }
+        bytes += request.weight();
+    }
+    (requests.len(), bytes)
 }
 
 impl Client {
@@ -186,6 +198,11 @@ impl Client {
             Answer::TaskReply(TaskReply::Events(rows)) => {
                 admit(rows.iter().map(|row| 40 + row.id.len()).sum()).await;
             }
+            Answer::Outcomes(outcomes) => {
+                if let Some(Some(Outcome::Task(last))) = outcomes.last() {
+                    admit(last.taken_bytes()).await;
+                }
+            }
             Answer::Outcome(Outcome::Task(TaskOutcome::Taken(task))) => {
                 admit(task.spec.weight()).await;
             }
@@ -219,6 +236,37 @@ impl Client {
         })
     }
 
+    /// Has the leader apply valid requests about one queue in their order, in few messages. Returns
+    /// an outcome for each.
+    pub(crate) async fn request_all(
+        &self,
+        requests: &[TaskRequest],
+    ) -> Result<Vec<Outcome>, ClaimError> {
+        let mut all = Vec::with_capacity(requests.len());
+        while all.len() < requests.len() {
+            let unsent = &requests[all.len()..];
+            let (count, bytes) = first_message(unsent);
+            let part = &unsent[..count];
+            let region = &part[0].name.region;
+            let version = part.iter().map(|request| request.op.version()).max().unwrap_or(2);
+
+            let Typed { body, read_reply } = typed::batch(Query::TaskRequests(part.to_vec()));
+            let answer = self.ask_in_version(region, version, body, bytes).await;
+            self.note_result(region, &answer.as_ref().map(|_| None).map_err(Clone::clone));
+
+            let mut outcomes = read_reply(answer?).unwrap_or_default().into_iter();
+            for request in part {
+                let outcome = outcomes.next().flatten().ok_or(ClaimError::Unavailable)?;
+                if let Outcome::Refused(refusal) = outcome {
+                    return Err(error_of(request, refusal));
+                }
+                self.note_leases(request, &outcome);
+                all.push(outcome);
+            }
+        }
+        Ok(all)
+    }
+
     /// Returns true if `request` renews an attempt, and a shared command has done that.
     async fn renew_with_others(&self, TaskRequest { name, holder, op }: &TaskRequest) -> bool {
         let TaskOp::Act { id, action: TaskAction::Renew(fence, ttl) } = op else { return false };
@@ -239,6 +287,13 @@ impl Client {
                 TaskOp::Take { ttl } | TaskOp::TakeAs(TakeRequest { ttl, .. }),
                 Outcome::Task(TaskOutcome::Taken(task)),
             ) => note_attempt(&task.spec.id, task.fence, Some(*ttl)),
+            (TaskOp::TakeList(list), Outcome::Task(TaskOutcome::TakenList(tasks)))
+                if !list.is_prefetch =>
+            {
+                for task in tasks.iter().flatten() {
+                    note_attempt(&task.spec.id, task.fence, Some(list.take.ttl));
+                }
+            }
             (TaskOp::FinishAndTake(both), _) => {
                 note_attempt(&both.id, both.fence, None);
                 if let Outcome::Task(TaskOutcome::Taken(task)) = outcome

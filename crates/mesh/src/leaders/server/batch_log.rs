@@ -103,6 +103,8 @@ pub(super) fn describe_task_request(request: &TaskRequest) -> String {
     let kind = match &request.op {
         TaskOp::Add { .. } | TaskOp::Submit { .. } => "add tasks to",
         TaskOp::Take { .. } | TaskOp::TakeAs { .. } | TaskOp::Prefetch { .. } => "take task of",
+        TaskOp::TakeList(_) => "take tasks of",
+        TaskOp::RenewList { .. } => "renew tasks of",
         TaskOp::GiveBack => "give back task of",
         TaskOp::Confirm { .. } => "confirm task of",
         TaskOp::Finish { .. } | TaskOp::FinishAndTake { .. } => "finish task of",

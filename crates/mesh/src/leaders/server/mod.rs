@@ -22,7 +22,7 @@ use super::raft::log::State;
 use super::raft::voter::Voter;
 use super::refusal::{CommitError, RefusalCause};
 use crate::protocol::quotas::{BudgetChange, Size};
-use crate::protocol::tasks::{PART_BYTES, TaskOutcome, TaskQuery, TaskRequest};
+use crate::protocol::tasks::{PART_BYTES, TaskQuery, TaskRequest};
 use crate::protocol::{Answer, ClaimRequest, Command, Name, Outcome, Position, Query};
 use access::{
     admit_budget, admit_claim, admit_task_request, check_decides, check_holder, check_name,
@@ -256,12 +256,12 @@ impl Service {
 
         let mut bytes = 0;
         for outcome in &mut outcomes {
-            if let Some(Outcome::Task(TaskOutcome::Taken(task))) = outcome {
-                bytes += task.weight();
-                if bytes > MAX_TAKEN_BYTES {
-                    // The worker asks again with the same nonce, and gets its task then.
-                    *outcome = None;
-                }
+            let Some(Outcome::Task(of_task)) = outcome else { continue };
+            let taken = of_task.taken_bytes();
+            bytes += taken;
+            if taken > 0 && bytes > MAX_TAKEN_BYTES {
+                // The worker asks again with the same nonce, and gets its task then.
+                *outcome = None;
             }
         }
         Ok(outcomes)

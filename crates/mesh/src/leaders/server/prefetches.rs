@@ -2,6 +2,7 @@
 //! commit that adds the next one. Requests that could notice an unused prefetch wait for its end.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use knhk_mesh_core::identity::NodeId;
@@ -141,15 +142,19 @@ impl Drop for Registration<'_> {
 }
 
 /// Waits until the `pending` prefetches are confirmed or given back. The timeout is reached only if
-/// the node of a worker does not answer.
-pub(super) async fn until_settled(voter: &Voter, pending: &[Pending]) {
-    if pending.is_empty() {
-        return;
-    }
+/// a worker is blocked or its node does not answer. Their last fence then becomes `overdue`, so
+/// that they do not delay every further request.
+pub(super) async fn until_settled(voter: &Voter, pending: &[Pending], overdue: &AtomicU64) {
+    let Some(last_fence) = pending.iter().map(Pending::last_fence).max() else { return };
 
     let limit = voter.context.settings.failover / 2;
-    until_tasks(voter, limit, |tasks| pending.iter().all(|prefetch| tasks.is_settled(prefetch)))
-        .await;
+    let settled = until_tasks(voter, limit, |tasks| {
+        let overdue = overdue.load(Ordering::Relaxed);
+        pending.iter().all(|prefetch| tasks.is_settled(prefetch, overdue))
+    });
+    if !settled.await {
+        overdue.fetch_max(last_fence, Ordering::Relaxed);
+    }
 }
 
 /// Checks `holds` now and after each commit. Returns false after `limit`.

@@ -4,6 +4,7 @@
 //! then holds its long poll until a task is ready.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use knhk_mesh_table::Table;
@@ -19,6 +20,7 @@ use crate::leaders::refusal::{CommitError, RefusalCause};
 use crate::leaders::timeouts::LONG_POLL;
 use crate::leaders::validation::MAX_IDS;
 use crate::protocol::attempts::{Pause, TakeRequest, worker_key};
+use crate::protocol::lists::TakeList;
 use crate::protocol::results::ResultCursor;
 use crate::protocol::tasks::{TaskAction, TaskOp, TaskOutcome, TaskQuery, TaskReply, TaskRequest};
 use crate::protocol::{Command, Holder, Name, Outcome};
@@ -51,6 +53,8 @@ pub(crate) struct QueueService {
     voter: Arc<Voter>,
     workers: Mutex<Workers>,
     prefetches: WaitingPrefetches,
+    /// No request waits for the prefetches up to this fence.
+    overdue_fence: AtomicU64,
     /// Held by a query that reads the whole table.
     scanning: tokio::sync::Mutex<()>,
 }
@@ -61,6 +65,7 @@ impl QueueService {
             voter,
             workers: Mutex::default(),
             prefetches: WaitingPrefetches::default(),
+            overdue_fence: AtomicU64::new(0),
             scanning: tokio::sync::Mutex::default(),
         }
     }
@@ -109,7 +114,7 @@ impl QueueService {
             return results;
         }
 
-        until_settled(&self.voter, &pending).await;
+        until_settled(&self.voter, &pending, &self.overdue_fence).await;
         let delayed_results = Box::pin(self.apply(delayed)).await;
         for (position, result) in positions.into_iter().zip(delayed_results) {
             results.insert(position, result);
@@ -191,7 +196,15 @@ impl QueueService {
                 continue;
             }
 
-            match answer_without_commit(table, &mut workers, &mut request, is_current, elapsed) {
+            let answer =
+                if let TaskRequest { name, holder, op: TaskOp::TakeList(list) } = &mut request {
+                    // The results before it in the batch may make tasks ready.
+                    let is_up_to_date = is_current && requests.is_empty();
+                    answer_to_list(table, &mut workers, name, holder, list, is_up_to_date)
+                } else {
+                    answer_without_commit(table, &mut workers, &mut request, is_current, elapsed)
+                };
+            match answer {
                 Some(outcome) => steps.push(Step::Answered(Ok(outcome))),
                 None => {
                     steps.push(Step::Proposed(AttemptReport::of(&request)));
@@ -242,7 +255,7 @@ impl QueueService {
         }
 
         let pending = voter.log.state().table.tasks.pending_for_query(name, query);
-        until_settled(voter, &pending).await;
+        until_settled(voter, &pending, &self.overdue_fence).await;
 
         let is_scan = query.is_scan();
         let _alone = if is_scan { Some(self.scanning.lock().await) } else { None };
@@ -474,6 +487,34 @@ fn answer_without_commit(
         return Some(Outcome::Task(TaskOutcome::NeedsInput(counts)));
     }
     Some(Outcome::Task(TaskOutcome::Empty(counts)))
+}
+
+/// Does the same for a list. An empty one is always a safe answer to a new request, because the
+/// worker asks for a single task next.
+fn answer_to_list(
+    table: &Table,
+    workers: &mut Workers,
+    name: &Name,
+    holder: &Holder,
+    list: &mut TakeList,
+    is_up_to_date: bool,
+) -> Option<Outcome> {
+    let tasks = &table.tasks;
+    let may_take = if list.is_prefetch {
+        workers.on_prefetch(tasks, name, holder, &mut list.take, Instant::now())
+    } else {
+        workers.on_take(tasks, name, holder, &mut list.take, Instant::now()).is_none()
+    };
+
+    let may_get_tasks = if may_take {
+        !is_up_to_date || tasks.has_task_for_list(name, holder, list)
+    } else {
+        tasks.queue(name).is_some_and(|queue| queue.holds_any(holder, &list.nonces))
+    };
+    if may_get_tasks || !table.decides(&name.region) {
+        return None;
+    }
+    Some(Outcome::Task(TaskOutcome::TakenList(Vec::new())))
 }
 
 /// What a paused worker is told when it asks for a task.
