@@ -5,15 +5,17 @@ use std::time::Duration;
 use knhk_mesh_table::Table;
 
 use super::vectors::{Samples, batch, holder, name};
+use crate::protocol::attempts::TakeRequest;
+use crate::protocol::lists::TakeList;
 use crate::protocol::merge::{Events, Merge, MergeItem, MergeTerms};
 use crate::protocol::quotas::BudgetChange;
-use crate::protocol::tasks::{Task, TaskOp, TaskQuery, TaskRequest};
+use crate::protocol::tasks::{Task, TaskOp, TaskOutcome, TaskQuery, TaskRequest};
 use crate::protocol::throttle::{Rate, Throttle};
-use crate::protocol::{Answer, Command, Query, Request, Rpc, encode};
+use crate::protocol::{Answer, Command, Outcome, Query, Request, Rpc, encode};
 
 const TIME: Duration = Duration::from_secs(30);
 
-pub(super) fn all() -> [(&'static str, Samples); 4] {
+pub(super) fn all() -> [(&'static str, Samples); 6] {
     let request = |op| Command::TaskRequest(TaskRequest { name: name("q"), holder: holder(), op });
     let change = BudgetChange { bytes: None, tasks: Some(700) };
     let throttle = Throttle::default().rate(Rate::new(3, TIME)).concurrency(2);
@@ -54,7 +56,16 @@ pub(super) fn all() -> [(&'static str, Samples); 4] {
         ("found_with_settings", encode(&Request::Voter { voter: 8, rpc })),
     ];
     let reply = table.task_query(&name("q"), &TaskQuery::Settings { after: None }, TIME);
+
+    let list = TakeList { nonces: vec![5, 6], take: TakeRequest::default(), is_prefetch: true };
+    let lists = vec![
+        request(TaskOp::TakeList(list.into())),
+        request(TaskOp::RenewList { nonces: vec![5], ttl: TIME }),
+    ];
+    let taken = Outcome::Task(TaskOutcome::TakenList(vec![None]));
     [
+        ("entry", vec![("lists", encode(&batch(lists)))]),
+        ("answer", vec![("lists", encode(&Answer::Outcomes(vec![Some(taken)])))]),
         ("request", requests),
         ("answer", vec![("settings", encode(&Answer::TaskReply(reply)))]),
         ("entry", vec![("settings", encode(&batch(commands)))]),
