@@ -4,10 +4,10 @@
 	bench-queues bench-work bench-files bench-room bench-checker bench-turnover bench-large release-binary \
 	survival bad-line at-rest partition-time failover-time calibration bench-operations bench-churn
 
-# The labs run BINARY. Without it, tests build and run a debug binary, and benchmarks a release one.
+# The labs run BINARY or KNHK_MESH_BIN. Otherwise tests run a debug build, and benchmarks a release one.
 LAB_BUILD := $(if $(BINARY),,binary)
 LAB_BINARY := "$(or $(BINARY),$(KNHK_MESH_BIN),target/debug/knhk-mesh)"
-BENCH_BINARY := "$(or $(BINARY),target/release/knhk-mesh)"
+BENCH_BINARY := "$(or $(BINARY),$(KNHK_MESH_BIN),target/release/knhk-mesh)"
 BENCH_CLIENTS := PYTHONPATH=clients/python/src target/clients/bin/python -B -m labs.bench.clients
 LAB_SEEDS = $(if $(SEED),--seeds "$(SEED)-$(SEED)",$(if $(SEEDS),--seeds "$(SEEDS)"))
 # The cases of labs/conditions have limits in real time, so they run a release binary.
@@ -17,7 +17,7 @@ lab_size = $(if $(2),--$(1) "$(2)")
 ##@ Benchmarks of real nodes
 
 release-binary:
-	@[ -n "$(BINARY)" ] || $(CARGO) build $(LOCKED) --release -p knhk-mesh-cli
+	@[ -n "$(BINARY)$(KNHK_MESH_BIN)" ] || $(CARGO) build $(LOCKED) --release -p knhk-mesh-cli
 
 bench-operations: release-binary ## Measures the time, syncs and traffic of each operation on a slow line; BINARY, CONDITIONS_ARGS.
 	@$(CONDITIONS)
@@ -28,12 +28,36 @@ bench-churn: release-binary ## Measures the space and memory that stay after key
 bench-peers: ## Measures the mesh beside iroh-gossip and prints one table; PEERS_ARGS="--nodes 10".
 	cd labs/bench/peers && $(CARGO) run $(LOCKED) --release -- $(PEERS_ARGS)
 
-bench-clients: release-binary clients-python ## Measures Python agents beside NATS, and 2,000 at a node; BINARY, BENCH_ARGS="-o json".
-	@$(BENCH_CLIENTS).beside_nats $(BENCH_BINARY) $(BENCH_ARGS)
-	@$(BENCH_CLIENTS).crowd $(BENCH_BINARY) $(BENCH_ARGS)
-	@$(BENCH_CLIENTS).queues $(BENCH_BINARY) $(BENCH_ARGS)
+# The other systems are installed here. Installers print to standard error, to keep `-o json` valid.
+BENCH_TOOLS ?= target/bench
+NATS_SERVER ?= $(BENCH_TOOLS)/nats-server
+# Without micromamba, the servers of the selected systems have to be on the PATH.
+JOB_SERVERS := $(if $(shell command -v micromamba),$(BENCH_TOOLS)/job-servers/bin/valkey-server)
 
-bench-queues: release-binary clients-python ## Measures only the queues of bench-clients; BINARY, BENCH_ARGS.
+$(BENCH_TOOLS)/nats-server:
+	@labs/bench/install-nats $(@D) >&2
+
+$(BENCH_TOOLS)/job-servers/bin/valkey-server:
+	@micromamba create --quiet --yes -c conda-forge --prefix $(abspath $(BENCH_TOOLS))/job-servers \
+		temporalio-cli valkey-server postgresql >&2
+
+$(BENCH_TOOLS)/jobs/requirements.txt: labs/bench/jobs/requirements.txt
+	@[ -x $(@D)/bin/pip ] || $(PYTHON) -m venv $(@D)
+	@$(@D)/bin/pip install --quiet --disable-pip-version-check -r $< >&2
+	@cp $< $@
+
+.PHONY: bench-jobs bench-crowd
+bench-jobs: release-binary $(BENCH_TOOLS)/jobs/requirements.txt $(JOB_SERVERS) ## Measures jobs beside Ray, Celery and others; BINARY, BENCH_ARGS=--help.
+	@PATH="$(abspath $(BENCH_TOOLS))/job-servers/bin:$$PATH" \
+		$(BENCH_TOOLS)/jobs/bin/python -B -m labs.bench.jobs $(BENCH_BINARY) $(BENCH_ARGS)
+
+bench-clients: release-binary clients-python $(filter $(BENCH_TOOLS)/%,$(NATS_SERVER)) ## Measures Python agents beside NATS, with and without its syncs; BINARY, BENCH_ARGS=--help.
+	@$(BENCH_CLIENTS).beside_nats $(BENCH_BINARY) --nats-server "$(NATS_SERVER)" $(BENCH_ARGS)
+
+bench-crowd: release-binary clients-python ## Measures 2,000 Python agents at one node; BINARY, BENCH_ARGS="-o json".
+	@$(BENCH_CLIENTS).crowd $(BENCH_BINARY) $(BENCH_ARGS)
+
+bench-queues: release-binary clients-python ## Measures the cost of a task while 100,000 wait; BINARY, BENCH_ARGS.
 	@$(BENCH_CLIENTS).queues $(BENCH_BINARY) $(BENCH_ARGS)
 
 .PHONY: bench-typescript

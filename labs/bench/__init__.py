@@ -1,1 +1,1 @@
-"""Benchmarks: `clients` in Python, and `peers`, which is a Cargo workspace of its own."""
+"""Benchmarks: `clients` and `jobs` in Python, and `peers`, a Cargo workspace of its own."""

@@ -10,23 +10,39 @@ import statistics
 import subprocess
 import sys
 import time
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, ExitStack
+from functools import partial
 from pathlib import Path
-from typing import NamedTuple
 
+from labs.bench import comparison
+from labs.bench.comparison import Comparison, Figure, Row
+from labs.faults.machines import Machine
 from labs.harness.namespaces import UNSHARE, obstacle
 
-from . import clusters, sides
+from . import clusters, servers, sides
 from .sides import Side, Step
 
 # The delay of a sync and the round trip between two servers, in milliseconds.
 CONDITIONS = {"loopback": (0, 0), "slow-disk": (10, 0), "distant": (0, 40)}
+SYSTEMS = ["nats", "knhk", "nats-sync"]
+ROWS = {
+    "publish": Row("publish to subscriber, ms"),
+    "question": Row("question and answer, ms"),
+    "claim": Row("claim and done, ms"),
+    "task": Row("task: add, take, finish, ms"),
+    "messages": Row("messages delivered a second", is_rate=True),
+    "questions-64": Row("questions a second, 64 at once", is_rate=True),
+    "set": Row("set a second, one at a time", is_rate=True),
+    "set-64": Row("set a second, 64 at once", is_rate=True),
+    "stored-64": Row("stored messages a second, 64 at once", is_rate=True),
+    "claims-64": Row("claims a second, 64 at once", is_rate=True),
+    "tasks-64": Row("tasks a second, 64 at once", is_rate=True),
+    "get": Row("get a second", is_rate=True),
+}
 # A rate counts only after a warm-up, so that a burst that cannot be sustained does not show.
-WARM_UP, LONG_WARM_UP, COUNTED = 1.0, 3.0, 2.0
+# These are shares of the time of a run.
+WARM_UP, LONG_WARM_UP = 0.2, 0.6
 BURST = 500
-# A delay is the median of so many calls, or of those in so many seconds.
-SAMPLES, SAMPLING = 200, 4.0
-LOCAL_READ = "get a second"
 
 PROMISES = """\
 The two promise different things:
@@ -39,22 +55,8 @@ The two promise different things:
             may be behind. The mean leaves this row out.
   claim, task
             Both need a majority. Only knhk-mesh syncs there, and only its claims expire.
-  all       Only knhk-mesh encrypts its links here, and only it verifies who wrote a value."""
-
-
-class Figure(NamedTuple):
-    value: float
-    # The CPU time of the client and all servers for one call. A delay has none.
-    cpu_us: float | None = None
-
-
-class Row(NamedTuple):
-    work: str
-    mesh: float
-    nats: float
-    ratio: float
-    mesh_cpu_us: float | None
-    nats_cpu_us: float | None
+  all       Only knhk-mesh encrypts its links here, and only it verifies who wrote a value.
+The servers of nats-sync also sync each write to a stream."""
 
 
 def cpu_seconds(pids: list[int]) -> float:
@@ -63,20 +65,23 @@ def cpu_seconds(pids: list[int]) -> float:
     return time.process_time() + ticks / os.sysconf("SC_CLK_TCK")
 
 
-async def per_second(step: Step, count: int, tasks: int = 1) -> float:
+async def repeat(step: Step, count: int, tasks: int = 1) -> None:
     numbers = iter(range(count))
 
     async def work() -> None:
         for number in numbers:
             await step(number)
 
-    began = time.perf_counter()
     await asyncio.gather(*(work() for _ in range(tasks)))
-    return count / (time.perf_counter() - began)
 
 
 async def sustained(
-    step: Step, pids: list[int], tasks: int = 1, warm_up: float = WARM_UP, calls: int = 1
+    pids: list[int],
+    seconds: float,
+    step: Step,
+    tasks: int = 1,
+    warm_up: float = WARM_UP,
+    calls: int = 1,
 ) -> Figure:
     """Returns the calls a second after the warm-up. One step makes `calls` of them."""
     numbers, done = itertools.count(), 0
@@ -89,17 +94,17 @@ async def sustained(
             if time.perf_counter() >= until:
                 return
 
-    for seconds in (warm_up, COUNTED):
+    for duration in (warm_up * seconds, seconds):
         began, cpu, done = time.perf_counter(), cpu_seconds(pids), 0
-        await asyncio.gather(*(work(began + seconds) for _ in range(tasks)))
+        await asyncio.gather(*(work(began + duration) for _ in range(tasks)))
     return Figure(done / (time.perf_counter() - began), 1e6 * (cpu_seconds(pids) - cpu) / done)
 
 
-async def delay_ms(*steps: Step) -> Figure:
+async def delay_ms(seconds: float, *steps: Step) -> Figure:
     """Returns the median time of the steps, each time after a pause in which all is idle."""
     delays: list[float] = []
-    end = time.perf_counter() + SAMPLING
-    while len(delays) < SAMPLES and time.perf_counter() < end:
+    end = time.perf_counter() + seconds
+    while not delays or time.perf_counter() < end:
         await asyncio.sleep(0.005)
         began = time.perf_counter()
         for step in steps:
@@ -108,105 +113,103 @@ async def delay_ms(*steps: Step) -> Figure:
     return Figure(statistics.median(delays))
 
 
-async def measure(opened: AbstractAsyncContextManager[Side], pids: list[int]) -> dict[str, Figure]:
+async def burst(side: Side, _: int) -> None:
+    await asyncio.gather(repeat(side.flood, BURST), repeat(side.receive, BURST))
+
+
+async def measure(
+    opened: AbstractAsyncContextManager[Side], pids: list[int], rows: list[str], seconds: float
+) -> dict[str, Figure]:
+    delay, rate = partial(delay_ms, seconds), partial(sustained, pids, seconds)
     async with opened as side:
-
-        async def burst(_: int) -> None:
-            await asyncio.gather(per_second(side.flood, BURST), per_second(side.receive, BURST))
-
-        return {
-            "publish to subscriber, ms": await delay_ms(side.publish, side.receive),
-            "question and answer, ms": await delay_ms(side.ask),
-            "claim and done, ms": await delay_ms(side.claim),
-            "task: add, take, finish, ms": await delay_ms(side.task),
-            "messages delivered a second": await sustained(burst, pids, calls=BURST),
-            "questions a second, 64 at once": await sustained(side.ask, pids, 64),
-            "set a second, one at a time": await sustained(side.set, pids, 1, LONG_WARM_UP),
-            "set a second, 64 at once": await sustained(side.set, pids, 64),
-            "stored messages a second, 64 at once": await sustained(side.store, pids, 64),
-            "claims a second, 64 at once": await sustained(side.claim, pids, 64),
-            "tasks a second, 64 at once": await sustained(side.task, pids, 64),
-            LOCAL_READ: await sustained(side.get, pids),
+        measurements = {
+            "publish": partial(delay, side.publish, side.receive),
+            "question": partial(delay, side.ask),
+            "claim": partial(delay, side.claim),
+            "task": partial(delay, side.task),
+            "messages": partial(rate, partial(burst, side), calls=BURST),
+            "questions-64": partial(rate, side.ask, 64),
+            "set": partial(rate, side.set, warm_up=LONG_WARM_UP),
+            "set-64": partial(rate, side.set, 64),
+            "stored-64": partial(rate, side.store, 64),
+            "claims-64": partial(rate, side.claim, 64),
+            "tasks-64": partial(rate, side.task, 64),
+            "get": partial(rate, side.get),
         }
+        if "get" in rows:
+            await repeat(side.set, sides.KEYS, 64)
+        return {row: await measurements[row]() for row in ROWS if row in rows}
 
 
-def median(figures: list[Figure]) -> Figure:
-    costs = [figure.cpu_us for figure in figures if figure.cpu_us is not None]
-    value = statistics.median(figure.value for figure in figures)
-    return Figure(value, statistics.median(costs) if costs else None)
+def run(args: argparse.Namespace, system: str, machines: list[Machine]) -> dict[str, Figure]:
+    """Each run has new servers, so that none pays for the background work of another."""
+    with ExitStack() as stack:
+        if system == "knhk":
+            nodes = clusters.start_mesh(stack, args.binary, machines)
+            side, pids = sides.of_mesh(nodes), [node.pid for node in nodes]
+        else:
+            cluster = clusters.start_nats(stack, args.nats_server, machines, system == "nats-sync")
+            side, pids = sides.of_nats(cluster), [server.pid for server in cluster]
+        return asyncio.run(measure(side, pids, args.rows, args.seconds))
 
 
-def compare(binary: str, nats_server: str, rounds: int, condition: str) -> list[Row]:
-    ours, theirs = [], []
-    with clusters.start(binary, nats_server, *CONDITIONS[condition]) as (nodes, servers):
-        # NATS elects the leader of JetStream some seconds after its start.
-        time.sleep(10)
-        for number in range(rounds):
-            print(f"{condition}: round {number + 1} of {rounds}", file=sys.stderr)
-            ours.append(asyncio.run(measure(sides.of_mesh(nodes), [it.pid for it in nodes])))
-            theirs.append(asyncio.run(measure(sides.of_nats(servers), [it.pid for it in servers])))
-    rows = []
-    for work in ours[0]:
-        us, them = (median([one[work] for one in side]) for side in (ours, theirs))
-        ratio = them.value / us.value if work.endswith("ms") else us.value / them.value
-        rows.append(Row(work, us.value, them.value, ratio, us.cpu_us, them.cpu_us))
-    return rows
+def geometric_means(results: Comparison) -> dict[str, float]:
+    means = {}
+    for pair, rows in results.ratios().items():
+        medians = [statistics.median(ratios) for row, ratios in rows.items() if row != "get"]
+        if medians:
+            means[pair] = statistics.geometric_mean(medians)
+    return means
 
 
-def report(condition: str, rows: list[Row], output: str) -> None:
-    ratios = [row.ratio for row in rows if row.work != LOCAL_READ]
-    mean, worst = statistics.geometric_mean(ratios), min(ratios)
-    if output == "json":
-        table = {"condition": condition, "rows": [row._asdict() for row in rows]}
-        print(json.dumps({**table, "geometric_mean": mean, "worst": worst}))
-        return
-    sync_ms, round_trip_ms = CONDITIONS[condition]
-    print(f"\n{condition}: {sync_ms} ms more for a sync, {round_trip_ms} ms more for a round trip")
-    print(f"{'work':<38}{'knhk-mesh':>10}{'NATS':>10}{'ratio':>8}   CPU us a call")
-    for work, us, them, ratio, our_cpu, their_cpu in rows:
-        digits = 2 if work.endswith("ms") else 0
-        cpu = "" if our_cpu is None else f"   {our_cpu:,.0f} / {their_cpu:,.0f}"
-        print(f"{work:<38}{us:>10,.{digits}f}{them:>10,.{digits}f}{ratio:>8.2f}{cpu}")
-    print(f"Geometric mean {mean:.2f}, worst {worst:.2f}. Above 1, knhk-mesh is ahead.", flush=True)
+def parse() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__)
+    comparison.add_options(parser, list(ROWS), SYSTEMS)
+    parser.add_argument("--nats-server", default="nats-server", help="the program of NATS")
+    parser.add_argument("--condition", choices=list(CONDITIONS), default="loopback")
+    parser.add_argument("--inside", action="store_true", help=argparse.SUPPRESS)
+    args = parser.parse_args()
+
+    if args.condition == "slow-disk":
+        args.systems = args.systems or ["nats", "knhk"]
+        if "nats-sync" in args.systems:
+            parser.error("slow-disk cannot delay the syncs of NATS, which do not go through libc")
+    args.systems = args.systems or SYSTEMS
+
+    if args.systems != ["knhk"] and not shutil.which(args.nats_server):
+        parser.error(f"{args.nats_server} is missing; `make bench-clients` installs NATS")
+    if "nats-sync" in args.systems:
+        check = [args.nats_server, "-t", "--config", str(servers.NATS_SYNC)]
+        checked = subprocess.run(check, capture_output=True, text=True)
+        if checked.returncode:
+            parser.error(f"nats-sync needs NATS 2.10 or later: {checked.stderr.strip()}")
+    return args
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("binary", help="a release build of knhk-mesh")
-    parser.add_argument("--nats-server", default="nats-server", help="the program of NATS")
-    parser.add_argument("--rounds", type=int, default=3, help="the median of so many counts")
-    parser.add_argument("--condition", choices=list(CONDITIONS), help="only this one of the three")
-    parser.add_argument("-o", "--output", choices=["text", "json"], default="text")
-    parser.add_argument("--inside", choices=list(CONDITIONS), help=argparse.SUPPRESS)
-    args = parser.parse_args()
-    nats_server = shutil.which(args.nats_server) or shutil.which(args.nats_server, path="/usr/sbin")
-    if not nats_server:
-        parser.error(f"{args.nats_server} is missing; Debian has it in the package nats-server")
-    if args.rounds < 1:
-        parser.error("--rounds is at least 1")
-    for condition in (
-        [args.inside or args.condition] if args.inside or args.condition else CONDITIONS
-    ):
-        if args.inside or condition == "loopback":
-            report(
-                condition, compare(args.binary, nats_server, args.rounds, condition), args.output
-            )
-        elif why := obstacle(Path(args.binary), shaped=True):
-            sys.exit(f"`{condition}` cannot run, because {why}; `--condition loopback` can")
-        else:
-            inside = [
-                sys.executable,
-                "-B",
-                "-m",
-                __spec__.name,
-                *sys.argv[1:],
-                "--inside",
-                condition,
-            ]
-            if code := subprocess.run([*UNSHARE, "--mount-proc", *inside]).returncode:
-                sys.exit(code)
-    if args.output == "text" and not args.inside:
-        print(f"\n{PROMISES}")
+    args = parse()
+    if args.condition != "loopback" and not args.inside:
+        if why := obstacle(Path(args.binary), shaped=True):
+            sys.exit(f"`{args.condition}` cannot run, because {why}; `--condition loopback` can")
+        again = [sys.executable, "-B", "-m", __spec__.name, "--inside", *sys.argv[1:]]
+        os.execvp("unshare", [*UNSHARE, "--mount-proc", *again])
+
+    facts = {"condition": args.condition, "rounds": args.rounds, "seconds": args.seconds}
+    facts |= comparison.machine_facts()
+    machines = clusters.add_machines(*CONDITIONS[args.condition]) if args.inside else []
+    results = Comparison(ROWS, [("knhk", "nats"), ("knhk", "nats-sync")])
+    for number, system in comparison.alternating(args.systems, args.rounds):
+        results.add(number, system, run(args, system, machines))
+
+    means = geometric_means(results)
+    if args.output == "json":
+        print(json.dumps(facts | results.as_json() | {"geometric_mean": means}))
+        return
+    print(results.as_markdown())
+    print(", ".join(f"{name} {value}" for name, value in facts.items()))
+    for pair, mean in means.items():
+        print(f"Geometric mean of {pair}: {mean:.2f}")
+    print(f"\n{PROMISES}")
 
 
 if __name__ == "__main__":

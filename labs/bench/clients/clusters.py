@@ -4,8 +4,7 @@ import ctypes
 import os
 import subprocess
 import tempfile
-from collections.abc import Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
 
@@ -31,50 +30,46 @@ class NatsServer(NamedTuple):
     namespace: str | None = None
 
 
-Clusters = tuple[list[MeshNode], list[NatsServer]]
-
-
-def start(
-    binary: str, nats_server: str, sync_ms: float, round_trip_ms: float
-) -> AbstractContextManager[Clusters]:
-    """With a delay, the process has to run under `UNSHARE`."""
-    if sync_ms or round_trip_ms:
-        return _on_machines(binary, nats_server, sync_ms, round_trip_ms)
-    return _on_loopback(binary, nats_server)
-
-
-@contextmanager
-def _on_loopback(binary: str, nats_server: str) -> Iterator[Clusters]:
-    with (
-        tempfile.TemporaryDirectory() as name,
-        servers.nats(nats_server, Path(name), COUNT) as urls,
-        servers.mesh(binary, Path(name), COUNT) as pids,
-    ):
-        nodes = [MeshNode(pid, Path(name, f"n{number}")) for number, pid in enumerate(pids)]
-        yield nodes, [NatsServer(pid, url) for pid, url in urls.items()]
-
-
-@contextmanager
-def _on_machines(
-    binary: str, nats_server: str, sync_ms: float, round_trip_ms: float
-) -> Iterator[Clusters]:
+def add_machines(sync_ms: float, round_trip_ms: float) -> list[Machine]:
+    """The process has to run under `UNSHARE`."""
     network = Network(LOCAL, 1, DISK_MIB)
     machines = [network.add() for _ in range(COUNT)]
     for machine in machines:
         machine.line.shape(path(round_trip_ms))
         machine.disk.slow(sync_ms)
-    with ExitStack() as stack:
-        nats = [_start_nats(stack, nats_server, machine, machines) for machine in machines]
-        yield _start_mesh(stack, binary, machines), nats
+    return machines
 
 
-def _start_nats(
-    stack: ExitStack, binary: str, machine: Machine, machines: list[Machine]
+def start_mesh(stack: ExitStack, binary: str, machines: list[Machine]) -> list[MeshNode]:
+    """The nodes run until `stack` ends. Without machines, they are on loopback."""
+    if machines:
+        return _mesh_on_machines(stack, binary, machines)
+    folder = _new_folder(stack)
+    pids = stack.enter_context(servers.mesh(binary, folder, COUNT))
+    return [MeshNode(pid, folder / f"n{number}") for number, pid in enumerate(pids)]
+
+
+def start_nats(
+    stack: ExitStack, binary: str, machines: list[Machine], syncs: bool
+) -> list[NatsServer]:
+    """The servers run until `stack` ends. Without machines, they are on loopback."""
+    if machines:
+        return [_nats_on_machine(stack, binary, machine, machines, syncs) for machine in machines]
+    urls = stack.enter_context(servers.nats(binary, _new_folder(stack), COUNT, syncs))
+    return [NatsServer(pid, url) for pid, url in urls.items()]
+
+
+def _new_folder(stack: ExitStack, parent: Path | None = None) -> Path:
+    return Path(stack.enter_context(tempfile.TemporaryDirectory(dir=parent)))
+
+
+def _nats_on_machine(
+    stack: ExitStack, binary: str, machine: Machine, machines: list[Machine], syncs: bool
 ) -> NatsServer:
     routes = {it.name: f"nats://{it.address}:{ROUTE_PORT}" for it in machines}
-    folder = machine.disk.folder / machine.name
+    folder = _new_folder(stack, machine.disk.folder) / machine.name
     command = servers.nats_command(
-        binary, folder, CLIENT_PORT, routes[machine.name], [*routes.values()]
+        binary, folder, CLIENT_PORT, routes[machine.name], [*routes.values()], syncs
     )
     process = stack.enter_context(
         subprocess.Popen(
@@ -85,11 +80,11 @@ def _start_nats(
     return NatsServer(process.pid, f"nats://127.0.0.1:{CLIENT_PORT}", machine.name)
 
 
-def _start_mesh(stack: ExitStack, binary: str, machines: list[Machine]) -> list[MeshNode]:
+def _mesh_on_machines(stack: ExitStack, binary: str, machines: list[Machine]) -> list[MeshNode]:
     nodes: list[Node] = []
     started, command = [], ["up"]
     for machine in machines:
-        folder, env = machine.disk.folder / "node", os.environ | machine.disk.env
+        folder, env = _new_folder(stack, machine.disk.folder), os.environ | machine.disk.env
         node = Node(binary, folder, env=env, enter=machine.enter, timeout=servers.TIMEOUT)
         stack.enter_context(node)
         answer = node.start(*command, "--name", machine.name, "--bind", f"{machine.address}:0")

@@ -14,6 +14,7 @@ from labs.harness.waiting import require
 # How many seconds a mesh may take to form, and any step of a benchmark.
 START_TIMEOUT = 60
 TIMEOUT = 600
+NATS_SYNC = Path(__file__).with_name("nats-sync.conf")
 
 
 class LoopbackNode(Node):
@@ -72,26 +73,30 @@ def worker(
     return _running([binary, "work", "--data-dir", str(data_dir), *words])
 
 
-def _free_port() -> int:
+def free_port() -> int:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         return int(listener.getsockname()[1])
 
 
-def nats_command(binary: str, folder: Path, port: int, route: str, routes: list[str]) -> list[str]:
+def nats_command(
+    binary: str, folder: Path, port: int, route: str, routes: list[str], syncs: bool
+) -> list[str]:
     """The server has the name of its folder."""
     command = [binary, "--addr", "127.0.0.1", "--port", str(port), "--name", folder.name]
     command += ["--jetstream", "--store_dir", str(folder)]
+    if syncs:
+        command += ["--config", str(NATS_SYNC)]
     return [*command, "--cluster_name", "bench", "--cluster", route, "--routes", ",".join(routes)]
 
 
 @contextmanager
-def nats(binary: str, folder: Path, count: int) -> Iterator[dict[int, str]]:
+def nats(binary: str, folder: Path, count: int, syncs: bool) -> Iterator[dict[int, str]]:
     """Runs a cluster with JetStream, and yields the URL of each server by its pid."""
-    ports = [_free_port() for _ in range(count)]
-    routes = [f"nats://127.0.0.1:{_free_port()}" for _ in range(count)]
+    ports = [free_port() for _ in range(count)]
+    routes = [f"nats://127.0.0.1:{free_port()}" for _ in range(count)]
     with ExitStack() as stack:
         urls = {}
         for number, (port, route) in enumerate(zip(ports, routes, strict=True)):
-            command = nats_command(binary, folder / f"s{number}", port, route, routes)
+            command = nats_command(binary, folder / f"s{number}", port, route, routes, syncs)
             urls[stack.enter_context(_running(command)).pid] = f"nats://127.0.0.1:{port}"
         yield urls

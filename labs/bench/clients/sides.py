@@ -3,15 +3,21 @@
 import asyncio
 import itertools
 import secrets
+import socket
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from urllib.parse import urlsplit
 
 import knhk_mesh
 import nats
+import nats.errors
 from nats.aio.client import Client
 from nats.aio.msg import Msg
 from nats.js.api import RetentionPolicy
+
+from labs.harness.waiting import require
 
 from .clusters import MeshNode, NatsServer, enter_namespace
 
@@ -92,15 +98,36 @@ async def of_mesh(nodes: list[MeshNode]) -> AsyncIterator[Side]:
             await asyncio.wait([reading])
 
 
+def _listens(server: NatsServer) -> bool:
+    url = urlsplit(server.url)
+    with socket.socket() as probe:
+        return probe.connect_ex((url.hostname, url.port)) == 0
+
+
 async def _connect(server: NatsServer) -> Client:
     enter_namespace(server)
+    require("NATS listens", lambda: _listens(server), TIMEOUT, 0.05)
     return await nats.connect(server.url)
+
+
+async def _await_jetstream(client: Client) -> None:
+    """A new cluster refuses three replicas until it has a leader that knows all servers."""
+    deadline = time.monotonic() + TIMEOUT
+    while True:
+        try:
+            await client.jetstream(timeout=1).add_stream(name="ready", num_replicas=3)
+            return
+        except nats.errors.Error:
+            if time.monotonic() > deadline:
+                raise
+            await asyncio.sleep(0.1)
 
 
 @asynccontextmanager
 async def of_nats(servers: list[NatsServer]) -> AsyncIterator[Side]:
     run, names, arrived = secrets.token_hex(4), itertools.count(), asyncio.Semaphore(0)
     async with await _connect(servers[1]) as sender, await _connect(servers[2]) as receiver:
+        await _await_jetstream(sender)
         sending, receiving = sender.jetstream(timeout=TIMEOUT), receiver.jetstream(timeout=TIMEOUT)
         values = await sending.create_key_value(bucket=run, replicas=3)
         for stream in ("mail", "work"):

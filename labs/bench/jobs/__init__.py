@@ -1,0 +1,1 @@
+"""The same jobs on knhk-mesh and on other task systems (docs/internals/performance.md)."""

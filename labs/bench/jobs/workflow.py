@@ -1,0 +1,22 @@
+"""Temporal's workflow for the row `fan`. Temporal refuses one that is defined in a function."""
+
+# mypy: disable-error-code="import-not-found, untyped-decorator"
+
+import asyncio
+from datetime import timedelta
+from functools import partial
+
+from temporalio import workflow
+
+# Temporal has no default for the time limit of an attempt. A job that stalls gets that of
+# knhk-mesh. The others get a short one, so that an attempt that is lost does not stop the run.
+LONG, SHORT = timedelta(minutes=30), timedelta(seconds=5)
+
+
+@workflow.defn(sandboxed=False)
+class Fan:
+    @workflow.run
+    async def run(self, jobs: list[str]) -> str:
+        call = partial(workflow.execute_activity, start_to_close_timeout=SHORT)
+        parts = await asyncio.gather(*(call("run", job) for job in jobs))
+        return str(await call("join", parts))
