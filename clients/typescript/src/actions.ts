@@ -16,17 +16,21 @@ export interface Action {
     result?: { queue: string; data: Name; isUntypedJson?: boolean };
 }
 
+/** Moves the result of an action into its `json`. */
+export async function storeResult(client: Client, action: Action): Promise<void> {
+    if (!action.result) return;
+    const { queue, data, isUntypedJson } = action.result;
+    const field = await store(client, queue, "result", data);
+    // `task run` prints JSON as a line, and a result without a type as it is.
+    if (isUntypedJson && (await client.hasMediaTypes())) field.result_type = "application/json";
+    // In Node.js 20, a spread that adds fields is many times slower.
+    action.json = Object.assign(action.json ?? {}, field);
+    action.result = undefined;
+}
+
 /** Sends an action once, and returns the text of the answer. */
 export async function perform(client: Client, action: Action): Promise<string> {
-    if (action.result) {
-        const { queue, data, isUntypedJson } = action.result;
-        const field = await store(client, queue, "result", data);
-        // `task run` prints JSON as a line, and a result without a type as it is.
-        if (isUntypedJson && (await client.hasMediaTypes())) field.result_type = "application/json";
-        // In Node.js 20, a spread that adds fields is many times slower.
-        action.json = Object.assign(action.json ?? {}, field);
-        action.result = undefined;
-    }
+    if (action.result) await storeResult(client, action);
     try {
         for (const other of action.before ?? []) await perform(client, other);
     } catch (error) {

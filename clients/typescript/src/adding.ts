@@ -11,16 +11,14 @@ import {
     type Input,
     type Wire,
 } from "./data.js";
-import { MeshError } from "./errors.js";
+import { hasCode, MeshError, STOPPING, TRANSIENT } from "./errors.js";
+import { MAX_BATCH_BYTES, MAX_BATCH_TASKS } from "./merging.js";
 import { formerJson } from "./numbers.js";
 import { requireOptions } from "./options.js";
 import { store } from "./payloads.js";
+import type { Session } from "./session.js";
 import { ms, type Abortable, type Duration } from "./time.js";
 import { JSON_TYPE } from "./values.js";
-
-/** The limits of one request, whose tasks are added atomically. */
-export const MAX_BATCH_TASKS = 256;
-const MAX_BATCH_BYTES = 40_000;
 
 export interface TaskOptions {
     /** The earlier tasks or batches that have to be done first. */
@@ -107,21 +105,46 @@ function post(
     return client.askRetrying("POST", `queues/${escape(queue)}`, { json, signal });
 }
 
+/** Adds one task, in the same request as the others that are added at this moment. */
+export async function addWithOthers(
+    { client, additions }: Session,
+    queue: string,
+    task: object,
+    signal?: AbortSignal,
+): Promise<Wire["Added"]> {
+    const bytes = Buffer.byteLength(JSON.stringify(task));
+    try {
+        const added = await additions.join(
+            queue,
+            task,
+            bytes,
+            (tasks) => post(client, queue, { tasks }, signal),
+            signal,
+        );
+        if (added) return added;
+    } catch (error) {
+        // A request is refused as a whole, so each task then asks for its own answer.
+        if (hasCode(error, ...TRANSIENT, ...STOPPING)) throw error;
+    }
+
+    const [own] = (await post(client, queue, { tasks: [task] }, signal)) as [Wire["Added"]];
+    return own;
+}
+
 export async function addOne(
-    client: Client,
+    session: Session,
     queue: string,
     body: Input,
     options: NewTask["options"] & Abortable,
 ): Promise<string> {
+    const { client } = session;
     const task = await toFields(
         client,
         queue,
         { ...options, body: serialize(body) },
         options.signal,
     );
-    const [{ id, differs }] = (await post(client, queue, { tasks: [task] }, options.signal)) as [
-        Wire["Added"],
-    ];
+    const { id, differs } = await addWithOthers(session, queue, task, options.signal);
     if (differs) {
         const help = "choose a new id, or clear the queue";
         client.warn(
@@ -195,7 +218,7 @@ export async function withStoredBodies(
     return group.map((task) => former.get(task.id) ?? task);
 }
 
-function refuseDiffering(queue: string, answers: Wire["Added"][]): void {
+export function refuseDiffering(queue: string, answers: Wire["Added"][]): void {
     const ids = answers.filter((it) => it.differs).map((it) => it.id);
     if (ids.length === 0) return;
     const summary = `the list is refused, because ${queue} has other bodies under ${abbreviate(ids)}`;

@@ -5,14 +5,16 @@
 
 import type { Writable } from "node:stream";
 import { inspect } from "node:util";
-import type { Action } from "./actions.js";
-import { decode, escape, nonce, requireList, serialize } from "./data.js";
+import { perform, storeResult, type Action } from "./actions.js";
+import { decode, escape, nonce, requireList, serialize, toJson } from "./data.js";
 import type { Data, Input, Wire } from "./data.js";
 import { Ending, GiveUp, tail } from "./endings.js";
 import { Empty, hasCode, Lost, MeshError, STOPPING, TRANSIENT } from "./errors.js";
+import { MAX_SHARED_RESULT } from "./exchanges.js";
 import { takeRequest, type Duty, type TakeDuty } from "./keeper-messages.js";
 import { tellKeeper } from "./keeper.js";
 import { Lease, type Claim } from "./lease.js";
+import type { TaskList } from "./lists.js";
 import { Output, taskPath } from "./logs.js";
 import type { Reply } from "./models.js";
 import { load, store } from "./payloads.js";
@@ -98,6 +100,8 @@ export class AttemptLease extends Lease implements Attempt {
     traceparent: string | null = null;
     /** What the handler has thrown instead of a result. */
     ending: Ending | undefined;
+    /** Whether it came in a list, and was given back because its time to begin had passed. */
+    wasOverdue = false;
     readonly #queues: readonly string[];
     readonly #isLoop: boolean;
     readonly #wait: number;
@@ -108,6 +112,8 @@ export class AttemptLease extends Lease implements Attempt {
     #began = Infinity;
     #ends = Infinity;
     #hasWarned = false;
+    #isListed = false;
+    #isEnding = false;
 
     /** `work` passes `taking`, which ends the wait for a task, and not the work on it. */
     constructor(
@@ -115,6 +121,7 @@ export class AttemptLease extends Lease implements Attempt {
         queues: string | readonly string[],
         private readonly options: TakeOptions,
         private readonly taking?: AbortSignal,
+        private readonly list?: TaskList,
     ) {
         super(session, ms(options.ttl ?? 30_000), options.signal);
         this.#wait = ms(options.wait ?? Infinity);
@@ -152,6 +159,12 @@ export class AttemptLease extends Lease implements Attempt {
     }
 
     async #call<T extends Input | void>(handler: Handler<T>): Promise<T | undefined> {
+        // The handler of another slot may have blocked the event loop since the take.
+        if (this.#isListed && this.list?.isOverdue) {
+            this.wasOverdue = true;
+            throw this.lostError();
+        }
+
         const task = this.#task;
         if (task && (task.body_file ?? task.checkpoint_file ?? task.checkpoint) != null)
             await this.#loadBody(task);
@@ -179,6 +192,52 @@ export class AttemptLease extends Lease implements Attempt {
         const isJson = typeof data === "string" && typeof result !== "string" && data !== "";
         action.result = { queue: this.queue, data, isUntypedJson: isJson && !typed };
         return action;
+    }
+
+    /** Only the first try may share a request. By the second, the slot may have another list. */
+    protected override async send(action: Action): Promise<unknown> {
+        if (this.#isEnding || !this.isGranted) return super.send(action);
+        this.#isEnding = true;
+        const {
+            list,
+            session: { exchanges },
+        } = this;
+        const result = exchanges.isAvailable ? await this.#sharedResult(action) : undefined;
+
+        const fitsList = this.number === 1 && this.#task?.max_attempts !== 1;
+        // After an abort, the slot no longer waits for this result.
+        if (result && fitsList && list?.wantsResult && !this.caller?.aborted) {
+            if (await list.addResult(result)) return;
+        } else if (this.#isListed) {
+            // Any other outcome ends the list, because it may pause the worker or hold the queue.
+            // The earlier results go first, since the leader counts failures in a row.
+            await list?.close();
+        } else if (result && (await exchanges.finishWithOthers(this.queue, result))) {
+            return;
+        }
+        return super.send(action);
+    }
+
+    /** The JSON of a result that can share a request: it is short, and no output goes before it. */
+    async #sharedResult(action: Action): Promise<string | undefined> {
+        if (!action.result || action.before?.length) return undefined;
+        if (action.result.data.length > MAX_SHARED_RESULT) return undefined;
+
+        await storeResult(this.client, action);
+        const { result, result_type } = action.json ?? {};
+        const json = toJson({ id: this.id, fence: this.fence, result, result_type });
+        return Buffer.byteLength(json) <= MAX_SHARED_RESULT ? json : undefined;
+    }
+
+    /** Renews an attempt from a list, so that it counts. If that fails, the keeper does it. */
+    async #confirm(): Promise<void> {
+        if (this.#isEnding || this.wasOverdue) return;
+        const json = { action: "renew", fence: this.fence, ttl_ms: this.ttl };
+        try {
+            await perform(this.client, { method: "POST", path: this.#path, json });
+        } catch (error) {
+            if (hasCode(error, "lost", "not_found") && !this.#isEnding) this.lose();
+        }
     }
 
     get untilLimit(): number {
@@ -222,6 +281,8 @@ export class AttemptLease extends Lease implements Attempt {
         const endsWithProcess = this.#isLoop && (await client.protocol(signal)) >= 4;
         const { untilEmpty = false, authors } = this.options;
         const path = `attempts/${escape(this.queue)}`;
+        const listed = this.list?.pop();
+        if (listed) this.nonce = listed.nonce;
         const duty: TakeDuty = {
             kind: "take",
             id: this.keeperId,
@@ -237,6 +298,20 @@ export class AttemptLease extends Lease implements Attempt {
             authors: authors?.join(",") ?? "",
         };
         tellKeeper(duty);
+
+        if (this.list && listed) {
+            this.#isListed = true;
+            this.list.confirm = () => void this.#confirm();
+            return this.#adopt(listed.task);
+        }
+        await this.#askForTask(duty, signal);
+        this.list?.beginSingle(duty);
+    }
+
+    async #askForTask(duty: TakeDuty, signal: AbortSignal | undefined): Promise<void> {
+        const { client, exchanges } = this.session;
+        const { path, untilEmpty } = duty;
+        let mayShare = exchanges.isAvailable && !duty.also;
         const end = now() + this.#wait;
         for (let failedAt; ;) {
             const wait_ms = Math.round(Math.max(0, Math.min(end - now(), WAIT)));
@@ -244,6 +319,11 @@ export class AttemptLease extends Lease implements Attempt {
             const request = { query, json, waiting: wait_ms + 1000, signal };
             let taken;
             try {
+                if (mayShare) {
+                    mayShare = false;
+                    const task = await exchanges.takeWithOthers(this.queue, duty, signal);
+                    if (task) return this.#adopt(task);
+                }
                 taken = await client.ask<Wire["Taken"]>("POST", path, request);
             } catch (error) {
                 failedAt ??= now();
@@ -329,7 +409,7 @@ export class AttemptLease extends Lease implements Attempt {
     }
 
     protected release(): Action {
-        if (!this.#task) {
+        if (!this.#task || this.wasOverdue) {
             const giveBack = (queue: string): Action => ({
                 method: "DELETE",
                 path: `attempts/${escape(queue)}`,
@@ -366,6 +446,7 @@ export class AttemptLease extends Lease implements Attempt {
     }
 
     protected override noteError(error: unknown): void {
+        if (this.wasOverdue) return;
         let text = describe(error);
         if (this.isLost()) {
             // `fail` lets the node store the log at once.

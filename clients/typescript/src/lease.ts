@@ -33,7 +33,7 @@ export abstract class Lease implements Claim, Held {
     isGranted = false;
     protected readonly client: Client;
     protected readonly keeperId = nextId();
-    protected readonly nonce = nonce();
+    protected nonce = nonce();
     protected renewedAt: Moment = moment();
     /** What marks the work as done, once that is decided. */
     protected completion: Action | undefined;
@@ -64,6 +64,11 @@ export abstract class Lease implements Claim, Held {
     protected noteFailure?(code: string, message: string): void;
     /** Is told why the work or its completion has failed. */
     protected noteError?(error: unknown): void;
+
+    /** Sends the completion or the release once. */
+    protected send(action: Action): Promise<unknown> {
+        return perform(this.client, action);
+    }
 
     get signal(): AbortSignal {
         // Most work needs none, and it costs more than the rest of a lease.
@@ -166,7 +171,7 @@ export abstract class Lease implements Claim, Held {
         try {
             while (this.completion && !this.isLost()) {
                 try {
-                    await perform(this.client, this.completion);
+                    await this.send(this.completion);
                     return this.#forget();
                 } catch (error) {
                     if (hasCode(error, "lost", "not_found")) break;
@@ -194,7 +199,7 @@ export abstract class Lease implements Claim, Held {
 
     async #tryRelease(): Promise<boolean> {
         try {
-            if (!this.client.closing.aborted) await perform(this.client, this.release());
+            if (!this.client.closing.aborted) await this.send(this.release());
         } catch (error) {
             if (!hasCode(error, "lost", "not_found", ...FINAL)) return false;
         }

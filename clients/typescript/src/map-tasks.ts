@@ -6,9 +6,10 @@
 // An add without an answer is uncertain: it may take effect at any later time. So it is repeated, and
 // its tasks are cancelled but not forgotten. The late request then finds its ids, and adds nothing.
 
-import { addPart, MAX_BATCH_TASKS } from "./adding.js";
+import { addPart } from "./adding.js";
 import type { Client } from "./client.js";
 import { MeshError } from "./errors.js";
+import { MAX_BATCH_TASKS } from "./merging.js";
 import { withdrawal } from "./futures.js";
 import { abortable, ignore, now, TIMEOUT } from "./time.js";
 

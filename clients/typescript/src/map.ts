@@ -14,7 +14,6 @@ import { EventEmitter, once } from "node:events";
 import {
     addPart,
     differing,
-    MAX_BATCH_TASKS,
     toParts,
     withStoredBodies,
     type Prepared,
@@ -27,6 +26,7 @@ import { closed, hasCode, MeshError, TaskFailed } from "./errors.js";
 import { outcomeOf, withdrawal } from "./futures.js";
 import type { MapStep } from "./keeper-messages.js";
 import { askKeeper, nextId } from "./keeper.js";
+import { MAX_BATCH_TASKS } from "./merging.js";
 import { taskPath } from "./logs.js";
 import { PARALLEL_LOADS } from "./payloads.js";
 import { QueueReader } from "./queues.js";

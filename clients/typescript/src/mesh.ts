@@ -1,6 +1,14 @@
 // The methods of the client.
 
-import { addMany, addOne, addPart, TASK_OPTIONS, toParts, withStoredBodies } from "./adding.js";
+import {
+    addMany,
+    addOne,
+    addWithOthers,
+    refuseDiffering,
+    TASK_OPTIONS,
+    toParts,
+    withStoredBodies,
+} from "./adding.js";
 import type { AddTasksOptions, NewTask, TaskOptions } from "./adding.js";
 import { AttemptLease, TAKE_OPTIONS, type Handler, type TakeOptions } from "./attempt.js";
 import { writeMany } from "./batches.js";
@@ -442,7 +450,7 @@ export class Mesh implements AsyncDisposable {
         options: With<TaskOptions & { id?: string }> = {},
     ): Promise<string> {
         checkOptions(options, "id", ...TASK_OPTIONS);
-        return addOne(this.#client, queue, body, options);
+        return addOne(this.#session, queue, body, options);
     }
 
     /**
@@ -484,7 +492,7 @@ export class Mesh implements AsyncDisposable {
         handler: Handler,
         options: WorkOptions = {},
     ): Promise<number> {
-        checkOptions(options, ...TAKE_OPTIONS, "concurrency", "drain", "onError");
+        checkOptions(options, ...TAKE_OPTIONS, "concurrency", "drain", "lists", "onError");
         this.#client.closing.throwIfAborted();
         return work(this.#session, queue, handler, options);
     }
@@ -518,8 +526,10 @@ export class Mesh implements AsyncDisposable {
         await client.requireProtocol(4, "functions as tasks", signal);
         const tasks = await withStoredBodies(client, queue, [{ ...options, body, type }], signal);
         const parts = await toParts(client, queue, tasks, signal);
-        const [id = ""] = await addPart(client, queue, parts.flat(), signal);
-        return new Future(client, queue, id);
+        const [fields] = parts.flat() as [object];
+        const added = await addWithOthers(this.#session, queue, fields, signal);
+        refuseDiffering(queue, [added]);
+        return new Future(client, queue, added.id);
     }
 
     /** Answers the question of a task, which then runs again. */

@@ -3,12 +3,14 @@
 import type { Action } from "./actions.js";
 import { Publisher } from "./batches.js";
 import type { Client } from "./client.js";
-import { escape, nonce } from "./data.js";
+import { escape, nonce, type Wire } from "./data.js";
 import { hasCode } from "./errors.js";
+import { Exchanges } from "./exchanges.js";
 import { register, unregister, type Holder, type Stop } from "./exit.js";
 import { Removals } from "./inbox.js";
 import { STOP_TIMEOUT } from "./keeper-messages.js";
 import { listeners, nextId, requireKeeper, tellKeeper } from "./keeper.js";
+import { Merger } from "./merging.js";
 import type { Agent } from "./models.js";
 import { Table } from "./table.js";
 import { abortable, ignore, moment, RETRY, sleepInBackground } from "./time.js";
@@ -16,7 +18,7 @@ import { abortable, ignore, moment, RETRY, sleepInBackground } from "./time.js";
 /** An agent counts as asleep if its program has been silent for this time. */
 const AGENT_TTL = 15_000;
 
-/** A claim, an attempt or a map, as its session sees it. */
+/** A claim, an attempt, a list or a map, as its session sees it. */
 export interface Held {
     readonly isGranted: boolean;
     /** Stops the work, and returns what ends the lease. */
@@ -28,6 +30,8 @@ export class Session implements Holder {
     readonly leases = new Table<Held>();
     readonly publisher: Publisher;
     readonly removals: Removals;
+    readonly exchanges: Exchanges;
+    readonly additions = new Merger<object, Wire["Added"]>();
     // Several programs can share a name, and the agent stays until the last of them ends.
     readonly #program = nonce();
     #description: Record<string, unknown>;
@@ -45,6 +49,7 @@ export class Session implements Holder {
     ) {
         this.publisher = new Publisher(client);
         this.removals = new Removals(client);
+        this.exchanges = new Exchanges(client);
         this.#description = { skills, ttl_ms: AGENT_TTL };
         // A node that starts again has forgotten its agents.
         client.onDisconnect = () => void this.#reattach();

@@ -6,8 +6,9 @@ import { GiveUp } from "./endings.js";
 import { Empty, hasCode, MeshError, STOPPING } from "./errors.js";
 import { describeQuestion } from "./futures.js";
 import { Hangs } from "./hangs.js";
+import { TaskList } from "./lists.js";
 import type { Session } from "./session.js";
-import { now, onAbort, RETRY, sleep } from "./time.js";
+import { abortable, now, onAbort, RETRY, sleep } from "./time.js";
 
 /** How often a worker says that its node is away. */
 const WARNING_INTERVAL = 600_000;
@@ -17,8 +18,41 @@ export interface WorkOptions extends TakeOptions {
     concurrency?: number;
     /** Ends the worker when its running tasks are finished. `signal` aborts those too. */
     drain?: AbortSignal;
+    /**
+     * By default, each slot takes about 10 ms of short tasks at once, at most 64, so a crash can
+     * repeat that many calls. With false, it waits for the commit of each result.
+     */
+    lists?: boolean;
     /** Is told of each attempt that has failed or was lost. By default, that is a warning. */
     onError?: (error: unknown, task: Attempt) => void;
+}
+
+/** Runs a slot that begins its next task as soon as the last result has joined `list`. */
+async function runLists(
+    list: TaskList,
+    runNext: (list: TaskList) => Promise<boolean>,
+    taking: AbortSignal,
+    signal: AbortSignal | undefined,
+): Promise<void> {
+    const attempts: Promise<boolean>[] = [];
+    try {
+        while (!taking.aborted) {
+            const attempt = runNext(list);
+            attempts.push(attempt);
+            const goesOn = await new Promise<boolean>((resolve, reject) => {
+                list.onResult = () => resolve(true);
+                attempt.then(resolve, reject);
+            });
+            if (!goesOn || taking.aborted) break;
+            if (list.hasNext) continue;
+
+            await abortable(list.refill(), signal);
+            await Promise.all(attempts.splice(0));
+        }
+    } finally {
+        await abortable(list.close(), signal);
+        await Promise.all(attempts);
+    }
 }
 
 /** Returns how many tasks it has finished. */
@@ -28,7 +62,7 @@ export async function work(
     handler: Handler,
     options: WorkOptions,
 ): Promise<number> {
-    const { concurrency = 1, signal, drain } = options;
+    const { concurrency = 1, lists = true, signal, drain } = options;
     if (!Number.isInteger(concurrency) || concurrency < 1) {
         throw new MeshError(
             "usage",
@@ -37,6 +71,7 @@ export async function work(
         );
     }
     if (typeof handler !== "function") throw new TypeError("the second argument is the work to do");
+    if (typeof lists !== "boolean") throw new TypeError("the option lists is true or false");
     const { client } = session;
     const report =
         options.onError ??
@@ -65,27 +100,39 @@ export async function work(
         await sleep(RETRY);
     }
 
+    /** Does one task, and returns whether its slot goes on. */
+    async function runNext(list?: TaskList): Promise<boolean> {
+        hangs.checkBound();
+        const attempt = new AttemptLease(session, queues, options, taking.signal, list);
+        try {
+            await attempt.run((task) => {
+                const result = handler(task);
+                return result instanceof Promise ? hangs.guard(attempt, result) : result;
+            });
+            finished++;
+        } catch (error) {
+            if (signal?.aborted || client.closing.aborted) return false;
+            if (attempt.wasOverdue) return true;
+            if (error instanceof Empty && !attempt.isGranted)
+                questions = (error.details.questions ?? []) as typeof questions;
+            if (attempt.ending && error === attempt.ending && !(error instanceof GiveUp))
+                return true;
+            if (attempt.isGranted) report(error, attempt);
+            else if (waitsForNode && hasCode(error, ...STOPPING)) await pauseInOutage(error);
+            else if (error instanceof Empty || error === taking.signal.reason) return false;
+            else throw error;
+        }
+        return true;
+    }
+
     async function loop(): Promise<void> {
+        // With several queues, each take has to look at the preferred ones first.
+        const [queue, ...others] = typeof queues === "string" ? [queues] : queues;
+        if (lists && queue !== undefined && others.length === 0)
+            return runLists(new TaskList(session, queue), runNext, taking.signal, signal);
+
         while (!taking.signal.aborted) {
-            hangs.checkBound();
-            const attempt = new AttemptLease(session, queues, options, taking.signal);
-            try {
-                await attempt.run((task) => {
-                    const result = handler(task);
-                    return result instanceof Promise ? hangs.guard(attempt, result) : result;
-                });
-                finished++;
-            } catch (error) {
-                if (signal?.aborted || client.closing.aborted) return;
-                if (error instanceof Empty && !attempt.isGranted)
-                    questions = (error.details.questions ?? []) as typeof questions;
-                if (attempt.ending && error === attempt.ending && !(error instanceof GiveUp))
-                    continue;
-                if (attempt.isGranted) report(error, attempt);
-                else if (waitsForNode && hasCode(error, ...STOPPING)) await pauseInOutage(error);
-                else if (error instanceof Empty || error === taking.signal.reason) return;
-                else throw error;
-            }
+            if (!(await runNext())) return;
         }
     }
 
