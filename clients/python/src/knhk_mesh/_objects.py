@@ -2,6 +2,7 @@
 
 import copy
 import dataclasses
+import marshal
 import math
 import sys
 import typing
@@ -52,6 +53,16 @@ def hints_of(record: Kind) -> dict[str, Kind]:
 
 def is_collection(value: object) -> bool:
     return isinstance(value, COLLECTIONS) and not hasattr(value, "_asdict")
+
+
+def is_builtin(value: Any) -> bool:  # noqa: ANN401
+    """Whether all its parts are buffers or of built-in types. `marshal` checks that in C."""
+    try:
+        # Version 2 keeps no table of references.
+        marshal.dumps(value, 2)
+    except ValueError:
+        return False
+    return True
 
 
 def objects_in(value: object) -> list[object]:

@@ -9,9 +9,12 @@ import inspect
 import typing
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from decimal import Decimal
 from functools import lru_cache, partial
 from numbers import Integral
+from operator import is_
+from types import GenericAlias
 from typing import Any
 
 from pydantic import TypeAdapter, ValidationError
@@ -20,6 +23,7 @@ from pydantic_core import PydanticSerializationError, from_json, to_json
 from . import _arrays, _objects
 from ._builder import Builder, adapter_for, needs_builder
 from ._objects import Kind, hints_of
+from ._payloads import to_bytes
 from ._trailer import EXACT_INTEGERS, Layouts, Trailer, trailer_of, without_trailer
 from .models import Data, as_bytes
 
@@ -66,15 +70,34 @@ def encode(value: object, *, with_trailer: bool = True) -> tuple[bytes, str]:
 
     if not with_trailer:
         return _to_json(value), JSON
-    if type(value) not in _objects.PLAIN:
-        raw, is_kept = _checked_json(value)
-        return raw if is_kept else raw + _trailer_for(value), JSON
 
-    raw = _to_json(value)
-    for part in _objects.objects_in(value):
-        if _objects.is_array(part) or not _checked_json(part)[1]:
-            return raw + _trailer_for(value), JSON
+    kind: Kind = type(value)
+    if kind in _objects.SCALARS:
+        is_long = isinstance(value, int) and abs(value) > _objects.MAX_SAFE_INTEGER
+        return to_json(value) + (_trailer_for(value) if is_long else b""), JSON
+
+    arrays: list[object] = []
+    raw = _to_json(value, partial(_note_array, arrays))
+    if arrays or not _is_kept(value, raw):
+        raw += _trailer_for(value)
     return raw, JSON
+
+
+@dataclass(slots=True)
+class Encoded:
+    raw: bytes
+    media_type: str | None
+
+
+def encode_result(value: object, body_type: str | None, is_loop: bool = True) -> Encoded:
+    if body_type:
+        return Encoded(*encode(value))
+    if value is None:
+        return Encoded(b"", None)
+
+    raw = encode(value, with_trailer=False)[0] if is_loop else to_bytes(value)
+    # `task run` prints JSON as a line, and a result without a type as it is.
+    return Encoded(raw, None if isinstance(value, str) or isinstance(value, BINARY) else JSON)
 
 
 def encode_body(value: object, *, has_id: bool) -> tuple[bytes, str, bytes | None]:
@@ -98,20 +121,38 @@ def encode_body(value: object, *, has_id: bool) -> tuple[bytes, str, bytes | Non
     return body, JSON, None if former == body else former
 
 
-def _checked_json(part: object) -> tuple[bytes, bool]:
-    """Its JSON, and whether a quick test shows that it needs no trailer."""
-    arrays: list[object] = []
-    raw = _to_json(part, partial(_note_array, arrays))
-    if arrays or LONG_INTEGER in b"," + raw.translate(NUMBER_SHAPES):
-        return raw, False
+def _is_kept(value: Any, raw: bytes) -> bool:  # noqa: ANN401
+    """Whether quick tests show that a value without arrays needs no trailer after its JSON."""
+    kind: Kind = type(value)
+    if kind is list and value and type(value[0]) is float and not _objects.objects_in(value):
+        # An embedding has so many digits that a search in them would take longer.
+        return True
+    # Backwards, the search compares the rare comma first.
+    if (b"," + raw).translate(NUMBER_SHAPES).rfind(LONG_INTEGER) >= 0:
+        return kind in _objects.PLAIN and not _objects.objects_in(value)
+    if kind not in _objects.PLAIN:
+        return _reads_back(value, kind, raw)
+    if _objects.is_builtin(value):
+        return True
 
-    kind: Kind = type(part)
+    # All objects of one class are read back in one call.
+    by_class: dict[Kind, list[object]] = {}
+    for part in _objects.objects_in(value):
+        by_class.setdefault(type(part), []).append(part)
+    for item, parts in by_class.items():
+        is_whole = kind is list and len(parts) == len(value) and all(map(is_, parts, value))
+        if not _reads_back(parts, GenericAlias(list, item), raw if is_whole else _to_json(parts)):
+            return False
+    return True
+
+
+def _reads_back(value: object, kind: Kind, raw: bytes) -> bool:
     try:
         adapter = _decoder_for(kind).adapter
-        return raw, adapter is not None and (part == adapter.validator.validate_json(raw)) is True
+        return adapter is not None and (value == adapter.validator.validate_json(raw)) is True
     except Exception:
         # `_trailer_for` deals with the errors of validators and comparisons.
-        return raw, False
+        return False
 
 
 def _trailer_for(value: object) -> bytes:
@@ -192,7 +233,10 @@ class Decoder:
     def __call__(self, data: Data, media_type: str | None) -> Any:  # noqa: ANN401
         if self._kind is None:
             return decode(data, media_type)
-        if media_type != JSON:
+        if self._kind is str and media_type != JSON and isinstance(data, str):
+            return data
+        # Most values have neither a trailer nor a secret.
+        if media_type != JSON or (isinstance(data, str) and data[-1:] != "\t" and "*" not in data):
             return self.convert(data, media_type, {})
 
         trailer = trailer_of(data)
@@ -205,6 +249,8 @@ class Decoder:
         """Makes a value of the type, also if that differs from what was sent."""
         if self.adapter is not None:
             try:
+                if media_type == JSON:
+                    return self.adapter.validator.validate_json(data)
                 return self._validate(self.adapter, data, media_type)
             except (ValidationError, NotImplementedError) as error:
                 if not needs_builder(error):
@@ -218,8 +264,6 @@ class Decoder:
         return self._builder.build(self._kind, from_json(data), layouts)
 
     def _validate(self, adapter: TypeAdapter[Any], data: Data, media_type: str | None) -> object:
-        if media_type == JSON:
-            return adapter.validate_json(data)
         if media_type is None and self._kind not in (str, bytes):
             # Commands and `add_task` send JSON as a text without a type.
             try:
