@@ -14,7 +14,7 @@ from ._time import seconds
 DESCRIPTION = """Serves a queue with a function in several processes, and replaces those that
 crash or hang. Each process imports the module once, and has its number, from 0, in the variable
 KNHK_PROCESS."""
-WORK_OPTIONS = ("concurrency", "chunk_size", "until_empty", "ttl", "authors", "drain")
+WORK_OPTIONS = ("concurrency", "chunk_size", "until_empty", "ttl", "authors", "drain", "lists")
 CONNECT_OPTIONS = ("agent", "data_dir", "url", "token", "scope", "reconnect")
 
 
@@ -71,6 +71,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--max-tasks", **count, help="replaces a process after so many attempts")
     add("--concurrency", **count, default=1, help="calls at a time in each process (default 1)")
     add("--chunk-size", **count, help="calls the function with lists of up to so many bodies")
+    add("--no-lists", dest="lists", action="store_false", help="takes short tasks one by one too")
     add("--until-empty", action="store_true", help="ends when no task waits or is running")
     add("--drain", **time, default=30, help="for running calls after SIGTERM (default 30s)")
     add("--ttl", **time, default=30, help="the lease of a task (default 30s)")

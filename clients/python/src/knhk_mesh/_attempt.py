@@ -8,14 +8,14 @@ import asyncio
 import math
 import os
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any
 
 from pydantic_core import to_json
 
-from . import _faults, _payloads, _trace, _values
+from . import _exchange, _faults, _payloads, _trace, _values
 from ._claim import FINAL, Claim
 from ._client import (
     NEWER,
@@ -33,6 +33,7 @@ from ._client import (
 from ._endings import Ending, GiveUp, Misfit, tail
 from ._errors import Empty, Lost, MeshError
 from ._logs import LogWriter, Output
+from ._queues import Fields
 from ._session import Session
 from .models import Data, Reply, as_bytes
 
@@ -56,14 +57,21 @@ MAX_REMEMBERED = 1_024
 _cancellations: dict[tuple[int, str, int], int] = {}
 # When the pause of a worker ends, for each queue.
 _pauses: dict[tuple[int, str], float] = {}
-_current: ContextVar["Attempt | None"] = ContextVar("attempt", default=None)
+# For a task of a list, it has a function that builds the attempt.
+_current: ContextVar["Attempt | Callable[[], Attempt] | None"] = ContextVar("attempt", default=None)
 
 
 def current_task() -> "Attempt":
     """The task for which a function of `Mesh.work`, or a block of `Mesh.take`, runs."""
     if (attempt := _current.get()) is None:
         raise RuntimeError("this code runs for no task, or for a chunk of several")
-    return attempt
+    return attempt() if callable(attempt) else attempt
+
+
+def set_current(attempt: Callable[[], "Attempt"], traceparent: str | None) -> None:
+    """Sets the current task for the rest of this context."""
+    _current.set(attempt)
+    _trace.of_task.set(traceparent)
 
 
 @contextmanager
@@ -137,6 +145,9 @@ class Attempt(Claim):
         self._find_stack: Callable[[], str] | None = None
         self._stack = ""
         self._has_reported_limit = False
+        self._take_query: dict[str, Any] = {}
+        # `work` sets this to take a list with the result. It returns whether that is committed.
+        self._send_result: Callable[[Fields], Awaitable[bool]] | None = None
 
     @property
     def queue(self) -> str:
@@ -243,6 +254,7 @@ class Attempt(Claim):
                     query["ends_with"] += f",{supervisor}"
         elif others:
             raise MeshError("usage", "this node gives a worker only one queue", NEWER)
+        self._take_query = query
         request = {"nonce": self._nonce, "ttl_ms": ms(self._ttl), "until_empty": self._until_empty}
         request["wait_ms"] = ms(wait)
         if not client.lacks_protocol_3:
@@ -257,9 +269,57 @@ class Attempt(Claim):
             raise MeshError("usage", "this node cannot check the authors of tasks", NEWER)
         return await client.ask("POST", path, to_json(request), waiting=max(wait, 1))
 
+    def _take_options(self) -> Fields:
+        return {"worker": self._worker, "ttl_ms": ms(self._ttl), "until_empty": self._until_empty}
+
+    def _may_merge(self) -> bool:
+        """The slots of `work` have lists, or else the prefetch of single requests."""
+        if self._is_loop or len(self._queues) > 1:
+            return False
+        return self._client.is_busy and _exchange.is_available(self._client)
+
+    async def _take_together(self, attempts: list["Attempt"]) -> list[Json]:
+        if len(attempts) == 1:
+            return []
+        request = self._take_options() | {"take": [it._nonce for it in attempts]}
+        answer = await _exchange.send(self._client, self._queue, request, authors=self._authors)
+        tasks: list[Json] = answer["tasks"]
+
+        for attempt, task in zip(attempts, tasks, strict=False):
+            # Its call was cancelled, and its release may have overtaken this request.
+            if task and attempt._has_left:
+                self._session.keeper.submit(attempt._settle())
+        return tasks
+
+    async def _finish_together(self, results: list[Fields]) -> list[bool]:
+        if len(results) == 1:
+            return []
+        answer = await _exchange.send(self._client, self._queue, {"finish": results})
+        refused = {it["index"] for it in answer["refused"]}
+        return [index not in refused for index in range(len(results))]
+
+    async def _finish_in_list(self, completion: Fields) -> bool:
+        """Returns False if the completion needs a request of its own."""
+        if "result" not in completion or self._output:
+            return False
+        result = completion | {"id": self.id, "fence": self.fence}
+        del result["action"]
+
+        if self._send_result:
+            return await self._send_result(result)
+        if not self._may_merge():
+            return False
+        key, size = ("finish", self._queue), len(to_json(result))
+        return bool(await self._client.merger.join(key, self._finish_together, result, size))
+
     async def _wait_for_task(self, wait: float) -> Json:
         end = time.monotonic() + wait
         retry_deadline = max(end, time.monotonic() + TIMEOUT)
+        if self._may_merge():
+            key = ("take", self._queue, self._ttl, self._until_empty, self._authors)
+            if task := await self._client.merger.join(key, self._take_together, self):
+                return {"task": task}
+
         while True:
             try:
                 left = max(0, min(end - time.monotonic(), WAIT))
@@ -334,7 +394,7 @@ class Attempt(Claim):
                     if taken["task"] and self._is_taking:
                         self._adopt(taken)
 
-    def _adopt(self, taken: Json) -> None:
+    def _adopt(self, taken: Json, age: float = 0) -> None:
         task = taken["task"]
         if self._task and self.fence >= task["fence"]:
             return
@@ -343,7 +403,7 @@ class Attempt(Claim):
         self.replies = [Reply.model_validate(it) for it in task.get("replies", ())]
         self.traceparent, self.author = task.get("traceparent"), task.get("author")
         self.id, self.fence, self.number = task["id"], task["fence"], task["attempts"]
-        self._renewed = (time.monotonic(), time.time())
+        self._renewed = (time.monotonic() - age, time.time() - age)
         self._ends = self._renewed[0] + task["limit_ms"] / 1000
         # Both consist of characters that a path may have, but a proxy would remove `..` from it.
         self._path = f"tasks/{self._queue}/{self.id.replace('.', '%2E')}"
@@ -390,18 +450,12 @@ class Attempt(Claim):
                 return ending.fields() | {"action": "decline"}
             return ending.fields()
         fields: dict[str, object] = {"action": "finish"}
-        if self.media_type:
-            raw, fields["result_type"] = _values.encode(self.result)
-        else:
-            if self._is_loop and self.result is not None:
-                raw, _ = _values.encode(self.result, with_trailer=False)
-            else:
-                raw = _payloads.to_bytes(self.result)
-            # `task run` prints JSON as a line, and a result without a type as it is.
-            is_json = not isinstance(self.result, str | bytes | bytearray | memoryview | None)
-            if is_json and await client.has_media_types():
-                fields["result_type"] = _values.JSON
-        return fields | await _payloads.store(client, self._queue, "result", raw)
+        result = self.result
+        if not isinstance(result, _values.Encoded):
+            result = _values.encode_result(result, self.media_type, self._is_loop)
+        if result.media_type and (self.media_type or await client.has_media_types()):
+            fields["result_type"] = result.media_type
+        return fields | await _payloads.store(client, self._queue, "result", result.raw)
 
     async def _act(self, client: Client, action: str) -> None:
         asked = (time.monotonic(), time.time())
@@ -410,6 +464,8 @@ class Attempt(Claim):
             if action == "done":
                 if self._result is None:
                     self._result = await self._completion(client)
+                    if client is self._client and await self._finish_in_list(self._result):
+                        return
                 body |= self._result
             elif action == "release" and self._error is not None:
                 body |= {"action": "fail", "error": tail(self._error)}

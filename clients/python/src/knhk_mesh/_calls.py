@@ -5,6 +5,7 @@ import contextvars
 import queue
 import sys
 import threading
+import time
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
@@ -19,7 +20,7 @@ Function = Callable[[Any], object]
 Outcome = tuple[Any, Exception | None]
 
 # A stack is shown from below the last frame of these modules.
-CALLERS = (__name__, f"{__package__}._runner")
+CALLERS = (__name__, f"{__package__}._runner", f"{__package__}._lists")
 
 
 class Interrupted(BaseException):
@@ -39,11 +40,16 @@ class Call:
         self.ended: asyncio.Future[Outcome] | None = None
         """Exists while the outcome of a thread is awaited."""
         self.task: asyncio.Task[Any] | None = None
+        self.took = 0.0
+        """The seconds in the function, without the switches between threads."""
+        self.has_changed_thread = False
+        """Whether the function has run on a thread, and its result was awaited on the loop."""
         self._loop_thread = threading.get_ident()
         self._thread: int | None = None
         self._leaving = threading.Lock()
 
     def run_here(self, function: Function, argument: object) -> Outcome:
+        began = time.monotonic()
         try:
             try:
                 self._thread = threading.get_ident()
@@ -52,6 +58,7 @@ class Call:
                 # No interrupt may reach the next call of this thread.
                 with self._leaving:
                     self._thread = None
+                self.took += time.monotonic() - began
         except BaseException as error:
             if threading.current_thread() is threading.main_thread() and _faults.is_stop(error):
                 raise

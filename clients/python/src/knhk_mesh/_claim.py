@@ -187,7 +187,8 @@ class Claim:
     async def _hold(self: C, wait: float, lock: bool) -> AsyncIterator[C]:
         owner = asyncio.current_task()
         assert owner is not None
-        await self._acquire(wait)
+        if not self._is_granted:
+            await self._acquire(wait)
         try:
             try:
                 self._owner = owner

@@ -18,6 +18,7 @@ from . import _trace
 from ._connection import LATE, LOST, Address, Call, Connection, OnEvent
 from ._errors import MeshError, parse_error
 from ._legacy import PlainHttp
+from ._merger import Merger
 from ._time import Duration, seconds
 from ._waiting import Permits, Waiting
 
@@ -111,6 +112,8 @@ class Client:
         self._long_poll_permits = Permits(MAX_LONG_POLLS)
         self._open_waits = 0
         self._waiting = Waiting()
+        self.merger = Merger(loop)
+        self.lacks_lists_until = -math.inf
         self._connected_at = -math.inf
         self.is_closed = False
         self.is_stopping = False
@@ -138,6 +141,11 @@ class Client:
             raise RuntimeError(FORKED)
         if asyncio.get_running_loop() is not self.loop and not self.is_closed:
             raise RuntimeError("the mesh belongs to another event loop: call `connect` in this one")
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether other calls are likely in this turn of the loop. A lone call waits for none."""
+        return bool(self.merger.requests) or len(self._waiting.deadlines) >= 2
 
     def check_open(self) -> None:
         if self.is_closed:

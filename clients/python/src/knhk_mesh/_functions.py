@@ -29,6 +29,7 @@ class Functions:
         ttl: Duration = 30,
         authors: Sequence[str] | None = None,
         drain: Duration | None = None,
+        lists: bool = True,
     ) -> Worker:
         attempt = partial(
             Attempt,
@@ -39,7 +40,9 @@ class Functions:
             is_loop=True,
         )
         drain = None if drain is None else seconds(drain)
-        return Worker(self._session, queue, function, concurrency, chunk_size, attempt, drain)
+        return Worker(
+            self._session, queue, function, concurrency, chunk_size, attempt, drain, lists
+        )
 
     async def work(
         self,
@@ -52,6 +55,7 @@ class Functions:
         ttl: Duration = 30,
         authors: Sequence[str] | None = None,
         drain: Duration | None = None,
+        lists: bool = True,
     ) -> int:
         """Calls `function` with the body of each task, and makes what it returns the result.
 
@@ -66,6 +70,9 @@ class Functions:
 
         With `drain`, it takes no task after SIGTERM, and returns when its running calls have ended.
         If they take longer than that time, the signal ends the process.
+
+        If the function takes under 5 ms, each slot takes up to 64 tasks at a time, and a crash can
+        repeat their calls. With `lists=False`, each result is committed before the next call.
         """
         worker = self._worker(
             queue,
@@ -76,6 +83,7 @@ class Functions:
             ttl=ttl,
             authors=authors,
             drain=drain,
+            lists=lists,
         )
         with worker.handling_sigterm():
             return await worker.run()
@@ -167,9 +175,8 @@ class Functions:
         await _futures.require_functions(self._client)
         task = ValueTask(body, id, after, attempts, limit, priority, delay, weight, media_type)
         task.former_body = former
-        (id,) = await _queues.add_part(
-            self._client, queue, await _futures.repeatable_fields(self._client, queue, [task])
-        )
+        (fields,) = await _futures.repeatable_fields(self._client, queue, [task])
+        id = await _queues.add_or_refuse(self._client, queue, fields)
         return Future(self._client, queue, id, _values.Decoder(returns))
 
     async def save_checkpoint(self, value: object, task: Attempt | None = None) -> None:

@@ -28,7 +28,7 @@ from collections.abc import (
     Sized,
 )
 from contextlib import suppress
-from dataclasses import dataclass, is_dataclass, replace
+from dataclasses import dataclass, is_dataclass
 from functools import partial
 from itertools import islice
 from typing import Any
@@ -64,7 +64,7 @@ CHANGED_BATCH = (
 @dataclass
 class Options:
     task: ValueTask
-    """All but the body."""
+    """Has the attempts, the limit and the priority."""
     weight: int | Callable[[Any], int]
     batch: str | None
     window: int
@@ -184,8 +184,9 @@ class Mapper:
         self._pushed += 1
         # A batch leaves the id of a failed item free for its next run.
         number = self._position if self._options.batch else self._pushed
-        task = replace(self._options.task, body=body, id=f"{self._prefix}-{number}", weight=weight)
-        task.media_type, task.former_body = media_type, former
+        shared, id = self._options.task, f"{self._prefix}-{number}"
+        task = ValueTask(body, id, (), shared.attempts, shared.limit, shared.priority)
+        task.weight, task.media_type, task.former_body = weight, media_type, former
         self._window.append(len(body))
         self._bytes_pushed += len(body)
         self._unsent.append(task)
@@ -342,8 +343,11 @@ class Mapper:
         while self._bytes_read - self._bytes_consumed > MAX_BYTES:
             self._notify()
             await self._on_space.wait()
+        outcomes: list[tuple[Data, str | None] | TaskFailed]
         if all(it["state"] == "done" and not it["result_file"] for it in tasks):
-            outcomes = [await self._outcome(it) for it in tasks]
+            outcomes = [
+                (_payloads.decode(it["result"]) or "", it.get("result_type")) for it in tasks
+            ]
         else:
             self._notify()
             outcomes = await asyncio.gather(*map(self._outcome, tasks))

@@ -8,7 +8,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import lru_cache, partial
 
 from pydantic_core import to_json
 
@@ -59,47 +59,66 @@ class NewTask:
     """Tells a worker how to decode the body, as in `application/json`."""
 
 
-def _check_options(task: NewTask) -> None:
-    """The node refuses these too, but as malformed JSON, and without the name of the option."""
-    numbers = {"limit": ms(task.limit), "delay": ms(task.delay or 0), "attempts": task.attempts}
-    for name, number in numbers.items():
+@lru_cache(maxsize=64, typed=True)
+def _options(attempts: int, limit: Duration, priority: int, delay: Duration) -> Fields:
+    """The fields that the tasks of a list usually share."""
+    numbers = {"limit": ms(limit), "delay": ms(delay or 0), "attempts": attempts}
+    for (name, number), given in zip(numbers.items(), (limit, delay, attempts), strict=True):
+        # The node refuses this too, but as malformed JSON, and without the name of the option.
         if isinstance(number, int) and number < 0:
-            message = f"{name}={getattr(task, name)!r} is negative"
-            raise MeshError("usage", message, "choose another value")
+            raise MeshError("usage", f"{name}={given!r} is negative", "choose another value")
+
+    fields: Fields = {"attempts": attempts, "limit_ms": numbers["limit"]}
+    if priority:
+        fields["priority"] = priority
+    if delay:
+        fields["delay_ms"] = numbers["delay"]
+    return fields
 
 
-async def _fields(client: Client, queue: str, task: NewTask) -> Fields:
+def _fields(task: NewTask, random_id: str) -> Fields:
+    """All but the body."""
     if isinstance(task.after, str):
         raise TypeError(f"after is a list, such as [{task.after!r}]")
-    _check_options(task)
-    fields = await _payloads.store(client, queue, "body", _payloads.to_bytes(task.body))
+
+    fields = _options(task.attempts, task.limit, task.priority, task.delay).copy()
     # With an id, a repetition adds nothing twice.
-    fields["id"] = secrets.token_hex(8) if task.id is None else task.id
-    fields |= {"after": list(task.after), "attempts": task.attempts, "limit_ms": ms(task.limit)}
-    if task.priority:
-        fields["priority"] = task.priority
-    if task.delay:
-        fields["delay_ms"] = ms(task.delay)
+    fields["id"] = random_id if task.id is None else task.id
+    if after := list(task.after):
+        fields["after"] = after
     if task.weight != 1:
         fields["weight"] = math.ceil(task.weight)
     if task.media_type:
         fields["body_type"] = task.media_type
-    if (task.priority or task.delay) and not await client.has_protocol(3):
-        raise MeshError("usage", "this node knows no priorities and delays", NEWER)
     return fields
 
 
 async def all_fields(client: Client, queue: str, tasks: Sequence[NewTask]) -> list[Fields]:
     """Uploads several long bodies at a time, because each waits for the disks."""
-    found: dict[int, Fields] = {}
-    rest = enumerate(tasks)
+    found: list[Fields] = []
+    long: list[tuple[Fields, Data]] = []
+    random_ids = secrets.token_bytes(8 * len(tasks)).hex(" ", 8).split()
+    for task, random_id in zip(tasks, random_ids, strict=True):
+        fields, body = _fields(task, random_id), task.body
+        if (task.priority or task.delay) and not await client.has_protocol(3):
+            raise MeshError("usage", "this node knows no priorities and delays", NEWER)
 
-    async def fill() -> None:
-        for at, task in rest:
-            found[at] = await _fields(client, queue, task)
+        is_long = isinstance(body, str) and len(body) > _payloads.MAX_INLINE
+        if is_long or len(raw := _payloads.to_bytes(body)) > _payloads.MAX_INLINE:
+            long.append((fields, body))
+        else:
+            fields["body"] = _payloads.encode(raw)
+        found.append(fields)
 
-    await _in_parallel(fill, min(len(tasks), PARALLEL_TRANSFERS))
-    return [found[at] for at in range(len(tasks))]
+    if long:
+        upload = partial(_upload_bodies, client, queue, iter(long))
+        await _in_parallel(upload, min(len(long), PARALLEL_TRANSFERS))
+    return found
+
+
+async def _upload_bodies(client: Client, queue: str, rest: Iterator[tuple[Fields, Data]]) -> None:
+    for fields, body in rest:
+        fields.update(await _payloads.store(client, queue, "body", _payloads.to_bytes(body)))
 
 
 async def _in_parallel(work: Callable[[], Coroutine[None, None, None]], count: int) -> None:
@@ -119,7 +138,7 @@ def parts(tasks: list[Fields]) -> Iterator[list[Fields]]:
     size = 0
     for task in tasks:
         part.append(task)
-        size += len(str(task))
+        size += len(to_json(task))
         if len(part) == MAX_BATCH_TASKS or size >= MAX_BATCH_BYTES:
             yield part
             part, size = [], 0
@@ -130,6 +149,25 @@ def parts(tasks: list[Fields]) -> Iterator[list[Fields]]:
 async def _post(client: Client, queue: str, tasks: list[Fields], **options: object) -> Json:
     body = to_json({"tasks": tasks, **options})
     return await insist(client, "POST", f"queues/{escape(queue)}", body)
+
+
+async def _post_one(client: Client, queue: str, task: Fields) -> Json:
+    client.check_caller()
+    if client.is_busy and "body" in task:
+        path, raw = f"queues/{escape(queue)}", to_json(task)
+        if added := await client.merger.join(path, partial(_post_raw, client, path), raw, len(raw)):
+            return added
+    return (await _post(client, queue, [task]))[0]
+
+
+async def _post_raw(client: Client, path: str, tasks: list[bytes]) -> Json:
+    return await client.ask("POST", path, b'{"tasks":[%b]}' % b",".join(tasks), patient=False)
+
+
+async def add_or_refuse(client: Client, queue: str, task: Fields) -> str:
+    added = await _post_one(client, queue, task)
+    _refuse(queue, [added["id"]] if added.get("differs") else [])
+    return str(added["id"])
 
 
 async def add_part(client: Client, queue: str, part: list[Fields]) -> list[str]:
@@ -148,7 +186,8 @@ async def withdraw(client: Client, queue: str, ids: list[str], *, forget: bool) 
 
 
 async def add_one(client: Client, queue: str, task: NewTask) -> str:
-    (added,) = await _post(client, queue, [await _fields(client, queue, task)])
+    (fields,) = await all_fields(client, queue, [task])
+    added = await _post_one(client, queue, fields)
     differs = added.get("differs")
     if not added["new"] and not await client.has_protocol(3):
         differs = await _has_other_body(client, await _get(client, queue, added["id"]), task)
@@ -348,11 +387,14 @@ async def results(client: Client, queue: str, batch: str | None) -> dict[str, Da
     forgotten = (await _counts(client, queue)).forgotten
     if not (found or forgotten):
         raise MeshError("not_found", f"the queue {queue} has no tasks", "`queues` lists the queues")
-    tasks, missing = await _with_results(client, found)
-    missing |= {it.id: it.error or it.state for it in tasks if it.state != "done"}
-    done = {it.id: it.result or "" for it in tasks if it.id not in missing}
+    long, missing = await _with_results(client, [it for it in found if it["result_file"]])
+    missing |= {it["id"]: it["error"] or it["state"] for it in found if it["state"] != "done"}
+    done = {
+        it["id"]: _payloads.decode(it["result"]) or "" for it in found if it["id"] not in missing
+    }
+    done |= {it.id: it.result or "" for it in long if it.id not in missing}
     if batch is not None:
-        numbers = {int(it.id.rpartition("-")[2]) for it in tasks}
+        numbers = {int(it["id"].rpartition("-")[2]) for it in found}
         # Tasks that were forgotten or cleared leave gaps, except at the end of the batch.
         gaps = max(numbers) - len(numbers)
         if forgotten and not gaps:

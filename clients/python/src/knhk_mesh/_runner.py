@@ -5,8 +5,9 @@ import gc
 import inspect
 import math
 import re
+import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Mapping, Sequence
 from typing import Protocol
 
 from . import _faults
@@ -47,7 +48,7 @@ class Runner:
         self.threads = Threads()
         self.supervisor: Supervisor | None = None
         self.needs_new_process = False
-        self._functions = functions
+        self.functions = functions
         self._concurrency = concurrency
         self._on_loop = {
             name for name, it in functions.items() if _is_async(it) or _wraps_async(it)
@@ -57,16 +58,24 @@ class Runner:
         self._hung: dict[Call, asyncio.Future[None]] = {}
         self._abandoned: set[asyncio.Future[Outcome]] = set()
         self._is_ending = False
+        self._reporting = threading.Lock()
+
+    def is_on_loop(self, queue: str) -> bool:
+        return queue in self._on_loop
 
     async def run(self, call: Call, attempts: Sequence[Attempt], argument: object) -> Outcome:
         """A thread goes on if this is cancelled, so `reclaim` has to follow."""
-        call.task = asyncio.current_task()
         for attempt in attempts:
             attempt._find_stack = call.stack
+        return await self.watch(call, self.call(call, self.functions[call.queue], argument))
+
+    async def watch(self, call: Call, outcome: Awaitable[Outcome]) -> Outcome:
+        """Counts `call` as running until it has its outcome."""
+        call.task = asyncio.current_task()
         self._running.add(call)
-        self._report_deadline()
+        self.report_deadline()
         try:
-            result, error = await self._call(call, argument)
+            result, error = await outcome
         finally:
             call.task = None
             if call.ended is None:
@@ -77,11 +86,15 @@ class Runner:
             gc.collect(2 if OUT_OF_MEMORY.search(str(error)) else 1)
         return result, error
 
-    async def _call(self, call: Call, argument: object) -> Outcome:
+    async def call(self, call: Call, function: Function, argument: object) -> Outcome:
+        began = time.monotonic()
         try:
-            result, error = await self._begin(call, argument)
+            result, error = await self._begin(call, function, argument)
             if inspect.isawaitable(result):
+                call.has_changed_thread = call.queue not in self._on_loop
                 result = await result
+            if call.queue in self._on_loop:
+                call.took += time.monotonic() - began
             return result, error
         except (Exception, SystemExit) as raised:
             if _faults.is_stop(raised):
@@ -92,9 +105,8 @@ class Runner:
                 raise
             return None, _faults.detach(raised)
 
-    async def _begin(self, call: Call, argument: object) -> Outcome:
+    async def _begin(self, call: Call, function: Function, argument: object) -> Outcome:
         """Calls the function, whose result may have to be awaited."""
-        function = self._functions[call.queue]
         if call.queue in self._on_loop:
             try:
                 return function(argument), None
@@ -112,11 +124,14 @@ class Runner:
 
     def _forget(self, call: Call) -> None:
         self._running.discard(call)
-        self._report_deadline()
+        self.report_deadline()
 
-    def _report_deadline(self) -> None:
-        if self.supervisor:
-            deadlines = (call.deadline for call in self._running)
+    def report_deadline(self) -> None:
+        """Any thread may call this."""
+        if not self.supervisor:
+            return
+        with self._reporting:
+            deadlines = (call.deadline for call in self._running.copy())
             self.supervisor.note_deadline(min(deadlines, default=math.inf))
 
     async def reclaim(self, call: Call) -> None:

@@ -7,6 +7,7 @@ import asyncio
 import json
 import math
 import os
+import re
 import secrets
 import signal
 import subprocess
@@ -38,12 +39,12 @@ CHILD = f"from {__package__}._supervised import main; main()"
 
 def _shorten(cause: str) -> str:
     """The whole lines of a crash report that fit into an error."""
-    own_frame = f'  File "{os.path.dirname(__file__)}{os.sep}_calls.py'
+    own_frame = re.escape(f'  File "{os.path.dirname(__file__)}{os.sep}') + r"_(calls|lists)\.py"
     stacks = []
     for paragraph in cause.split("\n\n"):
         if not paragraph.startswith("Extension modules:"):
             # The most recent call is first, so the worker's frames follow those of the function.
-            stacks.append(paragraph.partition(own_frame)[0].rstrip())
+            stacks.append(re.split(own_frame, paragraph)[0].rstrip())
 
     text = "\n\n".join(stacks)
     return text if len(text) <= MAX_CAUSE else text[:MAX_CAUSE].rsplit("\n", 1)[0]

@@ -1,13 +1,14 @@
 """`work`: runs a function for each task of some queues.
 
 Each slot takes a task and waits for its outcome. A coroutine function runs in its slot, and any
-other function on a thread. With chunks, there is one slot for each item of a chunk.
+other function on a thread. With chunks, there is one slot for each item of a chunk. After a
+short call, a slot goes on with `Lists`.
 """
 
 import asyncio
 import math
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any
 
@@ -15,16 +16,18 @@ from pydantic import ValidationError
 
 from . import _faults
 from ._attempt import Attempt
-from ._calls import Call
+from ._calls import Call, Outcome
 from ._calls import Function as Function
 from ._chunks import Chunker
 from ._client import escape, logger
 from ._endings import Ending, GiveUp, Misfit
 from ._errors import Empty, Lost, MeshError
 from ._futures import warn_of_question
+from ._lists import Lists
 from ._runner import Runner
 from ._session import Session
 from ._values import Decoder, argument_type
+from .models import Data
 
 Queues = str | Sequence[str] | Mapping[str, Function]
 TAKES_NO_LIST = (
@@ -61,6 +64,14 @@ def _warn_unless_it_takes_lists(queue: str, function: Function) -> None:
             logger.warning(TAKES_NO_LIST, queue, kind.__name__)
 
 
+def _adopt_outcome(attempt: Attempt, outcome: Outcome) -> None:
+    attempt.result, error = outcome
+    if isinstance(error, Ending):
+        attempt._note_ending(error)
+    elif error:
+        raise error
+
+
 class Worker:
     def __init__(
         self,
@@ -71,6 +82,7 @@ class Worker:
         chunk_size: int | None,
         attempt: Callable[[Sequence[str]], Attempt],
         drain: float | None = None,
+        lists: bool = True,
     ) -> None:
         functions = _by_queue(queues, function)
         if concurrency < 1 or (chunk_size is not None and chunk_size < 1):
@@ -82,14 +94,16 @@ class Worker:
         self._decoders = {name: Decoder(kind) for name, kind in kinds.items()}
         self._session = session
         self._new_attempt = partial(attempt, list(functions))
-        self._concurrency = concurrency
+        self.concurrency = concurrency
         self._slot_count = concurrency * (chunk_size or 1)
         self._drain_time = drain
-        self._finished = 0
+        # A list from one of several queues would ignore their order of preference.
+        self._has_lists = lists and chunk_size is None and len(functions) == 1
+        self.finished = 0
         self._questions: list[dict[str, str]] = []
         # The current attempt of each slot.
         self._attempts: dict[asyncio.Task[None], Attempt] = {}
-        self._is_draining = False
+        self.is_draining = False
         self.takes_left = math.inf
         self.found_empty = False
 
@@ -110,7 +124,7 @@ class Worker:
 
     def drain(self) -> None:
         """Lets `run` return after the running calls. Any thread or signal handler may call this."""
-        self._is_draining = True
+        self.is_draining = True
         # The loop may be closed.
         with suppress(RuntimeError):
             self._session.client.loop.call_soon_threadsafe(self._cancel_takes)
@@ -129,14 +143,14 @@ class Worker:
             tasks += (asyncio.create_task(self._slot()) for _ in range(self._slot_count))
             slots = set(tasks)
             if chunker := self._chunker:
-                tasks += (asyncio.create_task(chunker.serve()) for _ in range(self._concurrency))
+                tasks += (asyncio.create_task(chunker.serve()) for _ in range(self.concurrency))
 
             pending = set(tasks)
             while pending & slots:
                 ended, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
                 self.runner.note_end_of_slot()
                 for task in ended:
-                    if not (task.cancelled() and self._is_draining):
+                    if not (task.cancelled() and self.is_draining):
                         task.result()
         finally:
             for task in tasks:
@@ -146,57 +160,73 @@ class Worker:
 
         for it in self._questions:
             warn_of_question(it["queue"], it["id"], it["question"])
-        return self._finished
+        return self.finished
 
     async def _slot(self) -> None:
         slot = asyncio.current_task()
         assert slot is not None
+        lists = Lists(self._session, self, next(iter(self._decoders)), self._new_attempt)
         try:
-            while self.takes_left > 0 and not self._is_draining:
+            while self.takes_left > 0 and not self.is_draining:
                 self.takes_left -= 1
                 self._attempts[slot] = self._new_attempt()
-                await self._do(self._attempts[slot])
+                await self._do(self._attempts[slot], lists)
+                await lists.run()
         except Empty as error:
             self.found_empty = True
             self._questions = error.details.get("questions", [])
         finally:
+            lists.close()
             self._attempts.pop(slot, None)
 
-    async def _do(self, attempt: Attempt) -> None:
+    async def _do(self, attempt: Attempt, lists: Lists) -> None:
         """Takes one task, and returns when the slot is free again."""
         call = item = None
-        try:
+        with self._counting(attempt):
             async with attempt._hold(math.inf, False):
                 value = self._argument(attempt)
                 if self._chunker:
                     item = self._chunker.add(attempt, value)
-                    attempt.result, error = await self._chunker.outcome(item)
+                    _adopt_outcome(attempt, await self._chunker.outcome(item))
                 else:
                     call = Call(attempt.queue, attempt._ends)
-                    attempt.result, error = await self.runner.run(call, [attempt], value)
-
-                if isinstance(error, Ending):
-                    attempt._note_ending(error)
-                elif error:
-                    raise error
-        except Exception as raised:
-            if not attempt._is_granted:
-                raise
-            self._report(attempt, raised)
-            # It would form a cycle with this frame, which holds the argument.
-            _faults.drop_frames(raised)
-        else:
-            self._finished += attempt._ending_raised is None
-            if isinstance(attempt._ending_raised, GiveUp):
-                self._report(attempt, attempt._ending_raised)
-            if isinstance(attempt._ending_raised, Misfit):
-                # Each replacement of the process would be a new worker for this task to try.
-                self.takes_left += 1
+                    _adopt_outcome(attempt, await self.runner.run(call, [attempt], value))
+                    if self._has_lists:
+                        lists.note_single(attempt, call)
 
         if call:
             await self.runner.reclaim(call)
         if item:
             await asyncio.shield(item.ended)
+
+    async def resume(self, attempt: Attempt, call: Call, run: asyncio.Task[Outcome]) -> None:
+        """Like `_do`, for a call that has begun in a list."""
+        with self._counting(attempt):
+            async with attempt._hold(math.inf, False):
+                # The keeper may have noticed the loss before there was a block to interrupt.
+                if not run.done() and attempt.lost:
+                    attempt._interrupt()
+                _adopt_outcome(attempt, await run)
+        await self.runner.reclaim(call)
+
+    @contextmanager
+    def _counting(self, attempt: Attempt) -> Iterator[None]:
+        """Counts the result of an attempt, or logs its failure."""
+        try:
+            yield
+        except Exception as raised:
+            if not attempt._is_granted:
+                raise
+            self._report(attempt, raised)
+            # It would form a cycle with the frame that holds the argument.
+            _faults.drop_frames(raised)
+        else:
+            self.finished += attempt._ending_raised is None
+            if isinstance(attempt._ending_raised, GiveUp):
+                self._report(attempt, attempt._ending_raised)
+            if isinstance(attempt._ending_raised, Misfit):
+                # Each replacement of the process would be a new worker for this task to try.
+                self.takes_left += 1
 
     def _report(self, attempt: Attempt, error: Exception) -> None:
         if attempt._has_reported_limit:
@@ -208,8 +238,11 @@ class Worker:
         logger.warning("the task %s of %s has failed in attempt %d: %s", *what)
 
     def _argument(self, attempt: Attempt) -> object:
+        return self.decode(attempt.queue, attempt.body, attempt.media_type)
+
+    def decode(self, queue: str, body: Data, media_type: str | None) -> object:
         try:
-            return self._decoders[attempt.queue](attempt.body, attempt.media_type)
+            return self._decoders[queue](body, media_type)
         except ValueError as error:
             wants_list = self._chunker is None and _wants_list(error)
             hint = " (without chunk_size, it gets one body)" if wants_list else ""
@@ -218,7 +251,7 @@ class Worker:
     async def _expects_more(self, queue: str) -> bool:
         """Whether further tasks for a chunk are likely to come at once."""
         # The counts include the tasks of all authors.
-        if self._is_draining or any(it._authors for it in self._attempts.values()):
+        if self.is_draining or any(it._authors for it in self._attempts.values()):
             return False
         try:
             counts = await self._session.client.ask("GET", f"queues/{escape(queue)}", patient=False)

@@ -1,0 +1,31 @@
+"""The request that finishes, gives back and takes several tasks in one commit (ADR 0143)."""
+
+import time
+from collections.abc import Mapping
+
+from pydantic_core import to_json
+
+from ._client import Client, Json, escape
+from ._errors import MeshError
+
+# After so many seconds, a client tries again whether its node and its mesh have lists.
+PROBE_INTERVAL = 10.0
+
+
+def is_available(client: Client) -> bool:
+    return time.monotonic() >= client.lacks_lists_until and not client.is_stopping
+
+
+async def send(client: Client, queue: str, request: Mapping[str, object], **query: Json) -> Json:
+    """Tries once."""
+    path = f"lists/{escape(queue)}"
+    try:
+        answer = await client.ask("POST", path, to_json(request), patient=False, **query)
+    except MeshError as error:
+        if error.code == "no_such_path":
+            client.lacks_lists_until = time.monotonic() + PROBE_INTERVAL
+        raise
+
+    if not answer["lists"]:
+        client.lacks_lists_until = time.monotonic() + PROBE_INTERVAL
+    return answer
