@@ -68,6 +68,10 @@ bench-typescript: release-binary clients-python typescript-build ## Compares a T
 convergence-plot: release-binary ## Draws docs/convergence.svg, in six minutes and with 10 GiB; BINARY, BENCH_ARGS="--max 10000".
 	@$(PYTHON) -B -m labs.bench.convergence $(BENCH_BINARY) docs/convergence.svg $(BENCH_ARGS)
 
+.PHONY: bench-stragglers
+bench-stragglers: release-binary clients-python ## Measures how much 20 slow tasks delay 10,000 short ones; BINARY, BENCH_ARGS.
+	@PYTHONPATH=clients/python/src target/clients/bin/python -B -m labs.bench.stragglers $(BENCH_BINARY) $(BENCH_ARGS)
+
 bench-work: release-binary ## Compares the cost of a command in `work` with GNU parallel; BINARY, BENCH_ARGS.
 	@$(PYTHON) -B -m labs.bench.clients.work $(BENCH_BINARY) $(BENCH_ARGS)
 
