@@ -344,7 +344,7 @@ pub(crate) fn search(search: &Search, limit: u16) -> Typed<SearchStep, TaskQuery
     typed!(query, Answer::TaskReply(TaskReply::Found(step)) => step)
 }
 
-pub(crate) fn batch(query: BatchQuery) -> Typed<SearchStep, TaskQuery> {
+pub(crate) fn batch_page(query: BatchQuery) -> Typed<SearchStep, TaskQuery> {
     typed!(TaskQuery::Batch(Box::new(query)), Answer::TaskReply(TaskReply::Found(step)) => step)
 }
 

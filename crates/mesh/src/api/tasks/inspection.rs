@@ -104,7 +104,7 @@ impl Queue {
         let mut tasks = Vec::new();
         for _ in 0..MAX_BATCH_STEPS {
             let query = BatchQuery { batch: batch.into(), state, only_questions, after };
-            let SearchStep { mut found, next } = self.task_query(typed::batch(query)).await?;
+            let SearchStep { mut found, next } = self.task_query(typed::batch_page(query)).await?;
             found.truncate(limit.saturating_sub(tasks.len()));
             tasks.extend(self.verified(found, Source::List).await?);
 
