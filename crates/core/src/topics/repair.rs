@@ -132,6 +132,12 @@ impl Request {
         self.deadline = (now + 3 * self.timeout).min(self.sent + MAX_WAIT);
     }
 
+    /// [`ASK_LATER`] does not count, or two nodes that lack a message would wait for each other.
+    fn announces_frames_of(&self, author: &NodeId) -> bool {
+        let mut counts = self.spans.iter().zip(self.reply.iter().flatten());
+        counts.any(|(span, count)| span.author == *author && (1..ASK_LATER).contains(count))
+    }
+
     fn is_complete(&self) -> bool {
         let Some(reply) = &self.reply else { return self.bytes >= MAX_ANSWER };
         let counts = reply.iter().copied().filter(|count| *count != ASK_LATER);
@@ -213,7 +219,10 @@ impl Repair {
     /// can then soon pass them on.
     pub(super) fn is_fetching(&self, author: &NodeId, now: Time) -> bool {
         let Some(search) = self.searches.get(author) else { return false };
+        // On a slow line, an announced frame can take many seconds.
+        let request = search.asking.and_then(|peer| self.requests.get(&peer));
         search.attempt.awaits_link
+            || request.is_some_and(|request| request.announces_frames_of(author))
             || search.source.is_some_and(|(_, at)| now.since(at) < GAP_TIMEOUT)
     }
 

@@ -393,6 +393,20 @@ fn a_search_waits_for_the_link_to_the_peer_that_was_sending_the_messages() {
 }
 
 #[test]
+fn a_node_lets_its_peers_wait_for_an_announced_frame_but_not_for_a_mere_promise() {
+    let gap = gap_to(5);
+    let Span { author, incarnation, from, .. } = gap;
+    let source = far_peer(0, true);
+    for (tag, is_fetching) in [(1, true), (0, false), (repair::ASK_LATER, false)] {
+        let mut repair = Repair::default();
+        repair.set_due(author);
+        repair.next_requests(&[source], |_| vec![gap], &mut Rng::new(1), START);
+        repair.on_reply(source.peer, &[FrameRef { author, incarnation, seq_lo: from, tag }], START);
+        assert_eq!(repair.is_fetching(&author, START + Duration::from_secs(10)), is_fetching);
+    }
+}
+
+#[test]
 fn a_peer_does_not_confirm_messages_that_it_has_skipped() {
     let mut ada = Author::new(1, 1);
     let author = ada.key.node_id();
