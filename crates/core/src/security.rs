@@ -226,6 +226,15 @@ pub(crate) fn price_of(len: usize) -> Duration {
     Duration::from_nanos(len as u64 * (1_000_000_000 / BYTES_PER_SECOND))
 }
 
+/// The price of a repair of `len` bytes with the bulk discount, at `rate` tokens a second. The peer
+/// chooses what it lacks, and short proofs and records take far more work than their bytes suggest.
+pub(crate) fn discounted_price(len: usize, messages: usize, records: usize, rate: u32) -> Duration {
+    let token = BYTES_PER_TOKEN as usize;
+    let for_messages = len.max(messages * token) / BULK_DISCOUNT;
+    let for_records = records * token / RECORDS_PER_TOKEN;
+    tokens_for(for_messages.max(for_records), rate).min(price_of(len))
+}
+
 impl Debts {
     fn is_below(&self, limit: Duration, peer: PeerIx, request: Request, now: Time) -> bool {
         let debt = self.by_peer.iter().find(|debt| debt.peer == peer);
@@ -262,11 +271,9 @@ impl Debts {
         }
     }
 
-    /// Takes `len` bytes of repair from the budget that all peers share, which gets `rate` tokens a
-    /// second. Returns their discounted price, or `None` if the budget is used up.
-    pub(crate) fn take_discount(&mut self, len: usize, rate: u32, now: Time) -> Option<Duration> {
-        let price = tokens_for(len / BULK_DISCOUNT, rate).min(price_of(len));
-        self.bulk.try_charge(now, price, BULK_BURST).then_some(price)
+    /// Takes a [`discounted_price`] from the budget that all peers share, if that has enough left.
+    pub(crate) fn take_discount(&mut self, price: Duration, now: Time) -> bool {
+        self.bulk.try_charge(now, price, BULK_BURST)
     }
 }
 
@@ -311,6 +318,15 @@ mod tests {
         assert_eq!(tokens(128 * 1024, 2), 5);
         assert_eq!(tokens(64 * 1024, 256), 7);
         assert_eq!(tokens(8 * 1024, 256), 2);
+    }
+
+    #[test]
+    fn a_repair_of_short_proofs_or_records_gets_less_discount() {
+        let price = |messages, records| discounted_price(2 << 20, messages, records, RATE);
+        assert_eq!(price(32, 32), Duration::from_millis(64));
+        assert_eq!(price(2_000, 2_000), Duration::from_millis(250));
+        assert_eq!(price(100, 12_800), Duration::from_millis(200));
+        assert_eq!(price(5_000, 5_000), price_of(2 << 20));
     }
 
     #[test]

@@ -38,7 +38,7 @@ use crate::frame::Slot;
 use crate::identity::{PeerIx, Scope};
 use crate::links::Link;
 use crate::messages::{Lane, Message, Range, RangeContent, Ranges, Sink};
-use crate::security::{Request, SESSION_COST, price_of};
+use crate::security::{Request, SESSION_COST, discounted_price, price_of};
 use crate::telemetry::Event;
 use crate::time::Time;
 
@@ -301,6 +301,8 @@ impl Gossip {
         let budget = most.min(MAX_RECORD_BYTES - session.record_bytes);
         let proofs = context.send_proofs(peer, &send);
         let repair = context.store.export(&send, budget);
+        let records = send.len() - repair.left_out;
+        charge_records(context, peer, repair.len, repair.messages.len(), records);
         session.record_bytes = (session.record_bytes + repair.len).min(MAX_RECORD_BYTES);
         session.sent += context.send_signed(peer, Lane::Bulk, repair.messages);
         let step = theirs.step + 1;
@@ -309,7 +311,6 @@ impl Gossip {
         session.digest_bytes += reply.bytes;
         session.expects = step + 1;
         let is_over = ranges.is_empty();
-        charge_records(context, peer, repair.len);
         context.debts.charge(peer, Request::Session, price_of(proofs), context.now.mono);
         self.send_step(context, peer, (theirs.session, step), ranges);
         if is_over {
@@ -371,14 +372,20 @@ impl Gossip {
 }
 
 /// Charges `peer` for the `len` bytes of records that one step has sent to it.
-fn charge_records<S: Sink + ?Sized>(context: &mut Context<'_, S>, peer: PeerIx, len: usize) {
+fn charge_records<S: Sink + ?Sized>(
+    context: &mut Context<'_, S>,
+    peer: PeerIx,
+    len: usize,
+    messages: usize,
+    records: usize,
+) {
     let now = context.now.mono;
-    let rate = context.settings.rate_limit_per_peer;
+    let discounted = discounted_price(len, messages, records, context.settings.rate_limit_per_peer);
 
     let mut price = price_of(len);
     if len >= LARGE_REPAIR
         && context.sink.has_bulk_discount(peer)
-        && let Some(discounted) = context.debts.take_discount(len, rate, now)
+        && context.debts.take_discount(discounted, now)
     {
         context.debts.refund_session(peer, refund_for(len), now);
         price = discounted;
