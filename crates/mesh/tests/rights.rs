@@ -7,6 +7,7 @@ use knhk_mesh::admission::{
     AdmissionError, Grant, InviteError, Membership, StandingInvitation, StandingTerms,
 };
 use knhk_mesh::clock::{WallClock, WallMs};
+use knhk_mesh::tasks::{ListRequest, NewTask};
 use knhk_mesh::transport::quic::faults::Network;
 use knhk_mesh::{
     Agent, AskError, Filter, JoinError, Mesh, MeshBuilder, Rights, Unanswerable, key_file,
@@ -181,4 +182,21 @@ async fn a_standing_invitation_gives_only_its_rights() {
     let ci = ci.standing_invitation(text.to_string().parse().unwrap()).join().await.unwrap();
     assert_eq!((ci.rights(), ci.is_ephemeral().await), (rights(&["work:lint"]), Ok(true)));
     lacks(ci.set("plan", "x").await, "write:plan");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_list_needs_the_right_to_work_on_its_queue() {
+    let net = Network::in_memory(7);
+    let (ada, ci) = pair(&net, &["work:lint"]).await;
+    for name in ["lint", "deploy"] {
+        ada.queue(name).add(NewTask::new("x")).await.unwrap();
+    }
+    eventually(|| async { ci.queues().await.is_ok() }).await;
+
+    let mut request = ListRequest::new(1);
+    request.take = vec![1, 2];
+    lacks(ci.queue("deploy").exchange(request.clone()).await, "work:deploy");
+    lacks(ci.queue("deploy").renew_list(vec![1], 30 * SECOND).await, "work:deploy");
+    assert_eq!(ada.queue("deploy").counts().await.unwrap().waiting, 1);
+    assert_eq!(ci.queue("lint").exchange(request).await.unwrap().tasks.len(), 1);
 }

@@ -5,7 +5,8 @@ use std::time::Duration;
 use knhk_mesh::admission::Grant;
 use knhk_mesh::tasks::lies::{FORGED, Lie};
 use knhk_mesh::tasks::{
-    NewTask, Next, Payload, Purpose, RejectionCause, TakeOptions, TaskError, TaskState, fits_name,
+    ListRequest, NewTask, Next, Payload, Purpose, RejectionCause, TakeOptions, TaskError,
+    TaskState, fits_name,
 };
 use knhk_mesh::transport::quic::faults::Network;
 use knhk_mesh::{FileError, Mesh};
@@ -143,4 +144,27 @@ async fn a_file_that_is_put_under_the_name_of_a_body_or_result_is_not_taken_for_
     assert_eq!(why.cause, RejectionCause::FileReplaced);
     assert_eq!(done.unwrap().rejected.unwrap().cause, RejectionCause::FileReplaced);
     assert!(queue.get("named").await.unwrap().error.unwrap().contains("has been replaced"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_forged_task_in_a_list_reaches_no_worker_and_loses_no_attempt() {
+    let net = Network::in_memory(4);
+    let ada = over(&net, 1).found().join().await.unwrap();
+    let bob = ephemeral(&net, 2, &ada).await;
+
+    for (name, lie) in [("body", Lie::Body), ("id", Lie::Id), ("unsigned", Lie::UnsignedTask)] {
+        let queue = bob.queue(name);
+        queue.add(NewTask::new("true").id("a")).await.unwrap();
+        ada.lie_about_tasks(name, Some(lie));
+        let mut request = ListRequest::new(1);
+        request.take = vec![1, 2];
+        let answer = queue.exchange(request).await.unwrap();
+        assert!(answer.has_lists && answer.tasks.is_empty(), "{lie:?}: {answer:?}");
+
+        ada.lie_about_tasks(name, None);
+        let task = queue.get("a").await.unwrap();
+        assert_eq!((task.state, task.attempts), (TaskState::Waiting, 0), "{lie:?}");
+        // Under a forged id, it can only be given back, which leaves no trace.
+        assert_eq!(task.history.len(), usize::from(lie != Lie::Id), "{lie:?}");
+    }
 }

@@ -76,6 +76,7 @@ impl QueueMut<'_> {
             };
 
             let Outcome::Task(TaskOutcome::Taken(task)) = outcome else { break };
+            // All voters have to stop at the same task, so this sum is part of the protocol.
             bytes += task.weight();
             tasks.push(Some(task));
             if bytes >= PART_BYTES {

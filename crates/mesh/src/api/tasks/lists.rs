@@ -299,3 +299,48 @@ impl Queue {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::tasks::{NewTask, TaskState};
+    use crate::protocol::Answer;
+    use crate::transport::memory::MemoryHub;
+    use crate::{Mesh, TransportKind};
+
+    /// Below version 5, a leader applies the other requests of the message.
+    fn refuse_lists(answer: &mut Answer) {
+        let Answer::Outcomes(outcomes) = answer else { return };
+        for outcome in outcomes.iter_mut().flatten() {
+            if matches!(outcome, Outcome::Task(TaskOutcome::TakenList(_))) {
+                *outcome = Outcome::Outdated;
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn each_result_is_answered_although_the_leader_refuses_lists_as_too_new() {
+        let transport = TransportKind::Memory(MemoryHub::default());
+        let node = Mesh::builder().transport(transport).found().join().await.unwrap();
+        let queue = node.queue("q");
+        for (nonce, id) in [(1, "a"), (2, "b")] {
+            queue.add(NewTask::new("x").id(id)).await.unwrap();
+            queue.take_with(TakeOptions::new(nonce, 7)).await.unwrap();
+        }
+        let fence = queue.get("a").await.unwrap().fence;
+        queue.verifier().set_tamper(Some(Box::new(refuse_lists)));
+
+        let mut request = ListRequest::new(7);
+        for id in ["a", "b"] {
+            request.finish.push(ListResult { id: id.into(), fence, result: "ok".into() });
+        }
+        request.give_back = vec![2];
+        request.take = vec![3];
+        let answer = queue.exchange(request).await.unwrap();
+
+        assert!(!answer.has_lists && answer.tasks.is_empty(), "{answer:?}");
+        assert!(matches!(answer.finished[..], [Ok(()), Err(TaskError::Lost)]), "{answer:?}");
+        assert!(queue.get("a").await.unwrap().is_result_signed);
+        assert_eq!(queue.get("b").await.unwrap().state, TaskState::Waiting);
+    }
+}
