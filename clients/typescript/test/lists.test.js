@@ -95,7 +95,7 @@ scenario("failures, logs and long results leave a list", 1, async ({ t, mesh }) 
     const onError = (_, task) => failed.push(task.id);
     assert.equal(await mesh.work("q", handler, { ...UNTIL_EMPTY, onError }), 39);
     assert.deepEqual(failed, [TENTH]);
-    assert.equal((await mesh.logs("q", "b-20")).stdout, "noted");
+    assert.equal((await mesh.logs("q", "b-20")).stdout.text, "noted");
     assert.equal((await mesh.task("q", "b-30")).result.length, 100_000);
 });
 
@@ -121,7 +121,7 @@ for (const [how, done] of Object.entries({ drain: 10, signal: 9, close: 9 })) {
             );
             await (how === "signal" ? fails(working, { name: "AbortError" }) : working);
             assert.deepEqual(await states(mesh), { done, held: 0, ready: 20 - done });
-            assert.deepEqual((await mesh.task("q", "b-11")).history, []);
+            assert.equal((await mesh.task("q", "b-11")).fence, 0);
         },
     );
 }
