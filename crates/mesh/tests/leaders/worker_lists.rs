@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use knhk_mesh::tasks::{Queue, Stop, TaskState, Work, Worker};
+use knhk_mesh::tasks::{Cursor, NewTask, Queue, Stop, TaskState, Work, Worker};
 use knhk_mesh_testkit::{InTime, eventually};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
@@ -149,4 +149,17 @@ async fn no_call_is_repeated_if_the_leader_dies_during_a_list() {
     assert_eq!(*calls.lock().unwrap(), 60);
     eventually(|| async { other.counts().await.is_ok() }).await;
     assert_done_in_one_attempt(&other, 60).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn results_come_in_the_order_of_their_calls_if_priorities_differ() {
+    let (_cluster, [queue, other], _) = begin(1).await;
+    for id in ["first", "second"] {
+        queue.add(NewTask::new("x").id(id).priority(1)).await.unwrap();
+    }
+    Worker::new([queue]).until_empty().run(echo).await.unwrap();
+
+    let page = other.results(None, Cursor::AS_FINISHED, seconds(5)).await.unwrap();
+    let ids = Vec::from_iter(page.tasks.into_iter().map(|(_, task)| task.id));
+    assert_eq!(ids, ["first", "second", "b-1"]);
 }

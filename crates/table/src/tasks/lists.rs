@@ -59,6 +59,7 @@ impl QueueMut<'_> {
         let is_repeated = self.queue.holds_any(by, &list.nonces);
         let mut tasks = Vec::new();
         let mut bytes = 0;
+        let mut last_number = 0;
 
         for nonce in &list.nonces {
             let holder = Holder { nonce: *nonce, ..by.clone() };
@@ -70,6 +71,13 @@ impl QueueMut<'_> {
             } else {
                 let next = self.totals.next_in_list(self.name, self.queue, by, list, self.clock);
                 let Some(number) = next else { break };
+                // Readers get the results of one commit in the order of their numbers, which has
+                // to be the order in which the worker ran them.
+                if list.is_prefetch && number < last_number {
+                    break;
+                }
+                last_number = number;
+
                 *fence = fence.saturating_add(1);
                 self.begin(number, holder, &list.take, *fence, list.is_prefetch);
                 self.taken(number, Detail::NoHistory)
