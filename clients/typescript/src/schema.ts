@@ -993,6 +993,23 @@ export interface components {
             topology?: components["schemas"]["Topology"] | null;
             /** @description What has to happen before all members speak the same protocol version; null if they do. */
             upgrade: string | null;
+            /**
+             * @description The zone of the node; null if it has none.
+             * @default null
+             */
+            zone: string | null;
+            /**
+             * @description The groups that have most of their voters in one zone.
+             * @default []
+             */
+            zone_warnings: components["schemas"]["ZoneWarning"][];
+            /**
+             * @description The zone of each member that has one, this node included, by its name.
+             * @default {}
+             */
+            zones: {
+                [key: string]: string;
+            };
         };
         /** @description A body or a result that the node has stored. */
         StoredPayload: {
@@ -1325,6 +1342,15 @@ export interface components {
             queue: string;
             /** @description The ids of the tasks that it holds. */
             tasks: string[];
+        };
+        /** @description A group that has most of its voters in one zone, although its members are in several. */
+        ZoneWarning: {
+            /** @description What stops without the zone, and what to do. */
+            message: string;
+            /** @description The region of the group; null for the mesh. */
+            region: string | null;
+            /** @description The zone. */
+            zone: string;
         };
     };
     responses: never;
