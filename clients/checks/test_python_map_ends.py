@@ -103,7 +103,7 @@ def states(mesh):
 def adding(start, proxy, mesh):
     """A function that starts `SYNC`, and returns when its second add is held."""
 
-    def adding(end, second="'second'", wanted=b'-2","after"'):
+    def adding(end, second="'second'", wanted=b'-2","body'):
         proxy.wanted = wanted
         process = start(SYNC.format(end=end, second=second))
         assert process.stdout.readline() == "between\n"
