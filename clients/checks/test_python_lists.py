@@ -32,6 +32,7 @@ def untimed(monkeypatch):
     monkeypatch.setattr(_lists, "WORK_AHEAD", 3600)
     monkeypatch.setattr(_lists, "GROWTH", 3600)
     monkeypatch.setattr(_task_list, "BEGIN_WITHIN", 3600)
+    monkeypatch.setattr(_exchange, "COMMIT_TIME_PER_CALL", 3600)
 
 
 @pytest.fixture
@@ -284,6 +285,22 @@ def test_simultaneous_calls_share_requests_and_keep_their_own_errors(ada, posts)
     asyncio.run(main())
 
 
+@pytest.mark.parametrize(("calls", "commit_time"), [(6, 3600), (20, 0)])
+def test_few_takes_or_slow_commits_keep_the_prefetch(mesh, posts, monkeypatch, calls, commit_time):
+    async def serve():
+        async with mesh._mesh.take("q"):
+            pass
+
+    async def main():
+        await serve()
+        await asyncio.gather(*(serve() for _ in range(calls)))
+
+    monkeypatch.setattr(_exchange, "COMMIT_TIME_PER_CALL", commit_time)
+    add(mesh, calls + 1)
+    mesh._loop.call(main)
+    assert (len(mesh.results("q")), posts["lists"]) == (calls + 1, 0)
+
+
 def test_a_take_that_is_cancelled_during_a_shared_request_holds_no_task(ada, mesh, monkeypatch):
     takes, send = [], _exchange.send
 
@@ -298,12 +315,12 @@ def test_a_take_that_is_cancelled_during_a_shared_request_holds_no_task(ada, mes
 
     async def main():
         async with knhk_mesh.connect(data_dir=ada.data_dir) as mesh:
-            takes.extend(asyncio.create_task(serve(mesh)) for _ in range(6))
+            takes.extend(asyncio.create_task(serve(mesh)) for _ in range(12))
             await asyncio.wait(takes)
             assert takes[-1].cancelled()
             await asyncio.wait_for(serve(mesh), PATIENCE)
 
     monkeypatch.setattr(_exchange, "send", late)
-    add(mesh, 6)
+    add(mesh, 12)
     asyncio.run(main())
-    assert [(it.state, it.attempts) for it in mesh.tasks("q")] == [("done", 1)] * 6
+    assert [(it.state, it.attempts) for it in mesh.tasks("q")] == [("done", 1)] * 12

@@ -279,7 +279,7 @@ class Attempt(Claim):
         return self._client.is_busy and _exchange.is_available(self._client)
 
     async def _take_together(self, attempts: list["Attempt"]) -> list[Json]:
-        if len(attempts) == 1:
+        if not _exchange.is_worth_sharing(self._client, len(attempts)):
             return []
         request = self._take_options() | {"take": [it._nonce for it in attempts]}
         answer = await _exchange.send(self._client, self._queue, request, authors=self._authors)
@@ -292,7 +292,7 @@ class Attempt(Claim):
         return tasks
 
     async def _finish_together(self, results: list[Fields]) -> list[bool]:
-        if len(results) == 1:
+        if not _exchange.is_worth_sharing(self._client, len(results)):
             return []
         answer = await _exchange.send(self._client, self._queue, {"finish": results})
         refused = {it["index"] for it in answer["refused"]}
@@ -465,6 +465,7 @@ class Attempt(Claim):
                 if self._result is None:
                     self._result = await self._completion(client)
                     if client is self._client and await self._finish_in_list(self._result):
+                        _exchange.note_commit(client, asked[0])
                         return
                 body |= self._result
             elif action == "release" and self._error is not None:
@@ -482,6 +483,8 @@ class Attempt(Claim):
                 self._error = f"{what} cannot be stored: {error.message}"
             raise
         self._renewed = asked
+        if action == "done":
+            _exchange.note_commit(client, asked[0])
 
     async def _send_last_output(self, client: Client, output: Output) -> None:
         try:

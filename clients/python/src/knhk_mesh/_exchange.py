@@ -10,10 +10,22 @@ from ._errors import MeshError
 
 # After so many seconds, a client tries again whether its node and its mesh have lists.
 PROBE_INTERVAL = 10.0
+# Shared takes and results get no prefetch, so they wait for one more commit. That pays from so
+# many calls on, and only if a commit takes at most so many seconds for each of them.
+MIN_SHARED, COMMIT_TIME_PER_CALL = 8, 0.002
 
 
 def is_available(client: Client) -> bool:
     return time.monotonic() >= client.lacks_lists_until and not client.is_stopping
+
+
+def is_worth_sharing(client: Client, calls: int) -> bool:
+    return calls >= MIN_SHARED and calls * COMMIT_TIME_PER_CALL >= (client.fastest_commit or 0)
+
+
+def note_commit(client: Client, asked_at: float) -> None:
+    took = time.monotonic() - asked_at
+    client.fastest_commit = min(took, client.fastest_commit or took)
 
 
 async def send(client: Client, queue: str, request: Mapping[str, object], **query: Json) -> Json:

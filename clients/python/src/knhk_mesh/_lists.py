@@ -28,6 +28,8 @@ WORK_AHEAD, MAX_TASKS = 0.01, 64
 GROWTH = 4
 # The weight of one call in the moving average of the function's time.
 WEIGHT = 0.25
+# While no list comes, only one of so many results asks for one, which delays it slightly.
+ASK_EVERY = 8
 
 
 class Owner(Protocol):
@@ -51,6 +53,7 @@ class Lists:
         self._session, self._client, self._worker = session, session.client, worker
         self._queue, self._new_attempt = queue, attempt
         self._mean_time: float | None = None
+        self._singles_in_a_row = 0
         # The options of the latest single take, which lists share.
         self._options: Fields = {}
         self._query: Json = {}
@@ -64,7 +67,11 @@ class Lists:
         task = attempt._task
         if task["attempts"] > 1 or task["max_attempts"] == 1 or task["body_file"]:
             return
-        if self._size(1) and not attempt._output and not call.has_changed_thread:
+        if not self._size(1) or attempt._output or call.has_changed_thread:
+            return
+
+        self._singles_in_a_row += 1
+        if self._singles_in_a_row <= 2 or self._singles_in_a_row % ASK_EVERY == 0:
             self._options, self._query = attempt._take_options(), attempt._take_query
             self._ttl = attempt._ttl
             attempt._send_result = self._send_first
@@ -116,7 +123,7 @@ class Lists:
     async def run(self) -> None:
         """Returns when the slot has to take a single task."""
         while held := self._next:
-            self._next = None
+            self._next, self._singles_in_a_row = None, 0
             calls = asyncio.create_task(self._call_all(held))
             try:
                 await asyncio.wait([calls], timeout=_task_list.BEGIN_WITHIN)
