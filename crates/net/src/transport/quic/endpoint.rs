@@ -24,6 +24,7 @@ use super::SOCKET_BUFFER_BYTES;
 use super::carrier::Carriers;
 use super::closable::ClosableSocket;
 use super::faults::Network;
+use super::paused_clock::PausedClockRuntime;
 use crate::dropped::Dropped;
 
 /// The domain separator for the signature from which the reset key is derived.
@@ -77,7 +78,10 @@ pub(super) fn open(settings: &Settings, tls: &Tls) -> Result<Opened, BindError> 
     let wrapped = carriers.wrap(socket.clone(), uses_gro(settings.profile)).map_err(failed)?;
     let mut config = endpoint_config(&settings.keypair);
     config.rng_seed(settings.network.as_ref().and_then(Network::quic_seed));
-    let runtime = Arc::new(TokioRuntime);
+    let runtime: Arc<dyn Runtime> = match &settings.network {
+        Some(network) if network.is_in_memory() => Arc::new(PausedClockRuntime::new()),
+        _ => Arc::new(TokioRuntime),
+    };
     let endpoint = Endpoint::new_with_abstract_socket(config, Some(server), wrapped, runtime);
     let endpoint = endpoint.map_err(failed)?;
     Ok(Opened { endpoint, socket, carriers, client, transport })

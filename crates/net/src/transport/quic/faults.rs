@@ -244,6 +244,10 @@ impl Network {
         Ok(Arc::new(Socket { network: self.clone(), inbox, system }))
     }
 
+    pub(super) const fn is_in_memory(&self) -> bool {
+        !self.udp
+    }
+
     /// A seed for the random numbers of QUIC, in memory only.
     pub(super) fn quic_seed(&self) -> Option<[u8; 32]> {
         let mut rng = Rng::new(self.switch.lock().seed ^ mix(self.node as u64));

@@ -18,6 +18,7 @@ mod endpoint;
 pub mod faults;
 mod handshake;
 mod hello;
+mod paused_clock;
 pub mod relay;
 pub mod reverse;
 mod streams;
