@@ -305,7 +305,7 @@ mod tests {
     use super::*;
     use crate::api::tasks::{NewTask, TaskState};
     use crate::protocol::Answer;
-    use crate::transport::memory::MemoryHub;
+    use crate::transport::quic::faults::Network;
     use crate::{Mesh, TransportKind};
 
     /// Below version 5, a leader applies the other requests of the message.
@@ -320,7 +320,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn each_result_is_answered_although_the_leader_refuses_lists_as_too_new() {
-        let transport = TransportKind::Memory(MemoryHub::default());
+        let transport = TransportKind::QuicOver(Network::in_memory(1));
         let node = Mesh::builder().transport(transport).found().join().await.unwrap();
         let queue = node.queue("q");
         for (nonce, id) in [(1, "a"), (2, "b")] {
