@@ -112,7 +112,8 @@ async def _connect(server: NatsServer) -> Client:
 
 async def _await_jetstream(client: Client) -> None:
     """A new cluster refuses three replicas until it has a leader that knows all servers."""
-    deadline = time.monotonic() + TIMEOUT
+    # Now and then, that takes a new cluster more than 30 s.
+    deadline = time.monotonic() + 4 * TIMEOUT
     while True:
         try:
             await client.jetstream(timeout=1).add_stream(name="ready", num_replicas=3)
