@@ -8,8 +8,8 @@ import asyncio
 import math
 import os
 import time
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, suppress
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractContextManager, suppress
 from contextvars import ContextVar
 from typing import Any
 
@@ -74,17 +74,20 @@ def set_current(attempt: Callable[[], "Attempt"], traceparent: str | None) -> No
     _trace.of_task.set(traceparent)
 
 
-@contextmanager
-def running(attempt: "Attempt | None") -> Iterator[None]:
+class Running:
     """Makes `attempt` the current task, for a block that may end in another context."""
-    outer, outer_trace = _current.get(), _trace.of_task.get()
-    _current.set(attempt)
-    _trace.of_task.set(attempt.traceparent if attempt else None)
-    try:
-        yield
-    finally:
-        _current.set(outer)
-        _trace.of_task.set(outer_trace)
+
+    def __init__(self, attempt: "Attempt | None") -> None:
+        self._attempt = attempt
+
+    def __enter__(self) -> None:
+        self._outer, self._outer_trace = _current.get(), _trace.of_task.get()
+        _current.set(self._attempt)
+        _trace.of_task.set(self._attempt.traceparent if self._attempt else None)
+
+    def __exit__(self, *_: object) -> None:
+        _current.set(self._outer)
+        _trace.of_task.set(self._outer_trace)
 
 
 class Attempt(Claim):
@@ -119,9 +122,12 @@ class Attempt(Claim):
         authors: Sequence[str] | None = None,
         is_loop: bool = False,
     ) -> None:
-        self._queues = [queue] if isinstance(queue, str) else list(queue)
-        if not self._queues or any("," in name for name in self._queues[1:]):
-            raise MeshError("usage", f"{queue!r} is no list of queues", "pass 1 to 16 names")
+        if isinstance(queue, str):
+            self._queues = [queue]
+        else:
+            self._queues = list(queue)
+            if not self._queues or any("," in name for name in self._queues[1:]):
+                raise MeshError("usage", f"{queue!r} is no list of queues", "pass 1 to 16 names")
         queue = self._queues[0]
         self._is_loop = is_loop
         self._worker = session.process.loop_worker if is_loop else session.process.worker
@@ -414,10 +420,8 @@ class Attempt(Claim):
         while True:
             try:
                 self.body = await _payloads.load(self._client, self._task, "body") or ""
-                if (
-                    saved := await _payloads.load(self._client, self._task, "checkpoint")
-                ) is not None:
-                    self.checkpoint = _values.decode(saved, self._task.get("checkpoint_type"))
+                if "checkpoint" in self._task or "checkpoint_file" in self._task:
+                    await self._load_checkpoint()
                 self._began = time.monotonic()
                 return
             except MeshError as error:
@@ -425,8 +429,12 @@ class Attempt(Claim):
                     raise
             await asyncio.sleep(RETRY)
 
+    async def _load_checkpoint(self) -> None:
+        if (saved := await _payloads.load(self._client, self._task, "checkpoint")) is not None:
+            self.checkpoint = _values.decode(saved, self._task.get("checkpoint_type"))
+
     def _context(self) -> AbstractContextManager[object]:
-        return running(self)
+        return Running(self)
 
     def _note_ending(self, ending: Exception) -> None:
         assert isinstance(ending, Ending)

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from . import _faults
-from ._attempt import TIME_LIMIT, Attempt, running
+from ._attempt import TIME_LIMIT, Attempt, Running
 from ._calls import Call, Outcome, settle
 from ._endings import RetryLater
 from ._runner import Runner
@@ -161,7 +161,7 @@ class Chunker:
         attempts = [item.attempt for item in chunk]
         call = Call(attempts[0].queue, max(attempt._ends for attempt in attempts))
         values = [item.value for item in chunk]
-        with running(attempts[0] if len(chunk) == 1 else None):
+        with Running(attempts[0] if len(chunk) == 1 else None):
             task = asyncio.create_task(self._runner.run(call, attempts, values))
 
         try:

@@ -45,7 +45,7 @@ class Merger:
             self.requests.add(request)
             request.add_done_callback(self.requests.discard)
 
-        answered = self._loop.create_future()
+        answered: asyncio.Future[Any] = asyncio.Future(loop=self._loop)
         group.calls.append((item, answered))
         group.size += size
         return answered

@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+import os
 import re
 import secrets
 import time
@@ -93,6 +94,11 @@ def _fields(task: NewTask, random_id: str) -> Fields:
     return fields
 
 
+async def _require_priorities(client: Client) -> None:
+    if not await client.has_protocol(3):
+        raise MeshError("usage", "this node knows no priorities and delays", NEWER)
+
+
 async def all_fields(client: Client, queue: str, tasks: Sequence[NewTask]) -> list[Fields]:
     """Uploads several long bodies at a time, because each waits for the disks."""
     found: list[Fields] = []
@@ -100,8 +106,8 @@ async def all_fields(client: Client, queue: str, tasks: Sequence[NewTask]) -> li
     random_ids = secrets.token_bytes(8 * len(tasks)).hex(" ", 8).split()
     for task, random_id in zip(tasks, random_ids, strict=True):
         fields, body = _fields(task, random_id), task.body
-        if (task.priority or task.delay) and not await client.has_protocol(3):
-            raise MeshError("usage", "this node knows no priorities and delays", NEWER)
+        if task.priority or task.delay:
+            await _require_priorities(client)
 
         is_long = isinstance(body, str) and len(body) > _payloads.MAX_INLINE
         if is_long or len(raw := _payloads.to_bytes(body)) > _payloads.MAX_INLINE:
@@ -186,7 +192,11 @@ async def withdraw(client: Client, queue: str, ids: list[str], *, forget: bool) 
 
 
 async def add_one(client: Client, queue: str, task: NewTask) -> str:
-    (fields,) = await all_fields(client, queue, [task])
+    fields = _fields(task, os.urandom(8).hex())
+    if task.priority or task.delay:
+        await _require_priorities(client)
+    fields |= await _payloads.store(client, queue, "body", _payloads.to_bytes(task.body))
+
     added = await _post_one(client, queue, fields)
     differs = added.get("differs")
     if not added["new"] and not await client.has_protocol(3):

@@ -18,7 +18,7 @@ from queue import Empty, SimpleQueue
 from typing import Any, Concatenate, NoReturn, ParamSpec, TypeVar
 
 from . import _futures, _map, _mesh, _process
-from ._attempt import Attempt, running
+from ._attempt import Attempt, Running
 from ._client import FORKED, UNPICKLABLE, YEAR
 from ._errors import MeshError
 from ._mesh import Mesh as _Async
@@ -160,7 +160,7 @@ def _take(
 
 @contextmanager
 def _as_current(block: Context[Attempt]) -> Iterator[Attempt]:
-    with block as attempt, running(attempt):
+    with block as attempt, Running(attempt):
         yield attempt
 
 
