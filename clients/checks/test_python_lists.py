@@ -33,6 +33,7 @@ def untimed(monkeypatch):
     monkeypatch.setattr(_lists, "GROWTH", 3600)
     monkeypatch.setattr(_task_list, "BEGIN_WITHIN", 3600)
     monkeypatch.setattr(_exchange, "COMMIT_TIME_PER_CALL", 3600)
+    monkeypatch.setattr(_exchange, "KEEP_SHARING", 0)
 
 
 @pytest.fixture
@@ -299,6 +300,23 @@ def test_few_takes_or_slow_commits_keep_the_prefetch(mesh, posts, monkeypatch, c
     add(mesh, calls + 1)
     mesh._loop.call(main)
     assert (len(mesh.results("q")), posts["lists"]) == (calls + 1, 0)
+
+
+@pytest.mark.parametrize("period", [0, 3600])
+def test_few_takes_share_a_request_only_soon_after_many(mesh, posts, monkeypatch, period):
+    async def serve():
+        async with mesh._mesh.take("q"):
+            pass
+
+    async def main():
+        await asyncio.gather(*(serve() for _ in range(20)))
+        posts.clear()
+        await asyncio.gather(*(serve() for _ in range(6)))
+
+    monkeypatch.setattr(_exchange, "KEEP_SHARING", period)
+    add(mesh, 26)
+    mesh._loop.call(main)
+    assert (len(mesh.results("q")), posts["lists"] > 0) == (26, period > 0)
 
 
 def test_a_take_that_is_cancelled_during_a_shared_request_holds_no_task(ada, mesh, monkeypatch):

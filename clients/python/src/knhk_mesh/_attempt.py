@@ -285,7 +285,7 @@ class Attempt(Claim):
         return self._client.is_busy and _exchange.is_available(self._client)
 
     async def _take_together(self, attempts: list["Attempt"]) -> list[Json]:
-        if not _exchange.is_worth_sharing(self._client, len(attempts)):
+        if not _exchange.decide_to_share(self._client, len(attempts)):
             return []
         request = self._take_options() | {"take": [it._nonce for it in attempts]}
         answer = await _exchange.send(self._client, self._queue, request, authors=self._authors)
@@ -298,7 +298,7 @@ class Attempt(Claim):
         return tasks
 
     async def _finish_together(self, results: list[Fields]) -> list[bool]:
-        if not _exchange.is_worth_sharing(self._client, len(results)):
+        if not _exchange.decide_to_share(self._client, len(results)):
             return []
         answer = await _exchange.send(self._client, self._queue, {"finish": results})
         refused = {it["index"] for it in answer["refused"]}

@@ -114,6 +114,7 @@ class Client:
         self._waiting = Waiting()
         self.merger = Merger(loop)
         self.lacks_lists_until = -math.inf
+        self.shares_until = -math.inf
         self.fastest_commit: float | None = None
         self._connected_at = -math.inf
         self.is_closed = False

@@ -13,14 +13,21 @@ PROBE_INTERVAL = 10.0
 # Shared takes and results get no prefetch, so they wait for one more commit. That pays from so
 # many calls on, and only if a commit takes at most so many seconds for each of them.
 MIN_SHARED, COMMIT_TIME_PER_CALL = 8, 0.002
+# For so many seconds after such a group, smaller ones share too. They are part of the same load,
+# and would otherwise cause most of its requests.
+KEEP_SHARING = 0.1
 
 
 def is_available(client: Client) -> bool:
     return time.monotonic() >= client.lacks_lists_until and not client.is_stopping
 
 
-def is_worth_sharing(client: Client, calls: int) -> bool:
-    return calls >= MIN_SHARED and calls * COMMIT_TIME_PER_CALL >= (client.fastest_commit or 0)
+def decide_to_share(client: Client, calls: int) -> bool:
+    now = time.monotonic()
+    if calls >= MIN_SHARED and calls * COMMIT_TIME_PER_CALL >= (client.fastest_commit or 0):
+        client.shares_until = now + KEEP_SHARING
+        return True
+    return now < client.shares_until
 
 
 def note_commit(client: Client, asked_at: float) -> None:
