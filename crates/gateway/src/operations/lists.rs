@@ -113,12 +113,9 @@ async fn exchange_tasks(wanted: ExchangeTasks, call: Call) -> Result<Exchanged, 
     let mut exchange = wanted.exchange;
     let processes = processes(wanted.ends_with.as_deref())?;
     // Only a take says whether the attempts of a worker end with its process.
-    let queue = if exchange.take.is_empty() {
-        call.node.queue(&wanted.queue)
-    } else {
-        let authors = wanted.authors.as_deref();
-        queue_of_worker(&call, &wanted.queue, exchange.worker, &processes, authors).await?
-    };
+    let taker = if exchange.take.is_empty() { 0 } else { exchange.worker };
+    let authors = wanted.authors.as_deref();
+    let queue = queue_of_worker(&call, &wanted.queue, taker, &processes, authors).await?;
 
     let mut request = ListRequest::new(exchange.worker);
     request.give_back = std::mem::take(&mut exchange.give_back);
