@@ -7,10 +7,18 @@ use knhk_mesh::transport::quic::faults::Network;
 use knhk_mesh::{Agent, AgentState, Filter, Identity, Mesh, Presence};
 use knhk_mesh_core::config::{Config, Detect};
 use knhk_mesh_core::identity::Keypair;
-use knhk_mesh_testkit::{over, sized, virtual_clock};
-use tokio::time::sleep;
+use knhk_mesh_testkit::{keep_alive, over, sized, virtual_clock};
 
 const MINUTE: Duration = Duration::from_secs(60);
+
+/// With 210 nodes, a virtual minute takes a minute of CPU time. The watchdog is for a clock that
+/// stands still, and must not limit the sum.
+async fn sleep(time: Duration) {
+    for _ in 0..time.as_secs() {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        keep_alive();
+    }
+}
 
 /// Starts nodes in three regions of three zones. Each name begins with both: `r2z0-2`.
 async fn start(count: u8) -> (Network, Vec<Mesh>) {
