@@ -1,4 +1,4 @@
-"""One connection to a node, which carries many calls at once (docs/HTTP.md)."""
+"""One connection to a node, which carries many calls at once (docs/reference/http.md)."""
 
 import asyncio
 import os

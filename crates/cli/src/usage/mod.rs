@@ -48,13 +48,13 @@ fn replacement(error: &clap::Error) -> Option<Failure> {
     let help = match command.as_str() {
         "ticket" => {
             "invitations replace tokens: `knhk-mesh invite` makes one, and `knhk-mesh join` uses \
-             it. Nodes that have a pass keep it; docs/UPGRADING-5034089.md shows how their mesh \
+             it. Nodes that have a pass keep it; docs/UPGRADING-OLDER.md shows how their mesh \
              changes to invitations"
         }
         "fact" => {
             "`knhk-mesh deny` and `knhk-mesh forget` with the operator's key replace the votes of \
              a committee, `knhk-mesh claim` decides who does something, and `knhk-mesh set` \
-             shares a signed value; see docs/UPGRADING-5034089.md"
+             shares a signed value; see docs/UPGRADING-OLDER.md"
         }
         _ => return None,
     };

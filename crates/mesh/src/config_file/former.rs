@@ -27,7 +27,7 @@ const ADMISSION: &str = "mesh.admission";
 const ALLOWLIST: &str = "mesh.allowlist";
 const TOKEN_FILE: &str = "node.token_file";
 const BY_INVITATION: &str = "still in force, and replaced by invitations: `mesh.admission: pass`, \
-                             `knhk-mesh invite` and `knhk-mesh join` (docs/UPGRADING-5034089.md)";
+                             `knhk-mesh invite` and `knhk-mesh join` (docs/UPGRADING-OLDER.md)";
 const FIXED_CAPACITY: &str = "replaced by a fixed quota for each node: 16,384 values of up to 1 \
                               KiB and 256 of up to 64,000 bytes. It is read to recognise the \
                               data, tokens and certificates of release 5034089";

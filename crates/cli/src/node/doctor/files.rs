@@ -182,7 +182,7 @@ fn upgrade(config: &NodeConfig, node: Option<NodeId>) -> Option<Check> {
     match config.check_upgrade(node) {
         Ok(true) => Some(Check::ok(FOLDER, "the next start upgrades it from release 5034089")),
         Err(JoinError::Upgrade(why)) => {
-            Some(Check::fail(FOLDER, why.to_string(), "see docs/UPGRADING-5034089.md"))
+            Some(Check::fail(FOLDER, why.to_string(), "see docs/UPGRADING-OLDER.md"))
         }
         Ok(false) | Err(_) => None,
     }

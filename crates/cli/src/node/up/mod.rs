@@ -133,7 +133,7 @@ fn start_in(
     if is_new && config.is_from_5034089() && !folder.join("genesis-5034089").exists() {
         let leaves = "this folder comes from release 5034089, and takes its records into a mesh \
                       with invitations";
-        let help = "the other nodes have to `join` it too. docs/UPGRADING-5034089.md says how to \
+        let help = "the other nodes have to `join` it too. docs/UPGRADING-OLDER.md says how to \
                     go back, and how to stay in the old mesh with `knhk-mesh run`";
         log.warn(leaves, &[("help", help.into())]);
     }
