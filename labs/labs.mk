@@ -68,6 +68,13 @@ bench-typescript: release-binary clients-python typescript-build ## Compares a T
 convergence-plot: release-binary ## Draws docs/convergence.svg, in six minutes and with 10 GiB; BINARY, BENCH_ARGS="--max 10000".
 	@$(PYTHON) -B -m labs.bench.convergence $(BENCH_BINARY) docs/convergence.svg $(BENCH_ARGS)
 
+.PHONY: comparison-plot
+comparison-plot: ## Draws the README's chart from `-o json` of bench-jobs and bench-clients; JOBS_JSON, CLIENTS_JSON, MEASURED.
+	$(if $(and $(JOBS_JSON),$(CLIENTS_JSON),$(MEASURED)),,$(error set JOBS_JSON=FILE CLIENTS_JSON=FILE MEASURED="RELEASE on MACHINE"))
+	@$(PYTHON) -B -m labs.bench.chart docs/pictures/comparison.svg \
+		--report "$(JOBS_JSON)" "make bench-jobs: $(MEASURED)" \
+		--report "$(CLIENTS_JSON)" "make bench-clients: $(MEASURED)"
+
 .PHONY: bench-stragglers
 bench-stragglers: release-binary clients-python ## Measures how much 20 slow tasks delay 10,000 short ones; BINARY, BENCH_ARGS.
 	@PYTHONPATH=clients/python/src target/clients/bin/python -B -m labs.bench.stragglers $(BENCH_BINARY) $(BENCH_ARGS)

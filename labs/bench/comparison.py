@@ -101,7 +101,7 @@ def spread(values: list[float]) -> Spread:
     )
 
 
-def _number(value: float | None) -> str:
+def format_number(value: float | None) -> str:
     if value is None:
         return "timeout"
     return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
@@ -110,8 +110,9 @@ def _number(value: float | None) -> str:
 def _cell(values: list[float]) -> str:
     found = spread(values)
     if found["lowest"] == found["highest"]:
-        return _number(found["median"])
-    return f"{_number(found['median'])} ({_number(found['lowest'])} to {_number(found['highest'])})"
+        return format_number(found["median"])
+    span = f"{format_number(found['lowest'])} to {format_number(found['highest'])}"
+    return f"{format_number(found['median'])} ({span})"
 
 
 # The values of all runs, by column and row.
