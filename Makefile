@@ -8,7 +8,7 @@ SHELL := bash
 	deny advisories fix coverage fuzz fuzz-keep fuzz-unpack bench sim-check sim-accept sim-nightly \
 	help-accept kill-loop lives scale machines hostile attacker chaos leaders clients clients-python \
 	frameworks clients-typescript eslint typescript-build typescript-types typescript-test \
-	clients-test mypy ruff wheel dist dist-check arm-check explore explore-planted
+	clients-test mypy ruff wheel dist dist-check arm-check explore explore-planted book book-test mdbook
 
 export CARGO ?= cargo
 export PATH := $(CURDIR)/target/tools/bin:$(PATH)
@@ -54,6 +54,16 @@ fix: ## Formats, and applies what clippy can repair.
 	$(CARGO) fmt --all
 
 verify: test lint ## Runs test and lint.
+
+MDBOOK := mdbook-0.5.2
+mdbook:
+	@.ci/install $(MDBOOK)
+
+book: mdbook ## Builds the manual with search into target/book, and checks its contents and links; needs Python.
+	@MDBOOK=$(MDBOOK) $(PYTHON) -B -m release.book
+
+book-test: mdbook
+	MDBOOK=$(MDBOOK) $(PYTHON) -B -m unittest -q release.book.test_book labs.bench.test_chart
 
 ##@ More tests and checks
 

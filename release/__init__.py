@@ -1,1 +1,1 @@
-"""The packages of a release: `make dist`, `make dist-check` and `make arm-check`."""
+"""The packages and the manual of a release: `make dist`, `dist-check`, `arm-check` and `book`."""

@@ -1,0 +1,1 @@
+"""Builds the manual with mdBook, and checks its contents and links."""
