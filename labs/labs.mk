@@ -110,12 +110,15 @@ faults-rules: ## Checks that each rule of `make faults` finds a violation.
 survival: release-binary ## Destroys the always-on node during a job, recovers and replaces it; SEEDS (10) or SEED, TASKS (2000), BINARY.
 	@$(CONDITIONS) $(call lab_size,tasks,$(TASKS))
 
-.PHONY: region-loss region-traffic
+.PHONY: region-loss region-traffic region-upgrade
 region-loss: release-binary ## Kills a zone and then a region of 15 working nodes; SEEDS (3) or SEED, DURATION (40 s), BINARY.
 	@$(CONDITIONS) $(call lab_size,seconds,$(DURATION))
 
 region-traffic: release-binary ## Measures the traffic between three regions; PER_REGION (7), DURATION (30 s), BINARY.
 	@$(CONDITIONS) $(call lab_size,seconds,$(DURATION)) $(call lab_size,per-region,$(PER_REGION))
+
+region-upgrade: release-binary released-binary ## Upgrades nine nodes of the last release in three regions during a job; SEED, DURATION (15 s), BINARY, RELEASED_BIN.
+	@RELEASED_BIN="$(RELEASED_BIN)" $(CONDITIONS) $(call lab_size,seconds,$(DURATION))
 
 bad-line: release-binary ## Holds claims and tasks while files fill slow, lossy lines; SEED, DURATION (600 s), BINARY.
 	@$(CONDITIONS) $(call lab_size,seconds,$(DURATION))

@@ -21,6 +21,7 @@ from .detection import failover_time, partition_time
 from .lab import Lab
 from .region_loss import region_loss
 from .region_traffic import region_traffic
+from .region_upgrade import region_upgrade
 from .survival import survival
 
 # For a seed, beyond the `--seconds` of its case.
@@ -61,6 +62,7 @@ CASES = [
         region_traffic,
         [Size("per_region", 7, 3, "nodes"), Size("seconds", 30, 1, "for each figure")],
     ),
+    Case(region_upgrade, [Size("seconds", 15, 5, "from one restart to the next")]),
     Case(bad_line, [SECONDS, Size("mib", 16, 1, "the size of a file")]),
     Case(at_rest, [SECONDS, KEYS, FILES, Size("always_on", 1, 0, "0 makes all three voters")]),
     Case(partition_time, [TRIALS, NODES]),

@@ -56,7 +56,7 @@ class Agents:
         if put.ok:
             self.files.append(File(name, text, f"{put.answer['hash']}-{len(text)}"))
 
-        node.call("regional_value", f"PUT keys/{name}?scope=region", "near")
+        node.call("regional_value", f"PUT keys/{name}?scope=region", "near", name=name)
         take = {"action": "take", "nonce": number, "ttl_ms": 10_000}
         node.call("regional_claim", f"POST claims/{name}?scope=region", take)
         node.call("report", "PUT summaries/nodes", {"value": 1})
@@ -100,9 +100,9 @@ def region_loss(lab: Lab, seconds: int) -> None:
     for workload in workloads:
         workload.finish()
     settle(mesh)
-    _check_readable(lab, agents.files)
+    check_readable(lab, agents.files)
     _await_copies(lab, agents.files, now())
-    _judge(lab)
+    judge(lab)
     lab.figure("files", len(agents.files))
 
 
@@ -128,7 +128,7 @@ def _lose(lab: Lab, agents: Agents, kind: str, prefix: str) -> None:
     # The reads begin before any repair, and must not delay the other measurements.
     files = list(agents.files)
     with ThreadPoolExecutor(1) as pool:
-        reading = pool.submit(_check_readable, lab, files)
+        reading = pool.submit(check_readable, lab, files)
         until(lambda: _is_noticed(lab), REPAIR_LIMIT, 2)
         lab.figure(f"{kind}_offline_s", now() - lost_at, most=NOTICE_LIMIT)
         _await_copies(lab, files, lost_at)
@@ -167,7 +167,7 @@ def _lacking_copies(lab: Lab, files: list[File]) -> list[File]:
     return [file for file in files if sum((it / file.blob).exists() for it in folders) < 2]
 
 
-def _check_readable(lab: Lab, files: list[File]) -> None:
+def check_readable(lab: Lab, files: list[File]) -> None:
     # The name of the newest file may still be on its way.
     time.sleep(SPREAD_LIMIT)
     readers = [lab.rng.choice(lab.mesh.members) for _ in files]
@@ -188,7 +188,7 @@ def _read(node: Node, file: File) -> str:
         return repr(error)
 
 
-def _judge(lab: Lab) -> None:
+def judge(lab: Lab) -> None:
     history = lab.history
     for mishap in history.mishaps:
         lab.outcome.violate("keeps_running", mishap)

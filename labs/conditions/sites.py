@@ -26,10 +26,16 @@ PROGRAMS, SHARED_FILE = Path("/run/bin"), "/run/mesh.yaml"
 
 
 class Sites:
-    """A running mesh with `size` nodes in each region. `eu-b4` is in the zone b of eu."""
+    """A running mesh with `size` nodes in each region. `eu-b4` is in the zone b of eu.
 
-    def __init__(self, lab: Lab, size: int) -> None:
+    `is_released` says that the binary is that of the last release.
+    """
+
+    def __init__(self, lab: Lab, size: int, *, is_released: bool = False) -> None:
         self.lab = lab
+        self.is_released = is_released
+        # The region and the zone, by the name of the node.
+        self.places: dict[str, tuple[str, str]] = {}
         self.lines: list[Line] = []
         PROGRAMS.mkdir()
         (PROGRAMS / "knhk-mesh").symlink_to(lab.mesh.setting.binary)
@@ -50,6 +56,21 @@ class Sites:
         """All bytes that have left their region, with IP headers."""
         return sum(line.traffic().sent_bytes for line in self.lines)
 
+    def region_of(self, node: Node) -> set[str]:
+        """The names of all nodes in the region of this one."""
+        own, _ = self.places[node.name]
+        return {name for name, (region, _) in self.places.items() if region == own}
+
+    def start(self, node: Node) -> None:
+        """Starts an installed node with the command of the unit."""
+        arguments = _unit_arguments()
+        if self.is_released:
+            # 0.1.3 does not take its place from the data folder.
+            region, zone = self.places[node.name]
+            arguments += ["--name", node.name, "--region", region, "--zone", zone]
+        node.launch(*arguments)
+        node.await_start()
+
     def _connect(self, region: str, prefix: str) -> Box:
         network = self.lab.network
         router = Box(f"router-{region}", routes=True)
@@ -65,6 +86,9 @@ class Sites:
         script = _guide().replace(FOLDER, str(node.folder))
         if node is first:
             script = script.replace("knhk-mesh join", "knhk-mesh up")
+        if self.is_released:
+            # The `doctor` of 0.1.3 reaches no seed on another machine.
+            script = re.sub(r"(?m)^knhk-mesh doctor .*", "", script)
 
         variables = {"REGION": region, "ZONE": zone, "FIRST": first.machine.address}
         # The machines share one host name.
@@ -81,8 +105,8 @@ class Sites:
         if ended.returncode:
             raise Failed(f"the guide fails on {node.name}: {ended.stdout}{ended.stderr}")
 
-        node.launch(*_unit_arguments())
-        node.await_start()
+        self.places[node.name] = region, zone
+        self.start(node)
         mesh.members = [*mesh.members, node]
         status = node.json("status")
         place = [status.get(field) for field in ("name", "region", "zone")]
