@@ -1,6 +1,7 @@
 //! `dev --load`: the agents write values, send messages and work on tasks at a fixed rate. An
 //! operation that is not done some time after the load has stopped is lost.
 
+mod leaders;
 mod payload;
 mod recorder;
 mod work;
@@ -27,7 +28,8 @@ use crate::failure::{Failure, Local, exit};
 use crate::flags::Output;
 use crate::output::table::{Column, in_columns};
 use crate::process::{self, boxed};
-use recorder::Figures;
+use leaders::Terms;
+use recorder::{ErrorCount, Figures};
 use work::{Host, Recorders, Schedule};
 
 /// How long the load lasts without `--for`.
@@ -49,6 +51,8 @@ pub(crate) struct LoadReport {
     pub(crate) writes: Figures,
     pub(crate) messages: Figures,
     pub(crate) tasks: Figures,
+    /// The new Raft terms of all groups, during the load and the wait after it.
+    pub(crate) leader_changes: u64,
     /// The CPU time of the process while the load was offered, for one node and second.
     pub(crate) cpu_ms_per_node_per_s: Option<f64>,
     pub(crate) peak_rss_bytes: Option<u64>,
@@ -78,9 +82,13 @@ pub(super) async fn run(
     }
     until_linked(&hosts).await?;
     warm_up(&hosts[..plan.shape.regions.len().min(hosts.len())]).await;
+    let terms_before = Terms::of(&hosts);
     let cpu_before = process::cpu_time();
     let start = Instant::now();
     let end = start + time;
+    for (_, recorder) in recorders.kinds() {
+        recorder.set_end_of_load(end);
+    }
     // The channel closes when every node has offered all its operations.
     let (offering, mut offered) = mpsc::channel::<()>(1);
     for number in 0..hosts.len() {
@@ -115,6 +123,7 @@ pub(super) async fn run(
         writes: recorders.writes.recorder.figures(),
         messages: recorders.messages.figures(),
         tasks: recorders.tasks.figures(),
+        leader_changes: Terms::of(&hosts).changes_since(&terms_before),
         cpu_ms_per_node_per_s: cpu.map(|cpu| round(cpu.as_secs_f64() * 1_000.0 / node_seconds)),
         peak_rss_bytes: process::peak_resident_bytes(),
     })
@@ -253,12 +262,12 @@ async fn show_progress(recorders: &Recorders, time: Range<Instant>, output: Outp
             true => format!("{} s of load left", (time.end - now).as_secs()),
             false => format!("up to {} s for the rest", (time.end + DRAIN - now).as_secs()),
         };
-        let Recorders { writes, messages, tasks } = recorders;
-        for (name, recorder) in
-            [("writes", &writes.recorder), ("messages", messages), ("tasks", tasks)]
-        {
-            let Figures { offered, done, .. } = recorder.figures();
+        for (name, recorder) in recorders.kinds() {
+            let Figures { offered, done, refused, .. } = recorder.figures();
             let _ = write!(line, "; {name} {done} of {offered}");
+            if refused > 0 {
+                let _ = write!(line, ", {refused} refused");
+            }
         }
         progress(&line);
         if has_log && now >= next_log {
@@ -276,15 +285,39 @@ impl LoadReport {
 
     /// Says what was lost, if anything was.
     pub(super) fn losses(&self) -> Option<String> {
-        let describe =
-            |(name, Figures { offered, lost, refused, first_error, .. }): (_, &Figures)| {
-                let cause = first_error
-                    .as_ref()
-                    .map(|error| format!(", {refused} after an error: {error}"));
-                format!("{lost} of {offered} {name} were lost{}", cause.unwrap_or_default())
-            };
-        let losing = self.kinds().into_iter().filter(|(_, figures)| figures.lost > 0);
-        losing.map(describe).reduce(|all, next| format!("{all}; {next}"))
+        let mut losses = Vec::new();
+        for (name, figures) in self.kinds() {
+            let Figures { offered, lost, refused, under_way, .. } = figures;
+            if *lost == 0 {
+                continue;
+            }
+            let mut loss = format!("{lost} of {offered} {name} were lost");
+            if let Some(error) = &figures.first_error {
+                let _ = write!(loss, ", {refused} after an error: {error}");
+            }
+            if *under_way > 0 {
+                let _ = write!(loss, " ({under_way} were acknowledged and are still under way)");
+            }
+            losses.push(loss);
+        }
+        (!losses.is_empty()).then(|| losses.join("; "))
+    }
+
+    /// When the work was done, and what has become of the rest.
+    fn details(&self) -> String {
+        let mut out = String::new();
+        for (name, figures) in self.kinds() {
+            let Figures { done_during_load, under_way, refused, unanswered, .. } = figures;
+            let _ = writeln!(
+                out,
+                "  {name}: {done_during_load} during the load; {under_way} still under way, \
+                 {refused} refused, {unanswered} unanswered"
+            );
+            for ErrorCount { error, count } in &figures.errors {
+                let _ = writeln!(out, "    {count} x {error}");
+            }
+        }
+        out + &format!("  leader changes: {}\n", self.leader_changes)
     }
 
     pub(super) fn text(&self) -> String {
@@ -301,6 +334,7 @@ impl LoadReport {
         let mut columns = [Column::RIGHT.at_least(10).tight(); 7];
         columns[0] = Column::LEFT.at_least(10).tight();
         out += &in_columns(columns, &rows);
+        out += &self.details();
 
         let cpu = show(self.cpu_ms_per_node_per_s);
         let memory = show(self.peak_rss_bytes.map(|bytes| bytes as f64 / 1_048_576.0));
@@ -336,6 +370,8 @@ mod tests {
         let counts = report.kinds().map(|(_, figures)| (figures.offered, figures.done));
         assert_eq!(counts, [(300, 300), (300, 300), (30, 30)], "{report:?}");
         assert_eq!(report.losses(), None);
+        assert_eq!(report.leader_changes, 0);
+        assert!(report.tasks.done_during_load >= 25, "{report:?}");
         assert!(report.tasks.max_ms < Some(30_000.0), "the delay ends when a task is taken");
         let node = swarm.nodes.get(4).unwrap();
         assert_eq!(node.list("load/").await.unwrap().len(), 3);
@@ -356,6 +392,7 @@ mod tests {
         assert_eq!(report.writes.offered, 300);
         assert!((145..=155).contains(&report.writes.lost), "{report:?}");
         assert!(report.messages.lost > report.messages.refused, "{report:?}");
+        assert_eq!(report.writes.under_way, report.writes.lost - 30, "{report:?}");
         let losses = report.losses().unwrap();
         assert!(losses.contains("of 300 writes were lost, 30 after an error"), "{losses}");
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use knhk_mesh::Mesh;
-use knhk_mesh::tasks::{NewTask, Payload};
+use knhk_mesh::tasks::{NewTask, Payload, Queue, TaskError};
 use knhk_mesh_core::rng::Rng;
 use knhk_mesh_sim::load::{MESH_WRITER_EVERY, VALUE_BYTES};
 use tokio::runtime::Handle;
@@ -29,6 +29,12 @@ pub(super) struct Recorders {
     pub(super) writes: Writes,
     pub(super) messages: Recorder,
     pub(super) tasks: Recorder,
+}
+
+impl Recorders {
+    pub(super) fn kinds(&self) -> [(&'static str, &Recorder); 3] {
+        [("writes", &self.writes.recorder), ("messages", &self.messages), ("tasks", &self.tasks)]
+    }
 }
 
 /// A node with its agents.
@@ -97,8 +103,9 @@ impl Host {
         let id = writes.offer(agent, receivers, due);
         async move {
             let written = author.set(format!("{PREFIX}{agent}"), with_id(id, VALUE_BYTES)).await;
-            if let Err(error) = written {
-                writes.recorder.refuse(id, &error);
+            match written {
+                Ok(_) => writes.acknowledge(agent, id),
+                Err(error) => writes.refuse(agent, id, &error),
             }
         }
     }
@@ -114,7 +121,9 @@ impl Host {
         async move {
             if let Err(error) = self.agent(agent).send(&address, with_id(id, MESSAGE_BYTES)).await {
                 messages.refuse(id, &error);
+                return;
             }
+            messages.acknowledge(id);
         }
     }
 
@@ -139,24 +148,45 @@ impl Host {
         let own = tasks.offer(due);
         async move {
             let queue = self.agent(agent).region().queue(QUEUE);
-            let taken = async {
-                queue.add(NewTask::new(with_id(own, TASK_BYTES))).await?;
-                queue.take().await
-            };
-            let mut attempt = match taken.await {
-                Ok(attempt) => attempt,
-                Err(error) => return tasks.refuse(own, &error),
-            };
-            let Payload::Bytes(body) = &attempt.task().body else { return };
-            let Some(id) = id_in(body) else { return };
-            tasks.arrive(id);
-            if timeout(HOLD, attempt.keep()).await.is_ok() {
-                return tasks.refuse(id, &"the lease of a task has ended while it was held");
+            if let Err(error) = queue.add(NewTask::new(with_id(own, TASK_BYTES))).await
+                && tasks.refuse(own, &error)
+            {
+                return;
             }
-            match attempt.finish("done").await {
-                Ok(()) => tasks.finish(id),
-                Err(error) => tasks.refuse(id, &error),
+            tasks.acknowledge(own);
+
+            // A task whose lease has ended is in the queue again, and needs a worker.
+            while let Err(error) = do_one_task(&queue, tasks).await {
+                tasks.note_error(&error);
+                if !matches!(error, TaskError::Lost) {
+                    return;
+                }
             }
         }
+    }
+}
+
+/// Takes, holds and finishes a task. These calls retry by themselves after a transient error.
+async fn do_one_task(queue: &Queue, tasks: &Recorder) -> Result<(), TaskError> {
+    loop {
+        let mut attempt = queue.take().await?;
+        let id = match &attempt.task().body {
+            Payload::Bytes(body) => id_in(body),
+            _ => None,
+        };
+        if let Some(id) = id
+            && tasks.arrive(id)
+        {
+            if timeout(HOLD, attempt.keep()).await.is_ok() {
+                return Err(TaskError::Lost);
+            }
+            attempt.finish("done").await?;
+            tasks.finish(id);
+            return Ok(());
+        }
+
+        // An add that failed may have taken effect. If its task used up this agent, one that was
+        // acknowledged would be left without a worker.
+        attempt.finish("not counted").await?;
     }
 }
