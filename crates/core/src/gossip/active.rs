@@ -24,6 +24,10 @@ pub(super) const ACTIVE_GRACE: Duration = Duration::from_secs(1);
 const MAX_RECENT: usize = 4_096;
 /// The time between two sessions of a node that lacks CPU. What it seems to lack is usually queued.
 const OVERLOADED_INTERVAL: Duration = Duration::from_secs(4);
+/// The time between two sessions of a node that is seconds behind, including those of its peers.
+const PAUSED_INTERVAL: Duration = Duration::from_secs(15);
+/// The shortest batch interval of such a node.
+const OVERLOADED_BATCH_INTERVAL: Duration = Duration::from_millis(800);
 /// A repaired record counts for the load, and is forwarded, up to this age in milliseconds.
 const FRESH_MS: u64 = 5_000;
 
@@ -51,7 +55,12 @@ impl Gossip {
 
     /// The shortest time between two frames of this node that are not full.
     pub(crate) fn batch_interval<S: Sink + ?Sized>(&self, context: &Context<'_, S>) -> Duration {
-        self.load.batch_interval(self.forwarding(context), context.now.mono)
+        let interval = self.load.batch_interval(self.forwarding(context), context.now.mono);
+        if context.sink.is_overloaded() {
+            interval.max(OVERLOADED_BATCH_INTERVAL)
+        } else {
+            interval
+        }
     }
 
     /// Whether updates come so often that different roots say nothing.
@@ -176,6 +185,12 @@ impl Gossip {
     /// Whether this node is late with its timers in an active scope.
     pub(super) fn is_overloaded(&self, now: Time) -> bool {
         self.late_steps > 0 && self.is_active(now)
+    }
+
+    /// Whether this node neither starts nor answers a session now, because it is overloaded. A
+    /// session would send again what is still queued (ADR 0147).
+    pub(super) fn pauses_sessions<S: Sink + ?Sized>(&self, context: &Context<'_, S>) -> bool {
+        context.sink.is_overloaded() && context.now.mono < self.last_session + PAUSED_INTERVAL
     }
 
     /// Whether it is too early for another session.

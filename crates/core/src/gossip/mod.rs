@@ -49,6 +49,7 @@ use sessions::Sessions;
 pub use backlog::Behind;
 pub(crate) use load::MAX_INTERVAL as MAX_BATCH_INTERVAL;
 pub(crate) use regional::CROSS_REGION_DELAY;
+pub(crate) use tree::MAX_BROADCAST;
 
 /// The number of its own earlier roots that a node remembers.
 pub const ROOTS: usize = 16;
@@ -115,6 +116,8 @@ pub struct Gossip {
     empty_sessions: u8,
     /// While sessions back off, the earliest time of the next one.
     next_session: Time,
+    /// When the last session began, whoever started it.
+    last_session: Time,
     has_lost_branch: bool,
 }
 
@@ -228,6 +231,7 @@ impl Gossip {
             unsent: None,
             empty_sessions: 0,
             next_session: Time::ZERO,
+            last_session: Time::ZERO,
             has_lost_branch: false,
         }
     }
@@ -290,7 +294,7 @@ impl Gossip {
         }
         self.keep_branches(context);
         let late = context.now.mono.since(self.next_round) > context.settings.interval / 8;
-        self.late_steps = if late {
+        self.late_steps = if late || context.sink.is_overloaded() {
             (self.late_steps + STEPS_PER_DOUBLING).min(MAX_LATE_DOUBLINGS * STEPS_PER_DOUBLING)
         } else {
             self.late_steps - self.late_doublings()
@@ -472,6 +476,7 @@ impl Gossip {
         let now = context.now.mono;
         let mine = self.current_root(context.store, now);
         let grace = Self::grace_for(context, from);
+        let is_paused = self.pauses_sessions(context);
         self.track_backlog(context, from, theirs);
         let Some(in_scope) = context.links.in_scope_mut(from, self.scope) else { return };
         let first = in_scope.last_root.is_none();
@@ -487,6 +492,9 @@ impl Gossip {
             {
                 Self::offer(context, self.scope, from, &lacking);
             }
+            return;
+        }
+        if is_paused {
             return;
         }
         self.differed = true;
@@ -546,6 +554,10 @@ impl Gossip {
         from: PeerIx,
         refs: &[FrameRef],
     ) {
+        // They are probably queued, and another link in the tree would bring every frame twice.
+        if context.sink.is_overloaded() {
+            return;
+        }
         // The running session of a backlog brings them.
         if self.sessions.backlog.is_some() && !self.sessions.running.is_empty() {
             return;

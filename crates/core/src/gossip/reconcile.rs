@@ -90,7 +90,10 @@ impl Gossip {
         context: &mut Context<'_, S>,
         peer: PeerIx,
     ) -> bool {
-        if self.delays_session(context.now.mono) || self.has_nearer_source(context, peer) {
+        if self.pauses_sessions(context)
+            || self.delays_session(context.now.mono)
+            || self.has_nearer_source(context, peer)
+        {
             return false;
         }
         let distrusted = context.links.get(peer).is_some_and(Link::distrusted);
@@ -120,6 +123,7 @@ impl Gossip {
         self.sessions.add(Session { digest_bytes: reply.bytes, ..session });
         context.debts.charge(peer, Request::Session, SESSION_COST, context.now.mono);
         context.counters.sessions += 1;
+        self.last_session = context.now.mono;
         self.count_session(context);
         self.send_step(context, peer, (id, 0), reply.ranges);
         true
@@ -226,6 +230,7 @@ impl Gossip {
         let is_full = sessions.full(false, now, context.settings.interval);
         if !granted
             || is_full
+            || self.pauses_sessions(context)
             || context.defers_session(from)
             || self.has_nearer_source(context, from)
         {
@@ -275,6 +280,7 @@ impl Gossip {
     ) -> usize {
         let now = context.now.mono;
         context.debts.charge(from, Request::Session, SESSION_COST, now);
+        self.last_session = now;
         let sessions = &mut self.sessions;
         let session = Session::new(from, theirs.session, false, now);
         sessions.add(Session { expects: theirs.step, ..session });

@@ -20,7 +20,7 @@ use crate::messages::{Lane, Message, Sink};
 use crate::time::Time;
 
 /// The number of peers up to which an author sends its frames to everybody itself.
-pub(super) const MAX_BROADCAST: usize = 15;
+pub(crate) const MAX_BROADCAST: usize = 15;
 /// A node adds new links to the tree until it has this many eager links. Repair adds any others
 /// that are needed.
 const FIRST_LINKS: usize = 5;

@@ -26,6 +26,9 @@ const MIN_BATCH_GAP: Duration = Duration::from_millis(4);
 /// acknowledgement of earlier ones. The batch repeats those, because the receiver takes every batch
 /// to have no gaps.
 const MAX_PIPELINED_BYTES: usize = 8 * 1_024;
+/// That ends when the receiver has acknowledged nothing for this long. It is probably overloaded,
+/// and each new message would repeat all earlier ones.
+const MAX_PIPELINED_TIME: Duration = Duration::from_millis(500);
 /// The send rate per receiver: half of what a node accepts from one peer, before its discount.
 const BYTES_PER_SECOND: u64 = 2 * 1_024 * 1_024;
 /// When a receiver's share is used up, each of its agents still gets a reserve divided by this.
@@ -275,6 +278,7 @@ impl Outbox {
             queue.send_now(now);
         } else if let Some(left) = queue.left
             && !is_full
+            && now.since(queue.since) < MAX_PIPELINED_TIME
             && queue.sendable() + mail.size() <= MAX_PIPELINED_BYTES
         {
             queue.next = queue.next.min(queue.paced.max(left + MIN_BATCH_GAP));
@@ -324,6 +328,14 @@ impl Outbox {
             steps.push((*to, batch));
         }
         steps
+    }
+
+    /// Delays the next batch for `to` by `pause`, and the retry of the last one too.
+    pub(crate) fn back_off(&mut self, to: &NodeId, pause: Duration) {
+        if let Some(queue) = self.queues.get_mut(to) {
+            queue.paced = queue.paced + pause;
+            queue.next = queue.next + pause;
+        }
     }
 
     /// What waits for each receiver.

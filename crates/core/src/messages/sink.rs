@@ -189,6 +189,18 @@ pub trait Sink {
     fn is_busy(&self) -> bool {
         false
     }
+    /// The number of links for which [`Sink::is_busy`] is true; `usize::MAX` stands for all.
+    fn busy_links(&self) -> usize {
+        if self.is_busy() { usize::MAX } else { 0 }
+    }
+    /// The longest that an input or a timer of this node has waited in the last seconds.
+    fn lag(&self) -> Duration {
+        Duration::ZERO
+    }
+    /// Whether this node has been behind with its work for seconds, and should do less.
+    fn is_overloaded(&self) -> bool {
+        false
+    }
     /// Whether the frames and repair that are queued for `peer` will take long to arrive.
     fn is_congested(&self, _peer: PeerIx) -> bool {
         false

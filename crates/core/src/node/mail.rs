@@ -14,7 +14,8 @@ use crate::crdt::op::MAX_VALUE;
 use crate::error::{Refused, WriteError};
 use crate::identity::PeerIx;
 use crate::mail::{
-    Draft, Entry, Inbox, Mail, MailId, Marks, OnDisk, Outbox, Progress, Reach, Status, Taken,
+    Draft, Entry, Inbox, MAX_BATCH, MAX_MAILS, Mail, MailId, Marks, OnDisk, Outbox, Progress,
+    Reach, Status, Taken,
 };
 use crate::membership::Presence;
 use crate::messages::sink::{PersistId, Stored, WriteId};
@@ -27,6 +28,10 @@ pub(super) const MAIL_DISCOUNT: u32 = 8;
 
 /// How long read receipts are batched before they are sent.
 const READ_RECEIPT_DELAY: Duration = Duration::from_millis(100);
+
+/// The time between two batches or read receipts of an overloaded node for one peer. A packet costs
+/// far more than a further message in it.
+const OVERLOADED_PAUSE: Duration = Duration::from_secs(2);
 
 /// How long a link that was dialled only for direct messages stays open.
 const LINGER: Duration = Duration::from_secs(30);
@@ -205,9 +210,13 @@ impl Node {
             match (batch, self.linked_peer(&to)) {
                 (Some(batch), _) if to == me => self.take_mail(now, me, &batch, sink),
                 (Some(batch), Some(peer)) => {
+                    let count = batch.len();
                     let len: usize = batch.iter().map(Mail::wire_len).sum();
                     self.spend(now, len / self.mail_discount(&to) as usize);
                     sink.send(&[peer], Lane::Bulk, &Message::Mail(batch));
+                    if sink.is_overloaded() && len < MAX_BATCH / 2 && count < MAX_MAILS / 2 {
+                        self.mail.outbox.back_off(&to, OVERLOADED_PAUSE);
+                    }
                 }
                 _ => self.dial_for_mail(now, to, sink),
             }
@@ -434,8 +443,9 @@ impl Node {
     }
 
     /// Schedules the read receipts.
-    pub(super) fn send_status_soon(&mut self, now: Now) {
-        let soon = now.mono + READ_RECEIPT_DELAY;
+    pub(super) fn send_status_soon(&mut self, now: Now, sink: &dyn Sink) {
+        let delay = if sink.is_overloaded() { OVERLOADED_PAUSE } else { READ_RECEIPT_DELAY };
+        let soon = now.mono + delay;
         self.mail.status_due = Some(self.mail.status_due.map_or(soon, |at| at.min(soon)));
     }
 

@@ -87,6 +87,18 @@ impl Sink for PacedSink<'_> {
     fn is_busy(&self) -> bool {
         self.pacer.frame_delay() > Some(BUSY_AFTER) || self.inner.is_busy()
     }
+    fn busy_links(&self) -> usize {
+        if self.pacer.frame_delay() > Some(BUSY_AFTER) {
+            return usize::MAX;
+        }
+        self.inner.busy_links()
+    }
+    fn lag(&self) -> Duration {
+        self.inner.lag()
+    }
+    fn is_overloaded(&self) -> bool {
+        self.inner.is_overloaded()
+    }
     fn is_congested(&self, peer: PeerIx) -> bool {
         self.pacer.is_congested(peer) || self.inner.is_congested(peer)
     }

@@ -78,7 +78,7 @@ impl Node {
             return sink.done(id, Ok(receipt));
         }
         let on_disk = self.mail.inbox.delete(found.clone());
-        self.send_status_soon(now);
+        self.send_status_soon(now, sink);
         let batch = self.persist(vec![(id, receipt)], to_store(on_disk), sink);
         self.mail.reading.removing.extend(found.into_iter().map(|place| (place, batch)));
     }

@@ -26,11 +26,13 @@ use super::guarded::Guarded;
 use super::inboxes::Inboxes;
 use super::mail_traces::MailTraces;
 use super::observer::{Observer, Services};
+use super::overload::{Overload, OverloadMeter};
 use super::questions::Questions;
 use super::reachability::Reachability;
 use super::relays::Needs;
 use super::requests::Requests;
 use super::spans::Spans;
+use super::throttle::Throttle;
 use super::topics::Subscribers;
 use super::watch::Watchers;
 use super::withheld::Withheld;
@@ -94,6 +96,8 @@ pub(super) struct Effects {
     /// The task is in the middle of a turn, so the node defers signing to the end of it.
     pub(super) has_more: bool,
     pub(super) writes: Writes,
+    pub(super) meter: OverloadMeter,
+    pub(super) throttle: Throttle,
     /// Changes what the node sends, in a drill.
     pub(super) lie: Option<fn(&Message) -> Message>,
     /// The observer, and its access to the layers above the node task.
@@ -143,6 +147,8 @@ impl Effects {
             last_write: 0,
             has_more: false,
             writes: Writes::default(),
+            meter: OverloadMeter::new(tokio::time::Instant::now()),
+            throttle: Throttle::default(),
             lie: None,
             is_leaving: Arc::default(),
             observer: None,
@@ -185,6 +191,16 @@ impl Effects {
             return None;
         }
         Some(id)
+    }
+
+    pub(super) const fn overload(&self) -> Overload {
+        Overload {
+            is_overloaded: self.meter.is_overloaded || self.throttle.waiting() > 0,
+            behind: self.meter.behind,
+            limits_writes: self.throttle.is_active(),
+            waiting_writes: self.throttle.waiting(),
+            dropped_frames: self.meter.dropped_frames,
+        }
     }
 
     pub(super) fn health(&self) -> Health {
@@ -361,6 +377,18 @@ impl Sink for Effects {
 
     fn is_busy(&self) -> bool {
         self.links.by_peer.iter().flatten().any(|(_, link)| link.is_busy())
+    }
+
+    fn busy_links(&self) -> usize {
+        self.links.iter().filter(|link| link.is_busy()).count()
+    }
+
+    fn lag(&self) -> Duration {
+        self.meter.lag()
+    }
+
+    fn is_overloaded(&self) -> bool {
+        self.overload().is_overloaded
     }
 
     fn is_congested(&self, peer: PeerIx) -> bool {

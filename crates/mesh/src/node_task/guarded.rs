@@ -3,6 +3,7 @@
 
 use std::mem::take;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use knhk_mesh_core::crdt::{Edit, Key};
@@ -17,6 +18,7 @@ use tokio::sync::oneshot;
 use super::NodeTask;
 use super::dedup::{IdempotencyKey, Known};
 use super::handle::MAX_COMMANDS;
+use super::throttle::Released;
 use crate::protocol::{TO_FORWARD, TraceContext};
 
 type Reply = oneshot::Sender<Result<Receipt, WriteError>>;
@@ -86,6 +88,54 @@ impl Guarded {
 }
 
 impl NodeTask {
+    /// Makes a write now, or when the throttle lets it pass.
+    pub(super) fn throttle_write(&mut self, write: Write) {
+        if self.effects.throttle.admits(1) {
+            self.write(write, None, None);
+        } else {
+            let writes = vec![(None, write)];
+            self.effects.throttle.hold(Guarded { writes, ..Guarded::default() });
+        }
+    }
+
+    /// Like [`NodeTask::throttle_write`], for guarded writes.
+    pub(super) fn throttle_guarded(&mut self, guarded: Guarded) {
+        if self.effects.throttle.admits(guarded.writes.len()) {
+            self.guard(guarded);
+        } else {
+            self.effects.throttle.hold(guarded);
+        }
+    }
+
+    /// Makes or refuses the writes that need not wait for the throttle any longer.
+    pub(super) fn release_throttled(&mut self) {
+        // What a leaving node hands over must not be refused.
+        if self.effects.is_leaving.load(Relaxed) {
+            self.effects.throttle.end();
+        }
+
+        while let Some(released) = self.effects.throttle.release() {
+            match released {
+                Released::Passed(guarded) => self.guard(guarded),
+                // The refusal would say that nothing was written.
+                Released::Refused(guarded) if self.is_retry(&guarded) => self.guard(guarded),
+                Released::Refused(guarded) => {
+                    let waiting = self.effects.throttle.waiting() + guarded.writes.len();
+                    let why = WriteError::Busy { waiting };
+                    for (_, write) in guarded.writes {
+                        self.effects.observe(|observer| observer.written(Err(&why)));
+                        write.refuse(why.clone());
+                    }
+                }
+            }
+        }
+    }
+
+    fn is_retry(&mut self, guarded: &Guarded) -> bool {
+        let mut keys = guarded.writes.iter().filter_map(|(key, _)| key.as_ref());
+        keys.any(|key| self.effects.dedup.knows(key) != Known::No)
+    }
+
     /// Gives a write to the node, under its idempotency key and as part of its caller's trace.
     pub(super) fn write(
         &mut self,

@@ -1,37 +1,114 @@
-//! Decodes or verifies a received message, and passes it to the node.
+//! Takes messages from the receive queue, decodes or verifies them, and passes them to the node.
 
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use bytes::Bytes;
-use knhk_mesh_core::frame::{self, Tag};
+use knhk_mesh_core::codec::Reader;
+use knhk_mesh_core::frame::{self, SignedHeader, Tag};
 use knhk_mesh_core::identity::PeerIx;
 use knhk_mesh_core::messages::{Input, Lane, Message, Sink};
 use knhk_mesh_core::node::Checked;
 use knhk_mesh_core::telemetry::Operation;
+use tokio::time::Instant;
 
 use super::NodeTask;
 use super::observer::Handled;
+use super::receive_queue::Received;
 
+/// Most messages that are handled before other tasks run: about 2 ms of signature checks. A long
+/// one counts as [several](weight_of).
+const MESSAGES_PER_TURN: usize = 64;
+/// The same at a node that lacks CPU time. Short turns let the transport empty the socket, in which
+/// heartbeats cannot overtake frames.
+const MESSAGES_PER_STARVED_TURN: usize = 16;
 /// Merging so many bytes of short records takes about as long as a signature check.
 const BYTES_PER_WEIGHT: usize = 1_024;
 
-/// As how many messages a batch counts in a turn of the loop. If only their number counted, a node
-/// that catches up would merge megabytes before it runs a command or a timer.
-pub(super) fn weight_of(messages: &[Bytes]) -> usize {
-    let mut weight = messages.len();
-    for message in messages {
-        if Tag::of(message).is_some() {
-            weight += message.len() / BYTES_PER_WEIGHT;
-        }
-    }
-    weight
+/// As how many messages one counts in a turn of the loop. If only their number counted, a node that
+/// catches up would merge megabytes before it runs a command or a timer.
+fn weight_of(message: &Bytes) -> usize {
+    if Tag::of(message).is_some() { 1 + message.len() / BYTES_PER_WEIGHT } else { 1 }
 }
 
 impl NodeTask {
-    /// Checks and verifies a message, and gives it to the node.
-    pub(super) fn message(&mut self, via: PeerIx, lane: Lane, bytes: &Bytes) {
+    /// Measures how late the turn is, whose timer was set to `deadline`.
+    pub(super) fn measure_lag(&mut self, deadline: Instant) {
+        let now = Instant::now();
+        let meter = &mut self.effects.meter;
+        if now >= deadline {
+            meter.note_timer(now - deadline);
+        }
+        meter.note_wait(self.received.longest_wait(now));
+        if let Some(pressure) = meter.end_window(now) {
+            self.effects.throttle.adjust(pressure);
+        }
+    }
+
+    /// Queues the events of the transport, and handles as many as fit into a turn.
+    pub(super) fn receive(&mut self) {
+        let now = Instant::now();
+        while !self.received.is_full()
+            && let Ok(event) = self.events.try_recv()
+        {
+            self.received.push(event, now);
+        }
+
+        // Urgent events have a limit of their own, so that a flood of them starves nothing.
+        for _ in 0..MESSAGES_PER_TURN {
+            let Some((received, waited)) = self.received.pop_urgent(now) else { break };
+            self.handle_received(received, waited);
+        }
+
+        let is_starved = self.effects.meter.is_starved();
+        let mut left = if is_starved { MESSAGES_PER_STARVED_TURN } else { MESSAGES_PER_TURN };
+        while left > 0
+            && let Some((received, waited)) = self.received.pop_oldest(now)
+        {
+            left = left.saturating_sub(self.handle_received(received, waited));
+        }
+    }
+
+    /// Returns as how many messages it counts.
+    fn handle_received(&mut self, received: Received, waited: Duration) -> usize {
+        let (link, lane, bytes) = match received {
+            Received::Message(link, lane, bytes) => (link, lane, bytes),
+            Received::Event(event) => {
+                self.event(*event);
+                return 1;
+            }
+        };
+
+        let Some(via) = self.effects.links.peer(link) else {
+            self.late_message(link, lane, &bytes);
+            return 1;
+        };
+        if lane == Lane::Digest && self.reads_backlog() {
+            return 1;
+        }
+        if self.received.is_overdue(waited) && self.can_be_repaired(lane, &bytes) {
+            self.effects.meter.note_dropped();
+            return 0;
+        }
+
+        self.message(via, lane, &bytes, waited);
+        weight_of(&bytes)
+    }
+
+    /// Whether this is a new frame of records. Messages on topics are kept only for a time, so
+    /// repair may come too late for them.
+    fn can_be_repaired(&self, lane: Lane, bytes: &Bytes) -> bool {
+        if lane == Lane::Bulk || Tag::of(bytes) != Some(Tag::Frame) {
+            return false;
+        }
+        let Ok(header) = SignedHeader::read(&mut Reader::new(&bytes[1..])) else { return false };
+        self.node.settings().scope_of(header.fields.scope).is_some()
+    }
+
+    /// Checks and verifies a message that has `waited` in the queue, and gives it to the node.
+    pub(super) fn message(&mut self, via: PeerIx, lane: Lane, bytes: &Bytes, waited: Duration) {
         if Tag::of(bytes).is_some() {
-            self.signed(via, lane, bytes);
+            self.signed(via, lane, bytes, waited);
             return;
         }
 
@@ -49,6 +126,13 @@ impl NodeTask {
             return;
         }
 
+        // The age of a direct message says nothing, because it may have waited for this node.
+        if let Message::Mail(batch) = &message
+            && let Some(link) = self.effects.links.get(via)
+        {
+            self.effects.meter.note_records(link.node(), batch.len(), waited, Duration::ZERO);
+        }
+
         // A digest has the time of its sender, from which the health report learns of wrong clocks.
         if let Message::Digest(digest) = &message
             && let Some(link) = self.effects.links.get(via)
@@ -60,7 +144,7 @@ impl NodeTask {
     }
 
     /// Handles a signed message. Duplicates and malformed ones never reach the signature check.
-    fn signed(&mut self, via: PeerIx, lane: Lane, bytes: &Bytes) {
+    fn signed(&mut self, via: PeerIx, lane: Lane, bytes: &Bytes, waited: Duration) {
         self.effects.observe(|observer| observer.frame_arrived(lane));
 
         let now = self.clock.now();
@@ -88,6 +172,16 @@ impl NodeTask {
             }
         };
 
+        let fields = &message.header().fields;
+        let count = message.leaves().len();
+        if lane == Lane::Bulk {
+            self.effects.meter.note_repaired(count);
+        } else {
+            let age_ms = self.node.mesh_time(now).0.saturating_sub(fields.hlc_max.wall().0);
+            let age = Duration::from_millis(age_ms);
+            self.effects.meter.note_records(fields.author, count, waited, age);
+        }
+
         self.input(Input::Verified(via, lane, message));
         self.effects.arrivals.note(&self.node, now, via, message);
 
@@ -98,14 +192,13 @@ impl NodeTask {
 
 #[cfg(test)]
 mod tests {
-    use super::super::MESSAGES_PER_TURN;
     use super::*;
 
     #[test]
     fn one_full_batch_of_records_ends_a_turn_and_short_frames_share_one() {
-        let frames = |count, len| vec![Bytes::from(vec![Tag::Frame as u8; len]); count];
-        assert!(weight_of(&frames(1, 65_000)) >= MESSAGES_PER_TURN);
-        assert!(weight_of(&frames(8, 8_000)) >= MESSAGES_PER_TURN);
-        assert_eq!(weight_of(&frames(10, 400)), 10);
+        let weight = |len| weight_of(&Bytes::from(vec![Tag::Frame as u8; len]));
+        assert!(weight(65_000) >= MESSAGES_PER_TURN);
+        assert!(8 * weight(8_000) >= MESSAGES_PER_TURN);
+        assert_eq!(weight(400), 1);
     }
 }

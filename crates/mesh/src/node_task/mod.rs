@@ -28,16 +28,19 @@ mod intake;
 mod link_limit;
 mod mail_traces;
 pub mod observer;
+mod overload;
 mod peer_cache;
 pub(crate) mod position;
 pub(crate) mod questions;
 mod reachability;
+mod receive_queue;
 mod relays;
 mod requests;
 pub(crate) mod seeds;
 pub(crate) mod spans;
 mod spawn;
 mod tcp;
+mod throttle;
 pub(crate) mod topics;
 mod view;
 pub(crate) mod watch;
@@ -53,7 +56,7 @@ use std::time::Duration;
 
 use knhk_mesh_core::identity::{NodeId, PeerIx, Scope};
 use knhk_mesh_core::messages::sink::Caller;
-use knhk_mesh_core::messages::{Call, Close, Input, Lane, Sink};
+use knhk_mesh_core::messages::{Call, Close, Input, Sink};
 use knhk_mesh_core::node::{Contacts, Mark, Node, Phase};
 use knhk_mesh_core::partition::PartitionStatus;
 use knhk_mesh_core::time::Now;
@@ -70,6 +73,7 @@ use addresses::OwnAddresses;
 use effects::Effects;
 use handle::{Command, Function, Waiter};
 use observer::Shell;
+use receive_queue::ReceiveQueue;
 use watchdog::Watchdog;
 
 pub(crate) use dialler::Dialler;
@@ -79,14 +83,12 @@ pub use handle::Network;
 pub(crate) use handle::{
     Begun, CommandQueue, Connectivity, Farewell, Forwarded, NodeHandle, NodeOwner,
 };
+pub(crate) use overload::Overload;
 pub(crate) use peer_cache::PeerCache;
 pub(crate) use requests::Requests;
 pub(crate) use spawn::{Parts, Shared};
 pub(crate) use view::NodeView;
 
-/// Most messages that are handled before other tasks run: about 2 ms of signature checks. A long
-/// one counts as [several](intake::weight_of). A turn always finishes the batch that it has begun.
-const MESSAGES_PER_TURN: usize = 64;
 /// Most commands that are handled before other tasks run: the writes of a full frame.
 const COMMANDS_PER_TURN: usize = 128;
 /// How often the node learns which links are up and their round-trip times.
@@ -112,6 +114,7 @@ struct NodeTask {
     addresses: Option<OwnAddresses>,
     transport: Transport,
     events: mpsc::Receiver<Event>,
+    received: ReceiveQueue,
     commands: mpsc::Receiver<Command>,
     /// Functions that wait until the state shows every write that was acknowledged before them.
     functions: VecDeque<(Mark, Function)>,
@@ -188,10 +191,10 @@ impl NodeTask {
         tokio::pin!(timer);
         // At once, so that a node that restarts dials its former peers without a pause.
         let mut next_refresh = Instant::now();
+        let mut turn_ended = Instant::now();
         loop {
             self.tell_contacts();
             self.update_link_limit();
-            let mut left = MESSAGES_PER_TURN;
             self.effects.has_more = true;
             tokio::select! {
                 biased;
@@ -199,20 +202,18 @@ impl NodeTask {
                 Some(request) = OthersThread::request(&mut self.effects.others) => {
                     self.rewrite_others(request);
                 }
-                Some(event) = self.events.recv() => left -= self.event(event).min(left),
+                () = trust.updated() => self.admission_updated(),
+                () = std::future::ready(()), if !self.received.is_empty() => {}
+                Some(event) = self.events.recv() => self.received.push(event, Instant::now()),
                 command = self.commands.recv() => {
                     if let Some(end) = self.command(command) {
                         return end;
                     }
                 }
-                () = trust.updated() => self.admission_updated(),
                 () = &mut timer => {}
             }
-            while left > 0
-                && let Ok(event) = self.events.try_recv()
-            {
-                left -= self.event(event).min(left);
-            }
+            self.measure_lag(timer.deadline().max(turn_ended));
+            self.receive();
             // Commands make progress even if there are always events.
             for _ in 0..COMMANDS_PER_TURN {
                 let Ok(command) = self.commands.try_recv() else { break };
@@ -220,31 +221,38 @@ impl NodeTask {
                     return end;
                 }
             }
-            self.effects.has_more = false;
-            let has_reader = !(self.functions.is_empty() && self.effects.unchecked.is_empty());
-            self.node.sign_due(self.clock.now(), has_reader, &mut self.effects);
-            self.follow_up();
-            if Instant::now() >= next_refresh {
-                next_refresh = Instant::now() + REFRESH_EVERY;
-                self.cap_links();
-                self.refresh_links();
-                self.report_live_records();
-            }
-            self.check_clock();
-            self.check_addresses();
-            self.fire_timers();
-            self.run_functions();
-            self.context().serve_inboxes();
-            self.wake_waiters();
-            self.show_observer();
+            self.release_throttled();
+            self.end_turn(&mut next_refresh);
             let deadline = self.next_timer();
             if timer.deadline() != deadline {
                 timer.as_mut().reset(deadline);
             }
-            if left == 0 || !self.commands.is_empty() {
+            turn_ended = Instant::now();
+            if !self.received.is_empty() || !self.commands.is_empty() {
                 tokio::task::yield_now().await;
             }
         }
+    }
+
+    /// Signs the writes of the turn, and runs what is due.
+    fn end_turn(&mut self, next_refresh: &mut Instant) {
+        self.effects.has_more = false;
+        let has_reader = !(self.functions.is_empty() && self.effects.unchecked.is_empty());
+        self.node.sign_due(self.clock.now(), has_reader, &mut self.effects);
+        self.follow_up();
+        if Instant::now() >= *next_refresh {
+            *next_refresh = Instant::now() + REFRESH_EVERY;
+            self.cap_links();
+            self.refresh_links();
+            self.report_live_records();
+        }
+        self.check_clock();
+        self.check_addresses();
+        self.fire_timers();
+        self.run_functions();
+        self.context().serve_inboxes();
+        self.wake_waiters();
+        self.show_observer();
     }
 
     /// Tells the node whether its seeds have answered, from which it infers if it has seen its
@@ -275,7 +283,12 @@ impl NodeTask {
     fn next_timer(&self) -> Instant {
         let dial = self.effects.dialler.next_due();
         let node = self.clock.instant(self.node.next_timeout());
-        let others = [dial, self.effects.questions.next_due, self.effects.withheld.next_deadline()];
+        let others = [
+            dial,
+            self.effects.questions.next_due,
+            self.effects.withheld.next_deadline(),
+            self.effects.throttle.next_deadline(),
+        ];
         others.into_iter().flatten().fold(node, Instant::min)
     }
 
@@ -298,21 +311,11 @@ impl NodeTask {
         self.input(Input::Moved(&addresses));
     }
 
-    /// Handles an event of the transport. Returns as how many messages it counts, at least 1.
-    fn event(&mut self, event: Event) -> usize {
+    /// Handles an event of the transport.
+    fn event(&mut self, event: Event) {
         match event {
-            Event::Batch { link, lane, messages } => {
-                let Some(via) = self.effects.links.peer(link) else {
-                    return self.late_batch(link, lane, &messages);
-                };
-                if lane == Lane::Digest && self.reads_backlog() {
-                    return messages.len();
-                }
-                for message in &messages {
-                    self.message(via, lane, message);
-                }
-                return intake::weight_of(&messages);
-            }
+            // The receive queue has taken it apart.
+            Event::Batch { .. } => {}
             Event::Up(link) if !self.check_new_link(&link) => {}
             Event::Up(link) => {
                 let node = link.node();
@@ -371,7 +374,6 @@ impl NodeTask {
                 let _ = reply.send(found.unwrap_or_default());
             }
         }
-        1
     }
 
     fn link_down(&mut self, peer: PeerIx) {
@@ -389,14 +391,14 @@ impl NodeTask {
 
     fn show_observer(&mut self) {
         let Some((mut observer, services)) = self.effects.observer.take() else { return };
-        let NodeTask { node, effects, transport, events, clock, .. } = self;
+        let NodeTask { node, effects, transport, events, received, clock, .. } = self;
         let shell = Shell {
             links: &effects.links,
             store: &effects.store,
             others: effects.others.as_ref(),
             services: &*services,
             transport,
-            unread: events.len(),
+            unread: events.len() + received.len(),
         };
         observer.turn(node, clock.now(), &shell);
         self.effects.observer = Some((observer, services));
@@ -407,6 +409,10 @@ impl NodeTask {
         match command {
             None => return Some(End::Dropped),
             Some(Command::Stop { farewell, reply }) => {
+                if farewell != Farewell::Crash {
+                    self.effects.throttle.end();
+                    self.release_throttled();
+                }
                 self.effects.has_more = false;
                 match farewell {
                     Farewell::Crash => return Some(End::Crashed(reply)),
@@ -417,7 +423,7 @@ impl NodeTask {
                 self.run_functions();
                 return Some(End::Stopped(reply));
             }
-            Some(Command::Write(write)) => self.write(write, None, None),
+            Some(Command::Write(write)) => self.throttle_write(write),
             Some(Command::RemoveMail { agent, ids, reply }) => {
                 let id = self.effects.expect_reply(reply, None);
                 self.effects.inboxes.lock().remove(&agent, &ids);
@@ -426,7 +432,7 @@ impl NodeTask {
             }
             Some(Command::Wait(waiter)) => self.waiters.push(waiter),
             Some(Command::WakeAfter(time, reply)) => self.sleepers.push((time, reply)),
-            Some(Command::Guarded(guarded)) => self.guard(guarded),
+            Some(Command::Guarded(guarded)) => self.throttle_guarded(guarded),
             Some(Command::Request { to, body, may_resend, reply }) => {
                 self.effects.requests.add(to, body, may_resend, reply);
                 self.send_requests(to);

@@ -113,19 +113,14 @@ impl NodeTask {
 
     /// Handles the requests and answers in a batch of a link that was superseded. All else is sent
     /// again on a new link, and may belong to a session that has ended. Returns at least 1.
-    pub(super) fn late_batch(&mut self, link: LinkId, lane: Lane, messages: &[Bytes]) -> usize {
+    pub(super) fn late_message(&mut self, link: LinkId, lane: Lane, message: &Bytes) {
         let node = self.effects.links.superseded.get(&link);
-        let Some(via) = node.and_then(|node| self.node.peer(node)) else { return 1 };
-        if !matches!(lane, Lane::Control | Lane::Bulk) {
-            return messages.len();
+        let Some(via) = node.and_then(|node| self.node.peer(node)) else { return };
+        if matches!(lane, Lane::Control | Lane::Bulk)
+            && matches!(Message::decode(message), Ok(Message::Call(_)))
+        {
+            self.message(via, lane, message, std::time::Duration::ZERO);
         }
-
-        for message in messages {
-            if matches!(Message::decode(message), Ok(Message::Call(_))) {
-                self.message(via, lane, message);
-            }
-        }
-        messages.len()
     }
 
     /// For a relayed `link`: keeps the link with its relay open, and passes on the peer's addresses

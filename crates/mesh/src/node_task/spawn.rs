@@ -72,6 +72,7 @@ impl Parts {
             trust: transport.trust(),
             transport,
             events: self.events,
+            received: super::ReceiveQueue::default(),
             commands: self.commands.0,
             functions: VecDeque::new(),
             waiters: Vec::new(),

@@ -12,7 +12,7 @@ use knhk_mesh_core::time::{Now, WallMs};
 use tokio::time::Instant;
 
 use super::reachability::LostDomains;
-use super::{Dialler, Effects, LinkInfo, TaskContext};
+use super::{Dialler, Effects, LinkInfo, Overload, TaskContext};
 use crate::admission::Trust;
 use crate::clock::Clock;
 use crate::protocol::Standing;
@@ -106,6 +106,15 @@ impl NodeView<'_> {
     /// The keys and credentials of this node.
     pub(crate) fn trust(&self) -> Arc<Trust> {
         self.transport.trust()
+    }
+
+    pub(crate) const fn overload(&self) -> Overload {
+        self.effects.overload()
+    }
+
+    /// The longest that an input or a timer has waited at this node in the last seconds.
+    pub(crate) fn lag(&self) -> Duration {
+        self.effects.meter.lag()
     }
 
     pub(crate) fn disk_health(&self) -> Health {

@@ -32,6 +32,7 @@ use crate::crdt::{Edit, Key};
 use crate::error::WriteError;
 use crate::frame::header::MAX_BODY;
 use crate::frame::{Chain, SlotId, Verified, sign_frame};
+use crate::gossip::MAX_BROADCAST;
 use crate::identity::{Incarnation, ScopeId, Seq, Signer};
 use crate::messages::sink::WriteId;
 use crate::messages::{Receipt, Sink};
@@ -362,12 +363,21 @@ impl Node {
         let is_too_fast = self.outgoing.rate.ready_at(now, BURST / 2) > now;
         // The wait is bounded, so that a slow peer cannot stop the writers.
         let max_wait = MAX_BUSY_WAIT.min(BUSY_WAIT_PER_BYTE * self.unsent_bytes_due() as u32);
-        if now < last + max_wait && (is_too_fast || sink.is_busy()) {
+        if now < last + max_wait && (is_too_fast || self.waits_for_links(sink)) {
             self.outgoing.check_at = now + BUSY_POLL_INTERVAL;
             return false;
         }
 
         true
+    }
+
+    /// Whether busy links delay the next frames. Values do not wait for one slow peer among several
+    /// that get them directly, because repair brings it the rest.
+    fn waits_for_links(&self, sink: &dyn Sink) -> bool {
+        let has_messages = self.replicas.iter().any(|it| !it.publisher.records.is_empty());
+        let peers = self.registry.count();
+        let sends_to_all = (2..=MAX_BROADCAST).contains(&peers) && self.links.len() >= peers;
+        if sends_to_all && !has_messages { sink.busy_links() > 1 } else { sink.is_busy() }
     }
 
     /// The bytes of the unsent records in the scopes whose batch is due.

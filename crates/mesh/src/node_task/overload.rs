@@ -1,0 +1,182 @@
+//! Measures how far the node is behind with its work, in windows of a second (ADR 0147).
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use knhk_mesh_core::identity::NodeId;
+use tokio::time::Instant;
+
+const WINDOW: Duration = Duration::from_secs(1);
+/// The node lacks CPU time if its timers fire this late on average.
+const STARVED_FROM: Duration = Duration::from_millis(10);
+/// With timers this late on average, it is overloaded whatever it receives.
+const STALLED_FROM: Duration = Duration::from_millis(500);
+/// A record or a direct message is late after this delay.
+const LATE_FROM: Duration = Duration::from_secs(1);
+/// Fewer late records in a window are no overload.
+const MIN_LATE_RECORDS: usize = 20;
+/// Overload begins after so many late windows in a row, so that one pause does not count.
+const WINDOWS_TO_BEGIN: u32 = 2;
+/// It ends after so many punctual windows in a row.
+const WINDOWS_TO_END: u32 = 3;
+
+/// Whether the node is overloaded, and what follows from that.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Overload {
+    pub(crate) is_overloaded: bool,
+    /// The mean delay of new records, or of timers if that is longer.
+    pub(crate) behind: Duration,
+    pub(crate) limits_writes: bool,
+    pub(crate) waiting_writes: usize,
+    /// The frames that have been left to repair since the start.
+    pub(crate) dropped_frames: u64,
+}
+
+/// What a window means for the rate of the node's own writes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Pressure {
+    None,
+    /// Most records are late, but less so than before.
+    Falling,
+    /// Most records are late. The node handles `fair_rate` of them a second for each author.
+    Rising { fair_rate: usize },
+}
+
+#[derive(Default)]
+struct Window {
+    longest_wait: Duration,
+    timers: u32,
+    /// The sum over all timers.
+    timer_delay: Duration,
+    records: usize,
+    /// The sum over all records.
+    record_delay: Duration,
+    repaired: usize,
+    /// The number of late records of each author. A second of signature checks bounds its size.
+    late: HashMap<NodeId, usize>,
+    dropped: usize,
+}
+
+pub(super) struct OverloadMeter {
+    start: Instant,
+    window: Window,
+    /// The longest wait of the previous window, and the mean delay of its timers.
+    longest_wait: Duration,
+    timer_delay: Duration,
+    /// The number of windows in a row that contradict `is_overloaded`.
+    contradicting: u32,
+    pub(super) is_overloaded: bool,
+    pub(super) behind: Duration,
+    pub(super) dropped_frames: u64,
+}
+
+impl OverloadMeter {
+    pub(super) fn new(now: Instant) -> Self {
+        OverloadMeter {
+            start: now,
+            window: Window::default(),
+            longest_wait: Duration::ZERO,
+            timer_delay: Duration::ZERO,
+            contradicting: 0,
+            is_overloaded: false,
+            behind: Duration::ZERO,
+            dropped_frames: 0,
+        }
+    }
+
+    /// The longest that an input or a timer has waited, in this window and the previous one.
+    pub(super) fn lag(&self) -> Duration {
+        self.longest_wait.max(self.window.longest_wait)
+    }
+
+    /// Whether the node lacks CPU time.
+    pub(super) fn is_starved(&self) -> bool {
+        self.timer_delay >= STARVED_FROM
+    }
+
+    pub(super) fn note_wait(&mut self, waited: Duration) {
+        self.window.longest_wait = self.window.longest_wait.max(waited);
+    }
+
+    pub(super) fn note_timer(&mut self, delay: Duration) {
+        self.note_wait(delay);
+        self.window.timers += 1;
+        self.window.timer_delay += delay;
+    }
+
+    /// Counts new records or direct messages, which have `waited` in the receive queue.
+    pub(super) fn note_records(
+        &mut self,
+        author: NodeId,
+        count: usize,
+        waited: Duration,
+        age: Duration,
+    ) {
+        // Without CPU time, packets also wait in the socket, which only their age shows. With it, a
+        // high age is the fault of another node, of a line or of a clock.
+        let delay = if self.is_starved() { waited.max(age) } else { waited };
+        self.window.records += count;
+        let sum = delay.saturating_mul(count as u32);
+        self.window.record_delay = self.window.record_delay.saturating_add(sum);
+        if delay >= LATE_FROM {
+            *self.window.late.entry(author).or_default() += count;
+        }
+    }
+
+    /// Counts records of repair. They are never late, because a catch-up always fills the queue.
+    pub(super) const fn note_repaired(&mut self, count: usize) {
+        self.window.repaired += count;
+    }
+
+    pub(super) const fn note_dropped(&mut self) {
+        self.window.dropped += 1;
+        self.dropped_frames += 1;
+    }
+
+    /// Ends the window if its time is over.
+    pub(super) fn end_window(&mut self, now: Instant) -> Option<Pressure> {
+        let length = now - self.start;
+        if length < WINDOW {
+            return None;
+        }
+        self.start = now;
+        let window = std::mem::take(&mut self.window);
+        self.longest_wait = window.longest_wait;
+        self.timer_delay = window.timer_delay / window.timers.max(1);
+
+        let behind_before = self.behind;
+        self.behind = self.timer_delay.max(window.record_delay / window.records.max(1) as u32);
+        if window.dropped > 0 {
+            self.behind = self.behind.max(window.longest_wait);
+        }
+
+        let late: usize = window.late.values().sum();
+        let are_records_late = late >= MIN_LATE_RECORDS && 2 * late > window.records;
+        self.update_state(are_records_late || window.dropped > 0 || self.timer_delay >= STALLED_FROM);
+
+        // No single author, and no peer that sends repair, can slow down the writes of this node.
+        let of_busiest = window.late.values().max().copied().unwrap_or(0);
+        if !self.is_overloaded || 2 * (late - of_busiest) <= window.records + window.repaired {
+            return Some(Pressure::None);
+        }
+        if self.behind < behind_before {
+            return Some(Pressure::Falling);
+        }
+        let per_author = window.records / window.late.len();
+        Some(Pressure::Rising { fair_rate: (per_author as f64 / length.as_secs_f64()) as usize })
+    }
+
+    fn update_state(&mut self, is_late: bool) {
+        if is_late == self.is_overloaded {
+            self.contradicting = 0;
+            return;
+        }
+
+        self.contradicting += 1;
+        let needed = if is_late { WINDOWS_TO_BEGIN } else { WINDOWS_TO_END };
+        if self.contradicting >= needed {
+            self.is_overloaded = is_late;
+            self.contradicting = 0;
+        }
+    }
+}
