@@ -89,6 +89,16 @@ groups:
         annotations:
           summary: A clock differs from those of its peers by more than 2 s.
 
+      # An average, because overload comes and goes while the nodes adapt their rate limits.
+      - alert: MeshNodeOverloaded
+        expr: |
+          max by (mesh_region) (max_over_time(mesh_overload_delay_seconds[5m])
+            and avg_over_time(mesh_overload_active[5m]) > 0.5)
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: Nodes are overloaded, and up to {{ $value | humanizeDuration }} behind. Give them more CPU, or write less.
+
       - alert: MeshGossipLagging
         expr: max by (mesh_region) (mesh_gossip_lag_seconds) > 30
         for: 5m

@@ -360,3 +360,23 @@ tests:
           - exp_labels: {severity: warning, mesh_region: eu}
             exp_annotations:
               summary: Telemetry does not reach the collector.
+
+  - interval: 1m
+    input_series:
+      - series: mesh_overload_active{mesh_region="eu"}
+        values: "0x4 1 1 0 1 1 1 0 1 1 0x9"
+      - series: mesh_overload_delay_seconds{mesh_region="eu"}
+        values: "0x4 3 4 0 8 5 4 0 3 3 0x9"
+      - series: mesh_overload_active{mesh_region="us"}
+        values: "0x8 1 0x14"
+      - series: mesh_overload_delay_seconds{mesh_region="us"}
+        values: "0x8 9 0x14"
+    alert_rule_test:
+      - {alertname: MeshNodeOverloaded, eval_time: 7m}
+      - alertname: MeshNodeOverloaded
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {severity: warning, mesh_region: eu}
+            exp_annotations:
+              summary: Nodes are overloaded, and up to 8s behind. Give them more CPU, or write less.
+      - {alertname: MeshNodeOverloaded, eval_time: 20m}

@@ -277,6 +277,8 @@ export interface components {
             claims: string;
             /** @description The pass and the certificates of the node, unless they never end. */
             credentials: components["schemas"]["Credential"][];
+            /** @description Present while the node has the problem `overloaded`, which alone leaves it ready. */
+            overload?: components["schemas"]["Overload"] | null;
             /** @description The usage of each quota. */
             quotas: components["schemas"]["Quota"][];
             /** @description Whether the node is a member, is not behind its peers, and neither writes nor claims fail. */
@@ -475,6 +477,26 @@ export interface components {
             sender_name: string | null;
             /** @description The topic. */
             topic: components["schemas"]["Data"];
+        };
+        /** @description A node gets more work than it has CPU time for. */
+        Overload: {
+            /**
+             * Format: uint64
+             * @description How late it handles what it receives.
+             */
+            behind_ms: number;
+            /**
+             * Format: uint64
+             * @description The number of received frames that it has left to repair since its start.
+             */
+            dropped_frames: number;
+            /** @description Whether it rate-limits its own writes and messages. */
+            limits_writes: boolean;
+            /**
+             * Format: uint
+             * @description The number of those that wait for the rate limit.
+             */
+            waiting_writes: number;
         };
         /** @description One attempt in the history of a task. */
         PastAttempt: {

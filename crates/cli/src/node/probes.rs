@@ -125,6 +125,16 @@ async fn serve(listener: TcpListener, endpoints: Arc<Endpoints>, limit: Duration
     }
 }
 
+/// An overloaded node may not have the time to ask the voters first. Their last answer counts then,
+/// because a restart would only add to its work.
+async fn health_of(mesh: &Mesh) -> Option<Health> {
+    let (probed, recent) = tokio::join!(
+        timeout(HEALTH_TIMEOUT, mesh.health()),
+        timeout(HEALTH_TIMEOUT, mesh.recent_health()),
+    );
+    probed.or(recent).ok()?.ok()
+}
+
 fn needs_restart(health: &Health) -> bool {
     health.problems.iter().any(|it| matches!(it, Problem::PartFailed { restarts: false, .. }))
 }
@@ -177,8 +187,7 @@ impl Endpoints {
                 (StatusCode::OK, self.page.get_or(async { page() }).await)
             }
             ("/livez" | "/readyz", Stage::Running(mesh), _) => {
-                let ask = async { timeout(HEALTH_TIMEOUT, mesh.health()).await.ok()?.ok() };
-                match self.health.get_or(ask).await {
+                match self.health.get_or(health_of(&mesh)).await {
                     None => not("the node does not answer"),
                     Some(health) if path == "/livez" && needs_restart(&health) => {
                         not("a part of the node has failed")

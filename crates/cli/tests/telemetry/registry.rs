@@ -15,7 +15,7 @@ use super::collector::Received;
 use crate::common::repository;
 
 /// The metrics that may be zero in each export of an exercise.
-const MAY_BE_ZERO: [&str; 16] = [
+const MAY_BE_ZERO: [&str; 20] = [
     "mesh.clock.offset",
     "mesh.disk.failed",
     "mesh.disk.usage",
@@ -25,6 +25,10 @@ const MAY_BE_ZERO: [&str; 16] = [
     "mesh.file.usage",
     "mesh.gossip.lag",
     "mesh.leader.unavailable",
+    "mesh.overload.active",
+    "mesh.overload.delay",
+    "mesh.overload.dropped",
+    "mesh.overload.waiting",
     "mesh.peer.byzantine",
     // Nobody calls its server. `expose.rs` checks these.
     "mesh.server.active",

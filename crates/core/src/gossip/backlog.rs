@@ -143,6 +143,11 @@ impl Gossip {
         is_behind.then_some(Behind { records, expected: records + gap, bytes: backlog.bytes })
     }
 
+    /// Whether there is a backlog that began with the first peer that the node heard.
+    pub(crate) fn has_initial_backlog(&self) -> bool {
+        self.sessions.backlog.as_ref().is_some_and(|backlog| backlog.is_initial)
+    }
+
     /// Begins, updates or ends the backlog with a digest that the link has not recorded yet.
     pub(super) fn track_backlog<S: Sink + ?Sized>(
         &mut self,

@@ -32,6 +32,12 @@ impl Node {
         })
     }
 
+    /// Whether the node is fetching what it lacked when it joined or returned.
+    #[must_use]
+    pub fn has_initial_backlog(&self) -> bool {
+        self.replicas.iter().any(|replica| replica.gossip.has_initial_backlog())
+    }
+
     /// Whether this process has had all records of its peers, at a time when one of them knew it as
     /// a member.
     pub fn has_joined(&mut self, now: Now) -> bool {

@@ -27,6 +27,8 @@ const RETRY_BUSY_MS: u64 = 10;
 /// The advice for a value or a message that is too large.
 const USE_A_FILE: &str =
     "nothing was written: store it with `knhk-mesh file put`, and share the name of the file";
+const SLOW_DOWN: &str = "nothing was written: try again at a lower rate. `knhk-mesh status` says \
+    whether the node is overloaded or its disk has stalled";
 
 /// Why a request failed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
@@ -177,9 +179,7 @@ impl From<WriteError> for Error {
             WriteError::QuotaExceeded { .. } | WriteError::AgentShare { .. } => {
                 refused(Code::QuotaExceeded, "nothing was written")
             }
-            WriteError::Busy { .. } => {
-                refused(Code::Busy, "nothing was written: try again").with_short_retry()
-            }
+            WriteError::Busy { .. } => refused(Code::Busy, SLOW_DOWN).with_short_retry(),
             WriteError::KeyReused => refused(Code::KeyReused, "choose a new key for each request"),
             WriteError::Overflow => refused(Code::Overflow, "nothing was written"),
             WriteError::Partitioned { recovering, reachable, required, retry_after_ms } => {

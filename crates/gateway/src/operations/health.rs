@@ -24,6 +24,23 @@ pub struct Health {
     pub quotas: Vec<Quota>,
     /// The pass and the certificates of the node, unless they never end.
     pub credentials: Vec<Credential>,
+    /// Present while the node has the problem `overloaded`, which alone leaves it ready.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub overload: Option<Overload>,
+}
+
+/// A node gets more work than it has CPU time for.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct Overload {
+    /// How late it handles what it receives.
+    pub behind_ms: u64,
+    /// Whether it rate-limits its own writes and messages.
+    pub limits_writes: bool,
+    /// The number of those that wait for the rate limit.
+    pub waiting_writes: usize,
+    /// The number of received frames that it has left to repair since its start.
+    pub dropped_frames: u64,
 }
 
 /// The direct messages that wait for one member.
@@ -80,6 +97,12 @@ impl From<&knhk_mesh::health::Health> for Health {
             until_ms: one.until.0,
             left_s: one.left.as_secs(),
         });
+        let overload = Overload {
+            behind_ms: u64::try_from(health.load.behind.as_millis()).unwrap_or(u64::MAX),
+            limits_writes: health.load.limits_writes,
+            waiting_writes: health.load.waiting_writes,
+            dropped_frames: health.load.dropped_frames,
+        };
         Health {
             ready: health.is_ready(),
             can_write: health.can_write,
@@ -87,6 +110,7 @@ impl From<&knhk_mesh::health::Health> for Health {
             undelivered: undelivered.collect(),
             quotas: quotas.collect(),
             credentials: credentials.collect(),
+            overload: health.load.is_overloaded.then_some(overload),
         }
     }
 }

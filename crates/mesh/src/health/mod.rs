@@ -7,6 +7,8 @@ pub(crate) mod obstacle;
 mod problem;
 mod quotas;
 
+use std::time::Duration;
+
 use knhk_mesh_core::identity::NodeId;
 
 #[cfg(doc)]
@@ -32,6 +34,8 @@ pub struct Health {
     pub quotas: Vec<Quota>,
     /// The pass and the certificates of this node, unless they never expire.
     pub credentials: Vec<Credential>,
+    /// Whether the node keeps up with what it receives.
+    pub load: Load,
     /// What is wrong or will be soon. The text of each problem also says what to do.
     pub problems: Vec<Problem>,
 }
@@ -39,12 +43,34 @@ pub struct Health {
 impl Health {
     /// Whether the node can do its work now: it is a member, it is not behind its peers, and
     /// neither writes nor claims fail. It may have problems all the same, such as a pass that ends
-    /// next week.
+    /// next week. An overloaded node is ready, even if its claims time out for that reason.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         let is_behind = self.problems.iter().any(|it| matches!(it, Problem::Behind { .. }));
-        self.is_member && self.can_write && self.claims != Claims::Fail && !is_behind
+        let are_claims_late = self
+            .problems
+            .iter()
+            .any(|it| matches!(it, Problem::Overloaded { delays_claims: true, .. }));
+        let can_claim = self.claims != Claims::Fail || are_claims_late;
+        self.is_member && self.can_write && can_claim && !is_behind
     }
+}
+
+/// Whether a node keeps up with what it receives.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub struct Load {
+    /// Whether it reports [`Problem::Overloaded`].
+    pub is_overloaded: bool,
+    /// How late it handles what it receives.
+    pub behind: Duration,
+    /// Whether it rate-limits its own writes and messages.
+    pub limits_writes: bool,
+    /// The number of those that wait for the rate limit.
+    pub waiting_writes: usize,
+    /// The number of received frames that it has dropped since its start. Repair fetches their
+    /// records later.
+    pub dropped_frames: u64,
 }
 
 /// Whether claims are decided.

@@ -474,6 +474,23 @@ pub enum Problem {
         /// The names of its first permanent members.
         members: String,
     },
+    /// The node gets more work than it has CPU time for, or did so a few seconds ago.
+    #[error(
+        "this node is overloaded and {} behind, so reads may show old values.{}{} Give it more CPU \
+         time, or lower the rate of writes and messages in the mesh; it then catches up by itself",
+        in_words(*behind),
+        if *limits_writes { " Its writes wait, or fail with `busy`." } else { "" },
+        if *delays_claims { " Its claims and tasks time out." } else { "" }
+    )]
+    #[non_exhaustive]
+    Overloaded {
+        /// How late it handles what it receives.
+        behind: Duration,
+        /// Whether it rate-limits its own writes and messages.
+        limits_writes: bool,
+        /// Whether claims time out, although a majority of the voters runs.
+        delays_claims: bool,
+    },
 }
 
 fn how_to_read(address: &str) -> String {
@@ -516,6 +533,7 @@ impl Problem {
             Problem::Recovering { .. } => "recovering",
             Problem::CatchingUp => "catching_up",
             Problem::Behind { .. } => "behind",
+            Problem::Overloaded { .. } => "overloaded",
             Problem::DiskStalled(_) => "disk_stalled",
             Problem::WritesRefused(_) => "writes_refused",
             Problem::NoLeaders => "no_leaders",

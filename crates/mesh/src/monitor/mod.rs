@@ -15,6 +15,7 @@ mod damage;
 mod disk;
 mod domains;
 mod mail;
+mod overload;
 mod quotas;
 mod work;
 mod writes;
@@ -88,6 +89,7 @@ pub(crate) struct Monitor {
     /// The quotas of the parts that are made after the monitor, or outside the library.
     gauges: Mutex<Vec<(QuotaKind, Gauge)>>,
     disk: disk::Disk,
+    last_overload: overload::LastOverload,
     /// What is wrong with the scheduled backups, which the command line makes.
     pub(crate) backups: Mutex<Option<Problem>>,
     pub(crate) servers: work::Servers,
@@ -119,6 +121,7 @@ impl Monitor {
             gateway_permits: Default::default(),
             gauges: Default::default(),
             disk: Default::default(),
+            last_overload: Default::default(),
             backups: Default::default(),
             servers: Default::default(),
         })
@@ -252,6 +255,7 @@ impl Monitor {
                 .map(Problem::Ends),
         );
         problems.extend(self.backups.lock().clone());
+        let load = overload::explain(view, &self.leaders, &self.last_overload, &mut problems);
         // A cause may replace the problems that it explains.
         let writes_stop = problems.iter().any(Problem::stops_writes);
         causes::explain(view, status, &self.leaders, &names, &mut problems);
@@ -263,6 +267,6 @@ impl Monitor {
             && !view.node.is_pass_void();
         let can_write = takes_part && !writes_stop && !problems.iter().any(Problem::stops_writes);
         let is_member = takes_part && !is_refused;
-        Health { is_member, can_write, claims, undelivered, quotas, credentials, problems }
+        Health { is_member, can_write, claims, undelivered, quotas, credentials, load, problems }
     }
 }

@@ -15,7 +15,7 @@ use crate::node_task::NodeView;
 use crate::storage;
 
 /// A disk that has not answered for this long is stalled.
-const STALLED_AFTER: Duration = Duration::from_secs(5);
+pub(super) const STALLED_AFTER: Duration = Duration::from_secs(5);
 /// A refused write is a problem for this long, unless a later one succeeds.
 const REFUSAL_COUNTS: Duration = Duration::from_secs(5);
 

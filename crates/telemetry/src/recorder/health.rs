@@ -12,14 +12,15 @@ use crate::table::Table;
 const MAX_VALIDITY: Duration = Duration::from_secs(365 * 24 * 3_600);
 
 #[derive(Default)]
-pub(super) struct Gauges {
-    pub(super) table: Table,
+pub(super) struct Tables {
+    pub(super) counters: Table,
+    pub(super) gauges: Table,
     /// Every problem code seen so far. Each keeps reporting zero, because a collector repeats the
     /// last value of a series that stops.
     seen: BTreeSet<&'static str>,
 }
 
-impl Gauges {
+impl Tables {
     pub(super) fn set(&mut self, health: &Health) {
         let mut table = Table::default();
         self.seen.extend(health.problems.iter().map(knhk_mesh::Problem::name));
@@ -34,6 +35,13 @@ impl Gauges {
         let left = health.credentials.iter().map(|credential| credential.left);
         let left = left.fold(MAX_VALIDITY, Duration::min);
         table.record(metric::health_validity(), left.as_secs_f64());
-        self.table = table;
+
+        table.record(metric::overload_active(), health.load.is_overloaded.into());
+        table.record(metric::overload_delay(), health.load.behind.as_secs_f64());
+        table.record(metric::overload_waiting(), health.load.waiting_writes as f64);
+        self.gauges = table;
+
+        self.counters = Table::default();
+        self.counters.record(metric::overload_dropped(), health.load.dropped_frames as f64);
     }
 }

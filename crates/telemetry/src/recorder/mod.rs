@@ -94,7 +94,7 @@ pub(crate) struct Recorder {
     keys: BTreeSet<String>,
     /// The number of spans that each author has caused since the last flush.
     traced: BTreeMap<NodeId, usize>,
-    health: health::Gauges,
+    health: health::Tables,
     work: work::Tables,
     tracer: Arc<NodeTracer>,
 }
@@ -153,7 +153,7 @@ impl Recorder {
             relays: BTreeSet::new(),
             keys: BTreeSet::new(),
             traced: BTreeMap::new(),
-            health: health::Gauges::default(),
+            health: health::Tables::default(),
             work: work::Tables::default(),
             tracer,
         }

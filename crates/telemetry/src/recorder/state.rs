@@ -60,7 +60,8 @@ impl Recorder {
         self.summaries(&mut gauges, node, now);
         self.versions(&mut gauges, node);
         self.paths(&mut gauges, node, shell);
-        gauges.merge(&self.health.table);
+        gauges.merge(&self.health.gauges);
+        counters.merge(&self.health.counters);
         gauges.merge(&self.work.gauges);
         counters.merge(&self.work.counters);
         if self.flushes.is_multiple_of(SAMPLE_LINKS_EVERY_NTH_FLUSH) {

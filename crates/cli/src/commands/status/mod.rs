@@ -247,6 +247,10 @@ fn details(health: &Health) -> String {
         other => other,
     };
     let mut out = format!("\nwrites {writes}, and claims {claims}\n");
+    if let Some(overload) = &health.overload {
+        let (writes, frames) = (overload.waiting_writes, overload.dropped_frames);
+        let _ = writeln!(out, "overload: {writes} writes wait, {frames} frames were dropped");
+    }
     for waiting in &health.undelivered {
         let state = if waiting.here { "here" } else { "absent" };
         let _ =
