@@ -346,6 +346,7 @@ fn describe(request: &Request) -> Cow<'static, str> {
             Rpc::Append { .. } => "Raft append",
             Rpc::Snapshot { .. } => "Raft snapshot",
             Rpc::ReachesMajority { .. } => "measure the round trip to a majority",
+            Rpc::IsBehind => "ask whether a learner is behind",
             Rpc::Campaign { .. } => "Raft leadership transfer",
             Rpc::FoundGroup { .. } | Rpc::FoundWith { .. } | Rpc::FoundWithSettings(_) => {
                 "start a group"

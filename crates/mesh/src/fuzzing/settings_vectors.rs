@@ -49,6 +49,7 @@ pub(super) fn all() -> [(&'static str, Samples); 6] {
     let requests = vec![
         ("totals_by_node", encode(&Request::TotalsByNode { key: "k".into(), after: None })),
         ("reaches_majority", encode(&Request::Voter { voter: 8, rpc: reaches })),
+        ("is_behind", encode(&Request::Voter { voter: 8, rpc: Box::new(Rpc::IsBehind) })),
         ("settings", read(TaskQuery::Settings { after: Some("p".into()) })),
         ("export", read(TaskQuery::Export { after: 3 })),
         ("batch_page", read(TaskQuery::Batch(Box::default()))),

@@ -1,11 +1,12 @@
-//! Timeouts that follow the round-trip time and the progress of a link (ADR 0092).
+//! Timeouts that follow the round-trip time and the progress of a link (ADR 0092), and the lag of
+//! this node (ADR 0149).
 
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
-use crate::node_task::NodeHandle;
+use crate::node_task::{NodeHandle, NodeView};
 use crate::protocol::NodeKey;
 
 /// How long a leader holds the long poll of an idle worker.
@@ -17,6 +18,49 @@ pub(crate) const CHECK_EVERY: Duration = Duration::from_millis(500);
 
 /// How often a transfer checks whether its link was replaced.
 const CHECK_LINK_EVERY: Duration = Duration::from_millis(100);
+
+/// A shorter lag is ordinary scheduling, and changes no timeout.
+const MIN_LAG: Duration = Duration::from_millis(50);
+/// An overloaded node counts as lagging by this much at least.
+pub(super) const OVERLOAD_LAG: Duration = Duration::from_millis(500);
+/// The longest lag that timeouts follow.
+const MAX_LAG: Duration = Duration::from_secs(5);
+/// A request and its answer pass many tasks and the socket, and may wait for the CPU at each.
+const LAGS_PER_REQUEST: u32 = 16;
+
+#[cfg(test)]
+thread_local! {
+    /// Lags of the nodes of this thread's test. Virtual time has none.
+    pub(super) static INJECTED_LAGS: Mutex<std::collections::BTreeMap<NodeKey, Duration>> =
+        Mutex::default();
+}
+
+fn lag_of(view: &NodeView<'_>) -> Duration {
+    #[cfg(test)]
+    if let Some(lag) = INJECTED_LAGS.with(|all| all.lock().get(&view.node.id().0).copied()) {
+        return lag;
+    }
+
+    let lag = view.lag().min(MAX_LAG);
+    if view.overload().is_overloaded {
+        return lag.max(OVERLOAD_LAG);
+    }
+    if lag < MIN_LAG { Duration::ZERO } else { lag }
+}
+
+/// How far this node is behind with its inputs and timers; zero if it keeps up.
+pub(super) async fn own_lag(handle: &NodeHandle) -> Duration {
+    match timeout(OVERLOAD_LAG, handle.read_now(lag_of)).await {
+        Ok(lag) => lag.unwrap_or_default(),
+        Err(_) => OVERLOAD_LAG,
+    }
+}
+
+/// How much longer a request may take because this node is behind: zero to 8 s.
+pub(super) async fn grace_period(handle: &NodeHandle) -> Duration {
+    // Boxed, because each request would carry several copies of this future.
+    LAGS_PER_REQUEST * Box::pin(own_lag(handle)).await.min(OVERLOAD_LAG)
+}
 
 /// The timeout of a request on a link with this round-trip time. On a fast link it is `least`.
 pub(super) fn timeout_for(least: Duration, rtt: Duration) -> Duration {
@@ -37,7 +81,8 @@ pub(super) async fn until_new_link(handle: &NodeHandle, node: NodeKey) {
 }
 
 /// Returns when a request that is sent to `node` now should be given up: when the node has
-/// acknowledged no packet for `silence`, or after `longest`. On a slow link, both are longer.
+/// acknowledged no packet for `silence`, or after `longest`. Both are longer on a slow link, and
+/// while this node is behind.
 ///
 /// A link that works delivers the request, so a retry would only lengthen the queue.
 pub(super) async fn until_overdue(
@@ -62,11 +107,12 @@ pub(super) async fn until_overdue(
                 heard = Instant::now();
             }
         }
-        let end = (heard + allowed).min(began + longest.max(2 * allowed));
+        let grace = grace_period(handle).await;
+        let end = (heard + allowed).min(began + longest.max(2 * allowed)) + grace;
         if Instant::now() >= end {
             return;
         }
-        next_check = end.min(Instant::now() + silence / 4);
+        next_check = end.min(Instant::now() + (silence + grace) / 4);
     }
 }
 

@@ -99,8 +99,9 @@ pub enum ClaimError {
     /// The claim has expired.
     #[error("the claim has expired, and somebody else may have it now")]
     Lost,
-    /// No leader with a majority answered in time. The request may still take effect.
-    #[error("this node does not reach a majority of the voters")]
+    /// No leader answered in time: it lacks a majority, is out of reach, or a node is overloaded.
+    /// [`Mesh::claims_obstacle`] names the cause. The request may still take effect.
+    #[error("no leader has answered in time; the request may still take effect")]
     Unavailable,
     /// This node knows no voters: see [`Mesh::init_leaders`].
     #[error("this node knows no voters; in a mesh without a founder, one node has to start them")]

@@ -72,6 +72,8 @@ pub(crate) enum Rpc {
     ReachesMajority {
         within: std::time::Duration,
     },
+    /// Asks a learner whether its node is behind with its inputs and timers. Since version 5.
+    IsBehind,
 }
 
 /// The status of a voter, as its own node reports it.

@@ -22,7 +22,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use super::context::Context;
-use super::timeouts::{timeout_for, until_overdue};
+use super::timeouts::{grace_period, timeout_for, until_overdue};
 use crate::error::Stopped;
 use crate::leaders::announcements::Leader;
 use crate::protocol::tasks::{TaskAction, TaskOp, TaskRequest};
@@ -35,7 +35,7 @@ use subscriptions::Subscriptions;
 use tasks::TaskRequests;
 use vanished::SeenQueues;
 
-/// The longest pause before a request to the leader is retried.
+/// The longest pause before a request to the leader is retried, unless this node is behind.
 const RETRY: Duration = Duration::from_millis(50);
 
 /// Sends the requests of this node about claims and tasks.
@@ -96,6 +96,7 @@ impl Client {
                     return Err(self.no_answer(region));
                 }
                 self.leader_missed.notify_one();
+                self.back_off().await;
             }
         };
         // The command line and Python discard a grant unless half of its lease is left.
@@ -139,7 +140,7 @@ impl Client {
                             return Ok(answer);
                         }
                     }
-                    () = replaced => if Instant::now() < self.last_retry(began) {
+                    () = replaced => if Instant::now() < self.last_retry(began) + self.grace().await {
                         is_retry = true;
                         continue;
                     },
@@ -152,10 +153,12 @@ impl Client {
                 self.leader_missed.notify_one();
             }
             is_retry = true;
-            let left = self.last_retry(began).saturating_duration_since(Instant::now());
+            let grace = self.grace().await;
+            let pause = RETRY + grace / 8;
+            let left = (self.last_retry(began) + grace).saturating_duration_since(Instant::now());
             // An announcement may name a leader, or another one.
-            let is_announced = timeout(RETRY.min(left), groups.changed()).await.is_ok();
-            if left.is_zero() || (left <= RETRY && !is_announced) {
+            let is_announced = timeout(pause.min(left), groups.changed()).await.is_ok();
+            if left.is_zero() || (left <= pause && !is_announced) {
                 return Err(self.no_answer(region));
             }
         }
@@ -204,7 +207,7 @@ impl Client {
         let mut due = Instant::now() + delay();
         loop {
             sleep_until(due).await;
-            let round_trips = 4 * self.context.handle.rtt(node).await;
+            let round_trips = 4 * self.context.handle.rtt(node).await + self.grace().await / 2;
             sleep(round_trips).await;
             due = Instant::now() + delay();
             let asked = boxed(self.ask_once(node, group.into(), query.clone()));
@@ -212,6 +215,18 @@ impl Client {
             if let Some(answer) = answer.ok().flatten().filter(is_final) {
                 return answer;
             }
+        }
+    }
+
+    async fn grace(&self) -> Duration {
+        grace_period(&self.context.handle).await
+    }
+
+    /// Lengthens the pause between two polls while this node is behind.
+    async fn back_off(&self) {
+        let grace = self.grace().await;
+        if !grace.is_zero() {
+            sleep(grace / 4).await;
         }
     }
 
@@ -234,7 +249,8 @@ impl Client {
     /// Returns when a request that is sent to the leader `node` now should be given up.
     async fn until_overdue(&self, node: NodeKey) {
         if node == self.context.me {
-            return sleep(self.longest_request()).await;
+            sleep(self.longest_request()).await;
+            return sleep(self.grace().await).await;
         }
         until_overdue(&self.context.handle, node, self.shortest_request(), self.longest_request())
             .await;
@@ -244,13 +260,20 @@ impl Client {
     /// so that a failure on a fast link is reported within the failover time.
     async fn until_retries_end(&self, node: NodeKey, began: Instant) {
         self.until_last_retry(began).await;
-        let rtt = timeout(RETRY, self.context.handle.rtt(node)).await.unwrap_or_default();
-        sleep_until(began + timeout_for(self.shortest_request(), rtt)).await;
+        let rtt = timeout(RETRY + self.grace().await, self.context.handle.rtt(node)).await;
+        sleep_until(began + timeout_for(self.shortest_request(), rtt.unwrap_or_default())).await;
     }
 
     async fn until_last_retry(&self, began: Instant) {
-        while Instant::now() < self.last_retry(began) {
-            sleep_until(self.last_retry(began)).await;
+        let mut end = self.last_retry(began);
+        loop {
+            // The node may catch up meanwhile, which ends the grace period.
+            sleep_until(end.min(Instant::now() + self.context.settings.failover)).await;
+            let grace = self.grace().await;
+            end = self.last_retry(began) + grace;
+            if Instant::now() >= end {
+                return;
+            }
         }
     }
 

@@ -12,11 +12,12 @@ use knhk_mesh_core::identity::NodeId;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::yield_now;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use crate::leaders::announcements::Leader;
 use crate::leaders::context::Context;
-use crate::leaders::timeouts::until_overdue;
+use crate::leaders::timeouts::{grace_period, until_overdue};
+use crate::node_task::NodeHandle;
 use crate::protocol::renewals::{LeaseGroup, Renewals};
 use crate::protocol::{Holder, Name, Outcome, typed};
 
@@ -86,6 +87,7 @@ pub(crate) struct Renewer {
     leases: Mutex<Leases>,
     /// By scope, because their leaders may differ.
     queues: [mpsc::Sender<Waiting>; 2],
+    handle: NodeHandle,
     failover: Duration,
     /// The start of the schedule of renewals.
     started: Instant,
@@ -103,6 +105,7 @@ impl Renewer {
         Renewer {
             leases: Mutex::default(),
             queues: [(); 2].map(start),
+            handle: context.handle.clone(),
             failover: context.settings.failover,
             started: Instant::now(),
         }
@@ -158,7 +161,16 @@ impl Renewer {
             self.queues[usize::from(!key.region.is_empty())].send(waiting).await.ok()?;
             renewed.await.ok().map(|()| fence)
         };
-        timeout(ttl / WAIT_DIVISOR, asked).await.ok().flatten()
+        let overdue = async {
+            sleep(ttl / WAIT_DIVISOR).await;
+            // A request for each lease would put a node that is behind further behind.
+            sleep(grace_period(&self.handle).await.min(ttl / WAIT_DIVISOR)).await;
+        };
+        tokio::select! {
+            biased;
+            fence = asked => fence,
+            () = overdue => None,
+        }
     }
 }
 

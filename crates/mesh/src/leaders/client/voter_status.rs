@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep};
 use super::Client;
 use crate::leaders::context::Context;
 use crate::leaders::members::reads_version_2;
+use crate::leaders::timeouts::grace_period;
 use crate::protocol::{NodeKey, Seat, SeatState, VoterAddress, VoterId, typed};
 
 /// The most voters of a group, during a change of all five. An announcement could name more.
@@ -50,6 +51,7 @@ pub(crate) async fn ask_voters(client: &Client) {
             });
         }
         sleep(client.context.settings.failover / 4).await;
+        client.back_off().await;
     }
 }
 
@@ -66,7 +68,8 @@ async fn ask_voter(
         return None;
     }
     let failover = context.settings.failover;
-    let answer = context.handle.ask(node, typed::seat(region, id), failover / 2).await;
+    let limit = failover / 2 + grace_period(&context.handle).await / 2;
+    let answer = context.handle.ask(node, typed::seat(region, id), limit).await;
     let Seat { state, is_handing_over, announced } = answer.ok()?;
     if is_handing_over {
         context.deadlines.lock().requests_wait_until = Instant::now() + failover;

@@ -10,6 +10,8 @@ mod failure_tests;
 pub(crate) mod following;
 pub(crate) mod hand_over;
 mod handlers;
+#[cfg(test)]
+mod overload_tests;
 pub(crate) mod rebuild;
 mod reconfigurer;
 mod regions;

@@ -11,14 +11,16 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use super::remote::Remote;
 use super::voter::{Voter, has_entry};
-use crate::leaders::members::{has_stopped, is_gone, reaches};
+use crate::leaders::members::{has_stopped, is_gone, reaches, reads_version};
 use crate::leaders::refusal::RefusalCause;
 use crate::leaders::timeouts::CHECK_EVERY;
 use crate::protocol::copies::{Learners, Trailer};
-use crate::protocol::{NodeKey, VoterId};
+use crate::protocol::{NodeKey, Rpc, VoterId, typed};
 
 /// Voters and learners together, unless there are more voters.
 pub(crate) const COPIES: usize = 3;
@@ -26,6 +28,12 @@ pub(crate) const COPIES: usize = 3;
 const CHECK_BEHIND_EVERY: Duration = Duration::from_millis(100);
 /// A learner that keeps advancing stays in sync up to this multiple of the usual lag.
 const LAG_WHILE_ADVANCING: u32 = 4;
+/// A learner is starved if it says for this long that it is behind. One pause shows for up to 2 s.
+const STARVED_AFTER: Duration = Duration::from_secs(3);
+/// For how long it then counts as starved, unless that is confirmed.
+const STARVED_FOR: Duration = Duration::from_secs(15);
+/// The pause before each question whether a learner is behind.
+const ASK_EVERY: Duration = Duration::from_secs(1);
 
 /// Delays an answer until the learners in sync have all that was applied. A recovery may reach
 /// only one of them, so it waits for both, but not long for the slower one. Fails if the
@@ -105,6 +113,7 @@ pub(crate) async fn track(voter: Arc<Voter>) {
     let mut server = voter.raft.server_metrics();
     let mut metrics = voter.raft.metrics();
     let mut tracker = Tracker::default();
+    let mut starved = Starved::default();
     loop {
         let learners: BTreeMap<VoterId, NodeKey> = {
             let now = server.borrow_and_update();
@@ -131,12 +140,70 @@ pub(crate) async fn track(voter: Arc<Voter>) {
             };
             (now.last_applied.map(|last| last.index), Vec::from_iter(learners.keys().map(report)))
         };
-        publish(&voter, tracker.update(Instant::now(), applied, &reports, max_lag(&voter))).await;
+        let in_sync = tracker.update(Instant::now(), applied, &reports, max_lag(&voter));
         let is_behind = reports.iter().any(|report| report.matched < applied);
+        if is_behind && here.len() > 1 {
+            starved.check(&voter, &learners);
+        }
+        publish(&voter, starved.remove_from(in_sync)).await;
         if is_behind || timeout(CHECK_EVERY, metrics.changed()).await.is_ok() {
             sleep(CHECK_BEHIND_EVERY).await;
         }
     }
+}
+
+/// The learners that lack CPU time. Waiting for one would slow down all members (ADR 0149).
+#[derive(Default)]
+struct Starved {
+    until: BTreeMap<VoterId, Instant>,
+    checks: JoinSet<Option<VoterId>>,
+}
+
+impl Starved {
+    /// Starts to ask the learners, unless that is under way.
+    fn check(&mut self, voter: &Arc<Voter>, learners: &BTreeMap<VoterId, NodeKey>) {
+        if !self.checks.is_empty() {
+            return;
+        }
+        for (&id, &node) in learners {
+            let voter = Arc::clone(voter);
+            self.checks.spawn(async move { is_starved(&voter, id, node).await.then_some(id) });
+        }
+    }
+
+    /// Leaves out the starved learners, unless no second copy would remain.
+    fn remove_from(&mut self, mut in_sync: BTreeSet<VoterId>) -> BTreeSet<VoterId> {
+        let now = Instant::now();
+        while let Some(checked) = self.checks.try_join_next() {
+            if let Ok(Some(id)) = checked {
+                self.until.insert(id, now + STARVED_FOR);
+            }
+        }
+        self.until.retain(|_, until| now < *until);
+
+        if in_sync.iter().any(|id| !self.until.contains_key(id)) {
+            in_sync.retain(|id| !self.until.contains_key(id));
+        }
+        in_sync
+    }
+}
+
+/// Asks the learner itself, because its delay does not tell starvation from distance.
+async fn is_starved(voter: &Voter, id: VoterId, node: NodeKey) -> bool {
+    let handle = &voter.context.handle;
+    if handle.read_now(move |view| reads_version(view.node, node, 5)).await != Some(true) {
+        return false;
+    }
+
+    let learner = Remote::new(handle, id, node);
+    let end = Instant::now() + ASK_EVERY + STARVED_AFTER;
+    while Instant::now() < end {
+        sleep(ASK_EVERY).await;
+        if learner.ask(typed::yes_or_no(Rpc::IsBehind), STARVED_FOR / 2).await.is_err() {
+            return false;
+        }
+    }
+    true
 }
 
 /// The learners that answer, according to the failure detector.

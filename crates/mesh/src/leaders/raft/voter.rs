@@ -37,6 +37,8 @@ use proposals::Proposal;
 const MAX_PROPOSALS: usize = 16_384;
 /// A time without a working leader stops the table's clock if it exceeds a failover by this much.
 const MIN_OUTAGE: Duration = Duration::from_secs(2);
+/// A node that is behind allows another voter so many times its own lag of further silence.
+const LAGS_PER_HEARTBEAT: u32 = 4;
 
 pub(crate) struct Voter {
     pub(crate) context: Arc<Context>,
@@ -85,6 +87,8 @@ struct Timers {
     answered: BTreeMap<VoterId, Instant>,
     /// The round-trip time to each of them.
     rtts: BTreeMap<VoterId, Duration>,
+    /// The lag of this node when the last heartbeat was answered.
+    lag: Duration,
     /// The elections in which this voter has taken part since it last heard a leader.
     elections: u32,
     /// The vote of a leader that a candidate with a later term is about to depose.
@@ -161,6 +165,7 @@ impl Voter {
             campaign_at: Instant::now(),
             answered: BTreeMap::new(),
             rtts: BTreeMap::new(),
+            lag: Duration::ZERO,
             elections: 0,
             deposed: None,
             committed: None,
@@ -306,8 +311,13 @@ impl Voter {
     }
 
     pub(crate) fn answers(&self, id: VoterId) -> bool {
+        let lag = self.timers.lock().lag;
+        self.answers_within(id, LAGS_PER_HEARTBEAT * lag)
+    }
+
+    fn answers_within(&self, id: VoterId, margin: Duration) -> bool {
         let rtt = self.timers.lock().rtts.get(&id).copied().unwrap_or_default();
-        self.silence_of(id) < self.context.settings.silence_at(rtt)
+        self.silence_of(id) < self.context.settings.silence_at(rtt) + margin
     }
 
     pub(crate) fn silence_of_leader(&self) -> Duration {
@@ -323,7 +333,10 @@ impl Voter {
     /// Whether this voter leads, and its table has everything that earlier leaders committed.
     pub(crate) fn is_current(&self) -> bool {
         let committed = self.timers.lock().committed;
-        self.has_quorum() && self.leads() == committed
+        // Followers that keep up elect a successor after the usual silence, so a margin for the own
+        // lag would allow stale reads.
+        let is_followed = self.is_majority(|id| self.answers_within(id, Duration::ZERO));
+        is_followed && committed.is_some() && self.leads() == committed && !self.is_stalled()
     }
 
     pub(crate) fn require_current(&self) -> Result<(), RefusalCause> {

@@ -212,6 +212,15 @@ impl Diagnostics {
             obstacle.remedy = "the clocks of this node and of a voter differ too much for a link. \
                 `knhk-mesh status` says by how much; set the one that is wrong"
                 .into();
+        } else if view.overload().is_overloaded
+            && matches!(obstacle.kind, ObstacleKind::NoLeader | ObstacleKind::VotersAbsent)
+        {
+            // The answers of the voters may still wait here, so nobody is advised to recover.
+            return Obstacle {
+                kind: ObstacleKind::NoLeader,
+                cause: "this node is overloaded, and got no answer from a leader in time".into(),
+                remedy: "try again; give this node more CPU time, or lower the load".into(),
+            };
         }
         obstacle
     }

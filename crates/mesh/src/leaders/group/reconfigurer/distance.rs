@@ -1,4 +1,5 @@
 //! A leader that is far from its majority transfers the leadership to a nearer voter (ADR 0136).
+//! One that is starved of CPU does so sooner (ADR 0149).
 
 use std::time::Duration;
 
@@ -9,6 +10,7 @@ use super::resignation::resign;
 use crate::leaders::members::reads_version;
 use crate::leaders::raft::remote::Remote;
 use crate::leaders::raft::voter::{Voter, has_entry};
+use crate::leaders::timeouts::{OVERLOAD_LAG, own_lag};
 use crate::protocol::{NodeKey, Rpc, VoterId, typed};
 
 /// A successor has to halve the round trip to a majority, and to shorten it by this much.
@@ -22,6 +24,10 @@ const BACKOFF_FACTOR: u32 = 8;
 const MAX_DELAY: Duration = Duration::from_secs(4 * 3_600);
 /// The backoff ends after this time without a transfer.
 const RESET_AFTER: Duration = Duration::from_secs(24 * 3_600);
+/// A leader with this lag is starved. Its round-trip times need not show that.
+const STARVED_LAG: Duration = Duration::from_millis(250);
+/// A starved leader measures and transfers so many times sooner.
+const STARVED_SPEEDUP: u32 = 6;
 
 /// What a voter has measured while it led.
 #[derive(Default)]
@@ -36,6 +42,7 @@ pub(super) struct DistanceCheck {
 #[derive(Clone, Copy)]
 struct Measurement {
     at: Instant,
+    is_starved: bool,
     vote: Vote<VoterId>,
     /// A voter that lacks this entry at the next measurement lags too much to take over.
     applied: Option<LogId<VoterId>>,
@@ -45,22 +52,28 @@ impl DistanceCheck {
     /// Measures if that is due, and resigns once another voter has been nearer for long enough.
     pub(super) async fn resign_if_far(&mut self, voter: &Voter) {
         let Some(vote) = voter.leads() else { return };
-        if self.last.is_some_and(|last| last.at.elapsed() < MEASURE_EVERY) {
+        let lag = own_lag(&voter.context.handle).await;
+        let is_starved = lag >= STARVED_LAG;
+        let speedup = if is_starved { STARVED_SPEEDUP } else { 1 };
+        if let Some(last) = self.last
+            && last.is_starved == is_starved
+            && last.at.elapsed() < MEASURE_EVERY / speedup
+        {
             return;
         }
 
         let now = Instant::now();
         let applied = voter.raft.metrics().borrow().last_applied;
-        let before = self.last.replace(Measurement { at: now, vote, applied });
+        let before = self.last.replace(Measurement { at: now, is_starved, vote, applied });
         if before.is_none_or(|before| before.vote != vote) {
             self.far_since = None;
         }
 
         let needed_entry = before.and_then(|before| before.applied);
-        let mut successors = nearer_successors(voter, needed_entry).await;
+        let mut successors = nearer_successors(voter, needed_entry, lag).await;
         if successors.is_none() && self.far_since.is_some() {
             // One lost packet must not restart the delay.
-            successors = nearer_successors(voter, needed_entry).await;
+            successors = nearer_successors(voter, needed_entry, lag).await;
         }
         let Some(successors) = successors else {
             self.far_since = None;
@@ -68,14 +81,15 @@ impl DistanceCheck {
         };
 
         let delay = self.delay();
-        if now - *self.far_since.get_or_insert(now) < delay {
+        if now - *self.far_since.get_or_insert(now) < delay / speedup {
             return;
         }
         self.far_since = None;
         self.last_transfer = Some((now, delay));
 
         let region = &voter.log.owner.group.region;
-        tracing::info!(target: "knhk_mesh", %region, "a voter nearer to the majority takes over");
+        let successor = if is_starved { "that is not behind" } else { "nearer to the majority" };
+        tracing::info!(target: "knhk_mesh", %region, "a voter {successor} takes over");
         let mut passed_over = Vec::from_iter(voter.seats().into_values());
         passed_over.retain(|node| !successors.contains(node));
         resign(voter, &passed_over).await;
@@ -95,8 +109,12 @@ impl DistanceCheck {
 async fn nearer_successors(
     voter: &Voter,
     needed_entry: Option<LogId<VoterId>>,
+    lag: Duration,
 ) -> Option<Vec<NodeKey>> {
-    let own = voter.majority_rtt()?;
+    let mut own = voter.majority_rtt()?;
+    if lag >= STARVED_LAG {
+        own += lag.min(OVERLOAD_LAG) / 4;
+    }
     let within = own.checked_sub(MIN_GAIN)?.min(own / 2);
 
     let seats = voter.seats();

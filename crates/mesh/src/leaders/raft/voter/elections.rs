@@ -9,9 +9,10 @@ use openraft::{LogId, Vote};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-use super::Voter;
+use super::{LAGS_PER_HEARTBEAT, Voter};
 use crate::leaders::raft::remote::Remote;
 use crate::leaders::refusal::RefusalCause;
+use crate::leaders::timeouts::{OVERLOAD_LAG, own_lag};
 use crate::protocol::{Rpc, VoterId, typed};
 
 /// How often the election timeout doubles while elections bring no leader.
@@ -39,6 +40,12 @@ impl Voter {
         rtts.sort_unstable();
         rtts.truncate(needed.max(1));
         self.context.settings.silence_at(rtts.pop().unwrap_or_default())
+    }
+
+    /// Whether the leader has been silent for longer than the lag of this node can explain.
+    pub(super) async fn misses_leader(&self, election_timeout: Duration) -> bool {
+        let lag = own_lag(&self.context.handle).await;
+        self.silence_of_leader() >= election_timeout + LAGS_PER_HEARTBEAT * lag
     }
 
     /// Gives an election `time` to end before the next one, and more if earlier ones have failed.
@@ -107,11 +114,14 @@ impl Voter {
         let measure = async {
             let rtt = self.context.handle.rtt(to.node).await;
             self.timers.lock().rtts.insert(to.id, rtt);
+            own_lag(&self.context.handle).await.min(OVERLOAD_LAG)
         };
-        let (answer, ()) =
-            tokio::join!(to.ask(heartbeat, 2 * self.context.settings.failover), measure);
+        let margin = LAGS_PER_HEARTBEAT * self.timers.lock().lag;
+        let limit = 2 * self.context.settings.failover + margin;
+        let (answer, lag) = tokio::join!(to.ask(heartbeat, limit), measure);
         let Ok(typed::HeartbeatReply { vote, applied }) = answer else { return };
         if vote <= own {
+            self.timers.lock().lag = lag;
             // A new entry for a learner that gets no more heartbeats would later look like silence.
             self.timers.lock().answered.entry(to.id).and_modify(|at| *at = Instant::now());
         }
@@ -132,6 +142,9 @@ impl Voter {
         let election_timeout = self.election_timeout().await;
         if let Some(left) = election_timeout.checked_sub(self.silence_of_leader()) {
             return self.postpone_campaign(left);
+        }
+        if !self.misses_leader(election_timeout).await {
+            return self.postpone_campaign(Duration::ZERO);
         }
         let last = self.log.state().last_log_id();
         let mut answers = JoinSet::new();

@@ -7,7 +7,11 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
 use super::Voter;
+use crate::leaders::timeouts::own_lag;
 use crate::protocol::{SeatState, typed};
+
+/// A follower that is further behind does not offer to lead.
+const MAX_SUCCESSOR_LAG: Duration = Duration::from_millis(100);
 
 impl Voter {
     /// The round trip of a leader to the nearest majority that answers; `None` if it is alone.
@@ -24,6 +28,11 @@ impl Voter {
     /// Whether a majority answers this follower in that time. It sends requests, because its links
     /// with other followers may be missing, or so idle that their round-trip times are stale.
     pub(super) async fn reaches_majority(&self, within: Duration) -> bool {
+        // If all nodes are behind, another leader would be no faster.
+        if own_lag(&self.context.handle).await > within.min(MAX_SUCCESSOR_LAG) {
+            return false;
+        }
+
         let limit = self.context.settings.failover;
         let deadline = Instant::now() + within.min(limit);
         let leader = self.raft.metrics().borrow().current_leader;

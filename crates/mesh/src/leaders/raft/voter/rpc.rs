@@ -9,6 +9,7 @@ use openraft::error::RaftError;
 use super::Voter;
 use crate::dropped::Dropped;
 use crate::leaders::refusal::RefusalCause;
+use crate::leaders::timeouts::own_lag;
 use crate::protocol::{Answer, Command, NodeKey, Rpc, VoterId};
 
 /// After so many failover times without a leader, a voter hears candidates that it does not know.
@@ -107,6 +108,11 @@ impl Voter {
         Ok(())
     }
 
+    async fn on_is_behind(&self) -> Result<Answer, RefusalCause> {
+        let lag = own_lag(&self.context.handle).await;
+        Ok(if lag.is_zero() { Answer::No } else { Answer::Yes })
+    }
+
     async fn answer_rpc(&self, rpc: Rpc) -> Result<Answer, RefusalCause> {
         match rpc {
             Rpc::Heartbeat { vote, has_quorum } => self.on_heartbeat(vote, has_quorum),
@@ -124,8 +130,9 @@ impl Voter {
                 true => Ok(Answer::Yes),
                 false => Err(RefusalCause::NotNearer),
             },
+            Rpc::IsBehind => self.on_is_behind().await,
             Rpc::PreVote { last } => {
-                if self.election_timeout().await > self.silence_of_leader() {
+                if !self.misses_leader(self.election_timeout().await).await {
                     Err(RefusalCause::HearsLeader)
                 } else if last < self.log.state().last_log_id() {
                     Err(RefusalCause::CandidateBehind)
