@@ -38,9 +38,9 @@ const CAPACITY: usize = 64 << 20;
 /// The bytes charged for each message in addition to its payload.
 const OVERHEAD: usize = 256;
 /// The longest encoding of a batch. Every single message is shorter.
-const MAX_BATCH: usize = 64 * 1_024;
+pub(crate) const MAX_BATCH: usize = 64 * 1_024;
 /// The maximum number of messages in a batch.
-const MAX_MAILS: usize = 256;
+pub(crate) const MAX_MAILS: usize = 256;
 /// The maximum number of unread messages that a [`Status`] names.
 const MAX_UNREAD: usize = 16;
 

@@ -1,6 +1,8 @@
 //! The interface of a node: it receives an [`Input`] and calls a [`Sink`] for each effect. The
 //! shell, the simulator and the tests implement the sink.
 
+use core::time::Duration;
+
 use std::net::SocketAddr;
 
 use bytes::Bytes;
@@ -65,7 +67,7 @@ pub enum Input<'a> {
     /// suggest that the other node is dead.
     NoRoom(NodeId),
     /// The round-trip time of a link was measured.
-    Rtt(PeerIx, core::time::Duration),
+    Rtt(PeerIx, Duration),
     /// The operator of this node denies another one.
     Deny(&'a Denial),
     /// The proof of admission for the member record has changed.
@@ -219,7 +221,7 @@ pub trait Sink {
         0
     }
     /// The transport's present estimate of the round-trip time to `peer`, if it has one.
-    fn round_trip(&self, _peer: PeerIx) -> Option<core::time::Duration> {
+    fn round_trip(&self, _peer: PeerIx) -> Option<Duration> {
         None
     }
     /// Whether the caller has more inputs ready, which could share the next frame. If so, it has to

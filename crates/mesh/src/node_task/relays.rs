@@ -111,8 +111,8 @@ impl NodeTask {
         }
     }
 
-    /// Handles the requests and answers in a batch of a link that was superseded. All else is sent
-    /// again on a new link, and may belong to a session that has ended. Returns at least 1.
+    /// Handles a request or an answer that came over a link that was superseded. All else is sent
+    /// again on a new link, and may belong to a session that has ended.
     pub(super) fn late_message(&mut self, link: LinkId, lane: Lane, message: &Bytes) {
         let node = self.effects.links.superseded.get(&link);
         let Some(via) = node.and_then(|node| self.node.peer(node)) else { return };
