@@ -140,10 +140,13 @@ impl Client {
                             return Ok(answer);
                         }
                     }
-                    () = replaced => if Instant::now() < self.last_retry(began) + self.grace().await {
-                        is_retry = true;
-                        continue;
-                    },
+                    () = replaced => {
+                        let grace = self.grace().await;
+                        if Instant::now() < self.last_retry(began) + grace {
+                            is_retry = true;
+                            continue;
+                        }
+                    }
                     () = self.until_overdue(node) => {}
                     () = retries_end, if is_retry => {}
                     answer = resend, if is_renewal(&query) => {
