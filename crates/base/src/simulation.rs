@@ -1,12 +1,19 @@
 //! The hooks of `make explore` (ADR 0132). They do nothing without the feature `simulation`, and
 //! with it nothing before [`start`].
 
+use std::cell::Cell;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::time::{Duration, Instant};
 
 /// What the sizes of caches and logs are divided by; 0 outside a simulation.
 static DIVISOR: AtomicUsize = AtomicUsize::new(0);
 static COUNTS: [AtomicU64; Rare::Merge as usize + 1] = [const { AtomicU64::new(0) }; _];
+
+thread_local! {
+    /// What a unit of work takes on this thread, and until when.
+    static SLOWDOWN: Cell<Option<(Duration, Instant)>> = const { Cell::new(None) };
+}
 
 /// A rare code path that a search has to reach.
 #[derive(Clone, Copy, Debug)]
@@ -49,4 +56,21 @@ pub fn reached(path: Rare) {
 /// How often `path` was reached.
 pub fn count(path: Rare) -> u64 {
     COUNTS[path as usize].load(Relaxed)
+}
+
+/// For `time`, makes each unit of [`work`] on this thread take `cost`.
+pub fn slow_down(cost: Duration, time: Duration) {
+    SLOWDOWN.set(Some((cost, Instant::now() + time)));
+}
+
+/// Stands for so many `units` of computing, which by itself takes no virtual time. It blocks the
+/// thread, so that timers and sockets wait as they do without CPU time.
+#[inline]
+pub fn work(units: usize) {
+    if is_running()
+        && let Some((cost, until)) = SLOWDOWN.get()
+    {
+        let left = until.saturating_duration_since(Instant::now());
+        std::thread::sleep(cost.saturating_mul(units as u32).min(left));
+    }
 }

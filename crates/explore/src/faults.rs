@@ -115,6 +115,13 @@ impl Faults {
                 node.machine.set_disk_fault(None);
             }
             Fault::SlowDisk => slow_down(node, one_of(&[100, 800, 5_000]), time).await,
+            Fault::SlowReceiver => {
+                // The agents write little, so overload takes a high cost and a long time.
+                let cost = Duration::from_millis(one_of(&[10, 50, 100, 200, 700]));
+                let time = time + Duration::from_secs(one_of(&[0, 20]));
+                node.receive_slowly(cost, time).await;
+                sleep(time).await;
+            }
             Fault::ClockStep => {
                 let offset = one_of(&[300, 3_000, 20_000, 7_200_000]) * one_of(&[-1, 1]);
                 note!("the clock of {node} is off by {offset} ms for {time:.3?}");

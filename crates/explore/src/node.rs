@@ -145,6 +145,13 @@ impl Node {
         self.kept_down.subscribe()
     }
 
+    /// For `time`, its process needs `cost` for each message that it receives, and again for each
+    /// KiB of new records.
+    pub async fn receive_slowly(&self, cost: Duration, time: Duration) {
+        note!("{self} needs {cost:?} for each message, for {time:.3?}");
+        self.run(async move { knhk_mesh_base::simulation::slow_down(cost, time) }).await;
+    }
+
     /// Like `kill -9`.
     pub fn kill(&self) {
         note!("{self} is killed");

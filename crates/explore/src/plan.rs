@@ -62,6 +62,7 @@ pub(crate) enum Fault {
     Pause,
     FullDisk,
     SlowDisk,
+    SlowReceiver,
     ClockStep,
     Restart,
     Join,
@@ -130,8 +131,22 @@ impl Plan {
             size_divisor: one_of(&[1, 16, 64, 64, 128]),
         };
         let faults = [
-            Loss, Delay, NarrowLine, Partition, Crash, PowerCut, Blackout, Pause, FullDisk,
-            SlowDisk, ClockStep, Restart, Join, Leave, Backup,
+            Loss,
+            Delay,
+            NarrowLine,
+            Partition,
+            Crash,
+            PowerCut,
+            Blackout,
+            Pause,
+            FullDisk,
+            SlowDisk,
+            SlowReceiver,
+            ClockStep,
+            Restart,
+            Join,
+            Leave,
+            Backup,
         ];
         let mut plan = Plan {
             layout,

@@ -14,6 +14,8 @@ pub(crate) static TORN_WRITES: AtomicU64 = AtomicU64::new(0);
 /// How often a worker got several tasks in one answer.
 pub(crate) static LISTS: AtomicU64 = AtomicU64::new(0);
 pub(crate) static RECOVERIES: AtomicU64 = AtomicU64::new(0);
+/// How often a node began to report overload.
+pub(crate) static OVERLOADS: AtomicU64 = AtomicU64::new(0);
 
 /// The result of one seed.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -49,6 +51,7 @@ pub(crate) fn finish(failure: Option<Failure>) -> ! {
         ("lists of tasks", LISTS.load(Relaxed)),
         ("recoveries", RECOVERIES.load(Relaxed)),
         ("merges", count(Rare::Merge)),
+        ("overloads", OVERLOADS.load(Relaxed)),
     ];
     let report = Report {
         hash: format!("{:016x}", timeline::hash()),

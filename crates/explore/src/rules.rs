@@ -69,6 +69,7 @@ rules! {
         "Claims and tasks need more than half of the voters, and a link with the leader";
     REPAIRS_WORK: "docs/RECOVERY.md", "If the command or its node is interrupted, run it again.";
     PROBLEMS_ARE_REPORTED: "docs/internals/explore.md", "A node that cannot work reports a problem";
+    NO_CLOCK_IS_BLAMED: "docs/internals/explore.md", "Delay is not reported as a wrong clock";
     NO_PANIC: "docs/internals/explore.md", "No thread panics, spins or hangs";
 }
 

@@ -30,6 +30,7 @@ macro_rules! simulated {
 mod copies;
 mod found;
 mod machines;
+mod overload;
 mod search;
 
 /// Starts this binary again with only the test `name`, in which this call runs the scenario.

@@ -3,14 +3,16 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use knhk_mesh::Problem;
+use knhk_mesh::{Problem, WriteError};
 use knhk_mesh_machine::now;
 use tokio::time::{sleep, timeout};
 
 use super::agent::Agent;
 use crate::node::Node;
+use crate::plan::Fault;
 use crate::random::next_number;
-use crate::rules::{PROBLEMS_ARE_REPORTED, text};
+use crate::report::OVERLOADS;
+use crate::rules::{NO_CLOCK_IS_BLAMED, PROBLEMS_ARE_REPORTED, text};
 use crate::timeline::note;
 
 const CHECK_EVERY: Duration = Duration::from_secs(4);
@@ -18,11 +20,16 @@ const CHECK_EVERY: Duration = Duration::from_secs(4);
 const MAX_SILENT_FAILURES: u32 = 3;
 
 pub(super) async fn run(agent: Agent) {
-    let mut reported = Vec::new();
+    let mut reported: Vec<&str> = Vec::new();
     let mut silent_failures = 0;
     loop {
         sleep(CHECK_EVERY).await;
         let Ok(health) = agent.mesh.health().await else { return };
+        check_clocks(&agent, &health.problems);
+        if health.load.is_overloaded && !reported.contains(&"overloaded") {
+            OVERLOADS.fetch_add(1, Relaxed);
+        }
+
         let names = Vec::from_iter(health.problems.iter().map(Problem::name));
         if names != reported {
             note!("problems: {names:?}");
@@ -49,6 +56,19 @@ pub(super) async fn run(agent: Agent) {
                     .broken(format!("{} reports nothing: {failure:?}", agent.node));
             }
             _ => silent_failures += 1,
+        }
+    }
+}
+
+fn check_clocks(agent: &Agent, problems: &[Problem]) {
+    if agent.plan.faults.contains(&Fault::ClockStep) {
+        return;
+    }
+
+    for problem in problems {
+        let is_refusal = matches!(problem, Problem::WritesRefused(WriteError::WrongClock { .. }));
+        if is_refusal || matches!(problem.name(), "wrong_clock" | "peer_clock") {
+            NO_CLOCK_IS_BLAMED.broken(format!("{} reports: {problem}", agent.node));
         }
     }
 }

@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::Bytes;
+use knhk_mesh_base::simulation;
 use knhk_mesh_core::codec::Reader;
 use knhk_mesh_core::frame::{self, SignedHeader, Tag};
 use knhk_mesh_core::identity::PeerIx;
@@ -91,6 +92,7 @@ impl NodeTask {
             return 0;
         }
 
+        simulation::work(1);
         self.message(via, lane, &bytes, waited);
         weight_of(&bytes)
     }
@@ -163,6 +165,7 @@ impl NodeTask {
         let is_traced = job.message().is_traced();
         self.effects.begin(Operation::Verify);
         let verified = frame::verify(*job);
+        simulation::work(bytes.len() / BYTES_PER_WEIGHT);
         self.effects.end(Operation::Verify);
         let message = match &verified {
             Ok(message) => message,
