@@ -94,7 +94,7 @@ async fn assert_recovery(cluster: &Cluster, outcomes: &[Outcome]) {
     let expected = BTreeSet::from_iter(keys.map(String::as_bytes));
     for node in cluster.members() {
         let values = node.call(|mesh| async move { mesh.list("load/").await }).await.unwrap();
-        let found = BTreeSet::from_iter(values.iter().map(|value| &value.key[..]));
+        let found: BTreeSet<&[u8]> = values.iter().map(|value| value.key.as_ref()).collect();
         assert!(found == expected, "{node} has {} of {} keys", found.len(), expected.len());
     }
 
