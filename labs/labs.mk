@@ -68,6 +68,13 @@ bench-typescript: release-binary clients-python typescript-build ## Compares a T
 convergence-plot: release-binary ## Draws docs/convergence.svg, in six minutes and with 10 GiB; BINARY, BENCH_ARGS="--max 10000".
 	@$(PYTHON) -B -m labs.bench.convergence $(BENCH_BINARY) docs/convergence.svg $(BENCH_ARGS)
 
+.PHONY: overload-plot slow-node
+overload-plot: release-binary ## Checks 27 nodes at up to four times their capacity, and draws docs/overload.svg; BINARY, BENCH_ARGS=--help.
+	@$(PYTHON) -B -m labs.bench.overload $(BENCH_BINARY) docs/overload.svg $(BENCH_ARGS)
+
+slow-node: release-binary ## Limits the CPU time of one of five nodes under load for two minutes; BINARY, BENCH_ARGS=--help.
+	@$(PYTHON) -B -m labs.bench.slow_node $(BENCH_BINARY) $(BENCH_ARGS)
+
 .PHONY: comparison-plot
 comparison-plot: ## Draws the README's chart from `-o json` of bench-jobs and bench-clients; JOBS_JSON, CLIENTS_JSON, MEASURED.
 	$(if $(and $(JOBS_JSON),$(CLIENTS_JSON),$(MEASURED)),,$(error set JOBS_JSON=FILE CLIENTS_JSON=FILE MEASURED="RELEASE on MACHINE"))

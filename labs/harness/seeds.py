@@ -64,6 +64,13 @@ def at_least(least: int) -> Callable[[str], int]:
     return number
 
 
+def positive(text: str) -> float:
+    """The type of an option with a finite number above zero."""
+    if not 0 < float(text) < float("inf"):
+        raise argparse.ArgumentTypeError(f"{text} is not a positive number")
+    return float(text)
+
+
 def add_options(parser: argparse.ArgumentParser, name: str, *, count: int, jobs: int) -> None:
     """The options that `main` needs. `count` and `jobs` are the defaults."""
     parser.add_argument("binary", type=Path, help="the program knhk-mesh")
