@@ -1,10 +1,10 @@
-//! What a new node of a large mesh dials while its machine is overloaded (ADR 0051).
+//! What a node dials and accepts while its machine is overloaded (ADR 0051, ADR 0148).
 
 use std::time::Duration;
 
 use knhk_mesh_core::config::{Config, Detect, Settings};
 use knhk_mesh_core::crdt::ValueKind;
-use knhk_mesh_core::error::WriteError;
+use knhk_mesh_core::error::{Refused, WriteError};
 use knhk_mesh_core::identity::{Incarnation, Keypair, NodeId, PeerIx, Scope, ScopeId};
 use knhk_mesh_core::messages::sink::{PersistId, WriteId};
 use knhk_mesh_core::messages::{Close, Digest, Input, Lane, Message, Persist, Receipt, Sink};
@@ -18,9 +18,13 @@ use knhk_mesh_core::time::{Now, Time, WallMs};
 struct Effects {
     stored: Vec<PersistId>,
     dialled: Vec<NodeId>,
+    lag: Duration,
 }
 
 impl Sink for Effects {
+    fn lag(&self) -> Duration {
+        self.lag
+    }
     fn persist(&mut self, batch: Persist) {
         self.stored.push(batch.id);
     }
@@ -79,4 +83,23 @@ fn an_overloaded_node_dials_only_its_aggregator_and_only_after_it_has_caught_up(
     node.handle(now, Input::Control(via, &Message::Digest(digest)), effects);
     node.handle(now, Input::Timeout, effects);
     assert_eq!(effects.dialled, [aggregator]);
+}
+
+#[test]
+fn a_backlog_gets_the_tokens_of_the_time_that_it_waited_and_no_more() {
+    let settings =
+        Settings::new(Config { rate_limit_per_peer: 1_000, ..Config::default() }).unwrap();
+    let restored = Restored { new_key: true, ..Restored::default() };
+    let key = Box::new(Keypair::from_secret(&[1; 32]));
+    let mut node = Node::new(settings, key, &restored, 1, at(0));
+    let effects = &mut Effects { lag: Duration::from_secs(20), ..Effects::default() };
+    let peer = NodeId([2; 32]);
+    node.handle(at(0), Input::LinkUp { node: peer, dialled: true }, effects);
+    let via = node.peer(&peer).unwrap();
+
+    let heartbeat = Message::Heartbeat { heard: true, answer: false };
+    for _ in 0..30_000 {
+        node.handle(at(60_000), Input::Control(via, &heartbeat), effects);
+    }
+    assert_eq!(node.counters().refused_for(Refused::Rate), 2_000, "20 s and the burst of 8 s pass");
 }

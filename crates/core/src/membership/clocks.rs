@@ -8,14 +8,13 @@
 
 use core::time::Duration;
 
+use super::clock_filter::{ClockFilter, JUMP_THRESHOLD_MS, epoch};
 use crate::identity::PeerIx;
-use crate::time::{Now, Time};
+use crate::time::{Now, Time, WallMs};
 
 /// How long a witness has to be known before its clock counts. By then the first peers have sent
 /// their directories.
 const WARM_UP: Duration = Duration::from_secs(1);
-/// A jump of the wall clock against the monotonic one, in ms, above which the clock was set.
-const JUMP_THRESHOLD_MS: u64 = 500;
 
 /// The clock of a witness.
 #[derive(Clone, Copy, Debug)]
@@ -25,6 +24,7 @@ struct Clock {
     ahead_ms: i64,
     /// When it was heard first.
     since: Time,
+    filter: ClockFilter,
 }
 
 /// The clocks of the witnesses.
@@ -38,12 +38,34 @@ pub(super) struct Clocks {
     epoch: i64,
 }
 
-/// The wall clock minus the monotonic one, in milliseconds. It changes when the clock is set.
-fn epoch(now: Now) -> i64 {
-    now.wall.0.wrapping_sub(now.mono.0 / 1_000_000).cast_signed()
-}
-
 impl Clocks {
+    /// Records the time `theirs` from a digest of `peer`, which may have waited for `delay`.
+    pub(super) fn record_digest(
+        &mut self,
+        peer: PeerIx,
+        theirs: WallMs,
+        delay: Duration,
+        now: Now,
+    ) {
+        let mut filter = self.get_mut(peer).map(|clock| clock.filter).unwrap_or_default();
+        self.record(peer, filter.update(theirs, delay, now), now);
+        if let Some(clock) = self.get_mut(peer) {
+            clock.filter = filter;
+        }
+    }
+
+    /// Lets the next digest of `peer` count at once: it may have restarted with another clock.
+    pub(super) fn link_up(&mut self, peer: PeerIx) {
+        if let Some(clock) = self.get_mut(peer) {
+            clock.filter = ClockFilter::default();
+        }
+    }
+
+    fn get_mut(&mut self, peer: PeerIx) -> Option<&mut Clock> {
+        let at = self.all.binary_search_by_key(&peer, |clock| clock.peer).ok()?;
+        self.all.get_mut(at)
+    }
+
     /// Records that the clock of `peer` is `ahead_ms` milliseconds ahead of this node's.
     pub(super) fn record(&mut self, peer: PeerIx, ahead_ms: i64, now: Now) {
         if self.was_set(now) {
@@ -52,7 +74,10 @@ impl Clocks {
         self.epoch = epoch(now);
         match self.all.binary_search_by_key(&peer, |clock| clock.peer) {
             Ok(at) => self.all[at].ahead_ms = ahead_ms,
-            Err(at) => self.all.insert(at, Clock { peer, ahead_ms, since: now.mono }),
+            Err(at) => {
+                let filter = ClockFilter::default();
+                self.all.insert(at, Clock { peer, ahead_ms, since: now.mono, filter });
+            }
         }
     }
 
@@ -109,7 +134,6 @@ impl Clocks {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::time::WallMs;
 
     const START: Now = Now { mono: Time::ZERO, wall: WallMs(1_000_000) };
 

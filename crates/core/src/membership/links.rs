@@ -174,7 +174,7 @@ impl Membership {
         let first = self.next_rotation == Time::ZERO;
         self.next_rotation =
             context.now + ROTATION_INTERVAL + ROTATION_INTERVAL / 10 * context.rng.below(4);
-        if first {
+        if first || context.sink.is_overloaded() {
             return false;
         }
         let inside = self.wanted_links(context, false);

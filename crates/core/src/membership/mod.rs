@@ -13,6 +13,7 @@
 //!      `---------------------------------------------------------------------'
 //! ```
 
+mod clock_filter;
 mod clocks;
 mod conduct;
 mod links;
@@ -36,6 +37,7 @@ use crate::partition::{Detector, LARGE_MESH, WATCH_ALL_UP_TO};
 use crate::peer_registry::{PeerRegistry, PeerView};
 use crate::rng::Rng;
 use crate::time::{Time, WallMs};
+pub use clock_filter::ClockFilter;
 use clocks::Clocks;
 pub(crate) use conduct::Conduct;
 pub use conduct::Presence;

@@ -215,17 +215,23 @@ impl Membership {
     /// Takes the next step of each probe, and dials.
     pub(super) fn probe_members<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) {
         let may_be_cut_off = self.may_be_cut_off();
+        let is_overloaded = context.sink.is_overloaded();
         let fully_linked = context.links_whole_region();
         let is_open = |node: &NodeId| context.registry.is_known(node) && !context.is_linked(node);
         self.probes.all.retain(|probe| is_open(&probe.node));
         for probe in &mut self.probes.all {
-            if may_be_cut_off {
+            // The dials of an overloaded node may time out through its own fault.
+            if may_be_cut_off || (is_overloaded && !probe.is_suspected()) {
                 probe.start_again(context.now);
             } else if step(probe, fully_linked, context) {
                 self.suspicions.are_counted = false;
             }
         }
-        if !fully_linked && !self.is_busy && context.now >= self.probes.next_random {
+        if !fully_linked
+            && !self.is_busy
+            && !is_overloaded
+            && context.now >= self.probes.next_random
+        {
             self.probe_at_random(context);
         }
         if let Some(node) = self.probes.next_dial(context.now) {

@@ -100,7 +100,8 @@ impl Membership {
             has_self: detector.own_vote != OwnVote::Never,
         };
         let is_linked = |peer| context.links.get(peer).is_some();
-        let round_trip_to = |peer| context.registry.get(peer)?.latency;
+        let allowance = detector.allowance();
+        let round_trip_to = |peer| Some(context.registry.get(peer)?.latency? + allowance);
         let region = Region {
             is_linked: &is_linked,
             round_trip_to: &round_trip_to,

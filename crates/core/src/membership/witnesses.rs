@@ -13,7 +13,7 @@ use crate::partition::{
     Census, Change, Detector, Heartbeat, OwnVote, PartitionStatus, WATCH_ALL_UP_TO,
 };
 use crate::telemetry::{Event, Operation};
-use crate::time::{Now, Time};
+use crate::time::{Now, Time, WallMs};
 
 /// The interval at which a node dials witnesses without a link during a partition.
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
@@ -31,6 +31,11 @@ const GROWTH_PAUSE: Duration = Duration::from_secs(5);
 const DIAL_PAUSE: Duration = Duration::from_millis(200);
 /// The number of neighbours on each side of a node in the ring of ids.
 const NEIGHBOURS: usize = 5;
+/// Up to this lag and this round-trip time, the detector keeps its usual timeouts.
+const USUAL_LAG: Duration = Duration::from_millis(150);
+const USUAL_ROUND_TRIP: Duration = Duration::from_millis(400);
+/// The least delay under overload, when packets also wait unmeasured in the socket.
+const OVERLOAD_DELAY: Duration = Duration::from_millis(500);
 
 impl Membership {
     /// Whether this node is cut off.
@@ -84,7 +89,11 @@ impl Membership {
         hears_this_node: bool,
         answer: bool,
     ) {
-        if let Some(detector) = &mut self.detector {
+        // A node that is behind is not heard because it sends late. If the path is really cut in
+        // that direction, the peer ends the link.
+        if let Some(detector) = &mut self.detector
+            && (hears_this_node || own_delay(context).is_zero())
+        {
             detector.heartbeat_from(peer, hears_this_node);
         }
         // A question does not show that the link works in both directions now.
@@ -104,6 +113,13 @@ impl Membership {
     pub fn heard_clock(&mut self, peer: PeerIx, ahead_ms: i64, now: Now) {
         if self.is_witness(peer) {
             self.clocks.record(peer, ahead_ms, now);
+        }
+    }
+
+    /// Records the time `theirs` from a digest of `peer`, which may have waited for `delay`.
+    pub(crate) fn heard_digest(&mut self, peer: PeerIx, theirs: WallMs, delay: Duration, now: Now) {
+        if self.is_witness(peer) {
+            self.clocks.record_digest(peer, theirs, delay, now);
         }
     }
 
@@ -133,6 +149,7 @@ impl Membership {
         let has_reconnected =
             may_be_cut_off && detector.unlinked().any(|unlinked| unlinked == peer);
         detector.link_up(peer, context.now);
+        self.clocks.link_up(peer);
         if let Some(link) = context.links.get_mut(peer)
             && detector.is_witness(peer)
         {
@@ -166,6 +183,8 @@ impl Membership {
         let jitter = context.rng.part_of(detector.interval() / 10);
         send_heartbeats(context.sink, detector.heartbeats(context.now, jitter));
         if detector.is_due(context.now) {
+            let delay = own_delay(context) + link_delay(context, detector);
+            detector.allow_for(delay);
             let called = detector.start_roll_call(context.now);
             if !called.is_empty() {
                 context.sink.send(&called, Lane::Digest, &Message::RollCall);
@@ -189,8 +208,9 @@ impl Membership {
         // The path of a silent link may be dead because an address changed. A new link over another
         // path replaces it.
         let has_silent_link = detector.has_silent_link(context.now);
+        let allowance = detector.allowance();
         if (has_silent_link || self.may_be_cut_off()) && context.now >= self.next_reconnect {
-            self.next_reconnect = context.now + RECONNECT_INTERVAL;
+            self.next_reconnect = context.now + RECONNECT_INTERVAL + allowance;
             if context.is_active {
                 self.reconnect(context, RECONNECT_DIALS);
             }
@@ -352,6 +372,22 @@ impl Membership {
     pub(super) fn is_witness(&self, peer: PeerIx) -> bool {
         self.detector.as_ref().is_some_and(|detector| detector.is_witness(peer))
     }
+}
+
+/// How much longer than usual messages wait at this node.
+fn own_delay<S: Sink + ?Sized>(context: &Context<'_, S>) -> Duration {
+    let delay = context.sink.lag().saturating_sub(USUAL_LAG);
+    if context.sink.is_overloaded() { delay.max(OVERLOAD_DELAY) } else { delay }
+}
+
+/// How much longer than usual a round trip takes to two thirds of the linked witnesses. A malicious
+/// third cannot raise it, and neither does a partition, in which nothing is measured.
+fn link_delay<S: Sink + ?Sized>(context: &Context<'_, S>, detector: &Detector) -> Duration {
+    let mut measured: Vec<Duration> =
+        detector.witnesses().filter_map(|peer| context.sink.round_trip(peer)).collect();
+    measured.sort_unstable();
+    let typical = measured.get(measured.len() / 3).copied().unwrap_or_default();
+    typical.saturating_sub(USUAL_ROUND_TRIP)
 }
 
 fn send_heartbeats(sink: &mut (impl Sink + ?Sized), heartbeats: Vec<Heartbeat>) {

@@ -509,11 +509,19 @@ impl Node {
 
     /// Charges a message to the sender's rate limit. Returns false if the sender is over it. For
     /// signed messages, [`Node::check`] has already tested the limit.
-    pub(super) fn charge(&mut self, now: Now, via: PeerIx, input: &Input<'_>) -> bool {
+    pub(super) fn charge(
+        &mut self,
+        now: Now,
+        via: PeerIx,
+        input: &Input<'_>,
+        lag: Duration,
+    ) -> bool {
+        // A backlog is read at once, but is paid with the tokens of the time in which it arrived.
+        let arrived = Now { mono: now.mono - lag, ..now };
         let len = match input {
             Input::Control(..) if !self.accounts.allows(via, now.mono) => return false,
             Input::Control(_, Message::Call(call)) => {
-                self.charge_call(now, via, call);
+                self.charge_call(arrived, via, call);
                 return true;
             }
             Input::Control(_, message) => approximate_len(message),
@@ -523,7 +531,7 @@ impl Node {
             _ => 0,
         };
 
-        self.accounts.charge(via, len, self.settings.rate_limit_per_peer, now.mono);
+        self.accounts.charge(via, len, self.settings.rate_limit_per_peer, arrived.mono);
         true
     }
 

@@ -339,7 +339,7 @@ impl Node {
     fn handle_input(&mut self, now: Now, input: Input<'_>, sink: &mut dyn Sink) {
         if let Some(via) = input.came_over() {
             self.membership.heard(via, now.mono);
-            if !self.charge(now, via, &input) {
+            if !self.charge(now, via, &input, sink.lag()) {
                 return self.on_refused(now, via, Refused::Rate, sink);
             }
         }

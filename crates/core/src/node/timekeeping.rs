@@ -210,7 +210,7 @@ impl Node {
         excess(latest, self.mesh_time(now)).is_some()
     }
 
-    /// Compares this node's clock with that of `peer`, which showed `theirs` just now.
+    /// Compares this node's clock with that of `peer`, which showed `theirs` in a digest.
     pub(super) fn on_peer_clock(
         &mut self,
         now: Now,
@@ -219,7 +219,9 @@ impl Node {
         sink: &mut dyn Sink,
     ) {
         self.notice_clock_step(now, sink);
-        self.membership.heard_clock(peer, theirs.0.wrapping_sub(now.wall.0).cast_signed(), now);
+        let delay = sink.lag() + sink.round_trip(peer).unwrap_or_default();
+        self.membership.heard_digest(peer, theirs, delay, now);
+        // What follows needs a time that was surely reached, so it does not allow for the delay.
         let own = self.mesh_time(now);
         let agrees = theirs.0.abs_diff(own.0) <= TOLERANCE_MS;
         let shown = own.max(self.writer.clock.last().wall());

@@ -31,6 +31,8 @@ const USUAL_FANOUT: f64 = 5.0;
 const FAR_ROUND_TRIP: Duration = Duration::from_millis(50);
 /// Messages in transit rarely explain a greater difference between the numbers of logs.
 const MAX_LOGS_IN_TRANSIT: usize = 2;
+/// From this lag on, missing messages may well be waiting in this node's own queue.
+const LONG_LAG: Duration = Duration::from_millis(500);
 const _: () = assert!(MAX_SPANS <= MAX_REFS);
 
 impl Node {
@@ -216,6 +218,12 @@ impl Node {
         let topics = &mut self.replicas[scope as usize].topics;
         if now.mono < topics.next_timeout() {
             return;
+        }
+
+        if (sink.is_overloaded() || sink.lag() >= LONG_LAG)
+            && let Some(repair) = topics.repair()
+        {
+            repair.postpone(sink.lag(), now.mono);
         }
 
         let mut deliveries = Vec::new();

@@ -57,6 +57,8 @@ const PAUSE_THRESHOLD: Duration = Duration::from_millis(150);
 const GRACE: Duration = Duration::from_secs(5);
 /// A distant witness may be silent for this much longer than a neighbour.
 const SLACK: Duration = Duration::from_secs(8);
+/// The limit of [`Detector::allowance`], so that an overloaded node still finds a partition.
+const MAX_ALLOWANCE: Duration = Duration::from_secs(4);
 
 /// Whether a node is cut off.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -150,6 +152,7 @@ pub struct Detector {
     required: u32,
     last_recovery: Option<Duration>,
     paused: Option<Duration>,
+    allowance: Duration,
 }
 
 /// A peer that is a witness, has a link, or both.
@@ -238,6 +241,7 @@ impl Detector {
             required: 1,
             last_recovery: None,
             paused: None,
+            allowance: Duration::ZERO,
         }
     }
 
@@ -245,6 +249,29 @@ impl Detector {
     #[must_use]
     pub fn next_timeout(&self) -> Time {
         self.next_heartbeat.min(self.next_check)
+    }
+
+    /// Adapts the timeouts before a check, if messages take `delay` longer than usual. They shrink
+    /// gradually, because the delay of a busy machine varies.
+    pub(crate) fn allow_for(&mut self, delay: Duration) {
+        let decayed = self.allowance.saturating_sub(self.check_interval() / 2);
+        self.allowance = decayed.max(2 * delay).min(MAX_ALLOWANCE);
+    }
+
+    /// The extra time that a message gets because of queues (ADR 0148); zero on a healthy node.
+    #[must_use]
+    pub const fn allowance(&self) -> Duration {
+        self.allowance
+    }
+
+    /// The timeout of a witness, with one allowance for its heartbeat and one for an answer.
+    fn silence(&self) -> Duration {
+        self.pace.silence + 2 * self.allowance
+    }
+
+    /// Each check asks the late peers, so a node that is behind checks less often.
+    fn check_interval(&self) -> Duration {
+        self.pace.check + self.allowance / 8
     }
 
     fn position(&self, peer: PeerIx) -> Result<usize, usize> {
@@ -348,13 +375,13 @@ impl Detector {
     /// The witnesses that are not heard over a link.
     pub fn missing(&self, now: Time) -> impl Iterator<Item = PeerIx> + '_ {
         self.witness_contacts()
-            .filter(move |contact| !contact.is_linked || !contact.is_heard(now, self.pace.silence))
+            .filter(move |contact| !contact.is_linked || !contact.is_heard(now, self.silence()))
             .map(|contact| contact.peer)
     }
 
     /// The number of witnesses that are not reachable.
     pub(crate) fn unreachable(&self, now: Time) -> usize {
-        let silence = self.pace.silence;
+        let silence = self.silence();
         self.witness_contacts().filter(|contact| !contact.is_reachable(now, silence)).count()
     }
 
@@ -362,7 +389,7 @@ impl Detector {
     #[must_use]
     pub fn latest_silence(&self, now: Time) -> Option<Duration> {
         self.witness_contacts()
-            .filter(|contact| !contact.is_heard(now, self.pace.silence))
+            .filter(|contact| !contact.is_heard(now, self.silence()))
             .map(|contact| now.since(contact.heard))
             .min()
     }
@@ -377,14 +404,14 @@ impl Detector {
     #[must_use]
     pub fn has_silent_link(&self, now: Time) -> bool {
         self.witness_contacts()
-            .any(|contact| contact.is_linked && !contact.is_heard(now, self.pace.silence))
+            .any(|contact| contact.is_linked && !contact.is_heard(now, self.silence()))
     }
 
     /// Whether `peer` is reachable; `None` if it is not a witness.
     #[must_use]
     pub fn watches(&self, peer: PeerIx, now: Time) -> Option<bool> {
         let contact = self.contact(peer).filter(|contact| contact.is_witness)?;
-        Some(contact.is_reachable(now, self.pace.silence))
+        Some(contact.is_reachable(now, self.silence()))
     }
 
     /// Whether `peer` is a witness.
@@ -397,12 +424,12 @@ impl Detector {
     #[must_use]
     pub fn reaches(&self, peer: PeerIx, now: Time) -> bool {
         let Some(contact) = self.contact(peer) else { return false };
-        contact.is_linked && contact.is_reachable(now, self.pace.silence)
+        contact.is_linked && contact.is_reachable(now, self.silence())
     }
 
     /// Whether `peer` was heard within the timeout.
     pub(crate) fn hears(&self, peer: PeerIx, now: Time) -> bool {
-        self.contact(peer).is_some_and(|contact| contact.is_heard(now, self.pace.silence))
+        self.contact(peer).is_some_and(|contact| contact.is_heard(now, self.silence()))
     }
 
     /// Makes `peer` a witness. It counts as reachable for some seconds, until it has a link.
@@ -430,7 +457,7 @@ impl Detector {
     }
 
     fn heartbeat(&self, contact: &Contact, now: Time, answer: bool) -> Heartbeat {
-        Heartbeat { to: contact.peer, heard: contact.is_heard(now, self.pace.silence), answer }
+        Heartbeat { to: contact.peer, heard: contact.is_heard(now, self.silence()), answer }
     }
 
     /// The heartbeats that are due. A distant witness gets one only while it is unreachable. The
@@ -443,7 +470,7 @@ impl Detector {
 
         let mut heartbeats = Vec::new();
         for contact in self.links() {
-            if contact.is_distant && contact.is_reachable(now, self.pace.silence) {
+            if contact.is_distant && contact.is_reachable(now, self.silence()) {
                 continue;
             }
             // Distant witnesses exchange no regular heartbeats, so this one asks for an answer.
@@ -456,9 +483,9 @@ impl Detector {
     /// out get one too, and so learn that they are not heard.
     #[must_use]
     pub fn questions(&self, now: Time) -> Vec<Heartbeat> {
-        let until = self.pace.silence + 2 * self.pace.check;
+        let until = self.pace.silence + self.allowance + 2 * self.check_interval();
         self.links()
-            .filter(|contact| contact.is_late(now, &self.pace, until))
+            .filter(|contact| contact.is_late(now - self.allowance, &self.pace, until))
             .map(|contact| self.heartbeat(contact, now, true))
             .collect()
     }
@@ -470,15 +497,15 @@ impl Detector {
         }
 
         // Long enough that a neighbour still counts as late when the next roll call is allowed.
-        let until = self.pace.silence + self.pace.interval;
-        let has_late_neighbour = self
-            .witness_contacts()
-            .any(|contact| !contact.is_distant && contact.is_late(now, &self.pace, until));
+        let until = self.pace.silence + self.allowance + self.pace.interval;
+        let has_late_neighbour = self.witness_contacts().any(|contact| {
+            !contact.is_distant && contact.is_late(now - self.allowance, &self.pace, until)
+        });
         if !has_late_neighbour {
             return Vec::new();
         }
 
-        self.next_roll_call = now + self.pace.interval;
+        self.next_roll_call = now + self.pace.interval + self.allowance;
         self.expect_heartbeats(now);
         self.links().filter(|contact| contact.is_witness).map(|contact| contact.peer).collect()
     }
@@ -486,7 +513,7 @@ impl Detector {
     /// Handles a roll call: distant witnesses lose their slack, so that silent ones are asked.
     pub fn expect_heartbeats(&mut self, now: Time) {
         for contact in &mut self.contacts {
-            contact.expect_heartbeat(now, &self.pace);
+            contact.expect_heartbeat(now - self.allowance, &self.pace);
         }
     }
 
@@ -500,7 +527,7 @@ impl Detector {
     #[must_use]
     pub fn dead_links(&self, now: Time) -> Vec<PeerIx> {
         self.links()
-            .filter(|contact| !contact.is_heard(now, self.pace.link_timeout()))
+            .filter(|contact| !contact.is_heard(now, self.pace.link_timeout() + 4 * self.allowance))
             .map(|contact| contact.peer)
             .collect()
     }
@@ -529,10 +556,10 @@ impl Detector {
     /// agree with this node.
     pub fn check(&mut self, now: Time, census: Census, converged: bool) -> Option<Change> {
         self.discount_pause(now);
-        self.next_check = now + self.pace.check;
+        self.next_check = now + self.check_interval();
         for contact in &mut self.contacts {
             if !contact.is_distant || !contact.is_linked {
-                contact.expect_heartbeat(now, &self.pace);
+                contact.expect_heartbeat(now - self.allowance, &self.pace);
             }
         }
 

@@ -262,3 +262,32 @@ fn silent_links_are_dead_and_silent_witnesses_stay() {
     assert!(bench.detector.dead_links(bench.now).is_empty());
     assert!(bench.detector.is_witness(bench.peers[0]), "silence does not change the sample");
 }
+
+#[test]
+fn a_node_that_is_behind_waits_longer_and_still_finds_a_partition() {
+    let mut bench = Bench::new(10);
+    bench.run(2_000, |_, _| true);
+    bench.detector.allow_for(Duration::from_secs(60));
+
+    bench.run(3_000, |_, _| false);
+    assert!(bench.detector.questions(bench.now).is_empty());
+    bench.run(4_000, |_, _| false);
+    assert!(bench.changes.is_empty());
+    assert!(!bench.detector.has_silent_link(bench.now));
+    assert!(bench.detector.dead_links(bench.now).is_empty());
+
+    bench.run(3_000, |_, _| false);
+    assert!(bench.is_partitioned());
+}
+
+#[test]
+fn a_node_that_has_caught_up_finds_a_partition_within_a_second_again() {
+    let mut bench = Bench::new(10);
+    bench.detector.allow_for(Duration::from_secs(60));
+    for _ in 0..50 {
+        bench.detector.allow_for(Duration::ZERO);
+    }
+    bench.run(2_000, |_, _| true);
+    bench.run(1_000, |_, _| false);
+    assert!(bench.is_partitioned());
+}

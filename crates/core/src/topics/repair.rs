@@ -249,6 +249,22 @@ impl Repair {
         }
     }
 
+    /// Extends the time limits, because answers wait for `lag` at this node. A search still fails
+    /// if the peers reply that they lack the messages.
+    pub(crate) fn postpone(&mut self, lag: Duration, now: Time) {
+        for request in self.requests.values_mut() {
+            let timeout = MAX_WAIT.min(request.timeout + 2 * lag);
+            request.deadline = request.deadline.max(request.sent + timeout);
+        }
+        for search in self.searches.values_mut() {
+            if let Some((gap, since)) = &mut search.attempt.gap
+                && !is_open_ended(gap)
+            {
+                *since = now;
+            }
+        }
+    }
+
     pub(super) fn set_due(&mut self, author: NodeId) {
         self.searches.entry(author).or_default().is_due = true;
     }

@@ -429,3 +429,19 @@ fn a_peer_does_not_confirm_messages_that_it_has_skipped() {
     own.confirm(&complete, peer);
     assert!(own.unconfirmed(&author).is_empty());
 }
+
+#[test]
+fn a_node_that_is_behind_asks_less_often_and_does_not_give_up() {
+    let gap = gap_to(2);
+    let peers = [Candidate { node: gap.author, ..far_peer(0, true) }];
+    let (mut repair, mut rng) = (Repair::default(), Rng::new(1));
+    let mut requests = 0;
+    for second in 0..120 {
+        let now = START + Duration::from_secs(second);
+        repair.postpone(Duration::from_secs(5), now);
+        repair.set_due(gap.author);
+        requests += repair.next_requests(&peers, |_| vec![gap], &mut rng, now).len();
+        assert!(repair.is_searching(&gap.author), "after {second} s");
+    }
+    assert!((8..=12).contains(&requests), "{requests}");
+}

@@ -139,7 +139,8 @@ impl NodeTask {
         if let Message::Digest(digest) = &message
             && let Some(link) = self.effects.links.get(via)
         {
-            self.trust.doubts.lock().hear_clock(link.node(), digest.wall, self.trust.now());
+            let delay = self.effects.lag() + link.rtt().unwrap_or_default();
+            self.trust.doubts.lock().hear_clock(link.node(), digest.wall, delay, self.clock.now());
         }
 
         self.input(Input::Control(via, &message));

@@ -15,7 +15,8 @@ use std::time::Duration;
 use knhk_mesh_core::config::CheckProof;
 use knhk_mesh_core::frame::header::MAX_AHEAD;
 use knhk_mesh_core::identity::{NodeId, Signer};
-use knhk_mesh_core::time::WallMs;
+use knhk_mesh_core::membership::ClockFilter;
+use knhk_mesh_core::time::{Now, WallMs};
 use rustls::pki_types::{CertificateDer, UnixTime};
 use tokio::time::Instant;
 use webpki::KeyUsage;
@@ -25,6 +26,8 @@ use super::{Anchors, Credentials, Trust, chain};
 
 /// The maximum number of nodes with a finding.
 const MAX_NODES: usize = 256;
+/// The maximum number of clock filters. The next digest of a peer without one counts as its first.
+const MAX_FILTERS: usize = 1_024;
 /// How long a finding is reported. A member is redialled sooner, which refreshes it.
 const FINDING_TTL: Duration = Duration::from_secs(90);
 
@@ -45,6 +48,7 @@ pub enum Doubt {
 #[derive(Default)]
 pub struct Doubts {
     all: BTreeMap<NodeId, (Doubt, Instant)>,
+    filters: BTreeMap<NodeId, ClockFilter>,
     /// Whether a peer's clock has agreed with ours since ours was last set.
     pub is_clock_confirmed: bool,
 }
@@ -58,19 +62,24 @@ impl Doubts {
         self.all.insert(node, (doubt, Instant::now()));
     }
 
-    /// Drops the finding about `node`.
+    /// Drops the finding about `node`, and the estimate of its clock.
     pub fn forget(&mut self, node: &NodeId) {
         self.all.remove(node);
+        self.filters.remove(node);
     }
 
-    /// Compares the time `theirs`, from a digest of `node`, with our clock.
-    pub fn hear_clock(&mut self, node: NodeId, theirs: WallMs, own: WallMs) {
-        let ahead_ms = theirs.0.wrapping_sub(own.0).cast_signed();
+    /// Compares our clock with `theirs`, from a digest of `node` that may have waited for `delay`.
+    pub fn hear_clock(&mut self, node: NodeId, theirs: WallMs, delay: Duration, now: Now) {
+        if self.filters.len() >= MAX_FILTERS && !self.filters.contains_key(&node) {
+            // Most of them belong to links that have ended.
+            self.filters.clear();
+        }
+        let ahead_ms = self.filters.entry(node).or_default().update(theirs, delay, now);
         if u128::from(ahead_ms.unsigned_abs()) > MAX_AHEAD.as_millis() {
             return self.note(node, Doubt::Clock(ahead_ms));
         }
         self.is_clock_confirmed = true;
-        self.forget(&node);
+        self.all.remove(&node);
     }
 
     /// The findings that have not expired.

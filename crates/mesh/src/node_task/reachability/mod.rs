@@ -135,9 +135,9 @@ impl TaskContext<'_> {
         let state = &mut self.effects.reachability;
         // A round that is a little late does not delay the next ones.
         state.next_round = (state.next_round + ROUND).max(self.now.mono + ROUND / 2);
-        if self.node.detector().is_none() {
-            return;
-        }
+        let Some(detector) = self.node.detector() else { return };
+        // The timeouts count rounds, so all of them grow while this node is behind.
+        state.next_round = state.next_round + detector.allowance();
 
         self.find_silent_links();
 
