@@ -37,12 +37,17 @@ impl NodeTask {
     pub(super) fn measure_lag(&mut self, deadline: Instant) {
         let now = Instant::now();
         let meter = &mut self.effects.meter;
-        if now >= deadline {
-            meter.note_timer(now - deadline);
-        }
+        meter.note_wait(now.saturating_duration_since(deadline));
         meter.note_wait(self.received.longest_wait(now));
         if let Some(pressure) = meter.end_window(now) {
             self.effects.throttle.adjust(pressure);
+        }
+    }
+
+    /// Measures how late the timers fire at the end of that turn, if they are due.
+    pub(super) fn measure_timer(&mut self, deadline: Instant) {
+        if let Some(delay) = Instant::now().checked_duration_since(deadline) {
+            self.effects.meter.note_timer(delay);
         }
     }
 

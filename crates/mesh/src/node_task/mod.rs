@@ -212,7 +212,8 @@ impl NodeTask {
                 }
                 () = &mut timer => {}
             }
-            self.measure_lag(timer.deadline().max(turn_ended));
+            let due = timer.deadline().max(turn_ended);
+            self.measure_lag(due);
             self.receive();
             // Commands make progress even if there are always events.
             for _ in 0..COMMANDS_PER_TURN {
@@ -222,6 +223,7 @@ impl NodeTask {
                 }
             }
             self.release_throttled();
+            self.measure_timer(due);
             self.end_turn(&mut next_refresh);
             let deadline = self.next_timer();
             if timer.deadline() != deadline {
