@@ -24,7 +24,7 @@ pub(super) const ACTIVE_GRACE: Duration = Duration::from_secs(1);
 const MAX_RECENT: usize = 4_096;
 /// The time between two sessions of a node that lacks CPU. What it seems to lack is usually queued.
 const OVERLOADED_INTERVAL: Duration = Duration::from_secs(4);
-/// The time between two sessions of a node that is seconds behind, including those of its peers.
+/// The time between two sessions of a node that is seconds behind.
 const PAUSED_INTERVAL: Duration = Duration::from_secs(15);
 /// The shortest batch interval of such a node.
 const OVERLOADED_BATCH_INTERVAL: Duration = Duration::from_millis(800);
@@ -187,12 +187,6 @@ impl Gossip {
         self.late_steps > 0 && self.is_active(now)
     }
 
-    /// Whether this node neither starts nor answers a session now, because it is overloaded. A
-    /// session would send again what is still queued (ADR 0147).
-    pub(super) fn pauses_sessions<S: Sink + ?Sized>(&self, context: &Context<'_, S>) -> bool {
-        context.sink.is_overloaded() && context.now.mono < self.last_session + PAUSED_INTERVAL
-    }
-
     /// Whether it is too early for another session.
     pub(super) fn delays_session(&mut self, now: Time) -> bool {
         let is_starting = self.sessions.backlog.as_deref().is_some_and(Backlog::is_initial);
@@ -214,5 +208,13 @@ impl Gossip {
             self.next_session = now + self.effective_interval(context.settings) * 3 / 4;
         }
         self.next_session = self.next_session.max(now);
+    }
+}
+
+impl<S: Sink + ?Sized> Context<'_, S> {
+    /// Whether this node is too overloaded for a session so soon after the `last` one. It would send
+    /// again what is still queued (ADR 0147).
+    pub(super) fn pauses_sessions(&self, last: Time) -> bool {
+        self.sink.is_overloaded() && self.now.mono < last + PAUSED_INTERVAL
     }
 }

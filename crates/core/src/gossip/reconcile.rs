@@ -90,7 +90,7 @@ impl Gossip {
         context: &mut Context<'_, S>,
         peer: PeerIx,
     ) -> bool {
-        if self.pauses_sessions(context)
+        if context.pauses_sessions(self.last_started)
             || self.delays_session(context.now.mono)
             || self.has_nearer_source(context, peer)
         {
@@ -123,7 +123,7 @@ impl Gossip {
         self.sessions.add(Session { digest_bytes: reply.bytes, ..session });
         context.debts.charge(peer, Request::Session, SESSION_COST, context.now.mono);
         context.counters.sessions += 1;
-        self.last_session = context.now.mono;
+        self.last_started = context.now.mono;
         self.count_session(context);
         self.send_step(context, peer, (id, 0), reply.ranges);
         true
@@ -230,7 +230,7 @@ impl Gossip {
         let is_full = sessions.full(false, now, context.settings.interval);
         if !granted
             || is_full
-            || self.pauses_sessions(context)
+            || context.pauses_sessions(self.last_answered)
             || context.defers_session(from)
             || self.has_nearer_source(context, from)
         {
@@ -280,7 +280,7 @@ impl Gossip {
     ) -> usize {
         let now = context.now.mono;
         context.debts.charge(from, Request::Session, SESSION_COST, now);
-        self.last_session = now;
+        self.last_answered = now;
         let sessions = &mut self.sessions;
         let session = Session::new(from, theirs.session, false, now);
         sessions.add(Session { expects: theirs.step, ..session });

@@ -29,6 +29,11 @@ const GROWTH_PAUSE: Duration = Duration::from_secs(5);
 /// The time between two dials to members of a small region that gossip does not need. All nodes
 /// start these dials at the same moment, and a burst of handshakes would delay updates.
 const DIAL_PAUSE: Duration = Duration::from_millis(200);
+/// A silent link with at least this round-trip time is dialled again only after so many further
+/// round trips, up to a limit.
+const SLOW_ROUND_TRIP: Duration = Duration::from_millis(30);
+const RECONNECT_ROUND_TRIPS: u32 = 8;
+const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(2);
 /// The number of neighbours on each side of a node in the ring of ids.
 const NEIGHBOURS: usize = 5;
 /// Up to this lag and this round-trip time, the detector keeps its usual timeouts.
@@ -232,6 +237,12 @@ impl Membership {
         let Some(detector) = &self.detector else { return };
         let last = self.last_reconnect;
         let mut next: Vec<PeerIx> = detector.missing(context.now).collect();
+        // A new link would not be faster than a slow one, and would lose what is queued on it.
+        next.retain(|peer| {
+            let Some(round_trip) = context.sink.round_trip(*peer) else { return true };
+            let patience = MAX_RECONNECT_DELAY.min(RECONNECT_ROUND_TRIPS * round_trip);
+            round_trip < SLOW_ROUND_TRIP || !detector.hears(*peer, context.now - patience)
+        });
         let behind_last = next.iter().position(|&peer| Some(peer) > last).unwrap_or(0);
         next.rotate_left(behind_last);
         next.truncate(count);

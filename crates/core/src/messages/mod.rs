@@ -261,12 +261,15 @@ pub fn is_call(message: &[u8]) -> bool {
 }
 
 /// Whether an encoded message may overtake frames at a receiver that is behind: a timeout waits for
-/// it, and it says nothing about the records that were sent before it.
+/// it, or it shapes the tree, and it does not depend on the records that were sent before it.
 #[must_use]
 pub fn is_urgent(message: &[u8]) -> bool {
     let Some(&tag) = message.first() else { return false };
     is_call(message)
-        || matches!(tag, HEARTBEAT | ROLL_CALL | PROBE_REQUEST | REACHABLE | MAIL_STATUS)
+        || matches!(
+            tag,
+            HEARTBEAT | ROLL_CALL | PROBE_REQUEST | REACHABLE | MAIL_STATUS | WANT | PRUNE
+        )
 }
 
 /// The state of a node in one scope, in 54 bytes. Two nodes compare their digests.

@@ -317,6 +317,7 @@ pub(super) async fn with_advice<T>(call: &Call, result: Result<T, TaskError>) ->
             (Code::Conflict, "`knhk-mesh task show QUEUE ID` shows its question and its replies")
         }
         TaskError::StaleCursor => (Code::Conflict, "read the results from the start"),
+        TaskError::Overloaded => (Code::Busy, "`knhk-mesh status` says how far it is behind"),
         TaskError::TooManyLogs => (Code::Busy, "run fewer tasks at a time at this node"),
         _ => (Code::Failed, "see the message and the log of the node"),
     };

@@ -18,7 +18,8 @@ use tokio::sync::oneshot;
 use super::NodeTask;
 use super::dedup::{IdempotencyKey, Known};
 use super::handle::MAX_COMMANDS;
-use super::throttle::Released;
+use super::throttle::Held;
+use crate::protocol::files::is_reserved;
 use crate::protocol::{TO_FORWARD, TraceContext};
 
 type Reply = oneshot::Sender<Result<Receipt, WriteError>>;
@@ -41,6 +42,11 @@ impl Write {
             Write::Publish { topic, reply, .. } => Some((topic, reply)),
             Write::Send { draft, reply } => Some((Key::new(draft.to.to_string()).ok()?, reply)),
         }
+    }
+
+    /// Whether this names a file or a copy. Its bytes are stored, so a refusal would save no work.
+    fn is_of_catalogue(&self) -> bool {
+        matches!(self, Write::Edit { edit, .. } if is_reserved(edit.key().as_bytes()))
     }
 
     fn refuse(self, why: WriteError) {
@@ -90,20 +96,21 @@ impl Guarded {
 impl NodeTask {
     /// Makes a write now, or when the throttle lets it pass.
     pub(super) fn throttle_write(&mut self, write: Write) {
-        if self.effects.throttle.admits(1) {
+        if write.is_of_catalogue() || self.effects.throttle.admits(1) {
             self.write(write, None, None);
         } else {
             let writes = vec![(None, write)];
-            self.effects.throttle.hold(Guarded { writes, ..Guarded::default() });
+            self.effects.throttle.hold(Held::Writes(Guarded { writes, ..Guarded::default() }));
         }
     }
 
     /// Like [`NodeTask::throttle_write`], for guarded writes.
     pub(super) fn throttle_guarded(&mut self, guarded: Guarded) {
-        if self.effects.throttle.admits(guarded.writes.len()) {
+        let is_of_catalogue = guarded.writes.iter().all(|(_, write)| write.is_of_catalogue());
+        if is_of_catalogue || self.effects.throttle.admits(guarded.writes.len()) {
             self.guard(guarded);
         } else {
-            self.effects.throttle.hold(guarded);
+            self.effects.throttle.hold(Held::Writes(guarded));
         }
     }
 
@@ -114,12 +121,15 @@ impl NodeTask {
             self.effects.throttle.end();
         }
 
-        while let Some(released) = self.effects.throttle.release() {
-            match released {
-                Released::Passed(guarded) => self.guard(guarded),
-                // The refusal would say that nothing was written.
-                Released::Refused(guarded) if self.is_retry(&guarded) => self.guard(guarded),
-                Released::Refused(guarded) => {
+        self.limits_writes.store(self.effects.throttle.is_active(), Relaxed);
+
+        while let Some((held, passes)) = self.effects.throttle.release() {
+            match held {
+                // The caller may have stopped waiting.
+                Held::Tasks(_, reply) => _ = reply.send(passes),
+                // The refusal of a retry would wrongly say that nothing was written.
+                Held::Writes(guarded) if passes || self.is_retry(&guarded) => self.guard(guarded),
+                Held::Writes(guarded) => {
                     let waiting = self.effects.throttle.waiting() + guarded.writes.len();
                     let why = WriteError::Busy { waiting };
                     for (_, write) in guarded.writes {

@@ -14,6 +14,7 @@ mod timers;
 use std::any::Any;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -28,6 +29,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::budget::{Class, LinkBudgets};
 use super::guarded::{Guarded, Write};
+use super::throttle::Held;
 use super::{NodeView, TaskContext};
 use crate::admission::{AdmissionError, Denial};
 use crate::dropped::Dropped;
@@ -47,6 +49,8 @@ pub(super) enum Command {
     Write(Write),
     /// Writes with idempotency keys, a trace or a check.
     Guarded(Guarded),
+    /// Waits for the rate limit of an overloaded node.
+    Throttle(Held),
     /// Removes the direct messages and questions with these ids from an agent's inbox.
     RemoveMail {
         agent: Arc<str>,
@@ -118,11 +122,15 @@ pub(super) struct Waiter {
 type AnyResult = Box<dyn Any + Send>;
 
 /// The receiving end of the command queue.
-pub(crate) struct CommandQueue(pub(super) mpsc::Receiver<Command>);
+pub(crate) struct CommandQueue {
+    pub(super) receiver: mpsc::Receiver<Command>,
+    pub(super) limits_writes: Arc<AtomicBool>,
+}
 
 /// Keeps the node task running. Writes use it directly, which saves upgrading a weak handle.
 pub(crate) struct NodeOwner {
     commands: mpsc::Sender<Command>,
+    limits_writes: Arc<AtomicBool>,
     budgets: Arc<LinkBudgets>,
     background: Background,
 }
@@ -131,12 +139,15 @@ impl NodeOwner {
     /// Makes the command queue of a new node.
     pub(crate) fn new(budgets: Arc<LinkBudgets>, background: Background) -> (Self, CommandQueue) {
         let (sender, receiver) = mpsc::channel(MAX_COMMANDS);
-        (NodeOwner { commands: sender, budgets, background }, CommandQueue(receiver))
+        let limits_writes = Arc::<AtomicBool>::default();
+        let queue = CommandQueue { receiver, limits_writes: Arc::clone(&limits_writes) };
+        (NodeOwner { commands: sender, limits_writes, budgets, background }, queue)
     }
 
     pub(crate) fn handle(&self) -> NodeHandle {
         NodeHandle {
             commands: self.commands.downgrade(),
+            limits_writes: Arc::clone(&self.limits_writes),
             budgets: Arc::clone(&self.budgets),
             background: self.background.clone(),
         }
@@ -175,6 +186,7 @@ impl NodeOwner {
 #[derive(Clone)]
 pub(crate) struct NodeHandle {
     commands: mpsc::WeakSender<Command>,
+    limits_writes: Arc<AtomicBool>,
     budgets: Arc<LinkBudgets>,
     /// Watches the long-lived tasks of the node.
     pub(crate) background: Background,
@@ -307,6 +319,14 @@ impl NodeHandle {
                 None => Err(RequestError::Unreadable),
             }
         })
+    }
+
+    /// Waits while an overloaded node limits its writes, and tells whether `count` tasks may be added.
+    pub(crate) async fn admit_tasks(&self, count: usize) -> Option<bool> {
+        if !self.limits_writes.load(Ordering::Relaxed) {
+            return Some(true);
+        }
+        self.call(|reply| Command::Throttle(Held::Tasks(count, reply))).await
     }
 
     /// Waits until the budget of the link with `to` lets `bytes` of `class` pass.

@@ -98,7 +98,11 @@ impl NodeTask {
         }
 
         simulation::work(1);
+        let records_before = self.effects.meter.records();
         self.message(via, lane, &bytes, waited);
+        if self.effects.meter.records() == records_before {
+            self.effects.meter.note_overhead(link, weight_of(&bytes), waited);
+        }
         weight_of(&bytes)
     }
 
@@ -182,7 +186,8 @@ impl NodeTask {
         };
 
         let fields = &message.header().fields;
-        let count = message.leaves().len();
+        // A long record takes as much time as several short ones.
+        let count = message.leaves().len().max(weight_of(bytes));
         if lane == Lane::Bulk {
             self.effects.meter.note_repaired(count);
         } else {

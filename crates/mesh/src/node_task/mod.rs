@@ -52,6 +52,7 @@ use std::collections::VecDeque;
 use std::mem::take;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use knhk_mesh_core::identity::{NodeId, PeerIx, Scope};
@@ -116,6 +117,8 @@ struct NodeTask {
     events: mpsc::Receiver<Event>,
     received: ReceiveQueue,
     commands: mpsc::Receiver<Command>,
+    /// Tells the handles whether the throttle is active.
+    limits_writes: Arc<AtomicBool>,
     /// Functions that wait until the state shows every write that was acknowledged before them.
     functions: VecDeque<(Mark, Function)>,
     /// The callers that wait until a condition holds.
@@ -432,6 +435,7 @@ impl NodeTask {
                 self.node.remove_mail(self.clock.now(), id, &agent, &ids, &mut self.effects);
                 self.follow_up();
             }
+            Some(Command::Throttle(held)) => self.effects.throttle.hold(held),
             Some(Command::Wait(waiter)) => self.waiters.push(waiter),
             Some(Command::WakeAfter(time, reply)) => self.sleepers.push((time, reply)),
             Some(Command::Guarded(guarded)) => self.throttle_guarded(guarded),

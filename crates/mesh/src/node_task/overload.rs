@@ -6,6 +6,8 @@ use std::time::Duration;
 use knhk_mesh_core::identity::NodeId;
 use tokio::time::Instant;
 
+use crate::transport::LinkId;
+
 const WINDOW: Duration = Duration::from_secs(1);
 /// The node lacks CPU time if its timers fire this late on average.
 const STARVED_FROM: Duration = Duration::from_millis(10);
@@ -39,7 +41,9 @@ pub(super) enum Pressure {
     /// Most records are late, but less so than before.
     Falling,
     /// Most records are late. The node handles `fair_rate` of them a second for each author.
-    Rising { fair_rate: usize },
+    Rising {
+        fair_rate: usize,
+    },
 }
 
 #[derive(Default)]
@@ -54,6 +58,8 @@ struct Window {
     repaired: usize,
     /// The number of late records of each author. A second of signature checks bounds its size.
     late: HashMap<NodeId, usize>,
+    /// The weight of the late messages of each link that brought no new records.
+    overhead: HashMap<LinkId, usize>,
     dropped: usize,
 }
 
@@ -128,6 +134,18 @@ impl OverloadMeter {
         self.window.repaired += count;
     }
 
+    /// Counts a message without new records, such as a duplicate.
+    pub(super) fn note_overhead(&mut self, link: LinkId, weight: usize, waited: Duration) {
+        if waited >= LATE_FROM {
+            *self.window.overhead.entry(link).or_default() += weight;
+        }
+    }
+
+    /// The number of records and direct messages in this window.
+    pub(super) const fn records(&self) -> usize {
+        self.window.records + self.window.repaired
+    }
+
     pub(super) const fn note_dropped(&mut self) {
         self.window.dropped += 1;
         self.dropped_frames += 1;
@@ -151,12 +169,19 @@ impl OverloadMeter {
         }
 
         let late: usize = window.late.values().sum();
-        let are_records_late = late >= MIN_LATE_RECORDS && 2 * late > window.records;
-        self.update_state(are_records_late || window.dropped > 0 || self.timer_delay >= STALLED_FROM);
-
-        // No single author, and no peer that sends repair, can slow down the writes of this node.
         let of_busiest = window.late.values().max().copied().unwrap_or(0);
-        if !self.is_overloaded || 2 * (late - of_busiest) <= window.records + window.repaired {
+        // The records of one author may only be old, because of its line or its clock.
+        let counted = if window.longest_wait >= LATE_FROM { late } else { late - of_busiest };
+        let are_records_late = counted >= MIN_LATE_RECORDS && 2 * counted > window.records;
+        self.update_state(
+            are_records_late || window.dropped > 0 || self.timer_delay >= STALLED_FROM,
+        );
+
+        // No single author or peer can slow down the writes of this node.
+        let overhead = window.overhead.values().max().copied().unwrap_or(0);
+        if !self.is_overloaded
+            || 2 * (late - of_busiest) <= window.records + window.repaired + overhead
+        {
             return Some(Pressure::None);
         }
         if self.behind < behind_before {
@@ -178,5 +203,54 @@ impl OverloadMeter {
             self.is_overloaded = is_late;
             self.contradicting = 0;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+    const ZERO: Duration = Duration::ZERO;
+
+    /// A window in which each author has sent so many records, whose age is a minute.
+    fn window(meter: &mut OverloadMeter, counts: &[usize], waited: Duration) -> Pressure {
+        meter.note_wait(waited);
+        for (author, count) in (0..).zip(counts) {
+            meter.note_records(NodeId([author; 32]), *count, waited, 60 * SECOND);
+        }
+        meter.end_window(meter.start + WINDOW).unwrap()
+    }
+
+    #[test]
+    fn lasting_delay_is_overload_and_one_pause_is_not() {
+        let meter = &mut OverloadMeter::new(Instant::now());
+        for waited in [9 * SECOND, ZERO, SECOND] {
+            assert_eq!(window(meter, &[30; 4], waited), Pressure::None);
+            assert!(!meter.is_overloaded);
+        }
+
+        assert_eq!(window(meter, &[30; 4], 3 * SECOND), Pressure::Rising { fair_rate: 30 });
+        assert_eq!((meter.is_overloaded, meter.behind), (true, 3 * SECOND));
+        assert_eq!(window(meter, &[30; 4], 2 * SECOND), Pressure::Falling);
+
+        for _ in 0..WINDOWS_TO_END {
+            assert_eq!(window(meter, &[30; 4], ZERO), Pressure::None);
+        }
+        assert!(!meter.is_overloaded, "old records are no overload while timers are punctual");
+    }
+
+    #[test]
+    fn the_flood_of_one_member_does_not_limit_the_own_writes() {
+        let meter = &mut OverloadMeter::new(Instant::now());
+        for seconds in 1..5 {
+            assert_eq!(window(meter, &[5_000, 30, 30, 30], seconds * SECOND), Pressure::None);
+        }
+        assert!(meter.is_overloaded);
+
+        meter.note_overhead(LinkId::fresh(), 5_000, SECOND);
+        assert_eq!(window(meter, &[30; 4], 8 * SECOND), Pressure::None);
+        meter.note_repaired(5_000);
+        assert_eq!(window(meter, &[30; 4], 9 * SECOND), Pressure::None);
     }
 }

@@ -15,7 +15,7 @@ const CAPACITY: usize = 4 << 20;
 /// Urgent events overtake more than so many others, if those have waited this long. Otherwise the
 /// order is kept, because the receiver of a request may read the writes that came before it.
 const OVERTAKE_FROM: usize = 32;
-const OVERTAKE_AFTER: Duration = Duration::from_millis(100);
+const OVERTAKE_AFTER: Duration = Duration::from_millis(150);
 /// A message is overdue after this time.
 const MAX_WAIT: Duration = Duration::from_secs(10);
 /// The same in a queue that is nearly full, where it keeps heartbeats from being read.
@@ -90,6 +90,17 @@ impl ReceiveQueue {
         queue.push_back(Queued { number: self.last_number, arrived, received });
     }
 
+    /// Keeps the frames of a link that was replaced, whose end the new link may have overtaken.
+    pub(super) fn move_frames(&mut self, old: LinkId, new: LinkId) {
+        for queued in &mut self.others {
+            if let Received::Message(link, Lane::Broadcast | Lane::Delta, _) = &mut queued.received
+                && *link == old
+            {
+                *link = new;
+            }
+        }
+    }
+
     /// How long the oldest event has waited.
     pub(super) fn longest_wait(&self, now: Instant) -> Duration {
         let firsts = self.urgent.front().into_iter().chain(self.others.front());
@@ -103,7 +114,8 @@ impl ReceiveQueue {
 
     /// Takes the oldest event, and tells how long it has waited.
     pub(super) fn pop_oldest(&mut self, now: Instant) -> Option<(Received, Duration)> {
-        let first_number = |queue: &VecDeque<Queued>| queue.front().map_or(u64::MAX, |it| it.number);
+        let first_number =
+            |queue: &VecDeque<Queued>| queue.front().map_or(u64::MAX, |it| it.number);
         self.pop(first_number(&self.urgent) < first_number(&self.others), now)
     }
 

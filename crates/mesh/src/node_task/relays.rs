@@ -101,6 +101,9 @@ impl NodeTask {
         let (links, node) = (&mut self.effects.links, new.node());
         let old = links.iter().find(|old| old.node() == node && old.ended().is_none());
         let superseded = old.filter(|old| old.path().cost() > new.path().cost()).map(Link::id);
+        if let Some(replaced) = links.iter().find(|old| old.node() == node) {
+            self.received.move_frames(replaced.id(), new.id());
+        }
         match (links.remove_node(&node), superseded) {
             (Some(peer), Some(old)) => {
                 links.superseded.insert(old, node);

@@ -4,6 +4,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::guarded::Guarded;
@@ -33,10 +34,20 @@ struct Limit {
     punctual_windows: u32,
 }
 
-/// What becomes of a write that has waited.
-pub(super) enum Released {
-    Passed(Guarded),
-    Refused(Guarded),
+/// What waits for the throttle.
+pub(super) enum Held {
+    Writes(Guarded),
+    /// A caller that wants to add so many tasks, and is told whether it may.
+    Tasks(usize, oneshot::Sender<bool>),
+}
+
+impl Held {
+    pub(super) const fn count(&self) -> usize {
+        match self {
+            Held::Writes(guarded) => guarded.writes.len(),
+            Held::Tasks(count, _) => *count,
+        }
+    }
 }
 
 #[derive(Default)]
@@ -45,7 +56,7 @@ pub(super) struct Throttle {
     /// The writes that have passed in this window.
     passed: usize,
     /// Each with its deadline.
-    queue: VecDeque<(Instant, Guarded)>,
+    queue: VecDeque<(Instant, Held)>,
     waiting: usize,
 }
 
@@ -78,15 +89,15 @@ impl Throttle {
         true
     }
 
-    pub(super) fn hold(&mut self, guarded: Guarded) {
-        self.waiting += guarded.writes.len();
-        self.queue.push_back((Instant::now() + MAX_WAIT, guarded));
+    pub(super) fn hold(&mut self, held: Held) {
+        self.waiting += held.count();
+        self.queue.push_back((Instant::now() + MAX_WAIT, held));
     }
 
-    /// Returns the oldest waiting write, if it may pass or can wait no longer.
-    pub(super) fn release(&mut self) -> Option<Released> {
+    /// Returns the oldest waiting write: with true if it passes, with false if it is refused.
+    pub(super) fn release(&mut self) -> Option<(Held, bool)> {
         let (deadline, first) = self.queue.front()?;
-        let count = first.writes.len();
+        let count = first.count();
         let is_over = *deadline <= Instant::now() || self.waiting - count >= MAX_WAITING;
         let passes = self.take_tokens(count);
         if !passes && !is_over {
@@ -94,8 +105,8 @@ impl Throttle {
         }
 
         self.waiting -= count;
-        let (_, guarded) = self.queue.pop_front()?;
-        Some(if passes { Released::Passed(guarded) } else { Released::Refused(guarded) })
+        let (_, held) = self.queue.pop_front()?;
+        Some((held, passes))
     }
 
     /// When to call [`Throttle::release`] next.
@@ -131,5 +142,58 @@ impl Throttle {
                 self.end();
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    /// Offers a write each millisecond for a second, and returns how many have passed.
+    async fn passed_in_a_second(throttle: &mut Throttle) -> usize {
+        let mut passed = 0;
+        for _ in 0..1_000 {
+            passed += usize::from(throttle.admits(1));
+            advance(Duration::from_millis(1)).await;
+        }
+        passed
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_rate_falls_to_half_of_the_fair_one_and_recovers() {
+        let throttle = &mut Throttle::default();
+        let mut rates = Vec::new();
+        for _ in 0..20 {
+            rates.push(passed_in_a_second(throttle).await);
+            throttle.adjust(Pressure::Rising { fair_rate: 100 });
+        }
+        assert_eq!((rates[0], rates[1], rates[19]), (1_000, 800, 50));
+
+        for _ in 0..WINDOWS_TO_END {
+            throttle.adjust(Pressure::None);
+        }
+        assert_eq!(passed_in_a_second(throttle).await, 1_000);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn waiting_writes_are_bounded_in_number_and_in_time() {
+        let throttle = &mut Throttle::default();
+        throttle.adjust(Pressure::Rising { fair_rate: 0 });
+        let began = Instant::now();
+        for _ in 0..5_000 {
+            throttle.hold(Held::Tasks(1, oneshot::channel().0));
+        }
+
+        let mut passed = 0;
+        while let Some(deadline) = throttle.next_deadline() {
+            tokio::time::sleep_until(deadline).await;
+            while let Some((_, passes)) = throttle.release() {
+                passed += usize::from(passes);
+            }
+            assert!(throttle.waiting() <= MAX_WAITING);
+        }
+        assert_eq!((passed, throttle.waiting(), began.elapsed().as_secs()), (7, 0, 3));
     }
 }

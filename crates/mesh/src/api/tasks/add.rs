@@ -87,6 +87,10 @@ impl Queue {
             task.spec.trace = span.context.map(Box::new);
         }
 
+        if self.mesh.inner.handle.admit_tasks(specs.len()).await == Some(false) {
+            return Err(TaskError::Overloaded);
+        }
+
         // Only a part is atomic, so a conflict in a later one has to be found before any is added.
         let parts = split(specs);
         if has_ids && parts.len() > 1 {

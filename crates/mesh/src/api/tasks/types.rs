@@ -425,6 +425,9 @@ pub enum TaskError {
     /// The task is the placeholder of one that a damaged disk has lost.
     #[error("the task was lost with a damaged disk, so it cannot be retried")]
     Destroyed,
+    /// This node is behind with its work, and limits the rate of new tasks.
+    #[error("this node is overloaded, and has added no task: retry at a lower rate")]
+    Overloaded,
 }
 
 impl TaskError {
@@ -433,5 +436,6 @@ impl TaskError {
     #[must_use]
     pub const fn is_transient(&self) -> bool {
         matches!(self, TaskError::Leaders(error) if error.is_transient())
+            || matches!(self, TaskError::Overloaded)
     }
 }
