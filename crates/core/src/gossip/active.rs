@@ -212,8 +212,8 @@ impl Gossip {
 }
 
 impl<S: Sink + ?Sized> Context<'_, S> {
-    /// Whether this node is too overloaded for a session so soon after the `last` one. It would send
-    /// again what is still queued (ADR 0147).
+    /// Whether this node is too overloaded for a session so soon after the `last` one. It would
+    /// send again what is still queued (ADR 0147).
     pub(super) fn pauses_sessions(&self, last: Time) -> bool {
         self.sink.is_overloaded() && self.now.mono < last + PAUSED_INTERVAL
     }

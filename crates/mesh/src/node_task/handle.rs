@@ -321,7 +321,7 @@ impl NodeHandle {
         })
     }
 
-    /// Waits while an overloaded node limits its writes, and tells whether `count` tasks may be added.
+    /// Waits while an overloaded node limits its writes. Tells whether `count` tasks may be added.
     pub(crate) async fn admit_tasks(&self, count: usize) -> Option<bool> {
         if !self.limits_writes.load(Ordering::Relaxed) {
             return Some(true);

@@ -1,5 +1,5 @@
-//! Limits the rate of the node's own writes while it is overloaded (ADR 0147). The limit falls while
-//! the delay of records rises, and grows again when they are punctual.
+//! Limits the rate of the node's own writes while it is overloaded (ADR 0147). The limit falls
+//! while the delay of records rises, and grows again when they are punctual.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -18,8 +18,8 @@ const MAX_WAITING: usize = 1_024;
 const MIN_RATE: f64 = 2.0;
 /// The factor by which the limit falls in a window.
 const DECREASE: f64 = 0.8;
-/// The limit grows by this part in the first punctual window, by twice as much in the second, and so
-/// on. So it stays near the capacity, and still rises a thousandfold in 20 s.
+/// The limit grows by this part in the first punctual window, by twice as much in the second, and
+/// so on. So it stays near the capacity, and still rises a thousandfold in 20 s.
 const INCREASE: f64 = 0.05;
 /// The limit ends after so many punctual windows in a row, if no write waits.
 const WINDOWS_TO_END: u32 = 10;
