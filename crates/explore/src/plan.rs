@@ -114,6 +114,26 @@ fn some_of<T: Copy>(all: &[T], share: f64) -> Vec<T> {
     some
 }
 
+/// The faults of which a plan draws some.
+const FAULTS: [Fault; 16] = [
+    Fault::Loss,
+    Fault::Delay,
+    Fault::NarrowLine,
+    Fault::Partition,
+    Fault::Crash,
+    Fault::PowerCut,
+    Fault::Blackout,
+    Fault::Pause,
+    Fault::FullDisk,
+    Fault::SlowDisk,
+    Fault::SlowReceiver,
+    Fault::ClockStep,
+    Fault::Restart,
+    Fault::Join,
+    Fault::Leave,
+    Fault::Backup,
+];
+
 impl Plan {
     pub(crate) fn draw() -> Plan {
         use Disaster::*;
@@ -130,29 +150,11 @@ impl Plan {
             is_read_only: chance(0.1),
             size_divisor: one_of(&[1, 16, 64, 64, 128]),
         };
-        let faults = [
-            Loss,
-            Delay,
-            NarrowLine,
-            Partition,
-            Crash,
-            PowerCut,
-            Blackout,
-            Pause,
-            FullDisk,
-            SlowDisk,
-            SlowReceiver,
-            ClockStep,
-            Restart,
-            Join,
-            Leave,
-            Backup,
-        ];
         let mut plan = Plan {
             layout,
             work: some_of(&[Values, Topics, Messages, Claims, Files], 0.45),
             is_regional: false,
-            faults: some_of(&faults, one_of(&[0.15, 0.3, 0.6])),
+            faults: some_of(&FAULTS, one_of(&[0.15, 0.3, 0.6])),
             concurrent_faults: 1 + below(3),
             disaster: None,
             is_rolling_restart: false,
