@@ -188,7 +188,13 @@ impl Gossip {
     }
 
     /// Whether it is too early for another session.
-    pub(super) fn delays_session(&mut self, now: Time) -> bool {
+    pub(super) fn delays_session<S: Sink + ?Sized>(&mut self, context: &Context<'_, S>) -> bool {
+        let now = context.now.mono;
+        // It would send again what is still queued (ADR 0147).
+        if context.sink.is_overloaded() {
+            return now < self.next_session + PAUSED_INTERVAL;
+        }
+
         let is_starting = self.sessions.backlog.as_deref().is_some_and(Backlog::is_initial);
         if is_starting || !self.is_overloaded(now) {
             return self.backs_off(now) && now < self.next_session;
@@ -198,6 +204,13 @@ impl Gossip {
             self.next_session = now;
         }
         now < self.next_session + OVERLOADED_INTERVAL
+    }
+
+    /// Whether this node is too overloaded to answer another session. Its own ones are limited
+    /// separately, so that no peer can take them.
+    pub(super) fn declines_session<S: Sink + ?Sized>(&self, context: &Context<'_, S>) -> bool {
+        let seconds = second_of(context.now.mono).wrapping_sub(self.last_answered);
+        context.sink.is_overloaded() && u64::from(seconds) < PAUSED_INTERVAL.as_secs()
     }
 
     /// Counts a session that this node starts as empty, until the backoff ends.
@@ -211,10 +224,8 @@ impl Gossip {
     }
 }
 
-impl<S: Sink + ?Sized> Context<'_, S> {
-    /// Whether this node is too overloaded for a session so soon after the `last` one. It would
-    /// send again what is still queued (ADR 0147).
-    pub(super) fn pauses_sessions(&self, last: Time) -> bool {
-        self.sink.is_overloaded() && self.now.mono < last + PAUSED_INTERVAL
-    }
+/// The second of `time`, modulo 256, which keeps a node small. At worst, an overloaded node takes
+/// an old session for a recent one, and pauses once more.
+pub(super) fn second_of(time: Time) -> u8 {
+    time.since(Time::ZERO).as_secs() as u8
 }

@@ -116,10 +116,8 @@ pub struct Gossip {
     empty_sessions: u8,
     /// While sessions back off, the earliest time of the next one.
     next_session: Time,
-    /// When this node last started a session, and when it last answered that of a peer. They are
-    /// limited separately, so that no peer can take all sessions of an overloaded node.
-    last_started: Time,
-    last_answered: Time,
+    /// The [second](active::second_of) in which this node last answered the session of a peer.
+    last_answered: u8,
     has_lost_branch: bool,
 }
 
@@ -233,8 +231,7 @@ impl Gossip {
             unsent: None,
             empty_sessions: 0,
             next_session: Time::ZERO,
-            last_started: Time::ZERO,
-            last_answered: Time::ZERO,
+            last_answered: 0,
             has_lost_branch: false,
         }
     }
@@ -479,7 +476,7 @@ impl Gossip {
         let now = context.now.mono;
         let mine = self.current_root(context.store, now);
         let grace = Self::grace_for(context, from);
-        let is_paused = context.pauses_sessions(self.last_started);
+        let is_paused = context.sink.is_overloaded() && self.delays_session(context);
         self.track_backlog(context, from, theirs);
         let Some(in_scope) = context.links.in_scope_mut(from, self.scope) else { return };
         let first = in_scope.last_root.is_none();

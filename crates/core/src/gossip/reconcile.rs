@@ -27,6 +27,7 @@
 
 use core::time::Duration;
 
+use super::active::second_of;
 use super::backlog::LARGE_REPAIR;
 use super::sessions::Session;
 pub use super::sessions::{MAX_AGE, MAX_SESSIONS};
@@ -90,10 +91,7 @@ impl Gossip {
         context: &mut Context<'_, S>,
         peer: PeerIx,
     ) -> bool {
-        if context.pauses_sessions(self.last_started)
-            || self.delays_session(context.now.mono)
-            || self.has_nearer_source(context, peer)
-        {
+        if self.delays_session(context) || self.has_nearer_source(context, peer) {
             return false;
         }
         let distrusted = context.links.get(peer).is_some_and(Link::distrusted);
@@ -123,7 +121,6 @@ impl Gossip {
         self.sessions.add(Session { digest_bytes: reply.bytes, ..session });
         context.debts.charge(peer, Request::Session, SESSION_COST, context.now.mono);
         context.counters.sessions += 1;
-        self.last_started = context.now.mono;
         self.count_session(context);
         self.send_step(context, peer, (id, 0), reply.ranges);
         true
@@ -230,7 +227,7 @@ impl Gossip {
         let is_full = sessions.full(false, now, context.settings.interval);
         if !granted
             || is_full
-            || context.pauses_sessions(self.last_answered)
+            || self.declines_session(context)
             || context.defers_session(from)
             || self.has_nearer_source(context, from)
         {
@@ -280,7 +277,7 @@ impl Gossip {
     ) -> usize {
         let now = context.now.mono;
         context.debts.charge(from, Request::Session, SESSION_COST, now);
-        self.last_answered = now;
+        self.last_answered = second_of(now);
         let sessions = &mut self.sessions;
         let session = Session::new(from, theirs.session, false, now);
         sessions.add(Session { expects: theirs.step, ..session });

@@ -152,7 +152,7 @@ pub struct Detector {
     required: u32,
     last_recovery: Option<Duration>,
     paused: Option<Duration>,
-    allowance: Duration,
+    allowance_ms: u16,
 }
 
 /// A peer that is a witness, has a link, or both.
@@ -241,7 +241,7 @@ impl Detector {
             required: 1,
             last_recovery: None,
             paused: None,
-            allowance: Duration::ZERO,
+            allowance_ms: 0,
         }
     }
 
@@ -254,24 +254,24 @@ impl Detector {
     /// Adapts the timeouts before a check, if messages take `delay` longer than usual. They shrink
     /// gradually, because the delay of a busy machine varies.
     pub(crate) fn allow_for(&mut self, delay: Duration) {
-        let decayed = self.allowance.saturating_sub(self.check_interval() / 2);
-        self.allowance = decayed.max(2 * delay).min(MAX_ALLOWANCE);
+        let decayed = self.allowance().saturating_sub(self.check_interval() / 2);
+        self.allowance_ms = decayed.max(2 * delay).min(MAX_ALLOWANCE).as_millis() as u16;
     }
 
     /// The extra time that a message gets because of queues (ADR 0148); zero on a healthy node.
     #[must_use]
     pub const fn allowance(&self) -> Duration {
-        self.allowance
+        Duration::from_millis(self.allowance_ms as u64)
     }
 
     /// The timeout of a witness, with one allowance for its heartbeat and one for an answer.
     fn silence(&self) -> Duration {
-        self.pace.silence + 2 * self.allowance
+        self.pace.silence + 2 * self.allowance()
     }
 
     /// Each check asks the late peers, so a node that is behind checks less often.
     fn check_interval(&self) -> Duration {
-        self.pace.check + self.allowance / 8
+        self.pace.check + self.allowance() / 8
     }
 
     fn position(&self, peer: PeerIx) -> Result<usize, usize> {
@@ -483,9 +483,9 @@ impl Detector {
     /// out get one too, and so learn that they are not heard.
     #[must_use]
     pub fn questions(&self, now: Time) -> Vec<Heartbeat> {
-        let until = self.pace.silence + self.allowance + 2 * self.check_interval();
+        let until = self.pace.silence + self.allowance() + 2 * self.check_interval();
         self.links()
-            .filter(|contact| contact.is_late(now - self.allowance, &self.pace, until))
+            .filter(|contact| contact.is_late(now - self.allowance(), &self.pace, until))
             .map(|contact| self.heartbeat(contact, now, true))
             .collect()
     }
@@ -497,23 +497,24 @@ impl Detector {
         }
 
         // Long enough that a neighbour still counts as late when the next roll call is allowed.
-        let until = self.pace.silence + self.allowance + self.pace.interval;
+        let until = self.pace.silence + self.allowance() + self.pace.interval;
         let has_late_neighbour = self.witness_contacts().any(|contact| {
-            !contact.is_distant && contact.is_late(now - self.allowance, &self.pace, until)
+            !contact.is_distant && contact.is_late(now - self.allowance(), &self.pace, until)
         });
         if !has_late_neighbour {
             return Vec::new();
         }
 
-        self.next_roll_call = now + self.pace.interval + self.allowance;
+        self.next_roll_call = now + self.pace.interval + self.allowance();
         self.expect_heartbeats(now);
         self.links().filter(|contact| contact.is_witness).map(|contact| contact.peer).collect()
     }
 
     /// Handles a roll call: distant witnesses lose their slack, so that silent ones are asked.
     pub fn expect_heartbeats(&mut self, now: Time) {
+        let since = now - self.allowance();
         for contact in &mut self.contacts {
-            contact.expect_heartbeat(now - self.allowance, &self.pace);
+            contact.expect_heartbeat(since, &self.pace);
         }
     }
 
@@ -527,7 +528,9 @@ impl Detector {
     #[must_use]
     pub fn dead_links(&self, now: Time) -> Vec<PeerIx> {
         self.links()
-            .filter(|contact| !contact.is_heard(now, self.pace.link_timeout() + 4 * self.allowance))
+            .filter(|contact| {
+                !contact.is_heard(now, self.pace.link_timeout() + 4 * self.allowance())
+            })
             .map(|contact| contact.peer)
             .collect()
     }
@@ -557,9 +560,10 @@ impl Detector {
     pub fn check(&mut self, now: Time, census: Census, converged: bool) -> Option<Change> {
         self.discount_pause(now);
         self.next_check = now + self.check_interval();
+        let since = now - self.allowance();
         for contact in &mut self.contacts {
             if !contact.is_distant || !contact.is_linked {
-                contact.expect_heartbeat(now - self.allowance, &self.pace);
+                contact.expect_heartbeat(since, &self.pace);
             }
         }
 

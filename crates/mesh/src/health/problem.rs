@@ -161,7 +161,7 @@ pub enum Problem {
         "messages for {to} have not been delivered for {}, although {to} is here. {}",
         in_words(*since),
         if *is_linked {
-            format!("It is overloaded or cannot store them: see `knhk-mesh status` on {to}")
+            format!("It is slow, or its disk fails: follow what `knhk-mesh status` says on {to}")
         } else {
             format!("This node gets no link with it: let UDP through between this machine and {to}")
         }
