@@ -82,6 +82,8 @@ pub(super) struct Effects {
     pub(super) congested: Vec<(PeerIx, Lane)>,
     /// Nodes with a new denial.
     pub(super) denied: Vec<NodeId>,
+    /// The links to close once the transport has those denials, which it sends as the reason.
+    pub(super) denied_links: Vec<Link>,
     pub(super) audit: super::audit::Audit,
     /// Members to dial, and whether that is urgent.
     pub(super) wanted: Vec<(NodeId, bool)>,
@@ -140,6 +142,7 @@ impl Effects {
             stored: VecDeque::new(),
             congested: Vec::new(),
             denied: Vec::new(),
+            denied_links: Vec::new(),
             audit: super::audit::Audit::default(),
             wanted: Vec::new(),
             denials: Vec::new(),
@@ -412,7 +415,11 @@ impl Sink for Effects {
     }
 
     fn disconnect(&mut self, peer: PeerIx, why: Close) {
-        self.links.close(peer, why);
+        if why == Close::Denied && !self.denied.is_empty() {
+            self.denied_links.extend(self.links.get(peer).cloned());
+        } else {
+            self.links.close(peer, why);
+        }
     }
 
     fn begin(&mut self, operation: Operation) {

@@ -553,6 +553,9 @@ impl NodeTask {
         for node in take(&mut self.effects.denied) {
             self.exclusion_changed(node);
         }
+        for link in take(&mut self.effects.denied_links) {
+            link.close(Close::Denied);
+        }
         for (node, urgent) in take(&mut self.effects.wanted) {
             self.dial(node, urgent);
         }
