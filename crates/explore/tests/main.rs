@@ -1,6 +1,6 @@
 //! Scenarios on simulated machines. Each seed of a test runs in a process of its own.
 #![cfg(all(target_os = "linux", target_env = "gnu", target_pointer_width = "64"))]
-#![allow(clippy::unwrap_used, reason = "a failed step is a failed test")]
+#![allow(clippy::unwrap_used, clippy::panic, reason = "a failed step is a failed test")]
 
 use std::process::Command;
 
