@@ -153,3 +153,34 @@ async fn all_nodes_slow() {
     }
     assert_recovery(cluster, &outcomes).await;
 }
+
+simulated!(a_node_whose_turns_take_seconds_blames_no_clock, 2, long_turns);
+async fn long_turns() {
+    let cluster = five_nodes().await;
+    let mut others = cluster.members();
+    let slow = others.remove(0);
+
+    // Steps of this size are harmless. After one, a single late digest decides about a clock.
+    let stepped = others[0];
+    tokio::spawn(async move {
+        for offset_ms in [-800, 0].into_iter().cycle() {
+            stepped.machine.set_clock_offset(offset_ms);
+            sleep(SECOND / 4).await;
+        }
+    });
+
+    for (cost_ms, rate) in [(50, 3), (70, 3), (100, 2), (130, 2), (200, 1)] {
+        let end = Instant::now() + LOAD_LASTS;
+        slow.receive_slowly(Duration::from_millis(cost_ms), LOAD_LASTS).await;
+        let writers = start_writers(&others, rate);
+        while Instant::now() < end {
+            for problem in health(slow).await.problems {
+                assert!(!problem.name().contains("clock"), "with {cost_ms} ms: {problem}");
+            }
+            sleep(SECOND / 4).await;
+        }
+
+        writers.join_all().await;
+        sleep(10 * SECOND).await;
+    }
+}

@@ -63,7 +63,7 @@ impl NodeTask {
         // Urgent events have a limit of their own, so that a flood of them starves nothing.
         for _ in 0..MESSAGES_PER_TURN {
             let Some((received, waited)) = self.received.pop_urgent(now) else { break };
-            self.handle_received(received, waited);
+            self.handle_received(received, waited, now);
         }
 
         let is_starved = self.effects.meter.is_starved();
@@ -71,12 +71,13 @@ impl NodeTask {
         while left > 0
             && let Some((received, waited)) = self.received.pop_oldest(now)
         {
-            left = left.saturating_sub(self.handle_received(received, waited));
+            left = left.saturating_sub(self.handle_received(received, waited, now));
         }
     }
 
-    /// Returns as how many messages it counts.
-    fn handle_received(&mut self, received: Received, waited: Duration) -> usize {
+    /// Handles an event that had `waited` when the turn `began`. Returns as how many messages it
+    /// counts.
+    fn handle_received(&mut self, received: Received, waited: Duration, began: Instant) -> usize {
         let (link, lane, bytes) = match received {
             Received::Message(link, lane, bytes) => (link, lane, bytes),
             Received::Event(event) => {
@@ -98,6 +99,12 @@ impl NodeTask {
         }
 
         simulation::work(1);
+        // A turn of a starved node takes seconds. Unless the lag includes them, the time in a
+        // digest looks like that of a slow clock.
+        if lane == Lane::Digest {
+            self.effects.meter.note_wait(waited + began.elapsed());
+        }
+
         let records_before = self.effects.meter.records();
         self.message(via, lane, &bytes, waited);
         if self.effects.meter.records() == records_before {
