@@ -155,6 +155,8 @@ async fn a_newer_backup_adds_its_tasks_and_results_and_nothing_that_was_cleared_
 
     let ada = site.restored(1, "older", "a").await;
     ada.recover_leaders(None).await.unwrap();
+    // The start reaches the disk only after the recovery, and the new voters are announced then.
+    let ada = started(ada).await;
     ada.queue("cleared").take().await.unwrap().finish("").await.unwrap();
     ada.queue("cleared").clear().await.unwrap();
     let _bob = site.restored(2, "newer", "b").await;
@@ -186,6 +188,7 @@ async fn a_later_backup_of_a_stale_learner_does_not_hide_the_tasks_of_an_earlier
     let key = knhk_mesh::key_file::load(&site.path("ada/operator.key")).unwrap();
     let bob = site.restored(2, "later", "b").await;
     bob.recover_leaders(Some(&key)).await.unwrap();
+    let bob = started(bob).await;
     let _ada = site.restored(1, "earlier", "a").await;
     eventually(|| async { bob.queue("q").counts().await.is_ok_and(|all| all.waiting == 2) }).await;
 }
@@ -204,6 +207,7 @@ async fn members_send_the_operator_to_the_restored_voter_and_not_to_themselves()
     assert!(advice.contains("recover --yes` on ") && !advice.contains("this node"), "{advice}");
     eventually(|| async { problem_names(&ada).await == ["restored"] }).await;
     ada.recover_leaders(None).await.unwrap();
+    let _ada = started(ada).await;
     eventually(|| is_done(&bob, "before")).await;
 }
 
