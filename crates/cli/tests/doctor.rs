@@ -10,6 +10,7 @@ use knhk_mesh::admission::Grant;
 use knhk_mesh::clock::WallClock;
 use knhk_mesh_core::time::WallMs;
 use knhk_mesh_testkit::{Folder, Node, json, on_loopback, text};
+use rustix::process::Signal;
 use serde_json::Value;
 
 fn doctor(options: &str) -> Output {
@@ -77,6 +78,21 @@ fn a_running_node_is_no_fault_of_its_own() {
     assert_eq!(found(&checks, "running", &process)["state"], "ok");
     assert_eq!(found(&checks, "addresses", &node.address)["state"], "ok");
     assert_eq!(found(&checks, "network", "no other member yet")["state"], "ok");
+    let mut names = checks.as_array().unwrap().iter().map(|check| &check["check"]);
+    assert!(names.all(|name| name != "port" && name != "data_dir"), "{checks}");
+}
+
+#[test]
+fn a_node_that_does_not_answer_is_not_taken_for_another_one() {
+    let folder = Folder::new();
+    let node = Node::start(&folder.path("data"), &[]);
+    node.signal(Signal::STOP);
+    let output = doctor(&format!("--bind {} --data-dir {}", node.address, folder.at("data")));
+    node.signal(Signal::CONT);
+
+    let checks = json(&output.stdout);
+    assert_eq!(output.status.code(), Some(1), "{checks}");
+    assert_eq!(found(&checks, "running", "has not answered")["state"], "fail");
     let mut names = checks.as_array().unwrap().iter().map(|check| &check["check"]);
     assert!(names.all(|name| name != "port" && name != "data_dir"), "{checks}");
 }

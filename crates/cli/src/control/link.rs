@@ -302,7 +302,8 @@ fn parse<T: DeserializeOwned>(reply: Reply) -> Result<T, Failure> {
 
 fn timed_out(timeout: Duration) -> Failure {
     let message = format!("no answer within {} s", timeout.as_secs_f32());
-    let help = "a write may still happen: read the value before you repeat it; `knhk-mesh status` \
-                shows whether the node is ready, and --timeout waits longer";
+    let help = "a write may still happen: read the value before you repeat it; --timeout waits \
+                longer, and `knhk-mesh status --timeout 30s` shows whether the node is ready or \
+                lacks CPU time";
     Failure::new(Local::Timeout, &message, help)
 }

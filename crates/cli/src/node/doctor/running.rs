@@ -1,6 +1,7 @@
 //! Checks whether the node is running already. If so, it is no fault that its data folder and port
 //! are in use, and the node reports its own problems.
 
+use std::path::Path;
 use std::time::Duration;
 
 use knhk_mesh::config_file::NodeConfig;
@@ -27,7 +28,7 @@ pub(super) fn reword_no_problems(checks: &mut [Check]) {
 }
 
 /// Returns checks, and the clock of the members, if a node with this key answers at the socket of
-/// this node.
+/// this node. A node that is too slow to tell its key counts as this one.
 pub(super) async fn check(
     config: &NodeConfig,
     keypair: Option<&Keypair>,
@@ -38,7 +39,9 @@ pub(super) async fn check(
         let mut client = control::connect(&socket).await.ok()?;
         Some((client.call(GetStatus::new()).await.ok()?, client.process()))
     });
-    let (whole, process) = asked.await.ok()??;
+    let Ok(answer) = asked.await else { return Some((vec![no_answer(&socket)], None)) };
+
+    let (whole, process) = answer?;
     let WholeStatus { status, health, .. } = &whole;
     let process = process.map_or_else(String::new, |id| format!(" as process {id}"));
     if status.node != node {
@@ -60,4 +63,12 @@ pub(super) async fn check(
     checks.extend(is_well.then(|| Check::ok("health", NO_PROBLEMS)));
     checks.extend(super::network::check(&whole));
     Some((checks, status.clock_skew_ms.map(Reading::of_members)))
+}
+
+fn no_answer(socket: &Path) -> Check {
+    let (at, seconds) = (socket.display(), TIMEOUT.as_secs());
+    let detail = format!("a node runs at {at}, but has not answered within {seconds} s");
+    let help = "it may lack CPU time, or be suspended: read its log, or run `knhk-mesh status \
+                --timeout 30s`";
+    Check::fail("running", detail, help)
 }
