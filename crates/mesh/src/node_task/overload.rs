@@ -13,6 +13,9 @@ const WINDOW: Duration = Duration::from_secs(1);
 const STARVED_FROM: Duration = Duration::from_millis(10);
 /// With timers this late on average, it is overloaded whatever it receives.
 const STALLED_FROM: Duration = Duration::from_millis(500);
+/// The lag grows with the length of such a stall up to this limit, so that a wrong clock or a
+/// stalled disk is still found.
+const MAX_STALL_LAG: Duration = Duration::from_secs(60);
 /// A record or a direct message is late after this delay.
 const LATE_FROM: Duration = Duration::from_secs(1);
 /// Fewer late records in a window are no overload.
@@ -90,7 +93,7 @@ impl OverloadMeter {
         }
     }
 
-    /// The longest that an input or a timer has waited, in this window and the previous one.
+    /// The longest that an input or a timer may have waited, in this window and the previous one.
     pub(super) fn lag(&self) -> Duration {
         self.longest_wait.max(self.window.longest_wait)
     }
@@ -159,8 +162,14 @@ impl OverloadMeter {
         }
         self.start = now;
         let window = std::mem::take(&mut self.window);
-        self.longest_wait = window.longest_wait;
         self.timer_delay = window.timer_delay / window.timers.max(1);
+
+        // During a stall the transport hardly runs, so a packet may have waited since that began.
+        let mut in_transport = Duration::ZERO;
+        if self.timer_delay >= STALLED_FROM {
+            in_transport = MAX_STALL_LAG.min(self.longest_wait + length);
+        }
+        self.longest_wait = window.longest_wait.max(in_transport);
 
         let behind_before = self.behind;
         self.behind = self.timer_delay.max(window.record_delay / window.records.max(1) as u32);
@@ -238,6 +247,19 @@ mod tests {
             assert_eq!(window(meter, &[30; 4], ZERO), Pressure::None);
         }
         assert!(!meter.is_overloaded, "old records are no overload while timers are punctual");
+    }
+
+    #[test]
+    fn the_lag_covers_a_whole_stall_and_ends_with_it() {
+        let meter = &mut OverloadMeter::new(Instant::now());
+        for (turn, lag) in [(12, 12), (3, 15), (3, 18), (50, 60), (90, 90), (3, 60)] {
+            meter.note_timer(turn * SECOND);
+            meter.end_window(meter.start + turn * SECOND);
+            assert_eq!(meter.lag(), lag * SECOND);
+        }
+
+        window(meter, &[], ZERO);
+        assert_eq!(meter.lag(), ZERO);
     }
 
     #[test]
