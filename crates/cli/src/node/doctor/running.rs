@@ -28,10 +28,11 @@ pub(super) fn reword_no_problems(checks: &mut [Check]) {
 }
 
 /// Returns checks, and the clock of the members, if a node with this key answers at the socket of
-/// this node. A node that is too slow to tell its key counts as this one.
+/// this node. A node that is too slow to tell its key counts as this one if the folder is in use.
 pub(super) async fn check(
     config: &NodeConfig,
     keypair: Option<&Keypair>,
+    is_folder_in_use: bool,
 ) -> Option<(Vec<Check>, Option<Reading>)> {
     let node = keypair?.node_id().to_string();
     let socket = socket::named(None, config.node.data_dir.as_deref())?;
@@ -39,7 +40,9 @@ pub(super) async fn check(
         let mut client = control::connect(&socket).await.ok()?;
         Some((client.call(GetStatus::new()).await.ok()?, client.process()))
     });
-    let Ok(answer) = asked.await else { return Some((vec![no_answer(&socket)], None)) };
+    let Ok(answer) = asked.await else {
+        return is_folder_in_use.then(|| (vec![no_answer(&socket)], None));
+    };
 
     let (whole, process) = answer?;
     let WholeStatus { status, health, .. } = &whole;
