@@ -305,6 +305,34 @@ async fn leader_behind() {
     assert_eq!(claims().await.unwrap().len(), 1);
 }
 
+simulated!(a_leader_whose_disk_went_back_does_not_resume_its_term, 3, leader_rolled_back);
+async fn leader_rolled_back() {
+    let cluster = Cluster::start(Layout::of(3)).await;
+    cluster.until_copied().await;
+    let leader = cluster.leader().await.unwrap();
+    let follower = cluster.node((leader.number + 1) % 3);
+    let fence_of = |name: &'static str| {
+        follower.call(move |mesh| async move {
+            mesh.claim(name, 60 * SECOND).await.map(|claim| claim.fence())
+        })
+    };
+
+    let snapshot = leader.machine.snapshot().unwrap();
+    let first = fence_of("first").await.unwrap();
+    sleep(SECOND).await;
+
+    // The followers cannot elect a successor before the leader is back.
+    let cut = cluster.lines.impair(&[follower.number], LineFault::Cut);
+    leader.kill();
+    leader.machine.roll_back(&snapshot).unwrap();
+    leader.until_running().await;
+    sleep(SECOND).await;
+    drop(cut);
+
+    sleep(10 * SECOND).await;
+    assert!(fence_of("second").await.unwrap() > first);
+}
+
 simulated!(a_subscriber_gets_a_message_from_a_time_when_all_clocks_were_behind, 1, clocks_behind);
 async fn clocks_behind() {
     let cluster = Cluster::start(Layout::of(2)).await;

@@ -140,6 +140,12 @@ impl Voter {
         });
         let catch_up = Arc::new(Progress::new());
 
+        // No leader resumes its term. If its disk went back in time, it would give the ids of
+        // committed entries to new ones, and its followers would confirm those unread.
+        if log.state().has_voted_for(log.owner.id) {
+            log.state().end_term();
+        }
+
         let comparison = Arc::new(Comparison::of(&log));
         let peers = Peers {
             handle: context.handle.clone(),

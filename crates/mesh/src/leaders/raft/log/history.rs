@@ -29,6 +29,10 @@ impl State {
         self.vote.unwrap_or_default().leader_id.term
     }
 
+    pub(crate) fn has_voted_for(&self, id: VoterId) -> bool {
+        self.vote.is_some_and(|vote| vote.leader_id.voted_for() == Some(id))
+    }
+
     /// Keeps a leader that starts from this log from resuming its term.
     pub(crate) fn end_term(&mut self) {
         self.vote.iter_mut().for_each(|vote| vote.committed = false);

@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_a_leader_that_may_have_lost_an_entry_needs_a_new_term() {
+    async fn only_a_leader_that_may_have_lost_an_entry_leaves_its_vote_uncommitted() {
         let (alone, three) = (&[ME][..], &[ME, 8, 9][..]);
         for (leader, sets, crashes, committed) in [
             (ME, &[three][..], true, false),
