@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use knhk_mesh::WriteError;
 use knhk_mesh::storage::backup::{Keys, Trust, restore_with_keys};
 use knhk_mesh::tasks::{NewTask, Throttle};
 use knhk_mesh_explore::cluster::Cluster;
@@ -354,4 +355,22 @@ async fn clocks_behind() {
     let second = timeout(40 * SECOND, news.next()).await.unwrap().unwrap().unwrap();
     assert_eq!(second.payload, "second");
     assert!(second.time < first.time);
+}
+
+simulated!(a_leaving_node_refuses_the_messages_that_it_would_not_hand_over, 1, publish_and_leave);
+async fn publish_and_leave() {
+    let cluster = Cluster::start(Layout::of(2)).await;
+    cluster.until_copied().await;
+    let _slow = cluster.lines.impair(&[1], LineFault::DelayMs(400));
+
+    let outcome = cluster.node(1).call(|mesh| async move {
+        mesh.publish("news", "early").await.unwrap();
+        let late = async {
+            sleep(SECOND / 10).await;
+            mesh.publish("news", "late").await
+        };
+        let (left, late) = tokio::join!(mesh.depart(false), late);
+        left.map(|_| late)
+    });
+    assert_eq!(outcome.await.unwrap().err(), Some(WriteError::Left));
 }

@@ -28,7 +28,7 @@ impl Mesh {
     /// Hands this node's records, files, queued direct messages and vote to other members, and
     /// leaves the mesh for good. Unless `force` is set, it does not leave if something would be
     /// lost. This takes a moment, half a minute if other members do not answer, and as long as it
-    /// takes to copy the files that no other member has. Writes and direct messages are refused
+    /// takes to copy the files that no other member has. Writes and all messages are refused
     /// meanwhile. Unread direct messages return to their senders.
     ///
     /// ```

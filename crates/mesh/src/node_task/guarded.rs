@@ -10,7 +10,7 @@ use knhk_mesh_core::crdt::{Edit, Key};
 use knhk_mesh_core::error::WriteError;
 use knhk_mesh_core::identity::Scope;
 use knhk_mesh_core::mail::Draft;
-use knhk_mesh_core::messages::{Input, Receipt};
+use knhk_mesh_core::messages::{Input, Receipt, Sink};
 use knhk_mesh_core::node::{Mark, Node};
 use knhk_mesh_core::time::WallMs;
 use tokio::sync::oneshot;
@@ -170,6 +170,12 @@ impl NodeTask {
             }
             Write::Publish { topic, payload, scope, agent, reply } => {
                 let id = self.effects.expect_reply(reply, key);
+                // The handover waits only for the messages from before it began.
+                if self.effects.is_leaving.load(Relaxed) {
+                    self.effects.done(id, Err(WriteError::Left));
+                    return;
+                }
+
                 if let Some(parent) = trace {
                     self.effects.write_traces.insert(id, parent);
                 }
