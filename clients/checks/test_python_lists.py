@@ -10,7 +10,7 @@ from collections import Counter
 import knhk_mesh
 import pytest
 from conftest import PATIENCE
-from knhk_mesh import GiveUp, Lost, MeshError, RetryLater, _exchange, _lists, _task_list
+from knhk_mesh import GiveUp, Lost, MeshError, RetryLater, _exchange, _lists, _merger, _task_list
 from knhk_mesh import current_task as task
 from knhk_mesh._client import Client
 from test_python_functions import TRACE, worker
@@ -34,6 +34,7 @@ def untimed(monkeypatch):
     monkeypatch.setattr(_task_list, "BEGIN_WITHIN", 3600)
     monkeypatch.setattr(_exchange, "COMMIT_TIME_PER_CALL", 3600)
     monkeypatch.setattr(_exchange, "KEEP_SHARING", 0)
+    monkeypatch.setattr(_merger, "BUSY_FOR", 3600)
 
 
 @pytest.fixture
@@ -284,6 +285,41 @@ def test_simultaneous_calls_share_requests_and_keep_their_own_errors(ada, posts)
             assert {it.id for it in await mesh.tasks("r")} == set(added)
 
     asyncio.run(main())
+
+
+def test_after_a_shared_request_the_first_calls_share_the_next(mesh, posts):
+    async def main():
+        for _ in range(2):
+            posts.clear()
+            await asyncio.gather(*(mesh._mesh.add_task("q", "x") for _ in range(20)))
+
+    mesh._loop.call(main)
+    assert (len(mesh.tasks("q")), posts["queues"]) == (40, 1)
+
+
+@pytest.mark.parametrize(
+    ("callers", "time_per_call", "expected"),
+    [(64, 3600, [64, 32, 32]), (64, -1, [64, 64]), (20, 3600, [20, 20])],
+)
+def test_many_callers_form_a_pipeline_unless_commits_are_slow(
+    monkeypatch, callers, time_per_call, expected
+):
+    sizes = []
+
+    async def increment(numbers):
+        sizes.append(len(numbers))
+        return [number + 1 for number in numbers]
+
+    async def call_twice(merger, number):
+        return await merger.join("key", increment, await merger.join("key", increment, number))
+
+    async def main():
+        merger = _merger.Merger(asyncio.get_running_loop())
+        return await asyncio.gather(*(call_twice(merger, number) for number in range(callers)))
+
+    monkeypatch.setattr(_merger, "PIPELINED_TIME_PER_CALL", time_per_call)
+    assert asyncio.run(main()) == list(range(2, callers + 2))
+    assert sizes == expected
 
 
 @pytest.mark.parametrize(("calls", "commit_time"), [(6, 3600), (20, 0)])

@@ -147,7 +147,7 @@ class Client:
     @property
     def is_busy(self) -> bool:
         """Whether other calls are likely in this turn of the loop. A lone call waits for none."""
-        return bool(self.merger.requests) or len(self._waiting.deadlines) >= 2
+        return self.merger.is_busy or len(self._waiting.deadlines) >= 2
 
     def check_open(self) -> None:
         if self.is_closed:
