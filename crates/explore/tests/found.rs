@@ -334,6 +334,32 @@ async fn leader_rolled_back() {
     assert!(fence_of("second").await.unwrap() > first);
 }
 
+simulated!(a_group_survives_a_crash_at_any_moment_of_a_handover, 1, crash_during_handover);
+async fn crash_during_handover() {
+    let cluster = Cluster::start(Layout::of(2)).await;
+    for tenths in 1..10 {
+        cluster.until_copied().await;
+        let leader = cluster.leader().await.unwrap();
+
+        // During each of its syncs, it has an entry that its successor lacks.
+        leader.machine.set_sync_time(SECOND / 5);
+        let closing = leader.call(|mesh| async move {
+            mesh.close().await;
+            Ok::<_, String>(())
+        });
+        let _ = timeout(tenths * SECOND / 10, closing).await;
+        leader.kill();
+        leader.machine.set_sync_time(Duration::ZERO);
+        leader.until_running().await;
+
+        sleep(20 * SECOND).await;
+        let claimed = leader.call(move |mesh| async move {
+            mesh.claim(&format!("after-{tenths}"), SECOND).await.map(drop)
+        });
+        assert_eq!(claimed.await, Ok(()), "after a crash at {tenths}00 ms");
+    }
+}
+
 simulated!(a_subscriber_gets_a_message_from_a_time_when_all_clocks_were_behind, 1, clocks_behind);
 async fn clocks_behind() {
     let cluster = Cluster::start(Layout::of(2)).await;

@@ -140,9 +140,11 @@ impl Voter {
         });
         let catch_up = Arc::new(Progress::new());
 
-        // No leader resumes its term. If its disk went back in time, it would give the ids of
-        // committed entries to new ones, and its followers would confirm those unread.
-        if log.state().has_voted_for(log.owner.id) {
+        // No voter resumes its term as leader. If its disk went back in time, it would give the ids
+        // of committed entries to new ones, and its followers would confirm those unread. A leader
+        // that has removed itself must resume: if it alone has that entry, nobody can be elected.
+        let is_voter = log.state().members().voter_ids().any(|id| id == log.owner.id);
+        if is_voter && log.state().has_voted_for(log.owner.id) {
             log.state().end_term();
         }
 

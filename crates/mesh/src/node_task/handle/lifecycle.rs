@@ -18,7 +18,7 @@ use crate::protocol::ClaimError;
 /// Makes an observer for a node.
 pub(crate) type MakeObserver = Box<dyn FnOnce(&Node, Now) -> Box<dyn Observer> + Send>;
 
-/// While this guard exists, the node refuses writes and direct messages, and takes nothing over.
+/// While this guard exists, the node refuses writes and messages, and takes nothing over.
 pub(crate) struct Leaving(Arc<AtomicBool>);
 
 impl Drop for Leaving {

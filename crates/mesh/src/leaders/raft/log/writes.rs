@@ -39,7 +39,8 @@ impl Order {
 }
 
 impl State {
-    /// Whether the voter `id` leads, and needs another one to commit.
+    /// Whether `id` leads as one of several voters. A leader that has removed itself has to resume
+    /// its term after a crash, so it must not sync in the background.
     fn leads_others(&self, id: VoterId) -> bool {
         let newest = self.unapplied().rev().find_map(|it| match &it.payload {
             EntryPayload::Membership(members) => Some(members),
@@ -47,6 +48,7 @@ impl State {
         });
         let members = newest.unwrap_or_else(|| self.applied.last_membership.membership());
         self.vote == Some(Vote::new_committed(self.vote.unwrap_or_default().leader_id.term, id))
+            && members.voter_ids().any(|voter| voter == id)
             && members.voter_ids().any(|voter| voter != id)
     }
 }
@@ -230,6 +232,7 @@ mod tests {
             (ME, &[three], false, true),
             (ME, &[alone], true, true),
             (ME, &[three, alone], true, true),
+            (ME, &[three, &[8, 9]], true, true),
             (8, &[three], true, true),
         ] {
             let folder = TempDir::new().unwrap();
