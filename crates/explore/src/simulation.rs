@@ -14,8 +14,8 @@ use crate::report::{self, Report};
 use crate::rules::{NO_PANIC, on_host};
 use crate::{log, random};
 
-/// A run that prints nothing for this much real time hangs.
-const MAX_SILENCE: Duration = Duration::from_secs(300);
+/// A run that prints nothing for so many seconds of real time hangs.
+const MAX_SILENT_SECONDS: u32 = 300;
 /// A run that takes this much virtual time waits for something that will not happen.
 const MAX_VIRTUAL_TIME: Duration = Duration::from_secs(1_200);
 /// Nodes see the real free space, and refuse work if there is little.
@@ -48,6 +48,17 @@ where
     }))
 }
 
+/// Counts each second separately, so that a search that was suspended with Ctrl-Z reports no hang.
+fn next_line(lines: &mpsc::Receiver<String>) -> Result<String, RecvTimeoutError> {
+    for _ in 0..MAX_SILENT_SECONDS {
+        match lines.recv_timeout(Duration::from_secs(1)) {
+            Err(RecvTimeoutError::Timeout) => {}
+            received => return received,
+        }
+    }
+    Err(RecvTimeoutError::Timeout)
+}
+
 /// Runs a `command` that calls [`run_here`] in an empty folder, and passes on its timeline.
 pub fn run_process(
     command: &mut Command,
@@ -64,7 +75,7 @@ pub fn run_process(
 
     let failed = |detail| Report { failure: Some(NO_PANIC.failure(detail)), ..Report::default() };
     let report = loop {
-        match lines.recv_timeout(MAX_SILENCE) {
+        match next_line(&lines) {
             Ok(line) if line.starts_with('{') => {
                 break serde_json::from_str(&line).map_err(Into::into);
             }
