@@ -146,7 +146,7 @@ class Client:
 
     @property
     def is_busy(self) -> bool:
-        """Whether other calls are likely in this turn of the loop. A lone call waits for none."""
+        """Whether other calls are likely in this turn of the loop."""
         return self.merger.is_busy or len(self._waiting.deadlines) >= 2
 
     def check_open(self) -> None:
