@@ -32,6 +32,7 @@ mod found;
 mod machines;
 mod overload;
 mod search;
+mod workers;
 
 /// Starts this binary again with only the test `name`, in which this call runs the scenario.
 fn simulate<F>(name: &str, seed: u64, scenario: fn() -> F) -> (Report, Vec<String>)

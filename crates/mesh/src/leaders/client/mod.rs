@@ -5,6 +5,7 @@ mod batcher;
 pub(crate) mod claim;
 mod claims;
 mod holds;
+mod idle_workers;
 pub(crate) mod prefetcher;
 pub(crate) mod probe;
 mod renewer;

@@ -12,6 +12,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use super::Client;
+use super::idle_workers::IdleWorkers;
 use super::renewer::{Grant, LeaseKey};
 use crate::dropped::Dropped;
 use crate::error::{Stopped, VersionError};
@@ -36,8 +37,6 @@ const RECHECK: Duration = Duration::from_secs(1);
 /// The pause after the long poll of an idle worker has failed.
 const RETRY: Duration = Duration::from_millis(200);
 
-type PollLock = tokio::sync::Mutex<()>;
-
 /// The client state of a node's task requests.
 #[derive(Default)]
 pub(crate) struct TaskRequests {
@@ -51,8 +50,8 @@ pub(crate) struct TaskRequests {
     worker_id: OnceLock<u64>,
     /// For each recent take from several queues, the position of the one that was asked last.
     pub(crate) last_asked: Mutex<Cache<usize, u64>>,
-    /// Workers that wait for the same condition share a lock, so that only one long poll is open.
-    poll_locks: Mutex<BTreeMap<(Name, bool), Weak<PollLock>>>,
+    /// By queue, and by whether they leave when it is empty.
+    idle_workers: Mutex<BTreeMap<(Name, bool), Weak<IdleWorkers>>>,
     /// The long polls of workers with several queues. A channel closes when its poll ends.
     open_polls: Mutex<BTreeMap<(Name, bool), watch::Receiver<()>>>,
 }
@@ -407,15 +406,20 @@ impl Client {
 
     /// Long-polls the leader, and returns when a task may be ready.
     pub(crate) async fn until_work(&self, name: &Name, until_empty: bool) {
-        let poll_lock = {
-            let mut poll_locks = self.tasks.poll_locks.lock();
-            poll_locks.retain(|_, poll_lock| poll_lock.strong_count() > 0);
-            let kept = poll_locks.entry((name.clone(), until_empty)).or_default();
-            let poll_lock = kept.upgrade().unwrap_or_default();
-            *kept = Arc::downgrade(&poll_lock);
-            poll_lock
+        let idle = {
+            let mut all = self.tasks.idle_workers.lock();
+            all.retain(|_, idle| idle.strong_count() > 0);
+            let kept = all.entry((name.clone(), until_empty)).or_default();
+            let idle = kept.upgrade().unwrap_or_default();
+            *kept = Arc::downgrade(&idle);
+            idle
         };
-        let _polling = poll_lock.lock().await;
+        idle.reset();
+        let _polling = idle.polling.lock().await;
+        if idle.take_wake_up() {
+            return;
+        }
+
         let mut groups = self.context.announcements.subscribe();
         let leader = || self.context.announcements.leader_for(&name.region);
         while let Some(before) = leader() {
@@ -431,8 +435,11 @@ impl Client {
                 () = replaced => return,
             };
             let Ok(counts) = answer else { break };
-            if counts.ready > 0 || (until_empty && counts.is_over()) {
-                return;
+            if counts.ready > 0 {
+                return idle.wake(counts.ready);
+            }
+            if until_empty && counts.is_over() {
+                return idle.wake(u64::MAX);
             }
         }
         self.pause_before_retry(RETRY).await;
