@@ -1,6 +1,7 @@
 //! `doctor` finds each of its faults.
 
 use std::net::{SocketAddr, UdpSocket};
+use std::os::unix::net::UnixListener;
 use std::process::Output;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -9,7 +10,7 @@ use crate::common::{free_port, run};
 use knhk_mesh::admission::Grant;
 use knhk_mesh::clock::WallClock;
 use knhk_mesh_core::time::WallMs;
-use knhk_mesh_testkit::{Folder, Node, json, on_loopback, text};
+use knhk_mesh_testkit::{Folder, Node, command, json, on_loopback, text};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -95,6 +96,22 @@ fn a_node_that_does_not_answer_is_not_taken_for_another_one() {
     assert_eq!(found(&checks, "running", "has not answered")["state"], "fail");
     let mut names = checks.as_array().unwrap().iter().map(|check| &check["check"]);
     assert!(names.all(|name| name != "port" && name != "data_dir"), "{checks}");
+}
+
+#[test]
+fn a_silent_socket_is_a_fault_unless_the_data_folder_is_free() {
+    let folder = Folder::new();
+    Node::start(&folder.path("data"), &[]).stop();
+    let _silent = UnixListener::bind(folder.path("silent.sock")).unwrap();
+    let is_reported = |option: &str, path: &str| {
+        let mut doctor = command();
+        doctor.args(["doctor", "--bind", "127.0.0.1:0", option, &folder.at(path)]);
+        doctor.env("KNHK_MESH_CONTROL_SOCKET", folder.path("silent.sock"));
+        text(&doctor.output().unwrap().stdout).contains("has not answered")
+    };
+
+    assert!(is_reported("--identity", "data/node.key"));
+    assert!(!is_reported("--data-dir", "data"));
 }
 
 #[test]

@@ -139,8 +139,8 @@ async fn examine(config: &NodeConfig, reference: Option<clock::Reading>) -> Vec<
     let key = files::key(config);
     let folder = files::data_folder(config, key.keypair.as_ref());
     let port = port::check(config);
-    let (running, members) =
-        running::check(config, key.keypair.as_ref(), folder.in_use).await.unzip();
+    let is_free = folder.check.as_ref().is_some_and(|check| check.state == State::Ok);
+    let (running, members) = running::check(config, key.keypair.as_ref(), is_free).await.unzip();
     let mut readings: Vec<_> = reference.into_iter().collect();
     let seeds = seeds::check(config, key.keypair, folder.in_use, &port).await;
     readings.extend(seeds.readings);

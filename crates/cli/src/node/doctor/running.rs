@@ -28,11 +28,11 @@ pub(super) fn reword_no_problems(checks: &mut [Check]) {
 }
 
 /// Returns checks, and the clock of the members, if a node with this key answers at the socket of
-/// this node. A node that is too slow to tell its key counts as this one if the folder is in use.
+/// this node. A node that is too slow to tell its key counts as this one unless the folder is free.
 pub(super) async fn check(
     config: &NodeConfig,
     keypair: Option<&Keypair>,
-    is_folder_in_use: bool,
+    is_folder_free: bool,
 ) -> Option<(Vec<Check>, Option<Reading>)> {
     let node = keypair?.node_id().to_string();
     let socket = socket::named(None, config.node.data_dir.as_deref())?;
@@ -41,7 +41,7 @@ pub(super) async fn check(
         Some((client.call(GetStatus::new()).await.ok()?, client.process()))
     });
     let Ok(answer) = asked.await else {
-        return is_folder_in_use.then(|| (vec![no_answer(&socket)], None));
+        return (!is_folder_free).then(|| (vec![no_answer(&socket)], None));
     };
 
     let (whole, process) = answer?;
