@@ -279,8 +279,8 @@ pub(super) async fn with_advice<T>(call: &Call, result: Result<T, TaskError>) ->
         TaskError::Unknown(_) => (
             Code::NotFound,
             "`knhk-mesh task list QUEUE` shows its tasks; a finished one is forgotten after seven \
-             days, or earlier when `knhk-mesh task budget` is used up, and --after can name only \
-             what was added before",
+             days, or earlier when `knhk-mesh task budget` is used up or the queue is cleared, and \
+             --after can name only what was added before",
         ),
         TaskError::Vanished(_) => {
             (Code::NotFound, "add them again; `knhk-mesh task list QUEUE` shows what is left")
