@@ -89,9 +89,8 @@ async fn begin(voters: &Voters, group: GroupId) -> io::Result<()> {
     // If all disks were lost, workers may still have fences of the group before.
     table.skip_fences(group.epoch, voters.context.clock.now().0);
     let parts = table.export_commands(None, group.epoch, table.version());
-    let voter = voters.join(group, table, Source::Unknown).await?;
-    let founded_ms = voters.context.clock.now().0;
-    voter.learners.origin.get_or_init(|| Origin { founded_ms, ..Origin::default() });
+    let origin = Origin { founded_ms: voters.context.clock.now().0, ..Origin::default() };
+    let voter = voters.join(group, table, Source::Bootstrap(origin)).await?;
     for part in parts {
         voter.found(part).await.map_err(io::Error::other)?;
     }

@@ -168,7 +168,7 @@ impl Voters {
             && let Some(damaged) = blocking(move || DamagedLog::newest(&path, scope)).await
             && damaged.owner.group != *group
             && let Some(copy) = self.salvaged(scope).await
-            && source != Source::Copy(copy.position)
+            && source.copy() != Some(copy.position)
         {
             self.superseded.save(&self.context, scope, copy).await?;
         }

@@ -105,7 +105,7 @@ pub(crate) fn trailer(voter: &Voter) -> Trailer {
     let Trailer { learners: before, origin } = known.map(|it| it.trailer).unwrap_or_default();
     let mut learners = Learners { revision: before.revision, ..copies(voter) };
     learners.revision = before.revision.saturating_add((learners != before).into());
-    Trailer { learners, origin: voter.learners.origin.get().copied().or(origin) }
+    Trailer { learners, origin: voter.log.owner.source.origin().or(origin) }
 }
 
 /// Keeps the set of learners in sync up to date, until the voter stops.

@@ -36,7 +36,7 @@ use tokio::time::Instant;
 
 use crate::fs::blocking;
 use crate::leaders::folder::read_table;
-use crate::protocol::copies::LogPosition;
+use crate::protocol::copies::{LogPosition, Origin};
 use crate::protocol::snapshot::SnapshotData;
 use crate::protocol::{Command, GroupId, NodeKey, Outcome, Types, VoterId};
 use crate::storage::block_file::BlockFile;
@@ -80,13 +80,28 @@ pub(crate) enum Source {
     /// A leader sends it, or the release that made the log did not record its source.
     #[default]
     Unknown,
-    /// This node imports the copy that had this position. The log keeps that until it is open.
-    Copy(LogPosition),
-    /// This node imports something that stays where it is, such as a backup.
-    Repeatable,
+    /// This node imports it in a recovery. If that is a copy, the log keeps it until it is open.
+    /// Anything else, such as a backup, stays where it is.
+    Recovery(Origin),
+    /// This node begins the empty group of a fleet.
+    Bootstrap(Origin),
 }
 
 impl Source {
+    /// What the group began with, if this node has founded it. It is stored here, because a crash
+    /// can come before the first announcement.
+    pub(crate) const fn origin(&self) -> Option<Origin> {
+        match self {
+            Source::Unknown => None,
+            Source::Recovery(origin) | Source::Bootstrap(origin) => Some(*origin),
+        }
+    }
+
+    /// The position of the copy that this node imports.
+    pub(crate) fn copy(&self) -> Option<LogPosition> {
+        self.origin()?.source
+    }
+
     const fn is_unknown(&self) -> bool {
         matches!(self, Source::Unknown)
     }
@@ -282,7 +297,8 @@ impl Log {
     /// No other node knows such a group.
     pub(crate) fn is_unfinished_recovery(&self) -> bool {
         let state = self.state();
-        let is_recovery = self.owner.source != Source::Unknown || state.inherited.is_open;
+        let is_recovery =
+            matches!(self.owner.source, Source::Recovery(_)) || state.inherited.is_open;
         is_recovery && !state.table.is_open && !state.with_unapplied().is_open
     }
 

@@ -6,7 +6,7 @@ use std::path::Path;
 use knhk_mesh_core::identity::Scope;
 use knhk_mesh_table::{CACHE_BYTES, Table};
 
-use super::log::{DamagedLog, Log, Source};
+use super::log::{DamagedLog, Log};
 use crate::dropped::Dropped;
 use crate::fs::blocking;
 use crate::leaders::context::Context;
@@ -38,9 +38,9 @@ impl LogCopy {
         }
 
         // A group that never opened has decided nothing, so its own position says nothing.
-        let position = match log.owner.source {
-            Source::Copy(position) => position,
-            _ => LogPosition { group: ShortGroupId { epoch: 0, random: 0 }, last: None },
+        let position = match log.owner.source.copy() {
+            Some(position) => position,
+            None => LogPosition { group: ShortGroupId { epoch: 0, random: 0 }, last: None },
         };
         state.inherited.is_open.then(|| LogCopy { position, table: state.inherited.clone() })
     }

@@ -10,8 +10,8 @@ mod rpc;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use knhk_mesh_base::background::{Background, Failure};
@@ -28,7 +28,6 @@ use crate::leaders::announcements::OwnLog;
 use crate::leaders::context::Context;
 use crate::leaders::refusal::RefusalCause;
 use crate::leaders::timeouts::Progress;
-use crate::protocol::copies::Origin;
 use crate::protocol::raft_runtime::RAFT_TASKS;
 use crate::protocol::{NodeKey, Types, VoterId};
 use proposals::Proposal;
@@ -75,8 +74,6 @@ pub(crate) struct LearnerState {
     pub(crate) has_contents: Mutex<BTreeMap<VoterId, bool>>,
     /// A member that is here and should have a copy, if none has been in sync for a while.
     pub(crate) overdue: Mutex<Option<NodeKey>>,
-    /// Set if this node has founded the group.
-    pub(crate) origin: OnceLock<Origin>,
 }
 
 struct Timers {

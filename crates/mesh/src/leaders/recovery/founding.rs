@@ -79,14 +79,13 @@ pub(crate) async fn found(
     let parts = table.successor_commands(region, epoch, context.unique_random(), version);
 
     let _importing = voters.founding[scope as usize].lock().await;
-    let voter = if let Some(position) = position {
-        voters.join(group, table, Source::Copy(position)).await?
+    let voter = if position.is_some() {
+        voters.join(group, table, Source::Recovery(origin)).await?
     } else {
         // Its indexes would take as much memory again as those of the new table.
         drop(table);
-        voters.join(group, Table::default(), Source::Repeatable).await?
+        voters.join(group, Table::default(), Source::Recovery(origin)).await?
     };
-    voter.learners.origin.get_or_init(|| origin);
     for part in parts {
         voter.found(part).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?;
     }
