@@ -26,6 +26,24 @@ async fn power_cycle(node: &Node) {
     node.until_running().await;
 }
 
+async fn back_up(node: &Node) {
+    let file = node.folder.with_extension("backup");
+    node.call(|mesh| async move { mesh.back_up_with(file, Keys::Included).await }).await.unwrap();
+}
+
+/// Erases all disks, and restores each from its backup.
+async fn restore_all(cluster: &Cluster) {
+    let down = Vec::from_iter(cluster.members().into_iter().map(Node::keep_down));
+    for node in cluster.members() {
+        node.kill();
+        node.machine.erase_disk().unwrap();
+        let file = node.folder.with_extension("backup");
+        restore_with_keys(&file, &node.folder, Trust::AskPeers).unwrap();
+    }
+    drop(down);
+    sleep(10 * SECOND).await;
+}
+
 simulated!(what_a_member_has_handed_over_survives_a_power_cut, 4, power_cut_after_leave);
 async fn power_cut_after_leave() {
     let cluster = Cluster::start(Layout::of(1)).await;
@@ -191,26 +209,74 @@ async fn task_of_the_future() {
             .unwrap();
         voter.machine.set_clock_offset(0);
         sleep(10 * SECOND).await;
-        let file = node.folder.with_extension("backup");
-        node.call(|mesh| async move { mesh.back_up_with(file, Keys::Included).await })
-            .await
-            .unwrap();
+        back_up(node).await;
     }
 
-    let down = Vec::from_iter(cluster.members().into_iter().map(Node::keep_down));
-    for node in cluster.members() {
-        node.kill();
-        node.machine.erase_disk().unwrap();
-        let file = node.folder.with_extension("backup");
-        restore_with_keys(&file, &node.folder, Trust::AskPeers).unwrap();
-    }
-    drop(down);
-    sleep(10 * SECOND).await;
+    restore_all(cluster).await;
     voter.call(|mesh| async move { mesh.recover_leaders(None).await }).await.unwrap();
     sleep(10 * SECOND).await;
 
     let counts = voter.call(|mesh| async move { mesh.queue("q").counts().await }).await.unwrap();
     assert_eq!(counts.waiting, 2);
+}
+
+simulated!(a_newer_backup_is_merged_despite_a_power_cut_after_the_recovery, 2, cut_after_recovery);
+async fn cut_after_recovery() {
+    let cluster = Cluster::start(Layout::of(2)).await;
+    let voter = cluster.node(0);
+    for node in cluster.members() {
+        node.call(|mesh| async move { mesh.queue("q").add(NewTask::new("")).await }).await.unwrap();
+        sleep(10 * SECOND).await;
+        back_up(node).await;
+    }
+
+    restore_all(cluster).await;
+    voter.machine.set_sync_time(SECOND / 20);
+    voter.call(|mesh| async move { mesh.recover_leaders(None).await }).await.unwrap();
+    power_cycle(voter).await;
+    sleep(20 * SECOND).await;
+
+    let counts = voter.call(|mesh| async move { mesh.queue("q").counts().await }).await.unwrap();
+    assert_eq!(counts.waiting, 2);
+}
+
+simulated!(a_file_keeps_its_bytes_while_a_rollback_displaces_its_name, 1, displaced_file_name);
+async fn displaced_file_name() {
+    let cluster = Cluster::start(Layout::of(3)).await;
+    let [holder, author, other] = [0, 1, 2].map(|number| cluster.node(number));
+    let cut_off = |node: &Node| cluster.lines.impair(&[node.number], LineFault::Cut);
+
+    let cut = cut_off(other);
+    sleep(5 * SECOND).await;
+    let snapshot = author.machine.snapshot().unwrap();
+    author
+        .call(|mesh| async move { mesh.put_file("first", &b"first"[..], None).await })
+        .await
+        .unwrap();
+    sleep(5 * SECOND).await;
+
+    drop(cut);
+    let cut = cut_off(holder);
+    author.kill();
+    author.machine.roll_back(&snapshot).unwrap();
+    author.until_running().await;
+    set(author, "a").await;
+    set(author, "b").await;
+    sleep(10 * SECOND).await;
+
+    // The holder loses the name, and returns it over a link that is dead.
+    drop(cut);
+    let cut = cut_off(author);
+    sleep(20 * SECOND).await;
+    assert!(has(holder, "b").await);
+    drop(cut);
+    sleep(20 * SECOND).await;
+
+    let read = author.call(|mesh| async move {
+        let mut bytes = Vec::new();
+        mesh.get_file("first", &mut bytes).await.map(|_| bytes)
+    });
+    assert_eq!(read.await, Ok(b"first".to_vec()));
 }
 
 simulated!(the_crash_of_a_drill_leaves_the_write_ahead_logs, 1, crash_of_drill);

@@ -1,5 +1,6 @@
 //! The archive: signed records that this replica has dropped because of another node's erasure or
 //! an admin's denial. They are restored if that erasure or denial ceases to count (ADR 0095).
+//! It also has the names of files that a rollback has displaced, so that their bytes stay.
 //!
 //! The archive is local and in no digest. So each replica counts the seven days by its own clock,
 //! which a backdated erasure cannot shorten, and replicas still agree at once. One replica with a

@@ -20,6 +20,7 @@ use bytes::Bytes;
 
 use super::twin::Displaced;
 use super::{Node, Now, Phase, Scope};
+use crate::admission::CATALOGUE;
 use crate::codec::{Reader, Writer};
 use crate::crdt::ValueKind;
 use crate::crdt::value::Subject;
@@ -62,7 +63,7 @@ pub struct Rollback {
     pub noticed: Option<Time>,
 }
 
-/// Displaced records of other nodes, until there is a link with their authors.
+/// Displaced records of other nodes, until there is a new link with their authors.
 #[derive(Default)]
 pub(super) struct Unreturned {
     messages: VecDeque<(NodeId, Scope, Bytes)>,
@@ -191,6 +192,7 @@ impl Node {
 
         let store = self.store(scope);
         let mut displaced = Vec::new();
+        let mut of_files = Vec::new();
         for leaf in message.leaves() {
             let slot = SlotId::of(message.record_bytes(leaf));
             if let Some(entry) = store.entry_in(author, slot)
@@ -204,18 +206,34 @@ impl Node {
                 && !displaced.contains(&entry)
             {
                 displaced.push(entry);
+                if subject.key.starts_with(CATALOGUE) {
+                    of_files.push(entry);
+                }
             }
         }
 
-        if !displaced.is_empty() {
-            for bytes in store.export(&displaced, usize::MAX).messages {
-                self.writer.unreturned.get_or_insert_default().push(*author, scope, bytes);
+        if displaced.is_empty() {
+            return;
+        }
+
+        let returned = store.export(&displaced, usize::MAX).messages;
+        // A file without a name would lose its bytes before its author has written the name again.
+        for bytes in store.export(&of_files, usize::MAX).messages {
+            self.archive.get_or_insert_default().add(now.mono, *author, &bytes);
+        }
+
+        // A link may be dead already, so the next one gets these records too.
+        let link = self.peer(author).and_then(|peer| self.links.get(peer));
+        let linked = link.filter(|link| link.in_scope(scope).is_some()).map(|link| link.peer);
+        for bytes in returned {
+            if let Some(peer) = linked {
+                sink.send(&[peer], Lane::Bulk, &Message::Signed(bytes.clone()));
             }
-            self.send_unreturned(author, sink);
+            self.writer.unreturned.get_or_insert_default().push(*author, scope, bytes);
         }
     }
 
-    /// Sends `to` its displaced records, if there is a link.
+    /// Sends `to` its displaced records over a new link, and forgets them.
     pub(super) fn send_unreturned(&mut self, to: &NodeId, sink: &mut dyn Sink) {
         let Some(link) = self.peer(to).and_then(|peer| self.links.get(peer)) else { return };
         let Some(Unreturned { messages, bytes }) = self.writer.unreturned.as_deref_mut() else {
