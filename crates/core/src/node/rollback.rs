@@ -206,7 +206,8 @@ impl Node {
                 && !displaced.contains(&entry)
             {
                 displaced.push(entry);
-                if subject.key.starts_with(CATALOGUE) {
+                let is_file_name = matches!(subject.key.strip_prefix(CATALOGUE), Some([b'f', ..]));
+                if is_file_name && !old.record.head.tombstone {
                     of_files.push(entry);
                 }
             }
