@@ -28,8 +28,8 @@ WORK_AHEAD, MAX_TASKS = 0.01, 64
 GROWTH = 4
 # The weight of one call in the moving average of the function's time.
 WEIGHT = 0.25
-# While no list comes, only one of so many results asks for one, which delays it slightly.
-ASK_EVERY = 8
+# Asking for a list delays a result. While none comes, that backs off to one of so many results.
+MAX_ASK_INTERVAL = 128
 
 
 class Owner(Protocol):
@@ -71,7 +71,8 @@ class Lists:
             return
 
         self._singles_in_a_row += 1
-        if self._singles_in_a_row <= 2 or self._singles_in_a_row % ASK_EVERY == 0:
+        is_power_of_two = self._singles_in_a_row.bit_count() == 1
+        if is_power_of_two or self._singles_in_a_row % MAX_ASK_INTERVAL == 0:
             self._options, self._query = attempt._take_options(), attempt._take_query
             self._ttl = attempt._ttl
             attempt._send_result = self._send_first
