@@ -106,6 +106,8 @@ fn a_silent_socket_is_a_fault_unless_the_data_folder_is_free() {
     let is_reported = |option: &str, path: &str| {
         let mut doctor = command();
         doctor.args(["doctor", "--bind", "127.0.0.1:0", option, &folder.at(path)]);
+        // In the shared home, other tests leave a folder that would count as the default one.
+        doctor.env("XDG_DATA_HOME", folder.path("home"));
         doctor.env("KNHK_MESH_CONTROL_SOCKET", folder.path("silent.sock"));
         text(&doctor.output().unwrap().stdout).contains("has not answered")
     };

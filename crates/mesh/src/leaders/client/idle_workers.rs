@@ -55,7 +55,11 @@ mod tests {
         let idle = IdleWorkers::default();
         let woken_by = |ready| {
             idle.wake(ready);
-            1 + (0..100).filter(|_| idle.take_wake_up()).count()
+            let mut woken = 1;
+            while idle.take_wake_up() {
+                woken += 1;
+            }
+            woken
         };
         assert_eq!([50, 50, 50, 50, 3].map(woken_by), [1, 2, 4, 8, 3]);
 
