@@ -28,7 +28,8 @@ WORK_AHEAD, MAX_TASKS = 0.01, 64
 GROWTH = 4
 # The weight of one call in the moving average of the function's time.
 WEIGHT = 0.25
-# Asking for a list delays a result. While none comes, that backs off to one of so many results.
+# Asking for a list delays a result. So while no list comes, the requests back off exponentially,
+# until there is one for this many results.
 MAX_ASK_INTERVAL = 128
 
 

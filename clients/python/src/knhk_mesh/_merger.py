@@ -21,10 +21,11 @@ MAX_ITEMS, MAX_BYTES = 256, 40_000
 MAX_IN_FLIGHT = 32
 # For so many seconds after a shared request, its callers are expected to call again together.
 BUSY_FOR = 0.1
-# From so many calls on, two requests in a pipeline are faster than one, unless a request takes
-# more seconds for each call. Then it mostly waits for disks or the network, and each of the two
-# would wait for the commit of the other.
-MIN_PIPELINED, PIPELINED_TIME_PER_CALL = 48, 0.00025
+# The smallest number of calls for which two pipelined requests are faster than one.
+MIN_PIPELINED = 48
+# A request that takes more seconds per call mostly waits for disks or the network. It is not
+# split, because each half would wait for the commit of the other.
+PIPELINED_TIME_PER_CALL = 0.00025
 
 Send = Callable[[list[Any]], Awaitable[Sequence[object]]]
 """Sends items, and returns an answer or None for each. It may leave out the last ones."""
