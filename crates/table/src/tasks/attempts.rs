@@ -166,6 +166,10 @@ impl QueueMut<'_> {
 
         // A worker whose lease has expired may go on while nobody else has the task (ADR 0084).
         if !matches!(action, Fail(..) | Release(_) | Cancel | Retry) && self.can_resume(&task) {
+            // Only a renewal keeps the attempt running. A late result needs no slot.
+            if matches!(action, Renew(..)) && self.lacks_slot_to_resume() {
+                return Outcome::Lost;
+            }
             self.change(number, resume);
             state = Held;
         }

@@ -106,6 +106,20 @@ impl Totals {
 }
 
 impl QueueMut<'_> {
+    /// Whether other attempts fill the concurrency limit, so that an expired one may not go on.
+    /// Voters before version 5 do not check that, and all voters have to decide alike.
+    pub(super) fn lacks_slot_to_resume(&self) -> bool {
+        let Some(bucket) = self.totals.buckets.get(self.name) else { return false };
+
+        match bucket.throttle.concurrency {
+            // A pause lets the attempts that have begun finish.
+            None | Some(0) => false,
+            Some(limit) => {
+                self.totals.has_version_5() && self.queue.holders.len() >= limit as usize
+            }
+        }
+    }
+
     /// Takes the tokens for an attempt, which may leave a debt.
     pub(super) fn take_tokens(&mut self, number: u64) {
         let Some(bucket) = self.totals.buckets.get_mut(self.name) else { return };

@@ -65,6 +65,44 @@ fn a_concurrency_limits_the_held_tasks_and_zero_pauses() {
     assert_eq!([3, 4].map(|nonce| bench.take(nonce).is_some()), [true; 2]);
 }
 
+/// One attempt may run at a time. Task 0 has lost its lease, and task 1 runs in its place.
+fn with_expired_attempt() -> Bench {
+    let mut bench = throttled(Throttle::default().concurrency(1), &[1; 2]);
+    bench.0.tasks.set_version_5(true);
+    bench.take(1);
+    bench.pass(TTL);
+    assert_eq!(bench.take(2), Some(("1".into(), 2)));
+    bench
+}
+
+#[test]
+fn an_expired_attempt_resumes_only_below_the_concurrency_limit() {
+    let mut bench = with_expired_attempt();
+    assert_eq!(bench.act("0", TaskAction::Renew(1, TTL)), Outcome::Lost);
+    assert_eq!(bench.states(), [TaskState::Waiting, TaskState::Held]);
+
+    bench.act("1", Finish(2, "r".into()));
+    assert_eq!(bench.act("0", TaskAction::Renew(1, TTL)), Outcome::Applied);
+}
+
+#[test]
+fn a_late_result_counts_at_the_concurrency_limit() {
+    let mut bench = with_expired_attempt();
+    assert_eq!(bench.act("0", Finish(1, "late".into())), Outcome::Applied);
+    assert_eq!(bench.states(), [TaskState::Done, TaskState::Held]);
+}
+
+#[test]
+fn an_expired_attempt_resumes_in_a_paused_queue_and_beside_voters_of_version_4() {
+    let mut paused = with_expired_attempt();
+    paused.request(0, TaskOp::Throttle(Throttle::default().concurrency(0)));
+    assert_eq!(paused.act("0", TaskAction::Renew(1, TTL)), Outcome::Applied);
+
+    let mut older = with_expired_attempt();
+    older.0.tasks.set_version_5(false);
+    assert_eq!(older.act("0", TaskAction::Renew(1, TTL)), Outcome::Applied);
+}
+
 #[test]
 fn a_hold_ends_after_ten_minutes_or_when_it_is_lifted() {
     let mut bench = throttled(Throttle::default(), &[1; 3]);
