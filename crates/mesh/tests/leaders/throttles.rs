@@ -3,7 +3,9 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use knhk_mesh::tasks::{NewTask, Rate, Stop, TaskState, Throttle, Work, Worker};
+use knhk_mesh::tasks::{
+    NewTask, Rate, Stop, TaskAction, TaskError, TaskState, Throttle, Work, Worker,
+};
 use knhk_mesh_testkit::InTime;
 use tokio::time::Instant;
 
@@ -60,4 +62,23 @@ async fn a_worker_outlasts_a_panic_and_ends_when_only_questions_are_left() {
     author.reply("asks", None, "yes").await.unwrap();
     assert_eq!(run().in_time().await.unwrap(), 1);
     assert_eq!(author.wait("asks").await.unwrap().result, Some("yes 1000".into()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_late_renewal_is_refused_if_its_slot_has_gone_to_another_task() {
+    let cluster = Cluster::without_disks("aaa").await;
+    let ([slow, other], _) = at_followers(&cluster).await;
+    slow.set_throttle(Throttle::default().concurrency(1)).await.unwrap();
+    slow.add_all(batch(2)).await.unwrap();
+
+    // Nothing renews the first attempt, so the second one begins when that lease ends.
+    let expired = slow.take().await.unwrap();
+    let running = other.take().await.unwrap();
+    let task = expired.task();
+    assert_ne!(task.id, running.task().id);
+
+    let renewal = slow.act(&task.id, TaskAction::Renew(task.fence, seconds(30))).await;
+    assert!(matches!(renewal, Err(TaskError::Lost)), "{renewal:?}");
+    assert_eq!(slow.counts().await.unwrap().held, 1);
+    expired.finish("late").await.unwrap();
 }

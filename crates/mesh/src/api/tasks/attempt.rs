@@ -528,9 +528,9 @@ impl Attempt {
         self.guard.queue.write_log((&self.task.id, self.task.fence), stream, offset, bytes)
     }
 
-    /// Renews the lease, and returns when the work has to stop: the task has gone to another
-    /// worker or was cancelled, or the attempt has reached its limit. A task may run twice anyway,
-    /// so the work goes on while no leader answers. Cancel safe.
+    /// Renews the lease, and returns when the work has to stop: the task or its slot in a throttle
+    /// has gone to another worker, it was cancelled, or the attempt has reached its limit. A task
+    /// may run twice anyway, so the work goes on while no leader answers. Cancel safe.
     pub async fn keep(&mut self) {
         let queue = &self.guard.queue;
         let TaskInfo { id, fence, .. } = &self.task;

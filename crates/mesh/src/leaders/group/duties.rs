@@ -40,10 +40,16 @@ pub(super) async fn until_leading(voter: &Voter) -> Result<(), Stopped> {
     Ok(())
 }
 
-/// Lost tasks can be added again only in version 5, which a member may have lacked at the recovery.
-fn has_placeholders_in_version_4(voter: &Voter) -> bool {
+/// Whether the table has version 4, and holds something that needs the rules of version 5.
+fn wants_version_5(voter: &Voter) -> bool {
     let table = &voter.log.state().table;
-    voter.log.owner.group.epoch > 0 && table.version() == 4 && table.tasks.lost() > 0
+    if table.version() != 4 {
+        return false;
+    }
+
+    // Only version 5 lets lost tasks be added again, and keeps expired attempts within a limit.
+    let has_placeholders = voter.log.owner.group.epoch > 0 && table.tasks.lost() > 0;
+    has_placeholders || table.tasks.has_concurrency_limit()
 }
 
 /// Announces the group whenever it changes, and advances the clock of its table.
@@ -63,7 +69,7 @@ pub(super) async fn announce_and_tick(voter: Arc<Voter>) {
         if wants_version_2 && voter.may_use_version(2).await {
             voter.propose_best_effort(Command::Upgrade).await;
         }
-        if has_placeholders_in_version_4(&voter) && voter.may_use_version(5).await {
+        if wants_version_5(&voter) && voter.may_use_version(5).await {
             voter.propose_best_effort(Command::Settings(Vec::new())).await;
         }
         overtake_lost_announcement(&voter).await;

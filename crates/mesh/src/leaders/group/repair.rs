@@ -137,7 +137,7 @@ fn check_free_space(beside: &Path, bytes: usize) -> io::Result<()> {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub(crate) mod tests {
     use std::fs::File;
 
     use super::*;

@@ -304,6 +304,8 @@ async fn load(mut queue: Queue, task: TaskInfo) -> Result<Work, Stop> {
 /// returns `None`. Cancel safe.
 async fn outcome_of(attempt: &mut Attempt, call: &mut Call) -> Option<Result<Payload, Stop>> {
     tokio::select! {
+        // The voters may accept a result although they refuse a renewal.
+        biased;
         Some(ended) = call.join_next() => {
             Some(ended.unwrap_or_else(|error| Err(Stop::Fail(describe_panic(error)))))
         }
