@@ -203,6 +203,8 @@ class History:
     # For each worker that got SIGTERM, the time from the signal to its end.
     stops: list[Span] = field(default_factory=list)
     clocks: list[WrongClock] = field(default_factory=list)
+    # The times that the disk of a node has forgotten.
+    rollbacks: list[Span] = field(default_factory=list)
     divergences: list[Divergence] = field(default_factory=list)
     unmerged: list[Unmerged] = field(default_factory=list)
     # The tasks of a `Backlog` at the end, by `QUEUE/ID`; `None` in a run without one.
@@ -224,6 +226,7 @@ class History:
 
     def roll_back(self, node: str, since: float, until: float) -> None:
         """The disk of `node` has forgotten this time: its writes, and the mail it got or read."""
+        self.rollbacks.append(Span("rollback", [node], since, until))
         self.doubt(node, since, until)
         for letter in self.letters:
             is_removed = letter.removed is not None and letter.removed < since

@@ -4,6 +4,7 @@ import unittest
 
 from . import rules
 from .history import Divergence, FinalState, FinalTask, History, Unmerged
+from .rules import health
 from .rules.backlog import result_of
 from .test_rules import call, find
 
@@ -116,6 +117,23 @@ class Merges(unittest.TestCase):
                 history = merged()
                 breach(history)
                 self.assertIn(rule, rules.check(history))
+
+    def test_a_notice_of_displaced_writes_may_name_only_what_its_node_has_rolled_back(self):
+        def violations(node, keys, code="writes_displaced"):
+            notice = {"code": code, "message": f"may be lost, under these keys: {keys}."}
+            calls = [
+                call("increment", 1, node="cloud", name="kept"),
+                call("increment", 6, node="cloud", name="lost"),
+                call("status", 40, node=node, answer=[notice]),
+            ]
+            history = History(calls=calls)
+            history.roll_back("cloud", 5, 8)
+            return [rule for rule, _ in health.check(history)]
+
+        self.assertEqual(violations("cloud", '"lost"'), [])
+        self.assertEqual(violations("cloud", '"lost", "kept"'), ["problem_ends"])
+        self.assertEqual(violations("ada", '"lost"'), ["problem_ends"])
+        self.assertEqual(violations("cloud", '"lost"', "disk_failed"), ["problem_ends"])
 
     def test_nothing_is_excused_without_a_divergence(self):
         history = merged()

@@ -4,10 +4,11 @@ all faults have ended."""
 from __future__ import annotations
 
 import itertools
+import re
 from collections.abc import Iterator
 from dataclasses import replace
 
-from ..history import Call, History
+from ..history import LOCAL_WRITES, Call, History
 from .common import Violations, grouped
 
 WITHIN = 10.0
@@ -58,6 +59,24 @@ def while_calm(history: History) -> list[Call]:
     ]
 
 
+def reports_rolled_back_writes(history: History, status: Call, problem: dict[str, str]) -> bool:
+    """Whether it is the notice of displaced writes, which stays for an hour, and names only keys
+    whose writes a rollback has taken from the disk of that node."""
+    if problem["code"] != "writes_displaced":
+        return False
+
+    rolled_back = set()
+    for call in history.of(*LOCAL_WRITES):
+        if call.node != status.node or not call.may_count:
+            continue
+        for span in history.rollbacks:
+            if call.node in span.nodes and span.overlaps(call.began, call.ended):
+                rolled_back.add(call.name)
+
+    named = set(re.findall(r'"([^"]+)"', problem["message"]))
+    return bool(named) and named <= rolled_back
+
+
 def check(history: History) -> Violations:
     for status, first in while_failing(history):
         if not status.ok or not status.answer:
@@ -65,6 +84,10 @@ def check(history: History) -> Violations:
             failure = f"{first.op} has failed since {first.began:.1f} s ({first.code})"
             yield "failure_shows", f"{status.node} at {status.began:.1f} s: {shown}, but {failure}"
     for status in while_calm(history):
-        if not status.ok or status.answer:
-            shown = status.answer[0]["message"] if status.ok else status.code
-            yield "problem_ends", f"{status.node} at {status.began:.1f} s: {shown}"
+        where = f"{status.node} at {status.began:.1f} s"
+        if not status.ok:
+            yield "problem_ends", f"{where}: {status.code}"
+            continue
+        for problem in status.answer:
+            if not reports_rolled_back_writes(history, status, problem):
+                yield "problem_ends", f"{where}: {problem['message']}"
