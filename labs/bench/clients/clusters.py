@@ -4,6 +4,7 @@ import ctypes
 import os
 import subprocess
 import tempfile
+import time
 from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
@@ -77,6 +78,7 @@ def _nats_on_machine(
         )
     )
     stack.callback(process.kill)
+    time.sleep(servers.NATS_START_INTERVAL)
     return NatsServer(process.pid, f"nats://127.0.0.1:{CLIENT_PORT}", machine.name)
 
 

@@ -4,6 +4,7 @@ import json
 import resource
 import socket
 import subprocess
+import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
@@ -15,6 +16,9 @@ from labs.harness.waiting import require
 START_TIMEOUT = 60
 TIMEOUT = 600
 NATS_SYNC = Path(__file__).with_name("nats-sync.conf")
+# The seconds between the starts of two NATS servers. If they dial each other at the same moment,
+# both routes can be closed as duplicates, and JetStream then finds too few peers.
+NATS_START_INTERVAL = 0.3
 
 
 class LoopbackNode(Node):
@@ -99,4 +103,5 @@ def nats(binary: str, folder: Path, count: int, syncs: bool) -> Iterator[dict[in
         for number, (port, route) in enumerate(zip(ports, routes, strict=True)):
             command = nats_command(binary, folder / f"s{number}", port, route, routes, syncs)
             urls[stack.enter_context(_running(command)).pid] = f"nats://127.0.0.1:{port}"
+            time.sleep(NATS_START_INTERVAL)
         yield urls
