@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use knhk_mesh::health::Health;
+use knhk_mesh::tasks::NewTask;
 use knhk_mesh::{Mesh, Problem, WriteError};
 use knhk_mesh_explore::cluster::Cluster;
 use knhk_mesh_explore::node::Node;
@@ -183,4 +184,34 @@ async fn long_turns() {
         writers.join_all().await;
         sleep(10 * SECOND).await;
     }
+}
+
+simulated!(a_voter_fetches_long_bodies_soon_after_its_process_has_stalled, 2, stall_during_scan);
+async fn stall_during_scan() {
+    let cluster = Cluster::start(Layout::of(3)).await;
+    cluster.until_copied().await;
+    let leader = cluster.leader().await.unwrap();
+    let follower = cluster.node((leader.number + 1) % 3);
+    let add_long_task = async |byte: u8| {
+        let task = NewTask::new(vec![byte; 100_000]);
+        leader.call(|mesh| async move { mesh.queue("q").add(task).await }).await.unwrap();
+    };
+
+    // After these, a scan for missing bodies is due. It begins between two of the stalls.
+    for byte in 0..5 {
+        add_long_task(byte).await;
+    }
+    let stalling = follower.call(|mesh| async move {
+        for _ in 0..4 {
+            std::thread::sleep(5 * SECOND);
+            tokio::task::yield_now().await;
+        }
+        mesh.status().await
+    });
+    stalling.await.unwrap();
+
+    add_long_task(5).await;
+    sleep(20 * SECOND).await;
+    let copies = leader.call(|mesh| async move { mesh.copies().await }).await.unwrap();
+    assert_eq!(copies[0].current.len(), 3, "{copies:?}");
 }

@@ -27,6 +27,9 @@ use crate::storage::blob_store::BlobStore;
 /// The shortest time between two scans of the tasks. A scan gets at most a twentieth of the time.
 const SCAN_EVERY: Duration = Duration::from_millis(200);
 const PAUSE_PER_SCAN: u32 = 20;
+/// The limit of that pause, because a scan also seems long if the process or its disk has stalled.
+/// Scans that really take over half a second get more than their share of one thread.
+const MAX_SCAN_PAUSE: Duration = Duration::from_secs(10);
 /// The shortest time between two questions to a copy.
 const CONFIRM_EVERY: Duration = Duration::from_secs(1);
 /// For how long a copy may fetch before it answers.
@@ -86,7 +89,7 @@ pub(crate) async fn find_missing(voter: Arc<Voter>) {
             missing.applied = applied.map_or(0, |last| last.index);
             missing.contents = found.unwrap_or_else(|| std::mem::take(&mut missing.contents));
         });
-        sleep(SCAN_EVERY.max(PAUSE_PER_SCAN * began.elapsed())).await;
+        sleep((PAUSE_PER_SCAN * began.elapsed()).clamp(SCAN_EVERY, MAX_SCAN_PAUSE)).await;
         if metrics.changed().await.is_err() {
             return;
         }
