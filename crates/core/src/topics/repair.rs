@@ -68,6 +68,8 @@ struct Search {
     source: Option<(PeerIx, Time)>,
     /// The same peer, but it is not forgotten when another source is tried.
     holder: Option<PeerIx>,
+    /// The author, if it was asked and has not said that it lacks the messages.
+    awaited_author: Option<PeerIx>,
     /// The peer that has sent the newest header.
     shown_by: Option<PeerIx>,
     /// Whether a request is wanted. The timer of the log sets it.
@@ -88,7 +90,8 @@ struct Attempt {
     next_pass: Time,
     /// Whether a peer of this pass may still send the messages.
     is_inconclusive: bool,
-    /// Whether the last pass could not ask the holder, or anybody. The link may soon be back.
+    /// Whether the last pass could not ask the holder, the awaited author, or anybody. The link
+    /// may soon be back.
     awaits_link: bool,
     /// Whether the last pass has shown that no peer has them.
     has_failed: bool,
@@ -194,11 +197,15 @@ impl Search {
     fn end_pass(&mut self, candidates: &[Candidate], now: Time) {
         let attempt = &mut self.attempt;
         let Some((gap, since)) = attempt.gap else { return };
-        let lacks_link = match self.holder {
-            Some(holder) => candidates.iter().all(|it| it.peer != holder),
-            None => candidates.is_empty(),
-        };
+        let is_unlinked = |peer: PeerIx| candidates.iter().all(|it| it.peer != peer);
+        let lacks_link = candidates.is_empty()
+            || self.holder.is_some_and(is_unlinked)
+            || self.awaited_author.is_some_and(is_unlinked);
         let is_overdue = now.since(since) >= MAX_WAIT;
+        if is_overdue {
+            // An author that is gone delays only one gap.
+            self.awaited_author = None;
+        }
         attempt.awaits_link = lacks_link && !is_overdue && !is_open_ended(&gap);
         attempt.has_failed = is_overdue || !(attempt.is_inconclusive || attempt.awaits_link);
 
@@ -343,6 +350,9 @@ impl Repair {
             };
             if is_expected || !is_after_crash || search.attempt.passes < PASSES_AFTER_CRASH {
                 search.attempt.is_inconclusive |= may_send;
+            }
+            if request.to.node == span.author && request.to.replies {
+                search.awaited_author = may_send.then_some(request.to.peer);
             }
 
             let may_have = request.reply.as_ref().is_none_or(|reply| reply[at] == ASK_LATER);

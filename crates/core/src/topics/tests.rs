@@ -393,6 +393,25 @@ fn a_search_waits_for_the_link_to_the_peer_that_was_sending_the_messages() {
 }
 
 #[test]
+fn a_search_waits_for_the_link_to_the_author_unless_that_lacks_the_messages() {
+    let gap = gap_to(5);
+    let Span { author, incarnation, from, .. } = gap;
+    let link = Candidate { node: author, ..far_peer(1, true) };
+    for (reply, seconds) in [(None, 45..48), (Some(1), 45..48), (Some(0), 0..1)] {
+        let mut repair = Repair::default();
+        repair.set_due(author);
+        repair.next_requests(&[link], |_| vec![gap], &mut Rng::new(1), START);
+        if let Some(tag) = reply {
+            let reply = FrameRef { author, incarnation, seq_lo: from, tag };
+            repair.on_reply(link.peer, &[reply], START);
+        }
+
+        let time = search_time(repair, gap, &[far_peer(0, true)], 0);
+        assert!(seconds.contains(&time), "{time} s after {reply:?}");
+    }
+}
+
+#[test]
 fn a_node_lets_its_peers_wait_for_an_announced_frame_but_not_for_a_mere_promise() {
     let gap = gap_to(5);
     let Span { author, incarnation, from, .. } = gap;
