@@ -24,11 +24,11 @@ use crate::protocol::tasks::{Payload, Task};
 use crate::protocol::{NodeKey, VoterId, content_of, typed};
 use crate::storage::blob_store::BlobStore;
 
-/// The shortest time between two scans of the tasks. A scan gets at most a twentieth of the time.
+/// The shortest pause between two scans of the tasks, and the pause in durations of the last scan.
 const SCAN_EVERY: Duration = Duration::from_millis(200);
 const PAUSE_PER_SCAN: u32 = 20;
 /// The limit of that pause, because a scan also seems long if the process or its disk has stalled.
-/// Scans that really take over half a second get more than their share of one thread.
+/// Scans that really take over half a second get more than a twentieth of one thread.
 const MAX_SCAN_PAUSE: Duration = Duration::from_secs(10);
 /// The shortest time between two questions to a copy.
 const CONFIRM_EVERY: Duration = Duration::from_secs(1);
