@@ -24,8 +24,9 @@ use crate::protocol::tasks::{Payload, Task};
 use crate::protocol::{NodeKey, VoterId, content_of, typed};
 use crate::storage::blob_store::BlobStore;
 
-/// The shortest pause between two scans of the tasks, and the pause in durations of the last scan.
+/// The shortest pause between two scans of the tasks.
 const SCAN_EVERY: Duration = Duration::from_millis(200);
+/// The pause after a scan is this many times as long as the scan.
 const PAUSE_PER_SCAN: u32 = 20;
 /// The limit of that pause, because a scan also seems long if the process or its disk has stalled.
 /// Scans that really take over half a second get more than a twentieth of one thread.
