@@ -93,6 +93,10 @@ struct Attempt {
     /// Whether the last pass could not ask the holder, the awaited author, or anybody. The link
     /// may soon be back.
     awaits_link: bool,
+    /// Whether a reply or frames of this pass may still be in this node's own queue.
+    has_pending_answer: bool,
+    /// Whether such a link is missing, and the last pass has left no answer pending.
+    awaits_only_link: bool,
     /// Whether the last pass has shown that no peer has them.
     has_failed: bool,
 }
@@ -194,22 +198,28 @@ impl Search {
         Some(*left[rng.below(left.len() as u32) as usize])
     }
 
+    fn lacks_link(&self, candidates: &[Candidate]) -> bool {
+        let is_unlinked = |peer: PeerIx| candidates.iter().all(|it| it.peer != peer);
+        candidates.is_empty()
+            || self.holder.is_some_and(is_unlinked)
+            || self.awaited_author.is_some_and(is_unlinked)
+    }
+
     fn end_pass(&mut self, candidates: &[Candidate], now: Time) {
+        let lacks_link = self.lacks_link(candidates);
         let attempt = &mut self.attempt;
         let Some((gap, since)) = attempt.gap else { return };
-        let is_unlinked = |peer: PeerIx| candidates.iter().all(|it| it.peer != peer);
-        let lacks_link = candidates.is_empty()
-            || self.holder.is_some_and(is_unlinked)
-            || self.awaited_author.is_some_and(is_unlinked);
         let is_overdue = now.since(since) >= MAX_WAIT;
         if is_overdue {
             // An author that is gone delays only one gap.
             self.awaited_author = None;
         }
         attempt.awaits_link = lacks_link && !is_overdue && !is_open_ended(&gap);
+        attempt.awaits_only_link = lacks_link && !attempt.has_pending_answer;
         attempt.has_failed = is_overdue || !(attempt.is_inconclusive || attempt.awaits_link);
 
         attempt.is_inconclusive = false;
+        attempt.has_pending_answer = false;
         attempt.asked.clear();
         attempt.passes += 1;
         attempt.next_pass = now + BACKOFF.delay_after(attempt.passes);
@@ -257,7 +267,7 @@ impl Repair {
     }
 
     /// Extends the time limits, because answers wait for `lag` at this node. A search still fails
-    /// if the peers reply that they lack the messages.
+    /// if the peers reply that they lack the messages, or if an awaited link does not return.
     pub(crate) fn postpone(&mut self, lag: Duration, now: Time) {
         for request in self.requests.values_mut() {
             let timeout = MAX_WAIT.min(request.timeout + 2 * lag);
@@ -266,6 +276,7 @@ impl Repair {
         for search in self.searches.values_mut() {
             if let Some((gap, since)) = &mut search.attempt.gap
                 && !is_open_ended(gap)
+                && !search.attempt.awaits_only_link
             {
                 *since = now;
             }
@@ -335,6 +346,8 @@ impl Repair {
 
     /// Tells the searches of a request what it has shown.
     fn conclude(&mut self, request: &Request, now: Time) {
+        // An author may have one of its gaps, and lack the next.
+        let mut author_may_send = false;
         for (at, span) in request.spans.iter().enumerate() {
             let Some(search) = self.searches.get_mut(&span.author) else { continue };
             search.asking.take_if(|peer| *peer == request.to.peer);
@@ -351,11 +364,15 @@ impl Repair {
             if is_expected || !is_after_crash || search.attempt.passes < PASSES_AFTER_CRASH {
                 search.attempt.is_inconclusive |= may_send;
             }
+            // A peer that waits for the same link replies `ASK_LATER`, and sends nothing.
+            let is_deferred = request.reply.as_ref().is_some_and(|reply| reply[at] == ASK_LATER);
+            search.attempt.has_pending_answer |= may_send && !is_deferred;
             if request.to.node == span.author && request.to.replies {
-                search.awaited_author = may_send.then_some(request.to.peer);
+                author_may_send |= may_send;
+                search.awaited_author = author_may_send.then_some(request.to.peer);
             }
 
-            let may_have = request.reply.as_ref().is_none_or(|reply| reply[at] == ASK_LATER);
+            let may_have = request.reply.is_none() || is_deferred;
             if may_have
                 && request.has_news
                 && !is_after_crash
@@ -384,6 +401,9 @@ impl Repair {
 
         let mut opened: BTreeMap<PeerIx, Request> = BTreeMap::new();
         for (author, search) in &mut self.searches {
+            if search.attempt.awaits_only_link && !search.lacks_link(candidates) {
+                search.attempt.awaits_only_link = false;
+            }
             if !search.is_due || search.asking.is_some() {
                 continue;
             }

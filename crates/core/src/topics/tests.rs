@@ -412,6 +412,48 @@ fn a_search_waits_for_the_link_to_the_author_unless_that_lacks_the_messages() {
 }
 
 #[test]
+fn a_search_waits_for_an_author_that_has_only_one_of_two_gaps() {
+    let gaps = [gap_to(5), Span { from: Seq(7), ..gap_to(9) }];
+    let Span { author, incarnation, .. } = gaps[0];
+    let link = Candidate { node: author, ..far_peer(1, true) };
+    let mut repair = Repair::default();
+    repair.set_due(author);
+    repair.next_requests(&[link], |_| gaps.to_vec(), &mut Rng::new(1), START);
+    let reply = |gap: Span, tag| FrameRef { author, incarnation, seq_lo: gap.from, tag };
+    repair.on_reply(link.peer, &[reply(gaps[0], 1), reply(gaps[1], 0)], START);
+
+    assert!(search_time(repair, gaps[0], &[far_peer(0, true)], 0) >= 45);
+}
+
+#[test]
+fn overload_prolongs_the_wait_for_an_answer_but_not_for_a_link() {
+    let gap = gap_to(5);
+    let Span { author, incarnation, from, .. } = gap;
+    let (other, link) = (far_peer(0, true), Candidate { node: author, ..far_peer(1, true) });
+    // The other peer replies with `tag`. The author never replies, also when its link is back.
+    let second_of_failure = |tag, link_returns_at| {
+        let (mut repair, mut rng) = (Repair::default(), Rng::new(1));
+        repair.set_due(author);
+        repair.next_requests(&[link], |_| vec![gap], &mut rng, START);
+        (0..120).find(|&second| {
+            let now = START + Duration::from_secs(second);
+            let peers = if second < link_returns_at { vec![other] } else { vec![other, link] };
+            repair.postpone(Duration::from_secs(5), now);
+            repair.set_due(author);
+            repair.next_requests(&peers, |_| vec![gap], &mut rng, now);
+            let reply = FrameRef { author, incarnation, seq_lo: from, tag };
+            repair.on_reply(other.peer, &[reply], now);
+            !repair.is_searching(&author)
+        })
+    };
+
+    assert!(matches!(second_of_failure(0, u64::MAX), Some(45..55)));
+    assert!(matches!(second_of_failure(repair::ASK_LATER, u64::MAX), Some(45..55)));
+    assert_eq!(second_of_failure(1, u64::MAX), None);
+    assert_eq!(second_of_failure(0, 40), None);
+}
+
+#[test]
 fn a_node_lets_its_peers_wait_for_an_announced_frame_but_not_for_a_mere_promise() {
     let gap = gap_to(5);
     let Span { author, incarnation, from, .. } = gap;
