@@ -308,8 +308,6 @@ impl Gossip {
             (false, true) => 0,
         };
         let fanout = self.fanout(context);
-        self.changed = false;
-        self.differed = false;
         let whole = self.effective_interval(context.settings);
         // The jitter of 10 % keeps the nodes from synchronising.
         self.next_round = context.now.mono + whole - context.rng.part_of(whole / 10);
@@ -317,6 +315,8 @@ impl Gossip {
         context.sink.begin(Operation::Selection);
         let mut to = self.partners(context, fanout);
         self.add_bridges(context, &mut to);
+        self.changed = false;
+        self.differed = false;
         context.sink.end(Operation::Selection);
         context.counters.rounds += 1;
         if !to.is_empty() {

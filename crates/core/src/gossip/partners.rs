@@ -91,7 +91,11 @@ impl Gossip {
         rest.extend(open.iter().filter(|peer| !to.contains(peer)));
         let more = fanout - to.len();
         preference.draw(&rest, more, context.rng, &mut to);
-        preference.limit_far(&mut to, fanout, context.rng);
+
+        // Traffic between regions costs most, so a high fanout adds far peers only for a repair.
+        let repairs = self.differed || context.settings.delivery == Delivery::RoundsOnly;
+        let far_fanout = if repairs { fanout } else { fanout.min(SUFFICIENT_FANOUT) };
+        preference.limit_far(&mut to, far_fanout, context.rng);
         context.counters.selections[strategy as usize] += to.len() as u64;
         to
     }

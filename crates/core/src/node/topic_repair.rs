@@ -25,8 +25,6 @@ use crate::topology::{Distance, Locality};
 const EXCHANGES_IF_SPREADING: f64 = 0.2;
 /// The same for a far peer. That exchange is needed only if all near peers lack the same message.
 const FAR_EXCHANGES_IF_SPREADING: f64 = 1.0 / 64.0;
-/// The fanout up to which [`FAR_EXCHANGES_IF_SPREADING`] applies in full.
-const USUAL_FANOUT: f64 = 5.0;
 /// A peer of the same region is far from this round-trip time on.
 const FAR_ROUND_TRIP: Duration = Duration::from_millis(50);
 /// Messages in transit rarely explain a greater difference between the numbers of logs.
@@ -125,9 +123,7 @@ impl Node {
             && topics.quiet_for(now.mono) < CROSS_REGION_DELAY.max(2 * round_trip)
             && topics.len().abs_diff(theirs.count as usize) <= MAX_LOGS_IN_TRANSIT;
         let exchanges = if is_crossing {
-            // A greater fanout brings more digests from far peers, and needs no more exchanges.
-            let excess = (self.settings.fanout as f64 / USUAL_FANOUT).max(1.0);
-            self.rng.chance(FAR_EXCHANGES_IF_SPREADING / excess)
+            self.rng.chance(FAR_EXCHANGES_IF_SPREADING)
         } else if theirs.reply {
             !topics.is_spreading(now.mono) || self.rng.chance(EXCHANGES_IF_SPREADING)
         } else {
