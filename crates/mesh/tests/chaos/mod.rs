@@ -90,6 +90,10 @@ fn two_halves_notice_that_they_are_cut_go_on_and_are_one_again_after_the_heal() 
     run(async {
         let mut swarm = Swarm::watchful(nodes(), seed()).await;
         sleep(Duration::from_secs(2)).await;
+        // Only a node that watches all members can tell that exactly half of them are missing.
+        if nodes() <= 64 {
+            swarm.every("all are linked", |status| status.links == nodes() - 1).await;
+        }
         swarm.cut(|at| at % 2 == 0);
         let healthy = |status: &knhk_mesh_core::node::Status| {
             status.partition == PartitionStatus::Healthy && status.mode.name() == "available"
@@ -106,6 +110,27 @@ fn two_halves_notice_that_they_are_cut_go_on_and_are_one_again_after_the_heal() 
         assert!(noticed <= second, "{noticed:?}");
         assert!(apart.iter().all(|rounds| *rounds <= bound(nodes())), "{apart:?}");
         assert!(healed <= 5 * second, "{healed:?}");
+    });
+}
+
+/// A growing mesh watches only a sample for 5 s, and a node sees the start and the end of that time
+/// up to 0.5 s late. The other members then get 5 s for their first link, and detection takes 1 s.
+#[test]
+fn a_cut_while_the_mesh_forms_is_noticed_within_twelve_seconds() {
+    run(async {
+        let size = nodes().clamp(30, 64);
+        let swarm = Swarm::watchful(size, seed()).await;
+        let mut links = 0;
+        for node in &swarm.nodes {
+            links += node.status().await.unwrap().links;
+        }
+        assert!(links < size * (size - 1), "the mesh has formed already");
+
+        swarm.cut(|at| at % 2 == 0);
+        let noticed =
+            swarm.every("all notice", |status| status.partition != PartitionStatus::Healthy).await;
+        println!("cut while {size} nodes form a mesh: noticed {noticed:?}");
+        assert!(noticed <= Duration::from_secs(12), "{noticed:?}");
     });
 }
 
