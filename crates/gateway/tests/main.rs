@@ -16,6 +16,7 @@ mod picture;
 mod pools;
 mod questions;
 mod refusals;
+mod remedies;
 mod resume;
 mod rights;
 mod tokens;
