@@ -29,6 +29,8 @@ function is_test_file(file,    path) {
 
 /^SF:/ {
     file = substr($0, 4); crate = ""
+    # A test that includes a source file with `#[path]` reports it again, under a path with `..`.
+    while (sub(/\/[^\/.][^\/]*\/\.\.\//, "/", file)) continue
     if (!match(file, /crates\/[^\/]+\/src\//)) next
     if (!(substr(file, 1, RSTART) in roots)) {
         # A file that only declares modules has no lines in the lcov file, so all are read.
@@ -42,7 +44,14 @@ function is_test_file(file,    path) {
 
 /^DA:/ && crate != "" {
     split(substr($0, 4), field, ",")
-    if (!((file, field[1]) in test_lines)) { lines[crate]++; if (field[2] > 0) hit[crate]++ }
+    line = file SUBSEP field[1]
+    if (line in test_lines) next
+
+    if (!(line in is_hit)) lines[crate]++
+    if (!is_hit[line] && field[2] > 0) {
+        is_hit[line] = 1
+        hit[crate]++
+    }
 }
 
 END {
