@@ -466,3 +466,36 @@ async fn publish_and_leave() {
     });
     assert_eq!(outcome.await.unwrap().err(), Some(WriteError::Left));
 }
+
+simulated!(a_node_that_recovers_from_a_new_member_keeps_its_later_writes, 1, recover_from_newcomer);
+async fn recover_from_newcomer() {
+    let cluster = Cluster::start(Layout::of(2)).await;
+    let [author, holder] = [0, 1].map(|number| cluster.node(number));
+    set(author, "in-backup").await;
+    set(author, "deleted").await;
+    back_up(author).await;
+    set(author, "after-backup").await;
+    author.call(|mesh| async move { mesh.delete("deleted").await }).await.unwrap();
+    cluster.until_copied().await;
+
+    let holder_down = holder.keep_down();
+    holder.stop().await;
+    author.kill();
+    author.machine.erase_disk().unwrap();
+    let backup = author.folder.with_extension("backup");
+    restore_with_keys(&backup, &author.folder, Trust::AskPeers).unwrap();
+    author.until_running().await;
+
+    // The new member has no record to return, and its answer ends the recovery.
+    cluster.add(false).until_running().await;
+    set(author, "after-restore").await;
+    drop(holder_down);
+    sleep(20 * SECOND).await;
+
+    for node in cluster.members() {
+        for key in ["in-backup", "after-backup", "after-restore"] {
+            assert!(has(node, key).await, "{node} lacks {key}");
+        }
+        assert!(!has(node, "deleted").await, "{node}");
+    }
+}

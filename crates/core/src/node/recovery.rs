@@ -358,7 +358,7 @@ impl Node {
     }
 
     /// Ends the recovery with those of its own records that the node has so far. If peers hold
-    /// newer ones, later writes may overwrite them.
+    /// newer ones, later writes may displace them (ADR 0131).
     pub fn end_recovery(&mut self, sink: &mut impl Sink) {
         self.complete_recovery(sink);
     }
@@ -377,6 +377,8 @@ impl Node {
             self.writer.recovered.extend(recovered);
         }
         self.start_above(last);
+        // The peers that have answered may lack the latest records, as a new member does.
+        self.open_gaps(true);
         sink.emit(Event::Recovered { peers, records });
     }
 }

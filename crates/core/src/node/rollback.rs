@@ -150,7 +150,7 @@ impl Node {
         self.writer.gaps.as_ref().map(|gaps| &gaps.report)
     }
 
-    /// Adds the gaps of this start. A node that recovers has its records back before it writes.
+    /// Adds the gaps of this start. A node that recovers gets them at the end of its recovery.
     pub(super) fn open_gaps(&mut self, has_run_before: bool) {
         let earlier = self.writer.gaps.take();
         if !has_run_before || self.recovery.is_some() {
