@@ -41,6 +41,34 @@ async fn a_far_leader_hands_over_after_half_a_minute_and_no_claim_fails() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_far_leader_under_heavy_load_hands_over_only_after_it() {
+    let cluster = Cluster::without_disks("aaa").await;
+    let before = cluster.complete(0, None, 3).await;
+    let far = cluster.leader_of(&before);
+    let node = &cluster.nodes[far];
+    move_away(&cluster.net, vec![far]);
+    sleep(seconds(25)).await;
+
+    for round in 0..20 {
+        let mut takes = tokio::task::JoinSet::new();
+        for number in 0..600 {
+            let node = node.clone();
+            takes.spawn(async move { node.claim(&format!("{round}-{number}"), HOUR).await });
+        }
+        for claim in takes.join_all().await {
+            // Dropping the claim would send a second command.
+            std::mem::forget(claim.unwrap());
+        }
+        keep_alive();
+        sleep(seconds(1)).await;
+    }
+    assert_eq!(node.leaders()[0], before);
+
+    sleep(seconds(15)).await;
+    assert_ne!(node.leaders()[0].leader, before.leader);
+}
+
+#[tokio::test(start_paused = true)]
 async fn of_five_voters_the_neighbour_of_a_far_leader_does_not_succeed_it() {
     for offset in 1..=sized(1, 4) {
         let net = Network::in_memory(1);

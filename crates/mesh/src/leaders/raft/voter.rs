@@ -94,6 +94,8 @@ struct Timers {
     committed: Option<Vote<VoterId>>,
     /// The vote under which it last began sequences of event ids.
     begun: Option<Vote<VoterId>>,
+    /// When it last began to commit a large batch.
+    large_batch: Option<Instant>,
     resigned: Option<Resignation>,
     rng: Rng,
 }
@@ -175,6 +177,7 @@ impl Voter {
             deposed: None,
             committed: None,
             begun: None,
+            large_batch: None,
             resigned: None,
             rng: Rng::new(context.random()),
         });

@@ -21,6 +21,8 @@ use crate::protocol::{Action, Batch, Command, Outcome, VoterId};
 
 /// For how long it is cached that the log may not use version 4.
 const RECHECK: Duration = Duration::from_millis(500);
+/// The commands of a large batch: a tenth of a full commit of claims.
+const LARGE_BATCH: usize = 256;
 
 /// A command that waits for the log.
 pub(crate) struct Proposal {
@@ -74,6 +76,12 @@ impl Voter {
         results
     }
 
+    /// Whether so many commands arrive that a pause would leave a long backlog.
+    pub(crate) fn is_under_heavy_load(&self) -> bool {
+        let recent = 2 * self.context.settings.failover;
+        self.timers.lock().large_batch.is_some_and(|at| at.elapsed() < recent)
+    }
+
     /// Writes one batch at a time, with all commands that arrived during the last one.
     pub(crate) async fn write_batches(self: Arc<Self>, mut proposed: mpsc::Receiver<Proposal>) {
         let mut waiting = Vec::new();
@@ -93,6 +101,9 @@ impl Voter {
                     break;
                 }
                 waiting.push(next);
+            }
+            if waiting.len() >= LARGE_BATCH {
+                self.timers.lock().large_batch = Some(Instant::now());
             }
             let wanted = waiting.drain(..).filter(|proposal| !proposal.reply.is_closed());
             let (commands, replies): (Vec<_>, Vec<_>) =
