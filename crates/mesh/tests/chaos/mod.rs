@@ -90,9 +90,10 @@ fn two_halves_notice_that_they_are_cut_go_on_and_are_one_again_after_the_heal() 
     run(async {
         let mut swarm = Swarm::watchful(nodes(), seed()).await;
         sleep(Duration::from_secs(2)).await;
-        // Only a node that watches all members can tell that exactly half of them are missing.
+        // A new member counts as reachable until its first link, so the 1 s needs all links.
         if nodes() <= 64 {
-            swarm.every("all are linked", |status| status.links == nodes() - 1).await;
+            let linked = swarm.every("all are linked", |status| status.links == nodes() - 1).await;
+            assert!(linked <= Duration::from_secs(10), "{linked:?}");
         }
         swarm.cut(|at| at % 2 == 0);
         let healthy = |status: &knhk_mesh_core::node::Status| {
