@@ -37,7 +37,7 @@ pub struct Node {
     pub(crate) is_gone: AtomicBool,
     pub(crate) is_stopping: AtomicBool,
     /// A bit was flipped, so it may find a damaged file.
-    pub(crate) is_damaged: AtomicBool,
+    pub is_damaged: AtomicBool,
     pub(crate) mesh: Mutex<Option<Mesh>>,
     /// Each receiver keeps the node down.
     pub(crate) kept_down: watch::Sender<()>,

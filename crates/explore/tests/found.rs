@@ -1,5 +1,6 @@
 //! The faults that the search has found, each in its fewest steps.
 
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use knhk_mesh::WriteError;
@@ -494,6 +495,41 @@ async fn recover_from_newcomer() {
 
     for node in cluster.members() {
         for key in ["in-backup", "after-backup", "after-restore"] {
+            assert!(has(node, key).await, "{node} lacks {key}");
+        }
+        assert!(!has(node, "deleted").await, "{node}");
+    }
+}
+
+simulated!(a_write_that_a_damaged_log_and_the_recovery_lack_comes_back, 1, recover_with_hole);
+async fn recover_with_hole() {
+    let cluster = Cluster::start(Layout::of(2)).await;
+    let [author, holder] = [0, 1].map(|number| cluster.node(number));
+    for key in ["deleted", "damaged", "intact"] {
+        set(author, key).await;
+    }
+    cluster.until_copied().await;
+
+    let holder_down = holder.keep_down();
+    holder.stop().await;
+    author.kill();
+    let log = author.folder.join("state.wal");
+    let mut bytes = std::fs::read(&log).unwrap();
+    let offset = bytes.windows(7).position(|it| it == b"damaged").unwrap();
+    bytes[offset] ^= 1;
+    std::fs::write(log, bytes).unwrap();
+    author.is_damaged.store(true, Relaxed);
+    author.until_running().await;
+
+    cluster.add(false).until_running().await;
+    set(author, "after-restore").await;
+    assert!(has(author, "intact").await && !has(author, "damaged").await);
+    author.call(|mesh| async move { mesh.delete("deleted").await }).await.unwrap();
+    drop(holder_down);
+    sleep(20 * SECOND).await;
+
+    for node in cluster.members() {
+        for key in ["damaged", "intact", "after-restore"] {
             assert!(has(node, key).await, "{node} lacks {key}");
         }
         assert!(!has(node, "deleted").await, "{node}");

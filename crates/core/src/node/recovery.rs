@@ -377,8 +377,7 @@ impl Node {
             self.writer.recovered.extend(recovered);
         }
         self.start_above(last);
-        // The peers that have answered may lack the latest records, as a new member does.
-        self.open_gaps(true);
+        self.open_gaps_after_recovery();
         sink.emit(Event::Recovered { peers, records });
     }
 }

@@ -87,6 +87,9 @@ pub(super) struct Gaps {
     all: Vec<Gap>,
     /// Whether the next start has to know them.
     are_stored: bool,
+    /// All that the node wrote before a recovery. These are never stored, because only `arrived`
+    /// tells a missing record from one that was replaced on purpose.
+    before_recovery: Vec<Gap>,
     /// The newest record from a gap that has arrived for each slot. Several peers may send one, and
     /// it must not come back after the node has deleted it.
     arrived: BTreeMap<(Scope, SlotId), Position>,
@@ -97,6 +100,7 @@ impl Gaps {
     fn contain(&self, scope: Scope, position: Position) -> bool {
         self.all
             .iter()
+            .chain(&self.before_recovery)
             .any(|gap| gap.scope == scope && gap.start <= position && position.0 < gap.end)
     }
 
@@ -170,7 +174,28 @@ impl Node {
         self.writer.gaps = Some(gaps);
     }
 
-    /// Whether the frame with this header is the node's own, and its disk never had it.
+    /// Adds the gaps that a recovery may have left. The peers that answered may lack records of any
+    /// age, and so may a store that was restored from a damaged log.
+    pub(super) fn open_gaps_after_recovery(&mut self) {
+        self.open_gaps(true);
+        let mut gaps = self.writer.gaps.take().unwrap_or_default();
+
+        for scope in Scope::ALL {
+            let store = self.store(scope);
+            let Some(head) = store.head(&self.id()) else { continue };
+            let end = self.writer_incarnation();
+            gaps.before_recovery.push(Gap { scope, start: head.fields.floor, end });
+
+            for entry in store.entries_by(&self.id()) {
+                if let Some((slot, held)) = store.slot_and_record(entry) {
+                    gaps.arrived.insert((scope, slot), (held.incarnation, held.seq));
+                }
+            }
+        }
+        self.writer.gaps = Some(gaps);
+    }
+
+    /// Whether the frame with this header is the node's own, and its disk may never have had it.
     pub(super) fn is_in_gap(&self, scope: Scope, fields: &Header) -> bool {
         let Some(gaps) = &self.writer.gaps else { return false };
         fields.author == self.id() && gaps.contain(scope, (fields.incarnation, fields.seq_lo))
