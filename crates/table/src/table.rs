@@ -475,7 +475,8 @@ mod tests {
         let mut table = open();
         let holder = Holder { node: [1; 32], agent: String::new(), nonce: 0 };
         let finished = (0..).take_while(|number| {
-            if table.wants_version_2() {
+            // The claims that were done in version 1 count too.
+            if *number == MAX_CLAIMS / 8 {
                 table.execute(Command::Upgrade);
             }
             let name = Name { region: String::new(), text: format!("{number}") };

@@ -67,6 +67,14 @@ async fn one_member_with_the_small_room_limits_all_and_both_say_so() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_new_mesh_reports_the_limit_of_tasks_that_applies_to_its_first_task() {
+    let ada = on(&MemoryHub::new(), 1).join().await.unwrap();
+    ada.init_leaders(None).await.unwrap();
+    sleep(TTL).await;
+    assert_eq!(quota(&ada, QuotaKind::Tasks(Scope::Mesh)).await.limit, 5 << 29);
+}
+
+#[tokio::test(start_paused = true)]
 async fn small_values_count_in_their_scope_until_they_expire() {
     let clock = virtual_clock();
     let ada = on(&MemoryHub::new(), 1).clock(clock).small_room(true).join().await.unwrap();

@@ -11,6 +11,10 @@ use crate::protocol::tasks::{Counts, TaskOp, TaskQuery, TaskReply, TaskRequest};
 use crate::protocol::{Action, ClaimState, Holder, Lease, Name, NodeKey, Outcome, StoredLease};
 
 impl Table {
+    /// The last protocol version that has changed the rules of a table. A table rises no further,
+    /// so that every node that knows those rules can vote.
+    pub const NEWEST_VERSION: u8 = 5;
+
     /// The protocol version that a voter has to read.
     pub fn version(&self) -> u8 {
         if self.tasks.has_version_4() && self.tasks.has_version_5() {
@@ -40,12 +44,6 @@ impl Table {
     pub fn changed_ms(&self) -> Option<u64> {
         // After an import, that clock starts in 1970.
         self.unix_ms(Duration::ZERO).filter(|time| *time > 1_700_000_000_000)
-    }
-
-    /// Whether done claims may soon crowd out held ones, with which they share a limit in version
-    /// 1.
-    pub fn wants_version_2(&self) -> bool {
-        !self.has_version_2() && self.done >= MAX_CLAIMS / 8
     }
 
     /// Whether the quota of `node` allows `count` more claims.

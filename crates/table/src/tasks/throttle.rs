@@ -167,11 +167,6 @@ impl Tasks {
             .is_some_and(|queue| self.totals.limits(name, queue, self.totals.clock))
     }
 
-    /// Whether any queue limits how many attempts run at a time. A pause is no such limit.
-    pub fn has_concurrency_limit(&self) -> bool {
-        self.totals.buckets.values().any(|bucket| matches!(bucket.throttle.concurrency, Some(1..)))
-    }
-
     /// The time from the last batch until the first ready task may begin, if only time is lacking.
     pub fn next_start(&self, name: &Name) -> Option<Duration> {
         let queue = self.queues.get(name)?;

@@ -126,30 +126,3 @@ impl Queue {
         self.request(0, TaskOp::LiftHold).await.map(drop)
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use knhk_mesh_core::identity::Scope;
-    use tempfile::TempDir;
-    use tokio::time::sleep;
-
-    use super::*;
-    use crate::leaders::group::repair::tests::{nodes, until};
-
-    #[tokio::test(start_paused = true)]
-    async fn a_concurrency_limit_from_before_an_upgrade_raises_the_table_to_version_5() {
-        let folder = TempDir::new().unwrap();
-        let node = nodes(&folder, 1).await.remove(0);
-        let voter = node.inner.leaders.voters.voter(Scope::Mesh).unwrap();
-        let version = || voter.log.state().table.version();
-        let queue = node.queue("q");
-        let old_request = |limit| TaskOp::Throttle(Throttle::default().concurrency(limit));
-
-        queue.request(0, old_request(0)).await.unwrap();
-        sleep(Duration::from_secs(2)).await;
-        assert!(version() < 5);
-
-        queue.request(0, old_request(1)).await.unwrap();
-        until(async || version() == 5).await;
-    }
-}

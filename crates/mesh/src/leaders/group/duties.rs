@@ -1,5 +1,5 @@
 //! The background work of a leader: it announces its group, advances the table's clock so that
-//! claims expire, and tells the table who is excluded.
+//! claims expire, lets an idle table rise to its version, and tells the table who is excluded.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,18 +40,6 @@ pub(super) async fn until_leading(voter: &Voter) -> Result<(), Stopped> {
     Ok(())
 }
 
-/// Whether the table has version 4, and holds something that needs the rules of version 5.
-fn wants_version_5(voter: &Voter) -> bool {
-    let table = &voter.log.state().table;
-    if table.version() != 4 {
-        return false;
-    }
-
-    // Only version 5 lets lost tasks be added again, and keeps expired attempts within a limit.
-    let has_placeholders = voter.log.owner.group.epoch > 0 && table.tasks.lost() > 0;
-    has_placeholders || table.tasks.has_concurrency_limit()
-}
-
 /// Announces the group whenever it changes, and advances the clock of its table.
 pub(super) async fn announce_and_tick(voter: Arc<Voter>) {
     let mut announced = None;
@@ -62,15 +50,8 @@ pub(super) async fn announce_and_tick(voter: Arc<Voter>) {
     while until_leading(&voter).await.is_ok() {
         // A leader without followers sends no heartbeats, which would do this.
         voter.hear_leader();
-        if !voter.is_current() || needs_tick(&voter) {
+        if !voter.is_current() || needs_tick(&voter) || voter.pending_upgrade().await.is_some() {
             voter.propose_best_effort(Command::Tick).await;
-        }
-        let wants_version_2 = voter.log.state().table.wants_version_2();
-        if wants_version_2 && voter.may_use_version(2).await {
-            voter.propose_best_effort(Command::Upgrade).await;
-        }
-        if wants_version_5(&voter) && voter.may_use_version(5).await {
-            voter.propose_best_effort(Command::Settings(Vec::new())).await;
         }
         overtake_lost_announcement(&voter).await;
         if announcement(&voter).is_some_and(|new| announced != Some(new)) {

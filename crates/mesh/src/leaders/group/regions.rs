@@ -85,10 +85,6 @@ pub(super) async fn forget_moved_regions(voter: &Voter, awake: &[Candidate]) {
             (table.tasks.has_region(&region), table.has_claims_of(&region))
         };
         let forgets_claims = has_claims && voter.may_use_version(5).await;
-        if forgets_claims {
-            // This only marks the table as one of version 5.
-            voter.propose_best_effort(Command::Settings(Vec::new())).await;
-        }
         if has_tasks || forgets_claims {
             voter.propose_best_effort(Command::Moved { region }).await;
         }

@@ -7,6 +7,7 @@ mod elections;
 mod proposals;
 mod round_trips;
 mod rpc;
+mod version;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -60,8 +61,8 @@ pub(crate) struct Voter {
     pub(crate) recruiter: Mutex<Option<NodeKey>>,
     /// Whether the members of the group, or its candidates, have been in several regions.
     pub(crate) spans_regions: AtomicBool,
-    /// When a member or the mesh was last found to lack protocol version 4.
-    lacks_version_4: Mutex<Option<Instant>>,
+    /// When a member or the mesh was last found to lack the next version of the table.
+    upgrade_blocked_at: Mutex<Option<Instant>>,
 }
 
 /// What a leader knows about its learners.
@@ -198,7 +199,7 @@ impl Voter {
             catch_up,
             recruiter: Mutex::default(),
             spans_regions: AtomicBool::new(false),
-            lacks_version_4: Mutex::default(),
+            upgrade_blocked_at: Mutex::default(),
         };
         voter.postpone_campaign(voter.context.settings.silence());
         Ok((Arc::new(voter), proposed))

@@ -128,7 +128,8 @@ impl QueueService {
             return batch.into_iter().map(refuse_without_quorum).collect();
         }
 
-        let version = self.usable_version(&batch).await;
+        let needed = batch.iter().flatten().map(|request| request.op.version()).max();
+        let version = self.voter.usable_version(needed.unwrap_or(1)).await;
         let Plan { steps, wall_clock, requests } = self.plan(batch, version);
         let prefetches = self.prefetches.served_by(&requests);
 
@@ -224,22 +225,6 @@ impl QueueService {
         };
 
         Plan { steps, wall_clock, requests }
-    }
-
-    /// The highest protocol version whose commands `batch` may put into the log.
-    async fn usable_version(&self, batch: &[Checked]) -> u8 {
-        // A table moves to version 5 only when it has to. Until then, this check is slow.
-        let needs_version_5 = batch.iter().flatten().any(|request| request.op.version() >= 5);
-        if needs_version_5 && self.voter.may_use_version(5).await {
-            return 5;
-        }
-
-        for version in [4, 3, 2] {
-            if self.voter.may_use_version(version).await {
-                return version;
-            }
-        }
-        1
     }
 
     /// Answers a query. A long poll is read again after each commit, for up to [`LONG_POLL`].

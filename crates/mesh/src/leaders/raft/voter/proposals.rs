@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
 
 use openraft::Vote;
 use postcard::experimental::serialized_size;
@@ -14,13 +13,10 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::Voter;
 use crate::dropped::Dropped;
-use crate::leaders::members::reads_version;
 use crate::leaders::raft::log::BYTES_PER_APPEND;
 use crate::leaders::refusal::CommitError;
-use crate::protocol::{Action, Batch, Command, Outcome, VoterId};
+use crate::protocol::{Batch, Command, Outcome, VoterId};
 
-/// For how long it is cached that the log may not use version 4.
-const RECHECK: Duration = Duration::from_millis(500);
 /// The commands of a large batch: a tenth of a full commit of claims.
 const LARGE_BATCH: usize = 256;
 
@@ -127,9 +123,11 @@ impl Voter {
 
         // The table shows its version only once the entries of earlier terms are applied.
         self.until_applied(vote).await?;
-        let begins = self.begins_events(vote, &commands).await;
-        commands
-            .splice(..0, begins.then(|| Command::Begin { random: self.context.unique_random() }));
+        let prefix = self.version_commands(vote).await;
+        let prefix_len = prefix.len();
+        let begins = matches!(prefix.first(), Some(Command::Begin { .. }));
+        commands.splice(..0, prefix);
+
         self.hear_leader();
         let (after, last_batch) = {
             let state = self.log.state();
@@ -154,7 +152,7 @@ impl Voter {
             // Otherwise the clock of the table would stand still during each commit.
             state.last_batch = Some(now);
         }
-        Ok(written.data.into_iter().skip(begins.into()).collect())
+        Ok(written.data.into_iter().skip(prefix_len).collect())
     }
 
     async fn until_applied(&self, vote: Vote<VoterId>) -> Result<(), CommitError> {
@@ -188,51 +186,5 @@ impl Voter {
                 return;
             }
         }
-    }
-
-    /// Whether a batch with `commands` has to begin new sequences of event ids: each term does, and
-    /// the first tasks, leases or exclusions of a mesh that has moved to version 4.
-    async fn begins_events(&self, vote: Vote<VoterId>, commands: &[Command]) -> bool {
-        let (version, is_open) = {
-            let table = &self.log.state().table;
-            (table.version(), table.is_open)
-        };
-        let is_event = |it: &Command| {
-            matches!(
-                it,
-                Command::TaskRequest(_)
-                    | Command::Renew(_)
-                    | Command::Exclude(_)
-                    | Command::Budget(_)
-                    | Command::Settings(_)
-                    | Command::ChangeBudget { .. }
-                    | Command::Claim { action: Action::Done, .. }
-            )
-        };
-        match version {
-            4.. => self.timers.lock().begun != Some(vote),
-            _ => is_open && commands.iter().any(is_event) && self.may_use_version(4).await,
-        }
-    }
-
-    /// Whether the log may get commands of `version`. An older voter would not take them.
-    pub(crate) async fn may_use_version(&self, version: u8) -> bool {
-        if self.log.state().table.version() >= version {
-            return true;
-        }
-        // During an upgrade, every request and every batch would scan the members.
-        if version == 4 && self.lacks_version_4.lock().is_some_and(|at| at.elapsed() < RECHECK) {
-            return false;
-        }
-        let members = self.members();
-        let all_read_it = self.context.handle.read_versions(move |view| {
-            view.node.mesh_version() >= version
-                && members.nodes().all(|(_, node)| reads_version(view.node, *node, version))
-        });
-        let may_use = all_read_it.await == Some(true);
-        if version == 4 && !may_use {
-            *self.lacks_version_4.lock() = Some(Instant::now());
-        }
-        may_use
     }
 }
