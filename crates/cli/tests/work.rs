@@ -314,7 +314,8 @@ fn a_worker_leaves_its_agent_as_it_found_it() {
         site.add(name, &[]);
         let listed = format!("\"$0\" agents --data-dir ada | grep -q {name}@ada");
         let script = format!("until {listed}; do sleep 0.05; done");
-        let words = ["sh", "-c", &script, env!("CARGO_BIN_EXE_knhk-mesh")];
+        let binary = knhk_mesh_testkit::binary();
+        let words = ["sh", "-c", &script, binary.to_str().unwrap()];
         site.command(&format!("--until-empty --as {name}"), &words).finish();
     }
     let agents = until("the detachment", || {

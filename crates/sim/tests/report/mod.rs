@@ -1,5 +1,5 @@
 //! How reports are printed. The texts are compared with files in `snapshots`; after a deliberate
-//! change `UPDATE_SNAPSHOTS=1 cargo test -p knhk-mesh-sim --test all report` writes them anew. With
+//! change `UPDATE_SNAPSHOTS=1 make test T='--crate sim report::'` writes them anew. With
 //! `WRITE_PAGES=DIR` the HTML pages are written to that folder.
 
 mod examples;
