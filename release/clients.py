@@ -23,9 +23,8 @@ TYPESCRIPT = Path("clients/typescript")
 PYTHON_EXCEPTIONS = [
     # It needs the released binary. `make compat-upgrade` runs today's form of it.
     "test_the_client_works_with_a_node_of_the_last_release_and_after_its_upgrade",
-    # It replaces the private `_queues.add_part`, and expects a warning that tasks are left. A map
-    # withdraws those tasks, so it warns only if its node does not answer. Logs are not promised.
-    "test_a_program_that_ends_while_its_map_adds_tasks_says_how_to_cancel_them",
+    # It needs the source of the release before. `make compat-new-python` runs today's form of it.
+    "test_all_that_the_last_release_delivered_equal_still_arrives",
 ]
 TYPESCRIPT_EXCEPTIONS = [
     # These are unit tests of modules that the package does not export, so no program can use them.
@@ -52,10 +51,18 @@ def files_of(test: Path) -> set[Path]:
 
 
 def is_unchanged(test: Path, today: Path) -> bool:
-    """Whether the folder `today` has this test and its fixtures, byte for byte."""
+    """Whether the folder `today` has this test and the fixtures that matter, byte for byte."""
     for file in files_of(test):
         current = today / file.name
-        if not current.is_file() or current.read_bytes() != file.read_bytes():
+        if not current.is_file():
+            return False
+
+        # Fixtures that only start nodes cannot hide a change of the client. `make compat-python`
+        # runs the released ones with today's node.
+        released_text, current_text = file.read_bytes(), current.read_bytes()
+        if file.name == "conftest.py" and b"knhk_mesh" not in released_text + current_text:
+            continue
+        if current_text != released_text:
             return False
     return True
 

@@ -2,10 +2,10 @@
 # repository's root.
 
 .PHONY: compat compat-api compat-python compat-typescript compat-upgrade compat-older api-accept \
-	compat-new-python compat-new-typescript released-source released-binary
+	compat-new-python compat-new-typescript compat-nodes compat-old-node released-source released-binary
 
 # The commit of the last release; docs/TESTING.md says how the next one is added.
-RELEASE := ee0a84f4
+RELEASE := bcd54e0e
 COMPAT := target/compat/$(RELEASE)
 # A binary of the last release. If one is named, none is built.
 RELEASED_BIN ?= $(COMPAT)/knhk-mesh
@@ -36,20 +36,25 @@ $(COMPAT)/knhk-mesh: | binary $(COMPAT)/source
 	{ git show $(RELEASE):Cargo.toml | sed '/^\[profile/,$$d'; sed -n '/^\[profile/,$$p' Cargo.toml; } \
 		> $(COMPAT)/source/Cargo.toml
 	mkdir -p $(COMPAT)/target/debug target/debug/{.fingerprint,build,deps}
-	tar -c -C target/debug --format=posix --exclude='*knhk*' --exclude='all-*' .fingerprint build deps \
+	tar -c -C target/debug --format=posix --exclude='*knhk*' --exclude='*_tests-*' .fingerprint build deps \
 		| tar -x -C $(COMPAT)/target/debug
 	CARGO_INCREMENTAL=0 $(CARGO) build $(LOCKED) $(SAME_FEATURES) --bin knhk-mesh \
 		--manifest-path $(COMPAT)/source/Cargo.toml --target-dir $(COMPAT)/target \
 		$(foreach crate,$(RELEASED_CRATES),--config=profile.dev.package.$(crate).opt-level=0)
 	cp $(COMPAT)/target/debug/knhk-mesh $@
 
-compat-upgrade: $(RELEASED_BIN) clients-python ## Replaces three processes of the last release one by one; RELEASED_BIN.
-	RELEASED_BIN=$(abspath $(RELEASED_BIN)) $(CARGO) test $(LOCKED) --workspace --test all -- --ignored compat:: \
+compat-upgrade: compat-nodes compat-old-node ## Replaces three processes of the last release one by one; RELEASED_BIN.
+
+# The gate runs these two apart, so that a change of the Python client repeats no Rust test.
+compat-nodes: $(RELEASED_BIN)
+	RELEASED_BIN=$(abspath $(RELEASED_BIN)) $(CARGO) test $(LOCKED) --workspace --test cli_tests -- --ignored compat:: \
 		--skip compat::older:: $(UPGRADE_ARGS)
+
+compat-old-node: $(RELEASED_BIN) binary clients-python
 	RELEASED_BIN=$(abspath $(RELEASED_BIN)) target/clients/bin/pytest clients/checks/test_python_talk.py -k last_release
 
 # It is no part of the gate, which has no time to build further releases. 0.1.2 takes the place of
-# the last release, so that a running mesh moves through protocol version 4. 0.1.1 has its own tests.
+# the last release, so that a running mesh moves from protocol version 3. 0.1.1 has its own tests.
 PREVIOUS_RELEASE := 2a32d8d6
 PREVIOUS_BIN ?= target/compat/$(PREVIOUS_RELEASE)/knhk-mesh
 OLDER_RELEASE := a472501b
@@ -58,12 +63,12 @@ compat-older: clients-python ## Runs today's node and Python client beside relea
 	$(MAKE) compat-upgrade RELEASE=$(PREVIOUS_RELEASE) RELEASED_BIN=$(PREVIOUS_BIN) \
 		UPGRADE_ARGS="--skip compat::interface::"
 	$(MAKE) released-binary RELEASE=$(OLDER_RELEASE) RELEASED_BIN=$(OLDER_BIN)
-	OLDER_BIN=$(abspath $(OLDER_BIN)) $(CARGO) test $(LOCKED) --workspace --test all -- --ignored compat::older::
+	OLDER_BIN=$(abspath $(OLDER_BIN)) $(CARGO) test $(LOCKED) --workspace --test cli_tests -- --ignored compat::older::
 	RELEASED_BIN=$(abspath $(OLDER_BIN)) target/clients/bin/pytest clients/checks/test_python_talk.py -k last_release
 
 # The tests of the released clients, without those that mostly concern the client's own process.
-RELEASED_PYTHON_TESTS := batches files functions jobs node paths restart talk tasks tokens
-RELEASED_TYPESCRIPT_TESTS := files functions leases node paths queues restart talk values
+RELEASED_PYTHON_TESTS := batches files functions futures jobs lists node paths restart talk tasks tokens
+RELEASED_TYPESCRIPT_TESTS := files functions futures leases lists node paths queues restart talk values
 compat-python: binary clients-python | $(COMPAT)/source ## Runs today's node with the released Python client.
 	KNHK_MESH_BIN=$${KNHK_MESH_BIN:-target/debug/knhk-mesh} target/clients/bin/pytest --timeout 600 \
 		-o pythonpath=$(abspath $(COMPAT))/source/clients/python/src -k 'not last_release' \

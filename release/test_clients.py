@@ -26,7 +26,7 @@ def runs_after(test, changed, change):
 
 
 def edit(file):
-    file.write_text("edited")
+    file.write_text("import knhk_mesh")
 
 
 class Selection(unittest.TestCase):
@@ -35,6 +35,13 @@ class Selection(unittest.TestCase):
             for name in ("test_a.py", "test_b.py", "tools.py", "conftest.py"):
                 self.assertTrue(runs_after("test_a.py", name, change), name)
             self.assertTrue(runs_after("a.test.js", "fixtures.js", change))
+
+    def test_only_a_conftest_that_does_not_use_the_client_may_differ(self):
+        def edit_without_client(file):
+            file.write_text("PATIENCE = 1")
+
+        self.assertFalse(runs_after("test_a.py", "conftest.py", edit_without_client))
+        self.assertTrue(runs_after("test_a.py", "tools.py", edit_without_client))
 
     def test_a_change_of_another_test_does_not_make_it_run(self):
         self.assertFalse(runs_after("test_b.py", "test_a.py", edit))

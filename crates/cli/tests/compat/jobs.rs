@@ -33,11 +33,11 @@ fn stored_format(old: &Unpacked, name: &str) -> u64 {
 }
 
 /// A task, once a leader answers.
-fn task(node: &Node, queue: &str, id: &str) -> Value {
+pub(super) fn task(node: &Node, queue: &str, id: &str) -> Value {
     node.json(&["task", "show", queue, id, "--timeout", "2m"])
 }
 
-fn queue_info(node: &Node, queue: &str) -> Value {
+pub(super) fn queue_info(node: &Node, queue: &str) -> Value {
     find(&node.json(&["task", "list", "--timeout", "2m"]), "name", queue)
 }
 
@@ -54,7 +54,7 @@ fn stored(node: &Node, name: &Value) -> String {
 }
 
 #[track_caller]
-fn assert_has(object: &Value, fields: &Value) {
+pub(super) fn assert_has(object: &Value, fields: &Value) {
     for (name, value) in fields.as_object().unwrap() {
         assert_eq!(object[name], *value, "{name} of {object}");
     }

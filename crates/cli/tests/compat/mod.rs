@@ -11,6 +11,8 @@ mod interface;
 mod jobs;
 mod joining;
 mod older;
+#[cfg(target_os = "linux")]
+mod repairs;
 mod rolling_upgrade;
 
 use std::path::{Path, PathBuf};
@@ -19,7 +21,7 @@ use std::process::Command;
 use knhk_mesh_testkit::{Run, isolated, json};
 
 /// The releases whose interface and data are kept, the oldest first.
-const RELEASES: [&str; 4] = ["dbad84a2", "a472501b", "2a32d8d6", "ee0a84f4"];
+const RELEASES: [&str; 5] = ["dbad84a2", "a472501b", "2a32d8d6", "ee0a84f4", "bcd54e0e"];
 
 /// A file in the folder of a release.
 fn released(release: &str, file: &str) -> PathBuf {
