@@ -8,7 +8,8 @@ SHELL := bash
 	deny advisories fix coverage fuzz fuzz-keep fuzz-unpack bench sim-check sim-accept sim-nightly \
 	help-accept kill-loop lives scale machines hostile attacker chaos leaders clients clients-python \
 	frameworks clients-typescript eslint typescript-build typescript-types typescript-test \
-	clients-test mypy ruff wheel dist dist-check arm-check explore explore-planted book book-test mdbook
+	clients-test mypy ruff wheel dist dist-check arm-check explore explore-planted book book-test mdbook \
+	release-check gate-test
 
 export CARGO ?= cargo
 export PATH := $(CURDIR)/target/tools/bin:$(PATH)
@@ -35,8 +36,18 @@ help: ## Prints this list.
 	@awk -F ':.*## ' '/^##@ / { printf "%s%s\n", gap, substr($$0, 5); gap = "\n" } \
 		/^[a-z0-9-]+:.*## / { printf "  make %-21s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-demo: binary ## Shows a value, a job, a partition and a lying aggregator on seven nodes, and checks each step.
-	@demo/run "$${KNHK_MESH_BIN:-$${CARGO_TARGET_DIR:-target}/debug/knhk-mesh}"
+# `cargo install --path` leaves its binary in the target folder. The demo takes that one, unless a
+# source has changed since.
+INSTALLED := $(or $(CARGO_TARGET_DIR),target)/release/knhk-mesh
+SOURCES := Cargo.toml Cargo.lock .cargo crates deploy/grafana deploy/registry
+demo: ## Shows a value, a job, a partition and a lying aggregator on seven nodes, and checks each step.
+	@if [ -z "$${KNHK_MESH_BIN:-}" ] && [ -x "$(INSTALLED)" ]; then \
+		changed=$$(find $(SOURCES) -name tests -prune -o -type f -newer "$(INSTALLED)" -print | sed -n 1p); \
+		[ -n "$$changed" ] || exec demo/run "$(INSTALLED)"; \
+		echo "demo: $$changed has changed since the install, so this uses a debug build"; \
+	fi; \
+	$(BUILD_BINARY); \
+	demo/run "$${KNHK_MESH_BIN:-$${CARGO_TARGET_DIR:-target}/debug/knhk-mesh}"
 
 # Only T on the command line is a filter, so that a variable of the shell leaves out no test.
 test: ## Builds and runs the tests that need only Rust; T=FILTER runs those with FILTER in their names.
@@ -46,7 +57,7 @@ else
 	@.ci/test
 endif
 
-lint: fmt-check deny clippy docs features ## Runs rustfmt, cargo-deny, and clippy and rustdoc of the oldest supported Rust; LINT_RUST.
+lint: fmt-check deny clippy docs ## Runs rustfmt, cargo-deny, and clippy and rustdoc of the oldest supported Rust; LINT_RUST.
 	@echo "make lint: all passed"
 
 fix: ## Formats, and applies what clippy can repair.
@@ -67,7 +78,10 @@ book-test: mdbook
 
 ##@ More tests and checks
 
-test-large: ## Runs the large sizes and long waits of those tests.
+release-check: ## Runs the large sizes and long searches that the gate leaves out, with new seeds; SEED=N repeats a run.
+	@MAKEFLAGS= $(if $(filter command line,$(origin SEED)),RELEASE_SEED='$(SEED)') .ci/run --release
+
+test-large: ## Runs the large sizes and long waits of the Rust tests; part of release-check.
 	@.ci/test --large
 
 test-times: ## Lists the tests by their CPU time.
@@ -76,18 +90,22 @@ test-times: ## Lists the tests by their CPU time.
 test-build:
 	$(CARGO) test $(LOCKED) --workspace --tests --no-run
 
+BUILD_BINARY = [ -n "$${KNHK_MESH_BIN:-}" ] || $(CARGO) build $(LOCKED) $(SAME_FEATURES) --bin knhk-mesh
 binary:
-	@[ -n "$${KNHK_MESH_BIN:-}" ] || $(CARGO) build $(LOCKED) $(SAME_FEATURES) --bin knhk-mesh
+	@$(BUILD_BINARY)
+
+gate-test:
+	$(PYTHON) -B -m unittest -q release.gate.test_run release.gate.test_builds
 
 tools-test: ## Runs the tests that need curl, git, Git LFS, promtool and prometheus.
 	@.ci/install curl git git-lfs prometheus
-	$(CARGO) test $(LOCKED) --workspace --test all -- --ignored branches:: with_curl operations::prom
+	$(CARGO) test $(LOCKED) --workspace --test cli_tests -- --ignored branches:: with_curl operations::prom
 
 chart-test: ## Lints and renders the Helm chart; needs helm.
-	$(CARGO) test $(LOCKED) --workspace --test all -- --ignored chart::
+	$(CARGO) test $(LOCKED) --workspace --test cli_tests -- --ignored chart::
 
 machines: ## Runs the tests in network namespaces, which need root; TIMED=1 also enforces their time limits.
-	$(CARGO) test $(LOCKED) --workspace --test all -- --include-ignored --nocapture three_machines:: namespaces::
+	$(CARGO) test $(LOCKED) --workspace --test cli_tests -- --ignored --nocapture three_machines:: namespaces::
 
 help-accept: ## Stores the current help texts of the command line as the expected ones.
 	UPDATE_EXPECTED=1 .ci/test --only --crate cli every_help_text
@@ -121,7 +139,7 @@ docs: lint-rust
 
 # The library without features, as most applications use it, and the command without its default
 # ones. object_store stays in that build, because 35 crates would be checked again without it.
-features: lint-rust
+features: lint-rust ## Checks the builds without default features; part of release-check.
 	$(LINT_CARGO) check $(LOCKED) -p knhk-mesh --lib
 	$(LINT_CARGO) check $(LOCKED) $(SAME_FEATURES) --bin knhk-mesh --no-default-features --features object_store/ring
 
@@ -166,7 +184,7 @@ leaders: ## Kills leaders 100 times, and prints how long the failovers take; par
 	FAILOVERS=100 .ci/test --only --crate mesh leaders::
 
 kill-loop: ## Kills three processes ROUNDS (200) times while they write; part of test with fewer rounds.
-	KILL_ROUNDS=$(ROUNDS) $(CARGO) test $(LOCKED) --workspace --test all kill_loop -- --nocapture
+	KILL_ROUNDS=$(ROUNDS) $(CARGO) test $(LOCKED) --workspace --test cli_tests kill_loop -- --nocapture
 
 lives: ## Lets 300 ephemeral processes come and go, and 10,000 in virtual time; needs an idle machine.
 	.ci/test --only --crate cli life::three_hundred --ignored

@@ -12,21 +12,31 @@ import httpx
 import pytest
 
 SETTINGS = Path(__file__).with_name("schemathesis.toml")
+# `make release-check` sets it.
+IS_LARGE = "KNHK_TEST_LARGE" in os.environ
+# The routes that differ in a process with several nodes, and one that selects a node as all do.
+DEV_ROUTES = "^/v1/(faults|picture|rights|status)"
 
 
 @pytest.mark.parametrize("command", ["up", "dev"])
-def test_schemathesis_finds_nothing_in_5000_requests(machine, command):
+def test_schemathesis_finds_nothing(machine, command):
     if command == "up":
         machine.run("up", "--detach", "--name", "ada", "--bind", "127.0.0.1:0")
     else:
         machine.dev("--config", Path(__file__).with_name("schemathesis-dev.yaml"), "--agents", "10")
     page = machine.json("page")
+    if IS_LARGE:
+        examples, routes, least_requests = 130, "^/", 5000
+    elif command == "up":
+        examples, routes, least_requests = 10, "^/", 1000
+    else:
+        examples, routes, least_requests = 10, DEV_ROUTES, 100
     done = subprocess.run(
         [
             *(sys.executable, "-m", "schemathesis.cli", "--config-file", SETTINGS, "run"),
             f"http://{page['address']}/v1/openapi.json",
             *("--header", f"Authorization: Bearer {page['token']}"),
-            *("--max-examples", "130", "--no-color"),
+            *("--max-examples", str(examples), "--include-path-regex", routes, "--no-color"),
             # Each run sends the same requests, however long it takes to make them.
             *("--seed", os.environ.get("HTTP_SEED", "1")),
             # The name of a task has a slash, and schemathesis discards most such values for a path.
@@ -38,7 +48,7 @@ def test_schemathesis_finds_nothing_in_5000_requests(machine, command):
     )
     print(done.stdout)
     assert done.returncode == 0
-    assert int(re.search(r"(\d+) generated", done.stdout)[1]) >= 5000
+    assert int(re.search(r"(\d+) generated", done.stdout)[1]) >= least_requests
 
 
 def test_no_operation_answers_another_origin_a_foreign_host_or_a_missing_token(ada):

@@ -6,7 +6,7 @@ use super::{Violation, found, holds};
 
 const MOST_LINES: usize = 600;
 const MOST_COLUMNS: usize = 100;
-/// Names that say nothing about what is inside.
+/// Names that say nothing about what is inside. `.ci/inputs` has these and the marks too.
 const EMPTY_NAMES: [&str; 6] = ["manager", "helper", "helpers", "util", "utils", "misc"];
 /// Marks of work not done; cut in two so that this file does not hold them.
 const MARKS: [&str; 4] =
