@@ -39,8 +39,12 @@ def build() -> str:
     profile = os.environ.get("KNHK_MESH_PROFILE") or "release"
     command = (
         f"cargo rustc --locked --profile {profile} --package knhk-mesh-cli --bin knhk-mesh "
-        "--message-format json-render-diagnostics -- -C strip=symbols"
+        "--message-format json-render-diagnostics"
     )
+    # The release profile strips already. With a further flag, cargo would not reuse the build of
+    # `cargo install`.
+    if profile != "release":
+        command += " -- -C strip=symbols"
     lines = subprocess.check_output(command.split(), cwd=ROOT).splitlines()
     return next(filter(None, (json.loads(line).get("executable") for line in reversed(lines))))
 
@@ -115,7 +119,8 @@ def platform_tag(binary: Path) -> str:
 
 def workspace() -> Iterator[Path]:
     """The files that `cargo build --locked` needs. Its lock file also covers the fuzz targets."""
-    yield from (ROOT / name for name in ["Cargo.toml", "Cargo.lock", ".cargo/config.toml"])
+    yield from (ROOT / name for name in ["Cargo.toml", "Cargo.lock"])
+    yield from (ROOT / ".cargo" / name for name in ["config.toml", "rustc-wrapper"])
     yield ROOT / "fuzz/Cargo.toml"
     yield from (file for file in ROOT.glob("fuzz/*/*.rs"))
     for folder, inner, names in os.walk(ROOT / "crates", followlinks=True):
