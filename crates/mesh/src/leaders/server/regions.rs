@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use knhk_mesh_core::messages::sink::Caller;
 
 use crate::error::Stopped;
-use crate::leaders::members::{is_gone, is_outside, reaches, reads_version};
+use crate::leaders::members::{is_gone, is_outdated, is_outside, reaches, reads_version};
 use crate::leaders::raft::voter::Voter;
 use crate::leaders::refusal::RefusalCause;
 use crate::protocol::tasks::TaskOp;
@@ -59,6 +59,7 @@ pub(super) async fn keep_in_region(
     let members = voter.members();
     let region = name.region.clone();
     let sender = from.node.0;
+    let version = voter.log.state().table.version();
     let read = voter.context.handle.read_now(move |view| {
         let node = view.node;
         let spans_regions = members.nodes().any(|(_, key)| is_outside(node, *key, &region));
@@ -70,6 +71,7 @@ pub(super) async fn keep_in_region(
                 peer.region == region
                     && node.may_lead(&peer.id)
                     && !is_gone(node, peer.id.0)
+                    && !is_outdated(node, peer.id.0, version)
                     && !view.is_offline(&peer.id)
                     && reaches(view, peer.id.0) != Some(false)
             });

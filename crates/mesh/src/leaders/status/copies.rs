@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::node::Node;
+use knhk_mesh_table::Table;
 
 use super::Diagnostics;
 #[cfg(doc)]
@@ -146,7 +147,7 @@ fn why_only_one(view: &NodeView<'_>, known: &Announcement) -> Option<String> {
         id.0 != known.leader && node.may_lead(id) && !node.is_ephemeral(id) && is_in_scope(id)
     });
     // The lowest rank is the member that will have a copy first.
-    let needed = node.mesh_version().max(3);
+    let needed = node.mesh_version().clamp(3, Table::NEWEST_VERSION);
     let rank =
         |id: NodeId| (is_outdated(node, id.0, needed), reaches(view, id.0) == Some(false), id.0);
     let (is_old, is_asleep, best) = may_keep.map(rank).min()?;

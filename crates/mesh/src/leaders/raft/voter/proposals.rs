@@ -173,7 +173,13 @@ impl Voter {
         let leading = wait.metrics(|metrics| metrics.state.is_leader(), "");
         leading.await.map_err(|_| CommitError::NoQuorum)?;
         // An import is too long to share a batch.
-        self.write(vec![part]).await.map(drop)
+        self.write(vec![part]).await?;
+
+        // Otherwise the group would be announced with the limits of an old version.
+        if self.pending_upgrade().await.is_some() {
+            self.propose_best_effort(Command::Tick).await;
+        }
+        Ok(())
     }
 
     /// A slow commit is awaited while this voter can commit. Then its client is told at once.

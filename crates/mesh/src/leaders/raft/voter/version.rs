@@ -46,7 +46,7 @@ impl Voter {
 
     /// The version to which the next batch raises the table, if it can rise.
     pub(crate) async fn pending_upgrade(&self) -> Option<u8> {
-        // The initial import brings the version of the table that it continues.
+        // `Begin` fits the budget to the tasks, so it must not overtake the initial import.
         if !self.log.state().table.is_open {
             return None;
         }
@@ -62,19 +62,20 @@ impl Voter {
         let current = self.table_version();
         let target = upgrade.unwrap_or(current).max(current);
 
-        // `Begin` marks version 4. Each term needs it too, for new sequences of event ids.
+        const { assert!(Table::NEWEST_VERSION == 5, "a new version needs its command here") };
         let mut commands = Vec::new();
+        if target == 2 && current < 2 {
+            commands.push(Command::Upgrade);
+        }
+        if target == 3 && current < 3 {
+            commands.push(Command::WallClock { unix_ms: self.context.clock.now().0 });
+        }
+        // This marks all versions up to 4. Each term needs it too, for new sequences of event ids.
         if target >= 4 && (current < 4 || self.timers.lock().begun != Some(vote)) {
             commands.push(Command::Begin { random: self.context.unique_random() });
         }
-
-        if target > current {
-            match target {
-                2 => commands.push(Command::Upgrade),
-                3 => commands.push(Command::WallClock { unix_ms: self.context.clock.now().0 }),
-                5 => commands.push(Command::Settings(Vec::new())),
-                _ => {}
-            }
+        if target >= 5 && current < 5 {
+            commands.push(Command::Settings(Vec::new()));
         }
         commands
     }
@@ -110,7 +111,7 @@ mod tests {
         let folder = TempDir::new().unwrap();
         let node = nodes(&folder, 1).await.remove(0);
         let voter = node.inner.leaders.voters.voter(Scope::Mesh).unwrap();
-        until(async || voter.table_version() == Table::NEWEST_VERSION).await;
+        assert_eq!(voter.table_version(), Table::NEWEST_VERSION, "as soon as it is founded");
 
         let marks = [
             (1, Command::Tick),
