@@ -37,13 +37,16 @@ help: ## Prints this list.
 		/^[a-z0-9-]+:.*## / { printf "  make %-21s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 # `cargo install --path` leaves its binary in the target folder. The demo takes that one, unless a
-# source has changed since.
+# source has changed since. Only cargo notices an edit during the install, so it has the last word.
 INSTALLED := $(or $(CARGO_TARGET_DIR),target)/release/knhk-mesh
 SOURCES := Cargo.toml Cargo.lock .cargo crates deploy/grafana deploy/registry
 demo: ## Shows a value, a job, a partition and a lying aggregator on seven nodes, and checks each step.
 	@if [ -z "$${KNHK_MESH_BIN:-}" ] && [ -x "$(INSTALLED)" ]; then \
 		changed=$$(find $(SOURCES) -name tests -prune -o -type f -newer "$(INSTALLED)" -print | sed -n 1p); \
-		[ -n "$$changed" ] || exec demo/run "$(INSTALLED)"; \
+		if [ -z "$$changed" ]; then \
+			$(CARGO) build $(LOCKED) --release -p knhk-mesh-cli; \
+			exec demo/run "$(INSTALLED)"; \
+		fi; \
 		echo "demo: $$changed has changed since the install, so this uses a debug build"; \
 	fi; \
 	$(BUILD_BINARY); \

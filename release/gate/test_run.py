@@ -93,9 +93,10 @@ class Gate(unittest.TestCase):
         self.assertEqual(self.gate("agents", "test"), {"agents", "test"})
 
     def test_a_pass_counts_for_neither_version_of_a_file_that_is_edited_during_the_run(self):
-        for afterwards in ("first", "edited"):
+        for during, afterwards in [("edited", "first"), ("edited", "edited"), ("first", "first")]:
             self.checkout.write(CORE, "first")
-            self.gate("--again", "binary", "demo", IN="binary", DO=f"printf edited >{CORE}")
+            edit = f"printf {during} >{CORE}"
+            self.gate("--again", "binary", "demo", IN="binary", DO=edit, status=1)
             self.checkout.write(CORE, afterwards)
             self.assertEqual(self.gate("demo"), {"demo"})
 
