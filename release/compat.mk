@@ -29,12 +29,13 @@ $(COMPAT)/source:
 	git archive $(RELEASE) | tar -x -C $@.new
 	mv $@.new $@
 
-# The release gets copies of today's built dependencies, and today's profiles so that cargo accepts
-# them. Its own crates are built without optimisation. In today's target folder, its binary would
-# replace today's.
+# The release gets copies of today's built dependencies, and today's profiles and features of shlex
+# so that cargo accepts them. Its own crates are built without optimisation. In today's target folder,
+# its binary would replace today's.
 $(COMPAT)/knhk-mesh: | binary $(COMPAT)/source
-	{ git show $(RELEASE):Cargo.toml | sed '/^\[profile/,$$d'; sed -n '/^\[profile/,$$p' Cargo.toml; } \
-		> $(COMPAT)/source/Cargo.toml
+	git show $(RELEASE):Cargo.toml | sed -e '/^\[profile/,$$d' \
+		-e 's/^shlex = \(".*"\)/shlex = { version = \1, default-features = false }/' > $(COMPAT)/source/Cargo.toml
+	sed -n '/^\[profile/,$$p' Cargo.toml >> $(COMPAT)/source/Cargo.toml
 	mkdir -p $(COMPAT)/target/debug target/debug/{.fingerprint,build,deps}
 	tar -c -C target/debug --format=posix --exclude='*knhk*' --exclude='*_tests-*' .fingerprint build deps \
 		| tar -x -C $(COMPAT)/target/debug

@@ -10,7 +10,7 @@ use knhk_mesh_explore::simulation::{run_here, run_process};
 /// The full name of a test in the current module.
 macro_rules! test_name {
     ($name:ident) => {
-        concat!(module_path!(), "::", stringify!($name)).trim_start_matches("all::")
+        concat!(module_path!(), "::", stringify!($name)).trim_start_matches("explore_tests::")
     };
 }
 
