@@ -67,6 +67,14 @@ def test_no_operation_answers_another_origin_a_foreign_host_or_a_missing_token(a
                     assert "access-control-allow-origin" not in answer.headers
 
 
+def test_a_wrong_name_of_a_queue_is_refused_with_every_filter(ada):
+    transport = httpx.HTTPTransport(uds=str(ada.data_dir / "control.sock"))
+    with httpx.Client(transport=transport, timeout=None, trust_env=False) as http:
+        for more in ["", "&batch=%20", "&questions=true&state=done"]:
+            answer = http.get(f"http://node/v1/tasks?queue={more}")
+            assert answer.status_code == 400 and answer.json()["error"]["code"] == "usage", more
+
+
 def test_the_token_is_private_and_ends_with_its_process(ada):
     token = ada.json("page")["token"]
     assert (ada.data_dir / "token").stat().st_mode & 0o777 == 0o600

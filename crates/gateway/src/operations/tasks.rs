@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use data_encoding::HEXLOWER;
+use knhk_mesh::config::is_name;
 use knhk_mesh::identity::NodeId;
 use knhk_mesh::tasks::{
     AttemptInfo, Payload, Queue, RetryLater, TaskAction, TaskError, TaskInfo, TaskState,
@@ -372,6 +373,12 @@ async fn list_tasks(wanted: ListTasks, call: Call) -> Result<Vec<Task>, Error> {
     let ListTasks { queue, state, limit, after, questions, batch } = wanted;
     let state = state.as_deref().map(state_named).transpose()?;
     let Some(queue) = queue else { return Ok(Vec::new()) };
+    // A filter that no task can match gives an empty list before the library checks the name.
+    if !is_name(&queue) {
+        let message = "the name of a queue has 1 to 64 letters, digits, - _ and .";
+        return Err(Error::with_code(Code::Usage, message, "correct the name of the queue"));
+    }
+
     let limit = if limit == 0 { MAX_LISTED } else { limit.min(MAX_LISTED) };
     // Fetch one extra item to learn whether there is a next page.
     let queue = call.node.queue(&queue);
