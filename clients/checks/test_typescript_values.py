@@ -133,7 +133,7 @@ def test_all_that_the_last_release_delivered_equal_still_arrives(ada, typescript
     with serving(ada, old_typescript):
         echoed = from_python(ada, old_python, values)
     delivered = [value for value, got in zip(values, echoed, strict=True) if got == value]
-    assert COUNT / 2 < len(delivered) < len(values)
+    assert COUNT / 2 < len(delivered) == len(values)
 
     for package in (old_typescript, typescript):
         with serving(ada, package):
