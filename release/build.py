@@ -23,8 +23,6 @@ UNOPTIMISED = [
     "package.knhk-mesh-core.opt-level=0",
     "package.knhk-mesh-sim.opt-level=0",
 ]
-# The release profile splits these crates for a quicker install. In one piece, they are smaller.
-SPLIT_CRATES = ["knhk-mesh", "knhk-mesh-gateway", "knhk-mesh-cli"]
 
 
 def environment() -> dict[str, str]:
@@ -69,9 +67,6 @@ def build(target: str, profile: str) -> Path:
     command += ["--package", "knhk-mesh-cli", "--bin", "knhk-mesh"]
     if profile == "dev":
         command += [f"--config=profile.dev.{setting}" for setting in UNOPTIMISED]
-    else:
-        for crate in SPLIT_CRATES:
-            command.append(f"--config=profile.{profile}.package.{crate}.codegen-units=1")
     if is_mac:
         command += ["--", "-L", f"framework={framework_stubs(variables)}"]
     if subprocess.run(command, cwd=ROOT, env=variables).returncode:
