@@ -110,6 +110,10 @@ pub(super) async fn until_overdue(
         let grace = grace_period(handle).await;
         let end = (heard + allowed).min(began + longest.max(2 * allowed)) + grace;
         if Instant::now() >= end {
+            if acknowledged.is_some() && heard == began {
+                // The node task may be behind, which must not delay the caller.
+                let _ = timeout_at(end + silence / 16, handle.dial_again(node)).await;
+            }
             return;
         }
         next_check = end.min(Instant::now() + (silence + grace) / 4);

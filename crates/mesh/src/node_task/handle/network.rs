@@ -57,6 +57,22 @@ impl NodeHandle {
         self.run_now(move |task| task.transport.link_with(&NodeId(node))).await?
     }
 
+    /// Dials `node` beside a link that acknowledges nothing. QUIC doubles its pauses during an
+    /// outage, so that link could stay silent for as long again after the outage has ended.
+    pub(crate) async fn dial_again(&self, node: NodeKey) {
+        let id = NodeId(node);
+        let dial = self.run_now(move |task| {
+            // The partition detector does this for the members that it watches.
+            let watched = task.node.peer(&id).and_then(|peer| task.node.reaches(peer, task.now));
+            if watched.is_none()
+                && task.effects.requests.begin_dial(id, tokio::time::Instant::now())
+            {
+                task.effects.wanted.push((id, true));
+            }
+        });
+        dial.await;
+    }
+
     /// The smoothed round-trip time to `node`, for timeouts; zero if it is not known.
     pub(crate) async fn rtt(&self, node: NodeKey) -> Duration {
         self.current_link(node).await.as_ref().map_or(Duration::ZERO, Self::rtt_of)
