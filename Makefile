@@ -170,14 +170,20 @@ sim-nightly: ## Runs all scenarios, and SEEDS (1000) random ones, on all cores.
 
 # Only the command line sets an option, because a shell may have variables such as JOBS or SEED.
 explore_option = $(if $(filter command line,$(origin $(1))),--$(2)='$($(1))')
-explore: ## Searches for faults in simulated meshes; MINUTES (5), SEEDS, FROM, JOBS, FAILURES, OUTPUT=json. SEED=N replays one.
-	@$(CARGO) build $(LOCKED) $(SAME_FEATURES) --example explore
-	@"$${CARGO_TARGET_DIR:-target}/debug/examples/explore" $(call explore_option,SEED,seed) \
+# A search by time is worth the optimised build. A few seeds use that of the tests.
+explore_given = $(filter command line,$(foreach name,$(1),$(origin $(name))))
+EXPLORE_PROFILE := $(if $(call explore_given,PROFILE),$(PROFILE),$(if $(call explore_given,SEED SEEDS),dev,explore))
+explore: ## Searches for faults in simulated meshes; MINUTES (5), SEEDS, FROM, FOCUS, STRICT=1, JOBS, FAILURES, PROFILE, OUTPUT=json. SEED=N replays one.
+	$(if $(filter dev explore,$(EXPLORE_PROFILE)),,$(error PROFILE is dev or explore))
+	@$(CARGO) build $(LOCKED) --profile $(EXPLORE_PROFILE) --example explore \
+		$(if $(filter dev,$(EXPLORE_PROFILE)),$(SAME_FEATURES),--package knhk-mesh-explore)
+	@EXPLORE_PROFILE=$(EXPLORE_PROFILE) "$${CARGO_TARGET_DIR:-target}/$(EXPLORE_PROFILE:dev=debug)/examples/explore" \
+		$(call explore_option,SEED,seed) $(call explore_option,FOCUS,focus) $(call explore_option,STRICT,strict) \
 		$(call explore_option,MINUTES,minutes) $(call explore_option,SEEDS,seeds) \
 		$(call explore_option,FROM,from) $(call explore_option,JOBS,jobs) \
 		$(call explore_option,FAILURES,failures) $(call explore_option,OUTPUT,output)
 
-explore-planted: ## Plants ten faults, one at a time, and checks that explore finds them; FAULT, SEEDS (100), FROM (1).
+explore-planted: ## Plants faults, one at a time, and checks that explore finds them; FAULT, SEEDS (100), FROM (1).
 	@crates/explore/plant $(FAULT)
 
 chaos: ## Runs whole nodes with faults in virtual time; CHAOS_NODES (50, at most 1,000), CHAOS_SEED (1).

@@ -1,10 +1,14 @@
 //! The hooks of `make explore` (ADR 0132). They do nothing without the feature `simulation`, and
 //! with it nothing before [`start`].
 
+pub mod raft;
+
 use std::cell::Cell;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::time::{Duration, Instant};
+
+use knhk_mesh_core::node::Tuning;
 
 /// What the sizes of caches and logs are divided by; 0 outside a simulation.
 static DIVISOR: AtomicUsize = AtomicUsize::new(0);
@@ -13,6 +17,8 @@ static COUNTS: [AtomicU64; Rare::Merge as usize + 1] = [const { AtomicU64::new(0
 thread_local! {
     /// What a unit of work takes on this thread, and until when.
     static SLOWDOWN: Cell<Option<(Duration, Instant)>> = const { Cell::new(None) };
+    /// For the node that starts on this thread.
+    static TUNING: Cell<Option<Tuning>> = const { Cell::new(None) };
 }
 
 /// A rare code path that a search has to reach.
@@ -43,6 +49,17 @@ pub fn is_running() -> bool {
 #[inline]
 pub fn scaled(usual: usize) -> usize {
     if is_running() { usual.div_ceil(DIVISOR.load(Relaxed)) } else { usual }
+}
+
+/// Sets the constants of the node that starts on this thread.
+pub fn set_tuning(tuning: Tuning) {
+    TUNING.set(Some(tuning));
+}
+
+/// The constants of a node that starts on this thread; `None` outside a simulation.
+#[inline]
+pub fn tuning() -> Option<Tuning> {
+    if is_running() { TUNING.get() } else { None }
 }
 
 /// Counts that `path` was reached.

@@ -11,7 +11,9 @@ use knhk_mesh::config::{Config, Detect, Mode};
 use knhk_mesh::identity::NodeId;
 use knhk_mesh::storage::StoreError;
 use knhk_mesh::storage::backup::{self, Trust};
-use knhk_mesh::{JoinError, Mesh, MeshBuilder};
+use knhk_mesh::{JoinError, Mesh, MeshBuilder, Rights};
+use knhk_mesh_base::simulation;
+use knhk_mesh_core::node::Tuning;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
@@ -19,13 +21,13 @@ use crate::losses::Losses;
 use crate::network::Lines;
 use crate::node::Node;
 use crate::plan::Layout;
-use crate::random::next_number;
+use crate::random::{chance, next_number, one_of};
 use crate::rules::{NODES_CONVERGE, NODES_RESTART, WORK_GOES_ON, on_host, text};
 use crate::timeline::note;
 
 type OnStart = Box<dyn Fn(&'static Node, &Mesh) + Send + Sync>;
 
-/// A mesh on simulated machines. All its permanent members are admins.
+/// A mesh on simulated machines. All its permanent members are admins, except for a guest.
 pub struct Cluster {
     /// The network between them.
     pub lines: Lines,
@@ -39,28 +41,29 @@ pub struct Cluster {
 impl Cluster {
     /// Founds a mesh, and lets the other nodes of `layout` join.
     pub async fn start(layout: Layout) -> &'static Cluster {
-        let cluster = Cluster::found(layout).await;
+        let cluster = Cluster::new(layout);
         cluster.grow().await;
         cluster
     }
 
-    /// Starts only the founder.
-    pub(crate) async fn found(layout: Layout) -> &'static Cluster {
-        knhk_mesh_base::simulation::start(layout.size_divisor);
-        let cluster: &Cluster = Box::leak(Box::new(Cluster {
+    /// It has no node yet.
+    pub(crate) fn new(layout: Layout) -> &'static Cluster {
+        simulation::start(layout.size_divisor);
+        if let Some(time) = layout.retention {
+            knhk_mesh_table::simulate_retention(time);
+        }
+        Box::leak(Box::new(Cluster {
             lines: Lines::new(layout.regions),
             layout,
             losses: Losses::default(),
             on_start: OnceLock::new(),
             nodes: Mutex::default(),
-        }));
-        cluster.add(false).until_running().await;
-        cluster
+        }))
     }
 
-    /// Lets the other nodes of the layout join.
+    /// Adds the nodes of the layout that are missing.
     pub(crate) async fn grow(&'static self) {
-        for _ in 1..self.layout.nodes {
+        while self.all().len() < self.layout.nodes {
             self.add(false).until_running().await;
         }
     }
@@ -81,9 +84,18 @@ impl Cluster {
         self.nodes.lock().clone()
     }
 
-    /// The nodes that are not gone.
+    /// The nodes that are not gone, except for a guest.
     pub fn members(&self) -> Vec<&'static Node> {
-        self.all().into_iter().filter(|node| !node.is_gone()).collect()
+        self.all().into_iter().filter(|node| !node.is_gone() && !node.is_guest).collect()
+    }
+
+    /// The members that are not ephemeral, also those that are down.
+    pub(crate) fn permanent(&self) -> Vec<&'static Node> {
+        self.members().into_iter().filter(|node| !node.is_ephemeral).collect()
+    }
+
+    pub(crate) fn ended_processes(&self) -> u64 {
+        self.all().iter().map(|node| node.ended_processes.load(Relaxed)).sum()
     }
 
     /// The permanent members that are up.
@@ -99,11 +111,33 @@ impl Cluster {
         self.members().into_iter().find(|node| node.id.get() == Some(&leader))
     }
 
+    /// A permanent member that runs, and mostly the leader.
+    pub(crate) async fn leader_or_any(&self) -> &'static Node {
+        match self.leader().await {
+            Some(leader) if chance(0.7) => leader,
+            _ => one_of(&self.running()),
+        }
+    }
+
     /// Adds a machine, which joins as soon as it can.
     pub fn add(&'static self, is_ephemeral: bool) -> &'static Node {
-        let node: &Node = Box::leak(Box::new(Node::new(self.all().len(), is_ephemeral)));
-        self.nodes.lock().push(node);
+        let node = Node::new(self.all().len(), is_ephemeral);
         note!("{node} is a new {} member", if is_ephemeral { "ephemeral" } else { "permanent" });
+        node.is_outdated.store(node.number < self.layout.nodes, Relaxed);
+        self.add_node(node)
+    }
+
+    /// Adds a member that may use only the names that begin with `guest`.
+    pub(crate) fn add_guest(&'static self) -> &'static Node {
+        let mut node = Node::new(self.all().len(), false);
+        note!("{node} is a guest");
+        node.is_guest = true;
+        self.add_node(node)
+    }
+
+    fn add_node(&'static self, node: Node) -> &'static Node {
+        let node: &Node = Box::leak(Box::new(node));
+        self.nodes.lock().push(node);
         tokio::spawn(self.supervise(node));
         node
     }
@@ -112,7 +146,7 @@ impl Cluster {
         loop {
             let mut invitation = None;
             if node.number > 0 && node.id.get().is_none() {
-                invitation = Some(self.invite(node.is_ephemeral).await);
+                invitation = Some(self.invite(node).await);
             }
             node.kept_down.closed().await;
             if node.is_gone() {
@@ -134,6 +168,7 @@ impl Cluster {
 
     /// The main function of a process. It returns only if the node does not start.
     async fn serve(&self, node: &'static Node, builder: MeshBuilder) -> JoinError {
+        simulation::set_tuning(self.tuning(node));
         let mesh = match builder.join().await {
             Ok(mesh) => mesh,
             Err(error) => return error,
@@ -149,15 +184,20 @@ impl Cluster {
         std::future::pending().await
     }
 
-    async fn invite(&self, is_ephemeral: bool) -> Invitation {
+    async fn invite(&self, node: &'static Node) -> Invitation {
         loop {
             for inviter in self.running() {
                 let invited = inviter.call(|mesh| async move {
                     let grant = Grant { uses: Some(1), ..Grant::default() };
-                    if is_ephemeral {
-                        mesh.invite_ephemeral(grant).await
+                    if node.is_guest {
+                        let rights =
+                            ["write:guest*", "claim:guest*", "add:guest*"].map(String::from);
+                        let rights = Rights::parse(&rights, &[]).map_err(text)?;
+                        mesh.invite_limited(grant, rights).await.map_err(text)
+                    } else if node.is_ephemeral {
+                        mesh.invite_ephemeral(grant).await.map_err(text)
                     } else {
-                        mesh.invite_admin(grant).await
+                        mesh.invite_admin(grant).await.map_err(text)
                     }
                 });
                 match invited.await {
@@ -167,6 +207,18 @@ impl Cluster {
             }
             sleep(Duration::from_secs(1)).await;
         }
+    }
+
+    fn tuning(&self, node: &Node) -> Tuning {
+        let mut tuning = Tuning { slots_per_pool: self.layout.slots_per_pool, ..Tuning::default() };
+        if node.is_outdated.load(Relaxed) {
+            tuning.protocol = self.layout.protocol;
+        }
+        if let Some(time) = self.layout.retention {
+            tuning.retention = time;
+            tuning.tidy_interval = time / 2;
+        }
+        tuning
     }
 
     fn builder(&self, node: &Node, invitation: Option<Invitation>) -> MeshBuilder {

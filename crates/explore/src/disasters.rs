@@ -1,8 +1,7 @@
-//! The events that destroy data or let copies diverge. A run has at most one.
+//! The events that destroy data or let copies diverge, and their repair.
 //!
-//! The other faults pause first, until all that was acknowledged has its copies. None of that may
-//! be lost. In half of the runs they then go on, and what is acknowledged in those last seconds
-//! may have only the copy that is destroyed.
+//! The other faults pause first, so that the operator can make a backup. Often they then go on, and
+//! often a member is *stale*: it is offline during the last writes, and is the first to return.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -11,238 +10,231 @@ use std::time::Duration;
 
 use knhk_mesh::identity::Scope;
 use knhk_mesh_machine::now;
-use tokio::sync::RwLockWriteGuard;
+use tokio::sync::{RwLockWriteGuard, watch};
 use tokio::time::sleep;
 
 use crate::cluster::Cluster;
+use crate::destruction::{Destruction, Remains};
+use crate::disks::Part;
 use crate::faults::Faults;
-use crate::losses::Data;
-use crate::network::LineFault;
+use crate::network::{LineFault, LineGuard};
 use crate::node::Node;
-use crate::operator;
-use crate::outages;
-use crate::plan::{Disaster, Fault};
+use crate::plan::Disaster;
 use crate::random::{any_of, below, chance, one_of, up_to_ms};
-use crate::rules::{NODES_RESTART, on_host};
+use crate::rules::on_host;
 use crate::timeline::note;
 use crate::work::Workload;
+use crate::{healing, operator, records, report};
 
-/// After this time, a node has synced the records of others.
-const SYNC_DELAY: Duration = Duration::from_millis(5_200);
+/// A member that is offline until this is dropped.
+struct Stale {
+    node: &'static Node,
+    _cut: LineGuard,
+    _down: watch::Receiver<()>,
+}
 
 struct Scene {
     cluster: &'static Cluster,
-    faults: &'static Faults,
     victim: &'static Node,
-    /// All that was acknowledged before this time has its copies.
-    copied_until: Duration,
     /// Set while the other faults pause.
-    calm: Option<RwLockWriteGuard<'static, ()>>,
+    pause: Option<RwLockWriteGuard<'static, ()>>,
+    stale: Option<Stale>,
+    /// How many processes had ended at the destruction.
+    ended_processes: u64,
 }
 
+/// Each further disaster begins as soon as the one before it is repaired.
 pub(crate) async fn strike(
-    disaster: Disaster,
+    disasters: &[Disaster],
     cluster: &'static Cluster,
     faults: &'static Faults,
     workload: &'static Workload,
 ) {
-    sleep(Duration::from_secs(5) + up_to_ms(15_000)).await;
-    let calm = Some(faults.suspend().await);
-    note!("the faults pause before {disaster:?}");
-    cluster.until_converged().await;
-    cluster.until_copied().await;
-    let victim = match cluster.leader().await {
-        Some(leader) if chance(0.7) => leader,
-        _ => one_of(&cluster.running()),
-    };
-
-    let mut scene = Scene { cluster, faults, victim, copied_until: Duration::ZERO, calm };
+    let mut pause = faults.suspend().await;
+    healing::check_commits_resume(cluster).await;
     tokio::spawn(operator::merge_when_needed(cluster));
-    match disaster {
-        Disaster::LostMachine => scene.lose_machine().await,
-        Disaster::LostDisk => scene.lose_disks(vec![victim]).await,
-        Disaster::LostMesh => scene.lose_disks(cluster.running()).await,
-        Disaster::Rollback => scene.roll_back().await,
-        Disaster::FlippedBit => scene.flip_bit().await,
-        Disaster::NeedlessRecovery => scene.recover_needlessly().await,
-        Disaster::Outage => outages::strike(cluster, workload, victim).await,
-    }
-    if scene.calm.is_some() {
-        cluster.until_converged().await;
+
+    for disaster in disasters {
+        note!("==== {disaster:?}");
         cluster.until_copied().await;
+        let victim = cluster.leader_or_any().await;
+        let mut scene =
+            Scene { cluster, victim, pause: Some(pause), stale: None, ended_processes: 0 };
+        match disaster {
+            Disaster::LostMachine => scene.lose_machine().await,
+            Disaster::LostDisk => scene.lose_disks(vec![victim]).await,
+            Disaster::LostMesh => scene.lose_disks(cluster.running()).await,
+            Disaster::Rollback => scene.roll_back(workload).await,
+            Disaster::FlippedBit => scene.flip_bit().await,
+            Disaster::NeedlessRecovery => scene.recover_needlessly().await,
+        }
+
+        let is_calm = scene.is_calm();
+        let recovery = tokio::spawn(operator::recover_when_needed(cluster, is_calm));
+        scene.meet_stale_member().await;
+        pause = match scene.pause.take() {
+            Some(pause) => pause,
+            None => {
+                sleep(up_to_ms(6_000)).await;
+                faults.suspend().await
+            }
+        };
+
+        healing::until_merged(cluster).await;
+        recovery.abort();
+        workload.pause_until_converged().await;
+        records::note_met(cluster.ended_processes() > scene.ended_processes);
+        workload.check_after_repair().await;
+        note!("==== the disaster is repaired");
     }
-    note!("the disaster is over");
 }
 
 impl Scene {
-    /// Waits until all so far has its copies, and then lets some more happen.
-    async fn secure_copies(&mut self) {
-        self.copied_until = now();
-        self.cluster.until_converged().await;
-        for node in self.cluster.members() {
-            let is_written = || {
-                node.call(|mesh| async move {
-                    let file = mesh.others_file().await.unwrap_or_default();
-                    file.and_then(|file| file.failure).map_or(Ok(()), Err)
-                })
-            };
-            NODES_RESTART.eventually(is_written).await;
-        }
-        sleep(SYNC_DELAY).await;
-        self.cluster.until_copied().await;
+    fn is_calm(&self) -> bool {
+        self.pause.is_some() && self.stale.is_none()
+    }
 
-        if chance(0.5) {
+    fn others(&self) -> Vec<&'static Node> {
+        let mut others = self.cluster.permanent();
+        others.retain(|node| node.number != self.victim.number);
+        others
+    }
+
+    /// Lets the agents do the work that the victim will lose.
+    async fn work_on(&mut self) {
+        if chance(0.45)
+            && let Some(node) = any_of(&self.others())
+        {
+            note!("{node} becomes stale");
+            report::add_count("disasters beside a stale member", 1);
+            let _down = node.keep_down();
+            if chance(0.5) {
+                node.stop().await;
+            }
+            let _cut = self.cluster.lines.impair(&[node.number], LineFault::Cut);
+            self.stale = Some(Stale { node, _cut, _down });
+        }
+        if chance(0.35) {
             note!("the faults go on");
-            self.calm = None;
+            self.pause = None;
         }
-        sleep(up_to_ms(4_000)).await;
+        // Nodes sync the records of others every 5 s.
+        sleep(Duration::from_secs(4) + up_to_ms(4_000)).await;
     }
 
-    /// What goes with the `state.redb` of `node`.
-    fn allow_loss_of_state(&self, node: &Node) {
-        let losses = &self.cluster.losses;
-        losses.allow(Data::Values(node.number), self.copied_until);
-        losses.allow(Data::Counters(node.number), self.copied_until);
-        losses.allow(Data::Messages(node.number), Duration::ZERO);
-        losses.allow(Data::Contents, self.copied_until);
+    fn destroy(
+        &mut self,
+        victims: Vec<(&'static Node, Remains)>,
+        parts: &[Part],
+        destroy: impl Fn(&Node),
+    ) {
+        let cluster = self.cluster;
+        Destruction { cluster, victims, parts: parts.into(), is_calm: self.is_calm() }
+            .strike(destroy);
+        self.ended_processes = cluster.ended_processes();
     }
 
-    /// What goes with the log of one node. Beside other faults, a single voter may have had the
-    /// only copy of an entry, and one that was rolled back may elect a voter that lacks it.
-    fn allow_loss_of_log(&self) {
-        let plan = self.faults.plan;
-        // A group shrinks when its voters shut down.
-        let may_vote_alone = plan.layout.has_one_voter
-            || plan.layout.nodes < 3
-            || plan.faults.contains(&Fault::Restart);
-        if self.calm.is_none() && (may_vote_alone || plan.disaster == Some(Disaster::Rollback)) {
-            self.cluster.losses.allow(Data::Log, self.copied_until);
-            self.cluster.losses.allow_divergence();
+    /// The stale member returns, and often is the only one that the victim reaches for a while.
+    async fn meet_stale_member(&mut self) {
+        let Some(node) = self.stale.take().map(|stale| stale.node) else { return };
+        if chance(0.25) {
+            return;
         }
-        self.watch_voters();
-    }
 
-    fn watch_voters(&self) {
-        let faults = self.faults;
-        tokio::spawn(operator::recover_when_needed(self.cluster, || faults.are_suspended()));
+        let _cut = self.cluster.lines.impair(&[self.victim.number, node.number], LineFault::Cut);
+        sleep(Duration::from_secs(4) + up_to_ms(8_000)).await;
+        if chance(0.4) {
+            self.victim.stop().await;
+            sleep(up_to_ms(2_000)).await;
+        }
     }
 
     async fn lose_machine(&mut self) {
-        self.secure_copies().await;
-        note!("{} is lost for good", self.victim);
-        self.victim.is_gone.store(true, Relaxed);
-        self.victim.end_process();
-        self.allow_loss_of_state(self.victim);
-        self.allow_loss_of_log();
+        self.work_on().await;
+        self.destroy(vec![(self.victim, Remains::Nothing)], Part::ALL, |node| {
+            note!("{node} is lost for good");
+            node.is_gone.store(true, Relaxed);
+        });
 
-        operator::retire(self.cluster, self.victim).await;
-        self.cluster.add(false);
+        let Scene { cluster, victim, .. } = *self;
+        if self.stale.take().is_some() {
+            self.pause = None;
+        }
+        operator::retire(cluster, victim).await;
+        cluster.add(false);
     }
 
-    async fn lose_disks(&mut self, victims: Vec<&'static Node>) {
-        let are_all = victims.len() == self.cluster.running().len();
+    async fn lose_disks(&mut self, nodes: Vec<&'static Node>) {
+        let are_all = nodes.len() == self.cluster.running().len();
         let mut backups = Vec::new();
-        let mut newest = Duration::ZERO;
-        for node in &victims {
+        let mut victims = Vec::new();
+        for &node in &nodes {
             let (backup, began) = operator::back_up(node).await;
-            backups.push((backup, began));
-            newest = began;
+            backups.push(backup);
+            victims.push((node, Remains::Backup(began)));
             sleep(up_to_ms(1_000)).await;
         }
         if !are_all {
-            self.secure_copies().await;
+            self.cluster.until_copied().await;
+            self.work_on().await;
         }
 
-        let mut down = Vec::new();
-        for (node, (_, began)) in victims.iter().zip(&backups) {
-            down.push(node.keep_down());
+        let _down = Vec::from_iter(nodes.iter().map(|node| node.keep_down()));
+        self.destroy(victims, Part::ALL, |node| {
             note!("{node} loses its disk");
-            node.end_process();
             on_host(node.machine.erase_disk());
-            if are_all {
-                self.copied_until = *began;
-            }
-            self.allow_loss_of_state(node);
-        }
-        if are_all {
-            self.cluster.losses.allow(Data::Log, newest);
-            self.cluster.losses.allow_divergence();
-        }
-        self.allow_loss_of_log();
-
-        for (node, (backup, _)) in victims.iter().zip(&backups) {
+        });
+        for (node, backup) in nodes.iter().zip(&backups) {
             operator::restore(node, backup).await;
         }
     }
 
-    async fn roll_back(&mut self) {
+    async fn roll_back(&mut self, workload: &'static Workload) {
         let Scene { cluster, victim, .. } = *self;
         note!("the disk of {victim} is saved in a snapshot");
-        let taken = now();
+        let remains = Remains::Snapshot(now());
         let snapshot = on_host(victim.machine.snapshot());
-        sleep(up_to_ms(6_000)).await;
-        self.secure_copies().await;
+        // The fences that it forgets are then above those that it grants soon afterwards.
+        workload.claim_at_once(victim, 60).await;
+        self.work_on().await;
 
-        note!("the disk of {victim} goes back to the snapshot");
-        victim.end_process();
-        on_host(victim.machine.roll_back(&snapshot));
-        self.allow_loss_of_state(victim);
-        self.allow_loss_of_log();
-        cluster.losses.allow(Data::Counters(victim.number), taken);
-        if self.calm.is_none() {
-            // Displaced values wait in the memory of peers, which other faults may end (ADR 0131).
-            cluster.losses.allow(Data::Values(victim.number), taken);
-            cluster.losses.allow(Data::Contents, taken);
-        }
-
-        if chance(0.6) {
+        self.destroy(vec![(victim, remains)], Part::ALL, |node| {
+            note!("the disk of {node} goes back to the snapshot");
+            on_host(node.machine.roll_back(&snapshot));
+        });
+        if chance(0.55) {
             cluster.losses.allow_divergence();
             let _offline = cluster.lines.impair(&[victim.number], LineFault::Cut);
-            sleep(up_to_ms(10_000)).await;
-        }
-        if self.calm.is_some() {
-            cluster.until_converged().await;
-            sleep(SYNC_DELAY).await;
+            sleep(Duration::from_secs(2) + up_to_ms(8_000)).await;
         }
     }
 
     async fn flip_bit(&mut self) {
         let Scene { cluster, victim, .. } = *self;
-        let is_alone = cluster.running().len() == 1;
-        self.secure_copies().await;
-        let _down = victim.keep_down();
-        victim.kill();
-        victim.machine.sync();
+        self.work_on().await;
 
-        // Without another member, any other damage needs a backup, like a lost disk.
-        let mut names = vec!["leaders.tasks"];
-        if !is_alone {
-            names.extend(["leaders.redb", "leaders.wal", "state.redb", "state.wal"]);
-            names.extend(["others.log", "files"]);
-        }
-        names.retain(|name| victim.folder.join(name).exists());
-        let Some(name) = any_of(&names) else { return };
-        flip_bit_below(victim, name);
-
-        if is_alone {
-            cluster.losses.allow_destroyed_tasks(1);
+        // Without another copy of the log, any other damage needs a backup, like a lost disk.
+        if !self.others().iter().any(|node| node.has_log()) {
+            victim.kill();
+            flip_bit_below(victim, "leaders.tasks");
+            cluster.losses.allow_destroyed_task();
             cluster.losses.allow_divergence();
-            self.watch_voters();
-        } else if name.starts_with("leaders") {
-            self.allow_loss_of_log();
-        } else if name.starts_with("state") {
-            self.allow_loss_of_state(victim);
-        } else if name == "files" {
-            cluster.losses.allow(Data::Contents, self.copied_until);
+            return;
         }
+
+        let mut names = vec!["leaders.tasks", "leaders.redb", "leaders.wal"];
+        names.extend(["state.redb", "state.wal", "others.log", "files"]);
+        names.retain(|name| victim.folder.join(name).exists());
+        let name = one_of(&names);
+        self.destroy(vec![(victim, Remains::Nothing)], &[Part::of(name)], |node| {
+            flip_bit_below(node, name);
+        });
     }
 
     async fn recover_needlessly(&mut self) {
-        let mut others = self.cluster.running();
-        others.retain(|node| node.number != self.victim.number);
-        let node = one_of(&others);
-        if chance(0.5) {
-            self.calm = None;
+        let node = one_of(&self.others());
+        if chance(0.35) {
+            self.pause = None;
         }
 
         let _offline = self.cluster.lines.impair(&[node.number], LineFault::Cut);
@@ -253,12 +245,13 @@ impl Scene {
                 break;
             }
         }
-        sleep(up_to_ms(10_000)).await;
+        sleep(Duration::from_secs(2) + up_to_ms(7_000)).await;
     }
 }
 
 /// Flips a bit of the file `name`, or of one in that folder. Zeros are mostly unused space.
 fn flip_bit_below(node: &Node, name: &str) {
+    node.machine.sync();
     let mut paths = on_host(node.machine.files());
     paths.retain(|path| path.starts_with(node.folder.join(name)));
     let Some(path) = any_of(&paths) else { return };

@@ -4,22 +4,22 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use knhk_mesh::storage::backup;
-use knhk_mesh_machine::{DiskFault, now};
-use tokio::sync::{RwLock, RwLockWriteGuard};
+use knhk_mesh_machine::DiskFault;
+use tokio::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::Cluster;
 use crate::network::LineFault;
 use crate::node::Node;
-use crate::plan::{Fault, Plan};
+use crate::plan::{Fault, Kind, Plan};
 use crate::random::{any_of, below, chance, next_number, one_of, up_to_ms};
 use crate::rules::REPAIRS_WORK;
 use crate::timeline::note;
 
 const MAX_MEMBERS: usize = 9;
 /// The most nodes that join during the faults.
-const MAX_JOINS: usize = 3;
+const MAX_JOINS: usize = 2;
 /// What a sync takes on a sound disk.
 const SYNC_TIMES_MS: [u64; 3] = [1, 4, 20];
 
@@ -31,11 +31,18 @@ pub(crate) struct Faults {
 }
 
 impl Faults {
-    pub(crate) fn new(cluster: &'static Cluster, plan: &'static Plan) -> Faults {
+    /// Injects faults from now on, except while they are suspended.
+    pub(crate) fn start(cluster: &'static Cluster, plan: &'static Plan) -> &'static Faults {
         for node in cluster.members() {
             node.machine.set_sync_time(Duration::from_millis(one_of(&SYNC_TIMES_MS)));
         }
-        Faults { cluster, plan, gate: RwLock::default() }
+
+        let faults: &Faults =
+            Box::leak(Box::new(Faults { cluster, plan, gate: RwLock::default() }));
+        for _ in 0..plan.concurrent_faults {
+            tokio::spawn(faults.inject_in_turn());
+        }
+        faults
     }
 
     /// Waits for the end of the faults in force. No new one begins while the guard exists.
@@ -43,25 +50,24 @@ impl Faults {
         self.gate.write().await
     }
 
-    pub(crate) fn are_suspended(&self) -> bool {
-        self.gate.try_read().is_err()
+    /// Waits until faults may begin. One is in force while the guard exists.
+    pub(crate) async fn begin(&self) -> RwLockReadGuard<'_, ()> {
+        self.gate.read().await
     }
 
-    /// Injects one fault after the other until `end`.
-    pub(crate) async fn inject_until(&self, end: Duration) {
+    async fn inject_in_turn(&self) {
         loop {
-            sleep(up_to_ms(3_000 * self.plan.concurrent_faults)).await;
-            let _in_force = self.gate.read().await;
-            if now() >= end {
-                return;
-            }
-            // Some outlast the 30 s after which a voter is replaced.
-            let mut time =
-                up_to_ms(if chance(0.05) { 45_000 } else { one_of(&[1_000, 4_000, 10_000]) });
-            if self.plan.is_rolling_restart {
-                time = up_to_ms(2_000);
-            }
-            let time = time.min(end - now());
+            sleep(up_to_ms(1_500 * self.plan.concurrent_faults)).await;
+            let _in_force = self.begin().await;
+
+            let time = if self.plan.kind == Kind::RollingRestart {
+                up_to_ms(2_000)
+            } else if chance(0.1) {
+                // In a long run, this can outlast the 30 s after which a voter is replaced.
+                up_to_ms(self.plan.duration.as_millis() as usize)
+            } else {
+                up_to_ms(one_of(&[500, 2_000, 5_000]))
+            };
             self.inject(one_of(&self.plan.faults), self.victim().await, time).await;
         }
     }
@@ -118,7 +124,7 @@ impl Faults {
             Fault::SlowReceiver => {
                 // The agents write little, so overload takes a high cost and a long time.
                 let cost = Duration::from_millis(one_of(&[10, 50, 100, 200, 700]));
-                let time = time + Duration::from_secs(one_of(&[0, 20]));
+                let time = time + Duration::from_secs(one_of(&[0, 0, 15]));
                 node.receive_slowly(cost, time).await;
                 sleep(time).await;
             }
@@ -186,7 +192,7 @@ impl Faults {
         node.stop().await;
         sleep(time).await;
         drop(down);
-        if self.plan.is_rolling_restart {
+        if self.plan.kind == Kind::RollingRestart {
             node.until_running().await;
             sleep(Duration::from_secs(1)).await;
         }
@@ -205,12 +211,13 @@ impl Faults {
         if running.len() < 3 || running.iter().any(|it| it.is_stopping.load(Relaxed)) {
             return;
         }
-        // A disaster counts on the members that had the copies, and a region on its first node.
-        if !node.is_ephemeral && (self.plan.disaster.is_some() || self.plan.is_regional) {
+        // The other kinds of runs count on their members: for copies, a region, or as an admin.
+        if !node.is_ephemeral && !matches!(self.plan.kind, Kind::Faults | Kind::TopicBursts) {
             return;
         }
 
         note!("{node} is told to leave");
+        node.has_tried_to_leave.store(true, Relaxed);
         node.is_stopping.store(true, Relaxed);
         let left = node.call(|mesh| async move { mesh.depart(false).await }).await.map(drop);
         note!("{node} leaves: {left:?}");

@@ -9,21 +9,30 @@
 // The layers, from the top.
 pub mod run;
 
+mod bursts;
 mod disasters;
-
 mod outages;
+
+mod destruction;
+mod healing;
+mod upgrade;
 
 mod faults;
 mod operator;
+mod raft;
 mod residency;
 mod work;
 
 pub mod cluster;
+mod records;
 pub mod simulation;
+
+mod disks;
 
 pub mod network;
 pub mod node;
 
+pub mod known;
 mod losses;
 pub mod plan;
 pub mod rules;

@@ -1,28 +1,27 @@
-//! The exceptions to the rules: what the manual allows a disaster to cost.
+//! What disasters may have cost of claims, tasks and contents. `destruction.rs` decides that.
 
-use std::ops::RangeInclusive;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::time::Duration;
 
 use knhk_mesh_machine::now;
 use parking_lot::Mutex;
 
+use crate::report;
 use crate::timeline::note;
 
-/// An answer that a node has sent before its end can arrive so much later on a bad line.
-const IN_FLIGHT: Duration = Duration::from_secs(2);
+/// A call that has succeeded. It had its effect at some time between these two.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Ack {
+    pub(crate) asked: Duration,
+    pub(crate) answered: Duration,
+}
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Data {
-    /// The values and set members that this node has written.
-    Values(usize),
-    /// Its share of counters.
-    Counters(usize),
-    /// The direct messages from and to this node.
-    Messages(usize),
-    /// Claims, tasks and throttles.
-    Log,
-    /// Files, and long bodies and results.
-    Contents,
+impl Ack {
+    /// For a call that has just returned.
+    pub(crate) fn new(asked: Duration) -> Ack {
+        Ack { asked, answered: now() }
+    }
 }
 
 #[derive(Default)]
@@ -30,50 +29,105 @@ pub(crate) struct Losses(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    allowed: Vec<(Data, RangeInclusive<Duration>)>,
-    may_have_diverged: bool,
+    /// When the entries were committed that no surviving disk has.
+    entries: Vec<Range<Duration>>,
+    /// The contents that no surviving disk has, each with the time of the backup that may have it.
+    contents: BTreeMap<u64, Duration>,
+    /// The contents of which a victim had a copy.
+    lost_copies: BTreeSet<u64>,
+    diverged_since: Option<Duration>,
+    last_merge: Option<Duration>,
     /// How many tasks a damaged disk may have turned into placeholders.
     destroyed_tasks: u64,
+    /// The nodes that have reported `writes_displaced`.
+    reporters: BTreeSet<usize>,
 }
 
 impl Losses {
-    /// Allows the loss of what was acknowledged from `since` until now.
-    pub(crate) fn allow(&self, data: Data, since: Duration) {
-        note!("exception: {data:?} acknowledged since {since:.3?} may be lost");
-        let is_remote = matches!(data, Data::Log | Data::Contents);
-        let until = if is_remote { now() + IN_FLIGHT } else { now() };
-        self.0.lock().allowed.push((data, since..=until));
+    /// Allows the loss of the entries that were committed from `since` until now.
+    pub(crate) fn allow_loss_of_entries(&self, since: Duration) {
+        note!("exception: too few disks have the claims and tasks since {since:.3?}");
+        self.0.lock().entries.push(since..now());
     }
 
-    /// Whether something has to stay that was `acknowledged` at this time, if it was.
-    pub(crate) fn must_keep(&self, data: Data, acknowledged: Option<Duration>) -> bool {
-        let Some(time) = acknowledged else { return false };
-        !self.0.lock().allowed.iter().any(|(kind, times)| *kind == data && times.contains(&time))
+    /// Whether the effect of a call about claims or tasks has to stay, if it has succeeded.
+    pub(crate) fn must_keep(&self, ack: Option<Ack>) -> bool {
+        let Some(Ack { asked, answered }) = ack else { return false };
+        !self.0.lock().entries.iter().any(|lost| lost.start <= answered && asked <= lost.end)
     }
 
-    /// Whether a disaster may have cost any such data.
-    pub(crate) fn affects(&self, data: Data) -> bool {
-        self.0.lock().allowed.iter().any(|(kind, _)| *kind == data)
+    pub(crate) fn may_lack_entries(&self) -> bool {
+        !self.0.lock().entries.is_empty()
     }
 
-    /// From now on, two copies of the log may grant the same claim or task. The final checks still
-    /// demand all that either has acknowledged.
-    pub(crate) fn allow_divergence(&self) {
-        if !std::mem::replace(&mut self.0.lock().may_have_diverged, true) {
-            note!("exception: the copies of the log may diverge");
+    pub(crate) fn note_lost_copies(&self, numbers: &BTreeSet<u64>) {
+        self.0.lock().lost_copies.extend(numbers);
+    }
+
+    pub(crate) fn has_lost_copy(&self, number: u64) -> bool {
+        self.0.lock().lost_copies.contains(&number)
+    }
+
+    pub(crate) fn allow_loss_of_content(&self, number: u64, backed_up: Duration) {
+        note!("exception: no disk has content #{number}, except in a backup of {backed_up:.3?}");
+        let mut state = self.0.lock();
+        let time = state.contents.entry(number).or_insert(backed_up);
+        *time = backed_up.min(*time);
+    }
+
+    /// Whether the bytes of a file, body, result or checkpoint have to stay.
+    pub(crate) fn must_keep_content(&self, number: u64, ack: Option<Ack>) -> bool {
+        match self.0.lock().contents.get(&number) {
+            Some(backed_up) => ack.is_some_and(|ack| ack.answered < *backed_up),
+            None => true,
         }
     }
 
-    pub(crate) fn may_have_diverged(&self) -> bool {
-        self.0.lock().may_have_diverged
+    /// Until [`Losses::end_divergence`], two copies of the log may grant the same claim or task.
+    pub(crate) fn allow_divergence(&self) {
+        let mut state = self.0.lock();
+        if state.diverged_since.is_none() {
+            note!("exception: the copies of the log may diverge");
+            state.diverged_since = Some(now());
+        }
     }
 
-    pub(crate) fn allow_destroyed_tasks(&self, count: u64) {
-        note!("exception: {count} task may be reported as lost");
-        self.0.lock().destroyed_tasks = count;
+    pub(crate) fn end_divergence(&self) {
+        let mut state = self.0.lock();
+        if let Some(since) = state.diverged_since.take() {
+            note!("end of the exception: the copies of the log are merged");
+            report::add_count(
+                "virtual seconds in which logs may diverge",
+                (now() - since).as_secs(),
+            );
+            state.last_merge = Some(now());
+        }
+    }
+
+    pub(crate) fn may_diverge(&self) -> bool {
+        self.0.lock().diverged_since.is_some()
+    }
+
+    /// Whether the log may have had two histories at any time from `time` until now.
+    pub(crate) fn may_have_diverged_since(&self, time: Duration) -> bool {
+        self.may_diverge() || self.0.lock().last_merge >= Some(time)
+    }
+
+    pub(crate) fn allow_destroyed_task(&self) {
+        note!("exception: one task may be reported as lost");
+        self.0.lock().destroyed_tasks += 1;
     }
 
     pub(crate) fn destroyed_tasks(&self) -> u64 {
         self.0.lock().destroyed_tasks
+    }
+
+    pub(crate) fn note_reported_loss(&self, node: usize) {
+        self.0.lock().reporters.insert(node);
+    }
+
+    /// Whether `node` has reported that it has displaced some of its own writes.
+    pub(crate) fn has_reported_loss(&self, node: usize) -> bool {
+        self.0.lock().reporters.contains(&node)
     }
 }

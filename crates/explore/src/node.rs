@@ -4,8 +4,8 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::OnceLock;
-use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use knhk_mesh::Mesh;
@@ -31,11 +31,18 @@ pub struct Node {
     pub folder: PathBuf,
     /// Whether it joins as an ephemeral member.
     pub is_ephemeral: bool,
+    /// Whether it has only the rights of a guest.
+    pub(crate) is_guest: bool,
+    /// Whether its next process has the old protocol version of the layout.
+    pub(crate) is_outdated: AtomicBool,
+    /// How many of its processes have ended after their start.
+    pub(crate) ended_processes: AtomicU64,
     /// Set after its first start.
     pub id: OnceLock<NodeId>,
     /// It has left or is lost, and never starts again.
     pub(crate) is_gone: AtomicBool,
     pub(crate) is_stopping: AtomicBool,
+    pub(crate) has_tried_to_leave: AtomicBool,
     /// A bit was flipped, so it may find a damaged file.
     pub is_damaged: AtomicBool,
     pub(crate) mesh: Mutex<Option<Mesh>>,
@@ -59,9 +66,13 @@ impl Node {
             machine: Machine::new(&folder),
             folder,
             is_ephemeral,
+            is_guest: false,
+            is_outdated: AtomicBool::new(false),
+            ended_processes: AtomicU64::new(0),
             id: OnceLock::new(),
             is_gone: AtomicBool::new(false),
             is_stopping: AtomicBool::new(false),
+            has_tried_to_leave: AtomicBool::new(false),
             is_damaged: AtomicBool::new(false),
             mesh: Mutex::default(),
             kept_down: watch::Sender::new(()),
@@ -81,6 +92,11 @@ impl Node {
         self.mesh.lock().is_some()
     }
 
+    /// Whether it has a Raft log of the mesh.
+    pub(crate) fn has_log(&self) -> bool {
+        self.folder.join("leaders.redb").exists()
+    }
+
     /// Replaces its process by one that has nothing to do yet.
     pub(crate) fn start_process(&self) {
         self.end_process();
@@ -91,6 +107,7 @@ impl Node {
 
     pub(crate) fn end_process(&self) {
         self.machine.kill();
+        self.ended_processes.fetch_add(self.is_running().into(), Relaxed);
         // Its destructor would run here, and could wait for a lock of the dead process.
         std::mem::forget(self.mesh.lock().take());
         self.is_stopping.store(false, Relaxed);
@@ -187,6 +204,7 @@ impl Node {
             return;
         }
         note!("{self} shuts down");
+        self.has_tried_to_leave.fetch_or(self.is_ephemeral, Relaxed);
         let closed = self.call(|mesh| async move {
             mesh.close().await;
             Ok::<_, String>(mesh.has_left())

@@ -11,6 +11,7 @@ use knhk_mesh::identity::Scope;
 use knhk_mesh::storage::RESTORING;
 use knhk_mesh::storage::backup::{Keys, RestoreError, Trust, restore_with_keys};
 use knhk_mesh_machine::now;
+use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use crate::cluster::Cluster;
@@ -21,7 +22,9 @@ use crate::rules::{REPAIRS_WORK, text};
 use crate::timeline::note;
 
 /// For how long claims have to fail before the operator recovers the voters.
-const PATIENCE: Duration = Duration::from_secs(8);
+const PATIENCE: Duration = Duration::from_secs(4);
+
+static MERGED_LISTS: Mutex<Vec<Vec<u8>>> = Mutex::new(Vec::new());
 
 async fn maybe_interrupted<T>(node: &Node, repair: impl Future<Output = T>) -> T {
     if chance(0.25) { tokio::join!(node.interrupt(), repair).1 } else { repair.await }
@@ -68,7 +71,10 @@ pub(crate) async fn restore(node: &'static Node, backup: &std::path::Path) {
                 Err(error) => Err(error.to_string()),
             }
         });
-        let restored = maybe_interrupted(node, restored).await.unwrap_or(Err("interrupted".into()));
+        // A restore has many steps, so it is often interrupted several times.
+        let restored =
+            if chance(0.75) { tokio::join!(node.interrupt(), restored).1 } else { restored.await };
+        let restored = restored.unwrap_or(Err("interrupted".into()));
         note!("restore of {node}: {restored:?}");
         restored
     };
@@ -108,7 +114,7 @@ pub(crate) async fn recover(node: &Node, scope: Scope) -> bool {
 
 /// After a log was destroyed: recovers the voters whenever claims stay stopped although all
 /// members run. Beside other faults, the old voters may only be out of reach.
-pub(crate) async fn recover_when_needed(cluster: &'static Cluster, is_calm: impl Fn() -> bool) {
+pub(crate) async fn recover_when_needed(cluster: &'static Cluster, is_calm: bool) {
     // By the region of each group.
     let mut failing_since = BTreeMap::new();
     loop {
@@ -133,7 +139,7 @@ pub(crate) async fn recover_when_needed(cluster: &'static Cluster, is_calm: impl
                 cluster.members().iter().all(|it| it.is_running() || it.id.get().is_none());
             if all_run && now() > *since + PATIENCE {
                 note!("{node} says: {obstacle:?}");
-                if scope == Scope::Mesh && !is_calm() {
+                if scope == Scope::Mesh && !is_calm {
                     cluster.losses.allow_divergence();
                 }
                 if recover(node, scope).await {
@@ -161,22 +167,29 @@ fn lacks_permanent_member(cluster: &Cluster) -> bool {
     false
 }
 
+/// The `unmerged.jsonl` of `node`, unless the operator has merged all of it.
+pub(crate) fn list_to_merge(node: &Node) -> Option<Vec<u8>> {
+    let list = fs::read(node.folder.join("unmerged.jsonl")).ok()?;
+    if MERGED_LISTS.lock().contains(&list) { None } else { Some(list) }
+}
+
+/// An upgrade lets the mesh take the lines that it has left before.
+pub(crate) fn merge_lists_again() {
+    MERGED_LISTS.lock().clear();
+}
+
 /// Merges each `unmerged.jsonl` that appears or grows.
 pub(crate) async fn merge_when_needed(cluster: &Cluster) {
-    let mut merged = Vec::new();
     loop {
-        sleep(Duration::from_secs(2)).await;
+        sleep(Duration::from_secs(1)).await;
         for node in cluster.running() {
             let path = node.folder.join("unmerged.jsonl");
-            let Ok(list) = fs::read(&path) else { continue };
-            if merged.contains(&list) {
-                continue;
-            }
+            let Some(list) = list_to_merge(node) else { continue };
             let done = node.call(|mesh| async move { mesh.merge_unmerged(&path, None).await });
             let done = maybe_interrupted(node, done).await;
             note!("{node} merges its list: {done:?}");
             if done.is_ok() {
-                merged.push(list);
+                MERGED_LISTS.lock().push(list);
             }
         }
     }

@@ -8,6 +8,7 @@ use knhk_mesh_machine::now;
 use tokio::time::sleep;
 
 use crate::cluster::Cluster;
+use crate::healing;
 use crate::network::LineFault;
 use crate::node::Node;
 use crate::random::chance;
@@ -17,14 +18,17 @@ use crate::work::Workload;
 
 const NOTICE_WITHIN: Duration = Duration::from_secs(60);
 
-/// Takes the failure domain of `victim` away. The mesh has three.
-pub(crate) async fn strike(cluster: &'static Cluster, workload: &'static Workload, victim: &Node) {
+/// Takes a failure domain away. The mesh has three.
+pub(crate) async fn strike(cluster: &'static Cluster, workload: &'static Workload) {
+    healing::check_commits_resume(cluster).await;
+    cluster.until_converged().await;
+    cluster.until_copied().await;
     COPIES_ARE_SPREAD.eventually(|| check_voters(cluster)).await;
     workload.check_spread().await;
     // A node that has just started does not know yet that the others are there.
     sleep(Duration::from_secs(2)).await;
 
-    let domain = cluster.layout.domain_of(victim.number);
+    let domain = cluster.layout.domain_of(cluster.leader_or_any().await.number);
     let is_lost = |node: &&Node| cluster.layout.domain_of(node.number) == domain;
     let (lost, survivors): (Vec<_>, Vec<_>) = cluster.members().into_iter().partition(is_lost);
     let lost_permanent = cluster.running().into_iter().filter(is_lost).count();

@@ -1,7 +1,11 @@
 //! What a seed chooses before its run. Each kind of work and of fault is left out of many runs, so
 //! that common ones do not hide rare ones.
 
-use crate::random::{below, chance, one_of};
+use std::time::Duration;
+
+use knhk_mesh::PROTOCOL_VERSION;
+
+use crate::random::{below, chance, one_of, percentile, set_seed};
 
 /// The mesh of a run.
 #[derive(Clone, Debug)]
@@ -16,8 +20,14 @@ pub struct Layout {
     pub has_one_voter: bool,
     /// Whether a minority refuses writes.
     pub is_read_only: bool,
-    /// How many times smaller caches and logs are.
+    /// How many times smaller caches, logs and the limit of open requests are.
     pub size_divisor: usize,
+    /// For how long finished tasks and hidden values are kept, in place of seven days.
+    pub retention: Option<Duration>,
+    /// How many slots of each pool a node uses for values.
+    pub slots_per_pool: u32,
+    /// The protocol version with which the nodes begin.
+    pub protocol: u8,
 }
 
 impl Layout {
@@ -30,6 +40,9 @@ impl Layout {
             has_one_voter: false,
             is_read_only: false,
             size_divisor: 1,
+            retention: None,
+            slots_per_pool: u32::MAX,
+            protocol: PROTOCOL_VERSION,
         }
     }
 
@@ -46,7 +59,10 @@ pub(crate) enum Work {
     Messages,
     Claims,
     Tasks,
+    /// Calls about tasks whose answers are known beforehand, also refusals.
+    TaskCalls,
     Files,
+    Rights,
 }
 
 /// A fault or an act of the operator after which nothing may be lost.
@@ -84,24 +100,124 @@ pub(crate) enum Disaster {
     FlippedBit,
     /// The operator recovers the voters although they are only cut off.
     NeedlessRecovery,
-    /// A zone or a region is lost for minutes.
+}
+
+/// What a run has besides its faults.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Kind {
+    Faults,
+    Disasters,
+    /// A zone or a region is lost.
     Outage,
+    /// Only the nodes of the first region work, in its scope.
+    Region,
+    /// The nodes only restart one by one, which must fail no claim.
+    RollingRestart,
+    /// Topics get bursts, under faults that must cost none of their messages.
+    TopicBursts,
+    ClaimBursts,
+    /// A member with few rights is frozen, unfrozen and denied.
+    Rights,
 }
 
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
+    pub(crate) kind: Kind,
+    pub(crate) disasters: Vec<Disaster>,
     pub(crate) layout: Layout,
     pub(crate) work: Vec<Work>,
-    /// Whether only the nodes of the first region work, in its scope.
-    pub(crate) is_regional: bool,
     pub(crate) faults: Vec<Fault>,
     /// How many faults can be in force at once.
     pub(crate) concurrent_faults: usize,
-    pub(crate) disaster: Option<Disaster>,
-    /// Whether the nodes only restart one by one, which must fail no claim.
-    pub(crate) is_rolling_restart: bool,
-    /// Whether topics get bursts, under faults that must cost none of their messages.
-    pub(crate) has_bursts: bool,
+    /// Of the faults, unless the kind decides about their end.
+    pub(crate) duration: Duration,
+}
+
+/// A kind of plan to which a search can be limited.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
+pub enum Focus {
+    /// Only faults after which nothing may be lost
+    Faults,
+    /// Any disaster
+    Disaster,
+    /// Two disasters in a row
+    TwoDisasters,
+    /// A disk goes back to a snapshot
+    Rollback,
+    /// One disk or all are restored from backups
+    Restore,
+    /// A machine is lost and retired
+    LostMachine,
+    /// A bit flips in a file
+    Damage,
+    /// The voters are recovered although they still run
+    Recovery,
+    /// A zone or a region is lost
+    Outage,
+    /// Work in the scope of a region
+    Region,
+    /// The nodes restart one by one
+    RollingRestart,
+    /// Bursts of messages on a topic
+    TopicBurst,
+    /// Bursts of claims
+    Burst,
+    /// Rights, freezes and denials
+    Rights,
+    /// Short retention times
+    Expiry,
+    /// A change of the protocol version
+    Upgrade,
+    /// Values, sets and counters
+    Values,
+    /// Messages on a topic
+    Topics,
+    /// Direct messages
+    Messages,
+    /// Claims
+    Claims,
+    /// Queues with workers
+    Tasks,
+    /// Calls about tasks whose answers are known, also refusals
+    TaskCalls,
+    /// Files
+    Files,
+}
+
+impl Focus {
+    /// Whether `seed` draws such a plan. It uses the generator of the process, so only one thread
+    /// at a time may call it, and none in a simulation.
+    pub fn includes(self, seed: u64) -> bool {
+        set_seed(seed);
+        let Plan { kind, disasters, layout, work, .. } = Plan::draw();
+        match self {
+            Focus::Faults => kind == Kind::Faults,
+            Focus::Disaster => kind == Kind::Disasters,
+            Focus::TwoDisasters => disasters.len() == 2,
+            Focus::Rollback => disasters.contains(&Disaster::Rollback),
+            Focus::Restore => {
+                disasters.contains(&Disaster::LostDisk) || disasters.contains(&Disaster::LostMesh)
+            }
+            Focus::LostMachine => disasters.contains(&Disaster::LostMachine),
+            Focus::Damage => disasters.contains(&Disaster::FlippedBit),
+            Focus::Recovery => disasters.contains(&Disaster::NeedlessRecovery),
+            Focus::Outage => kind == Kind::Outage,
+            Focus::Region => kind == Kind::Region,
+            Focus::RollingRestart => kind == Kind::RollingRestart,
+            Focus::TopicBurst => kind == Kind::TopicBursts,
+            Focus::Burst => kind == Kind::ClaimBursts,
+            Focus::Rights => kind == Kind::Rights,
+            Focus::Values => work.contains(&Work::Values),
+            Focus::Topics => work.contains(&Work::Topics),
+            Focus::Messages => work.contains(&Work::Messages),
+            Focus::Claims => work.contains(&Work::Claims),
+            Focus::Tasks => work.contains(&Work::Tasks),
+            Focus::TaskCalls => work.contains(&Work::TaskCalls),
+            Focus::Files => work.contains(&Work::Files),
+            Focus::Expiry => layout.retention.is_some(),
+            Focus::Upgrade => layout.protocol < PROTOCOL_VERSION,
+        }
+    }
 }
 
 /// Each with the probability `share`, and at least one.
@@ -134,81 +250,155 @@ const FAULTS: [Fault; 16] = [
     Fault::Backup,
 ];
 
-impl Plan {
-    pub(crate) fn draw() -> Plan {
-        use Disaster::*;
-        use Fault::*;
-        use Work::*;
-
+impl Layout {
+    fn draw(min_nodes: usize) -> Layout {
         // Most faults need few nodes, and a run costs more with each.
-        let nodes = if chance(0.06) { 6 + below(4) } else { one_of(&[1, 2, 2, 3, 3, 3, 3, 4, 5]) };
-        let layout = Layout {
-            nodes,
-            regions: one_of(&[1, 1, 1, 2, 3]).min(nodes),
+        let nodes =
+            if chance(0.02) { 6 + below(4) } else { one_of(&[1, 2, 2, 2, 3, 3, 3, 3, 3, 4, 5]) };
+        let nodes = nodes.max(min_nodes);
+        Layout {
+            regions: one_of(&[1, 1, 1, 1, 2, 3]).min(nodes),
             zones: 1 + below(3),
             has_one_voter: chance(0.25),
             is_read_only: chance(0.1),
             size_divisor: one_of(&[1, 16, 64, 64, 128]),
+            ..Layout::of(nodes)
+        }
+    }
+
+    /// Perhaps shortens the retention, takes slots away, or begins with an older version.
+    fn add_age(&mut self) {
+        if chance(0.25) {
+            self.retention = Some(Duration::from_secs(one_of(&[4, 10])));
+            self.slots_per_pool = one_of(&[4, 12, u32::MAX]);
+        }
+        if self.nodes > 1 && chance(0.15) {
+            self.protocol = one_of(&[4, 5]);
+        }
+    }
+}
+
+impl Plan {
+    pub(crate) fn draw() -> Plan {
+        use Fault::*;
+        use Work::*;
+
+        // The kinds are not drawn, so that no short search lacks one by chance.
+        let (kind, min_nodes) = match percentile() {
+            0..45 => (Kind::Disasters, 2),
+            45..51 => (Kind::Outage, 3),
+            51..56 => (Kind::Region, 2),
+            56..60 => (Kind::RollingRestart, 3),
+            60..64 => (Kind::TopicBursts, 2),
+            64..68 => (Kind::ClaimBursts, 3),
+            68..76 => (Kind::Rights, 2),
+            _ => (Kind::Faults, 1),
         };
         let mut plan = Plan {
-            layout,
-            work: some_of(&[Values, Topics, Messages, Claims, Files], 0.45),
-            is_regional: false,
+            kind,
+            disasters: Vec::new(),
+            layout: Layout::draw(min_nodes),
+            work: some_of(&[Values, Topics, Messages, Claims, Tasks, TaskCalls, Files], 0.36),
             faults: some_of(&FAULTS, one_of(&[0.15, 0.3, 0.6])),
             concurrent_faults: 1 + below(3),
-            disaster: None,
-            is_rolling_restart: false,
-            has_bursts: false,
+            duration: Duration::from_secs(if kind == Kind::Faults && chance(0.15) {
+                60
+            } else {
+                18
+            }),
         };
-        if chance(0.65) {
-            plan.work.push(Tasks);
+
+        match kind {
+            Kind::Faults => plan.layout.add_age(),
+            Kind::Disasters => plan.add_disasters(),
+            Kind::Outage => plan.add_outage(),
+            Kind::Region => plan.layout.regions = plan.layout.regions.max(2),
+            Kind::RollingRestart => {
+                plan.layout.nodes = plan.layout.nodes.min(5);
+                plan.layout.has_one_voter = false;
+                plan.work = vec![Claims];
+                plan.faults = vec![Restart];
+                plan.concurrent_faults = 1;
+            }
+            Kind::TopicBursts => {
+                plan.work = vec![Topics, Messages];
+                plan.faults = vec![NarrowLine, NarrowLine, Delay, Join, Leave];
+            }
+            Kind::ClaimBursts => {
+                plan.layout.size_divisor = 16;
+                plan.work = vec![Claims];
+            }
+            Kind::Rights => {
+                plan.layout.is_read_only = false;
+                plan.work = vec![Rights];
+            }
         }
 
-        if nodes >= 3 && nodes != 4 && chance(0.15) {
-            plan.add_outage();
-        } else if nodes > 1 && chance(0.07) {
-            plan.has_bursts = true;
-            plan.work = vec![Topics, Messages];
-            plan.faults = vec![NarrowLine, NarrowLine, Delay, Join, Leave];
-        } else if chance(0.5) {
-            let mut disasters = vec![LostMesh, FlippedBit];
-            if nodes > 1 {
-                disasters.extend([LostMachine, LostDisk, Rollback, Rollback]);
-                disasters.extend([NeedlessRecovery; 2]);
-            }
-            plan.disaster = Some(one_of(&disasters));
-            // Most of what a repair has to keep belongs to tasks.
-            if !plan.work.contains(&Tasks) && chance(0.6) {
-                plan.work.push(Tasks);
-            }
-            // Only values show whether a rolled-back node displaces its own records.
-            if !plan.work.contains(&Values) && plan.disaster == Some(Rollback) {
-                plan.work.push(Values);
-            }
-        } else if (3..6).contains(&nodes) && chance(0.12) {
-            plan.is_rolling_restart = true;
-            plan.layout.has_one_voter = false;
-            plan.work = vec![Claims];
-            plan.faults = vec![Restart];
-            plan.concurrent_faults = 1;
-        } else {
-            plan.is_regional = chance(0.15);
+        // The holders of files need slots too, which nothing reserves.
+        if plan.work.contains(&Files) {
+            plan.layout.slots_per_pool = u32::MAX;
         }
         plan
     }
 
+    fn add_work(&mut self, work: Work) {
+        if !self.work.contains(&work) {
+            self.work.push(work);
+        }
+    }
+
+    fn add_disasters(&mut self) {
+        use Disaster::*;
+
+        let (first, is_alone) = match percentile() {
+            0..3 => (FlippedBit, true),
+            3..7 => (FlippedBit, false),
+            7..9 => (LostMesh, true),
+            9..12 => (LostMesh, false),
+            12..16 => (LostMachine, false),
+            16..24 => (LostDisk, false),
+            24..32 => (NeedlessRecovery, false),
+            _ => (Rollback, false),
+        };
+        self.disasters.push(first);
+        if is_alone {
+            // With a small cache, most tasks are in the file that is damaged.
+            self.layout = Layout { size_divisor: 128, ..Layout::of(1) };
+            self.add_work(Work::Tasks);
+        } else if chance(0.17) {
+            self.disasters.push(one_of(&[
+                FlippedBit,
+                LostMesh,
+                LostMachine,
+                LostDisk,
+                NeedlessRecovery,
+                Rollback,
+            ]));
+        }
+
+        for disaster in self.disasters.clone() {
+            // Only values show whether a node displaces its own records. Most of what the other
+            // repairs have to keep belongs to tasks.
+            if matches!(disaster, Rollback | LostDisk) {
+                self.add_work(Work::Values);
+            } else if chance(0.5) {
+                self.add_work(Work::Tasks);
+            }
+        }
+        self.layout.add_age();
+    }
+
     /// Makes three failure domains, of which one will be lost.
     fn add_outage(&mut self) {
-        self.disaster = Some(Disaster::Outage);
-        self.layout.nodes = self.layout.nodes.max(one_of(&[3, 5]));
+        if self.layout.nodes <= 5 {
+            self.layout.nodes = one_of(&[3, 5, 5]);
+        }
         self.layout.has_one_voter = false;
         self.layout.is_read_only = chance(0.5);
         self.layout.regions = one_of(&[1, 3]);
         if self.layout.regions == 1 {
             self.layout.zones = 3;
         }
-        if !self.work.contains(&Work::Files) {
-            self.work.push(Work::Files);
-        }
+        self.work = vec![Work::Files];
     }
 }

@@ -8,8 +8,15 @@ use knhk_mesh_core::rng::Rng;
 use parking_lot::Mutex;
 
 static RNG: Mutex<Rng> = Mutex::new(Rng::new(0));
+static SEED: AtomicU64 = AtomicU64::new(0);
+
+/// A number below 100. Any 100 seeds in a row have each of them once.
+pub(crate) fn percentile() -> u64 {
+    SEED.load(Relaxed) % 100 * 37 % 100
+}
 
 pub(crate) fn set_seed(seed: u64) {
+    SEED.store(seed, Relaxed);
     *RNG.lock() = Rng::new(seed);
 }
 
@@ -47,10 +54,15 @@ pub(crate) fn content(number: u64, longest: u32) -> Vec<u8> {
     let mut rng = Rng::new(number);
     let limit = if rng.below(8) == 0 { longest } else { longest / 10 };
     let mut bytes = number.to_le_bytes().to_vec();
-    for _ in 0..rng.below(limit) / 8 {
+    for _ in 0..=rng.below(limit) / 8 {
         bytes.extend_from_slice(&rng.next_u64().to_le_bytes());
     }
     bytes
+}
+
+/// The first bytes of [`content`], which occur nowhere else.
+pub(crate) fn start_of(number: u64, longest: u32) -> Vec<u8> {
+    content(number, longest)[..16].into()
 }
 
 /// Reverses [`content`]; `None` if the bytes have changed.

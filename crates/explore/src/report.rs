@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use knhk_mesh_base::simulation::{Rare, count};
 use knhk_mesh_machine::now;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::timeline;
@@ -16,6 +17,15 @@ pub(crate) static LISTS: AtomicU64 = AtomicU64::new(0);
 pub(crate) static RECOVERIES: AtomicU64 = AtomicU64::new(0);
 /// How often a node began to report overload.
 pub(crate) static OVERLOADS: AtomicU64 = AtomicU64::new(0);
+
+static FURTHER_COUNTS: Mutex<BTreeMap<String, u64>> = Mutex::new(BTreeMap::new());
+
+/// Adds to a count that a search shows, and need not reach.
+pub(crate) fn add_count(name: &str, amount: u64) {
+    if amount > 0 {
+        *FURTHER_COUNTS.lock().entry(name.into()).or_default() += amount;
+    }
+}
 
 /// The result of one seed.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -52,11 +62,15 @@ pub(crate) fn finish(failure: Option<Failure>) -> ! {
         ("recoveries", RECOVERIES.load(Relaxed)),
         ("merges", count(Rare::Merge)),
         ("overloads", OVERLOADS.load(Relaxed)),
+        ("virtual seconds", now().as_secs()),
     ];
+    let mut counts = BTreeMap::from(counts.map(|(name, count)| (name.to_owned(), count)));
+    counts.append(&mut FURTHER_COUNTS.lock());
+
     let report = Report {
         hash: format!("{:016x}", timeline::hash()),
         virtual_seconds: now().as_secs(),
-        counts: counts.map(|(name, count)| (name.to_owned(), count)).into(),
+        counts,
         failure,
     };
     timeline::print_raw(&serde_json::to_string(&report).unwrap_or_default());

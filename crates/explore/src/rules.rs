@@ -70,6 +70,28 @@ rules! {
     REPAIRS_WORK: "docs/RECOVERY.md", "If the command or its node is interrupted, run it again.";
     PROBLEMS_ARE_REPORTED: "docs/internals/explore.md", "A node that cannot work reports a problem";
     NO_CLOCK_IS_BLAMED: "docs/internals/explore.md", "Delay is not reported as a wrong clock";
+    SYNCED_FIRST: "docs/internals/explore.md",
+        "Nothing is promised to a peer or a caller before it is synced";
+    RAFT_IS_SAFE: "docs/internals/explore.md", "Raft's safety properties hold at each step";
+    TABLES_AGREE: "docs/internals/explore.md", "have equal tables at equal indexes";
+    LEARNERS_STORE: "docs/reference/claims.md",
+        "the leader answers a request only after the learner has stored it";
+    COMMITS_RESUME: "docs/internals/explore.md", "gets a commit within 5 s";
+    COPIES_MERGE: "docs/reference/claims.md", "is merged into it automatically";
+    CLAIMS_END: "docs/reference/claims.md", "so the name becomes free if the holder dies";
+    BURSTS_ARE_SERVED: "docs/internals/explore.md", "no claim of a burst fails with `no_majority`";
+    REQUESTS_ARE_RESENT: "docs/adr/0088-link-budget-and-request-table.md",
+        "its open requests are sent again on the next one";
+    READS_ARE_CURRENT: "docs/internals/explore.md", "A read never goes back behind a write";
+    LOSSES_ARE_REPORTED: "docs/reference/storage.md", "and `status` reports `writes_displaced`";
+    SENT_IS_TRUE: "docs/reference/messages.md", "shows how far each message has got";
+    TASK_COMMANDS_WORK: "docs/internals/explore.md", "Cancelling, retrying and clearing a task";
+    RESULTS_EXPIRE: "docs/reference/tasks.md", "and are kept for seven days";
+    RIGHTS_HOLD: "docs/reference/members.md",
+        "If a manipulated node sends it all the same, the other nodes ignore it";
+    FREEZES_HIDE: "docs/reference/members.md",
+        "cuts a member off and hides what it did. It deletes nothing";
+    VERSION_FOLLOWS_MEMBERS: "docs/internals/explore.md", "rises when all members read a higher one";
     NO_PANIC: "docs/internals/explore.md", "No thread panics, spins or hangs";
 }
 
@@ -90,12 +112,20 @@ impl Rule {
     where
         F: Future<Output = Result<T, String>>,
     {
+        self.within(SETTLE_WITHIN, check).await
+    }
+
+    /// Like [`Rule::eventually`], with another `limit`.
+    pub async fn within<T, F>(self, limit: Duration, check: impl Fn() -> F) -> T
+    where
+        F: Future<Output = Result<T, String>>,
+    {
         let began = now();
         loop {
             match timeout(SETTLE_WITHIN, check()).await {
                 Ok(Ok(result)) => return result,
-                Ok(Err(why)) if now() > began + SETTLE_WITHIN => self.broken(why),
-                Ok(Err(_)) => sleep(Duration::from_millis(100) + (now() - began) / 4).await,
+                Ok(Err(why)) if now() >= began + limit => self.broken(why),
+                Ok(Err(_)) => sleep(Duration::from_millis(100) + (now() - began) / 16).await,
                 Err(_) => self.broken("a call has not returned"),
             }
         }

@@ -103,3 +103,22 @@ async fn clock_and_disk() {
     let written = run(machine, || fs::write("disk/file", "more")).await;
     assert_eq!(written.unwrap_err().kind(), ErrorKind::StorageFull);
 }
+
+simulated!(a_machine_tells_which_writes_are_synced, 1, synced_writes);
+async fn synced_writes() {
+    let machine = machine();
+    let write = || {
+        let mut file = File::create("disk/file").unwrap();
+        file.write_all(b"synced").unwrap();
+        file.sync_data().unwrap();
+        file.write_all(b"cached").unwrap();
+    };
+    run(machine, write).await;
+    let synced = Vec::from_iter(machine.take_synced().into_iter().map(|write| write.bytes));
+    assert_eq!(synced, [b"synced"]);
+    assert!(machine.unsynced_since(Path::new("disk/file")).is_some());
+
+    run(machine, || File::open("disk/file").unwrap().sync_all().unwrap()).await;
+    assert_eq!(machine.take_synced()[0].bytes, b"cached");
+    assert_eq!(machine.unsynced_since(Path::new("disk/file")), None);
+}

@@ -29,6 +29,7 @@ macro_rules! simulated {
 
 mod copies;
 mod found;
+mod healing;
 mod machines;
 mod overload;
 mod search;

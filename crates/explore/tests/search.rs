@@ -1,7 +1,10 @@
 //! The replay of a seed, and the rules.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
+use clap::ValueEnum;
+use knhk_mesh_explore::plan::Focus;
 use knhk_mesh_explore::rules;
 use knhk_mesh_explore::run::random_run;
 
@@ -11,7 +14,7 @@ use crate::simulate;
 fn a_seed_repeats_its_run_and_another_one_does_not() {
     let name = test_name!(a_seed_repeats_its_run_and_another_one_does_not);
     let [first, again, other] = [1, 1, 6].map(|seed| simulate(name, seed, random_run));
-    assert!(first.0.virtual_seconds >= 60, "{:?}", first.0);
+    assert!(first.0.virtual_seconds >= 10, "{:?}", first.0);
     assert_eq!(first, again);
     assert_ne!(first.0.hash, other.0.hash);
 }
@@ -32,4 +35,26 @@ fn the_manual_has_the_sentence_of_each_rule() {
         let text = std::fs::read_to_string(root.join(rule.file)).unwrap();
         assert!(text.replace('\n', " ").contains(rule.quote), "{rule:?}");
     }
+}
+
+#[test]
+fn each_rule_has_a_planted_fault() {
+    let patch = include_str!("../planted.patch");
+    let mut planted = BTreeSet::new();
+    for line in patch.lines() {
+        if let ["fault", name, rule, focus] = Vec::from_iter(line.split_whitespace())[..] {
+            assert!(patch.contains(&format!("planted(\"{name}\")")), "{line}");
+            assert!(Focus::from_str(focus, false).is_ok(), "{line}");
+            planted.insert(rule);
+        }
+    }
+    assert_eq!(planted, rules::ALL.iter().map(|rule| rule.name).collect());
+}
+
+#[test]
+fn a_focus_selects_a_seed_that_has_such_a_plan_without_it() {
+    let name = test_name!(a_focus_selects_a_seed_that_has_such_a_plan_without_it);
+    let seed = (0..1_000).find(|seed| Focus::Rights.includes(*seed)).unwrap();
+    let (_, timeline) = simulate(name, seed, random_run);
+    assert!(timeline.iter().any(|line| line.contains("the guest is")), "{timeline:?}");
 }

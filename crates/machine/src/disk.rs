@@ -31,6 +31,16 @@ pub enum DiskFault {
 /// The files of a disk at one moment.
 pub struct Snapshot(Vec<SavedFile>);
 
+/// A write that a sync has made durable.
+pub struct SyncedWrite {
+    /// The path with which its file was created.
+    pub path: PathBuf,
+    /// When the sync ended.
+    pub time: Duration,
+    /// What was written.
+    pub bytes: Vec<u8>,
+}
+
 struct SavedFile {
     path: PathBuf,
     bytes: Vec<u8>,
@@ -48,6 +58,8 @@ pub(crate) struct Disk {
     pub(crate) operations_left: Option<u32>,
     /// The number of the last change. A sync covers the changes before its start.
     pub(crate) last_change: u64,
+    /// The writes that were synced since a test last took them.
+    pub(crate) synced: Vec<SyncedWrite>,
     files: Vec<FileState>,
     by_inode: BTreeMap<u64, usize>,
     unsynced_names: VecDeque<NameChange>,
@@ -56,6 +68,7 @@ pub(crate) struct Disk {
 struct FileState {
     /// A hard link outside the folder, from which a deleted file can return.
     link: PathBuf,
+    first_path: PathBuf,
     /// By the machine's wall clock.
     created: Duration,
     creating_change: u64,
@@ -66,6 +79,8 @@ struct Write {
     change: u64,
     time: Duration,
     offset: u64,
+    /// Empty if all are zero.
+    bytes: Vec<u8>,
     replaced: Vec<u8>,
     old_len: u64,
 }
@@ -105,7 +120,13 @@ impl Disk {
 
         self.by_inode.insert(path.metadata()?.ino(), self.files.len());
         let creating_change = self.last_change;
-        self.files.push(FileState { link, created, creating_change, unsynced: VecDeque::new() });
+        self.files.push(FileState {
+            link,
+            first_path: path.into(),
+            created,
+            creating_change,
+            unsynced: VecDeque::new(),
+        });
         Ok(())
     }
 
@@ -118,12 +139,13 @@ impl Disk {
     pub(crate) fn record_write(
         &mut self,
         file: usize,
-        (offset, len): (u64, usize),
+        (offset, bytes): (u64, &[u8]),
         old_len: u64,
         time: Duration,
     ) -> io::Result<()> {
         let file = &mut self.files[file];
-        let mut replaced = vec![0; len];
+        let mut replaced = vec![0; bytes.len()];
+        let is_blank = bytes == replaced;
         if offset < old_len {
             File::open(&file.link)?.read_at(&mut replaced, offset)?;
         }
@@ -132,6 +154,7 @@ impl Disk {
             change: self.last_change,
             time,
             offset,
+            bytes: if is_blank { Vec::new() } else { bytes.into() },
             replaced,
             old_len,
         });
@@ -147,12 +170,24 @@ impl Disk {
     }
 
     /// Makes the changes up to `last` durable: those of `file`, or else those of names.
-    pub(crate) fn sync(&mut self, file: Option<usize>, mut last: u64) {
+    pub(crate) fn sync(&mut self, file: Option<usize>, mut last: u64, time: Duration) {
         if let Some(file) = file {
-            self.files[file].unsynced.retain(|write| write.change > last);
-            last = self.files[file].creating_change;
+            let file = &mut self.files[file];
+            let count = file.unsynced.partition_point(|write| write.change <= last);
+            for Write { bytes, .. } in file.unsynced.drain(..count) {
+                self.synced.push(SyncedWrite { path: file.first_path.clone(), time, bytes });
+            }
+            last = file.creating_change;
         }
         self.unsynced_names.retain(|names| names.change > last);
+    }
+
+    /// The time of the oldest change of the bytes or the name of a file that is not synced.
+    pub(crate) fn unsynced_since(&self, path: &Path) -> Option<Duration> {
+        let write = self.files[self.file_at(path)?].unsynced.front().map(|write| write.time);
+        let mut changes = self.unsynced_names.iter();
+        let name = changes.find(|change| change.before.iter().any(|(other, _)| other == path));
+        write.into_iter().chain(name.map(|change| change.time)).min()
     }
 
     pub(crate) fn sync_all(&mut self) {

@@ -19,6 +19,6 @@ mod host;
 mod kernel;
 mod machine;
 
-pub use disk::{DiskFault, Snapshot};
+pub use disk::{DiskFault, Snapshot, SyncedWrite};
 pub use host::pin_to_core;
 pub use machine::{Machine, now, simulate};

@@ -4,7 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::disk::{Disk, DiskFault, Snapshot};
+use crate::disk::{Disk, DiskFault, Snapshot, SyncedWrite};
 use crate::host::close_files_below;
 use crate::kernel::{self, IS_SIMULATED, Kernel, MachineState, NEVER, with_kernel};
 
@@ -130,6 +130,16 @@ impl Machine {
     /// Makes all changes durable. A test calls this before it changes the files itself.
     pub fn sync(self) {
         self.with(|machine| machine.disk.sync_all());
+    }
+
+    /// The writes that its threads have synced since the last call.
+    pub fn take_synced(self) -> Vec<SyncedWrite> {
+        self.with(|machine| std::mem::take(&mut machine.disk.synced))
+    }
+
+    /// The time of the oldest change of the bytes or the name of a file that is not synced.
+    pub fn unsynced_since(self, path: &Path) -> Option<Duration> {
+        self.with(|machine| machine.disk.unsynced_since(path))
     }
 
     /// The paths of its files, in their order.

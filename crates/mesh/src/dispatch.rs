@@ -28,7 +28,7 @@ use crate::leaders::timeouts::LONG_POLL;
 use crate::monitor::Monitor;
 use crate::node_task::NodeHandle;
 use crate::protocol::tasks::{TaskOp, TaskQuery, TaskRequest};
-use crate::protocol::{Answer, MAX_ACTIONS, PAGE, Query, Request, Rpc, count_actions};
+use crate::protocol::{Answer, MAX_ACTIONS, PAGE, Query, Request, Rpc, count_actions, max_actions};
 use crate::refusals::RefusalLog;
 use crate::task_storage::live::{AttemptKey, LiveLogs};
 use crate::{discovery, invitations, life, survey};
@@ -64,9 +64,9 @@ enum Class {
 }
 
 impl Class {
-    const fn permits(&self) -> usize {
+    fn permits(&self) -> usize {
         match self {
-            Class::Actions => MAX_ACTIONS,
+            Class::Actions => max_actions(),
             Class::Subscription => MAX_SUBSCRIPTIONS,
             _ => PAGE,
         }

@@ -49,7 +49,7 @@ impl Node {
         let config = &self.settings;
         let member = Member {
             left,
-            wire_version: crate::PROTOCOL_VERSION,
+            wire_version: self.tuning.protocol,
             name: config.name.clone(),
             region: config.region.clone(),
             zone: config.zone.clone(),
@@ -63,6 +63,7 @@ impl Node {
         // Others may drop a goodbye when they need the space.
         head.ephemeral = left;
         let mut announced = self.version.announce();
+        announced.protocol = self.tuning.protocol;
         announced.conduct = self.presences.own;
         announced.rate_limit = self.settings.rate_limit_per_peer;
         announced.reliance = self.presences.reliance.clone();

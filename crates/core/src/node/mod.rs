@@ -60,6 +60,7 @@ mod timekeeping;
 mod topic_repair;
 mod topics;
 mod topology;
+mod tuning;
 mod twin;
 mod undeliverable;
 mod version;
@@ -108,6 +109,8 @@ pub use slots::SlotUse;
 pub use status::{Standing, Status};
 use timekeeping::Timekeeping;
 pub use topology::{PeerDistance, TopologyStatus};
+#[doc(hidden)]
+pub use tuning::Tuning;
 pub use version::Contacts;
 use version::MeshVersion;
 use writer::{ScopeWriter, Writer};
@@ -170,6 +173,7 @@ pub struct Node {
     /// See [`Node::has_joined`].
     has_joined: bool,
     version: MeshVersion,
+    tuning: Tuning,
     presences: Presences,
     /// Whether this node counts for the quorum, according to its pass.
     own_vote: OwnVote,
@@ -307,6 +311,7 @@ impl Node {
             was_confirmed: false,
             has_joined: false,
             version: MeshVersion::new(),
+            tuning: Tuning::default(),
             presences: Presences::default(),
             own_vote: OwnVote::Counts,
             retirements: Retirements::default(),

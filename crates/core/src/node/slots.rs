@@ -19,7 +19,7 @@ use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::writer::ScopeWriter;
-use super::{NodeId, Now};
+use super::{NodeId, Now, Tuning};
 use crate::crdt::op::MAX_VALUE;
 use crate::crdt::store::EntryIx;
 use crate::crdt::view::is_needed;
@@ -126,6 +126,7 @@ pub(super) struct SlotContext<'a> {
     /// Whether values that others hide are retained. Before protocol version 3, the others could
     /// not free the slots of their deletions meanwhile.
     pub(super) retains: bool,
+    pub(super) tuning: &'a Tuning,
 }
 
 impl SlotContext<'_> {
@@ -370,7 +371,11 @@ impl ScopeWriter {
             if let Some((_, slot)) = self.first_unneeded(ctx, &[pool], safe) {
                 return Some(slot);
             }
-            let ids = pool.ids();
+
+            let mut ids = pool.ids();
+            if !Pool::SPARE.contains(&pool) {
+                ids.end = ids.end.min(ids.start.saturating_add(ctx.tuning.slots_per_pool));
+            }
             while let Some(id) = ids.clone().nth(self.slots.filled[pool as usize] as usize) {
                 self.slots.filled[pool as usize] += 1;
                 if self.own_record(ctx, SlotId(id)).is_none() {

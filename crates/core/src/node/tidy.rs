@@ -8,7 +8,6 @@
 
 use core::time::Duration;
 
-use super::archive::RETENTION;
 use super::slots::{HIDDEN, HIDING, SEARCH_INTERVAL, SlotContext, end_of, is_erased};
 use super::writer::ScopeWriter;
 use super::{Node, NodeId, Now, Phase, Replica, Scope};
@@ -21,8 +20,6 @@ use crate::messages::Sink;
 use crate::rng::mix;
 use crate::time::{Time, WallMs};
 
-/// The shortest time between two regular searches.
-const TIDY_INTERVAL: Duration = Duration::from_secs(3_600);
 /// The delay between a write and the search that it triggers. Younger records count as needed.
 const SEARCH_DELAY: Duration = Duration::from_millis(1_100);
 /// The maximum number of values dropped in one batch, and the pause between batches, so that
@@ -113,7 +110,8 @@ impl ScopeWriter {
             }
             match self.visibility(ctx, slot, &own, &mut reads) {
                 Visibility::Shown => continue,
-                Visibility::HiddenByOthers if self.slots.retain(slot, now.wall) < RETENTION => {}
+                Visibility::HiddenByOthers
+                    if self.slots.retain(slot, now.wall) < ctx.tuning.retention => {}
                 Visibility::HiddenByOthers => self.tidy.hidden.push(slot),
                 Visibility::Obsolete => {
                     self.slots.set_end(slot, Some(HIDDEN));
@@ -198,7 +196,7 @@ impl ScopeWriter {
                 Some(Visibility::Obsolete) => true,
                 Some(Visibility::HiddenByOthers) => {
                     let is_verified = is_time_confirmed && ctx.verified == ctx.now.wall;
-                    self.slots.retain(slot, ctx.now.wall) >= RETENTION && is_verified
+                    self.slots.retain(slot, ctx.now.wall) >= ctx.tuning.retention && is_verified
                 }
                 Some(Visibility::Shown) | None => false,
             };
@@ -227,16 +225,16 @@ impl Node {
         if self.phase != Phase::Ready || is_excluded {
             return;
         }
+        let interval = self.tuning.tidy_interval;
         // The first search is at a random time within the first interval.
-        let regular =
-            *tidy.regular.get_or_insert_with(|| now.mono + self.rng.part_of(TIDY_INTERVAL));
+        let regular = *tidy.regular.get_or_insert_with(|| now.mono + self.rng.part_of(interval));
         if tidy.next_timeout().is_some_and(|at| now.mono < at) {
             return;
         }
         let is_regular = regular <= now.mono;
         if tidy.soon.take_if(|at| *at <= now.mono).is_some() || is_regular {
             if is_regular {
-                tidy.regular = Some(now.mono + TIDY_INTERVAL + self.rng.part_of(TIDY_INTERVAL));
+                tidy.regular = Some(now.mono + interval + self.rng.part_of(interval));
                 self.sign_pending(now, sink);
                 self.forget_unused_proofs();
                 self.forget_agreements(scope);

@@ -9,7 +9,6 @@
 use core::time::Duration;
 
 use super::{Node, NodeId, Now, Phase, Scope};
-use crate::PROTOCOL_VERSION;
 use crate::frame::Slot;
 use crate::identity::{MeshId, Signer};
 use crate::membership::{Announced, Founded};
@@ -133,9 +132,9 @@ impl Node {
 
     /// Lets the mesh begin at the newest version. The founder calls this before its first input.
     pub fn found_mesh(&mut self, operator: &impl Signer) {
-        let founded = Founded::sign(operator, &self.settings.mesh, PROTOCOL_VERSION);
+        let founded = Founded::sign(operator, &self.settings.mesh, self.tuning.protocol);
         self.version.founded = Some(Box::new(founded));
-        self.version.reached = PROTOCOL_VERSION;
+        self.version.reached = self.tuning.protocol;
     }
 
     /// Signs that `mesh` begins with signed tasks, for [`Node::begin_with_version_3`]. It names
@@ -192,7 +191,7 @@ impl Node {
     }
 
     fn raise_version_if_due(&mut self, now: Now, sink: &mut dyn Sink) {
-        if self.version.reached == PROTOCOL_VERSION || self.phase != Phase::Ready {
+        if self.version.reached == self.tuning.protocol || self.phase != Phase::Ready {
             return;
         }
         self.version.check_at = now.mono + CHECK_EVERY;
@@ -203,7 +202,7 @@ impl Node {
         let others: Vec<Announced> = self.announced_by_members().map(|(_, one)| one).collect();
         let read_by_all = others.iter().map(|other| other.protocol).min().unwrap_or(1);
         // A member that has moved to an earlier version says nothing about who reads a later one.
-        let read_by_all = (2..=read_by_all.min(PROTOCOL_VERSION))
+        let read_by_all = (2..=read_by_all.min(self.tuning.protocol))
             .rfind(|version| self.has_seen_mesh_for(*version))
             .unwrap_or(1);
         let mut reached: Vec<u8> = others.iter().map(|other| other.mesh).collect();
@@ -236,7 +235,7 @@ impl Node {
     fn remember_version(&mut self) {
         let Some(own) = self.announced_by(&self.id()) else { return };
         self.presences.own.was_below_3 |= own.was_below_version_3();
-        self.version.reached = self.version.reached.max(own.mesh.min(PROTOCOL_VERSION));
+        self.version.reached = self.version.reached.max(own.mesh.min(self.tuning.protocol));
         self.version.founded = self.version.founded.take().or(own.founded.map(Box::new));
     }
 
@@ -259,7 +258,7 @@ impl Node {
         }
         if let (Some(founded), Some(operator)) =
             (other.founded, &self.settings.genesis.admission_key)
-            && founded.version.min(PROTOCOL_VERSION) > self.version.reached
+            && founded.version.min(self.tuning.protocol) > self.version.reached
             && founded.is_signed(operator, &self.settings.mesh)
         {
             self.move_to(now, founded.version, sink);
@@ -271,18 +270,18 @@ impl Node {
     /// assumption is neither stored nor announced.
     fn notice_solitude(&mut self) {
         let MeshVersion { contacts, knew_members, assumed, .. } = self.version;
-        if assumed < PROTOCOL_VERSION
+        if assumed < self.tuning.protocol
             && (contacts == Contacts::None || knew_members || self.has_joined)
             && self.phase != Phase::Recovering
             && self.links.is_empty()
             && self.announced_by_members().next().is_none()
         {
-            self.version.assumed = PROTOCOL_VERSION;
+            self.version.assumed = self.tuning.protocol;
         }
     }
 
     fn move_to(&mut self, now: Now, version: u8, sink: &mut dyn Sink) {
-        let version = version.min(PROTOCOL_VERSION);
+        let version = version.min(self.tuning.protocol);
         if version <= self.version.reached {
             return;
         }

@@ -38,7 +38,10 @@ const ARROWS: [(&str, &[&str]); 13] = [
     ),
     ("testkit", &["knhk-mesh"]),
     ("machine", &["knhk-mesh-core"]),
-    ("explore", &["knhk-mesh", "knhk-mesh-base", "knhk-mesh-core", "knhk-mesh-machine"]),
+    (
+        "explore",
+        &["knhk-mesh", "knhk-mesh-base", "knhk-mesh-core", "knhk-mesh-machine", "knhk-mesh-table"],
+    ),
 ];
 /// The test harness, which mesh, gateway and cli may have as a dev-dependency.
 const TESTKIT: &str = "knhk-mesh-testkit";

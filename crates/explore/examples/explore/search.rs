@@ -5,15 +5,19 @@ use std::io::{self, IsTerminal, Write, stderr, stdout};
 use std::num::{NonZeroU64, NonZeroUsize};
 use std::os::unix::process::CommandExt;
 use std::process::Command;
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::mpsc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use clap::Parser;
+use clap::builder::BoolishValueParser;
+use clap::{ArgAction, Parser};
+use knhk_mesh_explore::known::STRICT;
+use knhk_mesh_explore::plan::Focus;
 use knhk_mesh_explore::report::{Failure, Report};
 use knhk_mesh_explore::run::random_run;
 use knhk_mesh_explore::simulation::{run_here, run_process};
+use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -23,13 +27,15 @@ const SEEDS_FOR_COVERAGE: usize = 200;
 const PROGRESS_EVERY: Duration = Duration::from_secs(30);
 
 static IS_INTERRUPTED: AtomicBool = AtomicBool::new(false);
+/// No further result is wanted, so the seeds that still run are ended.
+static HAS_ENDED: AtomicBool = AtomicBool::new(false);
 
 /// Searches for faults of knhk-mesh. In `make explore`, each option is a variable, such as SEED=7.
 #[derive(Parser)]
 #[command(name = "explore")]
 struct Options {
     /// Replays this seed, and prints its timeline
-    #[arg(long, conflicts_with_all = ["minutes", "seeds", "from"])]
+    #[arg(long, conflicts_with_all = ["minutes", "seeds", "from", "focus"])]
     seed: Option<u64>,
     /// Starts new seeds for so long [default: 5, or no limit with --seeds]
     #[arg(long, value_parser = minutes)]
@@ -40,6 +46,12 @@ struct Options {
     /// The first seed [default: the time in milliseconds, so that all are new]
     #[arg(long)]
     from: Option<u64>,
+    /// Skips the seeds with other kinds of plans
+    #[arg(long)]
+    focus: Option<Focus>,
+    /// With 1, the known faults that have temporary exceptions fail a run too
+    #[arg(long, action = ArgAction::Set, value_parser = BoolishValueParser::new(), default_value = "0")]
+    strict: bool,
     /// Stops after so many failures
     #[arg(long)]
     failures: Option<NonZeroUsize>,
@@ -49,6 +61,9 @@ struct Options {
     /// With json, it prints the hash and the counts of each seed
     #[arg(short, long, value_parser = ["text", "json"], default_value = "text")]
     output: String,
+    /// Looks at no more than so many seeds, including those that --focus skips
+    #[arg(long, hide = true, default_value_t = u64::MAX)]
+    among: u64,
     /// Runs the seed in this process, on that core
     #[arg(long, hide = true)]
     on_core: Option<usize>,
@@ -70,7 +85,7 @@ pub(crate) fn main() -> io::Result<bool> {
     }
     catch_signals()?;
     match options.seed {
-        Some(seed) => replay(seed, options.output == "json"),
+        Some(seed) => replay(&options, seed),
         None => search(&options),
     }
 }
@@ -90,6 +105,7 @@ fn catch_signals() -> io::Result<()> {
 }
 
 fn run_seed(
+    options: &Options,
     seed: u64,
     core: usize,
     mut on_line: impl FnMut(&str) -> io::Result<()>,
@@ -98,24 +114,34 @@ fn run_seed(
     let mut command = Command::new("/proc/self/exe");
     command.arg0("explore").process_group(0);
     command.args([format!("--seed={seed}"), format!("--on-core={core}")]);
+    command.env_remove(STRICT);
+    if options.strict {
+        command.env(STRICT, "1");
+    }
+
     run_process(&mut command, |line| {
-        if IS_INTERRUPTED.load(Relaxed) {
+        if IS_INTERRUPTED.load(Relaxed) || HAS_ENDED.load(Relaxed) {
             return Err(io::ErrorKind::Interrupted.into());
         }
         on_line(line)
     })
 }
 
-fn describe(seed: u64, Failure { rule, promise, detail }: &Failure) -> String {
+fn describe(options: &Options, seed: u64, Failure { rule, promise, detail }: &Failure) -> String {
+    // A replay with the build of the search compiles nothing.
+    let is_optimised = std::env::var("EXPLORE_PROFILE").is_ok_and(|name| name == "explore");
+    let profile = if is_optimised { " PROFILE=explore" } else { "" };
+    let strict = if options.strict { " STRICT=1" } else { "" };
     format!(
         "seed {seed} breaks {rule}: {detail}\n  rule:   {promise}\n  \
-         replay: make explore SEED={seed}"
+         replay: make explore SEED={seed}{strict}{profile}"
     )
 }
 
-fn replay(seed: u64, is_json: bool) -> io::Result<bool> {
+fn replay(options: &Options, seed: u64) -> io::Result<bool> {
+    let is_json = options.output == "json";
     let mut timeline = Vec::new();
-    let report = run_seed(seed, seed as usize, |line| {
+    let report = run_seed(options, seed, seed as usize, |line| {
         timeline.push(line.to_owned());
         if is_json { Ok(()) } else { writeln!(stdout(), "{line}") }
     })?;
@@ -125,7 +151,7 @@ fn replay(seed: u64, is_json: bool) -> io::Result<bool> {
         _ if is_json => {
             serde_json::json!({ "seed": seed, "report": report, "timeline": timeline }).to_string()
         }
-        Some(failure) => describe(seed, failure),
+        Some(failure) => describe(options, seed, failure),
         None => format!("seed {seed} passes after {virtual_seconds} virtual seconds, hash {hash}"),
     };
     writeln!(stdout(), "{end}")?;
@@ -151,11 +177,6 @@ impl Summary {
             self.failed.push(seed);
         }
         self.seeds.insert(seed, report);
-
-        if self.seeds.len() >= SEEDS_FOR_COVERAGE {
-            let unreached = self.counts.iter().filter(|(_, count)| **count == 0);
-            self.unreached = unreached.map(|(name, _)| name.clone()).collect();
-        }
     }
 
     fn progress(&self) -> String {
@@ -172,6 +193,17 @@ impl Summary {
         for (name, count) in &self.counts {
             writeln!(stdout(), "{count:10} {name}")?;
         }
+
+        let mut by_rule: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
+        for (seed, report) in &self.seeds {
+            if let Some(failure) = &report.failure {
+                by_rule.entry(&failure.rule).or_default().push(*seed);
+            }
+        }
+        for (rule, seeds) in by_rule {
+            writeln!(stdout(), "{:10} FAILED {rule}, first in seed {}", seeds.len(), seeds[0])?;
+        }
+
         for name in &self.unreached {
             writeln!(stdout(), "FAILED: there were no {name}, so the search has missed that code")?;
         }
@@ -189,18 +221,17 @@ fn search(options: &Options) -> io::Result<bool> {
     let jobs = options.jobs.map_or_else(std::thread::available_parallelism, Ok)?;
     eprintln!("explore: seeds from {first}, {jobs} at a time");
 
-    let started = &AtomicU64::new(0);
+    let seeds = (0..options.among).map(|index| first.wrapping_add(index));
+    let wanted = seeds.filter(|seed| options.focus.is_none_or(|focus| focus.includes(*seed)));
+    let seeds = &Mutex::new(wanted.take(count as usize));
     let (sender, results) = mpsc::sync_channel(0);
     let summary = std::thread::scope(|scope| {
         for core in 0..jobs.get() {
             let sender = sender.clone();
             scope.spawn(move || {
                 while began.elapsed() < time {
-                    let index = started.fetch_add(1, Relaxed);
-                    let seed = first.wrapping_add(index);
-                    if index >= count
-                        || sender.send((seed, run_seed(seed, core, |_| Ok(())))).is_err()
-                    {
+                    let Some(seed) = seeds.lock().next() else { return };
+                    if sender.send((seed, run_seed(options, seed, core, |_| Ok(())))).is_err() {
                         return;
                     }
                 }
@@ -240,11 +271,12 @@ fn collect(
         if let Some(failure) = &report.failure
             && options.output == "text"
         {
-            writeln!(stdout(), "{}", describe(seed, failure))?;
+            writeln!(stdout(), "{}", describe(options, seed, failure))?;
         }
         summary.add(seed, report);
         summary.real_seconds = began.elapsed().as_secs_f64();
         if options.failures.is_some_and(|limit| summary.failed.len() >= limit.get()) {
+            HAS_ENDED.store(true, Relaxed);
             break;
         }
 
@@ -256,5 +288,10 @@ fn collect(
         }
     }
     eprint!("{clear_line}");
+
+    if summary.seeds.len() >= SEEDS_FOR_COVERAGE && options.focus.is_none() {
+        let unreached = summary.counts.iter().filter(|(_, count)| **count == 0);
+        summary.unreached = unreached.map(|(name, _)| name.clone()).collect();
+    }
     Ok(summary)
 }

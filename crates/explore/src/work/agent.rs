@@ -4,6 +4,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
 use knhk_mesh::Mesh;
+use tokio::sync::RwLock;
 use tokio::time::sleep;
 
 use crate::cluster::Cluster;
@@ -22,6 +23,8 @@ pub(super) struct Agent {
     pub(super) losses: &'static Losses,
     pub(super) plan: &'static Plan,
     pub(super) is_winding_down: &'static AtomicBool,
+    /// New work waits while somebody has the write lock.
+    pub(super) gate: &'static RwLock<()>,
 }
 
 impl Agent {
@@ -29,6 +32,7 @@ impl Agent {
     /// work is still wanted.
     pub(super) async fn pause(&self, interval_ms: usize) -> bool {
         sleep(up_to_ms(2 * interval_ms * self.plan.layout.nodes)).await;
+        drop(self.gate.read().await);
         !self.is_winding_down.load(Relaxed)
     }
 }

@@ -1,17 +1,19 @@
 //! Files.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use knhk_mesh::{FileError, FileInfo, Presence};
+use knhk_mesh_core::admission::CATALOGUE;
 use knhk_mesh_machine::now;
 use parking_lot::Mutex;
 
 use super::agent::Agent;
-use crate::losses::Data;
-use crate::plan::Disaster;
+use crate::disks;
+use crate::known::Known;
+use crate::losses::Ack;
 use crate::random::{any_of, chance, content, next_number};
-use crate::rules::{FILES_STAY, text};
+use crate::records::{Fate, Match, Tracked};
+use crate::rules::{FILES_STAY, SYNCED_FIRST, text};
 use crate::timeline::note;
 
 /// Some have more than one range of 128 KiB.
@@ -19,13 +21,13 @@ const LONGEST: u32 = 200_000;
 
 #[derive(Clone, Default)]
 struct File {
-    stored: Option<Duration>,
+    stored: Option<Ack>,
     author: usize,
-    has_two_copies: bool,
+    name: Option<Tracked>,
     /// It was seen with copies in two failure domains.
     was_spread: bool,
     may_be_deleted: bool,
-    deleted: Option<Duration>,
+    deletion: Option<Tracked>,
 }
 
 static HISTORY: Mutex<BTreeMap<u64, File>> = Mutex::new(BTreeMap::new());
@@ -46,18 +48,41 @@ pub(super) async fn run(agent: Agent) {
 
 async fn put(agent: &Agent) {
     let number = next_number();
+    let asked = now();
     let result =
         agent.mesh.put_file(&number.to_string(), &content(number, LONGEST)[..], None).await;
     let result = result.map(|stored| stored.shortfall);
     note!("put file #{number}: {result:?}");
     if let Ok(shortfall) = result {
+        check_copies(agent, number, if shortfall.is_none() { 2 } else { 1 });
         let file = File {
-            stored: Some(now()),
+            stored: Some(Ack::new(asked)),
             author: agent.node.number,
-            has_two_copies: shortfall.is_none(),
+            name: Some(track(agent, number, Match::AnyValue)),
             ..File::default()
         };
         HISTORY.lock().insert(number, file);
+    }
+}
+
+fn track(agent: &Agent, number: u64, matches: Match) -> Tracked {
+    Tracked::new(agent.node, &[CATALOGUE, format!("f{number}").as_bytes()].concat(), matches)
+}
+
+/// So many disks have synced the bytes of a file that was just acknowledged.
+fn check_copies(agent: &Agent, number: u64, wanted: usize) {
+    let mut copies = usize::from(agent.losses.has_lost_copy(number));
+    for node in agent.cluster.all() {
+        if let Some(path) = disks::contents(node).get(&number)
+            && node.machine.unsynced_since(path).is_none()
+            && (wanted == 1 || !node.is_ephemeral)
+        {
+            copies += 1;
+        }
+    }
+    if copies < wanted {
+        SYNCED_FIRST
+            .broken(format!("file #{number} is acknowledged with {copies} of {wanted} copies"));
     }
 }
 
@@ -66,7 +91,8 @@ async fn delete(agent: &Agent, number: u64) {
     let result = agent.mesh.delete_file(&number.to_string()).await.map(drop);
     note!("delete file #{number}: {result:?}");
     if result.is_ok() {
-        HISTORY.lock().entry(number).or_default().deleted = Some(now());
+        HISTORY.lock().entry(number).or_default().deletion =
+            Some(track(agent, number, Match::AnyDeletion));
     }
 }
 
@@ -79,34 +105,43 @@ async fn get(agent: &Agent, number: u64) -> Result<(), FileError> {
     Ok(())
 }
 
-fn must_stay(agent: &Agent, file: &File) -> bool {
-    let losses = agent.losses;
-    let has_name = losses.must_keep(Data::Values(file.author), file.stored);
-    let has_bytes = if agent.plan.disaster == Some(Disaster::LostMesh) {
-        losses.must_keep(Data::Contents, file.stored)
-    } else {
-        file.has_two_copies || !losses.affects(Data::Contents)
-    };
-    // A disaster can take a deletion after the bytes have gone.
-    has_name && has_bytes && !(file.may_be_deleted && losses.affects(Data::Contents))
+fn fate_of(record: Option<Tracked>) -> Fate {
+    record.map_or(Fate::MayBeLost, Tracked::fate)
 }
 
 pub(super) async fn check(agent: Agent) -> Result<(), String> {
-    let losses = agent.losses;
     let history = HISTORY.lock().clone();
     for (number, file) in history {
-        if losses.must_keep(Data::Contents, file.deleted) {
-            if !matches!(get(&agent, number).await, Err(FileError::NotFound(_))) {
-                return Err(format!("the deleted file #{number} is back"));
-            }
-        } else if must_stay(&agent, &file) {
-            match get(&agent, number).await {
-                Err(FileError::NotFound(_)) if file.may_be_deleted => {}
-                other => other.map_err(|error| format!("file #{number}: {error}"))?,
-            }
+        let Err(why) = check_file(&agent, number, &file).await else { continue };
+        let fates = [file.name, file.deletion].map(fate_of);
+        if !fates.contains(&Fate::Returned { after_restart: true })
+            || !Known::DisplacedRecord.is_excused()
+        {
+            return Err(why);
         }
     }
     Ok(())
+}
+
+async fn check_file(agent: &Agent, number: u64, file: &File) -> Result<(), String> {
+    if fate_of(file.deletion) != Fate::MayBeLost {
+        return match get(agent, number).await {
+            Err(FileError::NotFound(_)) => Ok(()),
+            _ => Err(format!("the deleted file #{number} is back")),
+        };
+    }
+
+    // A disaster can take a deletion after the bytes have gone.
+    if fate_of(file.name) == Fate::MayBeLost
+        || !agent.losses.must_keep_content(number, file.stored)
+        || file.deletion.is_some()
+    {
+        return Ok(());
+    }
+    match get(agent, number).await {
+        Err(FileError::NotFound(_)) if file.may_be_deleted => Ok(()),
+        other => other.map_err(|error| format!("file #{number}: {error}")),
+    }
 }
 
 /// The acknowledged files that this node knows, and that nobody has tried to delete.

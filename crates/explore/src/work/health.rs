@@ -4,7 +4,6 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use knhk_mesh::{Problem, WriteError};
-use knhk_mesh_machine::now;
 use tokio::time::{sleep, timeout};
 
 use super::agent::Agent;
@@ -26,6 +25,7 @@ pub(super) async fn run(agent: Agent) {
         sleep(CHECK_EVERY).await;
         let Ok(health) = agent.mesh.health().await else { return };
         check_clocks(&agent, &health.problems);
+        note_losses(&agent, &health.problems);
         if health.load.is_overloaded && !reported.contains(&"overloaded") {
             OVERLOADS.fetch_add(1, Relaxed);
         }
@@ -46,7 +46,7 @@ pub(super) async fn run(agent: Agent) {
         }
 
         let probe = async {
-            agent.mesh.set(format!("probe-{}", agent.node), "").await.map_err(text)?;
+            probe_write(&agent).await?;
             agent.mesh.claims("probe").await.map_err(text)
         };
         match timeout(2 * CHECK_EVERY, probe).await {
@@ -57,6 +57,27 @@ pub(super) async fn run(agent: Agent) {
             }
             _ => silent_failures += 1,
         }
+    }
+}
+
+fn note_losses(agent: &Agent, problems: &[Problem]) {
+    if problems.iter().any(|problem| problem.name() == "writes_displaced") {
+        agent.losses.note_reported_loss(agent.node.number);
+    }
+}
+
+pub(super) async fn note_reports(agent: Agent) -> Result<(), String> {
+    note_losses(&agent, &agent.mesh.health().await.map_err(text)?.problems);
+    Ok(())
+}
+
+/// A node with shrunken pools of slots may be full, although its health shows the usual quota.
+async fn probe_write(agent: &Agent) -> Result<(), String> {
+    match agent.mesh.set(format!("probe-{}", agent.node), "").await {
+        Err(WriteError::QuotaExceeded { .. }) if agent.plan.layout.slots_per_pool < u32::MAX => {
+            Ok(())
+        }
+        result => result.map(drop).map_err(text),
     }
 }
 
@@ -76,7 +97,7 @@ fn check_clocks(agent: &Agent, problems: &[Problem]) {
 /// After the faults, every node writes and claims.
 pub(super) async fn check_work(agent: Agent) -> Result<(), String> {
     let name = format!("last-{}", next_number());
-    agent.mesh.set(&name, format!("{:?}", now())).await.map_err(text)?;
+    probe_write(&agent).await?;
     match agent.mesh.claim(&name, Duration::from_secs(10)).await {
         Ok(claim) => claim.release().await.map_err(text),
         Err(error) => Err(format!("{error}; {:?}", agent.mesh.claims_obstacle().await)),
@@ -88,7 +109,7 @@ pub(super) async fn check_no_problem(agent: Agent) -> Result<(), String> {
     for problem in agent.mesh.health().await.map_err(text)?.problems {
         let is_expected = match problem.name() {
             "set_aside" | "damaged_file" => agent.node.is_damaged.load(Relaxed),
-            "unmerged" | "writes_displaced" => agent.plan.disaster.is_some(),
+            "unmerged" | "writes_displaced" => !agent.plan.disasters.is_empty(),
             // The only member waits an hour before it trusts a clock that went back.
             "wrong_clock" => agent.cluster.running().len() == 1,
             // The nodes see how full the real disk is.

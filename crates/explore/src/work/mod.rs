@@ -7,23 +7,32 @@ mod claims;
 mod files;
 mod health;
 mod messages;
+mod rights;
+mod task_calls;
 mod tasks;
 mod topics;
 mod values;
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
-use knhk_mesh::Mesh;
+use knhk_mesh::{ClaimError, Mesh};
 use knhk_mesh_base::future::{BoxFuture, boxed};
+use tokio::sync::RwLock;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
 
 use self::agent::Agent;
 use crate::cluster::Cluster;
 use crate::node::Node;
-use crate::plan::{Plan, Work};
+use crate::plan::{Kind, Plan, Work};
 use crate::random::one_of;
 use crate::rules::{self, Rule};
 use crate::timeline::note;
+
+pub(crate) use messages::note_destroyed_messages;
+pub(crate) use rights::administer_guest;
 
 type Check = fn(Agent) -> BoxFuture<'static, Result<(), String>>;
 
@@ -31,19 +40,28 @@ pub(crate) struct Workload {
     cluster: &'static Cluster,
     plan: &'static Plan,
     is_winding_down: AtomicBool,
+    gate: RwLock<()>,
 }
 
 impl Workload {
     /// Starts agents at every node, now and after each of its starts.
     pub(crate) async fn start(cluster: &'static Cluster, plan: &'static Plan) -> &'static Workload {
         let is_winding_down = AtomicBool::new(false);
-        let workload: &Workload = Box::leak(Box::new(Workload { cluster, plan, is_winding_down }));
+        let workload: &Workload = Box::leak(Box::new(Workload {
+            cluster,
+            plan,
+            is_winding_down,
+            gate: RwLock::default(),
+        }));
+        if plan.kind == Kind::Rights {
+            rights::prepare(cluster).await;
+        }
         if plan.work.contains(&Work::Tasks) {
             workload.at_one(rules::WORK_GOES_ON, |it| boxed(tasks::prepare(it))).await;
         }
 
         cluster.on_start.get_or_init(|| Box::new(|node, mesh| workload.start_agents(node, mesh)));
-        for node in cluster.members() {
+        for node in cluster.all() {
             let Some(mesh) = node.mesh.lock().clone() else { continue };
             node.run(async move { workload.start_agents(node, &mesh) }).await;
         }
@@ -51,17 +69,22 @@ impl Workload {
     }
 
     fn is_in_scope(&self, node: &Node) -> bool {
-        !self.plan.is_regional || node.number.is_multiple_of(self.plan.layout.regions)
+        self.plan.kind != Kind::Region || node.number.is_multiple_of(self.plan.layout.regions)
     }
 
     fn agent(&'static self, node: &'static Node, mesh: &Mesh) -> Agent {
-        let Workload { cluster, plan, is_winding_down } = self;
-        let mesh = if plan.is_regional { mesh.region() } else { mesh.clone() };
-        Agent { mesh, node, cluster, losses: &cluster.losses, plan, is_winding_down }
+        let Workload { cluster, plan, is_winding_down, gate } = self;
+        let mesh = if plan.kind == Kind::Region { mesh.region() } else { mesh.clone() };
+        Agent { mesh, node, cluster, losses: &cluster.losses, plan, is_winding_down, gate }
     }
 
     fn start_agents(&'static self, node: &'static Node, mesh: &Mesh) {
         let agent = self.agent(node, mesh);
+        if node.is_guest {
+            tokio::spawn(boxed(rights::run_guest(agent)));
+            return;
+        }
+
         for work in &self.plan.work {
             let agent = agent.clone();
             tokio::spawn(match work {
@@ -72,10 +95,49 @@ impl Workload {
                 Work::Topics => boxed(topics::run(agent)),
                 Work::Claims => boxed(claims::run(agent)),
                 Work::Tasks => boxed(tasks::run(agent)),
+                Work::TaskCalls => boxed(task_calls::run(agent)),
+                Work::Rights => boxed(rights::run(agent)),
                 Work::Files => boxed(files::run(agent)),
             });
         }
         tokio::spawn(boxed(health::run(agent)));
+    }
+
+    /// Holds back new work until all members have the same records, and notes what they report.
+    pub(crate) async fn pause_until_converged(&'static self) {
+        let _pause = self.gate.write().await;
+        self.cluster.until_converged().await;
+        // Roots can agree while a displaced record is on the way to its author.
+        sleep(Duration::from_millis(500)).await;
+        self.cluster.until_converged().await;
+        self.at_each(rules::NODES_RESTART, |it| boxed(health::note_reports(it))).await;
+    }
+
+    /// Checks what further work would hide, such as a lost checkpoint by the next attempt.
+    pub(crate) async fn check_after_repair(&'static self) {
+        self.claim_at_once(one_of(&self.nodes_in_scope()), 1).await;
+        self.at_one(rules::WORK_GOES_ON, |it| boxed(claims::check_done(it))).await;
+        // Before version 5, a merge only lists the checkpoints.
+        if self.plan.layout.protocol >= 5 {
+            self.at_one(rules::CHECKPOINTS_STAY, |it| boxed(tasks::check_parked(it))).await;
+        }
+    }
+
+    /// Asks for `count` free names at once, and returns the errors.
+    pub(crate) async fn claim_at_once(
+        &'static self,
+        node: &'static Node,
+        count: usize,
+    ) -> Vec<ClaimError> {
+        note!("{node} asks for {count} claims at once");
+        let results = node.call(|mesh| async move {
+            let mut calls = JoinSet::new();
+            for _ in 0..count {
+                calls.spawn(claims::claim_new_name(self.agent(node, &mesh)));
+            }
+            Ok::<_, String>(calls.join_all().await)
+        });
+        results.await.into_iter().flatten().filter_map(Result::err).collect()
     }
 
     /// Ends the new work. Readers and workers go on.
@@ -90,7 +152,12 @@ impl Workload {
             note!("checking {work:?}");
             match work {
                 Work::Values => {
-                    self.at_each(rules::WRITES_STAY, |it| boxed(values::check(it))).await;
+                    // Equal roots mean equal values, so this check is not repeated.
+                    self.cluster.until_converged().await;
+                    for node in self.nodes_in_scope() {
+                        let check = || node.call(|mesh| values::check(self.agent(node, &mesh)));
+                        rules::WRITES_STAY.within(Duration::ZERO, check).await;
+                    }
                 }
                 Work::Topics => {
                     self.at_each(rules::GAPS_ARE_REPORTED, |it| boxed(topics::check(it))).await;
@@ -108,7 +175,13 @@ impl Workload {
                 Work::Files => self.at_one(rules::FILES_STAY, |it| boxed(files::check(it))).await,
                 Work::Claims => {
                     self.at_one(rules::DONE_STAYS_DONE, |it| boxed(claims::check_done(it))).await;
-                    self.at_one(rules::FENCES_RISE, |it| boxed(claims::check_fence(it))).await;
+                    self.at_one(rules::CLAIMS_END, |it| boxed(claims::check_locks(it))).await;
+                }
+                Work::Rights => {
+                    self.at_each(rules::FREEZES_HIDE, |it| boxed(rights::check(it))).await
+                }
+                Work::TaskCalls => {
+                    self.at_one(rules::WORK_GOES_ON, |it| boxed(task_calls::check(it))).await
                 }
                 Work::Tasks => {
                     self.at_one(rules::TASKS_STAY, |it| boxed(tasks::check_kept(it))).await;
@@ -117,6 +190,7 @@ impl Workload {
                     self.at_one(rules::CHECKPOINTS_STAY, |it| boxed(tasks::check_parked(it))).await;
                     self.at_one(rules::THROTTLES_HOLD, |it| boxed(tasks::check_throttles(it)))
                         .await;
+                    self.at_one(rules::RESULTS_EXPIRE, |it| boxed(tasks::check_expired(it))).await;
                 }
             }
         }

@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use super::agent::Agent;
+use crate::plan::Kind;
 use crate::random::{chance, content, next_number, number_of};
 use crate::rules::{GAPS_ARE_REPORTED, MESSAGES_IN_ORDER, TOPICS_ARRIVE, text};
 use crate::timeline::note;
@@ -26,7 +27,8 @@ static RECEIVED: Mutex<BTreeMap<usize, BTreeMap<NodeId, u64>>> = Mutex::new(BTre
 pub(super) async fn run(agent: Agent) {
     let publishing = async {
         while agent.pause(300).await {
-            let count = if agent.plan.has_bursts && chance(0.04) { BURST } else { 1 };
+            let count =
+                if agent.plan.kind == Kind::TopicBursts && chance(0.06) { BURST } else { 1 };
             for _ in 0..count {
                 // The timeline has the error.
                 let _ = publish(&agent).await;
@@ -57,7 +59,8 @@ async fn subscribe(agent: &Agent) {
             Ok(message) => message,
             Err(error) => {
                 note!("topic: {error:?}");
-                if agent.plan.has_bursts && !matches!(error, SubscribeError::Stopped) {
+                if agent.plan.kind == Kind::TopicBursts && !matches!(error, SubscribeError::Stopped)
+                {
                     TOPICS_ARRIVE.broken(format!("at {node}: {error}"));
                 }
                 if let SubscribeError::Missed { author: Some(author), .. } = error {
@@ -104,7 +107,7 @@ pub(super) async fn check(agent: Agent) -> Result<(), String> {
 /// The subscriber has got the last message of each sender, also of one that has left.
 pub(super) fn check_whole(agent: &Agent) -> Result<(), String> {
     let node = agent.node.number;
-    if !agent.plan.has_bursts || node >= agent.plan.layout.nodes {
+    if agent.plan.kind != Kind::TopicBursts || node >= agent.plan.layout.nodes {
         return Ok(());
     }
 

@@ -1,6 +1,7 @@
 //! Writes and syncs. Those to the disk of the caller's machine are recorded, and can fail.
 
 use std::ffi::{c_char, c_int, c_uint, c_void};
+use std::slice::from_raw_parts;
 use std::time::Duration;
 
 use super::fail;
@@ -50,12 +51,12 @@ unsafe fn status_of(descriptor: c_int) -> libc::stat64 {
 }
 
 /// Records a write, or returns the error with which it fails.
-fn prepare_write((file, size): (usize, u64), offset: u64, len: usize) -> Option<c_int> {
+fn prepare_write((file, size): (usize, u64), offset: u64, bytes: &[u8]) -> Option<c_int> {
     begin_operation();
     with_disk(|disk, now| match disk.fault {
         Some(DiskFault::Failing) => Some(libc::EIO),
-        Some(DiskFault::Full) if offset + len as u64 > size => Some(libc::ENOSPC),
-        _ => disk.record_write(file, (offset, len), size, now).err()?.raw_os_error(),
+        Some(DiskFault::Full) if offset + bytes.len() as u64 > size => Some(libc::ENOSPC),
+        _ => disk.record_write(file, (offset, bytes), size, now).err()?.raw_os_error(),
     })?
 }
 
@@ -64,7 +65,8 @@ unsafe extern "C" fn write(descriptor: c_int, bytes: *const c_void, len: usize) 
     if let Some((file, size)) = file_of(descriptor) {
         let appends = libc::fcntl(descriptor, libc::F_GETFL) & libc::O_APPEND != 0;
         let offset = if appends { size } else { libc::lseek(descriptor, 0, libc::SEEK_CUR) as u64 };
-        if let Some(error) = prepare_write((file, size), offset, len) {
+        if let Some(error) = prepare_write((file, size), offset, from_raw_parts(bytes.cast(), len))
+        {
             return fail(error);
         }
     }
@@ -74,7 +76,7 @@ unsafe extern "C" fn write(descriptor: c_int, bytes: *const c_void, len: usize) 
 /// Writes only the first buffer that has bytes, as any write may be short.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn writev(descriptor: c_int, buffers: *const libc::iovec, count: c_int) -> isize {
-    let buffers = std::slice::from_raw_parts(buffers, count as usize);
+    let buffers = from_raw_parts(buffers, count as usize);
     let first = buffers.iter().find(|buffer| buffer.iov_len > 0);
     first.map_or(0, |buffer| write(descriptor, buffer.iov_base, buffer.iov_len))
 }
@@ -87,7 +89,7 @@ unsafe extern "C" fn pwrite64(
     offset: u64,
 ) -> isize {
     if let Some(file) = file_of(descriptor)
-        && let Some(error) = prepare_write(file, offset, len)
+        && let Some(error) = prepare_write(file, offset, from_raw_parts(bytes.cast(), len))
     {
         return fail(error);
     }
@@ -97,7 +99,7 @@ unsafe extern "C" fn pwrite64(
 #[unsafe(no_mangle)]
 unsafe extern "C" fn ftruncate64(descriptor: c_int, len: u64) -> c_int {
     if let Some((file, size)) = file_of(descriptor) {
-        if let Some(error) = prepare_write((file, size), len, 0) {
+        if let Some(error) = prepare_write((file, size), len, &[]) {
             return fail(error);
         }
         with_disk(|disk, _| disk.record_cut(file, len));
@@ -125,7 +127,7 @@ unsafe extern "C" fn fsync(descriptor: c_int) -> c_int {
     if with_disk(|disk, _| disk.fault) == Some(Some(DiskFault::Failing)) {
         return fail(libc::EIO);
     }
-    with_disk(|disk, _| disk.sync(file, last));
+    with_disk(|disk, now| disk.sync(file, last, now));
     0
 }
 

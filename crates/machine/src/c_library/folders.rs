@@ -36,7 +36,7 @@ fn change_names(paths: &[&Path], call: impl FnOnce() -> c_int) -> c_int {
     if result >= 0 {
         with_disk(|disk, now| {
             if is_folder {
-                disk.sync(None, disk.last_change);
+                disk.sync(None, disk.last_change, now);
             } else {
                 disk.record_names(before.unwrap_or_default(), now);
             }

@@ -22,6 +22,14 @@ impl Mesh {
         self.handle().links().await.ok_or(Stopped)
     }
 
+    /// Closes the link with `node` as a rotation does, for drills.
+    #[doc(hidden)]
+    pub async fn close_link(&self, node: NodeId) {
+        if let Some(link) = self.handle().current_link(node.0).await {
+            link.close(knhk_mesh_core::messages::Close::Rotated);
+        }
+    }
+
     /// How `node` is reached: directly, over TCP or through a relay. Returns `None` if there is no
     /// link with it, or none with its relay.
     ///

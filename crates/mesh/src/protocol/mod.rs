@@ -178,6 +178,11 @@ pub(crate) const MAX_ACTIONS: usize = 8 * PAGE;
 /// So many tasks of a list count as one action.
 const LISTED_PER_ACTION: usize = 8;
 
+/// [`MAX_ACTIONS`], or fewer in a simulation. A full batch always fits.
+pub(crate) fn max_actions() -> usize {
+    knhk_mesh_base::simulation::scaled(MAX_ACTIONS).max(PAGE)
+}
+
 /// How many of [`MAX_ACTIONS`] these requests take.
 pub(crate) fn count_actions(requests: &[tasks::TaskRequest]) -> usize {
     requests.iter().map(|request| 1 + request.op.listed_nonces().len() / LISTED_PER_ACTION).sum()

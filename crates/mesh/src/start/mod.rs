@@ -319,6 +319,9 @@ fn prepare(
     is_empty: bool,
     now: Now,
 ) {
+    if let Some(tuning) = knhk_mesh_base::simulation::tuning() {
+        node.set_tuning(tuning);
+    }
     founder.into_iter().for_each(|operator| node.found_mesh(operator));
     node.set_always_on(options.always_on);
     node.set_small_room(options.small_room);

@@ -11,9 +11,10 @@ use std::time::Duration;
 
 use super::ids::tag_of;
 use super::queue::Queue;
+use super::retention::retention;
 use super::shares::{DONE, FAILED, FINISHED_BYTES_3, QueueShare, Unit};
 use super::timers::{Due, Timer, nanos};
-use super::{FORGOTTEN_AT_ONCE, RETENTION, Tasks};
+use super::{FORGOTTEN_AT_ONCE, Tasks};
 use crate::protocol::Name;
 
 /// For this long after its end, a batch counts as unread.
@@ -24,7 +25,7 @@ const HEADROOM_DIVISOR: u64 = 2_048;
 impl Queue {
     /// The tags of the batches whose results may be unread.
     fn unread_batches(&self, clock: Duration) -> BTreeSet<u32> {
-        let since = Due::after(nanos(clock.saturating_add(RETENTION - UNREAD_FOR)));
+        let since = Due::after(nanos(clock.saturating_add(retention().saturating_sub(UNREAD_FOR))));
         let mut tags = Vec::new();
         let mut previous = 0;
         for list in self.shares.values().flat_map(|share| &share.timers) {

@@ -19,7 +19,8 @@ use serde::{Deserialize, Serialize};
 
 use super::attempts::last_error;
 use super::queue_mut::QueueMut;
-use super::{FORGOTTEN_AT_ONCE, RETENTION, Tasks};
+use super::retention::retention;
+use super::{FORGOTTEN_AT_ONCE, Tasks};
 use crate::protocol::attempts::AttemptEnd;
 use crate::protocol::changes::{Excluded, Exclusion, Managed, Undone};
 use crate::protocol::tasks::TaskState::{Cancelled, Done, Failed, Held, Waiting};
@@ -197,7 +198,7 @@ impl QueueMut<'_> {
 
         // What is left of its retention tells how long ago the task has ended.
         let kept_for = task.status.timer().unwrap_or_default().saturating_sub(self.clock);
-        if state == Waiting && kept_for < RETENTION - REVIVED_WITHIN {
+        if state == Waiting && kept_for < retention().saturating_sub(REVIVED_WITHIN) {
             return;
         }
 

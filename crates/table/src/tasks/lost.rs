@@ -4,10 +4,11 @@
 
 use std::time::Duration;
 
+use super::Tasks;
 use super::ids::batch_name;
 use super::queue_mut::QueueMut;
+use super::retention::retention;
 use super::task_map::Place;
-use super::{RETENTION, Tasks};
 use crate::protocol::attempts::{Details, TakeRequest};
 use crate::protocol::options::Options;
 use crate::protocol::tasks::TaskState::{Cancelled, Failed, Waiting};
@@ -53,7 +54,7 @@ impl Task {
                 trace: None,
                 options: Options::default(),
             },
-            status: Status::Failed { kept_until: Some(clock.saturating_add(RETENTION)) },
+            status: Status::Failed { kept_until: Some(clock.saturating_add(retention())) },
             attempts: 0,
             holder: None,
             fence: 0,
@@ -192,7 +193,7 @@ impl Tasks {
 
             // A result from the replay yields: this later attempt shows that it was refused.
             if let Status::Done { kept_until } = task.status
-                && kept_until <= Some(diverged_at.saturating_add(RETENTION))
+                && kept_until <= Some(diverged_at.saturating_add(retention()))
             {
                 return;
             }

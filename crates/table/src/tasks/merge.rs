@@ -13,9 +13,10 @@
 
 use std::time::Duration;
 
+use super::Tasks;
 use super::queue::Queue;
 use super::queue_mut::{QueueMut, size_of_task};
-use super::{RETENTION, Tasks};
+use super::retention::retention;
 use crate::protocol::merge::MergeOutcome::{Known, Merged, Unmerged};
 use crate::protocol::merge::{EventId, Events, MergeOutcome, MergeTerms};
 use crate::protocol::tasks::TaskState::{Cancelled, Done, Failed, Held, Waiting};
@@ -294,7 +295,7 @@ impl QueueMut<'_> {
     /// Adds a task whose times count from now, and returns its number.
     pub(super) fn append(&mut self, mut task: Task) -> u64 {
         if task.state().is_finished() {
-            task.status = Status::new(task.state(), Some(RETENTION));
+            task.status = Status::new(task.state(), Some(retention()));
         }
 
         let number = self.queue.tasks.last_number().unwrap_or(0).saturating_add(1);
@@ -349,7 +350,7 @@ impl QueueMut<'_> {
         let number = task.number;
         let state = task.state();
         if state.is_finished() {
-            task.status = Status::new(state, Some(RETENTION));
+            task.status = Status::new(state, Some(retention()));
         }
         task.shift_times(|time| time.saturating_add(self.clock));
 

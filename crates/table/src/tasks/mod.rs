@@ -25,6 +25,7 @@ mod progress;
 mod queue;
 mod queue_mut;
 mod results;
+pub(crate) mod retention;
 mod select;
 pub(crate) mod settings;
 mod shares;
@@ -65,8 +66,6 @@ use crate::protocol::tasks::{
 use crate::protocol::{Name, NodeKey, Outcome, PAGE, hash_prefix};
 use crate::sorted::SortedMap;
 
-/// How long a finished task is kept.
-const RETENTION: Duration = Duration::from_secs(7 * 24 * 3_600);
 /// The most queues: of the group in version 2, and of each node since.
 const MAX_QUEUES: usize = 16_384;
 /// The most tasks that are forgotten in one step, which has to be shorter than an election.

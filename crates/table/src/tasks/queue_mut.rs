@@ -14,9 +14,10 @@ use std::time::Duration;
 use super::ids::{NameHash, batch_name, hash_of};
 use super::lost::UNKNOWN_ID_PREFIX;
 use super::queue::{Queue, ready_key};
+use super::retention::retention;
 use super::task_map::Place;
 use super::timers::set_timer;
-use super::{FORGOTTEN_AT_ONCE, RETENTION, Totals, adjust};
+use super::{FORGOTTEN_AT_ONCE, Totals, adjust};
 use crate::protocol::attempts::{Author, Details, Novelty, Submission};
 use crate::protocol::quotas::Size;
 use crate::protocol::tasks::TaskState::{Failed, Held, Waiting};
@@ -387,7 +388,7 @@ impl QueueMut<'_> {
         let clock = self.clock;
         self.change(number, |task| {
             change(task);
-            task.status = Status::new(state, Some(clock.saturating_add(RETENTION)));
+            task.status = Status::new(state, Some(clock.saturating_add(retention())));
         });
         self.note_event(number, |_, _| ());
 
@@ -482,7 +483,7 @@ fn block(task: &mut Task, obstacle: String, clock: Duration) {
     task.error = format!("its dependency {obstacle} failed or was cancelled");
     task.details.blocked_by = Some(obstacle);
     task.details.change_progress(|progress| progress.question = None);
-    task.status = Status::Failed { kept_until: Some(clock.saturating_add(RETENTION)) };
+    task.status = Status::Failed { kept_until: Some(clock.saturating_add(retention())) };
 }
 
 /// The text `7` and the number 7 have the same bytes. A body without a media type fits both.

@@ -6,10 +6,11 @@ use std::fmt;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::Duration;
 
+use super::Tasks;
 use super::ids::{NameHash, batch_name, hash_of, tag_of};
 use super::queue::{Detail, Queue};
+use super::retention::retention;
 use super::timers::{Due, nanos};
-use super::{RETENTION, Tasks};
 use crate::protocol::Name;
 use crate::protocol::results::{FinishedIds, LogTime, ResultCursor, ResultPage, ResultQuery};
 use crate::protocol::tasks::{PART_BYTES, Task};
@@ -33,7 +34,7 @@ impl fmt::Debug for Removals {
 impl Removals {
     pub(super) fn note(&mut self, task: &Task, clock: Duration) {
         let finished_at = match task.status.timer() {
-            Some(due) if task.state().is_finished() => due.saturating_sub(RETENTION),
+            Some(due) if task.state().is_finished() => due.saturating_sub(retention()),
             _ => clock,
         };
         self.note_time(finished_at);
@@ -243,7 +244,7 @@ impl Tasks {
         }
         let Some(queue) = queue else { return Some(Vec::new()) };
 
-        let timers = queue.finished_after(Due::after(nanos(after + RETENTION)));
+        let timers = queue.finished_after(Due::after(nanos(after + retention())));
         let finished = timers.map(|(due, _)| due.number);
         let numbers: Vec<u64> = finished.chain(queue.asked_after(after)).take(MAX_READ).collect();
         if numbers.len() == MAX_READ {

@@ -14,6 +14,7 @@ mod throttle;
 
 use proptest::prelude::*;
 
+use super::retention::RETENTION;
 use super::*;
 use crate::protocol::tasks::TaskAction::{Cancel, Fail, Finish, Release, Renew, Retry};
 use crate::protocol::tasks::TaskState::{Cancelled, Done, Failed, Held, Waiting};

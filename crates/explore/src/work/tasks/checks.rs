@@ -1,15 +1,15 @@
 //! The final checks of tasks.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use knhk_mesh::tasks::{Payload, TaskInfo, TaskState};
+use knhk_mesh_machine::now;
 
 use super::history::{JOBS, LONGEST, PARKED, PAUSED, SHORT, TASKS, Task};
 use super::worker::checkpoint_of;
-use crate::losses::Data;
+use crate::losses::Ack;
 use crate::random::number_of;
-use crate::rules::text;
+use crate::rules::{CHECKPOINTS_STAY, TASKS_STAY, text};
 use crate::work::agent::Agent;
 
 /// Whether it stands for a task that a damaged disk has destroyed.
@@ -28,14 +28,17 @@ async fn list_served(agent: &Agent) -> Result<Vec<TaskInfo>, String> {
 
 /// Whether a task has to stay. A merge cannot add one whose dependency is lost.
 fn must_stay(agent: &Agent, history: &BTreeMap<u64, Task>, task: &Task) -> bool {
-    agent.losses.must_keep(Data::Log, task.added)
+    agent.losses.must_keep(task.added)
         && task.after.is_none_or(|after| must_stay(agent, history, &history[&after]))
 }
 
-fn must_be_readable(agent: &Agent, payload: &Payload, acknowledged: Option<Duration>) -> bool {
-    payload.stored().is_none()
-        || !agent.losses.affects(Data::Contents)
-        || agent.losses.must_keep(Data::Contents, acknowledged)
+fn must_be_readable(agent: &Agent, payload: &Payload, number: u64, ack: Option<Ack>) -> bool {
+    payload.stored().is_none() || agent.losses.must_keep_content(number, ack)
+}
+
+fn may_have_expired(agent: &Agent, task: &Task) -> bool {
+    let Some(retention) = agent.plan.layout.retention else { return false };
+    task.first_result.is_some_and(|sent| now() >= sent + retention)
 }
 
 async fn read(agent: &Agent, queue: &str, task: &str, payload: &Payload) -> Result<u64, String> {
@@ -49,13 +52,13 @@ pub(in crate::work) async fn check_kept(agent: Agent) -> Result<(), String> {
     let history = TASKS.lock().clone();
     let all = [list_served(&agent).await?, list(&agent, PARKED).await?].concat();
     let mut placeholders = all.iter().filter(|task| is_placeholder(task)).count() as u64;
-    if placeholders > agent.losses.destroyed_tasks() && !agent.losses.affects(Data::Log) {
+    if placeholders > agent.losses.destroyed_tasks() && !agent.losses.may_lack_entries() {
         return Err(format!("{placeholders} tasks are reported as lost"));
     }
 
     placeholders = placeholders.min(agent.losses.destroyed_tasks());
     for (number, known) in &history {
-        if !must_stay(&agent, &history, known) {
+        if !must_stay(&agent, &history, known) || may_have_expired(&agent, known) {
             continue;
         }
         let id = number.to_string();
@@ -67,11 +70,12 @@ pub(in crate::work) async fn check_kept(agent: Agent) -> Result<(), String> {
         if let Some(rejection) = &task.rejected {
             return Err(format!("task {id} is rejected: {rejection}"));
         }
-        let is_done = known.results.values().any(|time| agent.losses.must_keep(Data::Log, *time));
+        let is_done = known.results.values().any(|time| agent.losses.must_keep(*time));
         if is_done && task.state != TaskState::Done {
-            return Err(format!("task {id} is {:?}: {known:?}", task.state));
+            // A worker would do it again before the next check.
+            TASKS_STAY.broken(format!("task {id} is {:?}: {known:?}", task.state));
         }
-        if must_be_readable(&agent, &task.body, known.added)
+        if must_be_readable(&agent, &task.body, *number, known.added)
             && read(&agent, known.queue, &id, &task.body).await? != *number
         {
             return Err(format!("task {id} has another body"));
@@ -100,16 +104,22 @@ pub(in crate::work) async fn check_results(agent: Agent) -> Result<(), String> {
     for task in list_served(&agent).await? {
         let Some(payload) = &task.result else { continue };
         let known = TASKS.lock().get(&task.id.parse().unwrap_or(0)).cloned().unwrap_or_default();
-        if !known.results.values().all(|time| must_be_readable(&agent, payload, *time)) {
+        if !known
+            .results
+            .iter()
+            .all(|(number, ack)| must_be_readable(&agent, payload, *number, *ack))
+        {
             continue;
         }
 
         let result = read(&agent, known.queue, &task.id, payload).await?;
         let is_right = match known.results.get(&result) {
             Some(Some(_)) => true,
-            Some(None) => {
-                agent.losses.may_have_diverged() || known.results.values().all(Option::is_none)
-            }
+            Some(None) => known
+                .results
+                .values()
+                .flatten()
+                .all(|it| agent.losses.may_have_diverged_since(it.asked)),
             None => false,
         };
         if !is_right {
@@ -129,9 +139,10 @@ pub(in crate::work) async fn check_parked(agent: Agent) -> Result<(), String> {
         let has_other_attempt =
             known.attempts.len() > 1 || ![0, known.attempts[0]].contains(&task.fence);
         if task.state.is_finished()
-            || (has_other_attempt && agent.losses.may_have_diverged())
-            || !agent.losses.must_keep(Data::Log, *saved)
-            || !agent.losses.must_keep(Data::Contents, *saved)
+            || (has_other_attempt
+                && saved.is_some_and(|it| agent.losses.may_have_diverged_since(it.asked)))
+            || !agent.losses.must_keep(*saved)
+            || !agent.losses.must_keep_content(*last, *saved)
         {
             continue;
         }
@@ -139,7 +150,8 @@ pub(in crate::work) async fn check_parked(agent: Agent) -> Result<(), String> {
         let task = queue.get(&task.id).await.map_err(text)?;
         let found = checkpoint_of(&queue, &task).await.map_err(text)?;
         if found < Some(*last) {
-            return Err(format!("task {} has checkpoint {found:?}: {known:?}", task.id));
+            CHECKPOINTS_STAY
+                .broken(format!("task {} has checkpoint {found:?}: {known:?}", task.id));
         }
     }
     Ok(())
@@ -149,9 +161,19 @@ pub(in crate::work) async fn check_throttles(agent: Agent) -> Result<(), String>
     let paused = PAUSED.lock().clone();
     for (name, time) in paused {
         let throttle = agent.mesh.queue(&name).obstacles().await.map_err(text)?.throttle;
-        if throttle.concurrency != Some(0) && agent.losses.must_keep(Data::Log, Some(time)) {
+        if throttle.concurrency != Some(0) && agent.losses.must_keep(Some(time)) {
             return Err(format!("the queue {name} has {throttle:?}"));
         }
+    }
+    Ok(())
+}
+
+/// With a short retention, the finished tasks go.
+pub(in crate::work) async fn check_expired(agent: Agent) -> Result<(), String> {
+    if agent.plan.layout.retention.is_some()
+        && let Some(task) = list(&agent, JOBS).await?.first()
+    {
+        return Err(format!("task {} is still there", task.id));
     }
     Ok(())
 }

@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use crate::losses::Ack;
+
 /// The queue whose tasks all have to be done in the end.
 pub(super) const JOBS: &str = "jobs";
 /// Like [`JOBS`], but without a throttle, so that its tasks travel in lists.
@@ -17,26 +19,27 @@ pub(super) const CONCURRENCY: u32 = 3;
 /// Above 4,096 bytes, a body, result or checkpoint is stored outside the log.
 pub(super) const LONGEST: u32 = 10_000;
 
-/// The times are those of acknowledgements.
 #[derive(Clone, Default, Debug)]
 pub(super) struct Task {
     pub(super) queue: &'static str,
     pub(super) after: Option<u64>,
-    pub(super) added: Option<Duration>,
+    pub(super) added: Option<Ack>,
     /// The fences of its attempts.
     pub(super) attempts: Vec<u64>,
-    /// The fence with which a worker got it in a list, and let its lease end.
-    pub(super) abandoned: Option<u64>,
+    /// The fence with which a worker got it in a list, and let its lease end, and when it asked.
+    pub(super) abandoned: Option<(u64, Duration)>,
+    /// When its first result was sent.
+    pub(super) first_result: Option<Duration>,
     /// By the numbers of their contents.
-    pub(super) results: BTreeMap<u64, Option<Duration>>,
-    pub(super) checkpoints: BTreeMap<u64, Option<Duration>>,
-    pub(super) replied: Option<Duration>,
+    pub(super) results: BTreeMap<u64, Option<Ack>>,
+    pub(super) checkpoints: BTreeMap<u64, Option<Ack>>,
+    pub(super) replied: Option<Ack>,
 }
 
 /// By the number of its body, which is also its id.
 pub(super) static TASKS: Mutex<BTreeMap<u64, Task>> = Mutex::new(BTreeMap::new());
 /// The queues that were paused, and when.
-pub(super) static PAUSED: Mutex<Vec<(String, Duration)>> = Mutex::new(Vec::new());
+pub(super) static PAUSED: Mutex<Vec<(String, Ack)>> = Mutex::new(Vec::new());
 
 pub(super) fn with_task<R>(number: u64, work: impl FnOnce(&mut Task) -> R) -> R {
     work(TASKS.lock().entry(number).or_default())

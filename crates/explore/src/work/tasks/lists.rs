@@ -8,7 +8,7 @@ use knhk_mesh_machine::now;
 use tokio::time::sleep;
 
 use super::history::{LONGEST, SHORT, with_task};
-use super::worker::{RETRY, TTL, act, new_result, note_accepted, note_attempt, take};
+use super::worker::{RETRY, TTL, act, finish, new_result, note_accepted, note_attempt, take};
 use crate::random::{below, chance, content, next_number, up_to_ms};
 use crate::report::LISTS;
 use crate::rules::LOST_LISTS_GO_SINGLY;
@@ -21,11 +21,12 @@ struct Unsent {
     number: u64,
     fence: u64,
     result: u64,
+    made: Duration,
 }
 
 impl Unsent {
     fn new(number: u64, fence: u64) -> Self {
-        Unsent { number, fence, result: new_result(number) }
+        Unsent { number, fence, result: new_result(number), made: now() }
     }
 }
 
@@ -37,6 +38,10 @@ pub(super) async fn serve(agent: &Agent) {
     loop {
         if results.is_empty() && unused.is_empty() {
             let (number, task) = take(agent, &queue, worker).await;
+            if agent.mesh.versions().await.is_ok_and(|versions| versions.mesh < 5) {
+                finish(agent, &queue, number, task.fence).await;
+                continue;
+            }
             results.push(Unsent::new(number, task.fence));
         }
 
@@ -70,16 +75,16 @@ async fn run_task(
     asked: Duration,
 ) -> Option<Unsent> {
     let number = note_attempt(agent, queue, task, asked).await;
-    if let Some(fence) = with_task(number, |known| known.abandoned)
+    if let Some((fence, taken)) = with_task(number, |known| known.abandoned)
         && fence < task.fence
-        && !agent.losses.may_have_diverged()
+        && !agent.losses.may_have_diverged_since(taken)
     {
         LOST_LISTS_GO_SINGLY.broken(format!("task {number} was abandoned with fence {fence}"));
     }
 
     if chance(0.08) {
         note!("abandon task {number}");
-        with_task(number, |known| known.abandoned = Some(task.fence));
+        with_task(number, |known| known.abandoned = Some((task.fence, asked)));
         return None;
     }
 
@@ -122,7 +127,7 @@ async fn exchange(
     for (unsent, outcome) in sent.into_iter().zip(answer.finished) {
         note!("Finish({}) of task {} in a list: {outcome:?}", unsent.fence, unsent.number);
         match outcome {
-            Ok(()) => note_accepted(agent, unsent.number, unsent.result),
+            Ok(()) => note_accepted(agent, unsent.number, unsent.result, unsent.made),
             Err(error) if error.is_transient() => results.push(unsent),
             Err(_) => {}
         }

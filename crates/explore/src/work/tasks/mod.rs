@@ -13,14 +13,17 @@ use tokio::time::sleep;
 
 use self::history::{CONCURRENCY, JOBS, LONGEST, PARKED, PAUSED, SHORT, with_task};
 use super::agent::Agent;
+use crate::losses::Ack;
 use crate::random::{below, chance, content, next_number};
 use crate::rules::{THROTTLES_HOLD, text};
 use crate::timeline::note;
 
-pub(super) use checks::{check_finished, check_kept, check_parked, check_results, check_throttles};
+pub(super) use checks::{
+    check_expired, check_finished, check_kept, check_parked, check_results, check_throttles,
+};
 
 /// Enough for the time of the faults.
-const PARKED_TASKS: usize = 40;
+const PARKED_TASKS: usize = 30;
 /// No run has so many faults that a task could fail.
 const ATTEMPTS: u32 = 50;
 
@@ -44,17 +47,18 @@ pub(super) async fn run(agent: Agent) {
 
 async fn produce(agent: &Agent) {
     let mut last = None;
-    while agent.pause(1_000).await {
+    while agent.pause(1_500).await {
         let after = if chance(0.3) { last } else { None };
         last = add(agent, JOBS, 1 + below(3), after).await.ok();
 
         if chance(0.15) {
             let name = format!("paused-{}", next_number());
+            let asked = now();
             let result =
                 agent.mesh.queue(&name).set_throttle(Throttle::default().concurrency(0)).await;
             note!("throttle {name}: {result:?}");
             if result.is_ok() {
-                PAUSED.lock().push((name, now()));
+                PAUSED.lock().push((name, Ack::new(asked)));
             }
         }
     }
@@ -63,7 +67,7 @@ async fn produce(agent: &Agent) {
 /// Adds more tasks at once than there are workers, each of which takes its first one singly.
 async fn produce_short(agent: &Agent) {
     let mut last = None;
-    while agent.pause(6_000).await {
+    while agent.pause(7_000).await {
         let after = if chance(0.3) { last } else { None };
         last = add(agent, SHORT, agent.plan.layout.nodes + 2 + below(8), after).await.ok();
     }
@@ -85,11 +89,12 @@ async fn add(
         tasks.push(task.attempts(ATTEMPTS));
     }
 
+    let asked = now();
     let result = agent.mesh.queue(queue).add_all(tasks).await.map(drop);
     note!("add tasks {numbers:?} after {after:?}: {result:?}");
     result.map_err(text)?;
     for &number in &numbers {
-        with_task(number, |task| task.added = Some(now()));
+        with_task(number, |task| task.added = Some(Ack::new(asked)));
     }
     Ok(numbers[0])
 }
@@ -98,20 +103,22 @@ async fn add(
 async fn manage(agent: &Agent) {
     let queue = agent.mesh.queue(JOBS);
     loop {
-        agent.pause(1_000).await;
+        agent.pause(1_500).await;
         sleep(Duration::from_millis(500)).await;
         if let Ok(counts) = queue.counts().await
             && counts.held > u64::from(CONCURRENCY)
-            && !agent.losses.may_have_diverged()
+            // Before version 5, an expired attempt may go on beyond the limit.
+&& agent.plan.layout.protocol >= 5
         {
             THROTTLES_HOLD.broken(format!("{} tasks run at a time", counts.held));
         }
 
         for task in queue.questions(0, 10).await.unwrap_or_default() {
+            let asked = now();
             let result = queue.reply(&task.id, Some(task.fence), "yes").await;
             note!("reply to task {}: {result:?}", task.id);
             if let (Ok(()), Ok(number)) = (result, task.id.parse()) {
-                with_task(number, |task| task.replied = Some(now()));
+                with_task(number, |task| task.replied = Some(Ack::new(asked)));
             }
         }
     }

@@ -7,6 +7,7 @@ use knhk_mesh_machine::now;
 use tokio::time::sleep;
 
 use super::history::{JOBS, LONGEST, PARKED, with_task};
+use crate::losses::Ack;
 use crate::random::{below, chance, content, next_number, number_of, up_to_ms};
 use crate::rules::{CHECKPOINTS_STAY, DEPENDENCIES_FIRST, ONE_RESULT, REPLIES_STAY, TASKS_STAY};
 use crate::timeline::note;
@@ -89,22 +90,36 @@ pub(super) async fn note_attempt(
     note!("take task {}: fence {}", task.id, task.fence);
     let number = task.id.parse().unwrap_or(0);
     with_task(number, |known| known.attempts.push(task.fence));
-    if !agent.losses.may_have_diverged() {
-        check_attempt(queue, number, task, asked).await;
+    if !agent.losses.may_have_diverged_since(asked) {
+        check_attempt(agent, queue, number, task, asked).await;
     }
     number
 }
 
+fn is_done_before(agent: &Agent, result: Option<Ack>, time: Duration) -> bool {
+    agent.losses.must_keep(result) && result.is_some_and(|it| it.answered < time)
+}
+
 /// The attempt has to show all that was acknowledged before the worker `asked` for it.
-async fn check_attempt(queue: &Queue, number: u64, task: &TaskInfo, asked: Duration) {
+async fn check_attempt(
+    agent: &Agent,
+    queue: &Queue,
+    number: u64,
+    task: &TaskInfo,
+    asked: Duration,
+) {
     let known = with_task(number, |known| known.clone());
-    let is_earlier = |time: &Option<Duration>| time.is_some_and(|time| time < asked);
-    if known.results.values().any(is_earlier) {
+    if known.results.values().any(|result| is_done_before(agent, *result, asked)) {
         ONE_RESULT.broken(format!("task {number} runs again: {known:?}"));
     }
     if known.after.is_some_and(|after| with_task(after, |it| it.results.is_empty())) {
         DEPENDENCIES_FIRST.broken(format!("task {number} runs too early: {known:?}"));
     }
+
+    // A merge only lists the progress of a task of which the other copy has begun an attempt.
+    let is_earlier = |ack: &Option<Ack>| {
+        ack.is_some_and(|it| it.answered < asked && !agent.losses.may_have_diverged_since(it.asked))
+    };
     if is_earlier(&known.replied) && task.replies.is_empty() {
         REPLIES_STAY.broken(format!("task {number} has no reply: {known:?}"));
     }
@@ -133,30 +148,36 @@ pub(super) async fn checkpoint_of(
 
 async fn save_checkpoint(queue: &Queue, number: u64, fence: u64) {
     let state = next_number();
+    let asked = now();
     let result = queue.save_checkpoint(&number.to_string(), fence, content(state, LONGEST)).await;
     note!("checkpoint #{state} of task {number}: {result:?}");
-    with_task(number, |task| task.checkpoints.insert(state, result.is_ok().then(now)));
+    with_task(number, |task| task.checkpoints.insert(state, result.ok().map(|()| Ack::new(asked))));
 }
 
-async fn finish(agent: &Agent, queue: &Queue, number: u64, fence: u64) {
+pub(super) async fn finish(agent: &Agent, queue: &Queue, number: u64, fence: u64) {
     let result = new_result(number);
+    let asked = now();
     if act(queue, number, TaskAction::Finish(fence, content(result, LONGEST).into())).await {
-        note_accepted(agent, number, result);
+        note_accepted(agent, number, result, asked);
     }
 }
 
 /// Records a result that is about to be sent, and returns the number of its content.
 pub(super) fn new_result(number: u64) -> u64 {
     let result = next_number();
-    with_task(number, |task| task.results.insert(result, None));
+    with_task(number, |task| {
+        task.first_result.get_or_insert_with(now);
+        task.results.insert(result, None);
+    });
     note!("task {number} has the result #{result}");
     result
 }
 
-pub(super) fn note_accepted(agent: &Agent, number: u64, result: u64) {
+pub(super) fn note_accepted(agent: &Agent, number: u64, result: u64, asked: Duration) {
     with_task(number, |task| {
-        task.results.insert(result, Some(now()));
-        if task.results.values().flatten().count() > 1 && !agent.losses.may_have_diverged() {
+        let has_other = task.results.values().any(|other| agent.losses.must_keep(*other));
+        task.results.insert(result, Some(Ack::new(asked)));
+        if has_other && !agent.losses.may_have_diverged_since(asked) {
             ONE_RESULT.broken(format!("two results of task {number} were accepted: {task:?}"));
         }
     });

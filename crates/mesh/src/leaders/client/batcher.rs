@@ -19,7 +19,7 @@ use crate::node_task::NodeHandle;
 use crate::protocol::signatures::sign_all;
 use crate::protocol::tasks::{TaskOp, TaskRequest};
 use crate::protocol::{
-    Action, Answer, ClaimRequest, Holder, MAX_ACTIONS, Name, Outcome, PAGE, Query, count_actions,
+    Action, Answer, ClaimRequest, Holder, Name, Outcome, PAGE, Query, count_actions, max_actions,
     typed,
 };
 
@@ -72,7 +72,7 @@ struct Waiting {
 /// The queue of the operations that have not been sent yet.
 pub(crate) struct Batcher {
     queue: mpsc::Sender<(Leader, Waiting)>,
-    /// Lists wait here for a part of [`MAX_ACTIONS`], so that the leader refuses no renewal.
+    /// Lists wait here for a part of [`max_actions`], so that the leader refuses no renewal.
     list_permits: Semaphore,
 }
 
@@ -85,7 +85,7 @@ impl Batcher {
         let (queue, waiting) = mpsc::channel(PAGE);
         let sending = send_all(handle, waiting, time_limit, signing);
         tokio::spawn(context.handle.background.watch("request batching", sending));
-        Batcher { queue, list_permits: Semaphore::new(MAX_ACTIONS * 3 / 4) }
+        Batcher { queue, list_permits: Semaphore::new(max_actions() * 3 / 4) }
     }
 
     /// Returns `None` if the leader refuses or does not answer. An action whose caller stops

@@ -6,6 +6,7 @@ mod archive;
 mod damaged;
 mod file;
 mod history;
+mod observed;
 mod receiving;
 mod snapshots;
 mod stall;
@@ -161,7 +162,7 @@ impl State {
         self.entries.values().next_back().map(|entry| entry.log_id).or(self.purged)
     }
 
-    pub(super) const fn last_applied(&self) -> Option<LogId<VoterId>> {
+    pub(crate) const fn last_applied(&self) -> Option<LogId<VoterId>> {
         self.applied.last_log_id
     }
 
@@ -362,6 +363,7 @@ impl RaftLogStorage<Types> for Log {
         I: IntoIterator<Item = Entry<Types>> + Send,
     {
         let entries = Vec::from_iter(entries);
+        self.observe_append(&entries);
         flushed.log_io_completed(self.write_entries(entries).await);
         Ok(())
     }
@@ -423,23 +425,23 @@ impl RaftStateMachine<Types> for Log {
             let id = Some(entry.log_id);
             state.note_regional_tasks();
             state.applied.last_log_id = id;
-            match entry.payload {
-                EntryPayload::Normal(batch) => {
-                    if state.count_entry(batch.commands.iter().map(Command::weight).sum()) {
-                        self.snapshot_due.notify_one();
-                    }
-                    state.last_batch = Some(Instant::now());
-                    state.note_regional_commands(entry.log_id.index, &batch.commands);
-                    let outcomes = state.table.apply(&batch);
-                    state.note_regional_tasks();
-                    return outcomes;
+
+            let mut outcomes = Vec::new();
+            if let EntryPayload::Normal(batch) = &entry.payload {
+                if state.count_entry(batch.commands.iter().map(Command::weight).sum()) {
+                    self.snapshot_due.notify_one();
                 }
-                EntryPayload::Membership(members) => {
-                    state.applied.last_membership = StoredMembership::new(id, members);
-                }
-                EntryPayload::Blank => {}
+                state.last_batch = Some(Instant::now());
+                state.note_regional_commands(entry.log_id.index, &batch.commands);
+                outcomes = state.table.apply(batch);
+                state.note_regional_tasks();
             }
-            Vec::new()
+            self.observe_apply(&state, &entry, &outcomes);
+
+            if let EntryPayload::Membership(members) = entry.payload {
+                state.applied.last_membership = StoredMembership::new(id, members);
+            }
+            outcomes
         };
         let outcomes = entries.into_iter().map(apply).collect();
         state.is_half_applied = false;

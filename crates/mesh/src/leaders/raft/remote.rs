@@ -331,6 +331,7 @@ impl RaftNetwork<Types> for Replica {
         _: RPCOption,
     ) -> Result<VoteResponse<VoterId>, Failed> {
         let limit = self.peers.settings.longest_wait();
+        self.peers.log.observe_vote(request.vote);
         self.remote.ask(typed::vote(request), limit).await.map_err(unreachable)
     }
 

@@ -64,10 +64,15 @@ impl Service {
         let answer = self.answer(from, query).await?;
 
         // A task that cannot be read looks like one that does not exist.
-        self.voter.log.state().table.tasks.check_store()?;
+        let applied = {
+            let state = self.voter.log.state();
+            state.table.tasks.check_store()?;
+            state.last_applied()
+        };
         if !is_probe {
             // Reads wait too, so that nobody sees a result that one disk could take with it.
             until_copied(&self.voter).await?;
+            self.voter.log.observe_answer(applied, &self.voter.learners.in_sync);
         }
         Ok(answer)
     }

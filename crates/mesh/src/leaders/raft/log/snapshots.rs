@@ -7,6 +7,7 @@
 
 use std::io::{self, Read};
 use std::sync::Arc;
+use std::time::Instant;
 
 use knhk_mesh_base::simulation;
 use knhk_mesh_table::Frozen;
@@ -117,6 +118,7 @@ fn remove_some(transaction: &WriteTransaction, index: Option<u64>) -> Result<boo
 impl Log {
     /// Replaces the entries on disk by a snapshot. A crash leaves either the old or the new one.
     pub(super) async fn keep_snapshot(&self, meta: &Meta, table: Arc<Frozen>) -> io::Result<()> {
+        let began = Instant::now();
         let _alone = self.writing_snapshot.lock().await;
         let kept = self.state().snapshot.meta.last_log_id;
         let Some(last) = meta.last_log_id.filter(|last| Some(*last) > kept) else { return Ok(()) };
@@ -134,6 +136,7 @@ impl Log {
             Ok(())
         })
         .await?;
+        self.observe_snapshot(index, table.blocks().len() > 0, began.elapsed());
         if let Some(blocks) = &self.blocks {
             blocks.pin(Pin::Snapshot, table.blocks());
             blocks.pin(Pin::NextSnapshot, []);

@@ -145,6 +145,7 @@ impl Voter {
                 let answer = self.raft.vote(request).await.or_debug("this voter cannot vote");
                 let answer = answer.ok_or(RefusalCause::VoterStopped)?;
                 if answer.vote_granted {
+                    self.log.observe_vote(answer.vote);
                     self.hear_leader();
                     self.await_election(self.election_timeout().await);
                 } else if term > answer.vote.leader_id.term {
@@ -154,10 +155,12 @@ impl Voter {
                 Ok(Answer::Vote(answer))
             }
             Rpc::Append(request) => {
+                let last = request.entries.last().map(|entry| entry.log_id);
                 let answer = self.raft.append_entries(request).await;
                 let answer = answer.or_debug("this voter cannot take entries");
                 let answer = answer.ok_or(RefusalCause::VoterStopped)?;
                 if answer.is_success() {
+                    self.log.observe_acknowledgement(last);
                     self.comparison.end();
                 }
                 Ok(Answer::Append(answer))
