@@ -206,6 +206,10 @@ impl StateFile {
                 let (name, value) = entry?;
                 meta.insert(name.value(), value.value())?;
             }
+            // A node that recovers a lost store has none yet, and `restore` needs one.
+            if meta.get(INCARNATION)?.is_none() {
+                meta.insert(INCARNATION, [0; 8].as_slice())?;
+            }
             set_log(&mut meta, None)?;
             match trust {
                 Trust::AskPeers => drop(meta.insert(OUTDATED, [1].as_slice())?),
