@@ -19,7 +19,7 @@ use crate::work::Workload;
 /// The open requests that a leader takes from one node when its limits are shrunk.
 const SHRUNKEN_LIMIT: usize = 128;
 
-pub(crate) async fn strike(cluster: &'static Cluster, workload: &'static Workload) {
+pub(crate) async fn inject(cluster: &'static Cluster, workload: &'static Workload) {
     healing::check_commits_resume(cluster).await;
     cluster.until_copied().await;
     let Some(leader) = cluster.leader().await else { return };
@@ -34,9 +34,12 @@ pub(crate) async fn strike(cluster: &'static Cluster, workload: &'static Workloa
     sleep(Duration::from_secs(2)).await;
     for count in [SHRUNKEN_LIMIT / 2, SHRUNKEN_LIMIT * 8] {
         let errors = workload.claim_at_once(node, count).await;
-        let failed = errors.iter().filter(|error| **error == ClaimError::Unavailable).count();
-        if failed > 0 && (count < SHRUNKEN_LIMIT || !Known::FailingBurst.is_excused()) {
-            BURSTS_ARE_SERVED.broken(format!("{failed} of {count} claims fail at {node}"));
+        let Some(first) = errors.first() else { continue };
+        let failed = errors.len();
+        let is_known = count - failed >= SHRUNKEN_LIMIT
+            && errors.iter().all(|error| *error == ClaimError::Unavailable);
+        if !is_known || !Known::FailingBurst.is_excused() {
+            BURSTS_ARE_SERVED.broken(format!("{failed} of {count} claims fail at {node}: {first}"));
         }
     }
 

@@ -30,7 +30,7 @@ pub(crate) struct Destruction {
 
 impl Destruction {
     /// Ends the process of each victim, and has `destroy` change its disk.
-    pub(crate) fn strike(&self, destroy: impl Fn(&Node)) {
+    pub(crate) fn inject(&self, destroy: impl Fn(&Node)) {
         let mut contents = BTreeSet::new();
         for &(node, remains) in &self.victims {
             contents.extend(disks::contents(node).into_keys());
@@ -92,7 +92,8 @@ impl Destruction {
         let has_one_voter = commits.last().is_some_and(|last| last.voters.len() == 1);
         let is_rollback = matches!(self.victims[..], [(_, Remains::Snapshot(_))]);
 
-        // A voter whose disk went back still votes, and may elect one that lacks an entry.
+        // A voter whose disk went back still votes, and may elect one that lacks an entry. The
+        // others then merge their logs only if those show that the entry was committed.
         let needs_majority = is_rollback && !has_one_voter;
         let has_survivor =
             self.victims.len() < self.cluster.permanent().len() || self.victims[0].0.is_gone();
@@ -101,8 +102,7 @@ impl Destruction {
             return;
         }
 
-        let lost = commits.iter().rev().take_while(|it| !self.survives(it, needs_majority));
-        if let Some(first) = lost.last() {
+        if let Some(first) = commits.get(self.count_safe(&commits, needs_majority)) {
             losses.allow_loss_of_entries(self.backups().fold(first.time, Duration::max));
             losses.allow_divergence();
         }
@@ -112,9 +112,27 @@ impl Destruction {
         }
     }
 
+    /// How many of the first `commits` have to stay.
+    fn count_safe(&self, commits: &[Commit], needs_majority: bool) -> usize {
+        for (index, commit) in commits.iter().enumerate().rev() {
+            let next = commits.get(index + 1).filter(|next| next.confirms(commit));
+            if self.survives(commit, needs_majority)
+                || next.is_some_and(|it| self.survives(it, false))
+            {
+                return index + 1;
+            }
+        }
+        0
+    }
+
     fn survives(&self, commit: &Commit, needs_majority: bool) -> bool {
         let mut holders = self.cluster.permanent();
         holders.retain(|node| commit.survives_at(node));
-        if needs_majority { 2 * holders.len() > commit.voters.len() } else { !holders.is_empty() }
+        if !needs_majority {
+            return !holders.is_empty();
+        }
+
+        holders.retain(|node| node.id.get().is_some_and(|id| commit.voters.contains(&id.0)));
+        2 * holders.len() > commit.voters.len()
     }
 }

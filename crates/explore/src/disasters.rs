@@ -33,7 +33,7 @@ struct Stale {
     _down: watch::Receiver<()>,
 }
 
-struct Scene {
+struct DisasterRun {
     cluster: &'static Cluster,
     victim: &'static Node,
     /// Set while the other faults pause.
@@ -44,7 +44,7 @@ struct Scene {
 }
 
 /// Each further disaster begins as soon as the one before it is repaired.
-pub(crate) async fn strike(
+pub(crate) async fn inject(
     disasters: &[Disaster],
     cluster: &'static Cluster,
     faults: &'static Faults,
@@ -58,21 +58,21 @@ pub(crate) async fn strike(
         note!("==== {disaster:?}");
         cluster.until_copied().await;
         let victim = cluster.leader_or_any().await;
-        let mut scene =
-            Scene { cluster, victim, pause: Some(pause), stale: None, ended_processes: 0 };
+        let mut run =
+            DisasterRun { cluster, victim, pause: Some(pause), stale: None, ended_processes: 0 };
         match disaster {
-            Disaster::LostMachine => scene.lose_machine().await,
-            Disaster::LostDisk => scene.lose_disks(vec![victim]).await,
-            Disaster::LostMesh => scene.lose_disks(cluster.running()).await,
-            Disaster::Rollback => scene.roll_back(workload).await,
-            Disaster::FlippedBit => scene.flip_bit().await,
-            Disaster::NeedlessRecovery => scene.recover_needlessly().await,
+            Disaster::LostMachine => run.lose_machine().await,
+            Disaster::LostDisk => run.lose_disks(vec![victim]).await,
+            Disaster::LostMesh => run.lose_disks(cluster.running()).await,
+            Disaster::Rollback => run.roll_back(workload).await,
+            Disaster::FlippedBit => run.flip_bit().await,
+            Disaster::NeedlessRecovery => run.recover_needlessly().await,
         }
 
-        let is_calm = scene.is_calm();
+        let is_calm = run.is_calm();
         let recovery = tokio::spawn(operator::recover_when_needed(cluster, is_calm));
-        scene.meet_stale_member().await;
-        pause = match scene.pause.take() {
+        run.meet_stale_member().await;
+        pause = match run.pause.take() {
             Some(pause) => pause,
             None => {
                 sleep(up_to_ms(6_000)).await;
@@ -83,13 +83,13 @@ pub(crate) async fn strike(
         healing::until_merged(cluster).await;
         recovery.abort();
         workload.pause_until_converged().await;
-        records::note_met(cluster.ended_processes() > scene.ended_processes);
+        records::note_met(cluster.ended_processes() > run.ended_processes);
         workload.check_after_repair().await;
         note!("==== the disaster is repaired");
     }
 }
 
-impl Scene {
+impl DisasterRun {
     fn is_calm(&self) -> bool {
         self.pause.is_some() && self.stale.is_none()
     }
@@ -130,7 +130,7 @@ impl Scene {
     ) {
         let cluster = self.cluster;
         Destruction { cluster, victims, parts: parts.into(), is_calm: self.is_calm() }
-            .strike(destroy);
+            .inject(destroy);
         self.ended_processes = cluster.ended_processes();
     }
 
@@ -156,7 +156,7 @@ impl Scene {
             node.is_gone.store(true, Relaxed);
         });
 
-        let Scene { cluster, victim, .. } = *self;
+        let DisasterRun { cluster, victim, .. } = *self;
         if self.stale.take().is_some() {
             self.pause = None;
         }
@@ -190,7 +190,7 @@ impl Scene {
     }
 
     async fn roll_back(&mut self, workload: &'static Workload) {
-        let Scene { cluster, victim, .. } = *self;
+        let DisasterRun { cluster, victim, .. } = *self;
         note!("the disk of {victim} is saved in a snapshot");
         let remains = Remains::Snapshot(now());
         let snapshot = on_host(victim.machine.snapshot());
@@ -210,7 +210,7 @@ impl Scene {
     }
 
     async fn flip_bit(&mut self) {
-        let Scene { cluster, victim, .. } = *self;
+        let DisasterRun { cluster, victim, .. } = *self;
         self.work_on().await;
 
         // Without another copy of the log, any other damage needs a backup, like a lost disk.

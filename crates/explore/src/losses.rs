@@ -39,8 +39,8 @@ struct State {
     last_merge: Option<Duration>,
     /// How many tasks a damaged disk may have turned into placeholders.
     destroyed_tasks: u64,
-    /// The nodes that have reported `writes_displaced`.
-    reporters: BTreeSet<usize>,
+    /// When each node has last reported `writes_displaced`.
+    reporters: BTreeMap<usize, Duration>,
 }
 
 impl Losses {
@@ -123,11 +123,11 @@ impl Losses {
     }
 
     pub(crate) fn note_reported_loss(&self, node: usize) {
-        self.0.lock().reporters.insert(node);
+        self.0.lock().reporters.insert(node, now());
     }
 
     /// Whether `node` has reported that it has displaced some of its own writes.
-    pub(crate) fn has_reported_loss(&self, node: usize) -> bool {
-        self.0.lock().reporters.contains(&node)
+    pub(crate) fn has_reported_loss_since(&self, node: usize, time: Duration) -> bool {
+        self.0.lock().reporters.get(&node) >= Some(&time)
     }
 }

@@ -19,7 +19,7 @@ use crate::work::Workload;
 const NOTICE_WITHIN: Duration = Duration::from_secs(60);
 
 /// Takes a failure domain away. The mesh has three.
-pub(crate) async fn strike(cluster: &'static Cluster, workload: &'static Workload) {
+pub(crate) async fn inject(cluster: &'static Cluster, workload: &'static Workload) {
     healing::check_commits_resume(cluster).await;
     cluster.until_converged().await;
     cluster.until_copied().await;

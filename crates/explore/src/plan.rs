@@ -385,7 +385,10 @@ impl Plan {
                 self.add_work(Work::Tasks);
             }
         }
-        self.layout.add_age();
+        // The task that reports a loss would expire too.
+        if !(is_alone && first == FlippedBit) {
+            self.layout.add_age();
+        }
     }
 
     /// Makes three failure domains, of which one will be lost.

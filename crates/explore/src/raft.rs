@@ -72,6 +72,11 @@ pub(crate) fn last_commit() -> Option<Commit> {
 }
 
 impl Commit {
+    /// Whether a log with this entry shows that the `previous` one is committed.
+    pub(crate) fn confirms(&self, previous: &Commit) -> bool {
+        self.entry.is_batch && previous.entry.is_batch && self.entry.term == previous.entry.term
+    }
+
     pub(crate) fn was_applied_by(&self, node: &Node) -> bool {
         COPIES.lock().get(&self.entry).is_some_and(|it| it.applied_by.contains(&node.number))
     }
@@ -143,6 +148,13 @@ impl Replica<'_> {
                 {
                     SYNCED_FIRST.broken(format!("a snapshot refers to {}", path.display()));
                 }
+
+                // The id of a snapshot is a text that ends with its last index.
+                let id = format!("index: {index} }}");
+                let since = now() - *elapsed;
+                if !(Needle { part: Part::Log, bytes: id.as_bytes(), since }).was_synced_by(node) {
+                    SYNCED_FIRST.broken(format!("{node} relies on its snapshot of entry {index}"));
+                }
                 SNAPSHOTS.lock().insert((self.group.clone(), node.number), *index);
             }
         }
@@ -150,9 +162,11 @@ impl Replica<'_> {
 
     fn check_commit(&self, Applied { entry, voters, .. }: &Applied) {
         let node = self.node;
-        let is_first = COPIES.lock().get_mut(entry).is_some_and(|copies| {
-            copies.applied_by.insert(node.number) && copies.applied_by.len() == 1
-        });
+        let mut is_first = false;
+        if let Some(copies) = COPIES.lock().get_mut(entry) {
+            is_first = copies.applied_by.is_empty();
+            copies.applied_by.insert(node.number);
+        }
         if !is_first {
             return;
         }
@@ -184,7 +198,7 @@ impl Replica<'_> {
                     RAFT_IS_SAFE.broken(format!("{node} votes for {term:?} after {before:?}"));
                 }
             }
-            Step::Appended(Entry { index, term, bytes }) => {
+            Step::Appended(Entry { index, term, bytes, .. }) => {
                 if is_new && agreed.applied.range(index..).any(|(_, it)| it.term <= term) {
                     RAFT_IS_SAFE.broken(format!("{node} leads without committed entry {index}"));
                 }

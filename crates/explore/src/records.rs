@@ -1,6 +1,7 @@
 //! Which acknowledged records have to stay: those that a surviving disk has synced.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use knhk_mesh_core::time::Hlc;
@@ -9,6 +10,7 @@ use parking_lot::Mutex;
 
 use crate::disks::{self, SyncedRecord};
 use crate::node::Node;
+use crate::report::RETURNED;
 use crate::timeline::note;
 
 /// How a record is told from the others of its author and key.
@@ -21,7 +23,7 @@ pub(crate) enum Match {
 
 /// Where an acknowledged record is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Fate {
+pub(crate) enum Durability {
     /// A surviving disk has it.
     Kept,
     /// Only other disks have it, and its author runs again without it. Readers may miss it until
@@ -42,7 +44,7 @@ struct Record {
     matches: Match,
     acknowledged: Duration,
     is_at_author: bool,
-    fate: Fate,
+    durability: Durability,
 }
 
 static RECORDS: Mutex<Vec<Record>> = Mutex::new(Vec::new());
@@ -60,13 +62,13 @@ impl Tracked {
             matches,
             acknowledged: now(),
             is_at_author: true,
-            fate: Fate::Kept,
+            durability: Durability::Kept,
         });
         Tracked(records.len() - 1)
     }
 
-    pub(crate) fn fate(self) -> Fate {
-        RECORDS.lock()[self.0].fate
+    pub(crate) fn durability(self) -> Durability {
+        RECORDS.lock()[self.0].durability
     }
 
     pub(crate) fn acknowledged(self) -> Duration {
@@ -76,7 +78,7 @@ impl Tracked {
 
 impl std::fmt::Debug for Tracked {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{:?} since {:.3?}", self.fate(), self.acknowledged())
+        write!(f, "{:?} since {:.3?}", self.durability(), self.acknowledged())
     }
 }
 
@@ -101,9 +103,12 @@ pub(crate) fn note_destroyed(author: &Node, since: Duration) {
         }
 
         record.is_at_author = false;
-        let is_intact = matches!(record.fate, Fate::Kept | Fate::Returned { after_restart: false });
+        let is_intact = matches!(
+            record.durability,
+            Durability::Kept | Durability::Returned { after_restart: false }
+        );
         if is_intact && !author.is_gone() {
-            record.fate = Fate::Forgotten;
+            record.durability = Durability::Forgotten;
         }
     }
 }
@@ -113,11 +118,14 @@ pub(crate) fn allow_losses(survivors: &[&Node]) {
     let synced = BTreeSet::from_iter(survivors.iter().flat_map(|it| disks::records_of_others(it)));
     for record in RECORDS.lock().iter_mut() {
         let is_at_author = record.is_at_author && !record.author.is_gone();
-        if is_at_author || record.fate == Fate::MayBeLost || synced.iter().any(|it| record.is(it)) {
+        if is_at_author
+            || record.durability == Durability::MayBeLost
+            || synced.iter().any(|it| record.is(it))
+        {
             continue;
         }
 
-        record.fate = Fate::MayBeLost;
+        record.durability = Durability::MayBeLost;
         let Record { author, key, acknowledged, .. } = record;
         let key = key.escape_ascii();
         note!("exception: no disk has what {author} wrote to {key} at {acknowledged:.3?}");
@@ -127,8 +135,9 @@ pub(crate) fn allow_losses(survivors: &[&Node]) {
 /// Notes that all members have met since the last disaster.
 pub(crate) fn note_met(after_restart: bool) {
     for record in RECORDS.lock().iter_mut() {
-        if record.fate == Fate::Forgotten {
-            record.fate = Fate::Returned { after_restart };
+        if record.durability == Durability::Forgotten {
+            record.durability = Durability::Returned { after_restart };
+            RETURNED.fetch_add(1, Relaxed);
         }
     }
 }

@@ -14,6 +14,8 @@ use crate::timeline;
 pub(crate) static TORN_WRITES: AtomicU64 = AtomicU64::new(0);
 /// How often a worker got several tasks in one answer.
 pub(crate) static LISTS: AtomicU64 = AtomicU64::new(0);
+/// How many records only other disks had after a disaster, so that they had to return.
+pub(crate) static RETURNED: AtomicU64 = AtomicU64::new(0);
 pub(crate) static RECOVERIES: AtomicU64 = AtomicU64::new(0);
 /// How often a node began to report overload.
 pub(crate) static OVERLOADS: AtomicU64 = AtomicU64::new(0);
@@ -60,6 +62,7 @@ pub(crate) fn finish(failure: Option<Failure>) -> ! {
         ("reads of paged tasks", count(Rare::PagedTask)),
         ("lists of tasks", LISTS.load(Relaxed)),
         ("recoveries", RECOVERIES.load(Relaxed)),
+        ("records that their authors had lost", RETURNED.load(Relaxed)),
         ("merges", count(Rare::Merge)),
         ("overloads", OVERLOADS.load(Relaxed)),
         ("virtual seconds", now().as_secs()),

@@ -12,7 +12,7 @@ use crate::report::{self, Failure};
 const SETTLE_WITHIN: Duration = Duration::from_secs(150);
 
 /// A guarantee of the manual.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Rule {
     /// Its name in reports.
     pub name: &'static str,
@@ -72,6 +72,8 @@ rules! {
     NO_CLOCK_IS_BLAMED: "docs/internals/explore.md", "Delay is not reported as a wrong clock";
     SYNCED_FIRST: "docs/internals/explore.md",
         "Nothing is promised to a peer or a caller before it is synced";
+    OTHERS_ARE_SYNCED: "docs/reference/storage.md",
+        "the records of other nodes that arrived in the last 5 s";
     RAFT_IS_SAFE: "docs/internals/explore.md", "Raft's safety properties hold at each step";
     TABLES_AGREE: "docs/internals/explore.md", "have equal tables at equal indexes";
     LEARNERS_STORE: "docs/reference/claims.md",
@@ -123,6 +125,9 @@ impl Rule {
         let began = now();
         loop {
             match timeout(SETTLE_WITHIN, check()).await {
+                Ok(Ok(_)) if now() > began + limit => {
+                    self.broken(format!("it has taken {:.3?}", now() - began))
+                }
                 Ok(Ok(result)) => return result,
                 Ok(Err(why)) if now() >= began + limit => self.broken(why),
                 Ok(Err(_)) => sleep(Duration::from_millis(100) + (now() - began) / 16).await,

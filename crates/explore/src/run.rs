@@ -70,18 +70,18 @@ async fn main_event(
     match plan.kind {
         Kind::Disasters => {
             sleep(Duration::from_secs(2) + up_to_ms(5_000)).await;
-            disasters::strike(&plan.disasters, cluster, faults, workload).await;
+            disasters::inject(&plan.disasters, cluster, faults, workload).await;
             sleep(Duration::from_secs(3)).await;
         }
         Kind::Outage => {
             sleep(Duration::from_secs(3) + up_to_ms(5_000)).await;
             let _pause = faults.suspend().await;
-            outages::strike(cluster, workload).await;
+            outages::inject(cluster, workload).await;
         }
         Kind::ClaimBursts => {
             let _pause = faults.suspend().await;
             sleep(Duration::from_secs(3)).await;
-            bursts::strike(cluster, workload).await;
+            bursts::inject(cluster, workload).await;
         }
         Kind::Rights => work::administer_guest(cluster).await,
         Kind::Faults | Kind::Region | Kind::RollingRestart | Kind::TopicBursts => {

@@ -349,6 +349,15 @@ async fn inviter_lost_at_once() {
 
 simulated!(a_voter_merges_the_applied_entries_that_a_new_leader_lacks, 2, leader_behind);
 async fn leader_behind() {
+    elect_leader_without_entries(false).await;
+}
+
+simulated!(a_restarted_voter_merges_the_entries_that_a_new_leader_lacks, 2, behind_after_restart);
+async fn behind_after_restart() {
+    elect_leader_without_entries(true).await;
+}
+
+async fn elect_leader_without_entries(restarts: bool) {
     let cluster = Cluster::start(Layout::of(3)).await;
     sleep(10 * SECOND).await;
     let first = cluster.leader().await.unwrap();
@@ -361,6 +370,9 @@ async fn leader_behind() {
     finished.await.unwrap();
 
     let cut = cluster.lines.impair(&[first.number], LineFault::Cut);
+    if restarts {
+        first.kill();
+    }
     forgetful.kill();
     forgetful.machine.roll_back(&snapshot).unwrap();
     drop(down);

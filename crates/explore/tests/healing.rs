@@ -1,7 +1,8 @@
-//! How soon claims work again after a fault has ended.
+//! What works again after a fault has ended, and how soon.
 
 use std::time::Duration;
 
+use knhk_mesh::storage::backup::{Keys, Trust, restore_with_keys};
 use knhk_mesh_explore::cluster::Cluster;
 use knhk_mesh_explore::network::LineFault;
 use knhk_mesh_explore::node::Node;
@@ -18,13 +19,26 @@ async fn claim(node: &Node) -> Result<(), String> {
 
 simulated!(a_node_reaches_the_leader_in_another_region_soon_after_a_cut, 1, cut_between_regions);
 async fn cut_between_regions() {
-    let cluster = Cluster::start(Layout { regions: 2, has_one_voter: true, ..Layout::of(2) }).await;
+    let cluster = Cluster::start(Layout { regions: 2, has_one_voter: true, ..Layout::of(4) }).await;
     let node = cluster.node(1);
 
     // One of these ends early in a long pause between two of QUIC's retransmissions.
     for seconds in [12, 16, 20, 24] {
         cluster.until_copied().await;
-        let cut = cluster.lines.impair(&[1], LineFault::Cut);
+        let cut = cluster.lines.impair(&[1, 3], LineFault::Cut);
+        // These fill the congestion window, so that no new packet leaves.
+        for sender in cluster.members() {
+            sender
+                .call(|mesh| async move {
+                    for _ in 0..500 {
+                        let mesh = mesh.clone();
+                        tokio::spawn(async move { mesh.claims(&"x".repeat(200)).await });
+                    }
+                    Ok::<_, String>(())
+                })
+                .await
+                .unwrap();
+        }
         let failing = async {
             while claim(node).await.is_err() {
                 sleep(SECOND / 10).await;
@@ -35,4 +49,109 @@ async fn cut_between_regions() {
         drop(cut);
         COMMITS_RESUME.within(3 * SECOND, || claim(node)).await;
     }
+}
+
+simulated!(a_voter_whose_disk_went_back_outranks_the_terms_that_it_has_lost, 2, lost_terms);
+async fn lost_terms() {
+    let cluster = Cluster::start(Layout::of(2)).await;
+    cluster.until_copied().await;
+    let [founder, other] = [0, 1].map(|number| cluster.node(number));
+    let snapshot = founder.machine.snapshot().unwrap();
+
+    // Each restart hands the vote to the other node and back, which raises the term.
+    for _ in 0..3 {
+        founder.stop().await;
+        sleep(15 * SECOND).await;
+    }
+
+    // The last announcement is the one with which the other node gives the vote back.
+    founder.stop().await;
+    founder.machine.set_sync_time(SECOND / 10);
+    let voters =
+        || other.call(|mesh| async move { mesh.leaders().pop().map(|it| it.voters).ok_or("") });
+    while voters().await.unwrap() != [*founder.id.get().unwrap()] {
+        sleep(SECOND / 1_000).await;
+    }
+
+    let cut = cluster.lines.impair(&[0], LineFault::Cut);
+    founder.kill();
+    founder.machine.roll_back(&snapshot).unwrap();
+    sleep(10 * SECOND).await;
+    drop(cut);
+
+    sleep(10 * SECOND).await;
+    claim(other).await.unwrap();
+}
+
+simulated!(a_slow_leader_in_another_region_keeps_its_link, 2, slow_leader);
+async fn slow_leader() {
+    let cluster = Cluster::start(Layout { regions: 2, has_one_voter: true, ..Layout::of(4) }).await;
+    let node = cluster.node(1);
+    sleep(10 * SECOND).await;
+
+    cluster.node(0).machine.set_sync_time(3 * SECOND);
+    let mut received = 0;
+    for _ in 0..10 {
+        // It may fail, because the disk stalls.
+        let _ = claim(node).await;
+        let links = node.call(|mesh| async move { mesh.links().await }).await.unwrap();
+        let link = links.iter().find(|it| Some(&it.node) == cluster.node(0).id.get()).unwrap();
+        assert!(link.traffic.bytes_in >= received, "the link is new");
+        received = link.traffic.bytes_in;
+    }
+}
+
+simulated!(what_former_voters_commit_after_a_rollback_is_merged, 2, former_voters);
+async fn former_voters() {
+    let cluster = Cluster::start(Layout::of(3)).await;
+    sleep(10 * SECOND).await;
+    let [founder, forgetful, stale] = [0, 1, 2].map(|number| cluster.node(number));
+    let snapshot = forgetful.machine.snapshot().unwrap();
+
+    // Two new members take their places, and the term rises.
+    let down = [forgetful.keep_down(), stale.keep_down()];
+    stale.stop().await;
+    forgetful.stop().await;
+    for _ in 0..4 {
+        founder.kill();
+        sleep(8 * SECOND).await;
+    }
+    for _ in 0..2 {
+        cluster.add(false).until_running().await;
+    }
+    sleep(10 * SECOND).await;
+
+    let cut = cluster.lines.impair(&[1, 2], LineFault::Cut);
+    forgetful.machine.roll_back(&snapshot).unwrap();
+    drop(down);
+    sleep(10 * SECOND).await;
+    let done = stale.call(|mesh| async move { mesh.claim("job", 9 * SECOND).await?.done().await });
+    done.await.unwrap();
+    drop(cut);
+
+    sleep(150 * SECOND).await;
+    let claims = founder.call(|mesh| async move { mesh.claims("job").await });
+    assert_eq!(claims.await.unwrap().len(), 1);
+}
+
+simulated!(the_backup_of_a_node_that_recovers_its_records_can_be_restored, 1, early_backup);
+async fn early_backup() {
+    let cluster = Cluster::start(Layout::of(2)).await;
+    let node = cluster.node(1);
+    node.call(|mesh| async move { mesh.set("key", "value").await }).await.unwrap();
+    cluster.until_converged().await;
+
+    let cut = cluster.lines.impair(&[1], LineFault::Cut);
+    node.stop().await;
+    std::fs::remove_file(node.folder.join("state.redb")).unwrap();
+    node.until_running().await;
+    let backup = node.call(|mesh| async move { mesh.back_up_with("backup", Keys::Included).await });
+    assert_eq!(backup.await.unwrap().own.records, 0);
+
+    node.kill();
+    node.machine.erase_disk().unwrap();
+    restore_with_keys("backup".as_ref(), &node.folder, Trust::AskPeers).unwrap();
+    drop(cut);
+    cluster.until_converged().await;
+    assert!(node.call(|mesh| async move { mesh.get("key").await }).await.unwrap().is_some());
 }

@@ -184,7 +184,9 @@ impl Disk {
 
     /// The time of the oldest change of the bytes or the name of a file that is not synced.
     pub(crate) fn unsynced_since(&self, path: &Path) -> Option<Duration> {
-        let write = self.files[self.file_at(path)?].unsynced.front().map(|write| write.time);
+        // A change of the size is recorded as a write without bytes.
+        let mut writes = self.files[self.file_at(path)?].unsynced.iter();
+        let write = writes.find(|write| !write.replaced.is_empty()).map(|write| write.time);
         let mut changes = self.unsynced_names.iter();
         let name = changes.find(|change| change.before.iter().any(|(other, _)| other == path));
         write.into_iter().chain(name.map(|change| change.time)).min()

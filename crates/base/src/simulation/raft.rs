@@ -28,6 +28,8 @@ pub struct Entry {
     pub index: u64,
     /// The term in which it was made.
     pub term: Term,
+    /// Whether it has commands.
+    pub is_batch: bool,
     /// As they are stored.
     pub bytes: Vec<u8>,
 }

@@ -67,6 +67,24 @@ pub(super) async fn run(agent: Agent) {
             }
             Err(error) => note!("claim {name}: {error:?}"),
         }
+        if chance(0.3) {
+            read_last_done(&agent).await;
+        }
+    }
+}
+
+/// A read shows what any node has finished before it, or fails.
+async fn read_last_done(agent: &Agent) {
+    let last = HISTORY.lock().values().rfind(|grant| grant.done.is_some()).cloned();
+    let Some(grant) = last else { return };
+    let asked = now();
+    let Ok(claims) = agent.mesh.claims(&grant.name).await else { return };
+
+    if !claims.iter().any(|claim| claim.name == grant.name && claim.state == ClaimState::Done)
+        && agent.losses.must_keep(grant.done)
+        && !agent.losses.may_have_diverged_since(asked)
+    {
+        DONE_STAYS_DONE.broken(format!("{} reads {claims:?} after {grant:?}", agent.node));
     }
 }
 
@@ -95,6 +113,10 @@ async fn claim_without_failure(agent: &Agent) {
 }
 
 fn check_refusal(agent: &Agent, other: &ClaimInfo, asked: Duration) {
+    if other.state == ClaimState::Held && other.left > TTL {
+        CLAIMS_END.broken(format!("{other:?} lasts longer than its holder has asked for"));
+    }
+
     for old in HISTORY.lock().values() {
         if old.fence == other.fence
             && old.released.is_some_and(|it| it.answered < asked)

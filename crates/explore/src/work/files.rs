@@ -12,7 +12,7 @@ use crate::disks;
 use crate::known::Known;
 use crate::losses::Ack;
 use crate::random::{any_of, chance, content, next_number};
-use crate::records::{Fate, Match, Tracked};
+use crate::records::{Durability, Match, Tracked};
 use crate::rules::{FILES_STAY, SYNCED_FIRST, text};
 use crate::timeline::note;
 
@@ -105,16 +105,16 @@ async fn get(agent: &Agent, number: u64) -> Result<(), FileError> {
     Ok(())
 }
 
-fn fate_of(record: Option<Tracked>) -> Fate {
-    record.map_or(Fate::MayBeLost, Tracked::fate)
+fn durability_of(record: Option<Tracked>) -> Durability {
+    record.map_or(Durability::MayBeLost, Tracked::durability)
 }
 
 pub(super) async fn check(agent: Agent) -> Result<(), String> {
     let history = HISTORY.lock().clone();
     for (number, file) in history {
         let Err(why) = check_file(&agent, number, &file).await else { continue };
-        let fates = [file.name, file.deletion].map(fate_of);
-        if !fates.contains(&Fate::Returned { after_restart: true })
+        let states = [file.name, file.deletion].map(durability_of);
+        if !states.contains(&Durability::Returned { after_restart: true })
             || !Known::DisplacedRecord.is_excused()
         {
             return Err(why);
@@ -124,7 +124,7 @@ pub(super) async fn check(agent: Agent) -> Result<(), String> {
 }
 
 async fn check_file(agent: &Agent, number: u64, file: &File) -> Result<(), String> {
-    if fate_of(file.deletion) != Fate::MayBeLost {
+    if durability_of(file.deletion) != Durability::MayBeLost {
         return match get(agent, number).await {
             Err(FileError::NotFound(_)) => Ok(()),
             _ => Err(format!("the deleted file #{number} is back")),
@@ -132,7 +132,7 @@ async fn check_file(agent: &Agent, number: u64, file: &File) -> Result<(), Strin
     }
 
     // A disaster can take a deletion after the bytes have gone.
-    if fate_of(file.name) == Fate::MayBeLost
+    if durability_of(file.name) == Durability::MayBeLost
         || !agent.losses.must_keep_content(number, file.stored)
         || file.deletion.is_some()
     {

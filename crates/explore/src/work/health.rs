@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use knhk_mesh::{Problem, WriteError};
+use knhk_mesh_machine::now;
 use tokio::time::{sleep, timeout};
 
 use super::agent::Agent;
@@ -11,10 +12,12 @@ use crate::node::Node;
 use crate::plan::Fault;
 use crate::random::next_number;
 use crate::report::OVERLOADS;
-use crate::rules::{NO_CLOCK_IS_BLAMED, PROBLEMS_ARE_REPORTED, text};
+use crate::rules::{NO_CLOCK_IS_BLAMED, OTHERS_ARE_SYNCED, PROBLEMS_ARE_REPORTED, text};
 use crate::timeline::note;
 
 const CHECK_EVERY: Duration = Duration::from_secs(4);
+/// The 5 s of the manual, and the time of the sync itself.
+const SYNC_OTHERS_WITHIN: Duration = Duration::from_secs(7);
 /// So many checks in a row may fail while the node reports nothing.
 const MAX_SILENT_FAILURES: u32 = 3;
 
@@ -26,6 +29,7 @@ pub(super) async fn run(agent: Agent) {
         let Ok(health) = agent.mesh.health().await else { return };
         check_clocks(&agent, &health.problems);
         note_losses(&agent, &health.problems);
+        check_others_synced(&agent);
         if health.load.is_overloaded && !reported.contains(&"overloaded") {
             OVERLOADS.fetch_add(1, Relaxed);
         }
@@ -57,6 +61,17 @@ pub(super) async fn run(agent: Agent) {
             }
             _ => silent_failures += 1,
         }
+    }
+}
+
+/// Without this, a node that never synced them would only make more losses look allowed.
+fn check_others_synced(Agent { node, plan, .. }: &Agent) {
+    let delays = [Fault::SlowDisk, Fault::FullDisk, Fault::Pause];
+    if !plan.faults.iter().any(|fault| delays.contains(fault))
+        && let Some(since) = node.machine.unsynced_since(&node.folder.join("others.log"))
+        && now() > since + SYNC_OTHERS_WITHIN
+    {
+        OTHERS_ARE_SYNCED.broken(format!("{node} has not synced a write of {since:.3?}"));
     }
 }
 

@@ -155,8 +155,11 @@ impl Workload {
                     // Equal roots mean equal values, so this check is not repeated.
                     self.cluster.until_converged().await;
                     for node in self.nodes_in_scope() {
-                        let check = || node.call(|mesh| values::check(self.agent(node, &mesh)));
-                        rules::WRITES_STAY.within(Duration::ZERO, check).await;
+                        if let Err(why) =
+                            node.call(|mesh| values::check(self.agent(node, &mesh))).await
+                        {
+                            rules::WRITES_STAY.broken(why);
+                        }
                     }
                 }
                 Work::Topics => {

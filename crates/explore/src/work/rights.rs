@@ -103,7 +103,7 @@ pub(super) async fn run_guest(agent: Agent) {
             _ => ("manage", mesh.queue(QUEUE).lift_hold().await.is_ok()),
         };
         if has_succeeded {
-            RIGHTS_HOLD.broken(format!("the guest does without the right `{call}`"));
+            RIGHTS_HOLD.broken(format!("the guest succeeds without the right `{call}`"));
         }
     }
 }

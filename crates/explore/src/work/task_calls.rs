@@ -88,7 +88,9 @@ async fn run_sequence(agent: Agent) {
     let Err(End::Wrong(why)) = calls.await else { return };
     note!("{}: {why}", queue.name());
 
-    let may_have_expired = retention.is_some_and(|time| now() >= began + time);
+    let finishes_task =
+        [ONE_RESULT, DEPENDENCIES_FIRST, RESULTS_EXPIRE, TASK_COMMANDS_WORK].contains(&rule);
+    let may_have_expired = finishes_task && retention.is_some_and(|time| now() >= began + time);
     if !may_have_expired && !agent.losses.may_have_diverged_since(began) {
         rule.broken(format!("in {}, {why}", queue.name()));
     }
@@ -285,11 +287,17 @@ pub(super) async fn check(agent: Agent) -> Result<(), String> {
     let managed = MANAGED.lock().clone();
     for (name, last, ack) in managed {
         let found = state(&agent.mesh.queue(&name)).await.map_err(text)?;
-        let may_expire =
-            agent.plan.layout.retention.is_some() && last.is_some_and(TaskState::is_finished);
+        // A copy that has missed a retry forgets the task, and a merge does not bring it back.
+        let was_finished = last.is_some_and(TaskState::is_finished)
+            || agent.losses.may_have_diverged_since(ack.asked);
+        let may_expire = agent.plan.layout.retention.is_some() && was_finished;
         let may_be_destroyed =
             agent.losses.destroyed_tasks() > 0 && matches!(found, None | Some(TaskState::Failed));
-        let is_right = found == last || (may_expire && found.is_none()) || may_be_destroyed;
+        // A merge ends no attempt, so a task that the other copy has retried goes on running.
+        let still_runs = (last, found) == (Some(TaskState::Waiting), Some(TaskState::Held))
+            && agent.losses.may_have_diverged_since(ack.asked);
+        let is_right =
+            found == last || still_runs || (may_expire && found.is_none()) || may_be_destroyed;
 
         if !is_right && agent.losses.must_keep(Some(ack)) {
             TASK_COMMANDS_WORK.broken(format!("the task of {name} is {found:?}, and not {last:?}"));

@@ -14,7 +14,7 @@ use crate::disks::{Needle, Part};
 use crate::known::Known;
 use crate::plan::Fault;
 use crate::random::{any_of, below, chance, content, next_number, number_of};
-use crate::records::{Fate, Match, Tracked};
+use crate::records::{Durability, Match, Tracked};
 use crate::rules::{LOSSES_ARE_REPORTED, READS_ARE_CURRENT, SYNCED_FIRST, WRITES_STAY, text};
 use crate::timeline::note;
 
@@ -49,8 +49,8 @@ struct Write {
 }
 
 impl Write {
-    fn fate(&self) -> Fate {
-        self.record.map_or(Fate::MayBeLost, Tracked::fate)
+    fn durability(&self) -> Durability {
+        self.record.map_or(Durability::MayBeLost, Tracked::durability)
     }
 }
 
@@ -220,24 +220,31 @@ fn check_reading(
     is_known: &dyn Fn(&Write) -> bool,
 ) -> Result<(), String> {
     for (target, writes) in HISTORY.lock().iter() {
-        if writes.iter().any(|write| write.fate() == Fate::Forgotten) {
-            continue;
-        }
-
-        let kept =
-            Vec::from_iter(writes.iter().filter(|it| it.fate() != Fate::MayBeLost && is_known(it)));
+        let mut kept = Vec::from_iter(writes.iter().filter(|write| is_known(write)));
+        kept.retain(|write| {
+            !matches!(write.durability(), Durability::MayBeLost | Durability::Forgotten)
+        });
         let found = reading.shown.get(target).copied();
         if let Target::ShareOf(node) = target {
             check_share(agent, *node, found.unwrap_or(0) as usize, writes, &kept)?;
             continue;
         }
 
-        let is_possible = (found.is_none() && kept.is_empty())
-            || writes.iter().any(|write| {
-                may_show(agent, write, found, reading.began)
-                    && !kept.iter().any(|later| replaces(agent, later, write))
-            });
-        if !is_possible && !is_excused(agent, writes) {
+        // A write that is missing has taken along what it had replaced, but nothing later.
+        let is_possible_without = |missing: Option<&Write>| {
+            let since = missing.and_then(|write| write.record).map(Tracked::acknowledged);
+            let later = Vec::from_iter(kept.iter().filter(|write| Some(write.asked) >= since));
+            (found.is_none() && later.is_empty())
+                || writes.iter().any(|write| {
+                    may_show(agent, write, found, reading.began)
+                        && !later.iter().any(|later| replaces(agent, later, write))
+                })
+        };
+        let is_right = is_possible_without(None)
+            || writes
+                .iter()
+                .any(|it| is_possible_without(Some(it)) && may_be_missing(agent, it, writes));
+        if !is_right {
             return Err(format!("{target:?} is {found:?} after {writes:?}"));
         }
     }
@@ -262,8 +269,9 @@ fn may_show(agent: &Agent, write: &Write, found: Option<u64>, began: Duration) -
 }
 
 fn replaces(agent: &Agent, later: &Write, write: &Write) -> bool {
-    let follows_at_node =
-        later.node == write.node && later.number > write.number && write.fate() == Fate::Kept;
+    let follows_at_node = later.node == write.node
+        && later.number > write.number
+        && write.durability() == Durability::Kept;
     // A node gives its records new times after its clock was set back.
     let has_later_time = !agent.plan.faults.contains(&Fault::ClockStep)
         && write.time.is_some()
@@ -271,24 +279,22 @@ fn replaces(agent: &Agent, later: &Write, write: &Write) -> bool {
     later.seen == Some(write.number) || follows_at_node || has_later_time
 }
 
-/// Whether the author of one of `writes` may have displaced it.
-fn is_excused(agent: &Agent, writes: &[Write]) -> bool {
-    let layout = &agent.plan.layout;
-    for write in writes {
-        let Fate::Returned { after_restart } = write.fate() else { continue };
-        let found_no_slot =
-            layout.slots_per_pool < u32::MAX && agent.losses.has_reported_loss(write.node);
-        let had_older_value =
-            writes.iter().any(|it| it.node == write.node && it.number < write.number);
+/// Whether its author may lack `write`, or may have displaced it. `all` has the same target.
+fn may_be_missing(agent: &Agent, write: &Write, all: &[Write]) -> bool {
+    let Durability::Returned { after_restart } = write.durability() else {
+        return write.durability() == Durability::Forgotten;
+    };
+    let found_no_slot = agent.plan.layout.slots_per_pool < u32::MAX && is_reported(agent, write);
+    let follows_expiry =
+        all.iter().any(|it| it.expires && it.node == write.node && it.number < write.number);
 
-        if found_no_slot
-            || (after_restart && Known::DisplacedRecord.is_excused())
-            || (layout.retention.is_some() && had_older_value && Known::StaleExpiry.is_excused())
-        {
-            return true;
-        }
-    }
-    false
+    found_no_slot
+        || (after_restart && Known::DisplacedRecord.is_excused())
+        || (follows_expiry && Known::StaleExpiry.is_excused())
+}
+
+fn is_reported(agent: &Agent, write: &Write) -> bool {
+    agent.losses.has_reported_loss_since(write.node, write.asked)
 }
 
 fn check_share(
@@ -304,14 +310,19 @@ fn check_share(
     }
 
     let detail = format!("n{node} has counted {possible:?} times, and its share is {share}");
-    let never_forgotten = kept.iter().filter(|write| write.fate() == Fate::Kept).count();
+    let never_forgotten =
+        kept.iter().filter(|write| write.durability() == Durability::Kept).count();
     if !(never_forgotten..kept.len()).contains(&share) {
         return Err(detail);
     }
 
-    let after_restart = kept.iter().any(|it| it.fate() == Fate::Returned { after_restart: true });
-    if agent.losses.has_reported_loss(node)
-        || (after_restart && Known::DisplacedRecord.is_excused())
+    let mut unreported = kept.to_vec();
+    unreported.retain(|write| write.durability() == Durability::Kept || !is_reported(agent, write));
+    let unexcused = unreported
+        .iter()
+        .filter(|it| it.durability() != Durability::Returned { after_restart: true });
+    if share >= unreported.len()
+        || (share >= unexcused.count() && Known::DisplacedRecord.is_excused())
     {
         return Ok(());
     }

@@ -98,6 +98,7 @@ pub(super) async fn until_overdue(
     let mut next_check = began + silence / 4;
     loop {
         sleep_until(next_check).await;
+        let mut is_link_silent = false;
         if let Ok(Some(link)) = timeout_at(next_check + silence, handle.current_link(node)).await {
             allowed = timeout_for(silence, NodeHandle::rtt_of(&link));
             let count = link.acknowledged();
@@ -106,11 +107,12 @@ pub(super) async fn until_overdue(
             if has_grown && link.age() >= began.elapsed() {
                 heard = Instant::now();
             }
+            is_link_silent = heard == began && link.age() >= began.elapsed();
         }
         let grace = grace_period(handle).await;
         let end = (heard + allowed).min(began + longest.max(2 * allowed)) + grace;
         if Instant::now() >= end {
-            if acknowledged.is_some() && heard == began {
+            if is_link_silent {
                 // The node task may be behind, which must not delay the caller.
                 let _ = timeout_at(end + silence / 16, handle.dial_again(node)).await;
             }

@@ -8,6 +8,7 @@ use knhk_mesh_machine::now;
 use super::history::{JOBS, LONGEST, PARKED, PAUSED, SHORT, TASKS, Task};
 use super::worker::checkpoint_of;
 use crate::losses::Ack;
+use crate::plan::Disaster;
 use crate::random::number_of;
 use crate::rules::{CHECKPOINTS_STAY, TASKS_STAY, text};
 use crate::work::agent::Agent;
@@ -52,7 +53,9 @@ pub(in crate::work) async fn check_kept(agent: Agent) -> Result<(), String> {
     let history = TASKS.lock().clone();
     let all = [list_served(&agent).await?, list(&agent, PARKED).await?].concat();
     let mut placeholders = all.iter().filter(|task| is_placeholder(task)).count() as u64;
-    if placeholders > agent.losses.destroyed_tasks() && !agent.losses.may_lack_entries() {
+    let was_salvaged =
+        agent.losses.may_lack_entries() && agent.plan.disasters.contains(&Disaster::FlippedBit);
+    if placeholders > agent.losses.destroyed_tasks() && !was_salvaged {
         return Err(format!("{placeholders} tasks are reported as lost"));
     }
 

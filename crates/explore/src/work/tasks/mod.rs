@@ -31,6 +31,7 @@ const ATTEMPTS: u32 = 50;
 pub(super) async fn prepare(agent: Agent) -> Result<(), String> {
     let throttle = Throttle::default().concurrency(CONCURRENCY);
     agent.mesh.queue(JOBS).set_throttle(throttle).await.map_err(text)?;
+    pause_new_queue(&agent).await;
     add(&agent, PARKED, PARKED_TASKS, None).await.map(drop)
 }
 
@@ -52,15 +53,18 @@ async fn produce(agent: &Agent) {
         last = add(agent, JOBS, 1 + below(3), after).await.ok();
 
         if chance(0.15) {
-            let name = format!("paused-{}", next_number());
-            let asked = now();
-            let result =
-                agent.mesh.queue(&name).set_throttle(Throttle::default().concurrency(0)).await;
-            note!("throttle {name}: {result:?}");
-            if result.is_ok() {
-                PAUSED.lock().push((name, Ack::new(asked)));
-            }
+            pause_new_queue(agent).await;
         }
+    }
+}
+
+async fn pause_new_queue(agent: &Agent) {
+    let name = format!("paused-{}", next_number());
+    let asked = now();
+    let result = agent.mesh.queue(&name).set_throttle(Throttle::default().concurrency(0)).await;
+    note!("throttle {name}: {result:?}");
+    if result.is_ok() {
+        PAUSED.lock().push((name, Ack::new(asked)));
     }
 }
 

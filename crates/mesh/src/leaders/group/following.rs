@@ -11,7 +11,7 @@ use super::exclusion::exclusion_changes;
 use super::voters::Voters;
 use crate::dropped::Dropped;
 use crate::leaders::raft::learners::COPIES;
-use crate::leaders::raft::log;
+use crate::leaders::raft::{log, rollback};
 use crate::protocol::copies::Learners;
 
 /// The shortest time between two scans of the records for announcements.
@@ -65,15 +65,25 @@ async fn retire(voters: &Voters, scope: Scope) {
         && !may_be_needed
         && !is_needed_copy
         && voter.silence_of_leader() >= RETIRE_AFTER;
-    if is_replaced || known.group > owner.group {
-        voters.stop_voter(scope, &mut tasks).await;
+    if !is_replaced && known.group <= owner.group {
+        return;
+    }
+
+    let has_to_be_kept = if !is_replaced {
+        true
+    } else if voter.is_voter() {
+        let compared = rollback::has_other_history(&voter, known.leader).await;
+        let Some(has_diverged) = compared.or_debug("a former voter keeps its log") else { return };
+        has_diverged
+    } else {
         // A single voter may have lost entries that only this learner has.
-        let is_learner = members.voter_ids().count() == 1 && !voter.is_voter();
-        let has_to_be_kept = !is_replaced || (is_learner && voter.log.state().end().head != 0);
-        if has_to_be_kept && let Err(error) = voters.set_aside(&voter.log).await {
-            tracing::warn!(target: "knhk_mesh", %error, "a superseded log cannot be saved");
-        } else if let Some(folder) = &voters.context.folder {
-            log::remove(folder, scope).or_warn("the log of a former voter cannot be deleted");
-        }
+        members.voter_ids().count() == 1 && voter.log.state().end().head != 0
+    };
+
+    voters.stop_voter(scope, &mut tasks).await;
+    if has_to_be_kept && let Err(error) = voters.set_aside(&voter.log).await {
+        tracing::warn!(target: "knhk_mesh", %error, "a superseded log cannot be saved");
+    } else if let Some(folder) = &voters.context.folder {
+        log::remove(folder, scope).or_warn("the log of a former voter cannot be deleted");
     }
 }

@@ -293,6 +293,23 @@ fn was_replaced_by_announcement(voter: &Voter) -> bool {
     })
 }
 
+/// Whether `voter` has committed entries that `leader` lacks. Former voters can commit some, if one
+/// of them has lost the entry that replaced them.
+pub(crate) async fn has_other_history(
+    voter: &Voter,
+    leader: NodeKey,
+) -> Result<bool, RequestError> {
+    let own = voter.log.state().committed_end();
+    // Before protocol version 4, a table cannot be merged.
+    if own.head == 0 {
+        return Ok(false);
+    }
+
+    let log = ask_for_log(&voter.context, leader, &voter.log.owner.group, own).await?;
+    let log = log.filter(|log| log.leads).ok_or(RequestError::Refused)?;
+    Ok(!log.contains_other)
+}
+
 /// Makes sure that `node` can get entries without losing any of its own.
 pub(crate) async fn compare_with(voter: &Voter, node: NodeKey) -> Result<(), RequestError> {
     if node == voter.context.me || voter.comparison.allows(node) {
@@ -306,6 +323,14 @@ pub(crate) async fn compare_with(voter: &Voter, node: NodeKey) -> Result<(), Req
             voter.give_up_log();
             return Err(RequestError::Refused);
         }
+
+        // The lost part of this log may have had other leaders. Members follow their announcements
+        // until a later term begins, and this node does not trust those, so it would never notice.
+        let own_term = voter.raft.metrics().borrow().current_term;
+        if log.term >= own_term {
+            campaign_above(voter, log.term).await;
+        }
+
         // An older release cannot merge its log, so it keeps that until it is upgraded.
         voter.comparison.unanswered.lock().insert(node);
         let id = log.id.ok_or(RequestError::Unreadable)?;

@@ -38,21 +38,36 @@ impl State {
         self.vote.iter_mut().for_each(|vote| vote.committed = false);
     }
 
-    /// Whether a leader with this `vote`, whose log has these `entries`, lacks one that was applied
-    /// here. Raft rules that out, unless a voter that has elected it has gone back in time.
+    /// The last entry that is known to be committed. After a restart, the entries since the
+    /// snapshot are not applied yet, but each batch says how many its leader had applied.
+    fn last_committed(&self) -> Option<LogId<VoterId>> {
+        let batches = || {
+            self.unapplied().filter_map(|entry| match &entry.payload {
+                EntryPayload::Normal(batch) => Some((entry.log_id, batch.after)),
+                _ => None,
+            })
+        };
+
+        let applied_by_leader = batches().map(|(_, after)| after).max().unwrap_or(0);
+        let ahead = applied_by_leader.saturating_sub(self.table.batches) as usize;
+        batches().take(ahead).last().map(|(id, _)| id).or(self.last_applied())
+    }
+
+    /// Whether a leader with this `vote`, whose log has these `entries`, lacks a committed one of
+    /// this log. Raft rules that out, unless a voter that has elected it has gone back in time.
     pub(crate) fn has_diverged_from(
         &self,
         vote: Vote<VoterId>,
         mut entries: impl Iterator<Item = LogId<VoterId>>,
     ) -> bool {
-        let Some(applied) = self.last_applied() else { return false };
+        let Some(committed) = self.last_committed() else { return false };
         // A deposed leader may have entries that were never committed.
         let is_current = vote >= self.vote.unwrap_or_default();
 
         is_current
-            && entries.any(|entry| match entry.index.cmp(&applied.index) {
-                Ordering::Less => entry > applied,
-                Ordering::Equal => entry != applied,
+            && entries.any(|entry| match entry.index.cmp(&committed.index) {
+                Ordering::Less => entry > committed,
+                Ordering::Equal => entry != committed,
                 Ordering::Greater => false,
             })
     }
@@ -66,6 +81,12 @@ impl State {
 
     pub(crate) fn end(&self) -> LogEnd {
         LogEnd { last: self.last_log_id(), head: self.table_after_all_entries().head() }
+    }
+
+    /// The end of the part that is known to be committed.
+    pub(crate) fn committed_end(&self) -> LogEnd {
+        let last = self.last_committed();
+        LogEnd { last, head: self.table_after(last).head() }
     }
 
     /// Whether the log that ends at `other` is a part of this one.

@@ -19,7 +19,8 @@ const fn term_of(id: LeaderId<VoterId>) -> Term {
 
 fn describe(entry: &Entry<Types>) -> raft::Entry {
     let LogId { leader_id, index } = entry.log_id;
-    raft::Entry { index, term: term_of(leader_id), bytes: encode(entry) }
+    let is_batch = matches!(entry.payload, EntryPayload::Normal(_));
+    raft::Entry { index, term: term_of(leader_id), is_batch, bytes: encode(entry) }
 }
 
 /// `None` if a snapshot or another entry has replaced it.

@@ -21,7 +21,7 @@ impl Voter {
         self.check_sender(from, &rpc)?;
 
         // openraft would take the leader's entries for those that are applied already, and the two
-        // tables would differ for good.
+        // tables would differ for good. It would delete those that are not applied yet.
         if self.has_diverged_from(&rpc) {
             self.give_up_log();
             return Err(RefusalCause::WouldOverwrite);
