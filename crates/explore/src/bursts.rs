@@ -47,9 +47,9 @@ pub(crate) async fn inject(cluster: &'static Cluster, workload: &'static Workloa
     tokio::join!(workload.claim_at_once(node, SHRUNKEN_LIMIT * 3), async {
         sleep(up_to_ms(500)).await;
         if chance(0.5) {
-            leader.kill()
+            leader.kill();
         } else {
-            leader.cut_power()
+            leader.cut_power();
         }
         sleep(up_to_ms(3_000)).await;
     });

@@ -101,8 +101,8 @@ impl DisasterRun {
     }
 
     /// Lets the agents do the work that the victim will lose.
-    async fn work_on(&mut self) {
-        if chance(0.45)
+    async fn work_on(&mut self, chance_of_stale: f64) {
+        if chance(chance_of_stale)
             && let Some(node) = any_of(&self.others())
         {
             note!("{node} becomes stale");
@@ -142,15 +142,16 @@ impl DisasterRun {
         }
 
         let _cut = self.cluster.lines.impair(&[self.victim.number, node.number], LineFault::Cut);
-        sleep(Duration::from_secs(4) + up_to_ms(8_000)).await;
-        if chance(0.4) {
+        // A restored node waits 5 s for further peers before it writes.
+        sleep(Duration::from_secs(7) + up_to_ms(4_000)).await;
+        if chance(0.6) {
             self.victim.stop().await;
             sleep(up_to_ms(2_000)).await;
         }
     }
 
     async fn lose_machine(&mut self) {
-        self.work_on().await;
+        self.work_on(0.45).await;
         self.destroy(vec![(self.victim, Remains::Nothing)], Part::ALL, |node| {
             note!("{node} is lost for good");
             node.is_gone.store(true, Relaxed);
@@ -176,7 +177,7 @@ impl DisasterRun {
         }
         if !are_all {
             self.cluster.until_copied().await;
-            self.work_on().await;
+            self.work_on(0.75).await;
         }
 
         let _down = Vec::from_iter(nodes.iter().map(|node| node.keep_down()));
@@ -196,7 +197,7 @@ impl DisasterRun {
         let snapshot = on_host(victim.machine.snapshot());
         // The fences that it forgets are then above those that it grants soon afterwards.
         workload.claim_at_once(victim, 60).await;
-        self.work_on().await;
+        self.work_on(0.45).await;
 
         self.destroy(vec![(victim, remains)], Part::ALL, |node| {
             note!("the disk of {node} goes back to the snapshot");
@@ -211,7 +212,7 @@ impl DisasterRun {
 
     async fn flip_bit(&mut self) {
         let DisasterRun { cluster, victim, .. } = *self;
-        self.work_on().await;
+        self.work_on(0.45).await;
 
         // Without another copy of the log, any other damage needs a backup, like a lost disk.
         if !self.others().iter().any(|node| node.has_log()) {

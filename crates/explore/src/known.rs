@@ -31,6 +31,7 @@ impl Known {
     /// Whether the run goes on. Call it only if a rule would break otherwise, because it counts.
     pub(crate) fn is_excused(self) -> bool {
         if std::env::var_os(STRICT).is_some() {
+            report::note_known_fault(format!("{self:?}"));
             return false;
         }
         if USED.lock().insert(self) {

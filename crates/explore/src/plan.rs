@@ -361,6 +361,10 @@ impl Plan {
             _ => (Rollback, false),
         };
         self.disasters.push(first);
+        if first == LostDisk && chance(0.7) {
+            // One member can then be stale, while another has the last writes.
+            self.layout.nodes = self.layout.nodes.max(3);
+        }
         if is_alone {
             // With a small cache, most tasks are in the file that is damaged.
             self.layout = Layout { size_divisor: 128, ..Layout::of(1) };

@@ -108,7 +108,7 @@ async fn former_voters() {
     let [founder, forgetful, stale] = [0, 1, 2].map(|number| cluster.node(number));
     let snapshot = forgetful.machine.snapshot().unwrap();
 
-    // Two new members take their places, and the term rises.
+    // The term rises, and three new members become the voters.
     let down = [forgetful.keep_down(), stale.keep_down()];
     stale.stop().await;
     forgetful.stop().await;
@@ -116,10 +116,12 @@ async fn former_voters() {
         founder.kill();
         sleep(8 * SECOND).await;
     }
-    for _ in 0..2 {
+    for _ in 0..3 {
         cluster.add(false).until_running().await;
     }
     sleep(10 * SECOND).await;
+    let _gone = founder.keep_down();
+    founder.stop().await;
 
     let cut = cluster.lines.impair(&[1, 2], LineFault::Cut);
     forgetful.machine.roll_back(&snapshot).unwrap();
@@ -130,7 +132,7 @@ async fn former_voters() {
     drop(cut);
 
     sleep(150 * SECOND).await;
-    let claims = founder.call(|mesh| async move { mesh.claims("job").await });
+    let claims = cluster.node(3).call(|mesh| async move { mesh.claims("job").await });
     assert_eq!(claims.await.unwrap().len(), 1);
 }
 

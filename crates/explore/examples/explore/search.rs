@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::mpsc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use clap::builder::BoolishValueParser;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{ArgAction, Parser};
 use knhk_mesh_explore::known::STRICT;
 use knhk_mesh_explore::plan::Focus;
@@ -50,7 +50,7 @@ struct Options {
     #[arg(long)]
     focus: Option<Focus>,
     /// With 1, the known faults that have temporary exceptions fail a run too
-    #[arg(long, action = ArgAction::Set, value_parser = BoolishValueParser::new(), default_value = "0")]
+    #[arg(long, action = ArgAction::Set, value_parser = PossibleValuesParser::new(["0", "1"]).map(|it| it == "1"), default_value = "0")]
     strict: bool,
     /// Stops after so many failures
     #[arg(long)]
@@ -206,6 +206,9 @@ impl Summary {
 
         for name in &self.unreached {
             writeln!(stdout(), "FAILED: there were no {name}, so the search has missed that code")?;
+        }
+        if let Some(last) = self.seeds.keys().next_back() {
+            writeln!(stdout(), "the highest seed was {last}")?;
         }
         writeln!(stdout(), "{}", self.progress())
     }

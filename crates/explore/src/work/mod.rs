@@ -181,10 +181,10 @@ impl Workload {
                     self.at_one(rules::CLAIMS_END, |it| boxed(claims::check_locks(it))).await;
                 }
                 Work::Rights => {
-                    self.at_each(rules::FREEZES_HIDE, |it| boxed(rights::check(it))).await
+                    self.at_each(rules::FREEZES_HIDE, |it| boxed(rights::check(it))).await;
                 }
                 Work::TaskCalls => {
-                    self.at_one(rules::WORK_GOES_ON, |it| boxed(task_calls::check(it))).await
+                    self.at_one(rules::WORK_GOES_ON, |it| boxed(task_calls::check(it))).await;
                 }
                 Work::Tasks => {
                     self.at_one(rules::TASKS_STAY, |it| boxed(tasks::check_kept(it))).await;

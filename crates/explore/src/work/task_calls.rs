@@ -15,6 +15,7 @@ use tokio::time::sleep;
 
 use super::agent::Agent;
 use crate::losses::Ack;
+use crate::plan::Disaster;
 use crate::random::{below, chance, next_number, up_to_ms};
 use crate::rules::{
     CHECKPOINTS_STAY, DEPENDENCIES_FIRST, ONE_RESULT, REPLIES_STAY, RESULTS_EXPIRE, Rule,
@@ -277,7 +278,7 @@ async fn manage(queue: &Queue) -> Result<(), End> {
     }
     expect("the last state", state(queue).await?, last)?;
 
-    note!("{} ends with {last:?}", queue.name());
+    note!("{} ends, and the state of its task is {last:?}", queue.name());
     MANAGED.lock().push((queue.name().into(), last, Ack::new(began)));
     Ok(())
 }
@@ -286,6 +287,14 @@ async fn manage(queue: &Queue) -> Result<(), End> {
 pub(super) async fn check(agent: Agent) -> Result<(), String> {
     let managed = MANAGED.lock().clone();
     for (name, last, ack) in managed {
+        // A backup does not record what was cleared, so an older one can bring the task back.
+        if last.is_none()
+            && agent.plan.disasters.contains(&Disaster::LostMesh)
+            && agent.losses.may_have_diverged_since(ack.asked)
+        {
+            continue;
+        }
+
         let found = state(&agent.mesh.queue(&name)).await.map_err(text)?;
         // A copy that has missed a retry forgets the task, and a merge does not bring it back.
         let was_finished = last.is_some_and(TaskState::is_finished)

@@ -282,7 +282,10 @@ fn replaces(agent: &Agent, later: &Write, write: &Write) -> bool {
 /// Whether its author may lack `write`, or may have displaced it. `all` has the same target.
 fn may_be_missing(agent: &Agent, write: &Write, all: &[Write]) -> bool {
     let Durability::Returned { after_restart } = write.durability() else {
-        return write.durability() == Durability::Forgotten;
+        // After the retention, or without free slots, others drop what a lost write has replaced.
+        let has_freed =
+            write.durability() == Durability::MayBeLost && agent.plan.layout.retention.is_some();
+        return write.durability() == Durability::Forgotten || has_freed;
     };
     let found_no_slot = agent.plan.layout.slots_per_pool < u32::MAX && is_reported(agent, write);
     let follows_expiry =

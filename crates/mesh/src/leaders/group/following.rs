@@ -60,11 +60,17 @@ async fn retire(voters: &Voters, scope: Scope) {
     let is_needed_copy = !voter.is_voter()
         && (known.voters.len() + in_sync.len() < COPIES
             || in_sync.iter().chain(behind).any(|node| *node == voters.context.me));
+    let is_unused = voter.silence_of_leader() >= RETIRE_AFTER;
+    // Former voters that have elected a leader of their own would never fall silent.
+    let is_second_leader = voter.is_voter()
+        && voter.has_quorum()
+        && known.leader != voters.context.me
+        && known.term.number > voter.log.state().term();
     let is_replaced = known.group == owner.group
         && known.voters.iter().all(|voter| voter.id != owner.id)
         && !may_be_needed
         && !is_needed_copy
-        && voter.silence_of_leader() >= RETIRE_AFTER;
+        && (is_unused || is_second_leader);
     if !is_replaced && known.group <= owner.group {
         return;
     }
@@ -74,6 +80,9 @@ async fn retire(voters: &Voters, scope: Scope) {
     } else if voter.is_voter() {
         let compared = rollback::has_other_history(&voter, known.leader).await;
         let Some(has_diverged) = compared.or_debug("a former voter keeps its log") else { return };
+        if !has_diverged && !is_unused {
+            return;
+        }
         has_diverged
     } else {
         // A single voter may have lost entries that only this learner has.
