@@ -93,7 +93,8 @@ rules! {
         "If a manipulated node sends it all the same, the other nodes ignore it";
     FREEZES_HIDE: "docs/reference/members.md",
         "cuts a member off and hides what it did. It deletes nothing";
-    VERSION_FOLLOWS_MEMBERS: "docs/internals/explore.md", "rises when all members read a higher one";
+    VERSION_FOLLOWS_MEMBERS: "docs/internals/explore.md",
+        "rises when all members read a higher one";
     NO_PANIC: "docs/internals/explore.md", "No thread panics, spins or hangs";
 }
 

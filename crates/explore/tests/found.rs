@@ -349,16 +349,22 @@ async fn inviter_lost_at_once() {
 
 simulated!(a_voter_merges_the_applied_entries_that_a_new_leader_lacks, 2, leader_behind);
 async fn leader_behind() {
-    elect_leader_without_entries(false).await;
+    elect_leader_without_entries(false, 0).await;
 }
 
 simulated!(a_restarted_voter_merges_the_entries_that_a_new_leader_lacks, 2, behind_after_restart);
 async fn behind_after_restart() {
-    elect_leader_without_entries(true).await;
+    elect_leader_without_entries(true, 0).await;
 }
 
-async fn elect_leader_without_entries(restarts: bool) {
-    let cluster = Cluster::start(Layout::of(3)).await;
+simulated!(a_voter_merges_the_entries_that_the_snapshot_of_a_leader_lacks, 2, behind_snapshot);
+async fn behind_snapshot() {
+    elect_leader_without_entries(false, 300).await;
+}
+
+async fn elect_leader_without_entries(restarts: bool, later_claims: usize) {
+    let size_divisor = if later_claims > 0 { 64 } else { 1 };
+    let cluster = Cluster::start(Layout { size_divisor, ..Layout::of(3) }).await;
     sleep(10 * SECOND).await;
     let first = cluster.leader().await.unwrap();
     let [forgetful, absent] = [1, 2].map(|next| cluster.node((first.number + next) % 3));
@@ -379,6 +385,12 @@ async fn elect_leader_without_entries(restarts: bool) {
     sleep(15 * SECOND).await;
     let claims = || absent.call(|mesh| async move { mesh.claims("job").await });
     assert!(claims().await.unwrap().is_empty());
+    for _ in 0..later_claims {
+        absent
+            .call(|mesh| async move { mesh.claim("lock", SECOND).await?.release().await })
+            .await
+            .unwrap();
+    }
 
     drop(cut);
     sleep(30 * SECOND).await;

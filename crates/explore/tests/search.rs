@@ -39,9 +39,14 @@ fn the_manual_has_the_sentence_of_each_rule() {
 
 #[test]
 fn each_rule_has_a_planted_fault() {
-    let patch = include_str!("../planted.patch");
+    let patch = concat!(
+        include_str!("../planted/core.patch"),
+        include_str!("../planted/mesh.patch"),
+        include_str!("../planted/store.patch"),
+        include_str!("../planted/table.patch")
+    );
     let mut planted = BTreeSet::new();
-    for line in patch.lines() {
+    for line in include_str!("../planted/faults.txt").lines() {
         if let ["fault", name, rule, focus] = Vec::from_iter(line.split_whitespace())[..] {
             assert!(patch.contains(&format!("planted(\"{name}\")")), "{line}");
             assert!(Focus::from_str(focus, false).is_ok(), "{line}");

@@ -45,8 +45,9 @@ const CORE: Crate = Crate {
 const BASE: Crate = Crate {
     root: "crates/base/src/lib.rs",
     layers: &[
-        &["error", "dropped", "refusals", "clock", "host", "future", "permits", "simulation"],
+        &["error", "dropped", "refusals", "clock", "host", "future", "permits"],
         &["background", "fs", "protocol"],
+        &["simulation"],
     ],
     beside: &[],
 };

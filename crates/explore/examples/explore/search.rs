@@ -10,7 +10,6 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::mpsc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{ArgAction, Parser};
 use knhk_mesh_explore::known::STRICT;
 use knhk_mesh_explore::plan::Focus;
@@ -50,7 +49,7 @@ struct Options {
     #[arg(long)]
     focus: Option<Focus>,
     /// With 1, the known faults that have temporary exceptions fail a run too
-    #[arg(long, action = ArgAction::Set, value_parser = PossibleValuesParser::new(["0", "1"]).map(|it| it == "1"), default_value = "0")]
+    #[arg(long, action = ArgAction::Set, value_parser = switch, default_value = "0")]
     strict: bool,
     /// Stops after so many failures
     #[arg(long)]
@@ -67,6 +66,14 @@ struct Options {
     /// Runs the seed in this process, on that core
     #[arg(long, hide = true)]
     on_core: Option<usize>,
+}
+
+fn switch(text: &str) -> Result<bool, &'static str> {
+    match text {
+        "0" => Ok(false),
+        "1" => Ok(true),
+        _ => Err("give 0 or 1"),
+    }
 }
 
 fn minutes(text: &str) -> Result<Duration, &'static str> {

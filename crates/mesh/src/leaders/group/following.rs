@@ -11,7 +11,7 @@ use super::exclusion::exclusion_changes;
 use super::voters::Voters;
 use crate::dropped::Dropped;
 use crate::leaders::raft::learners::COPIES;
-use crate::leaders::raft::{log, rollback};
+use crate::leaders::raft::log;
 use crate::protocol::copies::Learners;
 
 /// The shortest time between two scans of the records for announcements.
@@ -78,7 +78,7 @@ async fn retire(voters: &Voters, scope: Scope) {
     let has_to_be_kept = if !is_replaced {
         true
     } else if voter.is_voter() {
-        let compared = rollback::has_other_history(&voter, known.leader).await;
+        let compared = voter.has_other_history(known.leader).await;
         let Some(has_diverged) = compared.or_debug("a former voter keeps its log") else { return };
         if !has_diverged && !is_unused {
             return;

@@ -293,23 +293,6 @@ fn was_replaced_by_announcement(voter: &Voter) -> bool {
     })
 }
 
-/// Whether `voter` has committed entries that `leader` lacks. Former voters can commit some, if one
-/// of them has lost the entry that replaced them.
-pub(crate) async fn has_other_history(
-    voter: &Voter,
-    leader: NodeKey,
-) -> Result<bool, RequestError> {
-    let own = voter.log.state().committed_end();
-    // Before protocol version 4, a table cannot be merged.
-    if own.head == 0 {
-        return Ok(false);
-    }
-
-    let log = ask_for_log(&voter.context, leader, &voter.log.owner.group, own).await?;
-    let log = log.filter(|log| log.leads).ok_or(RequestError::Refused)?;
-    Ok(!log.contains_other)
-}
-
 /// Makes sure that `node` can get entries without losing any of its own.
 pub(crate) async fn compare_with(voter: &Voter, node: NodeKey) -> Result<(), RequestError> {
     if node == voter.context.me || voter.comparison.allows(node) {

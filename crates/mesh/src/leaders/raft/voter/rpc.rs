@@ -3,6 +3,7 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
+use knhk_mesh_base::future::boxed;
 use openraft::Vote;
 use openraft::error::RaftError;
 
@@ -10,7 +11,7 @@ use super::Voter;
 use crate::dropped::Dropped;
 use crate::leaders::refusal::RefusalCause;
 use crate::leaders::timeouts::own_lag;
-use crate::protocol::{Answer, Command, NodeKey, Rpc, VoterId};
+use crate::protocol::{Answer, Command, NodeKey, RequestError, Rpc, VoterId, typed};
 
 /// After so many failover times without a leader, a voter hears candidates that it does not know.
 const OUTAGE_FAILOVERS: u32 = 10;
@@ -22,7 +23,7 @@ impl Voter {
 
         // openraft would take the leader's entries for those that are applied already, and the two
         // tables would differ for good. It would delete those that are not applied yet.
-        if self.has_diverged_from(&rpc) {
+        if self.has_diverged_from(&rpc) || self.would_lose_commits(from, &rpc).await {
             self.give_up_log();
             return Err(RefusalCause::WouldOverwrite);
         }
@@ -41,6 +42,37 @@ impl Voter {
             }
             _ => false,
         }
+    }
+
+    /// Whether `rpc` begins a snapshot of another history. Its last entry cannot show that if it is
+    /// beyond the end of this log, so the leader is asked.
+    async fn would_lose_commits(&self, from: NodeKey, rpc: &Rpc) -> bool {
+        let Rpc::Snapshot(request) = rpc else { return false };
+        let last = self.log.state().last_log_id();
+        let is_new_leader = last.is_some_and(|last| last.leader_id < request.vote.leader_id);
+        if request.offset > 0 || !is_new_leader {
+            return false;
+        }
+
+        // Without an answer the snapshot is taken, because the group may need this voter.
+        let compared = boxed(self.has_other_history(from)).await;
+        compared.or_debug("a snapshot is taken without a comparison").unwrap_or(false)
+    }
+
+    /// Whether this log has committed entries that `leader` lacks. Raft rules that out, unless the
+    /// disk of a voter has gone back in time.
+    pub(crate) async fn has_other_history(&self, leader: NodeKey) -> Result<bool, RequestError> {
+        let own = self.log.state().committed_end();
+        // Before protocol version 4, a table cannot be compared or merged.
+        if own.head == 0 {
+            return Ok(false);
+        }
+
+        let request = typed::compare_log(self.log.owner.group.clone(), own);
+        let limit = 2 * self.context.settings.failover;
+        let answer = self.context.handle.ask(leader, request, limit).await?;
+        let log = answer.log.filter(|log| log.leads).ok_or(RequestError::Refused)?;
+        Ok(!log.contains_other)
     }
 
     /// Has `group/repair.rs` stop this voter, and set its log aside for a merge.
@@ -224,7 +256,7 @@ mod tests {
     use super::*;
     use crate::admission::Grant;
     use crate::protocol::tasks::{TaskOp, TaskRequest};
-    use crate::protocol::{Announcement, Holder, Name, RequestError, typed};
+    use crate::protocol::{Announcement, Holder, Name};
     use crate::protocol::{Term, VoterAddress};
     use crate::transport::quic::faults::Network;
     use crate::{Mesh, MeshBuilder, TransportKind};
