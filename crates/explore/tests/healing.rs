@@ -103,6 +103,16 @@ async fn slow_leader() {
 
 simulated!(what_former_voters_commit_after_a_rollback_is_merged, 2, former_voters);
 async fn former_voters() {
+    former_voters_after(4).await;
+}
+
+simulated!(former_voters_with_the_higher_term_do_not_lead_for_good, 2, former_voters_ahead);
+async fn former_voters_ahead() {
+    former_voters_after(0).await;
+}
+
+/// `elections` raise the term of the group before its voters change.
+async fn former_voters_after(elections: usize) {
     let cluster = Cluster::start(Layout::of(3)).await;
     sleep(10 * SECOND).await;
     let [founder, forgetful, stale] = [0, 1, 2].map(|number| cluster.node(number));
@@ -112,7 +122,7 @@ async fn former_voters() {
     let down = [forgetful.keep_down(), stale.keep_down()];
     stale.stop().await;
     forgetful.stop().await;
-    for _ in 0..4 {
+    for _ in 0..elections {
         founder.kill();
         sleep(8 * SECOND).await;
     }
@@ -152,7 +162,11 @@ async fn early_backup() {
 
     node.kill();
     node.machine.erase_disk().unwrap();
-    restore_with_keys("backup".as_ref(), &node.folder, Trust::AskPeers).unwrap();
+    // It is the newest backup, and the peers have records that it lacks nevertheless.
+    restore_with_keys("backup".as_ref(), &node.folder, Trust::Newest).unwrap();
+    node.until_running().await;
+    let write = node.call(|mesh| async move { mesh.set("other", "value").await });
+    assert!(!matches!(timeout(2 * SECOND, write).await, Ok(Ok(_))), "it waits for its peers");
     drop(cut);
     cluster.until_converged().await;
     assert!(node.call(|mesh| async move { mesh.get("key").await }).await.unwrap().is_some());

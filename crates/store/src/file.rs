@@ -207,13 +207,16 @@ impl StateFile {
                 meta.insert(name.value(), value.value())?;
             }
             // A node that recovers a lost store has none yet, and `restore` needs one.
-            if meta.get(INCARNATION)?.is_none() {
+            let is_recovering = meta.get(INCARNATION)?.is_none_or(|it| it.value() == [0; 8]);
+            if is_recovering {
                 meta.insert(INCARNATION, [0; 8].as_slice())?;
             }
             set_log(&mut meta, None)?;
-            match trust {
-                Trust::AskPeers => drop(meta.insert(OUTDATED, [1].as_slice())?),
-                Trust::Newest => drop(meta.remove(OUTDATED)?),
+            // Even the newest backup of such a node lacks the records that its peers have.
+            if is_recovering || matches!(trust, Trust::AskPeers) {
+                meta.insert(OUTDATED, [1].as_slice())?;
+            } else {
+                meta.remove(OUTDATED)?;
             }
             let mut own = transaction.open_table(OWN)?;
             for entry in source.open_table(OWN)?.iter()? {

@@ -99,6 +99,8 @@ pub(crate) enum RefusalCause {
     Comparing,
     #[error("the caller has another history than this voter")]
     WouldOverwrite,
+    #[error("the leader has not said whether its snapshot has the commits of this voter")]
+    NotCompared,
     #[error("this voter is transferring its leadership")]
     Resigned,
     #[error("this voter hears a leader")]

@@ -23,7 +23,7 @@ impl Voter {
 
         // openraft would take the leader's entries for those that are applied already, and the two
         // tables would differ for good. It would delete those that are not applied yet.
-        if self.has_diverged_from(&rpc) || self.would_lose_commits(from, &rpc).await {
+        if self.has_diverged_from(&rpc) || self.would_lose_commits(from, &rpc).await? {
             self.give_up_log();
             return Err(RefusalCause::WouldOverwrite);
         }
@@ -46,22 +46,30 @@ impl Voter {
 
     /// Whether `rpc` begins a snapshot of another history. Its last entry cannot show that if it is
     /// beyond the end of this log, so the leader is asked.
-    async fn would_lose_commits(&self, from: NodeKey, rpc: &Rpc) -> bool {
-        let Rpc::Snapshot(request) = rpc else { return false };
+    async fn would_lose_commits(&self, from: NodeKey, rpc: &Rpc) -> Result<bool, RefusalCause> {
+        let Rpc::Snapshot(request) = rpc else { return Ok(false) };
         let last = self.log.state().last_log_id();
         let is_new_leader = last.is_some_and(|last| last.leader_id < request.vote.leader_id);
         if request.offset > 0 || !is_new_leader {
-            return false;
+            return Ok(false);
         }
 
-        // Without an answer the snapshot is taken, because the group may need this voter.
-        let compared = boxed(self.has_other_history(from)).await;
-        compared.or_debug("a snapshot is taken without a comparison").unwrap_or(false)
+        // The leader may have no majority without this voter. After a refusal, it tries again.
+        let compared = boxed(self.compare_commits(from, false)).await;
+        compared.or_debug("a snapshot waits for a comparison").ok_or(RefusalCause::NotCompared)
     }
 
     /// Whether this log has committed entries that `leader` lacks. Raft rules that out, unless the
     /// disk of a voter has gone back in time.
     pub(crate) async fn has_other_history(&self, leader: NodeKey) -> Result<bool, RequestError> {
+        self.compare_commits(leader, true).await
+    }
+
+    async fn compare_commits(
+        &self,
+        leader: NodeKey,
+        needs_majority: bool,
+    ) -> Result<bool, RequestError> {
         let own = self.log.state().committed_end();
         // Before protocol version 4, a table cannot be compared or merged.
         if own.head == 0 {
@@ -71,7 +79,8 @@ impl Voter {
         let request = typed::compare_log(self.log.owner.group.clone(), own);
         let limit = 2 * self.context.settings.failover;
         let answer = self.context.handle.ask(leader, request, limit).await?;
-        let log = answer.log.filter(|log| log.leads).ok_or(RequestError::Refused)?;
+        let log =
+            answer.log.filter(|log| log.leads || !needs_majority).ok_or(RequestError::Refused)?;
         Ok(!log.contains_other)
     }
 
