@@ -11,6 +11,11 @@ use crate::time::Time;
 /// Fewer links are searched one by one, which saves the memory of an index.
 const INDEXED_FROM: usize = 48;
 
+/// The peer said that it has records of this node's region.
+const HAS_REGION_RECORDS: u8 = 1;
+/// By [`Scope`]: the link was in the tree while frames spread.
+const CARRIED_FRAMES: [u8; 2] = [2, 4];
+
 /// A link with a peer.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Link {
@@ -24,8 +29,8 @@ pub struct Link {
     /// Whether this node dialled the link or decided to keep it.
     chosen: bool,
     standing: Standing,
-    /// Whether the peer said that it has records of this node's region.
-    has_region_records: bool,
+    /// [`HAS_REGION_RECORDS`] and [`CARRIED_FRAMES`]. They share a byte, which keeps a link small.
+    flags: u8,
     /// The state of each scope that the link carries, indexed by [`Scope`].
     scopes: [Option<LinkScope>; 2],
 }
@@ -102,7 +107,7 @@ impl Link {
             role: Role::Ordinary,
             chosen,
             standing: Standing::Trusted,
-            has_region_records: false,
+            flags: 0,
             scopes,
         }
     }
@@ -167,18 +172,32 @@ impl Link {
     /// Notes that the peer has records of this node's region. It may say so before this node knows
     /// that the link carries the scope.
     pub(crate) const fn note_records_of_region(&mut self) {
-        self.has_region_records = true;
+        self.flags |= HAS_REGION_RECORDS;
     }
 
     /// Whether the peer may have records of `scope`. In the mesh, it has its member record.
     pub(crate) fn may_have_records(&self, scope: Scope) -> bool {
-        scope == Scope::Mesh || self.has_region_records
+        scope == Scope::Mesh || self.flags & HAS_REGION_RECORDS != 0
     }
 
     /// Whether the link is part of the tree of the mesh.
     #[must_use]
     pub fn eager(&self) -> bool {
         self.in_scope(Scope::Mesh).is_some_and(|in_scope| in_scope.eager)
+    }
+
+    /// Whether frames have spread over this link, and the next ones will.
+    pub(crate) fn carries_frames(&self) -> bool {
+        Scope::ALL.into_iter().any(|scope| {
+            let is_eager = self.in_scope(scope).is_some_and(|in_scope| in_scope.eager);
+            is_eager && self.flags & CARRIED_FRAMES[scope as usize] != 0
+        })
+    }
+
+    /// Whether closing the link could cut the tree of a scope. Every link of a region begins eager,
+    /// so there it counts only once frames have pruned the others.
+    pub(crate) fn is_in_tree(&self) -> bool {
+        self.eager() || self.carries_frames()
     }
 
     /// The state of `scope`; `None` if the link does not carry it.
@@ -268,6 +287,15 @@ impl Links {
     /// The state of `scope` in the link with `peer`; `None` if it does not carry the scope.
     pub fn in_scope_mut(&mut self, peer: PeerIx, scope: Scope) -> Option<&mut LinkScope> {
         self.get_mut(peer)?.in_scope_mut(scope)
+    }
+
+    /// Notes that frames of `scope` have spread over the links that are eager now.
+    pub(crate) fn note_frames(&mut self, scope: Scope) {
+        for link in &mut self.all {
+            if link.in_scope(scope).is_some_and(|in_scope| in_scope.eager) {
+                link.flags |= CARRIED_FRAMES[scope as usize];
+            }
+        }
     }
 
     /// Whether there is a link with `peer` that may be part of the tree.

@@ -24,6 +24,13 @@ fn beside_liars_of_every_kind_and_of_all_together_the_promises_hold() {
 }
 
 #[test]
+fn the_promises_hold_in_a_busy_mesh() {
+    let kinds = sized(vec![Kind::Silent, Kind::Censor], Kind::ALL.to_vec());
+    let drill = Byzantine { agents: 19, writes: 20, kinds, threads: 2, ..Byzantine::default() };
+    assert_eq!(drill.run_at_rate(sized(100, 1_000), &|_, _| ()).unwrap().broken(), None);
+}
+
+#[test]
 fn liars_that_answer_first_cost_a_node_without_its_disk_no_write() {
     let kinds = vec![Kind::ColdBoot];
     let drill = Byzantine { agents: 40, runs: 2, kinds, threads: 2, ..Byzantine::default() };

@@ -28,14 +28,33 @@ fn run_over(latency: Latency, nodes: usize, per_second: usize) -> Figures {
 
 #[test]
 fn a_quiet_mesh_sends_each_write_at_once() {
-    let figures = run(24, 200);
+    let figures = run(24, 80);
     assert!(figures.writes.p99_ms <= 20, "{figures:?}");
 }
 
 #[test]
 fn many_busy_authors_batch_their_writes() {
     let figures = run(24, 2_000);
-    assert!(figures.signatures_per_s <= 300 && figures.writes.p99_ms <= 500, "{figures:?}");
+    assert!(figures.signatures_per_s <= 500 && figures.writes.p99_ms <= 100, "{figures:?}");
+}
+
+#[test]
+fn in_a_region_with_leaders_fewer_writes_never_cost_many_more_signatures() {
+    let latency = Latency::default();
+    let regions = latency.regions().to_vec();
+    let signatures = [90, 150, 270, 420, 2_000].map(|per_second| {
+        let agents = 60 * per_second;
+        let shape =
+            Shape { regions: regions.clone(), coordinators: 0, aggregators: 0, edges: 24, agents };
+        let mut load = Load::new(shape, Config::default(), latency.clone());
+        load.leaders = 3;
+        load.time = seconds(5);
+        let figures = load.run(&mut |_| ()).unwrap();
+        assert!(figures.writes.lost == 0 && figures.writes.p99_ms <= 500, "{figures:?}");
+        figures.signatures_per_s
+    });
+    assert!(signatures[..4].iter().all(|count| (80..=150).contains(count)), "{signatures:?}");
+    assert!(signatures[4] <= 300, "{signatures:?}");
 }
 
 #[test]

@@ -7,6 +7,7 @@
 )]
 
 mod baseline;
+mod busy;
 mod byzantine;
 mod chaos;
 mod clocks;

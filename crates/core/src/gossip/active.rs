@@ -2,7 +2,8 @@
 //! wait for their batch (ADR 0117).
 //!
 //! Sessions back off, as rounds do in an idle scope, until one brings records that the tree would
-//! not have brought. No peer knows the root of another one, so repair also has to mend the tree.
+//! not have brought. Recent gaps are left to `gaps.rs`. No peer knows the root of another one, so
+//! repair also has to mend the tree.
 
 use core::time::Duration;
 
@@ -47,9 +48,13 @@ impl Gossip {
     }
 
     fn forwarding<S: Sink + ?Sized>(&self, context: &Context<'_, S>) -> Forwarding {
+        let Context { registry, settings, .. } = context;
+        // A region has leaders of its own only beside other regions, or in a hierarchy.
+        let has_leaders = registry.own_leader().is_some() || registry.has_leaders(&settings.region);
         Forwarding {
-            rate_limit: self.needs_tree(context).then_some(context.settings.rate_limit_per_peer),
-            is_overloaded: self.late_steps > 0,
+            rate_limit: self.needs_tree(context).then_some(settings.rate_limit_per_peer),
+            is_one_region: !has_leaders && registry.members_outside(&settings.region) == 0,
+            late_doublings: self.late_doublings(),
         }
     }
 
@@ -97,6 +102,10 @@ impl Gossip {
             return self.end_backoff();
         }
         self.load.count(unbatched_frames(message), None, self.forwarding(context), now.mono);
+        // A proof in a session may be only a part of what is left of its frame.
+        if message.tag() == Tag::Frame {
+            self.note_frame(context, message);
+        }
         if !self.is_active(now.mono) {
             return self.end_backoff();
         }
@@ -114,21 +123,6 @@ impl Gossip {
         {
             let signed = Message::Signed(message.bytes().clone());
             self.push_on(context, Lane::Bulk, &signed, Some(from));
-        }
-    }
-
-    /// Marks the links of the tree as used, so that they are not closed as idle or surplus.
-    pub(super) fn keep_branches<S: Sink + ?Sized>(&self, context: &mut Context<'_, S>) {
-        if !self.is_active(context.now.mono) {
-            return;
-        }
-        // This outlasts the next round, however far that backs off.
-        let until = context.now.mono + context.settings.interval * (2 << MAX_QUIET_DOUBLINGS);
-        let eager = context.links.carrying(self.scope).filter(|(_, in_scope)| in_scope.eager);
-        for peer in Vec::from_iter(eager.map(|(link, _)| link.peer)) {
-            if let Some(link) = context.links.get_mut(peer) {
-                link.note_use(until);
-            }
         }
     }
 

@@ -13,13 +13,15 @@ use crate::time::Time;
 
 /// From this many frames a second on, the roots of two nodes are rarely equal.
 const ACTIVE_RATE: u32 = 50;
-/// Authors batch from this many frames a second on, if there are [`MANY_AUTHORS`].
-const BUSY_RATE: u32 = 300;
+/// With [`MANY_AUTHORS`], batching keeps a scope at about this many frames a second.
+const TARGET_RATE: u32 = 100;
 const MANY_AUTHORS: u32 = 8;
-/// The batch interval for each author, so that all together send 100 frames a second.
-const INTERVAL_PER_AUTHOR: Duration = Duration::from_millis(10);
-/// The longest batch interval, unless the rate limit needs more.
+/// The longest batch interval, unless the rate limit or overload needs more.
 pub(crate) const MAX_INTERVAL: Duration = Duration::from_millis(500);
+/// The same in a mesh of one region, where a write has to be everywhere in 100 ms.
+const MAX_INTERVAL_IN_ONE_REGION: Duration = Duration::from_millis(50);
+/// The longest batch interval of a node that lacks CPU.
+const MAX_OVERLOADED_INTERVAL: Duration = Duration::from_secs(1);
 /// The part of a link's rate limit that the frames of one scope may take, in percent.
 const LINK_SHARE: u32 = 40;
 /// The longest batch interval for the rate limit, which is enough for 4,000 authors at the default
@@ -58,8 +60,22 @@ struct Authors {
 pub(crate) struct Forwarding {
     /// The messages a second of one link; `None` if each link carries only the frames of its ends.
     pub(crate) rate_limit: Option<u32>,
-    /// Whether the timers of this node are late, because it lacks CPU.
-    pub(crate) is_overloaded: bool,
+    /// Whether the mesh has one region, and no hierarchy.
+    pub(crate) is_one_region: bool,
+    /// How often the interval of rounds has doubled, because this node lacks CPU.
+    pub(crate) late_doublings: u8,
+}
+
+/// The batch interval at which `authors` send about `target` frames a second, if they would send
+/// `rate` without batching. It grows from zero at the target to `authors / target` seconds.
+fn interval_for(target: u32, rate: u32, authors: u32) -> Duration {
+    if rate <= target {
+        return Duration::ZERO;
+    }
+
+    // A write after a pause leaves at once, which a linear rule would underestimate by up to half.
+    let share = f64::from(target) / f64::from(rate);
+    (Duration::from_secs(authors.into()) / target).mul_f64(1.0 - share * share)
 }
 
 /// The number of frames in which the records of `frame` would have left without batching.
@@ -135,16 +151,20 @@ impl ScopeLoad {
         let Some(authors) = &self.authors else { return Duration::ZERO };
         let authors = authors.current.len().max(authors.previous.len()) as u32;
         let rate = self.rate(now);
-        // An overloaded node counts fewer frames than are sent.
-        let (busy_rate, factor) =
-            if forwarding.is_overloaded { (ACTIVE_RATE, 2) } else { (BUSY_RATE, 1) };
+        let longest =
+            if forwarding.is_one_region { MAX_INTERVAL_IN_ONE_REGION } else { MAX_INTERVAL };
+
         let mut interval = Duration::ZERO;
-        if rate >= busy_rate && authors >= MANY_AUTHORS {
-            interval = MAX_INTERVAL.min(INTERVAL_PER_AUTHOR * authors) * factor;
+        if authors >= MANY_AUTHORS && forwarding.late_doublings == 0 {
+            interval = interval_for(TARGET_RATE, rate, authors).min(longest);
+        } else if authors >= MANY_AUTHORS {
+            // An overloaded node counts fewer frames than are sent, and trades delay for CPU.
+            let longest = MAX_OVERLOADED_INTERVAL.min(longest * (1 << forwarding.late_doublings));
+            interval = interval_for(ACTIVE_RATE, rate, authors).min(longest);
         }
-        let share = forwarding.rate_limit.map(|limit| (limit * LINK_SHARE).div_ceil(100));
-        if let Some(share) = share.filter(|share| rate >= *share) {
-            let needed = Duration::from_secs(authors.into()) / share;
+
+        if let Some(limit) = forwarding.rate_limit {
+            let needed = interval_for((limit * LINK_SHARE).div_ceil(100), rate, authors);
             interval = interval.max(needed.min(MAX_LIMITED_INTERVAL));
         }
         interval
@@ -155,11 +175,13 @@ impl ScopeLoad {
 mod tests {
     use super::*;
 
+    const UNLIMITED: Forwarding =
+        Forwarding { rate_limit: None, is_one_region: false, late_doublings: 0 };
+
     /// The batch interval in milliseconds after `authors` have sent `rate` frames a second in turn,
     /// and after a pause.
-    fn interval_ms(authors: u64, rate: u64, rate_limit: Option<u32>, pause_ms: u64) -> u128 {
+    fn interval_ms(authors: u64, rate: u64, forwarding: Forwarding, pause_ms: u64) -> u128 {
         let mut load = ScopeLoad::default();
-        let forwarding = Forwarding { rate_limit, is_overloaded: false };
         for frame in 0..20 * rate {
             let mut author = NodeId([0; 32]);
             author.0[..8].copy_from_slice(&(frame % authors).to_le_bytes());
@@ -170,33 +192,45 @@ mod tests {
 
     #[test]
     fn authors_batch_only_if_they_are_many_and_send_many_frames() {
-        assert_eq!(interval_ms(3, 1_500, None, 0), 0);
-        assert_eq!(interval_ms(500, 200, Some(1_000), 0), 0);
-        assert_eq!(interval_ms(12, 400, None, 0), 120);
-        assert_eq!(interval_ms(500, 2_000, Some(10_000), 0), 500);
-        assert_eq!(interval_ms(500, 2_000, Some(10_000), 2_000), 0);
+        assert_eq!(interval_ms(3, 1_500, UNLIMITED, 0), 0);
+        assert_eq!(interval_ms(500, 100, UNLIMITED, 0), 0);
+        assert_eq!(interval_ms(12, 400, UNLIMITED, 0), 112);
+        assert_eq!(interval_ms(500, 2_000, UNLIMITED, 0), 500);
+        assert_eq!(interval_ms(500, 2_000, UNLIMITED, 2_000), 0);
+    }
+
+    #[test]
+    fn the_interval_grows_with_the_load_without_a_step() {
+        let mut before = 0;
+        for rate in (90..500).step_by(5) {
+            let interval = interval_ms(20, rate, UNLIMITED, 0);
+            assert!((before..before + 20).contains(&interval), "{interval} ms at {rate} a second");
+            before = interval;
+        }
+        assert!(before > 190, "{before} ms");
+    }
+
+    #[test]
+    fn in_one_region_only_overload_lengthens_the_interval_beyond_50_ms() {
+        let intervals = [0, 1, 4].map(|late_doublings| {
+            interval_ms(64, 340, Forwarding { is_one_region: true, late_doublings, ..UNLIMITED }, 0)
+        });
+        assert_eq!(intervals, [50, 100, 800]);
     }
 
     #[test]
     fn an_overloaded_node_batches_sooner_and_for_longer() {
-        let mut load = ScopeLoad::default();
-        let forwarding = |is_overloaded| Forwarding { rate_limit: None, is_overloaded };
-        for frame in 0..100 {
-            load.count(
-                1,
-                Some(&NodeId([frame; 32])),
-                forwarding(false),
-                Time::from_ms(u64::from(frame) * 10),
-            );
-        }
-        let interval = |it| load.batch_interval(forwarding(it), Time::from_ms(999)).as_millis();
-        assert_eq!([false, true].map(interval), [0, 1_000]);
+        let intervals = [0, 1].map(|late_doublings| {
+            interval_ms(100, 100, Forwarding { late_doublings, ..UNLIMITED }, 0)
+        });
+        assert_eq!(intervals, [0, 1_000]);
     }
 
     #[test]
     fn forwarded_frames_wait_for_as_long_as_the_rate_limit_needs() {
-        assert_eq!(interval_ms(4, 1_500, Some(1_000), 0), 10);
-        assert_eq!(interval_ms(1_000, 2_000, Some(1_000), 0), 2_500);
-        assert_eq!(interval_ms(20, 100, Some(100), 0), 500);
+        let limited = |limit| Forwarding { rate_limit: Some(limit), ..UNLIMITED };
+        assert_eq!(interval_ms(4, 1_500, limited(1_000), 0), 9);
+        assert_eq!(interval_ms(1_000, 2_000, limited(1_000), 0), 2_400);
+        assert_eq!(interval_ms(20, 100, limited(100), 0), 420);
     }
 }

@@ -7,6 +7,8 @@
 //!           equal                      nothing to do
 //!           an earlier root of mine    "have" -> "want" -> frames
 //!           unknown twice in a row     a session over the digest tree (reconcile.rs)
+//!   filters while roots always differ: the recent frames to      finds gaps in the tree
+//!           three links outside the tree (gaps.rs)
 //! ```
 //!
 //! The tree is fast and cheap. Rounds send digests before payloads (Mercier et al., arXiv
@@ -17,6 +19,8 @@
 mod active;
 mod backlog;
 mod convergence;
+mod filter;
+mod gaps;
 mod load;
 mod partners;
 pub mod reconcile;
@@ -43,10 +47,12 @@ use crate::telemetry::{Counters, Event, Operation};
 use crate::time::{Now, Time};
 use crate::topology::{Distance, Topology};
 use active::{ACTIVE_GRACE, Unsent};
+use gaps::RecentFrames;
 use load::ScopeLoad;
 use sessions::Sessions;
 
 pub use backlog::Behind;
+pub(crate) use filter::{FILTER_VERSION, Filter};
 pub(crate) use load::MAX_INTERVAL as MAX_BATCH_INTERVAL;
 pub(crate) use regional::CROSS_REGION_DELAY;
 pub(crate) use tree::MAX_BROADCAST;
@@ -68,6 +74,9 @@ const STEPS_PER_DOUBLING: u8 = 4;
 /// reaches a node that lacks an update with a probability above 4 in 5, even if a third of the
 /// nodes is silent, so that after eight rounds one node in a million is left.
 const QUIET_ROUNDS: u8 = 8;
+/// The number of rounds with the whole fanout after the tree has missed a frame at one end of a
+/// link. It has probably missed other nodes too, whose own rounds have backed off.
+const REPAIR_ROUNDS: u8 = 16;
 /// The number of unequal digests in a row that start a session.
 const MISMATCHES_BEFORE_SESSION: u8 = 2;
 /// One round in 16 may go to distrusted peers, and one session in 16 may be with them, so that they
@@ -111,6 +120,9 @@ pub struct Gossip {
     catching_up: Option<CatchingUp>,
     load: ScopeLoad,
     unsent: Option<Box<Unsent>>,
+    recent_frames: Option<Box<RecentFrames>>,
+    /// So many further rounds have the whole fanout, because the tree has missed a frame.
+    repair_rounds: u8,
     /// The number of sessions that this node has started in an active scope since the backoff
     /// ended. Each doubles the interval.
     empty_sessions: u8,
@@ -229,6 +241,8 @@ impl Gossip {
             catching_up: None,
             load: ScopeLoad::default(),
             unsent: None,
+            recent_frames: None,
+            repair_rounds: 0,
             empty_sessions: 0,
             next_session: Time::ZERO,
             last_answered: 0,
@@ -272,7 +286,8 @@ impl Gossip {
         if self.has_lost_branch {
             return Time::ZERO;
         }
-        self.sessions.next_timeout().map_or(self.next_round, |at| at.min(self.next_round))
+        let filter = self.recent_frames.as_deref().and_then(RecentFrames::next_timeout);
+        self.sessions.next_timeout().into_iter().chain(filter).fold(self.next_round, Time::min)
     }
 
     /// Runs the timers that are due. Returns the peers to which the root was sent.
@@ -292,7 +307,9 @@ impl Gossip {
         if !self.backs_off(context.now.mono) {
             self.end_backoff();
         }
-        self.keep_branches(context);
+        if self.changed {
+            context.links.note_frames(self.scope);
+        }
         let late = context.now.mono.since(self.next_round) > context.settings.interval / 8;
         self.late_steps = if late || context.sink.is_overloaded() {
             (self.late_steps + STEPS_PER_DOUBLING).min(MAX_LATE_DOUBLINGS * STEPS_PER_DOUBLING)
@@ -307,6 +324,11 @@ impl Gossip {
             (false, false) => (self.quiet_rounds + 1).min(QUIET_ROUNDS + MAX_QUIET_DOUBLINGS),
             (false, true) => 0,
         };
+        if self.repair_rounds > 0 {
+            self.repair_rounds -= 1;
+            self.quiet_rounds = self.quiet_rounds.min(QUIET_ROUNDS);
+            self.differed = true;
+        }
         let fanout = self.fanout(context);
         let whole = self.effective_interval(context.settings);
         // The jitter of 10 % keeps the nodes from synchronising.
@@ -528,22 +550,32 @@ impl Gossip {
         to: PeerIx,
         lacking: &[EntryIx],
     ) {
-        let mut refs: Vec<FrameRef> =
-            lacking.iter().filter_map(|&entry| context.store.frame_ref(entry)).collect();
+        let refs = lacking.iter().filter_map(|&entry| context.store.frame_ref(entry)).collect();
+        Self::offer_frames(context, scope, to, refs);
+
+        let unframed: Vec<EntryIx> =
+            lacking.iter().filter(|&&e| context.store.frame_ref(e).is_none()).copied().collect();
+        if !unframed.is_empty() {
+            let repair = context.store.export(&unframed, MAX_REPAIR);
+            context.debts.charge(to, Request::Frames, price_of(repair.len), context.now.mono);
+            context.send_signed(to, Lane::Bulk, repair.messages);
+        }
+    }
+
+    fn offer_frames<S: Sink + ?Sized>(
+        context: &mut Context<'_, S>,
+        scope: Scope,
+        to: PeerIx,
+        mut refs: Vec<FrameRef>,
+    ) {
         refs.sort_unstable_by_key(|r| (r.author, r.incarnation, r.seq_lo, r.tag));
         refs.dedup();
         let scope = context.settings.scope_id(scope);
         for part in refs.chunks(MAX_REFS) {
             context.send(to, Lane::Control, &Message::Have(scope, part.to_vec()));
         }
-        let mut price = price_of(size_of::<FrameRef>() * refs.len());
-        let unframed: Vec<EntryIx> =
-            lacking.iter().filter(|&&e| context.store.frame_ref(e).is_none()).copied().collect();
-        if !unframed.is_empty() {
-            let repair = context.store.export(&unframed, MAX_REPAIR);
-            price += price_of(repair.len);
-            context.send_signed(to, Lane::Bulk, repair.messages);
-        }
+
+        let price = price_of(size_of::<FrameRef>() * refs.len());
         context.debts.charge(to, Request::Frames, price, context.now.mono);
     }
 
@@ -562,13 +594,25 @@ impl Gossip {
         if self.sessions.backlog.is_some() && !self.sessions.running.is_empty() {
             return;
         }
-        let lacking: Vec<FrameRef> =
+        let mut lacking: Vec<FrameRef> =
             refs.iter().filter(|wanted| !context.store.has_frame(wanted)).copied().collect();
+        self.drop_queued(context, &mut lacking);
         if !lacking.is_empty() {
             self.compare_again(context);
+            self.note_gap(context);
             self.graft(context, from);
             let scope = context.settings.scope_id(self.scope);
             context.send(from, Lane::Control, &Message::Want(scope, lacking));
+        }
+    }
+
+    /// Notes that the tree has missed a frame, at this node or at a peer.
+    pub(crate) fn note_gap<S: Sink + ?Sized>(&mut self, context: &Context<'_, S>) {
+        // In an active scope, digests reveal nothing, and filters find the other gaps.
+        if context.settings.delivery == Delivery::TreeAndRounds && !self.is_active(context.now.mono)
+        {
+            self.repair_rounds = REPAIR_ROUNDS;
+            self.schedule_next_round(context);
         }
     }
 

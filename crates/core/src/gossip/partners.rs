@@ -100,6 +100,29 @@ impl Gossip {
         to
     }
 
+    /// Chooses the peers that get a filter of the recent frames. Links with other regions are left
+    /// out if leaders carry the frames there.
+    pub(super) fn partners_outside_tree<S: Sink + ?Sized>(
+        &self,
+        context: &mut Context<'_, S>,
+    ) -> Vec<PeerIx> {
+        let inbound_share = inbound_share(context.links, context.settings);
+        let mut lazy = Vec::new();
+        for (link, in_scope) in context.links.carrying(self.scope) {
+            let is_usable = link.role().may_be_eager() && !link.distrusted() && !link.is_retired();
+            if in_scope.eager || !is_usable {
+                continue;
+            }
+            if link.chosen() || inbound_share.is_none_or(|share| context.rng.chance(share)) {
+                lazy.push(link.peer);
+            }
+        }
+
+        let mut to = Vec::new();
+        context.rng.sample(&lazy, SUFFICIENT_FANOUT, &mut to);
+        to
+    }
+
     fn is_idle(&self) -> bool {
         self.quiet_rounds == QUIET_ROUNDS + MAX_QUIET_DOUBLINGS
     }

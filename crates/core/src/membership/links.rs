@@ -240,7 +240,7 @@ impl Membership {
 
     /// Picks a link to close if there are more chosen links than wanted. One extra link is
     /// tolerated until its replacement, `newest`, is up. Links with witnesses are never picked, and
-    /// links of the tree only if there is no other. While the region grows, no link is closed,
+    /// links of a tree only if there is no other. While the region grows, no link is closed,
     /// because it may be the only one to members that nobody here knows yet.
     pub fn surplus<S: Sink + ?Sized>(
         &self,
@@ -264,8 +264,8 @@ impl Membership {
         let mut from: Vec<Link> = context.links.iter().filter(may_end).copied().collect();
         from.retain(|link| link.used_until <= context.now);
         let may_stay = !outside && self.detector.is_some() && from.len() <= MAX_IN_TREE;
-        if may_stay || from.iter().any(|link| !link.eager()) {
-            from.retain(|link| !link.eager());
+        if may_stay || from.iter().any(|link| !link.is_in_tree()) {
+            from.retain(|link| !link.is_in_tree());
         }
         let count = u32::try_from(from.len()).ok().filter(|&n| n > 0)?;
         Some(from[context.rng.below(count) as usize].peer)

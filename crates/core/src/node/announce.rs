@@ -34,8 +34,8 @@ impl Node {
 
     /// Publishes the new addresses of this node, and dials the members that it does not reach.
     pub(super) fn on_moved(&mut self, now: Now, addresses: &[SocketAddr], sink: &mut dyn Sink) {
-        if !addresses.is_empty() && addresses != self.addresses {
-            self.addresses = addresses.to_vec();
+        if !addresses.is_empty() && *addresses != *self.addresses {
+            self.addresses = addresses.into();
             if self.phase == Phase::Ready {
                 self.announce(now, Scope::Mesh, false, sink);
             }
@@ -53,7 +53,7 @@ impl Node {
             name: config.name.clone(),
             region: config.region.clone(),
             zone: config.zone.clone(),
-            addresses: self.addresses.clone(),
+            addresses: self.addresses.to_vec(),
             proof: self.writer.proof.clone(),
             leads: self.registry.own_leader().is_some(),
             reports: self.hierarchy.reports(),

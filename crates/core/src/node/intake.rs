@@ -263,9 +263,11 @@ impl Node {
         self.after_merge(now, scope, &author, &changed, fields.hlc_max, sink);
 
         let (gossip, mut context) = self.gossip_context(scope, now, sink);
-        match lane {
-            Lane::Bulk => gossip.on_repaired_records(&mut context, via, message),
-            _ => gossip.count_frame(&context, message),
+        if lane == Lane::Bulk {
+            gossip.on_repaired_records(&mut context, via, message);
+        } else {
+            gossip.count_frame(&context, message);
+            gossip.note_frame(&context, message);
         }
 
         let signed = Message::Signed(message.bytes().clone());
@@ -578,7 +580,7 @@ impl Node {
     pub fn change_reputation(&mut self, now: Now, peer: PeerIx, delta: f32) -> Option<f32> {
         let reputation = self.registry.update_reputation(peer, delta)?;
         if reputation < 1.0 {
-            self.restore_at.get_or_insert(now.mono + RESTORE_INTERVAL);
+            self.restore_at = self.restore_at.min(now.mono + RESTORE_INTERVAL);
         }
         self.reputation_changed(peer, reputation);
         Some(reputation)
@@ -591,13 +593,13 @@ impl Node {
     }
 
     pub(super) fn reputation_timeout(&mut self, now: Now) {
-        if self.restore_at.is_none_or(|at| now.mono < at) {
+        if now.mono < self.restore_at {
             return;
         }
 
         let restored = self.registry.restore_reputations(RESTORE_STEP);
         self.restore_at =
-            if restored.is_empty() { None } else { Some(now.mono + RESTORE_INTERVAL) };
+            if restored.is_empty() { Time::NEVER } else { now.mono + RESTORE_INTERVAL };
 
         self.accounts.retain_blames(|peer| {
             self.registry.get(peer).is_some_and(|view| view.reputation < 1.0)

@@ -149,10 +149,10 @@ impl Node {
             return true;
         }
         let is_idle = |link: &Link| {
-            !link.chosen() && !link.eager() && now.mono.since(link.used_until) >= MIN_IDLE
+            !link.chosen() && !link.is_in_tree() && now.mono.since(link.used_until) >= MIN_IDLE
         };
         let may_go = self.links.iter().filter(|link| dialled || is_idle(link));
-        let out = may_go.min_by_key(|link| (link.chosen(), link.eager(), link.used_until));
+        let out = may_go.min_by_key(|link| (link.chosen(), link.is_in_tree(), link.used_until));
         let Some(out) = out.map(|link| link.peer) else { return false };
         self.end_link(out, Close::Full, sink);
         true

@@ -251,7 +251,7 @@ impl Node {
         let due = self.mail.dialled.iter().filter(|(_, at)| **at <= now.mono);
         for node in due.map(|(node, _)| *node).collect::<Vec<_>>() {
             let link = self.linked_peer(&node).and_then(|peer| self.links.get(peer));
-            let is_used = link.is_some_and(|link| link.used_until > now.mono);
+            let is_used = link.is_some_and(|it| it.used_until > now.mono || it.carries_frames());
             if is_used || self.mail.outbox.waits_for(&node) {
                 self.mail.dialled.insert(node, now.mono + LINGER);
                 continue;

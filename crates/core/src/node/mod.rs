@@ -25,6 +25,7 @@ mod archive;
 mod denials;
 mod editing;
 mod erasing;
+mod filters;
 mod frames;
 mod freezing;
 mod handover;
@@ -75,7 +76,7 @@ use crate::admission::Admitted;
 use crate::config::Settings;
 use crate::crdt::Store;
 use crate::error::Refused;
-use crate::gossip::Gossip;
+use crate::gossip::{Filter, Gossip};
 use crate::hierarchy::Hierarchy;
 use crate::identity::{Incarnation, NodeId, PeerIx, Scope, ScopeId, Signer};
 use crate::links::Links;
@@ -137,7 +138,7 @@ pub struct Node {
     settings: Arc<Settings>,
     signer: Box<dyn Signer + Send>,
     /// Where others dial this node.
-    addresses: Vec<SocketAddr>,
+    addresses: Box<[SocketAddr]>,
     replicas: [Replica; 2],
     links: Links,
     debts: Debts,
@@ -163,8 +164,8 @@ pub struct Node {
     /// Frames whose timestamps are ahead of mesh time.
     delayed: Vec<Delayed>,
     accounts: Accounts,
-    /// When reputations next recover by a step; `None` if all are 1.0.
-    restore_at: Option<Time>,
+    /// When reputations next recover by a step; never if all are 1.0.
+    restore_at: Time,
     counters: Counters,
     rng: Rng,
     phase: Phase,
@@ -173,7 +174,8 @@ pub struct Node {
     /// See [`Node::has_joined`].
     has_joined: bool,
     version: MeshVersion,
-    tuning: Tuning,
+    /// A reference keeps a node small, because a simulation has a million.
+    tuning: &'static Tuning,
     presences: Presences,
     /// Whether this node counts for the quorum, according to its pass.
     own_vote: OwnVote,
@@ -285,7 +287,7 @@ impl Node {
             }
         });
         Node {
-            addresses: settings.addresses.clone(),
+            addresses: settings.addresses.as_slice().into(),
             replicas,
             links: Links::default(),
             debts: Debts::default(),
@@ -305,13 +307,13 @@ impl Node {
             admitted: Admitted::default(),
             delayed: Vec::new(),
             accounts: Accounts::default(),
-            restore_at: None,
+            restore_at: Time::NEVER,
             counters: Counters::default(),
             phase: Phase::Ready,
             was_confirmed: false,
             has_joined: false,
             version: MeshVersion::new(),
-            tuning: Tuning::default(),
+            tuning: &tuning::DEFAULT,
             presences: Presences::default(),
             own_vote: OwnVote::Counts,
             retirements: Retirements::default(),
@@ -406,6 +408,12 @@ impl Node {
         if link.is_retired() && matches!(message, Message::Denial(_) | Message::Report(_)) {
             return;
         }
+        // Unlike other calls, a filter does not show that the link is in use.
+        if let Message::Call(call) = message
+            && Filter::is_in(call)
+        {
+            return self.on_filter(now, via, call, sink);
+        }
         if matches!(message, Message::Call(_) | Message::Mail(_) | Message::MailStatus(_)) {
             link.note_use(now.mono);
         }
@@ -469,7 +477,12 @@ impl Node {
             Message::Digest(_) | Message::Have(..) | Message::Ranges(_) if recovering => {}
             Message::Digest(digest) => gossip.on_digest(&mut context, via, digest),
             Message::Have(_, refs) => gossip.on_have(&mut context, via, refs),
-            Message::Want(_, refs) => gossip.on_want(&mut context, via, refs),
+            Message::Want(_, refs) => {
+                if !refs.is_empty() {
+                    gossip.note_gap(&context);
+                }
+                gossip.on_want(&mut context, via, refs);
+            }
             Message::Ranges(ranges) => {
                 if let Err(why) = gossip.on_ranges(&mut context, via, ranges) {
                     self.on_refused(now, via, why, sink);
@@ -505,7 +518,7 @@ impl Node {
             .replicas
             .iter()
             .map(|replica| replica.gossip.next_timeout().min(replica.topics.next_timeout()));
-        let some = delayed.chain(slots).chain(recovery).chain(start).chain(self.restore_at);
+        let some = delayed.chain(slots).chain(recovery).chain(start).chain([self.restore_at]);
         let all =
             some.chain(others).chain([self.next_signing(), self.mail.next_timeout(self.phase)]);
         all.chain(self.hierarchy.next_timeout()).fold(self.membership.next_timeout(), Time::min)
@@ -530,6 +543,7 @@ impl Node {
             let (gossip, mut context) = self.gossip_context(scope, now, sink);
             let compared = gossip.on_timeout(&mut context);
             self.compare_topics(now, scope, &compared, false, sink);
+            self.filter_timeout(now, scope, sink);
         }
         self.rebalance(now, sink);
         let held_writes = self.holds_writes();

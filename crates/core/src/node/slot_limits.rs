@@ -121,7 +121,7 @@ impl Node {
                 || (self.all_read_version_2() && self.lasting_with_small_room().next().is_none()));
         let retains = self.mesh_version() >= 3;
         let Replica { store, writer, .. } = &mut self.replicas[scope as usize];
-        (writer, SlotContext { store, me, now, verified, is_wide, retains, tuning: &self.tuning })
+        (writer, SlotContext { store, me, now, verified, is_wide, retains, tuning: self.tuning })
     }
 
     /// How many slots for small, medium and large values this node uses in `scope`. A class that

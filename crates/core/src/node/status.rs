@@ -180,7 +180,7 @@ impl Node {
     }
 
     fn time_to_restore(&self, reputation: f32, wanted: f32, now: Time) -> Duration {
-        let first = self.restore_at.map_or(RESTORE_INTERVAL, |at| at.since(now));
+        let first = self.restore_at.since(now).min(RESTORE_INTERVAL);
         // This adds the same steps as the timer does, because floating-point sums are not exact.
         let mut reached = reputation;
         let mut steps = 0;

@@ -21,21 +21,26 @@ pub struct Tuning {
     pub tidy_interval: Duration,
 }
 
+pub(super) static DEFAULT: Tuning = Tuning {
+    protocol: PROTOCOL_VERSION,
+    slots_per_pool: u32::MAX,
+    retention: RETENTION,
+    tidy_interval: Duration::from_secs(3_600),
+};
+
 impl Default for Tuning {
     fn default() -> Self {
-        Tuning {
-            protocol: PROTOCOL_VERSION,
-            slots_per_pool: u32::MAX,
-            retention: RETENTION,
-            tidy_interval: Duration::from_secs(3_600),
-        }
+        DEFAULT
     }
 }
 
 impl Node {
     /// Call this before the first input, and before [`Node::found_mesh`].
     #[doc(hidden)]
-    pub const fn set_tuning(&mut self, tuning: Tuning) {
-        self.tuning = tuning;
+    pub fn set_tuning(&mut self, tuning: Tuning) {
+        if tuning != *self.tuning {
+            // Only the search gets here, and each of its runs is a process.
+            self.tuning = Box::leak(Box::new(tuning));
+        }
     }
 }

@@ -354,6 +354,7 @@ impl Node {
         if matches!(sending, Sending::Now { .. }) {
             self.charge_own(now, scope, &frame, sink);
             let (gossip, mut context) = self.gossip_context(scope, now, sink);
+            gossip.note_frame(&context, &frame);
             let message = Message::Signed(frame.bytes().clone());
             gossip.push(&mut context, &message, None);
             if scope == Scope::Mesh && (self.presences.own.stopped || self.has_said_goodbye()) {

@@ -32,6 +32,8 @@ pub(super) fn message(lane: Lane, message: &Message) -> MessageType {
         | Message::ProbeRequest(_)
         | Message::Reachable(_) => MessageType::Heartbeat,
         Message::Mail(_) | Message::MailStatus(_) => MessageType::Direct,
+        // Only a filter of recent frames is a call on this lane.
+        Message::Call(_) if lane == Lane::Digest => MessageType::Digest,
         Message::Call(_) => MessageType::Call,
         Message::Report(_) | Message::ReportHeld(..) => MessageType::Summary,
     }

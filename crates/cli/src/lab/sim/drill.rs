@@ -106,7 +106,8 @@ fn deployment(args: &PartitionDrill, file: &topology::Topology) -> Deployment {
 
 fn run_byzantine(args: &ByzantineDrill, output: Output) -> Result<(), Failure> {
     let bar = Count::new();
-    let figures = byzantine(args)?.run(&|over, all| bar.show(over, all)).map_err(|e| {
+    let figures = byzantine(args)?.run_at_rate(args.writes_per_s, &|over, all| bar.show(over, all));
+    let figures = figures.map_err(|e| {
         usage_failure(Local::Drill, &e, "see `knhk-mesh sim drill byzantine --help`")
     })?;
     bar.done();

@@ -15,12 +15,12 @@ use crate::time::Time;
 #[derive(Clone, Copy)]
 pub(super) struct Batch {
     pub(super) last_sent: Time,
-    /// Set while the next batch is not due.
-    pub(super) due: Option<Time>,
+    /// When the next batch is due; never unless it has to wait.
+    pub(super) due: Time,
 }
 
 impl Batch {
-    pub(super) const NEW: Batch = Batch { last_sent: Time::ZERO, due: None };
+    pub(super) const NEW: Batch = Batch { last_sent: Time::ZERO, due: Time::NEVER };
 }
 
 impl Node {
@@ -28,7 +28,7 @@ impl Node {
     pub(super) fn schedule_batches(&mut self, now: Now, sink: &mut dyn Sink) {
         for scope in Scope::ALL {
             let due = self.batch_due(now, scope, sink);
-            self.outgoing.batches[scope as usize].due = due;
+            self.outgoing.batches[scope as usize].due = due.unwrap_or(Time::NEVER);
         }
     }
 
@@ -81,7 +81,7 @@ impl Node {
     }
 
     /// Whether the batch of `scope` is not due yet.
-    pub(super) const fn batch_waits(&self, scope: Scope) -> bool {
-        self.outgoing.batches[scope as usize].due.is_some()
+    pub(super) fn batch_waits(&self, scope: Scope) -> bool {
+        self.outgoing.batches[scope as usize].due != Time::NEVER
     }
 }

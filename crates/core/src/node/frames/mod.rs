@@ -422,7 +422,7 @@ impl Node {
             return Time::NEVER;
         }
 
-        let batches = self.outgoing.batches.iter().filter_map(|batch| batch.due);
+        let batches = self.outgoing.batches.iter().map(|batch| batch.due);
         let next_batch = batches.min().unwrap_or(Time::NEVER);
         if self.has_unsigned() { next_batch.min(self.outgoing.check_at) } else { next_batch }
     }
@@ -437,7 +437,7 @@ impl Node {
     /// Signs and sends everything, also batches that are not due.
     pub(in crate::node) fn sign_pending(&mut self, now: Now, sink: &mut dyn Sink) {
         for batch in &mut self.outgoing.batches {
-            batch.due = None;
+            batch.due = Time::NEVER;
         }
         self.sign_frames(now, sink);
     }

@@ -20,6 +20,8 @@ use run::Run;
 
 /// The name of the runs with all kinds of adversaries.
 pub const MIXED: &str = "mixed";
+/// The writes a second of [`Byzantine::run`].
+const USUAL_RATE: u32 = 10;
 
 /// The options of the drill. It runs `runs` times with each kind of adversary alone, and `runs`
 /// times with all kinds mixed.
@@ -224,6 +226,21 @@ impl Byzantine {
     /// # Panics
     /// If the simulator itself has a bug.
     pub fn run(&self, done: &(dyn Fn(u64, u64) + Sync)) -> Result<Figures, ByzantineError> {
+        self.run_at_rate(USUAL_RATE, done)
+    }
+
+    /// Like [`Byzantine::run`], with further writes that bring their rate to `writes_per_s`.
+    ///
+    /// # Errors
+    /// [`ByzantineError`] if the options are out of range. Nothing has run then.
+    ///
+    /// # Panics
+    /// If the simulator itself has a bug.
+    pub fn run_at_rate(
+        &self,
+        writes_per_s: u32,
+        done: &(dyn Fn(u64, u64) + Sync),
+    ) -> Result<Figures, ByzantineError> {
         Settings::new(self.config())?;
         let liars = self.liars();
         if !(1..self.agents.saturating_sub(1)).contains(&liars) {
@@ -236,7 +253,10 @@ impl Byzantine {
         }
         let runs = u64::from(self.runs);
         let total = groups.len() as u64 * u64::from(self.runs);
-        let run = |n: u64| Run::new(self, groups[(n / runs) as usize], self.seed + n % runs).play();
+        let run = |n: u64| {
+            let further_per_s = writes_per_s.saturating_sub(USUAL_RATE);
+            Run::new(self, groups[(n / runs) as usize], self.seed + n % runs).play(further_per_s)
+        };
         let outcomes = super::run_all(total, self.threads, &run, &|count| done(count, total));
         let each = groups.iter().zip(outcomes.chunks(runs.max(1) as usize));
         let kinds = each.map(|(group, runs)| self.sum(group, runs)).collect();

@@ -126,9 +126,9 @@ impl<'a> Run<'a> {
         }
     }
 
-    pub(super) fn play(mut self) -> KindFigures {
+    pub(super) fn play(mut self, further_per_s: u32) -> KindFigures {
         let joined = self.join();
-        self.load();
+        self.load(further_per_s);
         let recovered = self.run_until(RECOVERY_TIMEOUT, |run| {
             run.crash();
             run.recovering.is_empty() && run.writes.is_empty() && run.crashes.is_empty()
@@ -156,15 +156,28 @@ impl<'a> Run<'a> {
             if done(self) {
                 return true;
             }
-            self.pass_tick();
+            self.pass_tick(0);
         }
         done(self)
     }
 
-    fn pass_tick(&mut self) {
+    /// Spreads so many `further_writes` over the tick.
+    fn pass_tick(&mut self, further_writes: u32) {
         self.tick += 1;
-        let next = self.world.now() + TICK;
-        self.world.run_until(next, |_| false);
+        let began = self.world.now();
+        if further_writes > 0 {
+            // A node crashes only while it has no open write.
+            let ready = self.ready();
+            let mut writers = ready.clone();
+            writers.retain(|i| !self.victims.contains(i));
+            for number in 0..further_writes {
+                self.world.run_until(began + TICK * number / further_writes, |_| false);
+                let writer = writers[self.rng.below(writers.len() as u32) as usize];
+                self.writes.set_new(&mut self.world, writer, &ready);
+            }
+        }
+
+        self.world.run_until(began + TICK, |_| false);
         self.writes.update(&self.world);
         self.forks.update(&mut self.world, &self.honest);
         let world = &mut self.world;
@@ -189,7 +202,7 @@ impl<'a> Run<'a> {
         self.honest.iter().copied().filter(counts).collect()
     }
 
-    fn load(&mut self) {
+    fn load(&mut self, further_per_s: u32) {
         let first = self.tick;
         let began = self.world.now();
         self.crashes.iter_mut().for_each(|crash| crash.due += first);
@@ -203,7 +216,10 @@ impl<'a> Run<'a> {
             if self.tick.is_multiple_of(ACTION_TICKS) {
                 self.suspect_and_write();
             }
-            self.pass_tick();
+
+            let ticks_per_s = (1_000 / TICK.as_millis()) as u32;
+            let due_until = |tick: u32| tick.min(self.drill.writes) * further_per_s / ticks_per_s;
+            self.pass_tick(due_until(passed + 1) - due_until(passed));
         }
         self.forged += self.forged_now();
     }

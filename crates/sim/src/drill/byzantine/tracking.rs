@@ -50,6 +50,8 @@ struct Write {
     acknowledged: bool,
     /// Whether its propagation time is measured.
     measured: bool,
+    /// Whether it is checked again at the end, once it is acknowledged.
+    is_owed: bool,
     /// Nodes that do not show it yet.
     missing: Vec<NodeIx>,
 }
@@ -61,6 +63,7 @@ pub(super) struct Writes {
     owed: Vec<(Key, Expected)>,
     counts: HashMap<NodeIx, i128, FixedState>,
     begun: usize,
+    further: usize,
     /// Milliseconds that the slowest write took to reach the last honest node.
     pub(super) slowest_ms: u64,
 }
@@ -100,6 +103,25 @@ impl Writes {
         self.begin(world, i, (key, expected, op), measured_at);
     }
 
+    /// Node `i` sets a new register, which is only measured. Keeping thousands in `owed` would make
+    /// each deletion slow, and one that is lost exceeds every bound.
+    pub(super) fn set_new(&mut self, world: &mut World, i: NodeIx, measured_at: &[NodeIx]) {
+        self.further += 1;
+        let key = key(&format!("f{}", self.further));
+        let value = Bytes::from_static(b"further");
+        self.open.push(Write {
+            node: i,
+            id: world.write(i, &Op::Set { key: key.clone(), value: value.clone(), ttl: None }),
+            key,
+            expected: Expected::Value(value),
+            began: world.now(),
+            acknowledged: false,
+            measured: true,
+            is_owed: false,
+            missing: measured_at.to_vec(),
+        });
+    }
+
     /// Node `i` adds one to its counter.
     pub(super) fn count(&mut self, world: &mut World, i: NodeIx) {
         let write = self.increment(i);
@@ -128,6 +150,7 @@ impl Writes {
             began: world.now(),
             acknowledged: false,
             measured: measured_at.is_some(),
+            is_owed: true,
             missing: measured_at.map(<[NodeIx]>::to_vec).unwrap_or_default(),
         });
         self.collect(world);
@@ -174,7 +197,9 @@ impl Writes {
             match world.outcome(write.node, write.id) {
                 Some(Ok(_)) => {
                     write.acknowledged = true;
-                    self.owed.push((write.key.clone(), write.expected.clone()));
+                    if write.is_owed {
+                        self.owed.push((write.key.clone(), write.expected.clone()));
+                    }
                 }
                 // A refused write is closed, but neither owed nor measured.
                 Some(Err(_)) => (write.acknowledged, write.measured) = (true, false),
