@@ -5,7 +5,7 @@ import type { Action } from "./actions.js";
 import { escape, type Wire } from "./data.js";
 import { hasCode, Lost, MeshError, TRANSIENT } from "./errors.js";
 import type { Duty } from "./keeper-messages.js";
-import { Lease, type Claim } from "./lease.js";
+import { DOUBTFUL, Lease, type Claim } from "./lease.js";
 import type { Session } from "./session.js";
 import { moment, ms, now, RETRY, sleep, TIMEOUT, type Abortable, type Duration } from "./time.js";
 
@@ -59,6 +59,7 @@ export class ClaimLease extends Lease {
     protected async take(): Promise<void> {
         const { path, query, json } = this.#action("take");
         const request = { query, json, signal: this.caller };
+        let undecided: MeshError | undefined;
         for (let lateGrants = 0, began = now(); lateGrants <= 3;) {
             try {
                 this.renewedAt = moment();
@@ -72,7 +73,11 @@ export class ClaimLease extends Lease {
                 const isAwaited = hasCode(error, "taken") && waited < this.#wait;
                 const mayPass =
                     hasCode(error, ...TRANSIENT) && waited < Math.max(this.#wait, TIMEOUT);
-                if (!isAwaited && !mayPass) throw error;
+                if (error instanceof MeshError && DOUBTFUL.includes(error.code)) undecided = error;
+                if (!isAwaited && !mayPass) {
+                    // `busy` says that there is nothing to release, but an earlier try may hold it.
+                    throw undecided && hasCode(error, "busy") ? undecided : error;
+                }
                 await sleep(RETRY, this.caller);
             }
         }

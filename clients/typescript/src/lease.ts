@@ -14,7 +14,7 @@ import { timeLeft, type Moment } from "./time.js";
 import { every } from "./timers.js";
 
 /** After these errors of a request to take, it is unknown whether it had its effect. */
-const DOUBTFUL = ["no_majority", "timeout", ...STOPPING];
+export const DOUBTFUL = ["no_majority", "timeout", ...STOPPING];
 
 /** A claim, some paths or a task that this program holds. */
 export interface Claim {

@@ -42,7 +42,13 @@ async fn writes_reach_three_regions_in_time_with_loss_and_a_killed_leader() {
 
 #[tokio::test(start_paused = true)]
 async fn voters_in_five_regions_grant_thousands_of_claims_in_a_round_trip() {
-    let load = claims::Load { nodes: 10, per_second: sized(200, 4_000), seconds: 1 };
+    let load = claims::Load {
+        nodes: 10,
+        per_second: sized(200, 4_000),
+        seconds: 1,
+        name_bytes: 20,
+        kills_leader: false,
+    };
     let figures = claims::run(&load, 0, &|_| ()).await;
     assert!(figures.failed == 0 && figures.granted_per_second >= sized(175, 3_500), "{figures:?}");
 }

@@ -28,7 +28,9 @@ use crate::leaders::timeouts::LONG_POLL;
 use crate::monitor::Monitor;
 use crate::node_task::NodeHandle;
 use crate::protocol::tasks::{TaskOp, TaskQuery, TaskRequest};
-use crate::protocol::{Answer, MAX_ACTIONS, PAGE, Query, Request, Rpc, count_actions, max_actions};
+use crate::protocol::{
+    Answer, MAX_ACTIONS, PAGE, Query, Request, Rpc, count_actions, count_renewals, max_actions,
+};
 use crate::refusals::RefusalLog;
 use crate::task_storage::live::{AttemptKey, LiveLogs};
 use crate::{discovery, invitations, life, survey};
@@ -38,10 +40,6 @@ pub(crate) const MAX_REQUESTS: usize = 1_024;
 
 /// The queues on which one peer may wait with a long poll. It polls further ones.
 const MAX_SUBSCRIPTIONS: usize = 1_024;
-/// So many leases of a request to renew take one permit.
-const RENEWALS_PER_PERMIT: usize = 16;
-/// What it takes besides for each queue, in which all attempts of the node are scanned.
-const PERMITS_PER_QUEUE: usize = 32;
 
 /// A peer has its own permits in each class, so that no class displaces another.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -115,10 +113,7 @@ fn permits_for(request: &Request) -> u32 {
         Request::Leader { query: Query::TaskRequests(all), .. } => {
             of_batch(all.len()).max(count_actions(all))
         }
-        Request::Leader { query: Query::Renew(all), .. } => {
-            let queues = all.groups.iter().filter(|group| group.queue.is_some()).count();
-            all.count() / RENEWALS_PER_PERMIT + queues * PERMITS_PER_QUEUE
-        }
+        Request::Leader { query: Query::Renew(all), .. } => count_renewals(all),
         _ => 1,
     };
     permits.max(1) as u32

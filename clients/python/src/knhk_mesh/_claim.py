@@ -97,6 +97,7 @@ class Claim:
     async def _take(self, wait: float) -> None:
         began = time.monotonic()
         late_grants = 0
+        undecided: MeshError | None = None
         while True:
             try:
                 await self._act(self._client, "take")
@@ -109,7 +110,12 @@ class Claim:
             except MeshError as error:
                 waited = time.monotonic() - began
                 is_awaited = error.code == "taken" and waited < wait
+                if error.code in DOUBTFUL:
+                    undecided = error
                 if not is_awaited and (error.code not in PASSING or waited > max(wait, TIMEOUT)):
+                    # `busy` says that there is nothing to release, but an earlier try may hold it.
+                    if undecided and error.code == "busy":
+                        raise undecided from error
                     raise
             await asyncio.sleep(RETRY)
 

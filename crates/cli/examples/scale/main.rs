@@ -18,6 +18,15 @@ enum Scale {
         /// The region of the founder
         #[arg(default_value_t = 0, value_parser = value_parser!(u8).range(0..5))]
         region: u8,
+        /// The claims that are offered in a second
+        #[arg(long, default_value_t = 11_000, value_parser = value_parser!(u32).range(1..))]
+        per_second: u32,
+        /// The length of a name; a commit holds 772 claims with the longest
+        #[arg(long, default_value_t = 20, value_parser = value_parser!(u8).range(20..))]
+        name_bytes: u8,
+        /// Cuts the power of the leader, and measures its successor
+        #[arg(long)]
+        kill_leader: bool,
     },
 }
 
@@ -36,11 +45,18 @@ async fn main() {
             println!("{figures:?}");
             figures.joined <= Duration::from_secs(60)
         }
-        Scale::Claims { region } => {
-            let load = claims::Load { nodes: 50, per_second: 11_000, seconds: 10 };
+        Scale::Claims { region, per_second, name_bytes, kill_leader } => {
+            // A scope holds 262,144 claims, which the default rate takes in 23 s.
+            let load = claims::Load {
+                nodes: 50,
+                per_second,
+                seconds: 21,
+                name_bytes: name_bytes.into(),
+                kills_leader: kill_leader,
+            };
             let figures = claims::run(&load, region.into(), &progress).await;
             println!("{figures:?}");
-            figures.failed == 0 && figures.granted_per_second >= 10_000
+            figures.meet_target(&load)
         }
     };
     // Stopping a thousand nodes one by one would take longer than the measurement.

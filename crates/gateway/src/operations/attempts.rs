@@ -112,7 +112,7 @@ operation! {
         },
         body: { taking: Taking },
         answer: Taken,
-        errors: [Ambiguous, Busy, NotFound; LEADER_ERRORS],
+        errors: [Ambiguous, NotFound; LEADER_ERRORS],
         needs: Needs::Right("work:QUEUE", may_take),
         handler: take_task,
     }

@@ -13,6 +13,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use super::tasks::LEADER_ERRORS;
 use crate::error::{Code, Error};
 use crate::operation::{Call, JsonBody, Needs, operation};
 use crate::types::key_schema;
@@ -135,6 +136,11 @@ impl From<ClaimError> for Error {
             ClaimError::Unavailable => {
                 (Code::NoMajority, "`knhk-mesh leaders` shows which nodes have to be reachable")
             }
+            ClaimError::Busy => (
+                Code::Busy,
+                "try again later, send fewer requests at once, or use the scope of a region, which \
+                 has its own leader",
+            ),
             ClaimError::Version(VersionError::MeshNotSeen { .. }) => {
                 (Code::NoLeaders, "try again in a moment")
             }
@@ -164,7 +170,7 @@ impl From<ClaimError> for Error {
 
 /// Converts `error`. If no leader answered, the message names the current cause.
 pub(super) async fn explained(call: &Call, error: ClaimError) -> Error {
-    let is_stopped = error.is_transient();
+    let is_stopped = error.is_transient() && error != ClaimError::Busy;
     let plain = Error::from(error);
     if is_stopped
         && let Ok(obstacle) = call.node.claims_obstacle().await
@@ -206,7 +212,7 @@ operation! {
         },
         body: { act: Act },
         answer: Acted,
-        errors: [KeyLength, Taken, Done, Lost, QuotaExceeded, NoMajority, NoLeaders, Conflict],
+        errors: [KeyLength, Taken, Done, Lost, QuotaExceeded; LEADER_ERRORS],
         needs: Needs::Right("claim:NAME", |op, may| may.require(knhk_mesh::Verb::Claim, &op.name)),
         handler: act_on_claim,
     }
@@ -274,7 +280,7 @@ operation! {
         route: delete("/v1/claims/{*name}").in_scope(),
         path: { name: Vec<u8> = key_schema() },
         answer: Reopened,
-        errors: [KeyLength, Taken, NoMajority, NoLeaders, Conflict],
+        errors: [KeyLength, Taken; LEADER_ERRORS],
         needs: Needs::Right("claim:NAME", |op, may| may.require(knhk_mesh::Verb::Claim, &op.name)),
         handler: reopen_claim,
     }

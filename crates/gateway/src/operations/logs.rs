@@ -61,7 +61,7 @@ operation! {
         path: { task: String = task_schema() },
         body: { append: LogAppend },
         answer: (),
-        errors: [Busy, Lost; LEADER_ERRORS],
+        errors: [Lost; LEADER_ERRORS],
         needs: Needs::Right("work:QUEUE", |op, may| {
             may.require(Verb::Work, queue_and_id(&op.task)?.0)
         }),

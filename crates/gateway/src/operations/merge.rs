@@ -54,7 +54,7 @@ operation! {
         route: post("/v1/leaders/merge"),
         body: { source: MergeSource },
         answer: MergeReport,
-        errors: [Conflict, NoMajority, NoLeaders, DiskFailed],
+        errors: [Conflict, NoMajority, NoLeaders, Busy, DiskFailed],
         needs: Needs::Socket,
         handler: merge_unmerged,
     }

@@ -24,7 +24,8 @@ use crate::types::{Data, NAME};
 /// The pattern for the id of a task.
 pub(super) const ID: &str = "^[A-Za-z0-9][A-Za-z0-9._/:-]{0,127}$";
 /// The errors of each request that asks the voters about tasks.
-pub(super) const LEADER_ERRORS: &[Code] = &[Code::NoMajority, Code::NoLeaders, Code::Conflict];
+pub(super) const LEADER_ERRORS: &[Code] =
+    &[Code::NoMajority, Code::NoLeaders, Code::Busy, Code::Conflict];
 /// The additional errors of a request with a body or a result, which may be stored as a file.
 pub(super) const PAYLOAD_ERRORS: &[Code] = &[Code::NoStore, Code::DiskFull];
 /// The pattern for a media type.

@@ -51,7 +51,7 @@ impl Mesh {
     /// # Errors
     /// [`ClaimError::Taken`] and [`ClaimError::Lost`] mean that the holder does not have the claim.
     /// After [`ClaimError::Unavailable`] the action may have taken effect, so repeat it with the
-    /// same `nonce`.
+    /// same `nonce`. After [`ClaimError::Busy`] it has had none, and may be repeated too.
     pub async fn act_on_claim(
         &self,
         name: &str,

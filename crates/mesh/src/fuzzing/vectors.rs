@@ -331,7 +331,11 @@ fn of_renewals() -> [(&'static str, Samples); 2] {
     let query = Query::Renew(Renewals { node: [2; 32], region: "eu".into(), groups });
     let request = encode(&Request::Leader { region: "eu".into(), query });
     let answer = encode(&Answer::Outcome(Outcome::Renewed { missing: vec![301] }));
-    [("request", vec![("renew_all", request)]), ("answer", vec![("renewed", answer)])]
+    let busy = encode(&Answer::Outcome(Outcome::Busy));
+    [
+        ("request", vec![("renew_all", request)]),
+        ("answer", vec![("renewed", answer), ("busy", busy)]),
+    ]
 }
 
 fn stream_messages() -> Samples {

@@ -130,13 +130,16 @@ pub enum ClaimError {
     /// A task of a region was not added, because the voters would store it in another one.
     #[error("no member of this region that may lead is here, and its tasks may not leave it")]
     NoRegionLeaders,
+    /// More requests arrive than the leader can commit. Nothing has changed.
+    #[error("more requests arrive than the leader can commit; this one had no effect")]
+    Busy,
 }
 
 impl ClaimError {
-    /// Whether no leader has decided, so that the same request may succeed after an election or
-    /// once this node has heard of the voters.
+    /// Whether no leader has decided, so that the same request may succeed after an election, under
+    /// less load, or once this node has heard of the voters.
     #[must_use]
     pub const fn is_transient(&self) -> bool {
-        matches!(self, ClaimError::Unavailable | ClaimError::NoLeaders)
+        matches!(self, ClaimError::Unavailable | ClaimError::NoLeaders | ClaimError::Busy)
     }
 }

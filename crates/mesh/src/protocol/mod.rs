@@ -177,6 +177,10 @@ impl Request {
 pub(crate) const MAX_ACTIONS: usize = 8 * PAGE;
 /// So many tasks of a list count as one action.
 const LISTED_PER_ACTION: usize = 8;
+/// So many leases of a request to renew count as one action.
+const RENEWALS_PER_ACTION: usize = 16;
+/// What it takes besides for each queue, in which all attempts of the node are scanned.
+const ACTIONS_PER_QUEUE: usize = 32;
 
 /// [`MAX_ACTIONS`], or fewer in a simulation. A full batch always fits.
 pub(crate) fn max_actions() -> usize {
@@ -186,6 +190,12 @@ pub(crate) fn max_actions() -> usize {
 /// How many of [`MAX_ACTIONS`] these requests take.
 pub(crate) fn count_actions(requests: &[tasks::TaskRequest]) -> usize {
     requests.iter().map(|request| 1 + request.op.listed_nonces().len() / LISTED_PER_ACTION).sum()
+}
+
+/// How many of [`MAX_ACTIONS`] a request to renew takes.
+pub(crate) fn count_renewals(all: &renewals::Renewals) -> usize {
+    let queues = all.groups.iter().filter(|group| group.queue.is_some()).count();
+    (all.count() / RENEWALS_PER_ACTION + queues * ACTIONS_PER_QUEUE).max(1)
 }
 
 /// Whether `op` names its task, attempt or holder, so that a second copy changes nothing.

@@ -41,7 +41,7 @@ async fn a_far_leader_hands_over_after_half_a_minute_and_no_claim_fails() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_far_leader_under_heavy_load_hands_over_only_after_it() {
+async fn a_far_leader_hands_over_under_heavy_load_and_no_claim_fails() {
     let cluster = Cluster::without_disks("aaa").await;
     let before = cluster.complete(0, None, 3).await;
     let far = cluster.leader_of(&before);
@@ -62,9 +62,6 @@ async fn a_far_leader_under_heavy_load_hands_over_only_after_it() {
         keep_alive();
         sleep(seconds(1)).await;
     }
-    assert_eq!(node.leaders()[0], before);
-
-    sleep(seconds(15)).await;
     assert_ne!(node.leaders()[0].leader, before.leader);
 }
 

@@ -7,6 +7,7 @@ mod distance;
 mod exclusion;
 mod large_tables;
 mod lists;
+mod load;
 mod merge;
 mod prefetch;
 mod recovery;

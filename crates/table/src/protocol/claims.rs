@@ -274,6 +274,8 @@ pub enum Outcome {
         /// The fences that the node does not hold. All others are renewed.
         missing: Vec<u64>,
     },
+    /// Too many commands wait, so the leader did not put the request into its log. Since version 6.
+    Busy,
 }
 
 /// Why a leader refuses a request for good.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Added, NewTask, Purpose, Queue, TaskError};
+use super::{Added, NewTask, Purpose, Queue, TaskError, refusal_as_error};
 use crate::leaders::validation::{check_delay, check_queue, check_spec};
 use crate::node_task::observer::{Deed, Step};
 use crate::protocol::attempts::{Fingerprint, Novelty, Schedule, Submission};
@@ -105,7 +105,8 @@ impl Queue {
             }
 
             let uploads = self.uploads(part.iter().map(|task| &task.spec.body));
-            let added = self.with_uploads(&uploads, self.submit(part, has_ids, is_list)).await?;
+            let submitted = self.submit(part, has_ids, is_list, outcomes.is_empty());
+            let added = self.with_uploads(&uploads, submitted).await?;
             if is_list {
                 check_same_bodies(&added)?;
             }
@@ -156,6 +157,7 @@ impl Queue {
         mut part: Part,
         has_ids: bool,
         is_list: bool,
+        is_first: bool,
     ) -> Result<Vec<Added>, TaskError> {
         let ids: Vec<_> = part.iter().map(|task| task.spec.id.clone()).collect();
         let needs_version_3 = part
@@ -163,7 +165,15 @@ impl Queue {
             .any(|task| task.schedule != Schedule::default() || task.spec.needs_version_4());
 
         self.sign_tasks(&mut part).await;
-        let outdated = match self.request(0, TaskOp::Submit(part.clone())).await {
+        let client = &self.mesh.inner.leaders.client;
+        let request = self.request_for(0, TaskOp::Submit(part.clone()));
+        // `Busy` says that nothing was added, so after it a caller would add the first parts again.
+        let submitted = if is_first {
+            client.request(request).await
+        } else {
+            client.request_despite_load(request).await
+        };
+        let outdated = match submitted.map_err(TaskError::from).and_then(refusal_as_error) {
             Ok(Outcome::Task(TaskOutcome::Submitted(novelties)))
                 if novelties.len() == ids.len() =>
             {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::identity::{Keypair, MeshId, NodeId, Signer};
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::{JoinSet, yield_now};
 use tokio::time::{Instant, timeout_at};
 
@@ -18,10 +18,7 @@ use crate::leaders::verifier::Verifier;
 use crate::node_task::NodeHandle;
 use crate::protocol::signatures::sign_all;
 use crate::protocol::tasks::{TaskOp, TaskRequest};
-use crate::protocol::{
-    Action, Answer, ClaimRequest, Holder, Name, Outcome, PAGE, Query, count_actions, max_actions,
-    typed,
-};
+use crate::protocol::{Action, Answer, ClaimRequest, Holder, Name, Outcome, PAGE, Query, typed};
 
 /// The longest time that operations wait for the answer to the previous batch, whose leader may be
 /// far away.
@@ -72,8 +69,6 @@ struct Waiting {
 /// The queue of the operations that have not been sent yet.
 pub(crate) struct Batcher {
     queue: mpsc::Sender<(Leader, Waiting)>,
-    /// Lists wait here for a part of [`max_actions`], so that the leader refuses no renewal.
-    list_permits: Semaphore,
 }
 
 impl Batcher {
@@ -85,7 +80,7 @@ impl Batcher {
         let (queue, waiting) = mpsc::channel(PAGE);
         let sending = send_all(handle, waiting, time_limit, signing);
         tokio::spawn(context.handle.background.watch("request batching", sending));
-        Batcher { queue, list_permits: Semaphore::new(max_actions() * 3 / 4) }
+        Batcher { queue }
     }
 
     /// Returns `None` if the leader refuses or does not answer. An action whose caller stops
@@ -97,14 +92,12 @@ impl Batcher {
     }
 
     /// Signs a list, and sends it at once as a batch of its own. Returns `None` unless each of its
-    /// requests has a final outcome.
+    /// requests has a final outcome, or the leader is too busy for all.
     pub(crate) async fn ask_list(
-        &self,
         context: &Context,
         to: Leader,
         mut list: Vec<TaskRequest>,
     ) -> Option<Answer> {
-        let _permits = self.list_permits.acquire_many(count_actions(&list) as u32).await.ok()?;
         let key = context.handle.read_now(|view| Arc::clone(&view.trust().keypair)).await?;
         let signing = Signing { mesh: context.node.mesh, verifier: Arc::clone(&context.verifier) };
         sign_requests(list.iter_mut(), &key, &signing);
@@ -112,9 +105,12 @@ impl Batcher {
         let request = typed::batch(Query::TaskRequests(list)).for_group(to.region);
         let limit = context.settings.longest_wait();
         let outcomes = context.handle.ask(to.node, request, limit).await.ok()?;
+        if outcomes.iter().all(|outcome| *outcome == Some(Outcome::Busy)) {
+            return Some(Answer::Outcome(Outcome::Busy));
+        }
         for outcome in &outcomes {
             match outcome {
-                None | Some(Outcome::Elsewhere) => return None,
+                None | Some(Outcome::Elsewhere | Outcome::Busy) => return None,
                 Some(Outcome::Outdated) => return Some(Answer::Outcome(Outcome::Outdated)),
                 Some(_) => {}
             }

@@ -2,18 +2,16 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use knhk_mesh_base::future::boxed;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
-use super::Client;
+use super::{CLEAN_UP, Client, RETRY_IF_BUSY, Sending};
 use crate::lease::{self, Deadline, Loss, Renewal};
 use crate::protocol::tasks::TaskOp;
 use crate::protocol::{Action, ClaimError, Holder, Name};
-
-/// How long a node tries to free a claim that nobody wants any more.
-const CLEAN_UP: Duration = Duration::from_secs(60);
 
 /// A claim that was granted. It expires unless it is [renewed](Claim::keep). Dropping it frees it.
 #[must_use = "dropping a claim frees it"]
@@ -25,6 +23,18 @@ pub struct Claim {
     deadline: Deadline,
     /// False once the leader has said that this holder does not have the claim.
     may_be_held: bool,
+    /// The request that took the claim. If it never left, there is nothing to free.
+    take: Sending,
+}
+
+/// Whether an action that ends a claim has to be repeated. After [`ClaimError::Busy`] this pauses,
+/// because a full queue refuses at once.
+async fn needs_retry<T>(result: &Result<T, ClaimError>) -> bool {
+    if matches!(result, Err(ClaimError::Busy)) {
+        sleep(RETRY_IF_BUSY).await;
+        return true;
+    }
+    matches!(result, Err(ClaimError::Unavailable))
 }
 
 impl Claim {
@@ -36,8 +46,13 @@ impl Claim {
     ) -> Result<Self, ClaimError> {
         let deadline = Deadline::after(ttl, client.context.clock.clone());
         // If the answer is lost or the caller stops waiting, dropping this frees the claim.
-        let mut claim = Claim { client, name, holder, fence: 0, deadline, may_be_held: true };
-        claim.fence = claim.act(Action::Take(ttl)).await?.ok_or(ClaimError::Unavailable)?;
+        let take = Sending::default();
+        let mut claim = Claim { client, name, holder, fence: 0, deadline, may_be_held: true, take };
+
+        let Claim { client, name, holder, take, .. } = &claim;
+        let result = client.act_with(name, holder, Action::Take(ttl), take).await;
+        claim.note_result(&result);
+        claim.fence = result?.ok_or(ClaimError::Unavailable)?;
         claim.check_in_time()?;
         Ok(claim)
     }
@@ -62,18 +77,22 @@ impl Claim {
 
     async fn act(&mut self, action: Action) -> Result<Option<u64>, ClaimError> {
         let result = self.client.act(&self.name, &self.holder, action).await;
-        // Without leaders, a claim that was granted lasts, and one that was not stays free.
-        let is_undecided = matches!(result, Err(ClaimError::Unavailable))
-            || self.fence > 0 && matches!(result, Err(ClaimError::NoLeaders));
-        self.may_be_held &= is_undecided || matches!(result, Ok(Some(_)));
+        self.note_result(&result);
         result
+    }
+
+    fn note_result(&mut self, result: &Result<Option<u64>, ClaimError>) {
+        // If nothing was sent, a claim that was granted lasts, and one that was not stays free.
+        let is_undecided = matches!(result, Err(ClaimError::Unavailable))
+            || self.fence > 0 && matches!(result, Err(ClaimError::NoLeaders | ClaimError::Busy));
+        self.may_be_held &= is_undecided || matches!(result, Ok(Some(_)));
     }
 
     /// Extends the claim to its whole time.
     ///
     /// # Errors
-    /// [`ClaimError::Lost`] is final. After [`ClaimError::Unavailable`], the rest of the time
-    /// remains.
+    /// [`ClaimError::Lost`] is final. After a [transient](ClaimError::is_transient) error, the rest
+    /// of the time remains.
     pub async fn renew(&mut self) -> Result<(), ClaimError> {
         let deadline = self.deadline.renewed();
         let fence = self.act(Action::Renew(deadline.ttl())).await?;
@@ -86,7 +105,7 @@ impl Claim {
     /// Renews the claim at the latest when a third of its time is over, and returns when it is
     /// lost. Cancel safe.
     pub async fn keep(&mut self) {
-        let Claim { client, name, holder, fence, deadline, may_be_held: true } = self else {
+        let Claim { client, name, holder, fence, deadline, may_be_held: true, .. } = self else {
             return;
         };
         let client = &*client;
@@ -113,9 +132,9 @@ impl Claim {
     /// After any error, somebody else may do the work again.
     pub async fn done(mut self) -> Result<(), ClaimError> {
         loop {
-            match self.act(Action::Done).await {
-                Err(ClaimError::Unavailable) if !self.left().is_zero() => {}
-                result => return result.map(drop),
+            let result = self.act(Action::Done).await;
+            if self.left().is_zero() || !needs_retry(&result).await {
+                return result.map(drop);
             }
         }
     }
@@ -128,12 +147,10 @@ impl Claim {
         loop {
             let name = self.name.clone();
             let holder = self.holder.clone();
-            match self.client.act_v2(name, holder, TaskOp::DoneFor(time)).await {
-                Err(ClaimError::Unavailable) if !self.left().is_zero() => {}
-                result => {
-                    self.may_be_held &= result.is_err();
-                    return result.map(drop);
-                }
+            let result = self.client.act_v2(name, holder, TaskOp::DoneFor(time)).await;
+            if self.left().is_zero() || !needs_retry(&result).await {
+                self.may_be_held &= result.is_err();
+                return result.map(drop);
             }
         }
     }
@@ -150,15 +167,14 @@ impl Claim {
 impl Drop for Claim {
     fn drop(&mut self) {
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-        if self.left().is_zero() {
+        if self.left().is_zero() || !self.take.may_have_effect.load(Relaxed) {
             return;
         }
         let client = Arc::clone(&self.client);
         let name = self.name.clone();
         let holder = self.holder.clone();
         runtime.spawn(boxed(timeout(self.left().min(CLEAN_UP), async move {
-            let release = || client.act(&name, &holder, Action::Release);
-            while release().await == Err(ClaimError::Unavailable) {}
+            while needs_retry(&client.act(&name, &holder, Action::Release).await).await {}
         })));
     }
 }

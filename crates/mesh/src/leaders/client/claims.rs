@@ -5,14 +5,14 @@ use knhk_mesh_core::admission::{MissingRight, Verb};
 use knhk_mesh_core::identity::{NodeId, Scope, Signer};
 use tokio::time::Instant;
 
-use super::Client;
 use super::renewer::{Grant, LeaseKey};
+use super::{Client, Sending};
 use crate::error::Stopped;
 use crate::leaders::rights::revocation;
 use crate::leaders::validation::check_claim;
 use crate::protocol::tasks::{TaskOp, TaskRequest};
 use crate::protocol::{
-    Action, ClaimError, GroupId, Holder, Lease, Name, Outcome, PAGE, Position, typed,
+    Action, ClaimError, GroupId, Holder, Lease, Name, Outcome, PAGE, Position, Typed, typed,
 };
 
 impl Client {
@@ -24,9 +24,25 @@ impl Client {
         action: Action,
     ) -> BoxFuture<'a, Result<Option<u64>, ClaimError>> {
         Box::pin(async move {
+            let is_clean_up =
+                action == Action::Release && !self.renewer.knows(&LeaseKey::of_claim(name, holder));
+            self.act_with(name, holder, action, &Sending { is_clean_up, ..Sending::default() })
+                .await
+        })
+    }
+
+    /// Like [`Client::act`], for a caller that has to know whether the action has left.
+    pub(super) fn act_with<'a>(
+        &'a self,
+        name: &'a Name,
+        holder: &'a Holder,
+        action: Action,
+        sending: &'a Sending,
+    ) -> BoxFuture<'a, Result<Option<u64>, ClaimError>> {
+        Box::pin(async move {
             let begun = Instant::now();
             let key = LeaseKey::of_claim(name, holder);
-            let result = self.ask_to_act(&key, name, holder, action).await;
+            let result = self.ask_to_act(&key, name, holder, action, sending).await;
             self.note_result(&name.region, &result);
             if matches!(result, Ok(_) | Err(ClaimError::Lost)) {
                 let ttl = if result.is_ok() { action.ttl() } else { None };
@@ -45,6 +61,7 @@ impl Client {
         name: &Name,
         holder: &Holder,
         action: Action,
+        sending: &Sending,
     ) -> Result<Option<u64>, ClaimError> {
         check_claim(name, holder, action)?;
         if let Action::Renew(ttl) = action
@@ -52,7 +69,18 @@ impl Client {
         {
             return Ok(Some(fence));
         }
-        match self.ask(&name.region, typed::claim(name.clone(), holder.clone(), action)).await? {
+
+        let Typed { body, read_reply } = typed::claim(name.clone(), holder.clone(), action);
+        let answer = match self.ask_with_permit(&name.region, body, sending).await {
+            // Clients repeat a take that was granted late, and release nothing after `Busy`.
+            Err(ClaimError::Busy)
+                if matches!(action, Action::Take(_)) && self.renewer.knows(key) =>
+            {
+                return Err(ClaimError::Unavailable);
+            }
+            answer => answer?,
+        };
+        match read_reply(answer).ok_or(ClaimError::Unavailable)? {
             Outcome::Refused(_) => Err(MissingRight::new(Verb::Claim, &name.text).into()),
             outcome => fence_in(outcome),
         }

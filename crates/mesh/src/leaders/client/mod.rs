@@ -6,6 +6,7 @@ pub(crate) mod claim;
 mod claims;
 mod holds;
 mod idle_workers;
+mod permits;
 pub(crate) mod prefetcher;
 pub(crate) mod probe;
 mod renewer;
@@ -16,6 +17,8 @@ pub(crate) mod vanished;
 pub(crate) mod voter_status;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use knhk_mesh_base::future::{BoxFuture, boxed};
@@ -23,13 +26,14 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use super::context::Context;
-use super::timeouts::{grace_period, timeout_for, until_overdue};
+use super::timeouts::{grace_period, until_overdue};
 use crate::error::Stopped;
 use crate::leaders::announcements::Leader;
-use crate::protocol::tasks::{TaskAction, TaskOp, TaskRequest};
+use crate::protocol::tasks::{TaskOp, TaskRequest};
 use crate::protocol::{Action, Answer, ClaimError, NodeKey, Outcome, Query, Request, Typed, typed};
 use batcher::{Batcher, Op};
 use holds::Holds;
+use permits::{Permits, Priority, is_renewal, longest_queue_time};
 use probe::Probes;
 use renewer::Renewer;
 use subscriptions::Subscriptions;
@@ -38,11 +42,25 @@ use vanished::SeenQueues;
 
 /// The longest pause before a request to the leader is retried, unless this node is behind.
 const RETRY: Duration = Duration::from_millis(50);
+/// The first pause after a leader has answered that it is busy. Each further one is twice as long.
+const RETRY_IF_BUSY: Duration = Duration::from_millis(250);
+/// How long a node tries to free a claim or a task that nobody wants any more.
+const CLEAN_UP: Duration = Duration::from_secs(60);
+
+/// What the caller of one request knows about it, and learns.
+#[derive(Default)]
+pub(super) struct Sending {
+    /// Whether the request frees a claim that this node has not seen granted.
+    is_clean_up: bool,
+    /// Set once a leader may have carried the request out, also if the caller has stopped waiting.
+    may_have_effect: AtomicBool,
+}
 
 /// Sends the requests of this node about claims and tasks.
 pub(crate) struct Client {
     pub(crate) context: Arc<Context>,
     batcher: Batcher,
+    permits: Arc<Permits>,
     pub(crate) renewer: Renewer,
     pub(crate) tasks: TaskRequests,
     subscriptions: Subscriptions,
@@ -55,9 +73,11 @@ pub(crate) struct Client {
 
 impl Client {
     pub(crate) fn new(context: Arc<Context>) -> Self {
+        let permits = Arc::default();
         Client {
             batcher: Batcher::start(&context),
-            renewer: Renewer::start(&context),
+            renewer: Renewer::start(&context, &permits),
+            permits,
             context,
             tasks: TaskRequests::default(),
             subscriptions: Subscriptions::default(),
@@ -85,10 +105,24 @@ impl Client {
         region: &'a str,
         query: Query,
     ) -> BoxFuture<'a, Result<Answer, ClaimError>> {
-        Box::pin(self.ask_until_timeout(region, query))
+        Box::pin(async move { self.ask_with_permit(region, query, &Sending::default()).await })
     }
 
-    async fn ask_until_timeout(&self, region: &str, query: Query) -> Result<Answer, ClaimError> {
+    async fn ask_with_permit(
+        &self,
+        region: &str,
+        query: Query,
+        sending: &Sending,
+    ) -> Result<Answer, ClaimError> {
+        let asked = Instant::now();
+        let permits = self.permits.at_leader(&self.context, region);
+        let mut permit = None;
+        if let Some((priority, actions)) = Priority::of(&query) {
+            let priority = if sending.is_clean_up { Priority::CleanUp } else { priority };
+            let deadline = asked + longest_queue_time(&query, self.context.settings.failover);
+            permit = Some(permits.acquire(&self.context, priority, actions, deadline).await?);
+        }
+
         // The voters' answers name a new leader, and their ACKs show that a slow one is alive.
         let poll_voters = async {
             loop {
@@ -107,22 +141,61 @@ impl Client {
         };
         let began = Instant::now();
         let too_late = async {
-            sleep_until(began + useful_for.unwrap_or_default()).await;
+            sleep_until(asked + useful_for.unwrap_or_default()).await;
             self.until_last_retry(began).await;
         };
         tokio::select! {
             biased;
-            answer = self.ask_leaders(region, query) => answer,
+            answer = self.ask_leaders(region, query, asked, sending) => {
+                if permit.is_some() {
+                    permits.note_end(!matches!(answer, Err(ClaimError::Unavailable)));
+                }
+                answer
+            }
             () = too_late, if useful_for.is_some() => Err(self.no_answer(region)),
             retired = poll_voters => retired,
         }
     }
 
-    async fn ask_leaders(&self, region: &str, query: Query) -> Result<Answer, ClaimError> {
+    /// Retries a request that has its permit. Its caller has waited since `asked`.
+    async fn ask_leaders(
+        &self,
+        region: &str,
+        query: Query,
+        asked: Instant,
+        sending: &Sending,
+    ) -> Result<Answer, ClaimError> {
+        let mut pause = RETRY_IF_BUSY;
+        loop {
+            let answer = self.ask_across_election(region, &query, sending).await?;
+            if !matches!(answer, Answer::Outcome(Outcome::Busy)) {
+                return Ok(answer);
+            }
+
+            // The jitter keeps the requests of a burst from returning together.
+            let retry_at =
+                Instant::now() + pause * (500 + self.context.random() as u32 % 500) / 1_000;
+            if retry_at > asked + longest_queue_time(&query, self.context.settings.failover) {
+                // `Busy` promises that nothing has happened, also at an earlier leader.
+                let is_undecided = sending.may_have_effect.load(Relaxed);
+                return Err(if is_undecided { ClaimError::Unavailable } else { ClaimError::Busy });
+            }
+            sleep_until(retry_at).await;
+            pause *= 2;
+        }
+    }
+
+    /// Each try gets the whole time of a request. No new one begins after [`Client::last_retry`],
+    /// unless another leader is announced.
+    async fn ask_across_election(
+        &self,
+        region: &str,
+        query: &Query,
+        sending: &Sending,
+    ) -> Result<Answer, ClaimError> {
         let began = Instant::now();
         let mut groups = self.context.announcements.subscribe();
         let leader = || self.context.announcements.leader_for(region);
-        let mut is_retry = false;
         loop {
             if self.context.handle.has_stopped() {
                 return Err(Stopped.into());
@@ -131,32 +204,34 @@ impl Client {
             if let Some(Leader { node, region: group }) = before.clone() {
                 let replaced =
                     async { while leader() == before && groups.changed().await.is_ok() {} };
-                // Boxed on first use, because every request would carry and copy these futures.
-                let retries_end = async { boxed(self.until_retries_end(node, began)).await };
-                let resend = async { boxed(self.resend(node, &group, &query)).await };
+                // Boxed on first use, because every request would carry and copy this future.
+                let resend = async { boxed(self.resend(node, &group, query)).await };
+                let was_undecided = sending.may_have_effect.swap(true, Relaxed);
+                let sent = Instant::now();
                 tokio::select! {
                     biased;
                     answer = self.ask_once(node, group.clone(), query.clone()) => {
-                        if let Some(answer) = answer.filter(is_final) {
+                        if matches!(answer, Some(Answer::Outcome(Outcome::Busy)))
+                            && boxed(self.was_sent_once(node, sent)).await
+                        {
+                            sending.may_have_effect.store(was_undecided, Relaxed);
+                        }
+                        if let Some(answer) = answer.filter(is_from_leader) {
                             return Ok(answer);
                         }
                     }
                     () = replaced => {
-                        let grace = self.grace().await;
-                        if Instant::now() < self.last_retry(began) + grace {
-                            is_retry = true;
+                        if began.elapsed() < self.longest_request() + self.grace().await {
                             continue;
                         }
                     }
                     () = self.until_overdue(node) => {}
-                    () = retries_end, if is_retry => {}
-                    answer = resend, if is_renewal(&query) => {
+                    answer = resend, if is_renewal(query) => {
                         return Ok(answer);
                     }
                 }
                 self.leader_missed.notify_one();
             }
-            is_retry = true;
             let grace = self.grace().await;
             let pause = RETRY + grace / 8;
             let left = (self.last_retry(began) + grace).saturating_duration_since(Instant::now());
@@ -166,6 +241,18 @@ impl Client {
                 return Err(self.no_answer(region));
             }
         }
+    }
+
+    /// A new link repeats the open requests, and only the answer to the last copy arrives.
+    async fn was_sent_once(&self, node: NodeKey, sent: Instant) -> bool {
+        if node == self.context.me {
+            return true;
+        }
+        self.context
+            .handle
+            .current_link(node)
+            .await
+            .is_some_and(|link| link.age() >= sent.elapsed())
     }
 
     fn no_answer(&self, region: &str) -> ClaimError {
@@ -180,7 +267,7 @@ impl Client {
             Query::Claim { name, holder, action } => Op::Claim { name, holder, action },
             Query::TaskRequests(all) if is_list(&all) => {
                 let leader = Leader { node, region: group };
-                return boxed(self.batcher.ask_list(&self.context, leader, all)).await;
+                return boxed(Batcher::ask_list(&self.context, leader, all)).await;
             }
             Query::TaskRequests(mut all) if all.len() == 1 => match all.pop()? {
                 // A long poll would hold up the answers of its batch.
@@ -216,7 +303,9 @@ impl Client {
             due = Instant::now() + delay();
             let asked = boxed(self.ask_once(node, group.into(), query.clone()));
             let answer = timeout_at(due + round_trips, asked).await;
-            if let Some(answer) = answer.ok().flatten().filter(is_final) {
+            if let Some(answer) = answer.ok().flatten().filter(is_from_leader)
+                && !matches!(answer, Answer::Outcome(Outcome::Busy))
+            {
                 return answer;
             }
         }
@@ -260,14 +349,6 @@ impl Client {
             .await;
     }
 
-    /// Returns when a retry at the leader `node` is given up. Its time counts from the first try,
-    /// so that a failure on a fast link is reported within the failover time.
-    async fn until_retries_end(&self, node: NodeKey, began: Instant) {
-        self.until_last_retry(began).await;
-        let rtt = timeout(RETRY + self.grace().await, self.context.handle.rtt(node)).await;
-        sleep_until(began + timeout_for(self.shortest_request(), rtt.unwrap_or_default())).await;
-    }
-
     async fn until_last_retry(&self, began: Instant) {
         let mut end = self.last_retry(began);
         loop {
@@ -294,23 +375,7 @@ const fn is_list(requests: &[TaskRequest]) -> bool {
     matches!(requests, [_, _, ..] | [TaskRequest { op: TaskOp::TakeList(_), .. }])
 }
 
-/// Whether a request only extends a lease, so that a second copy of it does no harm.
-fn is_renewal(query: &Query) -> bool {
-    match query {
-        Query::Claim { action, .. } => matches!(action, Action::Renew(_)),
-        Query::TaskRequests(all) => all.iter().all(|TaskRequest { op, .. }| {
-            matches!(
-                op,
-                TaskOp::Act { action: TaskAction::Renew(..), .. }
-                    | TaskOp::RenewList { .. }
-                    | TaskOp::Paths { action: Action::Renew(_), .. }
-            )
-        }),
-        _ => false,
-    }
-}
-
-/// Whether an answer settles the request. Otherwise the node is not the leader, or not yet.
-const fn is_final(answer: &Answer) -> bool {
+/// Otherwise the node that has answered is not the leader, or not yet.
+const fn is_from_leader(answer: &Answer) -> bool {
     !matches!(answer, Answer::Outcome(Outcome::Elsewhere))
 }

@@ -13,8 +13,8 @@ use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::Client;
 use super::vanished::QueueWorker;
+use super::{CLEAN_UP, Client};
 use crate::leaders::validation::check_request;
 use crate::leaders::verifier::Cache;
 use crate::protocol::attempts::{FinishAndTake, TakeRequest, WorkerKey, worker_key};
@@ -146,7 +146,8 @@ impl Drop for TaskLease {
             prefetcher.give_backs.send_modify(|all| all.push(entry.clone()));
             spawn(async move {
                 // If this fails, the lease expires.
-                drop(prefetcher.client.request(request).await);
+                let given_back = prefetcher.client.request_despite_load(request);
+                drop(timeout(CLEAN_UP, given_back).await);
                 prefetcher.give_backs.send_modify(|all| all.retain(|other| *other != entry));
             });
         }
@@ -473,7 +474,14 @@ impl Prefetcher {
             request.op = FinishAndTake::of(request.op, take, true);
         }
         let holder = request.holder.clone();
-        let outcome = self.client.request(request).await?;
+        let outcome = self.client.request(request).await;
+        if outcome == Err(ClaimError::Busy)
+            && let Some((lease, _)) = prefetch.take()
+        {
+            // Nothing was prefetched, so there is nothing to give back.
+            lease.keep();
+        }
+        let outcome = outcome?;
         self.with_worker(&key, |it| it.finished = Some((Instant::now(), began.elapsed())));
         let Some((lease, pending)) = prefetch else { return Ok(outcome) };
         match outcome {

@@ -103,7 +103,7 @@ impl Client {
             }
             Err(ClaimError::NoLeaders) => known.wanted_leaders = Some(now),
             Err(ClaimError::Invalid(_) | ClaimError::Missed | ClaimError::Stopped(_)) => {}
-            Err(ClaimError::Version(_) | ClaimError::MissingRight(_)) => {}
+            Err(ClaimError::Version(_) | ClaimError::MissingRight(_) | ClaimError::Busy) => {}
             Err(_) => {
                 known.claim_failed =
                     Some(FailedClaim { at: now, leadership: self.leadership(region) });

@@ -14,12 +14,13 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep};
 
+use super::permits::{Permits, Priority};
 use crate::leaders::announcements::Leader;
 use crate::leaders::context::Context;
 use crate::leaders::timeouts::{grace_period, until_overdue};
 use crate::node_task::NodeHandle;
 use crate::protocol::renewals::{LeaseGroup, Renewals};
-use crate::protocol::{Holder, Name, Outcome, typed};
+use crate::protocol::{Holder, Name, Outcome, count_renewals, typed};
 
 /// A node with fewer leases renews each by itself.
 const MANY_LEASES: usize = 16;
@@ -95,10 +96,10 @@ pub(crate) struct Renewer {
 
 impl Renewer {
     /// Starts the sending tasks, which end with their queues.
-    pub(super) fn start(context: &Arc<Context>) -> Self {
+    pub(super) fn start(context: &Arc<Context>, permits: &Arc<Permits>) -> Self {
         let start = |()| {
             let (queue, waiting) = mpsc::channel(Renewals::MAX_LEASES);
-            let sending = send_all(Arc::clone(context), waiting);
+            let sending = send_all(Arc::clone(context), Arc::clone(permits), waiting);
             tokio::spawn(context.handle.background.watch("lease renewal", sending));
             queue
         };
@@ -124,6 +125,11 @@ impl Renewer {
             leases.sweep_at = MANY_LEASES.max(2 * leases.all.len());
         }
         leases.all.insert(key, Held { fence, ends: now + ttl });
+    }
+
+    /// Whether this process has seen the lease granted, and has not forgotten it since.
+    pub(super) fn knows(&self, key: &LeaseKey) -> bool {
+        self.leases.lock().all.contains_key(key)
     }
 
     fn is_shared(&self, leases: &Leases, ttl: Duration) -> bool {
@@ -175,7 +181,11 @@ impl Renewer {
 }
 
 /// Sends one command at a time, with all renewals that have arrived during the last one.
-async fn send_all(context: Arc<Context>, mut queue: mpsc::Receiver<Waiting>) {
+async fn send_all(
+    context: Arc<Context>,
+    permits: Arc<Permits>,
+    mut queue: mpsc::Receiver<Waiting>,
+) {
     let mut paused_until = Instant::now();
     while let Some(first) = queue.recv().await {
         if Instant::now() < paused_until {
@@ -188,7 +198,7 @@ async fn send_all(context: Arc<Context>, mut queue: mpsc::Receiver<Waiting>) {
         let mut all: Vec<Waiting> = std::iter::once(first).chain(more).collect();
         all.retain(|waiting| waiting.region == region && !waiting.reply.is_closed());
         let renewals = command_for(&context, region, &mut all);
-        match ask(&context, renewals).await {
+        match ask(&context, &permits, renewals).await {
             Some(Outcome::Renewed { missing }) => {
                 let missing = BTreeSet::from_iter(missing);
                 for waiting in all.into_iter().filter(|it| !missing.contains(&it.grant.fence)) {
@@ -220,13 +230,19 @@ fn command_for(context: &Context, region: String, all: &mut Vec<Waiting>) -> Ren
 }
 
 /// Returns `None` if no leader answers.
-async fn ask(context: &Context, renewals: Renewals) -> Option<Outcome> {
+async fn ask(context: &Context, permits: &Permits, renewals: Renewals) -> Option<Outcome> {
     let Context { handle, settings, .. } = context;
     let Leader { node, region } = context.announcements.leader_for(&renewals.region)?;
     if node != context.me && handle.protocol_of(NodeId(node)).await?? < VERSION {
         return Some(Outcome::Outdated);
     }
+
     let longest = 8 * settings.failover;
+    let permits = permits.at_leader(context, &renewals.region);
+    let actions = count_renewals(&renewals);
+    let deadline = Instant::now() + longest;
+    let _permit = permits.acquire(context, Priority::Renewal, actions, deadline).await.ok()?;
+
     let overdue = async {
         match node == context.me {
             true => sleep(longest).await,

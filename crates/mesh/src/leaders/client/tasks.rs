@@ -9,11 +9,11 @@ use knhk_mesh_base::future::{BoxFuture, boxed};
 use knhk_mesh_core::identity::NodeId;
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
-use super::Client;
 use super::idle_workers::IdleWorkers;
 use super::renewer::{Grant, LeaseKey};
+use super::{Client, RETRY_IF_BUSY};
 use crate::dropped::Dropped;
 use crate::error::{Stopped, VersionError};
 use crate::leaders::members::label;
@@ -162,6 +162,7 @@ impl Client {
         let answer = answer.await;
         match &answer {
             Ok(_) => drop(understood.fetch_max(version, Ordering::Relaxed)),
+            Err(ClaimError::Busy) => {}
             Err(ClaimError::Version(_)) if version > 3 => {}
             Err(ClaimError::Version(why)) if version == 3 => {
                 understood.fetch_min(version - 1, Ordering::Relaxed);
@@ -233,6 +234,19 @@ impl Client {
             self.note_leases(&request, &outcome);
             Ok(outcome)
         })
+    }
+
+    /// Like [`Client::request`], but waits for as long as the leader is busy.
+    pub(crate) async fn request_despite_load(
+        &self,
+        request: TaskRequest,
+    ) -> Result<Outcome, ClaimError> {
+        loop {
+            match self.request(request.clone()).await {
+                Err(ClaimError::Busy) => sleep(RETRY_IF_BUSY).await,
+                result => return result,
+            }
+        }
     }
 
     /// Has the leader apply valid requests about one queue in their order, in few messages. Returns

@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use knhk_mesh_base::background::{Background, Failure};
@@ -49,6 +50,8 @@ pub(crate) struct Voter {
     /// Its members, which the announcements of the group are checked against.
     own_log: Arc<OwnLog>,
     proposals: mpsc::Sender<Proposal>,
+    /// The encoded length of the proposals that wait.
+    proposed_bytes: AtomicUsize,
     timers: Mutex<Timers>,
     /// Notified when the election timer is reset, so that an idle follower wakes up only for
     /// heartbeats.
@@ -95,8 +98,6 @@ struct Timers {
     committed: Option<Vote<VoterId>>,
     /// The vote under which it last began sequences of event ids.
     begun: Option<Vote<VoterId>>,
-    /// When it last began to commit a large batch.
-    large_batch: Option<Instant>,
     resigned: Option<Resignation>,
     rng: Rng,
 }
@@ -178,7 +179,6 @@ impl Voter {
             deposed: None,
             committed: None,
             begun: None,
-            large_batch: None,
             resigned: None,
             rng: Rng::new(context.random()),
         });
@@ -192,6 +192,7 @@ impl Voter {
             log,
             own_log,
             proposals,
+            proposed_bytes: AtomicUsize::new(0),
             timers,
             postponed: Notify::new(),
             learners: LearnerState::default(),

@@ -169,12 +169,28 @@ async fn lacks_version_4(voter: &Voter, node: NodeId) -> bool {
     version.is_some_and(|version| version < 4)
 }
 
+/// Whether `node` can decode [`Outcome::Busy`].
+pub(super) async fn reads_busy(voter: &Voter, node: NodeId) -> bool {
+    node.0 == voter.context.me || voter.context.handle.protocol_of(node).await.flatten() >= Some(6)
+}
+
+/// Gives a node without protocol version 6 no outcome in place of [`Outcome::Busy`].
+pub(super) async fn downgrade_busy(voter: &Voter, to: NodeId, outcomes: &mut [Option<Outcome>]) {
+    if !outcomes.contains(&Some(Outcome::Busy)) || reads_busy(voter, to).await {
+        return;
+    }
+    for outcome in outcomes {
+        outcome.take_if(|outcome| *outcome == Outcome::Busy);
+    }
+}
+
 /// Tells a node without protocol version 4 of a pause or a task in the form that it can decode.
 pub(super) async fn downgrade_outcomes(
     voter: &Voter,
     to: NodeId,
     outcomes: &mut [Option<Outcome>],
 ) {
+    downgrade_busy(voter, to, outcomes).await;
     for outcome in outcomes.iter_mut().flatten() {
         match outcome {
             Outcome::Task(TaskOutcome::Blamed { pause, counts })

@@ -2,7 +2,7 @@
 
 use knhk_mesh_core::messages::sink::Caller;
 
-use crate::leaders::refusal::RefusalCause;
+use crate::leaders::refusal::{CommitError, RefusalCause};
 use crate::protocol::merge::MergeOutcome;
 use crate::protocol::tasks::{TaskAction, TaskOp, TaskOutcome, TaskRequest};
 use crate::protocol::{Action, ClaimState, Name, Outcome, Query};
@@ -41,6 +41,7 @@ impl BatchLog {
 
             outcomes.push(match result {
                 Ok(outcome) => Some(outcome),
+                Err(RefusalCause::Commit(CommitError::QueueFull)) => Some(Outcome::Busy),
                 Err(cause) => cause.outcome(),
             });
         }

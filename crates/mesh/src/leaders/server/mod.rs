@@ -23,7 +23,7 @@ use super::raft::voter::Voter;
 use super::refusal::{CommitError, RefusalCause};
 use crate::protocol::quotas::{BudgetChange, Size};
 use crate::protocol::tasks::{PART_BYTES, TaskQuery, TaskRequest};
-use crate::protocol::{Answer, ClaimRequest, Command, Name, Outcome, Position, Query};
+use crate::protocol::{Action, Answer, ClaimRequest, Command, Name, Outcome, Position, Query};
 use access::{
     admit_budget, admit_claim, admit_task_request, check_decides, check_holder, check_name,
     rights_of,
@@ -218,10 +218,16 @@ impl Service {
 
         let mut commands = Vec::with_capacity(requests.len());
         let mut checks = Vec::with_capacity(requests.len());
+        // Behind a long queue, callers would give up the claims that are then granted to them.
+        let refuses_takes =
+            self.voter.has_backlog() && access::reads_busy(&self.voter, from.node).await;
         // A caller has one region, so one look at the members serves its whole batch.
         let mut takes_regional_claims = false;
         for ClaimRequest { name, holder, action } in requests {
             let mut check = admit_claim(&self.voter, from, &rights, &name, &holder, action);
+            if check.is_ok() && refuses_takes && matches!(action, Action::Take(_)) {
+                check = Err(CommitError::QueueFull.into());
+            }
             if check.is_ok() && !name.region.is_empty() && !takes_regional_claims {
                 let adds = Adds::of_action(action);
                 check = keep_in_region(&self.voter, from, &name, adds).await;
@@ -239,7 +245,9 @@ impl Service {
             check?;
             Ok(committed.next().unwrap_or(Err(CommitError::Stopped))?)
         });
-        Ok(log.finish(&self.voter.context.refusals, from, results))
+        let mut outcomes = log.finish(&self.voter.context.refusals, from, results);
+        access::downgrade_busy(&self.voter, from.node, &mut outcomes).await;
+        Ok(outcomes)
     }
 
     async fn on_task_requests(

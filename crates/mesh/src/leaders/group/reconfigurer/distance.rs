@@ -84,10 +84,6 @@ impl DistanceCheck {
         if now - *self.far_since.get_or_insert(now) < delay / speedup {
             return;
         }
-        // Requests would time out behind the backlog of the transfer, which is worse than distance.
-        if !is_starved && voter.is_under_heavy_load() {
-            return;
-        }
         self.far_since = None;
         self.last_transfer = Some((now, delay));
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use openraft::Vote;
 use postcard::experimental::serialized_size;
@@ -17,19 +18,15 @@ use crate::leaders::raft::log::BYTES_PER_APPEND;
 use crate::leaders::refusal::CommitError;
 use crate::protocol::{Batch, Command, Outcome, VoterId};
 
-/// The commands of a large batch: a tenth of a full commit of claims.
-const LARGE_BATCH: usize = 256;
+/// A leader has a backlog if so many full commits wait, which is under two seconds on any line
+/// between regions.
+const BACKLOG_COMMITS: usize = 4;
 
 /// A command that waits for the log.
 pub(crate) struct Proposal {
     command: Command,
+    bytes: usize,
     reply: oneshot::Sender<Result<Outcome, CommitError>>,
-}
-
-impl Proposal {
-    fn bytes(&self) -> usize {
-        serialized_size(&self.command).unwrap_or(BYTES_PER_APPEND)
-    }
 }
 
 impl Voter {
@@ -50,11 +47,14 @@ impl Voter {
         }
         let enqueue = |command| {
             let (reply, outcome) = oneshot::channel();
-            match self.proposals.try_send(Proposal { command, reply }) {
-                Ok(()) => Ok(outcome),
-                Err(TrySendError::Full(_)) => Err(CommitError::QueueFull),
-                Err(TrySendError::Closed(_)) => Err(CommitError::Stopped),
-            }
+            let place = self.proposals.try_reserve().map_err(|error| match error {
+                TrySendError::Full(()) => CommitError::QueueFull,
+                TrySendError::Closed(()) => CommitError::Stopped,
+            })?;
+            let bytes = serialized_size(&command).unwrap_or(BYTES_PER_APPEND);
+            self.proposed_bytes.fetch_add(bytes, Relaxed);
+            place.send(Proposal { command, bytes, reply });
+            Ok(outcome)
         };
         let enqueued: Vec<_> = all.into_iter().map(enqueue).collect();
         let unanswered =
@@ -72,10 +72,9 @@ impl Voter {
         results
     }
 
-    /// Whether so many commands arrive that a pause would leave a long backlog.
-    pub(crate) fn is_under_heavy_load(&self) -> bool {
-        let recent = 2 * self.context.settings.failover;
-        self.timers.lock().large_batch.is_some_and(|at| at.elapsed() < recent)
+    /// Whether a new command would wait for several commits.
+    pub(crate) fn has_backlog(&self) -> bool {
+        self.proposed_bytes.load(Relaxed) >= BACKLOG_COMMITS * BYTES_PER_APPEND
     }
 
     /// Writes one batch at a time, with all commands that arrived during the last one.
@@ -87,10 +86,10 @@ impl Voter {
             let Some(first) = first else { return };
             // Other requests of the same packets have not run yet, and can share this commit.
             yield_now().await;
-            let mut bytes = first.bytes();
+            let mut bytes = first.bytes;
             waiting.push(first);
             while let Ok(next) = proposed.try_recv() {
-                bytes += next.bytes();
+                bytes += next.bytes;
                 // An entry has to fit into a message.
                 if bytes > BYTES_PER_APPEND {
                     left_over = Some(next);
@@ -98,12 +97,10 @@ impl Voter {
                 }
                 waiting.push(next);
             }
-            if waiting.len() >= LARGE_BATCH {
-                self.timers.lock().large_batch = Some(Instant::now());
-            }
+            self.proposed_bytes.fetch_sub(waiting.iter().map(|it| it.bytes).sum(), Relaxed);
             let wanted = waiting.drain(..).filter(|proposal| !proposal.reply.is_closed());
             let (commands, replies): (Vec<_>, Vec<_>) =
-                wanted.map(|Proposal { command, reply }| (command, reply)).unzip();
+                wanted.map(|Proposal { command, reply, .. }| (command, reply)).unzip();
             let (mut outcomes, error) = match self.write(commands).await {
                 Ok(outcomes) => (outcomes.into_iter(), CommitError::Rejected),
                 Err(error) => (Vec::new().into_iter(), error),
