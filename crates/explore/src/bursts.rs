@@ -8,7 +8,6 @@ use tokio::time::sleep;
 
 use crate::cluster::Cluster;
 use crate::healing;
-use crate::known::Known;
 use crate::network::LineFault;
 use crate::node::Node;
 use crate::random::{chance, one_of, up_to_ms};
@@ -34,12 +33,11 @@ pub(crate) async fn inject(cluster: &'static Cluster, workload: &'static Workloa
     sleep(Duration::from_secs(2)).await;
     for count in [SHRUNKEN_LIMIT / 2, SHRUNKEN_LIMIT * 8] {
         let errors = workload.claim_at_once(node, count).await;
-        let Some(first) = errors.first() else { continue };
         let failed = errors.len();
-        let is_known = count - failed >= SHRUNKEN_LIMIT
-            && errors.iter().all(|error| *error == ClaimError::Unavailable);
-        if !is_known || !Known::FailingBurst.is_excused() {
-            BURSTS_ARE_SERVED.broken(format!("{failed} of {count} claims fail at {node}: {first}"));
+        // Only those that have to wait for a permit may be refused.
+        let may_be_busy = count - failed >= SHRUNKEN_LIMIT;
+        if let Some(error) = errors.iter().find(|it| **it != ClaimError::Busy || !may_be_busy) {
+            BURSTS_ARE_SERVED.broken(format!("{failed} of {count} claims fail at {node}: {error}"));
         }
     }
 
@@ -55,6 +53,7 @@ pub(crate) async fn inject(cluster: &'static Cluster, workload: &'static Workloa
     });
     drop((down, distance));
     healing::check_commits_resume(cluster).await;
+    workload.check_burst().await;
 }
 
 /// Closes the link while claims wait for their commit.

@@ -36,6 +36,9 @@ impl Destruction {
             contents.extend(disks::contents(node).into_keys());
             node.end_process();
             destroy(node);
+            if let Remains::Backup(time) | Remains::Snapshot(time) = remains {
+                self.cluster.losses.note_outdated_copy(time);
+            }
 
             for &part in &self.parts {
                 let since = match (remains, part) {

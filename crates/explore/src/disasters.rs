@@ -56,7 +56,9 @@ pub(crate) async fn inject(
 
     for disaster in disasters {
         note!("==== {disaster:?}");
+        let began = knhk_mesh_machine::now();
         cluster.until_copied().await;
+        cluster.losses.note_outdated_copy(began);
         let victim = cluster.leader_or_any().await;
         let mut run =
             DisasterRun { cluster, victim, pause: Some(pause), stale: None, ended_processes: 0 };

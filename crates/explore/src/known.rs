@@ -21,8 +21,6 @@ pub(crate) enum Known {
     StaleExpiry,
     /// The sender shows a message as read that was lost with the disk of its receiver.
     LostMessageIsRead,
-    /// Claims beyond the limit of open requests fail with `no_majority` beside a healthy leader.
-    FailingBurst,
 }
 
 static USED: Mutex<BTreeSet<Known>> = Mutex::new(BTreeSet::new());

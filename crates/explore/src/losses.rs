@@ -37,6 +37,8 @@ struct State {
     lost_copies: BTreeSet<u64>,
     diverged_since: Option<Duration>,
     last_merge: Option<Duration>,
+    /// The earliest time from which a copy of the log may lack entries; `None` before a disaster.
+    copies_agree_until: Option<Duration>,
     /// How many tasks a damaged disk may have turned into placeholders.
     destroyed_tasks: u64,
     /// When each node has last reported `writes_displaced`.
@@ -111,6 +113,18 @@ impl Losses {
     /// Whether the log may have had two histories at any time from `time` until now.
     pub(crate) fn may_have_diverged_since(&self, time: Duration) -> bool {
         self.may_diverge() || self.0.lock().last_merge >= Some(time)
+    }
+
+    /// Notes that a disaster may leave a copy of the log that lacks the entries from `time` on.
+    pub(crate) fn note_outdated_copy(&self, time: Duration) {
+        let mut state = self.0.lock();
+        state.copies_agree_until = Some(state.copies_agree_until.map_or(time, |it| it.min(time)));
+    }
+
+    /// Whether the effect of a call may have been in only one of two copies that were merged.
+    pub(crate) fn may_be_in_one_copy(&self, ack: Ack) -> bool {
+        let is_in_all = self.0.lock().copies_agree_until.is_some_and(|time| ack.answered < time);
+        !(is_in_all && self.must_keep(Some(ack))) && self.may_have_diverged_since(ack.asked)
     }
 
     pub(crate) fn allow_destroyed_task(&self) {

@@ -1,6 +1,6 @@
 //! Claims. Agents compete for a few names, and note until when they would rely on each grant.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
@@ -14,7 +14,9 @@ use super::agent::Agent;
 use crate::losses::Ack;
 use crate::plan::Kind;
 use crate::random::{below, chance, next_number, one_of, up_to_ms};
-use crate::rules::{CLAIMS_END, DONE_STAYS_DONE, FENCES_RISE, ONE_HOLDER, SMOOTH_RESTARTS, text};
+use crate::rules::{
+    BURSTS_ARE_SERVED, CLAIMS_END, DONE_STAYS_DONE, FENCES_RISE, ONE_HOLDER, SMOOTH_RESTARTS, text,
+};
 use crate::timeline::note;
 
 const TTL: Duration = Duration::from_secs(3);
@@ -32,6 +34,7 @@ struct Grant {
 }
 
 static HISTORY: Mutex<BTreeMap<u64, Grant>> = Mutex::new(BTreeMap::new());
+static REFUSED_AS_BUSY: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
 fn change(key: u64, change: impl FnOnce(&mut Grant)) {
     HISTORY.lock().entry(key).and_modify(change);
@@ -95,9 +98,34 @@ pub(super) async fn claim_new_name(agent: Agent) -> Result<(), ClaimError> {
     let result = agent.mesh.claim(&name, 10 * TTL).await;
     note!("claim {name}: {:?}", result.as_ref().map(Claim::fence));
 
+    if matches!(result, Err(ClaimError::Busy)) {
+        REFUSED_AS_BUSY.lock().insert(name.clone());
+    }
     let claim = result?;
     record_grant(&agent, &name, &claim, asked);
     std::mem::forget(claim);
+    Ok(())
+}
+
+/// Of the names of [`claim_new_name`], the granted ones are held, and the busy ones are not.
+pub(super) async fn check_new_names(agent: Agent) -> Result<(), String> {
+    let asked = now();
+    let claims = agent.mesh.claims("new-").await.map_err(text)?;
+    let held = BTreeSet::from_iter(claims.into_iter().map(|claim| claim.name));
+
+    if let Some(name) = REFUSED_AS_BUSY.lock().intersection(&held).next() {
+        BURSTS_ARE_SERVED.broken(format!("{name} is held, although it was refused as busy"));
+    }
+    for grant in HISTORY.lock().values() {
+        if grant.name.starts_with("new-")
+            && grant.granted.answered < asked
+            && grant.held_until > now()
+            && !held.contains(&grant.name)
+            && !agent.losses.may_have_diverged_since(grant.granted.asked)
+        {
+            ONE_HOLDER.broken(format!("{grant:?} is free"));
+        }
+    }
     Ok(())
 }
 

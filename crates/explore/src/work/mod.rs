@@ -140,6 +140,11 @@ impl Workload {
         results.await.into_iter().flatten().filter_map(Result::err).collect()
     }
 
+    /// Checks that the claims of [`Workload::claim_at_once`] are held as their results say.
+    pub(crate) async fn check_burst(&'static self) {
+        self.at_one(rules::WORK_GOES_ON, |it| boxed(claims::check_new_names(it))).await;
+    }
+
     /// Ends the new work. Readers and workers go on.
     pub(crate) fn wind_down(&self) {
         self.is_winding_down.store(true, Relaxed);

@@ -286,6 +286,7 @@ async fn manage(queue: &Queue) -> Result<(), End> {
 /// What was cancelled, retried or cleared stays so, also through a merge.
 pub(super) async fn check(agent: Agent) -> Result<(), String> {
     let managed = MANAGED.lock().clone();
+    let mut destroyed = 0;
     for (name, last, ack) in managed {
         // A backup does not record what was cleared, so an older one can bring the task back.
         if last.is_none()
@@ -300,15 +301,17 @@ pub(super) async fn check(agent: Agent) -> Result<(), String> {
         let was_finished = last.is_some_and(TaskState::is_finished)
             || agent.losses.may_have_diverged_since(ack.asked);
         let may_expire = agent.plan.layout.retention.is_some() && was_finished;
-        let may_be_destroyed =
-            agent.losses.destroyed_tasks() > 0 && matches!(found, None | Some(TaskState::Failed));
         // A merge ends no attempt, so a task that the other copy has retried goes on running.
         let still_runs = (last, found) == (Some(TaskState::Waiting), Some(TaskState::Held))
             && agent.losses.may_have_diverged_since(ack.asked);
-        let is_right =
-            found == last || still_runs || (may_expire && found.is_none()) || may_be_destroyed;
+        let is_right = found == last || still_runs || (may_expire && found.is_none());
+        if is_right || !agent.losses.must_keep(Some(ack)) {
+            continue;
+        }
 
-        if !is_right && agent.losses.must_keep(Some(ack)) {
+        let may_be_destroyed = matches!(found, None | Some(TaskState::Failed));
+        destroyed += 1;
+        if !may_be_destroyed || destroyed > agent.losses.destroyed_tasks() {
             TASK_COMMANDS_WORK.broken(format!("the task of {name} is {found:?}, and not {last:?}"));
         }
     }

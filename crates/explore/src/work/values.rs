@@ -288,8 +288,10 @@ fn may_be_missing(agent: &Agent, write: &Write, all: &[Write]) -> bool {
         return write.durability() == Durability::Forgotten || has_freed;
     };
     let found_no_slot = agent.plan.layout.slots_per_pool < u32::MAX && is_reported(agent, write);
-    let follows_expiry =
-        all.iter().any(|it| it.expires && it.node == write.node && it.number < write.number);
+    let follows_expiry = all.iter().any(|it| {
+        let has_expired = it.expires && now() >= it.asked + TTL / 2;
+        has_expired && it.node == write.node && it.number < write.number
+    });
 
     found_no_slot
         || (after_restart && Known::DisplacedRecord.is_excused())

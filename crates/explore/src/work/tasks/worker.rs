@@ -90,9 +90,7 @@ pub(super) async fn note_attempt(
     note!("take task {}: fence {}", task.id, task.fence);
     let number = task.id.parse().unwrap_or(0);
     with_task(number, |known| known.attempts.push(task.fence));
-    if !agent.losses.may_have_diverged_since(asked) {
-        check_attempt(agent, queue, number, task, asked).await;
-    }
+    check_attempt(agent, queue, number, task, asked).await;
     number
 }
 
@@ -109,7 +107,8 @@ async fn check_attempt(
     asked: Duration,
 ) {
     let known = with_task(number, |known| known.clone());
-    if known.results.values().any(|result| is_done_before(agent, *result, asked)) {
+    let has_one_log = !agent.losses.may_have_diverged_since(asked);
+    if has_one_log && known.results.values().any(|result| is_done_before(agent, *result, asked)) {
         ONE_RESULT.broken(format!("task {number} runs again: {known:?}"));
     }
     if known.after.is_some_and(|after| with_task(after, |it| it.results.is_empty())) {
@@ -118,7 +117,7 @@ async fn check_attempt(
 
     // A merge only lists the progress of a task of which the other copy has begun an attempt.
     let is_earlier = |ack: &Option<Ack>| {
-        ack.is_some_and(|it| it.answered < asked && !agent.losses.may_have_diverged_since(it.asked))
+        ack.is_some_and(|it| it.answered < asked && !agent.losses.may_be_in_one_copy(it))
     };
     if is_earlier(&known.replied) && task.replies.is_empty() {
         REPLIES_STAY.broken(format!("task {number} has no reply: {known:?}"));
