@@ -21,8 +21,9 @@ def main() -> int:
     if ctypes.CDLL(None, use_errno=True).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0) != 0:
         sys.exit(f"cannot become a subreaper: {os.strerror(ctypes.get_errno())}")
 
-    # Python ignores these signals, and the command would inherit that.
-    ignored = [signal.SIGPIPE, signal.SIGXFSZ]
+    # Python ignores the first two, and nohup the last. The command would inherit that, and tests
+    # would wait for a program that their SIGHUP does not end.
+    ignored = [signal.SIGPIPE, signal.SIGXFSZ, signal.SIGHUP]
     child = os.posix_spawnp(command[0], command, os.environ, setsigdef=ignored)
     while True:
         ended, status = os.wait()
