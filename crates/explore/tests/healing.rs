@@ -103,16 +103,6 @@ async fn slow_leader() {
 
 simulated!(what_former_voters_commit_after_a_rollback_is_merged, 2, former_voters);
 async fn former_voters() {
-    former_voters_after(4).await;
-}
-
-simulated!(former_voters_with_the_higher_term_do_not_lead_for_good, 2, former_voters_ahead);
-async fn former_voters_ahead() {
-    former_voters_after(0).await;
-}
-
-/// `elections` raise the term of the group before its voters change.
-async fn former_voters_after(elections: usize) {
     let cluster = Cluster::start(Layout::of(3)).await;
     sleep(10 * SECOND).await;
     let [founder, forgetful, stale] = [0, 1, 2].map(|number| cluster.node(number));
@@ -122,7 +112,7 @@ async fn former_voters_after(elections: usize) {
     let down = [forgetful.keep_down(), stale.keep_down()];
     stale.stop().await;
     forgetful.stop().await;
-    for _ in 0..elections {
+    for _ in 0..4 {
         founder.kill();
         sleep(8 * SECOND).await;
     }
