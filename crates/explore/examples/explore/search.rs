@@ -24,6 +24,8 @@ use tokio::signal::unix::{SignalKind, signal};
 const SEEDS_FOR_COVERAGE: usize = 200;
 /// How often the progress is printed if that goes to a file.
 const PROGRESS_EVERY: Duration = Duration::from_secs(30);
+/// The variable that turns a fault on, in the program that `make explore-planted` builds.
+const PLANTED: &str = "PLANTED";
 
 static IS_INTERRUPTED: AtomicBool = AtomicBool::new(false);
 /// No further result is wanted, so the seeds that still run are ended.
@@ -90,11 +92,22 @@ pub(crate) fn main() -> io::Result<bool> {
         knhk_mesh_machine::pin_to_core(core);
         run_here(seed, random_run);
     }
+    check_planted()?;
     catch_signals()?;
     match options.seed {
         Some(seed) => replay(&options, seed),
         None => search(&options),
     }
+}
+
+/// A misspelt fault would stay off, and its seed would pass.
+fn check_planted() -> io::Result<()> {
+    let Ok(name) = std::env::var(PLANTED) else { return Ok(()) };
+    let faults = include_str!("../../planted/faults.txt");
+    if faults.lines().any(|line| line.starts_with(&format!("fault {name} "))) {
+        return Ok(());
+    }
+    Err(io::Error::other(format!("crates/explore/planted/faults.txt has no fault {name:?}")))
 }
 
 /// After Ctrl-C, the running seeds are ended, their folders removed, and the others summed up.
@@ -139,10 +152,13 @@ fn describe(options: &Options, seed: u64, Failure { rule, promise, detail }: &Fa
     let is_optimised = std::env::var("EXPLORE_PROFILE").is_ok_and(|name| name == "explore");
     let profile = if is_optimised { " PROFILE=explore" } else { "" };
     let strict = if options.strict { " STRICT=1" } else { "" };
-    format!(
-        "seed {seed} breaks {rule}: {detail}\n  rule:   {promise}\n  \
-         replay: make explore SEED={seed}{strict}{profile}"
-    )
+    let replay = match (std::env::var(PLANTED), std::env::current_exe()) {
+        (Ok(fault), Ok(program)) => {
+            format!("{PLANTED}={fault} {} --seed {seed}", program.display())
+        }
+        _ => format!("make explore SEED={seed}{strict}{profile}"),
+    };
+    format!("seed {seed} breaks {rule}: {detail}\n  rule:   {promise}\n  replay: {replay}")
 }
 
 fn replay(options: &Options, seed: u64) -> io::Result<bool> {
@@ -298,6 +314,8 @@ fn collect(
         }
     }
     eprint!("{clear_line}");
+    // The time of an interrupted seed counts too.
+    summary.real_seconds = began.elapsed().as_secs_f64();
 
     if summary.seeds.len() >= SEEDS_FOR_COVERAGE && options.focus.is_none() {
         let unreached = summary.counts.iter().filter(|(_, count)| **count == 0);
