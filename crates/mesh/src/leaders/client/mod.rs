@@ -47,7 +47,7 @@ const RETRY_IF_BUSY: Duration = Duration::from_millis(250);
 /// How long a node tries to free a claim or a task that nobody wants any more.
 const CLEAN_UP: Duration = Duration::from_secs(60);
 
-/// What the caller of one request knows about it, and learns.
+/// The state of one request, which its caller shares with the code that sends it.
 #[derive(Default)]
 pub(super) struct Sending {
     /// Whether the request frees a claim that this node has not seen granted.
@@ -243,7 +243,8 @@ impl Client {
         }
     }
 
-    /// A new link repeats the open requests, and only the answer to the last copy arrives.
+    /// Whether the link with `node` has lasted since a request was `sent`. A new link sends the
+    /// request again, and `Busy` for that copy says nothing about the first one.
     async fn was_sent_once(&self, node: NodeKey, sent: Instant) -> bool {
         if node == self.context.me {
             return true;
@@ -375,7 +376,7 @@ const fn is_list(requests: &[TaskRequest]) -> bool {
     matches!(requests, [_, _, ..] | [TaskRequest { op: TaskOp::TakeList(_), .. }])
 }
 
-/// Otherwise the node that has answered is not the leader, or not yet.
+/// Whether the node that has answered leads the group that decides about the request.
 const fn is_from_leader(answer: &Answer) -> bool {
     !matches!(answer, Answer::Outcome(Outcome::Elsewhere))
 }

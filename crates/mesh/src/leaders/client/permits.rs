@@ -14,12 +14,12 @@ use crate::leaders::timeouts::grace_period;
 use crate::protocol::tasks::{TaskAction, TaskOp, TaskRequest};
 use crate::protocol::{Action, ClaimError, Query, count_actions, max_actions};
 
-/// So many times the open actions may wait for each priority. Further ones fail at once.
+/// The queue of each priority holds this many actions for each permit. Further ones fail at once.
 const WAITING_PER_PERMIT: usize = 64;
-/// Clean-up has one in so many permits.
+/// The permits are divided by this for the share of clean-up.
 const CLEAN_UP_SHARE: usize = 16;
-/// One in so many permits is only for renewals. While those leave some unused, the leader also has
-/// room for the requests that this node has given up.
+/// The permits are divided by this for the share that only renewals get. Its unused part is a
+/// margin for cancelled requests, which the leader still counts as open.
 const RENEWAL_SHARE: usize = 8;
 
 /// Which permits an action waits for, and in which order.
@@ -194,7 +194,7 @@ impl LeaderPermits {
     }
 }
 
-/// How long `query` may wait for a permit, and then for room at the leader.
+/// How long `query` may wait in all: for a permit, and between retries at a busy leader.
 pub(super) fn longest_queue_time(query: &Query, failover: Duration) -> Duration {
     match query {
         // A claim that leaves later would often be granted too late to be of use.

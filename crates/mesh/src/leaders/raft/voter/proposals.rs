@@ -18,8 +18,7 @@ use crate::leaders::raft::log::BYTES_PER_APPEND;
 use crate::leaders::refusal::CommitError;
 use crate::protocol::{Batch, Command, Outcome, VoterId};
 
-/// A leader has a backlog if so many full commits wait, which is under two seconds on any line
-/// between regions.
+/// A leader has a backlog if this many full commits wait. Each takes a round trip to a majority.
 const BACKLOG_COMMITS: usize = 4;
 
 /// A command that waits for the log.
