@@ -2,6 +2,8 @@
 //! process by an [`Incarnation`]. A mesh is identified by the hash of its [`Genesis`], which every
 //! signature covers, so that records of one mesh are not valid in another.
 
+mod key_cache;
+
 use core::fmt;
 use core::str::FromStr;
 use std::sync::LazyLock;
@@ -42,7 +44,7 @@ impl NodeId {
         // The same result as `verify_strict`, which decompresses R to find its order. `verify`
         // accepts only a canonical R, so comparing bytes is enough.
         !SMALL_ORDER.contains(signature.r_bytes())
-            && self.verifying_key().is_some_and(|key| key.verify(message, &signature).is_ok())
+            && key_cache::get(self).is_some_and(|key| key.verify(message, &signature).is_ok())
     }
 
     /// The first eight characters, for display.

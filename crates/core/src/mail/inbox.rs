@@ -14,7 +14,7 @@ use super::marks::{AgentTag, MAX_BEHIND, Marks, Progress, left_out};
 use super::{CAPACITY, Entry, MAX_BATCH, MAX_UNREAD, Mail, MailId, OnDisk, RECEIVED, Status};
 use super::{deleted, expiry_cutoff, key_of, key_of_last};
 use crate::identity::NodeId;
-use crate::time::WallMs;
+use crate::time::{Time, WallMs};
 
 /// Fair sharing: a sender may use an eighth of the free capacity. So one sender gets 7 MiB, and 40
 /// of them still leave room for others. Beyond that, a sender has a reserve of the same size, and
@@ -75,6 +75,8 @@ struct Sender {
     writing: Vec<(MailId, Mail)>,
     next_marks: Option<Marks>,
     has_failed: bool,
+    /// When its last batch was stored.
+    stored_at: Option<Time>,
     /// The messages that were held back and are being moved, by their new places. They are separate
     /// from `writing`, which may hold a failed batch that must not be acknowledged.
     releasing: Vec<(MailId, Mail)>,
@@ -374,6 +376,11 @@ impl Inbox {
         let messages = core::mem::take(&mut sender.writing);
         sender.unread.extend(messages.iter().map(|(_, mail)| mail.id));
         self.list(from, messages);
+    }
+
+    /// Records that a batch of `from` was stored, and returns when the one before it was.
+    pub(crate) fn note_batch(&mut self, from: &NodeId, now: Time) -> Option<Time> {
+        self.senders.get_mut(from)?.stored_at.replace(now)
     }
 
     /// Shows stored messages to readers, unless those of `from` are held back.

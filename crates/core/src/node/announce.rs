@@ -170,6 +170,7 @@ impl Node {
         if self.phase == Phase::Ready {
             self.sign_pending(now, sink);
             // Peers end their links when they get the goodbye.
+            self.send_last_statuses(now, sink);
             self.deny_later_starts(now, sink);
             for scope in Scope::ALL {
                 let writer = &mut self.replicas[scope as usize].writer;

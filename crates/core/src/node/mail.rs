@@ -29,6 +29,12 @@ pub(super) const MAIL_DISCOUNT: u32 = 8;
 /// How long read receipts are batched before they are sent.
 const READ_RECEIPT_DELAY: Duration = Duration::from_millis(100);
 
+/// A lone message is acknowledged after this delay. A reader that waits has read it by then, so one
+/// status says both. It is shorter than the time after which the sender's next batch leaves anyway.
+const LONE_STATUS_DELAY: Duration = Duration::from_millis(2);
+/// A message is lone if its sender has sent none for this long. Others wait for the status.
+const LONE_AFTER: Duration = Duration::from_millis(100);
+
 /// The time between two batches or read receipts of an overloaded node for one peer. A packet costs
 /// far more than a further message in it.
 const OVERLOADED_PAUSE: Duration = Duration::from_secs(2);
@@ -54,6 +60,8 @@ pub(super) struct PendingWrite {
     sender: NodeId,
     /// Whether it only moves messages that were held back to new places.
     is_release: bool,
+    /// Whether the batch had one short message, so that the sender has no backlog.
+    is_single: bool,
 }
 
 /// The direct messages of a node.
@@ -78,6 +86,10 @@ pub(super) struct Mailbox {
 impl Mailbox {
     fn is_writing(&self, sender: &NodeId) -> bool {
         self.writing.iter().any(|write| write.sender == *sender)
+    }
+
+    fn schedule_status(&mut self, due: Time) {
+        self.status_due = Some(self.status_due.map_or(due, |at| at.min(due)));
     }
 
     pub(super) fn next_timeout(&self, phase: Phase) -> Time {
@@ -312,7 +324,9 @@ impl Node {
                 on_disk
                     .extend(refused.iter().filter_map(|it| self.return_refused(now, sender, it)));
                 let id = self.persist(Vec::new(), to_store(on_disk), sink);
-                self.mail.writing.push_back(PendingWrite { id, sender, is_release: false });
+                let is_single = matches!(batch, [mail] if mail.wire_len() < MAX_BATCH / 8);
+                let write = PendingWrite { id, sender, is_release: false, is_single };
+                self.mail.writing.push_back(write);
             }
             Taken::Answer => self.send_status(now, &sender, sink),
             Taken::Wait => {}
@@ -331,7 +345,8 @@ impl Node {
         let on_disk = inbox.release(sender, reading::places(last_id, incarnation));
         if !on_disk.is_empty() {
             let id = self.persist(Vec::new(), to_store(on_disk), sink);
-            self.mail.writing.push_back(PendingWrite { id, sender: *sender, is_release: true });
+            let write = PendingWrite { id, sender: *sender, is_release: true, is_single: false };
+            self.mail.writing.push_back(write);
         }
     }
 
@@ -345,8 +360,9 @@ impl Node {
     ) {
         self.mail.reading.persisted(id, is_stored);
         while self.mail.writing.front().is_some_and(|first| first.id <= id)
-            && let Some(PendingWrite { sender, is_release, .. }) = self.mail.writing.pop_front()
+            && let Some(write) = self.mail.writing.pop_front()
         {
+            let PendingWrite { sender, is_release, is_single, .. } = write;
             if is_release {
                 // Even if the write failed: no sender repeats released messages, and they are still
                 // on disk at their old places.
@@ -357,12 +373,33 @@ impl Node {
                 self.mail.inbox.failed(&sender);
             }
             if is_stored || is_release {
-                self.send_status(now, &sender, sink);
+                self.acknowledge(now, sender, is_single, sink);
                 sink.mail();
             }
             if self.mail.inbox.is_held(&sender) && !self.is_excluded(&sender) {
                 self.release_mail(&sender, sink);
             }
+        }
+    }
+
+    /// Acknowledges a batch that was stored: at once, unless it is a lone message.
+    fn acknowledge(&mut self, now: Now, sender: NodeId, is_single: bool, sink: &mut dyn Sink) {
+        let previous = self.mail.inbox.note_batch(&sender, now.mono);
+        let is_lone = is_single && previous.is_none_or(|at| now.mono.since(at) >= LONE_AFTER);
+
+        // The early timer would also end the pause of an overloaded node's read receipts.
+        if is_lone && self.linked_peer(&sender).is_some() && !sink.is_overloaded() {
+            self.mail.inbox.tell_again(sender);
+            self.mail.schedule_status(now.mono + LONE_STATUS_DELAY);
+        } else {
+            self.send_status(now, &sender, sink);
+        }
+    }
+
+    /// Sends the statuses that were delayed, because the node leaves.
+    pub(super) fn send_last_statuses(&mut self, now: Now, sink: &mut dyn Sink) {
+        for sender in self.mail.inbox.take_news() {
+            self.send_status(now, &sender, sink);
         }
     }
 
@@ -445,8 +482,7 @@ impl Node {
     /// Schedules the read receipts.
     pub(super) fn send_status_soon(&mut self, now: Now, sink: &dyn Sink) {
         let delay = if sink.is_overloaded() { OVERLOADED_PAUSE } else { READ_RECEIPT_DELAY };
-        let soon = now.mono + delay;
-        self.mail.status_due = Some(self.mail.status_due.map_or(soon, |at| at.min(soon)));
+        self.mail.schedule_status(now.mono + delay);
     }
 
     pub(super) fn store_mail(&mut self, on_disk: Vec<OnDisk>, sink: &mut dyn Sink) {

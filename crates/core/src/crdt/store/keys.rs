@@ -7,6 +7,9 @@ use core::ops::Bound::{Excluded, Included, Unbounded};
 use core::ops::RangeInclusive;
 use std::collections::{BTreeMap, BTreeSet};
 
+use foldhash::fast::FixedState;
+use hashbrown::HashMap;
+
 use super::{EntryIx, NodeId, Store, Subject, ValueKind, is_deletion};
 use crate::crdt::Key;
 
@@ -15,9 +18,12 @@ const WHOLE: u32 = 0;
 
 #[derive(Default)]
 pub(super) struct Keys {
-    /// The entries that a view shows, each with the hashes of its key and its member. Hashes can
+    /// One entry of a whole value for each hash of a key. Most keys have no other. Hashes can
     /// collide, so a lookup compares the subjects as well.
-    by_hash: BTreeSet<(u32, u32, EntryIx)>,
+    plain: HashMap<u32, EntryIx, FixedState>,
+    /// The other entries that a view shows, each with the hashes of its key and its member. In a
+    /// hash table, many records of one key would make each other slow.
+    further: BTreeSet<(u32, u32, EntryIx)>,
     /// The keys, each with a [`bit`] for every type of which it has entries.
     in_order: BTreeMap<Box<[u8]>, u8>,
 }
@@ -38,7 +44,7 @@ fn hashes(subject: Subject<'_>, seed: u64) -> (u32, u32) {
 }
 
 fn hash(kind: ValueKind, bytes: &[u8], seed: u64) -> u32 {
-    let mut hasher = foldhash::fast::FixedState::with_seed(seed).build_hasher();
+    let mut hasher = FixedState::with_seed(seed).build_hasher();
     hasher.write_u8(kind as u8);
     hasher.write(bytes);
     hasher.finish() as u32
@@ -46,8 +52,34 @@ fn hash(kind: ValueKind, bytes: &[u8], seed: u64) -> u32 {
 
 impl Keys {
     fn range(&self, key: u32, members: RangeInclusive<u32>) -> impl Iterator<Item = EntryIx> {
+        let plain = if members.contains(&WHOLE) { self.plain.get(&key).copied() } else { None };
         let range = (key, *members.start(), 0)..=(key, *members.end(), EntryIx::MAX);
-        self.by_hash.range(range).map(|&(.., ix)| ix)
+        plain.into_iter().chain(self.further.range(range).map(|&(.., ix)| ix))
+    }
+
+    fn insert(&mut self, key: u32, member: u32, ix: EntryIx) {
+        if member != WHOLE || *self.plain.entry(key).or_insert(ix) != ix {
+            self.further.insert((key, member, ix));
+        }
+    }
+
+    fn remove(&mut self, key: u32, member: u32, ix: EntryIx) {
+        if self.plain.get(&key) == Some(&ix) {
+            self.plain.remove(&key);
+        } else {
+            self.further.remove(&(key, member, ix));
+        }
+    }
+
+    /// All entries of the keys that have further ones, sorted by their hashes.
+    fn of_shared_keys(&self) -> Vec<(u32, u32, EntryIx)> {
+        let mut all = Vec::from_iter(self.further.iter().copied());
+        let keys = BTreeSet::from_iter(all.iter().map(|&(key, ..)| key));
+        for key in keys {
+            all.extend(self.plain.get(&key).map(|&ix| (key, WHOLE, ix)));
+        }
+        all.sort_unstable();
+        all
     }
 }
 
@@ -57,7 +89,7 @@ impl Store {
         let Some(subject) = self.entries[ix as usize].subject() else { return };
 
         let (key, member) = hashes(subject, self.hash_seed);
-        index.keys.by_hash.insert((key, member, ix));
+        index.keys.insert(key, member, ix);
         *index.keys.in_order.entry(subject.key.into()).or_default() |= bit(subject.kind);
     }
 
@@ -66,7 +98,7 @@ impl Store {
         let Some(subject) = self.entries[ix as usize].subject() else { return };
 
         let (key, member) = hashes(subject, self.hash_seed);
-        index.keys.by_hash.remove(&(key, member, ix));
+        index.keys.remove(key, member, ix);
 
         // Unless hashes collide, the first entry decides whether the key is still in use.
         for other in index.keys.range(key, WHOLE..=u32::MAX) {
@@ -132,7 +164,7 @@ impl Store {
         let Some(number) = self.find_author(author) else { return Vec::new() };
         let Some(index) = &self.index else { return self.entries_by(author) };
 
-        let by_hash: Vec<_> = index.keys.by_hash.iter().copied().collect();
+        let by_hash = index.keys.of_shared_keys();
         let mut contested = Vec::new();
         for same_key in by_hash.chunk_by(|a, b| a.0 == b.0) {
             if same_key.len() == 1 {
