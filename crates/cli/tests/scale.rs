@@ -48,6 +48,7 @@ async fn voters_in_five_regions_grant_thousands_of_claims_in_a_round_trip() {
         seconds: 1,
         name_bytes: 20,
         kills_leader: false,
+        expects_transfer: false,
     };
     let figures = claims::run(&load, 0, &|_| ()).await;
     assert!(figures.failed == 0 && figures.granted_per_second >= sized(175, 3_500), "{figures:?}");
@@ -71,6 +72,8 @@ fn a_simulated_load_is_reported_and_one_that_is_too_large_is_refused() {
     let report = json(&run("sim --agents 10 --per-node 600 --load 2 --for 2s -o json").stdout);
     let writes = &report["load"]["writes"];
     assert_eq!([&writes["offered"], &writes["done"], &writes["lost"]], [400, 400, 0]);
+    assert_eq!([&writes["bound_ms"], &writes["strict_bound_ms"]], [5_000, 300]);
+    assert_eq!(writes["in_time_percent"], 100.0);
     let refused = run("sim --agents 100000 --load 1");
     assert_eq!(refused.status.code(), Some(2));
     assert!(text(&refused.stderr).contains("--per-node"), "{}", text(&refused.stderr));
@@ -102,6 +105,21 @@ fn config_check_gives_the_reason_for_which_run_refuses_a_file() {
 }
 
 #[test]
+fn in_virtual_time_a_write_takes_the_delay_of_the_network_whatever_the_machine_does() {
+    let line = "dev --virtual-time --agents 60 --per-node 20 --latency 400-400ms --load 1 --seed 1";
+    let report = json(&run(&format!("{line} --for 10s -o json")).stdout);
+    let writes = &report["load"]["writes"];
+    assert_eq!([&writes["offered"], &writes["done"]], [10, 10], "{report}");
+    assert!((400.0..450.0).contains(&writes["p50_ms"].as_f64().unwrap()), "{report}");
+    assert_eq!([&report["virtual_time"], &report["converged"]], [true, true]);
+
+    // Without a measurement, the clock would race ahead of whoever watches the nodes.
+    let refused = run("dev --virtual-time");
+    assert_eq!(refused.status.code(), Some(2));
+    assert!(text(&refused.stderr).contains("--load"), "{}", text(&refused.stderr));
+}
+
+#[test]
 fn a_load_that_would_measure_nothing_is_refused() {
     let refused = run("dev --agents 2 --transport memory --load 0.001 --for 1s");
     assert_eq!(refused.status.code(), Some(2));
@@ -112,5 +130,6 @@ fn a_load_that_would_measure_nothing_is_refused() {
 fn writes_that_a_simulated_network_loses_are_blamed_on_it_and_have_no_delay() {
     let failed = run("sim --agents 3 --per-node 60 --load 1 --for 1s --loss 1");
     assert!(text(&failed.stdout).contains("delay       unknown"), "{}", text(&failed.stdout));
+    assert!(text(&failed.stdout).contains("in time     0 % within 1000 ms"));
     assert!(text(&failed.stderr).contains("lower --loss"), "{}", text(&failed.stderr));
 }

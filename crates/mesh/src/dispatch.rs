@@ -342,7 +342,7 @@ fn describe(request: &Request) -> Cow<'static, str> {
             Rpc::Snapshot { .. } => "Raft snapshot",
             Rpc::ReachesMajority { .. } => "measure the round trip to a majority",
             Rpc::IsBehind => "ask whether a learner is behind",
-            Rpc::Campaign { .. } => "Raft leadership transfer",
+            Rpc::Campaign { .. } | Rpc::TakeOver(_) => "Raft leadership transfer",
             Rpc::FoundGroup { .. } | Rpc::FoundWith { .. } | Rpc::FoundWithSettings(_) => {
                 "start a group"
             }

@@ -188,6 +188,15 @@ impl Table {
         }
     }
 
+    /// Whether `command` releases a claim that its holder does not have, and so changes nothing.
+    pub fn is_needless_release(&self, command: &Command) -> bool {
+        let Command::Claim { name, holder, action: Action::Release } = command else {
+            return false;
+        };
+        let is_held = self.leases.get(name).is_some_and(|lease| lease.holder == *holder);
+        self.decides(&name.region) && !is_held
+    }
+
     fn claim(&mut self, name: Name, holder: Holder, action: Action) -> Outcome {
         if !self.decides(&name.region) {
             return Outcome::Elsewhere;

@@ -21,15 +21,27 @@ const CANDIDATES: usize = 15;
 const WARM_UP: Duration = Duration::from_secs(2);
 /// So long after a change of the leader, claims have to work as before.
 const RECOVERY: Duration = Duration::from_secs(10);
+/// For how long the claims after that are counted.
+const LATE_TIME: Duration = Duration::from_secs(11);
+/// For how long the grants are counted that show what a leader can commit.
+const CAPACITY_TIME: Duration = Duration::from_secs(5);
+/// A scope holds 262,144 claims, which the default rate takes in 23 s.
+const LEASE: Duration = Duration::from_secs(20);
+/// What a commit holds, and what a take needs there beside its name.
+const COMMIT_BYTES: u32 = 224 * 1_024;
+const TAKE_BYTES: u32 = 42;
 
 pub(crate) struct Load {
     pub(crate) nodes: usize,
     pub(crate) per_second: u32,
+    /// The load ends after this time, or when a successor of the leader has been measured.
     pub(crate) seconds: u32,
     /// The length of a name, which decides how many claims fit into a commit.
     pub(crate) name_bytes: usize,
     /// Whether the leader loses power when the warm-up ends.
     pub(crate) kills_leader: bool,
+    /// Whether the first leader is so far from the others that it has to hand over.
+    pub(crate) expects_transfer: bool,
 }
 
 #[derive(Debug)]
@@ -37,6 +49,8 @@ pub(crate) struct Load {
 pub(crate) struct Figures {
     /// The region of the leader.
     pub(crate) leader: String,
+    /// The claims that it can commit in a second. That is measured only if it has refused some.
+    pub(crate) capacity: Option<u32>,
     pub(crate) granted_per_second: u32,
     pub(crate) failed: usize,
     pub(crate) p99: Duration,
@@ -53,10 +67,13 @@ impl Figures {
     #[allow(dead_code, reason = "the tests check single figures")]
     pub(crate) fn meet_target(&self, load: &Load) -> bool {
         let Some(late_rate) = self.late_granted_per_second else {
-            return self.failed == 0 && self.granted_per_second >= load.per_second / 11 * 10;
+            let grants_all =
+                self.failed == 0 && self.granted_per_second >= load.per_second / 11 * 10;
+            return grants_all && !load.expects_transfer;
         };
         let is_allowed = |error: &String| load.kills_leader && error == "Busy";
-        late_rate > 0 && self.late_errors.keys().all(is_allowed)
+        late_rate >= self.capacity.unwrap_or(u32::MAX).min(load.per_second) * 9 / 10
+            && self.late_errors.keys().all(is_allowed)
     }
 }
 
@@ -71,7 +88,7 @@ pub(crate) async fn run(load: &Load, first_region: usize, progress: &dyn Fn(&str
     let mut changed = None;
 
     let began = Instant::now();
-    let counted = began + WARM_UP..began + WARM_UP + Duration::from_secs(load.seconds.into());
+    let mut counted = began + WARM_UP..began + WARM_UP + Duration::from_secs(load.seconds.into());
     let mut takes = Vec::new();
     for number in 0.. {
         let due = began + Duration::from_secs(number) / load.per_second;
@@ -90,12 +107,15 @@ pub(crate) async fn run(load: &Load, first_region: usize, progress: &dyn Fn(&str
             } else if changed.is_none() && leader().node_id() != first_leader.node_id() {
                 changed = Some(due);
             }
+            if let Some(changed) = changed {
+                counted.end = counted.end.min(changed + RECOVERY + LATE_TIME);
+            }
         }
 
         let node = nodes[CANDIDATES + number as usize % load.nodes].clone();
-        let name = format!("claim-{number:0digits$}", digits = load.name_bytes - "claim-".len());
+        let name = name_of("claim-", number as usize, load.name_bytes);
         takes.push(tokio::spawn(async move {
-            let claim = node.claim(&name, Duration::from_secs(600)).await;
+            let claim = node.claim(&name, LEASE).await;
             // Dropping the claim would send a second command.
             (due..Instant::now(), claim.map(std::mem::forget))
         }));
@@ -116,18 +136,59 @@ pub(crate) async fn run(load: &Load, first_region: usize, progress: &dyn Fn(&str
 
     let mut delays: Vec<Duration> = granted.iter().map(|time| time.end - time.start).collect();
     delays.sort_unstable();
-    let in_time = granted.iter().filter(|time| counted.contains(&time.end)).count() as u32;
+    let in_time = granted.iter().filter(|time| counted.contains(&time.end)).count() as u128;
     let late_granted = granted.iter().filter(|time| late.contains(&time.end)).count() as u128;
     let late_rate = (1_000 * late_granted).checked_div((late.end - late.start).as_millis());
+    let is_overloaded = load.kills_leader && !late_errors.is_empty();
     Figures {
         leader: leader().status().await.unwrap().region,
-        granted_per_second: in_time / load.seconds,
+        capacity: if is_overloaded { Some(measure_capacity(load, &nodes).await) } else { None },
+        granted_per_second: (1_000 * in_time / (counted.end - counted.start).as_millis()) as u32,
         failed: offered - granted.len(),
         p99: delays[delays.len() * 99 / 100],
         leader_changed: changed.map(|at| at - began),
         late_granted_per_second: late_rate.map(|rate| rate as u32),
         late_errors,
     }
+}
+
+/// The claims that the leader grants in a second, while so many are open that each commit is full
+/// and none is refused.
+async fn measure_capacity(load: &Load, nodes: &[Mesh]) -> u32 {
+    let open = 3 * COMMIT_BYTES as usize / (TAKE_BYTES as usize + load.name_bytes);
+    let counted = Instant::now() + WARM_UP..Instant::now() + WARM_UP + CAPACITY_TIME;
+
+    let mut takers = Vec::new();
+    for taker in 0..open {
+        let node = nodes[CANDIDATES + taker % load.nodes].clone();
+        let counted = counted.clone();
+        let name_bytes = load.name_bytes;
+        takers.push(tokio::spawn(async move {
+            let mut granted = 0;
+            for round in 0.. {
+                let name = name_of("other-", round * open + taker, name_bytes);
+                let is_granted = node.claim(&name, LEASE).await.map(std::mem::forget).is_ok();
+                if Instant::now() >= counted.end {
+                    break;
+                }
+                granted += u32::from(is_granted && Instant::now() >= counted.start);
+            }
+            granted
+        }));
+    }
+
+    let granted: u32 = join_all(takers).await.into_iter().map(Result::unwrap).sum();
+    granted / CAPACITY_TIME.as_secs() as u32
+}
+
+fn name_of(prefix: &str, number: usize, bytes: usize) -> String {
+    format!("{prefix}{number:0digits$}", digits = bytes - prefix.len())
+}
+
+/// The jitter is drawn once for each path. Otherwise most datagrams would overtake each other.
+fn one_way(latency: &Latency, from: usize, to: usize) -> Duration {
+    let mut rng = Rng::new((from * 1_000 + to) as u64);
+    Duration::from_millis(latency.one_way_ms(from, to, &mut rng))
 }
 
 /// Starts the members that may vote, and then `count` other nodes.
@@ -142,11 +203,7 @@ async fn start(count: usize, first_region: usize) -> (Network, Vec<Mesh>) {
         node.always_on(number < CANDIDATES)
     };
     let delays = latency.clone();
-    // The jitter is drawn once for each path. Otherwise most datagrams would overtake each other.
-    net.set_one_way(move |from, to, _| {
-        let mut rng = Rng::new((from * 1_000 + to) as u64);
-        Duration::from_millis(delays.one_way_ms(from, to, &mut rng))
-    });
+    net.set_one_way(move |from, to, _| one_way(&delays, from, to));
     let founder = builder(0).found().join().await.unwrap();
     let mut joining = Vec::new();
     for number in 1..CANDIDATES + count {

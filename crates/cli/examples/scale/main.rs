@@ -46,13 +46,15 @@ async fn main() {
             figures.joined <= Duration::from_secs(60)
         }
         Scale::Claims { region, per_second, name_bytes, kill_leader } => {
-            // A scope holds 262,144 claims, which the default rate takes in 23 s.
+            // From sa-east, a majority is more than twice as far as from us-east.
+            let expects_transfer = region == 4 && !kill_leader;
             let load = claims::Load {
                 nodes: 50,
                 per_second,
-                seconds: 21,
+                seconds: if expects_transfer { 70 } else { 21 },
                 name_bytes: name_bytes.into(),
                 kills_leader: kill_leader,
+                expects_transfer,
             };
             let figures = claims::run(&load, region.into(), &progress).await;
             println!("{figures:?}");

@@ -167,6 +167,7 @@ fn requests() -> Samples {
         ("has_leader", encode(&Request::HasLeader { region: "eu".into() })),
         ("stop", encode(&Request::Stop { region: "eu".into(), for_good: true })),
         ("campaign", rpc(Rpc::Campaign(vote()))),
+        ("take_over", rpc(Rpc::TakeOver(vote()))),
         ("holdings", encode(&Request::Holdings)),
         ("question", post(InboxRequest::Question(question))),
         ("traces", post(InboxRequest::Traces(vec![trace]))),

@@ -74,6 +74,9 @@ pub(crate) enum Rpc {
     },
     /// Asks a learner whether its node is behind with its inputs and timers. Since version 5.
     IsBehind,
+    /// Like [`Rpc::Campaign`], but for the term after the next, so that the receiver wins whatever
+    /// its id is. Since version 6.
+    TakeOver(Vote<VoterId>),
 }
 
 /// The status of a voter, as its own node reports it.

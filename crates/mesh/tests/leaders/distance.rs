@@ -65,21 +65,44 @@ async fn a_far_leader_hands_over_under_heavy_load_and_no_claim_fails() {
     assert_ne!(node.leaders()[0].leader, before.leader);
 }
 
+/// The first five nodes are the voters of a region. Also returns the number of its leader.
+async fn five_voters() -> (Network, Vec<Mesh>, usize) {
+    let net = Network::in_memory(1);
+    let clock = virtual_clock();
+    let mut nodes: Vec<Mesh> = Vec::new();
+    for (number, region) in (0..).zip(["a", "a", "a", "a", "a", "b"]) {
+        let node = over(&net, number).region(region).clock(clock.clone());
+        let node = node.leaders(LeaderSettings { region_voters: 5, ..Default::default() });
+        nodes.push(node.seeds(nodes.first().map(Mesh::local_addr)).join().await.unwrap());
+    }
+    nodes[0].init_leaders(None).await.unwrap();
+    eventually(|| async { nodes[0].leaders().iter().any(|it| it.voters.len() == 5) }).await;
+
+    let leader = nodes[0].leaders()[1].leader;
+    let leader = nodes.iter().position(|node| node.node_id() == leader).unwrap();
+    (net, nodes, leader)
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_only_nearer_voter_takes_over_whatever_its_id_is() {
+    // One of any three followers has an id that is too low for it to win an equal term.
+    for offset in 1..=3 {
+        let (net, nodes, leader) = five_voters().await;
+        let hub = (leader + offset) % 5;
+        net.set_one_way(move |a, b, _| {
+            let is_near = [a, b].contains(&hub) && ![a, b].contains(&leader);
+            Duration::from_millis(if is_near { 10 } else { 80 })
+        });
+
+        sleep(seconds(55)).await;
+        assert_eq!(nodes[0].leaders()[1].leader, nodes[hub].node_id(), "{offset}");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn of_five_voters_the_neighbour_of_a_far_leader_does_not_succeed_it() {
     for offset in 1..=sized(1, 4) {
-        let net = Network::in_memory(1);
-        let clock = virtual_clock();
-        let mut nodes: Vec<Mesh> = Vec::new();
-        for (number, region) in (0..).zip(["a", "a", "a", "a", "a", "b"]) {
-            let node = over(&net, number).region(region).clock(clock.clone());
-            let node = node.leaders(LeaderSettings { region_voters: 5, ..Default::default() });
-            nodes.push(node.seeds(nodes.first().map(Mesh::local_addr)).join().await.unwrap());
-        }
-        nodes[0].init_leaders(None).await.unwrap();
-        eventually(|| async { nodes[0].leaders().iter().any(|it| it.voters.len() == 5) }).await;
-        let before = nodes[0].leaders().remove(1);
-        let leader = nodes.iter().position(|node| node.node_id() == before.leader).unwrap();
+        let (net, nodes, leader) = five_voters().await;
         let far = vec![leader, (leader + offset) % 5];
 
         move_away(&net, far.clone());

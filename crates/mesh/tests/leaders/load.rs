@@ -104,6 +104,23 @@ async fn a_leader_with_a_backlog_from_many_nodes_refuses_takes_as_busy() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_take_that_is_cancelled_on_its_way_is_freed_even_in_the_same_commit() {
+    let (cluster, leader, others) = far_apart("aaa").await;
+    let node = &cluster.nodes[others[0]];
+
+    // While the leader commits this claim, each take and its release wait for the next commit.
+    let mut takes = Takes::new();
+    start_take(&mut takes, node, "take-first".into(), HOUR);
+    for number in 0..20 {
+        let name = format!("take-cancelled-{number}");
+        assert!(timeout(Duration::from_millis(10), node.claim(&name, HOUR)).await.is_err());
+    }
+
+    sleep(seconds(5)).await;
+    assert_eq!(count_granted(takes, &cluster.nodes[leader]).await, 1);
+}
+
+#[tokio::test(start_paused = true)]
 async fn claims_go_on_at_their_rate_soon_after_the_leader_is_lost_under_load() {
     const PER_SECOND: u32 = 500;
     let (cluster, leader, others) = far_apart("aaa").await;

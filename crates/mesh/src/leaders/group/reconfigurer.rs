@@ -135,7 +135,7 @@ impl Reconfigurer {
         self.rearrange(&mut all, max, false).await.or_debug(NOT_CHANGED);
         self.settle().await?;
         if !self.voter.is_voter() {
-            resign(&self.voter, &[]).await;
+            resign(&self.voter, &[], None).await;
             return Ok(());
         }
         self.place_learners(&all).await.or_debug(NOT_CHANGED);
@@ -218,7 +218,7 @@ impl Reconfigurer {
         let absent: Vec<_> = seats.values().copied().filter(|node| !stays(node)).collect();
         let goes_on = 2 * absent.len() < seats.len();
         if !self.voter.is_voter() || (goes_on && node == self.voter.context.me) {
-            resign(&self.voter, &absent).await;
+            resign(&self.voter, &absent, None).await;
         } else if goes_on {
             // In a rolling restart, the majority may now depend on a voter that has just returned.
             self.until_majority_without(&absent).await;

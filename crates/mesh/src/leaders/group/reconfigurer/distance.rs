@@ -48,6 +48,12 @@ struct Measurement {
     applied: Option<LogId<VoterId>>,
 }
 
+/// The majority that campaigns in a transfer, and the one of them that is to win.
+struct Successors {
+    campaigners: Vec<NodeKey>,
+    winner: VoterId,
+}
+
 impl DistanceCheck {
     /// Measures if that is due, and resigns once another voter has been nearer for long enough.
     pub(super) async fn resign_if_far(&mut self, voter: &Voter) {
@@ -75,7 +81,7 @@ impl DistanceCheck {
             // One lost packet must not restart the delay.
             successors = nearer_successors(voter, needed_entry, lag).await;
         }
-        let Some(successors) = successors else {
+        let Some(Successors { campaigners, winner }) = successors else {
             self.far_since = None;
             return;
         };
@@ -91,8 +97,8 @@ impl DistanceCheck {
         let successor = if is_starved { "that is not behind" } else { "nearer to the majority" };
         tracing::info!(target: "knhk_mesh", %region, "a voter {successor} takes over");
         let mut passed_over = Vec::from_iter(voter.seats().into_values());
-        passed_over.retain(|node| !successors.contains(node));
-        resign(voter, &passed_over).await;
+        passed_over.retain(|node| !campaigners.contains(node));
+        resign(voter, &passed_over, Some(winner)).await;
     }
 
     fn delay(&self) -> Duration {
@@ -110,7 +116,7 @@ async fn nearer_successors(
     voter: &Voter,
     needed_entry: Option<LogId<VoterId>>,
     lag: Duration,
-) -> Option<Vec<NodeKey>> {
+) -> Option<Successors> {
     let mut own = voter.majority_rtt()?;
     if lag >= STARVED_LAG {
         own += lag.min(OVERLOAD_LAG) / 4;
@@ -126,17 +132,24 @@ async fn nearer_successors(
     });
     let others = voter.context.handle.read(move |view| {
         others.retain(|(_, node)| reads_version(view.node, *node, 5));
-        others
+        let can_take_over = others.iter().map(|(_, node)| reads_version(view.node, *node, 6));
+        (Vec::from_iter(can_take_over), others)
     });
-    let others = others.await?;
+    let (can_take_over, others) = others.await?;
 
-    // They are sorted by id, and the last of those that campaign wins.
-    for successors in others.windows(majority) {
-        let &(id, node) = successors.last()?;
+    for (position, &(id, node)) in others.iter().enumerate() {
+        // They are sorted by id. Before version 6, only the last of those that campaign can win.
+        let end = majority.max(position + 1);
+        let campaigners = others.get(end - majority..end)?;
+        if position + 1 < end && !can_take_over[position] {
+            continue;
+        }
+
         let winner = Remote::new(&voter.context.handle, id, node);
         let question = typed::yes_or_no(Rpc::ReachesMajority { within });
         if winner.ask(question, voter.context.settings.failover).await.is_ok() {
-            return Some(successors.iter().map(|(_, node)| *node).collect());
+            let campaigners = campaigners.iter().map(|(_, node)| *node).collect();
+            return Some(Successors { campaigners, winner: id });
         }
     }
     None

@@ -2,7 +2,7 @@
 
 use tokio::time::timeout;
 
-use crate::leaders::members::reads_version_2;
+use crate::leaders::members::{reads_version, reads_version_2};
 use crate::leaders::raft::remote::Remote;
 use crate::leaders::raft::voter::{Voter, has_entry};
 use crate::protocol::{Command, NodeKey, Rpc, VoterId, typed};
@@ -11,8 +11,9 @@ use crate::protocol::{Command, NodeKey, Rpc, VoterId, typed};
 ///
 /// openraft cannot pass the lead on, and its followers refuse votes for a while after each
 /// entry, unless they campaign themselves. So a majority campaigns, in the order of their ids,
-/// and the last one gets the votes of those before it.
-pub(super) async fn resign(voter: &Voter, absent: &[NodeKey]) {
+/// and the last one gets the votes of those before it. A `winner` with a lower id goes last with a
+/// higher term, which needs protocol version 6.
+pub(super) async fn resign(voter: &Voter, absent: &[NodeKey], winner: Option<VoterId>) {
     let context = &voter.context;
     let Some(vote) = voter.leads() else { return };
     let failover = context.settings.failover;
@@ -23,13 +24,17 @@ pub(super) async fn resign(voter: &Voter, absent: &[NodeKey]) {
     let mut successors: Vec<_> = seats.into_iter().filter(is_successor).collect();
     let successors = context.handle.read(move |view| {
         successors.retain(|(_, node)| reads_version_2(view.node, *node));
-        successors
+        let can_take_over = successors
+            .iter()
+            .any(|&(id, node)| Some(id) == winner && reads_version(view.node, node, 6));
+        (successors, if can_take_over { winner } else { None })
     });
-    let Some(mut successors) = successors.await else { return };
+    let Some((mut successors, winner)) = successors.await else { return };
     successors.sort_by_key(|(_, node)| absent.contains(node));
     // Voters of an older release elect a leader when the heartbeats end, as after a crash.
     successors.truncate(if successors.len() < majority { 0 } else { majority });
-    successors.sort_unstable();
+    let greatest = successors.iter().map(|&(id, _)| id).max();
+    successors.sort_unstable_by_key(|&(id, _)| (Some(id) == winner, id));
     context.begin_hand_over();
     // After this entry, only the last of the successors can win.
     voter.propose_best_effort(Command::Tick).await;
@@ -42,7 +47,8 @@ pub(super) async fn resign(voter: &Voter, absent: &[NodeKey]) {
     let _ = have_all.await;
     for (id, node) in successors {
         let successor = Remote::new(&context.handle, id, node);
-        let campaign = Rpc::Campaign(vote);
+        let needs_higher_term = Some(id) == winner && winner != greatest;
+        let campaign = if needs_higher_term { Rpc::TakeOver(vote) } else { Rpc::Campaign(vote) };
         // If it does not campaign, the election follows after the usual silence.
         let _ = successor.ask(typed::yes_or_no(campaign), failover / 2).await;
     }

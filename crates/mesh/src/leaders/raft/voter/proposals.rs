@@ -1,6 +1,6 @@
 //! How a leader commits commands: those that arrive during one commit share the next.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -16,7 +16,7 @@ use super::Voter;
 use crate::dropped::Dropped;
 use crate::leaders::raft::log::BYTES_PER_APPEND;
 use crate::leaders::refusal::CommitError;
-use crate::protocol::{Batch, Command, Outcome, VoterId};
+use crate::protocol::{Action, Batch, Command, Outcome, VoterId};
 
 /// A leader has a backlog if this many full commits wait. Each takes a round trip to a majority.
 const BACKLOG_COMMITS: usize = 4;
@@ -25,7 +25,24 @@ const BACKLOG_COMMITS: usize = 4;
 pub(crate) struct Proposal {
     command: Command,
     bytes: usize,
-    reply: oneshot::Sender<Result<Outcome, CommitError>>,
+    /// What it adds to the backlog: nothing if it will probably not enter the log.
+    backlog_bytes: usize,
+    reply: Reply,
+}
+
+type Reply = oneshot::Sender<Result<Outcome, CommitError>>;
+
+/// The proposals that share a commit.
+#[derive(Default)]
+struct Commit {
+    commands: Vec<Command>,
+    /// One for each command.
+    replies: Vec<Reply>,
+    /// For the releases that free nothing, and stay out of the log. After a leader's crash, most
+    /// failed takes have never arrived, and their releases would fill the successor's commits.
+    needless_releases: Vec<Reply>,
+    /// How many batches the table had when it showed those releases to be needless.
+    after: u64,
 }
 
 impl Voter {
@@ -51,8 +68,11 @@ impl Voter {
                 TrySendError::Closed(()) => CommitError::Stopped,
             })?;
             let bytes = serialized_size(&command).unwrap_or(BYTES_PER_APPEND);
-            self.proposed_bytes.fetch_add(bytes, Relaxed);
-            place.send(Proposal { command, bytes, reply });
+            let is_needless =
+                is_release(&command) && self.log.state().table.is_needless_release(&command);
+            let backlog_bytes = if is_needless { 0 } else { bytes };
+            self.proposed_bytes.fetch_add(backlog_bytes, Relaxed);
+            place.send(Proposal { command, bytes, backlog_bytes, reply });
             Ok(outcome)
         };
         let enqueued: Vec<_> = all.into_iter().map(enqueue).collect();
@@ -78,37 +98,84 @@ impl Voter {
 
     /// Writes one batch at a time, with all commands that arrived during the last one.
     pub(crate) async fn write_batches(self: Arc<Self>, mut proposed: mpsc::Receiver<Proposal>) {
-        let mut waiting = Vec::new();
-        let mut left_over = None;
+        let mut next = None;
         loop {
-            let first = if left_over.is_some() { left_over.take() } else { proposed.recv().await };
-            let Some(first) = first else { return };
+            if next.is_none() {
+                let Some(first) = proposed.recv().await else { return };
+                next = Some(first);
+            }
             // Other requests of the same packets have not run yet, and can share this commit.
             yield_now().await;
-            let mut bytes = first.bytes;
-            waiting.push(first);
-            while let Ok(next) = proposed.try_recv() {
-                bytes += next.bytes;
-                // An entry has to fit into a message.
-                if bytes > BYTES_PER_APPEND {
-                    left_over = Some(next);
-                    break;
-                }
-                waiting.push(next);
+            let commit = self.fill_commit(&mut next, &mut proposed);
+
+            // Even an empty batch is written, which shows that this voter still leads.
+            let written = self.write(commit.commands).await;
+            // An entry that was committed late may have granted what those releases free.
+            let was_next = self.log.state().table.batches == commit.after + 1;
+            for reply in commit.needless_releases {
+                let result = match &written {
+                    Ok(_) if was_next => Ok(Outcome::Applied),
+                    Ok(_) => Err(CommitError::Rejected),
+                    Err(error) => Err(*error),
+                };
+                // The caller may have stopped waiting.
+                let _ = reply.send(result);
             }
-            self.proposed_bytes.fetch_sub(waiting.iter().map(|it| it.bytes).sum(), Relaxed);
-            let wanted = waiting.drain(..).filter(|proposal| !proposal.reply.is_closed());
-            let (commands, replies): (Vec<_>, Vec<_>) =
-                wanted.map(|Proposal { command, reply, .. }| (command, reply)).unzip();
-            let (mut outcomes, error) = match self.write(commands).await {
+
+            let (mut outcomes, error) = match written {
                 Ok(outcomes) => (outcomes.into_iter(), CommitError::Rejected),
                 Err(error) => (Vec::new().into_iter(), error),
             };
-            for reply in replies {
-                // The caller may have stopped waiting.
+            for reply in commit.replies {
                 let _ = reply.send(outcomes.next().ok_or(error));
             }
         }
+    }
+
+    /// Takes `next` and the proposals behind it, and leaves the first that does not fit in `next`.
+    fn fill_commit(
+        &self,
+        next: &mut Option<Proposal>,
+        proposed: &mut mpsc::Receiver<Proposal>,
+    ) -> Commit {
+        // Before its first commit, a leader's table may lack entries of earlier terms.
+        let committed = self.timers.lock().committed;
+        let is_table_complete = committed.is_some() && committed == self.leads();
+        let state = self.log.state();
+
+        let mut commit = Commit { after: state.table.batches, ..Commit::default() };
+        let mut taking_holders = BTreeSet::new();
+        let mut bytes = 0;
+        while let Some(proposal) = next.take().or_else(|| proposed.try_recv().ok()) {
+            let mut is_needless = false;
+            if let Command::Claim { holder, action, .. } = &proposal.command {
+                if matches!(action, Action::Take(_)) {
+                    taking_holders.insert(holder.nonce);
+                }
+                is_needless = is_table_complete
+                    && state.table.is_needless_release(&proposal.command)
+                    && !taking_holders.contains(&holder.nonce);
+            } else if let Command::TaskRequest(request) = &proposal.command {
+                // It may take the claims of paths.
+                taking_holders.insert(request.holder.nonce);
+            }
+
+            // An entry has to fit into a message.
+            if !is_needless && bytes > 0 && bytes + proposal.bytes > BYTES_PER_APPEND {
+                *next = Some(proposal);
+                break;
+            }
+            self.proposed_bytes.fetch_sub(proposal.backlog_bytes, Relaxed);
+
+            if is_needless {
+                commit.needless_releases.push(proposal.reply);
+            } else if !proposal.reply.is_closed() {
+                bytes += proposal.bytes;
+                commit.commands.push(proposal.command);
+                commit.replies.push(proposal.reply);
+            }
+        }
+        commit
     }
 
     async fn write(&self, mut commands: Vec<Command>) -> Result<Vec<Outcome>, CommitError> {
@@ -189,4 +256,8 @@ impl Voter {
             }
         }
     }
+}
+
+const fn is_release(command: &Command) -> bool {
+    matches!(command, Command::Claim { action: Action::Release, .. })
 }

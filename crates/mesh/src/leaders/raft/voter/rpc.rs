@@ -167,6 +167,11 @@ impl Voter {
                 self.campaign_as_successor(of_leader).await?;
                 Ok(Answer::Yes)
             }
+            Rpc::TakeOver(of_leader) => {
+                self.campaign_as_successor(of_leader).await?;
+                self.raft.trigger().elect().await.map_err(|_| RefusalCause::VoterStopped)?;
+                Ok(Answer::Yes)
+            }
             Rpc::ReachesMajority { within } => match self.reaches_majority(within).await {
                 true => Ok(Answer::Yes),
                 false => Err(RefusalCause::NotNearer),
