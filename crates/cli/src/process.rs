@@ -105,6 +105,15 @@ pub(crate) fn block_on_current_thread<T>(
     run(Builder::new_current_thread(), Box::pin(work), "raise the limit of open files (ulimit -n)")
 }
 
+/// Runs `work` on this thread, with a clock that moves only while all tasks wait.
+pub(crate) fn block_on_in_virtual_time<T>(
+    work: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
+    let mut builder = Builder::new_current_thread();
+    builder.start_paused(true);
+    run(builder, Box::pin(work), "raise the limit of open files (ulimit -n)")
+}
+
 fn run<T>(
     mut builder: Builder,
     work: LocalBoxFuture<'_, Result<T, Failure>>,

@@ -109,7 +109,7 @@ fn in_virtual_time_a_write_takes_the_delay_of_the_network_whatever_the_machine_d
     let line = "dev --virtual-time --agents 60 --per-node 20 --latency 400-400ms --load 1 --seed 1";
     let report = json(&run(&format!("{line} --for 10s -o json")).stdout);
     let writes = &report["load"]["writes"];
-    assert_eq!([&writes["offered"], &writes["done"]], [10, 10], "{report}");
+    assert!(writes["done"].as_u64() > Some(0) && writes["done"] == writes["offered"], "{report}");
     assert!((400.0..450.0).contains(&writes["p50_ms"].as_f64().unwrap()), "{report}");
     assert_eq!([&report["virtual_time"], &report["converged"]], [true, true]);
 

@@ -20,7 +20,7 @@ use serde::Serialize;
 use crate::drill::Measure;
 use crate::latency::Latency;
 use crate::shape::Shape;
-use crate::spread::Progress;
+use crate::spread::{Progress, TIMES_MS};
 use crate::{Network, NodeIx, World};
 
 /// With a factor of 1, each agent writes once in this time.
@@ -78,6 +78,14 @@ pub struct Writes {
     pub p99_ms: u64,
     /// Its maximum.
     pub max_ms: u64,
+    /// The specification's loose bound for that time, by the number of agents.
+    pub bound_ms: u64,
+    /// The share of all offered writes that met it, in per cent, rounded down to three decimals.
+    pub in_time_percent: f64,
+    /// Its strict bound.
+    pub strict_bound_ms: u64,
+    /// The share that met the strict bound.
+    pub in_strict_time_percent: f64,
 }
 
 /// The results of a run. Rates are means over the time of the load.
@@ -247,6 +255,14 @@ impl Run<'_> {
     fn writes(&self) -> Writes {
         let done = self.delays.len() as u64;
         let Measure { p50, p99, max } = Measure::of(self.delays.clone());
+        let fitting =
+            TIMES_MS.iter().find(|(agents, ..)| self.load.shape.agents <= *agents as usize);
+        let &(_, loose, strict) = fitting.unwrap_or(&TIMES_MS[TIMES_MS.len() - 1]);
+        let [bound_ms, strict_bound_ms] = [loose as u64, strict as u64];
+        let percent_within = |bound: u64| {
+            let in_time = self.delays.iter().filter(|&&delay| delay <= bound).count() as u64;
+            (100_000 * in_time / self.offered.max(1)) as f64 / 1_000.0
+        };
         Writes {
             offered: self.offered,
             done,
@@ -255,6 +271,10 @@ impl Run<'_> {
             p50_ms: p50,
             p99_ms: p99,
             max_ms: max,
+            bound_ms,
+            in_time_percent: percent_within(bound_ms),
+            strict_bound_ms,
+            in_strict_time_percent: percent_within(strict_bound_ms),
         }
     }
 

@@ -28,6 +28,7 @@ use crate::latency::Latency;
 use crate::network::Network;
 use crate::report::{Report, RoundRow, count};
 use crate::world::NodeIx;
+pub(crate) use report::TIMES_MS;
 
 /// Rounds in which an update has to reach every honest node.
 const MAX_ROUNDS: u64 = 100;

@@ -15,7 +15,7 @@ use crate::flags::Output;
 use crate::lab::{chaos, dev, sim};
 use crate::node::{config, doctor, down, run, service, up};
 use crate::operator::{cert, genesis, keygen, restore};
-use crate::process::block_on;
+use crate::process::{block_on, block_on_in_virtual_time};
 use crate::{mcp, output};
 
 /// The commands by their job, the everyday ones first.
@@ -239,6 +239,9 @@ impl Cli {
             Command::Cert(cert) => cert::run(&cert, json),
             Command::Genesis(genesis) => genesis::run(&genesis, json),
             Command::Restore(restore) => restore::run(&restore, json),
+            Command::Dev(dev) if dev.virtual_time => {
+                block_on_in_virtual_time(dev::run(dev, output))
+            }
             Command::Dev(dev) => block_on(dev::run(dev, output)),
             Command::Chaos(chaos) => block_on(chaos::run(chaos, json)),
             Command::Sim(sim) => sim::run(&sim, output),

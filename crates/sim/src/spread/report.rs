@@ -14,7 +14,7 @@ use crate::report::{
 /// The largest number of points of a curve.
 const MAX_POINTS: usize = 200;
 /// Sizes of meshes, each with its loosest and its strictest target in milliseconds.
-const TIMES_MS: [(u32, f64, f64); 6] = [
+pub(crate) const TIMES_MS: [(u32, f64, f64); 6] = [
     (10, 100.0, 50.0),
     (100, 500.0, 50.0),
     (1_000, 1_000.0, 100.0),

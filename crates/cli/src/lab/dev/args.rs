@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::ValueEnum;
+use clap::{ArgGroup, ValueEnum};
 
 use crate::flags::{ScopeFlag, duration};
 use crate::lab::latency::Distance;
@@ -12,6 +12,7 @@ use crate::node::telemetry::TelemetryFlags;
 
 /// Options of `dev`.
 #[derive(Clone, Debug, clap::Args)]
+#[command(group(ArgGroup::new("measurement").args(["updates", "idle", "load"]).multiple(true)))]
 pub(crate) struct Dev {
     /// Start the mesh that this file describes; flags override it
     #[arg(short, long, value_name = "FILE")]
@@ -57,6 +58,11 @@ pub(crate) struct Dev {
     /// With --load, how long the load lasts [default: 60s]
     #[arg(long = "for", value_name = "D", value_parser = duration)]
     pub(crate) time: Option<Duration>,
+    /// Measure as if each node had unlimited CPU: the clock stands still while nodes compute, and
+    /// the network is in memory [default of --latency: lan]
+    #[arg(long, requires = "measurement")]
+    #[arg(conflicts_with_all = ["transport", "data_dir", "control_socket", "otel", "metrics"])]
+    pub(crate) virtual_time: bool,
     /// Keep keys and records in DIR/node-000 and so on
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,

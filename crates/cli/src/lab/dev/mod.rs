@@ -223,7 +223,10 @@ impl Session<'_> {
             return Ok(());
         }
         let message = losses.unwrap_or_else(|| report.missing(0));
-        let help = "lower --load or the number of agents; all nodes share this machine";
+        let help = match self.args.virtual_time {
+            true => "docs/SCALE.md says where each kind of work stops scaling",
+            false => "all nodes share this machine: lower --load, or use --virtual-time",
+        };
         Err(Failure::new(Local::NotConverged, &message, help))
     }
 }
@@ -280,6 +283,7 @@ async fn measured(
         agents: plan.shape.agents,
         nodes: swarm.nodes.len(),
         transport: plan.wire.name(),
+        virtual_time: plan.virtual_clock.is_some(),
         interval_ms: plan.interval.as_millis() as u64,
         fanout: plan.fanout,
         setup_ms: setup.as_millis() as u64,
@@ -308,10 +312,11 @@ fn header(output: Output, plan: &Plan, seed: u64) -> Result<(), Failure> {
     let agents = plan.shape.agents;
     let agents = if agents == nodes { String::new() } else { format!("{agents} agents on ") };
     let transport = plan.wire.name();
+    let time = if plan.virtual_clock.is_some() { " in virtual time" } else { "" };
     let fanout = plan.fanout;
     let interval = plan.interval.as_millis();
     stdout::print_line(&format!(
-        "knhk-mesh {}: starting {agents}{nodes} node{} over {transport}, fanout {fanout}, \
+        "knhk-mesh {}: starting {agents}{nodes} node{} over {transport}{time}, fanout {fanout}, \
          rounds of {interval} ms, seed {seed}",
         env!("CARGO_PKG_VERSION"),
         if nodes == 1 { "" } else { "s" },

@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use knhk_mesh::clock::WallClock;
 use knhk_mesh::config::{Config, Detect, Level};
 use knhk_mesh::config_file::{self, FlagValue, NodeConfig, Origin, Topology, Transport};
 use knhk_mesh::identity::Keypair;
@@ -19,6 +20,7 @@ use knhk_mesh::transport::memory::MemoryHub;
 use knhk_mesh::transport::quic::faults::Network;
 use knhk_mesh::{Identity, JoinError, Mesh, MeshBuilder, TransportKind};
 use knhk_mesh_core::partition::{LARGE_MESH, WATCH_ALL_UP_TO};
+use knhk_mesh_core::rng::{Rng, mix};
 use knhk_mesh_sim::latency::Latency;
 use knhk_mesh_sim::shape::Shape;
 use parking_lot::Mutex;
@@ -54,6 +56,8 @@ pub(crate) struct Plan {
     pub(crate) fanout: usize,
     pub(crate) interval: Duration,
     pub(crate) export: Export,
+    /// The wall clock of all nodes, with `--virtual-time`.
+    pub(super) virtual_clock: Option<WallClock>,
     detect: Detect,
     data_dir: Option<PathBuf>,
     file: Option<NodeConfig>,
@@ -76,10 +80,7 @@ impl Plan {
         let config = file.as_ref().map(NodeConfig::core_config).unwrap_or_default();
         let mut shape = shape(args, file.as_ref())?;
         let nodes = shape.nodes();
-        let wire = args.transport.unwrap_or(match &file {
-            Some(file) if file.network.transport == Transport::Tcp => Wire::Tcp,
-            _ => Wire::Quic,
-        });
+        let wire = wire(args, file.as_ref());
         let addresses: Box<dyn Iterator<Item = SocketAddr> + Send> = match &file {
             Some(file) if wire != Wire::Memory => Box::new(file.bind_candidates()),
             _ => Box::new(std::iter::empty()),
@@ -91,12 +92,12 @@ impl Plan {
         if let Some(latency) = latency.as_ref().filter(|latency| latency.regions().len() > 1) {
             shape.regions = latency.regions().to_vec();
         }
-        if latency.is_some() && wire != Wire::Quic {
-            let message = format!("--regions and --latency need QUIC, not {}", wire.name());
-            return Err(Failure::new(Code::NeedsQuic, &message, "remove --transport")
-                .with_exit_code(exit::WRONG_USAGE));
+        check_wire(args, wire, latency.is_some())?;
+        if !args.virtual_time
+            && let Some(file) = &mut file
+        {
+            share_machine(file, &shape, args.load.is_some());
         }
-        file.iter_mut().for_each(|file| share_machine(file, &shape, args.load.is_some()));
         let stays = args.measured_updates().is_none();
         // A run that only measures updates leaves out what would disturb them.
         let is_complete = stays || args.load.is_some();
@@ -111,9 +112,16 @@ impl Plan {
         // Reports would disturb the measurements of other topologies.
         let report =
             shape.leaders() > 0 || (is_complete && (are_described || nodes <= DETECT_UP_TO));
-        let has_threads = args.load.is_some() && wire != Wire::Memory;
+        let has_threads = args.load.is_some() && wire != Wire::Memory && !args.virtual_time;
+        let network = match args.virtual_time {
+            true => Some(virtual_network(latency.clone().unwrap_or_default(), seed)),
+            false => network(stays && wire == Wire::Quic, latency.clone(), seed),
+        };
         Ok(Plan {
-            export: Export::start(&telemetry(args, file.as_ref(), &shape)?, log, false).await?,
+            export: export(args, file.as_ref(), &shape, log).await?,
+            virtual_clock: args
+                .virtual_time
+                .then(|| WallClock::virtual_from(WallClock::system().now())),
             agents: (is_complete || are_described).then(|| Agents::new(report, args.scope.into())),
             wire,
             fanout: match args.fanout {
@@ -128,7 +136,7 @@ impl Plan {
             data_dir: args.data_dir.clone(),
             file,
             hub: MemoryHub::new(),
-            network: network(stays && wire == Wire::Quic, latency.clone(), seed),
+            network,
             latency,
             threads: if has_threads { Threads::start(&shape)? } else { Threads::default() },
             keys: (0..shape.nodes()).map(|_| OnceLock::new()).collect(),
@@ -223,7 +231,11 @@ impl Plan {
             Wire::Memory => TransportKind::Memory(self.hub.clone()),
         };
         let node = base.transport(transport).seeds(seeds).identity(identity);
-        let node = node.profile(profile).random_seed(random);
+        let mut node = node.profile(profile).random_seed(random);
+        if let Some(clock) = &self.virtual_clock {
+            // A link over the system's TCP would not follow the virtual clock.
+            node = node.clock(clock.clone()).tcp(false);
+        }
         let name = format!("node-{i:03}");
         let node = node.name(&name);
         Ok(match &self.data_dir {
@@ -238,6 +250,40 @@ impl Plan {
         config.detect = self.detect;
         Mesh::builder().config(config)
     }
+}
+
+fn wire(args: &Dev, file: Option<&NodeConfig>) -> Wire {
+    args.transport.unwrap_or(match file {
+        Some(file) if file.network.transport == Transport::Tcp => Wire::Tcp,
+        _ => Wire::Quic,
+    })
+}
+
+/// Delays and virtual time act below QUIC.
+fn check_wire(args: &Dev, wire: Wire, has_latency: bool) -> Result<(), Failure> {
+    if wire == Wire::Quic || !(has_latency || args.virtual_time) {
+        return Ok(());
+    }
+
+    let (flags, help) = match args.virtual_time {
+        true => ("--virtual-time needs", "set `network.transport` to QUIC in the file"),
+        false => ("--regions and --latency need", "remove --transport"),
+    };
+    let message = format!("{flags} QUIC, not {}", wire.name());
+    Err(Failure::new(Code::NeedsQuic, &message, help).with_exit_code(exit::WRONG_USAGE))
+}
+
+async fn export(
+    args: &Dev,
+    file: Option<&NodeConfig>,
+    shape: &Shape,
+    log: Log,
+) -> Result<Export, Failure> {
+    // The exporter's thread would stop the virtual clock, and its timestamps would be wrong.
+    if args.virtual_time {
+        return Ok(Export::default());
+    }
+    Export::start(&telemetry(args, file, shape)?, log, false).await
 }
 
 /// The configuration of the telemetry. Without a file, flags and its own variables set it.
@@ -312,6 +358,17 @@ fn network(has_faults: bool, latency: Option<Latency>, seed: u64) -> Option<Netw
         });
     }
     Some(network)
+}
+
+/// The network of `--virtual-time`. The jitter is drawn once for each path, because otherwise most
+/// datagrams would overtake each other.
+fn virtual_network(latency: Latency, seed: u64) -> Network {
+    let network = Network::in_memory(seed);
+    network.set_one_way(move |from, to, _| {
+        let mut rng = Rng::new(mix(seed ^ (from * MAX_NODES + to) as u64));
+        Duration::from_millis(latency.one_way_ms(from, to, &mut rng))
+    });
+    network
 }
 
 fn from_file(args: &Dev, path: &std::path::Path) -> Result<NodeConfig, Failure> {

@@ -22,6 +22,9 @@ pub(crate) struct Report {
     pub(crate) agents: usize,
     pub(crate) nodes: usize,
     pub(crate) transport: &'static str,
+    /// With `--virtual-time` only: all times but those of the CPU are virtual.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) virtual_time: bool,
     pub(crate) interval_ms: u64,
     pub(crate) fanout: usize,
     /// From the start of the first node until all had joined.
@@ -266,6 +269,7 @@ mod tests {
             agents: 10,
             nodes: 10,
             transport: "quic",
+            virtual_time: false,
             interval_ms: 100,
             fanout: 3,
             setup_ms: 420,

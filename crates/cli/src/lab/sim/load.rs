@@ -139,6 +139,13 @@ fn text(shape: &Shape, figures: &Figures) -> String {
                 writes.p50_ms, writes.p99_ms, writes.max_ms
             ),
         },
+        format!(
+            "  in time     {} % within {} ms, {} % within the strict {} ms",
+            writes.in_time_percent,
+            writes.bound_ms,
+            writes.in_strict_time_percent,
+            writes.strict_bound_ms
+        ),
         format!("  converged   {converged}"),
         format!("  refused     {} messages", figures.messages_refused),
         format!("  traffic     {:.1} MB a second from all nodes", figures.bytes_per_s as f64 / 1e6),

@@ -9,6 +9,7 @@ use crate::node::log::Log;
 
 const ABSENT: &str = "this program was built without the feature `telemetry`";
 
+#[derive(Default)]
 pub(crate) struct Export;
 
 impl Export {

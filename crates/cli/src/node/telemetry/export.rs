@@ -15,6 +15,7 @@ use crate::node::log::{Log, text};
 use crate::process::{boxed, spawn_blocking};
 
 /// The exporter, if one is configured, and the signal that it may start to log.
+#[derive(Default)]
 pub(crate) struct Export(Option<Arc<Telemetry>>, Arc<Notify>);
 
 /// The `OTEL_*` variables that are wrong or have no effect, each with the reason.
