@@ -72,3 +72,11 @@ export function toTask(task: Wire["Task"]): Task {
 export function isOpen(state: string | undefined): boolean {
     return state === "waiting" || state === "held";
 }
+
+/**
+ * Whether it stands for a task whose id a damaged disk has lost. The leader lists those with each
+ * batch that may lack them.
+ */
+export function hasLostId({ id, error }: Wire["Task"]): boolean {
+    return id.startsWith("lost.") && (error ?? "").includes("damaged disk");
+}

@@ -5,7 +5,7 @@ import type { Client } from "./client.js";
 import { escape, type Data, type Wire } from "./data.js";
 import { hasCode, Incomplete, MeshError } from "./errors.js";
 import { taskPath } from "./logs.js";
-import { isOpen, toTask, type Queue, type Task, type TaskState } from "./models.js";
+import { hasLostId, isOpen, toTask, type Queue, type Task, type TaskState } from "./models.js";
 import { load, PARALLEL_LOADS } from "./payloads.js";
 import { resultPage } from "./results.js";
 import { now, RETRY, sleep, TIMEOUT } from "./time.js";
@@ -48,8 +48,8 @@ export class QueueReader {
     async #batch(batch: string): Promise<Wire["Task"][]> {
         const isMember = ({ id }: Wire["Task"]): boolean =>
             id.startsWith(batch) && /^-\d+$/.test(id.slice(batch.length));
-        const members = (await this.list(undefined, batch)).filter(isMember);
-        if (members.length > 0) return members;
+        const tasks = await this.list(undefined, batch);
+        if (tasks.some(isMember)) return tasks.filter((it) => isMember(it) || hasLostId(it));
         const help =
             "add it first; finished tasks are forgotten after seven days or when room is short";
         throw new MeshError("not_found", `${this.queue} has no batch ${batch}`, help);
@@ -130,7 +130,8 @@ export class QueueReader {
         }
         if (batch !== undefined) {
             // Tasks that were forgotten or cleared leave gaps, except at the end of the batch.
-            const numbers = new Set(tasks.map(({ id }) => Number(id.slice(batch.length + 1))));
+            const ids = found.filter((it) => !hasLostId(it)).map(({ id }) => id);
+            const numbers = new Set(ids.map((id) => Number(id.slice(batch.length + 1))));
             const gaps = Math.max(0, [...numbers].reduce((a, b) => Math.max(a, b)) - numbers.size);
             if (forgotten && !gaps) {
                 this.client.warn(`${queue} has forgotten ${forgotten} tasks, perhaps of ${batch}`);

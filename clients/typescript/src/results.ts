@@ -3,7 +3,7 @@
 import type { Client, Query } from "./client.js";
 import { escape, type Wire } from "./data.js";
 import { Incomplete, MeshError } from "./errors.js";
-import { toTask, type Task } from "./models.js";
+import { hasLostId, toTask, type Task } from "./models.js";
 import { load } from "./payloads.js";
 import { Reader } from "./streams.js";
 import type { Abortable } from "./time.js";
@@ -74,7 +74,9 @@ export class ResultFollower extends Reader<FinishedTask> {
         const result = await load(client, task, "result", signal);
         this.#found.shift();
         this.#count++;
-        this.#batchSize = Math.max(this.#batchSize, Number(task.id.split("-").at(-1)));
+        if (!hasLostId(task)) {
+            this.#batchSize = Math.max(this.#batchSize, Number(task.id.split("-").at(-1)));
+        }
         return { ...toTask(task), result, cursor };
     }
 

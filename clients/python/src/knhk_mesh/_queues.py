@@ -325,19 +325,17 @@ async def _list(
             return found
 
 
+def has_lost_id(task: Json) -> bool:
+    """Whether it stands for a task whose id a damaged disk has lost. The leader lists those with
+    each batch that may lack them."""
+    return bool(task["id"].startswith("lost.") and "damaged disk" in (task["error"] or ""))
+
+
 async def _batch(client: Client, queue: str, batch: str) -> list[Json]:
-    return _members(await _list(client, queue, batch=batch), queue, batch)
-
-
-def _members(tasks: list[Json], queue: str, batch: str) -> list[Json]:
-    errors = (it["error"] or "" for it in tasks if it["id"].startswith("lost."))
-    if lost := sum("damaged disk" in error for error in errors):
-        message = "a damaged disk has lost %d tasks of %s with unknown ids, perhaps of %s"
-        logger.warning(message, lost, queue, batch)
-
+    tasks = await _list(client, queue, batch=batch)
     form = re.compile(re.escape(batch) + "-[0-9]+")
-    if members := [it for it in tasks if form.fullmatch(it["id"])]:
-        return members
+    if any(form.fullmatch(it["id"]) for it in tasks):
+        return [it for it in tasks if form.fullmatch(it["id"]) or has_lost_id(it)]
     help = "add it first; finished tasks are forgotten after seven days or when room is short"
     raise MeshError("not_found", f"{queue} has no batch {batch}", help)
 
@@ -404,7 +402,7 @@ async def results(client: Client, queue: str, batch: str | None) -> dict[str, Da
     }
     done |= {it.id: it.result or "" for it in long if it.id not in missing}
     if batch is not None:
-        numbers = {int(it["id"].rpartition("-")[2]) for it in found}
+        numbers = {int(it["id"].rpartition("-")[2]) for it in found if not has_lost_id(it)}
         # Tasks that were forgotten or cleared leave gaps, except at the end of the batch.
         gaps = max(numbers) - len(numbers)
         if forgotten and not gaps:

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 from . import _payloads, _stalls
 from ._client import Client, Json, escape, insist, logger
 from ._errors import Incomplete, MeshError
-from ._queues import STATES, result_page
+from ._queues import STATES, has_lost_id, result_page
 from ._time import Duration
 from .models import FinishedTask
 
@@ -71,7 +71,7 @@ class Follower(AsyncIterator[FinishedTask]):
         task.result = await _payloads.load(self._client, found["task"], "result")
         self._found.popleft()
         self._count += 1
-        if self._batch is not None:
+        if self._batch is not None and not has_lost_id(found["task"]):
             self._batch_size = max(self._batch_size, int(task.id.rpartition("-")[2]))
         return task
 

@@ -7,8 +7,6 @@ use super::claimant::random_nonce;
 use super::link::Link;
 use super::queues::{Pages, is_lost};
 use crate::failure::{Code, Failure};
-use crate::output::formatting::counted;
-use crate::output::warn;
 
 /// The maximum number of entries of `after` that a node accepts.
 const MAX_DEPENDENCIES: usize = 256;
@@ -34,10 +32,20 @@ pub(crate) fn index(batch: &str, id: &str) -> Option<usize> {
     parse(id).filter(|(name, _)| *name == batch).map(|(_, index)| index)
 }
 
+/// Whether a task that the node has listed for `batch` counts for it. The leader also lists the
+/// placeholders of tasks whose ids a damaged disk has lost, if they may have been in it.
+pub(crate) fn is_member(batch: &str, task: &Task) -> bool {
+    index(batch, &task.id).is_some() || has_lost_id(task)
+}
+
+pub(crate) fn has_lost_id(task: &Task) -> bool {
+    is_lost(task) && task.id.starts_with("lost.")
+}
+
 /// The tasks of `batch` in the queue. Fails if there is none, because the name may be mistyped.
 pub(crate) async fn tasks(link: &Link, queue: &str, batch: &str) -> Result<Vec<Task>, Failure> {
     let pages = Pages::new(link, queue, None).for_batch(Some(batch));
-    let tasks = pages.matching(|task| index(batch, &task.id).is_some()).await?;
+    let tasks = pages.matching(|task| is_member(batch, task)).await?;
     if tasks.is_empty() {
         return Err(unknown(queue, batch));
     }
@@ -55,7 +63,7 @@ pub(crate) async fn ids(
     let mut ids = Vec::new();
     let mut exists = false;
     while let Some(mut page) = pages.next().await? {
-        page.retain(|task| index(batch, &task.id).is_some());
+        page.retain(|task| is_member(batch, task));
         exists |= !page.is_empty();
         ids.extend(page.into_iter().filter(&is_wanted).map(|task| task.id));
     }
@@ -70,26 +78,6 @@ fn unknown(queue: &str, batch: &str) -> Failure {
     let message = format!("the queue {queue} has no tasks of the batch {batch}");
     let help = format!("`knhk-mesh task list {queue}` shows the ids");
     Failure::new(Code::NotFound, &message, &help)
-}
-
-/// Warns if a damaged disk has lost the ids of some tasks, which may have been in `batch`.
-pub(crate) async fn warn_of_lost_ids(
-    link: &Link,
-    queue: &str,
-    batch: &str,
-    json: bool,
-) -> Result<(), Failure> {
-    let pages = Pages::new(link, queue, Some("failed")).for_batch(Some(batch));
-    let failed = pages.matching(|task| is_lost(task) && task.id.starts_with("lost.")).await?;
-    if !failed.is_empty() {
-        let count = counted(failed.len(), "task");
-        let text = format!(
-            "warning: a damaged disk has lost {count} with unknown ids, perhaps of this batch. \
-             Adding the list again with the same --id adds only what is missing"
-        );
-        warn(&text, json);
-    }
-    Ok(())
 }
 
 /// If there are too many dependencies, replaces the ids of a complete batch by the batch's name.

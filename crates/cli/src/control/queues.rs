@@ -27,7 +27,7 @@ impl Pages {
     }
 
     /// Lets the leader skip the tasks of other batches. The caller still has to check the ids: an
-    /// older mesh lists all tasks, and any mesh lists those whose ids are lost.
+    /// older mesh lists all tasks.
     pub(crate) fn for_batch(mut self, batch: Option<&str>) -> Self {
         self.request.batch = batch.map(String::from);
         self

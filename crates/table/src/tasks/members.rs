@@ -1,9 +1,10 @@
 //! The members of each batch in the order of their numbers, so that a reader of one batch reads no
 //! other task (ADR 0145).
 
+use std::ops::Bound::{Excluded, Unbounded};
 use std::time::Duration;
 
-use super::ids::{NameHash, hash_of};
+use super::ids::{NameHash, batch_name, hash_of};
 use super::queue::{Detail, Queue};
 use crate::protocol::inspection::{BatchQuery, SearchStep};
 use crate::protocol::tasks::PART_BYTES;
@@ -44,9 +45,53 @@ impl Members {
         });
         numbers.filter(move |number| *number > after)
     }
+
+    /// The number of the last member below `before`.
+    fn last_before(&self, batch: NameHash, before: u64) -> Option<u64> {
+        for &((_, position), word) in
+            self.words.range((batch, 0)..=(batch, before / WORD_BITS)).rev()
+        {
+            let bits = (0..WORD_BITS).rev().filter(|bit| (word >> *bit) & 1 == 1);
+            let last = bits.map(|bit| position * WORD_BITS + bit).find(|number| *number < before);
+            if last.is_some() {
+                return last;
+            }
+        }
+        None
+    }
 }
 
 impl Queue {
+    /// Whether the task `number` is a placeholder whose id is lost, and may have been in `batch`.
+    /// A batch is added in the order of its ids. So it lacks nothing here if its next id after this
+    /// place exists: because it was never lost, or because the list was added again.
+    pub(super) fn may_stand_for_member(&self, batch: &str, number: u64) -> bool {
+        let hash = hash_of(batch);
+        if !self.without_id.contains(&number) || self.by_batch.after(hash, 0).next().is_none() {
+            return false;
+        }
+
+        let mut index: u64 = 0;
+        if let Some(previous) = self.by_batch.last_before(hash, number)
+            && let Some(task) = self.tasks.get(previous)
+            && batch_name(&task.spec.id) == Some(batch)
+        {
+            index = task.spec.id[batch.len() + 1..].parse().unwrap_or(u64::MAX);
+        }
+        self.find(&format!("{batch}-{}", index.saturating_add(1))).is_none()
+    }
+
+    /// The members of a batch and the placeholders without ids that follow `after`, in order.
+    pub(super) fn batch_numbers(&self, batch: NameHash, after: u64) -> impl Iterator<Item = u64> {
+        let mut members = self.by_batch.after(batch, after).peekable();
+        let mut placeholders = self.without_id.keys_in((Excluded(after), Unbounded)).peekable();
+        std::iter::from_fn(move || match (members.peek(), placeholders.peek()) {
+            (Some(member), Some(placeholder)) if placeholder < member => placeholders.next(),
+            (Some(_), _) => members.next(),
+            (None, _) => placeholders.next(),
+        })
+    }
+
     /// A page of a batch, with the placeholders that may stand for its members.
     pub(super) fn batch_page(&self, query: &BatchQuery, clock: Duration) -> SearchStep {
         let batch = hash_of(&query.batch);
@@ -54,10 +99,9 @@ impl Queue {
         let mut last = query.after;
         let mut bytes = 0;
 
+        let mut candidates = self.batch_numbers(batch, query.after);
         for _ in 0..MAX_PASSED {
-            let member = self.by_batch.after(batch, last).next();
-            let placeholder = self.without_id.keys_in(last..).find(|number| *number > last);
-            let Some(number) = member.into_iter().chain(placeholder).min() else {
+            let Some(number) = candidates.next() else {
                 return SearchStep { found, next: None };
             };
             if bytes >= PART_BYTES {
@@ -67,6 +111,8 @@ impl Queue {
 
             if query.state.is_none_or(|state| self.by_state[state as usize].contains(&number))
                 && (!query.only_questions || self.asking.contains(&number))
+                && (!self.without_id.contains(&number)
+                    || self.may_stand_for_member(&query.batch, number))
                 && let Some(task) = self.tasks.get(number)
                 && !task.is_hidden()
             {

@@ -102,8 +102,7 @@ impl Queue {
     /// Whether `batch` has few members, and a whole reply would pass only the results of others.
     fn is_small_and_distant(&self, batch: NameHash, after: Due) -> bool {
         let mut others = self.finished_after(after).take_while(|(_, tag)| *tag != tag_of(batch));
-        others.nth(MAX_READ - 1).is_some()
-            && self.by_batch.after(batch, 0).nth(MAX_SORTED).is_none()
+        others.nth(MAX_READ - 1).is_some() && self.batch_numbers(batch, 0).nth(MAX_SORTED).is_none()
     }
 
     /// Like `finished_after`, but of other batches it has only the queue's last timer, so that the
@@ -115,7 +114,7 @@ impl Queue {
             timers.insert(*last, 0);
         }
 
-        for task in self.numbered(self.by_batch.after(batch, 0)) {
+        for task in self.numbered(self.batch_numbers(batch, 0)) {
             if task.counts_as_finished()
                 && let Some(due) = task.status.timer()
             {
@@ -136,7 +135,7 @@ impl Queue {
             ResultCursor::Added { number, added_ms } => {
                 let last_read = self.last_number_read(number, added_ms);
                 let numbers: Box<dyn Iterator<Item = u64>> = match batch {
-                    Some(batch) => Box::new(self.by_batch.after(batch, last_read)),
+                    Some(batch) => Box::new(self.batch_numbers(batch, last_read)),
                     None => Box::new(self.tasks.numbers((Excluded(last_read), Unbounded))),
                 };
                 Box::new(numbers.map(move |number| {
@@ -154,7 +153,8 @@ impl Queue {
                 };
                 Box::new(timers.map(move |(Due { nanos, number }, tag)| {
                     let cursor = ResultCursor::Finished { time: LogTime { nanos, ..time }, number };
-                    let may_be_wanted = batch.is_none_or(|hash| tag_of(hash) == tag);
+                    let may_be_wanted = batch.is_none_or(|hash| tag_of(hash) == tag)
+                        || self.without_id.contains(&number);
                     if may_be_wanted { (cursor, Some(number)) } else { (cursor, None) }
                 }))
             }
@@ -188,7 +188,10 @@ impl Queue {
             if let Some(number) = number
                 && let Some(task) = self.tasks.get(number)
                 && !task.is_hidden()
-                && (batch.is_none() || batch_name(&task.spec.id) == batch)
+                && batch.is_none_or(|batch| {
+                    batch_name(&task.spec.id) == Some(batch)
+                        || self.may_stand_for_member(batch, number)
+                })
             {
                 // The cursor must not pass a task whose result is still to come.
                 if !task.state().is_finished() {

@@ -252,7 +252,11 @@ async fn ids_in_states(
     states: &[&str],
 ) -> Result<Vec<String>, Failure> {
     if let Some(batch) = batch {
-        return batch::ids(link, queue, batch, |task| states.contains(&task.state.as_str())).await;
+        // A placeholder without an id can be neither retried nor cancelled.
+        return batch::ids(link, queue, batch, |task| {
+            states.contains(&task.state.as_str()) && !batch::has_lost_id(task)
+        })
+        .await;
     }
 
     let mut found = Vec::new();

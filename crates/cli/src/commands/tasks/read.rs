@@ -134,9 +134,6 @@ pub(super) async fn wait(wait: Wait, json: bool) -> Result<(), Failure> {
         return Err(Failure::new(Code::NotFound, &format!("the queue {queue} has no tasks"), help));
     }
     if let Some(batch) = batch {
-        if first.failed > 0 {
-            batch::warn_of_lost_ids(&link, &queue, &batch, json).await?;
-        }
         ids = batch::ids(&link, &queue, &batch, |_| true).await?;
     }
     let bar = progress_bar(ids.len() as u64);

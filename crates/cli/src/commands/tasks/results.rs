@@ -54,7 +54,7 @@ impl Printer<'_> {
         let Results { queue, batch: Some(batch), as_finished, .. } = self.options else {
             return Ok(());
         };
-        tasks.retain(|task| batch::index(batch, &task.id).is_some());
+        tasks.retain(|task| batch::is_member(batch, task));
         for index in tasks.iter().filter_map(|task| batch::index(batch, &task.id)) {
             if self.batch_size > index as u64 && !as_finished {
                 let id = batch::id(batch, index);
@@ -139,11 +139,6 @@ pub(super) async fn run(options: Results, json: bool) -> Result<(), Failure> {
     if batch.is_some() && counts.forgotten > 0 {
         let count = counted(counts.forgotten as usize, "finished task");
         warn(&format!("warning: the queue has forgotten {count}, perhaps of this batch"), json);
-    }
-    if let Some(batch) = batch
-        && counts.failed > 0
-    {
-        batch::warn_of_lost_ids(&link, queue, batch, json).await?;
     }
     if tally.total() == 0 {
         let of = batch.as_ref().map(|name| format!(" of the batch {name}")).unwrap_or_default();

@@ -3,7 +3,7 @@
 use super::paging::paged;
 use super::results::AS_FINISHED;
 use super::*;
-use crate::protocol::results::ResultCursor;
+use crate::protocol::results::{ResultCursor, ResultQuery};
 
 fn list(batch: &str, count: u32, after: &[&str]) -> Vec<TaskSpec> {
     (1..=count).map(|number| spec(&format!("{batch}-{number}"), after)).collect()
@@ -52,12 +52,38 @@ fn a_small_batch_is_listed_and_streamed_without_reading_the_others() {
     assert!(blocks.take_reads() > 1_000, "the tasks are not in blocks");
 }
 
+/// The ids in the first page of the results of a batch.
+fn results_of(bench: &Bench, batch: &str, after: ResultCursor) -> Vec<String> {
+    let query = ResultQuery { batch: Some(batch.into()), after };
+    let page = bench.0.tasks.queues[&name()].results(&query, Duration::ZERO);
+    page.tasks.into_iter().map(|(_, task)| task.spec.id).collect()
+}
+
 #[test]
-fn a_placeholder_without_an_id_is_listed_with_each_batch() {
-    let mut bench = Bench::with(vec![spec("a-1", &[]), spec("lost.found", &[])]);
-    bench.0.tasks.append_placeholder(&name(), "lost.3".into(), Duration::ZERO);
-    bench.request(0, TaskOp::Add(vec![spec("a-3", &[])]));
-    assert_eq!(ids_in(&bench, "a", None), ["a-1", "lost.3", "a-3"]);
+fn a_placeholder_without_an_id_is_a_failed_member_of_each_batch_that_may_lack_it() {
+    let mut bench = Bench::with(vec![spec("a-1", &[]), spec("b-1", &[]), spec("lost.found", &[])]);
+    bench.0.tasks.append_placeholder(&name(), "lost.4".into(), Duration::ZERO);
+    bench.request(0, TaskOp::Add(vec![spec("b-2", &[]), spec("c-1", &[]), spec("d-2", &[])]));
+    for id in ["a-1", "b-1", "b-2", "c-1", "d-2"] {
+        bench.act(id, Cancel);
+    }
+
+    let in_order = ResultCursor::Added { number: 0, added_ms: 0 };
+    for (batch, ids) in [
+        ("a", &["a-1", "lost.4"][..]),
+        ("b", &["b-1", "b-2"]),
+        ("c", &["c-1"]),
+        ("d", &["lost.4", "d-2"]),
+        ("mistyped", &[]),
+    ] {
+        assert_eq!(ids_in(&bench, batch, None), ids);
+        assert_eq!(results_of(&bench, batch, in_order), ids);
+        assert_eq!(results_of(&bench, batch, AS_FINISHED).len(), ids.len(), "{batch}");
+    }
+
+    // The list is added again.
+    bench.request(0, TaskOp::Add(list("a", 2, &[])));
+    assert_eq!(ids_in(&bench, "a", None), ["a-1", "a-2"]);
     assert_eq!(bench.0.tasks.check_indexes(), Ok(()));
 }
 
