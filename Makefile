@@ -173,12 +173,12 @@ explore_option = $(if $(filter command line,$(origin $(1))),--$(2)='$($(1))')
 # A search by time is worth the optimised build. A few seeds use that of the tests.
 explore_given = $(filter command line,$(foreach name,$(1),$(origin $(name))))
 EXPLORE_PROFILE := $(if $(call explore_given,PROFILE),$(PROFILE),$(if $(call explore_given,SEED SEEDS),dev,explore))
-explore: ## Searches for faults in simulated meshes; MINUTES (5), SEEDS, FROM, FOCUS, STRICT=1, JOBS, FAILURES, PROFILE, OUTPUT=json. SEED=N replays one.
+explore: ## Searches for faults in simulated meshes; MINUTES (5), SEEDS, FROM, FOCUS, JOBS, FAILURES, PROFILE, OUTPUT=json. SEED=N replays one.
 	$(if $(filter dev explore,$(EXPLORE_PROFILE)),,$(error PROFILE is dev or explore))
 	@$(CARGO) build $(LOCKED) --profile $(EXPLORE_PROFILE) --example explore \
 		$(if $(filter dev,$(EXPLORE_PROFILE)),$(SAME_FEATURES),--package knhk-mesh-explore)
 	@EXPLORE_PROFILE=$(EXPLORE_PROFILE) "$${CARGO_TARGET_DIR:-target}/$(EXPLORE_PROFILE:dev=debug)/examples/explore" \
-		$(call explore_option,SEED,seed) $(call explore_option,FOCUS,focus) $(call explore_option,STRICT,strict) \
+		$(call explore_option,SEED,seed) $(call explore_option,FOCUS,focus) \
 		$(call explore_option,MINUTES,minutes) $(call explore_option,SEEDS,seeds) \
 		$(call explore_option,FROM,from) $(call explore_option,JOBS,jobs) \
 		$(call explore_option,FAILURES,failures) $(call explore_option,OUTPUT,output)

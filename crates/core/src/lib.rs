@@ -42,3 +42,9 @@ pub const PROTOCOL_VERSION: u8 = 6;
 
 /// The number of this release.
 pub const RELEASE: &str = env!("CARGO_PKG_VERSION");
+
+/// Like `sized` of the test kit, which depends on this crate.
+#[cfg(test)]
+fn sized(small: u64, large: u64) -> u64 {
+    if std::env::var_os("KNHK_TEST_LARGE").is_some() { large } else { small }
+}

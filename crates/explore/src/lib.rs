@@ -32,7 +32,6 @@ mod disks;
 pub mod network;
 pub mod node;
 
-pub mod known;
 mod losses;
 pub mod plan;
 pub mod rules;

@@ -46,6 +46,12 @@ impl Layout {
         }
     }
 
+    /// Whether a node whose disk went back may replace records that it has forgotten: before
+    /// protocol version 6, and if it has no unused slot.
+    pub(crate) const fn may_displace_records(&self) -> bool {
+        self.protocol < 6 || self.slots_per_pool < u32::MAX
+    }
+
     /// The failure domain of a node: its region, or its zone if there is only one region.
     pub(crate) fn domain_of(&self, node: usize) -> usize {
         if self.regions > 1 { node % self.regions } else { node % self.zones }

@@ -22,13 +22,6 @@ pub(crate) static OVERLOADS: AtomicU64 = AtomicU64::new(0);
 
 static FURTHER_COUNTS: Mutex<BTreeMap<String, u64>> = Mutex::new(BTreeMap::new());
 
-static KNOWN_FAULT: Mutex<Option<String>> = Mutex::new(None);
-
-/// Names the temporary exception that would have excused the failure that follows.
-pub(crate) fn note_known_fault(name: String) {
-    *KNOWN_FAULT.lock() = Some(name);
-}
-
 /// Adds to a count that a search shows, and need not reach.
 pub(crate) fn add_count(name: &str, amount: u64) {
     if amount > 0 {
@@ -61,11 +54,7 @@ pub struct Failure {
 }
 
 /// Prints the report, and ends the process.
-pub(crate) fn finish(mut failure: Option<Failure>) -> ! {
-    if let (Some(failure), Some(name)) = (&mut failure, KNOWN_FAULT.lock().take()) {
-        failure.detail = format!("(known fault {name}) {}", failure.detail);
-    }
-
+pub(crate) fn finish(failure: Option<Failure>) -> ! {
     let counts = [
         ("replayed logs", count(Rare::ReplayedLog)),
         ("torn writes", TORN_WRITES.load(Relaxed)),

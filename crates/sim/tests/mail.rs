@@ -270,3 +270,16 @@ fn a_message_returns_if_its_receiver_is_denied_or_refuses_it() {
         assert!(notices.len() == 1 && notices[0].ends_with(end), "{notices:?}");
     }
 }
+
+#[test]
+fn one_status_says_that_a_lone_message_is_stored_and_read() {
+    let mut world = settled(2, Config::default(), 1);
+    world.send_mail(0, world.id(1), "lone");
+    while read(&mut world, 1).is_empty() {
+        world.run_for(ms(1));
+    }
+
+    let has_status = |world: &mut World| states(world, 0) != [State::Queued];
+    assert!(world.run_until(world.now() + ms(20), has_status));
+    assert_eq!(states(&world, 0), [State::Read]);
+}

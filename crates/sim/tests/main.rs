@@ -31,6 +31,7 @@ mod regional_members;
 mod regions;
 mod report;
 mod roll_call;
+mod rollback;
 mod room;
 mod scenario_files;
 mod scenarios;

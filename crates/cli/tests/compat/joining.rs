@@ -92,6 +92,35 @@ fn a_joiner_catches_up_and_files_pass_between_the_releases() {
 
 #[test]
 #[ignore = "make compat"]
+fn an_old_node_that_joins_late_reads_the_records_of_version_6_and_has_the_same_root() {
+    let folder = Folder::new();
+    let mut ada = start(&folder, "ada", &["up"], command).0;
+    for value in ["1", "2", "3"] {
+        ada.tell(&["incr", "count"]);
+        ada.tell(&["set", &format!("gone-{value}"), value]);
+        ada.tell(&["del", &format!("gone-{value}")]);
+        ada.tell(&["set", "kept", value]);
+        ada.stop();
+        ada = start(&folder, "ada", &["up"], command).0;
+    }
+    // With no other member, it reuses the slot of a deletion after a second.
+    let records = || ada.json(&["status"])["records"].take();
+    let mut number = 0;
+    until("a reused slot", || {
+        number += 1;
+        let before = records();
+        ada.tell(&["set", &format!("new-{number}"), "value"]);
+        (records() == before).then_some(())
+    });
+
+    let old = join(&folder, "old", &ada, &[], last_release);
+    until("equal roots", || (old.tell(&["digest"]) == ada.tell(&["digest"])).then_some(()));
+    assert_eq!(old.tell(&["list"]), ada.tell(&["list"]));
+    assert_eq!([old.get("count"), old.get("gone-1")], [Some("3".into()), None]);
+}
+
+#[test]
+#[ignore = "make compat"]
 fn a_recovery_keeps_the_log_of_an_old_voter_that_runs() {
     let folder = Folder::new();
     let (ada, _) = start(&folder, "ada", &["up"], last_release);

@@ -29,6 +29,8 @@ struct Ledger {
     /// The rounds in which the node acknowledged the write and the message, and decided the claim.
     rounds: usize,
     keys: Vec<String>,
+    /// Keys that were written and then deleted. Later keys take their slots.
+    deleted: Vec<String>,
     /// Messages for the next node.
     mail: Vec<String>,
     increments: u64,
@@ -54,9 +56,12 @@ fn await_that(what: &str, mut holds: impl FnMut() -> bool) {
 /// Works at node `i` until it is told to stop, also while the node is replaced.
 fn work(data: &Path, i: usize, ledger: &Mutex<Ledger>, stop: &AtomicBool) {
     let mut task = 0;
-    for round in (1..).take_while(|_| !stop.load(Ordering::Relaxed)) {
+    for round in (1_u64..).take_while(|_| !stop.load(Ordering::Relaxed)) {
         let name = format!("{}/{round}", NAMES[i]);
         let written = ask(data, set(&format!("k/{name}"), &name)).is_ok();
+        let _ = ask(data, set(&format!("gone/{name}"), &name));
+        let old = format!("gone/{}/{}", NAMES[i], round.saturating_sub(10));
+        let is_deleted = ask(data, Request::named(Method::DELETE, "/v1/keys", &old)).is_ok();
         let increment = Request::named(Method::POST, "/v1/keys", &format!("count/{i}"));
         let counted = ask(data, increment.json(&Change::Increment(1))).is_ok();
         let mail = Request::named(Method::POST, "/v1/mail", NAMES[(i + 1) % 3]);
@@ -72,6 +77,7 @@ fn work(data: &Path, i: usize, ledger: &Mutex<Ledger>, stop: &AtomicBool) {
 
         let mut ledger = ledger.lock().unwrap();
         ledger.keys.extend(written.then(|| name.clone()));
+        ledger.deleted.extend(is_deleted.then_some(old));
         ledger.mail.extend(sent.then_some(name));
         ledger.increments += u64::from(counted);
         ledger.increments_in_doubt += u64::from(!counted);
@@ -221,6 +227,9 @@ fn upgrade(nodes: [Node; 3], order: [usize; 3], start: impl Fn(usize, &str, Bina
         mesh.let_work(&ledgers);
     });
     let ledgers = ledgers.map(|ledger| ledger.into_inner().unwrap());
+    await_that("equal roots", || {
+        BTreeSet::from_iter(mesh.nodes.values().map(|node| node.tell(&["digest"]))).len() == 1
+    });
     for (i, ledger) in ledgers.iter().enumerate() {
         mesh.nodes.values().for_each(|node| assert_has_writes(node, i, ledger));
         assert_has_mail(&mesh.nodes[&((i + 1) % 3)], ledger);
@@ -237,6 +246,12 @@ fn assert_has_writes(node: &Node, writer: usize, ledger: &Ledger) {
         let values = BTreeSet::from_iter(values);
         ledger.keys.iter().all(|name| values.contains(name.as_str()))
     });
+    let left = node.json(&["list", &format!("gone/{}/", NAMES[writer])]);
+    for item in left.as_array().unwrap() {
+        assert!(!ledger.deleted.iter().any(|key| item["key"] == *key), "{item} is back");
+    }
+    assert!(ledger.deleted.len() > ROUNDS);
+
     let count = || node.get(&format!("count/{writer}")).unwrap().parse::<u64>().unwrap();
     await_that("every acknowledged increment", || count() >= ledger.increments);
     assert!(count() <= ledger.increments + ledger.increments_in_doubt);

@@ -294,8 +294,7 @@ fn assert_kept(ada: &Node, lost: &str, damage: Damage) {
             let results = ada.ask(&["task", "results", "q"]);
             assert!(!results.status.success() && text(&results.stderr).contains("damaged disk"));
             let of_batch = text(&ada.ask(&["task", "results", "q", "--batch", "t"]).stderr);
-            let lost = ada.tell(&["task", "list", "q", "--state", "failed"]);
-            assert_eq!(of_batch.contains("with unknown ids"), lost.contains("\nlost."));
+            assert!(of_batch.contains(&format!("{failed} failed")), "{of_batch}");
             let backups = Folder::new();
             assert_eq!(ada.json(&["backup", &backups.at("backup")])["lost_tasks"], failed);
         }

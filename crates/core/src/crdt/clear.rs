@@ -7,6 +7,7 @@
 //! starts a new share, which is told from the old one by its start time.
 
 use core::cmp::Reverse;
+use std::collections::BTreeSet;
 
 use super::seen::AuthorTag;
 use super::value::{Body, MAX_OFFSETS, OFFSET_LEN, Payload, ValueKind, clearing_of};
@@ -125,14 +126,17 @@ fn read_offset(bytes: &[u8]) -> Option<(AuthorTag, Share)> {
 
 /// The payload of a record that deletes a whole value; `others` are the records of other authors.
 /// If there are too many shares, it lists the most recently written ones, which are the most likely
-/// to grow.
+/// to grow. Those of an author's earlier starts cannot grow, and come last.
 pub(super) fn payload<'a>(key: &[u8], others: impl Iterator<Item = LiveRecord<'a>>) -> Vec<u8> {
     let mut shares: Vec<_> = others.filter_map(|live| Some((live, Share::of(&live)?))).collect();
     shares.sort_unstable_by_key(|(live, _)| Reverse(live.record.head.hlc));
+    let mut authors = BTreeSet::new();
+    let (newest, earlier): (Vec<_>, Vec<_>) =
+        shares.into_iter().partition(|(live, _)| authors.insert(live.author));
 
     let mut w = Writer::default();
     w.u8(key.len() as u8).bytes(key);
-    for (live, share) in shares.into_iter().take(MAX_OFFSETS) {
+    for (live, share) in newest.into_iter().chain(earlier).take(MAX_OFFSETS) {
         w.bytes(&AuthorTag::of(&live.author).0).u64(share.since.0).u64(share.up).u64(share.down);
     }
     w.into_vec()

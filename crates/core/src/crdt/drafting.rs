@@ -13,7 +13,7 @@ use super::value::{Body, Payload, Subject, ValueKind};
 use super::view::{self, LiveRecord};
 use crate::error::WriteError;
 use crate::frame::{Kind, RecordHead, Slot};
-use crate::identity::NodeId;
+use crate::identity::{Incarnation, NodeId};
 use crate::time::{Hlc, WallMs};
 
 /// The most records of one counter that a node has, because other nodes have deleted its shares.
@@ -40,6 +40,14 @@ pub struct Draft {
     pub outgrown: Option<(RecordHead, Vec<u8>)>,
 }
 
+/// The node that writes.
+#[derive(Clone, Copy)]
+pub(crate) struct Author {
+    pub(crate) id: NodeId,
+    /// Its incarnation, if each start has its own share of a counter.
+    pub(crate) start: Option<Incarnation>,
+}
+
 /// A draft, and the author's record that it replaces or has outgrown.
 pub(crate) type Planned<'a> = (Draft, Option<LiveRecord<'a>>);
 
@@ -58,6 +66,7 @@ pub fn draft(
     clock: &mut Clock,
     wall: WallMs,
 ) -> Result<Option<Draft>, WriteError> {
+    let me = Author { id: me, start: None };
     Ok(plan(op, None, me, live_records, clock, wall)?.map(|(draft, _)| draft))
 }
 
@@ -81,7 +90,7 @@ pub(crate) fn subjects_of(op: &Op) -> impl Iterator<Item = Subject<'_>> {
 pub(crate) fn plan<'a>(
     op: &Op,
     ttl: Option<Duration>,
-    me: NodeId,
+    me: Author,
     live_records: &[LiveRecord<'a>],
     clock: &mut Clock,
     wall: WallMs,
@@ -115,7 +124,7 @@ pub(crate) fn plan<'a>(
 /// Creates the record that deletes the whole value `subject`; `None` if there is no value.
 pub(crate) fn plan_clearing<'a>(
     subject: Subject<'_>,
-    me: NodeId,
+    me: Author,
     live_records: &[LiveRecord<'a>],
     clock: &mut Clock,
     wall: WallMs,
@@ -129,12 +138,12 @@ pub(crate) fn plan_clearing<'a>(
         None => held.draft(Body::Lww(b""), clock),
         Some(kind) => {
             let records = held.records.iter().copied();
-            let payload = clear::payload(held.key, records.filter(|live| live.author != me));
+            let payload = clear::payload(held.key, records.filter(|live| live.author != me.id));
 
             // This record hides all own records of the value, so it can reuse the slot of any.
             // Prefer an earlier deletion, or repeated deletions of a key would use more and more
             // slots.
-            let own = held.records.iter().filter(|live| live.author == me);
+            let own = held.records.iter().filter(|live| live.author == me.id);
             let own = own.max_by_key(|live| (live.clears(), live.record.head.hlc)).copied();
             held.place(kind, payload, held.stamp(clock), own)
         }
@@ -148,19 +157,27 @@ struct KeyRecords<'k, 'a> {
     kind: ValueKind,
     key: &'k [u8],
     me: NodeId,
+    start: Option<Incarnation>,
     wall: WallMs,
     records: Vec<LiveRecord<'a>>,
 }
 
 impl<'k, 'a> KeyRecords<'k, 'a> {
-    fn new(subject: Subject<'k>, me: NodeId, candidates: &[LiveRecord<'a>], wall: WallMs) -> Self {
+    fn new(subject: Subject<'k>, me: Author, candidates: &[LiveRecord<'a>], wall: WallMs) -> Self {
         let mut records = Vec::new();
         for live in candidates {
             if live.subject().is_some_and(|other| subject.is_affected_by(&other)) {
                 records.push(*live);
             }
         }
-        KeyRecords { kind: subject.kind, key: subject.key, me, wall, records }
+        KeyRecords {
+            kind: subject.kind,
+            key: subject.key,
+            me: me.id,
+            start: me.start,
+            wall,
+            records,
+        }
     }
 
     fn has_value(&self) -> bool {
@@ -225,8 +242,17 @@ impl<'k, 'a> KeyRecords<'k, 'a> {
     /// ([`Draft::outgrown`]). Deletions of the whole value are skipped: they must keep their slot,
     /// because a later write does not hide the records that they hide.
     fn own(&self) -> Option<LiveRecord<'a>> {
-        let own = self.records.iter().filter(|live| live.author == self.me && !live.clears());
+        let own = self.own_records().filter(|live| !live.clears());
         own.max_by_key(|live| (live.record.head.hlc, live.incarnation, live.seq)).copied()
+    }
+
+    /// The author's records, without the shares that its earlier starts have left.
+    fn own_records(&self) -> impl Iterator<Item = &LiveRecord<'a>> + Clone {
+        let start = if self.kind == ValueKind::Counter { self.start } else { None };
+        self.records.iter().filter(move |live| {
+            live.author == self.me
+                && (live.clears() || start.is_none_or(|start| live.start() == start))
+        })
     }
 
     fn cleared(&self) -> Cleared {
@@ -265,12 +291,12 @@ impl<'k, 'a> KeyRecords<'k, 'a> {
         // continue the stored ones need a new start time, or readers would subtract again.
         let hlc = self.stamp(clock);
         let continues = rest.is_some() && rest == own.and_then(|own| Share::of(&own));
-        if cleared.at.is_some() && !continues {
+        if (cleared.at.is_some() || self.start.is_some()) && !continues {
             share.since = hlc;
         }
 
         // A share that another node has deleted keeps its slot, in case that node is frozen.
-        let own_records = self.records.iter().filter(|live| live.author == self.me);
+        let own_records = self.own_records();
         let is_retained = rest.is_none()
             && own.is_some_and(|own| own.shows(self.wall))
             && own_records.clone().all(|live| !live.clears())

@@ -12,7 +12,8 @@
 //! An author has one record per key (per member, in a set) and replaces it with each write. So the
 //! number of slots bounds the memory, concurrent writes never conflict, and a malicious author can
 //! only damage its own records. A new record carries forward the state of the one it replaces: the
-//! sums of a counter, or the causal context of a register or set member ([`seen`]).
+//! sums of a counter, or the causal context of a register or set member ([`seen`]). A counter has a
+//! share for each start of an author, because a later start may have forgotten increments.
 
 mod clear;
 pub(crate) mod drafting;
@@ -20,8 +21,10 @@ pub mod hlc;
 mod needed;
 pub mod op;
 pub mod seen;
+pub(crate) mod shares;
 pub mod store;
 pub mod value;
+pub(crate) mod version;
 pub mod view;
 
 pub use hlc::Clock;

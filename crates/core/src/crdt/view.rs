@@ -122,6 +122,13 @@ impl<'a> LiveRecord<'a> {
         let head = RecordHead { kind, tombstone, ttl_ds: 0, ..self.record.head };
         Some((head, Payload { key, body }.encode()))
     }
+
+    /// Like [`LiveRecord::without_value`], but for every type. It keeps the subject, which a record
+    /// with a lineage needs to replace this one.
+    pub(crate) fn emptied(&self) -> (RecordHead, Vec<u8>) {
+        let deletion = RecordHead { tombstone: true, ttl_ds: 0, ..self.record.head };
+        self.without_value().unwrap_or_else(|| (deletion, self.record.payload.to_vec()))
+    }
 }
 
 /// A value of a register, and its origin.

@@ -18,6 +18,7 @@
 //! [`sign_frame`], so whatever holds one can rely on its signature.
 
 pub mod header;
+mod lineage;
 pub mod merkle;
 pub mod record;
 mod slot;
@@ -33,6 +34,7 @@ use crate::identity::{Incarnation, MeshId, ScopeId, Seq, Signer};
 use crate::time::Hlc;
 pub use header::{FrameRef, Header, SignedHeader};
 use header::{HEADER_LEN, MAX_BODY, MAX_RECORDS};
+pub(crate) use lineage::{Age, Lineage};
 pub use merkle::Hash;
 pub use record::{Kind, Record, RecordHead};
 pub use slot::{Slot, SlotId};
@@ -127,7 +129,7 @@ impl Unverified {
         for index in 0..fields.count {
             let start = self.bytes.len() - r.remaining();
             let head = Record::read(r)?.head;
-            self.is_traced |= head.trace.is_some();
+            self.is_traced |= head.trace_context().is_some();
             latest = latest.max(head.hlc);
             let end = self.bytes.len() - r.remaining();
             self.parts.push(Part { index, bytes: start as u32..end as u32, path: 0..0 });
@@ -159,7 +161,7 @@ impl Unverified {
             r.take(32 * merkle::siblings(usize::from(index), count))?;
             let start = self.bytes.len() - r.remaining();
             let head = Record::read(r)?.head;
-            self.is_traced |= head.trace.is_some();
+            self.is_traced |= head.trace_context().is_some();
             if head.hlc > self.header.fields.hlc_max {
                 return Err(Refused::Malformed);
             }
@@ -203,6 +205,11 @@ impl Unverified {
     /// The sequence numbers and slots of the records.
     pub(crate) fn slots(&self) -> impl Iterator<Item = (Seq, SlotId)> {
         self.parts.iter().map(move |part| (self.seq_of(part), SlotId::of(self.slice(&part.bytes))))
+    }
+
+    /// The same with the bytes of each record.
+    pub(crate) fn encoded_records(&self) -> impl Iterator<Item = (Seq, &[u8])> {
+        self.parts.iter().map(move |part| (self.seq_of(part), self.slice(&part.bytes)))
     }
 
     /// The header, which is not verified.
@@ -407,6 +414,10 @@ impl Verified {
     #[must_use]
     pub fn record(&self, leaf: &Leaf) -> Option<Record<'_>> {
         Record::stored(self.record_bytes(leaf))
+    }
+
+    pub(crate) fn slot(&self, leaf: &Leaf) -> SlotId {
+        SlotId::of(self.record_bytes(leaf))
     }
 
     /// The sequence number of `leaf`.

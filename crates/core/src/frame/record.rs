@@ -23,10 +23,13 @@ impl Kind {
     pub const GROUP: Kind = Kind(3);
     /// An index of agents, in [`Slot::AGENTS`].
     pub const AGENTS: Kind = Kind(4);
-    /// A list of retired members, in [`Slot::RETIRED`].
+    /// A list of retired members, in [`Slot::RETIRED`]. From protocol version 6 on, each of them
+    /// also has a list of its own in a slot for applications.
     pub const RETIRED: Kind = Kind(5);
     /// Hashes of agent names, in [`Slot::AGENT_NAMES`].
     pub const AGENT_NAMES: Kind = Kind(6);
+    /// A record that only has a trace context, in [`Slot::TRACE`].
+    pub const TRACE: Kind = Kind(7);
     /// A last-writer-wins register.
     pub const LWW: Kind = Kind(16);
     /// A multi-value register.
@@ -72,13 +75,15 @@ pub struct RecordHead {
     /// When the author wrote the record, others had written the same key. If the record is deleted
     /// or expires, it still hides their values.
     pub shared: bool,
-    /// Replicas may drop the record when its author has left.
+    /// In the slots of the node itself: replicas may drop the record when its author has left. In
+    /// those for applications: the record follows the rule for merging of protocol version 6.
     pub ephemeral: bool,
     /// The time of the write, by the hybrid logical clock of the author.
     pub hlc: Hlc,
     /// The time to live in tenths of a second after `hlc`; 0 means no limit.
     pub ttl_ds: u32,
-    /// The trace id and span id (W3C trace context) of a sampled record.
+    /// The trace id and span id (W3C trace context) of a sampled record; see
+    /// [`RecordHead::trace_context`].
     pub trace: Option<[u8; 24]>,
 }
 

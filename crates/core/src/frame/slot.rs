@@ -1,6 +1,7 @@
 //! Slots: the numbered cells in which an author keeps its records. Their numbers and sizes are the
 //! same in every mesh, and bound the memory per author: 36 MiB under protocol version 1, and 380
-//! MiB under version 2 (ADR 0040).
+//! MiB under version 2 (ADR 0040). From version 6 on, a slot may hold two records, which doubles
+//! that (ADR 0152).
 
 use core::ops::Range;
 
@@ -24,6 +25,8 @@ impl Slot {
     pub const RETIRED: Slot = Slot(5);
     /// Hashes of the names that the author's agents have had.
     pub const AGENT_NAMES: Slot = Slot(6);
+    /// The trace context of the author's last sampled write, from protocol version 6 on.
+    pub const TRACE: Slot = Slot(7);
     /// The 16,384 slots of applications for values of up to 1 KiB. The slots below are reserved.
     pub const SMALL: Range<u16> = 16..16_400;
     /// The 256 slots of applications for larger values.
@@ -127,6 +130,12 @@ impl SlotId {
     pub(crate) const fn on_page(self) -> (u16, usize) {
         ((self.0 / PARTS) as u16, (self.0 % PARTS) as usize)
     }
+
+    /// The same for the second record of the slot.
+    pub(crate) const fn on_second_page(self) -> (u16, usize) {
+        let (page, at) = self.on_page();
+        (page | 0x8000, at)
+    }
 }
 
 impl From<Slot> for SlotId {
@@ -150,6 +159,7 @@ mod tests {
                 let slot = SlotId::new(number, part);
                 assert_eq!((slot.number(), slot.part()), (number, part));
                 assert!(places.insert(slot.on_page()), "{slot:?}");
+                assert!(places.insert(slot.on_second_page()), "{slot:?}");
             }
         }
     }

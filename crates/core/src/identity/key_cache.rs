@@ -8,8 +8,8 @@ use ed25519_dalek::VerifyingKey;
 
 use super::NodeId;
 
-/// So many keys take about 400 KiB. A full cache is emptied, so with many more authors a check
-/// costs what it would without the cache.
+/// So many keys take about 400 KiB in each thread. A full cache is emptied, so with many more
+/// authors a check costs what it would without the cache.
 const CAPACITY: usize = 1_024;
 
 thread_local! {

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::marks::{AgentTag, MAX_BEHIND, Marks, Progress, left_out};
 use super::{CAPACITY, Entry, MAX_BATCH, MAX_UNREAD, Mail, MailId, OnDisk, RECEIVED, Status};
-use super::{deleted, expiry_cutoff, key_of, key_of_last};
+use super::{Holes, deleted, expiry_cutoff, key_of, key_of_last};
 use crate::identity::NodeId;
 use crate::time::{Time, WallMs};
 
@@ -74,6 +74,13 @@ struct Sender {
     /// The messages that are being written, by their places, and the marks after them.
     writing: Vec<(MailId, Mail)>,
     next_marks: Option<Marks>,
+    /// The holes below the marks, and those after the running write if it changes them.
+    holes: Holes,
+    next_holes: Option<Holes>,
+    /// Whether this process has stored a batch of the sender.
+    has_stored: bool,
+    /// Whether the sender has seen the holes on its current link.
+    knows_holes: bool,
     has_failed: bool,
     /// When its last batch was stored.
     stored_at: Option<Time>,
@@ -150,7 +157,37 @@ impl Sender {
         // A batch that only finds an inbox full again is not worth a commit.
         let is_useless = accepted.is_empty() && is_blocked;
         self.next_marks = (marks != self.marks && !is_useless).then_some(marks);
+        if self.next_marks.is_some() {
+            self.note_holes(batch, end);
+        }
         (accepted, is_refused)
+    }
+
+    /// Notes the holes that `batch` leaves, which is handled up to the id `end`.
+    fn note_holes(&mut self, batch: &[Mail], end: MailId) {
+        let mut holes = self.holes.clone();
+        let mut last = self.marks.last;
+        let mut is_continued = self.has_stored;
+
+        for mail in batch.iter().take_while(|mail| mail.id <= end) {
+            if mail.id > last {
+                if !is_continued || mail.id.incarnation != last.incarnation {
+                    holes.add(last, mail.id);
+                }
+                is_continued = true;
+                last = mail.id;
+            } else if mail.id > self.marks.of(AgentTag::of(&mail.to_agent)) {
+                holes.shorten(mail.id);
+            }
+        }
+
+        if holes == self.holes {
+            // A batch begins after the last id only once a status, with the holes, has arrived.
+            self.knows_holes |= batch.first().is_some_and(|first| first.id > self.marks.last);
+        } else {
+            self.knows_holes = false;
+            self.next_holes = Some(holes);
+        }
     }
 }
 
@@ -194,6 +231,9 @@ impl Inbox {
             if is_over && !sender.marks.behind.is_empty() {
                 gone.push(Marks::default().on_disk(node));
             }
+            if is_over && !sender.holes.is_empty() {
+                gone.push(Holes::default().on_disk(node));
+            }
             !is_over
         });
         gone
@@ -213,7 +253,11 @@ impl Inbox {
         }
         let dropped = self.delete(self.overdue(now));
         match self.take_allowed(now, now, from, batch, &|_| true, next) {
-            Taken::Write(on_disk) => Taken::Write([dropped, on_disk].concat()),
+            Taken::Write(mut on_disk) => {
+                // A caller restores with `Entry::decode`, which has no variant for holes.
+                on_disk.retain(|(key, _)| !Holes::is_entry(key));
+                Taken::Write([dropped, on_disk].concat())
+            }
             _ if !dropped.is_empty() => Taken::Write(dropped),
             taken => taken,
         }
@@ -274,6 +318,7 @@ impl Inbox {
             on_disk.push(Entry::Last(from, marks.of_all()).encode());
             let is_plain = marks.behind.is_empty() && sender.marks.behind.is_empty();
             on_disk.extend((!is_plain).then(|| marks.on_disk(&from)));
+            on_disk.extend(sender.next_holes.iter().map(|holes| holes.on_disk(&from)));
         }
         if on_disk.is_empty() { Taken::Answer } else { Taken::Write(on_disk) }
     }
@@ -371,7 +416,11 @@ impl Inbox {
         let Some(sender) = self.senders.get_mut(from) else { return };
         sender.has_failed = false;
         if let Some(marks) = sender.next_marks.take() {
+            sender.has_stored |= marks.last > sender.marks.last;
             sender.marks = marks;
+        }
+        if let Some(holes) = sender.next_holes.take() {
+            sender.holes = holes;
         }
         let messages = core::mem::take(&mut sender.writing);
         sender.unread.extend(messages.iter().map(|(_, mail)| mail.id));
@@ -423,6 +472,17 @@ impl Inbox {
         self.senders.entry(sender).or_default().marks = marks;
     }
 
+    pub(crate) fn restore_holes(&mut self, sender: NodeId, holes: Holes) {
+        self.senders.entry(sender).or_default().holes = holes;
+    }
+
+    /// Puts the holes into each status for `sender` again, because it may have restarted.
+    pub(crate) fn repeat_holes(&mut self, sender: &NodeId) {
+        if let Some(sender) = self.senders.get_mut(sender) {
+            sender.knows_holes = false;
+        }
+    }
+
     /// The acknowledgement for a sender.
     #[must_use]
     pub fn status(&self, of: &NodeId) -> Status {
@@ -443,6 +503,7 @@ impl Inbox {
             status,
             marks: sender.marks.clone(),
             full: sender.full.keys().copied().collect(),
+            holes: if sender.knows_holes { Holes::default() } else { sender.holes.clone() },
         }
     }
 

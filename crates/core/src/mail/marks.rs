@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::{Mail, MailId, OnDisk, Status, deleted};
+use super::{Holes, Mail, MailId, OnDisk, Status, deleted};
 use crate::codec::{Reader, Writer};
 use crate::error::Refused;
 use crate::identity::NodeId;
@@ -109,7 +109,8 @@ impl Marks {
     }
 }
 
-/// The acknowledgement for a sender of protocol version 2 while an agent is behind or full.
+/// The acknowledgement for a sender of protocol version 2 while an agent is behind or full, or
+/// there are holes.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Progress {
     /// Its `is_full` is set only if the inbox is full for all agents.
@@ -117,17 +118,24 @@ pub(crate) struct Progress {
     pub(super) marks: Marks,
     /// The agents whose next message does not fit.
     pub(super) full: BTreeSet<AgentTag>,
+    /// Since protocol version 6, until the sender is known to have seen them.
+    pub(super) holes: Holes,
 }
 
 impl Progress {
     pub(crate) fn of(status: &Status) -> Self {
         let marks = Marks { last: status.last, behind: BTreeMap::new() };
-        Progress { status: status.clone(), marks, full: BTreeSet::new() }
+        Progress { status: status.clone(), marks, full: BTreeSet::new(), holes: Holes::default() }
     }
 
     /// Whether a plain [`Status`] carries the same information.
     pub(crate) fn is_plain(&self) -> bool {
-        self.marks.behind.is_empty() && self.full.is_empty()
+        self.marks.behind.is_empty() && self.full.is_empty() && self.holes.is_empty()
+    }
+
+    /// For a sender before protocol version 6.
+    pub(crate) fn without_holes(self) -> Self {
+        Progress { holes: Holes::default(), ..self }
     }
 
     pub(crate) fn encode(&self) -> Bytes {
@@ -135,6 +143,9 @@ impl Progress {
         self.status.write(&mut w);
         self.marks.write(&mut w);
         w.u16(self.full.len() as u16).bytes(&note(&self.full).payload);
+        if !self.holes.is_empty() {
+            self.holes.write(&mut w);
+        }
         w.into_vec().into()
     }
 
@@ -143,6 +154,7 @@ impl Progress {
         let (status, marks) = (Status::read(&mut r)?, Marks::read(&mut r)?);
         let count = r.count(MAX_BEHIND, 8)?;
         let full = (0..count).map(|_| r.array().map(AgentTag)).collect::<Result<_, _>>()?;
-        r.end().map(|()| Progress { status, marks, full })
+        let holes = if r.remaining() > 0 { Holes::read(&mut r)? } else { Holes::default() };
+        r.end().map(|()| Progress { status, marks, full, holes })
     }
 }

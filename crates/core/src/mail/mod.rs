@@ -8,8 +8,11 @@
 //! A sender's ids increase, even across restarts, and each batch begins with the oldest
 //! unacknowledged message. The receiver accepts only ids above the last one that it stored from
 //! this sender. So batches may be lost, repeated or late, and both ends may restart at any moment.
-//! An agent whose inbox is full falls behind without blocking the others.
+//! An agent whose inbox is full falls behind without blocking the others. After a rollback of
+//! either disk, ids below the last one may never have been stored. The receiver reports those as
+//! holes.
 
+mod holes;
 mod inbox;
 mod marks;
 mod outbox;
@@ -26,6 +29,7 @@ use crate::error::Refused;
 use crate::identity::{Incarnation, NodeId, Seq};
 use crate::time::WallMs;
 
+pub(crate) use holes::Holes;
 pub use inbox::{Inbox, Received, Taken};
 pub(crate) use marks::{Marks, Progress};
 pub use outbox::{Backlog, Outbox, Reach, Sent, State};

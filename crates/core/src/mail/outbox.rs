@@ -47,7 +47,8 @@ pub enum State {
     Delivered,
     /// An agent has read it.
     Read,
-    /// It was not delivered within seven days, or the receiver has left the mesh.
+    /// It was not delivered within seven days, the receiver has left the mesh, or it was lost
+    /// because a disk went back in time.
     Expired,
 }
 
@@ -115,7 +116,17 @@ pub struct Backlog {
 pub struct Outbox {
     queues: BTreeMap<NodeId, Queue>,
     size: usize,
-    sent: VecDeque<Sent>,
+    sent: VecDeque<(Sent, Loss)>,
+}
+
+/// Whether a message was lost, because the disk of its receiver or its sender went back in time.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Loss {
+    None,
+    /// The receiver does not acknowledge it any more. That status may only be late.
+    Probable,
+    /// The receiver has reported a hole with its id.
+    Certain,
 }
 
 /// The messages for one receiver.
@@ -273,7 +284,7 @@ impl Outbox {
         let (id, to_agent, time) = (mail.id, mail.to_agent.clone(), mail.time);
         let state =
             if is_full && !queue.mails.is_empty() { State::InboxFull } else { State::Queued };
-        self.sent.push_back(Sent { id, to, to_agent, time, state });
+        self.sent.push_back((Sent { id, to, to_agent, time, state }, Loss::None));
         if queue.mails.is_empty() || (queue.sendable() == 0 && !is_full) {
             queue.send_now(now);
         } else if let Some(left) = queue.left
@@ -402,7 +413,7 @@ impl Outbox {
         }
         self.size -= mails.iter().map(|mail| queue.remove(mail.id)).sum::<usize>();
         let is_given_up = |id| mails.binary_search_by_key(&id, |mail| mail.id).is_ok();
-        for sent in self.sent.iter_mut().filter(|sent| is_given_up(sent.id)) {
+        for (sent, _) in self.sent.iter_mut().filter(|(sent, _)| is_given_up(sent.id)) {
             sent.state = State::Expired;
         }
         on_disk.extend(mails.iter().map(|mail| deleted(key_of(QUEUED, mail.id))));
@@ -426,14 +437,47 @@ impl Outbox {
         self.on_progress(now, from, &Progress::of(status))
     }
 
-    /// Like [`Outbox::on_status`], for a per-agent acknowledgement.
-    pub(crate) fn on_progress(&mut self, now: Time, from: &NodeId, told: &Progress) -> Vec<OnDisk> {
-        let Progress { status, marks, full } = told;
-        let is_open = |sent: &&mut Sent| !matches!(sent.state, State::Read | State::Expired);
-        for sent in self.sent.iter_mut().filter(|sent| sent.to == *from).filter(is_open) {
-            let agent = (!told.is_plain()).then(|| AgentTag::of(&sent.to_agent));
-            let is_stored = sent.id <= agent.map_or(marks.last, |agent| marks.of(agent));
-            sent.state = match is_stored {
+    /// Whether `to` has stored a message that nobody is known to have read.
+    pub(crate) fn has_unread_at(&self, to: &NodeId) -> bool {
+        self.sent().any(|sent| sent.to == *to && sent.state == State::Delivered)
+    }
+
+    /// The queued messages that `told` acknowledges, although `from` has never stored them.
+    pub(crate) fn queued_in_holes(&self, from: &NodeId, told: &Progress) -> Vec<Mail> {
+        let Some(queue) = self.queues.get(from) else { return Vec::new() };
+        if told.holes.is_empty() {
+            return Vec::new();
+        }
+
+        let mut lost = Vec::new();
+        for (&id, mail) in queue.mails.range(..=told.marks.last) {
+            if told.holes.contain(id) && id <= told.marks.of(AgentTag::of(&mail.to_agent)) {
+                lost.push(mail.clone());
+            }
+        }
+        lost
+    }
+
+    fn update_states(&mut self, from: &NodeId, told: &Progress) {
+        let Progress { status, marks, full, holes } = told;
+        let is_per_agent = !marks.behind.is_empty() || !full.is_empty();
+
+        for (sent, loss) in &mut self.sent {
+            let is_final = matches!(sent.state, State::Read | State::Expired);
+            if (is_final && *loss != Loss::Probable) || sent.to != *from {
+                continue;
+            }
+            let agent = is_per_agent.then(|| AgentTag::of(&sent.to_agent));
+            let is_acknowledged = sent.id <= agent.map_or(marks.last, |agent| marks.of(agent));
+            let was_delivered = sent.state == State::Delivered || *loss == Loss::Probable;
+
+            *loss = match is_acknowledged {
+                true if holes.contain(sent.id) => Loss::Certain,
+                false if was_delivered => Loss::Probable,
+                _ => Loss::None,
+            };
+            sent.state = match is_acknowledged {
+                _ if *loss != Loss::None => State::Expired,
                 true if status.has_read(sent.id) => State::Read,
                 true => State::Delivered,
                 _ if status.is_full || agent.is_some_and(|tag| full.contains(&tag)) => {
@@ -442,6 +486,13 @@ impl Outbox {
                 _ => State::Queued,
             };
         }
+    }
+
+    /// Like [`Outbox::on_status`], for a per-agent acknowledgement.
+    pub(crate) fn on_progress(&mut self, now: Time, from: &NodeId, told: &Progress) -> Vec<OnDisk> {
+        self.update_states(from, told);
+
+        let Progress { status, marks, full, .. } = told;
         let Some(queue) = self.queues.get_mut(from) else { return Vec::new() };
         let stored = queue
             .by_agent
@@ -460,6 +511,6 @@ impl Outbox {
 
     /// The last 1,024 messages, oldest first, including those restored from disk at the start.
     pub fn sent(&self) -> impl Iterator<Item = &Sent> {
-        self.sent.iter()
+        self.sent.iter().map(|(sent, _)| sent)
     }
 }

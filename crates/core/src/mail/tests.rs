@@ -86,6 +86,8 @@ impl Pair {
         match packet {
             Packet::Status(told) => {
                 let told = Progress::decode(&told.encode()).unwrap();
+                let lost = self.outbox.queued_in_holes(&RECEIVER, &told);
+                assert_eq!(lost, [], "without a rollback, no message counts as lost");
                 let on_disk = self.outbox.on_progress(self.now, &RECEIVER, &told);
                 self.disks[0].waiting.extend(on_disk);
             }
@@ -96,7 +98,8 @@ impl Pair {
                     *last = last.next(start);
                     *last
                 };
-                match self.inbox.take(WallMs(1), SENDER, &batch, next) {
+                let now = WallMs(1);
+                match self.inbox.take_allowed(now, now, SENDER, &batch, &|_| true, next) {
                     Taken::Write(on_disk) => self.disks[1].waiting.extend(on_disk),
                     Taken::Answer => self.answer(),
                     Taken::Wait => {}
@@ -129,6 +132,11 @@ impl Pair {
             if Marks::is_entry(bytes) {
                 let (sender, marks) = Marks::decode(bytes).unwrap();
                 self.inbox.restore_marks(sender, marks);
+                continue;
+            }
+            if Holes::is_entry(bytes) {
+                let (sender, holes) = Holes::decode(bytes).unwrap();
+                self.inbox.restore_holes(sender, holes);
                 continue;
             }
             match Entry::decode(bytes).unwrap() {
@@ -206,8 +214,8 @@ proptest! {
         prop_assert!(pair.acknowledged.iter().all(|id| pair.read.contains(id)));
         prop_assert!(pair.outbox.sent().all(|sent| sent.state == State::Read));
         let on_disk = pair.disks.map(|disk| disk.content.len());
-        let last = usize::from(!pair.read.is_empty());
-        prop_assert_eq!(on_disk, [0, last], "only the last id remains");
+        let of_sender = if pair.read.is_empty() { 0 } else { 2 };
+        prop_assert_eq!(on_disk, [0, of_sender], "only the last id and the holes remain");
     }
 
     #[test]
@@ -292,7 +300,9 @@ fn forty_senders_do_not_fill_the_inbox_for_others_and_who_reads_makes_room() {
     inbox.remove("eve", id(u64::MAX));
     assert_eq!(inbox.take_news().len(), 40);
     assert!(!inbox.status(&first).is_full);
-    assert!(inbox.forget_senders(|node| *node == first).len() == 39 && inbox.knows(&first));
+    let deleted = inbox.forget_senders(|node| *node == first);
+    assert_eq!(deleted.len(), 39 * 2, "the last id and the holes of each other sender");
+    assert!(inbox.knows(&first));
 }
 
 #[test]
@@ -401,4 +411,33 @@ fn the_status_tells_which_messages_were_read() {
     let many: Vec<u64> = (20..36).collect();
     let many = status(&many);
     assert_eq!([19, 20, 35, 36].map(|seq| many.has_read(id(seq))), [true, false, false, false]);
+}
+
+#[test]
+fn a_sender_learns_that_ids_below_those_of_a_forgotten_start_were_never_stored() {
+    let of_start = |start, seq| MailId { incarnation: Incarnation(start), seq: Seq(seq) };
+    let mut inbox = Inbox::default();
+    let mut place = id(0);
+    // The later starts leave more holes than a receiver keeps.
+    let later = (9..40).flat_map(|start| [of_start(start, 0), of_start(start, 1)]);
+    for id in [of_start(1, 0)].into_iter().chain(later) {
+        inbox.take(WallMs(1), SENDER, &[mail(id, 1)], || {
+            place = place.next(Incarnation(1));
+            place
+        });
+        inbox.stored(&SENDER);
+    }
+    assert!(inbox.progress(&SENDER).is_plain(), "the sender has seen the holes");
+
+    // Its disk goes back to the first start, and its clock gives it a low incarnation.
+    let mut outbox = Outbox::default();
+    outbox.push(Time::ZERO, RECEIVER, mail(of_start(5, 0), 1));
+    outbox.push(Time::ZERO, RECEIVER, mail(of_start(39, 1), 1));
+    inbox.repeat_holes(&SENDER);
+    let told = Progress::decode(&inbox.progress(&SENDER).encode()).unwrap();
+
+    assert_eq!(outbox.queued_in_holes(&RECEIVER, &told), [mail(of_start(5, 0), 1)]);
+    outbox.on_progress(Time::ZERO, &RECEIVER, &told);
+    let states = Vec::from_iter(outbox.sent().map(|sent| sent.state));
+    assert_eq!(states, [State::Expired, State::Delivered]);
 }

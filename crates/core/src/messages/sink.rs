@@ -173,6 +173,8 @@ pub trait Sink {
     fn keep(&mut self, _message: &Bytes) {}
     /// Deletes everything that was kept.
     fn drop_kept(&mut self) {}
+    /// Starts a sync of everything that was kept, and does not wait for it.
+    fn sync_kept(&mut self) {}
     /// Completes a write with its receipt or error.
     fn done(&mut self, id: WriteId, result: Result<Receipt, WriteError>);
     /// A view may have changed.

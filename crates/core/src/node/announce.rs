@@ -84,11 +84,15 @@ impl Node {
         self.fill_frames(now, sink);
     }
 
-    /// Adds a record of the node itself to the next frame. Its timestamp is chosen such that peers
-    /// with slow clocks accept it.
-    fn place(&mut self, now: Now, scope: Scope, head: RecordHead, payload: &[u8]) {
+    /// The timestamp for a record of the node itself, which peers with slow clocks accept.
+    pub(super) fn own_stamp(&self, now: Now) -> Hlc {
         let lead = self.membership.clock_lead(now).as_millis() as u64;
-        let hlc = Hlc::at(WallMs(self.stamping_time(now).0.saturating_sub(lead)));
+        Hlc::at(WallMs(self.stamping_time(now).0.saturating_sub(lead)))
+    }
+
+    /// Adds a record of the node itself to the next frame.
+    fn place(&mut self, now: Now, scope: Scope, head: RecordHead, payload: &[u8]) {
+        let hlc = self.own_stamp(now);
         let bytes = RecordHead { hlc, ..head }.encode(payload);
         let slot = head.slot.into();
         let writer = &mut self.replicas[scope as usize].writer;

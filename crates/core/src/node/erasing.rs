@@ -177,6 +177,7 @@ impl Node {
             let earlier = own.and_then(|(_, live)| Erasure::read(&live.record));
             let mut erasure = earlier.unwrap_or_else(|| Erasure::new(author, first));
             erasure.ages.extend(ages);
+            let lineage = own.and_then(|(_, live)| live.lineage_of_update(ctx.start));
             let slot = own.map(|(slot, _)| slot);
             // Without a slot, the values stay hidden as they are.
             let Some(slot) = slot.or_else(|| writer.take_slot(ctx, Erasure::MAX_LEN, true).ok())
@@ -184,7 +185,8 @@ impl Node {
                 break;
             };
             let head = RecordHead::new(slot.number(), Kind::ERASURE, hlc);
-            writer.push(slot, &head, "", &erasure.encode(), None, ctx.now);
+            let lineage = if own.is_some() { lineage } else { writer.lineage_in(ctx, slot) };
+            writer.push(slot, &head.with_lineage(lineage), "", &erasure.encode(), None, ctx.now);
         }
         if hidden.next().is_some() {
             writer.search_soon(now);
@@ -206,6 +208,8 @@ impl Node {
                 let author = theirs.author;
                 if theirs.record.head.hlc >= own.record.head.hlc
                     || slot.number().0 < Slot::FIRST_SPARE.start
+                    // An erasure names a slot, and would also void the other record in it.
+                    || store.entries_in(&author, *slot)[1].is_some()
                     || !((frees_slot && author != me)
                         || *is_gone.entry(author).or_insert_with(|| self.is_gone(&author)))
                 {

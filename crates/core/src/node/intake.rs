@@ -225,6 +225,7 @@ impl Node {
         self.prepare_access(now, scope, &fields.author, sink);
         self.return_displaced(now, scope, message, sink);
         let displaced = self.displaced_by(now, scope, message, sink);
+        self.note_pushed_out(now, scope, message);
 
         let mut changed = Vec::with_capacity(message.leaves().len() + 1);
         let store = &mut self.replicas[scope as usize].store;
@@ -336,7 +337,7 @@ impl Node {
         sink: &mut dyn Sink,
     ) {
         let member_changed = self.is_slot_among(author, Slot::MEMBER, changed);
-        let retired_changed = self.is_slot_among(author, Slot::RETIRED, changed);
+        let retired_changed = self.note_retirements(changed);
         let group_changed =
             Slot::GROUPS.into_iter().any(|slot| self.is_slot_among(author, slot, changed));
         // A floor or a conviction may have removed the member record.
@@ -430,6 +431,7 @@ impl Node {
         self.assign_role(now, peer, sink);
         self.region_known(now, peer, sink);
         self.mail_receiver_back(now, author);
+        self.ask_for_mail_status(author, sink);
         if is_new {
             sink.emit(Event::MemberJoined(*author));
             self.membership.check_soon(now.mono);

@@ -14,8 +14,8 @@ use crate::crdt::op::MAX_VALUE;
 use crate::error::{Refused, WriteError};
 use crate::identity::PeerIx;
 use crate::mail::{
-    Draft, Entry, Inbox, MAX_BATCH, MAX_MAILS, Mail, MailId, Marks, OnDisk, Outbox, Progress,
-    Reach, Status, Taken,
+    Draft, Entry, Holes, Inbox, MAX_BATCH, MAX_MAILS, Mail, MailId, Marks, OnDisk, Outbox,
+    Progress, Reach, Status, Taken,
 };
 use crate::membership::Presence;
 use crate::messages::sink::{PersistId, Stored, WriteId};
@@ -77,6 +77,8 @@ pub(super) struct Mailbox {
     pub(super) writing: VecDeque<PendingWrite>,
     /// When to send the batched read receipts.
     status_due: Option<Time>,
+    /// The senders of lone messages, and when they get their status.
+    lone: VecDeque<(Time, NodeId)>,
     /// The nodes that were dialled for direct messages, and when to end the links with them.
     dialled: BTreeMap<NodeId, Time>,
     /// Until then, the inbox is not searched again for messages to return.
@@ -88,17 +90,14 @@ impl Mailbox {
         self.writing.iter().any(|write| write.sender == *sender)
     }
 
-    fn schedule_status(&mut self, due: Time) {
-        self.status_due = Some(self.status_due.map_or(due, |at| at.min(due)));
-    }
-
     pub(super) fn next_timeout(&self, phase: Phase) -> Time {
         match phase {
             Phase::Recovering | Phase::Starting => Time::NEVER,
             _ if !self.waiting.is_empty() => Time::ZERO,
             Phase::Ready => {
                 let ends = self.dialled.values().copied();
-                ends.chain(self.status_due).fold(self.outbox.next_timeout(), Time::min)
+                let lone = self.lone.front().map(|(due, _)| *due);
+                ends.chain(self.status_due).chain(lone).fold(self.outbox.next_timeout(), Time::min)
             }
             _ => Time::NEVER,
         }
@@ -233,6 +232,7 @@ impl Node {
                 _ => self.dial_for_mail(now, to, sink),
             }
         }
+        self.send_lone_statuses(now, now.mono, sink);
         if self.mail.status_due.is_some_and(|at| at <= now.mono) {
             self.mail.status_due = None;
             for sender in self.mail.inbox.take_news() {
@@ -277,6 +277,14 @@ impl Node {
 
     /// Handles a batch of direct messages. The sender repeats it if there is no answer.
     pub(super) fn on_mail(&mut self, now: Now, via: PeerIx, batch: &[Mail], sink: &mut dyn Sink) {
+        // An empty batch only asks for the status. After a restore, it may come before the sender's
+        // member record, and it is not repeated.
+        if batch.is_empty()
+            && let Some(sender) = self.registry.get(via).map(|peer| peer.id)
+        {
+            return self.send_status(now, &sender, sink);
+        }
+
         let is_retired = self.has_retired_link(via);
         let sender =
             self.registry.get(via).filter(|it| it.is_member() || is_retired).map(|it| it.id);
@@ -387,17 +395,29 @@ impl Node {
         let previous = self.mail.inbox.note_batch(&sender, now.mono);
         let is_lone = is_single && previous.is_none_or(|at| now.mono.since(at) >= LONE_AFTER);
 
-        // The early timer would also end the pause of an overloaded node's read receipts.
-        if is_lone && self.linked_peer(&sender).is_some() && !sink.is_overloaded() {
-            self.mail.inbox.tell_again(sender);
-            self.mail.schedule_status(now.mono + LONE_STATUS_DELAY);
+        if is_lone && self.phase == Phase::Ready && self.linked_peer(&sender).is_some() {
+            self.mail.lone.push_back((now.mono + LONE_STATUS_DELAY, sender));
         } else {
+            self.send_status(now, &sender, sink);
+        }
+    }
+
+    /// Acknowledges the lone messages that are due `until` then.
+    fn send_lone_statuses(&mut self, now: Now, until: Time, sink: &mut dyn Sink) {
+        while let Some(&(due, sender)) = self.mail.lone.front()
+            && due <= until
+        {
+            self.mail.lone.pop_front();
+            if self.linked_peer(&sender).is_some() {
+                self.mail.inbox.told(&sender);
+            }
             self.send_status(now, &sender, sink);
         }
     }
 
     /// Sends the statuses that were delayed, because the node leaves.
     pub(super) fn send_last_statuses(&mut self, now: Now, sink: &mut dyn Sink) {
+        self.send_lone_statuses(now, Time::NEVER, sink);
         for sender in self.mail.inbox.take_news() {
             self.send_status(now, &sender, sink);
         }
@@ -405,14 +425,20 @@ impl Node {
 
     /// Tells a sender which of its messages are stored, and which were read.
     fn send_status(&mut self, now: Now, sender: &NodeId, sink: &mut dyn Sink) {
-        let progress = self.mail.inbox.progress(sender);
+        let mut progress = self.mail.inbox.progress(sender);
         if *sender == self.id() {
             self.apply_progress(now, sender, &progress, sink);
         } else if let Some(peer) = self.linked_peer(sender) {
             self.spend(now, 0);
-            let supports_progress =
-                || self.announced_by(sender).is_some_and(|announced| announced.protocol >= 2);
-            let message = match !progress.is_plain() && supports_progress() {
+            let mut protocol = 1;
+            if !progress.is_plain() {
+                protocol = self.announced_by(sender).map_or(1, |announced| announced.protocol);
+            }
+            if protocol < 6 {
+                progress = progress.without_holes();
+            }
+
+            let message = match !progress.is_plain() && protocol >= 2 {
                 true => {
                     Message::Call(Call { id: PROGRESS, is_answer: true, body: progress.encode() })
                 }
@@ -449,8 +475,12 @@ impl Node {
     }
 
     fn apply_progress(&mut self, now: Now, from: &NodeId, told: &Progress, sink: &mut dyn Sink) {
-        let on_disk = self.mail.outbox.on_progress(now.mono, from, told);
-        if !on_disk.is_empty() {
+        let lost = self.mail.outbox.queued_in_holes(from, told);
+        let mut on_disk = self.mail.outbox.on_progress(now.mono, from, told);
+        if !lost.is_empty() {
+            on_disk.extend(self.return_lost(now, from, &lost));
+            self.store_mail(on_disk, sink);
+        } else if !on_disk.is_empty() {
             // After a power loss the messages are sent again, and the receiver drops duplicates.
             let batch = self.next_batch(Vec::new(), to_store(on_disk), sink);
             sink.persist_unsynced(batch);
@@ -470,19 +500,33 @@ impl Node {
         }
     }
 
+    /// Asks `node` with an empty batch whether it still has the messages that it had stored. It
+    /// may have been restored, and then does not know this node any more.
+    pub(super) fn ask_for_mail_status(&self, node: &NodeId, sink: &mut dyn Sink) {
+        if let Some(peer) = self.linked_peer(node)
+            && self.mail.outbox.has_unread_at(node)
+            && !self.mail.outbox.waits_for(node)
+        {
+            sink.send(&[peer], Lane::Bulk, &Message::Mail(Vec::new()));
+        }
+    }
+
     /// On a new link, sends the inbox status and whatever is queued for `node`.
     pub(super) fn mail_link_up(&mut self, now: Now, node: &NodeId, sink: &mut dyn Sink) {
         self.mail.outbox.retry(now.mono, node);
         if self.mail.inbox.knows(node) {
             self.mail.inbox.told(node);
+            self.mail.inbox.repeat_holes(node);
             self.send_status(now, node, sink);
         }
+        self.ask_for_mail_status(node, sink);
     }
 
     /// Schedules the read receipts.
     pub(super) fn send_status_soon(&mut self, now: Now, sink: &dyn Sink) {
         let delay = if sink.is_overloaded() { OVERLOADED_PAUSE } else { READ_RECEIPT_DELAY };
-        self.mail.schedule_status(now.mono + delay);
+        let soon = now.mono + delay;
+        self.mail.status_due = Some(self.mail.status_due.map_or(soon, |at| at.min(soon)));
     }
 
     pub(super) fn store_mail(&mut self, on_disk: Vec<OnDisk>, sink: &mut dyn Sink) {
@@ -496,6 +540,12 @@ impl Node {
         if Marks::is_entry(bytes) {
             return match Marks::decode(bytes) {
                 Ok((sender, marks)) => self.mail.inbox.restore_marks(sender, marks),
+                Err(why) => self.counters.refuse(why),
+            };
+        }
+        if Holes::is_entry(bytes) {
+            return match Holes::decode(bytes) {
+                Ok((sender, holes)) => self.mail.inbox.restore_holes(sender, holes),
                 Err(why) => self.counters.refuse(why),
             };
         }

@@ -20,9 +20,11 @@
 mod access;
 mod accessors;
 mod admitted;
+mod allocation;
 mod announce;
 mod archive;
 mod denials;
+mod dropped;
 mod editing;
 mod erasing;
 mod filters;
@@ -50,6 +52,8 @@ mod retention;
 mod retirement;
 mod rights;
 mod rollback;
+#[cfg(test)]
+mod rollback_tests;
 mod saved_topics;
 mod send_budget;
 mod slot_limits;
@@ -91,6 +95,7 @@ use crate::time::{Now, Time, WallMs};
 use crate::topics::Topics;
 use crate::topology::Topology;
 pub use archive::RETENTION;
+pub use dropped::DroppedRecords;
 pub use frames::Mark;
 use frames::{NextFrame, Outgoing, Request};
 pub use intake::Checked;
@@ -185,6 +190,7 @@ pub struct Node {
     swept: erasing::Swept,
     /// `None` until the first message.
     archive: Option<Box<archive::Archive>>,
+    dropped: Option<Box<DroppedRecords>>,
 }
 
 /// Everything that a node has for one scope: the records and topic messages, their gossip, and its
@@ -321,6 +327,7 @@ impl Node {
             limited: slot_limits::Limited::default(),
             swept: erasing::Swept::default(),
             archive: None,
+            dropped: None,
             settings,
             signer,
             registry,

@@ -126,6 +126,9 @@ impl Sink for PacedSink<'_> {
     fn drop_kept(&mut self) {
         self.inner.drop_kept();
     }
+    fn sync_kept(&mut self) {
+        self.inner.sync_kept();
+    }
     fn done(&mut self, id: WriteId, result: Result<Receipt, WriteError>) {
         self.inner.done(id, result);
     }

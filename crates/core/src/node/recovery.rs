@@ -18,12 +18,13 @@
 //! the request are counted.
 
 use core::time::Duration;
+use std::collections::BTreeSet;
 
-use super::writer::disk_key;
+use super::writer::{disk_key, second_disk_key};
 use super::{Node, Now, Phase, Scope};
 use crate::crdt::store::EntryIx;
 use crate::error::WriteError;
-use crate::frame::{Slot, Verified};
+use crate::frame::{Slot, SlotId, Verified};
 use crate::identity::{Incarnation, NodeId, PeerIx, ScopeId};
 use crate::messages::sink::Stored;
 use crate::messages::{Lane, Message, Page, Recovered, Sink};
@@ -305,17 +306,31 @@ impl Node {
         }
     }
 
-    /// The node's own records among `entries`, as they are stored on disk.
+    /// The disk rows for the node's own records among `entries`, and for the others in their slots.
     pub(super) fn recovered(&self, scope: Scope, entries: &[EntryIx]) -> Vec<Stored> {
         let store = self.store(scope);
         let head = store.entry_at(&self.id(), Slot::HEAD);
-        let one = |&entry: &EntryIx| {
-            let slot = store.slot_and_record(entry).map(|(slot, _)| slot);
-            let slot = slot.or((head == Some(entry)).then_some(Slot::HEAD.into()))?;
-            let bytes = store.export(&[entry], usize::MAX).messages.pop()?;
-            Some(Stored { key: disk_key(store.scope(), slot), bytes })
-        };
-        entries.iter().filter_map(one).collect()
+        let mut slots = BTreeSet::new();
+        for &entry in entries {
+            if head == Some(entry) {
+                slots.insert(SlotId::from(Slot::HEAD));
+            } else if let Some((slot, _)) = store.slot_and_record(entry) {
+                slots.insert(slot);
+            }
+        }
+
+        let mut rows = Vec::new();
+        for slot in slots {
+            let both = store.entries_in(&self.id(), slot);
+            for (entry, key_of) in both.into_iter().zip([disk_key, second_disk_key]) {
+                if let Some(entry) = entry
+                    && let Some(bytes) = store.export(&[entry], usize::MAX).messages.pop()
+                {
+                    rows.push(Stored { key: key_of(store.scope(), slot), bytes });
+                }
+            }
+        }
+        rows
     }
 
     /// Handles a fork that was signed with the node's own key.
@@ -357,8 +372,8 @@ impl Node {
         self.complete_recovery(sink);
     }
 
-    /// Ends the recovery with those of its own records that the node has so far. If peers hold
-    /// newer ones, later writes may displace them (ADR 0131).
+    /// Ends the recovery with those of its own records that the node has so far. Before
+    /// protocol version 6, later writes may displace newer ones that peers hold (ADR 0131).
     pub fn end_recovery(&mut self, sink: &mut impl Sink) {
         self.complete_recovery(sink);
     }

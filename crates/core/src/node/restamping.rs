@@ -7,6 +7,7 @@
 
 use std::collections::BTreeSet;
 
+use super::slots::is_for_values;
 use super::timekeeping::{StepBack, TOLERANCE_MS};
 use super::{Node, Now, Replica};
 use crate::crdt::store::EntryIx;
@@ -95,6 +96,7 @@ impl Node {
     ) -> (Clock, bool) {
         self.sign_pending(now, sink);
         let (me, at) = (self.id(), Now { wall: lowering.time, ..now });
+        let start = self.lineage_start();
         let (mut latest, mut is_blocked) = (Hlc::at(lowering.time), false);
         for Replica { store, writer, .. } in &mut self.replicas {
             // An erasure would not name the new record, and its peers have accepted the old one.
@@ -109,11 +111,14 @@ impl Node {
             let (mut clock, mut waiting) = (Clock::default(), BTreeSet::new());
             for (slot, own) in own {
                 let record = own.record;
+                let start = if is_for_values(slot) { start } else { None };
                 if !lowering.is_future(record.head.hlc) {
-                    writer.push(slot, &record.head, record.agent, record.payload, None, at);
+                    let head = own.rewritten(record.head, start);
+                    writer.push(slot, &head, record.agent, record.payload, None, at);
                 } else if let Some((head, payload)) =
                     lowering.lower(store, &own, &waiting, &mut clock)
                 {
+                    let head = own.rewritten(head, start);
                     writer.push(slot, &head, record.agent, &payload, None, at);
                 } else {
                     waiting.insert(slot);

@@ -16,14 +16,14 @@ use super::{Node, NodeId, Now, Scope};
 use crate::crdt::store::Known;
 use crate::frame::{Job, Unverified, verify};
 use crate::identity::Incarnation;
-use crate::mail::{Entry, Marks};
+use crate::mail::{Entry, Holes, Marks};
 use crate::messages::{Message, Sink};
 
 impl Node {
     /// Merges one of this node's records, or a denial. Records of a region that the node has left
     /// are skipped.
     pub(super) fn restore_own(&mut self, now: Now, bytes: &Bytes) {
-        if Entry::is_entry(bytes) || Marks::is_entry(bytes) {
+        if Entry::is_entry(bytes) || Marks::is_entry(bytes) || Holes::is_entry(bytes) {
             return self.restore_mail(now, bytes);
         }
         if let Ok(Message::Denial(denial)) = Message::decode(bytes) {
@@ -95,6 +95,7 @@ impl Node {
         }
         self.admit_restored();
         self.restore_access();
+        self.note_retirements(&Vec::from_iter(self.store(Scope::Mesh).all_entries()));
         let authors = self.authors(Scope::Mesh);
         for author in &authors {
             self.read_retirements(author);

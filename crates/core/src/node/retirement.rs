@@ -5,6 +5,10 @@
 //! record. The list is valid if its author is an inviter, or if the operator's key signed it. So
 //! denying an inviter also revokes its retirements.
 //!
+//! After a rollback of its disk, a node would replace that list by one that lacks members. So from
+//! protocol version 6 on, it also writes a list of one member for each retirement, in a slot for
+//! applications (ADR 0152).
+//!
 //! A retired node that starts keeps its links for a moment, so that the mesh gets what it wrote
 //! while it was offline. It is sent its retirement, who votes, and digests (ADR 0128).
 
@@ -15,8 +19,11 @@ use super::recovery::{FIRST_PAGE, MAX_ANSWER};
 use super::{Node, NodeId, Now, Phase, Scope};
 use crate::admission::Pass;
 use crate::codec::{Reader, Writer};
+use crate::config::Settings;
+use crate::crdt::Store;
+use crate::crdt::store::EntryIx;
 use crate::error::{Refused, WriteError};
-use crate::frame::{Kind, RecordHead, Slot};
+use crate::frame::{Kind, RecordHead, Slot, SlotId};
 use crate::identity::{MeshId, PeerIx, Signer};
 use crate::links::Link;
 use crate::membership::Presence;
@@ -49,16 +56,31 @@ pub enum NotRetired {
 #[derive(Default)]
 pub(super) struct Retirements {
     by_author: BTreeMap<NodeId, List>,
+    /// The lists of one member, by their authors and that member.
+    singles: BTreeMap<NodeId, BTreeMap<NodeId, Single>>,
     /// When this node, which was retired, ends its links.
     ends: Option<Time>,
     /// The peer to which this node, which was retired, sends its records, and their next page.
     handover: Option<Box<(PeerIx, Option<Page>)>>,
 }
 
-struct List {
-    nodes: BTreeSet<NodeId>,
-    /// The only region whose members its author may retire.
-    region: Option<String>,
+/// The members that an author has retired, each with the region to which its right was limited.
+type List = BTreeMap<NodeId, Option<String>>;
+
+struct Single {
+    slot: SlotId,
+    /// Whether the operator has signed it. That is checked once, when the record arrives.
+    is_signed: bool,
+}
+
+impl Single {
+    /// The record that retires `node`, unless a denial or a conviction has dropped it.
+    fn entry(&self, store: &Store, author: &NodeId, node: &NodeId) -> Option<EntryIx> {
+        store.entries_in(author, self.slot).into_iter().flatten().find(|entry| {
+            let list = store.live_record(*entry).filter(|it| it.record.head.kind == Kind::RETIRED);
+            list.is_some_and(|list| decode(list.record.payload).is_ok_and(|it| it.0.contains(node)))
+        })
+    }
 }
 
 fn encode(nodes: &BTreeSet<NodeId>) -> Vec<u8> {
@@ -84,6 +106,18 @@ fn statement(mesh: &MeshId, author: &NodeId, nodes: &BTreeSet<NodeId>) -> Vec<u8
     [DOMAIN, &mesh.0, &author.0, &encode(nodes)].concat()
 }
 
+fn is_signed(
+    settings: &Settings,
+    author: &NodeId,
+    nodes: &BTreeSet<NodeId>,
+    signature: Option<[u8; 64]>,
+) -> bool {
+    let (Some(operator), Some(signature)) = (&settings.genesis.admission_key, signature) else {
+        return false;
+    };
+    operator.has_signed(&statement(&settings.mesh, author, nodes), &signature)
+}
+
 /// Whether a retired peer may get `message`. These hold no content, and let a node that does not
 /// send its records by itself hand them over in sessions.
 pub(super) const fn is_for_retired(message: &Message) -> bool {
@@ -103,8 +137,8 @@ impl Node {
     pub fn is_retired(&self, node: &NodeId) -> bool {
         let is_in =
             |region: &String| self.member(node).is_some_and(|member| member.region == *region);
-        let mut lists = self.retirements.by_author.values();
-        lists.any(|list| list.nodes.contains(node) && list.region.as_ref().is_none_or(is_in))
+        let mut regions = self.retirements.by_author.values().filter_map(|list| list.get(node));
+        regions.any(|region| region.as_ref().is_none_or(is_in))
     }
 
     /// Whether `node` was retired, or has left.
@@ -145,10 +179,19 @@ impl Node {
         link.set_in_region(self.member(node).is_some_and(|it| it.region == self.settings.region));
         self.links.add(link);
         let store = self.store(Scope::Mesh);
-        let lists = self.retirements.by_author.iter().filter(|(_, list)| list.nodes.contains(node));
-        let groups = store.authors().flat_map(|author| Slot::GROUPS.map(|slot| (author, slot)));
-        for (author, slot) in lists.map(|(author, _)| (author, Slot::RETIRED)).chain(groups) {
-            let Some(record) = store.export_alone(author, slot) else { continue };
+        let mut records = Vec::new();
+        for (author, list) in &self.retirements.by_author {
+            if list.contains_key(node) {
+                records.push((author, store.entry_at(author, Slot::RETIRED)));
+                records.push((author, self.entry_of_single(author, node)));
+            }
+        }
+        for author in store.authors() {
+            records.extend(Slot::GROUPS.map(|slot| (author, store.entry_at(author, slot))));
+        }
+
+        for (author, entry) in records {
+            let Some(record) = entry.and_then(|entry| store.export_alone(entry)) else { continue };
             for message in self.proof_of(author).into_iter().chain([record]) {
                 sink.send(&[peer], Lane::Bulk, &Message::exported(message));
             }
@@ -165,7 +208,7 @@ impl Node {
     #[must_use]
     pub fn retired_by_this_node(&self) -> (usize, usize) {
         let own = self.retirements.by_author.get(&self.id());
-        (own.map_or(0, |list| list.nodes.len()), MAX_RETIRED)
+        (own.map_or(0, List::len), MAX_RETIRED)
     }
 
     /// Tells the mesh that `node` is gone for good. The caller has made sure that it is not here.
@@ -185,10 +228,10 @@ impl Node {
             operator.filter(|key| Some(key.node_id()) == self.settings.genesis.admission_key);
         let region = self.member(&node).map(|member| member.region);
         let own = self.retirements.by_author.get(&me);
-        // A list that the operator signed must be signed again, or it would become invalid for
+        // A list that the operator has signed must be signed again, or it would become invalid for
         // other regions.
-        let is_signed = own.is_some_and(|list| list.region.is_none());
-        let may = |only: Option<String>| only.is_none() || (only == region && !is_signed);
+        let was_signed = own.is_some_and(|list| list.values().any(Option::is_none));
+        let may = |only: Option<String>| only.is_none() || (only == region && !was_signed);
         let may = self.may_retire_in(&me).is_some_and(may);
         if !may && operator.is_none() {
             return Err(NotRetired::NotAllowed);
@@ -198,20 +241,73 @@ impl Node {
             let retired = self.is_retired(&me).then_some(WriteError::Denied);
             return Err(self.phase.refuses_writes().or(retired).unwrap_or(busy).into());
         }
-        let mut nodes = own.map(|list| list.nodes.clone()).unwrap_or_default();
-        nodes.insert(node);
+        let mut nodes = BTreeSet::from_iter(own.into_iter().flat_map(List::keys).copied());
+        let is_new = nodes.insert(node);
         if nodes.len() > MAX_RETIRED {
             return Err(NotRetired::Full);
         }
-        let mut payload = encode(&nodes);
-        if let Some(operator) = operator {
-            payload.extend(operator.sign(&statement(&self.settings.mesh, &me, &nodes)));
-        }
 
+        if is_new && self.lineage_start().is_some() {
+            self.write_single(now, &self.list_payload(&[node].into(), operator));
+        }
         let head = RecordHead::new(Slot::RETIRED, Kind::RETIRED, Hlc::default());
-        self.put(now, Scope::Mesh, head, &payload, sink);
+        self.put(now, Scope::Mesh, head, &self.list_payload(&nodes, operator), sink);
         self.sign_pending(now, sink);
         Ok(())
+    }
+
+    fn list_payload(&self, nodes: &BTreeSet<NodeId>, operator: Option<&dyn Signer>) -> Vec<u8> {
+        let mut payload = encode(nodes);
+        if let Some(operator) = operator {
+            payload.extend(operator.sign(&statement(&self.settings.mesh, &self.id(), nodes)));
+        }
+        payload
+    }
+
+    /// Without a free slot, the retirement is only in the list of all.
+    fn write_single(&mut self, now: Now, payload: &[u8]) {
+        let hlc = self.own_stamp(now);
+        let (writer, ctx) = self.writer_and_context(now, Scope::Mesh);
+        if let Ok(slot) = writer.take_slot(ctx, payload.len(), true) {
+            let head = RecordHead::new(slot.number(), Kind::RETIRED, hlc);
+            writer.push_new(ctx, slot, head, "", payload);
+        }
+    }
+
+    /// Reads the lists of one member among `entries` of the mesh's scope. Returns whether any entry
+    /// is a list of retired members.
+    pub(super) fn note_retirements(&mut self, entries: &[EntryIx]) -> bool {
+        let store = &self.replicas[Scope::Mesh as usize].store;
+        let mut has_lists = false;
+
+        for &entry in entries {
+            if store.kind_of(entry) != Some(Kind::RETIRED) {
+                continue;
+            }
+            has_lists = true;
+            let Some((slot, live)) = store.slot_and_record(entry) else { continue };
+            let Ok((nodes, signature)) = decode(live.record.payload) else { continue };
+            let Some(&node) = nodes.first() else { continue };
+            if slot == Slot::RETIRED.into() || nodes.len() > 1 {
+                continue;
+            }
+
+            // The limit also bounds the signatures that an author can make this node check.
+            let singles = self.retirements.singles.entry(live.author).or_default();
+            let is_new = singles
+                .get(&node)
+                .is_none_or(|known| known.entry(store, &live.author, &node).is_none());
+            if singles.len() < 2 * MAX_RETIRED && is_new {
+                let is_signed = is_signed(&self.settings, &live.author, &nodes, signature);
+                singles.insert(node, Single { slot, is_signed });
+            }
+        }
+        has_lists
+    }
+
+    fn entry_of_single(&self, author: &NodeId, node: &NodeId) -> Option<EntryIx> {
+        let single = self.retirements.singles.get(author)?.get(node)?;
+        single.entry(self.store(Scope::Mesh), author, node)
     }
 
     /// `None` if `author` is not an inviter; otherwise the region to which its pass is limited, if
@@ -223,28 +319,57 @@ impl Node {
         (pass.terms().inviter && !self.is_of_denied(&pass)).then(|| pass.terms().region.clone())
     }
 
-    fn list_of(&self, author: &NodeId) -> Option<List> {
-        let live = self.store(Scope::Mesh).record(author, Slot::RETIRED)?;
-        if self.is_frozen(author) {
-            return None;
+    /// The valid retirements of `author`.
+    fn list_of(&self, author: &NodeId) -> List {
+        let all = self.store(Scope::Mesh).record(author, Slot::RETIRED);
+        let singles = self.retirements.singles.get(author);
+        let mut list = List::new();
+        if (all.is_none() && singles.is_none())
+            || self.is_frozen(author)
+            || self.settings.genesis.admission_key.is_none()
+        {
+            return list;
         }
 
-        let (nodes, signature) = decode(live.record.payload).ok()?;
-        let key = self.settings.genesis.admission_key.as_ref()?;
-        let is_signed = signature.is_some_and(|signature| {
-            key.has_signed(&statement(&self.settings.mesh, author, &nodes), &signature)
-        });
-        let region = if is_signed { None } else { self.may_retire_in(author)? };
-        Some(List { nodes, region })
+        let mut named = Vec::new();
+        if let Some(Ok((nodes, signature))) = all.map(|live| decode(live.record.payload)) {
+            let is_signed = is_signed(&self.settings, author, &nodes, signature);
+            named.extend(nodes.into_iter().map(|node| (node, is_signed)));
+        }
+        for (node, single) in singles.into_iter().flatten() {
+            if self.entry_of_single(author, node).is_some() {
+                named.push((*node, single.is_signed));
+            }
+        }
+
+        let own_right = self.may_retire_in(author);
+        for (node, is_signed) in named {
+            if is_signed {
+                list.insert(node, None);
+            } else if let Some(region) = &own_right {
+                list.entry(node).or_insert_with(|| region.clone());
+            }
+        }
+        list
     }
 
-    /// Reads the list of `author` again. Returns the nodes that were added or removed.
+    /// Reads the lists of `author` again. Returns the nodes that were added or removed.
     pub(super) fn read_retirements(&mut self, author: &NodeId) -> Vec<NodeId> {
-        let old = self.retirements.by_author.remove(author).map(|list| list.nodes);
-        let old = old.unwrap_or_default();
-        let Some(new) = self.list_of(author) else { return old.into_iter().collect() };
-        let changed = old.symmetric_difference(&new.nodes).copied().collect();
-        self.retirements.by_author.insert(*author, new);
+        // An author that is denied or dropped has no records, and leaves nothing here.
+        let store = &self.replicas[Scope::Mesh as usize].store;
+        if store.head(author).is_none() {
+            self.retirements.singles.remove(author);
+        }
+
+        let old = self.retirements.by_author.remove(author).unwrap_or_default();
+        let new = self.list_of(author);
+
+        let mut changed = Vec::new();
+        changed.extend(old.keys().filter(|node| !new.contains_key(node)));
+        changed.extend(new.keys().filter(|node| !old.contains_key(node)));
+        if !new.is_empty() {
+            self.retirements.by_author.insert(*author, new);
+        }
         changed
     }
 

@@ -1,5 +1,6 @@
 //! A disk that has gone back in time lacks the node's latest records, and takes their slots for
-//! free. If the node writes before it has them back, it displaces them at every peer (ADR 0131).
+//! free. Before protocol version 6, a write then displaces them at every peer (ADR 0131). From then
+//! on, that happens only if the node has to reuse a slot before all members have agreed with it.
 //!
 //! ```text
 //!   a peer: a new incarnation displaces a value ──> it returns that record to its author
@@ -22,9 +23,10 @@ use super::twin::Displaced;
 use super::{Node, Now, Phase, Scope};
 use crate::admission::CATALOGUE;
 use crate::codec::{Reader, Writer};
-use crate::crdt::ValueKind;
 use crate::crdt::value::Subject;
-use crate::frame::{Header, Record, SlotId, Verified};
+use crate::crdt::version::Version;
+use crate::crdt::{LiveRecord, ValueKind};
+use crate::frame::{Header, Leaf, Record, SlotId, Verified};
 use crate::identity::{Incarnation, NodeId, Seq};
 use crate::messages::{Lane, Message, Sink};
 use crate::time::Time;
@@ -131,6 +133,8 @@ impl Gaps {
     pub(super) fn end_note(&mut self, sink: &mut dyn Sink) {
         if core::mem::take(&mut self.are_stored) {
             sink.keep(&Bytes::from_static(&[TAG]));
+            // After a power cut, the node would otherwise write again what it has replaced since.
+            sink.sync_kept();
         }
     }
 }
@@ -141,9 +145,16 @@ fn read_gap(note: &mut Reader<'_>) -> Option<Gap> {
     Some(Gap { scope, start, end: Incarnation(note.u64().ok()?) })
 }
 
-/// Whether a write to such a value builds on the author's last one, instead of replacing it.
-const fn accumulates(kind: ValueKind) -> bool {
-    matches!(kind, ValueKind::Counter | ValueKind::Max | ValueKind::Min)
+/// Whether `new` may have replaced `old` without knowing it, and so without carrying it on.
+fn may_displace(new: &Version<'_>, record: &Record<'_>, old: &LiveRecord<'_>) -> bool {
+    let Some(subject) = old.subject() else { return false };
+    if new.names(&old.version()) {
+        return false;
+    }
+
+    // With a lineage, a part of a value that accumulates replaces only that of the same start.
+    (subject.kind.accumulates() && (!record.head.has_lineage() || new.rank().0 != old.start()))
+        || Subject::of(record.head.kind, record.payload) != Some(subject)
 }
 
 impl Node {
@@ -219,21 +230,22 @@ impl Node {
         let mut displaced = Vec::new();
         let mut of_files = Vec::new();
         for leaf in message.leaves() {
-            let slot = SlotId::of(message.record_bytes(leaf));
-            if let Some(entry) = store.entry_in(author, slot)
-                && let Some(old) = store.live_record(entry)
-                && old.incarnation < *incarnation
-                && !old.record.expired(self.mesh_time(now))
-                && let Some(subject) = old.subject()
-                && let Some(new) = message.record(leaf)
-                && (accumulates(subject.kind)
-                    || Subject::of(new.head.kind, new.payload) != Some(subject))
-                && !displaced.contains(&entry)
-            {
-                displaced.push(entry);
-                let is_file_name = matches!(subject.key.strip_prefix(CATALOGUE), Some([b'f', ..]));
-                if is_file_name && !old.record.head.tombstone {
-                    of_files.push(entry);
+            for entry in store.entries_in(author, message.slot(leaf)).into_iter().flatten() {
+                if let Some(old) = store.live_record(entry)
+                    && old.incarnation < *incarnation
+                    && !old.record.expired(self.mesh_time(now))
+                    && let Some(subject) = old.subject()
+                    && let Some(record) = message.record(leaf)
+                    && let new = Version::new((*incarnation, message.seq(leaf)), &leaf.id, record)
+                    && new.replaces(&old.version())
+                    && may_displace(&new, &record, &old)
+                    && !displaced.contains(&entry)
+                {
+                    displaced.push(entry);
+                    let is_file = matches!(subject.key.strip_prefix(CATALOGUE), Some([b'f', ..]));
+                    if is_file && !old.record.head.tombstone {
+                        of_files.push(entry);
+                    }
                 }
             }
         }
@@ -294,7 +306,9 @@ impl Node {
 
             let Some(record) = message.record(leaf) else { continue };
             let Some(subject) = Subject::of(record.head.kind, record.payload) else { continue };
-            if !self.is_displaced(now, scope, (slot, position), &record, subject) {
+            if !self.is_replaced_unseen(scope, &gaps, message, leaf)
+                || self.has_successor(now, scope, &record, subject)
+            {
                 continue;
             }
 
@@ -315,30 +329,46 @@ impl Node {
         self.writer.gaps = Some(gaps);
     }
 
-    /// Whether a later start has taken the slot of `record`, and no own record replaces it.
-    fn is_displaced(
+    /// Whether a later start has replaced this record of `message` without having seen it.
+    fn is_replaced_unseen(
+        &self,
+        scope: Scope,
+        gaps: &Gaps,
+        message: &Verified,
+        leaf: &Leaf,
+    ) -> bool {
+        let store = self.store(scope);
+        let by = store.effect_of(message, leaf).replaced_by.and_then(|it| store.live_record(it));
+        let (Some(by), Some(record)) = (by, message.record(leaf)) else { return false };
+        let Header { author, incarnation, .. } = message.header().fields;
+        let old = LiveRecord { author, incarnation, seq: message.seq(leaf), id: leaf.id, record };
+
+        // A forgotten start has ended its own records on purpose.
+        let is_forgotten = gaps.contain(scope, (by.incarnation, by.seq));
+        by.incarnation > incarnation
+            && (!by.record.head.has_lineage()
+                || (!is_forgotten && may_displace(&by.version(), &by.record, &old)))
+    }
+
+    /// Whether an own record is a copy of `record`, or a later write of its subject.
+    fn has_successor(
         &mut self,
         now: Now,
         scope: Scope,
-        (slot, position): (SlotId, Position),
         record: &Record<'_>,
         subject: Subject<'_>,
     ) -> bool {
         let (writer, context) = self.writer_and_context(now, scope);
-        if writer.own_record(context, slot).is_none_or(|there| there.incarnation <= position.0) {
-            return false;
-        }
-
         let (_, records) = writer.records_about(context, &[subject]);
         for own in records {
             if own.author != context.me || own.subject() != Some(subject) {
                 continue;
             }
             let is_copy = own.record.head.hlc == record.head.hlc;
-            if is_copy || (own.record.head.hlc > record.head.hlc && !accumulates(subject.kind)) {
-                return false;
+            if is_copy || (own.record.head.hlc > record.head.hlc && !subject.kind.accumulates()) {
+                return true;
             }
         }
-        true
+        false
     }
 }

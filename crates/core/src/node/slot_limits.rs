@@ -8,8 +8,9 @@ use super::slots::{Pool, SEARCH_INTERVAL, SlotContext, SlotUse};
 use super::writer::ScopeWriter;
 use super::{Node, NodeId, Now, Replica, Scope};
 use crate::digest::Root;
-use crate::identity::PeerIx;
+use crate::identity::{Incarnation, PeerIx};
 use crate::membership::Presence;
+use crate::rng::mix;
 use crate::time::{Time, WallMs};
 
 /// An upper bound on how long a record waits to be signed, so a root covers all older records.
@@ -120,8 +121,17 @@ impl Node {
             && (self.replicas[scope as usize].writer.slots.uses_wide_slots()
                 || (self.all_read_version_2() && self.lasting_with_small_room().next().is_none()));
         let retains = self.mesh_version() >= 3;
+        let start = self.lineage_start();
+        let restart = self.writer.has_past.then(|| mix(self.writer_incarnation().0));
+        let tuning = self.tuning;
+
         let Replica { store, writer, .. } = &mut self.replicas[scope as usize];
-        (writer, SlotContext { store, me, now, verified, is_wide, retains, tuning: self.tuning })
+        (writer, SlotContext { store, me, now, verified, is_wide, retains, start, restart, tuning })
+    }
+
+    /// See [`SlotContext::start`]. Before version 6, replicas would disagree after a rollback.
+    pub(super) const fn lineage_start(&self) -> Option<Incarnation> {
+        if self.mesh_version() >= 6 { Some(self.writer_incarnation()) } else { None }
     }
 
     /// How many slots for small, medium and large values this node uses in `scope`. A class that

@@ -1,35 +1,18 @@
-//! Slot allocation for the node's own records (ADR 0072). A record has *ended* when it is a
-//! deletion or has expired. In order of preference, a new key gets this slot:
-//!
-//! ```text
-//!   1. one whose record has ended, if every member is known to have seen that
-//!   2. one that was never used
-//!   3. the one whose record ended first; that record moves to a smaller or a spare slot
-//!   4. the one whose value other nodes have hidden for the longest time
-//! ```
-//!
-//! The next record in a slot is newer than the old one, so the old one can never come back. But
-//! another author's write that a deletion hides can. So a deletion keeps its slot while it hides a
-//! known write, and while an absent member may have an unknown one.
-//!
-//! The slots of protocol version 1 are used first, so that a small mesh needs nothing else.
+//! The table of the node's own slots in one scope: their pools, which ones are taken, and when
+//! their records end. [`super::allocation`] chooses among them.
 
 use core::ops::Range;
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::writer::ScopeWriter;
 use super::{NodeId, Now, Tuning};
+use crate::crdt::Store;
 use crate::crdt::op::MAX_VALUE;
-use crate::crdt::store::EntryIx;
-use crate::crdt::view::is_needed;
-use crate::crdt::{LiveRecord, Store};
-use crate::error::WriteError;
+use crate::digest::SLOTS_OF_PAGE;
 use crate::frame::{Kind, RecordHead, Slot, SlotId};
+use crate::identity::Incarnation;
 use crate::time::{Time, WallMs};
 
-/// How long the slot of an ended record is left unused, if there are other slots.
-const HOLD_MS: u64 = 1_000;
 /// The minimum time between two searches for hidden records.
 pub(super) const SEARCH_INTERVAL: Duration = Duration::from_secs(10);
 /// The end time of a record that may hide others: never, until a search finds that it hides
@@ -72,9 +55,9 @@ impl Pool {
     };
     pub(super) const SMALL: &[Pool] = &[Pool::FirstSmall, Pool::Small];
     pub(super) const LARGE: &[Pool] = &[Pool::FirstLarge, Pool::Large];
-    const SPARE: &[Pool] = &[Pool::FirstSpare, Pool::Spare];
+    pub(super) const SPARE: &[Pool] = &[Pool::FirstSpare, Pool::Spare];
 
-    const fn ids(self) -> Range<u32> {
+    pub(super) const fn ids(self) -> Range<u32> {
         SlotId::all_of(&match self {
             Pool::FirstSpare => Slot::FIRST_SPARE,
             Pool::FirstSmall => Slot::SMALL,
@@ -91,7 +74,7 @@ impl Pool {
     }
 
     /// The pools for a payload of `len` bytes, and the longest value that they hold with any key.
-    const fn for_payload(len: usize) -> (&'static [Pool], usize) {
+    pub(super) const fn for_payload(len: usize) -> (&'static [Pool], usize) {
         if len <= Slot(Slot::SMALL.start).max_payload() {
             (Pool::SMALL, 1_024)
         } else if len <= Slot(Slot::MEDIUM.start).max_payload() {
@@ -126,11 +109,15 @@ pub(super) struct SlotContext<'a> {
     /// Whether values that others hide are retained. Before protocol version 3, the others could
     /// not free the slots of their deletions meanwhile.
     pub(super) retains: bool,
+    /// The node's incarnation, if its records get a lineage: from protocol version 6 on.
+    pub(super) start: Option<Incarnation>,
+    /// A random number for this start, unless it is the first one of the node's key.
+    pub(super) restart: Option<u64>,
     pub(super) tuning: &'a Tuning,
 }
 
 impl SlotContext<'_> {
-    fn usable(self, pools: &[Pool]) -> impl Iterator<Item = Pool> + Clone {
+    pub(super) fn usable(self, pools: &[Pool]) -> impl Iterator<Item = Pool> + Clone {
         let is_wide = self.is_wide;
         pools.iter().copied().filter(move |pool| is_wide || !SlotId(pool.ids().start).is_wide())
     }
@@ -139,7 +126,7 @@ impl SlotContext<'_> {
 /// The slots for applications in one scope.
 #[derive(Default)]
 pub(super) struct Slots {
-    /// By pool: all slots below this offset are taken.
+    /// By pool: so many slots are taken, counted from the first one of this start.
     filled: [u32; Pool::ALL.len()],
     /// By pool: the number of slots with records.
     held: [u32; Pool::ALL.len()],
@@ -164,6 +151,35 @@ impl Slots {
         self.held[Pool::Small as usize..].iter().any(|held| *held > 0)
     }
 
+    /// Whether members may hold records of this node that its disk lacks. Only their agreement
+    /// since this start shows that the disk has not gone back in time.
+    pub(super) fn may_lack_records(&self, ctx: SlotContext<'_>) -> bool {
+        ctx.restart.is_some() && self.settled == WallMs(0)
+    }
+
+    /// The next slot of `pool` that this start has not considered yet. Each start begins at a
+    /// random page, so that the writes after several rollbacks rarely meet in one slot.
+    pub(super) fn next_untried(&mut self, pool: Pool, ctx: SlotContext<'_>) -> Option<SlotId> {
+        let mut count = pool.ids().len() as u32;
+        if !Pool::SPARE.contains(&pool) {
+            count = count.min(ctx.tuning.slots_per_pool);
+        }
+        let tried = self.filled[pool as usize];
+        if tried >= count {
+            return None;
+        }
+        self.filled[pool as usize] += 1;
+
+        let first = (ctx.restart.unwrap_or(0) % u64::from(count)) as u32;
+        let first_of_page = first - first % u32::from(SLOTS_OF_PAGE);
+        Some(SlotId(pool.ids().start + (first_of_page + tried) % count))
+    }
+
+    /// Notes that an unused slot of `pool` gets a record.
+    pub(super) const fn count_held(&mut self, pool: Pool) {
+        self.held[pool as usize] += 1;
+    }
+
     /// Sets the end time of the record in `slot`; `None` if it has none.
     pub(super) fn set_end(&mut self, slot: SlotId, end: Option<WallMs>) {
         let Some(pool) = Pool::of(slot) else { return };
@@ -183,7 +199,7 @@ impl Slots {
     }
 
     /// The slots of `pool` whose records end between `from` and `to`, earliest first.
-    fn ending(
+    pub(super) fn ending(
         &self,
         pool: Pool,
         from: WallMs,
@@ -216,12 +232,13 @@ impl Slots {
     /// Marks the value in `slot` as retained, unless it is already. Returns for how long it has
     /// been.
     pub(super) fn retain(&mut self, slot: SlotId, now: WallMs) -> Duration {
-        let since = self.retained_since(slot).unwrap_or_else(|| {
-            self.set_retained(slot, now);
-            self.unsaved = Some(self.unsaved.map_or(now, |first| first.min(now)));
-            now
-        });
-        Duration::from_millis(now.0.saturating_sub(since.0))
+        if let Some(since) = self.retained_since(slot) {
+            return Duration::from_millis(now.0.saturating_sub(since.0));
+        }
+
+        self.set_retained(slot, now);
+        self.unsaved = Some(self.unsaved.map_or(now, |first| first.min(now)));
+        Duration::ZERO
     }
 
     pub(super) fn retained_since(&self, slot: SlotId) -> Option<WallMs> {
@@ -233,7 +250,7 @@ impl Slots {
         self.set_end(slot, Some(WallMs(RETAINED.start + since.0.min(RETAINED.start - 1))));
     }
 
-    fn retained_in(&self, pool: Pool) -> impl Iterator<Item = (WallMs, SlotId)> {
+    pub(super) fn retained_in(&self, pool: Pool) -> impl Iterator<Item = (WallMs, SlotId)> {
         self.ending(pool, WallMs(RETAINED.start), WallMs(RETAINED.end))
     }
 
@@ -252,10 +269,13 @@ impl Slots {
 
     /// Whether three quarters of the slots for any size of values are in use.
     pub(super) fn are_scarce(&self, ctx: SlotContext<'_>) -> bool {
-        let classes = [Pool::SMALL, &[Pool::Medium], Pool::LARGE].into_iter();
-        classes
-            .map(|pools| self.in_use(pools, ctx))
-            .any(|it| it.used > 0 && 4 * it.used >= 3 * it.slots)
+        for pools in [Pool::SMALL, &[Pool::Medium], Pool::LARGE] {
+            let SlotUse { used, slots } = self.in_use(pools, ctx);
+            if used > 0 && 4 * used >= 3 * slots {
+                return true;
+            }
+        }
+        false
     }
 
     pub(super) fn in_use(&self, pools: &[Pool], ctx: SlotContext<'_>) -> SlotUse {
@@ -273,11 +293,19 @@ impl Slots {
     pub(super) fn load(&mut self, ctx: SlotContext<'_>) {
         let known = core::mem::take(&mut self.ends);
         self.by_end.clear();
-        (self.filled, self.held) = Default::default();
-        let entries = ctx.store.entries_by(&ctx.me).into_iter();
-        for (slot, own) in entries.filter_map(|entry| ctx.store.slot_and_record(entry)) {
+        self.filled = Default::default();
+        self.held = Default::default();
+
+        for entry in ctx.store.entries_by(&ctx.me) {
+            let Some((slot, own)) = ctx.store.slot_and_record(entry) else { continue };
             let Some(pool) = Pool::of(slot) else { continue };
+            // The second record of a slot is looked at before that is reused.
+            if ctx.store.is_second(entry) {
+                continue;
+            }
             self.held[pool as usize] += 1;
+
+            // A search may have found a better end time than the record shows.
             let end = end_of(&own.record.head, ctx.now.wall);
             let known = known.get(&slot).filter(|it| end.is_some() || RETAINED.contains(&it.0));
             self.set_end(slot, known.copied().or(end));
@@ -300,193 +328,6 @@ pub(super) fn end_of(head: &RecordHead, now: WallMs) -> Option<WallMs> {
         (true, _) => now,
     };
     Some(WallMs(begin.0.saturating_add(lifetime)))
-}
-
-impl ScopeWriter {
-    /// Checks that `agent` may have a further slot for a payload of `len` bytes. Large slots are
-    /// few, so a limited agent gets seven eighths of those that the others leave.
-    pub(super) fn check_share(
-        &self,
-        ctx: SlotContext<'_>,
-        agent: &str,
-        len: usize,
-    ) -> Result<(), WriteError> {
-        let pools = Pool::for_payload(len).0;
-        if !ctx.usable(pools).all(|pool| Pool::LARGE.contains(&pool)) {
-            return Ok(());
-        }
-        let SlotUse { used, slots } = self.slots.in_use(Pool::LARGE, ctx);
-        let free = slots.saturating_sub(used);
-        // Without a free slot, the allocation searches for one, or says that all are in use.
-        if used < 7 * free || free == 0 {
-            return Ok(());
-        }
-        let all = ctx.usable(Pool::LARGE).flat_map(Pool::ids);
-        let own = all.filter_map(|id| self.own_record(ctx, SlotId(id)));
-        // A value that another node has replaced or deleted does not count.
-        let is_held = |own: &LiveRecord<'_>| {
-            own.record.agent == agent && own.shows(ctx.now.wall) && self.needs(ctx, own)
-        };
-        let held = own.filter(is_held).count();
-        if held < 7 * free {
-            return Ok(());
-        }
-        Err(WriteError::AgentShare { held, slots })
-    }
-
-    /// Allocates a slot for a payload of `len` bytes. Deletions may also use the spare slots.
-    pub(super) fn take_slot(
-        &mut self,
-        ctx: SlotContext<'_>,
-        len: usize,
-        is_deletion: bool,
-    ) -> Result<SlotId, WriteError> {
-        let (pools, max_value) = Pool::for_payload(len);
-        let may_spare = is_deletion && pools == Pool::SMALL;
-        let is_due = |last| ctx.now.mono.since(last) >= SEARCH_INTERVAL;
-        let mut found = self.free_slot(ctx, pools);
-        if found.is_none() && self.slots.searched.is_none_or(is_due) {
-            self.search(ctx);
-            // An erasure may free the slots of deletions.
-            self.search_soon(ctx.now);
-        }
-        found = found.or_else(|| self.any_slot(ctx, pools));
-        found = found.or_else(|| self.retained_slot(ctx, pools));
-        found = found.or_else(|| may_spare.then(|| self.any_slot(ctx, Pool::SPARE)).flatten());
-        found.ok_or_else(|| {
-            let in_an_hour = WallMs(ctx.now.wall.0.saturating_add(3_600_000));
-            let returning = |pool| self.slots.ending(pool, HIDDEN, in_an_hour).count();
-            WriteError::QuotaExceeded {
-                slots: ctx.usable(pools).map(|pool| pool.ids().len()).sum(),
-                max_value: if ctx.is_wide || pools == Pool::SMALL { max_value } else { MAX_VALUE },
-                returning: ctx.usable(pools).map(returning).sum(),
-            }
-        })
-    }
-
-    /// A slot that was never used, or whose reuse cannot bring back a deleted value.
-    fn free_slot(&mut self, ctx: SlotContext<'_>, pools: &[Pool]) -> Option<SlotId> {
-        let safe = WallMs(ctx.now.wall.0.saturating_sub(HOLD_MS)).min(self.slots.settled);
-        for pool in ctx.usable(pools) {
-            if let Some((_, slot)) = self.first_unneeded(ctx, &[pool], safe) {
-                return Some(slot);
-            }
-
-            let mut ids = pool.ids();
-            if !Pool::SPARE.contains(&pool) {
-                ids.end = ids.end.min(ids.start.saturating_add(ctx.tuning.slots_per_pool));
-            }
-            while let Some(id) = ids.clone().nth(self.slots.filled[pool as usize] as usize) {
-                self.slots.filled[pool as usize] += 1;
-                if self.own_record(ctx, SlotId(id)).is_none() {
-                    self.slots.held[pool as usize] += 1;
-                    return Some(SlotId(id));
-                }
-            }
-        }
-        None
-    }
-
-    /// A free slot, or else the one whose record ended first.
-    fn any_slot(&mut self, ctx: SlotContext<'_>, pools: &[Pool]) -> Option<SlotId> {
-        self.free_slot(ctx, pools).or_else(|| {
-            let (end, slot) = self.first_unneeded(ctx, pools, ctx.now.wall)?;
-            if end > self.slots.settled && pools != Pool::SPARE {
-                self.move_deletion(ctx, slot, pools);
-            }
-            Some(slot)
-        })
-    }
-
-    /// Gives up the value that has been retained for the longest time.
-    fn retained_slot(&mut self, ctx: SlotContext<'_>, pools: &[Pool]) -> Option<SlotId> {
-        loop {
-            let first = |pool| self.slots.retained_in(pool).next();
-            let (_, slot) = ctx.usable(pools).filter_map(first).min()?;
-            // The node that hid it may have been frozen since.
-            let is_back = |own: &LiveRecord<'_>| !is_erased(ctx, slot, own) && self.needs(ctx, own);
-            let back = self.own_record(ctx, slot).filter(is_back);
-            let end = back.map(|own| end_of(&own.record.head, ctx.now.wall));
-            self.slots.set_end(slot, end.flatten());
-            if end.is_none() {
-                return Some(slot);
-            }
-        }
-    }
-
-    /// Moves the ended record in `slot` to a small or spare slot, without its value. So a deletion
-    /// lasts just as long if it replaced a large value, or if the node is full.
-    fn move_deletion(&mut self, ctx: SlotContext<'_>, slot: SlotId, from: &[Pool]) {
-        let Some(own) = self.own_record(ctx, slot) else { return };
-        let whole = own.clears().then(|| (own.record.head, own.record.payload.to_vec()));
-        let moved = whole.or_else(|| own.without_value());
-        let is_small =
-            |(_, payload): &(_, Vec<u8>)| Pool::for_payload(payload.len()).0 == Pool::SMALL;
-        let Some((head, payload)) = moved.filter(is_small) else { return };
-        let small = (from != Pool::SMALL).then(|| self.any_slot(ctx, Pool::SMALL)).flatten();
-        if let Some(to) = small.or_else(|| self.any_slot(ctx, Pool::SPARE)) {
-            // It hides nothing that is known, or it would have kept its slot.
-            self.push(to, &RecordHead { shared: false, ..head }, "", &payload, None, ctx.now);
-        }
-    }
-
-    /// Takes the slot whose record ended first, if that was no later than `until` and no reader
-    /// depends on it.
-    fn first_unneeded(
-        &mut self,
-        ctx: SlotContext<'_>,
-        pools: &[Pool],
-        until: WallMs,
-    ) -> Option<(WallMs, SlotId)> {
-        loop {
-            let first = |pool| self.slots.ending(pool, HIDDEN, until).next();
-            let (end, slot) = ctx.usable(pools).filter_map(first).min()?;
-            let needed = self.own_record(ctx, slot).filter(|own| self.needs(ctx, own));
-            let later = needed.map(|own| match own.shows(ctx.now.wall) {
-                true => end_of(&own.record.head, ctx.now.wall),
-                false => Some(HIDING),
-            });
-            // Both end times are after `until`, so the loop terminates.
-            self.slots.set_end(slot, later.flatten());
-            if later.is_none() {
-                return Some((end, slot));
-            }
-        }
-    }
-
-    /// Whether readers would see something else without this record of the node.
-    pub(super) fn needs(&self, ctx: SlotContext<'_>, own: &LiveRecord<'_>) -> bool {
-        self.needs_counting(ctx, own, &mut 0)
-    }
-
-    /// Like [`ScopeWriter::needs`], and adds the number of records read to `reads`.
-    pub(super) fn needs_counting(
-        &self,
-        ctx: SlotContext<'_>,
-        own: &LiveRecord<'_>,
-        reads: &mut usize,
-    ) -> bool {
-        let Some(subject) = own.subject() else { return own.shows(ctx.now.wall) };
-        let (store, wall) = (ctx.store, ctx.now.wall);
-        let (_, records) = self.records_about(ctx, &[subject]);
-        *reads += records.len();
-        if own.shows(wall) {
-            return is_needed(own, &records, wall);
-        }
-        // A freeze or an unfreeze may leave a deletion as the only record that hides a value.
-        let stored = store.stored_about(subject).inspect(|_| *reads += 1);
-        let mut others = stored
-            .filter(|entry| store.may_count(*entry) && !store.is_erased_by(*entry, &ctx.me))
-            .filter_map(|entry| store.live_record(entry))
-            .filter(|live| live.author != ctx.me && live.shows(ctx.verified));
-        others.any(|other| is_needed(own, &[other], ctx.verified)) || is_needed(own, &records, wall)
-    }
-}
-
-/// Whether `own`, the newest record of this node in `slot`, is named by an erasure.
-pub(super) fn is_erased(ctx: SlotContext<'_>, slot: SlotId, own: &LiveRecord<'_>) -> bool {
-    let is_stored = |entry: &EntryIx| ctx.store.live_record(*entry).is_some_and(|it| it.is(own));
-    ctx.store.entry_in(&ctx.me, slot).filter(is_stored).is_some_and(|it| ctx.store.is_erased(it))
 }
 
 #[cfg(test)]

@@ -5,15 +5,23 @@
 //! A search for such values runs once an hour, when slots are scarce, and soon after a write that
 //! hides some. Own values that have expired are replaced by deletions, which frees their space on
 //! every node.
+//!
+//! These records only rewrite older ones, and must not replace a later write that the node has
+//! forgotten after a rollback of its disk. From protocol version 6 on, they inherit the rank of
+//! what they rewrite. Before that, they wait until all members have agreed with the node.
 
 use core::time::Duration;
+use std::collections::BTreeSet;
 
-use super::slots::{HIDDEN, HIDING, SEARCH_INTERVAL, SlotContext, end_of, is_erased};
+use super::allocation::is_erased;
+use super::slots::{HIDDEN, HIDING, SEARCH_INTERVAL, SlotContext, end_of};
 use super::writer::ScopeWriter;
 use super::{Node, NodeId, Now, Phase, Replica, Scope};
+use crate::crdt::shares::{self, Fold, Rewrite};
 use crate::crdt::store::EntryIx;
+use crate::crdt::value::Subject;
 use crate::crdt::view::is_needed;
-use crate::crdt::{LiveRecord, Store};
+use crate::crdt::{LiveRecord, Store, ValueKind};
 use crate::frame::header::MAX_AHEAD;
 use crate::frame::{Kind, RecordHead, SlotId};
 use crate::messages::Sink;
@@ -62,18 +70,40 @@ pub(super) struct Tidy {
     /// `None` until the first call of [`Node::tidy_timeout`], which chooses a random time.
     regular: Option<Time>,
     soon: Option<Time>,
-    /// The slots whose hidden values are still to be dropped, and when the next batch is due.
-    hidden: Vec<SlotId>,
+    /// When the next batch is due.
     resume: Time,
-    /// The slots whose values may have expired, and the end time up to which they were collected.
-    expired: Vec<SlotId>,
+    /// The end time up to which expired values were queued.
     collected: WallMs,
+    /// Whether all members have agreed since this start. Only kept before protocol version 6.
+    has_settled: bool,
+    /// Allocated on first use, because a simulation has many nodes.
+    queues: Option<Box<Queues>>,
+}
+
+#[derive(Default)]
+struct Queues {
+    /// The slots whose hidden values are still to be dropped.
+    hidden: Vec<SlotId>,
+    /// The slots whose values may have expired.
+    expired: Vec<SlotId>,
+    /// The slots of shares whose counter may have further ones of this node.
+    shares: BTreeSet<SlotId>,
 }
 
 impl Tidy {
     pub(super) fn next_timeout(&self) -> Option<Time> {
-        let resume = (!self.hidden.is_empty() || !self.expired.is_empty()).then_some(self.resume);
-        [self.regular, self.soon, resume].into_iter().flatten().min()
+        let queues = self.queues.as_deref();
+        let has_work = queues.is_some_and(|it| !it.hidden.is_empty() || !it.expired.is_empty());
+        [self.regular, self.soon, has_work.then_some(self.resume)].into_iter().flatten().min()
+    }
+
+    fn queues(&mut self) -> &mut Queues {
+        self.queues.get_or_insert_default()
+    }
+
+    /// Notes that the share in `slot` is not the node's only one of its counter.
+    pub(super) fn note_further_share(&mut self, slot: SlotId) {
+        self.queues().shares.insert(slot);
     }
 }
 
@@ -88,7 +118,7 @@ impl ScopeWriter {
         let SlotContext { store, me, now, .. } = ctx;
         self.slots.searched = Some(now.mono);
         self.slots.release_hiding(now.wall);
-        self.tidy.hidden.clear();
+        self.tidy.queues().hidden.clear();
         let mut reads = 0;
         let mut shown_again = self.slots.retained();
         let erased = store.erasures_of(&me).filter_map(|erasure| store.voided_by(erasure));
@@ -108,14 +138,20 @@ impl ScopeWriter {
                 }
                 continue;
             }
+            let is_share = own.subject().is_some_and(|it| it.kind == ValueKind::Counter);
             match self.visibility(ctx, slot, &own, &mut reads) {
-                Visibility::Shown => continue,
+                Visibility::Shown => {
+                    if is_share {
+                        self.tidy.note_further_share(slot);
+                    }
+                    continue;
+                }
                 Visibility::HiddenByOthers
                     if self.slots.retain(slot, now.wall) < ctx.tuning.retention => {}
-                Visibility::HiddenByOthers => self.tidy.hidden.push(slot),
+                Visibility::HiddenByOthers => self.tidy.queues().hidden.push(slot),
                 Visibility::Obsolete => {
                     self.slots.set_end(slot, Some(HIDDEN));
-                    self.tidy.hidden.push(slot);
+                    self.tidy.queues().hidden.push(slot);
                 }
             }
             shown_again.remove(&slot);
@@ -150,22 +186,66 @@ impl ScopeWriter {
     pub(super) fn drop_value(&mut self, ctx: SlotContext<'_>, slot: SlotId) {
         let Some(own) = self.own_record(ctx, slot) else { return };
         let blank = RecordHead { kind: Kind::LWW, tombstone: true, ttl_ds: 0, ..own.record.head };
-        let (head, payload) = own.without_value().unwrap_or((blank, Vec::new()));
-        self.push(slot, &RecordHead { shared: false, ..head }, "", &payload, None, ctx.now);
+        let (head, payload) = match ctx.start {
+            Some(_) => own.emptied(),
+            None => own.without_value().unwrap_or((blank, Vec::new())),
+        };
+
+        let head = own.rewritten(RecordHead { shared: false, ..head }, ctx.start);
+        self.push(slot, &head, "", &payload, None, ctx.now);
         self.slots.set_end(slot, Some(HIDDEN));
+    }
+
+    /// Whether a record that rewrites `own` cannot replace a later write which the node lacks.
+    fn may_rewrite(&self, ctx: SlotContext<'_>, own: &LiveRecord<'_>) -> bool {
+        ctx.start.is_some()
+            || own.incarnation == self.next.chain.incarnation
+            || ctx.restart.is_none()
+            || self.tidy.has_settled
+    }
+
+    /// Folds the node's shares of the counter `key`, and lets them expire together.
+    pub(super) fn tidy_shares(&mut self, ctx: SlotContext<'_>, key: &[u8], fold: Fold) {
+        let subject = Subject { kind: ValueKind::Counter, key, member: None };
+        let (slots, records) = self.records_about(ctx, &[subject]);
+
+        let mut rewritten = Vec::new();
+        for rewrite in shares::tidy(key, &records, ctx.me, fold, ctx.now.wall) {
+            let Rewrite { position, head, payload } = rewrite;
+            let own = &records[position];
+            let head = own.rewritten(RecordHead { shared: false, ..head }, ctx.start);
+            rewritten.push((slots[position], head, own.record.agent.to_owned(), payload));
+        }
+
+        for (slot, head, agent, payload) in rewritten {
+            self.push(slot, &head, &agent, &payload, None, ctx.now);
+        }
+    }
+
+    /// Folds all shares of one counter, to free slots. Returns false if no counter is left.
+    pub(super) fn fold_next_counter(&mut self, ctx: SlotContext<'_>) -> bool {
+        let Some(slot) = self.tidy.queues().shares.pop_first() else { return false };
+        if let Some(own) = self.own_record(ctx, slot)
+            && let Some(Subject { kind: ValueKind::Counter, key, .. }) = own.subject()
+        {
+            let key = key.to_vec();
+            self.tidy_shares(ctx, &key, Fold::All);
+        }
+        true
     }
 
     /// Queues the slots whose records have ended long enough before the verified time `now`.
     fn collect_expired(&mut self, now: WallMs) {
         let until = WallMs(now.0.saturating_sub(EXPIRED_FOR_MS));
-        self.tidy.expired.extend(self.slots.ended_between(self.tidy.collected, until));
+        let ended = self.slots.ended_between(self.tidy.collected, until);
+        self.tidy.queues().expired.extend(ended);
         self.tidy.collected = until;
     }
 
     /// Replaces expired values by deletions with the same timestamp, which hide the same records.
     fn drop_expired_values(&mut self, ctx: SlotContext<'_>) {
-        let rest = self.tidy.expired.len().saturating_sub(DROP_BATCH.0);
-        for slot in self.tidy.expired.split_off(rest) {
+        let expired = &mut self.tidy.queues().expired;
+        for slot in expired.split_off(expired.len().saturating_sub(DROP_BATCH.0)) {
             // The slot may have another record by now.
             let Some(own) = self.own_record(ctx, slot) else { continue };
             let head = own.record.head;
@@ -173,9 +253,11 @@ impl ScopeWriter {
             let end = end_of(&head, ctx.now.wall).filter(|end| *end <= self.tidy.collected);
             if has_value
                 && end.is_some()
+                && self.may_rewrite(ctx, &own)
                 && let Some((head, payload)) = own.without_value()
                 && payload.len() + MIN_DROPPED_BYTES <= own.record.payload.len()
             {
+                let head = own.rewritten(head, ctx.start);
                 self.push(slot, &head, "", &payload, None, ctx.now);
                 self.slots.set_end(slot, end);
             }
@@ -187,18 +269,24 @@ impl ScopeWriter {
         self.tidy.resume = ctx.now.mono + pause;
         let mut reads = 0;
         for _ in 0..batch_size {
-            let Some(slot) = (reads <= MAX_READS).then(|| self.tidy.hidden.pop()).flatten() else {
+            if reads > MAX_READS {
                 return;
-            };
+            }
+            let Some(slot) = self.tidy.queues().hidden.pop() else { return };
+
             // The slot may have another record by now.
-            let own = self.own_record(ctx, slot).filter(|own| own.shows(ctx.now.wall));
-            let is_over = match own.map(|own| self.visibility(ctx, slot, &own, &mut reads)) {
-                Some(Visibility::Obsolete) => true,
-                Some(Visibility::HiddenByOthers) => {
+            let Some(own) = self.own_record(ctx, slot) else { continue };
+            if !own.shows(ctx.now.wall) || !self.may_rewrite(ctx, &own) {
+                continue;
+            }
+
+            let is_over = match self.visibility(ctx, slot, &own, &mut reads) {
+                Visibility::Obsolete => true,
+                Visibility::HiddenByOthers => {
                     let is_verified = is_time_confirmed && ctx.verified == ctx.now.wall;
                     self.slots.retain(slot, ctx.now.wall) >= ctx.tuning.retention && is_verified
                 }
-                Some(Visibility::Shown) | None => false,
+                Visibility::Shown => false,
             };
             if is_over {
                 self.drop_value(ctx, slot);
@@ -211,6 +299,9 @@ impl Node {
     pub(super) fn tidy_timeout(&mut self, now: Now, scope: Scope, sink: &mut dyn Sink) {
         let is_excluded = self.own_exclusion().is_some();
         self.keep_retention(scope, sink);
+        if self.lineage_start().is_none() {
+            self.update_settled_for_tidy(now, scope);
+        }
         let is_time_confirmed = self.may_drop_expired(now, scope);
         if is_time_confirmed {
             let time = self.verified_time(now);
@@ -250,6 +341,21 @@ impl Node {
         writer.drop_hidden_values(ctx, is_time_confirmed);
         writer.drop_expired_values(ctx);
         self.sign_pending(now, sink);
+    }
+
+    /// Once all members have agreed, what was not rewritten until then gets its turn.
+    fn update_settled_for_tidy(&mut self, now: Now, scope: Scope) {
+        if !self.writer.has_past || self.replicas[scope as usize].writer.tidy.has_settled {
+            return;
+        }
+
+        self.update_settled(now, scope);
+        let writer = &mut self.replicas[scope as usize].writer;
+        if writer.slots.settled > WallMs(0) {
+            writer.tidy.has_settled = true;
+            writer.tidy.collected = WallMs(0);
+            writer.search_soon(now);
+        }
     }
 
     /// Whether the other members confirm the time and the records from disk, or there are none. A

@@ -19,7 +19,7 @@ use crate::crdt::ValueKind;
 use crate::crdt::value::Subject;
 use crate::error::WriteError;
 use crate::frame::header::MAX_AHEAD;
-use crate::frame::{Leaf, Record, RecordHead, Slot, SlotId, Verified};
+use crate::frame::{Record, RecordHead, Slot, SlotId, Verified};
 use crate::identity::{Incarnation, PeerIx};
 use crate::messages::{Close, Lane, Message, Sink};
 use crate::time::{Time, WallMs};
@@ -184,22 +184,27 @@ impl Node {
         let is_twin =
             self.is_yielding() || self.writer.is_of_other_process(fields, own, by_mesh_time);
         let (writer, ctx) = self.writer_and_context(now, scope);
-        let displaced = |leaf: &Leaf| {
-            let new = message.record(leaf)?;
-            let old = ctx.store.record_in(&ctx.me, SlotId::of(message.record_bytes(leaf)))?;
-            // An earlier process knew what this one found on its disk.
-            let is_at_risk = old.incarnation == own || (is_twin && old.incarnation < own);
-            old.subject()?;
-            let is_lost = is_at_risk
-                && was_unknown(&old.record, &new, fields.incarnation)
-                && writer.needs(ctx, &old);
-            is_lost.then(|| Displaced::of(&old.record))
-        };
-        message.leaves().iter().filter_map(displaced).collect()
+        let mut displaced = Vec::new();
+        for leaf in message.leaves() {
+            let Some(new) = message.record(leaf) else { continue };
+            for entry in ctx.store.effect_of(message, leaf).dropped() {
+                let Some(old) = ctx.store.live_record(entry) else { continue };
+                // An earlier process knew what this one found on its disk.
+                let is_at_risk = old.incarnation == own || (is_twin && old.incarnation < own);
+                if is_at_risk
+                    && old.subject().is_some()
+                    && was_unknown(&old.record, &new, fields.incarnation)
+                    && writer.needs(ctx, &old)
+                {
+                    displaced.push(Displaced::of(&old.record));
+                }
+            }
+        }
+        displaced
     }
 
-    /// Rewrites displaced records. It uses the last free slots, because the twin takes the first
-    /// ones. Returns whether all have found a slot.
+    /// Rewrites displaced records. It takes free slots from the end, because a twin usually takes
+    /// them in ascending order. Returns whether all have found a slot.
     pub(super) fn rescue(&mut self, now: Now, scope: Scope, displaced: Vec<Displaced>) -> bool {
         if displaced.is_empty() {
             return true;
@@ -215,7 +220,7 @@ impl Node {
             let unused = pool.find(|slot| writer.own_record(ctx, *slot).is_none());
             let slot = unused.or_else(|| writer.take_slot(ctx, payload.len(), false).ok());
             if let Some(slot) = slot {
-                writer.push(slot, &head, &agent, &payload, None, ctx.now);
+                writer.push_new(ctx, slot, head, &agent, &payload);
             } else {
                 has_all = false;
             }

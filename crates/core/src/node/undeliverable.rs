@@ -83,6 +83,17 @@ impl Node {
         self.store_mail(on_disk, sink);
     }
 
+    /// Queues a notice for each message that `to` takes for a duplicate, although it lacks it.
+    pub(super) fn return_lost(&mut self, now: Now, to: &NodeId, lost: &[Mail]) -> Vec<OnDisk> {
+        let why = "because the disk of its sender or its receiver went back in time";
+        let mut on_disk = Vec::new();
+        for mail in lost {
+            let notice = self.notice(now, mail, to, why);
+            on_disk.push(self.queue_notice(now, self.id(), notice));
+        }
+        on_disk
+    }
+
     /// If the inbox is more than half full, returns the messages that nobody has read for a week.
     pub(super) fn return_overdue(&mut self, now: Now, sink: &mut dyn Sink) {
         if now.mono < self.mail.next_search {

@@ -75,6 +75,8 @@ pub(super) struct Writer {
     since: Time,
     /// Whether the disk is known to have the incarnations of all earlier processes.
     knows_past: bool,
+    /// Whether an earlier process may have used the node's key.
+    pub(super) has_past: bool,
     pub(super) twin: Twin,
     /// `None` at the first start, and after a recovery.
     pub(super) gaps: Option<Box<Gaps>>,
@@ -119,6 +121,36 @@ impl ScopeWriter {
         }
     }
 
+    /// The records that `slot` holds once the next frame is signed.
+    pub(super) fn own_records<'a>(
+        &'a self,
+        ctx: SlotContext<'a>,
+        slot: SlotId,
+    ) -> Vec<LiveRecord<'a>> {
+        let mut records = Vec::from_iter(ctx.store.records_in(&ctx.me, slot));
+        for (at, waiting) in self.next.records.iter().enumerate() {
+            if waiting.slot == slot {
+                records.extend(self.waiting_record(at, ctx.me));
+            }
+        }
+        records.retain(|own| !self.is_replaced(slot, own));
+        records
+    }
+
+    /// Whether an unsigned record replaces `own`, which is in `slot`.
+    fn is_replaced(&self, slot: SlotId, own: &LiveRecord<'_>) -> bool {
+        // The last one usually decides.
+        for (at, waiting) in self.next.records.iter().enumerate().rev() {
+            if waiting.slot == slot
+                && let Some(next) = self.waiting_record(at, own.author)
+                && next.version().replaces(&own.version())
+            {
+                return true;
+            }
+        }
+        false
+    }
+
     /// Whether a record of `key` waits for its frame.
     pub(super) fn has_unsigned(&self, key: &Key) -> bool {
         let records = self.next.records.iter().filter_map(|waiting| Record::stored(&waiting.bytes));
@@ -130,29 +162,39 @@ impl ScopeWriter {
         let record = Record::stored(&self.next.records[at].bytes)?;
         let Chain { incarnation, next, .. } = self.next.chain;
         let seq = Seq(next.0 + at as u64);
-        Some(LiveRecord { author: me, incarnation, seq, id: [0xff; 32], record })
+        Some(LiveRecord { author: me, incarnation, seq, id: LiveRecord::UNSIGNED, record })
     }
 
-    /// The records that affect `subjects`, and their slots. Unsigned records replace the stored
-    /// ones in the same slots.
+    /// The records that affect `subjects`, and their slots. Unsigned records count like stored
+    /// ones.
     pub(super) fn records_about<'a>(
         &'a self,
         SlotContext { store, me, .. }: SlotContext<'a>,
         subjects: &[Subject<'_>],
     ) -> (Vec<SlotId>, Vec<LiveRecord<'a>>) {
-        let waiting = &self.next.records;
-        let waits =
-            |slot: SlotId, from: usize| waiting[from..].iter().any(|record| record.slot == slot);
-        let entries = subjects.iter().flat_map(|subject| store.entries_about(*subject));
-        let stored = entries.filter_map(|entry| store.slot_and_record(entry));
-        let stored = stored.filter(|(slot, live)| live.author != me || !waits(*slot, 0));
-        let unsigned = (0..waiting.len()).filter_map(|at| {
-            let live = self.waiting_record(at, me)?;
-            let subject = live.subject()?;
-            let matters = subjects.iter().any(|wanted| wanted.is_affected_by(&subject));
-            (matters && !waits(waiting[at].slot, at + 1)).then_some((waiting[at].slot, live))
-        });
-        stored.chain(unsigned).unzip()
+        let mut slots = Vec::new();
+        let mut records = Vec::new();
+
+        for entry in subjects.iter().flat_map(|subject| store.entries_about(*subject)) {
+            if let Some((slot, live)) = store.slot_and_record(entry)
+                && (live.author != me || !self.is_replaced(slot, &live))
+            {
+                slots.push(slot);
+                records.push(live);
+            }
+        }
+
+        for (at, waiting) in self.next.records.iter().enumerate() {
+            if let Some(live) = self.waiting_record(at, me)
+                && let Some(subject) = live.subject()
+                && subjects.iter().any(|wanted| wanted.is_affected_by(&subject))
+                && !self.is_replaced(waiting.slot, &live)
+            {
+                slots.push(waiting.slot);
+                records.push(live);
+            }
+        }
+        (slots, records)
     }
 }
 
@@ -170,6 +212,7 @@ impl Writer {
             ignores_rights: false,
             since: now,
             knows_past: false,
+            has_past: false,
             twin: Twin::default(),
             gaps: None,
             unreturned: None,
@@ -258,6 +301,7 @@ impl Node {
     ) {
         let is_first = restored.new_key && self.settings.has_disk;
         self.writer.knows_past = (is_first || restored.incarnation.is_some()) && !restored.outdated;
+        self.writer.has_past = !restored.new_key || restored.incarnation.is_some();
         // If the clock was ahead earlier, the incarnation follows from the disk alone. Add an
         // offset, so that two copies of that disk do not get the same one: their frames would be a
         // fork.
@@ -346,10 +390,10 @@ impl Node {
         // The disk comes first, so that the sink can hold the frame back until it is stored.
         if repeats == frame.leaves().len() && self.settings.has_disk {
             // The originals have their own sync.
-            let batch = self.next_batch(writes, own_records(&frame), sink);
+            let batch = self.next_batch(writes, self.to_store(scope, &frame), sink);
             sink.persist_unsynced(batch);
         } else if self.settings.has_disk {
-            self.persist(writes, own_records(&frame), sink);
+            self.persist(writes, self.to_store(scope, &frame), sink);
         }
         if matches!(sending, Sending::Now { .. }) {
             self.charge_own(now, scope, &frame, sink);
@@ -367,6 +411,25 @@ impl Node {
             sink.sent_deferred();
         }
         self.after_merge(now, scope, &self.id(), &changed, frame.header().fields.hlc_max, sink);
+    }
+
+    /// What the disk needs of an own frame that was merged.
+    fn to_store(&self, scope: Scope, frame: &Verified) -> Vec<Stored> {
+        let mut stored = own_records(frame);
+        let store = self.store(scope);
+        if !store.has_seconds(&self.id()) {
+            return stored;
+        }
+
+        // A new record would overwrite the row of the other record of its slot.
+        let mut seconds = Vec::new();
+        for leaf in frame.leaves() {
+            seconds.extend(store.entries_in(&self.id(), frame.slot(leaf))[1]);
+        }
+        let of_both = self.recovered(scope, &seconds);
+        stored.retain(|row| of_both.iter().all(|other| other.key != row.key));
+        stored.extend(of_both);
+        stored
     }
 
     /// Writes a batch to disk; `writes` are acknowledged when it is stored.
@@ -459,6 +522,11 @@ pub(super) fn disk_key(scope: ScopeId, slot: SlotId) -> Bytes {
         true => [&scope[..], &slot.0.to_be_bytes()].concat().into(),
         false => [&scope[..], &slot.number().0.to_le_bytes()].concat().into(),
     }
+}
+
+/// The same for its second record. The row is never deleted: a replaced record changes nothing.
+pub(super) fn second_disk_key(scope: ScopeId, slot: SlotId) -> Bytes {
+    [&scope.0.to_le_bytes()[..], &slot.0.to_be_bytes(), &[2]].concat().into()
 }
 
 fn own_records(frame: &Verified) -> Vec<Stored> {

@@ -230,7 +230,7 @@ const EXPLORE: Crate = Crate {
     layers: &[
         &["random", "timeline"],
         &["log", "report"],
-        &["known", "losses", "plan", "rules"],
+        &["losses", "plan", "rules"],
         &["network", "node"],
         &["disks"],
         &["cluster", "records", "simulation"],

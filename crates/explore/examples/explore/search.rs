@@ -10,8 +10,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::mpsc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use clap::{ArgAction, Parser};
-use knhk_mesh_explore::known::STRICT;
+use clap::Parser;
 use knhk_mesh_explore::plan::Focus;
 use knhk_mesh_explore::report::{Failure, Report};
 use knhk_mesh_explore::run::random_run;
@@ -50,9 +49,6 @@ struct Options {
     /// Skips the seeds with other kinds of plans
     #[arg(long)]
     focus: Option<Focus>,
-    /// With 1, the known faults that have temporary exceptions fail a run too
-    #[arg(long, action = ArgAction::Set, value_parser = switch, default_value = "0")]
-    strict: bool,
     /// Stops after so many failures
     #[arg(long)]
     failures: Option<NonZeroUsize>,
@@ -68,14 +64,6 @@ struct Options {
     /// Runs the seed in this process, on that core
     #[arg(long, hide = true)]
     on_core: Option<usize>,
-}
-
-fn switch(text: &str) -> Result<bool, &'static str> {
-    match text {
-        "0" => Ok(false),
-        "1" => Ok(true),
-        _ => Err("give 0 or 1"),
-    }
 }
 
 fn minutes(text: &str) -> Result<Duration, &'static str> {
@@ -125,7 +113,6 @@ fn catch_signals() -> io::Result<()> {
 }
 
 fn run_seed(
-    options: &Options,
     seed: u64,
     core: usize,
     mut on_line: impl FnMut(&str) -> io::Result<()>,
@@ -134,10 +121,6 @@ fn run_seed(
     let mut command = Command::new("/proc/self/exe");
     command.arg0("explore").process_group(0);
     command.args([format!("--seed={seed}"), format!("--on-core={core}")]);
-    command.env_remove(STRICT);
-    if options.strict {
-        command.env(STRICT, "1");
-    }
 
     run_process(&mut command, |line| {
         if IS_INTERRUPTED.load(Relaxed) || HAS_ENDED.load(Relaxed) {
@@ -147,16 +130,15 @@ fn run_seed(
     })
 }
 
-fn describe(options: &Options, seed: u64, Failure { rule, promise, detail }: &Failure) -> String {
+fn describe(seed: u64, Failure { rule, promise, detail }: &Failure) -> String {
     // A replay with the build of the search compiles nothing.
     let is_optimised = std::env::var("EXPLORE_PROFILE").is_ok_and(|name| name == "explore");
     let profile = if is_optimised { " PROFILE=explore" } else { "" };
-    let strict = if options.strict { " STRICT=1" } else { "" };
     let replay = match (std::env::var(PLANTED), std::env::current_exe()) {
         (Ok(fault), Ok(program)) => {
             format!("{PLANTED}={fault} {} --seed {seed}", program.display())
         }
-        _ => format!("make explore SEED={seed}{strict}{profile}"),
+        _ => format!("make explore SEED={seed}{profile}"),
     };
     format!("seed {seed} breaks {rule}: {detail}\n  rule:   {promise}\n  replay: {replay}")
 }
@@ -164,7 +146,7 @@ fn describe(options: &Options, seed: u64, Failure { rule, promise, detail }: &Fa
 fn replay(options: &Options, seed: u64) -> io::Result<bool> {
     let is_json = options.output == "json";
     let mut timeline = Vec::new();
-    let report = run_seed(options, seed, seed as usize, |line| {
+    let report = run_seed(seed, seed as usize, |line| {
         timeline.push(line.to_owned());
         if is_json { Ok(()) } else { writeln!(stdout(), "{line}") }
     })?;
@@ -174,7 +156,7 @@ fn replay(options: &Options, seed: u64) -> io::Result<bool> {
         _ if is_json => {
             serde_json::json!({ "seed": seed, "report": report, "timeline": timeline }).to_string()
         }
-        Some(failure) => describe(options, seed, failure),
+        Some(failure) => describe(seed, failure),
         None => format!("seed {seed} passes after {virtual_seconds} virtual seconds, hash {hash}"),
     };
     writeln!(stdout(), "{end}")?;
@@ -257,7 +239,7 @@ fn search(options: &Options) -> io::Result<bool> {
             scope.spawn(move || {
                 while began.elapsed() < time {
                     let Some(seed) = seeds.lock().next() else { return };
-                    if sender.send((seed, run_seed(options, seed, core, |_| Ok(())))).is_err() {
+                    if sender.send((seed, run_seed(seed, core, |_| Ok(())))).is_err() {
                         return;
                     }
                 }
@@ -297,7 +279,7 @@ fn collect(
         if let Some(failure) = &report.failure
             && options.output == "text"
         {
-            writeln!(stdout(), "{}", describe(options, seed, failure))?;
+            writeln!(stdout(), "{}", describe(seed, failure))?;
         }
         summary.add(seed, report);
         summary.real_seconds = began.elapsed().as_secs_f64();

@@ -9,7 +9,6 @@ use parking_lot::Mutex;
 
 use super::agent::Agent;
 use crate::disks;
-use crate::known::Known;
 use crate::losses::Ack;
 use crate::random::{any_of, chance, content, next_number};
 use crate::records::{Durability, Match, Tracked};
@@ -115,7 +114,7 @@ pub(super) async fn check(agent: Agent) -> Result<(), String> {
         let Err(why) = check_file(&agent, number, &file).await else { continue };
         let states = [file.name, file.deletion].map(durability_of);
         if !states.contains(&Durability::Returned { after_restart: true })
-            || !Known::DisplacedRecord.is_excused()
+            || !agent.plan.layout.may_displace_records()
         {
             return Err(why);
         }

@@ -12,7 +12,6 @@ use tokio::time::sleep;
 use super::agent::Agent;
 use crate::cluster::Cluster;
 use crate::disks::{Needle, Part};
-use crate::known::Known;
 use crate::node::Node;
 use crate::random::{chance, content, next_number, number_of, one_of, start_of, up_to_ms};
 use crate::rules::{MESSAGES_IN_ORDER, MESSAGES_ONCE, SENT_IS_TRUE, SYNCED_FIRST};
@@ -114,7 +113,7 @@ async fn check_sent(agent: &Agent, unread: &mut BTreeMap<MailId, u64>) {
                 // A message that its receiver returns is shown as read.
                 message.has_arrived
                     || receiver.has_tried_to_leave.load(Relaxed)
-                    || (message.may_be_lost && Known::LostMessageIsRead.is_excused())
+                    || (message.may_be_lost && agent.plan.layout.protocol < 6)
             }
             _ => true,
         };

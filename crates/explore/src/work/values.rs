@@ -11,7 +11,6 @@ use parking_lot::Mutex;
 
 use super::agent::Agent;
 use crate::disks::{Needle, Part};
-use crate::known::Known;
 use crate::plan::Fault;
 use crate::random::{any_of, below, chance, content, next_number, number_of};
 use crate::records::{Durability, Match, Tracked};
@@ -241,9 +240,7 @@ fn check_reading(
                 })
         };
         let is_right = is_possible_without(None)
-            || writes
-                .iter()
-                .any(|it| is_possible_without(Some(it)) && may_be_missing(agent, it, writes));
+            || writes.iter().any(|it| is_possible_without(Some(it)) && may_be_missing(agent, it));
         if !is_right {
             return Err(format!("{target:?} is {found:?} after {writes:?}"));
         }
@@ -279,8 +276,8 @@ fn replaces(agent: &Agent, later: &Write, write: &Write) -> bool {
     later.seen == Some(write.number) || follows_at_node || has_later_time
 }
 
-/// Whether its author may lack `write`, or may have displaced it. `all` has the same target.
-fn may_be_missing(agent: &Agent, write: &Write, all: &[Write]) -> bool {
+/// Whether its author may lack `write`, or may have displaced it.
+fn may_be_missing(agent: &Agent, write: &Write) -> bool {
     let Durability::Returned { after_restart } = write.durability() else {
         // After the retention, or without free slots, others drop what a lost write has replaced.
         let has_freed =
@@ -288,14 +285,7 @@ fn may_be_missing(agent: &Agent, write: &Write, all: &[Write]) -> bool {
         return write.durability() == Durability::Forgotten || has_freed;
     };
     let found_no_slot = agent.plan.layout.slots_per_pool < u32::MAX && is_reported(agent, write);
-    let follows_expiry = all.iter().any(|it| {
-        let has_expired = it.expires && now() >= it.asked + TTL / 2;
-        has_expired && it.node == write.node && it.number < write.number
-    });
-
-    found_no_slot
-        || (after_restart && Known::DisplacedRecord.is_excused())
-        || (follows_expiry && Known::StaleExpiry.is_excused())
+    found_no_slot || (after_restart && agent.plan.layout.may_displace_records())
 }
 
 fn is_reported(agent: &Agent, write: &Write) -> bool {
@@ -317,18 +307,16 @@ fn check_share(
     let detail = format!("n{node} has counted {possible:?} times, and its share is {share}");
     let never_forgotten =
         kept.iter().filter(|write| write.durability() == Durability::Kept).count();
-    if !(never_forgotten..kept.len()).contains(&share) {
+    if !(never_forgotten..kept.len()).contains(&share) || !agent.plan.layout.may_displace_records()
+    {
         return Err(detail);
     }
 
+    // Peers return a displaced share from memory, so a restart leaves its loss unreported.
     let mut unreported = kept.to_vec();
     unreported.retain(|write| write.durability() == Durability::Kept || !is_reported(agent, write));
-    let unexcused = unreported
-        .iter()
-        .filter(|it| it.durability() != Durability::Returned { after_restart: true });
-    if share >= unreported.len()
-        || (share >= unexcused.count() && Known::DisplacedRecord.is_excused())
-    {
+    unreported.retain(|write| write.durability() != Durability::Returned { after_restart: true });
+    if share >= unreported.len() {
         return Ok(());
     }
     LOSSES_ARE_REPORTED.broken(detail)

@@ -458,6 +458,21 @@ pub enum Problem {
         /// The first of their keys, quoted.
         keys: String,
     },
+    /// This node has dropped visible records of a member, because their slots held two newer ones.
+    #[error(
+        "the data folder of {who} has gone back in time more than once, or several machines have \
+         used its key. {lost} of its writes are lost, under these keys: {keys}. Check those \
+         values; this notice ends after an hour"
+    )]
+    #[non_exhaustive]
+    RecordsDropped {
+        /// The author of the records.
+        who: String,
+        /// Their number.
+        lost: u64,
+        /// The first of their keys, quoted.
+        keys: String,
+    },
     /// No member of a region or zone answers, and some have not shut down cleanly.
     #[error(
         "the {} {name} is offline: none of its nodes answers ({members}). Start them, or repair \
@@ -556,7 +571,7 @@ impl Problem {
             Problem::PartFailed { .. } => "part_failed",
             Problem::SetAside { .. } => "set_aside",
             Problem::TasksDamaged(_) | Problem::FileDeleted(_) => "damaged_file",
-            Problem::WritesDisplaced { .. } => "writes_displaced",
+            Problem::WritesDisplaced { .. } | Problem::RecordsDropped { .. } => "writes_displaced",
             Problem::NotCounted(_) => "not_counted",
             Problem::DomainOffline { is_zone: false, .. } => "region_offline",
             Problem::DomainOffline { is_zone: true, .. } => "zone_offline",
@@ -570,6 +585,7 @@ impl Problem {
         match self {
             Problem::OtherVersion { who, .. }
             | Problem::PeerClock { who, .. }
+            | Problem::RecordsDropped { who, .. }
             | Problem::PeerNotAdmitted { who, .. } => who,
             Problem::MailStuck { to, .. } | Problem::InboxFull(to) => to,
             Problem::Quota(quota) => quota.kind.name(),

@@ -55,9 +55,21 @@ pub(super) fn recent(view: &NodeView<'_>, voters: &Voters) -> Vec<Problem> {
         && rollback.lost > 0
         && rollback.noticed.is_some_and(|at| view.now.mono.since(at) < REPORT_LOSS_FOR)
     {
-        let keys = rollback.lost_keys.iter().map(|it| format!("{:?}", String::from_utf8_lossy(it)));
-        let keys = Vec::from_iter(keys).join(", ");
+        let keys = quoted(&rollback.lost_keys);
         problems.push(Problem::WritesDisplaced { lost: rollback.lost, keys });
     }
+
+    if let Some(dropped) = view.node.dropped_records()
+        && view.now.mono.since(dropped.noticed) < REPORT_LOSS_FOR
+    {
+        let member = view.node.member(&dropped.author);
+        let who = member.map_or_else(|| dropped.author.short(), |member| member.name);
+        let keys = quoted(&dropped.keys);
+        problems.push(Problem::RecordsDropped { who, lost: dropped.count, keys });
+    }
     problems
+}
+
+fn quoted(keys: &[bytes::Bytes]) -> String {
+    Vec::from_iter(keys.iter().map(|key| format!("{:?}", String::from_utf8_lossy(key)))).join(", ")
 }

@@ -334,6 +334,12 @@ impl Sink for Effects {
         }
     }
 
+    fn sync_kept(&mut self) {
+        if let Some(others) = &self.others {
+            others.request_sync();
+        }
+    }
+
     fn done(&mut self, id: WriteId, result: Result<Receipt, WriteError>) {
         self.observe(|observer| observer.written(result.as_ref().map(|_| ())));
         self.writes.ended(&result);

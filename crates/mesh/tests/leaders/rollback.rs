@@ -219,7 +219,7 @@ async fn of_two_voters_that_both_start_alone_one_stays() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn offline_writes_of_a_folder_that_went_back_displace_no_value_and_a_counter_is_reported() {
+async fn offline_writes_of_a_folder_that_went_back_displace_no_value_and_no_count() {
     for offline_restarts in [0, 2] {
         let mut cluster = Cluster::new("Aa", 2, 1).await;
         cluster.nodes[1].incr("count", 1).await.unwrap();
@@ -246,10 +246,9 @@ async fn offline_writes_of_a_folder_that_went_back_displace_no_value_and_a_count
             eventually(|| async { node.list("").await.unwrap().len() == 6 }).await;
             assert_eq!(node.get("later/1").await.unwrap().unwrap().value, "later");
             assert_eq!(node.get("both").await.unwrap().unwrap().value, "offline");
+            eventually(|| async { node.counter("count").await.unwrap() == Some(7) }).await;
+            assert!(!problem_names(node).await.contains(&"writes_displaced"));
         }
-        let problems = cluster.nodes[1].health().await.unwrap().problems;
-        let displaced = problems.iter().find(|it| it.name() == "writes_displaced").unwrap();
-        assert!(displaced.to_string().contains(r#"keys: "count"."#), "{displaced}");
     }
 }
 
@@ -272,7 +271,7 @@ async fn a_value_that_was_deleted_offline_after_an_ordinary_restart_stays_delete
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_peer_returns_a_displaced_value_when_it_meets_the_author_later() {
+async fn a_forgotten_value_stays_although_its_holder_first_gets_the_new_one_from_another_member() {
     let mut cluster = Cluster::new("Aaa", 3, 1).await;
     sleep(seconds(10)).await;
     let before = snapshot(&mut cluster, 1).await;

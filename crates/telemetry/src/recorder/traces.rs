@@ -88,7 +88,8 @@ impl Recorder {
         let end = unix_nanos();
         let NodeTracer { id, name, zone, .. } = &*self.tracer;
         let sender = peer.to_string();
-        let mut all = message.leaves().iter().filter_map(|leaf| message.record(leaf)?.head.trace);
+        let mut all =
+            message.leaves().iter().filter_map(|leaf| message.record(leaf)?.head.trace_context());
         let traced = self.traced.entry(fields.author).or_default();
         for first in all.by_ref().take(MAX_SPANS_PER_AUTHOR - *traced) {
             *traced += 1;

@@ -43,6 +43,8 @@ pub(super) struct Author {
     vacant: bool,
     /// The author has left (see [`super::departed`]).
     pub(super) departed: bool,
+    /// A slot of the author has had two records, so lookups have to check for a second one.
+    pub(super) has_seconds: bool,
 }
 
 struct Conviction {
@@ -60,6 +62,7 @@ impl Author {
             convictions: Vec::new(),
             vacant: false,
             departed: false,
+            has_seconds: false,
         }
     }
 
@@ -70,6 +73,12 @@ impl Author {
     /// The floor that its newest header signs; zero if there is none.
     pub(super) fn floor(&self) -> Age {
         if self.frames.is_empty() { Age::default() } else { self.newest.fields.floor }
+    }
+
+    /// The lowest rank that its floor and its convictions allow.
+    pub(super) fn lowest_rank(&self) -> Age {
+        let Some(last) = self.convictions.last() else { return self.floor() };
+        self.floor().max((Incarnation(last.incarnation.0.saturating_add(1)), Seq(0)))
     }
 
     /// Inserts `frame`, whose header is `header`, into the list of frames at `at`.
@@ -199,6 +208,7 @@ impl Store {
         self.root = None;
         let up_to = if identity_convicted { None } else { convicted.last().copied() };
         self.drop_incarnations(author, up_to, on);
+        self.drop_ranked_below(author, self.authors[author as usize].lowest_rank(), on);
 
         let mesh = self.settings.mesh;
         if identity_convicted {
@@ -302,21 +312,11 @@ impl Store {
         let before = who.floor();
         let floor = header.fields.floor;
         who.newest = header;
-        if floor == before {
-            return;
-        }
-
-        for frame in self.authors[author as usize].frames.clone() {
-            if floor < before {
+        if floor > before {
+            self.drop_ranked_below(author, floor, on);
+        } else if floor < before {
+            for &frame in &self.authors[author as usize].frames {
                 self.frames[frame as usize].complete = false;
-                continue;
-            }
-
-            for entry in self.frames[frame as usize].live() {
-                if self.age(&self.entries[entry as usize]) < floor {
-                    self.release(entry);
-                    self.remove_entry(entry, on);
-                }
             }
         }
     }

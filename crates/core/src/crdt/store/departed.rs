@@ -71,7 +71,8 @@ impl Store {
 
         for &frame in &who.frames {
             for entry in self.frames[frame as usize].live() {
-                if !self.live_record(entry)?.record.head.ephemeral {
+                let head = self.live_record(entry)?.record.head;
+                if !head.ephemeral || head.has_lineage() {
                     return None;
                 }
             }

@@ -6,7 +6,7 @@ use crate::crdt::ValueKind;
 use crate::crdt::value::Subject;
 use crate::digest::Position;
 use crate::frame::record::RECORD_HEAD_LEN;
-use crate::frame::{Hash, Kind, Record, Slot, SlotId};
+use crate::frame::{Hash, Kind, Slot, SlotId};
 
 // Offsets and flags in the head of an encoded record, as `Record::read` decodes it.
 pub(super) const KIND_OFFSET: usize = 2;
@@ -14,6 +14,7 @@ const FLAGS_OFFSET: usize = 3;
 const AGENT_LEN_OFFSET: usize = 4;
 const TOMBSTONE_FLAG: u8 = 1;
 const TRACE_FLAG: u8 = 4;
+const TRACE_LEN: usize = 24;
 
 /// A replicated record, header, conviction or denial. The incarnation and sequence number of a
 /// record follow from its frame ([`Store::age`](super::Store::age)).
@@ -23,6 +24,8 @@ pub(super) struct Entry {
     pub(super) frame: u32,
     pub(super) slot: Slot,
     pub(super) part: u8,
+    /// Whether it is the older of two records in its slot.
+    pub(super) is_second: bool,
     pub(super) index: u16,
     /// Whether the digests do not contain the last change yet.
     pub(super) dirty: bool,
@@ -51,12 +54,17 @@ impl Entry {
             Content::Conviction(at) => *at,
             Content::Denial(statement) => denials::position(statement),
             Content::Freeze(freeze) => freeze.0,
-            _ => Position::on_page(authors[self.author as usize].salt, self.slot_id().on_page()),
+            _ => Position::on_page(authors[self.author as usize].salt, self.on_page()),
         }
     }
 
     pub(super) const fn slot_id(&self) -> SlotId {
         SlotId::new(self.slot, self.part)
+    }
+
+    /// Its page in the digests, and its offset within that page.
+    pub(super) const fn on_page(&self) -> (u16, usize) {
+        if self.is_second { self.slot_id().on_second_page() } else { self.slot_id().on_page() }
     }
 
     pub(super) const fn is_marker(&self) -> bool {
@@ -85,15 +93,12 @@ impl Entry {
     }
 }
 
-/// The subject of the encoded record. Fast path: without trace context and agent, the payload
-/// directly follows the fixed fields, so the record need not be decoded.
+/// The subject of a record that was read before. The payload follows the fixed fields, the trace
+/// field and the agent, so the record need not be decoded again.
 pub(super) fn subject_in(bytes: &[u8]) -> Option<Subject<'_>> {
-    let (head, payload) = bytes.split_at_checked(RECORD_HEAD_LEN)?;
-    if head[FLAGS_OFFSET] & TRACE_FLAG != 0 || head[AGENT_LEN_OFFSET] != 0 {
-        let record = Record::stored(bytes)?;
-        return Subject::of(record.head.kind, record.payload);
-    }
-
+    let (head, rest) = bytes.split_at_checked(RECORD_HEAD_LEN)?;
+    let trace_len = if head[FLAGS_OFFSET] & TRACE_FLAG == 0 { 0 } else { TRACE_LEN };
+    let payload = rest.get(trace_len + usize::from(head[AGENT_LEN_OFFSET])..)?;
     Subject::of(Kind(head[KIND_OFFSET]), payload)
 }
 

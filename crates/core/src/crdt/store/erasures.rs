@@ -139,8 +139,7 @@ impl Store {
         let author = self.find_author(&erasure.author)?;
 
         let mut named = Vec::new();
-        for &slot in erasure.ages.keys() {
-            let Some(ix) = self.find_slot(author, slot) else { continue };
+        for ix in erasure.ages.keys().flat_map(|slot| self.find_both(author, *slot)).flatten() {
             // An erasure may name its own slot, and has no frame while it is being removed.
             if ix != entry && self.names(&erasure, written, ix) {
                 named.push(ix);

@@ -21,7 +21,7 @@ use slab::Slab;
 
 use super::author::Author;
 use super::keys::Keys;
-use super::{Entry, EntryIx, Hash, NONE, NodeId, Root, SlotId, Store};
+use super::{Entry, EntryIx, Hash, NONE, NodeId, Root, Store};
 use crate::digest::lthash::LtHash;
 use crate::digest::{PageIds, SLOTS_OF_PAGE, Tree, page_elements};
 use crate::rng::mix;
@@ -121,7 +121,7 @@ impl Store {
         let entry = &self.entries[ix as usize];
         let is_marker = entry.is_marker();
         if !is_marker
-            && let Some(lone) = index.pages.lone_entry(entry.author, entry.slot_id(), &self.entries)
+            && let Some(lone) = index.pages.lone_entry(entry, &self.entries)
             && self.entries[lone as usize].dirty
         {
             self.flush();
@@ -211,7 +211,7 @@ pub(super) struct Pages {
 
 /// The author and the number of the page that holds `entry`.
 fn page_of(entry: &Entry) -> (u32, u16) {
-    let (number, _) = entry.slot_id().on_page();
+    let (number, _) = entry.on_page();
     (entry.author, number)
 }
 
@@ -231,7 +231,7 @@ pub(super) fn root_of(entries: &Slab<Entry>) -> Root {
     for page in records.chunk_by(|a, b| page_of(a) == page_of(b)) {
         let mut ids = PageIds::default();
         for entry in page {
-            let (_, at) = entry.slot_id().on_page();
+            let (_, at) = entry.on_page();
             ids[at] = entry.id;
         }
         page_elements(&[ids], |_, element| set.add(element));
@@ -270,10 +270,14 @@ impl Pages {
         self.table.find(hash, |page| self.place(*page, entries) == (author, number)).copied()
     }
 
-    pub(super) fn find(&self, author: u32, slot: SlotId, entries: &Slab<Entry>) -> Option<EntryIx> {
-        let (number, at) = slot.on_page();
+    pub(super) fn find(
+        &self,
+        author: u32,
+        (number, at): (u16, usize),
+        entries: &Slab<Entry>,
+    ) -> Option<EntryIx> {
         match self.page_ref(author, number, entries)? {
-            PageRef::One(ix) if entries[ix as usize].slot_id() == slot => Some(ix),
+            PageRef::One(ix) if entries[ix as usize].on_page().1 == at => Some(ix),
             PageRef::One(_) => None,
             PageRef::Many(page) => {
                 let ix = self.pages[page as usize].entries[at];
@@ -282,15 +286,10 @@ impl Pages {
         }
     }
 
-    /// The entry that is alone on the page of `slot`. Before another record is added to this page,
+    /// The entry that is alone on the page of `new`. Before another record is added to this page,
     /// the lattice hash must contain the newest id of this entry.
-    pub(super) fn lone_entry(
-        &self,
-        author: u32,
-        slot: SlotId,
-        entries: &Slab<Entry>,
-    ) -> Option<EntryIx> {
-        match self.page_ref(author, slot.on_page().0, entries)? {
+    pub(super) fn lone_entry(&self, new: &Entry, entries: &Slab<Entry>) -> Option<EntryIx> {
+        match self.page_ref(new.author, new.on_page().0, entries)? {
             PageRef::One(ix) => Some(ix),
             PageRef::Many(_) => None,
         }
@@ -302,13 +301,13 @@ impl Pages {
     pub(super) fn insert(&mut self, ix: EntryIx, entries: &Slab<Entry>) {
         let entry = &entries[ix as usize];
         let author = entry.author;
-        let (number, at) = entry.slot_id().on_page();
+        let (number, at) = entry.on_page();
 
         match self.page_ref(author, number, entries) {
             Some(PageRef::Many(page)) => self.pages[page as usize].entries[at] = ix,
             Some(PageRef::One(lone_entry)) => {
                 let other = &entries[lone_entry as usize];
-                let (_, other_at) = other.slot_id().on_page();
+                let (_, other_at) = other.on_page();
                 let mut both = [NONE; SLOTS];
                 both[other_at] = lone_entry;
                 both[at] = ix;
@@ -344,7 +343,7 @@ impl Pages {
             return;
         }
 
-        let (number, at) = entry.slot_id().on_page();
+        let (number, at) = entry.on_page();
         if let Some(PageRef::Many(page)) = self.page_ref(entry.author, number, entries) {
             self.pages[page as usize].entries[at] = NONE;
             self.touch(page);
@@ -430,8 +429,7 @@ impl Pages {
     pub(super) fn check(&self, entries: &Slab<Entry>) {
         let records: Vec<&Entry> =
             entries.iter().map(|(_, e)| e).filter(|e| !e.is_marker()).collect();
-        let mut places: Vec<_> =
-            records.iter().map(|e| (e.author, e.slot_id().on_page().0)).collect();
+        let mut places: Vec<_> = records.iter().map(|e| (e.author, e.on_page().0)).collect();
         places.sort_unstable();
         places.dedup();
         assert_eq!(self.table.len(), places.len(), "the table lists each page once");

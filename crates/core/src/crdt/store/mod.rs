@@ -1,13 +1,12 @@
-//! The replicated state of one scope: the newest record in each slot of each author, with the data
-//! that proves it. A merge keeps the record with the greatest (incarnation, seq, id), so replicas
-//! that received the same records in any order hold the same state.
+//! The replicated state of one scope: the current records in each slot of each author, with the
+//! data that proves them. Replicas that received the same records in any order hold the same state.
 //!
 //! ```text
 //!   Verified --merge--> authors  floors, convictions, frames
 //!                         |
 //!                       frames   a header and the part of its Merkle tree that proofs need
 //!                         |
-//!                       entries  one for each slot: bytes, id ---> index (above 16 entries)
+//!                       entries  one for each record: bytes, id -> index (above 16 entries)
 //!                                                                  pages, keys, tree, lattice hash
 //!   repair  <--export-- entries + frames: whole frames or proofs
 //!   views   <--read---- entries of a key
@@ -26,6 +25,7 @@ mod ignored;
 mod index;
 mod keys;
 mod read;
+mod slot;
 
 use core::ops::RangeInclusive;
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,18 +36,20 @@ use slab::Slab;
 use crate::config::Settings;
 use crate::crdt::ValueKind;
 use crate::crdt::value::Subject;
+use crate::crdt::version::Version;
 use crate::digest::{Position, Root};
 use crate::error::Refused;
 use crate::frame::{
-    Hash, Kind, Leaf, Record, SignedHeader, Slot, SlotId, Tag, Unverified, Verified,
+    Age, Hash, Kind, Lineage, Record, SignedHeader, Slot, SlotId, Tag, Unverified, Verified,
 };
-use crate::identity::{Incarnation, NodeId, ScopeId, Seq};
+use crate::identity::{Incarnation, NodeId, ScopeId};
 use crate::time::WallMs;
 use author::{Author, FrameState, HeaderPosition, NEWEST};
 use entry::{Content, Entry, is_deletion, subject_in};
 pub(crate) use ignored::Access;
 use index::Index;
 pub use read::{Exported, Item};
+use slot::Put;
 
 /// The records of one scope.
 pub struct Store {
@@ -80,9 +82,9 @@ pub struct Store {
 /// The result of a merge.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Merged {
-    /// The number of records that are now the newest of their slots.
+    /// The number of records that were stored.
     pub won: u32,
-    /// The number of records that were not newer than those in their slots.
+    /// The number of records that were stored already, or are replaced by stored ones.
     pub stale: u32,
     /// The incarnation of the author that was convicted, because the message completed a proof of a
     /// fork.
@@ -107,38 +109,6 @@ pub type OnChange<'a> = &'a mut dyn FnMut(ValueKind, &[u8]);
 pub type EntryIx = u32;
 
 const NONE: EntryIx = u32::MAX;
-
-/// The incarnation and sequence number of a record. The greatest age in a slot wins, and between
-/// equal ages, which only a fork can produce, the greatest id.
-type Age = (Incarnation, Seq);
-
-/// A verified record that is about to be put into its slot.
-struct Put<'a> {
-    author: u32,
-    frame: u32,
-    leaf: &'a Leaf,
-    age: Age,
-    bytes: &'a [u8],
-}
-
-impl Put<'_> {
-    /// The Merkle path that came with the record, if any.
-    fn path(&self) -> Option<Box<[Hash]>> {
-        if self.leaf.path.is_empty() { None } else { Some(self.leaf.path.clone()) }
-    }
-}
-
-/// The slot of a record and its current entry. These are looked up for all records of a message
-/// before the first one is written, so that the processor can wait for several cache misses at
-/// once.
-#[derive(Clone, Copy)]
-struct Destination {
-    slot: SlotId,
-    entry: Option<EntryIx>,
-    /// Whether the entry has the same subject as the record. This does not change before the record
-    /// is put, because a message puts only its newest record into a slot.
-    same_key: bool,
-}
 
 impl Store {
     /// An empty scope. `hash_seed` is secret.
@@ -182,22 +152,24 @@ impl Store {
         if let Some(why) = who.refuses(fields.incarnation) {
             return Err(why);
         }
-        let floor = who.floor();
-        if (fields.incarnation, fields.seq_end()) <= floor {
+        if (fields.incarnation, fields.seq_end()) <= who.floor() {
             return Err(Refused::Floored);
         }
 
-        let nothing_new = message.slots().all(|(seq, slot)| {
-            let age = (fields.incarnation, seq);
-            let stored = self.find_slot(author, slot);
-            age < floor || stored.is_some_and(|ix| self.age(&self.entries[ix as usize]) >= age)
-        });
+        let lowest = who.lowest_rank();
+        let nothing_new = message
+            .encoded_records()
+            .all(|(seq, bytes)| !self.may_keep(author, lowest, (fields.incarnation, seq), bytes));
 
         match self.locate_header(author, header) {
             HeaderPosition::Kept(frame) if *self.frames[frame as usize].header == **header => {
                 let state = &self.frames[frame as usize];
+                // A rewrite is needed again if an erasure or a denial drops what has replaced it.
+                let is_rewrite = |(_, record): (_, Record<'_>)| {
+                    Lineage::of(&record.head).is_some_and(|lineage| lineage.rank.is_some())
+                };
                 let complete = message.tag() == Tag::Frame && state.complete;
-                if nothing_new || complete {
+                if nothing_new || (complete && !message.records().any(is_rewrite)) {
                     return Ok(Known::Duplicate);
                 }
                 Ok(Known::Header(Arc::clone(&state.header)))
@@ -210,6 +182,19 @@ impl Store {
                 Ok(if old && nothing_new { Known::Duplicate } else { Known::Nothing })
             }
         }
+    }
+
+    /// Whether a merge may store the unverified record `bytes`.
+    fn may_keep(&self, author: u32, lowest: Age, age: Age, bytes: &[u8]) -> bool {
+        let stored = self.find_both(author, SlotId::of(bytes));
+        if stored.into_iter().flatten().any(|ix| self.age(&self.entries[ix as usize]) == age) {
+            return false;
+        }
+
+        // The id only decides between equal ages.
+        let Some(record) = Record::stored(bytes) else { return false };
+        let version = Version::new(age, &[0; 32], record);
+        version.rank() >= lowest && self.effect(stored, &version).is_kept
     }
 
     /// Merges a verified message and appends the entries that changed to `changed`.
@@ -287,21 +272,23 @@ impl Store {
         changed: &mut Vec<EntryIx>,
         on: OnChange<'_>,
     ) {
-        let floor = self.authors[author as usize].floor();
+        let lowest = self.authors[author as usize].lowest_rank();
         let incarnation = v.header().fields.incarnation;
         self.frames[frame as usize].reserve(v.leaves().len());
         let first = changed.len();
-        let destinations: Vec<Destination> =
+        // All slots are looked up before the first record is written, so that the processor can
+        // wait for several cache misses at once.
+        let destinations: Vec<_> =
             v.leaves().iter().map(|leaf| self.destination(author, v.record_bytes(leaf))).collect();
-        let fills_empty_slots = destinations.iter().all(|place| place.entry.is_none());
+        let fills_empty_slots = destinations.iter().all(|(entry, _)| entry.is_none());
 
         // Merge the newest record first, so that a record overwritten within the same frame is
-        // never stored. Otherwise the frame could lose its last live record and be dropped during
-        // its own merge.
+        // never stored.
         for (leaf, destination) in v.leaves().iter().zip(destinations).rev() {
-            let age = (incarnation, v.seq(leaf));
-            let put = Put { author, frame, leaf, age, bytes: v.record_bytes(leaf) };
-            if age >= floor
+            let Some(record) = v.record(leaf) else { continue };
+            let version = Version::new((incarnation, v.seq(leaf)), &leaf.id, record);
+            let put = Put { author, frame, leaf, bytes: v.record_bytes(leaf), version };
+            if version.rank() >= lowest
                 && let Some(entry) = self.put(&put, destination, on)
             {
                 merged.won += 1;
@@ -333,121 +320,16 @@ impl Store {
         }
     }
 
-    fn destination(&self, author: u32, bytes: &[u8]) -> Destination {
-        let slot = SlotId::of(bytes);
-        let entry = self.find_slot(author, slot);
+    /// The first entry in the slot of the record `bytes`, and whether it has the same subject.
+    fn destination(&self, author: u32, bytes: &[u8]) -> (Option<EntryIx>, bool) {
+        let entry = self.find_slot(author, SlotId::of(bytes));
 
         // Records without a subject may be erasures, which have an index of their own.
         let same_key = match entry.and_then(|ix| self.entries[ix as usize].subject()) {
             Some(subject) => subject_in(bytes) == Some(subject),
             None => false,
         };
-        Destination { slot, entry, same_key }
-    }
-
-    fn find_slot(&self, author: u32, slot: impl Into<SlotId>) -> Option<EntryIx> {
-        let slot = slot.into();
-        if let Some(index) = &self.index {
-            return index.pages.find(author, slot, &self.entries);
-        }
-
-        for (ix, entry) in &self.entries {
-            if entry.author == author && entry.slot_id() == slot && !entry.is_marker() {
-                return Some(ix as EntryIx);
-            }
-        }
-        None
-    }
-
-    fn age(&self, record: &Entry) -> Age {
-        self.frames[record.frame as usize].age(record.index)
-    }
-
-    fn is_newer(&self, put: &Put<'_>, stored: &Entry) -> bool {
-        (put.age, &put.leaf.id) > (self.age(stored), &stored.id)
-    }
-
-    fn put(&mut self, put: &Put<'_>, place: Destination, on: OnChange<'_>) -> Option<EntryIx> {
-        // A newer record of the same message may have filled the slot meanwhile.
-        let stored = place.entry.or_else(|| self.find_slot(put.author, place.slot));
-        let entry = match stored {
-            Some(entry) if !self.is_newer(put, &self.entries[entry as usize]) => return None,
-            Some(entry) => {
-                // The record is added before the old one is released, because a frame without live
-                // records is dropped.
-                self.frames[put.frame as usize].add(put.leaf.index, entry);
-                self.supersede(entry, put, place.same_key, on);
-                entry
-            }
-            None => {
-                let entry = self.add_entry(Self::fresh(put, place.slot));
-                self.frames[put.frame as usize].add(put.leaf.index, entry);
-                entry
-            }
-        };
-        self.root = None;
-
-        match subject_in(put.bytes) {
-            Some(Subject { kind, key, .. }) if self.allows(put.author, Some(key)) => on(kind, key),
-            Some(_) => {}
-            None => self.report_erased(entry, on),
-        }
-        Some(entry)
-    }
-
-    fn fresh(put: &Put<'_>, slot: SlotId) -> Entry {
-        Entry {
-            author: put.author,
-            frame: put.frame,
-            slot: slot.number(),
-            part: slot.part(),
-            index: put.leaf.index,
-            dirty: false,
-            id: put.leaf.id,
-            content: Content::Record(put.bytes.into()),
-            path: put.path(),
-        }
-    }
-
-    fn supersede(&mut self, entry: EntryIx, put: &Put<'_>, same_key: bool, on: OnChange<'_>) {
-        if !same_key {
-            // Before the release, which may drop the frame that has the age of the old record.
-            if let Some((kind, key)) = self.entries[entry as usize].key()
-                && self.affects_view(entry)
-            {
-                on(kind, key);
-            }
-            self.report_erased(entry, on);
-            self.unlink_key(entry);
-            self.unlink_erasure(entry);
-        }
-
-        self.release(entry);
-        self.overwrite(entry, put);
-
-        if !same_key {
-            self.link_key(entry);
-            self.link_erasure(entry);
-        }
-    }
-
-    fn overwrite(&mut self, entry: EntryIx, put: &Put<'_>) {
-        let stored = &mut self.entries[entry as usize];
-        // The index notes the old id, so this comes first.
-        if let Some(index) = &mut self.index {
-            index.changes(entry, stored);
-        }
-
-        stored.id = put.leaf.id;
-        stored.frame = put.frame;
-        stored.index = put.leaf.index;
-        match &mut stored.content {
-            Content::Record(bytes) if bytes.len() == put.bytes.len() => {
-                bytes.copy_from_slice(put.bytes);
-            }
-            content => *content = Content::Record(put.bytes.into()),
-        }
-        stored.path = put.path();
+        (entry, same_key)
     }
 
     fn add_entry(&mut self, entry: Entry) -> EntryIx {
@@ -502,6 +384,7 @@ impl Store {
             frame,
             slot,
             part: 0,
+            is_second: false,
             index: 0,
             dirty: false,
             id,
@@ -541,7 +424,13 @@ impl Store {
 
         self.index_remove(entry);
         self.unlink_erasure(entry);
-        self.entries.remove(entry as usize);
+        let removed = self.entries.remove(entry as usize);
+
+        if !removed.is_marker()
+            && let Some(second) = self.find_second(removed.author, removed.slot_id())
+        {
+            self.change_ways(&[second]);
+        }
     }
 
     /// The root over all entries. Two replicas with equal roots hold the same state.

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::author::{Author, NEWEST};
-use super::{Entry, EntryIx, Hash, NONE, NodeId, SignedHeader, Slot, Store, ValueKind};
+use super::entry::KIND_OFFSET;
+use super::{Entry, EntryIx, Hash, Kind, NONE, NodeId, SignedHeader, Slot, Store, ValueKind};
 use crate::admission::Denial;
 use crate::codec::Writer;
 use crate::crdt::LiveRecord;
@@ -155,7 +156,13 @@ impl Store {
         Some(LiveRecord { author, incarnation, seq, id: entry.id, record })
     }
 
-    /// The record in a slot.
+    /// The kind of an entry's record, without decoding it.
+    pub(crate) fn kind_of(&self, ix: EntryIx) -> Option<Kind> {
+        let entry = self.entries.get(ix as usize).filter(|entry| !entry.is_marker())?;
+        entry.bytes().get(KIND_OFFSET).copied().map(Kind)
+    }
+
+    /// The record in a slot; the newer one, if there are two.
     #[must_use]
     pub fn record(&self, author: &NodeId, slot: Slot) -> Option<LiveRecord<'_>> {
         self.live_record(self.entry_at(author, slot)?)
@@ -346,8 +353,7 @@ impl Store {
     }
 
     /// Encodes one record. Unlike [`Store::export`], this never includes others of its frame.
-    pub(crate) fn export_alone(&self, author: &NodeId, slot: Slot) -> Option<Bytes> {
-        let ix = self.entry_at(author, slot)?;
+    pub(crate) fn export_alone(&self, ix: EntryIx) -> Option<Bytes> {
         let entry = self.entries.get(ix as usize)?;
         Some(self.proof(entry.frame, &[(ix, entry)]))
     }

@@ -4,7 +4,7 @@ use core::time::Duration;
 
 use proptest::prelude::*;
 
-use super::drafting::{plan, plan_clearing};
+use super::drafting::{Author, plan, plan_clearing};
 use super::value::Subject;
 use super::*;
 
@@ -12,14 +12,27 @@ impl Replica {
     fn clear(&mut self, kind: ValueKind, wall: u64) -> bool {
         let held: Vec<_> = self.slots.values().map(Stored::live_record).collect();
         let whole = Subject { kind, key: b"k", member: None };
-        let planned = plan_clearing(whole, self.me, &held, &mut self.clock, WallMs(wall));
+        let planned = plan_clearing(
+            whole,
+            Author { id: self.me, start: None },
+            &held,
+            &mut self.clock,
+            WallMs(wall),
+        );
         planned.map(|(draft, _)| draft).map(|draft| self.store(draft, NO_ID)).is_some()
     }
 
     fn write_for(&mut self, op: &Op, ttl_ms: u64, wall: u64) {
         let held: Vec<_> = self.slots.values().map(Stored::live_record).collect();
         let ttl = Some(Duration::from_millis(ttl_ms));
-        let planned = plan(op, ttl, self.me, &held, &mut self.clock, WallMs(wall));
+        let planned = plan(
+            op,
+            ttl,
+            Author { id: self.me, start: None },
+            &held,
+            &mut self.clock,
+            WallMs(wall),
+        );
         let (draft, _) = planned.unwrap().unwrap();
         self.store(draft, NO_ID);
     }

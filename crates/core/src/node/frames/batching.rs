@@ -64,7 +64,7 @@ impl Node {
     fn fits_into_batch(&self, scope: Scope) -> bool {
         let replica = &self.replicas[scope as usize];
         let next = &replica.writer.next.records;
-        if !next.iter().all(|record| is_for_values(record.slot)) {
+        if !next.iter().all(|record| is_for_values(record.slot) || record.is_trace()) {
             return false;
         }
 

@@ -62,7 +62,7 @@ impl Node {
             let fits = self.deferred_bytes(scope) + next.size <= MAX_BYTES
                 && self.deferred_in(scope).count() + next.records.len() < self.settings.batch_size;
             // Other records, such as a member record, may be referred to by their position.
-            let are_writes = next.records.iter().all(|record| record.write.is_some());
+            let are_writes = next.records.iter().all(|it| it.write.is_some() || it.is_trace());
             if fits && are_writes {
                 self.defer_next_frame(now, scope, sink);
             }
@@ -128,7 +128,7 @@ impl Node {
             let is_newest = (stored.incarnation, stored.seq) == deferred.position
                 && stored.incarnation == next.chain.incarnation
                 && next.records.iter().all(|record| record.slot != slot);
-            if is_newest {
+            if is_newest || deferred.record.is_trace() {
                 records.push(deferred.record);
             }
         }

@@ -31,7 +31,7 @@ use crate::config::{Settings, is_name};
 use crate::crdt::{Edit, Key};
 use crate::error::WriteError;
 use crate::frame::header::MAX_BODY;
-use crate::frame::{Chain, SlotId, Verified, sign_frame};
+use crate::frame::{Chain, Slot, SlotId, Verified, sign_frame};
 use crate::gossip::MAX_BROADCAST;
 use crate::identity::{Incarnation, ScopeId, Seq, Signer};
 use crate::messages::sink::WriteId;
@@ -109,6 +109,13 @@ pub(super) struct Unsigned {
     pub(super) bytes: Vec<u8>,
     /// The write to acknowledge when the record is on disk.
     pub(super) write: Option<(WriteId, Key)>,
+}
+
+impl Unsigned {
+    /// Whether it only carries the trace context of a write, and so travels with that.
+    fn is_trace(&self) -> bool {
+        self.slot == Slot::TRACE.into()
+    }
 }
 
 impl Outgoing {

@@ -297,7 +297,7 @@ fn a_small_frame_of_new_records_keeps_no_hashes_and_still_proves_each() {
     assert_eq!(heap(&from, &who), 216 + 8 * (records[0].len() + 8));
 
     for slot in 16..24 {
-        let proof = from.export_alone(&who.node_id(), Slot(23)).unwrap();
+        let proof = from.export_alone(from.entry_at(&who.node_id(), Slot(23)).unwrap()).unwrap();
         assert!(deliver(&mut store(), &proof).is_ok());
         merge(&mut from, &frame(&mut chain, &who, &[lww(slot, 1, 1)]));
         audit(&mut from);

@@ -11,6 +11,7 @@ mod departed;
 mod digests;
 mod knows;
 mod laws;
+mod lineages;
 mod proofs;
 mod script;
 
@@ -24,7 +25,7 @@ use crate::config::Config;
 use crate::crdt::value::{Body, Payload};
 use crate::digest::{Prefix, Summary};
 use crate::frame::{Chain, Job, RecordHead, merkle, sign_frame, verify, write_head};
-use crate::identity::{Keypair, Signer as _};
+use crate::identity::{Keypair, Seq, Signer as _};
 use crate::time::{Hlc, WallMs};
 
 /// No budget.
@@ -218,7 +219,11 @@ fn audit_index(store: &Store) {
     for (ix, e) in &store.entries {
         if !e.is_marker() {
             let id = *store.authors[e.author as usize].id();
-            assert_eq!(store.entry_at(&id, e.slot), Some(ix as EntryIx));
+            assert_eq!(
+                store.entries_in(&id, e.slot_id())[usize::from(e.is_second)],
+                Some(ix as EntryIx)
+            );
+            assert!(store.entry_in(&id, e.slot_id()).is_some(), "a second record has a first");
         }
         if let Some((kind, key)) = e.key() {
             by_key.entry((kind, key.to_vec())).or_default().insert(ix as EntryIx);

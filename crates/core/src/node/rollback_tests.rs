@@ -1,0 +1,446 @@
+//! A real node whose disk goes back in time, beside two replicas that only merge. They return no
+//! record, so whatever stays is due to the rule for merging (ADR 0152).
+
+use core::time::Duration;
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+
+use super::*;
+use crate::config::Config;
+use crate::crdt::{Edit, Key, Op, Value, ValueKind};
+use crate::error::WriteError;
+use crate::frame::{Job, Unverified, Verified, verify};
+use crate::identity::Keypair;
+use crate::messages::sink::{PersistId, WriteId};
+use crate::messages::{Lane, Persist, Receipt};
+use crate::sized;
+use crate::telemetry::Event;
+
+const PEER: NodeId = NodeId([2; 32]);
+const DAY_MS: u64 = 24 * 3_600 * 1_000;
+
+#[derive(Clone, Default)]
+struct Disk {
+    incarnation: Option<Incarnation>,
+    rows: BTreeMap<Bytes, Bytes>,
+    unanswered: Vec<PersistId>,
+    outcome: Option<Result<Receipt, WriteError>>,
+}
+
+impl Sink for Disk {
+    fn persist(&mut self, batch: Persist) {
+        self.unanswered.push(batch.id);
+        self.incarnation = batch.incarnation.or(self.incarnation);
+        self.rows.extend(batch.records.into_iter().map(|row| (row.key, row.bytes)));
+    }
+    fn done(&mut self, _: WriteId, outcome: Result<Receipt, WriteError>) {
+        self.outcome = Some(outcome);
+    }
+    fn send(&mut self, _: &[PeerIx], _: Lane, _: &Message) {}
+    fn changed(&mut self, _: Scope, _: ValueKind, _: &[u8]) {}
+    fn connect(&mut self, _: NodeId, _: bool) {}
+    fn disconnect(&mut self, _: PeerIx, _: Close) {}
+    fn emit(&mut self, _: Event) {}
+}
+
+struct Author {
+    node: Node,
+    disk: Disk,
+    tuning: Tuning,
+    now: Now,
+}
+
+fn settings() -> Arc<Settings> {
+    Settings::new(Config { has_disk: true, ..Config::default() }).unwrap()
+}
+
+fn key(name: &str) -> Key {
+    Key::try_from(name.as_bytes()).unwrap()
+}
+
+fn replica() -> Store {
+    Store::new(settings(), ScopeId::MESH, 1)
+}
+
+fn messages_of(store: &Store) -> Vec<Verified> {
+    let mut all = Vec::new();
+    for bytes in store.export(&Vec::from_iter(store.all_entries()), usize::MAX).messages {
+        let message = Unverified::read(&bytes).unwrap();
+        let header = Arc::clone(message.header());
+        all.push(verify(Job::new(message, settings().mesh).with_known_header(&header)).unwrap());
+    }
+    all
+}
+
+impl Author {
+    fn new(protocol: u8, slots_per_pool: u32) -> Self {
+        let tuning = Tuning { protocol, slots_per_pool, ..Tuning::default() };
+        Self::start(Disk::default(), tuning, Now { mono: Time::ZERO, wall: WallMs(1 << 40) })
+    }
+
+    fn start(disk: Disk, tuning: Tuning, now: Now) -> Self {
+        let restored = Restored {
+            incarnation: disk.incarnation,
+            records: disk.rows.values().cloned().collect(),
+            new_key: disk.incarnation.is_none(),
+            ..Restored::default()
+        };
+        let signer = Keypair::from_secret(&[1; 32]);
+        let mut node = Node::new(settings(), Box::new(signer), &restored, 1, now);
+        node.set_tuning(tuning);
+        node.found_mesh(&Keypair::from_secret(&[9; 32]));
+        // This turns the repair of ADR 0131 off.
+        node.writer.gaps = None;
+
+        let mut author = Author { node, disk, tuning, now };
+        author.wait(10);
+        author
+    }
+
+    fn restart(&mut self) {
+        self.roll_back(&self.disk.clone());
+    }
+
+    fn roll_back(&mut self, disk: &Disk) {
+        self.now.wall.0 += 10;
+        *self = Self::start(disk.clone(), self.tuning, self.now);
+    }
+
+    fn handle(&mut self, input: Input<'_>) {
+        self.node.handle(self.now, input, &mut self.disk);
+        while let Some(id) = self.disk.unanswered.pop() {
+            self.node.handle(self.now, Input::Persisted(id, Ok(())), &mut self.disk);
+        }
+    }
+
+    fn wait(&mut self, ms: u64) {
+        self.now.mono = self.now.mono + Duration::from_millis(ms);
+        self.now.wall.0 += ms;
+        self.handle(Input::Timeout);
+    }
+
+    /// Returns whether the write has changed anything.
+    fn edit(&mut self, edit: Edit) -> Result<bool, WriteError> {
+        self.node.edit(self.now, WriteId(0), Scope::Mesh, "", edit, &mut self.disk);
+        self.wait(30);
+        Ok(self.disk.outcome.take().unwrap()?.seq.is_some())
+    }
+
+    fn incr(&mut self, name: &str, by: i64) {
+        self.edit(Edit::Lasting(Op::Incr { key: key(name), by })).unwrap();
+    }
+
+    fn set(&mut self, name: &str) -> Result<bool, WriteError> {
+        self.edit(Edit::Lasting(Op::Set { key: key(name), value: "v".into(), ttl: None }))
+    }
+
+    fn store(&self) -> &Store {
+        self.node.store(Scope::Mesh)
+    }
+
+    fn counter(&self, name: &str) -> Option<i128> {
+        self.store().counter(&key(name), self.now.wall)
+    }
+
+    fn shares(&self, name: &str) -> usize {
+        let records = self.store().live_records(ValueKind::Counter, name.as_bytes());
+        records.iter().filter(|live| live.shows(self.now.wall)).count()
+    }
+
+    /// Both get all records of the other.
+    fn meet(&mut self, holder: &mut Store) {
+        for message in messages_of(self.store()) {
+            holder.merge(&message, &mut Vec::new(), &mut |_, _| ()).unwrap();
+        }
+        self.learn(holder);
+    }
+
+    fn learn(&mut self, holder: &Store) {
+        self.handle(Input::LinkUp { node: PEER, dialled: true });
+        let via = self.node.peer(&PEER).unwrap();
+        for message in messages_of(holder) {
+            self.handle(Input::Verified(via, Lane::Bulk, &message));
+        }
+    }
+
+    /// From now on, the node takes it that all members have agreed with it.
+    fn settle(&mut self) {
+        self.node.set_contacts(Contacts::None);
+    }
+}
+
+/// The writes that had an effect, by their times.
+type Writes = BTreeMap<WallMs, Edit>;
+
+fn any_edit(rng: &mut Rng) -> Edit {
+    let value = key(&format!("value-{}", rng.below(8)));
+    let member = Bytes::from(vec![rng.below(4) as u8]);
+    let text = Bytes::from(rng.next_u64().to_le_bytes().repeat(40));
+    Edit::Lasting(match rng.below(17) {
+        0..=3 => Op::Set { key: value, value: text, ttl: None },
+        4 => Op::Set { key: value, value: text, ttl: Some(Duration::from_secs(1)) },
+        5..=7 => Op::Delete { key: value },
+        8 | 9 => Op::Add { key: key("set"), member },
+        10 => Op::Remove { key: key("set"), member },
+        11..=13 => Op::Incr { key: key("counter"), by: 1 },
+        14 => Op::Max { key: key("max"), value: rng.below(100).into() },
+        15 => Op::Put { key: key("multi"), value: text },
+        _ => return Edit::Clear(key(["set", "counter", "max", "multi"][rng.below(4) as usize])),
+    })
+}
+
+/// What readers should see after `writes`, as a text for each key.
+fn expected(writes: &Writes) -> BTreeMap<Key, String> {
+    let mut shown = BTreeMap::new();
+    let mut members = BTreeSet::new();
+    let mut numbers = BTreeMap::new();
+    for edit in writes.values() {
+        let Edit::Lasting(op) = edit else {
+            shown.remove(edit.key());
+            numbers.remove(edit.key());
+            members.retain(|_| *edit.key() != key("set"));
+            continue;
+        };
+        match op.clone() {
+            Op::Set { key, value, ttl: None } | Op::Put { key, value } => {
+                shown.insert(key, format!("{value:?}"));
+            }
+            Op::Set { key, .. } | Op::Delete { key } => drop(shown.remove(&key)),
+            Op::Add { member, .. } => drop(members.insert(member)),
+            Op::Remove { member, .. } => drop(members.remove(&member)),
+            Op::Incr { key, by } => *numbers.entry(key).or_insert(0) += by,
+            Op::Max { key, value } | Op::Min { key, value } => {
+                let best = numbers.entry(key).or_insert(value);
+                *best = value.max(*best);
+            }
+        }
+    }
+
+    shown.extend(numbers.into_iter().map(|(key, number)| (key, number.to_string())));
+    if !members.is_empty() {
+        shown.insert(key("set"), format!("{:?}", Vec::from_iter(members)));
+    }
+    shown
+}
+
+fn shown(store: &Store, now: WallMs) -> BTreeMap<Key, String> {
+    let mut shown = BTreeMap::new();
+    for (key, kind) in store.keys(b"") {
+        let text = match store.read(kind, &key, now) {
+            Some(Value::Lww(entry)) => format!("{:?}", entry.value),
+            Some(Value::Multi(all)) => all.iter().map(|it| format!("{:?}", it.value)).collect(),
+            Some(Value::Counter(sum)) => sum.to_string(),
+            Some(Value::Set(members)) => format!("{members:?}"),
+            Some(Value::Max(value) | Value::Min(value)) => value.to_string(),
+            None => continue,
+        };
+        shown.insert(key, text);
+    }
+    shown
+}
+
+/// Plays one history with one rollback. Returns whether the holders show all that either has got.
+fn keeps_everything(seed: u64, protocol: u8) -> bool {
+    let mut rng = Rng::new(seed);
+    // In so few slots, the writes before and after the rollback meet.
+    let mut author = Author::new(protocol, 31);
+    let mut writes = Writes::new();
+    let mut holders = [(replica(), Writes::new()), (replica(), Writes::new())];
+    let mut snapshots = vec![(author.disk.clone(), Writes::new())];
+    let rollback_at = 20 + rng.below(50);
+
+    for step in 0..90 {
+        if step == rollback_at {
+            let (disk, then) = &snapshots[rng.below(snapshots.len() as u32) as usize];
+            author.roll_back(disk);
+            writes.clone_from(then);
+        }
+
+        let mut met = Vec::new();
+        match rng.below(100) {
+            0..7 => author.restart(),
+            7..11 => snapshots.push((author.disk.clone(), writes.clone())),
+            11..20 => author.wait(20_000),
+            20..32 => met.push(usize::from(rng.below(4) == 0)),
+            32..36 => met.extend([0, 1, 0]),
+            _ => {
+                let (time, edit) = (author.now.wall, any_edit(&mut rng));
+                if author.edit(edit.clone()).unwrap() {
+                    writes.insert(time, edit);
+                }
+            }
+        }
+
+        for &holder in &met {
+            let (store, held) = &mut holders[holder];
+            author.meet(store);
+            writes.append(held);
+            held.clone_from(&writes);
+        }
+        if met.len() > 1 {
+            author.settle();
+        }
+    }
+
+    // In half of the histories, the author never returns.
+    let [(mut all, mut held), (other, mut held_by_other)] = holders;
+    if seed.is_multiple_of(2) {
+        author.restart();
+        author.meet(&mut all);
+        held.append(&mut writes);
+    }
+    for message in messages_of(&other) {
+        all.merge(&message, &mut Vec::new(), &mut |_, _| ()).unwrap();
+    }
+    held.append(&mut held_by_other);
+    shown(&all, WallMs(author.now.wall.0 + 2_000)) == expected(&held)
+}
+
+#[test]
+fn one_rollback_destroys_nothing_that_another_replica_holds() {
+    for seed in 0..sized(60, 10_000) {
+        assert!(keeps_everything(seed, 6), "seed {seed}");
+    }
+}
+
+#[test]
+fn such_histories_lose_writes_before_version_6() {
+    assert!((0..20).any(|seed| !keeps_everything(seed, 5)));
+}
+
+#[test]
+fn tidying_an_old_disk_does_not_replace_a_later_write_also_before_version_6() {
+    for protocol in [5, 6] {
+        let mut author = Author::new(protocol, u32::MAX);
+        let ttl = Some(Duration::from_secs(1));
+        author
+            .edit(Edit::Lasting(Op::Set { key: key("plan"), value: vec![0; 500].into(), ttl }))
+            .unwrap();
+        let snapshot = author.disk.clone();
+        author.set("plan").unwrap();
+        let mut holder = replica();
+        author.meet(&mut holder);
+
+        author.roll_back(&snapshot);
+        for _ in 0..3 {
+            author.wait(20_000);
+        }
+        author.meet(&mut holder);
+        assert!(holder.get(&key("plan"), author.now.wall).is_some(), "{protocol}");
+    }
+}
+
+#[test]
+fn without_a_rollback_no_slot_has_a_second_record() {
+    let mut author = Author::new(5, 16);
+    let mut holder = replica();
+    let mut rng = Rng::new(1);
+    for step in 0..600 {
+        if step % 50 == 49 {
+            // The records of version 5 are followed by those of version 6.
+            author.tuning.protocol = if step < 100 { 5 } else { 6 };
+            author.restart();
+        }
+        author.edit(any_edit(&mut rng)).unwrap();
+        if step % 7 == 0 {
+            author.wait(20_000);
+            author.meet(&mut holder);
+        }
+    }
+
+    // So a member of version 5, which keeps the newest record of each slot, has the same root.
+    assert!(!holder.has_seconds(&author.node.id()));
+    assert!(!author.store().has_seconds(&author.node.id()));
+}
+
+#[test]
+fn the_shares_of_a_counter_are_bounded_and_old_ones_are_folded() {
+    let mut author = Author::new(6, u32::MAX);
+    for start in 1..=50 {
+        author.incr("counter", 3);
+        author.incr("counter", -1);
+        assert_eq!(author.counter("counter"), Some(2 * start));
+        assert!(author.shares("counter") <= 33);
+        author.restart();
+    }
+
+    author.now.wall.0 += 31 * DAY_MS;
+    author.restart();
+    author.incr("counter", 1);
+    assert_eq!((author.counter("counter"), author.shares("counter")), (Some(101), 2));
+}
+
+#[test]
+fn a_counter_expires_as_a_whole_with_its_last_increment() {
+    let mut author = Author::new(6, u32::MAX);
+    let for_a_minute =
+        Edit::Expiring(Op::Incr { key: key("hits"), by: 1 }, Duration::from_secs(60));
+    author.incr("hits", 10);
+    for count in 11..=13 {
+        author.restart();
+        author.edit(for_a_minute.clone()).unwrap();
+        author.wait(40_017);
+        assert_eq!(author.counter("hits"), Some(count));
+    }
+
+    for _ in 0..2_100 {
+        author.now.wall.0 += 10;
+        assert!([Some(13), None].contains(&author.counter("hits")));
+    }
+    assert_eq!(author.counter("hits"), None);
+
+    author.restart();
+    author.edit(for_a_minute).unwrap();
+    author.restart();
+    author.incr("hits", 1);
+    author.wait(100_000);
+    assert_eq!(author.counter("hits"), Some(2));
+}
+
+#[test]
+fn the_shares_of_earlier_starts_cost_no_key() {
+    const SLOTS: usize = 2 * 8;
+    let mut author = Author::new(6, 8);
+    for _ in 0..5 {
+        for name in ["a", "b", "c", "d", "e", "f"] {
+            author.incr(name, 1);
+        }
+        author.restart();
+    }
+
+    for number in 6..SLOTS {
+        author.set(&format!("key-{number}")).unwrap();
+    }
+    assert!(matches!(author.set("too many"), Err(WriteError::QuotaExceeded { .. })));
+
+    // A full node still counts.
+    author.restart();
+    author.incr("a", 1);
+    assert_eq!([author.counter("a"), author.counter("f")], [Some(6), Some(5)]);
+}
+
+#[test]
+fn a_value_that_a_third_one_pushes_out_of_its_slot_is_reported() {
+    let mut author = Author::new(6, 1);
+    let snapshot = author.disk.clone();
+    let mut holders = [replica(), replica(), replica()];
+    for (name, holder) in ["first", "second", "third"].into_iter().zip(&mut holders) {
+        author.roll_back(&snapshot);
+        author.set(name).unwrap();
+        author.meet(holder);
+    }
+
+    let mut reader = Author::new(6, 1);
+    let signer = Box::new(Keypair::from_secret(&[3; 32]));
+    let restored = Restored { new_key: true, ..Restored::default() };
+    reader.node = Node::new(settings(), signer, &restored, 1, author.now);
+    reader.now = author.now;
+    for holder in &holders {
+        assert_eq!(reader.node.dropped_records(), None);
+        reader.learn(holder);
+    }
+
+    let report = reader.node.dropped_records().unwrap();
+    assert_eq!((report.author, &report.keys[..]), (author.node.id(), &["first".into()][..]));
+}
