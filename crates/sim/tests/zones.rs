@@ -18,9 +18,13 @@ const SMALL: [[usize; 3]; 3] = [[2, 2, 1], [3, 2, 2], [3, 3, 2]];
 
 /// So many nodes in each zone, numbered zone by zone.
 fn region(sizes: [usize; 3]) -> World {
+    seeded_region(sizes, 1)
+}
+
+fn seeded_region(sizes: [usize; 3], seed: u64) -> World {
     let config =
         Config { mode: Mode::ReadOnly, detect: Detect::Auto, has_disk: true, ..Config::default() };
-    let mut world = World::new(0, config, Network::default(), 1);
+    let mut world = World::new(0, config, Network::default(), seed);
     for (zone, size) in ZONES.into_iter().zip(sizes) {
         for _ in 0..size {
             world.set_zone(world.len(), zone);
@@ -121,6 +125,14 @@ fn at_most_one_side_writes_however_many_nodes_return_on_each_and_change_their_zo
                 }
             }
         }
+    }
+}
+
+#[test]
+fn members_that_return_together_do_not_count_each_other_whichever_record_repair_brings_last() {
+    for seed in 1..=40 {
+        let mut world = seeded_region([3, 3, 2], seed);
+        return_during_cut(&mut world, 1, &[1, 2, 3, 4, 5, 6, 7]);
     }
 }
 

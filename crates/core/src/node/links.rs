@@ -103,6 +103,7 @@ impl Node {
         self.region_known(now, peer, sink);
         self.mail_link_up(now, &node, sink);
         self.send_unreturned(&node, sink);
+        self.send_returning_record(peer, sink);
         if self.recovery.is_some() {
             self.request_own_records(now, peer, node, is_seed, sink);
         }

@@ -7,10 +7,12 @@
 
 use core::time::Duration;
 
-use super::{Node, NodeId, Now};
+use super::{Node, NodeId, Now, Scope};
 use crate::config::Mode;
+use crate::frame::Slot;
+use crate::identity::PeerIx;
 use crate::membership::Presence;
-use crate::messages::Sink;
+use crate::messages::{Lane, Message, Sink};
 use crate::partition::{WATCH_ALL_UP_TO, is_one_of_enough_zones, may_count_again};
 use crate::time::{Time, WallMs};
 
@@ -77,6 +79,18 @@ impl Node {
 
     fn has_met(&self, node: &NodeId) -> bool {
         self.peer(node).is_some_and(|peer| self.has_link(peer))
+    }
+
+    /// Sends a new peer the member record of a returning node. That peer may be returning too, and
+    /// would count this node as met. Repair can take longer than [`RECORD_WAIT`].
+    pub(super) fn send_returning_record(&self, peer: PeerIx, sink: &mut dyn Sink) {
+        let store = self.store(Scope::Mesh);
+        if self.is_returning()
+            && let Some(entry) = store.entry_at(&self.id(), Slot::MEMBER)
+            && let Some(record) = store.export_alone(entry)
+        {
+            sink.send(&[peer], Lane::Bulk, &Message::exported(record));
+        }
     }
 
     /// Whether this returning node has met enough members. If not, it dials the others.
