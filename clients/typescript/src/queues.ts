@@ -55,10 +55,14 @@ export class QueueReader {
         throw new MeshError("not_found", `${this.queue} has no batch ${batch}`, help);
     }
 
-    #counts(): Promise<Queue> {
-        return this.client.askRetrying("GET", `queues/${escape(this.queue)}`, {
-            signal: this.signal,
-        });
+    /** The counts of the queue. With `batch`, `forgotten_failed` is that of the batch. */
+    async #counts(batch?: string): Promise<Queue> {
+        const { client, signal } = this;
+        const path = `queues/${escape(this.queue)}`;
+        const counts: Queue = await client.askRetrying("GET", path, { signal });
+        // An older node has no such count, and would refuse the parameter.
+        if (batch === undefined || !counts.forgotten_failed) return counts;
+        return client.askRetrying("GET", path, { query: { forgotten_in: batch }, signal });
     }
 
     /** Returns the tasks with their long results, and why some of those cannot be read. */
@@ -114,7 +118,8 @@ export class QueueReader {
         const { queue } = this;
         const found = await (batch === undefined ? this.list() : this.#batch(batch));
         // This is asked second, so that it includes tasks that were forgotten during the listing.
-        let { forgotten = 0 } = await this.#counts();
+        const counts = await this.#counts(batch);
+        let { forgotten = 0 } = counts;
         if (found.length === 0 && !forgotten) {
             throw new MeshError(
                 "not_found",
@@ -136,7 +141,7 @@ export class QueueReader {
             if (forgotten && !gaps) {
                 this.client.warn(`${queue} has forgotten ${forgotten} tasks, perhaps of ${batch}`);
             }
-            forgotten = gaps;
+            forgotten = Math.max(gaps, counts.forgotten_failed ?? 0);
         }
         const lacks = [];
         if (missing.size > 0) lacks.push(`${abbreviate([...missing.keys()])} gave no result`);
@@ -178,6 +183,7 @@ export class QueueReader {
         const forgotten = forgottenSince(first, counts);
         if (forgotten)
             this.client.warn(`${this.queue} has forgotten ${forgotten} finished tasks meanwhile`);
+        counts.failed += counts.forgotten_failed ?? 0;
         return counts;
     }
 
@@ -225,10 +231,11 @@ export class QueueReader {
                 if (open[0] && open[0].number <= last) await sleep(RETRY, this.signal);
             }
         }
-        const counts = await this.#untilAnswered(() => this.#counts());
+        const counts = await this.#untilAnswered(() => this.#counts(batch));
         if (unseen.size > forgottenSince(first, counts)) throw this.#vanished(unseen.size);
         for (const state of STATES)
             counts[state] = members.filter((it) => it.state === state).length;
+        counts.failed += counts.forgotten_failed ?? 0;
         return { ...counts, ready: 0 };
     }
 }

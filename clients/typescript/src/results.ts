@@ -38,6 +38,7 @@ export class ResultFollower extends Reader<FinishedTask> {
     #found: Wire["Finished"][] = [];
     #last: Wire["Queue"] | undefined;
     #count = 0;
+    #done = 0;
     #batchSize = 0;
 
     constructor(
@@ -74,17 +75,20 @@ export class ResultFollower extends Reader<FinishedTask> {
         const result = await load(client, task, "result", signal);
         this.#found.shift();
         this.#count++;
+        if (task.state === "done") this.#done++;
         if (!hasLostId(task)) {
             this.#batchSize = Math.max(this.#batchSize, Number(task.id.split("-").at(-1)));
         }
         return { ...toTask(task), result, cursor };
     }
 
-    #checkComplete({ done, failed, cancelled, forgotten = 0 }: Wire["Queue"]): void {
+    #checkComplete(counts: Wire["Queue"]): void {
+        const { done, failed, cancelled, forgotten = 0 } = counts;
         const { queue } = this;
         const isBatch = this.#query.batch !== undefined;
-        const missed =
-            (isBatch ? this.#batchSize : done + failed + cancelled + forgotten) - this.#count;
+        const known = isBatch ? this.#batchSize : done + failed + cancelled + forgotten;
+        // A forgotten failure at the end of a batch leaves no gap in its ids.
+        const missed = Math.max(known, this.#done + (counts.forgotten_failed ?? 0)) - this.#count;
         if (missed > 0 && !this.#isResumed) {
             const summary = `${missed} tasks of ${queue} were forgotten or cleared before they were read`;
             const help = "add them again, and raise `knhk-mesh task budget` if it is used up";

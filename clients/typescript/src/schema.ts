@@ -596,6 +596,13 @@ export interface components {
             forgotten?: number;
             /**
              * Format: uint64
+             * @description Those of the forgotten tasks that had failed or were cancelled, if there are any. They are
+             *     in neither of those counts. With `forgotten_in`, and in the results of a batch, only that
+             *     batch counts.
+             */
+            forgotten_failed?: number;
+            /**
+             * Format: uint64
              * @description Those that are held.
              */
             held: number;

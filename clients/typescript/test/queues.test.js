@@ -294,3 +294,18 @@ scenario("results come as a stream that can be resumed", 1, async ({ mesh }) => 
         ["b", "late"],
     );
 });
+
+scenario("a forgotten failure counts for its queue and its batch", 1, async ({ ada, mesh }) => {
+    for (const batch of ["job", "sound"]) await mesh.addTasks("q", ["a", "b"], { batch });
+    await mesh.cancelTask("q", "job-2");
+    await drain(mesh);
+    await mesh.addTasks("q", range(597).map(String), { batch: "later" });
+    await ada.run("task", "cancel", "q", "--all");
+    await ada.run("task", "budget", "--tasks", "600", "--force");
+
+    assert.equal((await mesh.waitForTasks("q")).failed, 1);
+    assert.equal((await mesh.waitForTasks("q", { batch: "job" })).failed, 1);
+    assert.equal((await mesh.waitForTasks("q", { batch: "sound" })).failed, 0);
+    await fails(mesh.results("q", { batch: "job" }), Incomplete);
+    await fails(all(await mesh.followResults("q", { batch: "job" })), Incomplete);
+});

@@ -304,3 +304,31 @@ fn a_budget_warns_before_it_forgets_results_and_is_lowered_only_with_force() {
     let said = text(&ada.ask(&["task", "results", "q"]).stderr);
     assert!(said.contains("no longer") || said.contains("forgotten"), "{said}");
 }
+
+#[test]
+fn a_forgotten_failure_fails_the_wait_for_its_queue_and_its_batch() {
+    let folder = Folder::new();
+    let ada = leader(&folder);
+    for batch in ["job", "sound"] {
+        ada.tell(&["task", "add", "q", "--id", batch, "--lines", &numbers(2)]);
+    }
+    ada.tell(&["task", "cancel", "q", "job-2"]);
+    work(&ada, &["--until-empty"], "cat").succeed();
+
+    // Later failures displace the oldest one.
+    ada.tell(&["task", "add", "q", "--id", "later", "--lines", &numbers(597)]);
+    ada.tell(&["task", "cancel", "q", "--all"]);
+    ada.tell(&["task", "budget", "--tasks", "600", "--force"]);
+
+    for command in ["wait", "results"] {
+        assert_eq!(ada.ask(&["task", command, "q", "--batch", "job"]).status.code(), Some(1));
+        assert!(ada.ask(&["task", command, "q", "--batch", "sound"]).status.success());
+    }
+    let said = text(&ada.ask(&["task", "wait", "q"]).stderr);
+    assert!(said.contains("1 forgotten task had failed"), "{said}");
+    assert_eq!(
+        ada.ask(&["task", "results", "q", "--batch", "job", "--follow"]).status.code(),
+        Some(1)
+    );
+    ada.tell(&["task", "wait", "q", "job-1"]);
+}

@@ -2,12 +2,14 @@
 //! groups of regions. It is a pure function of the batches in the log.
 //!
 //! Leases run on the clock of the table. A batch says how much time its leader measured since the
-//! batch before it, so this clock is never faster than real time, whoever leads.
+//! batch before it, so this clock is never faster than real time, whoever leads. It omits
+//! outages, which `outages.rs` takes off the waits that follow the wall time.
 
 mod events;
 mod exclusion;
 mod export;
 mod merge;
+mod outages;
 mod regions;
 mod renewals;
 mod salvage;
@@ -71,6 +73,8 @@ pub struct Table {
     done_by_node: BTreeMap<NodeKey, usize>,
     #[serde(skip)]
     claim_events: events::ClaimEvents,
+    #[serde(skip)]
+    outages: outages::Outages,
 }
 
 /// How many claims a table has.
@@ -107,6 +111,7 @@ impl Table {
             outcomes.push(self.execute(command.clone()));
         }
 
+        self.count_outage();
         self.tasks.evict_for_budget(self.clock);
         self.tasks.events_mut().end_batch();
         self.tasks.page_out();
@@ -166,10 +171,15 @@ impl Table {
                 self.tasks.events_mut().cursor.is_inherited = true;
                 self.import_events(chunk);
             }
+            Command::LeaderTime { unix_ms } if self.tasks.has_version_4() => {
+                self.set_leader_time(unix_ms);
+            }
+            Command::VerifiedTime { unix_ms } => self.set_verified_time(unix_ms),
+            Command::ForgottenFailures(chunk) => self.import_failures(chunk),
             Command::Tick => {}
             // The table is open already, or lacks the protocol version for these.
             Command::Import(_) | Command::Tasks(_) | Command::Events(_) => {}
-            Command::Budget(_) | Command::Throttles(_) => {}
+            Command::Budget(_) | Command::Throttles(_) | Command::LeaderTime { .. } => {}
             Command::Settings(_) | Command::ChangeBudget { .. } => {}
         }
         Outcome::Applied
@@ -266,6 +276,10 @@ impl Table {
         if lease.state == ClaimState::Done {
             *self.done_by_node.entry(lease.holder.node).or_default() += 1;
             self.done += 1;
+            if self.tasks.has_version_6() {
+                let origin = self.tasks.origins().current();
+                self.outages.done_origins.insert(lease.name.clone(), origin);
+            }
         } else {
             self.by_fence.insert((lease.fence, lease.name.clone()));
         }
@@ -280,6 +294,7 @@ impl Table {
 
         if lease.state == ClaimState::Done {
             self.done = self.done.saturating_sub(1);
+            self.outages.done_origins.remove(&lease.name);
             decrement(&mut self.done_by_node, lease.holder.node);
         } else {
             self.by_fence.remove(&(lease.fence, lease.name.clone()));

@@ -379,8 +379,14 @@ async def whole(client: Client, queue: str, id: str) -> Task:
     return task
 
 
-async def _counts(client: Client, queue: str) -> Queue:
-    return Queue.model_validate(await insist(client, "GET", f"queues/{escape(queue)}"))
+async def _counts(client: Client, queue: str, batch: str | None = None) -> Queue:
+    """The counts of the queue. With `batch`, `forgotten_failed` is that of the batch."""
+    path = f"queues/{escape(queue)}"
+    counts = await insist(client, "GET", path)
+    # An older node has no such count, and would refuse the parameter.
+    if batch is not None and counts.get("forgotten_failed"):
+        counts = await insist(client, "GET", path, forgotten_in=batch)
+    return Queue.model_validate(counts)
 
 
 async def _has_gap_after(client: Client, queue: str, last: Json) -> bool:
@@ -392,7 +398,8 @@ async def _has_gap_after(client: Client, queue: str, last: Json) -> bool:
 async def results(client: Client, queue: str, batch: str | None) -> dict[str, Data]:
     found = await (_list(client, queue) if batch is None else _batch(client, queue, batch))
     # This is asked second, so that it includes tasks that were forgotten during the listing.
-    forgotten = (await _counts(client, queue)).forgotten
+    counts = await _counts(client, queue, batch)
+    forgotten = counts.forgotten
     if not (found or forgotten):
         raise MeshError("not_found", f"the queue {queue} has no tasks", "`queues` lists the queues")
     long, missing = await _with_results(client, [it for it in found if it["result_file"]])
@@ -410,7 +417,7 @@ async def results(client: Client, queue: str, batch: str | None) -> dict[str, Da
         elif not gaps and await _has_gap_after(client, queue, found[-1]):
             message = "%s may lack results: tasks that were added right after %s are gone from %s"
             logger.warning(message, batch, found[-1]["id"], queue)
-        forgotten = gaps
+        forgotten = max(gaps, counts.forgotten_failed)
     if not (missing or forgotten):
         return done
     lacks = [f"{_abbreviate(list(missing))} gave no result"] if missing else []
@@ -447,6 +454,7 @@ async def wait(client: Client, queue: str) -> Queue:
             raise _vanished(queue, lost)
     if (forgotten := counts.forgotten - first.forgotten) > 0:
         logger.warning("%s has forgotten %d finished tasks meanwhile", queue, forgotten)
+    counts.failed += counts.forgotten_failed
     return counts
 
 
@@ -494,8 +502,9 @@ async def wait_for_batch(client: Client, queue: str, batch: str) -> Queue:
             open = {n: id for n, id in open.items() if n > last or states.get(id) in OPEN_STATES}
             if open and min(open) <= last:
                 await asyncio.sleep(RETRY)
-    counts = await outlast(lambda: _counts(client, queue))
+    counts = await outlast(lambda: _counts(client, queue, batch))
     if len(unseen) > max(0, counts.forgotten - first.forgotten):
         raise _vanished(queue, len(unseen))
     found = Counter(it["state"] for it in members)
+    found["failed"] += counts.forgotten_failed
     return counts.model_copy(update={"ready": 0, **{state: found[state] for state in STATES}})

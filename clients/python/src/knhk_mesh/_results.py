@@ -45,6 +45,7 @@ class Follower(AsyncIterator[FinishedTask]):
         self._found: deque[Json] = deque()
         self._last: Json = None
         self._count = 0
+        self._done = 0
         self._batch_size = 0
 
     async def start(self) -> None:
@@ -71,6 +72,8 @@ class Follower(AsyncIterator[FinishedTask]):
         task.result = await _payloads.load(self._client, found["task"], "result")
         self._found.popleft()
         self._count += 1
+        if task.state == "done":
+            self._done += 1
         if self._batch is not None and not has_lost_id(found["task"]):
             self._batch_size = max(self._batch_size, int(task.id.rpartition("-")[2]))
         return task
@@ -79,6 +82,8 @@ class Follower(AsyncIterator[FinishedTask]):
         queue, forgotten = self._queue, counts.get("forgotten", 0)
         total = sum(counts[state] for state in STATES) + forgotten
         expected = total if self._batch is None else self._batch_size
+        # A forgotten failure at the end of a batch leaves no gap in its ids.
+        expected = max(expected, self._done + counts.get("forgotten_failed", 0))
         if (missed := expected - self._count) > 0 and not self._is_resumed:
             message = f"{missed} tasks of {queue} were forgotten or cleared before they were read"
             help = "add them again, and raise `knhk-mesh task budget` if it is used up"

@@ -301,6 +301,8 @@ class Queue(BaseModel):
     cancelled: int
     forgotten: int = 0
     """Finished tasks that were dropped for age or room since the queue was last cleared."""
+    forgotten_failed: int = 0
+    """Those of them that had failed or were cancelled. `wait_for_tasks` adds them to `failed`."""
     epoch: int = 0
     """Rises with each recovery of the leaders."""
     questions: int = 0

@@ -1,6 +1,6 @@
 //! A batch: the tasks BATCH-1, BATCH-2 and so on, which were added as one list.
 
-use knhk_mesh_gateway::operations::GetTask;
+use knhk_mesh_gateway::operations::{GetQueue, GetTask};
 use knhk_mesh_gateway::tasks::Task;
 
 use super::claimant::random_nonce;
@@ -72,6 +72,21 @@ pub(crate) async fn ids(
         return Err(unknown(queue, batch));
     }
     Ok(ids)
+}
+
+/// How many tasks of `batch` had failed or were cancelled when they were forgotten.
+pub(crate) async fn forgotten_failed(
+    link: &Link,
+    queue: &str,
+    batch: &str,
+) -> Result<u64, Failure> {
+    // An older node has no such count, and would refuse the parameter.
+    if link.call_retrying(GetQueue::new(queue)).await?.forgotten_failed == 0 {
+        return Ok(0);
+    }
+
+    let of_batch = GetQueue::new(queue).forgotten_in(batch.to_owned());
+    Ok(link.call_retrying(of_batch).await?.forgotten_failed)
 }
 
 fn unknown(queue: &str, batch: &str) -> Failure {

@@ -226,7 +226,9 @@ async fn replies(queue: &Queue) -> Result<(), End> {
 }
 
 async fn rate(queue: &Queue) -> Result<(), End> {
-    queue.set_throttle(Throttle::default().rate(Rate::new(1, LONG_LEASE))).await?;
+    // Two clocks that are hours ahead confirm each other, and a rate counts that time.
+    let day = 24 * 3_600 * SECOND;
+    queue.set_throttle(Throttle::default().rate(Rate::new(1, day))).await?;
     add(queue, &[ID, "next"]).await?;
     take(queue, LONG_LEASE).await?;
     // There may be an election meanwhile.

@@ -44,6 +44,11 @@ pub struct Queue {
     /// cleared. Only the request for one queue has this, and only if there are any.
     #[serde(default, skip_serializing_if = "is_default")]
     pub forgotten: u64,
+    /// Those of the forgotten tasks that had failed or were cancelled, if there are any. They are
+    /// in neither of those counts. With `forgotten_in`, and in the results of a batch, only that
+    /// batch counts.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub forgotten_failed: u64,
     /// The epoch of the voters. If it changes and the queue has fewer tasks, a recovery has lost
     /// them. Only the request for one queue has this, and only after a recovery.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -70,6 +75,7 @@ pub(super) fn queue((name, counts): (String, Counts)) -> Queue {
         failed,
         cancelled,
         forgotten,
+        forgotten_failed: counts.forgotten_failed,
         epoch,
         questions: 0,
         throttle: None,
@@ -131,6 +137,10 @@ operation! {
     GetQueue {
         route: get("/v1/queues/{name}").in_scope(),
         path: { name: String = json!({ "pattern": NAME }) },
+        query: {
+            /// The batch whose tasks `forgotten_failed` counts; without it, the whole queue.
+            forgotten_in: Option<String>,
+        },
         answer: Queue,
         errors: [; LEADER_ERRORS],
         needs: Needs::Look,
@@ -138,8 +148,17 @@ operation! {
     }
 }
 
-async fn get_queue(GetQueue { name }: GetQueue, call: Call) -> Result<Queue, Error> {
-    read_queue(&call, name).await
+async fn get_queue(request: GetQueue, call: Call) -> Result<Queue, Error> {
+    let GetQueue { name, forgotten_in } = request;
+    let mut queue = read_queue(&call, name).await?;
+
+    if queue.forgotten_failed > 0
+        && let Some(batch) = forgotten_in
+    {
+        let count = call.node.queue(&queue.name).forgotten_failed(Some(&batch)).await;
+        queue.forgotten_failed = with_advice(&call, count).await?;
+    }
+    Ok(queue)
 }
 
 /// A task to add.

@@ -4,6 +4,8 @@
 #[cfg(test)]
 mod merge_vectors;
 #[cfg(test)]
+mod outage_vectors;
+#[cfg(test)]
 mod progress_vectors;
 #[cfg(test)]
 mod result_vectors;

@@ -9,6 +9,7 @@ use knhk_mesh_core::config::is_name;
 use crate::protocol::attempts::{
     Author, MAX_AUTHORS, MAX_INLINE_LOG, MAX_OTHERS, Submission, TakeRequest,
 };
+use crate::protocol::forgotten::MAX_FAILED_IDS;
 use crate::protocol::lists::MAX_LIST;
 use crate::protocol::merge::MergeItem;
 use crate::protocol::options::WEIGHT;
@@ -211,6 +212,11 @@ fn check_merge_item(queue: &Name, item: &MergeItem) -> Checked {
             }
             settings.budget.value.map_or(Ok(()), check_budget)?;
             check_throttle(settings.throttle())
+        }
+        MergeItem::ForgottenFailures(theirs) => {
+            require(theirs.queue.region == queue.region, "only counts of the scope are merged")?;
+            require(theirs.failures.ids.len() <= MAX_FAILED_IDS, "a count names too many tasks")?;
+            check_queue(&theirs.queue.text)
         }
         MergeItem::Done { lease, .. } => {
             let is_done = lease.state == ClaimState::Done && lease.left <= *DONE_FOR.end();

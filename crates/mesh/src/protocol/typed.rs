@@ -14,6 +14,7 @@ use openraft::{LogId, Vote};
 use super::attempts::{Fingerprint, Logs, Novelty, WorkerRow};
 use super::changes::{ChangePage, ChangesQuery};
 use super::copies::{LogComparison, LogEnd, LogPosition, Offer};
+use super::forgotten::ForgottenFailures;
 use super::inspection::{BatchQuery, FailureGroup, LastHour, Search, SearchStep};
 use super::merge::EventRow;
 use super::quotas::{BudgetChange, GroupQuotas, Size, Use};
@@ -320,6 +321,13 @@ pub(crate) fn queues() -> Typed<Vec<(String, Counts)>, TaskQuery> {
 
 pub(crate) fn settings(after: Option<String>) -> Typed<Vec<Settings>, TaskQuery> {
     typed!(TaskQuery::Settings { after }, Answer::TaskReply(TaskReply::Settings(page)) => page)
+}
+
+pub(crate) fn forgotten_failures(from: Option<String>) -> Typed<Vec<ForgottenFailures>, TaskQuery> {
+    typed!(
+        TaskQuery::ForgottenFailures { from },
+        Answer::TaskReply(TaskReply::ForgottenFailures(page)) => page,
+    )
 }
 
 pub(crate) fn obstacles(after: String) -> Typed<Vec<Obstacles>, TaskQuery> {

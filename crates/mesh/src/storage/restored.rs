@@ -14,6 +14,7 @@ use knhk_mesh_table::Decoder;
 use serde::{Deserialize, Serialize};
 
 use crate::fs::StoreError;
+use crate::protocol::forgotten::ForgottenFailures;
 use crate::protocol::settings::Settings;
 use crate::protocol::tasks::Part;
 use crate::protocol::{Lease, encode};
@@ -38,11 +39,18 @@ pub(crate) struct SavedClaims {
     /// These follow the tasks, where earlier releases do not look.
     #[serde(skip)]
     pub(crate) settings: Vec<Settings>,
+    /// These follow the settings.
+    #[serde(skip)]
+    pub(crate) failures: Vec<ForgottenFailures>,
 }
 
 impl SavedClaims {
     pub(crate) fn settings_of(&self, region: &str) -> Vec<Settings> {
         self.settings.iter().filter(|it| it.name.region == region).cloned().collect()
+    }
+
+    pub(crate) fn failures_of(&self, region: &str) -> Vec<ForgottenFailures> {
+        self.failures.iter().filter(|it| it.queue.region == region).cloned().collect()
     }
 }
 
@@ -118,6 +126,9 @@ impl Note {
     pub(crate) fn content(&self) -> impl Read + use<> {
         let tasks = self.claims.as_ref().map(|saved| saved.tasks.clone()).unwrap_or_default();
         let settings = match &self.claims {
+            Some(saved) if !saved.failures.is_empty() => {
+                encode(&(&saved.settings, &saved.failures))
+            }
             Some(saved) if !saved.settings.is_empty() => encode(&saved.settings),
             _ => Vec::new(),
         };
@@ -142,6 +153,9 @@ impl Note {
             saved.tasks = SavedTasks { bytes: content, parts, lost: 0 };
             if !from.is_at_end()? {
                 saved.settings = from.value()?;
+            }
+            if !from.is_at_end()? {
+                saved.failures = from.value()?;
             }
         }
         Ok(note)

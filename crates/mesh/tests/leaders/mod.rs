@@ -9,6 +9,7 @@ mod large_tables;
 mod lists;
 mod load;
 mod merge;
+mod outages;
 mod prefetch;
 mod recovery;
 mod refusals;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::changes::Excluded;
+use super::forgotten::ForgottenFailures;
 use super::merge::EventChunk;
 use super::quotas::{BudgetChange, Size};
 use super::renewals::Renewals;
@@ -226,6 +227,19 @@ pub enum Command {
         /// The leader's time in milliseconds since 1970.
         unix_ms: u64,
     },
+    /// Tells when the delays and done claims that follow begin. It marks the table as one of
+    /// version 6, like a chunk of forgotten failures.
+    LeaderTime {
+        /// The leader's time in milliseconds since 1970, which may be wrong.
+        unix_ms: u64,
+    },
+    /// Takes the outages up to a time off delays, holds, rates and done claims.
+    VerifiedTime {
+        /// A time that has surely been reached, in milliseconds since 1970.
+        unix_ms: u64,
+    },
+    /// A chunk of the forgotten failures of a new group.
+    ForgottenFailures(Vec<ForgottenFailures>),
 }
 
 impl Command {
@@ -240,6 +254,7 @@ impl Command {
             Command::Tasks(part) => part.tasks.iter().map(Task::weight).sum(),
             Command::Exclude(nodes) => 64 + 33 * nodes.len(),
             Command::Events(_) | Command::Throttles(_) | Command::Settings(_) => PART_BYTES,
+            Command::ForgottenFailures(_) => PART_BYTES,
             _ => 64,
         }
     }

@@ -3,6 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::forgotten::ForgottenFailures;
 use super::settings::Settings;
 use super::tasks::Task;
 use super::{Lease, Name};
@@ -145,6 +146,8 @@ pub enum MergeItem {
     Progress(Box<Task>),
     /// The settings of a queue, or the budget.
     Settings(Box<Settings>),
+    /// The forgotten failures of a queue or a batch. Since version 6.
+    ForgottenFailures(Box<ForgottenFailures>),
 }
 
 impl MergeItem {
@@ -163,6 +166,11 @@ impl MergeItem {
         matches!(self, Self::NumberedTask { .. } | Self::Progress(_) | Self::Settings(_))
     }
 
+    /// Whether it exists only from version 6 on.
+    pub const fn needs_version_6(&self) -> bool {
+        matches!(self, Self::ForgottenFailures(_))
+    }
+
     /// An upper bound of its encoded length in bytes.
     pub fn weight(&self) -> usize {
         32 + match self {
@@ -170,6 +178,7 @@ impl MergeItem {
             | MergeItem::NumberedTask { task, .. }
             | MergeItem::Progress(task) => task.weight(),
             MergeItem::Settings(_) => 384,
+            MergeItem::ForgottenFailures(_) => 1_280,
             MergeItem::Done { lease, .. } => {
                 80 + lease.name.region.len() + lease.name.text.len() + lease.holder.agent.len()
             }

@@ -6,6 +6,7 @@
 pub mod attempts;
 pub mod changes;
 mod claims;
+pub mod forgotten;
 pub mod inspection;
 pub mod lists;
 pub mod merge;

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::attempts::{Fingerprint, Novelty, WorkerRow};
 use super::changes::{ChangePage, ChangesQuery};
+use super::forgotten::ForgottenFailures;
 use super::inspection::{BatchQuery, FailureGroup, LastHour, Search, SearchStep};
 use super::merge::EventRow;
 use super::results::{FinishedIds, LogTime, ResultPage, ResultQuery};
@@ -128,6 +129,11 @@ pub enum TaskQuery {
     },
     /// A page of a batch, with the placeholders of lost tasks whose ids are unknown.
     Batch(Box<BatchQuery>),
+    /// A page of the counts of forgotten failures. Since version 6.
+    ForgottenFailures {
+        /// The first batch. Without it, the count of the whole queue comes first.
+        from: Option<String>,
+    },
 }
 
 impl TaskQuery {
@@ -140,6 +146,7 @@ impl TaskQuery {
             Self::Obstacles { .. } | Self::Questions { .. } | Self::InOrder(_) => 4,
             Self::Finished { .. } | Self::Results(_) | Self::Attempt { .. } => 4,
             Self::Settings { .. } | Self::Export { .. } | Self::Batch(_) => 5,
+            Self::ForgottenFailures { .. } => 6,
             _ => 3,
         }
     }
@@ -206,6 +213,8 @@ pub enum TaskReply {
     NeedsInput(Counts),
     /// Sorted by the name of the queue.
     Settings(Vec<Settings>),
+    /// Sorted by the name of the batch.
+    ForgottenFailures(Vec<ForgottenFailures>),
 }
 
 /// The reply to a [`TaskQuery::InUse`].

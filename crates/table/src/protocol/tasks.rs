@@ -230,6 +230,7 @@ impl TaskOp {
     pub fn version(&self) -> u8 {
         use TaskOp::{Act, Add, Clear, DoneFor, GiveBack, Paths, Reopen, Take};
         match self {
+            TaskOp::MergeCopy(merge) if merge.items.iter().any(MergeItem::needs_version_6) => 6,
             TaskOp::ChangeThrottle(_) | TaskOp::WorkerCrashed { .. } => 5,
             TaskOp::TakeList(_) | TaskOp::RenewList { .. } => 5,
             Act { action: TaskAction::Decline(..), .. } => 5,
@@ -502,6 +503,10 @@ pub struct Counts {
     /// worker that leaves an empty queue tells this.
     #[serde(skip)]
     pub needs_input: bool,
+    /// How many of the forgotten tasks had failed or were cancelled. They are in neither of those
+    /// counts. Only `Queue::counts` tells this.
+    #[serde(skip)]
+    pub forgotten_failed: u64,
 }
 
 impl Counts {
@@ -517,6 +522,12 @@ impl Counts {
     pub const fn total(&self) -> u64 {
         let finished = self.done.saturating_add(self.failed).saturating_add(self.cancelled);
         finished.saturating_add(self.waiting).saturating_add(self.held)
+    }
+
+    /// How many tasks have failed or were cancelled, including forgotten ones.
+    #[must_use]
+    pub const fn unsuccessful(&self) -> u64 {
+        self.failed.saturating_add(self.cancelled).saturating_add(self.forgotten_failed)
     }
 
     /// How many tasks a recovery of the leaders has lost since the `earlier` counts. Call this with

@@ -16,7 +16,12 @@ impl Table {
         // When the exclusion of a node ends, its reopenings count again.
         for node in before.keys().filter(|node| !nodes.contains_key(*node)) {
             for done in self.tasks.journal.reopened_by(node) {
-                if self.leases.get(&done.name) == Some(&done) {
+                let Some(mut own) = self.leases.get(&done.name).cloned() else { continue };
+                if self.tasks.has_version_6() {
+                    // An outage may have shortened it.
+                    own.expires_at = done.expires_at;
+                }
+                if own == done {
                     self.end(&done.name, ClaimState::Released);
                 }
             }

@@ -1,11 +1,13 @@
 //! How a table gets into a backup or into a new group.
 
 use super::Table;
+use crate::protocol::forgotten::{FAILURES_PER_PAGE, ForgottenFailures};
 use crate::protocol::settings::Settings;
 use crate::protocol::tasks::Part;
 use crate::protocol::{Command, Import, Lease, PAGE};
 use crate::tasks::Parts;
 use crate::tasks::events::task_chunks;
+use crate::tasks::retention::keep_during_import;
 
 /// The commands that fill the table of a new group. They are read when they are needed. If a task
 /// cannot be read, they end before the one that opens the table.
@@ -36,6 +38,7 @@ impl Table {
         leases: Vec<Lease>,
         tasks: impl Iterator<Item = Part>,
         settings: Vec<Settings>,
+        failures: Vec<ForgottenFailures>,
     ) {
         if self.is_open {
             return;
@@ -48,8 +51,22 @@ impl Table {
         for settings in settings {
             self.tasks.import_settings(settings, self.clock);
         }
+        for failures in failures {
+            self.tasks.import_failures(failures);
+        }
 
         self.execute(Command::Import(Import { leases, last_fence: 0, is_last: true }));
+    }
+
+    pub(super) fn import_failures(&mut self, chunk: Vec<ForgottenFailures>) {
+        if self.is_open || !self.tasks.has_version_4() {
+            return;
+        }
+
+        self.tasks.enable_version_6();
+        for failures in chunk {
+            self.tasks.import_failures(failures);
+        }
     }
 
     /// The commands with which a new group of `epoch` gets the tasks and the claims of `region`, or
@@ -107,6 +124,7 @@ impl Table {
 
         // The budget is in the settings with an empty name, which every region lists.
         let mut exported = Vec::new();
+        let mut failures = Vec::new();
         if with_budget {
             let listed = self.settings_of("").into_iter();
             exported.extend(listed.filter(|settings| settings.name.text.is_empty()));
@@ -115,11 +133,17 @@ impl Table {
             if self.exports(region, &candidate) {
                 let listed = self.settings_of(&candidate).into_iter();
                 exported.extend(listed.filter(|settings| !settings.name.text.is_empty()));
+                failures.extend(self.tasks.forgotten_failures_in(&candidate));
             }
         }
 
         for page in exported.chunks(PAGE) {
             commands.push(Command::Settings(page.into()));
+        }
+        if version.max(self.version()) >= 6 {
+            for page in failures.chunks(FAILURES_PER_PAGE) {
+                commands.push(Command::ForgottenFailures(page.into()));
+            }
         }
         if commands.is_empty() && self.tasks.lost() > 0 {
             // Only a table of version 5 replaces placeholders.
@@ -149,6 +173,7 @@ impl Table {
             is_open: _,
             is_version_2: _,
             founders: _,
+            outages: _,
             changes: _,
             forgotten: _,
             // These follow from the leases.
@@ -160,6 +185,7 @@ impl Table {
         } = self;
 
         let parts = tasks.export(|candidate| self.exports(region, candidate), *clock);
+        let parts = parts.map(keep_during_import);
         let mut claims: Vec<Command> =
             self.export(region, epoch).into_iter().map(Command::Import).collect();
         // An open table ignores imports, so the one that opens it comes last.

@@ -63,6 +63,13 @@ impl Table {
             MergeItem::Head(head) => Some(if self.knows(*head) { Known } else { Unmerged }),
             MergeItem::Progress(task) => self.tasks.adopter_of(name, task).err(),
             MergeItem::Settings(theirs) => self.tasks.merged_settings(theirs, terms).err(),
+            MergeItem::ForgottenFailures(theirs) => {
+                if self.tasks.lacks_failures(theirs) {
+                    None
+                } else {
+                    Some(Known)
+                }
+            }
             MergeItem::Task { task, events, seen }
             | MergeItem::NumberedTask { task, events, seen } => {
                 match self.tasks.step_for(name, task, *events, *seen, terms) {
@@ -137,6 +144,7 @@ impl Table {
                 Ok(merged) => self.tasks.import_settings(merged, self.clock),
                 Err(outcome) => return outcome,
             },
+            MergeItem::ForgottenFailures(theirs) => self.tasks.import_failures(*theirs),
             MergeItem::Cleared { id, last, was_done } => {
                 let Some(number) = self.tasks.number_if_unchanged(name, &id, last) else {
                     return Known;

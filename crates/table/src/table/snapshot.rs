@@ -1,8 +1,8 @@
 //! The two encodings of a table. Both are written and read piece by piece (ADR 0119).
 //!
 //! ```text
-//!   whole   claims | queues with their tasks | versions 3, 4 and 5
-//!   index   mark | claims | blocks | queues with the places of their tasks | versions 3, 4 and 5
+//!   whole   claims | queues with their tasks | versions 3 to 6
+//!   index   mark | claims | blocks | queues with the places of their tasks | versions 3 to 6
 //! ```
 //!
 //! The whole table is what nodes send each other. It ends with the last part that its protocol
@@ -19,6 +19,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::Table;
+use super::outages::Outages;
 use crate::blocks::{Block, BlockStore, Fault, Location, damaged};
 use crate::protocol::merge::{EventChunk, Events};
 use crate::protocol::quotas::Size;
@@ -29,6 +30,7 @@ use crate::tasks::lost::Unreadable;
 use crate::tasks::settings::ChangeTimes;
 use crate::tasks::task_map::{Place, TaskMap};
 use crate::tasks::throttle::SavedThrottles;
+use crate::tasks::version_6::Version6;
 
 /// No whole table begins like this, because it is too long for a number.
 const INDEX_MARK: [u8; 11] = [0xff; 11];
@@ -58,6 +60,7 @@ struct Version4 {
     budget: Option<Size>,
     throttles: SavedThrottles,
     version_5: Option<ChangeTimes>,
+    version_6: Option<Arc<(Version6, Outages)>>,
 }
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -163,9 +166,9 @@ impl Frozen {
 }
 
 impl Version4 {
-    /// Encodes what versions 4 and 5 add, with the events of the tasks in `queues`.
+    /// Encodes what versions 4 to 6 add, with the events of the tasks in `queues`.
     fn into_pieces(self, queues: Vec<(Name, TaskMap)>) -> impl Iterator<Item = Vec<u8>> {
-        let Version4 { cursor, ranges, claims, budget, throttles, version_5 } = self;
+        let Version4 { cursor, ranges, claims, budget, throttles, version_5, version_6 } = self;
         let count = ranges.len() + task_chunks(queues.clone()).count() + claims.len();
         let header = encode(&(cursor, count));
         let chunks = ranges.into_iter().chain(task_chunks(queues)).chain(claims);
@@ -173,6 +176,9 @@ impl Version4 {
         let mut trailer = vec![encode(&(budget, throttles))];
         if let Some(times) = version_5 {
             trailer.push(encode(&times));
+        }
+        if let Some(saved) = version_6 {
+            trailer.push(encode(&*saved));
         }
 
         once(header).chain(chunks.map(|chunk| encode(&chunk))).chain(trailer)
@@ -295,6 +301,7 @@ impl Table {
                 budget: self.tasks.chosen_budget(),
                 throttles: self.tasks.saved_throttles(),
                 version_5: self.tasks.version_5(),
+                version_6: self.tasks.version_6().map(|tasks| (tasks, self.outages.clone()).into()),
             });
         }
         frozen
@@ -449,6 +456,12 @@ impl Table {
         // Version 5: when the limits were changed.
         if !from.is_at_end()? {
             self.tasks.restore_version_5(from.value()?);
+        }
+
+        // Version 6: the overdue tasks, the forgotten failures, and when each wait began.
+        if !from.is_at_end()? {
+            self.tasks.restore_version_6(from.value()?);
+            self.outages = from.value()?;
         }
 
         self.tasks.check_store()

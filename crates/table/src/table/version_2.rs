@@ -13,11 +13,13 @@ use crate::protocol::{Action, ClaimState, Holder, Lease, Name, NodeKey, Outcome,
 impl Table {
     /// The last protocol version that has changed the rules of a table. A table rises no further,
     /// so that every node that knows those rules can vote.
-    pub const NEWEST_VERSION: u8 = 5;
+    pub const NEWEST_VERSION: u8 = 6;
 
     /// The protocol version that a voter has to read.
     pub fn version(&self) -> u8 {
-        if self.tasks.has_version_4() && self.tasks.has_version_5() {
+        if self.tasks.has_version_4() && self.tasks.has_version_6() {
+            6
+        } else if self.tasks.has_version_4() && self.tasks.has_version_5() {
             5
         } else if self.tasks.has_version_4() {
             4
@@ -91,6 +93,9 @@ impl Table {
                 return Outcome::Outdated;
             }
             self.tasks.set_version_5(true);
+        }
+        if request.op.version() >= 6 {
+            self.tasks.enable_version_6();
         }
 
         match request.op {

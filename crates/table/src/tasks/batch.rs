@@ -14,7 +14,7 @@ pub(super) struct Batch {
     not_done: SortedSet<u64>,
     /// The members that failed or were cancelled.
     failed: SortedSet<u64>,
-    dependents: SortedSet<u64>,
+    pub(super) dependents: SortedSet<u64>,
 }
 
 impl Batch {

@@ -40,6 +40,9 @@ impl Tasks {
                 compare("number", number, &task.number)?;
                 rebuilt.restore_task(name, &task, Place::Memory(task.clone()), slot.events);
             }
+            for &(number, _) in queue.expiry.overdue.iter() {
+                rebuilt.at(name, self.totals.clock, |edit| edit.mark_overdue(number));
+            }
         }
 
         compare("queues", &self.queues.keys(), &rebuilt.queues.keys())?;
@@ -48,19 +51,23 @@ impl Tasks {
                 Queue, kept, rebuilt,
                 [
                     by_id, by_state, ready, by_author, holders, dependents, with_dependencies,
-                    by_batch, unmet, with_batch_dependencies, without_id,
+                    by_batch, unmet, with_batch_dependencies, without_id, expiry,
                     timers, open, open_batches, with_contents, shares, batches, by_worker,
                     prefetched, retried, attempts, asking, delayed, of_version_4, lost
                 ],
-                except [tasks, forgotten, removals, recent_questions, hold]
+                except [
+                    tasks, forgotten, forgotten_failures, removals, recent_questions, hold,
+                    hold_origin, delay_origins
+                ]
             );
+            compare("delay_origins", &kept.delay_origins.len(), &rebuilt.delayed)?;
         }
         compare!(
             Totals, &self.totals, rebuilt.totals,
-            [timers, finished, open, finished_size, shares, in_use, in_use_digest],
+            [timers, finished, with_expired, open, finished_size, shares, in_use, in_use_digest],
             except [
                 budget, origin_ms, events, paging, removals, buckets, change_times, is_version_5,
-                clock
+                origins, clock
             ]
         );
         Ok(())

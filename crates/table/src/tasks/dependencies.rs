@@ -31,13 +31,25 @@ impl Queue {
     /// Enters a dependency by id into the indexes.
     pub(super) fn link(&mut self, dependency: u64, dependent: u64) {
         let state = self.state_of(dependency);
-        self.dependents.set((dependency, dependent), true);
+        self.set_dependent(dependency, dependent, true);
         self.unmet.set(dependent, dependency, state);
     }
 
     pub(super) fn unlink(&mut self, dependency: u64, dependent: u64) {
-        self.dependents.set((dependency, dependent), false);
+        self.set_dependent(dependency, dependent, false);
         self.unmet.set(dependent, dependency, None);
+    }
+
+    fn set_dependent(&mut self, dependency: u64, dependent: u64, is_in: bool) {
+        // A task may name a dependency twice.
+        if self.dependents.contains(&(dependency, dependent)) == is_in {
+            return;
+        }
+
+        self.dependents.set((dependency, dependent), is_in);
+        if !self.expiry.is_overdue(dependent) {
+            self.expiry.refer_to_task(dependency, is_in);
+        }
     }
 
     /// Enters the state of `task`, which was `before`, at the tasks that name it.

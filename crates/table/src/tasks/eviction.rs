@@ -3,19 +3,21 @@
 //! Done tasks go before failed ones, unless these take more than half: a queue would otherwise seem
 //! to have succeeded. If a node has more than half of them, only its tasks go. Up to version 3, the
 //! oldest goes first. From version 4 on, the oldest of the largest queue does, and last come the
-//! batches that are unfinished or have ended within a day (ADR 0120).
+//! batches that are unfinished or have ended within a day (ADR 0120). From version 6 on, so do the
+//! tasks and batches that an unfinished task depends on.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::ids::tag_of;
+use super::ids::{hash_of, tag_of};
 use super::queue::Queue;
 use super::retention::retention;
 use super::shares::{DONE, FAILED, FINISHED_BYTES_3, QueueShare, Unit};
 use super::timers::{Due, Timer, nanos};
 use super::{FORGOTTEN_AT_ONCE, Tasks};
 use crate::protocol::Name;
+use crate::protocol::tasks::TaskState::{Done, Held, Waiting};
 
 /// For this long after its end, a batch counts as unread.
 const UNREAD_FOR: Duration = Duration::from_secs(24 * 3_600);
@@ -40,6 +42,28 @@ impl Queue {
 
         tags.extend(self.open_batches.iter().map(|(hash, _)| tag_of(*hash)));
         tags.into_iter().collect()
+    }
+
+    fn is_unfinished(&self, number: u64) -> bool {
+        [Waiting, Held].iter().any(|state| self.by_state[*state as usize].contains(&number))
+    }
+
+    /// The tags of the batches that an unfinished task depends on.
+    fn awaited_batches(&self) -> Vec<u32> {
+        let mut tags = Vec::new();
+        for (name, batch) in &self.batches {
+            // The last dependents usually finish last.
+            if batch.dependents.keys().rev().any(|dependent| self.is_unfinished(dependent)) {
+                tags.push(tag_of(hash_of(name)));
+            }
+        }
+        tags
+    }
+
+    /// Whether an unfinished task names this one as a dependency.
+    fn is_awaited(&self, number: u64) -> bool {
+        let pairs = self.dependents.keys_in((number, 0)..=(number, u64::MAX));
+        pairs.rev().any(|(_, dependent)| self.is_unfinished(dependent))
     }
 }
 
@@ -126,7 +150,7 @@ impl Tasks {
         for (name, queue) in &self.queues {
             for (author, share) in &queue.shares {
                 let is_eligible = largest.is_none_or(|(largest, _)| largest == author);
-                if is_eligible && !share.timers[kind].is_empty() {
+                if is_eligible && share.oldest_first(kind).next().is_some() {
                     shares.push((name, queue, share));
                 }
             }
@@ -142,10 +166,17 @@ impl Tasks {
         let mut order = Vec::new();
 
         for &(name, queue, share) in &shares {
-            let unread = queue.unread_batches(clock);
-            for (due, tag) in share.timers[kind].iter() {
+            let mut unread = queue.unread_batches(clock);
+            if self.has_version_6() {
+                unread.extend(queue.awaited_batches());
+            }
+
+            for (due, tag) in share.oldest_first(kind) {
                 // The tag 0 stands for no batch.
                 if *tag != 0 && unread.contains(tag) {
+                    continue;
+                }
+                if self.has_version_6() && queue.is_awaited(due.number) {
                     continue;
                 }
                 order.push((name.clone(), due.number));
@@ -160,7 +191,7 @@ impl Tasks {
 
         // Only results that may be unread are left.
         for (name, _, share) in shares {
-            for (due, _) in share.timers[kind].iter() {
+            for (due, _) in share.oldest_first(kind) {
                 order.push((name.clone(), due.number));
                 if order.len() == FORGOTTEN_AT_ONCE {
                     return order;
@@ -171,10 +202,14 @@ impl Tasks {
     }
 
     pub(super) fn forget(&mut self, queue: &Name, number: u64, clock: Duration) {
+        let counts_failures = self.has_version_6();
         self.at(queue, clock, |edit| {
             let Some(task) = edit.remove(number) else { return };
             if edit.totals.has_version_3() && !task.is_hidden() {
                 edit.queue.forgotten = edit.queue.forgotten.saturating_add(1);
+                if counts_failures && task.state() != Done {
+                    edit.queue.count_forgotten_failure(&task.spec.id);
+                }
             }
         });
     }

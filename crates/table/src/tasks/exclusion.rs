@@ -24,7 +24,7 @@ use super::{FORGOTTEN_AT_ONCE, Tasks};
 use crate::protocol::attempts::AttemptEnd;
 use crate::protocol::changes::{Excluded, Exclusion, Managed, Undone};
 use crate::protocol::tasks::TaskState::{Cancelled, Done, Failed, Held, Waiting};
-use crate::protocol::tasks::{Task, TaskState};
+use crate::protocol::tasks::{Status, Task, TaskState};
 use crate::protocol::{Name, NodeKey, Outcome};
 
 /// A task that was cancelled or has failed longer ago does not run again by itself. It may be out
@@ -135,6 +135,12 @@ impl QueueMut<'_> {
             // For its waiters, the task is gone.
             self.queue.removals.note(&task, self.clock);
             self.set_state(number, Cancelled, None);
+        }
+
+        // No job keeps a hidden task that counts as unfinished, so it needs a timer of its own.
+        if was_open && self.queue.expiry.is_overdue(number) {
+            let kept_until = Some(self.clock.saturating_add(retention()));
+            self.change(number, |task| task.status = Status::new(task.state(), kept_until));
         }
 
         self.change(number, |task| {

@@ -10,6 +10,8 @@ pub(crate) mod difference;
 pub(crate) mod events;
 mod eviction;
 mod exclusion;
+mod expiry;
+mod forgotten;
 mod ids;
 mod inspection;
 pub(crate) mod journal;
@@ -19,6 +21,7 @@ mod members;
 pub(crate) mod merge;
 mod merge_progress;
 mod merge_version_3;
+pub(crate) mod outages;
 pub(crate) mod paging;
 pub(crate) mod prefetch;
 mod progress;
@@ -34,6 +37,7 @@ pub(crate) mod task_map;
 mod tests;
 pub(crate) mod throttle;
 mod timers;
+pub(crate) mod version_6;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Add, Bound, Sub};
@@ -43,6 +47,7 @@ use std::time::Duration;
 use events::EventSet;
 use exclusion::Exclusions;
 use journal::{Journal, Note};
+use outages::Origins;
 use paging::Paging;
 use queue::Detail;
 pub use queue::Queue;
@@ -56,6 +61,7 @@ use throttle::Bucket;
 use timers::{Timer, pop_due};
 
 use crate::protocol::attempts::{Fingerprint, Novelty, Schedule, Submission, TakeRequest};
+use crate::protocol::forgotten::FAILURES_PER_PAGE;
 use crate::protocol::inspection::{BatchQuery, Search};
 use crate::protocol::merge::Events;
 use crate::protocol::quotas::Size;
@@ -101,8 +107,10 @@ struct Totals {
     /// The first end of a lease, a backoff or a delay in each queue.
     timers: BTreeSet<Timer>,
     /// The oldest finished task of each author in each queue: of those that are done, and of those
-    /// that failed or were cancelled.
+    /// that failed or were cancelled. Overdue tasks are left out.
     finished: [BTreeSet<Timer>; 2],
+    /// The queues that have an overdue task which nothing keeps.
+    with_expired: BTreeSet<Name>,
     open: Size,
     finished_size: [Size; 2],
     /// Set if the operator has chosen one.
@@ -125,6 +133,8 @@ struct Totals {
     change_times: ChangeTimes,
     /// Whether a command of version 5 was applied. Only then does the table follow its rules.
     is_version_5: bool,
+    /// A table follows the rules of version 6 once it has these.
+    origins: Option<Origins>,
     /// The time of the last batch.
     clock: Duration,
 }
@@ -198,6 +208,11 @@ impl Tasks {
         };
         let result = work(&mut QueueMut { name, queue, totals: &mut self.totals, clock });
 
+        if queue.expiry.first_expired().is_some() {
+            self.totals.with_expired.insert(name.clone());
+        } else {
+            self.totals.with_expired.remove(name);
+        }
         if queue.tasks.slots.is_empty() {
             self.totals.removals.add(queue.removals);
             self.queues.remove(name);
@@ -381,15 +396,14 @@ impl Tasks {
             self.at(&timer.queue, clock, |edit| edit.on_timer(timer.number));
         }
 
-        for _ in 0..FORGOTTEN_AT_ONCE {
-            let expired = self.totals.finished.iter_mut().find_map(|timers| pop_due(timers, clock));
-            let Some(oldest) = expired else { break };
-            self.forget(&oldest.queue, oldest.number, clock);
-        }
+        self.expire(clock);
     }
 
     pub(crate) fn next_due(&self) -> Option<Duration> {
-        let Totals { timers, finished, .. } = &self.totals;
+        let Totals { timers, finished, with_expired, clock, .. } = &self.totals;
+        if !with_expired.is_empty() {
+            return Some(*clock);
+        }
         finished.iter().chain([timers]).filter_map(BTreeSet::first).map(|timer| timer.due).min()
     }
 
@@ -493,6 +507,7 @@ impl Tasks {
             TaskQuery::Failures => {
                 return TaskReply::Failures(queue.map(Queue::failures).unwrap_or_default());
             }
+            TaskQuery::ForgottenFailures { from } => return self.failures_page(name, from.clone()),
             TaskQuery::LastHour => return self.last_hour(name, clock),
             TaskQuery::Tasks { state, after } => {
                 queue.map(|queue| queue.page(*state, *after, Detail::Version2, clock))
@@ -528,6 +543,10 @@ impl Tasks {
         let mut step = step.unwrap_or_default();
         self.mark_throttled(name, &mut step.found, clock);
         TaskReply::Found(step)
+    }
+
+    fn failures_page(&self, name: &Name, from: Option<String>) -> TaskReply {
+        TaskReply::ForgottenFailures(self.forgotten_failures(name, from, FAILURES_PER_PAGE))
     }
 
     fn last_hour(&self, name: &Name, clock: Duration) -> TaskReply {

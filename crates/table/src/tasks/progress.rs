@@ -73,6 +73,7 @@ impl QueueMut<'_> {
             && self.queue.hold.as_ref().is_none_or(|hold| hold.until < until)
         {
             self.queue.hold = Some(Hold { by: Author::of(holder), until });
+            self.queue.hold_origin = self.totals.origin();
         }
 
         if count >= MAX_POSTPONEMENTS {

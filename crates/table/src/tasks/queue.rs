@@ -10,15 +10,18 @@ use super::Totals;
 use super::authors::OpenTasks;
 use super::batch::Batch;
 use super::dependencies::Unmet;
+use super::expiry::Expiry;
 use super::ids::{IdKey, NameHash};
 use super::inspection::AttemptIndex;
 use super::members::Members;
+use super::outages::Origin;
 use super::progress::{PROCESS_ENDED, RecentQuestions};
 use super::results::Removals;
 use super::shares::QueueShare;
 use super::task_map::TaskMap;
 use super::timers::Due;
 use crate::protocol::attempts::{AttemptEnd, Fingerprint, Novelty, WorkerKey};
+use crate::protocol::forgotten::FailureCount;
 use crate::protocol::options::Options;
 use crate::protocol::quotas::Size;
 use crate::protocol::tasks::{Counts, PART_BYTES, Task, TaskState};
@@ -136,12 +139,17 @@ pub struct Queue {
     pub(super) attempts: AttemptIndex,
     /// How many tasks were dropped for their age or for room since it was last cleared.
     pub(super) forgotten: u64,
+    /// The failures among them, by batch. `None` stands for the whole queue.
+    pub(super) forgotten_failures: BTreeMap<Option<String>, FailureCount>,
+    pub(super) expiry: Expiry,
     pub(super) removals: Removals,
     /// The tasks that wait for a reply.
     pub(super) asking: SortedSet<u64>,
     pub(super) recent_questions: RecentQuestions,
     /// How many tasks wait for the end of a delay or a backoff.
     pub(super) delayed: u64,
+    /// When each of those waits began.
+    pub(super) delay_origins: SortedMap<u64, Origin>,
     /// How many unfinished tasks a node of version 3 could not read.
     pub(super) of_version_4: u64,
     /// How many placeholders of lost tasks it has.
@@ -150,6 +158,7 @@ pub struct Queue {
     pub(super) without_id: SortedSet<u64>,
     /// It may have ended.
     pub(super) hold: Option<Hold>,
+    pub(super) hold_origin: Origin,
 }
 
 impl Queue {
@@ -173,7 +182,7 @@ impl Queue {
         if author.is_some()
             && let Some(share) = self.shares.get(&author)
         {
-            for timers in &share.timers {
+            for timers in share.lists() {
                 own.extend(timers.iter().map(|(due, _)| due.number));
             }
             own.sort_unstable();

@@ -158,6 +158,7 @@ impl QueueMut<'_> {
         self.index(&task, false);
 
         let before = task.state();
+        let status_before = task.status;
         let changed = Arc::make_mut(&mut task);
         change(changed);
         // Only a waiting task can get a reply.
@@ -165,6 +166,10 @@ impl QueueMut<'_> {
             changed.details.change_progress(|progress| progress.question = None);
         }
 
+        if task.status != status_before {
+            self.queue.set_overdue(&task, false);
+            self.note_delay(&task);
+        }
         self.index(&task, true);
         self.queue.update_unmet(&task, before);
         self.queue.tasks.put(number, Place::Memory(task), &mut self.totals.paging);
@@ -196,6 +201,9 @@ impl QueueMut<'_> {
             self.queue.with_dependencies.set(task.number, true);
         }
 
+        self.queue.expiry.refer_to_batches(task, true);
+        self.note_delay(task);
+        self.queue.replace_forgotten_failure(&task.spec.id);
         self.index(task, true);
         self.queue.index_id(&task.spec.id, task.number, true);
         self.queue.tasks.put(task.number, place, &mut self.totals.paging);
@@ -226,6 +234,9 @@ impl QueueMut<'_> {
             self.queue.unlink(number, dependent);
         }
 
+        self.queue.expiry.remove(&task);
+        self.queue.delay_origins.remove(&number);
+        self.queue.prune_forgotten_failures(&task.spec.id);
         Some(task)
     }
 
@@ -272,7 +283,10 @@ impl QueueMut<'_> {
 
             let last = self.queue.tasks.last_number().unwrap_or(0);
             let Some(number) = last.checked_add(1) else { return Outcome::Full };
-            let task = self.new_task(number, submission, by);
+            let mut task = self.new_task(number, submission, by);
+            if let Some(batch) = self.queue.forgotten_obstacle(&task) {
+                block(&mut task, batch, self.clock);
+            }
             self.insert(task);
             self.note_event(number, |events, id| events.created = id);
         }
@@ -379,6 +393,7 @@ impl QueueMut<'_> {
 
         if author.is_none() {
             self.queue.forgotten = 0;
+            self.queue.forgotten_failures.clear();
         }
         Outcome::Task(TaskOutcome::Removed { count: finished.len() as u64 })
     }
@@ -416,6 +431,9 @@ impl QueueMut<'_> {
         let task = self.queue.tasks.get(number)?;
         if let Some(obstacle) = self.queue.obstacle(&task) {
             return Some(obstacle);
+        }
+        if let Some(batch) = self.queue.forgotten_obstacle(&task) {
+            return Some(batch);
         }
 
         // A failed dependency that has been forgotten can never be done, so it still blocks.

@@ -1,5 +1,5 @@
-//! Answers the queries about finished tasks (ADR 0121). A task is kept for a fixed time after it
-//! has finished, so its timer also tells when that was, and no further index is needed.
+//! Answers the queries about finished tasks (ADR 0121). The timer of a task ends a fixed time after
+//! it has finished, so it also tells when that was, and no further index is needed.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,6 +10,7 @@ use super::Tasks;
 use super::ids::{NameHash, batch_name, hash_of, tag_of};
 use super::queue::{Detail, Queue};
 use super::retention::retention;
+use super::shares::QueueShare;
 use super::timers::{Due, nanos};
 use crate::protocol::Name;
 use crate::protocol::results::{FinishedIds, LogTime, ResultCursor, ResultPage, ResultQuery};
@@ -85,7 +86,7 @@ impl Queue {
     /// its batch.
     fn finished_after(&self, after: Due) -> impl Iterator<Item = (Due, u32)> {
         let mut lists = Vec::new();
-        for list in self.shares.values().flat_map(|share| &share.timers) {
+        for list in self.shares.values().flat_map(QueueShare::lists) {
             if list.last_key() > Some(&after) {
                 lists.push(list.range((Excluded(after), Unbounded)).peekable());
             }
@@ -109,7 +110,7 @@ impl Queue {
     /// cursor passes them all.
     fn members_finished_after(&self, batch: NameHash, after: Due) -> Vec<(Due, u32)> {
         let mut timers = BTreeMap::new();
-        let lists = self.shares.values().flat_map(|share| &share.timers);
+        let lists = self.shares.values().flat_map(QueueShare::lists);
         if let Some(last) = lists.filter_map(|list| list.last_key()).max() {
             timers.insert(*last, 0);
         }

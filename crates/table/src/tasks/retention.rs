@@ -3,6 +3,8 @@
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use crate::protocol::tasks::{Part, Status};
+
 pub(super) const RETENTION: Duration = Duration::from_secs(7 * 24 * 3_600);
 
 static SIMULATED: OnceLock<Duration> = OnceLock::new();
@@ -21,4 +23,16 @@ pub(super) fn retention() -> Duration {
         return *time;
     }
     RETENTION
+}
+
+/// Gives each finished task at least a day. A new table gets its tasks part by part, and would
+/// forget an overdue one before the rest of its job has arrived.
+pub(crate) fn keep_during_import(mut part: Part) -> Part {
+    for task in &mut part.tasks {
+        if task.counts_as_finished() {
+            let left = task.status.timer().map(|left| left.max(retention() / 7));
+            task.status = Status::new(task.state(), left);
+        }
+    }
+    part
 }

@@ -84,6 +84,11 @@ impl Queue {
             hold,
             // These travel in parts of their own.
             tasks: _,
+            forgotten_failures: _,
+            // A new group counts waits from its start, and finds the overdue tasks by their timers.
+            delay_origins: _,
+            hold_origin: _,
+            expiry: _,
             // These only wake waiters.
             removals: _,
             recent_questions: _,
@@ -158,11 +163,13 @@ impl Tasks {
             origin_ms: _,
             clock: _,
             is_version_5: _,
+            origins: _,
             paging: _,
             removals: _,
             // These follow from the tasks.
             timers: _,
             finished: _,
+            with_expired: _,
             open: _,
             finished_size: _,
             shares: _,
@@ -176,7 +183,7 @@ impl Tasks {
             return settings;
         }
 
-        let Bucket { throttle: Throttle { rate, concurrency }, full_at } =
+        let Bucket { throttle: Throttle { rate, concurrency }, full_at, spending: _ } =
             buckets.get(&settings.name).copied().unwrap_or_default();
         let ThrottleTimes { rate_ms, concurrency_ms } = totals.throttle_times(&settings.name);
         settings.rate = Stamped { value: rate, changed_ms: rate_ms };
@@ -241,7 +248,8 @@ impl Tasks {
             self.totals.buckets.remove(&name);
         } else {
             let full_at = clock.saturating_add(refill);
-            self.totals.buckets.insert(name.clone(), Bucket { throttle, full_at });
+            let bucket = Bucket::new(throttle, full_at, self.totals.origin());
+            self.totals.buckets.insert(name.clone(), bucket);
         }
         let times =
             ThrottleTimes { rate_ms: rate.changed_ms, concurrency_ms: concurrency.changed_ms };
@@ -249,6 +257,7 @@ impl Tasks {
 
         if let Some(queue) = self.queues.get_mut(&name) {
             queue.forgotten = forgotten;
+            queue.hold_origin = self.totals.origin();
             queue.hold = hold.map(|hold| Hold { until: clock.saturating_add(hold.until), ..hold });
         }
     }

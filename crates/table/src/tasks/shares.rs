@@ -60,9 +60,23 @@ pub(super) struct Share {
 pub(super) struct QueueShare {
     tasks: usize,
     open: Size,
-    /// When the finished tasks are forgotten. Each has the tag of its batch, or 0.
+    /// When the retention of the finished tasks ends. Each has the tag of its batch, or 0.
     pub(super) timers: [SortedMap<Due, u32>; 2],
+    /// The same for those whose retention has ended, and that their job keeps.
+    overdue: [SortedMap<Due, u32>; 2],
     pub(super) finished_size: [Size; 2],
+}
+
+impl QueueShare {
+    /// The timers of all finished tasks.
+    pub(super) fn lists(&self) -> impl Iterator<Item = &SortedMap<Due, u32>> {
+        self.overdue.iter().chain(&self.timers)
+    }
+
+    /// Those of one `kind` (`DONE` or `FAILED`).
+    pub(super) fn oldest_first(&self, kind: usize) -> impl Iterator<Item = &(Due, u32)> {
+        self.overdue[kind].iter().chain(self.timers[kind].iter())
+    }
 }
 
 impl Totals {
@@ -123,12 +137,17 @@ impl QueueMut<'_> {
             adjust(&mut queue_share.finished_size[kind], size, is_in);
 
             if let Some(due) = task.status.timer() {
-                let timers = &mut queue_share.timers[kind];
                 let tag = if is_in { Some(batch.map_or(0, tag_of)) } else { None };
-                set_timer(timers, self.name, task.number, due, tag, |first, is_in| {
-                    set(&mut share.finished[kind], first.clone(), is_in);
-                    set(&mut totals.finished[kind], first, is_in);
-                });
+                if self.queue.expiry.is_overdue(task.number) {
+                    let timers = &mut queue_share.overdue[kind];
+                    set_timer(timers, self.name, task.number, due, tag, |_, _| ());
+                } else {
+                    let timers = &mut queue_share.timers[kind];
+                    set_timer(timers, self.name, task.number, due, tag, |first, is_in| {
+                        set(&mut share.finished[kind], first.clone(), is_in);
+                        set(&mut totals.finished[kind], first, is_in);
+                    });
+                }
             }
         } else {
             adjust(&mut totals.open, size, is_in);

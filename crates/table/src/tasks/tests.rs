@@ -4,9 +4,11 @@ mod backup;
 mod budget;
 mod cost;
 mod exclusion;
+mod expiry;
 mod fairness;
 mod inspection;
 mod merge;
+mod outages;
 mod paging;
 mod progress;
 mod results;
@@ -23,6 +25,8 @@ use crate::protocol::{Batch, Command, Holder};
 use crate::table::Table;
 
 const TTL: Duration = Duration::from_secs(10);
+const HOUR: Duration = Duration::from_secs(3_600);
+const START_MS: u64 = 1_800_000_000_000;
 
 struct Bench(Table);
 
@@ -56,6 +60,28 @@ impl Bench {
         let mut bench = Bench::with(Vec::new());
         bench.apply(Duration::ZERO, vec![Command::Begin { random: 1 << 20 }]);
         bench
+    }
+
+    /// An empty table of version 6, whose clock shows zero at [`START_MS`].
+    fn of_version_6() -> Self {
+        let mut bench = Bench::of_version_4();
+        let unix_ms = START_MS;
+        let times = vec![Command::LeaderTime { unix_ms }, Command::VerifiedTime { unix_ms }];
+        bench.apply(Duration::ZERO, times);
+        bench
+    }
+
+    /// Goes on from a snapshot, which has to lose nothing.
+    fn reload(&mut self) {
+        assert_eq!(self.0.tasks.check_indexes(), Ok(()));
+        let copy = Table::decode(&self.0.freeze().encode()).unwrap();
+        assert_eq!(format!("{copy:?}"), format!("{:?}", self.0));
+        self.0 = copy;
+    }
+
+    fn submit(&mut self, id: &str, after: &[&str], delay: Duration) {
+        let task = Submission::new(spec(id, after), Schedule { delay, priority: 0 });
+        self.request(0, TaskOp::Submit(vec![task]));
     }
 
     fn request_in(&mut self, node: u8, queue: &str, op: TaskOp) -> Outcome {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::outages::{Origin, Origins};
 use super::queue::{Queue, ready_key};
 use super::queue_mut::QueueMut;
 use super::{MAX_QUEUES, Tasks, Totals};
@@ -23,6 +24,31 @@ const JITTER: Duration = Duration::from_millis(25);
 pub(super) struct Bucket {
     pub(super) throttle: Throttle,
     pub(super) full_at: Duration,
+    /// A snapshot has this in its part for version 6.
+    #[serde(skip)]
+    pub(super) spending: Spending,
+}
+
+/// When the tokens of a bucket were spent. An outage refills only what was spent before it, and
+/// may be verified after further attempts have begun.
+#[derive(Clone, Copy, Default, Debug, Serialize, Deserialize)]
+pub(super) struct Spending {
+    /// The origin of the last attempt.
+    recent: Origin,
+    /// When the bucket would be full if there had been only the attempts with that origin.
+    recent_full_at: Duration,
+    /// The origin of the attempts before those.
+    earlier: Origin,
+}
+
+impl Spending {
+    fn add(&mut self, refill: Duration, origin: Origin, clock: Duration) {
+        if origin != self.recent {
+            let earlier = self.recent.min(origin);
+            *self = Spending { recent: origin, recent_full_at: Duration::ZERO, earlier };
+        }
+        self.recent_full_at = self.recent_full_at.max(clock).saturating_add(refill);
+    }
 }
 
 /// What a snapshot has of throttles and holds.
@@ -33,6 +59,19 @@ pub(crate) struct SavedThrottles {
 }
 
 impl Bucket {
+    pub(super) const fn new(throttle: Throttle, full_at: Duration, origin: Origin) -> Self {
+        let spending = Spending { recent: origin, recent_full_at: Duration::ZERO, earlier: origin };
+        Bucket { throttle, full_at, spending }
+    }
+
+    pub(super) fn refill_for_outage(&mut self, origins: &Origins) {
+        let Spending { recent, recent_full_at, earlier } = &mut self.spending;
+        *recent_full_at = recent_full_at.saturating_sub(origins.take_outage(recent));
+
+        let refilled = self.full_at.saturating_sub(origins.take_outage(earlier));
+        self.full_at = self.full_at.min(refilled.max(*recent_full_at));
+    }
+
     /// When the bucket is full if `throttle` applies from `clock` on. The tokens that are missing
     /// stay missing, and come back at the new rate. `None` if either throttle has no rate, or the
     /// time is out of range.
@@ -62,7 +101,7 @@ impl Totals {
     /// From when on the task `number` may begin, unless an attempt has to end first.
     fn start_of(&self, name: &Name, queue: &Queue, number: u64) -> Option<Duration> {
         let held_until = queue.hold.as_ref().map(|hold| hold.until).unwrap_or_default();
-        let Some(Bucket { throttle, full_at }) = self.buckets.get(name) else {
+        let Some(Bucket { throttle, full_at, .. }) = self.buckets.get(name) else {
             return Some(held_until);
         };
         if throttle.concurrency.is_some_and(|limit| queue.holders.len() >= limit as usize) {
@@ -128,7 +167,11 @@ impl QueueMut<'_> {
 
         let is_on_time = self.clock <= bucket.full_at.saturating_add(JITTER);
         let from = if is_on_time { bucket.full_at } else { self.clock };
-        bucket.full_at = from.saturating_add(rate.time_for(task.spec.tokens()));
+        let refill = rate.time_for(task.spec.tokens());
+        bucket.full_at = from.saturating_add(refill);
+        if let Some(origins) = self.totals.origins {
+            bucket.spending.add(refill, origins.current(), self.clock);
+        }
     }
 
     /// Also forgives a debt, which a mistaken weight can make days long. The bucket is empty then.
@@ -140,11 +183,13 @@ impl QueueMut<'_> {
         {
             let refilled_at = self.clock.saturating_add(rate.time_for(rate.burst));
             bucket.full_at = bucket.full_at.min(refilled_at);
+            bucket.spending.recent_full_at = bucket.spending.recent_full_at.min(refilled_at);
         }
         Outcome::Applied
     }
 
     pub(super) fn set_throttle(&mut self, throttle: Throttle) -> Outcome {
+        let origin = self.totals.origin();
         let buckets = &mut self.totals.buckets;
         let old = buckets.remove(self.name).unwrap_or_default();
         if buckets.len() >= MAX_QUEUES {
@@ -153,7 +198,12 @@ impl QueueMut<'_> {
 
         if throttle != Throttle::default() {
             let full_at = old.full_at_with(throttle, self.clock).unwrap_or_default();
-            buckets.insert(self.name.clone(), Bucket { throttle, full_at });
+            let mut bucket = Bucket::new(throttle, full_at, origin);
+            // A program that sets its throttle at each start must not lose the outage before it.
+            if throttle.rate == old.throttle.rate {
+                bucket.spending = old.spending;
+            }
+            buckets.insert(self.name.clone(), bucket);
         }
         Outcome::Applied
     }
@@ -264,7 +314,7 @@ impl Tasks {
 
     pub(crate) fn import_throttles(&mut self, throttles: Vec<(Name, Throttle)>) {
         for (name, throttle) in throttles {
-            self.totals.buckets.insert(name, Bucket { throttle, full_at: Duration::ZERO });
+            self.totals.buckets.insert(name, Bucket::new(throttle, Duration::ZERO, Origin::UNSET));
         }
     }
 }

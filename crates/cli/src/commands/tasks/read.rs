@@ -92,8 +92,11 @@ fn in_words(queue: &Queue) -> String {
         [(held, "running"), (waiting, "waiting"), (failed, "failed"), (cancelled, "cancelled")];
     let others =
         others.into_iter().chain([(forgotten, "forgotten")]).filter(|(count, _)| **count > 0);
-    let counts = others
+    let mut counts = others
         .fold(format!("{done} done"), |text, (count, state)| format!("{text}, {count} {state}"));
+    if queue.forgotten_failed > 0 {
+        counts = format!("{counts} ({} failed or cancelled)", queue.forgotten_failed);
+    }
     match throttle::obstacles(queue) {
         none if none.is_empty() => counts,
         obstacles => format!("{counts}; {obstacles}"),
@@ -128,13 +131,17 @@ fn check_none_vanished(before: &Queue, now: &Queue) -> Result<(), Failure> {
 pub(super) async fn wait(wait: Wait, json: bool) -> Result<(), Failure> {
     let Wait { queue, mut ids, batch, at } = wait;
     let link = Link::in_scope(&at)?.persistent().reporting_outages(!json);
-    let first = link.call_retrying(GetQueue::new(&queue)).await?;
+    let mut first = link.call_retrying(GetQueue::new(&queue)).await?;
     if has_no_tasks(&first) {
         let help = "`knhk-mesh task list` shows the queues";
         return Err(Failure::new(Code::NotFound, &format!("the queue {queue} has no tasks"), help));
     }
     if let Some(batch) = batch {
         ids = batch::ids(&link, &queue, &batch, |_| true).await?;
+        // A task that is forgotten after the listing makes the wait for its id fail.
+        first.forgotten_failed = batch::forgotten_failed(&link, &queue, &batch).await?;
+    } else if !ids.is_empty() {
+        first.forgotten_failed = 0;
     }
     let bar = progress_bar(ids.len() as u64);
     until_timeout(&link, async {
@@ -152,6 +159,9 @@ pub(super) async fn wait(wait: Wait, json: bool) -> Result<(), Failure> {
         };
         bar.finish_and_clear();
         stdout::print_line(&if json { json!(counts).to_string() } else { in_words(&counts) })?;
+        if counts.forgotten_failed > 0 {
+            return Err(forgotten_failures(&counts));
+        }
         if counts.failed + counts.cancelled == 0 {
             if ids.is_empty() {
                 return guards::check_branches(&link, &queue).await;
@@ -162,6 +172,16 @@ pub(super) async fn wait(wait: Wait, json: bool) -> Result<(), Failure> {
         Err(Failure::new(Code::Failed, &"not all tasks are done", &help))
     })
     .await
+}
+
+fn forgotten_failures(counts: &Queue) -> Failure {
+    let tasks = counted(counts.forgotten_failed as usize, "forgotten task");
+    let message = format!("not all tasks are done: {tasks} had failed or been cancelled");
+    let help = format!(
+        "add what is missing again, or read the results and run `knhk-mesh task clear {}`",
+        counts.name
+    );
+    Failure::new(Code::Failed, &message, &help)
 }
 
 async fn whole_queue(link: &Link, bar: &ProgressBar, first: Queue) -> Result<Queue, Failure> {

@@ -90,13 +90,17 @@ impl Printer<'_> {
     /// Prints what the queue has now. Returns its counts, or `None` if nobody reads the output.
     async fn list(&mut self) -> Result<Option<Queue>, Failure> {
         let queue = &self.options.queue;
-        let before = self.link.call_retrying(GetQueue::new(queue)).await?;
+        let mut before = self.link.call_retrying(GetQueue::new(queue)).await?;
         let mut pages =
             Pages::new(&self.link, queue, None).for_batch(self.options.batch.as_deref());
         while let Some(tasks) = pages.next().await? {
             if self.print(tasks).await? == Reader::Gone {
                 return Ok(None);
             }
+        }
+
+        if let Some(batch) = &self.options.batch {
+            before.forgotten_failed = batch::forgotten_failed(&self.link, queue, batch).await?;
         }
         Ok(Some(before))
     }
@@ -135,6 +139,8 @@ pub(super) async fn run(options: Results, json: bool) -> Result<(), Failure> {
     let Some(counts) = counts else { return Ok(()) };
     let Printer { mut tally, batch_size, .. } = printer;
     let expected = if batch.is_some() { batch_size } else { total(&counts) + counts.forgotten };
+    // A forgotten failure at the end of a batch leaves no gap in its ids.
+    let expected = expected.max(tally.of(End::Done) + counts.forgotten_failed);
     tally.add(End::Forgotten, expected.saturating_sub(tally.total()));
     if batch.is_some() && counts.forgotten > 0 {
         let count = counted(counts.forgotten as usize, "finished task");

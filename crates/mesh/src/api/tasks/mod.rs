@@ -320,10 +320,32 @@ impl Queue {
     /// # Errors
     /// Fails if no leader with a majority answers in time.
     pub async fn counts(&self) -> Result<Counts, TaskError> {
-        let counts =
+        let mut counts =
             self.task_query_or(typed::counts(TaskQuery::AllCounts), TaskQuery::Counts).await?;
+        if counts.forgotten > 0 {
+            counts.forgotten_failed = self.forgotten_failed(None).await?;
+        }
+
         // A leader of protocol version 2 names no epoch.
         Ok(counts.in_epoch(counts.epoch.max(self.epoch())))
+    }
+
+    /// How many tasks of a batch, or of the whole queue, had failed or were cancelled when they
+    /// were forgotten. The count ends with the last task of that batch or queue, and with
+    /// [`Queue::clear`]. Before protocol version 6, it is 0.
+    ///
+    /// # Errors
+    /// Fails if `batch` is no valid id, or if no leader with a majority answers in time.
+    pub async fn forgotten_failed(&self, batch: Option<&str>) -> Result<u64, TaskError> {
+        check_queue(&self.name.text)?;
+        if let Some(batch) = batch {
+            check_id(batch)?;
+        }
+
+        let client = &self.mesh.inner.leaders.client;
+        let page = client.forgotten_failures(&self.name, batch.map(String::from)).await?;
+        let found = page.first().filter(|first| first.batch.as_deref() == batch);
+        Ok(found.map_or(0, |found| found.failures.count))
     }
 
     fn epoch(&self) -> u16 {

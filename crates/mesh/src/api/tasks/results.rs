@@ -80,6 +80,7 @@ pub struct Results {
     /// Whether no task of the queue or the batch is unfinished, and all others have been read.
     pub is_last: bool,
     /// Those of the whole queue. [`Counts::forgotten`] tells whether results may be missing.
+    /// In the stream of a batch, [`Counts::forgotten_failed`] is that of the batch.
     pub counts: Counts,
 }
 
@@ -152,6 +153,9 @@ impl Queue {
             }
 
             counts.forgotten = forgotten;
+            if forgotten > 0 {
+                counts.forgotten_failed = self.forgotten_failed(batch).await?;
+            }
             let (cursors, tasks): (Vec<_>, Vec<_>) = tasks.into_iter().unzip();
             let tasks = self.verified(tasks, Source::List).await?;
             let tasks = cursors.into_iter().map(Cursor).zip(tasks).collect();

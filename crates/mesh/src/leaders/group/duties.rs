@@ -1,5 +1,6 @@
 //! The background work of a leader: it announces its group, advances the table's clock so that
-//! claims expire, lets an idle table rise to its version, and tells the table who is excluded.
+//! claims expire, lets an idle table rise to its version, and tells the table who is excluded and
+//! how long an outage was.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -64,6 +65,7 @@ pub(super) async fn announce_and_tick(voter: Arc<Voter>) {
         if let Some(excluded) = &excluded {
             apply_exclusions(&voter, excluded).await;
         }
+        voter.count_outages().await;
         let exceeds_budget = || voter.log.state().table.tasks.exceeds_budget();
         while exceeds_budget() && voter.propose(Command::Tick).await.is_ok() {}
         let pause = if announced.is_some() { CHECK_EVERY } else { CHECK_EVERY / 20 };

@@ -9,7 +9,7 @@ use std::time::Duration;
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_table::{Difference, Table};
 
-use super::unmerged::{Items, Record, of_claims, settings_items};
+use super::unmerged::{Items, Record, failure_items, of_claims, settings_items};
 use crate::dropped::Dropped;
 use crate::error::Stopped;
 use crate::leaders::client::Client;
@@ -147,10 +147,14 @@ async fn merge_in_parts(
         let fits = |item: &&MergeItem| {
             let before = bytes;
             bytes += item.weight();
-            before < PART_BYTES
+            // An item of version 6 must not keep others from an older leader.
+            before < PART_BYTES && item.needs_version_6() == rest[0].needs_version_6()
         };
         let items = Vec::from_iter(rest.iter().take_while(fits).cloned());
         match merge_part(client, name, Merge { items: items.clone(), terms }).await {
+            Err(ClaimError::Version(_)) if rest[0].needs_version_6() => {
+                outcomes.extend(vec![MergeOutcome::Unmerged; items.len()]);
+            }
             Err(ClaimError::Version(_)) if items.iter().any(MergeItem::needs_version_5) => {
                 let mut older = Vec::new();
                 for item in items {
@@ -238,6 +242,8 @@ pub(crate) async fn merge_table(
     }
     // A queue has a count of forgotten tasks only once it has tasks.
     left.extend(merge_leaving(client, &claims, settings, terms).await?);
+    let failures = failure_items(copy.tasks.forgotten_failures_in(region));
+    left.extend(merge_leaving(client, &claims, failures, terms).await?);
     Ok(Some(left))
 }
 

@@ -28,6 +28,7 @@ use crate::leaders::raft::log_copy::LogCopy;
 use crate::protocol::settings::Settings;
 
 use crate::protocol::files::Content;
+use crate::protocol::forgotten::ForgottenFailures;
 use crate::protocol::merge::{MergeItem, MergeTerms};
 use crate::protocol::tasks::{Payload, PayloadRef, Task, TaskState};
 use crate::protocol::{Name, NodeKey, StoredName, content_of, encode, scope_of_region};
@@ -204,6 +205,11 @@ pub(crate) fn settings_items(all: Vec<Settings>) -> Vec<MergeItem> {
     items
 }
 
+/// These have to follow the tasks of their queues.
+pub(crate) fn failure_items(all: Vec<ForgottenFailures>) -> Vec<MergeItem> {
+    all.into_iter().map(|failures| MergeItem::ForgottenFailures(failures.into())).collect()
+}
+
 fn add_items(table: &Table, region: &str, add: AddItem<'_>) -> io::Result<()> {
     for item in
         table.done_items(region).into_iter().chain(settings_items(table.settings_of(region)))
@@ -214,6 +220,9 @@ fn add_items(table: &Table, region: &str, add: AddItem<'_>) -> io::Result<()> {
         for item in table.difference(name).task_items() {
             add(name.clone(), item)?;
         }
+    }
+    for item in failure_items(table.tasks.forgotten_failures_in(region)) {
+        add(of_claims(region), item)?;
     }
     table.tasks.check_store()
 }
@@ -305,6 +314,7 @@ impl Record {
     pub(crate) fn fields(&self) -> Option<String> {
         match &self.item {
             MergeItem::Settings(settings) => Some(settings_fields(settings)),
+            MergeItem::ForgottenFailures(failures) => Some(failure_fields(failures)),
             MergeItem::Done { lease, .. } => {
                 let [region, name] = [&lease.name.region, &lease.name.text].map(|it| quoted(it));
                 Some(format!(r#"{{"kind":"claim","region":{region},"name":{name}"#))
@@ -359,6 +369,15 @@ fn settings_fields(settings: &Settings) -> String {
     if settings.forgotten > 0 {
         let _ = write!(line, r#","forgotten":{}"#, settings.forgotten);
     }
+    line
+}
+
+fn failure_fields(forgotten: &ForgottenFailures) -> String {
+    let mut line = settings_fields(&Settings::new(forgotten.queue.clone()));
+    if let Some(batch) = &forgotten.batch {
+        let _ = write!(line, r#","batch":{}"#, quoted(batch));
+    }
+    let _ = write!(line, r#","forgotten_failed":{}"#, forgotten.failures.count);
     line
 }
 

@@ -253,9 +253,12 @@ impl RaftNetwork<Types> for Replica {
         self.taken = None;
         // A new leader, a hand-over or a change of the voters is told at once.
         let are_batches = request.entries.iter().all(|entry| match &entry.payload {
-            EntryPayload::Normal(batch) => {
-                !matches!(batch.commands[..], [Command::Tick] | [Command::Begin { .. }, ..])
-            }
+            EntryPayload::Normal(batch) => !matches!(
+                batch.commands[..],
+                [Command::Tick]
+                    | [Command::LeaderTime { .. }, Command::Tick]
+                    | [Command::Begin { .. }, ..]
+            ),
             _ => false,
         });
         let last_batch = match request.entries.last() {

@@ -4,6 +4,7 @@
 //! links (ADR 0092). Safety does not depend on them.
 
 mod elections;
+mod outages;
 mod proposals;
 mod round_trips;
 mod rpc;
@@ -66,6 +67,7 @@ pub(crate) struct Voter {
     pub(crate) spans_regions: AtomicBool,
     /// When a member or the mesh was last found to lack the next version of the table.
     upgrade_blocked_at: Mutex<Option<Instant>>,
+    started: Instant,
 }
 
 /// What a leader knows about its learners.
@@ -201,6 +203,7 @@ impl Voter {
             recruiter: Mutex::default(),
             spans_regions: AtomicBool::new(false),
             upgrade_blocked_at: Mutex::default(),
+            started: Instant::now(),
         };
         voter.postpone_campaign(voter.context.settings.silence());
         Ok((Arc::new(voter), proposed))

@@ -50,6 +50,7 @@ pub(crate) async fn save_claims(
         leases: Vec::new(),
         tasks: SavedTasks::create(staging),
         settings: Vec::new(),
+        failures: Vec::new(),
     };
     for scope in Scope::ALL {
         let region = voters.context.region_of(scope);
@@ -60,10 +61,11 @@ pub(crate) async fn save_claims(
         // If the region's claims are unknown, still save those of the mesh.
         let Some(known) = known else { return Ok((scope == Scope::Region).then_some(saved)) };
         // A stale log must not count as newer than the backups of other nodes.
-        let SavedClaims { taken, leases, tasks, settings } = known;
+        let SavedClaims { taken, leases, tasks, settings, failures } = known;
         saved.taken = saved.taken.min(taken);
         saved.leases.extend(leases);
         saved.settings.extend(settings);
+        saved.failures.extend(failures);
         saved.tasks = tasks;
     }
     Ok(Some(saved))
@@ -83,10 +85,13 @@ async fn ask_leader(
     loop {
         match pages.next().await {
             Ok(Some(part)) => tasks.push(&part)?,
-            Ok(None) => return Ok(Some(SavedClaims { taken, leases, tasks, settings })),
+            Ok(None) => break,
             Err(_) => return Ok(None),
         }
     }
+
+    let Ok(failures) = client.all_forgotten_failures(&settings).await else { return Ok(None) };
+    Ok(Some(SavedClaims { taken, leases, tasks, settings, failures }))
 }
 
 /// The settings of `region`, and its tasks in the fullest form that the leader gives this node.
@@ -131,7 +136,9 @@ async fn known_here(
                 table.tasks_of(&region).try_for_each(|part| tasks.push(&part))?;
                 table.tasks.check_store().map_err(SaveError::Source)?;
                 let settings = table.settings_of(&region);
-                Ok(Some(SavedClaims { taken, leases: table.leases_of(&region), tasks, settings }))
+                let failures = table.tasks.forgotten_failures_in(&region);
+                let leases = table.leases_of(&region);
+                Ok(Some(SavedClaims { taken, leases, tasks, settings, failures }))
             };
             return blocking(save).await;
         }
@@ -143,7 +150,8 @@ async fn known_here(
         for part in saved.tasks.parts_of(&region) {
             tasks.push(&part.map_err(SaveError::Source)?)?;
         }
-        Ok(Some(SavedClaims { tasks, settings: saved.settings_of(&region), ..saved }))
+        let failures = saved.failures_of(&region);
+        Ok(Some(SavedClaims { tasks, settings: saved.settings_of(&region), failures, ..saved }))
     })
     .await
 }
@@ -168,7 +176,8 @@ pub(super) async fn add_backup_to(
     // Whoever recovers the voters says that the others are gone.
     voters.context.handle.end_recovery_if(|view| !view.has_links()).await;
     let taken = note.claims.as_ref().map(|saved| saved.taken);
-    let SavedClaims { taken: _, leases, tasks, mut settings } = note.claims.unwrap_or_default();
+    let SavedClaims { taken: _, leases, tasks, mut settings, failures } =
+        note.claims.unwrap_or_default();
     // The backup has a budget for each scope.
     settings
         .retain(|it| !it.name.text.is_empty() || it.name.region == voters.context.region_of(scope));
@@ -183,6 +192,7 @@ pub(super) async fn add_backup_to(
             leases,
             tasks.parts().map_while(|it| it.map_err(|why| read = Err(why)).ok()),
             settings,
+            failures,
         );
         read.and(opened.tasks.check_store()).map(|()| opened)
     })

@@ -17,7 +17,7 @@ use crate::leaders::group::voters::Voters;
 use crate::leaders::merge::sending::{
     check_may_lead, done_claims, item_without_events, merge_leaving, missing_tasks, readable,
 };
-use crate::leaders::merge::unmerged::{Items, of_claims, settings_items};
+use crate::leaders::merge::unmerged::{Items, failure_items, of_claims, settings_items};
 use crate::protocol::copies::Origin;
 use crate::protocol::merge::{Events, MergeItem, MergeTerms};
 use crate::protocol::tasks::{Part, TaskOp, TaskRequest};
@@ -162,6 +162,8 @@ async fn merge_saved(
         left.extend(merge_leaving(client, &name, items, terms).await?);
     }
     left.extend(merge_leaving(client, &of_claims(region), settings, terms).await?);
+    let failures = failure_items(saved.failures_of(region));
+    left.extend(merge_leaving(client, &of_claims(region), failures, terms).await?);
     Ok((left, terms))
 }
 

@@ -207,7 +207,7 @@ fn restored(table: &Table) -> Table {
         encode(&(table.leases_of(""), Vec::from_iter(table.tasks_of("")), table.settings_of("")));
     let (leases, parts, settings): (_, Vec<Part>, _) = postcard::from_bytes(&backup).unwrap();
     let mut opened = Table::default();
-    opened.open_with(leases, parts.into_iter(), settings);
+    opened.open_with(leases, parts.into_iter(), settings, table.tasks.forgotten_failures_in(""));
 
     // The new leader adds these with its first request.
     let mut commands = Vec::from_iter(opened.successor_commands(None, 1, 7, 5));

@@ -186,10 +186,8 @@ impl Voter {
 
         // The table shows its version only once the entries of earlier terms are applied.
         self.until_applied(vote).await?;
-        let prefix = self.version_commands(vote).await;
-        let prefix_len = prefix.len();
+        let mut prefix = self.version_commands(vote).await;
         let begins = matches!(prefix.first(), Some(Command::Begin { .. }));
-        commands.splice(..0, prefix);
 
         self.hear_leader();
         let (after, last_batch) = {
@@ -198,6 +196,12 @@ impl Voter {
         };
         let now = Instant::now();
         let elapsed = now - last_batch.unwrap_or(now);
+
+        let unix_ms = self.context.clock.now().0;
+        prefix.extend(self.log.state().table.leader_time_command(unix_ms, elapsed));
+        let prefix_len = prefix.len();
+        commands.splice(..0, prefix);
+
         let written = self.raft.client_write(Batch { after, elapsed, commands: commands.into() });
         let written = timeout(self.context.settings.longest_wait(), written).await;
         let what = "a batch of claims was not committed";

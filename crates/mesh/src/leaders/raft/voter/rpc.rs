@@ -16,6 +16,12 @@ use crate::protocol::{Answer, Command, NodeKey, RequestError, Rpc, VoterId, type
 /// After so many failover times without a leader, a voter hears candidates that it does not know.
 const OUTAGE_FAILOVERS: u32 = 10;
 
+/// Whether a new group may get `command` beside its claims and tasks.
+const fn carries_settings(command: &Command) -> bool {
+    use Command::{Begin, ForgottenFailures, Settings, Throttles};
+    matches!(command, Begin { .. } | Throttles(_) | Settings(_) | ForgottenFailures(_))
+}
+
 impl Voter {
     /// Answers a message of the node `from`.
     pub(crate) async fn on_rpc(&self, from: NodeKey, rpc: Rpc) -> Result<Answer, RefusalCause> {
@@ -221,9 +227,9 @@ impl Voter {
             },
             Rpc::FoundGroup(claims) => self.import(Command::Import(claims)).await,
             Rpc::FoundWith(tasks) => self.import(Command::Tasks(tasks)).await,
-            Rpc::FoundWithSettings(
-                command @ (Command::Begin { .. } | Command::Throttles(_) | Command::Settings(_)),
-            ) => self.import(command).await,
+            Rpc::FoundWithSettings(command) if carries_settings(&command) => {
+                self.import(command).await
+            }
             Rpc::FoundWithSettings(_) => Err(RefusalCause::MayNotFound),
         }
     }

@@ -62,7 +62,7 @@ impl Voter {
         let current = self.table_version();
         let target = upgrade.unwrap_or(current).max(current);
 
-        const { assert!(Table::NEWEST_VERSION == 5, "a new version needs its command here") };
+        const { assert!(Table::NEWEST_VERSION == 6, "a new version needs its command here") };
         let mut commands = Vec::new();
         if target == 2 && current < 2 {
             commands.push(Command::Upgrade);
@@ -76,6 +76,9 @@ impl Voter {
         }
         if target >= 5 && current < 5 {
             commands.push(Command::Settings(Vec::new()));
+        }
+        if target >= 6 && current < 6 {
+            commands.extend(self.first_time_commands().await);
         }
         commands
     }

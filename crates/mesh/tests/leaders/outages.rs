@@ -1,0 +1,63 @@
+//! Delays count the time that the voters were off or suspended, and leases do not.
+
+use knhk_mesh::tasks::NewTask;
+use knhk_mesh_testkit::{invited, started};
+
+use super::*;
+
+async fn ready(node: &Mesh) -> Option<u64> {
+    Some(node.queue("q").counts().await.ok()?.ready)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_delay_ends_while_three_voters_are_off_and_a_lease_does_not() {
+    let mut cluster = Cluster::new("aaa", 3, 1).await;
+    cluster.complete(0, None, 3).await;
+    for delay in [8 * HOUR, 80 * HOUR] {
+        cluster.nodes[0].queue("q").add(NewTask::new("").delay(delay)).await.unwrap();
+    }
+    let _lock = claim(&cluster.nodes[0], "lock").await.unwrap();
+
+    for node in 0..3 {
+        cluster.kill(node).await;
+    }
+    tokio::time::advance(72 * HOUR).await;
+    for node in 0..3 {
+        cluster.restart(node, true).await;
+    }
+
+    eventually(|| async { ready(&cluster.nodes[1]).await == Some(1) }).await;
+    assert!(is_taken(&cluster.nodes[1], "lock").await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_jump_of_the_leaders_clock_counts_only_when_a_peer_confirms_it() {
+    let net = Network::in_memory(1);
+    let [own, theirs] = [START; 2].map(WallClock::manual);
+    let ada = over(&net, 0).clock(own.clone()).found().join().await.unwrap();
+    let _bob = started(invited(over(&net, 1).clock(theirs.clone()), &ada).await).await;
+    ada.queue("q").add(NewTask::new("before").delay(8 * HOUR)).await.unwrap();
+
+    let later = WallMs(START.0 + 72 * 3_600_000);
+    own.set(later);
+    sleep(seconds(30)).await;
+    assert_eq!(ready(&ada).await, Some(0));
+    ada.queue("q").add(NewTask::new("after").delay(8 * HOUR)).await.unwrap();
+
+    theirs.set(later);
+    eventually(|| async { ready(&ada).await == Some(1) }).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_only_member_counts_an_outage_an_hour_after_its_start() {
+    let mut cluster = Cluster::new("a", 1, 1).await;
+    cluster.nodes[0].queue("q").add(NewTask::new("").delay(8 * HOUR)).await.unwrap();
+    cluster.kill(0).await;
+    tokio::time::advance(72 * HOUR).await;
+    cluster.restart(0, true).await;
+
+    sleep(seconds(60)).await;
+    assert_eq!(ready(&cluster.nodes[0]).await, Some(0));
+    tokio::time::advance(HOUR).await;
+    eventually(|| async { ready(&cluster.nodes[0]).await == Some(1) }).await;
+}

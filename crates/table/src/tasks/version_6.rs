@@ -1,0 +1,91 @@
+//! The mark of protocol version 6, and what that version adds to a snapshot of the tasks.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::Tasks;
+use super::outages::{Origin, Origins};
+use super::throttle::Spending;
+use crate::protocol::Name;
+use crate::protocol::forgotten::FailureCount;
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Version6 {
+    origins: Origins,
+    queues: Vec<(Name, SavedQueue)>,
+    buckets: Vec<(Name, Spending)>,
+}
+
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+struct SavedQueue {
+    overdue: Vec<u64>,
+    forgotten_failures: BTreeMap<Option<String>, FailureCount>,
+    delay_origins: Vec<(u64, Origin)>,
+    hold_origin: Origin,
+}
+
+impl Tasks {
+    /// Whether the table follows the rules of protocol version 6.
+    pub(crate) const fn has_version_6(&self) -> bool {
+        self.totals.origins.is_some()
+    }
+
+    /// Raises a table of version 4 or later to version 6.
+    pub(crate) fn enable_version_6(&mut self) -> &mut Origins {
+        self.set_version_5(true);
+        self.totals.origins.get_or_insert_default()
+    }
+
+    /// They are all unset before version 6.
+    pub(crate) fn origins(&self) -> Origins {
+        self.totals.origins.unwrap_or_default()
+    }
+
+    pub(crate) fn version_6(&self) -> Option<Version6> {
+        let origins = self.totals.origins?;
+
+        let mut queues = Vec::new();
+        for (name, queue) in &self.queues {
+            let saved = SavedQueue {
+                overdue: queue.expiry.overdue.iter().map(|(number, _)| *number).collect(),
+                forgotten_failures: queue.forgotten_failures.clone(),
+                delay_origins: queue.delay_origins.iter().copied().collect(),
+                hold_origin: queue.hold_origin,
+            };
+            if saved != SavedQueue::default() {
+                queues.push((name.clone(), saved));
+            }
+        }
+
+        let buckets = self.totals.buckets.iter();
+        let buckets = buckets.map(|(name, bucket)| (name.clone(), bucket.spending)).collect();
+        Some(Version6 { origins, queues, buckets })
+    }
+
+    pub(crate) fn restore_version_6(&mut self, Version6 { origins, queues, buckets }: Version6) {
+        self.totals.origins = Some(origins);
+
+        for (name, saved) in queues {
+            self.at(&name, self.totals.clock, |edit| {
+                edit.queue.forgotten_failures = saved.forgotten_failures;
+                edit.queue.hold_origin = saved.hold_origin;
+                for number in saved.overdue {
+                    edit.mark_overdue(number);
+                }
+                for (number, origin) in saved.delay_origins {
+                    // A salvaged table may lack the task.
+                    if let Some(noted) = edit.queue.delay_origins.get_mut(&number) {
+                        *noted = origin;
+                    }
+                }
+            });
+        }
+
+        for (name, spending) in buckets {
+            if let Some(bucket) = self.totals.buckets.get_mut(&name) {
+                bucket.spending = spending;
+            }
+        }
+    }
+}
