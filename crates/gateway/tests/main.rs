@@ -27,8 +27,9 @@ mod values;
 use std::path::PathBuf;
 
 use knhk_mesh::Mesh;
-// The modules that `internals` includes import from `crate::error`.
+// The modules that `internals` includes import from `crate::error` and `crate::types`.
 use knhk_mesh_gateway as error;
+use knhk_mesh_gateway::agents as types;
 use knhk_mesh_gateway::operations::CreateToken;
 use knhk_mesh_gateway::tokens::NewToken;
 use knhk_mesh_gateway::{Client, Error, MAX_CONNECTIONS, Nodes, Request, Served, serve};

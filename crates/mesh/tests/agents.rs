@@ -5,7 +5,7 @@ use std::time::Duration;
 use knhk_mesh::config::{Config, Level};
 use knhk_mesh::transport::memory::MemoryHub;
 use knhk_mesh::{Agent, AgentError, AgentState, Filter, Mesh};
-use knhk_mesh_testkit::{InTime, eventually, on, swarm, virtual_clock};
+use knhk_mesh_testkit::{InTime, agree, eventually, on, swarm, virtual_clock};
 
 fn in_state(state: AgentState) -> Filter {
     Filter { state: Some(state), ..Filter::default() }
@@ -50,6 +50,28 @@ async fn only_nodes_whose_counts_match_are_asked_and_no_more_than_needed() {
     assert_eq!(find(first(1_000)).await, (900, 900, 3));
     assert_eq!(find(in_state(AgentState::Waiting)).await, (1, 1, 1));
     assert_eq!(find(Filter { skill: Some("cook".into()), ..first(9) }).await, (0, 0, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn sleeping_agents_only_fill_what_running_ones_leave_of_the_limit() {
+    let nodes = swarm(&MemoryHub::new(), 3).await;
+    let mut agents = Vec::new();
+    for (node, sleeping) in nodes.iter().zip([200, 20, 200]) {
+        for n in 0..sleeping {
+            let agent = Agent { state: AgentState::Asleep, ..Agent::new(format!("a{n}"), &[]) };
+            agents.push(node.attach(agent).unwrap());
+        }
+        agents.push(node.attach(Agent::new("zoe", &[])).unwrap());
+    }
+
+    let find = async |limit| nodes[0].find(Filter { limit, ..Filter::default() }).await.unwrap();
+    eventually(|| async { find(0).await.total == 423 }).await;
+    agree(&nodes).await;
+    for limit in [3, 10, 423] {
+        let found = find(limit).await.agents;
+        assert_eq!(found.len(), limit);
+        assert!(found[..3].iter().all(|it| it.agent.name == "zoe"), "{:?}", &found[..3]);
+    }
 }
 
 #[tokio::test(start_paused = true)]

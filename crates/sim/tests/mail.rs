@@ -210,7 +210,7 @@ fn an_expired_message_returns_whole_and_once_whenever_its_sender_is_off() {
 }
 
 #[test]
-fn notices_that_do_not_fit_into_the_inbox_never_expire() {
+fn notices_that_do_not_fit_into_the_inbox_wait_for_weeks() {
     let mut world = settled(3, Config::default(), 1);
     let (to, text) = (world.id(2), "x".repeat(60_000));
     world.kill(2);
@@ -227,6 +227,43 @@ fn notices_that_do_not_fit_into_the_inbox_never_expire() {
     }
     assert_eq!(notices.len(), 200);
     assert!(notices.iter().all(|notice| notice.matches("Not delivered").count() == 1));
+}
+
+#[test]
+fn a_full_share_returns_only_as_many_old_messages_as_new_ones_need() {
+    let mut world = settled(3, Config::default(), 1);
+    let (to, old, new) = (world.id(0), "o".repeat(60_000), "n".repeat(60_000));
+    (0..120).for_each(|_| _ = world.send_mail(1, to, &old));
+    world.run_for(seconds(60));
+    let_days_pass(&mut world, 6);
+    world.run_for(seconds(90));
+    (0..10).for_each(|_| _ = world.send_mail(1, to, &new));
+    world.run_for(seconds(90));
+    assert!(world.node(1).outbox().waits_for(&to) && read(&mut world, 1).is_empty());
+
+    let_days_pass(&mut world, 8);
+    world.run_for(seconds(90));
+    let (kept, returned) = (read(&mut world, 0), read(&mut world, 1));
+    assert_eq!(kept.iter().filter(|text| **text == new).count(), 10);
+    assert_eq!(kept.len() + returned.len(), 130);
+    assert!(returned.len() < 20 && returned.iter().all(|notice| notice.ends_with(&old)));
+}
+
+#[test]
+fn unread_notices_never_block_messages_and_do_not_accumulate() {
+    let mut world = settled(3, Config::default(), 1);
+    let own = world.id(0);
+    for month in 0..6 {
+        let_days_pass(&mut world, 31 * month);
+        world.run_for(seconds(90));
+        let text = month.to_string().repeat(60_000);
+        (0..80).for_each(|_| _ = world.send_mail(0, own, &text));
+        world.run_for(seconds(90));
+
+        let unread = world.node(0).inbox().unread("");
+        assert_eq!(unread.filter(|(_, it)| it.mail.payload == text).count(), 80, "month {month}");
+        assert!(!world.node(0).outbox().waits_for(&own), "month {month}");
+    }
 }
 
 #[test]

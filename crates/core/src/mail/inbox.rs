@@ -18,7 +18,8 @@ use crate::time::{Time, WallMs};
 
 /// Fair sharing: a sender may use an eighth of the free capacity. So one sender gets 7 MiB, and 40
 /// of them still leave room for others. Beyond that, a sender has a reserve of the same size, and
-/// each receiving agent may use an eighth of what is left of it.
+/// each receiving agent may use an eighth of what is left of it. The notices of a sender have such
+/// shares of their own, so that returning old messages always frees capacity for new ones.
 const SHARE_DIVISOR: usize = 8;
 
 /// A message in an inbox.
@@ -67,10 +68,12 @@ struct Sender {
     marks: Marks,
     unread: BTreeSet<MailId>,
     size: usize,
+    /// The part of `size` that notices take.
+    notices_size: usize,
     /// `size`, broken down by receiving agent.
     sizes: BTreeMap<AgentTag, usize>,
-    /// The agents whose next message did not fit, with the size of that message.
-    full: BTreeMap<AgentTag, usize>,
+    /// The agents whose next message did not fit, with what that message needs.
+    full: BTreeMap<AgentTag, Demand>,
     /// The messages that are being written, by their places, and the marks after them.
     writing: Vec<(MailId, Mail)>,
     next_marks: Option<Marks>,
@@ -89,22 +92,54 @@ struct Sender {
     releasing: Vec<(MailId, Mail)>,
 }
 
+/// The bytes that a message needs, and in which share of its sender.
+#[derive(Clone, Copy, Debug)]
+struct Demand {
+    size: usize,
+    is_notice: bool,
+}
+
+impl Demand {
+    fn of(mail: &Mail) -> Self {
+        Demand { size: mail.size(), is_notice: mail.is_notice() }
+    }
+}
+
 impl Sender {
-    /// Whether `size` more bytes for `agent` fit into an inbox that holds `used` bytes.
-    fn has_room(&self, agent: AgentTag, size: usize, used: usize) -> bool {
+    /// The bytes of its notices, or of its other messages.
+    const fn size_of(&self, notices: bool) -> usize {
+        if notices { self.notices_size } else { self.size - self.notices_size }
+    }
+
+    /// How many bytes of this sender have to leave an inbox that holds `used` bytes, so that a
+    /// `demand` for `agent` fits.
+    fn shortage(&self, agent: AgentTag, demand: Demand, used: usize) -> usize {
         let share = CAPACITY.saturating_sub(used) / SHARE_DIVISOR;
-        let of_agent = self.sizes.get(&agent).copied().unwrap_or(0);
-        self.size + size <= share
-            || of_agent + size <= (2 * share).saturating_sub(self.size) / SHARE_DIVISOR
+        let own = self.size_of(demand.is_notice);
+        let of_agent = self.sizes.get(&agent).copied().unwrap_or(0) + demand.size;
+
+        let in_share = (own + demand.size).saturating_sub(share);
+        let in_reserve = (own + of_agent * SHARE_DIVISOR).saturating_sub(2 * share);
+        in_share.min(in_reserve)
+    }
+
+    fn has_room(&self, agent: AgentTag, demand: Demand, used: usize) -> bool {
+        self.shortage(agent, demand, used) == 0
     }
 
     fn count(&mut self, mail: &Mail) {
         self.size += mail.size();
+        if mail.is_notice() {
+            self.notices_size += mail.size();
+        }
         *self.sizes.entry(AgentTag::of(&mail.to_agent)).or_default() += mail.size();
     }
 
     fn uncount(&mut self, mail: &Mail) {
         self.size -= mail.size();
+        if mail.is_notice() {
+            self.notices_size -= mail.size();
+        }
         if let Occupied(mut size) = self.sizes.entry(AgentTag::of(&mail.to_agent)) {
             *size.get_mut() -= mail.size();
             if *size.get() == 0 {
@@ -133,7 +168,7 @@ impl Sender {
             let agent = AgentTag::of(&mail.to_agent);
             let is_new = mail.id > self.marks.of(agent) && !lagging.contains_key(&agent);
             let is_new = is_new && is_allowed(mail);
-            if is_new && !is_refused && self.has_room(agent, mail.size(), *used) {
+            if is_new && !is_refused && self.has_room(agent, Demand::of(mail), *used) {
                 self.full.remove(&agent);
                 self.count(mail);
                 *used += mail.size();
@@ -143,7 +178,7 @@ impl Sender {
                 (is_refused, is_blocked) = (behind > MAX_BEHIND, true);
                 if !is_refused {
                     lagging.insert(agent, self.marks.of(agent).max(end));
-                    self.full.insert(agent, mail.size());
+                    self.full.insert(agent, Demand::of(mail));
                 }
             }
             if is_refused {
@@ -207,7 +242,8 @@ impl Inbox {
     /// The bytes used by the sender with the most unread data, and that sender's limit.
     #[must_use]
     pub fn fullest(&self) -> (usize, usize) {
-        let used = self.senders.values().map(|sender| sender.size).max().unwrap_or(0);
+        let sizes = self.senders.values().map(|it| it.size_of(false).max(it.size_of(true)));
+        let used = sizes.max().unwrap_or(0);
         (used, CAPACITY.saturating_sub(self.size - used) / (SHARE_DIVISOR + 1))
     }
 
@@ -336,8 +372,33 @@ impl Inbox {
         if self.size <= CAPACITY / 2 {
             return Vec::new();
         }
-        let old = self.unread.iter().take_while(|(_, it)| it.mail.time < expiry_cutoff(now));
-        old.map(|(place, _)| *place).collect()
+        self.week_old(now).map(|(place, _)| *place).collect()
+    }
+
+    /// The messages that are over a week old, in order of arrival.
+    pub(crate) fn week_old(&self, now: WallMs) -> impl Iterator<Item = (&MailId, &Received)> {
+        self.unread.iter().take_while(move |(_, it)| it.mail.time < expiry_cutoff(now))
+    }
+
+    /// How many bytes of the `notices` of `from`, or else of its other messages, have to leave so
+    /// that those in `batch` fit.
+    pub(crate) fn shortage(&self, from: &NodeId, batch: &[Mail], notices: bool) -> usize {
+        let Some(sender) = self.senders.get(from) else { return 0 };
+        // Most senders are far below their share, and their batches need no look.
+        if sender.size < 4 * MAX_BATCH {
+            return 0;
+        }
+
+        let mut demand = Demand { size: 0, is_notice: notices };
+        let mut shortage = 0;
+        for mail in batch.iter().filter(|mail| mail.is_notice() == notices) {
+            let agent = AgentTag::of(&mail.to_agent);
+            if mail.id > sender.marks.of(agent) {
+                demand.size += mail.size();
+                shortage = shortage.max(sender.shortage(agent, demand, self.size + demand.size));
+            }
+        }
+        shortage
     }
 
     /// Hides the messages of `from` from readers, also those that are stored later.
@@ -609,7 +670,7 @@ impl Inbox {
             let Some(sender) = self.senders.get_mut(node) else { return false };
             let mut full = core::mem::take(&mut sender.full);
             let before = full.len();
-            full.retain(|agent, size| !sender.has_room(*agent, *size, self.size));
+            full.retain(|agent, demand| !sender.has_room(*agent, *demand, self.size));
             self.read.extend((full.len() < before).then_some(*node));
             sender.full = full;
             !sender.full.is_empty()

@@ -51,6 +51,11 @@ const MAX_UNREAD: usize = 16;
 /// How long a message waits for its receiver, and the minimum time it waits for a reader.
 const LIFETIME: Duration = Duration::from_secs(7 * 24 * 3_600);
 
+/// The minimum time for which a notice waits for a reader. It is the last copy of its content.
+const NOTICE_LIFETIME: Duration = Duration::from_secs(30 * 24 * 3_600);
+/// The beginning of a notice, which returns a message to the agent that sent it.
+pub(crate) const NOTICE: &str = "Not delivered to ";
+
 /// Messages sent before this time may be removed.
 pub(crate) fn expiry_cutoff(now: WallMs) -> WallMs {
     WallMs(now.0.saturating_sub(LIFETIME.as_millis() as u64))
@@ -136,8 +141,18 @@ pub struct Mail {
 
 impl Mail {
     /// The bytes that the message counts against [`CAPACITY`].
-    fn size(&self) -> usize {
+    pub(crate) fn size(&self) -> usize {
         OVERHEAD + self.payload.len()
+    }
+
+    pub(crate) fn is_notice(&self) -> bool {
+        self.from_agent.is_empty() && self.payload.starts_with(NOTICE.as_bytes())
+    }
+
+    /// Whether it has waited for a reader long enough to give way to newer messages.
+    pub(crate) fn is_overdue(&self, now: WallMs) -> bool {
+        let lifetime = if self.is_notice() { NOTICE_LIFETIME } else { LIFETIME };
+        u128::from(now.0.saturating_sub(self.time.0)) > lifetime.as_millis()
     }
 
     /// The length of the encoding.

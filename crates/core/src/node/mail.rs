@@ -83,6 +83,9 @@ pub(super) struct Mailbox {
     dialled: BTreeMap<NodeId, Time>,
     /// Until then, the inbox is not searched again for messages to return.
     pub(super) next_search: Time,
+    /// The same for each share that had too few old messages: a sender, and whether it is that of
+    /// its notices.
+    pub(super) next_share_search: BTreeMap<(NodeId, bool), Time>,
 }
 
 impl Mailbox {
@@ -310,6 +313,7 @@ impl Node {
             if sender == self.id() { Some(Rights::all()) } else { self.rights_of(&sender) };
         let Some(rights) = rights else { return };
         self.return_overdue(now, sink);
+        self.free_share(now, &sender, batch, sink);
         let Mailbox { inbox, .. } = &self.mail;
         if !inbox.knows(&sender) && inbox.senders() >= self.registry.members() + EXTRA_SENDERS {
             let mut inbox = core::mem::take(&mut self.mail.inbox);

@@ -6,11 +6,11 @@
 use core::time::Duration;
 
 use super::{Node, NodeId, Now, Phase};
-use crate::mail::{Mail, MailId, OnDisk, Received, TO_FORWARD, expiry_cutoff};
+use crate::mail::{Mail, MailId, NOTICE, OnDisk, Received, TO_FORWARD, expiry_cutoff};
 use crate::messages::Sink;
 use crate::time::WallMs;
 
-const NOTICE: &str = "Not delivered to ";
+const NOT_READ: &str = "which did not read it in 7 days";
 /// The longest notice. It has space for the longest message that can be sent, and fits a batch.
 const MAX_NOTICE: usize = 65_000;
 /// The minimum time between two searches for old messages in a crowded inbox.
@@ -22,9 +22,9 @@ const MAX_REFUSED_BYTES: usize = 1 << 20;
 /// receivers, so that unread notices do not take the capacity for all others.
 const MAX_UNREAD_NOTICES: usize = 8 << 20;
 
-fn is_notice(mail: &Mail) -> bool {
-    mail.from_agent.is_empty() && mail.payload.starts_with(NOTICE.as_bytes())
-}
+/// A full share is freed by this many bytes more than a batch needs, so that not every batch
+/// causes a search.
+const SPARE_BYTES: usize = 256 << 10;
 
 impl Node {
     /// The notice that `mail` has not reached its agent at the node `receiver`.
@@ -74,7 +74,7 @@ impl Node {
                 _ => (expiry_cutoff(self.verified_time(now)), "which did not take it in 7 days"),
             };
             // A notice for an agent of this node has nowhere to return to, so it never expires.
-            let stays = |mail: &Mail| to == me && is_notice(mail);
+            let stays = |mail: &Mail| to == me && mail.is_notice();
             for mail in self.mail.outbox.give_up(&to, cutoff, stays, &mut on_disk) {
                 let notice = self.notice(now, &mail, &to, why);
                 on_disk.push(self.queue_notice(now, me, notice));
@@ -102,7 +102,43 @@ impl Node {
         let overdue = self.mail.inbox.overdue(self.verified_time(now));
         if !overdue.is_empty() {
             self.mail.next_search = now.mono + SEARCH_INTERVAL;
-            self.return_received(now, overdue, "which did not read it in 7 days", sink);
+            self.return_received(now, overdue, NOT_READ, usize::MAX, sink);
+        }
+    }
+
+    /// If `batch` exceeds a share of `sender`, returns as many of its overdue messages as needed.
+    pub(super) fn free_share(
+        &mut self,
+        now: Now,
+        sender: &NodeId,
+        batch: &[Mail],
+        sink: &mut dyn Sink,
+    ) {
+        self.mail.next_share_search.retain(|_, at| now.mono < *at);
+
+        for notices in [false, true] {
+            let shortage = self.mail.inbox.shortage(sender, batch, notices);
+            if shortage == 0 || self.mail.next_share_search.contains_key(&(*sender, notices)) {
+                continue;
+            }
+
+            let mut places = Vec::new();
+            let mut has_old = false;
+            for (place, old) in self.mail.inbox.week_old(self.verified_time(now)) {
+                has_old = true;
+                if old.sender == *sender && old.mail.is_notice() == notices {
+                    places.push(*place);
+                }
+            }
+
+            let freed = self.return_received(now, places, NOT_READ, shortage + SPARE_BYTES, sink);
+            if freed > 0 {
+                // The sender skips the agents that were full until it hears otherwise.
+                self.send_status_soon(now, sink);
+            }
+            if has_old && freed < shortage {
+                self.mail.next_share_search.insert((*sender, notices), now.mono + SEARCH_INTERVAL);
+            }
         }
     }
 
@@ -111,29 +147,61 @@ impl Node {
     pub fn return_unread(&mut self, now: Now, sink: &mut impl Sink) {
         if self.phase == Phase::Ready {
             let all = self.mail.inbox.arrived_after(MailId::default()).map(|(place, _)| place);
-            self.return_received(now, all.collect(), "which left the mesh with it unread", sink);
+            let why = "which left the mesh with it unread";
+            self.return_received(now, all.collect(), why, usize::MAX, sink);
         }
     }
 
-    /// Moves the messages at `places` from the inbox to the outbox. Those that cannot be returned
-    /// stay, as do notices, unless their author has left the mesh.
-    fn return_received(&mut self, now: Now, places: Vec<MailId>, why: &str, sink: &mut dyn Sink) {
+    /// Moves the messages at `places` from the inbox to the outbox, until `enough` bytes are free,
+    /// and returns how many are. Those that cannot be returned stay, unless their author has left
+    /// the mesh. A notice is not returned, but deleted once it is overdue.
+    fn return_received(
+        &mut self,
+        now: Now,
+        places: Vec<MailId>,
+        why: &str,
+        enough: usize,
+        sink: &mut dyn Sink,
+    ) -> usize {
+        let verified = self.verified_time(now);
         let (mut on_disk, mut removed) = (Vec::new(), Vec::new());
+        let mut freed = 0;
+
         for place in places {
+            if freed >= enough {
+                break;
+            }
             let Some(Received { sender, mail }) = self.mail.inbox.get(place).cloned() else {
                 continue;
             };
-            if mail.from_agent == TO_FORWARD || self.is_receiver(&sender) == Some(false) {
-                removed.push(place);
-            } else if !is_notice(&mail)
-                && let Some(notice) = self.send_back(now, sender, &mail, why)
-            {
+
+            let is_deleted = mail.from_agent == TO_FORWARD
+                || (mail.is_notice() && mail.is_overdue(verified))
+                || self.is_sender_gone(now, &sender);
+            if !is_deleted {
+                if mail.is_notice() {
+                    continue;
+                }
+                let Some(notice) = self.send_back(now, sender, &mail, why) else { continue };
                 on_disk.push(notice);
-                removed.push(place);
             }
+            freed += mail.size();
+            removed.push(place);
         }
+
         on_disk.extend(self.mail.inbox.delete(removed));
         self.store_mail(on_disk, sink);
+        freed
+    }
+
+    /// Whether `sender` is gone for good. Replicas forget such a member in the end.
+    fn is_sender_gone(&self, now: Now, sender: &NodeId) -> bool {
+        match self.is_receiver(sender) {
+            Some(is_member) => !is_member,
+            None => {
+                self.member(sender).is_none() && self.has_seen_mesh() && self.behind(now).is_none()
+            }
+        }
     }
 
     /// Returns a message that the rights of `sender` do not allow. An honest sender has checked
@@ -144,7 +212,7 @@ impl Node {
         sender: NodeId,
         mail: &Mail,
     ) -> Option<OnDisk> {
-        let is_owed = !is_notice(mail)
+        let is_owed = !mail.is_notice()
             && mail.from_agent != TO_FORWARD
             && self.is_receiver(&sender) == Some(true)
             && self.mail.outbox.bytes_for(&sender) < MAX_REFUSED_BYTES;

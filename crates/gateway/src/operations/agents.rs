@@ -404,7 +404,8 @@ async fn report(ReportNumber { key, report }: ReportNumber, call: Call) -> Resul
         let message = "the product of the value and the weight is too large";
         return Err(Error::with_code(Code::Overflow, message, "report smaller numbers"));
     }
-    call.node.report_weighted(&key, report.value, weight)?;
+    let agent = call.agent.as_deref();
+    call.host.report(agent, || call.node.report_weighted(&key, report.value, weight))?;
     Ok(report)
 }
 

@@ -96,7 +96,7 @@ async fn expose(wanted: Expose, call: Call) -> Result<Streamed<Exposed>, Error> 
     }
     let permit = call.served.stream_permit()?;
     let agent = Agent::new(wanted.name, &[SERVER_SKILL]);
-    let attached = call.host.node.attach(agent.clone())?;
+    let attached = call.host.attach_unmanaged(&agent)?;
     let (states, events) = watch::channel(Exposed::default());
     let refusals = Arc::clone(&call.served.refusals);
     let listener = attached.listen();
@@ -198,7 +198,7 @@ async fn follow_card(
         if wanted != agent {
             // The skills of an attached agent cannot change.
             drop(attached);
-            attached = match host.node.attach(wanted.clone()) {
+            attached = match host.attach_unmanaged(&wanted) {
                 Ok(attached) => {
                     agent = wanted;
                     attached

@@ -1,9 +1,13 @@
 //! The agents that clients attach to a node. The server keeps their handles.
+//!
+//! An agent that has slept for a week is *dormant*. It is detached when another one needs its part
+//! of a quota, or when there are too many like it. Its messages stay.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
+use knhk_mesh::health::QuotaKind;
 use knhk_mesh::identity::NodeId;
 use knhk_mesh::{AgentError, AgentState, Attached, Mesh, Stopped};
 use parking_lot::Mutex;
@@ -17,6 +21,9 @@ use crate::types::Attach;
 const NAME_CACHE_TTL: Duration = Duration::from_secs(1);
 /// Limit on the programs that are tracked for one agent.
 const MAX_PROGRAMS: usize = 1_024;
+const DORMANT_AFTER: Duration = Duration::from_secs(7 * 24 * 3_600);
+/// The most dormant agents: half of those that the index of a node can list.
+const MAX_DORMANT: usize = 32;
 
 type Names = BTreeMap<NodeId, String>;
 
@@ -25,7 +32,7 @@ type Names = BTreeMap<NodeId, String>;
 pub(crate) struct Host {
     pub(crate) node: Mesh,
     pub(crate) seen: SeenAgents,
-    agents: Mutex<BTreeMap<String, Entry>>,
+    agents: Mutex<Agents>,
     names: Mutex<Option<(Instant, Names)>>,
 }
 
@@ -35,12 +42,86 @@ struct Entry {
     /// The client's last description of the agent. A renewal restores it if the agent has fallen
     /// asleep.
     declared: knhk_mesh::Agent,
-    is_asleep: bool,
+    /// Since when it sleeps, at its own wish or because its TTL has expired.
+    asleep_since: Option<Instant>,
+    has_reported: bool,
     renewed: Instant,
     /// The programs that have attached this name, each with its last renewal and its TTL.
     programs: BTreeMap<u64, (Instant, Duration)>,
-    /// The timer that marks the agent asleep when its TTL expires. Dropping the entry cancels it.
+    /// The timer for the end of the TTL, and of a week of sleep. Dropping the entry cancels it.
     _timer: JoinSet<()>,
+}
+
+#[derive(Debug, Default)]
+struct Agents {
+    by_name: BTreeMap<String, Entry>,
+    /// Those that sleep, the earliest first, each with the wall clock's time when it began.
+    sleeping: BTreeMap<(Instant, String), SystemTime>,
+}
+
+impl Agents {
+    fn insert(&mut self, name: &str, entry: Entry) {
+        if let Some(since) = entry.asleep_since {
+            self.sleeping.insert((since, name.into()), SystemTime::now());
+        }
+        self.by_name.insert(name.into(), entry);
+    }
+
+    fn remove(&mut self, name: &str) -> Option<Entry> {
+        let entry = self.by_name.remove(name)?;
+        if let Some(since) = entry.asleep_since {
+            self.sleeping.remove(&(since, name.into()));
+        }
+        Some(entry)
+    }
+
+    /// The names of the dormant agents, the oldest first.
+    fn dormant(&self) -> Vec<String> {
+        let mut names = Vec::new();
+        for ((since, name), wall) in &self.sleeping {
+            // Only the wall clock runs while the machine is suspended.
+            if since.elapsed().max(wall.elapsed().unwrap_or_default()) < DORMANT_AFTER {
+                break;
+            }
+            names.push(name.clone());
+        }
+        names
+    }
+
+    fn limit_dormant(&mut self) {
+        let dormant = self.dormant();
+        for name in &dormant[..dormant.len().saturating_sub(MAX_DORMANT)] {
+            self.remove(name);
+        }
+    }
+
+    /// Runs `action`, and detaches dormant agents for as long as it lacks a quota that they use.
+    fn with_quota<T>(
+        &mut self,
+        action: impl Fn() -> Result<T, AgentError>,
+    ) -> Result<T, AgentError> {
+        loop {
+            let error = match action() {
+                Ok(done) => return Ok(done),
+                Err(error) => error,
+            };
+            let Some(quota) = error.quota() else { return Err(error) };
+
+            let mut dormant = self.dormant();
+            dormant.retain(|name| self.by_name.get(name).is_some_and(|it| it.uses(quota)));
+            self.remove(dormant.first().ok_or(error)?);
+        }
+    }
+}
+
+impl Entry {
+    fn uses(&self, quota: QuotaKind) -> bool {
+        match quota {
+            QuotaKind::Skills => !self.declared.skills.is_empty(),
+            QuotaKind::ReportKeys => self.has_reported,
+            _ => true,
+        }
+    }
 }
 
 impl Host {
@@ -66,6 +147,28 @@ impl Host {
         Ok(name)
     }
 
+    /// Attaches an agent whose handle the caller keeps.
+    pub(crate) fn attach_unmanaged(
+        &self,
+        agent: &knhk_mesh::Agent,
+    ) -> Result<Attached, AgentError> {
+        self.agents.lock().with_quota(|| self.node.attach(agent.clone()))
+    }
+
+    /// Runs `report`, which sets a number of `agent` or of the node.
+    pub(crate) fn report(
+        &self,
+        agent: Option<&str>,
+        report: impl Fn() -> Result<(), AgentError>,
+    ) -> Result<(), AgentError> {
+        let mut agents = self.agents.lock();
+        agents.with_quota(report)?;
+        if let Some(entry) = agent.and_then(|name| agents.by_name.get_mut(name)) {
+            entry.has_reported = true;
+        }
+        Ok(())
+    }
+
     pub(crate) fn attach(
         self: &Arc<Self>,
         name: &str,
@@ -73,7 +176,9 @@ impl Host {
         request: Attach,
     ) -> Result<knhk_mesh::Agent, AgentError> {
         let mut agents = self.agents.lock();
-        let before = agents.get(name).map(|entry| entry.declared.clone()).unwrap_or_default();
+        let before = agents.by_name.get(name);
+        let has_reported = before.is_some_and(|entry| entry.has_reported);
+        let before = before.map(|entry| entry.declared.clone()).unwrap_or_default();
         let mut declared = knhk_mesh::Agent {
             name: name.into(),
             skills: request.skills.unwrap_or(before.skills),
@@ -81,25 +186,28 @@ impl Host {
             note: request.note.unwrap_or(before.note),
         };
         declared.skills.sort_unstable();
-        if let Some(entry) = agents.get(name) {
+        if let Some(entry) = agents.by_name.get(name) {
             entry.handle.set_state(declared.state, &declared.note)?;
         }
         let (handle, mut programs) = match agents.remove(name) {
-            None => (self.node.attach(declared.clone())?, BTreeMap::new()),
+            None => {
+                agents.limit_dormant();
+                (agents.with_quota(|| self.node.attach(declared.clone()))?, BTreeMap::new())
+            }
             Some(entry) if entry.declared.skills == declared.skills => {
                 (entry.handle, entry.programs)
             }
             // The skills of an attached agent cannot change, so attach it again.
             Some(mut entry) => {
                 drop(entry.handle);
-                match self.node.attach(declared.clone()) {
+                match agents.with_quota(|| self.node.attach(declared.clone())) {
                     Ok(handle) => (handle, entry.programs),
                     Err(error) => {
                         entry.handle = self.node.attach(entry.declared.clone())?;
-                        if entry.is_asleep {
+                        if entry.asleep_since.is_some() {
                             entry.handle.set_state(AgentState::Asleep, &entry.declared.note)?;
                         }
-                        agents.insert(name.into(), entry);
+                        agents.insert(name, entry);
                         return Err(error);
                     }
                 }
@@ -115,18 +223,20 @@ impl Host {
         {
             programs.insert(program, (renewed, ttl.unwrap_or(Duration::MAX)));
         }
-        if let Some(ttl) = ttl {
+        let is_asleep = declared.state == AgentState::Asleep;
+        if let Some(ttl) = ttl.or(is_asleep.then_some(Duration::ZERO)) {
             timer.spawn(fall_asleep(Arc::downgrade(self), name.into(), renewed, ttl));
         }
         let entry = Entry {
             handle,
             declared: declared.clone(),
-            is_asleep: false,
+            asleep_since: is_asleep.then_some(renewed),
+            has_reported,
             renewed,
             programs,
             _timer: timer,
         };
-        agents.insert(name.into(), entry);
+        agents.insert(name, entry);
         Ok(declared)
     }
 
@@ -134,7 +244,7 @@ impl Host {
     /// only one of several programs leaves it.
     pub(crate) fn detach(&self, name: &str, program: Option<u64>) -> Option<knhk_mesh::Agent> {
         let mut agents = self.agents.lock();
-        let Entry { programs, declared, .. } = agents.get_mut(name)?;
+        let Entry { programs, declared, .. } = agents.by_name.get_mut(name)?;
         programs.retain(|other, (at, ttl)| Some(*other) != program && at.elapsed() < *ttl);
         if program.is_some() && !programs.is_empty() {
             return Some(declared.clone());
@@ -143,16 +253,29 @@ impl Host {
             .remove(name)
             .map(|entry| knhk_mesh::Agent { state: AgentState::Gone, ..entry.declared })
     }
+
+    fn mark_asleep(&self, name: &str, renewed: Instant) {
+        let mut agents = self.agents.lock();
+        // The agent may have been renewed while the timer waited for the lock.
+        if agents.by_name.get(name).is_some_and(|entry| entry.renewed == renewed)
+            && let Some(mut entry) = agents.remove(name)
+        {
+            entry.asleep_since.get_or_insert_with(Instant::now);
+            // The note was accepted when the agent was attached.
+            let _ = entry.handle.set_state(AgentState::Asleep, &entry.declared.note);
+            agents.insert(name, entry);
+        }
+    }
 }
 
 async fn fall_asleep(host: Weak<Host>, name: String, renewed: Instant, ttl: Duration) {
     tokio::time::sleep(ttl).await;
-    let Some(host) = host.upgrade() else { return };
-    let mut agents = host.agents.lock();
-    // The agent may have been renewed while this task waited for the lock.
-    if let Some(entry) = agents.get_mut(&name).filter(|entry| entry.renewed == renewed) {
-        entry.is_asleep = true;
-        // The note was accepted when the agent was attached.
-        let _ = entry.handle.set_state(AgentState::Asleep, &entry.declared.note);
+    if let Some(host) = host.upgrade() {
+        host.mark_asleep(&name, renewed);
+    }
+
+    tokio::time::sleep(DORMANT_AFTER).await;
+    if let Some(host) = host.upgrade() {
+        host.agents.lock().limit_dormant();
     }
 }

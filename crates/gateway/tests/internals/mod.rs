@@ -6,8 +6,12 @@
 mod addresses;
 #[path = "../../src/proxy/health.rs"]
 mod health;
+#[path = "../../src/state/host.rs"]
+mod host;
 #[path = "../../src/state/page_tokens.rs"]
 mod page_tokens;
+#[path = "../../src/state/seen.rs"]
+mod seen;
 #[path = "../../src/client/short_path.rs"]
 mod short_path;
 #[path = "../../src/proxy/slots.rs"]
@@ -19,6 +23,7 @@ mod unix_socket;
 #[path = "../../src/wire.rs"]
 mod wire;
 
+mod dormant_agents;
 mod framing;
 mod server_health;
 mod server_urls;

@@ -30,6 +30,10 @@ impl Filter {
         self.state.map_or(state != AgentState::Gone, |wanted| wanted == state)
     }
 
+    fn ranks_last(&self, state: AgentState) -> bool {
+        self.state.is_none() && state == AgentState::Asleep
+    }
+
     fn includes(&self, region: &str) -> bool {
         self.region.as_ref().is_none_or(|wanted| wanted == region)
     }
@@ -45,7 +49,7 @@ impl Filter {
 pub struct Found {
     /// How many agents match according to the indexes.
     pub total: u64,
-    /// Some or all of them, those of this node first.
+    /// Some or all of them. Those that sleep come last; otherwise those of this node are first.
     pub agents: Vec<FoundAgent>,
     /// How many nodes were asked.
     pub asked: usize,
@@ -71,9 +75,19 @@ struct Search {
     filter: Filter,
     total: u64,
     agents: Vec<(NodeId, Agent)>,
-    /// The nodes to ask and their counts: those with a link, and the others.
-    linked: Vec<(NodeId, usize)>,
-    unlinked: Vec<(NodeId, usize)>,
+    /// The agents that sleep, which only fill what the others leave of the limit.
+    sleeping: Vec<(NodeId, Agent)>,
+    /// The nodes to ask: those with a link, and the others.
+    linked: Vec<Counted>,
+    unlinked: Vec<Counted>,
+}
+
+/// How many agents a node has for [`Search::agents`] and [`Search::sleeping`], by its index.
+#[derive(Clone, Copy)]
+struct Counted {
+    node: NodeId,
+    agents: usize,
+    sleeping: usize,
 }
 
 impl Search {
@@ -81,13 +95,26 @@ impl Search {
         self.filter.limit - self.agents.len()
     }
 
-    /// Adds those of another node's agents that are valid and match.
+    const fn is_filled(&self) -> bool {
+        self.sleeping.len() >= self.missing()
+    }
+
+    /// Adds those of a node's agents that are valid and match.
     fn add(&mut self, node: NodeId, agents: impl Iterator<Item = Agent>) {
-        let missing = self.missing();
-        let fits = |agent: &Agent| {
-            self.filter.matches(agent.state, &agent.skills) && agent.check().is_ok()
-        };
-        self.agents.extend(agents.filter(fits).take(missing).map(|agent| (node, agent)));
+        for agent in agents {
+            if self.missing() == 0 {
+                return;
+            }
+            if !self.filter.matches(agent.state, &agent.skills) || agent.check().is_err() {
+                continue;
+            }
+
+            if !self.filter.ranks_last(agent.state) {
+                self.agents.push((node, agent));
+            } else if !self.is_filled() {
+                self.sleeping.push((node, agent));
+            }
+        }
     }
 
     fn read_indexes(&mut self, view: &NodeView<'_>) {
@@ -116,7 +143,13 @@ impl Search {
         let states = AgentState::ALL.into_iter().filter(|state| self.filter.wants(shown(*state)));
         let count: usize = states.map(|state| counts[state as usize] as usize).sum();
         self.total += count as u64;
-        if count == 0 || self.missing() == 0 {
+
+        let sleeping = match self.filter.ranks_last(AgentState::Asleep) {
+            true if is_off => count,
+            true => counts[AgentState::Asleep as usize] as usize,
+            false => 0,
+        };
+        if count == 0 || self.missing() == 0 || (count == sleeping && self.is_filled()) {
             return;
         }
         if !agents.is_empty() {
@@ -124,7 +157,8 @@ impl Search {
             self.add(of, agents.map(|agent| Agent { state: shown(agent.state), ..agent }));
         } else if !is_off && let Some(peer) = node.peer(&of) {
             let is_linked = node.has_link(peer);
-            if is_linked { &mut self.linked } else { &mut self.unlinked }.push((of, count));
+            let counted = Counted { node: of, agents: count - sleeping, sleeping };
+            if is_linked { &mut self.linked } else { &mut self.unlinked }.push(counted);
         }
     }
 }
@@ -156,13 +190,16 @@ pub(crate) async fn find(own: &Arc<Agents>, handle: &NodeHandle, filter: Filter)
             let own = own.table.lock();
             let me = view.node.id();
             search.total = own.count(&search.filter);
-            search.agents = own.list(&search.filter, "").map(|agent| (me, agent)).collect();
+            let all = Filter { limit: MAX_AGENTS, ..search.filter.clone() };
+            search.add(me, own.list(&all, ""));
         }
         search.read_indexes(view);
         search
     });
     let mut search = search.await?;
     let mut found = ask_nodes(handle, &mut search).await;
+    search.sleeping.truncate(search.missing());
+    search.agents.append(&mut search.sleeping);
     found.total = search.total.max(search.agents.len() as u64);
     if !search.agents.is_empty() {
         found.agents = handle.read(|view| locate(view.node, search.agents)).await?;
@@ -174,8 +211,12 @@ pub(crate) async fn find(own: &Arc<Agents>, handle: &NodeHandle, filter: Filter)
 /// returns fewer agents than it has counted.
 async fn ask_nodes(handle: &NodeHandle, search: &mut Search) -> Found {
     let end = Instant::now() + ASK_FOR;
+    search.unlinked.sort_by_key(|counted| counted.agents == 0);
     search.unlinked.truncate(MAX_DIALS);
-    let mut nodes = [&search.linked[..], &search.unlinked].concat().into_iter();
+    let mut nodes = [&search.linked[..], &search.unlinked].concat();
+    nodes.sort_by_key(|counted| counted.agents == 0);
+
+    let mut nodes = nodes.into_iter();
     let mut found = Found::default();
     let mut asked = JoinSet::new();
     let mut awaited = 0;
@@ -184,9 +225,16 @@ async fn ask_nodes(handle: &NodeHandle, search: &mut Search) -> Found {
         while (awaited < search.missing() || asks_all)
             && asked.len() < MAX_IN_FLIGHT
             && Instant::now() < end
-            && let Some((node, count)) = nodes.next()
+            && let Some(Counted { node, agents, sleeping }) = nodes.next()
         {
-            let filter = Filter { limit: search.missing(), ..search.filter.clone() };
+            if agents == 0 && search.is_filled() {
+                break;
+            }
+
+            // A node lists by name, so all its sleeping agents may come before the others.
+            let (count, extra) = if agents == 0 { (sleeping, 0) } else { (agents, sleeping) };
+            let limit = search.missing().saturating_add(extra);
+            let filter = Filter { limit, ..search.filter.clone() };
             let answer = agents_of(handle.clone(), node, filter, end);
             asked.spawn(async move { (node, count, answer.await) });
             awaited += count;

@@ -7,6 +7,7 @@ mod cost;
 mod events;
 mod health;
 mod labels;
+mod names;
 mod state;
 mod tracer;
 mod traces;
@@ -40,6 +41,7 @@ use crate::region::{FinishedSpan, Notice, Region, unix_nanos};
 use crate::registry::{FrameSize, HierarchyLevel, MessageType, Span, TransportType, metric, span};
 use crate::settings::Sampler;
 use crate::table::Table;
+use names::Names;
 use tracer::NodeTracer;
 
 /// Sampling interval for the latency of verified frames.
@@ -87,11 +89,11 @@ pub(crate) struct Recorder {
     /// cardinality.
     peer_regions: BTreeSet<String>,
     /// The peer releases in use as label values.
-    peer_releases: BTreeSet<String>,
+    peer_releases: Names<{ state::MAX_PEER_RELEASES }>,
     /// The relay names in use as label values.
-    relays: BTreeSet<String>,
+    relays: Names<{ state::MAX_RELAYS }>,
     /// The keys reported by agents that are in use as label values.
-    keys: BTreeSet<String>,
+    keys: Names<{ state::MAX_AGENT_KEYS }>,
     /// The number of spans that each author has caused since the last flush.
     traced: BTreeMap<NodeId, usize>,
     health: health::Tables,
@@ -149,9 +151,9 @@ impl Recorder {
             convergence: events::Convergence::default(),
             groups: Default::default(),
             peer_regions: BTreeSet::new(),
-            peer_releases: BTreeSet::new(),
-            relays: BTreeSet::new(),
-            keys: BTreeSet::new(),
+            peer_releases: Names::default(),
+            relays: Names::default(),
+            keys: Names::default(),
             traced: BTreeMap::new(),
             health: health::Tables::default(),
             work: work::Tables::default(),
@@ -327,7 +329,7 @@ impl Observer for Recorder {
     }
 
     fn work(&mut self, work: &Work) {
-        self.work.set(work);
+        self.work.set(work, self.last_flush.0);
     }
 
     fn turn(&mut self, node: &mut Node, now: Now, shell: &Shell<'_>) {

@@ -28,11 +28,11 @@ const SAMPLE_LINKS_EVERY_NTH_FLUSH: u64 = 5;
 /// Cardinality limit: peers choose their region names, so further ones are labelled `other`.
 const MAX_PEER_REGIONS: usize = 16;
 /// Cardinality limit for the releases of peers.
-const MAX_PEER_RELEASES: usize = 8;
+pub(super) const MAX_PEER_RELEASES: usize = 8;
 /// Cardinality limit for the names of relays.
-const MAX_RELAYS: usize = 8;
+pub(super) const MAX_RELAYS: usize = 8;
 /// Cardinality limit for the keys that agents report. Further keys are not exported.
-const MAX_AGENT_KEYS: usize = 128;
+pub(super) const MAX_AGENT_KEYS: usize = 128;
 
 /// Starts the counters of rare events at zero. Prometheus does not count the first sample of a
 /// series as an increase.
@@ -58,8 +58,8 @@ impl Recorder {
         let mut gauges = gauges(node, now, shell);
         self.leaders(&mut gauges, node, now, shell);
         self.summaries(&mut gauges, node, now);
-        self.versions(&mut gauges, node);
-        self.paths(&mut gauges, node, shell);
+        self.versions(&mut gauges, node, now);
+        self.paths(&mut gauges, node, now, shell);
         gauges.merge(&self.health.gauges);
         counters.merge(&self.health.counters);
         gauges.merge(&self.work.gauges);
@@ -87,6 +87,9 @@ impl Recorder {
         self.flushed = counters;
         let mut state = self.region.state.lock();
         state.totals.merge(&take(&mut self.new));
+        for series in take(&mut self.work.ended) {
+            state.totals.0.remove(&series);
+        }
         state.gauges.insert(self.node, gauges);
     }
 
@@ -147,32 +150,31 @@ impl Recorder {
         }
     }
 
-    fn versions(&mut self, gauges: &mut Table, node: &Node) {
+    fn versions(&mut self, gauges: &mut Table, node: &Node, now: Now) {
         gauges.record(metric::protocol_version(), node.mesh_version().into());
         gauges.record(metric::node_release(knhk_mesh::RELEASE), 1.0);
         let peers = node.linked().filter_map(|peer| node.registry().get(peer));
-        for announced in peers.filter_map(|peer| node.announced_by(&peer.id)) {
-            if self.peer_releases.len() < MAX_PEER_RELEASES {
-                self.peer_releases.insert(announced.release.clone());
-            }
-            let release = self.peer_releases.get(&announced.release);
-            gauges.record(metric::peer_release(release.map_or("other", String::as_str)), 1.0);
+        let announced = Vec::from_iter(peers.filter_map(|peer| node.announced_by(&peer.id)));
+        self.peer_releases.update(now.mono, announced.iter().map(|it| (&*it.release, true)));
+        for peer in &announced {
+            gauges.record(metric::peer_release(self.peer_releases.label(&peer.release)), 1.0);
         }
     }
 
-    fn paths(&mut self, gauges: &mut Table, node: &Node, shell: &Shell<'_>) {
+    fn paths(&mut self, gauges: &mut Table, node: &Node, now: Now, shell: &Shell<'_>) {
         let mut counts = [(PathType::Direct, 0.0), (PathType::Tcp, 0.0)];
+        let mut relays = Vec::new();
         for path in shell.paths() {
             let Some(relay) = path.relay() else {
                 counts[usize::from(path == Path::Tcp)].1 += 1.0;
                 continue;
             };
-            let name = node.member(&relay).map_or_else(|| relay.short(), |member| member.name);
-            if self.relays.len() < MAX_RELAYS {
-                self.relays.insert(name.clone());
-            }
-            let name = self.relays.get(&name).map_or("other", String::as_str);
-            gauges.record(metric::peer_path(name, PathType::Relayed), 1.0);
+            relays.push(node.member(&relay).map_or_else(|| relay.short(), |member| member.name));
+        }
+
+        self.relays.update(now.mono, relays.iter().map(|name| (&**name, true)));
+        for name in &relays {
+            gauges.record(metric::peer_path(self.relays.label(name), PathType::Relayed), 1.0);
         }
         for (kind, count) in counts {
             gauges.record(metric::peer_path("none", kind), count);
@@ -208,10 +210,11 @@ impl Recorder {
         } else {
             None
         };
-        for (key, stats) in summary.into_iter().flat_map(Summary::stats) {
-            if self.keys.len() < MAX_AGENT_KEYS || self.keys.contains(&key) {
-                gauges.record(metric::agent_reported(&key), stats.sum);
-                self.keys.insert(key);
+        let all = Vec::from_iter(summary.into_iter().flat_map(Summary::stats));
+        self.keys.update(now.mono, all.iter().map(|(key, _)| (&**key, true)));
+        for (key, stats) in &all {
+            if self.keys.contains(key) {
+                gauges.record(metric::agent_reported(key), stats.sum);
             }
         }
     }

@@ -1,11 +1,13 @@
 //! The tasks, files and exposed servers of a node as metrics.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use knhk_mesh::observer::{Deed, ServerLoad, Work};
 use knhk_mesh::tasks::Counts;
+use knhk_mesh_core::time::Time;
 
-use crate::registry::{FileAction, FileCopies, TaskAction, TaskState, metric};
+use super::names::{Names, OTHER};
+use crate::registry::{FileAction, FileCopies, Series, TaskAction, TaskState, metric};
 use crate::table::Table;
 
 /// Cardinality limit: clients choose these names, so further ones are labelled `other`.
@@ -15,15 +17,21 @@ const MAX_NAMES: usize = 32;
 pub(super) struct Tables {
     pub(super) counters: Table,
     pub(super) gauges: Table,
-    /// Every queue that the node has led. Each keeps reporting zero, because a collector repeats
-    /// the last value of a series that stops.
+    /// The counters of labels that were freed since the last flush.
+    pub(super) ended: Vec<Series>,
+    queue_names: Names<MAX_NAMES>,
+    server_names: Names<MAX_NAMES>,
+    /// The labels of queues. Each reports zero until it is freed, because a collector repeats the
+    /// last value of a series that stops.
     queues: BTreeSet<String>,
-    /// The same for exposed servers.
-    servers: BTreeSet<String>,
+    /// The same for exposed servers, with the calls and failures under each label.
+    servers: BTreeMap<String, (u64, u64)>,
+    /// What each server had counted at the last update.
+    loads: BTreeMap<String, ServerLoad>,
 }
 
 impl Tables {
-    pub(super) fn set(&mut self, work: &Work) {
+    pub(super) fn set(&mut self, work: &Work, now: Time) {
         (self.counters, self.gauges) = Default::default();
         for (deed, count) in &work.deeds {
             let series = match deed {
@@ -41,29 +49,59 @@ impl Tables {
         self.gauges.record(metric::file_usage(), work.file_bytes as f64);
         self.gauges.record(metric::file_held(FileCopies::Enough), work.secure_files as f64);
         self.gauges.record(metric::file_held(FileCopies::TooFew), work.lone_files as f64);
-        for (name, counts) in &work.queues {
-            record(&mut self.gauges, label(&mut self.queues, name), counts);
+        self.set_queues(&work.queues, now);
+        self.set_servers(&work.servers, now);
+    }
+
+    fn set_queues(&mut self, queues: &[(String, Counts)], now: Time) {
+        let names = queues.iter().map(|(name, it)| (&**name, it.waiting > 0 || it.held > 0));
+        self.queue_names.update(now, names);
+        self.queues.retain(|label| label == OTHER || self.queue_names.contains(label));
+
+        for (name, counts) in queues {
+            let label = self.queue_names.label(name);
+            self.queues.insert(label.into());
+            record(&mut self.gauges, label, counts);
         }
-        self.queues.iter().for_each(|name| record(&mut self.gauges, name, &Counts::default()));
-        for (name, ServerLoad { open, calls, failures, is_down, .. }) in &work.servers {
-            let name = label(&mut self.servers, name);
-            self.counters.record(metric::server_calls(name), *calls as f64);
-            self.counters.record(metric::server_failures(name), *failures as f64);
-            self.gauges.record(metric::server_active(name), (*open).into());
-            self.gauges.record(metric::server_up(name), (!is_down).into());
-        }
-        for name in &self.servers {
-            self.gauges.record(metric::server_active(name), 0.0);
-            self.gauges.record(metric::server_up(name), 0.0);
+        for label in &self.queues {
+            record(&mut self.gauges, label, &Counts::default());
         }
     }
-}
 
-fn label<'a>(seen: &mut BTreeSet<String>, name: &'a str) -> &'a str {
-    let is_within_limit = seen.len() < MAX_NAMES || seen.contains(name);
-    let name = if is_within_limit && !name.is_empty() { name } else { "other" };
-    seen.insert(name.into());
-    name
+    fn set_servers(&mut self, servers: &[(String, ServerLoad)], now: Time) {
+        // A server that has ended stays reported as down until another one needs its label.
+        let former = self.servers.keys().filter(|it| *it != OTHER).map(|it| (&**it, false));
+        let current = servers.iter().map(|(name, _)| (&**name, true));
+        self.server_names.update(now, current.chain(former));
+
+        self.servers.retain(|label, _| {
+            let stays = label == OTHER || self.server_names.contains(label);
+            if !stays {
+                self.ended.extend([metric::server_calls(label), metric::server_failures(label)]);
+            }
+            stays
+        });
+
+        // Only increases are added, so that no counter falls when a server changes its label.
+        let before = std::mem::replace(&mut self.loads, servers.iter().cloned().collect());
+        for (name, load) in servers {
+            let last = before.get(name).filter(|last| last.calls <= load.calls);
+            let last = last.copied().unwrap_or_default();
+            let label = self.server_names.label(name);
+            let (calls, failures) = self.servers.entry(label.into()).or_default();
+            *calls += load.calls - last.calls;
+            *failures += load.failures.saturating_sub(last.failures);
+            self.gauges.record(metric::server_active(label), load.open.into());
+            self.gauges.record(metric::server_up(label), (!load.is_down).into());
+        }
+
+        for (label, (calls, failures)) in &self.servers {
+            self.counters.record(metric::server_calls(label), *calls as f64);
+            self.counters.record(metric::server_failures(label), *failures as f64);
+            self.gauges.record(metric::server_active(label), 0.0);
+            self.gauges.record(metric::server_up(label), 0.0);
+        }
+    }
 }
 
 fn record(gauges: &mut Table, queue: &str, counts: &Counts) {

@@ -4,8 +4,11 @@
 
 #[path = "../../../../telemetry/src/export/failure.rs"]
 mod failure;
+#[path = "../../../../telemetry/src/recorder/names.rs"]
+mod names;
 #[path = "../../../../telemetry/src/settings/mod.rs"]
 mod settings;
 
+mod label_names;
 mod retries;
 mod variables;
