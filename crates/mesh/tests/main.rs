@@ -34,6 +34,7 @@ mod others;
 mod questions;
 mod regions;
 mod relays;
+mod renewers;
 mod restart;
 mod rights;
 mod room;

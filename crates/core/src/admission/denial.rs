@@ -304,6 +304,18 @@ impl Denial {
         self.is_for_ever() && (is_late || !self.is_of_itself())
     }
 
+    /// Whether this denial also ends the membership of the holder of `pass`, given that the denied
+    /// node is one of its inviters. A member that it has only renewed needs another pass for its
+    /// links, but stays a member (ADR 0155).
+    #[doc(hidden)]
+    #[must_use]
+    pub fn excludes_holder_of(&self, pass: &Pass) -> bool {
+        let is_replaceable = self.is_exclusion()
+            && pass.is_only_renewed_by(&self.node)
+            && pass.keeps_original_terms();
+        self.voids(pass) && !is_replaceable
+    }
+
     /// Whether this denial replaces `held`, another denial of the same node. The order is total, so
     /// that all nodes keep the same one: the higher `up_to` wins, then the operator's, then an
     /// admin's, then the one that leaves fewer records valid. A thief of a departed node's key can

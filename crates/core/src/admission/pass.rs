@@ -239,6 +239,32 @@ impl Pass {
         self.chain().skip(1).chain(first).map(|pass| pass.terms.node)
     }
 
+    /// The pass that this one renews, or else this one. It shows who invited the node.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn original(&self) -> &Pass {
+        self.first.as_deref().unwrap_or(self)
+    }
+
+    /// Whether the pass depends on `node` only because of its last renewal.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_only_renewed_by(&self, node: &NodeId) -> bool {
+        self.inviters().any(|it| it == *node) && self.original().inviters().all(|it| it != *node)
+    }
+
+    /// Whether it allows nothing that its original does not, as after every honest renewal.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn keeps_original_terms(&self) -> bool {
+        let original = self.original();
+        self.rights == original.rights
+            && self.ephemeral == original.ephemeral
+            && (original.admin || !self.admin)
+            && (original.terms.inviter || !self.terms.inviter)
+            && (original.may_lead() || !self.may_lead())
+    }
+
     /// Each node that this pass names, with the inviter that signed its pass.
     pub(crate) fn invitees(&self) -> impl Iterator<Item = (NodeId, NodeId)> {
         let passes = self.chain().chain(self.first.iter().flat_map(|first| first.chain()));

@@ -49,11 +49,18 @@ impl Node {
             && self.admitted.is_valid(&self.settings, &proof)
     }
 
-    /// Whether an inviter on whom `pass` depends was denied.
+    /// Whether the holder of `pass` is excluded, because a node that invited it was denied.
     pub(super) fn is_of_denied(&self, pass: &Pass) -> bool {
         let mut denials =
             pass.inviters().filter_map(|node| self.store(Scope::Mesh).denial_of(&node));
-        denials.any(|denial| denial.voids(pass))
+        denials.any(|denial| denial.excludes_holder_of(pass))
+    }
+
+    /// The latest pass in a member record of `node` whose signatures were valid.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn verified_pass(&self, node: &NodeId) -> Option<Pass> {
+        self.pass_of(node)
     }
 
     /// Whether `node` is denied for ever.

@@ -12,7 +12,7 @@ use crate::telemetry::Event;
 #[derive(Default)]
 pub(super) struct OwnExclusion {
     denial: Option<Box<Interruption>>,
-    /// Whether an inviter on whom this node's pass depends was denied.
+    /// Whether a node that invited this one was denied.
     is_pass_void: bool,
 }
 

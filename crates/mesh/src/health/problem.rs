@@ -109,6 +109,8 @@ pub enum Problem {
         if *is_empty_in_fleet {
             "Start a member that has its disk. If none has, restore a backup, or begin again \
              without one: run `knhk-mesh leaders recover --key operator.key --yes` on one node"
+        } else if *is_of_new_fleet {
+            "That is normal in a new fleet, and ends when its other nodes have started"
         } else if *is_alone {
             "It knows no other member. If there is none, run `knhk-mesh leaders recover --yes` \
              where `restore` has named that; otherwise stop it, move state.redb away, and run \
@@ -124,6 +126,8 @@ pub enum Problem {
         is_alone: bool,
         /// Whether it was started from a secret with an empty disk, after the founding.
         is_empty_in_fleet: bool,
+        /// The same during the founding.
+        is_of_new_fleet: bool,
     },
     /// The node reaches its quorum again, and refuses writes until it has caught up.
     #[error(
@@ -506,6 +510,13 @@ pub enum Problem {
         /// Whether claims time out, although a majority of the voters runs.
         delays_claims: bool,
     },
+    /// The inviter that renewed the pass of this node was denied, and none has replaced it yet.
+    #[error(
+        "members refuse this node, because the machine that renewed its pass was denied. Start \
+         another inviter, which replaces the pass. If this lasts, run `knhk-mesh down`, and \
+         `knhk-mesh join` with a new invitation. It keeps its data"
+    )]
+    RenewerDenied,
 }
 
 fn how_to_read(address: &str) -> String {
@@ -529,7 +540,7 @@ impl Problem {
     #[must_use]
     pub const fn name(&self) -> &'static str {
         match self {
-            Problem::Refused(_) | Problem::InviterDenied => "refused",
+            Problem::Refused(_) | Problem::InviterDenied | Problem::RenewerDenied => "refused",
             Problem::Removed => "removed",
             Problem::Convicted => "convicted",
             Problem::KeyInUse => "key_in_use",
@@ -606,6 +617,7 @@ impl Problem {
                 | Problem::Retired
                 | Problem::Frozen
                 | Problem::InviterDenied
+                | Problem::RenewerDenied
                 | Problem::NotCounted(_)
                 | Problem::Convicted
                 | Problem::KeyInUse

@@ -28,10 +28,15 @@ pub(super) fn explain(
     problems: &mut Vec<Problem>,
 ) {
     if view.node.is_pass_void()
+        || problems.contains(&Problem::RenewerDenied)
         || problems
             .iter()
             .any(|it| matches!(it, Problem::Frozen | Problem::Removed | Problem::Retired))
     {
+        problems.retain(|problem| !lacks_leader(problem));
+    }
+    // A new fleet has no voters yet that could be lost.
+    if problems.iter().any(|it| matches!(it, Problem::Recovering { is_of_new_fleet: true, .. })) {
         problems.retain(|problem| !lacks_leader(problem));
     }
     if matches!(status.phase, Phase::Recovering | Phase::Starting | Phase::Ready) {

@@ -22,6 +22,7 @@ mod writes;
 
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -230,7 +231,8 @@ impl Monitor {
         let (claims, of_claims) = claims::assess(view, &self.leaders, &names);
         // A failed part comes first, because other problems may be its effects.
         let mut problems = self.failed_parts();
-        problems.extend(writes::problems(view, status, claims, &names));
+        let is_of_fleet = self.leaders.voters.is_of_fleet.load(Ordering::Relaxed);
+        problems.extend(writes::problems(view, status, claims, &names, is_of_fleet));
         if !view.node.is_retired(&status.node) {
             problems.extend(of_claims);
         }
@@ -259,9 +261,12 @@ impl Monitor {
         // A cause may replace the problems that it explains.
         let writes_stop = problems.iter().any(Problem::stops_writes);
         causes::explain(view, status, &self.leaders, &names, &mut problems);
-        let is_refused = problems
-            .iter()
-            .any(|problem| matches!(problem, Problem::Refused(_) | Problem::PassEnded { .. }));
+        let is_refused = problems.iter().any(|problem| {
+            matches!(
+                problem,
+                Problem::Refused(_) | Problem::RenewerDenied | Problem::PassEnded { .. }
+            )
+        });
         let takes_part = matches!(status.phase, Phase::Recovering | Phase::Starting | Phase::Ready)
             && !view.node.is_retired(&status.node)
             && !view.node.is_pass_void();

@@ -27,12 +27,14 @@ pub(super) fn problems(
     status: &Status,
     claims: Claims,
     names: &Names<'_>,
+    is_of_fleet: bool,
 ) -> Vec<Problem> {
     let mut problems = Vec::from_iter(match status.phase {
         _ if view.node.is_retired(&status.node) => Some(Problem::Retired),
         Phase::Denied => Some(Problem::Removed),
         _ if view.node.is_frozen(&status.node) => Some(Problem::Frozen),
         _ if view.node.is_pass_void() => Some(Problem::InviterDenied),
+        _ if view.trust().is_renewer_denied() => Some(Problem::RenewerDenied),
         Phase::Convicted => Some(Problem::Convicted),
         Phase::KeyInUse => Some(Problem::KeyInUse),
         Phase::Recovering | Phase::Starting | Phase::Ready | Phase::Left => None,
@@ -68,6 +70,9 @@ pub(super) fn problems(
         problems.push(Problem::Recovering {
             is_alone: is_alone() && dialler.seeds().is_empty(),
             is_empty_in_fleet: view.node.recovers_silently(),
+            is_of_new_fleet: is_of_fleet
+                && !view.node.recovers_silently()
+                && view.node.store(Scope::Mesh).head(&status.node).is_none(),
         });
     }
     if takes_part {

@@ -9,7 +9,9 @@ use knhk_mesh_core::messages::{Close, Input};
 use tokio::sync::oneshot;
 
 use super::NodeTask;
-use crate::admission::{AdmissionError, Denial, NotAdmitted, Trust, inviters};
+use crate::admission::{
+    AdmissionError, Denial, NotAdmitted, Pass, Trust, addresses_of_inviter, inviters,
+};
 use crate::dropped::Dropped;
 use crate::fs::blocking;
 use crate::transport::quic::ask::{Answer, Asker, Question};
@@ -17,6 +19,9 @@ use crate::transport::{Link, Target};
 
 /// The most inviters that a node asks for a new pass at a time.
 const MAX_INVITERS: usize = 8;
+/// A node whose renewer was denied uses its original pass again if that has this long left. An
+/// expired pass cannot be replaced, so otherwise it keeps the void one.
+const MIN_ORIGINAL_MS: u64 = 7 * 24 * 3_600_000;
 
 impl NodeTask {
     /// Checks a signed denial, gives it to the node, and replies when it is on disk.
@@ -54,6 +59,9 @@ impl NodeTask {
                 self.trust.end_invitations_of(&node);
             }
             self.trust.deny(denial);
+            if self.trust.is_renewer_denied() {
+                self.trust.update.notify_one();
+            }
         }
         // After an admin's denial the node keeps dialling, to learn of a revocation.
         if store.denies(&self.node.id()) {
@@ -87,14 +95,41 @@ impl NodeTask {
         if let Some(denial) = self.trust.take_own_denial().filter(counts) {
             self.input(Input::Deny(&denial));
         }
+
+        let old = self.node.verified_pass(&self.node.id());
         self.input(Input::Proof(self.trust.own_proof()));
+
+        if self.trust.is_renewer_denied() {
+            self.renew_pass();
+        } else if old != self.trust.pass() && old.is_some_and(|old| self.trust.excludes(&old)) {
+            // The members have refused the old pass, and accept this one.
+            self.effects.dialler.reset_backoffs(tokio::time::Instant::now());
+            self.input(Input::Moved(&[]));
+        }
     }
 
-    /// Asks an inviter for a new pass once half of the old one's lifetime is over.
+    /// Asks an inviter for a new pass once half of the old one's lifetime is over, or its renewer
+    /// was denied. An inviter needs none, and checks those of the others.
     pub(super) fn renew_pass(&mut self) {
         let Some(asker) = self.transport.asker() else { return };
+        self.trust.check_renewals(&self.node, self.clock.now());
         if !self.trust.wants_renewal() {
             return;
+        }
+        let Some(original) = self.trust.pass().map(|pass| pass.original().clone()) else { return };
+
+        let mut candidates = Vec::from_iter(inviters(&self.node));
+        if self.trust.is_renewer_denied() {
+            if original.terms().until.0.saturating_sub(self.trust.now().0) > MIN_ORIGINAL_MS {
+                tokio::spawn(boxed(store(Arc::clone(&self.trust), original)));
+                return;
+            }
+
+            // Without links, the node cannot tell which inviters run.
+            let stopped = self.node.stopped_members().map(|(node, _)| node);
+            for node in self.node.registry().failed().copied().chain(stopped) {
+                candidates.extend(addresses_of_inviter(&self.node, &node).map(|all| (node, all)));
+            }
         }
 
         // An inviter behind a router is reached only on the path of a link.
@@ -102,8 +137,11 @@ impl NodeTask {
             self.effects.links.iter().find(|link| link.node() == *node).map(Link::addr_to_dial)
         };
         let mut inviters: Vec<_> =
-            inviters(&self.node).map(|inviter| (on_link(&inviter.0), inviter)).collect();
-        inviters.sort_by_key(|(on_link, _)| on_link.is_none());
+            candidates.into_iter().map(|inviter| (on_link(&inviter.0), inviter)).collect();
+        // The pass depends on the first inviter anyway, and a server is stolen less often.
+        inviters.sort_by_key(|(on_link, (node, _))| {
+            (on_link.is_none(), original.inviter() != Some(*node), !self.node.is_always_on(node))
+        });
         let has_link = inviters.first().is_some_and(|(on_link, _)| on_link.is_some());
         let mut targets = Vec::new();
         for (on_link, (node, all)) in inviters.into_iter().take(MAX_INVITERS) {
@@ -120,17 +158,26 @@ impl NodeTask {
 
 /// Asks `inviters` for a new pass, one after the other, and stores it.
 async fn renew(asker: Asker, trust: Arc<Trust>, inviters: Vec<(NodeId, SocketAddr)>) {
+    let old = trust.pass();
     for (node, addr) in inviters {
+        // A later attempt may have succeeded while this one waited for an offline inviter.
+        if trust.pass() != old {
+            return;
+        }
         let target = Target { node: Some(node), addr };
         let answer = asker.ask(target, |_| Question::Renew).await;
         let Some(Answer::Membership(given)) = answer.or_debug("an inviter is not reached") else {
             continue;
         };
-        let trust = Arc::clone(&trust);
-        let stored = blocking(move || trust.store_pass(given.pass)).await;
-        // A node asks at most twice a minute, so inviters cannot flood the log.
-        if stored.or_warn("the renewed pass is not valid or cannot be stored").is_some() {
+        if store(Arc::clone(&trust), given.pass).await {
             return;
         }
     }
+}
+
+/// Makes `pass` that of this node. Returns whether that has succeeded.
+async fn store(trust: Arc<Trust>, pass: Pass) -> bool {
+    let stored = blocking(move || trust.store_pass(pass)).await;
+    // A node pauses between its requests, so inviters cannot flood the log.
+    stored.or_warn("the renewed pass is not valid or cannot be stored").is_some()
 }

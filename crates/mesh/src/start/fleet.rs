@@ -265,6 +265,10 @@ pub(super) async fn receive_applications(handle: NodeHandle, is_of_fleet: bool) 
             let is_signer_gone = is_current && node.is_former_member(&signer);
             let pass = view.trust().pass_of_peer(&signer);
             let is_pass_refused = pass.is_some_and(|pass| node.is_invited_by_former_member(&pass));
+            let member_until = match node.is_former_member(&signer) {
+                true => None,
+                false => node.verified_pass(&signer).map(|pass| pass.terms().until),
+            };
             (
                 has_seen,
                 Outlook {
@@ -274,6 +278,7 @@ pub(super) async fn receive_applications(handle: NodeHandle, is_of_fleet: bool) 
                     inviters,
                     is_signer_gone,
                     is_pass_refused,
+                    member_until,
                 },
             )
         });

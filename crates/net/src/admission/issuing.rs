@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use knhk_mesh_base::future::boxed;
-use knhk_mesh_core::admission::{NEVER, Pass, Terms};
+use knhk_mesh_core::admission::{NEVER, NotAdmitted, Pass, Terms};
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::time::WallMs;
 
@@ -94,17 +94,46 @@ impl Trust {
         Ok(Ok(given))
     }
 
-    /// Gives `node` a new pass for the valid one that it showed.
+    /// Gives `node` a new pass for the one that it showed, which is valid or has a denied renewer.
     pub(crate) async fn renew(
         &self,
         node: NodeId,
         pass: &Pass,
     ) -> Result<Membership, InvitationRefused> {
-        let valid = self.check_node(&node).and_then(|()| self.check_pass(&node, pass));
-        valid.map_err(|_| InvitationRefused::Excluded)?;
+        self.check_node(&node).map_err(|_| InvitationRefused::Excluded)?;
+        match self.check_pass(&node, pass) {
+            Ok(()) => {}
+            Err(NotAdmitted::Denied) => {
+                return self.replace(node, pass).await.ok_or(InvitationRefused::Excluded);
+            }
+            Err(_) => return Err(InvitationRefused::Excluded),
+        }
         if self.ask_outlook(node).await.is_ok_and(|outlook| outlook.is_pass_refused) {
             return Err(InvitationRefused::Excluded);
         }
+        self.sign_renewal(node, pass)
+    }
+
+    /// Replaces the void `pass` of a member, if only its renewer was denied.
+    async fn replace(&self, node: NodeId, pass: &Pass) -> Option<Membership> {
+        if !self.state.lock().is_replaceable(pass) {
+            return None;
+        }
+
+        // The denied key may have signed `pass` just now, so its expiry proves nothing.
+        let recorded = self.ask_outlook(node).await.ok()?.member_until?;
+        if recorded.max(pass.original().terms().until) <= self.now() {
+            return None;
+        }
+        self.sign_renewal(node, pass).ok()
+    }
+
+    fn sign_renewal(&self, node: NodeId, pass: &Pass) -> Result<Membership, InvitationRefused> {
+        // The new pass does not name the last renewer, whose denial would then end nothing.
+        if !self.state.lock().renewals.accepts(pass, self.own) {
+            return Err(InvitationRefused::Ended);
+        }
+
         let Terms { region, inviter, .. } = pass.terms().clone();
         let may_lead = pass.may_lead();
         let ephemeral = pass.is_ephemeral();

@@ -24,6 +24,7 @@ mod line;
 mod membership;
 mod node_secret;
 mod proof;
+mod renewals;
 mod rights;
 mod standing;
 mod trust;

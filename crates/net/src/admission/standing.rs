@@ -192,6 +192,8 @@ pub struct Outlook {
     pub is_signer_gone: bool,
     /// Whether members refuse the pass that this node has shown, because its inviter is gone.
     pub is_pass_refused: bool,
+    /// When the pass in its member record expires; `None` if it is unknown or a former member.
+    pub member_until: Option<WallMs>,
 }
 
 /// Admits any number of nodes, at any inviter, until it ends or is revoked. It holds no address, so

@@ -22,6 +22,7 @@ use webpki::KeyUsage;
 use super::chain::{self, Anchors};
 use super::doubts::{Doubt, Doubts};
 use super::legacy::Gate;
+use super::renewals::Renewals;
 use super::{
     AdmissionError, Credentials, Invitations, Membership, Outlook, Proven, Unproven, certificates,
 };
@@ -33,6 +34,8 @@ const MAX_PEER_PASSES: usize = 8_192;
 const SEND_DENIAL_EVERY: Duration = Duration::from_secs(10);
 /// The minimum time between requests for a new pass.
 const RENEW_EVERY: Duration = Duration::from_secs(30);
+/// The same while the node has no links, because the renewer of its pass was denied.
+const REPLACE_EVERY: Duration = Duration::from_secs(4);
 
 /// The admission state of a node, shared by its transport and its node task.
 pub struct Trust {
@@ -80,6 +83,7 @@ pub struct State {
     own_denial: Option<Denial>,
     /// This node's open invitations.
     pub invitations: Invitations,
+    pub(super) renewals: Renewals,
     pub(super) pass: Option<Pass>,
     /// The rights in this node's certificate.
     pub(super) certified_rights: Rights,
@@ -106,6 +110,12 @@ impl State {
 
     pub(super) fn has_denied_inviter(&self, pass: &Pass) -> bool {
         self.denial_of_inviter(pass).is_some()
+    }
+
+    /// Whether `pass` is void only because a node that renewed it was denied.
+    pub(super) fn is_replaceable(&self, pass: &Pass) -> bool {
+        let mut denials = pass.inviters().filter_map(|node| self.denials.get(&node));
+        self.has_denied_inviter(pass) && !denials.any(|denial| denial.excludes_holder_of(pass))
     }
 
     /// The denial or freeze of `node`, or else the denial of its inviter.
@@ -161,6 +171,7 @@ impl Trust {
                 let mut state = trust.state.lock();
                 state.pass = Some(membership.pass.clone());
                 state.invitations = trust.load_invitations()?;
+                state.renewals = trust.folder.as_deref().map(Renewals::open).unwrap_or_default();
             }
             Credentials::Certificate { roots, .. } => {
                 trust.note_end_of_roots(roots);
@@ -295,13 +306,23 @@ impl Trust {
         if state.has_denied_inviter(pass) { Err(NotAdmitted::Denied) } else { Ok(()) }
     }
 
+    /// Whether peers refuse this node's pass only because a node that renewed it was denied.
+    pub fn is_renewer_denied(&self) -> bool {
+        let state = self.state.lock();
+        state.pass.as_ref().is_some_and(|pass| state.is_replaceable(pass))
+    }
+
     /// Whether this node should ask for a new pass now.
     pub fn wants_renewal(&self) -> bool {
         let now = Instant::now();
         let wall = self.now();
         let mut state = self.state.lock();
-        let wanted = state.pass.as_ref().is_some_and(|pass| pass.is_half_over(wall))
-            && state.asked.is_none_or(|asked| now >= asked + RENEW_EVERY);
+        let pause = match &state.pass {
+            Some(pass) if state.is_replaceable(pass) => REPLACE_EVERY,
+            Some(pass) if pass.is_half_over(wall) => RENEW_EVERY,
+            _ => return false,
+        };
+        let wanted = state.asked.is_none_or(|asked| now >= asked + pause);
         if wanted {
             state.asked = Some(now);
         }
@@ -315,6 +336,9 @@ impl Trust {
         };
         let renewed = Membership { genesis: genesis.clone(), pass };
         renewed.check(&self.own, self.now())?;
+        if self.state.lock().has_denied_inviter(&renewed.pass) {
+            return Err(NotAdmitted::Denied.into());
+        }
         if let Some(folder) = &self.folder {
             renewed.write(folder)?;
         }
