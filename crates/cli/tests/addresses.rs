@@ -37,7 +37,8 @@ fn a_name_is_advertised_with_the_own_port_is_remembered_and_follows_the_invitati
         (&json!(named), &json!(null))
     );
     home.tell("down --data-dir ada");
-    let said = home.tell("up --detach --data-dir ada").0;
+    home.tell("up --detach --data-dir ada");
+    let said = home.tell("invite --data-dir ada").1;
     assert!(said.contains(&format!("leads to {named}, 127.0.0.1:")), "{said}");
     let join = format!("join {} --bind 127.0.0.1:0", invitation(&home));
     let second = start(&home, "bob", &join);
@@ -110,14 +111,13 @@ fn a_fresh_invitation_reconnects_a_stopped_and_a_running_member() {
 fn a_new_member_passes_its_invitation_on_with_the_time_that_is_left() {
     let home = Home::new();
     start(&home, "ada", "up --bind 127.0.0.1:0");
-    let invitation = home.tell("invite --within 5h --data-dir ada").0;
-    let join = format!("join {} --bind 127.0.0.1:0 --detach --data-dir bob", invitation.trim());
-    let said = home.tell(&join).0;
-    assert!(said.contains("run there within 5 h:"), "{said}");
+    let made = home.json("invite --within 5h --data-dir ada");
+    let invitation = made["invitation"].as_str().unwrap();
+    let joined = start(&home, "bob", &format!("join {invitation} --bind 127.0.0.1:0"));
+    let mut expired: Invitation = invitation.parse().unwrap();
+    assert_eq!(joined["invitation_until_ms"], expired.until.0);
 
     home.tell("down --data-dir bob");
-    let mut expired: Invitation = invitation.trim().parse().unwrap();
     expired.until.0 -= 6 * 3_600_000;
-    let said = home.tell(&format!("join {expired} --detach --data-dir bob")).0;
-    assert!(said.contains("is up") && !said.contains("To add a machine"), "{said}");
+    assert_eq!(start(&home, "bob", &format!("join {expired}"))["invitation"], Value::Null);
 }

@@ -48,6 +48,9 @@ fn a_first_node_that_is_alone_is_alive_founds_nothing_and_serves_only_its_probes
     assert_eq!(status["name"], "a");
     until("the start", || (probed(&probes) == [200, 200, 503]).then_some(()));
     assert!(answer(&probes, "GET /readyz").unwrap().1.contains("recovering"));
+    let problems = node.json(&["status"])["problems"].to_string();
+    assert!(problems.contains("new fleet"), "{problems}");
+    assert!(!problems.contains("state.redb") && !problems.contains("RECOVERY"), "{problems}");
     #[cfg(feature = "telemetry")]
     until("metrics", || answer(&probes, "GET /metrics").filter(|it| it.1.contains("# TYPE mesh_")));
     for path in ["/", "/v1/status", "/metrics/../v1/keys", "/dashboards/global_overview.json"] {

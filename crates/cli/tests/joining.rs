@@ -104,6 +104,32 @@ impl Drop for User {
 }
 
 #[test]
+fn no_log_gets_an_invitation_and_the_first_member_of_a_region_is_told() {
+    let user = User::new();
+    let log = user.folder.path("log");
+    let mut founder = user.command(&["up"]).stdout(std::fs::File::create(&log).unwrap()).start();
+    let said = until("the greeting", || {
+        std::fs::read_to_string(&log).ok().filter(|said| said.contains("To add a machine"))
+    });
+    assert!(!said.contains("knhk1"), "{said}");
+    user.tell(&["down"]);
+    founder.wait();
+
+    assert!(!user.tell(&["up", "--detach"]).contains("knhk1"));
+    let open = json(user.tell(&["invite", "--list", "-o", "json"]).as_bytes());
+    assert_eq!(open["invitations"], serde_json::json!([]));
+
+    let line = user.tell(&["invite"]);
+    for (name, is_first) in [("bob", true), ("eve", false)] {
+        let folder = user.folder.at(name);
+        let said =
+            user.tell(&["join", line.trim(), "--detach", "--region", "eu", "--data-dir", &folder]);
+        assert!(!said.contains("knhk1"), "{said}");
+        assert_eq!(said.contains("first member of region eu"), is_first, "{said}");
+    }
+}
+
+#[test]
 fn one_node_needs_no_flag_and_several_are_told_apart() {
     let user = User::new();
     assert!(user.fail(&["status"], 3).contains("knhk-mesh up"));

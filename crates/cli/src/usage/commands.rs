@@ -61,8 +61,7 @@ enum Command {
     Up(Box<up::Up>),
     /// Join a mesh by an invitation, and start the node of this machine
     ///
-    /// `knhk-mesh up` and `knhk-mesh invite` print invitations. Afterwards, `knhk-mesh up` starts
-    /// the node.
+    /// `knhk-mesh invite` prints an invitation. Afterwards, `knhk-mesh up` starts the node.
     Join(Box<up::Join>),
     /// Stop the node of this machine, which stays a member
     Down(down::Down),

@@ -1,7 +1,7 @@
 //! Logs a line when a problem of the node begins, and one when it ends.
 
 use std::collections::BTreeMap;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use knhk_mesh::Problem;
 
@@ -11,21 +11,43 @@ use crate::node::log::{Log, text};
 pub(super) const IF_REFUSED: &str = "if `knhk-mesh denied` on a member lists this node, it was \
     removed: join with a new data folder and a new invitation";
 
+/// A node with a new disk waits for its peers, and at a fleet's first start then for the first
+/// election. The advice of both problems is for nodes that never come, so it waits this long.
+const RECOVERY_GRACE: Duration = Duration::from_secs(30);
+
 /// The name of a problem and its subject.
 type Key = (&'static str, String);
 
-/// The problems at the last check, each with its start time and whether it was logged.
 #[derive(Default)]
-pub(super) struct Problems(BTreeMap<Key, (Instant, bool)>);
+pub(super) struct Problems {
+    /// The problems at the last check, each with its start time and whether it was logged.
+    open: BTreeMap<Key, (Instant, bool)>,
+    /// The last check at which the node waited for its own records.
+    recovering_at: Option<Instant>,
+}
 
 impl Problems {
     /// Logs only problems that persist for two checks, so that an election causes no warning.
     pub(super) fn log(&mut self, log: Log, now: &[Problem]) {
-        let mut before = std::mem::take(&mut self.0);
+        let mut before = std::mem::take(&mut self.open);
+        if now.iter().any(|problem| matches!(problem, Problem::Recovering { .. })) {
+            self.recovering_at = Some(Instant::now());
+        }
+        let is_new = self.recovering_at.is_some_and(|at| at.elapsed() < RECOVERY_GRACE);
+
         for problem in now {
             let help = matches!(problem, Problem::Refused(_)).then_some(IF_REFUSED);
             let key = (problem.name(), problem.subject().to_owned());
             let known = before.remove(&key);
+            if let Some((begun, false)) = known
+                && is_new
+                && matches!(key.0, "recovering" | "no_majority")
+                && begun.elapsed() < RECOVERY_GRACE
+            {
+                self.open.insert(key, (begun, false));
+                continue;
+            }
+
             match known {
                 Some((_, false)) if log.is_interactive() => {
                     let help = help.map(|help| format!("; {help}")).unwrap_or_default();
@@ -39,7 +61,7 @@ impl Problems {
                 Some((_, true)) | None => {}
             }
             let begun = known.map_or_else(Instant::now, |(begun, _)| begun);
-            self.0.entry(key).or_insert((begun, known.is_some()));
+            self.open.entry(key).or_insert((begun, known.is_some()));
         }
         for ((code, subject), (begun, _)) in before.into_iter().filter(|(_, (_, logged))| *logged) {
             if log.is_interactive() {

@@ -42,6 +42,9 @@ pub(super) fn start(
     let mut file = options.open(&path).map_err(failed)?;
     let begin = file.metadata().map_err(failed)?.len();
     let mut command = up.command(entry, true).map_err(failed)?;
+    if !greeter.invites {
+        command.arg("--no-invitation");
+    }
     if !has_log_format {
         // The log is for people.
         command.env(log::VARIABLE, "text");

@@ -1,13 +1,15 @@
 //! What `up` and `join` print as soon as the node is a member.
 
+use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use indicatif::ProgressBar;
-use knhk_mesh::Mesh;
 use knhk_mesh::admission::{Grant, Invitation, InvitationLine, InviteError};
 use knhk_mesh::config_file::NodeConfig;
 use knhk_mesh::identity::NodeId;
+use knhk_mesh::{Mesh, Problem};
+use rustix::fs::FileType;
 use serde::{Deserialize, Serialize};
 
 use super::options::Options;
@@ -54,6 +56,9 @@ pub(super) struct Greeting {
     /// The only rights of the node; null if it has all.
     #[serde(default)]
     rights: Option<Vec<String>>,
+    /// The region of a node that has just joined, if it knows no other member there.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    first_of_region: Option<String>,
     /// Problems that keep the node from reaching its mesh.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     warnings: Vec<String>,
@@ -65,6 +70,8 @@ pub(crate) struct Greeter {
     pub(super) json: bool,
     /// Whether the node became a member just now.
     pub(super) is_new: bool,
+    /// Whether the greeting has an invitation. Otherwise none is made.
+    pub(super) invites: bool,
     /// The node that the data folder held before this start.
     pub(super) former: Option<NodeId>,
     /// Whether it was started with an invitation.
@@ -106,28 +113,7 @@ impl Greeter {
             &self.folder,
         ));
         // The warnings have waited for the first link, so an invitation can now name a relay.
-        let invitation = match mesh.invite(Grant::default()).await {
-            Ok(invitation) => Some(invitation),
-            Err(InviteError::NotAnInviter | InviteError::NotNeeded) => {
-                self.invitation_to_pass_on(mesh)
-            }
-            Err(InviteError::Frozen) => None,
-            // It keeps running for a moment, to hand over what it wrote last.
-            Err(InviteError::Denied) if mesh.is_retired().await == Ok(true) => None,
-            // It keeps running, because the denial may be revoked.
-            Err(InviteError::Denied) if mesh.is_denied_by_admin().await == Ok(true) => None,
-            Err(error @ InviteError::Denied) => {
-                let folder = self.folder.display();
-                let help = format!(
-                    "to come back, ask a member for a new invitation, and run\n    mv {folder} \
-                     {folder}.old\n    knhk-mesh join INVITATION"
-                );
-                return Err(Failure::new(Code::Denied, &error, &help));
-            }
-            Err(error) => {
-                return Err(Failure::new(Local::Invite, &error, "check the disk of the node"));
-            }
-        };
+        let invitation = self.invitation(mesh).await?;
         let invitation_until_ms = invitation.as_ref().map(|invitation| invitation.until.0);
         let line = match invitation {
             Some(invitation) => mesh.invitation_line(invitation).await.ok(),
@@ -150,9 +136,42 @@ impl Greeter {
             admin: mesh.admins().await.is_ok_and(|admins| admins.contains(&mesh.node_id())),
             rights: mesh.rights().texts(),
             absent_namesakes: mesh.absent_namesakes(mesh.name()).await.unwrap_or_default(),
+            first_of_region: if self.is_new { region_if_first(mesh).await } else { None },
             warnings,
         };
         self.print(&greeting)
+    }
+
+    /// The invitation of the greeting. Fails if the node was denied for good.
+    async fn invitation(&self, mesh: &Mesh) -> Result<Option<Invitation>, Failure> {
+        let made = if self.invites {
+            mesh.invite(Grant::default()).await
+        } else if is_removed(mesh).await {
+            Err(InviteError::Denied)
+        } else {
+            return Ok(None);
+        };
+
+        match made {
+            Ok(invitation) => Ok(Some(invitation)),
+            Err(InviteError::NotAnInviter | InviteError::NotNeeded) => {
+                Ok(self.invitation_to_pass_on(mesh))
+            }
+            Err(InviteError::Frozen) => Ok(None),
+            // It keeps running for a moment, to hand over what it wrote last.
+            Err(InviteError::Denied) if mesh.is_retired().await == Ok(true) => Ok(None),
+            // It keeps running, because the denial may be revoked.
+            Err(InviteError::Denied) if mesh.is_denied_by_admin().await == Ok(true) => Ok(None),
+            Err(error @ InviteError::Denied) => {
+                let folder = self.folder.display();
+                let help = format!(
+                    "to come back, ask a member for a new invitation, and run\n    mv {folder} \
+                     {folder}.old\n    knhk-mesh join INVITATION"
+                );
+                Err(Failure::new(Code::Denied, &error, &help))
+            }
+            Err(error) => Err(Failure::new(Local::Invite, &error, "check the disk of the node")),
+        }
     }
 
     /// The invitation with which this node has joined, unless it has expired or limits rights.
@@ -172,6 +191,35 @@ impl Greeter {
         }
         stdout::print(&greeting.text(self.is_new, self.is_new && !self.is_invited, &self.folder))
     }
+}
+
+/// Whether a person or a script reads the text of this process. That of a node in the foreground
+/// goes to a log unless it goes to a terminal.
+pub(super) fn has_reader(detaches: bool) -> bool {
+    let output = std::io::stdout();
+    let kind = rustix::fs::fstat(&output).map(|stat| FileType::from_raw_mode(stat.st_mode));
+    output.is_terminal() || (detaches && kind == Ok(FileType::Fifo))
+}
+
+async fn is_removed(mesh: &Mesh) -> bool {
+    mesh.recent_health().await.is_ok_and(|health| health.problems.contains(&Problem::Removed))
+}
+
+/// The region of this node, if there are other members and all are in other regions.
+async fn region_if_first(mesh: &Mesh) -> Option<String> {
+    let own = mesh.status().await.ok()?.region;
+    let mut others = mesh.member_states().await.ok()?;
+    others.retain(|member| member.id != mesh.node_id());
+    if others.is_empty() {
+        return None;
+    }
+
+    for member in others {
+        if mesh.region_of(member.id).await.ok()?.as_ref() == Some(&own) {
+            return None;
+        }
+    }
+    Some(own)
 }
 
 /// The lines that tell a person about the addresses of an invitation.
@@ -198,6 +246,9 @@ impl Greeting {
             (false, true) => format!("{name} is now a member of the mesh.\n"),
             (false, false) => format!("{name} is up.\n"),
         };
+        if let Some(region) = &self.first_of_region {
+            text.push_str(&format!("It is the first member of region {region}.\n"));
+        }
         if self.ephemeral {
             text.push_str("It is ephemeral: it leaves the mesh for good when it stops.\n");
         }
@@ -224,6 +275,8 @@ impl Greeting {
             ));
             text.push('\n');
             text.push_str(&describe_addresses(&self.invitation_addresses, self.advice.as_deref()));
+        } else if founded {
+            text.push_str(&format!("\nTo add a machine, run `knhk-mesh invite{flag}` here.\n"));
         }
         if founded {
             let key = folder.join(OPERATOR_FILE);

@@ -101,6 +101,6 @@ pub(crate) fn parse(text: &str) -> Result<Given, Failure> {
             .map(|invitation| Given::Standing(Box::new(invitation)))
             .map_err(|e| wrong(&e, help));
     }
-    let help = "`knhk-mesh up` and `knhk-mesh invite` print invitations; give only one";
+    let help = "`knhk-mesh invite` prints invitations; give only one";
     text.parse().map(Given::Line).map_err(|error| wrong(&error, help))
 }

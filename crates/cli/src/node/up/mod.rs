@@ -49,6 +49,9 @@ pub(crate) struct Up {
     /// Leave the node running in the background, and return when it is a member
     #[arg(long)]
     detach: bool,
+    /// Make no invitation. `--detach` passes this on if it would not print one.
+    #[arg(long, hide = true)]
+    no_invitation: bool,
     #[command(flatten)]
     run: Run,
 }
@@ -168,6 +171,7 @@ fn start_in(
     let former = Membership::read(folder).ok().flatten().map(|kept| kept.pass.terms().node);
     let greeter = Greeter {
         json,
+        invites: up.invites(is_new && !is_invited, json),
         former,
         is_new,
         is_invited,
@@ -244,6 +248,12 @@ fn is_new(folder: &Path, entry: &Entry) -> Result<bool, Failure> {
 }
 
 impl Up {
+    /// Whether the greeting has an invitation. JSON always has one. Text may end up in a log, so it
+    /// has one only if the node `founds` a mesh, and somebody reads it.
+    fn invites(&self, founds: bool, json: bool) -> bool {
+        !self.no_invitation && (json || (founds && greeting::has_reader(self.detach)))
+    }
+
     /// The command of this process without `--detach`, and with the invitation in its environment.
     fn command(&self, entry: &Entry, json: bool) -> io::Result<process::Command> {
         let mut command = process::Command::new(std::env::current_exe()?);
