@@ -33,8 +33,7 @@ pub(crate) struct Version<'a> {
 impl<'a> Version<'a> {
     pub(crate) fn new(age: Age, id: &'a Hash, record: Record<'a>) -> Self {
         let lineage = Lineage::of(&record.head);
-        // A rank above the age would let a malicious author outrank its own floor or conviction.
-        let rank = lineage.and_then(|lineage| lineage.rank).map_or(age, |rank| rank.min(age));
+        let rank = lineage.map_or(age, |lineage| lineage.rank_at(age));
         Version { age, rank, id, floor: lineage.map(|lineage| lineage.floor), record }
     }
 

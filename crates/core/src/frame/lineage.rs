@@ -34,11 +34,20 @@ impl Lineage {
         if !head.has_lineage() {
             return None;
         }
-        let Some(field) = &head.trace else { return Some(Lineage::default()) };
+        Some(head.trace.as_ref().map(Lineage::read).unwrap_or_default())
+    }
 
+    /// Decodes the trace field of a record that has a lineage.
+    pub(crate) fn read(field: &[u8; 24]) -> Self {
         let (floor, rank) = field.split_at(AGE_LEN);
         let rank = Some(read_age(rank)).filter(|rank| *rank != Age::default());
-        Some(Lineage { floor: read_age(floor), rank })
+        Lineage { floor: read_age(floor), rank }
+    }
+
+    /// The rank of a record of this `age`. One above the age would let a malicious author outrank
+    /// its own floor or conviction.
+    pub(crate) fn rank_at(self, age: Age) -> Age {
+        self.rank.map_or(age, |rank| rank.min(age))
     }
 
     fn field(self) -> Option<[u8; 24]> {

@@ -41,12 +41,21 @@ struct Previous {
     lineage: Option<Lineage>,
     /// Whether it would replace the record there. Otherwise it has another subject or start.
     is_replaced: bool,
+    /// Whether it is the older of two records in its slot. A forgotten write may have reused its
+    /// place, and would be pushed out if both records got a newer rank.
+    is_second: bool,
     /// The record without its value, for the case that the draft takes another slot.
     emptied: Option<(RecordHead, Vec<u8>)>,
 }
 
 impl Previous {
-    fn of(ctx: SlotContext<'_>, slot: SlotId, own: &LiveRecord<'_>, draft: &Draft) -> Self {
+    fn of(
+        writer: &ScopeWriter,
+        ctx: SlotContext<'_>,
+        slot: SlotId,
+        own: &LiveRecord<'_>,
+        draft: &Draft,
+    ) -> Self {
         let lineage = own.lineage_of_update(ctx.start);
         let is_replaced = ctx.start.is_none_or(|start| {
             let head = head_of(draft, slot).with_lineage(lineage);
@@ -55,12 +64,18 @@ impl Previous {
             version.replaces(&own.version())
         });
 
+        let is_second = ctx.start.is_some_and(|start| own.start() != start)
+            && writer
+                .own_records(ctx, slot)
+                .iter()
+                .any(|it| it.version().is_newer_than(&own.version()));
+
         let mut emptied = draft.outgrown.clone();
-        if !is_replaced && own.shows(ctx.now.wall) {
+        if (!is_replaced || is_second) && own.shows(ctx.now.wall) {
             emptied = Some(own.emptied());
         }
         let emptied = emptied.map(|(head, payload)| (own.rewritten(head, ctx.start), payload));
-        Previous { slot, lineage, is_replaced, emptied }
+        Previous { slot, lineage, is_replaced, is_second, emptied }
     }
 }
 
@@ -103,7 +118,7 @@ impl ScopeWriter {
         let mut drafts = Vec::with_capacity(planned.len());
         for (draft, own) in planned {
             let at = own.and_then(|own| records.iter().position(|live| live.is(&own)));
-            let previous = at.map(|at| Previous::of(ctx, slots[at], &records[at], &draft));
+            let previous = at.map(|at| Previous::of(self, ctx, slots[at], &records[at], &draft));
             drafts.push((draft, previous));
         }
 
@@ -144,13 +159,17 @@ impl ScopeWriter {
             && draft.replaces.is_some()
             && (is_deletion || !is_spare(previous.slot))
         {
-            if previous.is_replaced {
+            if previous.is_replaced && !previous.is_second {
                 return Ok((previous.slot, previous.lineage));
             }
             if let Some(slot) = self.any_slot(ctx, Pool::for_payload(len).0) {
                 return Ok((slot, self.lineage_in(ctx, slot)));
             }
+
             // A full node overwrites its record, as before protocol version 6.
+            if previous.is_replaced {
+                return Ok((previous.slot, previous.lineage));
+            }
             if self.own_records(ctx, previous.slot).len() == 1 {
                 return Ok((previous.slot, None));
             }

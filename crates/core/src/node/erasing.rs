@@ -172,6 +172,8 @@ impl Node {
         for ((author, _), ages) in hidden.by_ref().take(MAX_WRITTEN) {
             let Some(&first) = ages.keys().next() else { continue };
             let near = ctx.store.erasures_near(&author, first);
+            // The older of two records in a slot is never continued in place (ADR 0152).
+            let near = near.filter(|entry| !ctx.store.is_second(*entry));
             let mut near = near.filter_map(|entry| ctx.store.slot_and_record(entry));
             let own = near.find(|(_, live)| live.author == ctx.me);
             let earlier = own.and_then(|(_, live)| Erasure::read(&live.record));

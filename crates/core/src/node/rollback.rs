@@ -231,8 +231,9 @@ impl Node {
         let mut of_files = Vec::new();
         for leaf in message.leaves() {
             for entry in store.entries_in(author, message.slot(leaf)).into_iter().flatten() {
-                if let Some(old) = store.live_record(entry)
-                    && old.incarnation < *incarnation
+                // The header is quicker to read than the record.
+                if store.header_of(entry).is_some_and(|old| old.incarnation < *incarnation)
+                    && let Some(old) = store.live_record(entry)
                     && !old.record.expired(self.mesh_time(now))
                     && let Some(subject) = old.subject()
                     && let Some(record) = message.record(leaf)

@@ -305,6 +305,30 @@ fn one_rollback_destroys_nothing_that_another_replica_holds() {
 }
 
 #[test]
+fn writing_to_both_records_of_a_slot_pushes_out_no_forgotten_one() {
+    let mut author = Author::new(6, 2);
+    let snapshot = author.disk.clone();
+    let [mut stale, mut current] = [replica(), replica()];
+    author.set("old").unwrap();
+    author.meet(&mut stale);
+    author.edit(Edit::Lasting(Op::Delete { key: key("old") })).unwrap();
+    author.settle();
+    author.wait(20_000);
+    author.set("in the slot of old").unwrap();
+    author.meet(&mut current);
+
+    author.roll_back(&snapshot);
+    author.set("new").unwrap();
+    author.meet(&mut stale);
+    assert!(author.store().has_seconds(&author.node.id()));
+    author.set("old").unwrap();
+
+    author.meet(&mut current);
+    let keys = Vec::from_iter(shown(&current, author.now.wall).into_keys());
+    assert_eq!(keys, ["in the slot of old", "new", "old"].map(key));
+}
+
+#[test]
 fn such_histories_lose_writes_before_version_6() {
     assert!((0..20).any(|seed| !keeps_everything(seed, 5)));
 }

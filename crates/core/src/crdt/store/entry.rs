@@ -6,13 +6,14 @@ use crate::crdt::ValueKind;
 use crate::crdt::value::Subject;
 use crate::digest::Position;
 use crate::frame::record::RECORD_HEAD_LEN;
-use crate::frame::{Hash, Kind, Slot, SlotId};
+use crate::frame::{Age, Hash, Kind, Lineage, Slot, SlotId};
 
 // Offsets and flags in the head of an encoded record, as `Record::read` decodes it.
 pub(super) const KIND_OFFSET: usize = 2;
 const FLAGS_OFFSET: usize = 3;
 const AGENT_LEN_OFFSET: usize = 4;
 const TOMBSTONE_FLAG: u8 = 1;
+const LINEAGE_FLAG: u8 = 2;
 const TRACE_FLAG: u8 = 4;
 const TRACE_LEN: usize = 24;
 
@@ -100,6 +101,23 @@ pub(super) fn subject_in(bytes: &[u8]) -> Option<Subject<'_>> {
     let trace_len = if head[FLAGS_OFFSET] & TRACE_FLAG == 0 { 0 } else { TRACE_LEN };
     let payload = rest.get(trace_len + usize::from(head[AGENT_LEN_OFFSET])..)?;
     Subject::of(Kind(head[KIND_OFFSET]), payload)
+}
+
+/// The lineage of a record that was read before.
+pub(super) fn lineage_in(bytes: &[u8]) -> Option<Lineage> {
+    let flags = bytes[FLAGS_OFFSET];
+    if flags & LINEAGE_FLAG == 0 || SlotId::of(bytes).number().0 < Slot::FIRST_SPARE.start {
+        return None;
+    }
+    if flags & TRACE_FLAG == 0 {
+        return Some(Lineage::default());
+    }
+    bytes[RECORD_HEAD_LEN..].first_chunk().map(Lineage::read)
+}
+
+/// The rank of a record of this `age` that was read before.
+pub(super) fn rank_in(bytes: &[u8], age: Age) -> Age {
+    lineage_in(bytes).map_or(age, |lineage| lineage.rank_at(age))
 }
 
 /// Whether the record `bytes` deletes a register or a member of a set.

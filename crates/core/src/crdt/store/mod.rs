@@ -45,7 +45,7 @@ use crate::frame::{
 use crate::identity::{Incarnation, NodeId, ScopeId};
 use crate::time::WallMs;
 use author::{Author, FrameState, HeaderPosition, NEWEST};
-use entry::{Content, Entry, is_deletion, subject_in};
+use entry::{Content, Entry, is_deletion, rank_in, subject_in};
 pub(crate) use ignored::Access;
 use index::Index;
 pub use read::{Exported, Item};
@@ -213,10 +213,7 @@ impl Store {
         let fields = &v.header().fields;
         assert_eq!(fields.scope, self.scope, "the message belongs to this scope");
 
-        // Ignore the header of a purge that arrives without its member record: nothing would ever
-        // remove it.
-        let purges = fields.floor >= (fields.incarnation, fields.seq_lo);
-        if v.tag() == Tag::Head && purges {
+        if is_purge_without_record(v) {
             return Ok(Merged::default());
         }
 
@@ -285,10 +282,9 @@ impl Store {
         // Merge the newest record first, so that a record overwritten within the same frame is
         // never stored.
         for (leaf, destination) in v.leaves().iter().zip(destinations).rev() {
-            let Some(record) = v.record(leaf) else { continue };
-            let version = Version::new((incarnation, v.seq(leaf)), &leaf.id, record);
-            let put = Put { author, frame, leaf, bytes: v.record_bytes(leaf), version };
-            if version.rank() >= lowest
+            let age = (incarnation, v.seq(leaf));
+            let put = Put { author, frame, leaf, bytes: v.record_bytes(leaf), age };
+            if rank_in(put.bytes, age) >= lowest
                 && let Some(entry) = self.put(&put, destination, on)
             {
                 merged.won += 1;
@@ -447,6 +443,19 @@ impl Store {
         self.root = Some(root);
         root
     }
+}
+
+/// Whether a message voids all earlier records of its author, and brings none that would stay, such
+/// as a goodbye. Replicas ignore it, because nothing would ever remove its header.
+fn is_purge_without_record(message: &Verified) -> bool {
+    let fields = &message.header().fields;
+    if fields.floor < (fields.incarnation, fields.seq_lo) || message.other().is_some() {
+        return false;
+    }
+
+    message.leaves().iter().all(|leaf| {
+        rank_in(message.record_bytes(leaf), (fields.incarnation, message.seq(leaf))) < fields.floor
+    })
 }
 
 #[cfg(test)]

@@ -470,7 +470,7 @@ impl Store {
         self.header_of(entry).map(|fields| fields.hlc_max)
     }
 
-    fn header_of(&self, entry: EntryIx) -> Option<&crate::frame::Header> {
+    pub(crate) fn header_of(&self, entry: EntryIx) -> Option<&crate::frame::Header> {
         let entry = self.entries.get(entry as usize)?;
         if entry.is_marker() {
             return None;

@@ -2,7 +2,7 @@
 //! ([`version`](crate::crdt::version)). The newer one is the *first*, and has the slot's position
 //! in the digests. The *second* lies on a page of its own.
 
-use super::entry::{Content, Entry, subject_in};
+use super::entry::{Content, Entry, KIND_OFFSET, lineage_in, subject_in};
 use super::{Age, EntryIx, Hash, NodeId, OnChange, Record, SlotId, Store, Subject};
 use crate::crdt::LiveRecord;
 use crate::crdt::version::Version;
@@ -14,7 +14,7 @@ pub(super) struct Put<'a> {
     pub(super) frame: u32,
     pub(super) leaf: &'a Leaf,
     pub(super) bytes: &'a [u8],
-    pub(super) version: Version<'a>,
+    pub(super) age: Age,
 }
 
 impl Put<'_> {
@@ -157,31 +157,28 @@ impl Store {
     ) -> Option<EntryIx> {
         // Another record of the same message may have filled or changed the slot meanwhile.
         let slot = SlotId::of(put.bytes);
-        let is_unchanged = !self.authors[put.author as usize].has_seconds
-            && first.is_some_and(|ix| self.entries[ix as usize].frame != put.frame);
-        let stored = if is_unchanged { [first, None] } else { self.find_both(put.author, slot) };
-
-        let effect = self.effect(stored, &put.version);
-        if !effect.is_kept {
-            return None;
-        }
-
-        let mut dropped = effect.dropped();
-        let entry = match dropped.next() {
-            Some(entry) => {
-                // The record is added before the old one is released, because a frame without live
-                // records is dropped.
-                self.frames[put.frame as usize].add(put.leaf.index, entry);
-                self.supersede(entry, put, is_unchanged && same_key, on);
-                entry
+        let (stored, same_key) = match first {
+            Some(ix) if !self.authors[put.author as usize].has_seconds => {
+                let old = &self.entries[ix as usize];
+                let is_unchanged = old.frame != put.frame;
+                (
+                    [first, None],
+                    same_key && (is_unchanged || old.subject() == subject_in(put.bytes)),
+                )
             }
-            None => self.add_record(put, slot, stored[0].is_some()),
+            _ => (self.find_both(put.author, slot), false),
         };
-        for other in dropped {
-            self.release(other);
-            self.remove_entry(other, on);
-        }
-        self.sort_slot(put.author, slot);
+
+        let entry = match first {
+            Some(ix) if same_key && self.is_decided_by_age(ix, put) => {
+                if put.age <= self.age(&self.entries[ix as usize]) {
+                    return None;
+                }
+                self.supersede(ix, put, same_key, on);
+                ix
+            }
+            _ => self.put_by_version(put, stored, same_key, on)?,
+        };
         self.root = None;
 
         match subject_in(put.bytes) {
@@ -189,6 +186,52 @@ impl Store {
             Some(_) => {}
             None => self.report_erased(entry, on),
         }
+        Some(entry)
+    }
+
+    /// Whether of two records of one subject, the later simply replaces the earlier. That is the
+    /// usual overwrite, for which neither has to be decoded.
+    fn is_decided_by_age(&self, stored: EntryIx, put: &Put<'_>) -> bool {
+        let old = &self.entries[stored as usize];
+        let (age, lineage) = (self.age(old), lineage_in(put.bytes));
+        age.0 == put.age.0
+            && age.1 != put.age.1
+            && old.bytes()[KIND_OFFSET] == put.bytes[KIND_OFFSET]
+            && lineage_in(old.bytes()) == lineage
+            && lineage.is_none_or(|lineage| lineage.rank.is_none())
+    }
+
+    fn put_by_version(
+        &mut self,
+        put: &Put<'_>,
+        stored: [Option<EntryIx>; 2],
+        same_key: bool,
+        on: OnChange<'_>,
+    ) -> Option<EntryIx> {
+        let slot = SlotId::of(put.bytes);
+        if stored[0].is_none() {
+            return Some(self.add_record(put, slot, false));
+        }
+
+        let version = Version::new(put.age, &put.leaf.id, Record::stored(put.bytes)?);
+        let effect = self.effect(stored, &version);
+        if !effect.is_kept {
+            return None;
+        }
+
+        let mut dropped = effect.dropped();
+        let entry = match dropped.next() {
+            Some(entry) => {
+                self.supersede(entry, put, same_key, on);
+                entry
+            }
+            None => self.add_record(put, slot, true),
+        };
+        for other in dropped {
+            self.release(other);
+            self.remove_entry(other, on);
+        }
+        self.sort_slot(put.author, slot);
         Some(entry)
     }
 
@@ -211,6 +254,10 @@ impl Store {
     }
 
     fn supersede(&mut self, entry: EntryIx, put: &Put<'_>, same_key: bool, on: OnChange<'_>) {
+        // The record is added before the old one is released, because a frame without live records
+        // is dropped.
+        self.frames[put.frame as usize].add(put.leaf.index, entry);
+
         if !same_key {
             // Before the release, which may drop the frame that has the age of the old record.
             if let Some((kind, key)) = self.entries[entry as usize].key()

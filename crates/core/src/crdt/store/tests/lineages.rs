@@ -125,3 +125,15 @@ fn a_slot_keeps_two_subjects_until_a_floor_or_a_record_without_a_lineage_ends_th
     assert_eq!(write(6, lww(16, 0, 0)), b"k");
     assert_eq!(write(7, value(b'e', Lineage::default())), b"ek");
 }
+
+#[test]
+fn a_purge_whose_records_all_rank_below_its_floor_reaches_every_replica_or_none() {
+    let earlier = frame(&mut chain(1), &keys(0), &[value(b'a', Lineage::default())]);
+    let mut purging = Chain::start(ScopeId::MESH, Incarnation(2), (Incarnation(2), Seq(0)));
+    let rewrite = Lineage { rank: Some((Incarnation(1), Seq(0))), ..Lineage::default() };
+    let purge = frame(&mut purging, &keys(0), &[value(b'a', rewrite)]);
+
+    let mut first = replica(&[earlier.bytes().clone(), purge.bytes().clone()], false);
+    let mut second = merged(replica(&[earlier.bytes().clone()], false), &first);
+    assert_eq!(first.root(), second.root());
+}
