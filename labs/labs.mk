@@ -75,6 +75,10 @@ overload-plot: release-binary ## Checks 27 nodes at up to four times their capac
 slow-node: release-binary ## Limits the CPU time of one of five nodes under load for two minutes; BINARY, BENCH_ARGS=--help.
 	@$(PYTHON) -B -m labs.bench.slow_node $(BENCH_BINARY) $(BENCH_ARGS)
 
+.PHONY: year
+year: release-binary ## Ages a mesh by a year with 5,040 runners, and plots its costs by month; BINARY, BENCH_ARGS=--help.
+	@$(PYTHON) -B -m labs.year $(BENCH_BINARY) $(BENCH_ARGS)
+
 .PHONY: comparison-plot
 comparison-plot: ## Draws the README's chart from `-o json` of bench-jobs and bench-clients; JOBS_JSON, CLIENTS_JSON, MEASURED.
 	$(if $(and $(JOBS_JSON),$(CLIENTS_JSON),$(MEASURED)),,$(error set JOBS_JSON=FILE CLIENTS_JSON=FILE MEASURED="RELEASE on MACHINE"))

@@ -16,6 +16,7 @@ mod converged;
 mod drill;
 mod equivocation;
 mod failures;
+mod former_members;
 mod forwarding;
 mod freezing;
 mod ghosts;

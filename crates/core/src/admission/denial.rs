@@ -267,6 +267,11 @@ impl Denial {
         if self.is_of_itself() { None } else { self.pass.as_deref() }
     }
 
+    /// The pass of the node, if that has signed the denial when it left.
+    pub(crate) fn own_pass(&self) -> Option<&Pass> {
+        if self.is_of_itself() { self.pass.as_deref() } else { None }
+    }
+
     /// The admin that signed it, and those that appointed that one.
     pub(crate) fn admins(&self) -> impl Iterator<Item = NodeId> {
         let chain = |pass| Pass::inviters(pass).chain([Pass::terms(pass).node]);

@@ -1,5 +1,7 @@
 //! Whether a record still matters to readers, or its slot can hold something else.
 
+use std::collections::BTreeSet;
+
 use super::clear::Cleared;
 use super::seen::Overwritten;
 use super::value::{Subject, ValueKind};
@@ -48,6 +50,15 @@ pub fn is_needed(own: &LiveRecord<'_>, live_records: &[LiveRecord<'_>], now: Wal
 pub(crate) fn is_overwritten(own: &LiveRecord<'_>, live_records: &[LiveRecord<'_>]) -> bool {
     let Some(write) = own.causal_write() else { return false };
     Overwritten::by(live_records.iter().filter_map(LiveRecord::causal_write)).covers(&write)
+}
+
+/// The stamps and authors of those `records` that readers of `subject` see at `now`.
+pub(crate) fn visible(
+    subject: Subject<'_>,
+    records: &[LiveRecord<'_>],
+    now: WallMs,
+) -> BTreeSet<(Hlc, NodeId)> {
+    shown(subject, records, now).into_iter().map(|(stamp, author, ..)| (stamp, author)).collect()
 }
 
 /// The records that readers of `subject` see at `now`.

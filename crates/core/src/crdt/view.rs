@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use super::clear::Cleared;
 pub use super::needed::is_needed;
-pub(crate) use super::needed::is_overwritten;
+pub(crate) use super::needed::{is_overwritten, visible};
 use super::seen::{AuthorTag, Overwritten, Seen, Write};
 use super::value::{Body, Payload, Subject, body_of};
 use super::{Key, Store, ValueKind};

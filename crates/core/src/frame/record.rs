@@ -61,6 +61,8 @@ impl Kind {
     pub const COUNTER_SINCE: Kind = Kind(45);
     /// A list of records of an author that is gone, which replicas drop.
     pub const ERASURE: Kind = Kind(46);
+    /// A list of former ephemeral members of which replicas keep nothing. Needs protocol version 6.
+    pub const FORGOTTEN: Kind = Kind(47);
 }
 
 /// The fields in front of the payload.

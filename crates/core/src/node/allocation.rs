@@ -137,7 +137,7 @@ impl ScopeWriter {
     }
 
     /// A slot that was never used, or whose reuse cannot bring back a deleted value.
-    fn free_slot(&mut self, ctx: SlotContext<'_>, pools: &[Pool]) -> Option<SlotId> {
+    pub(super) fn free_slot(&mut self, ctx: SlotContext<'_>, pools: &[Pool]) -> Option<SlotId> {
         let safe = WallMs(ctx.now.wall.0.saturating_sub(HOLD_MS)).min(self.slots.settled);
         for pool in ctx.usable(pools) {
             // Even the slot of a hidden record may hold a forgotten one at another member.

@@ -16,9 +16,11 @@ use sha2::{Digest as _, Sha256};
 use super::retention::NOTE_LEN;
 use super::{Node, NodeId, Now, Scope};
 use crate::admission::CATALOGUE;
+use crate::codec::{Reader, Writer};
+use crate::crdt::store::EntryIx;
 use crate::frame::{Hash, Job, Unverified, verify};
 use crate::messages::{Message, Sink};
-use crate::time::Time;
+use crate::time::{Time, WallMs};
 
 /// How long a node keeps what another one has hidden, unless the room is needed.
 pub const RETENTION: Duration = Duration::from_secs(7 * 24 * 3_600);
@@ -26,6 +28,9 @@ pub const RETENTION: Duration = Duration::from_secs(7 * 24 * 3_600);
 const CAPACITY: usize = 64 << 20;
 /// The memory that a message takes in addition to its bytes.
 const OVERHEAD: usize = 256;
+/// No message has this tag, so nodes of other releases skip a note with dates.
+const DATES_TAG: u8 = 0xec;
+const DATES_PER_NOTE: usize = 1_024;
 
 /// The node whose erasure or denial removed a message, and the hash of the message.
 type Id = (NodeId, Hash);
@@ -36,6 +41,23 @@ pub(super) struct Archive {
     messages: BTreeMap<Id, (Bytes, bool)>,
     by_age: VecDeque<(Time, Id)>,
     size: usize,
+    /// When each message was first found here, by its hash. These are kept on disk, so that a
+    /// restart does not begin the seven days again.
+    dates: BTreeMap<Hash, WallMs>,
+}
+
+/// Encodes dates for the disk: the tag, and for each a hash and a `u64` time.
+fn notes_of<'a>(dates: impl IntoIterator<Item = (&'a Hash, &'a WallMs)>) -> Vec<Bytes> {
+    let mut notes = Vec::new();
+    for part in Vec::from_iter(dates).chunks(DATES_PER_NOTE) {
+        let mut note = Writer::default();
+        note.u8(DATES_TAG);
+        for &(hash, date) in part {
+            note.bytes(hash).u64(date.0);
+        }
+        notes.push(note.into_vec().into());
+    }
+    notes
 }
 
 impl Archive {
@@ -84,7 +106,69 @@ impl Node {
             let slots = self.replicas[scope as usize].writer.slots.retained();
             self.retention_notes(scope, &Vec::from_iter(slots))
         });
-        archived.chain(notes).chain(self.writer.gaps.as_ref().and_then(|gaps| gaps.note()))
+        let dates = self.archive.iter().flat_map(|archive| notes_of(&archive.dates));
+        archived
+            .chain(dates)
+            .chain(notes)
+            .chain(self.writer.gaps.as_ref().and_then(|gaps| gaps.note()))
+    }
+
+    /// Reads `bytes` if they are a note with dates.
+    pub(super) fn restore_archive_dates(&mut self, bytes: &[u8]) {
+        let [DATES_TAG, rest @ ..] = bytes else { return };
+        let mut note = Reader::new(rest);
+        while let (Ok(hash), Ok(date)) = (note.array(), note.u64()) {
+            self.archive.get_or_insert_default().dates.insert(hash, WallMs(date));
+        }
+    }
+
+    /// Gives the new messages of the archive their date.
+    pub(super) fn date_archive(&mut self, now: Now, sink: &mut dyn Sink) {
+        let today = self.stamping_time(now);
+        let Some(archive) = &mut self.archive else { return };
+
+        let undated = archive.messages.keys().filter(|(_, hash)| !archive.dates.contains_key(hash));
+        let new = BTreeMap::from_iter(undated.map(|&(_, hash)| (hash, today)));
+        notes_of(&new).iter().for_each(|note| sink.keep(note));
+        archive.dates.extend(new);
+    }
+
+    /// Drops the messages whose date is seven days ago.
+    pub(super) fn expire_archive(&mut self, now: Now) {
+        let limit = WallMs(self.verified_time(now).0.saturating_sub(RETENTION.as_millis() as u64));
+        let Some(Archive { messages, by_age, size, dates }) = self.archive.as_deref_mut() else {
+            return;
+        };
+
+        let known = core::mem::take(dates);
+        messages.retain(|(_, hash), (bytes, _)| {
+            let Some(&date) = known.get(hash) else { return true };
+            if date <= limit {
+                *size -= bytes.len() + OVERHEAD;
+                return false;
+            }
+            dates.insert(*hash, date);
+            true
+        });
+        by_age.retain(|(_, id)| messages.contains_key(id));
+    }
+
+    /// Archives a record that is about to be dropped because of a record by `cause`, unless it has
+    /// expired and hides nothing.
+    pub(super) fn archive_entry(&mut self, now: Now, scope: Scope, entry: EntryIx, cause: NodeId) {
+        let store = self.store(scope);
+        if let Some(live) = store.live_record(entry)
+            && live.record.expired(self.verified_time(now))
+            && !live.record.head.shared
+            && live.subject().is_some_and(|subject| store.stored_about(subject).nth(1).is_none())
+        {
+            return;
+        }
+
+        // One message for each record, so that the archive recognizes a repetition.
+        for message in store.export(&[entry], usize::MAX).messages {
+            self.archive.get_or_insert_default().add(now.mono, cause, &message);
+        }
     }
 
     /// About the size of [`Node::archived`] in bytes.
@@ -156,6 +240,9 @@ impl Node {
         };
         let job = Job::new(message, self.settings.mesh).with_known_header(&header);
         let Some(verified) = verify(job).ok().filter(|it| self.admits_author(it)) else { return };
+        if let Some(cause) = self.forgetter_of_message(&verified) {
+            return self.archive.get_or_insert_default().add(now.mono, cause, bytes);
+        }
         self.prepare_access(now, scope, &author, sink);
         let (store, mut changed) = (&mut self.replicas[scope as usize].store, Vec::new());
         let on_change = &mut |kind, key: &[u8]| sink.changed(scope, kind, key);

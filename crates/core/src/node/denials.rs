@@ -94,7 +94,7 @@ impl Node {
         denial: &Denial,
         sink: &mut dyn Sink,
     ) {
-        if !self.store(Scope::Mesh).is_news(denial) {
+        if !self.store(Scope::Mesh).is_news(denial) || self.is_forgotten_departure(denial) {
             return;
         }
         // Only the latest departures are kept, so one dated in the future would displace others.

@@ -31,13 +31,15 @@ const MAX_WRITTEN: usize = 512;
 pub(super) struct Swept {
     pub(super) authors: BTreeSet<NodeId>,
     next: Time,
+    /// Whether all members that the lists of forgotten ones name were dropped.
+    pub(super) has_applied_lists: bool,
 }
 
 /// Called with each key whose records were dropped.
-type OnErased<'a> = &'a mut dyn FnMut(Scope, ValueKind, &[u8]);
+pub(super) type OnErased<'a> = &'a mut dyn FnMut(Scope, ValueKind, &[u8]);
 
 /// The records to erase, by their author and group of slots.
-type Hidden = BTreeMap<(NodeId, u32), BTreeMap<SlotId, (Incarnation, Seq)>>;
+pub(super) type Hidden = BTreeMap<(NodeId, u32), BTreeMap<SlotId, (Incarnation, Seq)>>;
 
 impl Node {
     pub(super) fn is_gone(&self, author: &NodeId) -> bool {
@@ -45,13 +47,11 @@ impl Node {
     }
 
     fn apply_erasure(&mut self, now: Now, scope: Scope, erasure: EntryIx, on: OnErased<'_>) {
-        let store = &mut self.replicas[scope as usize].store;
+        let store = self.store(scope);
         let Some(eraser) = store.live_record(erasure).map(|live| live.author) else { return };
         for entry in store.voided_by(erasure).map(|(_, void)| void).unwrap_or_default() {
-            // One message for each record, so that the archive recognizes a repetition.
-            for message in store.export(&[entry], usize::MAX).messages {
-                self.archive.get_or_insert_default().add(now.mono, eraser, &message);
-            }
+            self.archive_entry(now, scope, entry, eraser);
+            let store = &mut self.replicas[scope as usize].store;
             store.erase(entry, &mut |kind, key| on(scope, kind, key));
         }
     }
@@ -105,6 +105,10 @@ impl Node {
 
     /// Applies the erasures of the authors that have gone since the last time.
     pub(super) fn sweep_erased(&mut self, now: Now, on: OnErased<'_>) {
+        if !core::mem::replace(&mut self.swept.has_applied_lists, true) {
+            self.drop_forgotten(now, on);
+        }
+
         let has_erasures = Scope::ALL.into_iter().any(|scope| self.store(scope).has_erasures());
         if !has_erasures || now.mono < self.swept.next {
             return;
@@ -124,7 +128,8 @@ impl Node {
                 }
             }
         }
-        self.swept = Swept { authors: gone, next: now.mono + SWEEP_EVERY };
+        self.swept.authors = gone;
+        self.swept.next = now.mono + SWEEP_EVERY;
     }
 
     /// Deletes this node's records that were erased while the other nodes considered this one gone.
@@ -163,7 +168,18 @@ impl Node {
         let is_short = writer.slots.are_scarce(ctx)
             && self.mesh_version() >= 3
             && self.announced_by_members().all(|(_, announced)| announced.protocol >= 3);
-        let mut hidden = self.erasable(now, scope, is_short).into_iter();
+        self.write_erasures(now, scope, self.erasable(now, scope, is_short), sink);
+    }
+
+    /// Extends this node's erasures, which have to be signed, or writes new ones.
+    pub(super) fn write_erasures(
+        &mut self,
+        now: Now,
+        scope: Scope,
+        hidden: Hidden,
+        sink: &mut dyn Sink,
+    ) {
+        let mut hidden = hidden.into_iter();
         if hidden.len() == 0 {
             return;
         }
@@ -178,7 +194,10 @@ impl Node {
             let own = near.find(|(_, live)| live.author == ctx.me);
             let earlier = own.and_then(|(_, live)| Erasure::read(&live.record));
             let mut erasure = earlier.unwrap_or_else(|| Erasure::new(author, first));
-            erasure.ages.extend(ages);
+            for (slot, age) in ages {
+                let known = erasure.ages.entry(slot).or_insert(age);
+                *known = age.max(*known);
+            }
             let lineage = own.and_then(|(_, live)| live.lineage_of_update(ctx.start));
             let slot = own.map(|(slot, _)| slot);
             // Without a slot, the values stay hidden as they are.

@@ -24,7 +24,7 @@ use crate::admission::Proof;
 use crate::crdt::store::{EntryIx, Known};
 use crate::error::Refused;
 use crate::frame::header::{MAX_AHEAD, MAX_CLOCK_SKEW};
-use crate::frame::{FrameRef, Header, Job, Slot, Tag, Unverified, Verified};
+use crate::frame::{FrameRef, Header, Job, Kind, Slot, Tag, Unverified, Verified};
 use crate::identity::{Incarnation, PeerIx};
 use crate::mail::Mail;
 use crate::membership::Member;
@@ -222,6 +222,10 @@ impl Node {
         let fields = &message.header().fields;
         let Some(scope) = self.settings.scope_of(fields.scope) else { return };
 
+        if self.forgetter_of_message(message).is_some() {
+            return self.on_duplicate_delta(now, via, lane, scope, &fields.author, sink);
+        }
+
         self.prepare_access(now, scope, &fields.author, sink);
         self.return_displaced(now, scope, message, sink);
         let displaced = self.displaced_by(now, scope, message, sink);
@@ -343,6 +347,14 @@ impl Node {
         // A floor or a conviction may have removed the member record.
         let access_may_change = self.restricts_authors()
             && (member_changed || self.store(Scope::Mesh).entry_at(author, Slot::MEMBER).is_none());
+
+        // The next timeout applies the lists, so that a flood of them costs one pass.
+        let store = self.store(Scope::Mesh);
+        if store.has_forgotten_members()
+            && changed.iter().any(|entry| store.kind_of(*entry) == Some(Kind::FORGOTTEN))
+        {
+            self.swept.has_applied_lists = false;
+        }
 
         if group_changed && self.may_lead(author) {
             sink.group_announced();
@@ -630,7 +642,7 @@ pub(super) fn approximate_len(message: &Message) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::frame::{Chain, Kind, RecordHead, sign_frame};
+    use crate::frame::{Chain, RecordHead, sign_frame};
     use crate::identity::{Keypair, MeshId, ScopeId, Signer as _};
 
     #[test]

@@ -23,11 +23,13 @@ mod admitted;
 mod allocation;
 mod announce;
 mod archive;
+mod collector;
 mod denials;
 mod dropped;
 mod editing;
 mod erasing;
 mod filters;
+mod forgetting;
 mod frames;
 mod freezing;
 mod handover;
@@ -165,6 +167,8 @@ pub struct Node {
     hierarchy: Hierarchy,
     /// The latest timestamp among the records of others that were on disk at the start.
     disk_time: WallMs,
+    /// See [`Node::is_refetching`].
+    refetching: [bool; 2],
     admitted: Admitted,
     /// Frames whose timestamps are ahead of mesh time.
     delayed: Vec<Delayed>,
@@ -255,6 +259,7 @@ impl Node {
         node.restore_presence();
         node.restore_held_mail();
         node.sweep_erased(now, &mut |_, _, _| ());
+        node.expire_archive(now);
         node
     }
 
@@ -310,6 +315,7 @@ impl Node {
             mail: Mailbox::default(),
             hierarchy: Hierarchy::default(),
             disk_time: WallMs(0),
+            refetching: [false; 2],
             admitted: Admitted::default(),
             delayed: Vec::new(),
             accounts: Accounts::default(),
@@ -503,6 +509,7 @@ impl Node {
         if let Message::Digest(digest) = message {
             if !recovering {
                 self.note_agreement(now, scope, via, &digest.root);
+                self.note_refetched(scope, digest.count as usize);
             }
             self.notice_joining(now);
         }

@@ -82,6 +82,10 @@ impl Node {
         }
         let is_known = self.registry.is_known(node);
         let Some(live) = self.store(Scope::Mesh).record(node, Slot::MEMBER) else {
+            if !is_known && self.is_forgotten_member(node) {
+                return Some(Presence::Gone);
+            }
+
             // The nodes of a simulation may be members without records.
             let listed = self.peer(node).and_then(|peer| self.registry.get(peer));
             return listed.is_some_and(|peer| peer.is_member()).then_some(Presence::Running);

@@ -14,7 +14,7 @@ use bytes::Bytes;
 
 use super::{Node, NodeId, Now, Scope};
 use crate::crdt::store::Known;
-use crate::frame::{Job, Unverified, verify};
+use crate::frame::{Job, Slot, Unverified, verify};
 use crate::identity::Incarnation;
 use crate::mail::{Entry, Holes, Marks};
 use crate::messages::{Message, Sink};
@@ -73,6 +73,7 @@ impl Node {
             let message = Unverified::read(bytes);
             let Ok(message) = message else {
                 self.restore_retention(bytes);
+                self.restore_archive_dates(bytes);
                 self.writer.gaps.get_or_insert_default().restore(bytes);
                 continue;
             };
@@ -124,19 +125,48 @@ impl Node {
         if self.store(scope).forgets_before().is_none_or(|time| time <= self.disk_time) {
             return;
         }
-        let me = self.id();
-        for scope in Scope::ALL {
-            for author in self.authors(scope).into_iter().filter(|author| *author != me) {
-                let store = &mut self.replicas[scope as usize].store;
-                let on_change = &mut |kind, key: &[u8]| sink.changed(scope, kind, key);
-                store.drop_up_to(&author, Incarnation(u64::MAX), on_change);
-                if self.registry.by_id(&author).is_none_or(|peer| self.links.get(peer).is_none()) {
-                    self.registry.forget(&author);
-                }
+
+        // An author with a goodbye, or with news since the start, is not outdated. This node may
+        // have the only copy of its values.
+        let mut outdated = self.authors(scope);
+        outdated.retain(|author| {
+            let store = self.store(scope);
+            *author != self.id()
+                && store.head(author).is_none_or(|it| it.fields.hlc_max.wall() <= self.disk_time)
+                && store.record(author, Slot::MEMBER).is_none_or(|it| !it.record.head.ephemeral)
+        });
+        for author in outdated {
+            let store = &mut self.replicas[scope as usize].store;
+            let on_change = &mut |kind, key: &[u8]| sink.changed(scope, kind, key);
+            store.drop_up_to(&author, Incarnation(u64::MAX), on_change);
+            if scope == Scope::Mesh && self.peer(&author).is_none_or(|peer| !self.has_link(peer)) {
+                self.registry.forget(&author);
             }
         }
+        self.refetching[scope as usize] = true;
+
         self.archive = None;
         sink.drop_kept();
         self.besides_records().iter().for_each(|message| sink.keep(message));
+        for store in Scope::ALL.map(|scope| self.store(scope)) {
+            for entries in store.entries_of_others(&self.id()).chunks(256) {
+                store.export(entries, usize::MAX).messages.iter().for_each(|it| sink.keep(it));
+            }
+        }
+    }
+
+    /// Whether the node has dropped the records of an outdated disk, and does not have them again
+    /// yet. A file whose name is missing meanwhile was not deleted.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_refetching(&self) -> bool {
+        self.refetching.contains(&true)
+    }
+
+    /// Notes that a peer has `count` entries in `scope`.
+    pub(super) fn note_refetched(&mut self, scope: Scope, count: usize) {
+        if self.store(scope).len() == count {
+            self.refetching[scope as usize] = false;
+        }
     }
 }

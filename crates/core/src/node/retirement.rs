@@ -312,7 +312,7 @@ impl Node {
 
     /// `None` if `author` is not an inviter; otherwise the region to which its pass is limited, if
     /// any.
-    fn may_retire_in(&self, author: &NodeId) -> Option<Option<String>> {
+    pub(super) fn may_retire_in(&self, author: &NodeId) -> Option<Option<String>> {
         // The node's own pass arrives as an input, so at the start only its member record has it.
         let recorded = || Pass::decode(&self.member(author)?.proof).ok();
         let pass = self.pass_of(author).or_else(|| (*author == self.id()).then(recorded)?)?;

@@ -22,7 +22,7 @@ const SCAN_INTERVAL: (Duration, Duration) =
 /// When each peer last had the same records of a scope as this node.
 #[derive(Default)]
 pub(super) struct Agreements {
-    by_peer: BTreeMap<NodeId, Time>,
+    pub(super) by_peer: BTreeMap<NodeId, Time>,
     next_scan: Time,
 }
 
@@ -85,7 +85,7 @@ impl Node {
             && !self.limited.by(Limit::Outdated).any(|node| self.is_present(&node))
     }
 
-    fn is_present(&self, node: &NodeId) -> bool {
+    pub(super) fn is_present(&self, node: &NodeId) -> bool {
         self.presence(node).is_some_and(|presence| presence != Presence::Gone)
     }
 
@@ -159,7 +159,7 @@ impl Node {
     /// Records when `peer` was last in sync, given the root that it sent.
     pub(super) fn note_agreement(&mut self, now: Now, scope: Scope, peer: PeerIx, root: &Root) {
         let Replica { gossip, writer, .. } = &mut self.replicas[scope as usize];
-        if writer.slots.has_ended_records()
+        if (writer.slots.has_ended_records() || writer.tidy.has_collected())
             && let Some(time) = gossip.last_had(root, now.mono)
             && let Some(peer) = self.registry.get(peer)
         {

@@ -14,6 +14,7 @@ use core::time::Duration;
 use std::collections::BTreeSet;
 
 use super::allocation::is_erased;
+use super::collector::Collector;
 use super::slots::{HIDDEN, HIDING, SEARCH_INTERVAL, SlotContext, end_of};
 use super::writer::ScopeWriter;
 use super::{Node, NodeId, Now, Phase, Replica, Scope};
@@ -21,7 +22,7 @@ use crate::crdt::shares::{self, Fold, Rewrite};
 use crate::crdt::store::EntryIx;
 use crate::crdt::value::Subject;
 use crate::crdt::view::is_needed;
-use crate::crdt::{LiveRecord, Store, ValueKind};
+use crate::crdt::{Key, LiveRecord, Store, ValueKind};
 use crate::frame::header::MAX_AHEAD;
 use crate::frame::{Kind, RecordHead, SlotId};
 use crate::messages::Sink;
@@ -38,7 +39,7 @@ pub(super) const DROP_BATCH: (usize, Duration) = (512, Duration::from_millis(200
 /// that keeps writing has reused most slots by then.
 const EXPIRED_FOR_MS: u64 = 15_000;
 /// A shorter expired value stays, because its deletion would take about as much space.
-const MIN_DROPPED_BYTES: usize = 200;
+pub(super) const MIN_DROPPED_BYTES: usize = 200;
 
 /// The maximum number of records that one step reads. A malicious author can give one key so many
 /// that it would take minutes to compare each with all others.
@@ -88,17 +89,38 @@ struct Queues {
     expired: Vec<SlotId>,
     /// The slots of shares whose counter may have further ones of this node.
     shares: BTreeSet<SlotId>,
+    /// The key after which the scan for dead keys goes on.
+    scanned: Option<Vec<u8>>,
+    /// `None` until this node has had former members to look after.
+    collector: Option<Box<Collector>>,
+}
+
+impl Queues {
+    fn has_work(&self) -> bool {
+        !self.hidden.is_empty()
+            || !self.expired.is_empty()
+            || self.scanned.is_some()
+            || self.collector.as_deref().is_some_and(Collector::has_work)
+    }
 }
 
 impl Tidy {
     pub(super) fn next_timeout(&self) -> Option<Time> {
         let queues = self.queues.as_deref();
-        let has_work = queues.is_some_and(|it| !it.hidden.is_empty() || !it.expired.is_empty());
+        let has_work = queues.is_some_and(Queues::has_work);
         [self.regular, self.soon, has_work.then_some(self.resume)].into_iter().flatten().min()
     }
 
     fn queues(&mut self) -> &mut Queues {
         self.queues.get_or_insert_default()
+    }
+
+    pub(super) fn collector(&mut self) -> &mut Collector {
+        self.queues().collector.get_or_insert_default()
+    }
+
+    pub(super) fn has_collected(&self) -> bool {
+        self.queues.as_ref().is_some_and(|queues| queues.collector.is_some())
     }
 
     /// Notes that the share in `slot` is not the node's only one of its counter.
@@ -328,9 +350,14 @@ impl Node {
                 tidy.regular = Some(now.mono + interval + self.rng.part_of(interval));
                 self.sign_pending(now, sink);
                 self.forget_unused_proofs();
-                self.forget_agreements(scope);
                 let (writer, ctx) = self.writer_and_context(now, scope);
                 writer.slots.load(ctx);
+                writer.tidy.queues().scanned.get_or_insert_default();
+                self.date_archive(now, sink);
+                self.expire_archive(now);
+                self.begin_collection(now, scope, sink);
+                self.release_erasures(now, scope, sink);
+                self.forget_agreements(scope);
             }
             self.obey_erasures(now, scope);
             self.erase_hidden(now, scope, sink);
@@ -341,6 +368,33 @@ impl Node {
         writer.drop_hidden_values(ctx, is_time_confirmed);
         writer.drop_expired_values(ctx);
         self.sign_pending(now, sink);
+        self.continue_collection(now, scope, sink);
+        self.scan_for_dead_keys(now, scope);
+    }
+
+    fn scan_for_dead_keys(&mut self, now: Now, scope: Scope) {
+        let time = self.mesh_time(now);
+        let Replica { store, writer, .. } = &mut self.replicas[scope as usize];
+        let Some(after) = writer.tidy.queues().scanned.take() else { return };
+
+        // The store checks each key for which the visitor has seen no value.
+        let last = store.scan_keys((&[], &after), time, &mut |_, _, _| Some(false));
+        writer.tidy.queues().scanned = last.map(|key| key.as_bytes().to_vec());
+    }
+
+    /// Calls `visit` for the keys of `scope` that begin with `prefix`, follow `after` and may have
+    /// a value. It returns whether the key has one of that type, or `None` to end the scan. The
+    /// work is bounded: if keys are left, this returns the one after which to go on.
+    #[doc(hidden)]
+    pub fn scan_keys(
+        &mut self,
+        now: Now,
+        scope: Scope,
+        (prefix, after): (&[u8], &[u8]),
+        visit: &mut dyn FnMut(&Store, &Key, ValueKind) -> Option<bool>,
+    ) -> Option<Key> {
+        let time = self.mesh_time(now);
+        self.replicas[scope as usize].store.scan_keys((prefix, after), time, visit)
     }
 
     /// Once all members have agreed, what was not rewritten until then gets its turn.

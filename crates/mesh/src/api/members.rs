@@ -1,13 +1,14 @@
 //! The members of the mesh: their names, their regions, and whether they are here.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::node::Standing;
 
 use super::Mesh;
 use crate::error::Stopped;
-use crate::members::{FindError, MemberStatus, all_labels, find, member_states, members};
+use crate::members::{FindError, MemberStatus, find, member_states, members};
 use crate::protocol::survey::Report;
 #[cfg(doc)]
 use crate::survey::MAX_HOPS;
@@ -46,7 +47,16 @@ impl Mesh {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn names(&self) -> Result<BTreeMap<NodeId, String>, Stopped> {
-        self.query(|view| all_labels(view.node)).await
+        Ok(BTreeMap::clone(&*self.labels().await?))
+    }
+
+    /// Like [`Mesh::names`], without a copy, whose cost grows with the nodes that have left.
+    ///
+    /// # Errors
+    /// Fails only if the node has stopped.
+    pub async fn labels(&self) -> Result<Arc<BTreeMap<NodeId, String>>, Stopped> {
+        let cache = Arc::clone(&self.inner.labels);
+        self.query(move |view| cache.get(view.node)).await
     }
 
     /// This node and the other members, sorted by name.

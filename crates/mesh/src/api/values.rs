@@ -220,23 +220,7 @@ impl Mesh {
         limit: usize,
     ) -> Result<Vec<Change>, Stopped> {
         let (prefix, after) = (prefix.as_ref().to_vec(), after.as_ref().to_vec());
-        let scope = self.scope;
-        self.query(move |view| {
-            let store = view.node.store(scope);
-            let now = view.mesh_time();
-            let later = store.keys_after(&prefix, &after);
-            let later = later.filter(|(key, _)| !is_reserved(key.as_bytes()));
-            let (mut page, mut keys) = (Vec::<Change>::new(), 0);
-            for change in later.filter_map(|(key, kind)| held(store, key, kind, now)) {
-                keys += usize::from(page.last().is_none_or(|last| last.key != change.key));
-                if keys > limit {
-                    break;
-                }
-                page.push(change);
-            }
-            page
-        })
-        .await
+        self.handle().list(self.scope, prefix, after, limit).await.ok_or(Stopped)
     }
 
     /// Reads a value. A key of an invalid length has none.

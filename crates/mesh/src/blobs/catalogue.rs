@@ -62,7 +62,9 @@ fn entry(view: &NodeView<'_>, scope: Scope, key: &Key) -> Option<Entry> {
 }
 
 fn keys(view: &NodeView<'_>, scope: Scope, prefix: &[&[u8]]) -> impl Iterator<Item = Key> + use<> {
-    let keys = view.node.store(scope).keys(&[CATALOGUE, &prefix.concat()].concat());
+    let prefix = [CATALOGUE, &prefix.concat()].concat();
+    let keys =
+        Vec::from_iter(view.node.store(scope).live_keys_after(&prefix, &[], view.mesh_time()));
     keys.into_iter().filter(|(_, kind)| *kind == ValueKind::Lww).map(|(key, _)| key)
 }
 
@@ -129,7 +131,8 @@ fn decode(scope: Scope, key: &Key, entry: Entry) -> Option<Named> {
 pub(crate) fn all(node: &Node, now: WallMs) -> impl Iterator<Item = Named> {
     Scope::ALL.into_iter().flat_map(move |scope| {
         let store = node.store(scope);
-        let keys = store.keys(&[CATALOGUE, NAMES].concat()).into_iter();
+        let prefix = [CATALOGUE, NAMES].concat();
+        let keys = Vec::from_iter(store.live_keys_after(&prefix, &[], now)).into_iter();
         let registers = keys.filter(|(_, kind)| *kind == ValueKind::Lww);
         registers.filter_map(move |(key, _)| decode(scope, &key, store.get(&key, now)?))
     })
@@ -142,9 +145,10 @@ pub(crate) fn list(
     (prefix, after): (&str, &str),
     limit: usize,
 ) -> Vec<Named> {
-    let all = keys(view, scope, &[NAMES, prefix.as_bytes()]);
-    let later = all.filter(|key| name_in(key) > after.as_bytes());
-    later.filter_map(|key| named(view, scope, &key)).take(limit).collect()
+    let [prefix, after] = [prefix, after].map(|name| [CATALOGUE, NAMES, name.as_bytes()].concat());
+    let later = view.node.store(scope).live_keys_after(&prefix, &after, view.mesh_time());
+    let registers = later.filter(|(_, kind)| *kind == ValueKind::Lww);
+    registers.filter_map(|(key, _)| named(view, scope, &key)).take(limit).collect()
 }
 
 /// The valid announcements whose encoded content begins with `start`.

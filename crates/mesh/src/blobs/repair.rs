@@ -201,14 +201,16 @@ impl Blobs {
         if unnamed.is_empty() {
             return Ok((named, Vec::new()));
         }
-        let restorable = self.handle.read(catalogue::restorable).await.ok_or(Stopped)?;
+        let restorable =
+            self.handle.read(|view| (catalogue::restorable(view), view.node.is_refetching()));
+        let (restorable, is_refetching) = restorable.await.ok_or(Stopped)?;
         let mut hidden = Vec::new();
         let mut gone = Vec::new();
         for (content, may_go) in unnamed {
             if restorable.contains_key(&content) {
                 store.note_name(&content);
                 hidden.push(content);
-            } else if may_go {
+            } else if may_go && !is_refetching {
                 gone.push(content);
             }
         }

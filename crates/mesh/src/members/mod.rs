@@ -5,7 +5,7 @@ mod presence;
 
 pub use names::FindError;
 pub(crate) use names::{
-    MAX_LISTED, all_labels, find, labels, matches_any, members, require_version_of_all,
+    LabelCache, MAX_LISTED, all_labels, find, labels, matches_any, members, require_version_of_all,
     require_version_of_others,
 };
 pub use presence::{MemberStatus, Presence};

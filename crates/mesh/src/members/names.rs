@@ -2,10 +2,12 @@
 //! add a prefix of the id after a `~`, which no name contains: `ada~3f9k`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::membership::Presence;
 use knhk_mesh_core::node::Node;
+use parking_lot::Mutex;
 
 #[cfg(doc)]
 use crate::api::Mesh;
@@ -122,6 +124,28 @@ pub(crate) fn all_labels(node: &Node) -> BTreeMap<NodeId, String> {
     let mut names = labels(&all);
     names.extend(labels(&members));
     names
+}
+
+/// Keeps [`all_labels`] until a member or a member record changes.
+#[derive(Default)]
+pub(crate) struct LabelCache(Mutex<CachedLabels>);
+
+#[derive(Default)]
+struct CachedLabels {
+    /// The store's count of changes, and the members.
+    inputs: (u32, Vec<Named>),
+    labels: Arc<BTreeMap<NodeId, String>>,
+}
+
+impl LabelCache {
+    pub(crate) fn get(&self, node: &Node) -> Arc<BTreeMap<NodeId, String>> {
+        let inputs = (node.store(Scope::Mesh).member_changes(), members(node));
+        let mut cached = self.0.lock();
+        if cached.inputs != inputs {
+            *cached = CachedLabels { inputs, labels: Arc::new(all_labels(node)) };
+        }
+        Arc::clone(&cached.labels)
+    }
 }
 
 /// This node and the other members, those that failed or stopped included.

@@ -49,6 +49,7 @@ use crate::leaders::group::bootstrap::start_first;
 use crate::leaders::recovery::founding::init;
 use crate::leaders::{FoundError, Leaders, Logs};
 use crate::life::forwarder;
+use crate::members::LabelCache;
 use crate::monitor::Monitor;
 use crate::multiplexer::Streams;
 use crate::node_task::addresses::OwnAddresses;
@@ -76,6 +77,7 @@ pub(crate) struct Running {
     pub(crate) mesh: MeshId,
     pub(crate) name: String,
     pub(crate) local_addr: SocketAddr,
+    pub(crate) labels: Arc<LabelCache>,
     /// The seed of the next random choice that a handle makes.
     pub(crate) next_seed: AtomicU64,
     pub(crate) seeds: Mutex<SeedResolver>,
@@ -297,6 +299,7 @@ async fn spawn_tasks(
         mesh,
         name: options.config.name,
         local_addr,
+        labels: Arc::default(),
         next_seed: AtomicU64::new(mix(random ^ 3)),
         streams: monitor.with_call_quota(streams),
         monitor,

@@ -2,10 +2,12 @@
 
 use core::time::Duration;
 
+use knhk_mesh_core::admission::Pass;
 use knhk_mesh_core::crdt::{Key, Op};
 use knhk_mesh_core::identity::{Keypair, NodeId, Scope};
 use knhk_mesh_core::membership::Presence;
 use knhk_mesh_core::node::{Node, NotRetired, Restored};
+use knhk_mesh_core::time::WallMs;
 
 use super::{NodeIx, World};
 
@@ -17,7 +19,8 @@ const SHORT_LIFE_TIMEOUT: Duration = Duration::from_secs(30);
 impl World {
     /// Adds an ephemeral node, which dials `seed`. The mesh has to use passes.
     pub fn add_ephemeral(&mut self, seed: NodeIx) -> NodeIx {
-        self.operator.ephemeral.insert(self.len());
+        let until = WallMs(self.clock().wall.0 + Pass::LASTS_EPHEMERAL.as_millis() as u64);
+        self.operator.ephemeral.insert(self.len(), until);
         let i = self.add_alone();
         self.dial(i, seed);
         i

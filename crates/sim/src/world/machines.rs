@@ -16,7 +16,7 @@ use knhk_mesh_core::node::{Node, Restored};
 use knhk_mesh_core::peer_registry::{PeerInfo, PeerRegistry};
 use knhk_mesh_core::rng::mix;
 use knhk_mesh_core::summary::{Roles, Summary};
-use knhk_mesh_core::time::Time;
+use knhk_mesh_core::time::{Time, WallMs};
 
 use super::{NodeIx, World};
 use crate::engine::Routing;
@@ -43,8 +43,9 @@ pub(crate) fn secret_key(seed: u64, i: NodeIx) -> [u8; 32] {
 pub(super) struct Operator {
     pub(super) key: Keypair,
     mesh: MeshId,
-    /// The nodes that it admits as ephemeral members.
-    pub(super) ephemeral: BTreeSet<NodeIx>,
+    /// The nodes that it admits as ephemeral members, each with the end of its pass.
+    pub(super) ephemeral: BTreeMap<NodeIx, WallMs>,
+    inviters: BTreeSet<NodeIx>,
     /// The nodes with a list of rights, which they ignore.
     limited: BTreeMap<NodeIx, Rights>,
 }
@@ -55,13 +56,21 @@ impl Operator {
         let key = Keypair::from_secret(&[0xad; 32]);
         config.genesis.admission_key = Some(key.node_id());
         let mesh = config.genesis.mesh_id();
-        Operator { key, mesh, ephemeral: BTreeSet::new(), limited: BTreeMap::new() }
+        Operator {
+            key,
+            mesh,
+            ephemeral: BTreeMap::new(),
+            inviters: BTreeSet::new(),
+            limited: BTreeMap::new(),
+        }
     }
 
     fn admit(&self, i: NodeIx, node: NodeId) -> Bytes {
-        let terms = Terms { node, region: None, inviter: false, may_lead: true, until: NEVER_ENDS };
+        let until = self.ephemeral.get(&i).copied().unwrap_or(NEVER_ENDS);
+        let inviter = self.inviters.contains(&i);
+        let terms = Terms { node, region: None, inviter, may_lead: true, until };
         let mut pass = Pass::by_operator(&self.key, &self.mesh, terms);
-        if self.ephemeral.contains(&i) {
+        if self.ephemeral.contains_key(&i) {
             pass = pass.into_ephemeral(&self.key, &self.mesh);
         }
         let rights = self.limited.get(&i).cloned().unwrap_or_default();
@@ -159,6 +168,12 @@ impl World {
             node.ignore_own_rights();
         }
         node
+    }
+
+    /// Gives node `i` the pass of an inviter.
+    pub fn make_inviter(&mut self, i: NodeIx) {
+        self.operator.inviters.insert(i);
+        self.admit(i);
     }
 
     /// Gives node `i` a proof that it was admitted, if nodes need one.

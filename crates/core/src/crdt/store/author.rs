@@ -262,9 +262,11 @@ impl Store {
 
         // The entries of the convictions are removed, and then built from the remaining proofs.
         let mut markers = Vec::new();
-        for (ix, entry) in &self.entries {
-            if entry.author == author && entry.is_marker() {
-                markers.push(ix as EntryIx);
+        if self.authors[author as usize].convicted() > 0 {
+            for (ix, entry) in &self.entries {
+                if entry.author == author && entry.is_marker() {
+                    markers.push(ix as EntryIx);
+                }
             }
         }
         for marker in markers {

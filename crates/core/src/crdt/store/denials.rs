@@ -103,7 +103,7 @@ impl Store {
         }
     }
 
-    fn remove_denial(&mut self, node: &NodeId, on: OnChange<'_>) {
+    pub(crate) fn remove_denial(&mut self, node: &NodeId, on: OnChange<'_>) {
         if let Some(held) = self.denial_of(node)
             && let Some((_, entry)) = self.denials.remove(node)
         {

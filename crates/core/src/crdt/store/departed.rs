@@ -18,6 +18,13 @@ impl Store {
         self.departed as usize
     }
 
+    /// A number that changes whenever a member record does, for caches.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn member_changes(&self) -> u32 {
+        self.member_changes
+    }
+
     /// The time of the oldest kept goodbye, if the limit is reached: authors that left before it
     /// may have been forgotten. O(n).
     #[must_use]
@@ -41,6 +48,7 @@ impl Store {
     /// limit.
     pub(super) fn update_departures(&mut self, author: u32, v: &Verified, on: OnChange<'_>) {
         if self.authors[author as usize].is_departed() || has_member_record(v) {
+            self.member_changes = self.member_changes.wrapping_add(1);
             self.update_departed(author);
             self.drop_excess_goodbyes(on);
         }

@@ -30,6 +30,8 @@ pub(super) struct Entry {
     pub(super) index: u16,
     /// Whether the digests do not contain the last change yet.
     pub(super) dirty: bool,
+    /// Whether listings may be skipping its key (see [`listing`](super::listing)).
+    pub(super) has_dead_key: bool,
     pub(super) id: Hash,
     pub(super) content: Content,
     /// The Merkle path of the record, if the frame does not keep its tree.

@@ -76,6 +76,9 @@ impl Erasure {
 
             ages.insert(slot, (Incarnation(r.u64().ok()?), Seq(r.u64().ok()?)));
         }
+        if ages.is_empty() {
+            return None;
+        }
         Some(Erasure { author, group, ages })
     }
 }
@@ -91,16 +94,28 @@ fn erasure_in(entry: &Entry) -> Option<(Erasure, Hlc)> {
 
 impl Store {
     pub(super) fn link_erasure(&mut self, ix: EntryIx) {
+        self.index_forgotten(ix, true);
         if let Some((erasure, _)) = erasure_in(&self.entries[ix as usize]) {
             let eraser = self.entries[ix as usize].author;
             self.erasures.insert((erasure.author, erasure.group, eraser, ix));
+            self.revive_keys_of(&erasure);
         }
     }
 
     pub(super) fn unlink_erasure(&mut self, ix: EntryIx) {
+        self.index_forgotten(ix, false);
         if let Some((erasure, _)) = erasure_in(&self.entries[ix as usize]) {
             let eraser = self.entries[ix as usize].author;
             self.erasures.remove(&(erasure.author, erasure.group, eraser, ix));
+            self.revive_keys_of(&erasure);
+        }
+    }
+
+    fn revive_keys_of(&mut self, erasure: &Erasure) {
+        for slot in erasure.ages.keys() {
+            for ix in self.entries_in(&erasure.author, *slot).into_iter().flatten() {
+                self.revive_key(ix);
+            }
         }
     }
 
@@ -211,7 +226,9 @@ impl Store {
     pub(crate) fn erase(&mut self, ix: EntryIx, on: OnChange<'_>) {
         // The frame is accepted again if its author turns out not to be gone.
         self.frames[self.entries[ix as usize].frame as usize].complete = false;
+        let author = self.entries[ix as usize].author;
         self.release(ix);
         self.remove_entry(ix, on);
+        self.update_departed(author);
     }
 }

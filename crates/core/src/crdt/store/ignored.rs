@@ -2,8 +2,9 @@
 //! frozen author, and those that an erasure names. They are stored and replicated like the others,
 //! so that replicas have equal digests whatever they know about the author.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use super::forgotten::ShortId;
 use super::{EntryIx, NodeId, OnChange, Store, ValueKind};
 use crate::admission::{Denial, Rights};
 use crate::crdt::LiveRecord;
@@ -15,6 +16,8 @@ pub(super) struct Restrictions {
     pub(super) freezes: BTreeMap<(NodeId, Option<NodeId>), (Denial, EntryIx)>,
     /// The authors whose access is not [`Access::ALL`].
     access: BTreeMap<NodeId, Access>,
+    /// The lists of forgotten members, as (member, author of the list, entry).
+    pub(super) forgotten: BTreeSet<(ShortId, u32, EntryIx)>,
 }
 
 /// Which records of an author count. The node derives it from the replicated state.
@@ -64,6 +67,7 @@ impl Store {
         for ix in self.entries_by(author) {
             let named = self.named_by(ix).map(|(_, named)| named).unwrap_or_default();
             for ix in named.into_iter().chain([ix]) {
+                self.revive_key(ix);
                 if let Some((kind, key)) = self.entries[ix as usize].key()
                     && before.allows(author, Some(key)) != access.allows(author, Some(key))
                 {

@@ -1,17 +1,15 @@
-//! The key indexes. One is by hash of key and member, so that a write to a large set reads only
-//! that member's records. The other is sorted by key, so that listing a page of keys costs time in
-//! proportion to the page.
+//! The index by hash of key and member, so that a write to a large set reads only that member's
+//! records.
 
 use core::hash::{BuildHasher as _, Hasher as _};
-use core::ops::Bound::{Excluded, Included, Unbounded};
 use core::ops::RangeInclusive;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use foldhash::fast::FixedState;
 use hashbrown::HashMap;
 
+use super::listing::SortedKeys;
 use super::{EntryIx, NodeId, Store, Subject, ValueKind, is_deletion};
-use crate::crdt::Key;
 
 /// The member hash of a record that applies to a whole value.
 const WHOLE: u32 = 0;
@@ -24,13 +22,7 @@ pub(super) struct Keys {
     /// The other entries that a view shows, each with the hashes of its key and its member. In a
     /// hash table, many records of one key would make each other slow.
     further: BTreeSet<(u32, u32, EntryIx)>,
-    /// The keys, each with a [`bit`] for every type of which it has entries.
-    in_order: BTreeMap<Box<[u8]>, u8>,
-}
-
-const fn bit(kind: ValueKind) -> u8 {
-    const { assert!(ValueKind::ALL.len() <= u8::BITS as usize) };
-    1 << (kind as u8)
+    pub(super) sorted: SortedKeys,
 }
 
 /// The hashes of the key and the member. No member has the hash [`WHOLE`].
@@ -90,10 +82,11 @@ impl Store {
 
         let (key, member) = hashes(subject, self.hash_seed);
         index.keys.insert(key, member, ix);
-        *index.keys.in_order.entry(subject.key.into()).or_default() |= bit(subject.kind);
+        index.keys.sorted.insert(subject.kind, subject.key);
     }
 
     pub(super) fn unlink_key(&mut self, ix: EntryIx) {
+        self.revive_key(ix);
         let Some(index) = &mut self.index else { return };
         let Some(subject) = self.entries[ix as usize].subject() else { return };
 
@@ -107,12 +100,7 @@ impl Store {
             }
         }
 
-        if let Some(bits) = index.keys.in_order.get_mut(subject.key) {
-            *bits &= !bit(subject.kind);
-            if *bits == 0 {
-                index.keys.in_order.remove(subject.key);
-            }
-        }
+        index.keys.sorted.remove(subject.kind, subject.key);
     }
 
     pub(super) fn entries_of(&self, kind: ValueKind, key: &[u8]) -> Vec<EntryIx> {
@@ -182,46 +170,5 @@ impl Store {
 
         contested.retain(|&ix| self.entries[ix as usize].author == number);
         contested
-    }
-
-    /// The keys that begin with `prefix`, follow `after` and have records that the view reads, in
-    /// order and with their types.
-    pub fn keys_after<'a>(
-        &'a self,
-        prefix: &'a [u8],
-        after: &'a [u8],
-    ) -> impl Iterator<Item = (Key, ValueKind)> {
-        let stored = self.stored_keys_after(prefix, after);
-        stored.filter(|(key, kind)| self.has_counting_record(*kind, key.as_bytes()))
-    }
-
-    /// Like [`Store::keys_after`], but includes the keys that have only ignored records.
-    pub fn stored_keys_after<'a>(
-        &'a self,
-        prefix: &'a [u8],
-        after: &'a [u8],
-    ) -> impl Iterator<Item = (Key, ValueKind)> {
-        let start = if after < prefix { Included(prefix) } else { Excluded(after) };
-        let indexed = self.index.iter().flat_map(move |index| {
-            index.keys.in_order.range::<[u8], _>((start, Unbounded)).flat_map(|(key, &bits)| {
-                let kinds = ValueKind::ALL.into_iter().filter(move |kind| bits & bit(*kind) != 0);
-                kinds.map(|kind| (&**key, kind))
-            })
-        });
-
-        let mut unindexed = BTreeSet::new();
-        if self.index.is_none() {
-            for (_, entry) in &self.entries {
-                if let Some((kind, key)) = entry.key()
-                    && key >= prefix
-                    && key > after
-                {
-                    unindexed.insert((key, kind));
-                }
-            }
-        }
-
-        let wanted = indexed.chain(unindexed).take_while(move |(key, _)| key.starts_with(prefix));
-        wanted.filter_map(|(key, kind)| Some((Key::try_from(key).ok()?, kind)))
     }
 }

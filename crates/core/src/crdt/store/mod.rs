@@ -20,10 +20,12 @@ mod denials;
 mod departed;
 mod entry;
 pub(crate) mod erasures;
+pub(crate) mod forgotten;
 mod freezes;
 mod ignored;
 mod index;
 mod keys;
+mod listing;
 mod read;
 mod slot;
 
@@ -63,6 +65,8 @@ pub struct Store {
     /// The number of departed authors that are kept, and its limit (see [`departed`]).
     departed: u32,
     max_departed: u32,
+    /// See [`Store::member_changes`].
+    member_changes: u32,
     frames: Slab<FrameState>,
     entries: Slab<Entry>,
     /// `None` up to 16 entries, because a simulated node holds few records and an index takes about
@@ -122,6 +126,7 @@ impl Store {
             vacant: 0,
             departed: 0,
             max_departed: departed::MAX_DEPARTED,
+            member_changes: 0,
             frames: Slab::new(),
             entries: Slab::new(),
             index: None,
@@ -383,6 +388,7 @@ impl Store {
             is_second: false,
             index: 0,
             dirty: false,
+            has_dead_key: false,
             id,
             content,
             path: None,
@@ -421,6 +427,9 @@ impl Store {
         self.index_remove(entry);
         self.unlink_erasure(entry);
         let removed = self.entries.remove(entry as usize);
+        if removed.slot == Slot::MEMBER {
+            self.member_changes = self.member_changes.wrapping_add(1);
+        }
 
         if !removed.is_marker()
             && let Some(second) = self.find_second(removed.author, removed.slot_id())

@@ -245,6 +245,7 @@ impl Store {
             is_second,
             index: put.leaf.index,
             dirty: false,
+            has_dead_key: false,
             id: put.leaf.id,
             content: Content::Record(put.bytes.into()),
             path: put.path(),
@@ -270,6 +271,7 @@ impl Store {
             self.unlink_erasure(entry);
         }
 
+        self.revive_key(entry);
         self.release(entry);
         self.overwrite(entry, put);
 

@@ -149,8 +149,12 @@ impl Origin {
 }
 
 /// Judges a valid signature by a key without a known pass. A former member's counts as none, unless
-/// a worker has named it.
+/// a worker has named it, or an inviter has listed the key as that of an ephemeral member.
 fn judge_unknown(node: &Node, signer: NodeId, worker: Option<&[NodeKey]>) -> Verdict {
+    if node.is_forgotten_member(&signer) {
+        return Ok(true);
+    }
+
     let is_named = worker.is_some_and(|authors| authors.contains(&signer.0));
     if is_forgotten(node, &signer) {
         return Ok(is_named);

@@ -15,6 +15,7 @@ use crate::node_task::Write;
 use crate::node_task::position::Position;
 use crate::node_task::topics::Subscription;
 use crate::node_task::watch::{Change, Start, Watch};
+use crate::protocol::files::is_reserved;
 use crate::protocol::survey::{MAX_LINKS, Report, short};
 use crate::storage::backup::{BackupError, Summary};
 use crate::storage::{Health, OthersFile, OthersThread};
@@ -57,11 +58,58 @@ impl NodeHandle {
         .await
     }
 
+    /// The values of the first `limit` keys that begin with `prefix` and follow `after`. A long
+    /// list takes several turns of the node task, so that it delays no heartbeat.
+    pub(crate) async fn list(
+        &self,
+        scope: Scope,
+        prefix: Vec<u8>,
+        mut after: Vec<u8>,
+        mut limit: usize,
+    ) -> Option<Vec<Change>> {
+        let mut all = Vec::new();
+        loop {
+            let prefix = prefix.clone();
+            let turn = self.run(move |task| {
+                let now = task.node.mesh_time(task.now);
+                let mut page = Vec::<Change>::new();
+                let resume = task.node.scan_keys(
+                    task.now,
+                    scope,
+                    (&prefix, &after),
+                    &mut |store, key, kind| {
+                        let is_new_key = page.last().is_none_or(|last| last.key != *key);
+                        if is_new_key && limit == 0 {
+                            return None;
+                        }
+
+                        let change = Change::read(store, key.clone(), kind, now);
+                        let has_value = change.value.is_some();
+                        if has_value && !is_reserved(key.as_bytes()) {
+                            limit -= usize::from(is_new_key);
+                            page.push(change);
+                        }
+                        Some(has_value)
+                    },
+                );
+                (page, resume, limit)
+            });
+
+            let (page, resume, left) = turn.await?;
+            all.extend(page);
+            let Some(resume) = resume else { return Some(all) };
+            after = resume.as_bytes().to_vec();
+            limit = left;
+        }
+    }
+
     /// Watches the keys of `scope` that begin with `prefix`.
     pub(crate) async fn watch(&self, scope: Scope, prefix: Bytes, start: Start) -> Option<Watch> {
         let feed = self.run(move |task| {
             let store = task.node.store(scope);
-            task.effects.watchers.add((scope, prefix.clone()), start, || store.keys(&prefix))
+            let now = task.node.mesh_time(task.now);
+            let existing = || store.live_keys_after(&prefix, &[], now).collect();
+            task.effects.watchers.add((scope, prefix.clone()), start, existing)
         });
         Some(Watch::new(feed.await?, self.clone()))
     }

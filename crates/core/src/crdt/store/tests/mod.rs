@@ -12,6 +12,7 @@ mod digests;
 mod knows;
 mod laws;
 mod lineages;
+mod listing;
 mod proofs;
 mod script;
 
