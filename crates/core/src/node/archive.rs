@@ -41,8 +41,8 @@ pub(super) struct Archive {
     messages: BTreeMap<Id, (Bytes, bool)>,
     by_age: VecDeque<(Time, Id)>,
     size: usize,
-    /// When each message was first found here, by its hash. These are kept on disk, so that a
-    /// restart does not begin the seven days again.
+    /// When each message was first found here, by its hash, and when each author was found gone, by
+    /// its id. These are kept on disk, so that a restart does not begin the seven days again.
     dates: BTreeMap<Hash, WallMs>,
 }
 
@@ -122,13 +122,28 @@ impl Node {
         }
     }
 
-    /// Gives the new messages of the archive their date.
+    /// When this node noticed that `author` is gone, up to two hours after it went.
+    pub(super) fn gone_since(&self, author: &NodeId) -> Option<WallMs> {
+        self.archive.as_ref()?.dates.get(&author.0).copied()
+    }
+
+    fn gone_authors(&self) -> Vec<Hash> {
+        let gone = self.store(Scope::Mesh).authors().filter(|author| self.is_gone(author));
+        gone.map(|author| author.0).collect()
+    }
+
+    /// Dates the new messages of the archive, and the authors that have gone.
     pub(super) fn date_archive(&mut self, now: Now, sink: &mut dyn Sink) {
         let today = self.stamping_time(now);
-        let Some(archive) = &mut self.archive else { return };
+        let gone = self.gone_authors();
+        if gone.is_empty() && self.archive.is_none() {
+            return;
+        }
 
-        let undated = archive.messages.keys().filter(|(_, hash)| !archive.dates.contains_key(hash));
-        let new = BTreeMap::from_iter(undated.map(|&(_, hash)| (hash, today)));
+        let archive = self.archive.get_or_insert_default();
+        let all = archive.messages.keys().map(|(_, hash)| hash).chain(&gone);
+        let undated = all.filter(|hash| !archive.dates.contains_key(*hash));
+        let new = BTreeMap::from_iter(undated.map(|hash| (*hash, today)));
         notes_of(&new).iter().for_each(|note| sink.keep(note));
         archive.dates.extend(new);
     }
@@ -136,11 +151,13 @@ impl Node {
     /// Drops the messages whose date is seven days ago.
     pub(super) fn expire_archive(&mut self, now: Now) {
         let limit = WallMs(self.verified_time(now).0.saturating_sub(RETENTION.as_millis() as u64));
+        let gone = if self.archive.is_some() { self.gone_authors() } else { Vec::new() };
         let Some(Archive { messages, by_age, size, dates }) = self.archive.as_deref_mut() else {
             return;
         };
 
         let known = core::mem::take(dates);
+        dates.extend(gone.iter().filter_map(|id| known.get_key_value(id)));
         messages.retain(|(_, hash), (bytes, _)| {
             let Some(&date) = known.get(hash) else { return true };
             if date <= limit {

@@ -10,7 +10,7 @@ use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::erasing::Hidden;
-use super::slots::{Pool, end_of, is_for_values};
+use super::slots::{Pool, SlotUse, end_of, is_for_values};
 use super::tidy::{DROP_BATCH, MIN_DROPPED_BYTES};
 use super::{Node, NodeId, Now, Scope};
 use crate::admission::CATALOGUE;
@@ -114,30 +114,64 @@ impl<'a> Step<'a> {
             return Verdict::Erase;
         }
 
-        let hides = head.hlc.wall() >= self.synced || self.hides_a_value(subject, live);
-        let is_long = live.record.payload.len() >= subject.key.len() + MIN_DROPPED_BYTES;
-        match subject.kind {
-            // The record that hides this one also hides all older ones.
-            ValueKind::Lww if !has_ended => Verdict::Erase,
-            _ if !hides => Verdict::Erase,
-            ValueKind::Lww if is_long => Verdict::Replace,
-            _ => Verdict::Keep,
+        // The record that hides this one also hides all older ones.
+        if subject.kind == ValueKind::Lww && !has_ended {
+            return Verdict::Erase;
         }
+        if self.hides_a_value(subject, live) {
+            return Verdict::Keep;
+        }
+        if head.hlc.wall() < self.synced {
+            return Verdict::Erase;
+        }
+
+        let is_long = live.record.payload.len() >= subject.key.len() + MIN_DROPPED_BYTES;
+        if subject.kind == ValueKind::Lww && is_long { Verdict::Replace } else { Verdict::Keep }
+    }
+
+    /// Whether this node has known for seven days that `author` is gone. Its stamps prove nothing,
+    /// and a freeze in that time has to bring back what it hides.
+    fn is_long_gone(&self, author: &NodeId) -> bool {
+        self.former.contains(author)
+            && self.node.gone_since(author).is_some_and(|it| it <= self.then)
     }
 
     /// Whether no former member hides `live`. A present one erases what it hides itself.
     fn is_visible(&mut self, subject: Subject<'a>, live: &LiveRecord<'_>) -> bool {
-        let store = self.node.store(self.scope);
+        if !self.is_long_gone(&live.author) {
+            return true;
+        }
+
         let key = (subject.kind, subject.key, subject.member);
-        let shown = self.visible.entry(key).or_insert_with(|| {
+        if !self.visible.contains_key(&key) {
+            let store = self.node.store(self.scope);
             let entries = store.entries_about(subject);
             let mut records = Vec::from_iter(entries.filter_map(|entry| store.live_record(entry)));
             self.reads += records.len();
-            records.retain(|other| self.former.contains(&other.author));
-            visible(subject, &records, self.then)
-        });
-        shown.contains(&(live.record.head.hlc, live.author))
-            || live.record.head.hlc.wall() > self.then
+            records.retain(|other| self.is_long_gone(&other.author));
+            self.visible.insert(key, visible(subject, &records, self.then));
+        }
+        self.visible[&key].contains(&(live.record.head.hlc, live.author))
+    }
+
+    /// Whether the collector repeats what `eraser` says about a slot of `author`. The eraser may
+    /// have had no right to erase a record that is still stored, or on its way.
+    fn may_adopt(&self, eraser: &NodeId, author: &NodeId, slot: SlotId, age: Age) -> bool {
+        let store = self.node.store(self.scope);
+        let Some(head) = store.head(author).map(|head| &head.fields) else { return false };
+
+        // A limited member must not fill the collector's slots. A new key begins with these groups.
+        let first_groups = [Pool::FirstSmall, Pool::FirstLarge]
+            .map(|pool| Erasure::group_of(SlotId(pool.ids().start)));
+        if self.node.is_limited(eraser) && !first_groups.contains(&Erasure::group_of(slot)) {
+            return false;
+        }
+
+        self.is_long_gone(eraser)
+            && self.former.contains(author)
+            && head.hlc_max.wall() < self.synced
+            && age < (head.incarnation, head.seq_end())
+            && store.entry_in(author, slot).is_none()
     }
 
     fn hides_a_value(&mut self, subject: Subject<'_>, live: &LiveRecord<'_>) -> bool {
@@ -208,6 +242,8 @@ impl Node {
             && self.may_write().is_ok()
             && self.check_clock(now).is_ok()
             && !self.is_refetching()
+            // This node would lack records of the others.
+            && (!self.has_small_room() || self.members_with_other_room().is_empty())
     }
 
     /// Whether `node` is gone, and has signed nothing since `time`.
@@ -236,9 +272,14 @@ impl Node {
         permanent: &BTreeMap<NodeId, String>,
     ) -> Vec<NodeId> {
         let mut candidates = Vec::from_iter(permanent);
-        candidates.retain(|(node, _)| self.is_online(node) && !self.is_limited(node));
+        candidates.retain(|(node, _)| {
+            self.is_online(node)
+                && !self.is_limited(node)
+                && self.announced_by(node).is_some_and(|it| it.protocol >= 6)
+        });
         candidates.sort_by_cached_key(|(node, _)| {
-            (!self.invites_everywhere(node), !self.is_always_on(node))
+            let has_small_room = self.announced_by(node).is_some_and(|it| it.conduct.small_room);
+            (has_small_room, !self.invites_everywhere(node), !self.is_always_on(node))
         });
 
         let regions = BTreeSet::from_iter(permanent.values());
@@ -324,12 +365,18 @@ impl Node {
         let mut collector = core::mem::take(tidy.collector());
         let (mut erased, replaced) = self.judge_next(now, scope, &mut collector);
         *self.replicas[scope as usize].writer.tidy.collector() = collector;
-        if !self.may_collect(now) {
+        if (erased.is_empty() && replaced.is_empty()) || !self.may_collect(now) {
             return;
         }
 
         self.update_settled(now, scope);
         let (writer, ctx) = self.writer_and_context(now, scope);
+        // The other half is for the node's own keys.
+        let SlotUse { used, slots } = writer.slots.in_use(Pool::SMALL, ctx);
+        if 2 * used >= slots {
+            return;
+        }
+
         for entry in replaced {
             if let Some((slot, live)) = ctx.store.slot_and_record(entry)
                 && let Some((head, payload)) = live.without_value()
@@ -383,13 +430,8 @@ impl Node {
             }
 
             if let Some(erasure) = Erasure::read(&live.record) {
-                // Its author may have had no right to erase what is still stored or on its way.
-                let is_complete = former.contains(&erasure.author)
-                    && store
-                        .head(&erasure.author)
-                        .is_some_and(|it| it.fields.hlc_max.wall() < *synced);
                 for (slot, age) in self.not_yet_adopted(scope, &erasure) {
-                    if is_complete && store.entry_in(&erasure.author, slot).is_none() {
+                    if step.may_adopt(&live.author, &erasure.author, slot, age) {
                         add(&mut erased, erasure.author, slot, age);
                     }
                 }

@@ -54,6 +54,9 @@ impl Node {
             let store = &mut self.replicas[scope as usize].store;
             store.erase(entry, &mut |kind, key| on(scope, kind, key));
         }
+
+        // The author may have nothing but its goodbye now.
+        self.replicas[scope as usize].store.drop_excess_goodbyes(&mut |_, _| ());
     }
 
     /// Drops the records among `changed` that were erased before they arrived.

@@ -132,9 +132,17 @@ impl Node {
             return;
         }
 
+        // The members of another region may hold values that this node does not see.
+        let present = self.store(Scope::Mesh).authors().filter(|node| self.is_present(node));
+        let mut unseen =
+            BTreeSet::from_iter(present.filter_map(|it| Some(self.member(it)?.region)));
+        unseen.remove(&self.settings.region);
+
         let unneeded = former.iter().filter(|node| {
             let end = self.pass_of(node).and_then(|pass| self.end_of_ephemeral(&pass));
-            end.is_some_and(|end| end < synced) && self.has_left_nothing(node)
+            end.is_some_and(|end| end < synced)
+                && self.member(node).is_some_and(|member| !unseen.contains(&member.region))
+                && self.has_left_nothing(node)
         });
         let unneeded = unneeded.take(MAX_PER_PASS).copied().collect();
         self.list_as_forgotten(now, unneeded, sink);
@@ -211,7 +219,11 @@ impl Node {
     /// Frees the slots of this node's erasures of forgotten members. It lists those itself first,
     /// so that what it has deleted stays so if the inviter is denied.
     pub(super) fn release_erasures(&mut self, now: Now, scope: Scope, sink: &mut dyn Sink) {
-        if !self.store(Scope::Mesh).has_forgotten_members() || self.check_clock(now).is_err() {
+        let may_list = self.own_rights().is_all() && !self.is_ephemeral(&self.id());
+        if !may_list
+            || !self.store(Scope::Mesh).has_forgotten_members()
+            || self.check_clock(now).is_err()
+        {
             return;
         }
 
@@ -230,10 +242,8 @@ impl Node {
             }
         }
 
-        if self.own_rights().is_all() && !self.is_ephemeral(&self.id()) {
-            self.list_as_forgotten(now, released.iter().map(|(.., it)| it.author).collect(), sink);
-            released.retain(|(.., erasure)| self.has_listed(&erasure.author));
-        }
+        self.list_as_forgotten(now, released.iter().map(|(.., it)| it.author).collect(), sink);
+        released.retain(|(.., erasure)| self.has_listed(&erasure.author));
 
         let (writer, ctx) = self.writer_and_context(now, scope);
         for (slot, head, erasure) in released {

@@ -167,8 +167,8 @@ pub struct Node {
     hierarchy: Hierarchy,
     /// The latest timestamp among the records of others that were on disk at the start.
     disk_time: WallMs,
-    /// See [`Node::is_refetching`].
-    refetching: [bool; 2],
+    /// When [`Node::is_refetching`] ends at the earliest; never if it is false.
+    refetch_until: Time,
     admitted: Admitted,
     /// Frames whose timestamps are ahead of mesh time.
     delayed: Vec<Delayed>,
@@ -315,7 +315,7 @@ impl Node {
             mail: Mailbox::default(),
             hierarchy: Hierarchy::default(),
             disk_time: WallMs(0),
-            refetching: [false; 2],
+            refetch_until: Time::NEVER,
             admitted: Admitted::default(),
             delayed: Vec::new(),
             accounts: Accounts::default(),
@@ -504,12 +504,12 @@ impl Node {
             _ => gossip.on_prune(&mut context, via),
         }
         if was_catching_up && !self.replicas[scope as usize].gossip.is_catching_up() {
-            self.caught_up(scope, sink);
+            self.caught_up(now, scope, sink);
         }
         if let Message::Digest(digest) = message {
             if !recovering {
                 self.note_agreement(now, scope, via, &digest.root);
-                self.note_refetched(scope, digest.count as usize);
+                self.note_refetched(now, scope, digest.count as usize);
             }
             self.notice_joining(now);
         }

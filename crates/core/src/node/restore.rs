@@ -8,6 +8,7 @@
 //! can cause this by a false claim. If all nodes restart, the one with the newest disk drops
 //! nothing.
 
+use core::time::Duration;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -18,6 +19,10 @@ use crate::frame::{Job, Slot, Unverified, verify};
 use crate::identity::Incarnation;
 use crate::mail::{Entry, Holes, Marks};
 use crate::messages::{Message, Sink};
+use crate::time::Time;
+
+/// The first peers may have dropped the same records, so their agreement proves nothing.
+const MIN_REFETCH: Duration = Duration::from_secs(3_600);
 
 impl Node {
     /// Merges one of this node's records, or a denial. Records of a region that the node has left
@@ -116,7 +121,7 @@ impl Node {
 
     /// Called when the node has caught up with a peer. Drops the records of others if its disk was
     /// outdated.
-    pub(super) fn caught_up(&mut self, scope: Scope, sink: &mut dyn Sink) {
+    pub(super) fn caught_up(&mut self, now: Now, scope: Scope, sink: &mut dyn Sink) {
         if scope == Scope::Mesh
             && let Some(gaps) = &mut self.writer.gaps
         {
@@ -143,7 +148,7 @@ impl Node {
                 self.registry.forget(&author);
             }
         }
-        self.refetching[scope as usize] = true;
+        self.refetch_until = now.mono + MIN_REFETCH;
 
         self.archive = None;
         sink.drop_kept();
@@ -155,18 +160,19 @@ impl Node {
         }
     }
 
-    /// Whether the node has dropped the records of an outdated disk, and does not have them again
+    /// Whether the node has dropped the records of an outdated disk, and may not have them again
     /// yet. A file whose name is missing meanwhile was not deleted.
     #[doc(hidden)]
     #[must_use]
     pub fn is_refetching(&self) -> bool {
-        self.refetching.contains(&true)
+        self.refetch_until != Time::NEVER
     }
 
     /// Notes that a peer has `count` entries in `scope`.
-    pub(super) fn note_refetched(&mut self, scope: Scope, count: usize) {
-        if self.store(scope).len() == count {
-            self.refetching[scope as usize] = false;
+    pub(super) fn note_refetched(&mut self, now: Now, scope: Scope, count: usize) {
+        let has_as_many = self.store(scope).len() >= count || self.has_small_room();
+        if scope == Scope::Mesh && has_as_many && now.mono >= self.refetch_until {
+            self.refetch_until = Time::NEVER;
         }
     }
 }

@@ -115,6 +115,11 @@ impl Tidy {
         self.queues.get_or_insert_default()
     }
 
+    /// Starts the scan for dead keys, unless it is running.
+    pub(super) fn begin_scan(&mut self) {
+        self.queues().scanned.get_or_insert_default();
+    }
+
     pub(super) fn collector(&mut self) -> &mut Collector {
         self.queues().collector.get_or_insert_default()
     }
@@ -352,7 +357,7 @@ impl Node {
                 self.forget_unused_proofs();
                 let (writer, ctx) = self.writer_and_context(now, scope);
                 writer.slots.load(ctx);
-                writer.tidy.queues().scanned.get_or_insert_default();
+                writer.tidy.begin_scan();
                 self.date_archive(now, sink);
                 self.expire_archive(now);
                 self.begin_collection(now, scope, sink);

@@ -489,6 +489,9 @@ impl Node {
             let (writer, ctx) = self.writer_and_context(now, scope);
             writer.slots.load(ctx);
             writer.search(ctx);
+            if ctx.restart.is_some() {
+                writer.tidy.begin_scan();
+            }
             if ctx.store.has_erasures() {
                 writer.search_soon(now);
             }

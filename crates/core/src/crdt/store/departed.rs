@@ -39,9 +39,10 @@ impl Store {
     }
 
     /// Whether so many authors have left that some goodbyes may have been dropped. The number can
-    /// fall below the limit again, when a departed author returns or is denied.
-    pub(crate) const fn may_have_forgotten(&self) -> bool {
-        2 * self.departed >= self.max_departed
+    /// fall below the limit again, when a departed author returns, is denied or is listed.
+    pub(crate) fn may_have_forgotten(&self) -> bool {
+        let listed = self.restrictions.as_ref().map_or(0, |it| it.forgotten.len());
+        2 * (self.departed as usize + listed) >= self.max_departed as usize
     }
 
     /// After a merge, updates whether the author has left, and drops the oldest goodbyes beyond the
@@ -89,7 +90,7 @@ impl Store {
     }
 
     /// Drops the authors that left first, while there are too many.
-    fn drop_excess_goodbyes(&mut self, on: OnChange<'_>) {
+    pub(crate) fn drop_excess_goodbyes(&mut self, on: OnChange<'_>) {
         while self.departed > self.max_departed {
             let departed = (0..self.authors.len() as u32)
                 .filter(|author| self.authors[*author as usize].is_departed());

@@ -166,8 +166,9 @@ impl Store {
     fn names(&self, erasure: &Erasure, written: Hlc, ix: EntryIx) -> bool {
         let Some((slot, live)) = self.slot_and_record(ix) else { return false };
 
-        // If erasures could erase each other, the result would depend on their order.
-        if live.record.head.kind == Kind::ERASURE {
+        // If erasures could erase each other, the result would depend on their order. A list of
+        // forgotten members stands for erasures.
+        if matches!(live.record.head.kind, Kind::ERASURE | Kind::FORGOTTEN) {
             return false;
         }
 

@@ -47,7 +47,11 @@ impl Source {
         if !self.is_signed {
             return Some(accepts_unsigned(own));
         }
-        if rights.is_some() || is_forgotten(own, &id) || may_have_dropped_passes(own) {
+        if rights.is_some()
+            || is_forgotten(own, &id)
+            || own.is_forgotten_member(&id)
+            || may_have_dropped_passes(own)
+        {
             return Some(true);
         }
         None
