@@ -167,7 +167,9 @@ impl Node {
         let times = &mut self.timekeeping;
         times.confirmed = others.unwrap_or_default().wall();
         (times.last.1, times.steady_since.1) = (own, own);
-        if let Some(latest) = others.or(written) {
+        // The only member may hold nothing but the values of former ones.
+        let of_former = (self.disk_time > WallMs(0)).then(|| Hlc::at(self.disk_time));
+        if let Some(latest) = others.or(written).or(of_former) {
             times.verified = Now { wall: latest.wall(), ..now };
         }
     }
