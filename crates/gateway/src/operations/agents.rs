@@ -133,7 +133,7 @@ async fn get_agent(GetAgent { name }: GetAgent, call: Call) -> Result<Located, E
         error => error.into(),
     })?;
     let node = found.node.to_string();
-    let label = call.node.names().await?.remove(&found.node).unwrap_or_else(|| node.clone());
+    let label = call.node.labels().await?.get(&found.node).cloned().unwrap_or_else(|| node.clone());
     Ok(Located { address: format!("{}@{label}", found.agent), node, state })
 }
 
@@ -345,7 +345,7 @@ async fn list_reports(ListReports { key }: ListReports, call: Call) -> Result<Re
         asked.spawn(async move { (node.aggregate_by_node(&region, &key).await, region) });
     }
 
-    let names = call.node.names().await?;
+    let names = call.node.labels().await?;
     let mut nodes = Vec::new();
     let mut unlisted_regions = Vec::new();
     let mut outdated = Vec::new();

@@ -252,7 +252,7 @@ async fn act_on_claim(wanted: ActOnClaim, call: Call) -> Result<Acted, Error> {
         _ => call.node.act_on_claim(&name, nonce, action).await,
     };
     match acted {
-        Err(ClaimError::Taken(by)) => Err(taken(&describe(*by, &call.node.names().await?))),
+        Err(ClaimError::Taken(by)) => Err(taken(&describe(*by, &*call.node.labels().await?))),
         Err(ClaimError::Lost) => {
             let message = "the claim has expired, or was not taken by this agent with this nonce";
             Err(Error { message: message.into(), ..ClaimError::Lost.into() })
@@ -308,7 +308,7 @@ async fn reopen_claim(ReopenClaim { name }: ReopenClaim, call: Call) -> Result<R
         }
         false => "it is not done, so only its holder can free it",
     };
-    Err(Error { help: help.into(), ..taken(&describe(held, &call.node.names().await?)) })
+    Err(Error { help: help.into(), ..taken(&describe(held, &*call.node.labels().await?)) })
 }
 
 operation! {
@@ -338,7 +338,7 @@ async fn list_claims(wanted: ListClaims, call: Call) -> Result<Vec<Claim>, Error
     };
     let claims =
         call.answer.page(claims, (limit, after.as_deref()), |claim| Vec::from(&*claim.name))?;
-    let names = call.node.names().await?;
+    let names = call.node.labels().await?;
     Ok(claims.into_iter().map(|claim| describe(claim, &names)).collect())
 }
 
@@ -354,7 +354,7 @@ operation! {
 }
 
 async fn list_leaders(_: ListLeaders, call: Call) -> Result<Vec<Group>, Error> {
-    let names = call.node.names().await?;
+    let names = call.node.labels().await?;
     let sorted = |nodes: &[NodeId]| {
         let mut all: Vec<String> = nodes.iter().map(|node| name_of(node, &names)).collect();
         all.sort_unstable();

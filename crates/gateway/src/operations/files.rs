@@ -155,7 +155,7 @@ async fn list_files(wanted: ListFiles, call: Call) -> Result<Vec<File>, Error> {
     let found =
         call.node.files_after(&prefix, &String::from_utf8_lossy(&after), fetch_limit).await?;
     let found = call.answer.page(found, (limit, None), |file| file.name.as_bytes().to_vec())?;
-    let names = call.node.names().await?;
+    let names = call.node.labels().await?;
     Ok(found.into_iter().map(|info| File::new(info, &names)).collect())
 }
 
@@ -183,7 +183,7 @@ async fn put_file(put: PutFile, call: Call) -> Result<File, Error> {
     let mut writer = receive(create(&call.node, name, ttl_ms).await, content).await?;
     writer.set_executable(executable);
     let stored = writer.finish().await.map_err(failed)?;
-    Ok(File { shortfall: stored.shortfall, ..File::new(stored.file, &call.node.names().await?) })
+    Ok(File { shortfall: stored.shortfall, ..File::new(stored.file, &*call.node.labels().await?) })
 }
 
 async fn create(node: &Mesh, name: Vec<u8>, ttl_ms: Option<u64>) -> Result<FileWriter, Error> {
@@ -267,5 +267,5 @@ operation! {
 
 async fn delete_file(DeleteFile { name }: DeleteFile, call: Call) -> Result<File, Error> {
     let deleted = call.node.delete_file(&text_of(name)?).await.map_err(failed)?;
-    Ok(File::new(deleted, &call.node.names().await?))
+    Ok(File::new(deleted, &*call.node.labels().await?))
 }

@@ -171,7 +171,7 @@ async fn list_keys(wanted: ListKeys, call: Call) -> Result<Vec<Item>, Error> {
         let message = format!("the values have {} MiB, and a list at most 32", size >> 20);
         return Err(Error::with_code(Code::TooLarge, message, "give a longer prefix, or a limit"));
     }
-    let names = call.node.names().await?;
+    let names = call.node.labels().await?;
     let item = |change: &knhk_mesh::Change| {
         let author_name = change.last_write.and_then(|(author, _)| names.get(&author).cloned());
         Item { author_name, ..Item::from(change) }

@@ -246,7 +246,7 @@ operation! {
 async fn list_sent(wanted: ListSent, call: Call) -> Result<Vec<Outcome>, Error> {
     let page = (wanted.limit, wanted.after.as_deref());
     let sent = call.answer.page(call.node.sent().await?, page, |sent| sent.id)?;
-    let names = call.node.names().await?;
+    let names = call.node.labels().await?;
     let outcome = |sent: Sent| Outcome {
         id: sent.id.to_string(),
         to: sent.to.to_string(),
@@ -284,7 +284,7 @@ async fn get_inbox(GetInbox { wait, alone }: GetInbox, call: Call) -> Result<Who
     }
     let (messages, left) = call.node.unread().await?;
     messages.iter().for_each(|one| call.host.seen.add(one.sender, &one.sender_agent));
-    let names = if messages.is_empty() { BTreeMap::new() } else { call.node.names().await? };
+    let names = if messages.is_empty() { Default::default() } else { call.node.labels().await? };
     let whole = |message: DirectMessage| {
         let name = names.get(&message.sender).cloned();
         WholeLetter::new(&call.node, message, name)

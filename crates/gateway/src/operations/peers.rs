@@ -215,7 +215,8 @@ async fn get_node(
     }
     let text = id.to_string();
     let listed = peers(&call, explain).await?.into_iter().find(|peer| peer.node == text);
-    let gone = call.node.names().await?.remove(&id).map(|name| unlisted(name, text, "unlisted"));
+    let gone =
+        call.node.labels().await?.get(&id).cloned().map(|name| unlisted(name, text, "unlisted"));
     rows(&call, Vec::from_iter(listed.or(gone))).await?.pop().ok_or_else(|| {
         let help = "list the peers with `knhk-mesh peers`";
         Error::with_code(Code::NotFound, format!("this node has no peer {wanted}"), help)
@@ -260,7 +261,7 @@ async fn peers(call: &Call, with_reasons: bool) -> Result<Vec<Peer>, Stopped> {
     if !with_reasons {
         return Ok(others);
     }
-    let names = call.node.names().await?;
+    let names = call.node.labels().await?;
     let one = |standing: &Standing| {
         let id = standing.node.to_string();
         let name = names.get(&standing.node).cloned().unwrap_or_default();

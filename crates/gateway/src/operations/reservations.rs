@@ -75,7 +75,7 @@ async fn act_on_paths(wanted: ActOnPaths, call: Call) -> Result<Acted, Error> {
     match call.node.act_on_paths(&wanted.project, &paths, nonce, action).await {
         Ok(fence) => Ok(Acted { fence }),
         Err(ClaimError::Taken(by)) => {
-            let claim = describe(*by, &call.node.names().await?);
+            let claim = describe(*by, &*call.node.labels().await?);
             let path = claim.name.split_once('/').map_or(".", |(_, path)| path);
             // Another member has chosen the path.
             let shown = path.replace(char::is_control, "\u{fffd}");

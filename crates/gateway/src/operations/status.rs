@@ -271,7 +271,7 @@ async fn get_status(GetStatus { explain }: GetStatus, call: Call) -> Result<Whol
     let status = state_of(&call, &health, explain).await?;
     let versions = Some(call.node.versions().await?.into());
     let ephemeral = call.node.is_ephemeral().await?;
-    let names = call.node.names().await?;
+    let names = call.node.labels().await?;
     let paths = paths::of(&call.node).await?.into_iter();
     let paths = paths.filter_map(|(id, path)| Some((names.get(&id)?.clone(), path))).collect();
     let reach = Some(Reach::of(&call.node).await?);

@@ -34,8 +34,8 @@ pub(super) enum Resolved {
 pub(super) enum Open {
     /// A member has it.
     Member(NodeId, Located),
-    /// No member has it. The second field is what it means if no agent has it either.
-    Agent(Located, Result<NodeId, FindError>),
+    /// No member has it.
+    Agent(Located),
 }
 
 impl Mesh {
@@ -66,8 +66,11 @@ impl Mesh {
     pub(super) async fn settle(&self, name: &str, open: Open) -> Result<Address, FindError> {
         let to_node = |node| Address { node, agent: String::new() };
         match open {
-            Open::Agent(located, otherwise) => match self.the_one(name, located).await {
-                Err(FindError::UnknownAddress(_)) => otherwise.map(to_node),
+            Open::Agent(located) => match self.the_one(name, located).await {
+                Err(FindError::UnknownAddress(_)) => match self.find_node(name).await {
+                    Err(FindError::Unknown(text)) => Err(FindError::UnknownAddress(text)),
+                    former => former.map(to_node),
+                },
                 found => found.map(|(address, _)| address),
             },
             Open::Member(node, located) => {
@@ -84,7 +87,7 @@ impl Mesh {
                     return Ok(to_node(node));
                 }
                 let mut addresses = self.addresses_of(name, &namesakes).await?;
-                let label = self.names().await?.remove(&node).unwrap_or_default();
+                let label = self.labels().await?.get(&node).cloned().unwrap_or_default();
                 let own_name = label.split('~').next().unwrap_or_default();
                 addresses.push(format!("{own_name}~{}", node.short()));
                 Err(FindError::NodeOrAgent { text: name.into(), addresses })
@@ -102,7 +105,7 @@ impl Mesh {
 
     /// The first addresses of the agents called `name`, for an error.
     async fn addresses_of(&self, name: &str, at: &[Location]) -> Result<Vec<String>, Stopped> {
-        let names = self.names().await?;
+        let names = self.labels().await?;
         let nodes = at.iter().filter_map(|(node, _)| names.get(node));
         let mut addresses: Vec<String> = nodes.map(|node| format!("{name}@{node}")).collect();
         addresses.sort_unstable();
@@ -168,6 +171,20 @@ pub(super) fn resolve(
     if address.contains('@') && !is_name(agent) {
         return Err(SendError::AgentName(agent.into()));
     }
+
+    // Nodes that have left do not count against an agent, so they are searched only without one.
+    if is_name(address)
+        && address.parse::<NodeId>().is_err()
+        && !matches_any(address, members(view.node))
+    {
+        return Ok(match agents.locate(view, address, Goal::Best, &member_ids(view.node)) {
+            Located::At(locations) if locations.len() == 1 => {
+                Resolved::To(Address { node: locations[0].0, agent: address.into() })
+            }
+            located => Resolved::Open(Open::Agent(located)),
+        });
+    }
+
     let found = match node.strip_prefix("nearest:") {
         Some(region) => nearest(view, region).ok_or_else(|| FindError::Unknown(node.into())),
         None => node.parse().or_else(|_| find(view.node, node.into())),
@@ -175,30 +192,22 @@ pub(super) fn resolve(
     if !is_name(address) || address.parse::<NodeId>().is_ok() {
         return Ok(Resolved::To(Address { node: found?, agent: agent.into() }));
     }
-    let members = members(view.node);
-    let ids: Vec<NodeId> = members.iter().map(|(id, _)| *id).collect();
-    let found = match found {
-        Ok(node) if ids.contains(&node) => {
-            // Such a member is the least trusted, so it is worth a request to each linked node.
-            let is_thorough = is_untrusted(view.node, &node);
-            let goal = Goal::Namesakes { of: node, is_thorough };
-            return Ok(match agents.locate(view, address, goal, &ids) {
-                Located::At(all) if all.iter().all(|(at, _)| *at == node) => {
-                    Resolved::To(Address { node, agent: String::new() })
-                }
-                located => Resolved::Open(Open::Member(node, located)),
-            });
+
+    let node = found?;
+    let ids = member_ids(view.node);
+    if !ids.contains(&node) {
+        // A former member has exactly this name, and a present one has it in another case.
+        return Ok(Resolved::Open(Open::Agent(agents.locate(view, address, Goal::Best, &ids))));
+    }
+
+    // Such a member is the least trusted, so it is worth a request to each linked node.
+    let is_thorough = is_untrusted(view.node, &node);
+    let goal = Goal::Namesakes { of: node, is_thorough };
+    Ok(match agents.locate(view, address, goal, &ids) {
+        Located::At(all) if all.iter().all(|(at, _)| *at == node) => {
+            Resolved::To(Address { node, agent: String::new() })
         }
-        Err(FindError::Unknown(text)) => Err(FindError::UnknownAddress(text)),
-        Err(why) if matches_any(address, members) => return Err(why.into()),
-        // Nodes that have left do not count against an agent.
-        gone => gone,
-    };
-    Ok(match agents.locate(view, address, Goal::Best, &ids) {
-        Located::At(locations) if locations.len() == 1 => {
-            Resolved::To(Address { node: locations[0].0, agent: address.into() })
-        }
-        located => Resolved::Open(Open::Agent(located, found)),
+        located => Resolved::Open(Open::Member(node, located)),
     })
 }
 

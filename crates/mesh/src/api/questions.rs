@@ -179,7 +179,8 @@ impl Mesh {
     }
 
     async fn unanswerable(&self, to: &Address, cause: Unanswerable) -> Result<AskError, Stopped> {
-        let node = self.names().await?.remove(&to.node).unwrap_or_else(|| to.node.to_string());
+        let node =
+            self.labels().await?.get(&to.node).cloned().unwrap_or_else(|| to.node.to_string());
         let address = if to.agent.is_empty() { node } else { format!("{}@{node}", to.agent) };
         Ok(AskError::Unanswerable { address, cause })
     }
