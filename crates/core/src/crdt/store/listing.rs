@@ -82,6 +82,7 @@ impl SortedKeys {
 
 impl Store {
     /// Lists the key of this entry again, because its value may have changed.
+    #[inline]
     pub(super) fn revive_key(&mut self, ix: EntryIx) {
         let entry = &mut self.entries[ix as usize];
         if core::mem::take(&mut entry.has_dead_key)

@@ -282,15 +282,15 @@ impl Store {
         // wait for several cache misses at once.
         let destinations: Vec<_> =
             v.leaves().iter().map(|leaf| self.destination(author, v.record_bytes(leaf))).collect();
-        let fills_empty_slots = destinations.iter().all(|(entry, _)| entry.is_none());
+        let fills_empty_slots = destinations.iter().all(|(entry, ..)| entry.is_none());
 
         // Merge the newest record first, so that a record overwritten within the same frame is
         // never stored.
-        for (leaf, destination) in v.leaves().iter().zip(destinations).rev() {
+        for (leaf, (stored, same_key, subject)) in v.leaves().iter().zip(destinations).rev() {
             let age = (incarnation, v.seq(leaf));
-            let put = Put { author, frame, leaf, bytes: v.record_bytes(leaf), age };
+            let put = Put { author, frame, leaf, bytes: v.record_bytes(leaf), age, subject };
             if rank_in(put.bytes, age) >= lowest
-                && let Some(entry) = self.put(&put, destination, on)
+                && let Some(entry) = self.put(&put, (stored, same_key), on)
             {
                 merged.won += 1;
                 changed.push(entry);
@@ -321,16 +321,22 @@ impl Store {
         }
     }
 
-    /// The first entry in the slot of the record `bytes`, and whether it has the same subject.
-    fn destination(&self, author: u32, bytes: &[u8]) -> (Option<EntryIx>, bool) {
+    /// The first entry in the slot of the record `bytes`, whether that has the same subject, and
+    /// the subject.
+    fn destination<'a>(
+        &self,
+        author: u32,
+        bytes: &'a [u8],
+    ) -> (Option<EntryIx>, bool, Option<Subject<'a>>) {
+        let subject = subject_in(bytes);
         let entry = self.find_slot(author, SlotId::of(bytes));
 
         // Records without a subject may be erasures, which have an index of their own.
         let same_key = match entry.and_then(|ix| self.entries[ix as usize].subject()) {
-            Some(subject) => subject_in(bytes) == Some(subject),
+            Some(stored) => subject == Some(stored),
             None => false,
         };
-        (entry, same_key)
+        (entry, same_key, subject)
     }
 
     fn add_entry(&mut self, entry: Entry) -> EntryIx {

@@ -2,7 +2,7 @@
 //! ([`version`](crate::crdt::version)). The newer one is the *first*, and has the slot's position
 //! in the digests. The *second* lies on a page of its own.
 
-use super::entry::{Content, Entry, KIND_OFFSET, lineage_in, subject_in};
+use super::entry::{Content, Entry, KIND_OFFSET, lineage_in};
 use super::{Age, EntryIx, Hash, NodeId, OnChange, Record, SlotId, Store, Subject};
 use crate::crdt::LiveRecord;
 use crate::crdt::version::Version;
@@ -15,6 +15,7 @@ pub(super) struct Put<'a> {
     pub(super) leaf: &'a Leaf,
     pub(super) bytes: &'a [u8],
     pub(super) age: Age,
+    pub(super) subject: Option<Subject<'a>>,
 }
 
 impl Put<'_> {
@@ -161,10 +162,7 @@ impl Store {
             Some(ix) if !self.authors[put.author as usize].has_seconds => {
                 let old = &self.entries[ix as usize];
                 let is_unchanged = old.frame != put.frame;
-                (
-                    [first, None],
-                    same_key && (is_unchanged || old.subject() == subject_in(put.bytes)),
-                )
+                ([first, None], same_key && (is_unchanged || old.subject() == put.subject))
             }
             _ => (self.find_both(put.author, slot), false),
         };
@@ -181,7 +179,7 @@ impl Store {
         };
         self.root = None;
 
-        match subject_in(put.bytes) {
+        match put.subject {
             Some(Subject { kind, key, .. }) if self.allows(put.author, Some(key)) => on(kind, key),
             Some(_) => {}
             None => self.report_erased(entry, on),
