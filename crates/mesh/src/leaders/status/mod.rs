@@ -29,7 +29,10 @@ impl Diagnostics {
         let mut all = Vec::new();
         for voter in own.filter_map(|(scope, _)| self.voters.voter(scope)) {
             let state = voter.log.state();
-            let mut queues = state.table.queues();
+            // Queues that have ended must not take the names of those with work.
+            let mut queues = Vec::from_iter(state.table.queues());
+            queues.sort_by_key(|(_, counts)| counts.waiting == 0 && counts.held == 0);
+            let mut queues = queues.into_iter();
             all.extend(queues.by_ref().take(MAX_NAMED).map(|(name, counts)| (name.into(), counts)));
             let mut rest = None;
             for (_, counts) in queues {
