@@ -105,7 +105,7 @@ impl Node {
                 }
                 let store = &mut self.replicas[scope as usize].store;
                 store.drop_up_to(&node, Incarnation(u64::MAX), &mut |kind, key| {
-                    on(scope, kind, key)
+                    on(scope, kind, key);
                 });
             }
 

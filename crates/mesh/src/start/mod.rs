@@ -256,7 +256,6 @@ async fn spawn_tasks(
         is_copy,
     } = ready;
     let folder = options.data_dir.clone();
-    let mesh = options.config.genesis.mesh_id();
     let local_addr = transport.local_addr();
     let node_id = node.id();
     let trust = transport.trust();
@@ -296,7 +295,7 @@ async fn spawn_tasks(
         owner,
         trust,
         node: node_id,
-        mesh,
+        mesh: options.config.genesis.mesh_id(),
         name: options.config.name,
         local_addr,
         labels: Arc::default(),
