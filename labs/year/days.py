@@ -16,7 +16,8 @@ from .machines import Calendar, Machine
 # The costs of one day, or their medians in one month.
 Costs = dict[str, float]
 
-LAPTOP_OFF = range(130, 160)
+# Days of each quarter. The deletions of that time keep their slots, so months 3 and 12 are alike.
+LAPTOP_OFF = range(20, 41)
 RESULTS_KEPT_DAYS = 3
 REQUESTS = ["keys?prefix=ci/", "inbox?agent=reader", "files", "agents", "nodes/laptop", "queues"]
 
@@ -67,17 +68,16 @@ class Year:
 
     def live(self, day: int) -> Costs:
         """Does the work of one day, and skips the night."""
-        if day == LAPTOP_OFF.start:
+        if day % 90 == LAPTOP_OFF.start:
             self.online.pop().stop(signal.SIGKILL)
-        if day == LAPTOP_OFF.stop:
+        if day % 90 == LAPTOP_OFF.stop:
             self.laptop.start("up", *self.laptop.options)
             self.online.append(self.laptop)
 
         self.work_at_servers(day)
-        costs = {"join_ms": self.run_runners(day)}
         self.restarting.stop(signal.SIGKILL if day % 2 else signal.SIGTERM)
         self.restarting.start("up", *self.restarting.options)
-        costs["start_ms"] = self.restarting.cpu_ms()
+        costs = {"start_ms": self.restarting.cpu_ms(), "join_ms": self.run_runners(day)}
         self.await_agreement(self.online)
 
         costs["request_ms"] = min(self.time_requests() for _ in range(5))

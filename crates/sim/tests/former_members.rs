@@ -142,3 +142,38 @@ fn a_runner_is_not_forgotten_while_an_offline_member_may_have_its_last_write() {
     wait_for_collection(&mut world);
     assert_eq!(keys(&mut world), ["result"]);
 }
+
+#[test]
+fn a_runner_that_has_not_agreed_yet_keeps_no_older_slot_from_being_reused() {
+    let mut world = mesh();
+    world.write(1, &expiring("first", 1));
+    world.run_for(seconds(3_700));
+    let runner = world.add_ephemeral(0);
+    let is_known = |world: &mut World| world.node(1).member(&world.id(runner)).is_some();
+    assert!(world.run_until(world.now() + seconds(10), is_known));
+    world.kill(runner);
+
+    world.write(1, &set("second", "v"));
+    world.run_for(seconds(1));
+    assert_eq!(world.node(1).store(Scope::Mesh).keys(b"").len(), 1);
+}
+
+#[test]
+fn a_restart_does_not_prolong_the_archive() {
+    let mut world = mesh();
+    run_runner(&mut world, &[set("result", &"x".repeat(50_000))], false);
+    world.clear(1, key("result"));
+    wait_for_collection(&mut world);
+
+    for (day, is_archived) in [(3, true), (6, true), (8, false)] {
+        for i in 0..PERMANENT {
+            world.kill(i);
+            world.set_clock_error(i, day * 24 * 3_600_000);
+        }
+        for i in 0..PERMANENT {
+            restart(&mut world, i);
+        }
+        world.run_for(seconds(120));
+        assert_eq!(world.node(0).archived_bytes() > 50_000, is_archived, "day {day}");
+    }
+}

@@ -54,6 +54,8 @@ fn restart_with_an_old_disk(seed: u64) {
         assert_eq!(shown(&world, i, "lasts").as_deref(), Some("v"));
         assert_eq!(world.node(i).registry().members(), 3, "node {i}");
     }
+    assert!(world.node(2).is_refetching() && !world.node(0).is_refetching(), "it keeps its files");
+
     // When all restart, nobody has newer records, and everybody keeps what it has.
     (0..3).for_each(|i| world.kill(i));
     (1..3).for_each(|i| world.restart(i, true, &[]));

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::slots::{Pool, SEARCH_INTERVAL, SlotContext, SlotUse};
 use super::writer::ScopeWriter;
 use super::{Node, NodeId, Now, Replica, Scope};
+use crate::admission::Pass;
 use crate::digest::Root;
 use crate::identity::{Incarnation, PeerIx};
 use crate::membership::Presence;
@@ -15,6 +16,8 @@ use crate::time::{Time, WallMs};
 
 /// An upper bound on how long a record waits to be signed, so a root covers all older records.
 const MAX_SIGNING_DELAY: Duration = Duration::from_millis(200);
+/// An inviter whose clock is further off gets no link.
+const MAX_INVITER_SKEW: Duration = Duration::from_secs(3_600);
 /// The minimum time between two scans of all members: a base, and an amount per member.
 const SCAN_INTERVAL: (Duration, Duration) =
     (Duration::from_millis(100), Duration::from_micros(100));
@@ -173,6 +176,17 @@ impl Node {
         by_peer.retain(|node, _| self.registry.is_known(node));
     }
 
+    /// A time before which the ephemeral member `node` had no records, if this process ran then.
+    /// Where such members come and go all day, there is always one that has not agreed yet.
+    fn admission_of_ephemeral(&self, now: Now, node: &NodeId) -> Option<Time> {
+        let pass = self.pass_of(node).filter(Pass::is_ephemeral)?;
+        let before_end = (Pass::LASTS_EPHEMERAL + MAX_INVITER_SKEW).as_millis() as u64;
+        let admitted = pass.original().terms().until.0.saturating_sub(before_end);
+
+        let age = Duration::from_millis(self.mesh_time(now).0.checked_sub(admitted)?);
+        if self.writer.started_within(age, now.mono) { None } else { Some(now.mono - age) }
+    }
+
     /// Updates [`Slots::settled`](super::slots::Slots): the last time at which every member was in
     /// sync with this node. No member has an earlier write that this node lacks, or lacks an
     /// earlier deletion of this node. Members that have stopped or failed count too.
@@ -190,7 +204,8 @@ impl Node {
         let is_member =
             |node: &&NodeId| **node != me && self.is_present(node) && shares_scope(node);
         let agreed = authors.filter(is_member).try_fold(Time::NEVER, |earliest, node| {
-            agreements.by_peer.get(node).map(|time| earliest.min(*time))
+            let agreed = agreements.by_peer.get(node).copied();
+            Some(earliest.min(agreed.or_else(|| self.admission_of_ephemeral(now, node))?))
         });
         // A node that knows no member may not have met its mesh yet.
         let agreed = agreed.filter(|time| *time < Time::NEVER || self.knows_all_members());
