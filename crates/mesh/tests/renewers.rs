@@ -83,6 +83,18 @@ impl Site {
         Membership { pass, ..old }.write(self.folders[SERVER].path()).unwrap();
     }
 
+    /// Lets the founder see the server's pass expired, and starts the server with a forged one.
+    async fn revive_server(&mut self) {
+        self.nodes[SERVER].close().await;
+        self.go_to(100).await;
+        self.forge(day(180), false);
+        self.start(SERVER).await;
+    }
+
+    async fn invite_server_again(&mut self) {
+        self.nodes[SERVER] = invited(self.builder(SERVER), &self.nodes[CLOUD]).await;
+    }
+
     async fn deny_laptop(&self) {
         let (cloud, laptop) = (&self.nodes[CLOUD], &self.nodes[LAPTOP]);
         laptop.close().await;
@@ -183,4 +195,65 @@ async fn the_pass_of_a_retired_member_is_not_replaced() {
     site.start(SERVER).await;
     assert!(!site.has_server().await);
     assert_eq!(site.membership(SERVER), before);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_that_joins_again_does_not_start_with_its_void_pass() {
+    let mut site = Site::new().await;
+    site.renew_at_laptop(&[46, 92]).await;
+    site.nodes[SERVER].close().await;
+    site.deny_laptop().await;
+
+    site.invite_server_again().await;
+    assert_eq!(site.membership(SERVER).pass.inviters().count(), 0);
+    assert!(site.has_server().await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_whose_renewal_is_refused_can_join_again() {
+    let mut site = Site::new().await;
+    site.revive_server().await;
+    site.nodes[SERVER].close().await;
+
+    site.invite_server_again().await;
+    assert_eq!(site.membership(SERVER).pass.inviters().count(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_inviter_replaces_no_revived_pass_before_or_after_its_first_check() {
+    let mut site = Site::new().await;
+    site.revive_server().await;
+    site.deny_laptop().await;
+    site.nodes[CLOUD].close().await;
+    std::fs::remove_file(site.folders[CLOUD].path().join("renewals")).unwrap();
+    site.start(CLOUD).await;
+    assert!(!site.has_server().await);
+
+    // The check needs a link.
+    let _peer = invited(over(&site.net, 9).clock(site.clock.clone()), &site.nodes[CLOUD]).await;
+    assert!(!site.has_server().await);
+    assert!(site.folders[CLOUD].path().join("renewals").exists());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_inviter_whose_clock_goes_back_forgets_no_lapse() {
+    for has_laptop in [true, false] {
+        let mut site = Site::new().await;
+        site.revive_server().await;
+        if !has_laptop {
+            site.nodes[LAPTOP].close().await;
+        }
+
+        site.nodes[CLOUD].close().await;
+        let own = WallClock::manual(day(100));
+        let builder = site.builder(CLOUD).bind(site.nodes[CLOUD].local_addr());
+        site.nodes[CLOUD] = builder.clock(own.clone()).join().await.unwrap();
+        for time in [day(100), WallMs(day(100).0 - 2 * 3_600_000), day(100)] {
+            own.set(time);
+            sleep(SETTLE).await;
+        }
+
+        site.deny_laptop().await;
+        assert!(!site.has_server().await, "{has_laptop}");
+    }
 }

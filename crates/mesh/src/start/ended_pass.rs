@@ -48,29 +48,46 @@ pub(super) async fn unless_ended(
     Ok(stored)
 }
 
-/// Whether the first member that answers says that the `stored` pass is void. It asks at
-/// `addresses`, and at the seeds and further hosts of `options`.
-pub(super) async fn is_void(
-    stored: &Membership,
+/// Returns the `stored` membership or its replacement, unless the first member that answers says
+/// that its pass is void. It asks at `addresses`, and at the seeds and further hosts of `options`.
+pub(super) async fn unless_void(
+    stored: Membership,
     addresses: &[SocketAddr],
     options: &MeshBuilder,
     keypair: &Arc<Keypair>,
-) -> bool {
+) -> Result<Option<Membership>, JoinError> {
     // Only the denial of an inviter makes a pass void, and the operator's key is none.
     if stored.pass.inviters().next().is_none() {
-        return false;
+        return Ok(Some(stored));
     }
     let first_answer = async {
         let addresses = [addresses, &look_up(options).await.0].concat();
-        let mut asking = ask_to_renew(stored, addresses, options, keypair).ok()?;
+        let mut asking = ask_to_renew(&stored, addresses, options, keypair).ok()?;
         loop {
             if let Ok(Ok(answer)) = asking.join_next().await? {
                 return Some(answer);
             }
         }
     };
-    timeout(ANSWER_TIMEOUT, first_answer).await
-        == Ok(Some(Answer::Refused(InvitationRefused::Excluded)))
+    let pass = match timeout(ANSWER_TIMEOUT, first_answer).await {
+        Ok(Some(Answer::Refused(InvitationRefused::Excluded))) => return Ok(None),
+        Ok(Some(Answer::Membership(given))) => given.pass,
+        _ => return Ok(Some(stored)),
+    };
+
+    // An inviter replaces the void pass of a denied renewer, and does not say that it was void.
+    let has_renewer = stored.pass.inviters().any(|node| stored.pass.is_only_renewed_by(&node));
+    let given = Membership { genesis: stored.genesis.clone(), pass };
+    let is_valid = given.check(&keypair.node_id(), options.clock.now()).is_ok()
+        && given.pass.rights() == stored.pass.rights();
+    if !has_renewer || !is_valid {
+        return Ok(Some(stored));
+    }
+
+    if let Some(folder) = &options.data_dir {
+        given.write(folder)?;
+    }
+    Ok(Some(given))
 }
 
 /// This request presents the pass, so that a member can report whose pass has expired.

@@ -24,7 +24,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::ended_pass::is_void;
+use super::ended_pass::unless_void;
 use super::membership::{JOIN_TIMEOUT, MAX_ASKED, PAUSE};
 use super::{Identity, JoinError, MeshBuilder};
 use crate::admission::{
@@ -126,7 +126,7 @@ pub(super) async fn redeem(
             if !invitation.terms().rights.covers(stored.pass.rights()) {
                 return Err(AdmissionError::WiderRights.into());
             }
-            if !boxed(is_void(&stored, &[], options, keypair)).await {
+            if boxed(unless_void(stored, &[], options, keypair)).await?.is_some() {
                 return Ok(false);
             }
         }

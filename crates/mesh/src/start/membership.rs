@@ -23,7 +23,7 @@ use knhk_mesh_core::time::WallMs;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::ended_pass::{is_void, unless_ended};
+use super::ended_pass::{unless_ended, unless_void};
 use super::{JoinError, MeshBuilder};
 use crate::admission::{
     AdmissionError, Credentials, InvitationRefused, Membership, OPERATOR_FILE, port_of,
@@ -84,11 +84,10 @@ pub(crate) async fn become_member(
     // An earlier start may have failed after it stored the membership, because its port was taken.
     let mut joined = Joined { is_new: is_new_key && invitation.is_some(), ..Joined::default() };
     let own = keypair.node_id();
-    let membership = match (stored, invitation) {
-        // A new invitation replaces a pass that has ended.
-        (Some(stored), None) => Some(unless_ended(stored, options, keypair).await?),
-        (Some(old), Some(new)) if keeps_pass(&old, &new, options, keypair).await? => Some(old),
-        (_, Some(invitation)) => {
+    let kept = kept_membership(stored, invitation.as_ref(), options, keypair).await?;
+    let membership = match (kept, invitation) {
+        (Some(kept), _) => Some(kept),
+        (None, Some(invitation)) => {
             let settings = options.transport_settings(keypair, invitation.mesh);
             let (given, answered) = redeem(settings, &invitation, options).await?;
             if let Some(folder) = &folder {
@@ -137,23 +136,30 @@ pub(crate) async fn become_member(
     Ok(joined)
 }
 
-/// Whether a member keeps its `stored` pass although it was given an `invitation`.
-async fn keeps_pass(
-    stored: &Membership,
-    invitation: &Invitation,
+/// What a node keeps of its `stored` membership. An `invitation` replaces a pass that has ended.
+async fn kept_membership(
+    stored: Option<Membership>,
+    invitation: Option<&Invitation>,
     options: &MeshBuilder,
     keypair: &Arc<Keypair>,
-) -> Result<bool, JoinError> {
+) -> Result<Option<Membership>, JoinError> {
+    let Some(stored) = stored else { return Ok(None) };
+    let Some(invitation) = invitation else {
+        return unless_ended(stored, options, keypair).await.map(Some);
+    };
+
     let now = options.clock.now();
     if stored.check(&keypair.node_id(), now).is_err() {
-        return Ok(false);
+        return Ok(None);
     }
     if invitation.is_limited() && stored.pass.rights().is_all() {
         return Err(AdmissionError::WiderRights.into());
     }
     if !promotes(invitation, &stored.pass, now) {
-        return Ok(now >= invitation.until
-            || !boxed(is_void(stored, &invitation.addresses, options, keypair)).await);
+        if now >= invitation.until {
+            return Ok(Some(stored));
+        }
+        return boxed(unless_void(stored, &invitation.addresses, options, keypair)).await;
     }
     // The pass of an admin names no region, so the node would move to the configured one.
     if stored.pass.terms().region.as_ref().is_some_and(|own| *own != options.config.region) {
@@ -161,7 +167,7 @@ async fn keeps_pass(
         let value = options.config.region.clone();
         return Err(OutOfRange { key: "node.region", value, allowed }.into());
     }
-    Ok(false)
+    Ok(None)
 }
 
 /// Whether `invitation` makes the holder of `pass` an admin, or appoints it anew because its

@@ -120,9 +120,15 @@ impl Trust {
             return None;
         }
 
+        // Before its first check, an inviter cannot tell a member from a revived key.
+        let original_until = pass.original().terms().until;
+        if original_until <= self.now() && !self.state.lock().renewals.has_checked() {
+            return None;
+        }
+
         // The denied key may have signed `pass` just now, so its expiry proves nothing.
         let recorded = self.ask_outlook(node).await.ok()?.member_until?;
-        if recorded.max(pass.original().terms().until) <= self.now() {
+        if recorded.max(original_until) <= self.now() {
             return None;
         }
         self.sign_renewal(node, pass).ok()
@@ -131,7 +137,9 @@ impl Trust {
     fn sign_renewal(&self, node: NodeId, pass: &Pass) -> Result<Membership, InvitationRefused> {
         // The new pass does not name the last renewer, whose denial would then end nothing.
         if !self.state.lock().renewals.accepts(pass, self.own) {
-            return Err(InvitationRefused::Ended);
+            self.state.lock().renewals.log_refusal(node);
+            // This answer makes a node that starts with an invitation redeem it.
+            return Err(InvitationRefused::Excluded);
         }
 
         let Terms { region, inviter, .. } = pass.terms().clone();

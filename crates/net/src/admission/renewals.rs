@@ -9,7 +9,7 @@
 //!              original pass, and that of its latest
 //! ```
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use knhk_mesh_core::codec::{Reader, Writer};
@@ -26,6 +26,8 @@ const FORMAT: u32 = 2;
 /// The read limit, which is enough for a million members.
 const MAX_BYTES: u64 = 64 << 20;
 const CHECK_EVERY_MS: u64 = 3_600_000;
+/// The most refusals that are logged between two checks.
+const MAX_LOGGED: usize = 64;
 
 /// A node and the expiry of its original pass. A node that has joined twice has two originals,
 /// whose rights may differ.
@@ -37,12 +39,14 @@ fn key_of(pass: &Pass) -> Key {
 
 #[derive(Default)]
 pub(super) struct Renewals {
-    /// Zero before the first check, which therefore accepts every valid pass.
+    /// Zero before the first check, which therefore accepts every pass without a denied inviter.
     checked_at: WallMs,
     /// The members whose original had expired at that time, with the expiry of their latest pass.
     renewed: BTreeMap<Key, WallMs>,
     /// Whether the check was due at the last call of [`Trust::check_renewals`].
     was_due: bool,
+    /// The nodes whose refusal was logged since the last check. They ask again and again.
+    logged: BTreeSet<NodeId>,
 }
 
 impl Renewals {
@@ -52,6 +56,21 @@ impl Renewals {
         let what = "the file `renewals` cannot be read, and is made anew";
         let Some(Some(bytes)) = read.or_warn(what) else { return Self::default() };
         Self::decode(&bytes).ok_or("it is damaged or newer").or_warn(what).unwrap_or_default()
+    }
+
+    pub(super) fn has_checked(&self) -> bool {
+        self.checked_at != WallMs(0)
+    }
+
+    pub(super) fn log_refusal(&mut self, node: NodeId) {
+        if self.logged.len() < MAX_LOGGED && self.logged.insert(node) {
+            tracing::warn!(
+                target: "knhk_mesh",
+                %node,
+                "refused to renew a pass that another inviter may have revived or widened; \
+                 if you trust the node, let it join with a new invitation"
+            );
+        }
     }
 
     /// Whether the holder of `pass` had a valid pass at each check since it was invited.
@@ -94,8 +113,14 @@ impl Trust {
     pub fn check_renewals(&self, node: &Node, now: Now) {
         let time = node.verified_time(now);
         let mut state = self.state.lock();
+
+        // Verified time also falls if only this node's clock goes back. Mesh time then stays, or
+        // is known to be behind.
+        let checked_ms = state.renewals.checked_at.0;
+        let has_gone_back = checked_ms.saturating_sub(node.mesh_time(now).0) >= CHECK_EVERY_MS;
         let is_due = state.pass.as_ref().is_some_and(|own| own.terms().inviter)
-            && time.0.abs_diff(state.renewals.checked_at.0) >= CHECK_EVERY_MS
+            && (has_gone_back || time.0.saturating_sub(checked_ms) >= CHECK_EVERY_MS)
+            && node.clock_behind(now).is_none()
             && node.linked().next().is_some()
             && node.has_seen_mesh()
             && node.behind(now).is_none();
@@ -107,10 +132,10 @@ impl Trust {
         }
 
         // A first check that finds nothing expired is not worth a write.
-        let mut must_save = state.renewals.checked_at != WallMs(0);
+        let mut must_save = state.renewals.has_checked();
 
         // The clocks were ahead, so passes only seemed to have expired.
-        if time < state.renewals.checked_at {
+        if has_gone_back {
             state.renewals.checked_at = WallMs(0);
         }
 
@@ -121,9 +146,10 @@ impl Trust {
             }
             must_save = true;
 
-            // What a denied key signs must not prolong anything.
+            // What a denied key signs must not prolong anything, or be taken on trust.
             let is_known = state.renewals.renewed.contains_key(&key_of(&pass));
-            let is_ignored = is_known && state.has_denied_inviter(&pass);
+            let is_ignored =
+                (is_known || !state.renewals.has_checked()) && state.has_denied_inviter(&pass);
             if !is_ignored && state.renewals.accepts(&pass, self.own) {
                 state.renewals.renewed.insert(key_of(&pass), pass.terms().until);
             }
@@ -131,6 +157,7 @@ impl Trust {
         state.renewals.renewed.retain(|_, until| *until > time);
         state.renewals.checked_at = time;
         state.renewals.was_due = false;
+        state.renewals.logged.clear();
 
         if must_save && let Some(folder) = &self.folder {
             let (path, bytes) = (folder.join(FILE), state.renewals.encode());
