@@ -145,6 +145,7 @@ impl FromContext for Call {
             }
             node = node.named(agent);
             host.seen.add(node.node_id(), agent);
+            host.note_request(agent);
         }
         if may.token().is_some() {
             node = node.within_share();

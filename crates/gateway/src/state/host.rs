@@ -1,7 +1,8 @@
 //! The agents that clients attach to a node. The server keeps their handles.
 //!
-//! An agent that has slept for a week is *dormant*. It is detached when another one needs its part
-//! of a quota, or when there are too many like it. Its messages stay.
+//! An agent that has slept for a week without a renewal or a request is *dormant*. It is detached
+//! when another one needs its part of a quota, or when there are too many like it (ADR 0049). Its
+//! messages stay.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -42,7 +43,8 @@ struct Entry {
     /// The client's last description of the agent. A renewal restores it if the agent has fallen
     /// asleep.
     declared: knhk_mesh::Agent,
-    /// Since when it sleeps, at its own wish or because its TTL has expired.
+    /// Since when it sleeps, at its own wish or because its TTL has expired. Each request in its
+    /// name moves this time.
     asleep_since: Option<Instant>,
     has_reported: bool,
     renewed: Instant,
@@ -155,12 +157,28 @@ impl Host {
         self.agents.lock().with_quota(|| self.node.attach(agent.clone()))
     }
 
+    /// Notes a request in the name of an agent, which keeps it from being dormant for a week.
+    pub(crate) fn note_request(&self, name: &str) {
+        let mut agents = self.agents.lock();
+        if agents.by_name.get(name).is_some_and(|entry| entry.asleep_since.is_some())
+            && let Some(mut entry) = agents.remove(name)
+        {
+            entry.asleep_since = Some(Instant::now());
+            agents.insert(name, entry);
+        }
+    }
+
     /// Runs `report`, which sets a number of `agent` or of the node.
     pub(crate) fn report(
         &self,
         agent: Option<&str>,
         report: impl Fn() -> Result<(), AgentError>,
     ) -> Result<(), AgentError> {
+        // Otherwise the agent could be detached to free a key for its own report.
+        if let Some(name) = agent {
+            self.note_request(name);
+        }
+
         let mut agents = self.agents.lock();
         agents.with_quota(report)?;
         if let Some(entry) = agent.and_then(|name| agents.by_name.get_mut(name)) {
