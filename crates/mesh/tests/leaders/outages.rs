@@ -61,3 +61,44 @@ async fn the_only_member_counts_an_outage_an_hour_after_its_start() {
     tokio::time::advance(HOUR).await;
     eventually(|| async { ready(&cluster.nodes[0]).await == Some(1) }).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_correction_of_a_slow_leader_ends_no_wait_if_a_peer_had_the_right_time() {
+    let net = Network::in_memory(1);
+    let [own, theirs] = [START; 2].map(WallClock::manual);
+    let ada = over(&net, 0).clock(own.clone()).found().join().await.unwrap();
+    let _bob = started(invited(over(&net, 1).clock(theirs.clone()), &ada).await).await;
+    ada.queue("q").add(NewTask::new("before").delay(8 * HOUR)).await.unwrap();
+
+    // The leader's clock has missed all but an hour of the outage.
+    let later = WallMs(START.0 + 72 * 3_600_000);
+    own.set(WallMs(START.0 + 3_600_000));
+    theirs.set(later);
+    sleep(seconds(60)).await;
+    // A manual clock stands still, which alone would show that it is slow.
+    own.set(WallMs(START.0 + 3_660_000));
+    ada.queue("q").add(NewTask::new("after").delay(8 * HOUR)).await.unwrap();
+
+    own.set(later);
+    sleep(seconds(60)).await;
+    assert_eq!(ready(&ada).await, Some(1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn outages_count_although_the_founders_clock_was_a_year_ahead() {
+    let clock = WallClock::manual(WallMs(START.0 + 365 * 24 * 3_600_000));
+    let net = Network::in_memory(1);
+    let ada = over(&net, 0).clock(clock.clone()).found().join().await.unwrap();
+    ada.queue("other").add(NewTask::new("")).await.unwrap();
+
+    // The corrected clock has to run for an hour, once before the outage and once after it.
+    for (start_hour, expected) in [(0, 0), (72, 1)] {
+        for second in 0..3_700 {
+            clock.set(WallMs(START.0 + (start_hour * 3_600 + second) * 1_000));
+            sleep(seconds(1)).await;
+        }
+        let task = NewTask::new(start_hour.to_string()).delay(8 * HOUR);
+        ada.queue("q").add(task).await.unwrap();
+        assert_eq!(ready(&ada).await, Some(expected));
+    }
+}

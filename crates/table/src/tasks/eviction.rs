@@ -4,7 +4,8 @@
 //! to have succeeded. If a node has more than half of them, only its tasks go. Up to version 3, the
 //! oldest goes first. From version 4 on, the oldest of the largest queue does, and last come the
 //! batches that are unfinished or have ended within a day (ADR 0120). From version 6 on, so do the
-//! tasks and batches that an unfinished task depends on.
+//! tasks and batches that an unfinished task depends on, and other overdue tasks go before those of
+//! the last day (ADR 0154).
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -24,10 +25,27 @@ const UNREAD_FOR: Duration = Duration::from_secs(24 * 3_600);
 /// One step frees this fraction of the capacity beyond the excess, because it scans all timers.
 const HEADROOM_DIVISOR: u64 = 2_048;
 
+/// The tasks that one pass over the timers may choose. The first pass that finds any decides.
+#[derive(Clone, Copy, PartialEq)]
+enum Pass {
+    /// Those of `Read` that finished more than a day ago.
+    ReadAndOld,
+    /// Overdue and not awaited. A batch that never ends would otherwise displace all new results.
+    Overdue,
+    /// Neither awaited nor in an unread batch.
+    Read,
+    All,
+}
+
+/// Sorts before the timers of the tasks that have finished within [`UNREAD_FOR`].
+fn recent_since(clock: Duration) -> Due {
+    Due::after(nanos(clock.saturating_add(retention().saturating_sub(UNREAD_FOR))))
+}
+
 impl Queue {
     /// The tags of the batches whose results may be unread.
     fn unread_batches(&self, clock: Duration) -> BTreeSet<u32> {
-        let since = Due::after(nanos(clock.saturating_add(retention().saturating_sub(UNREAD_FOR))));
+        let since = recent_since(clock);
         let mut tags = Vec::new();
         let mut previous = 0;
         for list in self.shares.values().flat_map(|share| &share.timers) {
@@ -163,35 +181,60 @@ impl Tasks {
     /// The first tasks of a `kind` that would be forgotten.
     fn eviction_order(&self, unit: Unit, kind: usize, clock: Duration) -> Vec<(Name, u64)> {
         let shares = self.shares_to_evict(unit, kind);
+        let has_overdue =
+            shares.iter().any(|(_, _, share)| share.overdue[kind].iter().next().is_some());
+        let passes: &[Pass] = if has_overdue {
+            &[Pass::ReadAndOld, Pass::Overdue, Pass::Read, Pass::All]
+        } else {
+            &[Pass::Read, Pass::All]
+        };
+
+        for &pass in passes {
+            let order = self.chosen_by(pass, &shares, kind, clock);
+            if !order.is_empty() {
+                return order;
+            }
+        }
+        Vec::new()
+    }
+
+    fn chosen_by(
+        &self,
+        pass: Pass,
+        shares: &[(&Name, &Queue, &QueueShare)],
+        kind: usize,
+        clock: Duration,
+    ) -> Vec<(Name, u64)> {
+        let spares_awaited = self.has_version_6() && pass != Pass::All;
+        let recent = recent_since(clock);
         let mut order = Vec::new();
 
-        for &(name, queue, share) in &shares {
-            let mut unread = queue.unread_batches(clock);
-            if self.has_version_6() {
-                unread.extend(queue.awaited_batches());
+        for &(name, queue, share) in shares {
+            let mut spared = match pass {
+                Pass::ReadAndOld | Pass::Read => queue.unread_batches(clock),
+                Pass::Overdue | Pass::All => BTreeSet::new(),
+            };
+            if spares_awaited {
+                spared.extend(queue.awaited_batches());
             }
 
             for (due, tag) in share.oldest_first(kind) {
-                // The tag 0 stands for no batch.
-                if *tag != 0 && unread.contains(tag) {
-                    continue;
+                let is_too_new = match pass {
+                    Pass::ReadAndOld => *due >= recent,
+                    Pass::Overdue => !queue.expiry.is_overdue(due.number),
+                    Pass::Read | Pass::All => false,
+                };
+                if is_too_new {
+                    break;
                 }
-                if self.has_version_6() && queue.is_awaited(due.number) {
-                    continue;
-                }
-                order.push((name.clone(), due.number));
-                if order.len() == FORGOTTEN_AT_ONCE {
-                    return order;
-                }
-            }
-        }
-        if !order.is_empty() {
-            return order;
-        }
 
-        // Only results that may be unread are left.
-        for (name, _, share) in shares {
-            for (due, _) in share.oldest_first(kind) {
+                // The tag 0 stands for no batch.
+                if *tag != 0 && spared.contains(tag) {
+                    continue;
+                }
+                if spares_awaited && queue.is_awaited(due.number) {
+                    continue;
+                }
                 order.push((name.clone(), due.number));
                 if order.len() == FORGOTTEN_AT_ONCE {
                     return order;

@@ -37,14 +37,15 @@ pub(crate) struct Origins {
     pub(crate) first: Origin,
     /// By the leader's clock, which may be wrong.
     pub(crate) leader: Origin,
-    /// By verified time. It never falls.
+    /// By verified time. It never falls, and is unset until a clock can be trusted.
     pub(crate) verified: Origin,
 }
 
 impl Origins {
     /// The origin of a wait that begins now.
     pub(crate) fn current(&self) -> Origin {
-        if self.leader < self.verified { Origin::UNKNOWN } else { self.leader }
+        let floor = if self.verified == Origin::UNSET { self.first } else { self.verified };
+        if self.leader < floor { Origin::UNKNOWN } else { self.leader }
     }
 
     /// The verified outages since `origin`, which moves past them.

@@ -63,7 +63,7 @@ pub(super) struct QueueShare {
     /// When the retention of the finished tasks ends. Each has the tag of its batch, or 0.
     pub(super) timers: [SortedMap<Due, u32>; 2],
     /// The same for those whose retention has ended, and that their job keeps.
-    overdue: [SortedMap<Due, u32>; 2],
+    pub(super) overdue: [SortedMap<Due, u32>; 2],
     pub(super) finished_size: [Size; 2],
 }
 

@@ -67,6 +67,8 @@ pub(crate) struct Voter {
     pub(crate) spans_regions: AtomicBool,
     /// When a member or the mesh was last found to lack the next version of the table.
     upgrade_blocked_at: Mutex<Option<Instant>>,
+    /// When the peers' clocks were last looked up, and their time in milliseconds since 1970.
+    peer_time: Mutex<Option<(Instant, u64)>>,
     started: Instant,
 }
 
@@ -203,6 +205,7 @@ impl Voter {
             recruiter: Mutex::default(),
             spans_regions: AtomicBool::new(false),
             upgrade_blocked_at: Mutex::default(),
+            peer_time: Mutex::default(),
             started: Instant::now(),
         };
         voter.postpone_campaign(voter.context.settings.silence());

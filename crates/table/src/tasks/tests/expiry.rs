@@ -105,6 +105,26 @@ fn a_dependent_keeps_its_inputs_from_age_and_from_the_budget() {
 }
 
 #[test]
+fn the_overdue_results_of_an_endless_batch_go_before_new_ones_of_another_queue() {
+    let mut bench = Bench::of_version_6();
+    for id in ["order-1", "order-2", "order-3", "order-4"] {
+        bench.pass(RETENTION * 2 / 3);
+        bench.add_done(id);
+    }
+    bench.add_done("old");
+    bench.pass(48 * HOUR);
+    bench.add_done("order-5");
+    let new = Submission::new(spec("new", &[]), Schedule { delay: NOW, priority: 0 });
+    bench.request_in(1, "r", TaskOp::Submit(vec![new]));
+    bench.finish_next("r");
+
+    bench.limit_to(6);
+    assert_eq!(bench.kept_ids(), ["order-1", "order-2", "order-3", "order-4", "order-5", "new"]);
+    bench.limit_to(4);
+    assert_eq!(bench.kept_ids(), ["order-3", "order-4", "order-5", "new"]);
+}
+
+#[test]
 fn a_large_batch_expires_in_steps() {
     let mut bench = Bench::of_version_6();
     for n in 0..=FORGOTTEN_AT_ONCE {

@@ -79,6 +79,18 @@ fn a_clock_that_is_wrong_and_then_corrected_shortens_nothing() {
 }
 
 #[test]
+fn a_clock_that_goes_back_before_any_time_is_verified_shortens_nothing() {
+    let mut bench = Bench::of_version_4();
+    bench.leader_shows(0);
+    bench.leader_shows(-9_000);
+    bench.begin_waits("meanwhile");
+
+    bench.leader_shows(0);
+    bench.verify(0);
+    assert_eq!(bench.hours_left("meanwhile"), [20; 2]);
+}
+
+#[test]
 fn retry_delays_and_holds_count_an_outage_and_leases_and_results_do_not() {
     let mut bench = Bench::of_version_6();
     for id in ["done", "running", "postponed"] {

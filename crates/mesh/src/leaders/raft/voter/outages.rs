@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use knhk_mesh_core::frame::header::MAX_AHEAD;
+use tokio::time::Instant;
 
 use super::Voter;
 use crate::protocol::Command;
@@ -12,8 +13,34 @@ use crate::protocol::Command;
 const TOLERANCE_MS: u64 = MAX_AHEAD.as_millis() as u64;
 /// How long the only member has to run before its clock ends waits (ADR 0113).
 const TRUSTED_AFTER: Duration = Duration::from_secs(3_600);
+/// For this long, commits reuse the peers' time and do not wait for the node task.
+const PEER_TIME_TTL: Duration = Duration::from_secs(1);
 
 impl Voter {
+    /// The wall time at which new waits begin. It is the later of this node's and its peers',
+    /// because the correction of a slow clock would count as an outage, and end those waits early.
+    pub(super) async fn leader_time_ms(&self) -> u64 {
+        self.peer_time_ms().await.max(self.context.clock.now().0)
+    }
+
+    /// The median of the peers' clocks, or zero if none was heard.
+    async fn peer_time_ms(&self) -> u64 {
+        let cached = *self.peer_time.lock();
+        if let Some((at, unix_ms)) = cached
+            && at.elapsed() < PEER_TIME_TTL
+        {
+            return unix_ms.saturating_add(at.elapsed().as_millis() as u64);
+        }
+
+        let median = self.context.handle.read_now(|view| {
+            let ahead_ms = view.node.clock_skew_ms(view.now)?;
+            Some(view.now.wall.0.saturating_add_signed(ahead_ms.saturating_neg()))
+        });
+        let unix_ms = median.await.flatten().unwrap_or(0);
+        *self.peer_time.lock() = Some((Instant::now(), unix_ms));
+        unix_ms
+    }
+
     /// A wall time that has been reached, whatever this node's clock shows.
     async fn reached_ms(&self) -> u64 {
         let verified = self.context.handle.read_now(|view| view.node.verified_time(view.now).0);
@@ -22,7 +49,7 @@ impl Voter {
 
     /// The commands that raise a table to version 6. They allow for a clock that is known to be
     /// slow, whose correction would otherwise count as an outage.
-    pub(super) async fn first_time_commands(&self) -> [Command; 2] {
+    pub(super) async fn first_time_commands(&self) -> Vec<Command> {
         let slow_by_ms = self.context.handle.read_now(|view| {
             let behind = view.node.clock_behind(view.now).unwrap_or_default().as_millis() as u64;
             view.node.mesh_time(view.now).0.saturating_add(behind).saturating_sub(view.now.wall.0)
@@ -31,15 +58,23 @@ impl Voter {
 
         let reached_ms = self.reached_ms().await.saturating_add(slow_by_ms);
         let now_ms = self.context.clock.now().0.saturating_add(slow_by_ms);
-        [Command::LeaderTime { unix_ms: now_ms }, Command::VerifiedTime { unix_ms: reached_ms }]
+        let mut commands = vec![Command::LeaderTime { unix_ms: now_ms }];
+
+        // The verified origin never falls, so a clock that is ahead would hide later outages.
+        if !self.has_just_started_alone().await {
+            commands.push(Command::VerifiedTime { unix_ms: reached_ms });
+        }
+        commands
     }
 
     /// Has the table count the time that its clock has missed, as far as that is verified.
     pub(crate) async fn count_outages(&self) {
-        // The node task is asked only if the own clock shows an outage.
-        if self.is_table_behind(self.context.clock.now().0.saturating_sub(TOLERANCE_MS)) {
+        // The node task is asked only if the own clock shows an outage, or no time is verified yet.
+        if self.is_table_behind(self.context.clock.now().0.saturating_sub(TOLERANCE_MS))
+            && !self.has_just_started_alone().await
+        {
             let unix_ms = self.reached_ms().await;
-            if self.is_table_behind(unix_ms) && !self.has_just_started_alone().await {
+            if self.is_table_behind(unix_ms) {
                 self.propose_best_effort(Command::VerifiedTime { unix_ms }).await;
             }
         }
