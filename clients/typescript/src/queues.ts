@@ -51,7 +51,7 @@ export class QueueReader {
         const tasks = await this.list(undefined, batch);
         if (tasks.some(isMember)) return tasks.filter((it) => isMember(it) || hasLostId(it));
         const help =
-            "add it first; finished tasks are forgotten after seven days or when room is short";
+            "add it first; tasks are forgotten 7 days after their job ends, or over budget";
         throw new MeshError("not_found", `${this.queue} has no batch ${batch}`, help);
     }
 

@@ -97,7 +97,7 @@ export class ResultFollower extends Reader<FinishedTask> {
         }
         if (this.#count === 0 && !this.#isResumed) {
             const help =
-                "add them first; finished tasks are forgotten after seven days or for room";
+                "add them first; tasks are forgotten 7 days after their job ends, or over budget";
             throw new MeshError("not_found", `the queue ${queue} has no such tasks`, help);
         }
         if (forgotten && (this.#isResumed || isBatch)) {

@@ -336,7 +336,7 @@ async def _batch(client: Client, queue: str, batch: str) -> list[Json]:
     form = re.compile(re.escape(batch) + "-[0-9]+")
     if any(form.fullmatch(it["id"]) for it in tasks):
         return [it for it in tasks if form.fullmatch(it["id"]) or has_lost_id(it)]
-    help = "add it first; finished tasks are forgotten after seven days or when room is short"
+    help = "add it first; tasks are forgotten 7 days after their job ends, or over budget"
     raise MeshError("not_found", f"{queue} has no batch {batch}", help)
 
 

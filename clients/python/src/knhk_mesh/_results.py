@@ -89,7 +89,7 @@ class Follower(AsyncIterator[FinishedTask]):
             help = "add them again, and raise `knhk-mesh task budget` if it is used up"
             raise Incomplete("incomplete", message, help, results={}, missing={}, forgotten=missed)
         if not (self._count or self._is_resumed):
-            help = "add them first; finished tasks are forgotten after seven days or for room"
+            help = "add them first; tasks are forgotten 7 days after their job ends, or over budget"
             raise MeshError("not_found", f"the queue {queue} has no such tasks", help)
         if forgotten and (self._is_resumed or self._batch is not None):
             logger.warning("%s has forgotten %d tasks, perhaps unread ones", queue, forgotten)

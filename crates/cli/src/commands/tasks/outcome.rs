@@ -165,8 +165,8 @@ impl Tally {
         let failed = format!("`knhk-mesh task logs {queue} ID` has the output of a task; {retry}");
         let unfinished = format!("`knhk-mesh task wait {queue}` waits");
         let unreadable = "start the node that has the long results, and try again";
-        let forgotten = "finished tasks are forgotten by `task clear`, after 7 days, and when they \
-                         exceed their quota";
+        let forgotten = "finished tasks are forgotten by `task clear`, 7 days after their job \
+                         has ended, and when they exceed their quota";
         let kinds = [
             (End::Cancelled, "cancelled", "`knhk-mesh task retry` takes the id of a cancelled one"),
             (End::Unfinished, "unfinished", &unfinished),

@@ -178,7 +178,8 @@ fn forgotten_failures(counts: &Queue) -> Failure {
     let tasks = counted(counts.forgotten_failed as usize, "forgotten task");
     let message = format!("not all tasks are done: {tasks} had failed or been cancelled");
     let help = format!(
-        "add what is missing again, or read the results and run `knhk-mesh task clear {}`",
+        "add what is missing again, which works for the first 64 such ids; or read the results \
+         and run `knhk-mesh task clear {}`, which resets the count only with the right `manage`",
         counts.name
     );
     Failure::new(Code::Failed, &message, &help)

@@ -148,8 +148,8 @@ pub(super) async fn run(options: Results, json: bool) -> Result<(), Failure> {
     }
     if tally.total() == 0 {
         let of = batch.as_ref().map(|name| format!(" of the batch {name}")).unwrap_or_default();
-        let help = "`knhk-mesh task list` shows the queues; finished tasks are forgotten after \
-                    seven days, or when `knhk-mesh task budget` is used up";
+        let help = "`knhk-mesh task list` shows the queues; finished tasks are forgotten seven \
+                    days after their job has ended, or when `knhk-mesh task budget` is used up";
         let message = format!("the queue {queue} has no tasks{of}");
         return Err(Failure::new(Code::NotFound, &message, help));
     }
