@@ -94,7 +94,7 @@ fn runners_without_a_visible_value_are_forgotten_with_the_slots_that_deleting_to
         assert_eq!(world.node_mut(i).slots_in_use(now, Scope::Mesh)[0].used, 0);
     }
 
-    // The disk still has all their frames.
+    // The disk still has their archived records.
     world.kill(LAPTOP);
     restart(&mut world, LAPTOP);
     world.run_for(seconds(10));

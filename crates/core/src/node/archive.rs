@@ -142,30 +142,28 @@ impl Node {
 
         let archive = self.archive.get_or_insert_default();
         let all = archive.messages.keys().map(|(_, hash)| hash).chain(&gone);
-        let undated = all.filter(|hash| !archive.dates.contains_key(*hash));
-        let new = BTreeMap::from_iter(undated.map(|hash| (*hash, today)));
-        notes_of(&new).iter().for_each(|note| sink.keep(note));
-        archive.dates.extend(new);
+        let known = core::mem::take(&mut archive.dates);
+        for hash in all {
+            archive.dates.insert(*hash, known.get(hash).copied().unwrap_or(today));
+        }
+
+        let new = archive.dates.iter().filter(|(hash, _)| !known.contains_key(*hash));
+        notes_of(new).iter().for_each(|note| sink.keep(note));
     }
 
     /// Drops the messages whose date is seven days ago.
     pub(super) fn expire_archive(&mut self, now: Now) {
         let limit = WallMs(self.verified_time(now).0.saturating_sub(RETENTION.as_millis() as u64));
-        let gone = if self.archive.is_some() { self.gone_authors() } else { Vec::new() };
         let Some(Archive { messages, by_age, size, dates }) = self.archive.as_deref_mut() else {
             return;
         };
 
-        let known = core::mem::take(dates);
-        dates.extend(gone.iter().filter_map(|id| known.get_key_value(id)));
         messages.retain(|(_, hash), (bytes, _)| {
-            let Some(&date) = known.get(hash) else { return true };
-            if date <= limit {
+            let has_expired = dates.get(hash).is_some_and(|date| *date <= limit);
+            if has_expired {
                 *size -= bytes.len() + OVERHEAD;
-                return false;
             }
-            dates.insert(*hash, date);
-            true
+            !has_expired
         });
         by_age.retain(|(_, id)| messages.contains_key(id));
     }
