@@ -105,6 +105,8 @@ class Year:
         task = self.cleaner.ask("POST", f"attempts/job-{day}", take)["task"]
         result = {"action": "finish", "fence": task["fence"], "result": random_text(1000)}
         self.cleaner.ask("POST", f"tasks/job-{day}/a", result)
+        # The voters take a skipped night for an outage, during which results do not age.
+        self.cleaner.ask("DELETE", f"queues/job-{day - 7}")
         self.cleaner.ask("PUT", f"files/report-{day}?ttl_ms=3d", random_text(20_000))
 
         self.await_agreement(self.online)
