@@ -293,9 +293,9 @@ pub enum Problem {
     },
     /// The node was restored from a backup, and no leader has answered since.
     #[error(
-        "this node was restored from a backup, and {}. Start the other members. If most of the \
-         voters were lost too, run `knhk-mesh leaders recover --yes{}` once, on the node that has \
-         operator.key",
+        "this node was restored from a backup, and {}. Start the other members, if they are off. \
+         If it was the only voter, or most of the voters were lost too, run `knhk-mesh leaders \
+         recover --yes{}` once, on the node that has operator.key",
         if *writes_wait { "writes and claims wait for others" } else { "no leader answers it" },
         if *is_of_region { " --scope region" } else { "" }
     )]
