@@ -268,7 +268,8 @@ impl Denial {
     }
 
     /// The pass of the node, if that has signed the denial when it left.
-    pub(crate) fn own_pass(&self) -> Option<&Pass> {
+    #[must_use]
+    pub fn own_pass(&self) -> Option<&Pass> {
         if self.is_of_itself() { self.pass.as_deref() } else { None }
     }
 

@@ -15,6 +15,7 @@ use crate::storage::Request;
 const RECORDS_PER_TURN: usize = 128;
 /// The shortest time between two scans of all records for their size.
 const MEASURE_EVERY: Duration = Duration::from_secs(10);
+const WEEK_MS: u64 = 7 * 24 * 3_600_000;
 
 #[derive(Default)]
 pub(super) struct Compaction {
@@ -24,6 +25,8 @@ pub(super) struct Compaction {
     unwritten_archive: Vec<Bytes>,
     /// When the records were last measured, and the numbers of merged and held ones at that time.
     measured: Option<(Instant, (u64, usize))>,
+    /// The week of that measurement.
+    week: Option<u64>,
 }
 
 impl NodeTask {
@@ -36,6 +39,15 @@ impl NodeTask {
         let is_due = |(at, before): (Instant, _)| before != state && at.elapsed() >= MEASURE_EVERY;
         if self.compaction.unwritten.is_empty() && self.compaction.measured.is_none_or(is_due) {
             self.compaction.measured = Some((Instant::now(), state));
+
+            // A start replays the whole file, so it is also rewritten once a week, however little
+            // of it is dead. Each node has its own hour for that.
+            let offset = u64::from(self.node.id().0[0]) * 3_600_000;
+            let week = self.view().mesh_time().0.saturating_add(offset) / WEEK_MS;
+            if self.compaction.week.replace(week).is_some_and(|last| last < week) {
+                return others.note_live(0, 0);
+            }
+
             let [mesh, region] = stores.map(|store| store.size_of_others(&self.node.id()));
             others.note_live(mesh.0 + region.0, mesh.1 + region.1 + self.node.archived_bytes());
         }

@@ -37,6 +37,12 @@ const RENEW_EVERY: Duration = Duration::from_secs(30);
 /// The same while the node has no links, because the renewer of its pass was denied.
 const REPLACE_EVERY: Duration = Duration::from_secs(4);
 
+/// Whether `pass` is ephemeral and has expired. Such a node is refused anyway, so the maps drop
+/// their entries for it before they grow.
+fn is_of_former_ephemeral(pass: &Pass, now: WallMs) -> bool {
+    pass.is_ephemeral() && pass.terms().until <= now
+}
+
 /// The admission state of a node, shared by its transport and its node task.
 pub struct Trust {
     /// This node's key.
@@ -293,6 +299,9 @@ impl Trust {
         }
         checked?;
         let mut state = self.state.lock();
+        if state.peer_passes.len() == state.peer_passes.capacity() {
+            state.peer_passes.retain(|_, pass| !is_of_former_ephemeral(pass, now));
+        }
         if state.peer_passes.len() >= MAX_PEER_PASSES {
             state.peer_passes.retain(|_, pass| pass.terms().until > now);
         }
@@ -351,7 +360,13 @@ impl Trust {
     pub fn deny(&self, denial: Denial) {
         // Keep the link of a node that denies itself to leave: its goodbye is still in flight.
         let leaves = denial.is_of_itself();
+        let now = self.now();
         let mut state = self.state.lock();
+        if state.denials.len() == state.denials.capacity() {
+            state.denials.retain(|_, held| {
+                !held.own_pass().is_some_and(|it| is_of_former_ephemeral(it, now))
+            });
+        }
         if denial.is_final() {
             state.denials.retain(|_, held| !denial.revokes(held));
         }
