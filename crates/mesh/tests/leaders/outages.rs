@@ -9,6 +9,16 @@ async fn ready(node: &Mesh) -> Option<u64> {
     Some(node.queue("q").counts().await.ok()?.ready)
 }
 
+/// Runs each clock through these seconds of its hour. Nodes compare no clock that stands still.
+async fn run_clocks(clocks: &[(&WallClock, u64)], range: std::ops::Range<u64>) {
+    for tenth in range.start * 10..range.end * 10 {
+        for (clock, hour) in clocks {
+            clock.set(WallMs(START.0 + hour * 3_600_000 + tenth * 100));
+        }
+        sleep(seconds(1) / 10).await;
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_delay_ends_while_three_voters_are_off_and_a_lease_does_not() {
     let mut cluster = Cluster::new("aaa", 3, 1).await;
@@ -70,17 +80,14 @@ async fn the_correction_of_a_slow_leader_ends_no_wait_if_a_peer_had_the_right_ti
     let _bob = started(invited(over(&net, 1).clock(theirs.clone()), &ada).await).await;
     ada.queue("q").add(NewTask::new("before").delay(8 * HOUR)).await.unwrap();
 
+    // The leader reads only the clocks of members that it has come to watch.
+    run_clocks(&[(&own, 0), (&theirs, 0)], 0..30).await;
+
     // The leader's clock has missed all but an hour of the outage.
-    let later = WallMs(START.0 + 72 * 3_600_000);
-    own.set(WallMs(START.0 + 3_600_000));
-    theirs.set(later);
-    sleep(seconds(60)).await;
-    // A manual clock stands still, which alone would show that it is slow.
-    own.set(WallMs(START.0 + 3_660_000));
+    run_clocks(&[(&own, 1), (&theirs, 72)], 0..60).await;
     ada.queue("q").add(NewTask::new("after").delay(8 * HOUR)).await.unwrap();
 
-    own.set(later);
-    sleep(seconds(60)).await;
+    run_clocks(&[(&own, 72), (&theirs, 72)], 60..120).await;
     assert_eq!(ready(&ada).await, Some(1));
 }
 
@@ -93,10 +100,7 @@ async fn outages_count_although_the_founders_clock_was_a_year_ahead() {
 
     // The corrected clock has to run for an hour, once before the outage and once after it.
     for (start_hour, expected) in [(0, 0), (72, 1)] {
-        for second in 0..3_700 {
-            clock.set(WallMs(START.0 + (start_hour * 3_600 + second) * 1_000));
-            sleep(seconds(1)).await;
-        }
+        run_clocks(&[(&clock, start_hour)], 0..3_700).await;
         let task = NewTask::new(start_hour.to_string()).delay(8 * HOUR);
         ada.queue("q").add(task).await.unwrap();
         assert_eq!(ready(&ada).await, Some(expected));

@@ -13,23 +13,25 @@ use crate::protocol::Command;
 const TOLERANCE_MS: u64 = MAX_AHEAD.as_millis() as u64;
 /// How long the only member has to run before its clock ends waits (ADR 0113).
 const TRUSTED_AFTER: Duration = Duration::from_secs(3_600);
-/// For this long, commits reuse the peers' time and do not wait for the node task.
-const PEER_TIME_TTL: Duration = Duration::from_secs(1);
+/// How often a leader looks up its peers' time, so that no commit waits for the node task.
+const PEER_TIME_EVERY: Duration = Duration::from_secs(2);
 
 impl Voter {
     /// The wall time at which new waits begin. It is the later of this node's and its peers',
     /// because the correction of a slow clock would count as an outage, and end those waits early.
-    pub(super) async fn leader_time_ms(&self) -> u64 {
-        self.peer_time_ms().await.max(self.context.clock.now().0)
+    pub(super) fn leader_time_ms(&self) -> u64 {
+        let own_ms = self.context.clock.now().0;
+        let Some((at, unix_ms)) = *self.peer_time.lock() else { return own_ms };
+        let peer_ms = unix_ms.saturating_add(at.elapsed().as_millis() as u64);
+
+        // A smaller difference may be the delay of a link.
+        if peer_ms.saturating_sub(own_ms) > TOLERANCE_MS { peer_ms } else { own_ms }
     }
 
-    /// The median of the peers' clocks, or zero if none was heard.
-    async fn peer_time_ms(&self) -> u64 {
-        let cached = *self.peer_time.lock();
-        if let Some((at, unix_ms)) = cached
-            && at.elapsed() < PEER_TIME_TTL
-        {
-            return unix_ms.saturating_add(at.elapsed().as_millis() as u64);
+    /// Caches the median of the peers' clocks, or zero if none was heard.
+    async fn refresh_peer_time(&self) {
+        if self.peer_time.lock().is_some_and(|(at, _)| at.elapsed() < PEER_TIME_EVERY) {
+            return;
         }
 
         let median = self.context.handle.read_now(|view| {
@@ -38,7 +40,6 @@ impl Voter {
         });
         let unix_ms = median.await.flatten().unwrap_or(0);
         *self.peer_time.lock() = Some((Instant::now(), unix_ms));
-        unix_ms
     }
 
     /// A wall time that has been reached, whatever this node's clock shows.
@@ -69,7 +70,9 @@ impl Voter {
 
     /// Has the table count the time that its clock has missed, as far as that is verified.
     pub(crate) async fn count_outages(&self) {
-        // The node task is asked only if the own clock shows an outage, or no time is verified yet.
+        self.refresh_peer_time().await;
+
+        // The verified time is read only if the own clock shows an outage, or the table has none.
         if self.is_table_behind(self.context.clock.now().0.saturating_sub(TOLERANCE_MS))
             && !self.has_just_started_alone().await
         {

@@ -188,7 +188,6 @@ impl Voter {
         self.until_applied(vote).await?;
         let mut prefix = self.version_commands(vote).await;
         let begins = matches!(prefix.first(), Some(Command::Begin { .. }));
-        let unix_ms = self.leader_time_ms().await;
 
         self.hear_leader();
         let (after, last_batch) = {
@@ -198,6 +197,7 @@ impl Voter {
         let now = Instant::now();
         let elapsed = now - last_batch.unwrap_or(now);
 
+        let unix_ms = self.leader_time_ms();
         prefix.extend(self.log.state().table.leader_time_command(unix_ms, elapsed));
         let prefix_len = prefix.len();
         commands.splice(..0, prefix);
