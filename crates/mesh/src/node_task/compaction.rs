@@ -43,7 +43,7 @@ impl NodeTask {
             // A start replays the whole file, so it is also rewritten once a week, however little
             // of it is dead. Each node has its own hour for that.
             let offset = u64::from(self.node.id().0[0]) * 3_600_000;
-            let week = self.view().mesh_time().0.saturating_add(offset) / WEEK_MS;
+            let week = self.clock.now().wall.0.saturating_add(offset) / WEEK_MS;
             if self.compaction.week.replace(week).is_some_and(|last| last < week) {
                 return others.note_live(0, 0);
             }
