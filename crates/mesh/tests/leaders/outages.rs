@@ -9,11 +9,11 @@ async fn ready(node: &Mesh) -> Option<u64> {
     Some(node.queue("q").counts().await.ok()?.ready)
 }
 
-/// Runs each clock through these seconds of its hour. Nodes compare no clock that stands still.
+/// Runs each clock through these seconds after its minute. Nodes compare only running clocks.
 async fn run_clocks(clocks: &[(&WallClock, u64)], range: std::ops::Range<u64>) {
     for tenth in range.start * 10..range.end * 10 {
-        for (clock, hour) in clocks {
-            clock.set(WallMs(START.0 + hour * 3_600_000 + tenth * 100));
+        for (clock, minute) in clocks {
+            clock.set(WallMs(START.0 + minute * 60_000 + tenth * 100));
         }
         sleep(seconds(1) / 10).await;
     }
@@ -78,16 +78,14 @@ async fn the_correction_of_a_slow_leader_ends_no_wait_if_a_peer_had_the_right_ti
     let [own, theirs] = [START; 2].map(WallClock::manual);
     let ada = over(&net, 0).clock(own.clone()).found().join().await.unwrap();
     let _bob = started(invited(over(&net, 1).clock(theirs.clone()), &ada).await).await;
-    ada.queue("q").add(NewTask::new("before").delay(8 * HOUR)).await.unwrap();
-
-    // The leader reads only the clocks of members that it has come to watch.
+    ada.queue("q").add(NewTask::new("before").delay(HOUR / 2)).await.unwrap();
     run_clocks(&[(&own, 0), (&theirs, 0)], 0..30).await;
 
-    // The leader's clock has missed all but an hour of the outage.
-    run_clocks(&[(&own, 1), (&theirs, 72)], 0..60).await;
-    ada.queue("q").add(NewTask::new("after").delay(8 * HOUR)).await.unwrap();
+    // The leader's clock has missed most of the outage. Beyond an hour, it would get no link.
+    run_clocks(&[(&own, 5), (&theirs, 50)], 0..60).await;
+    ada.queue("q").add(NewTask::new("after").delay(HOUR / 2)).await.unwrap();
 
-    run_clocks(&[(&own, 72), (&theirs, 72)], 60..120).await;
+    run_clocks(&[(&own, 50), (&theirs, 50)], 60..120).await;
     assert_eq!(ready(&ada).await, Some(1));
 }
 
@@ -100,7 +98,7 @@ async fn outages_count_although_the_founders_clock_was_a_year_ahead() {
 
     // The corrected clock has to run for an hour, once before the outage and once after it.
     for (start_hour, expected) in [(0, 0), (72, 1)] {
-        run_clocks(&[(&clock, start_hour)], 0..3_700).await;
+        run_clocks(&[(&clock, start_hour * 60)], 0..3_700).await;
         let task = NewTask::new(start_hour.to_string()).delay(8 * HOUR);
         ada.queue("q").add(task).await.unwrap();
         assert_eq!(ready(&ada).await, Some(expected));
