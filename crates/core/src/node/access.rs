@@ -59,8 +59,10 @@ impl Node {
         }
         if has_changed {
             // Its erasures may have begun or ceased to count.
-            self.swept.authors.clear();
-            self.swept.has_applied_lists = false;
+            if let Some(swept) = &mut self.swept {
+                swept.authors.clear();
+                swept.has_applied_lists = false;
+            }
             self.restore_archived(now, author, sink);
         }
     }

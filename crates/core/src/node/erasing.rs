@@ -108,12 +108,14 @@ impl Node {
 
     /// Applies the erasures of the authors that have gone since the last time.
     pub(super) fn sweep_erased(&mut self, now: Now, on: OnErased<'_>) {
-        if !core::mem::replace(&mut self.swept.has_applied_lists, true) {
+        if self.store(Scope::Mesh).has_forgotten_members()
+            && !core::mem::replace(&mut self.swept.get_or_insert_default().has_applied_lists, true)
+        {
             self.drop_forgotten(now, on);
         }
 
         let has_erasures = Scope::ALL.into_iter().any(|scope| self.store(scope).has_erasures());
-        if !has_erasures || now.mono < self.swept.next {
+        if !has_erasures || now.mono < self.swept.get_or_insert_default().next {
             return;
         }
         let is_named = |author: &NodeId| {
@@ -124,15 +126,18 @@ impl Node {
         let authors = self.store(Scope::Mesh).authors().copied();
         let gone: BTreeSet<_> =
             authors.filter(|author| is_named(author) && self.is_gone(author)).collect();
-        for author in gone.difference(&self.swept.authors).copied().collect::<Vec<_>>() {
+        let swept = self.swept.get_or_insert_default();
+        let newly_gone = Vec::from_iter(gone.difference(&swept.authors).copied());
+        swept.authors = gone;
+        swept.next = now.mono + SWEEP_EVERY;
+
+        for author in newly_gone {
             for scope in Scope::ALL {
                 for erasure in self.store(scope).erasures_of(&author).collect::<Vec<_>>() {
                     self.apply_erasure(now, scope, erasure, on);
                 }
             }
         }
-        self.swept.authors = gone;
-        self.swept.next = now.mono + SWEEP_EVERY;
     }
 
     /// Deletes this node's records that were erased while the other nodes considered this one gone.

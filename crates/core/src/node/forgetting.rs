@@ -79,9 +79,6 @@ impl Node {
     /// Drops all that this replica has of the members that the lists name.
     pub(super) fn drop_forgotten(&mut self, now: Now, on: OnErased<'_>) {
         let mesh = self.store(Scope::Mesh);
-        if !mesh.has_forgotten_members() {
-            return;
-        }
         let authors = self.replicas.iter().flat_map(|replica| replica.store.authors().copied());
         let known = authors.chain(mesh.denied_nodes());
         let named = BTreeSet::from_iter(known.filter(|node| !mesh.lists_naming(node).is_empty()));

@@ -353,7 +353,7 @@ impl Node {
         if store.has_forgotten_members()
             && changed.iter().any(|entry| store.kind_of(*entry) == Some(Kind::FORGOTTEN))
         {
-            self.swept.has_applied_lists = false;
+            self.swept.get_or_insert_default().has_applied_lists = false;
         }
 
         if group_changed && self.may_lead(author) {

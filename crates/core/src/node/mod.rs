@@ -191,7 +191,8 @@ pub struct Node {
     retirements: Retirements,
     exclusion: OwnExclusion,
     limited: slot_limits::Limited,
-    swept: erasing::Swept,
+    /// `None` until there are erasures or lists to apply.
+    swept: Option<Box<erasing::Swept>>,
     /// `None` until the first message.
     archive: Option<Box<archive::Archive>>,
     dropped: Option<Box<DroppedRecords>>,
@@ -331,7 +332,7 @@ impl Node {
             retirements: Retirements::default(),
             exclusion: OwnExclusion::default(),
             limited: slot_limits::Limited::default(),
-            swept: erasing::Swept::default(),
+            swept: None,
             archive: None,
             dropped: None,
             settings,

@@ -41,7 +41,7 @@ impl Node {
         if tuning != *self.tuning {
             // Only the search gets here, and each of its runs is a process.
             self.tuning = Box::leak(Box::new(tuning));
-            self.swept.has_applied_lists = false;
+            self.swept = None;
         }
     }
 }

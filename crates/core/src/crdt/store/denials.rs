@@ -30,8 +30,9 @@ impl Store {
 
         // At the limit, a departure that is older than all kept ones would be dropped at once.
         if denial.is_of_itself()
-            && self.left.len() >= self.max_departed as usize
-            && let Some(oldest) = self.left.first()
+            && let Some(restrictions) = &self.restrictions
+            && restrictions.left.len() >= self.max_departed as usize
+            && let Some(oldest) = restrictions.left.first()
         {
             return *oldest < (denial.at, denial.node);
         }
@@ -84,9 +85,10 @@ impl Store {
         self.drop_denied(denial, on);
 
         if denial.is_of_itself() {
-            self.left.insert((denial.at, denial.node));
-            if let Some((_, first)) = self.left.first().copied()
-                && self.left.len() > self.max_departed as usize
+            let left = &mut self.restrictions.get_or_insert_default().left;
+            left.insert((denial.at, denial.node));
+            if let Some((_, first)) = left.first().copied()
+                && left.len() > self.max_departed as usize
             {
                 self.remove_denial(&first, on);
             }
@@ -107,7 +109,7 @@ impl Store {
         if let Some(held) = self.denial_of(node)
             && let Some((_, entry)) = self.denials.remove(node)
         {
-            self.left.remove(&(held.at, *node));
+            self.restrictions.get_or_insert_default().left.remove(&(held.at, *node));
             self.remove_entry(entry, on);
         }
     }

@@ -8,14 +8,17 @@ use super::forgotten::ShortId;
 use super::{EntryIx, NodeId, OnChange, Store, ValueKind};
 use crate::admission::{Denial, Rights};
 use crate::crdt::LiveRecord;
+use crate::time::WallMs;
 
-/// What makes the view ignore records of an author.
+/// What makes a replica ignore or refuse records of an author.
 #[derive(Default)]
 pub(super) struct Restrictions {
     /// The latest freeze or unfreeze and its entry, by node and admin.
     pub(super) freezes: BTreeMap<(NodeId, Option<NodeId>), (Denial, EntryIx)>,
     /// The authors whose access is not [`Access::ALL`].
     access: BTreeMap<NodeId, Access>,
+    /// The nodes that denied themselves when they left, and when.
+    pub(super) left: BTreeSet<(WallMs, NodeId)>,
     /// The lists of forgotten members, as (member, author of the list, entry).
     pub(super) forgotten: BTreeSet<(ShortId, u32, EntryIx)>,
 }

@@ -45,7 +45,6 @@ use crate::frame::{
     Age, Hash, Kind, Lineage, Record, SignedHeader, Slot, SlotId, Tag, Unverified, Verified,
 };
 use crate::identity::{Incarnation, NodeId, ScopeId};
-use crate::time::WallMs;
 use author::{Author, FrameState, HeaderPosition, NEWEST};
 use entry::{Content, Entry, is_deletion, rank_in, subject_in};
 pub(crate) use ignored::Access;
@@ -74,8 +73,6 @@ pub struct Store {
     index: Option<Box<Index>>,
     /// For each denied node, the incarnations that are void and the entry of the denial.
     denials: BTreeMap<NodeId, (RangeInclusive<Incarnation>, EntryIx)>,
-    /// The nodes that denied themselves when they left, and when.
-    left: BTreeSet<(WallMs, NodeId)>,
     /// The erasures, as (erased author, slot group, eraser, entry).
     erasures: BTreeSet<(NodeId, u32, u32, EntryIx)>,
     /// `None` until the first one, because a simulation has many stores without any.
@@ -131,7 +128,6 @@ impl Store {
             entries: Slab::new(),
             index: None,
             denials: BTreeMap::new(),
-            left: BTreeSet::new(),
             erasures: BTreeSet::new(),
             restrictions: None,
             root: None,
