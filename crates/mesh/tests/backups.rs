@@ -136,7 +136,7 @@ async fn a_task_that_only_the_newest_backup_knows_stays_done() {
 
 #[tokio::test(start_paused = true)]
 async fn a_newer_backup_adds_its_tasks_and_results_and_nothing_that_was_cleared_since() {
-    let site = Site::new();
+    let mut site = Site::new();
     let [ada, bob] = site.two().await;
     let add = async |queue: &str, task: NewTask| {
         eventually(|| async { ada.queue(queue).add(task.clone()).await.is_ok() }).await;
@@ -150,8 +150,12 @@ async fn a_newer_backup_adds_its_tasks_and_results_and_nothing_that_was_cleared_
     add("q", NewTask::new("3").id("third").after("second")).await;
     ada.claim("short", HOUR).await.unwrap().done_for(HOUR).await.unwrap();
     bob.back_up_with(site.path("newer"), Keys::Included).await.unwrap();
+
+    // A paused clock runs hours ahead while nodes wait for their disks, and the claim would end.
+    let backed_up_at = site.clock.now();
     bob.close().await;
     ada.close().await;
+    site.clock = WallClock::virtual_from(backed_up_at);
 
     let ada = site.restored(1, "older", "a").await;
     ada.recover_leaders(None).await.unwrap();
