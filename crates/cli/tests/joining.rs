@@ -134,7 +134,8 @@ fn one_node_needs_no_flag_and_several_are_told_apart() {
     let user = User::new();
     assert!(user.fail(&["status"], 3).contains("knhk-mesh up"));
     let said = user.tell(&["up", "--detach"]);
-    let line = said.lines().find_map(|line| line.trim().strip_prefix("knhk-mesh join ")).unwrap();
+    assert!(!said.contains("knhk1"), "a pipe may lead to the log of a CI job: {said}");
+    let line = user.tell(&["invite"]);
     let key = user.folder.path("share/knhk-mesh/operator.key");
     assert!(key.exists() && said.contains(key.to_str().unwrap()), "{said}");
     user.tell(&["set", "greeting", "hello"]);

@@ -4,9 +4,9 @@
 //! A replica forgets departed authors if there are too many. A disk older than the oldest goodbye
 //! that is still kept would bring such authors back. So a restarted node sends no records in
 //! sessions until it has caught up with a peer. If the goodbyes then show that its disk was
-//! outdated, it drops the records of others and fetches them again. Goodbyes are signed, so no peer
-//! can cause this by a false claim. If all nodes restart, the one with the newest disk drops
-//! nothing.
+//! outdated, it drops the authors of which it has neither a goodbye nor news, and fetches them
+//! again. Goodbyes are signed, so no peer can cause this by a false claim. If all nodes restart,
+//! the one with the newest disk drops nothing.
 
 use core::time::Duration;
 use std::sync::Arc;

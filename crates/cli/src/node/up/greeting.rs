@@ -1,6 +1,5 @@
 //! What `up` and `join` print as soon as the node is a member.
 
-use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -9,7 +8,6 @@ use knhk_mesh::admission::{Grant, Invitation, InvitationLine, InviteError};
 use knhk_mesh::config_file::NodeConfig;
 use knhk_mesh::identity::NodeId;
 use knhk_mesh::{Mesh, Problem};
-use rustix::fs::FileType;
 use serde::{Deserialize, Serialize};
 
 use super::options::Options;
@@ -191,14 +189,6 @@ impl Greeter {
         }
         stdout::print(&greeting.text(self.is_new, self.is_new && !self.is_invited, &self.folder))
     }
-}
-
-/// Whether a person or a script reads the text of this process. That of a node in the foreground
-/// goes to a log unless it goes to a terminal.
-pub(super) fn has_reader(detaches: bool) -> bool {
-    let output = std::io::stdout();
-    let kind = rustix::fs::fstat(&output).map(|stat| FileType::from_raw_mode(stat.st_mode));
-    output.is_terminal() || (detaches && kind == Ok(FileType::Fifo))
 }
 
 async fn is_removed(mesh: &Mesh) -> bool {

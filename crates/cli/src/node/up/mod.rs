@@ -17,6 +17,7 @@ mod reconnect;
 pub(crate) mod warnings;
 
 use std::io;
+use std::io::IsTerminal as _;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{self, ExitCode};
@@ -249,9 +250,9 @@ fn is_new(folder: &Path, entry: &Entry) -> Result<bool, Failure> {
 
 impl Up {
     /// Whether the greeting has an invitation. JSON always has one. Text may end up in a log, so it
-    /// has one only if the node `founds` a mesh, and somebody reads it.
+    /// has one only if the node `founds` a mesh, and prints to a terminal.
     fn invites(&self, founds: bool, json: bool) -> bool {
-        !self.no_invitation && (json || (founds && greeting::has_reader(self.detach)))
+        !self.no_invitation && (json || (founds && io::stdout().is_terminal()))
     }
 
     /// The command of this process without `--detach`, and with the invitation in its environment.
