@@ -1,8 +1,8 @@
 //! Finds the nodes that have an agent with a certain name.
 //!
 //! The indexes name the agents of most nodes, and nodes with many agents are asked. If that finds
-//! no attached agent, other nodes are asked as well: the agent may be newer than the index, or may
-//! only read its inbox.
+//! no agent that is awake, other nodes are asked as well: the agent may be newer than the index, or
+//! may only read its inbox.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -101,12 +101,16 @@ pub(crate) struct Search {
     unlikely: Vec<(NodeId, bool)>,
 }
 
-/// An attached agent outranks one that only reads its inbox, which outranks one that has gone.
+/// The rank of an agent that is attached and awake.
+const AWAKE: u8 = 3;
+
+/// Of the agents with one name, those with the highest rank are meant.
 const fn rank(standing: Standing) -> u8 {
     match standing {
         Standing::Attached(AgentState::Gone) => 0,
-        Standing::Reading => 1,
-        Standing::Attached(_) => 2,
+        Standing::Attached(AgentState::Asleep) => 1,
+        Standing::Reading => 2,
+        Standing::Attached(_) => AWAKE,
     }
 }
 
@@ -229,7 +233,7 @@ impl Search {
         let unlimited = self.found.iter().filter(|(node, _)| !self.limited.nodes.contains(node));
         let own = self.own.as_ref().map(|(_, standing)| standing);
         let mut all = unlimited.map(|(_, standing)| standing).chain(own);
-        if self.goal != Goal::Best || !all.any(|standing| rank(*standing) == 2) {
+        if self.goal != Goal::Best || !all.any(|standing| rank(*standing) == AWAKE) {
             let unlikely = std::mem::take(&mut self.unlikely);
             self.ask(handle, unlikely).await;
         }

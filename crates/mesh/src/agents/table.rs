@@ -99,6 +99,11 @@ impl Names {
 }
 
 impl Entry {
+    /// Whether its numbers are part of the totals.
+    const fn counts(&self) -> bool {
+        !matches!(self.state, AgentState::Asleep | AgentState::Gone)
+    }
+
     fn describe(&self, name: &str) -> Agent {
         let skills = self.skills.iter().map(ToString::to_string).collect();
         Agent { name: name.into(), skills, state: self.state, note: self.note.to_string() }
@@ -216,8 +221,10 @@ impl Table {
         entry.reported = reported;
         // Most calls change nothing, and rebuilding the index scans all agents.
         if entry.state != state || *entry.note != *note {
+            let has_counted = entry.counts();
             entry.state = state;
             entry.note = note.into();
+            self.numbers_changed |= entry.counts() != has_counted && !entry.numbers.is_empty();
             self.index_changed = true;
         }
         Ok(())
@@ -246,7 +253,8 @@ impl Table {
     }
 
     pub(super) fn summary(&self) -> Summary {
-        let all = self.agents.values().flat_map(|entry| &entry.numbers).chain(&self.own_numbers);
+        let awake = self.agents.values().filter(|entry| entry.counts());
+        let all = awake.flat_map(|entry| &entry.numbers).chain(&self.own_numbers);
         Summary::of(all.map(|(key, value, weight)| (&**key, *value, *weight)))
     }
 
