@@ -316,6 +316,7 @@ pub use api::health::Overview;
 pub use api::inbox::{Consumer, Inbox};
 pub use api::invitations::{InvitationList, RevokeError};
 pub use api::life::LeaveError;
+pub use api::locked_update::{LockedUpdate, LockedUpdateError};
 pub use api::mail::SendError;
 pub use api::many::{BatchError, MAX_BATCH};
 #[allow(deprecated, reason = "it is deprecated for its users")]

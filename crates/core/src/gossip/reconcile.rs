@@ -86,7 +86,7 @@ impl Gossip {
     /// Starts a session with `peer` and returns true, unless the limits forbid it. A distrusted
     /// peer gets a session only now and then, because it could occupy the only active session
     /// without sending anything.
-    pub(super) fn start_session<S: Sink + ?Sized>(
+    pub(crate) fn start_session<S: Sink + ?Sized>(
         &mut self,
         context: &mut Context<'_, S>,
         peer: PeerIx,
@@ -343,6 +343,7 @@ impl Gossip {
         }
         if session.expects > 1 {
             self.sessions.note_complete(context.store.len());
+            context.sink.reconciled(session.peer, self.scope);
         }
         // A peer must not keep the only session by asking again at once. The random choice stops
         // two nodes with backlogs from taking turns without end.

@@ -175,6 +175,8 @@ pub trait Sink {
     fn drop_kept(&mut self) {}
     /// Starts a sync of everything that was kept, and does not wait for it.
     fn sync_kept(&mut self) {}
+    /// A session with `peer` has ended, and the peer had no further records of `scope` to send.
+    fn reconciled(&mut self, _peer: PeerIx, _scope: Scope) {}
     /// Completes a write with its receipt or error.
     fn done(&mut self, id: WriteId, result: Result<Receipt, WriteError>);
     /// A view may have changed.

@@ -4,6 +4,8 @@
 use super::{Node, Now, Phase, Replica, Scope};
 use crate::frame::Slot;
 use crate::gossip::Behind;
+use crate::identity::PeerIx;
+use crate::messages::Sink;
 use crate::partition::PartitionStatus;
 use crate::time::Time;
 
@@ -36,6 +38,28 @@ impl Node {
     #[must_use]
     pub fn has_initial_backlog(&self) -> bool {
         self.replicas.iter().any(|replica| replica.gossip.has_initial_backlog())
+    }
+
+    /// Whether the node waits for its peers to return its own records.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn is_recovering(&self) -> bool {
+        self.recovery.is_some()
+    }
+
+    /// Starts a session with `peer`, unless one runs or the limits on sessions forbid it.
+    /// [`Sink::reconciled`] reports its success.
+    #[doc(hidden)]
+    pub fn reconcile_with(&mut self, now: Now, peer: PeerIx, scope: Scope, sink: &mut dyn Sink) {
+        let carries_scope = self.links.get(peer).is_some_and(|link| link.in_scope(scope).is_some());
+        if !carries_scope || self.is_recovering() {
+            return;
+        }
+
+        self.paced(now, sink, |node, sink| {
+            let (gossip, mut context) = node.gossip_context(scope, now, sink);
+            gossip.start_session(&mut context, peer);
+        });
     }
 
     /// Whether this process has had all records of its peers, at a time when one of them knew it as

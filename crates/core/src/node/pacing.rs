@@ -129,6 +129,9 @@ impl Sink for PacedSink<'_> {
     fn sync_kept(&mut self) {
         self.inner.sync_kept();
     }
+    fn reconciled(&mut self, peer: PeerIx, scope: Scope) {
+        self.inner.reconciled(peer, scope);
+    }
     fn done(&mut self, id: WriteId, result: Result<Receipt, WriteError>) {
         self.inner.done(id, result);
     }

@@ -152,6 +152,19 @@ impl Node {
         }
     }
 
+    /// Returns the message at `place` to its sender, because its readers have failed at it so many
+    /// `times`. It stays in the inbox if it is a notice, or if its sender cannot get one.
+    #[doc(hidden)]
+    pub fn return_failed(&mut self, now: Now, place: MailId, times: u32, sink: &mut dyn Sink) {
+        let Some(Received { sender, mail }) = self.mail.inbox.get(place) else { return };
+        let has_sender = self.is_receiver(sender) == Some(true) && !mail.is_notice();
+        if has_sender && self.phase == Phase::Ready {
+            let deliveries = if times == 1 { "delivery" } else { "deliveries" };
+            let why = format!("which did not finish it in {times} {deliveries}");
+            self.return_received(now, vec![place], &why, usize::MAX, sink);
+        }
+    }
+
     /// Moves the messages at `places` from the inbox to the outbox, until `enough` bytes are free,
     /// and returns how many are. Those that cannot be returned stay, unless their author has left
     /// the mesh. A notice is not returned, but deleted once it is overdue.

@@ -116,10 +116,10 @@ impl Mesh {
     /// Finds the agent with a name, or that at `agent@node`. Returns it with its state, which it
     /// lacks if it only reads its inbox.
     ///
-    /// Attached agents count first, then those that read their inbox, then those that were
-    /// detached last. The names come from the indexes of [`Mesh::find`], and from up to 32 nodes
-    /// with a link if these name no attached agent. A result counts for a second, or until an index
-    /// changes.
+    /// Agents that are awake count first, then those that read their inbox, then those that sleep
+    /// or whose node is offline, then those that were detached last. The names come from the
+    /// indexes of [`Mesh::find`], and from up to 32 nodes with a link if these name no agent that
+    /// is awake. A result counts for a second, or until an index changes.
     ///
     /// # Errors
     /// Fails if no agent has the name, or if agents at several nodes have it.

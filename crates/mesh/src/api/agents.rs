@@ -117,7 +117,7 @@ impl Mesh {
 
     /// Replaces the number that the handle's agent, or the node itself, contributes to `key` in
     /// [`Mesh::aggregate`]. Of more than 32 keys in a mesh, the rarest are left out. Numbers are
-    /// not stored on disk.
+    /// not stored on disk, and do not count while their agent sleeps.
     ///
     /// # Errors
     /// Fails if the key or the number is not valid, if there are too many keys, or if the agent of

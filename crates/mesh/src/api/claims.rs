@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::config::is_name;
 use unicode_normalization::UnicodeNormalization;
 
@@ -17,7 +18,8 @@ use crate::protocol::{Action, ClaimError, ClaimInfo, Holder, Name};
 
 /// # Claims
 ///
-/// A claim has one holder at a time. It needs a majority of the [leaders](Mesh::leaders).
+/// A claim has one holder at a time. It needs a majority of the [leaders](Mesh::leaders), and a
+/// node that has [caught up](Mesh::until_caught_up).
 impl Mesh {
     /// Takes the claim `name` for `ttl`, which is between one second and one day.
     ///
@@ -41,7 +43,35 @@ impl Mesh {
     pub async fn claim(&self, name: &str, ttl: Duration) -> Result<Claim, ClaimError> {
         let client = Arc::clone(&self.inner.leaders.client);
         let holder = self.holder(client.context.random());
-        Claim::take(client, self.name_of_claim(name), holder, ttl).await
+        self.until_caught_up().await?;
+        let mut claim = Claim::take(client, self.name_of_claim(name), holder, ttl).await?;
+
+        // The link with the leader may be new, and show that this node has missed more.
+        if !self.is_caught_up() {
+            tokio::select! {
+                biased;
+                caught_up = self.until_caught_up() => caught_up?,
+                () = boxed(claim.keep()) => return Err(ClaimError::Unavailable),
+            }
+        }
+        Ok(claim)
+    }
+
+    /// Sends `request`. If its `action` takes something, the node catches up before that, and again
+    /// afterwards, because the link with the leader may be new.
+    async fn with_catch_up(
+        &self,
+        action: Action,
+        request: impl Future<Output = Result<Option<u64>, ClaimError>>,
+    ) -> Result<Option<u64>, ClaimError> {
+        if !matches!(action, Action::Take(_)) {
+            return request.await;
+        }
+
+        self.until_caught_up().await?;
+        let fence = request.await?;
+        self.until_caught_up().await?;
+        Ok(fence)
     }
 
     /// Acts on a claim for a holder in another process, which keeps its own [`Deadline`]. The
@@ -58,7 +88,9 @@ impl Mesh {
         nonce: u64,
         action: Action,
     ) -> Result<Option<u64>, ClaimError> {
-        self.inner.leaders.client.act(&self.name_of_claim(name), &self.holder(nonce), action).await
+        let name = self.name_of_claim(name);
+        let holder = self.holder(nonce);
+        self.with_catch_up(action, self.inner.leaders.client.act(&name, &holder, action)).await
     }
 
     /// Marks the claim of the holder with this `nonce` as done for `time`, which is between one
@@ -142,7 +174,7 @@ impl Mesh {
         let root = format!("path:{}", project.to_lowercase());
         let name = self.name_of_claim(&root);
         let holder = self.holder(nonce);
-        self.inner.leaders.client.act_v2(name, holder, op).await
+        self.with_catch_up(action, self.inner.leaders.client.act_v2(name, holder, op)).await
     }
 
     /// The sorted names of the claims that reserve `paths`, such as `path:shop/src`. A right has to

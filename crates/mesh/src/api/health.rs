@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use knhk_mesh_base::background::Background;
+use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::node::Node;
 use knhk_mesh_core::time::Now;
 use tokio::sync::Semaphore;
@@ -48,6 +49,24 @@ impl Mesh {
     pub async fn health(&self) -> Result<Health, Stopped> {
         self.inner.monitor.probe().await;
         self.inner.monitor.health(self.handle()).await.ok_or(Stopped)
+    }
+
+    /// Waits until a node that has just started has fetched what it has missed. New claims, tasks
+    /// and messages wait for this by themselves, and plain reads do not.
+    ///
+    /// The wait ends a few seconds after the last progress, and after a second if no peer answers.
+    ///
+    /// # Errors
+    /// Fails only if the node has stopped.
+    pub async fn until_caught_up(&self) -> Result<(), Stopped> {
+        if self.is_caught_up() {
+            return Ok(());
+        }
+        boxed(self.inner.owner.until_caught_up()).await.ok_or(Stopped)
+    }
+
+    pub(super) fn is_caught_up(&self) -> bool {
+        self.inner.owner.is_caught_up()
     }
 
     /// Does the same as [`Mesh::health`] for a caller that looks every second. It never waits for

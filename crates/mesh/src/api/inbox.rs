@@ -45,7 +45,22 @@ impl Mesh {
     /// Fails only if the node has stopped.
     pub async fn unread(&self) -> Result<(Vec<DirectMessage>, usize), Stopped> {
         let _reading = Reading::begin(self);
+        self.until_caught_up().await?;
         self.handle().unread(self.agent.clone()).await.ok_or(Stopped)
+    }
+
+    /// How often the message `id` was handed out to an [`Inbox`] or a [`Consumer`], including to
+    /// the one that has it now. The node counts in memory, so its restart begins anew.
+    #[must_use]
+    pub fn deliveries(&self, id: MailId) -> u32 {
+        self.inner.inboxes.lock().deliveries(&self.agent, id)
+    }
+
+    /// Notes that the reader of the message `id` will begin with no further one, so its consumer
+    /// gets none, and its end counts as no delivery of others.
+    #[doc(hidden)]
+    pub fn note_last_message(&self, id: MailId) {
+        self.inner.inboxes.lock().note_last(&self.agent, id);
     }
 
     /// The agents of this node with unread messages, and how many these are. Those to the node
@@ -158,6 +173,20 @@ impl Consumer {
         self.mesh.inner.inboxes.lock().set_prefetch(&self.mesh.agent, self.number, count);
     }
 
+    /// Lets a message return to its sender, with the cause, if it was handed out `count` times, at
+    /// least once, and its reader has ended each time without removing it. A question then fails.
+    /// A message that cannot be returned stays in the inbox, and this consumer skips it.
+    pub fn set_max_deliveries(&mut self, count: u32) {
+        let Consumer { mesh, number, .. } = self;
+        mesh.inner.inboxes.lock().set_max_deliveries(&mesh.agent, *number, count.max(1));
+    }
+
+    /// For a reader that borrows more than it uses: what it leaves counts as no delivery.
+    #[doc(hidden)]
+    pub fn ignore_failures(&mut self) {
+        self.mesh.inner.inboxes.lock().ignore_failures(&self.mesh.agent, self.number);
+    }
+
     /// Takes the message `id` from the consumer that holds it, if one does. [`Consumer::next`] does
     /// not return it. So a reader can drop its former consumer, and keep only this message.
     pub fn take_over(&mut self, id: MailId) {
@@ -185,6 +214,8 @@ impl Consumer {
             if mesh.inner.owner.has_stopped() {
                 return Err(Stopped);
             }
+            mesh.until_caught_up().await?;
+
             let freed = self.freed.notified();
             let mut turn = pin!(self.turn.notified());
             let next = {
@@ -257,6 +288,13 @@ pub struct Inbox {
 }
 
 impl Inbox {
+    /// Returns this reader with the limit of [`Consumer::set_max_deliveries`].
+    #[must_use]
+    pub fn max_deliveries(mut self, count: u32) -> Self {
+        self.consumer.set_max_deliveries(count);
+        self
+    }
+
     /// Waits for the next message. The message before it is removed from the inbox now, so an
     /// application that ends while it handles a message gets this one again. Cancel safe.
     ///

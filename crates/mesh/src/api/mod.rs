@@ -24,6 +24,7 @@ pub(crate) mod inbox;
 pub(crate) mod invitations;
 mod leaders;
 pub(crate) mod life;
+pub(crate) mod locked_update;
 pub(crate) mod mail;
 pub(crate) mod many;
 mod members;
@@ -69,6 +70,7 @@ use crate::storage::{Health, OthersFile, Store};
 /// | job | calls | when two nodes write at once |
 /// |---|---|---|
 /// | one value, the newest wins | `set`, `get`, `delete` | the later clock wins |
+/// | several nodes edit one value | `update_with` | they take turns, which needs the voters |
 /// | no write may be lost | `put`, `siblings` | both stay until somebody writes again |
 /// | counting | `incr`, `counter` | the sum of both |
 /// | membership | `add`, `remove`, `members` | an add wins over a concurrent remove |

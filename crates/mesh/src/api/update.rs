@@ -166,7 +166,7 @@ impl Mesh {
         update: Update,
         condition: Condition,
     ) -> Result<Receipt, UpdateError> {
-        self.update_with(key_of(&key)?, update, None, condition).await
+        self.write_update(key_of(&key)?, update, None, condition).await
     }
 
     /// Writes as [`Mesh::update_if`] does, and lets what is written expire after `ttl`, in steps of
@@ -186,10 +186,10 @@ impl Mesh {
         if matches!(update, Update::Increment(_)) {
             self.require_version_2().await?;
         }
-        self.update_with(key_of(&key)?, update, Some(ttl), condition).await
+        self.write_update(key_of(&key)?, update, Some(ttl), condition).await
     }
 
-    async fn update_with(
+    async fn write_update(
         &self,
         key: Key,
         update: Update,

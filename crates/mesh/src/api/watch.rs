@@ -10,7 +10,7 @@ use crate::node_task::watch::{Start, Watch};
 /// # Watching values
 impl Mesh {
     /// Watches the keys that begin with `prefix` (empty: all keys), from now on. The node's own
-    /// writes are changes as well.
+    /// writes are changes as well, and so is the expiry of a value or of a part of it.
     ///
     /// # Errors
     /// Fails only if the node has stopped.

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use knhk_mesh_core::WIRE_VERSION;
 use knhk_mesh_core::error::{StoreFault, WriteError, in_words, wrong_clock};
+use knhk_mesh_core::mail::MailId;
 
 use super::obstacle::{Obstacle, ObstacleKind};
 use super::{Credential, Quota};
@@ -186,6 +187,17 @@ pub enum Problem {
         how = how_to_read(.0)
     )]
     InboxFull(String),
+    /// The readers of an inbox at this node keep ending while they work on one message.
+    #[error("{}", redelivered(agent, *id, *deliveries))]
+    #[non_exhaustive]
+    Redelivered {
+        /// The agent; empty for the node itself.
+        agent: String,
+        /// The id of the message.
+        id: MailId,
+        /// How often it was handed out, and not finished.
+        deliveries: u32,
+    },
     /// A quota is used to 80 % or more.
     #[error("{}", .0.warning())]
     Quota(Quota),
@@ -530,6 +542,18 @@ fn how_to_read(address: &str) -> String {
     }
 }
 
+fn redelivered(agent: &str, id: MailId, deliveries: u32) -> String {
+    let (reader, flag) = match agent {
+        "" => ("this node", String::new()),
+        _ => (agent, format!(" --as {agent}")),
+    };
+    format!(
+        "the message {id} for {reader} was handed out {deliveries} times and never finished, so \
+         its reader may fail at it. `knhk-mesh inbox{flag} --keep` shows it, and a reader with \
+         `max_deliveries` returns it to its sender"
+    )
+}
+
 fn capitalised(text: &str) -> String {
     let mut chars = text.chars();
     chars.next().map(|first| first.to_ascii_uppercase()).into_iter().chain(chars).collect()
@@ -571,6 +595,7 @@ impl Problem {
             },
             Problem::MailStuck { .. } => "mail_stuck",
             Problem::InboxFull(_) => "inbox_full",
+            Problem::Redelivered { .. } => "redelivered",
             Problem::Quota(_) => "quota",
             Problem::Ends(credential) => credential.kind.problem(),
             Problem::OtherRoom { .. } => "other_room",
@@ -599,6 +624,7 @@ impl Problem {
             | Problem::RecordsDropped { who, .. }
             | Problem::PeerNotAdmitted { who, .. } => who,
             Problem::MailStuck { to, .. } | Problem::InboxFull(to) => to,
+            Problem::Redelivered { agent, .. } => agent,
             Problem::Quota(quota) => quota.kind.name(),
             Problem::PartFailed { part, .. } => part,
             Problem::DomainOffline { name, .. } => name,

@@ -123,7 +123,7 @@ impl Context {
     }
 
     /// A number that no other start draws, even with the same seed and a clock that was set back.
-    pub(super) fn unique_random(&self) -> u64 {
+    pub(crate) fn unique_random(&self) -> u64 {
         getrandom::u64().unwrap_or_else(|_| self.random())
     }
 

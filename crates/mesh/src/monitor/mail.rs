@@ -12,6 +12,8 @@ const STUCK_AFTER: Duration = Duration::from_secs(10);
 /// The same if this node does not watch the member. By then, the link with one that crashed has
 /// ended, also with the longest idle timeout.
 const UNWATCHED_STUCK_AFTER: Duration = Duration::from_secs(65);
+/// A message is a problem once so many readers have failed at it. One may just have restarted.
+const MIN_FAILURES: u32 = 2;
 /// The most receivers that get a problem of their own.
 const MAX_NAMED: usize = 10;
 
@@ -44,5 +46,18 @@ pub(super) fn assess(view: &NodeView<'_>, names: &Names<'_>) -> (Vec<Undelivered
         all.push(Undelivered { to, name, messages: backlog.messages, is_here });
     }
     problems.truncate(MAX_NAMED);
+    problems.extend(redelivered(view));
     (all, problems)
+}
+
+/// For each agent of this node, the oldest message at which its readers keep failing.
+fn redelivered(view: &NodeView<'_>) -> Vec<Problem> {
+    let mut problems: Vec<Problem> = Vec::new();
+    for (agent, id, deliveries) in view.failed_messages() {
+        let is_named = problems.iter().any(|problem| problem.subject() == &*agent);
+        if deliveries >= MIN_FAILURES && !is_named && problems.len() < MAX_NAMED {
+            problems.push(Problem::Redelivered { agent: agent.to_string(), id, deliveries });
+        }
+    }
+    problems
 }

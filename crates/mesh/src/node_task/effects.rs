@@ -20,6 +20,7 @@ use tokio::sync::{Notify, oneshot};
 
 use super::Shared;
 use super::arrivals::Arrivals;
+use super::catch_up::CatchUp;
 use super::dedup::{Dedup, IdempotencyKey};
 use super::dialler::Dialler;
 use super::guarded::Guarded;
@@ -49,6 +50,8 @@ type DenialReply = oneshot::Sender<Result<bool, AdmissionError>>;
 /// Everything that the node's effects act on.
 pub(super) struct Effects {
     pub(super) links: Links,
+    /// `None` once the start of the node is over.
+    pub(super) catch_up: Option<Box<CatchUp>>,
     pub(super) watchers: Watchers,
     pub(super) subscribers: Subscribers,
     pub(super) arrivals: Arrivals,
@@ -117,6 +120,7 @@ impl Effects {
     ) -> Self {
         Effects {
             links: Links::default(),
+            catch_up: None,
             watchers: Watchers::default(),
             subscribers: Subscribers::default(),
             arrivals: Arrivals::default(),
@@ -337,6 +341,12 @@ impl Sink for Effects {
     fn sync_kept(&mut self) {
         if let Some(others) = &self.others {
             others.request_sync();
+        }
+    }
+
+    fn reconciled(&mut self, peer: PeerIx, scope: Scope) {
+        if let Some(catch_up) = &mut self.catch_up {
+            catch_up.note_complete(peer, scope);
         }
     }
 

@@ -24,7 +24,7 @@ use knhk_mesh_core::error::WriteError;
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::mail::MailId;
 use knhk_mesh_core::messages::{Call, Receipt};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::budget::{Class, LinkBudgets};
@@ -125,11 +125,14 @@ type AnyResult = Box<dyn Any + Send>;
 pub(crate) struct CommandQueue {
     pub(super) receiver: mpsc::Receiver<Command>,
     pub(super) limits_writes: Arc<AtomicBool>,
+    pub(super) caught_up: watch::Sender<bool>,
 }
 
 /// Keeps the node task running. Writes use it directly, which saves upgrading a weak handle.
 pub(crate) struct NodeOwner {
     commands: mpsc::Sender<Command>,
+    /// The callers that wait are its only receivers.
+    caught_up: watch::Sender<bool>,
     limits_writes: Arc<AtomicBool>,
     budgets: Arc<LinkBudgets>,
     background: Background,
@@ -140,8 +143,30 @@ impl NodeOwner {
     pub(crate) fn new(budgets: Arc<LinkBudgets>, background: Background) -> (Self, CommandQueue) {
         let (sender, receiver) = mpsc::channel(MAX_COMMANDS);
         let limits_writes = Arc::<AtomicBool>::default();
-        let queue = CommandQueue { receiver, limits_writes: Arc::clone(&limits_writes) };
-        (NodeOwner { commands: sender, limits_writes, budgets, background }, queue)
+        let caught_up = watch::Sender::new(false);
+        let queue = CommandQueue {
+            receiver,
+            limits_writes: Arc::clone(&limits_writes),
+            caught_up: caught_up.clone(),
+        };
+        (NodeOwner { commands: sender, caught_up, limits_writes, budgets, background }, queue)
+    }
+
+    pub(crate) fn is_caught_up(&self) -> bool {
+        *self.caught_up.borrow()
+    }
+
+    /// Waits until the node has [caught up](super::catch_up); `None` if it stops first.
+    pub(crate) async fn until_caught_up(&self) -> Option<()> {
+        let mut caught_up = self.caught_up.subscribe();
+        // The task asks its peers sooner if somebody waits. If the queue is full, it is awake.
+        let _ = self.commands.try_send(Command::RunNow(Box::new(|_| ())));
+
+        tokio::select! {
+            biased;
+            _ = caught_up.wait_for(|is_caught_up| *is_caught_up) => Some(()),
+            () = self.stopped() => None,
+        }
     }
 
     pub(crate) fn handle(&self) -> NodeHandle {

@@ -159,6 +159,9 @@ impl NodeTask {
             self.trust.doubts.lock().hear_clock(link.node(), digest.wall, delay, self.clock.now());
         }
 
+        if let Some(catch_up) = &mut self.effects.catch_up {
+            catch_up.note_root(&self.node, via, &message);
+        }
         self.input(Input::Control(via, &message));
     }
 
@@ -203,6 +206,9 @@ impl NodeTask {
             self.effects.meter.note_records(fields.author, count, waited, age);
         }
 
+        if let Some(catch_up) = &mut self.effects.catch_up {
+            catch_up.note_frame(fields.hlc_max.wall());
+        }
         self.input(Input::Verified(via, lane, message));
         self.effects.arrivals.note(&self.node, now, via, message);
 

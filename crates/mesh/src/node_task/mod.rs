@@ -16,11 +16,13 @@ mod admission;
 mod arrivals;
 mod audit;
 pub(crate) mod budget;
+mod catch_up;
 mod compaction;
 pub(crate) mod dedup;
 mod deliveries;
 mod dialler;
 mod effects;
+mod expiries;
 pub(crate) mod guarded;
 mod handle;
 pub(crate) mod inboxes;
@@ -119,6 +121,9 @@ struct NodeTask {
     commands: mpsc::Receiver<Command>,
     /// Tells the handles whether the throttle is active.
     limits_writes: Arc<AtomicBool>,
+    /// Tells the handles whether the node has [caught up](catch_up).
+    caught_up: tokio::sync::watch::Sender<bool>,
+    was_recovering: bool,
     /// Functions that wait until the state shows every write that was acknowledged before them.
     functions: VecDeque<(Mark, Function)>,
     /// The callers that wait until a condition holds.
@@ -254,8 +259,11 @@ impl NodeTask {
         self.check_clock();
         self.check_addresses();
         self.fire_timers();
+        self.check_catch_up();
+        self.report_expiries();
         self.run_functions();
         self.context().serve_inboxes();
+        self.follow_up();
         self.wake_waiters();
         self.show_observer();
     }
@@ -293,6 +301,8 @@ impl NodeTask {
             self.effects.questions.next_due,
             self.effects.withheld.next_deadline(),
             self.effects.throttle.next_deadline(),
+            self.effects.catch_up.as_ref().and_then(|catch_up| catch_up.deadline),
+            self.effects.watchers.next_check,
         ];
         others.into_iter().flatten().fold(node, Instant::min)
     }
@@ -336,6 +346,9 @@ impl NodeTask {
                 match self.node.add_peer(self.clock.now(), node, &mut self.effects) {
                     Some(peer) => {
                         self.effects.links.insert(peer, link);
+                        if let Some(catch_up) = &mut self.effects.catch_up {
+                            catch_up.link_up(peer, self.node.mesh_time(self.clock.now()));
+                        }
                         self.effects.reachability.note_heard(&self.node, node);
                         self.input(Input::LinkUp { node, dialled });
                         self.send_requests(node);

@@ -237,9 +237,23 @@ impl TaskContext<'_> {
         self.tell(asker, true, encode(&Answer::Reply(Err(why))));
     }
 
+    /// Returns the messages and ends the questions at which their readers have failed too often.
+    fn return_refused(&mut self) {
+        let refused = self.effects.inboxes.lock().take_refused();
+        for (id, failures) in refused {
+            let asker = self.effects.inboxes.lock().end(id, Ending::Refused);
+            match asker {
+                // Askers of earlier releases could not decode a new cause.
+                Some(asker) => self.refuse(asker, Unanswerable::Detached),
+                None => self.node.return_failed(self.now, id, failures, self.effects),
+            }
+        }
+    }
+
     /// Does what has become due since the last turn of the node task.
     pub(super) fn serve_inboxes(&mut self) {
         self.trace_arrivals();
+        self.return_refused();
         let now = Instant::now();
         let (withdrawn, failed) = {
             let mut inboxes = self.effects.inboxes.lock();

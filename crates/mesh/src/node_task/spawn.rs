@@ -4,10 +4,11 @@ use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use knhk_mesh_core::node::Node;
+use knhk_mesh_core::node::{Contacts, Node};
 use tokio::sync::{Notify, mpsc};
 
 use super::addresses::OwnAddresses;
+use super::catch_up::CatchUp;
 use super::inboxes::Inboxes;
 use super::spans::Spans;
 use super::watchdog::Watchdog;
@@ -63,10 +64,17 @@ impl Parts {
         }
 
         let hello_digest = transport.hello_digest();
+        let has_seeds = dialler.contacts() != Contacts::None;
+        let mut effects = Effects::new(store, others, dialler, requests, hello_digest, self.shared);
+        effects.catch_up = CatchUp::begin(&mut node, has_seeds);
+        self.commands.caught_up.send_replace(effects.catch_up.is_none());
+
         let task = NodeTask {
+            caught_up: self.commands.caught_up,
+            was_recovering: node.is_recovering(),
             watchdog: Watchdog::begin(&mut node, &clock, self.is_copy),
             node,
-            effects: Effects::new(store, others, dialler, requests, hello_digest, self.shared),
+            effects,
             clock,
             addresses: self.addresses,
             trust: transport.trust(),

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use knhk_mesh_core::error::WriteError;
 use knhk_mesh_core::identity::NodeId;
+use knhk_mesh_core::mail::MailId;
 use knhk_mesh_core::node::Node;
 use knhk_mesh_core::partition::WATCH_ALL_UP_TO;
 use knhk_mesh_core::time::{Now, WallMs};
@@ -134,6 +135,11 @@ impl NodeView<'_> {
     /// Whether `agent` is attached to this node or reads its inbox.
     pub(crate) fn agent_standing(&self, agent: &str) -> Option<Standing> {
         self.effects.inboxes.lock().standing(agent)
+    }
+
+    /// The agent, the id and the number of failures of each message at which a reader has failed.
+    pub(crate) fn failed_messages(&self) -> Vec<(Arc<str>, MailId, u32)> {
+        self.effects.inboxes.lock().failed_messages(self.node.inbox())
     }
 
     /// Whether the node is about to leave the mesh.

@@ -14,6 +14,7 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_core::Stream;
@@ -22,9 +23,11 @@ use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::time::{Hlc, WallMs};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
-use super::NodeHandle;
+use super::expiries::{Changed, Expiries};
 use super::position::{LogId, Position, new_log_id};
+use super::{NodeHandle, NodeTask};
 use crate::protocol::files::is_reserved;
 
 /// The most changed keys that wait for a watcher, besides the keys that existed at its start.
@@ -35,8 +38,9 @@ const MAX_AT_ONCE: usize = 256;
 const LOG_CAPACITY: usize = 65_536;
 /// The change number of a key that existed when the watch began.
 const EXISTED: u64 = 0;
-
-type Changed = (Key, ValueKind);
+/// An expiry is reported so many milliseconds late. Otherwise a small correction of the mesh time
+/// could let the watcher read the value once more, and never learn of its end.
+const EXPIRY_DELAY_MS: u64 = 100;
 
 /// A key after its newest change.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -195,6 +199,7 @@ struct Waiting {
 struct Log {
     end: Arc<End>,
     kept: VecDeque<Changed>,
+    expiries: Expiries,
 }
 
 /// The last change of a log. Every watcher has been offered it.
@@ -211,9 +216,9 @@ impl End {
 }
 
 impl Log {
-    fn new() -> Self {
+    fn new(now: WallMs) -> Self {
         let end = Arc::new(End { log: new_log_id(), number: AtomicU64::new(0) });
-        Log { end, kept: VecDeque::new() }
+        Log { end, kept: VecDeque::new(), expiries: Expiries::new(now) }
     }
 
     fn last(&self) -> u64 {
@@ -238,8 +243,9 @@ pub(crate) enum Start {
 }
 
 impl Feed {
-    fn offer(&self, number: u64, changed: &Changed) {
+    fn offer(&self, number: u64, changed: &Changed, capacity: usize) {
         let mut waiting = self.state.lock();
+        waiting.capacity = waiting.capacity.max(capacity);
         if !waiting.all.insert(changed.clone()) {
             return;
         }
@@ -295,6 +301,8 @@ pub(crate) struct Watchers {
     feeds: Vec<Weak<Feed>>,
     /// The log of each scope, from its first watch on.
     logs: [Option<Log>; 2],
+    /// When the node task has to look for expiries.
+    pub(super) next_check: Option<Instant>,
 }
 
 impl Watchers {
@@ -303,10 +311,11 @@ impl Watchers {
         &mut self,
         (scope, prefix): (Scope, Bytes),
         start: Start,
+        now: WallMs,
         existing: impl FnOnce() -> BTreeSet<Changed>,
     ) -> Arc<Feed> {
         self.feeds.retain(|feed| feed.strong_count() > 0);
-        let log = self.logs[scope as usize].get_or_insert_with(Log::new);
+        let log = self.logs[scope as usize].get_or_insert_with(|| Log::new(now));
         let read = match start {
             Start::Now => log.end.at(log.last()),
             Start::WithExisting => Position { rest: [1, 0], ..log.end.at(log.last()) },
@@ -335,10 +344,17 @@ impl Watchers {
     pub(crate) fn changed(&mut self, scope: Scope, kind: ValueKind, key: &[u8]) {
         let Some(log) = &mut self.logs[scope as usize] else { return };
         let Ok(changed) = Key::try_from(key).map(|key| (key, kind)) else { return };
+        log.expiries.note_change(&changed);
+        self.report(scope, changed, CAPACITY);
+    }
+
+    /// Logs a change, and offers it to the watchers, whose queues get at least this `capacity`.
+    fn report(&mut self, scope: Scope, changed: Changed, capacity: usize) {
+        let Some(log) = &mut self.logs[scope as usize] else { return };
         let number = log.last() + 1;
         for feed in self.feeds.iter().filter_map(Weak::upgrade) {
-            if feed.scope == scope && key.starts_with(&feed.prefix) {
-                feed.offer(number, &changed);
+            if feed.scope == scope && changed.0.as_bytes().starts_with(&feed.prefix) {
+                feed.offer(number, &changed, capacity);
             }
         }
         if log.kept.len() == LOG_CAPACITY {
@@ -346,6 +362,37 @@ impl Watchers {
         }
         log.kept.push_back(changed);
         log.end.number.store(number, Ordering::Release);
+    }
+}
+
+impl NodeTask {
+    /// Tells the watchers of the values that have expired, and sets the timer for the next ones.
+    pub(super) fn report_expiries(&mut self) {
+        let watchers = &mut self.effects.watchers;
+        watchers.next_check = None;
+
+        for scope in Scope::ALL {
+            let Some(log) = &mut watchers.logs[scope as usize] else { continue };
+            let mesh_time = self.node.mesh_time(self.clock.now());
+            let now = WallMs(mesh_time.0.saturating_sub(EXPIRY_DELAY_MS));
+
+            // All keys may expire at once, faster than any watcher reads.
+            let capacity = CAPACITY + log.expiries.len();
+            let expired = log.expiries.step(self.node.store(scope), now);
+            let next_step = log.expiries.next_step();
+            for changed in expired {
+                watchers.report(scope, changed, capacity);
+            }
+
+            // Without a watcher, the node's own timers are frequent enough.
+            if let Some(next_step) = next_step
+                && watchers.feeds.iter().any(|feed| feed.strong_count() > 0)
+            {
+                let wait = Duration::from_millis(next_step.0.saturating_sub(now.0).max(1));
+                let at = Instant::now() + wait;
+                watchers.next_check = Some(watchers.next_check.map_or(at, |other| other.min(at)));
+            }
+        }
     }
 }
 
@@ -362,6 +409,8 @@ impl Drop for Watchers {
 mod tests {
     use super::*;
 
+    const NOW: WallMs = WallMs(0);
+
     fn offer(watchers: &mut Watchers, key: &str) {
         watchers.changed(Scope::Mesh, ValueKind::Lww, key.as_bytes());
     }
@@ -376,7 +425,7 @@ mod tests {
     #[tokio::test]
     async fn a_watcher_gets_the_keys_of_its_prefix_and_each_of_them_once() {
         let mut watchers = Watchers::default();
-        let tasks = watchers.add((Scope::Mesh, "task/".into()), Start::Now, BTreeSet::new);
+        let tasks = watchers.add((Scope::Mesh, "task/".into()), Start::Now, NOW, BTreeSet::new);
         for key in ["task/2", "note", "task/1", "task/2"] {
             offer(&mut watchers, key);
         }
@@ -391,7 +440,7 @@ mod tests {
     async fn a_slow_watcher_gets_the_newest_changes_and_the_number_of_the_others() {
         let mut watchers = Watchers::default();
         let existing = BTreeSet::from([("there".try_into().unwrap(), ValueKind::Lww)]);
-        let feed = watchers.add((Scope::Mesh, Bytes::new()), Start::WithExisting, || existing);
+        let feed = watchers.add((Scope::Mesh, Bytes::new()), Start::WithExisting, NOW, || existing);
         (0..CAPACITY + 3).for_each(|i| offer(&mut watchers, &i.to_string()));
         assert_eq!(feed.changed().await, Err(WatchError::Lagged(3)));
         assert_eq!(next_of(&feed).await, "2");
@@ -402,12 +451,12 @@ mod tests {
         let mut watchers = Watchers::default();
         let tasks = || (Scope::Mesh, Bytes::from("task/"));
         let start =
-            Start::After(watchers.add(tasks(), Start::Now, BTreeSet::new).state.lock().read);
+            Start::After(watchers.add(tasks(), Start::Now, NOW, BTreeSet::new).state.lock().read);
         offer(&mut watchers, "task/1");
         (1..LOG_CAPACITY).for_each(|_| offer(&mut watchers, "other"));
-        assert_eq!(next_of(&watchers.add(tasks(), start, BTreeSet::new)).await, "task/1");
+        assert_eq!(next_of(&watchers.add(tasks(), start, NOW, BTreeSet::new)).await, "task/1");
         offer(&mut watchers, "other");
-        let feed = watchers.add(tasks(), start, BTreeSet::new);
+        let feed = watchers.add(tasks(), start, NOW, BTreeSet::new);
         assert_eq!(feed.changed().await, Err(WatchError::Lagged(0)));
     }
 }

@@ -323,6 +323,8 @@ impl Queue {
     pub(super) async fn accept(&self, task: Task, options: TakeOptions) -> Result<Next, TaskError> {
         // Until it is kept, the lease gives the task back if this call fails or is cancelled.
         let lease = self.lease(options.nonce);
+        // The link with the leader may be new, and show that this node has missed more.
+        self.mesh.until_caught_up().await.map_err(ClaimError::from)?;
         let task = self.verified(vec![task], Source::Take).await?.pop();
         let task = task.ok_or(ClaimError::Unavailable)?;
         let Some(rejection) = task.rejected.clone() else {
@@ -351,6 +353,7 @@ impl Queue {
     pub(super) async fn ask_for_task(&self, options: TakeOptions) -> Result<Outcome, TaskError> {
         let TakeOptions { nonce, worker, ttl, until_empty, .. } = options;
         let take = self.take_request(options);
+        self.mesh.until_caught_up().await.map_err(ClaimError::from)?;
 
         // If this call is cancelled, the lease gives back what the request may have taken.
         let lease = self.lease(nonce);

@@ -232,6 +232,13 @@ impl Queue {
         let prefetcher = &self.mesh.inner.leaders.prefetcher;
         let holder = self.mesh.holder(0);
 
+        // Results do not wait until the node has caught up. The worker's next take does.
+        if request.finish.is_empty() && request.give_back.is_empty() {
+            self.mesh.until_caught_up().await.map_err(ClaimError::from)?;
+        } else if !self.mesh.is_caught_up() {
+            return Ok(None);
+        }
+
         let mut nonces = &request.take[..];
         if !is_prefetch {
             // What the node has prefetched is next in the queue, and single takes will get it.
@@ -276,6 +283,7 @@ impl Queue {
             self.note_seen_task(request.worker);
         }
 
+        self.mesh.until_caught_up().await.map_err(ClaimError::from)?;
         let verified = self.verified(granted, Source::Take).await?;
         let mut tasks = Vec::with_capacity(first + verified.len());
         let mut releases = Vec::new();

@@ -61,8 +61,13 @@ impl Queue {
     pub(super) async fn send_result(
         &self,
         finish: TaskOp,
-        next: Option<TakeOptions>,
+        mut next: Option<TakeOptions>,
     ) -> Result<Outcome, TaskError> {
+        // A result does not wait until the node has caught up. The worker's next take does.
+        if !self.mesh.is_caught_up() {
+            next = None;
+        }
+
         let prefetcher = &self.mesh.inner.leaders.prefetcher;
         let Some(next) = next else {
             return super::refusal_as_error(prefetcher.finish(self.request_for(0, finish)).await?);

@@ -75,6 +75,16 @@ impl Claim {
         if self.may_be_held { self.deadline.left() } else { Duration::ZERO }
     }
 
+    /// The end of the current lease; `None` if the claim is lost.
+    pub(crate) fn deadline(&self) -> Option<Deadline> {
+        self.may_be_held.then(|| self.deadline.clone())
+    }
+
+    /// Ends the use of the claim without freeing it.
+    pub(crate) fn let_expire(mut self) {
+        self.may_be_held = false;
+    }
+
     async fn act(&mut self, action: Action) -> Result<Option<u64>, ClaimError> {
         let result = self.client.act(&self.name, &self.holder, action).await;
         self.note_result(&result);

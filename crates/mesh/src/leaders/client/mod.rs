@@ -13,6 +13,7 @@ mod renewer;
 mod settings;
 pub(crate) mod subscriptions;
 mod tasks;
+mod update_queues;
 pub(crate) mod vanished;
 pub(crate) mod voter_status;
 
@@ -38,6 +39,7 @@ use probe::Probes;
 use renewer::Renewer;
 use subscriptions::Subscriptions;
 use tasks::TaskRequests;
+use update_queues::UpdateQueues;
 use vanished::SeenQueues;
 
 /// The longest pause before a request to the leader is retried, unless this node is behind.
@@ -67,6 +69,7 @@ pub(crate) struct Client {
     probes: Probes,
     pub(crate) holds: Holds,
     pub(crate) seen_queues: SeenQueues,
+    pub(crate) update_queues: UpdateQueues,
     /// Notified when a request gets no answer from a leader.
     leader_missed: Notify,
 }
@@ -84,6 +87,7 @@ impl Client {
             probes: Probes::default(),
             holds: Holds::default(),
             seen_queues: SeenQueues::default(),
+            update_queues: UpdateQueues::default(),
             leader_missed: Notify::new(),
         }
     }

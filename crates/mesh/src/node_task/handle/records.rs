@@ -109,7 +109,7 @@ impl NodeHandle {
             let store = task.node.store(scope);
             let now = task.node.mesh_time(task.now);
             let existing = || store.live_keys_after(&prefix, &[], now).collect();
-            task.effects.watchers.add((scope, prefix.clone()), start, existing)
+            task.effects.watchers.add((scope, prefix.clone()), start, now, existing)
         });
         Some(Watch::new(feed.await?, self.clone()))
     }

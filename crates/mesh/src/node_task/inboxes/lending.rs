@@ -21,6 +21,12 @@ pub(super) struct Consumer {
     limit: usize,
     /// How many more it may hold while it is the only consumer of its inbox.
     prefetch: usize,
+    /// It refuses a message that has failed so often.
+    max_deliveries: u32,
+    /// Whether its end counts as a failure of the messages at which it works.
+    counts_failures: bool,
+    /// Its reader is about to end, and gets no further message.
+    is_ending: bool,
     lent: BTreeSet<MailId>,
     /// The messages that are lent to it, and that it has not fetched yet.
     ready: VecDeque<DirectMessage>,
@@ -33,6 +39,12 @@ impl Consumer {
         self.lent.remove(&id);
         self.ready.retain(|ready| ready.id != id);
         self.freed.notify_waiters();
+    }
+
+    /// The messages at which its reader works. It has not begun with prefetched ones.
+    fn current(&self) -> impl Iterator<Item = MailId> {
+        let is_fetched = |id: &MailId| self.ready.iter().all(|ready| ready.id != *id);
+        self.lent.iter().copied().take(self.limit).filter(is_fetched)
     }
 }
 
@@ -51,7 +63,7 @@ impl AgentInbox {
     fn has_capacity(&self, number: u64) -> bool {
         self.consumers.get(&number).is_some_and(|consumer| {
             let prefetch = if self.consumers.len() == 1 { consumer.prefetch } else { 0 };
-            consumer.lent.len() < consumer.limit.saturating_add(prefetch)
+            !consumer.is_ending && consumer.lent.len() < consumer.limit.saturating_add(prefetch)
         })
     }
 
@@ -80,6 +92,7 @@ impl AgentInbox {
     fn forget(&mut self, id: MailId) {
         self.questions.remove(&id);
         self.free.remove(&id);
+        self.refused.remove(&id);
         if let Some(consumer) = self.lent.remove(&id).and_then(|to| self.consumers.get_mut(&to)) {
             consumer.give_up(id);
         }
@@ -97,9 +110,19 @@ impl InboxTable {
         self.begin_reading(agent);
         self.last_consumer += 1;
         let (number, freed) = (self.last_consumer, Arc::<Notify>::default());
-        let (lent, ready) = Default::default();
-        let consumer = Consumer { limit, prefetch: 0, lent, ready, freed: freed.clone() };
+        let consumer = Consumer {
+            limit,
+            prefetch: 0,
+            max_deliveries: u32::MAX,
+            counts_failures: true,
+            is_ending: false,
+            lent: BTreeSet::new(),
+            ready: VecDeque::new(),
+            freed: freed.clone(),
+        };
+
         let entry = self.entry(agent);
+        entry.free.append(&mut entry.refused);
         entry.consumers.insert(number, consumer);
         (number, Arc::clone(&entry.turn), freed)
     }
@@ -110,12 +133,35 @@ impl InboxTable {
         }
     }
 
+    pub(crate) fn set_max_deliveries(&mut self, agent: &str, number: u64, count: u32) {
+        if let Some(consumer) = self.entry(agent).consumers.get_mut(&number) {
+            consumer.max_deliveries = count;
+        }
+    }
+
+    pub(crate) fn ignore_failures(&mut self, agent: &str, number: u64) {
+        if let Some(consumer) = self.entry(agent).consumers.get_mut(&number) {
+            consumer.counts_failures = false;
+        }
+    }
+
+    /// Notes that the reader of the message `id` will begin with no further one.
+    pub(crate) fn note_last(&mut self, agent: &str, id: MailId) {
+        let Some(entry) = self.by_agent.get_mut(agent) else { return };
+        if let Some(consumer) = entry.lent.get(&id).and_then(|to| entry.consumers.get_mut(to)) {
+            consumer.is_ending = true;
+            consumer.counts_failures = false;
+        }
+    }
+
     /// Moves the message `id` to this consumer, if another one holds it.
     pub(crate) fn take_over(&mut self, agent: &str, number: u64, id: MailId) {
         let entry = self.entry(agent);
         let Some(holder) = entry.lent.get_mut(&id) else { return };
         if let Some(former) = entry.consumers.get_mut(&std::mem::replace(holder, number)) {
             former.give_up(id);
+            // Its reader has not begun with the others.
+            former.counts_failures = false;
         }
         entry.consumers.entry(number).and_modify(|consumer| _ = consumer.lent.insert(id));
     }
@@ -123,10 +169,20 @@ impl InboxTable {
     /// Removes a consumer, and frees its messages for the others.
     pub(crate) fn remove_consumer(&mut self, agent: &str, number: u64) {
         let Some(entry) = self.by_agent.get_mut(agent) else { return };
-        for id in entry.consumers.remove(&number).into_iter().flat_map(|consumer| consumer.lent) {
-            entry.lent.remove(&id);
-            entry.free.insert(id);
-            self.open.set_shown(id, false);
+        let mut failed = Vec::new();
+        if let Some(consumer) = entry.consumers.remove(&number) {
+            if consumer.counts_failures {
+                failed.extend(consumer.current());
+            }
+            for id in consumer.lent {
+                entry.lent.remove(&id);
+                entry.free.insert(id);
+                self.open.set_shown(id, false);
+            }
+        }
+
+        for id in failed {
+            self.note_failure(agent, id);
         }
         self.pass_turn(agent);
         self.end_reading(agent);
@@ -148,7 +204,18 @@ impl InboxTable {
         let Some(entry) = self.by_agent.get_mut(agent) else { return Next::WaitForCapacity };
         let Some(consumer) = entry.consumers.get_mut(&number) else { return Next::WaitForCapacity };
         if let Some(message) = consumer.ready.pop_front() {
-            return Next::Take(message);
+            let id = message.id;
+            let failures = self.failures.get(&id).map_or(0, |failures| failures.count);
+            if failures < consumer.max_deliveries {
+                return Next::Take(message);
+            }
+
+            // The node task returns it in the turn of that fetch.
+            consumer.give_up(id);
+            entry.lent.remove(&id);
+            entry.refused.insert(id);
+            self.refused.push((id, failures));
+            return Next::Fetch;
         }
         if !entry.has_capacity(number) {
             return Next::WaitForCapacity;
@@ -185,8 +252,9 @@ impl InboxTable {
             let stored = || inbox.get(id).map(|received| DirectMessage::copy(id, received));
             free = self.open.message(id).cloned().or_else(stored);
             if free.is_none() {
-                // The inbox has evicted it.
+                // The inbox has evicted or returned it.
                 entry.free.remove(&id);
+                self.failures.remove(&id);
             }
         }
         let mut stored = inbox.unread_after(agent, entry.lent_up_to).peekable();
@@ -211,9 +279,11 @@ impl InboxTable {
     pub(crate) fn remove(&mut self, agent: &str, ids: &RangeInclusive<MailId>) {
         let Some(entry) = self.by_agent.get_mut(agent) else { return };
         let lent = entry.lent.range(ids.clone()).map(|(id, _)| id);
-        let removed: Vec<MailId> = lent.chain(entry.free.range(ids.clone())).copied().collect();
+        let others = entry.free.range(ids.clone()).chain(entry.refused.range(ids.clone()));
+        let removed: Vec<MailId> = lent.chain(others).copied().collect();
         for id in removed {
             entry.forget(id);
+            self.failures.remove(&id);
             self.open.set_shown(id, true);
         }
     }

@@ -5,6 +5,7 @@
 //! messages at once, and a question reaches its reader without another trip to the node task. No
 //! operation scans all agents.
 
+mod deliveries;
 mod lending;
 mod open;
 
@@ -21,6 +22,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::protocol::{AgentState, Standing, Unanswerable};
+use deliveries::Failures;
 use lending::Consumer;
 pub(crate) use lending::Next;
 pub use open::ReplyError;
@@ -75,6 +77,9 @@ pub(crate) struct InboxTable {
     /// The attached agents without an entry, which would take 600 bytes for each.
     unused: HashMap<Arc<str>, AgentState>,
     open: OpenQuestions,
+    failures: BTreeMap<MailId, Failures>,
+    /// The messages that have to return to their senders, each with its number of failures.
+    refused: Vec<(MailId, u32)>,
     /// When to check whether an agent is still there.
     checks: BTreeSet<(Instant, Arc<str>)>,
     /// Outgoing questions whose askers have stopped waiting.
@@ -103,7 +108,10 @@ struct AgentInbox {
     lent: BTreeMap<MailId, u64>,
     /// The questions that are not lent, and the stored messages that were given back.
     free: BTreeSet<MailId>,
-    /// Each stored message up to here is lent, free or removed.
+    /// The messages that a consumer has refused. Those that cannot be returned stay here until the
+    /// next consumer begins.
+    refused: BTreeSet<MailId>,
+    /// Each stored message up to here is lent, free, refused or removed.
     lent_up_to: Option<MailId>,
     /// Whether the node is known to have no stored message after `lent_up_to`.
     has_no_more: bool,

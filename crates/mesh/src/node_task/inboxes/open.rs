@@ -172,6 +172,7 @@ impl InboxTable {
             open.ended.pop_first();
         }
         open.ended.insert(id, Ended { agent: message.agent.clone(), answer_by, how });
+        self.failures.remove(&id);
         let entry = self.entry(&message.agent);
         entry.asked_bytes -= size;
         entry.asked.remove(&id);
