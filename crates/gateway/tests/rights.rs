@@ -36,6 +36,8 @@ fn samples() -> Vec<Sample> {
         ("change_key", "x", json!({ "increment": 1 }), "write:x"),
         ("delete_key", "x", none(), "write:x"),
         ("set_keys", "", batch.clone(), "write:x"),
+        ("begin_update", "x", none(), "write:x"),
+        ("commit_update", "x?id=1", none(), "write:x"),
         ("put_file", "x", none(), "write:x"),
         ("delete_file", "x", none(), "write:x"),
         ("publish", "x", none(), "pub:x"),

@@ -1,19 +1,24 @@
 //! What every request has in common: a node, a scope, and the agent in whose name it is made.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use knhk_mesh::config::is_name;
 use knhk_mesh::{Mesh, SendError, Stopped};
 use serde_json::{Value, json};
+use tokio::time::timeout;
 
 use super::arguments::{Arguments, Parameter};
 use super::head::HeadBuilder;
 use super::headers::Headers;
 use super::rights::Authority;
 use super::route::{Route, describe_parameter};
-use crate::error::Error;
+use crate::error::{Code, Error};
 use crate::state::{Host, Served};
 use crate::types::NAME;
+
+/// The command line waits 5 s for an answer, and other clients longer.
+const CATCH_UP_WAIT: Duration = Duration::from_millis(3_500);
 
 /// One of the two states that a node holds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -128,6 +133,20 @@ pub(crate) struct Call {
     pub(crate) headers: Headers,
     /// Collects the status and headers of the answer.
     pub(crate) answer: HeadBuilder,
+}
+
+impl Call {
+    /// Waits until a node that has just started has caught up, for `limit` at most. A longer wait
+    /// would look like a node that hangs, so the client is told the cause and asks again.
+    pub(crate) async fn until_caught_up(&self, limit: Duration) -> Result<(), Error> {
+        let Ok(caught_up) = timeout(limit.min(CATCH_UP_WAIT), self.node.until_caught_up()).await
+        else {
+            let message = "this node has just started, and is still fetching what it has missed";
+            let help = "nothing has changed: try again; `knhk-mesh status` shows the progress";
+            return Err(Error::with_code(Code::Busy, message, help));
+        };
+        Ok(caught_up?)
+    }
 }
 
 impl FromContext for Call {

@@ -198,6 +198,7 @@ async fn take_task(wanted: TakeTask, call: Call) -> Result<Taken, Error> {
     }
     let mut options = TakeOptions::new(nonce, worker);
     (options.ttl, options.wait, options.until_empty) = (ttl(ttl_ms), wait, until_empty);
+    call.until_caught_up(options.ttl / 4).await?;
     let next = match &queues[..] {
         [only] if worker == 0 => {
             only.take_as(nonce, options.ttl, wait, until_empty).await.map(|next| (0, next))

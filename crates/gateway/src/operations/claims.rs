@@ -228,6 +228,15 @@ fn name_of_claim(name: Vec<u8>) -> Result<String, Error> {
     Ok(name)
 }
 
+/// Lets a take wait until the node has caught up. Clients count the lease from their request, and
+/// discard a grant that has less than half of it left.
+pub(super) async fn before_take(call: &Call, action: Action) -> Result<(), Error> {
+    match action {
+        Action::Take(ttl) => call.until_caught_up(ttl / 4).await,
+        _ => Ok(()),
+    }
+}
+
 async fn act_on_claim(wanted: ActOnClaim, call: Call) -> Result<Acted, Error> {
     let name = name_of_claim(wanted.name)?;
     let Act { action, nonce, ttl_ms } = wanted.act;
@@ -245,6 +254,7 @@ async fn act_on_claim(wanted: ActOnClaim, call: Call) -> Result<Acted, Error> {
         Verb::Release => Action::Release,
         Verb::Done => Action::Done,
     };
+    before_take(&call, action).await?;
     let acted = match done_for {
         Some(time) if action == Action::Done => {
             call.node.mark_claim_done(&name, nonce, time).await.map(|()| None)

@@ -50,6 +50,9 @@ operation! {
             /// The id of a letter that this stream takes from the one that holds it. It is not
             /// sent again.
             take_over: Option<String> = id_schema(),
+            /// A letter returns to its sender if so many streams without `once` have ended while
+            /// they held it.
+            max_deliveries: Option<usize> = json!({ "minimum": 1 }),
         },
         answer: Streamed<Lent>,
         errors: [Busy],
@@ -67,10 +70,19 @@ async fn borrow_letters(wanted: BorrowLetters, call: Call) -> Result<Streamed<Le
     if prefetch > MAX_LIMIT {
         return Err(Error::usage(format!("prefetch is at most {MAX_LIMIT}")));
     }
+    if wanted.max_deliveries == Some(0) {
+        return Err(Error::usage("max_deliveries is at least 1"));
+    }
     let taken_over = wanted.take_over.as_deref().map(parse_id).transpose()?;
     let permit = call.served.stream_permit()?;
     let mut consumer = call.node.consumer(limit);
     consumer.set_prefetch(if wanted.once { 0 } else { prefetch });
+    if wanted.once {
+        consumer.ignore_failures();
+    }
+    if let Some(count) = wanted.max_deliveries {
+        consumer.set_max_deliveries(u32::try_from(count).unwrap_or(u32::MAX));
+    }
     if let Some(id) = taken_over {
         consumer.take_over(id);
     }

@@ -4,6 +4,7 @@
 //! again.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use hyper::body::Bytes;
@@ -38,7 +39,7 @@ pub struct WholeQueued {
     /// Present if the node has not seen the agent. The message was sent all the same.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
-    /// With a warning, the most similar address at the receiver's node, if it has an agent.
+    /// With a warning, a similar address at the receiver's node, if there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub nearest: Option<String>,
     /// Present if the address was only the name of an agent: where that is, as `agent@node`.
@@ -97,13 +98,17 @@ pub struct WholeLetter {
     /// Present if it belongs to a trace: the parent for the work on it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub traceparent: Option<String>,
+    /// Present if it was handed out: how often, including to the reader that has it now.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub deliveries: Option<u32>,
 }
 
 impl WholeLetter {
     pub(super) fn new(node: &Mesh, message: DirectMessage, sender_name: Option<String>) -> Self {
         let answer_by_ms = node.answer_by(message.id).map(|time| time.0);
         let traceparent = node.trace_of(message.id).map(|context| context.to_string());
-        WholeLetter { letter: letter(message, sender_name), answer_by_ms, traceparent }
+        let deliveries = Some(node.deliveries(message.id)).filter(|count| *count > 0);
+        WholeLetter { letter: letter(message, sender_name), answer_by_ms, traceparent, deliveries }
     }
 }
 
@@ -282,6 +287,9 @@ async fn get_inbox(GetInbox { wait, alone }: GetInbox, call: Call) -> Result<Who
             .await
             .unwrap_or(Ok(()))?;
     }
+    if call.headers.wait.is_some() || !wait {
+        call.until_caught_up(Duration::MAX).await?;
+    }
     let (messages, left) = call.node.unread().await?;
     messages.iter().for_each(|one| call.host.seen.add(one.sender, &one.sender_agent));
     let names = if messages.is_empty() { Default::default() } else { call.node.labels().await? };
@@ -319,6 +327,9 @@ operation! {
             /// The ids of up to 128 more messages, with commas between them. Each is removed
             /// without the earlier ones.
             also: Option<String> = json!({ "pattern": "^[0-9]+-[0-9]+(,[0-9]+-[0-9]+){0,127}$" }),
+            /// Whether the stream that holds this message is about to end. It gets no further one,
+            /// and what it has besides does not count as handed out.
+            last: bool,
         },
         answer: (),
         errors: [; Code::WRITE_ERRORS],
@@ -327,13 +338,18 @@ operation! {
     }
 }
 
-async fn remove_read(RemoveRead { id, only, also }: RemoveRead, call: Call) -> Result<(), Error> {
+async fn remove_read(wanted: RemoveRead, call: Call) -> Result<(), Error> {
+    let RemoveRead { id, only, also, last } = wanted;
     let (id, node) = (parse_id(&id)?, &call.node);
     let others = also.iter().flat_map(|ids| ids.split(',')).map(parse_id);
     let others = others.collect::<Result<Vec<_>, _>>()?;
     if others.len() > MAX_ALSO {
         return Err(Error::usage(format!("also takes at most {MAX_ALSO} ids")));
     }
+    if last {
+        node.note_last_message(id);
+    }
+
     let first =
         async { if only { node.remove_message(id).await } else { node.remove_read(id).await } };
     // Together, so that they share a commit.

@@ -41,6 +41,7 @@ pub mod throttles;
 pub mod tokens;
 pub mod topics;
 pub mod topology;
+pub mod updates;
 pub mod usage;
 pub mod versions;
 mod waits;
@@ -63,6 +64,7 @@ macro_rules! table {
 
 table! {
     keys: ListKeys, GetKey, SetKey, ChangeKey, DeleteKey;
+    updates: BeginUpdate, CommitUpdate;
     watch: WatchKeys;
     files: ListFiles, GetFile, PutFile, DeleteFile;
     topics: Publish, Subscribe;

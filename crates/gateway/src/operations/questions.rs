@@ -40,7 +40,12 @@ async fn ask(Ask { address, timeout_ms, content }: Ask, call: Call) -> Result<Wh
         Ok(answer) => {
             let name = call.host.name_of(answer.sender).await?;
             let letter = letter(answer, name);
-            return Ok(WholeLetter { letter, answer_by_ms: None, traceparent: None });
+            return Ok(WholeLetter {
+                letter,
+                answer_by_ms: None,
+                traceparent: None,
+                deliveries: None,
+            });
         }
         Err(error) => error,
     };

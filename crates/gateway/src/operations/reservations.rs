@@ -72,6 +72,7 @@ async fn act_on_paths(wanted: ActOnPaths, call: Call) -> Result<Acted, Error> {
         Verb::Release => Action::Release,
         Verb::Done => Action::Done,
     };
+    super::claims::before_take(&call, action).await?;
     match call.node.act_on_paths(&wanted.project, &paths, nonce, action).await {
         Ok(fence) => Ok(Acted { fence }),
         Err(ClaimError::Taken(by)) => {

@@ -16,6 +16,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::seen::SeenAgents;
+use super::updates::Updates;
 use crate::types::Attach;
 
 /// How long the cached node names are used for letters.
@@ -33,6 +34,7 @@ type Names = BTreeMap<NodeId, String>;
 pub(crate) struct Host {
     pub(crate) node: Mesh,
     pub(crate) seen: SeenAgents,
+    pub(crate) updates: Updates,
     agents: Mutex<Agents>,
     names: Mutex<Option<(Instant, Names)>>,
 }
@@ -117,6 +119,13 @@ impl Agents {
 }
 
 impl Entry {
+    /// Whether `program` takes over the name of others that have all expired.
+    fn is_new(&self, program: Option<u64>) -> bool {
+        program.is_some_and(|program| !self.programs.contains_key(&program))
+            && !self.programs.is_empty()
+            && self.programs.values().all(|(renewed, ttl)| renewed.elapsed() >= *ttl)
+    }
+
     fn uses(&self, quota: QuotaKind) -> bool {
         match quota {
             QuotaKind::Skills => !self.declared.skills.is_empty(),
@@ -131,6 +140,7 @@ impl Host {
         Arc::new(Host {
             node,
             seen: Default::default(),
+            updates: Default::default(),
             agents: Default::default(),
             names: Default::default(),
         })
@@ -212,10 +222,11 @@ impl Host {
                 agents.limit_dormant();
                 (agents.with_quota(|| self.node.attach(declared.clone()))?, BTreeMap::new())
             }
-            Some(entry) if entry.declared.skills == declared.skills => {
+            Some(entry) if entry.declared.skills == declared.skills && !entry.is_new(program) => {
                 (entry.handle, entry.programs)
             }
-            // The skills of an attached agent cannot change, so attach it again.
+            // The skills of an attached agent cannot change, and the numbers of a program that has
+            // died must not count again. So attach it anew.
             Some(mut entry) => {
                 drop(entry.handle);
                 match agents.with_quota(|| self.node.attach(declared.clone())) {

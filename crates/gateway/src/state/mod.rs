@@ -7,6 +7,7 @@ mod page_tokens;
 mod processes;
 mod seen;
 mod tokens;
+pub(crate) mod updates;
 pub(crate) mod workers;
 
 use std::path::Path;

@@ -19,6 +19,9 @@ const MAX_SEEN: usize = 65_536;
 const MAX_CHECKED: usize = 1_024;
 const CHECK_CACHE_TTL: Duration = Duration::from_secs(1);
 
+/// A less similar name, by the Jaro-Winkler measure, is that of another agent and no typing error.
+const MIN_SIMILARITY: f64 = 0.8;
+
 type Checked = BTreeMap<String, (Instant, Option<Unknown>)>;
 
 #[derive(Debug, Default)]
@@ -103,5 +106,18 @@ fn nearest<'a>(wrong: &str, names: &'a [String]) -> Option<&'a String> {
     let wrong = wrong.to_ascii_lowercase();
     let similarity = |name: &str| strsim::jaro_winkler(&wrong, &name.to_ascii_lowercase());
     let rated = names.iter().filter(|name| !name.is_empty()).map(|name| (similarity(name), name));
-    rated.max_by(|a, b| a.0.total_cmp(&b.0)).map(|(_, name)| name)
+    let (similarity, name) = rated.max_by(|a, b| a.0.total_cmp(&b.0))?;
+    (similarity >= MIN_SIMILARITY).then_some(name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_similar_name_is_suggested() {
+        let names = ["reviewer", "deployer"].map(String::from);
+        assert_eq!(nearest("reveiwer", &names), Some(&names[0]));
+        assert_eq!(nearest("tester", &names), None);
+    }
 }

@@ -20,6 +20,8 @@ mod slots;
 mod tokens;
 #[path = "../../src/server/unix_socket.rs"]
 mod unix_socket;
+#[path = "../../src/state/updates.rs"]
+mod updates;
 #[path = "../../src/wire.rs"]
 mod wire;
 
