@@ -63,6 +63,13 @@ enum Retries<'a> {
     Forever(&'a ProgressBar),
 }
 
+/// What has to be true of a key for a write to it.
+#[derive(Clone)]
+pub(crate) enum Precondition {
+    Absent,
+    Version(String),
+}
+
 /// The socket of a node, and the settings of all requests to it.
 #[derive(Clone)]
 pub(crate) struct Link {
@@ -73,6 +80,7 @@ pub(crate) struct Link {
     /// The agent token that limits the requests.
     token: Option<Arc<str>>,
     scope: Scope,
+    condition: Option<Precondition>,
     /// The shared connection of a persistent link. Otherwise each request opens its own.
     long: Option<Arc<Mutex<Option<Client>>>>,
     /// Whether an outage is printed if there is no terminal for the progress bar.
@@ -89,6 +97,7 @@ impl Link {
             agent: None,
             token: None,
             scope,
+            condition: None,
             long: None,
             reports_outages: false,
         }
@@ -128,6 +137,11 @@ impl Link {
     /// The same link, with only the rights of an agent token. It shares no connection with others.
     pub(crate) fn with_token(self, token: &str) -> Link {
         Link { token: Some(token.into()), long: self.long.map(|_| Arc::default()), ..self }
+    }
+
+    /// The same link, whose writes have this `condition`.
+    pub(crate) fn with_condition(&self, condition: Precondition) -> Link {
+        Link { condition: Some(condition), ..self.clone() }
     }
 
     /// The same link, whose requests may take `extra` longer.
@@ -271,8 +285,13 @@ impl Link {
                 Some(long) => self.share(&mut *long.lock().await).await?,
                 None => connect_with(&self.socket, self.token.as_deref()).await?,
             };
-            let client =
+            let mut client =
                 client.at_node(self.connection.number).in_scope(self.scope).in_trace(*TRACE);
+            match &self.condition {
+                Some(Precondition::Absent) => client.if_none_match("*"),
+                Some(Precondition::Version(version)) => client.if_match(version),
+                None => &mut client,
+            };
             Ok(client.as_agent(self.agent.as_deref()))
         })
     }

@@ -1,24 +1,37 @@
 //! The tools for notes, which are the keys of `get`, `set` and `list`.
 
+use std::collections::HashMap;
+use std::hash::BuildHasher;
+
 use knhk_mesh_gateway::Item;
 use knhk_mesh_gateway::operations::{DeleteKey, GetKey, GetNode, ListKeys, SetKey};
+use parking_lot::Mutex;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
 
 use super::access::Needs;
 use super::answer::{Answer, Page, WARNING};
+use super::caller::Owner;
+use super::session::Session;
 use super::tool::{Call, Tool};
-use crate::failure::Code;
+use crate::control::link::Precondition;
+use crate::failure::{Code, Failure};
 use crate::output::formatting::{address, age};
 
 /// The maximum number of characters of a value in a list.
 const PREVIEW: usize = 200;
+/// The version of a note that does not exist.
+const ABSENT: &str = "none";
+/// A session that has seen so many notes forgets them. It then reports more of what it replaces.
+const MAX_SEEN: usize = 4_096;
+/// A note that changes this often between a read and a write is then written without a condition.
+const MAX_TRIES: usize = 8;
 
 pub(super) fn tools() -> Vec<Tool> {
-    let get = "Returns a shared note. Use it to read a plan in full.";
-    let set = "Writes a lasting note for all agents. Use it for plans and findings. The last \
-               write wins.";
+    let get = "Returns a shared note and its version. Use it to read a plan in full.";
+    let set = "Writes a lasting note for all agents. Use it for plans and findings. To edit \
+               one, pass its version.";
     let list = "Lists shared notes with the start of each. If there are `more`, use a \
                 longer prefix.";
     vec![
@@ -44,6 +57,9 @@ struct NoteSet {
     key: String,
     /// The text, up to 64,000 bytes. An empty one deletes the note.
     value: String,
+    /// From `note_get`. If the note has changed since, nothing is written.
+    #[serde(default)]
+    version: String,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -54,46 +70,164 @@ struct NoteList {
     prefix: String,
 }
 
-async fn note_get(Call { session, .. }: Call, NoteGet { key }: NoteGet) -> Answer {
-    let mut item = match session.link.call(GetKey::new(key)).await {
-        Err(why) if why.is(Code::NotFound) => return Ok(json!({ "note": null })),
-        result => result?,
-    };
-    if item.author == item.node {
-        item.author_name = item.node_name.take();
-    } else if let Some(author) = &item.author {
-        let row = session.link.call(GetNode::new(author)).await;
-        item.author_name = row.ok().map(|row| row.peer.name);
-    }
-    Ok(json!({ "note": describe(&item), "warning": WARNING }))
-}
+/// The texts that the callers of a session have read or written, as hashes.
+#[derive(Default)]
+pub(super) struct SeenNotes(Mutex<HashMap<(Owner, String), u64>>);
 
-async fn note_set(Call { session, .. }: Call, NoteSet { key, value }: NoteSet) -> Answer {
-    let (result, written) = match value.is_empty() {
-        true => ("deleted", session.link.call(DeleteKey::new(key)).await),
-        false => ("saved", session.link.call(SetKey::new(key, value)).await),
-    };
-    match written {
-        Err(why) if !why.is(Code::NotFound) => Err(why),
-        written => Ok(json!({ result: written.is_ok() })),
+impl SeenNotes {
+    fn add(&self, owner: &Owner, key: &str, value: &Json) {
+        let mut seen = self.0.lock();
+        if seen.len() >= MAX_SEEN {
+            seen.clear();
+        }
+        let hash = seen.hasher().hash_one(value);
+        seen.insert((owner.clone(), key.into()), hash);
+    }
+
+    fn has(&self, owner: &Owner, key: &str, value: &Json) -> bool {
+        let seen = self.0.lock();
+        seen.get(&(owner.clone(), key.into())) == Some(&seen.hasher().hash_one(value))
     }
 }
 
-async fn note_list(Call { session, .. }: Call, NoteList { prefix }: NoteList) -> Answer {
-    let items = session.link.call(ListKeys::new().prefix(prefix)).await?;
+/// A note as the node has it.
+struct Current {
+    item: Option<Item>,
+    /// `None` if the node is of release 0.1.0, which has no versions.
+    version: Option<String>,
+}
+
+impl Current {
+    async fn read(session: &Session, key: &str) -> Result<Current, Failure> {
+        match session.link.json(GetKey::new(key)).await {
+            Err(why) if why.is(Code::NotFound) => {
+                Ok(Current { item: None, version: Some(ABSENT.into()) })
+            }
+            Err(why) => Err(why),
+            Ok(answer) => {
+                let version = answer.etag().map(|etag| etag.trim_matches('"').into());
+                Ok(Current { item: Some(answer.parse()?), version })
+            }
+        }
+    }
+
+    fn value(&self) -> Json {
+        json!(self.item.as_ref().and_then(|item| item.value.as_ref()))
+    }
+
+    /// The note for the model, with the name of its author.
+    async fn describe(self, session: &Session) -> Json {
+        let Some(mut item) = self.item else { return Json::Null };
+        if item.author == item.node {
+            item.author_name = item.node_name.take();
+        } else if let Some(author) = &item.author {
+            let row = session.link.call(GetNode::new(author)).await;
+            item.author_name = row.ok().map(|row| row.peer.name);
+        }
+        describe(&item)
+    }
+}
+
+async fn note_get(Call { session, owner, .. }: Call, NoteGet { key }: NoteGet) -> Answer {
+    let current = Current::read(&session, &key).await?;
+    session.notes.add(&owner, &key, &current.value());
+
+    let mut answer = json!({ "version": current.version });
+    if current.item.is_some() {
+        answer["warning"] = WARNING.into();
+    }
+    answer["note"] = current.describe(&session).await;
+    Ok(answer)
+}
+
+async fn note_set(Call { session, owner, .. }: Call, wanted: NoteSet) -> Answer {
+    let NoteSet { key, value, version } = wanted;
+    let demanded = Some(version).filter(|version| !version.is_empty());
+    let (replaced, has_changed) = replace(&session, &key, &value, demanded.as_deref()).await?;
+
+    let result = if value.is_empty() { "deleted" } else { "saved" };
+    let mut answer = json!({ result: has_changed });
+    let old = replaced.value();
+    if !old.is_null() && old != value.as_str() && !session.notes.has(&owner, &key, &old) {
+        answer["replaced"] = replaced.describe(&session).await;
+        answer["warning"] = WARNING.into();
+        answer["help"] = "You had not read this text. Write again what should stay of it.".into();
+    }
+
+    // A version that is read after somebody else's write would let the caller replace that unseen.
+    let written = if value.is_empty() { Json::Null } else { value.into() };
+    session.notes.add(&owner, &key, &written);
+    if demanded.is_some()
+        && let Ok(current) = Current::read(&session, &key).await
+        && current.value() == written
+    {
+        answer["version"] = json!(current.version);
+    }
+    Ok(answer)
+}
+
+/// Writes or deletes a note. Returns what it has replaced, and whether anything has changed.
+async fn replace(
+    session: &Session,
+    key: &str,
+    value: &str,
+    demanded: Option<&str>,
+) -> Result<(Current, bool), Failure> {
+    let mut tries = 0;
+    loop {
+        let current = Current::read(session, key).await?;
+        if demanded.is_some() && demanded != current.version.as_deref() {
+            let message = "the note has changed since that version, so nothing was written";
+            let help = "read it with note_get, apply your edit to that text, and pass its version";
+            return Err(Failure::new(Code::PreconditionFailed, &message, help));
+        }
+
+        // The condition ensures that `current` is what the write replaces.
+        tries += 1;
+        let link = match current.version.as_deref() {
+            _ if tries > MAX_TRIES && demanded.is_none() => session.link.clone(),
+            Some(ABSENT) => session.link.with_condition(Precondition::Absent),
+            Some(version) => session.link.with_condition(Precondition::Version(version.into())),
+            None => session.link.clone(),
+        };
+        let written = match value {
+            "" => link.call(DeleteKey::new(key)).await,
+            _ => link.call(SetKey::new(key, value.to_owned())).await,
+        };
+        match written {
+            Err(why) if why.is(Code::PreconditionFailed) => {}
+            Err(why) if !why.is(Code::NotFound) => return Err(why),
+            written => return Ok((current, written.is_ok())),
+        }
+    }
+}
+
+async fn note_list(Call { session, owner, .. }: Call, NoteList { prefix }: NoteList) -> Answer {
+    let items = session.link.call(ListKeys::new().prefix(prefix.clone())).await?;
     let mut page = Page::default();
     for mut note in items.iter().map(describe) {
+        let Json::Object(whole) = note["untrusted"].clone() else { continue };
         let value = &mut note["untrusted"]["value"];
         let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-        if let Some((end, _)) = text.char_indices().nth(PREVIEW) {
+        let cut = text.char_indices().nth(PREVIEW);
+        if let Some((end, _)) = cut {
             *value = text[..end].into();
             note["cut"] = true.into();
         }
         if !page.add(note) {
             break;
         }
+
+        if let (None, Some(key)) = (cut, whole["key"].as_str()) {
+            session.notes.add(&owner, key, &whole["value"]);
+        }
     }
-    Ok(page.into_answer("notes"))
+
+    let mut answer = page.into_answer("notes");
+    if items.is_empty() && prefix.ends_with('*') {
+        answer["help"] = "A prefix is no pattern: leave out the final *.".into();
+    }
+    Ok(answer)
 }
 
 fn describe(item: &Item) -> Json {

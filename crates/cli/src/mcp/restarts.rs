@@ -12,7 +12,7 @@ use crate::coding_agent::sessions;
 
 /// An earlier start counts for this long.
 const MAX_AGE: Duration = Duration::from_secs(600);
-/// After so many processes in a row with at most one call, the next one gives the advice.
+/// After so many processes in a row with one call each, the next one gives the advice.
 const SUSPICIOUS_STARTS: u32 = 2;
 
 /// The earlier processes of an agent, since the last one that got more than one call.
@@ -30,7 +30,7 @@ pub(super) struct Restarts {
 }
 
 impl Restarts {
-    pub(super) fn record_start(registry: &Path, agent: &str) -> Restarts {
+    pub(super) fn read(registry: &Path, agent: &str) -> Restarts {
         let file = sessions::state_file(registry, agent, "restarts");
         let read = || -> Option<History> {
             let age = fs::metadata(&file).ok()?.modified().ok()?.elapsed().ok()?;
@@ -40,9 +40,7 @@ impl Restarts {
             serde_json::from_str(&text_file::read(&file).ok()?).ok()
         };
         let before = read().unwrap_or_default();
-        let restarts = Restarts { file, before, calls: AtomicUsize::new(0) };
-        restarts.write(false);
-        restarts
+        Restarts { file, before, calls: AtomicUsize::new(0) }
     }
 
     fn write(&self, has_freed: bool) {
@@ -54,7 +52,10 @@ impl Restarts {
     /// Counts a call, and returns the advice if it is due.
     pub(super) fn record_call(&self) -> Option<&'static str> {
         let earlier_calls = self.calls.fetch_add(1, Ordering::Relaxed);
-        if earlier_calls == 1 {
+        // A process without a call does not count: some clients start one to probe the server.
+        if earlier_calls == 0 {
+            self.write(false);
+        } else if earlier_calls == 1 {
             let _ = fs::remove_file(&self.file);
         }
         let is_suspicious = self.before.has_freed || self.before.starts >= SUSPICIOUS_STARTS;

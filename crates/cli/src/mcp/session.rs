@@ -21,6 +21,7 @@ use super::claims::Claims;
 use super::kept::Kept;
 use super::mail::Inbox;
 use super::node::{self, POLL_INTERVAL};
+use super::notes::SeenNotes;
 use super::paths::Paths;
 use super::restarts::Restarts;
 use super::tasks::Tasks;
@@ -52,6 +53,7 @@ pub(super) struct Session {
     pub(super) undo: Undo,
     pub(super) inbox: Inbox,
     pub(super) cursors: Cursors,
+    pub(super) notes: SeenNotes,
     /// Closes when the client has ended.
     pub(super) input: watch::Receiver<()>,
     pub(super) name: String,
@@ -114,9 +116,10 @@ impl Session {
             undo: Undo::default(),
             inbox: Inbox::default(),
             cursors: Cursors::default(),
+            notes: SeenNotes::default(),
             input,
             kept: keeps.then(|| Kept::new(&registry, &name)),
-            restarts: (!keeps).then(|| Restarts::record_start(&registry, &name)),
+            restarts: (!keeps).then(|| Restarts::read(&registry, &name)),
             name,
             wanted,
             skills: options.skills.clone(),

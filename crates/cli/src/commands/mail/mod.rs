@@ -213,7 +213,8 @@ fn in_json(message: &WholeLetter) -> String {
     format!("{}\n", escaped_json(&json))
 }
 
-fn in_lines(link: &Link, WholeLetter { letter, answer_by_ms, .. }: &WholeLetter) -> String {
+fn in_lines(link: &Link, whole: &WholeLetter) -> String {
+    let WholeLetter { letter, answer_by_ms, deliveries, .. } = whole;
     let Letter { id, sender, sender_name, sender_agent, agent, at_ms, message } = letter;
     let sender = address(sender_agent.as_deref(), sender_name.as_deref(), sender);
     let to = match (agent, answer_by_ms) {
@@ -223,7 +224,11 @@ fn in_lines(link: &Link, WholeLetter { letter, answer_by_ms, .. }: &WholeLetter)
         (Some(agent), Some(_)) => format!(" asks {agent}"),
     };
     let how = answer_by_ms.map(|by| questions::how_to_reply(link, id, by)).unwrap_or_default();
-    format!("{sender}{to}, {} ago: {}\n{how}", age(*at_ms), line_of(message))
+    let repeats = match deliveries {
+        Some(count @ 2..) => format!(", handed out {count} times"),
+        _ => String::new(),
+    };
+    format!("{sender}{to}, {} ago{repeats}: {}\n{how}", age(*at_ms), line_of(message))
 }
 
 /// The messages that were sent, and their states.

@@ -1,0 +1,41 @@
+"""Coding agents that edit one note."""
+
+import asyncio
+import json
+
+from test_mcp import call, connect
+
+
+def test_no_note_is_overwritten_unawares(ada):
+    async def main():
+        async with connect(ada, "--name", "one") as one, connect(ada, "--name", "two") as two:
+            absent = (await call(one, "note_get", key="plan"))["version"]
+            first = (await call(one, "note_set", key="plan", value="a", version=absent))["version"]
+            assert first == (await call(two, "note_get", key="plan"))["version"]
+            assert await call(two, "note_set", key="plan", value="a b") == {"saved": True}
+
+            for stale in [absent, first]:
+                arguments = {"key": "plan", "value": "a c", "version": stale}
+                refusal = json.loads((await one.call_tool("note_set", arguments)).content[0].text)
+                assert refusal["error"]["code"] == "precondition_failed"
+            assert ada.run("get", "plan").stdout == "a b\n"
+
+            replaced = (await call(one, "note_set", key="plan", value="a c"))["replaced"]
+            assert (replaced["from"], replaced["untrusted"]["value"]) == ("two@ada", "a b")
+            assert await call(one, "note_set", key="plan", value="a b c") == {"saved": True}
+
+            deleted = await call(two, "note_set", key="plan", value="")
+            assert deleted["deleted"] and deleted["replaced"]["untrusted"]["value"] == "a b c"
+
+    asyncio.run(main())
+
+
+def test_a_process_without_a_call_does_not_look_like_a_start_for_each_call(ada):
+    async def main():
+        for _ in range(3):
+            async with connect(ada, "--name", "one") as probe:
+                await probe.list_tools()
+        async with connect(ada, "--name", "one") as session:
+            assert "--keep-holdings" not in json.dumps(await call(session, "whoami"))
+
+    asyncio.run(main())
