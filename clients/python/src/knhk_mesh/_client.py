@@ -45,6 +45,7 @@ STARTING = {"partitioned", "no_leaders"}
 # The errors after which a request that was sent may still take effect.
 UNCERTAIN = {"timeout", "no_majority", *STOPPING}
 PLAIN_NAME = re.compile("[A-Za-z0-9_/-]*")
+ETAG = re.compile(b'^etag: "(.*)"$', re.MULTILINE)
 ENCODER = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"))
 FORKED = "the mesh is used after a fork: call `connect` in the child"
 UNPICKLABLE = "a mesh cannot be sent to another process: call `connect` in the child"
@@ -117,6 +118,8 @@ class Client:
         self.shares_until = -math.inf
         self.fastest_commit: float | None = None
         self._connected_at = -math.inf
+        self.connections = 0
+        """How many connections it has opened. The node may have restarted before each."""
         self.is_closed = False
         self.is_stopping = False
         self.is_inherited = False
@@ -171,6 +174,7 @@ class Client:
             if not (self._connection and self._connection.is_open):
                 is_reconnect = self._connection is not None
                 self._connection = await self._open()
+                self.connections += 1
                 self._connected_at = time.monotonic() if is_reconnect else -math.inf
             return self._connection
 
@@ -260,6 +264,7 @@ class Client:
         waiting: float = 0,
         patient: bool = True,
         parse: Callable[[bytes], Json] = from_json,
+        header: str = "",
         **query: object,
     ) -> Coroutine[None, None, Json]:
         """Returns the JSON of the answer. A `body` that is no text or bytes is sent as JSON.
@@ -271,6 +276,8 @@ class Client:
         if repeat == "keyed":
             self._writes += 1
             head += f"\nidempotency-key: {self._session}-{self._writes}"
+        if header:
+            head += f"\n{header}"
         if parent := _trace.current() or self._trace:
             head += f"\ntraceparent: {parent}"
         if not isinstance(body, bytes):
@@ -306,9 +313,18 @@ class Client:
         finally:
             self._open_waits -= 1
 
-    async def open_stream(self, head: str, on_event: OnEvent, *, patient: bool = True) -> Call:
-        call: Call = await self._call(head, b"", None, on_event, "always", 0, patient, None)
+    async def open_stream(
+        self, head: str, on_event: OnEvent, *, patient: bool = True, waiting: float = 0
+    ) -> Call:
+        call: Call = await self._call(head, b"", None, on_event, "always", waiting, patient, None)
         return call
+
+    async def get_with_version(self, path: str) -> tuple[Json, str | None]:
+        """Returns the JSON of the answer, and its ETag without the quotes."""
+        head = self.head("GET", path, {})
+        call: Call = await self._call(head, b"", None, None, "always", 0, True, self._permits)
+        etag = ETAG.search(call.headers)
+        return from_json(call.answered.result()[1]), etag[1].decode() if etag else None
 
     async def _call(
         self,

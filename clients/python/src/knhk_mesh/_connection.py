@@ -89,7 +89,7 @@ class Address:
 class Call:
     """A request whose answer or stream has not ended."""
 
-    __slots__ = ("answered", "connection", "id", "on_event", "unreported")
+    __slots__ = ("answered", "connection", "headers", "id", "on_event", "unreported")
 
     def __init__(self, connection: "Connection", id: int, on_event: OnEvent | None) -> None:
         self.connection = connection
@@ -97,6 +97,7 @@ class Call:
         self.on_event = on_event
         self.answered: asyncio.Future[tuple[bytes, bytes]] = asyncio.Future(loop=connection.loop)
         self.unreported = 0
+        self.headers = b""
 
     def answer(self, status: bytes, body: bytes = b"") -> None:
         if not self.answered.done():
@@ -189,7 +190,8 @@ class Connection:
             if answered := self._calls.pop(int(id), None):
                 answered.answer(rest, body)
             return
-        verb, _, event_id = rest.partition(b"\n")[0].partition(b" ")
+        line, _, headers = rest.partition(b"\n")
+        verb, _, event_id = line.partition(b" ")
         call = self._calls.get(int(id))
         if call is None:
             return
@@ -200,6 +202,7 @@ class Connection:
         elif verb == b"END":
             self._calls.pop(call.id).end()
         else:
+            call.headers = headers
             self._calls.pop(call.id).answer(verb, body)
 
     def _end(self) -> None:

@@ -8,7 +8,7 @@ from contextlib import suppress
 
 from pydantic_core import ValidationError, from_json
 
-from ._client import TIMEOUT, Client, ms, timed_out
+from ._client import NEWER, TIMEOUT, Client, logger, ms, timed_out
 from ._connection import LOST, Call, Connection
 from ._errors import MeshError
 from ._streams import Event, stream_ended
@@ -19,6 +19,8 @@ from .models import Letter
 PREFETCH, FAST_LETTERS, FAST, SLOW = 64, 16, 0.002, 0.05
 # A reader waits for the node's disk when so many removals have no answer.
 MAX_REMOVALS = 128
+# The protocol version from which a node counts how often it has handed out a letter.
+COUNTS_DELIVERIES = 6
 
 Answered = asyncio.Future[tuple[bytes, bytes]]
 
@@ -39,14 +41,24 @@ class Removals:
         return len(self._running) >= MAX_REMOVALS
 
     def begin(
-        self, via: Connection, ids: list[str], at_once: bool, on_failure: Callable[[], None]
+        self,
+        via: Connection,
+        ids: list[str],
+        at_once: bool,
+        is_last: bool,
+        on_failure: Callable[[], None],
     ) -> None:
-        """Sends a removal, and does not wait for its answer."""
+        """Sends a removal, and does not wait for its answer.
+
+        With `is_last`, the stream is about to end, so what it holds besides was not handed out.
+        """
         if not via.is_open:
             self._retry_later(ids)
             return
         also = f"&also={','.join(ids[1:])}" if len(ids) > 1 else ""
         head = f"{self._client.head('DELETE', f'inbox/{ids[0]}', {})}&only=true{also}"
+        if is_last:
+            head += "&last=true"
         answered = via.begin(head, b"", None, at_once).answered
         self._running[answered] = ids, on_failure
         answered.add_done_callback(self._end)
@@ -90,10 +102,13 @@ class Inbox(AsyncIterator[Letter]):
     A fast reader gets letters in advance while the inbox has no other reader.
     """
 
-    def __init__(self, client: Client, removals: Removals, wait: float) -> None:
+    def __init__(
+        self, client: Client, removals: Removals, wait: float, max_deliveries: int | None = None
+    ) -> None:
         self._client = client
         self._removals = removals
         self._wait = wait
+        self._max_deliveries = max_deliveries
         self._queue: asyncio.Queue[Event] = asyncio.Queue()
         self._call: Call | None = None
         self._read: Letter | None = None
@@ -127,8 +142,9 @@ class Inbox(AsyncIterator[Letter]):
         if self._read:
             pause = time.monotonic() - self._returned_at
             self._fast_letters = self._fast_letters + 1 if pause < FAST else 0
-            await self._finish(self._read)
-            if pause > SLOW if self._prefetches else await self._should_prefetch():
+            reopens = pause > SLOW if self._prefetches else await self._should_prefetch()
+            await self._finish(self._read, is_last=reopens)
+            if reopens:
                 self._give_back()
         if self._removals.is_full:
             await self._removals.confirm()
@@ -143,7 +159,7 @@ class Inbox(AsyncIterator[Letter]):
         is_wanted = self._fast_letters >= FAST_LETTERS and self._wait == math.inf
         return is_wanted and self._client.is_current and await self._client.has_protocol(3)
 
-    async def _finish(self, letter: Letter) -> None:
+    async def _finish(self, letter: Letter, *, is_last: bool) -> None:
         if self._call is None:
             only = self._client.is_current or None
             await self._client.ask("DELETE", f"inbox/{letter.id}", only=only)
@@ -151,17 +167,24 @@ class Inbox(AsyncIterator[Letter]):
             self._finished.append(letter.id)
             # The node has to know of a message before the program begins the next one, and may be
             # killed. Questions can share a request, because their answers remove them too.
-            is_stored = letter.answer_by_ms is None
-            if is_stored or not self._prefetches or len(self._finished) >= PREFETCH // 2:
-                self._send_finished(at_once=is_stored)
+            # A node that does not count deliveries would refuse the parameter.
+            is_last = is_last and "deliveries" in letter.model_fields_set
+            at_once = letter.answer_by_ms is None or is_last
+            if at_once or not self._prefetches or len(self._finished) >= PREFETCH // 2:
+                self._send_finished(at_once=at_once, is_last=is_last)
         self._read = None
 
-    def _send_finished(self, *, at_once: bool) -> None:
+    def _send_finished(self, *, at_once: bool, is_last: bool = False) -> None:
         if (call := self._call) and self._finished:
-            ids, self._finished = self._finished, []
+            # The node finds the stream by the first id, and may have dropped answered questions.
+            ids, self._finished = self._finished[::-1], []
             # After a failure, the reader opens a new stream, and so reports the error.
             self._removals.begin(
-                call.connection, ids, at_once, lambda: self._queue.put_nowait((call, None, 0))
+                call.connection,
+                ids,
+                at_once,
+                is_last,
+                lambda: self._queue.put_nowait((call, None, 0)),
             )
 
     async def end(self, *, has_failed: bool) -> None:
@@ -169,7 +192,7 @@ class Inbox(AsyncIterator[Letter]):
         if self._client.is_inherited:
             return
         if self._read and not has_failed:
-            await self._finish(self._read)
+            await self._finish(self._read, is_last=True)
         self._send_finished(at_once=True)
         await self._removals.confirm()
 
@@ -221,7 +244,8 @@ class Inbox(AsyncIterator[Letter]):
             if not (self._call and self._call.connection.is_open):
                 return
             held = self._read.id if self._read else None
-            head = self._client.head("GET", "inbox/stream", {"take_over": held})
+            query: dict[str, object] = {"take_over": held, "max_deliveries": self._max_deliveries}
+            head = self._client.head("GET", "inbox/stream", query)
             # After a failure, the letters stay with this reader until its next read.
             with suppress(MeshError):
                 call = await self._client.open_stream(head, self._receive, patient=False)
@@ -237,11 +261,16 @@ class Inbox(AsyncIterator[Letter]):
         # Otherwise a node that has restarted would send finished letters again.
         await self._removals.confirm()
         await self._confirm_cancel()
+        if self._max_deliveries and not await self._client.has_protocol(COUNTS_DELIVERIES):
+            logger.warning("this node ignores max_deliveries: %s", NEWER)
+            self._max_deliveries = None
+
         prefetches = await self._should_prefetch()
         idle_ms = None if self._wait == math.inf else ms(max(self._wait, 0))
         query: dict[str, object] = {
             "idle_ms": idle_ms,
             "prefetch": PREFETCH if prefetches else None,
+            "max_deliveries": self._max_deliveries,
         }
         head = self._client.head("GET", "inbox/stream", query)
         self._call = await self._client.open_stream(head, self._receive)

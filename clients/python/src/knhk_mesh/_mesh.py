@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Any, Literal, NoReturn
 from . import _files, _logs, _node, _process, _queues, _results, _stalls
 from ._attempt import Attempt
 from ._claim import Claim
-from ._client import MAX_BODY, UNPICKLABLE, Client, Repeat, as_text, escape, insist, ms
+from ._client import MAX_BODY, NEWER, UNPICKLABLE, Client, Repeat, escape, insist, ms
 from ._connection import Address
 from ._errors import MeshError
 from ._functions import Functions
@@ -40,6 +40,8 @@ from ._queues import NewTask
 from ._session import Session
 from ._streams import events
 from ._time import Duration, seconds
+from ._update import Edit, Update
+from ._values import encode_plain
 from .models import (
     Changes,
     ClaimInfo,
@@ -184,13 +186,65 @@ class Mesh(Functions):
         value = await self.get(key)
         return None if value is None else as_bytes(value)
 
+    async def item(self, key: Data) -> Item | None:
+        """Returns a key with its value, its author and its version, or None if this node has none."""
+        try:
+            found, version = await self._client.get_with_version(f"keys/{escape(key)}")
+        except MeshError as error:
+            if error.code != "not_found":
+                raise
+            return None
+        return Item.model_validate({**found, "version": version})
+
     async def items(self, prefix: str = "") -> list[Item]:
         """Returns the keys that begin with `prefix`, with their values and authors."""
+        _warn_of_star(prefix)
         return list(map(Item.model_validate, await self._client.ask("GET", "keys", prefix=prefix)))
 
-    async def set(self, key: Data, value: Data, *, ttl: Duration | None = None) -> None:
-        """Sets a value, for good or for `ttl` seconds. Of two writes, the later one wins."""
-        await self._client.ask("PUT", f"keys/{escape(key)}", value, repeat="keyed", ttl_ms=ms(ttl))
+    async def set(
+        self,
+        key: Data,
+        value: object,
+        *,
+        ttl: Duration | None = None,
+        if_version: str | None = None,
+        if_absent: bool = False,
+    ) -> None:
+        """Sets a value, for good or for `ttl` seconds. Of two writes, the later one wins.
+
+        Anything but a text or bytes is stored as JSON. The code is `precondition_failed` if the key
+        has another version than `if_version`, or with `if_absent` has a value. That is checked at
+        this node only, so agents at several nodes edit one value with `update`.
+        """
+        header = self._precondition(if_version, if_absent)
+        path, body = f"keys/{escape(key)}", encode_plain(value)
+        await self._client.ask("PUT", path, body, repeat="keyed", header=header, ttl_ms=ms(ttl))
+
+    def _precondition(self, if_version: str | None, if_absent: bool) -> str:
+        if if_version is None and not if_absent:
+            return ""
+        if not self._client.is_current:
+            raise MeshError("usage", "the node is of release 0.1.0, which has no versions", NEWER)
+        if if_version is None:
+            return "if-none-match: *"
+        if if_absent or not (isinstance(if_version, str) and if_version.isalnum()):
+            raise TypeError("if_version is the `version` of `item`, and excludes if_absent")
+        return f'if-match: "{if_version}"'
+
+    async def update(
+        self, key: Data, function: Edit, *, ttl: Duration | None = None, wait: Duration = 300
+    ) -> Data:
+        """Replaces the value of a key by `function(value)`, and returns the new value.
+
+        No edit of another `update` is lost, from whichever node. The function gets None if there is
+        no value, and may be async. It runs under a lock, which needs the voters. It is called again
+        if the lock is lost or a plain write arrives meanwhile.
+
+        Raises `Taken` if others hold the lock for `wait` seconds, and the code `unavailable` if the
+        last edit is only on a node that is offline. After `no_majority`, `timeout` or
+        `unreachable`, the value may have been written.
+        """
+        return await Update(self._client, key, ttl, wait).run(function)
 
     async def set_many(
         self,
@@ -206,30 +260,36 @@ class Mesh(Functions):
         entries = values.items() if isinstance(values, Mapping) else values
         await self._write_many("keys", entries, "keyed", ttl_ms=ms(ttl))
 
-    async def delete(self, key: Data) -> bool:
-        """Deletes a value of any type, and returns whether there was one."""
-        return bool(await self._if_present("DELETE", key))
+    async def delete(self, key: Data, *, if_version: str | None = None) -> bool:
+        """Deletes a value of any type, and returns whether there was one. See `set`."""
+        header = self._precondition(if_version, False)
+        return bool(await self._if_present("DELETE", key, header=header))
 
     async def incr(self, key: Data, by: int = 1, *, ttl: Duration | None = None) -> None:
         """Adds to a counter. After `ttl` seconds, all that this node has added stops counting."""
         await self._change(key, {"increment": by}, ttl)
 
-    async def add(self, key: Data, member: Data, *, ttl: Duration | None = None) -> None:
+    async def add(self, key: Data, member: object, *, ttl: Duration | None = None) -> None:
         """Adds a member to a set, for good or for `ttl` seconds."""
-        await self._change(key, {"add": _encode(member)}, ttl)
+        await self._change(key, {"add": _encode(encode_plain(member))}, ttl)
 
     async def _change(self, key: Data, change: dict[str, Any], ttl: Duration | None) -> None:
         path = f"keys/{escape(key)}"
         await self._client.ask("POST", path, change, repeat="keyed", ttl_ms=ms(ttl))
 
-    async def remove(self, key: Data, member: Data) -> bool:
+    async def remove(self, key: Data, member: object) -> bool:
         """Removes a member from a set, and returns whether it was there."""
-        return bool(await self._if_present("POST", key, {"remove": _encode(member)}))
+        change = {"remove": _encode(encode_plain(member))}
+        return bool(await self._if_present("POST", key, change))
 
     def watch(
         self, prefix: str = "", *, existing: bool = False
     ) -> AbstractAsyncContextManager[AsyncIterator[Item]]:
-        """Opens the changes of the keys under `prefix`; `existing` begins with those that exist."""
+        """Opens the changes of the keys under `prefix`; `existing` begins with those that exist.
+
+        A value that is deleted or expires comes as None.
+        """
+        _warn_of_star(prefix)
         return events(self._client, Item, "watch", prefix=prefix, existing=existing)
 
     async def put_file(
@@ -356,14 +416,20 @@ class Mesh(Functions):
         return True
 
     @asynccontextmanager
-    async def inbox(self, *, wait: Duration = math.inf) -> AsyncIterator[AsyncIterator[Letter]]:
+    async def inbox(
+        self, *, wait: Duration = math.inf, max_deliveries: int | None = None
+    ) -> AsyncIterator[AsyncIterator[Letter]]:
         """Opens the unread messages, which end when none has come for `wait` seconds.
 
         A message is removed when the next one is asked for, or when the block ends without an
         exception. So a program that fails gets it again. If several programs read one inbox, each
         message goes to one of them.
+
+        A message at which programs have failed `max_deliveries` times returns to its sender.
         """
-        with closing(Inbox(self._client, self._removals, seconds(wait))) as letters:
+        if max_deliveries is not None and (type(max_deliveries) is not int or max_deliveries < 1):
+            raise ValueError("max_deliveries is a whole number of at least 1, or None")
+        with closing(Inbox(self._client, self._removals, seconds(wait), max_deliveries)) as letters:
             try:
                 yield letters
             except Exception as error:
@@ -600,10 +666,8 @@ class Mesh(Functions):
         self.address = await self._session.attach(state=state, note=note)
 
     async def report(self, key: str, value: float, *, weight: float = 1) -> None:
-        """Sets the number that this agent contributes to `aggregate`."""
-        await self._client.ask(
-            "PUT", f"summaries/{escape(key)}", {"value": value, "weight": weight}
-        )
+        """Sets the number that this agent contributes to `aggregate` while it is attached."""
+        await self._session.report(key, {"value": value, "weight": weight})
 
     async def aggregate(self, key: str) -> Summary:
         """Returns the totals of what all agents report. A report takes three seconds to arrive."""
@@ -694,11 +758,13 @@ class Mesh(Functions):
         answer = await self._client.ask("POST", f"freezes/{escape(node)}", body, repeat="never")
         return bool(answer["new"])
 
-    async def _if_present(self, method: str, key: Data, body: object = None) -> Any:
+    async def _if_present(
+        self, method: str, key: Data, body: object = None, header: str = ""
+    ) -> Any:
         repeat: Repeat = "always" if method == "GET" else "keyed"
         try:
             path = f"keys/{escape(key)}"
-            return await self._client.ask(method, path, body, repeat=repeat)
+            return await self._client.ask(method, path, body, repeat=repeat, header=header)
         except MeshError as error:
             if error.code != "not_found":
                 raise
@@ -734,7 +800,7 @@ def _batches(entries: Iterable[tuple[Data, Data]]) -> Iterator[list[list[object]
     batch: list[list[object]] = []
     size = 0
     for name, value in entries:
-        content = value if isinstance(value, bytes) else as_text(value)
+        content = encode_plain(value)
         # JSON takes up to six bytes for a character.
         most = 6 * (len(name) + len(content)) + 64
         if batch and (len(batch) == MAX_BATCH or size + most > MAX_BODY):
@@ -744,6 +810,12 @@ def _batches(entries: Iterable[tuple[Data, Data]]) -> Iterator[list[list[object]
         size += most
     if batch:
         yield batch
+
+
+def _warn_of_star(prefix: str) -> None:
+    if isinstance(prefix, str) and prefix.endswith("*"):
+        warning = "the prefix %r is no pattern, and matches only keys with that star: use %r"
+        logging.getLogger("knhk_mesh").warning(warning, prefix, prefix.rstrip("*"))
 
 
 def _encode(data: Data) -> object:

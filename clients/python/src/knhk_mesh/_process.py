@@ -216,10 +216,12 @@ _inherited: list[object] = []
 
 
 def has_children() -> bool:
-    """Whether this process has a child. Python before 3.13 cannot tell on macOS."""
+    """Whether this process may have a child. Python before 3.13 cannot tell on macOS."""
+    if not hasattr(os, "waitid"):
+        return True
     try:
         os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
-    except (ChildProcessError, AttributeError):
+    except ChildProcessError:
         return False
     return True
 

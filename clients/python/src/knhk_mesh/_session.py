@@ -59,6 +59,10 @@ class Session:
         self.agent = escape(agent or "")
         self._description: dict[str, object] = {"skills": list(skills), "ttl_ms": ms(AGENT_TTL)}
         self._attaching = asyncio.Lock()
+        # The agent's reports by key, and the connection on which the node has got them all.
+        self._numbers: dict[str, object] = {}
+        self._numbers_connection = 0
+        self._reporting = asyncio.Lock()
         self._attached_at: float | None = None
         # Several programs can share a name, and the agent stays until the last of them ends.
         self._number = secrets.randbits(53)
@@ -85,7 +89,39 @@ class Session:
             self._description = description
         if self._renewing is None:
             self._renewing = asyncio.create_task(self._stay_attached())
+        if self._numbers_connection != self.client.connections:
+            await self._repeat_reports(patient)
         return address
+
+    async def _repeat_reports(self, patient: bool) -> None:
+        """A node that starts again has forgotten the numbers too."""
+        connection = self.client.connections
+        for key in list(self._numbers):
+            async with self._reporting:
+                await self._put_number(key, self._numbers[key], patient)
+        self._numbers_connection = connection
+
+    async def report(self, key: str, number: object) -> None:
+        if not self.agent:
+            return await self._put_number(key, number, patient=True)
+
+        try:
+            await self._report_attached(key, number)
+        except MeshError as error:
+            if error.code != "not_found" or self._attached_at is None:
+                raise
+            # The request has reached a restarted node before the attachment.
+            await self.attach()
+            await self._report_attached(key, number)
+
+    async def _report_attached(self, key: str, number: object) -> None:
+        # With the lock, a repetition of the former number cannot overtake this one.
+        async with self._reporting:
+            await self._put_number(key, number, patient=True)
+            self._numbers[key] = number
+
+    async def _put_number(self, key: str, number: object, patient: bool) -> None:
+        await self.client.ask("PUT", f"summaries/{escape(key)}", number, patient=patient)
 
     async def _put_agent(self, client: Client, description: object, patient: bool) -> str:
         path, asked = f"agents/{self.agent}", time.monotonic()

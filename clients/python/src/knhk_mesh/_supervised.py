@@ -13,7 +13,6 @@ Each report is a line on a pipe:
 import faulthandler
 import fcntl
 import importlib
-import inspect
 import json
 import math
 import operator
@@ -31,6 +30,7 @@ from typing import Any
 from . import _process, sync
 from ._client import RETRY, STOPPING, logger
 from ._errors import MeshError
+from ._values import signature_of
 from ._worker import Worker
 
 # The variable with the arguments. Unlike a command line, other users cannot read it.
@@ -200,7 +200,7 @@ def _check_function(target: str, function: object) -> None:
     if kind not in (FunctionType, MethodType, type) or hasattr(function, "__signature__"):
         return
     try:
-        inspect.signature(function, follow_wrapped=False).bind(None)
+        signature_of(function, follow_wrapped=False).bind(None)
     except TypeError as error:
         message = f"{target} cannot be called with one argument: {error}"
         raise MeshError("usage", message, help) from None

@@ -6,6 +6,7 @@ own JSON back, and names the classes that change in a trailer (ADR 0140).
 """
 
 import inspect
+import sys
 import typing
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
@@ -22,6 +23,7 @@ from pydantic_core import PydanticSerializationError, from_json, to_json
 
 from . import _arrays, _objects
 from ._builder import Builder, adapter_for, needs_builder
+from ._client import as_text
 from ._objects import Kind, hints_of
 from ._payloads import to_bytes
 from ._trailer import EXACT_INTEGERS, Layouts, Trailer, trailer_of, without_trailer
@@ -81,6 +83,17 @@ def encode(value: object, *, with_trailer: bool = True) -> tuple[bytes, str]:
     if arrays or not _is_kept(value, raw):
         raw += _trailer_for(value)
     return raw, JSON
+
+
+def encode_plain(value: object) -> str | bytes:
+    """A shared value or a member of a set. It takes all that a task takes, and has no trailer."""
+    if isinstance(value, BINARY):
+        return bytes(value)
+    try:
+        # Members are compared as bytes, so plain JSON keeps the exact form of `json`.
+        return as_text(value)
+    except TypeError:
+        return _to_json(value).decode()
 
 
 @dataclass(slots=True)
@@ -289,10 +302,23 @@ def _refuse_changes(value: object, changed: dict[str, str]) -> None:
             raise ValueError(f"{place} would differ from what was sent. {CHANGE_HELP}")
 
 
+def signature_of(
+    function: Callable[..., object], *, follow_wrapped: bool = True
+) -> inspect.Signature:
+    """Since Python 3.14, an annotation may name a class that only type checkers import."""
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format
+
+        return inspect.signature(
+            function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF
+        )
+    return inspect.signature(function, follow_wrapped=follow_wrapped)
+
+
 def argument_type(function: Callable[..., object], is_list: bool) -> object:
     """The annotation of the first parameter, or that of its items. None if there is none."""
     try:
-        first = next(iter(inspect.signature(function).parameters.values()))
+        first = next(iter(signature_of(function).parameters.values()))
     except (ValueError, StopIteration):
         return None
     kind = None if first.annotation is inspect.Parameter.empty else first.annotation

@@ -31,7 +31,7 @@ def as_bytes(data: Value) -> bytes:
 
 
 class Item(BaseModel):
-    """A key and its value, which is None after a deletion."""
+    """A key and its value, which is None after a deletion or an expiry."""
 
     key: Data
     type: str
@@ -41,6 +41,8 @@ class Item(BaseModel):
     agent: str | None = None
     at_ms: int | None
     concurrent: bool
+    version: str | None = None
+    """For `if_version`. Only `Mesh.item` returns it."""
 
     @property
     def value_bytes(self) -> bytes | None:
@@ -97,6 +99,8 @@ class Letter(_Received):
     """Until when the sender of a question waits, in milliseconds since 1970."""
     traceparent: str | None = None
     """If it belongs to a trace: the parent for the work on it."""
+    deliveries: int = 1
+    """How often it was handed out since the start of its node, including this time."""
 
     @property
     def is_question(self) -> bool:

@@ -23,6 +23,8 @@ from ._client import FORKED, UNPICKLABLE, YEAR
 from ._errors import MeshError
 from ._mesh import Mesh as _Async
 from ._time import Duration, seconds
+from ._update import Edit, Update
+from .models import Data
 
 __all__ = ["Future", "Mesh", "as_completed", "connect"]
 
@@ -305,8 +307,24 @@ class Mesh:
         """Gives back all that this connection holds, and ends it. The end of its block does too."""
         self.__exit__(None, None, None)
 
+    def update(
+        self, key: Data, function: Edit, *, ttl: Duration | None = None, wait: Duration = 300
+    ) -> Data:
+        # The function runs on the calling thread, so that it may block, and use this mesh.
+        update = Update(self._mesh._client, key, ttl, wait)
+        while True:
+            try:
+                value = function(self._loop.call(update.begin))
+                if (written := self._loop.call(partial(update.commit, value))) is not None:
+                    return written
+            finally:
+                self._loop.finish(update.release)
+
+    update.__doc__ = _Async.update.__doc__
+
     get = _call(_Async.get)
     get_bytes = _call(_Async.get_bytes)
+    item = _call(_Async.item)
     items = _call(_Async.items)
     set = _call(_Async.set)
     set_many = _call(_Async.set_many)
