@@ -46,6 +46,8 @@ export interface Request extends Abortable {
     isWait?: boolean;
     onEvent?: OnEvent;
     lastEventId?: string;
+    /** A line with a further header. */
+    header?: string;
 }
 
 /** What another thread needs for a client of the same agent. */
@@ -231,11 +233,13 @@ export class Client {
         }
     }
 
-    #head(method: string, path: string, { query, repeat, waiting, lastEventId }: Request): string {
+    #head(method: string, path: string, request: Request): string {
+        const { query, repeat, waiting, lastEventId, header } = request;
         let head = `${method} ${this.target(path, query)}`;
         if (repeat === "keyed") head += `\nidempotency-key: ${this.#session}-${++this.#writes}`;
         if (waiting) head += `\nprefer: wait=${Math.ceil(Math.min(waiting, YEAR) / 1000)}`;
         if (lastEventId) head += `\nlast-event-id: ${lastEventId}`;
+        if (header) head += `\n${header}`;
         const parent = currentTrace() ?? this.#trace;
         return parent ? `${head}\ntraceparent: ${parent}` : head;
     }

@@ -27,6 +27,8 @@ export type OnEvent = (call: Call, id: string, json: string | undefined, size: n
 export class Call implements Timed {
     status = "";
     body = "";
+    /** The lines with the headers of the answer. */
+    headers = "";
     #unreported = 0;
 
     constructor(
@@ -192,6 +194,7 @@ export class Connection {
         if (!call) return;
         if (verb === "EVENT") return call.onEvent?.(call, eventId, body, message.length);
         if (verb !== "OPEN") this.remove(call);
+        if (lineEnd < headEnd) call.headers = text.slice(lineEnd + 1, headEnd);
         if (verb === "END") call.end();
         else call.answer(verb, body);
     }

@@ -9,6 +9,8 @@ import { ignore, type Abortable } from "./time.js";
 
 /** A reader waits for the node's disk when so many removals have no answer. */
 const MAX_REMOVALS = 128;
+/** The protocol version from which a node counts how often it has handed out a letter. */
+const COUNTS_DELIVERIES = 6;
 
 /** Unread letters. A letter is removed when the next one is asked for, or by `ack`. */
 export interface Inbox extends Stream<Letter> {
@@ -27,13 +29,14 @@ export class Removals {
         return this.#running.size + this.#failed.size;
     }
 
-    #remove(id: string): Promise<unknown> {
-        return this.client.send("DELETE", `inbox/${escape(id)}`, { query: { only: true } });
+    #remove(id: string, isLast = false): Promise<unknown> {
+        const query = { only: true, last: isLast || undefined };
+        return this.client.send("DELETE", `inbox/${escape(id)}`, { query });
     }
 
-    /** Sends a removal, and does not wait for its answer. */
-    begin(id: string, onFailure: () => void): void {
-        const running = this.#remove(id)
+    /** Sends a removal, and does not wait for its answer. With `isLast`, its stream gets no more. */
+    begin(id: string, isLast: boolean, onFailure: () => void): void {
+        const running = this.#remove(id, isLast)
             .then(ignore, () => {
                 this.#failed.add(id);
                 onFailure();
@@ -59,6 +62,8 @@ export class InboxReader extends Reader<Letter> implements Inbox {
     #call: Call | undefined;
     #last: Letter | undefined;
     #isWaiting = false;
+    /** The stream that gets no further letter, because of an `ack`. */
+    #spent: Call | undefined;
 
     constructor(
         client: Client,
@@ -73,7 +78,7 @@ export class InboxReader extends Reader<Letter> implements Inbox {
     override async next(options?: Abortable): Promise<IteratorResult<Letter, undefined>> {
         if (this.#isWaiting)
             throw new TypeError("one reader has one letter at a time: open another inbox");
-        if (!this.isClosed) this.#finish();
+        if (!this.isClosed) this.#finish(false);
         this.#isWaiting = true;
         const result = await super.next(options).finally(() => (this.#isWaiting = false));
         // Only a letter that the program has got counts as read.
@@ -82,16 +87,18 @@ export class InboxReader extends Reader<Letter> implements Inbox {
     }
 
     async ack(): Promise<void> {
-        this.#finish();
+        // The loop may end now. A letter that came meanwhile would count as handed out.
+        this.#finish(this.#last?.deliveries != null);
         await this.removals.confirm();
     }
 
-    #finish(): void {
+    #finish(isLast: boolean): void {
         const [letter, call] = [this.#last, this.#call];
         this.#last = undefined;
+        if (!letter) return;
+        if (isLast) this.#spent = call;
         // After a failure, the reader opens a new stream, and so reports the error.
-        if (letter)
-            this.removals.begin(letter.id, () => call && this.#receive(call, "", undefined, 0));
+        this.removals.begin(letter.id, isLast, () => call && this.#receive(call, "", undefined, 0));
     }
 
     readonly #receive: OnEvent = (call, _id, json, size) => {
@@ -102,11 +109,16 @@ export class InboxReader extends Reader<Letter> implements Inbox {
 
     protected async read(): Promise<Letter | undefined> {
         if (this.removals.size >= MAX_REMOVALS) await this.removals.confirm();
+        if (this.#call && this.#call === this.#spent) {
+            await this.removals.confirm();
+            this.#giveBack();
+        }
         while (!this.isClosed) {
             if (!this.#call) {
                 // Otherwise a node that has restarted would send finished letters again.
                 await this.removals.confirm();
                 const [query, signal] = [this.query, this.#closing.signal];
+                if (query.max_deliveries !== undefined) await this.#checkProtocol();
                 const request = { query, signal, onEvent: this.#receive };
                 this.#call = await this.client.send("GET", "inbox/stream", request);
                 continue;
@@ -123,6 +135,12 @@ export class InboxReader extends Reader<Letter> implements Inbox {
             return "idle" in lent ? undefined : toLetter(lent);
         }
         this.#giveBack();
+    }
+
+    async #checkProtocol(): Promise<void> {
+        if ((await this.client.protocol(this.#closing.signal)) >= COUNTS_DELIVERIES) return;
+        this.client.warn("this node ignores maxDeliveries: upgrade it, and restart it");
+        this.query.max_deliveries = undefined;
     }
 
     /** Ends the stream, so that others get a letter that was not removed. */

@@ -17,10 +17,12 @@ export type { Claim } from "./lease.js";
 export type { Log, LogChunk, LogPart } from "./logs.js";
 export type { MapOptions } from "./map.js";
 export type {
+    DeleteOptions,
     FreezeOptions,
     InboxOptions,
     InviteOptions,
     Mesh,
+    SetOptions,
     ThrottleOptions,
     WriteOptions,
 } from "./mesh.js";
@@ -30,4 +32,5 @@ export type { WaitOptions } from "./stalls.js";
 export type { Stream, StreamOptions } from "./streams.js";
 export type { Abortable, Duration } from "./time.js";
 export { trace } from "./trace.js";
+export type { Edit, UpdateOptions } from "./update.js";
 export type { WorkOptions } from "./worker.js";

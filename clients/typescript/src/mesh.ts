@@ -14,7 +14,7 @@ import { AttemptLease, TAKE_OPTIONS, type Handler, type TakeOptions } from "./at
 import { writeMany } from "./batches.js";
 import { ClaimLease, type ClaimOptions, type HoldOptions } from "./claim.js";
 import type { Client, Query } from "./client.js";
-import { asBytes, decode, encode, escape, requireList, serialize } from "./data.js";
+import { asBytes, decode, encode, escape, parseJson, requireList, serialize } from "./data.js";
 import type { Data, Input, Name, Wire } from "./data.js";
 import { hasCode, ifFound, MeshError } from "./errors.js";
 import * as files from "./files.js";
@@ -33,6 +33,7 @@ import type { Session } from "./session.js";
 import { within, type WaitOptions } from "./stalls.js";
 import { Events, type Stream, type StreamOptions } from "./streams.js";
 import { abortable, ms, type Abortable, type Duration } from "./time.js";
+import { update, type Edit, type UpdateOptions } from "./update.js";
 import { encodeValue } from "./values.js";
 import { work, type WorkOptions } from "./worker.js";
 
@@ -41,9 +42,21 @@ export interface WriteOptions extends Abortable {
     ttl?: Duration;
 }
 
+export interface DeleteOptions extends Abortable {
+    /** Rejects with `precondition_failed` unless the key has this `version` of `item` at this node. */
+    ifVersion?: string;
+}
+
+export interface SetOptions extends WriteOptions, DeleteOptions {
+    /** Rejects with `precondition_failed` if the key has a value at this node. */
+    ifAbsent?: boolean;
+}
+
 export interface InboxOptions extends Abortable {
     /** Ends when no letter has come for so long. By default there is no limit. */
     wait?: Duration;
+    /** A letter at which readers have failed so often returns to its sender. */
+    maxDeliveries?: number;
 }
 
 export interface InviteOptions extends Abortable {
@@ -74,6 +87,13 @@ export interface ThrottleOptions extends Abortable {
 }
 
 type With<T> = T & Abortable;
+
+function precondition({ ifVersion, ifAbsent }: SetOptions): string | undefined {
+    if (ifVersion === undefined) return ifAbsent ? "if-none-match: *" : undefined;
+    if (ifAbsent || typeof ifVersion !== "string" || !/^\w+$/.test(ifVersion))
+        throw new TypeError("ifVersion is the `version` of `item`, and excludes ifAbsent");
+    return `if-match: "${ifVersion}"`;
+}
 
 /** Makes the first request of a follower, and closes it if that fails. */
 async function started<F extends Follower | ResultFollower>(
@@ -129,8 +149,24 @@ export class Mesh implements AsyncDisposable {
         return value === undefined ? undefined : asBytes(value);
     }
 
+    /** Returns a key with its value, its author and its version, or undefined if this node has none. */
+    async item(key: Name, options: Abortable = {}): Promise<models.VersionedItem | undefined> {
+        const { signal } = checkOptions(options);
+        const call = await ifFound(this.#client.send("GET", `keys/${escape(key)}`, { signal }));
+        if (!call) return undefined;
+        const version = /^etag: "(.*)"$/m.exec(call.headers)?.[1] ?? "";
+        return { ...toItem(parseJson(call.body)), version };
+    }
+
+    #warnOfStar(prefix: string): void {
+        if (typeof prefix !== "string" || !prefix.endsWith("*")) return;
+        const help = `use ${JSON.stringify(prefix.replace(/\*+$/, ""))}`;
+        this.#client.warn(`a prefix is no pattern, and matches only keys with that star: ${help}`);
+    }
+
     /** Returns the keys that begin with `prefix`, with their values and authors. */
     async items(prefix = "", options: Abortable = {}): Promise<models.Item[]> {
+        this.#warnOfStar(prefix);
         return (await this.#read<Wire["Item"][]>("keys", { prefix }, options)).map(toItem);
     }
 
@@ -138,20 +174,34 @@ export class Mesh implements AsyncDisposable {
         method: string,
         key: Name,
         body: Data | object,
-        options: WriteOptions,
+        options: SetOptions,
     ): Promise<unknown> {
         return this.#client.send(method, `keys/${escape(key)}`, {
             ...(typeof body === "string" || Buffer.isBuffer(body) ? { body } : { json: body }),
             query: { ttl_ms: ms(options.ttl) },
             repeat: "keyed",
+            header: precondition(options),
             signal: options.signal,
         });
     }
 
-    /** Sets a value. Of two writes, the later one wins. */
-    async set(key: Name, value: Input, options: WriteOptions = {}): Promise<void> {
-        checkOptions(options, "ttl");
+    /** Sets a value. Of two writes, the later one wins, so agents edit one value with `update`. */
+    async set(key: Name, value: Input, options: SetOptions = {}): Promise<void> {
+        checkOptions(options, "ttl", "ifVersion", "ifAbsent");
         await this.#write("PUT", key, serialize(value), options);
+    }
+
+    /**
+     * Replaces the value of a key by what `edit` makes of it, and returns the new value. No edit of
+     * another `update` is lost, from whichever node. It runs under a lock, which needs the voters, and
+     * is called again if the lock is lost or a plain write arrives meanwhile.
+     *
+     * Rejects with `Taken` if others hold the lock for the whole `wait`, and with the code
+     * `unavailable` if the last edit is only on a node that is offline. After `no_majority`, `timeout`
+     * or `unreachable`, the value may have been written.
+     */
+    async update(key: Name, edit: Edit, options: UpdateOptions = {}): Promise<Data> {
+        return update(this.#client, key, edit, checkOptions(options, "ttl", "wait"));
     }
 
     /**
@@ -169,9 +219,9 @@ export class Mesh implements AsyncDisposable {
     }
 
     /** Deletes a value of any type, and returns whether there was one. */
-    async delete(key: Name, options: Abortable = {}): Promise<boolean> {
-        const { signal } = checkOptions(options);
-        return Boolean(await ifFound(this.#write("DELETE", key, "", { signal })));
+    async delete(key: Name, options: DeleteOptions = {}): Promise<boolean> {
+        checkOptions(options, "ifVersion");
+        return Boolean(await ifFound(this.#write("DELETE", key, "", options)));
     }
 
     /** Adds to a counter. After `ttl`, all that this node has added stops counting. */
@@ -205,6 +255,7 @@ export class Mesh implements AsyncDisposable {
         options: StreamOptions & { existing?: boolean } = {},
     ): Promise<Stream<models.Item>> {
         checkOptions(options, "existing", "onMissed");
+        this.#warnOfStar(prefix);
         const query = { prefix, existing: options.existing };
         return Events.open(this.#client, "watch", query, toItem, options);
     }
@@ -372,18 +423,21 @@ export class Mesh implements AsyncDisposable {
      * a loop that throws or breaks gets it again. Of several readers, one gets each letter.
      */
     inbox(options: InboxOptions = {}): Inbox {
-        checkOptions(options, "wait");
+        const { maxDeliveries = 1 } = checkOptions(options, "wait", "maxDeliveries");
+        if (!Number.isSafeInteger(maxDeliveries) || maxDeliveries < 1)
+            throw new TypeError("maxDeliveries is a whole number of at least 1");
         return this.#inbox(options);
     }
 
-    #inbox({ wait = Infinity, signal }: InboxOptions, once?: true): Inbox {
+    #inbox({ wait = Infinity, maxDeliveries, signal }: InboxOptions, once?: true): Inbox {
         this.#client.closing.throwIfAborted();
-        const query = { idle_ms: wait === Infinity ? undefined : ms(wait), once };
+        const idle = wait === Infinity ? undefined : ms(wait);
+        const query = { idle_ms: idle, once, max_deliveries: maxDeliveries };
         return new InboxReader(this.#client, this.#session.removals, query, signal);
     }
 
     /** Removes the next letter from the inbox and returns it, or undefined after `wait`. */
-    async receive(options: InboxOptions = {}): Promise<models.Letter | undefined> {
+    async receive(options: Omit<InboxOptions, "maxDeliveries"> = {}): Promise<models.Letter | undefined> {
         checkOptions(options, "wait");
         const letters = this.#inbox(options, true);
         for await (const letter of letters) {
@@ -694,17 +748,14 @@ export class Mesh implements AsyncDisposable {
         this.address = await abortable(this.#session.attach({ state, note }), signal);
     }
 
-    /** Sets the number that this agent contributes to `aggregate`. */
+    /** Sets the number that this agent contributes to `aggregate` while it is attached. */
     async report(
         key: string,
         value: number,
         options: With<{ weight?: number }> = {},
     ): Promise<void> {
         const { weight = 1, signal } = checkOptions(options, "weight");
-        await this.#client.send("PUT", `summaries/${escape(key)}`, {
-            json: { value, weight },
-            signal,
-        });
+        await this.#session.report(key, { value, weight }, signal);
     }
 
     /** Returns the totals of what all agents report. A report takes three seconds to arrive. */

@@ -9,8 +9,10 @@ export type Fence = number | bigint;
 /** A single value, a counter, or the members of a set. A counter beyond 2^53 is a bigint. */
 export type Value = Data | number | bigint | Data[];
 
-/** A key and its value, which is null after a deletion. */
+/** A key and its value, which is null after a deletion or an expiry. */
 export type Item = With<Wire["Item"], { key: Data; value: Value | null }>;
+/** An item with the version for `ifVersion`. */
+export type VersionedItem = Item & { version: string };
 /** A message on a topic. `reply_to` is the address of its sender. */
 export type Message = With<Wire["Message"], { topic: Data; message: Data; reply_to: string }>;
 /** A message in an inbox. If it `is_question`, its sender waits for a `reply`. */

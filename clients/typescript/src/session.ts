@@ -35,6 +35,8 @@ export class Session implements Holder {
     // Several programs can share a name, and the agent stays until the last of them ends.
     readonly #program = nonce();
     #description: Record<string, unknown>;
+    /** The agent's reports by key, which a node forgets when it starts again. */
+    readonly #numbers = new Map<string, object>();
     #attaching: Promise<unknown> = Promise.resolve();
     #isAttached = false;
     #usesKeeper = false;
@@ -101,11 +103,40 @@ export class Session implements Holder {
         return attached;
     }
 
+    async report(key: string, number: object, signal: AbortSignal | undefined): Promise<void> {
+        const send = (): Promise<unknown> =>
+            this.client.send("PUT", `summaries/${escape(key)}`, { json: number, signal });
+
+        // It is noted first, so that a repetition of the former number cannot overtake it.
+        const former = this.#numbers.get(key);
+        this.#numbers.set(key, number);
+        try {
+            await send().catch(async (error: unknown) => {
+                if (!this.#isAttached || !hasCode(error, "not_found")) throw error;
+                // The request has reached a restarted node before the attachment.
+                await abortable(this.attach({}), signal);
+                await send();
+            });
+        } catch (error) {
+            if (this.#numbers.get(key) === number) {
+                if (former) this.#numbers.set(key, former);
+                else this.#numbers.delete(key);
+            }
+            throw error;
+        }
+    }
+
     async #reattach(): Promise<void> {
         while (this.#isAttached && !this.client.closing.aborted) {
             await sleepInBackground(RETRY);
             try {
-                return void (await this.attach({}, true));
+                await this.attach({}, true);
+                for (const [key, number] of this.#numbers)
+                    await this.client.send("PUT", `summaries/${escape(key)}`, {
+                        json: number,
+                        once: true,
+                    });
+                return;
             } catch (error) {
                 // The keeper goes on trying.
                 if (!hasCode(error, "unreachable", "left")) return;
