@@ -69,6 +69,10 @@ pub(crate) enum Work {
     TaskCalls,
     Files,
     Rights,
+    /// Updates of one value under a lock.
+    Updates,
+    /// Names and totals of agents, and watches of values that expire.
+    Swarm,
 }
 
 /// A fault or an act of the operator after which nothing may be lost.
@@ -188,6 +192,10 @@ pub enum Focus {
     TaskCalls,
     /// Files
     Files,
+    /// Updates of one value under a lock
+    Updates,
+    /// Names and totals of agents, and watches of values that expire
+    Swarm,
 }
 
 impl Focus {
@@ -220,6 +228,8 @@ impl Focus {
             Focus::Tasks => work.contains(&Work::Tasks),
             Focus::TaskCalls => work.contains(&Work::TaskCalls),
             Focus::Files => work.contains(&Work::Files),
+            Focus::Updates => work.contains(&Work::Updates),
+            Focus::Swarm => work.contains(&Work::Swarm),
             Focus::Expiry => layout.retention.is_some(),
             Focus::Upgrade => layout.protocol < PROTOCOL_VERSION,
         }
@@ -315,7 +325,10 @@ impl Plan {
         };
 
         match kind {
-            Kind::Faults => plan.layout.add_age(),
+            Kind::Faults => {
+                plan.layout.add_age();
+                plan.add_swarm();
+            }
             Kind::Disasters => plan.add_disasters(),
             Kind::Outage => plan.add_outage(),
             Kind::Region => plan.layout.regions = plan.layout.regions.max(2),
@@ -350,6 +363,15 @@ impl Plan {
     fn add_work(&mut self, work: Work) {
         if !self.work.contains(&work) {
             self.work.push(work);
+        }
+    }
+
+    /// Adds the work of a swarm. It meets no disaster, which may cost the claims that it relies on.
+    fn add_swarm(&mut self) {
+        for work in [Work::Updates, Work::Swarm] {
+            if chance(0.5) {
+                self.add_work(work);
+            }
         }
     }
 

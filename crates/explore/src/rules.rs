@@ -95,6 +95,10 @@ rules! {
         "cuts a member off and hides what it did. It deletes nothing";
     VERSION_FOLLOWS_MEMBERS: "docs/internals/explore.md",
         "rises when all members read a higher one";
+    UPDATES_ARE_KEPT: "docs/reference/values.md", "loses no edit of another `update`";
+    EXPIRIES_ARE_SEEN: "docs/reference/values.md", "reports each expiry within a second";
+    NAMES_FOLLOW_AGENTS: "docs/reference/agents.md", "A name leads to the agent that runs";
+    TOTALS_ARE_EXACT: "docs/reference/agents.md", "Only agents that are attached and awake count";
     NO_PANIC: "docs/internals/explore.md", "No thread panics, spins or hangs";
 }
 

@@ -33,6 +33,7 @@ mod healing;
 mod machines;
 mod overload;
 mod search;
+mod swarm;
 mod workers;
 
 /// Starts this binary again with only the test `name`, in which this call runs the scenario.

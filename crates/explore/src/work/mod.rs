@@ -8,9 +8,11 @@ mod files;
 mod health;
 mod messages;
 mod rights;
+mod swarm;
 mod task_calls;
 mod tasks;
 mod topics;
+mod updates;
 mod values;
 
 use std::sync::atomic::AtomicBool;
@@ -98,6 +100,8 @@ impl Workload {
                 Work::TaskCalls => boxed(task_calls::run(agent)),
                 Work::Rights => boxed(rights::run(agent)),
                 Work::Files => boxed(files::run(agent)),
+                Work::Updates => boxed(updates::run(agent)),
+                Work::Swarm => boxed(swarm::run(agent)),
             });
         }
         tokio::spawn(boxed(health::run(agent)));
@@ -185,6 +189,10 @@ impl Workload {
                     self.at_one(rules::DONE_STAYS_DONE, |it| boxed(claims::check_done(it))).await;
                     self.at_one(rules::CLAIMS_END, |it| boxed(claims::check_locks(it))).await;
                 }
+                Work::Updates => {
+                    self.at_each(rules::UPDATES_ARE_KEPT, |it| boxed(updates::check(it))).await;
+                }
+                Work::Swarm => self.check_swarm().await,
                 Work::Rights => {
                     self.at_each(rules::FREEZES_HIDE, |it| boxed(rights::check(it))).await;
                 }
@@ -203,6 +211,11 @@ impl Workload {
             }
         }
         self.at_each(rules::NODES_RESTART, |it| boxed(health::check_no_problem(it))).await;
+    }
+
+    async fn check_swarm(&'static self) {
+        self.at_each(rules::NAMES_FOLLOW_AGENTS, |it| boxed(swarm::check_name(it))).await;
+        self.at_each(rules::TOTALS_ARE_EXACT, |it| boxed(swarm::check_totals(it))).await;
     }
 
     /// Waits until each file has copies in two failure domains.
