@@ -35,11 +35,12 @@ export async function outcomeOf(
             return new SyntaxError(`${what}: ${(cause as Error).message}`, { cause });
         }
     }
-    if (state === "cancelled")
-        return new TaskFailed(state, `the task ${id} of ${queue} was cancelled`, "add it again", {
-            id,
-            queue,
-        });
+    if (state === "cancelled") {
+        // Adding it again with the same id would change nothing.
+        const help = "to run it after all, call `retryTask` with its queue and id";
+        const summary = `the task ${id} of ${queue} was cancelled`;
+        return new TaskFailed(state, summary, help, { id, queue });
+    }
     const traceback = await client
         .askRetrying<Wire["Log"]>("GET", taskPath("logs", queue, id), { signal })
         .then(

@@ -65,3 +65,13 @@ scenario("a map names its straggler", 1, async ({ ada, mesh }) => {
     });
     assert.deepEqual(await all(mesh.map("q", range(5), { batch: "b", attempts: 1 })), range(5));
 });
+
+scenario("the advice for a cancelled future works", 1, async ({ mesh }) => {
+    const future = await mesh.submit("q", "x", { id: "a" });
+    await future.cancel();
+    await fails(future.result(), { help: /retryTask/ });
+
+    await mesh.retryTask("q", "a");
+    await mesh.take("q", () => "ok");
+    assert.equal(await future.result(), "ok");
+});
