@@ -1,7 +1,7 @@
 // Requests about a lease as plain data, so that the program's thread or the keeper can send them.
 
 import type { Client, Query } from "./client.js";
-import type { Name } from "./data.js";
+import { escape, type Name } from "./data.js";
 import { hasCode } from "./errors.js";
 import { store } from "./payloads.js";
 
@@ -14,6 +14,17 @@ export interface Action {
     before?: Action[];
     /** A result, which goes into `json`, or into a file if it is long. */
     result?: { queue: string; data: Name; isUntypedJson?: boolean };
+    /** Whether it ends all attempts of a worker, so that results and logs have to go first. */
+    endsWorker?: boolean;
+}
+
+/**
+ * Reports all attempts of a worker in one queue as lost. The leader counts only those that ran
+ * alone, and lets a task run alone after its second loss (ADR 0084).
+ */
+export function crashReport(queue: string, worker: number, cause: string): Action {
+    const path = `attempts/${escape(queue)}`;
+    return { method: "DELETE", path, query: { worker, cause }, endsWorker: true };
 }
 
 /** Moves the result of an action into its `json`. */

@@ -5,12 +5,13 @@
 
 import type { Writable } from "node:stream";
 import { inspect } from "node:util";
-import { perform, storeResult, type Action } from "./actions.js";
+import { crashReport, perform, storeResult, type Action } from "./actions.js";
 import { decode, escape, nonce, requireList, serialize, toJson } from "./data.js";
 import type { Data, Input, Wire } from "./data.js";
 import { Ending, GiveUp, tail } from "./endings.js";
 import { Empty, hasCode, Lost, MeshError, STOPPING, TRANSIENT } from "./errors.js";
 import { MAX_SHARED_RESULT } from "./exchanges.js";
+import type { Stop } from "./exit.js";
 import { takeRequest, type Duty, type TakeDuty } from "./keeper-messages.js";
 import { tellKeeper } from "./keeper.js";
 import { Lease, type Claim } from "./lease.js";
@@ -40,6 +41,8 @@ const LOOP_WORKER = nonce();
 const aborts = new Map<string, number>();
 /** When the pause of this worker ends, for each queue. */
 const pauses = new Map<string, number>();
+/** How many calls of handlers have begun in this process, and how many of them have ended. */
+const calls = { begun: 0, ended: 0 };
 
 /** A task that this program holds. */
 export interface Attempt extends Claim {
@@ -114,6 +117,10 @@ export class AttemptLease extends Lease implements Attempt {
     #hasWarned = false;
     #isListed = false;
     #isEnding = false;
+    /** How many calls had ended when this one began. */
+    #earlierCalls = 0;
+    /** Whether the process ends now, and another task may be the cause. */
+    #sharesCrash = false;
 
     /** `work` passes `taking`, which ends the wait for a task, and not the work on it. */
     constructor(
@@ -165,6 +172,16 @@ export class AttemptLease extends Lease implements Attempt {
             throw this.lostError();
         }
 
+        this.#earlierCalls = calls.ended;
+        calls.begun++;
+        try {
+            return await this.#loadAndCall(handler);
+        } finally {
+            calls.ended++;
+        }
+    }
+
+    async #loadAndCall<T extends Input | void>(handler: Handler<T>): Promise<T | undefined> {
         const task = this.#task;
         if (task && (task.body_file ?? task.checkpoint_file ?? task.checkpoint) != null)
             await this.#loadBody(task);
@@ -240,6 +257,10 @@ export class AttemptLease extends Lease implements Attempt {
         }
     }
 
+    get #worker(): number {
+        return this.#isLoop ? LOOP_WORKER : WORKER;
+    }
+
     get untilLimit(): number {
         return Math.max(0, this.#ends - now());
     }
@@ -291,7 +312,7 @@ export class AttemptLease extends Lease implements Attempt {
             at: this.renewedAt,
             path,
             nonce: this.nonce,
-            worker: this.#isLoop ? LOOP_WORKER : WORKER,
+            worker: this.#worker,
             endsWithProcess,
             also,
             untilEmpty,
@@ -418,7 +439,20 @@ export class AttemptLease extends Lease implements Attempt {
             const others = this.#queues.filter((it) => it !== this.queue);
             return { ...giveBack(this.queue), before: others.map(giveBack) };
         }
-        return this.#action(this.#error === undefined ? "release" : "fail", this.#error);
+        if (this.#error === undefined) return this.#action("release");
+
+        const failure = this.#action("fail", this.#error);
+        if (!this.#sharesCrash) return failure;
+        return { ...crashReport(this.queue, this.#worker, this.#error), before: failure.before };
+    }
+
+    override stop(why: Stop): Action | undefined {
+        if (why.fault !== undefined && this.#error === undefined) {
+            const ranAlone = calls.begun === this.#earlierCalls + 1;
+            // Node.js sees an unhandled rejection only when further tasks of a list have begun.
+            this.#sharesCrash = !ranAlone || this.#isListed;
+        }
+        return super.stop(why);
     }
 
     protected hasExpired(): boolean {

@@ -9,7 +9,7 @@ const SIGNALS = ["SIGINT", "SIGTERM", "SIGHUP"] as const;
 
 /** Why a session ends. Without any field, the program has closed it. */
 export interface Stop {
-    /** The program has crashed or called `process.exit`, which costs its tasks an attempt. */
+    /** The program has crashed or called `process.exit`, which costs an attempt if a task ran alone. */
     fault?: unknown;
     /** A subprocess may go on with the work, so claims have to last until they expire. */
     keepsClaims?: boolean;

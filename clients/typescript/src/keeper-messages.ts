@@ -69,15 +69,24 @@ export interface MapRequest {
     step: MapStep;
 }
 
+/** Ends a session with the actions of `first`, `rest` and `last` in turn, and sets `ended` to 1. */
+export interface EndRequest {
+    kind: "end";
+    session: number;
+    first: Action[];
+    rest: Action[];
+    last: Action[];
+    ended: Int32Array;
+}
+
 export type ToKeeper =
     | Duty
     | MapRequest
+    | EndRequest
     | { kind: "open"; session: number; settings: Settings }
     /** Duties wait in shared memory. */
     | { kind: "collect" }
-    | { kind: "drop" | "pong"; id: number }
-    /** Ends a session with the actions of `first` and then those of `rest`, and sets `ended` to 1. */
-    | { kind: "end"; session: number; first: Action[]; rest: Action[]; ended: Int32Array };
+    | { kind: "drop" | "pong"; id: number };
 
 export type FromKeeper =
     | { kind: "renewed"; id: number; at: Moment }

@@ -6,7 +6,7 @@ import { Client } from "./client.js";
 import { escape, parseJson, type Wire } from "./data.js";
 import { closed, FINAL, hasCode, MeshError } from "./errors.js";
 import { STOP_TIMEOUT, type Duty, type FromKeeper, type ToKeeper } from "./keeper-messages.js";
-import { takeRequest, type MapRequest, type Terms } from "./keeper-messages.js";
+import { takeRequest, type EndRequest, type MapRequest, type Terms } from "./keeper-messages.js";
 import { COLLECT_DELAY, Slots } from "./keeper-slots.js";
 import { MapTasks } from "./map-tasks.js";
 import type { Fence } from "./models.js";
@@ -178,7 +178,7 @@ async function giveBack(client: Client, actions: Action[], deadline: AbortSignal
     if (!deadline.aborted) await Promise.race([Promise.all(actions.map(retry)), timedOut]);
 }
 
-async function end({ session, first, rest, ended }: ToKeeper & { kind: "end" }): Promise<void> {
+async function end({ session, first, rest, last, ended }: EndRequest): Promise<void> {
     const [client, deadline] = [clients.get(session), AbortSignal.timeout(STOP_TIMEOUT)];
     for (const job of jobs.values()) {
         if (job.session !== session) continue;
@@ -191,7 +191,10 @@ async function end({ session, first, rest, ended }: ToKeeper & { kind: "end" }):
         await sleep(RETRY / 2);
         await giveBack(client, first, AbortSignal.timeout(STOP_TIMEOUT / 3));
     }
-    if (client) await giveBack(client, rest, deadline);
+    if (client) {
+        await giveBack(client, rest, deadline);
+        await giveBack(client, last, deadline);
+    }
 
     // The tasks of a map do not expire, so it goes on for as long as the node answers.
     for (const map of maps.values()) {

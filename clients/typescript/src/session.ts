@@ -147,16 +147,25 @@ export class Session implements Holder {
     stop(why: Stop): Int32Array | undefined {
         if (this.client.closing.aborted) return this.#ended;
         const [first, rest]: [Action[], Action[]] = [[], []];
+        const reports = new Map<string, Action>();
         for (const lease of this.leases.values()) {
             // A request that still waits for a task would take the next one that is given back.
             const [list, action] = [lease.isGranted ? rest : first, lease.stop(why)];
-            if (action) list.push(action);
+            if (action?.endsWorker) {
+                // One report covers all attempts of the worker, each of which has its own log.
+                const { before = [], ...report } = action;
+                for (const chunk of before) rest.push(chunk);
+                reports.set(`${report.path} ${report.query?.worker}`, report);
+            } else if (action) {
+                list.push(action);
+            }
         }
         if (this.#isAttached) rest.push(this.#agentAction("DELETE"));
         this.client.close();
         if (!this.#usesKeeper) return undefined;
         const ended = (this.#ended = new Int32Array(new SharedArrayBuffer(4)));
-        tellKeeper({ kind: "end", session: this.id, first, rest, ended });
+        const last = [...reports.values()];
+        tellKeeper({ kind: "end", session: this.id, first, rest, last, ended });
         return ended;
     }
 
