@@ -6,6 +6,7 @@
 import type { Writable } from "node:stream";
 import { inspect } from "node:util";
 import { crashReport, perform, storeResult, type Action } from "./actions.js";
+import type { CallerContext } from "./context.js";
 import { decode, escape, nonce, requireList, serialize, toJson } from "./data.js";
 import type { Data, Input, Wire } from "./data.js";
 import { Ending, GiveUp, tail } from "./endings.js";
@@ -154,11 +155,13 @@ export class AttemptLease extends Lease implements Attempt {
     }
 
     /** Rejects with `ending` once the node has it. */
-    async run<T extends Input | void>(handler: Handler<T>): Promise<T> {
+    async run<T extends Input | void>(handler: Handler<T>, context: CallerContext): Promise<T> {
         if (typeof handler !== "function")
             throw new TypeError("the second argument is the work to do");
+        const callInContext = (task: Attempt): T | Promise<T> =>
+            context.runInCopy(() => inTraceOfTask(task.traceparent, () => handler(task)));
         const result = await this.hold(
-            () => this.#call(handler),
+            () => this.#call(callInContext),
             (it) => this.#completion(it),
         );
         if (this.ending) throw this.ending;
@@ -188,7 +191,7 @@ export class AttemptLease extends Lease implements Attempt {
         else this.body = decode(task?.body ?? "");
         this.#began = now();
         try {
-            return await inTraceOfTask(this.traceparent, () => handler(this));
+            return await handler(this);
         } catch (error) {
             if (!(error instanceof Ending)) throw error;
             if (error.checkpoint !== undefined) await this.saveCheckpoint(error.checkpoint);

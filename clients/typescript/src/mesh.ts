@@ -14,6 +14,7 @@ import { AttemptLease, TAKE_OPTIONS, type Handler, type TakeOptions } from "./at
 import { writeMany } from "./batches.js";
 import { ClaimLease, type ClaimOptions, type HoldOptions } from "./claim.js";
 import type { Client, Query } from "./client.js";
+import { CallerContext } from "./context.js";
 import { asBytes, decode, encode, escape, parseJson, requireList, serialize } from "./data.js";
 import type { Data, Input, Name, Wire } from "./data.js";
 import { hasCode, ifFound, MeshError } from "./errors.js";
@@ -534,7 +535,7 @@ export class Mesh implements AsyncDisposable {
         options: TakeOptions = {},
     ): Promise<T> {
         checkOptions(options, ...TAKE_OPTIONS);
-        return new AttemptLease(this.#session, queue, options).run(handler);
+        return new AttemptLease(this.#session, queue, options).run(handler, new CallerContext());
     }
 
     /**

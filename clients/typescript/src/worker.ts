@@ -1,6 +1,7 @@
 // A worker that does the tasks of some queues, several at a time.
 
 import { AttemptLease, type Attempt, type Handler, type TakeOptions } from "./attempt.js";
+import { CallerContext } from "./context.js";
 import type { Wire } from "./data.js";
 import { GiveUp } from "./endings.js";
 import { Empty, hasCode, MeshError, STOPPING } from "./errors.js";
@@ -77,6 +78,7 @@ export async function work(
         options.onError ??
         ((error, { id, queue }) =>
             client.warn(`the task ${id} of ${queue} has failed: ${String(error)}`));
+    const context = new CallerContext();
     const taking = new AbortController();
     const hangs = new Hangs(client, concurrency);
     const stop = (): void => {
@@ -108,7 +110,7 @@ export async function work(
             await attempt.run((task) => {
                 const result = handler(task);
                 return result instanceof Promise ? hangs.guard(attempt, result) : result;
-            });
+            }, context);
             finished++;
         } catch (error) {
             if (signal?.aborted || client.closing.aborted) return false;
