@@ -13,7 +13,7 @@ import { Ending, GiveUp, tail } from "./endings.js";
 import { Empty, hasCode, Lost, MeshError, STOPPING, TRANSIENT } from "./errors.js";
 import { MAX_SHARED_RESULT } from "./exchanges.js";
 import type { Stop } from "./exit.js";
-import { takeRequest, type Duty, type TakeDuty } from "./keeper-messages.js";
+import { TAKE_WAIT, takeRequest, type Duty, type TakeDuty } from "./keeper-messages.js";
 import { tellKeeper } from "./keeper.js";
 import { Lease, type Claim } from "./lease.js";
 import type { TaskList } from "./lists.js";
@@ -25,8 +25,6 @@ import { moment, ms, now, RETRY, sleep, TIMEOUT, type Abortable, type Duration }
 import { inTraceOfTask } from "./trace.js";
 import { decodeValue, encodeValue } from "./values.js";
 
-/** How long one request waits for a task. */
-const WAIT = 60_000;
 /**
  * An abort has no known cause. It costs an attempt only if the task has run for MIN_RUN, and this
  * process has already given it back FREE_ABORTS times.
@@ -104,7 +102,7 @@ export class AttemptLease extends Lease implements Attempt {
     traceparent: string | null = null;
     /** What the handler has thrown instead of a result. */
     ending: Ending | undefined;
-    /** Whether it came in a list, and was given back because its time to begin had passed. */
+    /** Whether it was given back unrun, because its time to begin had passed. */
     wasOverdue = false;
     readonly #queues: readonly string[];
     readonly #isLoop: boolean;
@@ -169,8 +167,9 @@ export class AttemptLease extends Lease implements Attempt {
     }
 
     async #call<T extends Input | void>(handler: Handler<T>): Promise<T | undefined> {
-        // The handler of another slot may have blocked the event loop since the take.
-        if (this.#isListed && this.list?.isOverdue) {
+        // The handler of another slot may have blocked the event loop since the take. The keeper
+        // knows of this attempt by now, so `isLost` hears of any decision to give it back.
+        if (this.isLost() || this.isRevoked || (this.#isListed && this.list?.isOverdue)) {
             this.wasOverdue = true;
             throw this.lostError();
         }
@@ -338,7 +337,7 @@ export class AttemptLease extends Lease implements Attempt {
         let mayShare = exchanges.isAvailable && !duty.also;
         const end = now() + this.#wait;
         for (let failedAt; ;) {
-            const wait_ms = Math.round(Math.max(0, Math.min(end - now(), WAIT)));
+            const wait_ms = Math.round(Math.max(0, Math.min(end - now(), TAKE_WAIT)));
             const { query, json } = takeRequest(duty, wait_ms);
             const request = { query, json, waiting: wait_ms + 1000, signal };
             let taken;
@@ -429,18 +428,22 @@ export class AttemptLease extends Lease implements Attempt {
 
     protected renewal(): Duty {
         const { keeperId: id, ttl, fence, renewedAt: at } = this;
-        return { kind: "attempt", id, session: this.session.id, ttl, at, path: this.#path, fence };
+        const [session, path] = [this.session.id, this.#path];
+        const limit = { worker: this.#worker, ends: this.#ends };
+        return { kind: "attempt", id, session, ttl, at, path, fence, limit };
     }
 
     protected release(): Action {
-        if (!this.#task || this.wasOverdue) {
+        // An action with the fence would resume an attempt that is reported as lost, and count it.
+        if (!this.#task || this.wasOverdue || this.isRevoked) {
             const giveBack = (queue: string): Action => ({
                 method: "DELETE",
                 path: `attempts/${escape(queue)}`,
                 query: { nonce: this.nonce },
             });
             const others = this.#queues.filter((it) => it !== this.queue);
-            return { ...giveBack(this.queue), before: others.map(giveBack) };
+            const logs = this.#output?.actions(true) ?? [];
+            return { ...giveBack(this.queue), before: [...others.map(giveBack), ...logs] };
         }
         if (this.#error === undefined) return this.#action("release");
 
@@ -466,6 +469,10 @@ export class AttemptLease extends Lease implements Attempt {
     }
 
     protected lostError(): Lost {
+        if (this.isRevoked) {
+            const summary = `the task ${this.id} was given up, because the event loop was blocked`;
+            return new Lost("lost", summary, "avoid long synchronous calls, or raise the `limit`");
+        }
         const summary = `the task ${this.id} was cancelled, took too long, or could not be kept`;
         return new Lost("lost", summary, "take the next task");
     }

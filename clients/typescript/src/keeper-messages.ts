@@ -8,6 +8,8 @@ import type { Moment } from "./time.js";
 
 /** The longest time for which a program that ends waits for its node, unless it has a map. */
 export const STOP_TIMEOUT = 3000;
+/** How long one request waits for a task. */
+export const TAKE_WAIT = 60_000;
 
 /** What all duties have. */
 export interface Terms {
@@ -37,6 +39,8 @@ export interface AttemptDuty extends Terms {
     kind: "attempt";
     path: string;
     fence: Fence;
+    /** Who holds the attempt, and when it reaches its time limit, on the clock of `now`. */
+    limit?: { worker: number; ends: number };
 }
 
 /** Something that the keeper looks after, until a `drop` or another duty with its id. */
@@ -86,7 +90,8 @@ export type ToKeeper =
     | { kind: "open"; session: number; settings: Settings }
     /** Duties wait in shared memory. */
     | { kind: "collect" }
-    | { kind: "drop" | "pong"; id: number };
+    | { kind: "drop"; id: number }
+    | { kind: "pong" };
 
 export type FromKeeper =
     | { kind: "renewed"; id: number; at: Moment }
@@ -99,4 +104,7 @@ export type FromKeeper =
     | { kind: "warning"; id: number; text: string }
     /** The end of a session takes longer, because a map still withdraws tasks. */
     | { kind: "ending"; id: number }
-    | { kind: "ping" | "ended"; id: number };
+    /** The keeper has given up the task, because the event loop was blocked. */
+    | { kind: "revoked"; id: number }
+    | { kind: "ended"; id: number }
+    | { kind: "ping" };

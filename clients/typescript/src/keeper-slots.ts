@@ -19,6 +19,7 @@ enum Field {
     Monotonic,
     Wall,
     Fence,
+    LimitEnds,
     Nonce,
     Worker,
     UntilEmpty,
@@ -102,6 +103,8 @@ export class Slots {
             numbers[first + Field.EndsWithProcess] = Number(duty.endsWithProcess);
         } else {
             numbers[first + Field.Fence] = Number(duty.fence);
+            numbers[first + Field.Worker] = duty.limit?.worker ?? 0;
+            numbers[first + Field.LimitEnds] = duty.limit?.ends ?? 0;
         }
     }
 
@@ -112,7 +115,12 @@ export class Slots {
         const [path = "", also = ""] = text.split("\n", 2);
         const at = [get(Field.Monotonic), get(Field.Wall)] as const;
         const terms = { id: get(Field.Id), session: get(Field.Session), ttl: get(Field.Ttl), at };
-        if (!get(Field.IsTake)) return { ...terms, kind: "attempt", path, fence: get(Field.Fence) };
+        if (!get(Field.IsTake)) {
+            const duty: AttemptDuty = { ...terms, kind: "attempt", path, fence: get(Field.Fence) };
+            const ends = get(Field.LimitEnds);
+            if (ends > 0) duty.limit = { worker: get(Field.Worker), ends };
+            return duty;
+        }
         return {
             ...terms,
             kind: "take",

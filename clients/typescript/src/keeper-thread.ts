@@ -1,34 +1,19 @@
 // The thread that renews and releases leases, whatever the program's event loop does.
 
-import { receiveMessageOnPort, workerData, type MessagePort } from "node:worker_threads";
+import { receiveMessageOnPort } from "node:worker_threads";
 import { perform, type Action } from "./actions.js";
 import { Client } from "./client.js";
-import { escape, parseJson, type Wire } from "./data.js";
+import { parseJson, type Wire } from "./data.js";
 import { closed, FINAL, hasCode, MeshError } from "./errors.js";
-import { STOP_TIMEOUT, type Duty, type FromKeeper, type ToKeeper } from "./keeper-messages.js";
-import { takeRequest, type EndRequest, type MapRequest, type Terms } from "./keeper-messages.js";
+import { guard, pings, watchLimit } from "./keeper-blocked.js";
+import { drop, jobs, memory, port, schedule, taskRenewal, tell, type Job } from "./keeper-jobs.js";
+import { STOP_TIMEOUT, takeRequest, type Duty, type ToKeeper } from "./keeper-messages.js";
+import type { EndRequest, MapRequest } from "./keeper-messages.js";
 import { COLLECT_DELAY, Slots } from "./keeper-slots.js";
 import { MapTasks } from "./map-tasks.js";
-import type { Fence } from "./models.js";
-import { ignore, moment, RETRY, sleep, timeLeft } from "./time.js";
+import { moment, RETRY, sleep, timeLeft } from "./time.js";
 import { inTrace } from "./trace.js";
 
-interface Job extends Terms {
-    kind: Duty["kind"];
-    /** The renewal, or for `take` that request without waiting. */
-    action: Action;
-    fence?: Fence;
-    client: Client;
-    timer?: NodeJS.Timeout;
-    isOver?: boolean;
-    /** For `take`: whether the program's thread owes a `pong`, and the task that was found here. */
-    isPinged?: boolean;
-    task?: Action;
-    /** For `take`: the fence of the attempt that the program has begun. */
-    adopted?: Fence;
-}
-
-const { port, memory } = workerData as { port: MessagePort; memory: SharedArrayBuffer };
 /** From this many leases on, all are renewed together. */
 const MANY_LEASES = 16;
 
@@ -38,21 +23,10 @@ const clients = new Map<number, Client>();
 const adders = new Map<number, Client>();
 /** By the prefix of their ids, which is random. */
 const maps = new Map<string, MapTasks>();
-const jobs = new Map<number, Job>();
-
-const tell = (message: FromKeeper): void => port.postMessage(message);
-
-function taskRenewal(path: string, fence: Fence, ttl_ms: number): Action {
-    return { method: "POST", path, json: { action: "renew", fence, ttl_ms } };
-}
 
 function actionOf(duty: Duty): Action {
     if (duty.kind === "take") return { method: "POST", path: duty.path, ...takeRequest(duty, 0) };
     return duty.kind === "attempt" ? taskRenewal(duty.path, duty.fence, duty.ttl) : duty.action;
-}
-
-function schedule(job: Job, step: (job: Job) => Promise<void>, delay: number): void {
-    if (!job.isOver) job.timer = setTimeout(() => void step(job), delay);
 }
 
 /** Renews by when a third of the time is over, and tries again soon after a failure. */
@@ -83,48 +57,6 @@ async function renew(job: Job): Promise<void> {
         tell({ kind: "failed", id, code, message });
         if (code !== "lost") schedule(job, renew, kind === "agent" ? 1000 : RETRY);
     }
-}
-
-/** Keeps a task that the node grants while the program's thread cannot read the answer. */
-async function guard(job: Job): Promise<void> {
-    try {
-        if (job.task) {
-            await perform(job.client, job.task);
-        } else if (job.isPinged) {
-            // With the same nonce, the node returns the task that it has granted.
-            const { task, queue } = parseJson<Wire["Taken"]>(await perform(job.client, job.action));
-            if (task) {
-                const tasks = queue
-                    ? `tasks/${escape(queue)}`
-                    : job.action.path.replace("attempts", "tasks");
-                const path = `${tasks}/${escape(task.id)}`;
-                job.task = taskRenewal(path, task.fence, job.ttl);
-                if (job.isOver) releaseUnused(job);
-                else await perform(job.client, job.task);
-            }
-        } else {
-            job.isPinged = true;
-            tell({ kind: "ping", id: job.id });
-        }
-    } catch (error) {
-        if (hasCode(error, "lost", "not_found")) job.task = undefined;
-    }
-    schedule(job, guard, job.ttl / 6);
-}
-
-function releaseUnused({ client, task, adopted }: Job): void {
-    if (!task || task.json?.fence === adopted) return;
-    perform(client, { ...task, json: { ...task.json, action: "release" } }).catch(ignore);
-}
-
-function drop(id: number, adopted?: Fence): void {
-    const job = jobs.get(id);
-    if (!job) return;
-    jobs.delete(id);
-    clearTimeout(job.timer);
-    job.isOver = true;
-    job.adopted = adopted;
-    releaseUnused(job);
 }
 
 async function performStep({ session, queue, prefix, step }: MapRequest): Promise<void> {
@@ -224,6 +156,21 @@ function collect(): void {
     }
 }
 
+function begin(duty: Duty): void {
+    const unused = jobs.get(duty.id)?.task;
+    drop(duty.id, duty.kind === "attempt" ? duty.fence : undefined);
+    const client = clients.get(duty.session);
+    if (!client) return;
+
+    const job: Job = { ...duty, client, action: actionOf(duty) };
+    jobs.set(job.id, job);
+    if (job.kind === "take") return schedule(job, guard, 0);
+
+    schedule(job, renew, Math.min(job.ttl / 6, 1000));
+    // The program counts the limit from when it has read the answer, which may be much later.
+    if (job.limit) watchLimit(job, Math.min(job.limit.ends, unused?.ends ?? Infinity));
+}
+
 function receive(message: ToKeeper): unknown {
     switch (message.kind) {
         case "collect":
@@ -240,18 +187,10 @@ function receive(message: ToKeeper): unknown {
             return void end(message);
         case "drop":
             return drop(message.id);
-        case "pong": {
-            const job = jobs.get(message.id);
-            return job && (job.isPinged = false);
-        }
-        default: {
-            drop(message.id, message.kind === "attempt" ? message.fence : undefined);
-            const client = clients.get(message.session);
-            if (!client) return;
-            const job = { ...message, client, action: actionOf(message) };
-            jobs.set(job.id, job);
-            schedule(job, job.kind === "take" ? guard : renew, Math.min(job.ttl / 6, 1000));
-        }
+        case "pong":
+            return pings.noteAnswer();
+        default:
+            return begin(message);
     }
 }
 

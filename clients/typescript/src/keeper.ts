@@ -50,7 +50,7 @@ function start(): MessagePort {
 }
 
 function receive(message: FromKeeper): void {
-    if (message.kind === "ping") port?.postMessage({ kind: "pong", id: message.id });
+    if (message.kind === "ping") port?.postMessage({ kind: "pong" });
     else listeners.get(message.id)?.(message);
 }
 

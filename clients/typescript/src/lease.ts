@@ -31,6 +31,8 @@ export interface Claim {
 export abstract class Lease implements Claim, Held {
     fence: Fence = 0;
     isGranted = false;
+    /** Whether the keeper has ended the lease at the node. */
+    protected isRevoked = false;
     protected readonly client: Client;
     protected readonly keeperId = nextId();
     protected nonce = nonce();
@@ -109,6 +111,11 @@ export abstract class Lease implements Claim, Held {
 
     #hear(message: FromKeeper): void {
         if (message.kind === "renewed") this.renewedAt = message.at;
+        if (message.kind === "revoked" && !this.completion) {
+            this.isRevoked = true;
+            // Until the grant, the keeper has to go on guarding the request.
+            if (this.isGranted) this.lose();
+        }
         if (message.kind !== "failed") return;
         if (message.code !== "lost" && message.code !== "not_found") {
             this.noteFailure?.(message.code, message.message);
@@ -153,6 +160,7 @@ export abstract class Lease implements Claim, Held {
         this.caller?.throwIfAborted();
         this.session.useKeeper();
         this.session.leases.set(this.keeperId, this);
+        listeners.set(this.keeperId, (message) => this.#hear(message));
         try {
             await this.take();
             this.client.closing.throwIfAborted();
@@ -162,7 +170,6 @@ export abstract class Lease implements Claim, Held {
             throw error;
         }
         this.isGranted = true;
-        listeners.set(this.keeperId, (message) => this.#hear(message));
         tellKeeper(this.renewal());
         this.#stopChecking = every(Math.min(RETRY, this.ttl / 20), () => this.isLost());
     }

@@ -171,12 +171,7 @@ export class Mesh implements AsyncDisposable {
         return (await this.#read<Wire["Item"][]>("keys", { prefix }, options)).map(toItem);
     }
 
-    #write(
-        method: string,
-        key: Name,
-        body: Data | object,
-        options: SetOptions,
-    ): Promise<unknown> {
+    #write(method: string, key: Name, body: Data | object, options: SetOptions): Promise<unknown> {
         return this.#client.send(method, `keys/${escape(key)}`, {
             ...(typeof body === "string" || Buffer.isBuffer(body) ? { body } : { json: body }),
             query: { ttl_ms: ms(options.ttl) },
@@ -438,7 +433,9 @@ export class Mesh implements AsyncDisposable {
     }
 
     /** Removes the next letter from the inbox and returns it, or undefined after `wait`. */
-    async receive(options: Omit<InboxOptions, "maxDeliveries"> = {}): Promise<models.Letter | undefined> {
+    async receive(
+        options: Omit<InboxOptions, "maxDeliveries"> = {},
+    ): Promise<models.Letter | undefined> {
         checkOptions(options, "wait");
         const letters = this.#inbox(options, true);
         for await (const letter of letters) {
@@ -535,7 +532,16 @@ export class Mesh implements AsyncDisposable {
         options: TakeOptions = {},
     ): Promise<T> {
         checkOptions(options, ...TAKE_OPTIONS);
-        return new AttemptLease(this.#session, queue, options).run(handler, new CallerContext());
+        const context = new CallerContext();
+        for (;;) {
+            const attempt = new AttemptLease(this.#session, queue, options);
+            try {
+                return await attempt.run(handler, context);
+            } catch (error) {
+                // The task was given back while the event loop was blocked, so take another.
+                if (!attempt.wasOverdue) throw error;
+            }
+        }
     }
 
     /**
