@@ -7,14 +7,14 @@ import dataclasses
 import sys
 import types
 import typing
-from collections.abc import Mapping
+from collections.abc import Generator, Mapping
 from contextlib import suppress
 from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, PydanticUserError, TypeAdapter, ValidationError
 from pydantic_core import to_json
 
-from . import _arrays
+from . import _arrays, _schemas
 from ._objects import COLLECTIONS, Kind, hints_of, is_array
 from ._trailer import Layouts
 
@@ -24,11 +24,18 @@ JSON_KINDS = (Any, object, None, type(None), str, int, float, bool, list, dict)
 NEEDS_OBJECT = ("is_instance_of", "needs_python_object")
 
 
-def adapter_for(kind: Kind) -> TypeAdapter[Any] | None:
+def adapter_for(kind: Kind) -> tuple[TypeAdapter[Any] | None, bool]:
+    """Also returns whether `kind` has an `Iterable` or a `TypedDict`, which only describe JSON."""
     try:
-        return TypeAdapter(kind)
+        adapter: TypeAdapter[Any] = TypeAdapter(kind)
     except PydanticUserError:
-        return None
+        return None, False
+
+    # Pydantic has one schema for both, but a `Generator` has to stay an iterator.
+    origin: Kind = typing.get_origin(kind) or kind
+    if origin is Generator:
+        return adapter, False
+    return adapter, _schemas.keep_json(adapter)
 
 
 def needs_builder(error: ValidationError | NotImplementedError) -> bool:
@@ -54,20 +61,22 @@ def _is_json(kind: Kind) -> bool:
 class Builder:
     def __init__(self) -> None:
         # By identity, because `int | str` equals `str | int`. An entry keeps its annotation alive.
-        self._adapters: dict[int, tuple[Kind, TypeAdapter[Any] | None]] = {}
+        self._adapters: dict[int, tuple[Kind, TypeAdapter[Any] | None, bool]] = {}
 
-    def _adapter(self, kind: Kind) -> TypeAdapter[Any] | None:
+    def _adapter(self, kind: Kind) -> tuple[TypeAdapter[Any] | None, bool]:
         if id(kind) not in self._adapters:
-            self._adapters[id(kind)] = (kind, adapter_for(kind))
-        return self._adapters[id(kind)][1]
+            self._adapters[id(kind)] = (kind, *adapter_for(kind))
+        return self._adapters[id(kind)][1:]
 
     def build(self, kind: Kind, plain: object, layouts: Layouts) -> object:
         """Raises `ValueError` if `plain`, which is a text, bytes or parsed JSON, does not fit."""
-        if adapter := self._adapter(kind):
+        adapter, describes_json = self._adapter(kind)
+        if adapter:
             try:
                 if isinstance(plain, bytes):
                     return adapter.validate_python(plain)
-                return adapter.validate_json(to_json(plain))
+                value = adapter.validate_json(to_json(plain))
+                return _schemas.as_sent(value, plain) if describes_json else value
             except (ValidationError, NotImplementedError) as error:
                 if not needs_builder(error):
                     raise

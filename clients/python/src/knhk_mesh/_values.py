@@ -21,7 +21,7 @@ from typing import Any
 from pydantic import TypeAdapter, ValidationError
 from pydantic_core import PydanticSerializationError, from_json, to_json
 
-from . import _arrays, _objects
+from . import _arrays, _objects, _schemas
 from ._builder import Builder, adapter_for, needs_builder
 from ._client import as_text
 from ._objects import Kind, hints_of
@@ -240,7 +240,9 @@ class Decoder:
 
     def __init__(self, kind: Kind = None) -> None:
         self._kind = None if kind in (Any, object) else kind
-        self.adapter = None if self._kind is None else adapter_for(kind)
+        self.adapter, self._describes_json = (
+            (None, False) if self._kind is None else adapter_for(kind)
+        )
         self._builder = Builder()
 
     def __call__(self, data: Data, media_type: str | None) -> Any:  # noqa: ANN401
@@ -263,7 +265,7 @@ class Decoder:
         if self.adapter is not None:
             try:
                 if media_type == JSON:
-                    return self.adapter.validator.validate_json(data)
+                    return self._as_sent(self.adapter.validator.validate_json(data), data)
                 return self._validate(self.adapter, data, media_type)
             except (ValidationError, NotImplementedError) as error:
                 if not needs_builder(error):
@@ -276,11 +278,14 @@ class Decoder:
                 raise
         return self._builder.build(self._kind, from_json(data), layouts)
 
+    def _as_sent(self, value: object, data: Data) -> object:
+        return _schemas.as_sent(value, from_json(data)) if self._describes_json else value
+
     def _validate(self, adapter: TypeAdapter[Any], data: Data, media_type: str | None) -> object:
         if media_type is None and self._kind not in (str, bytes):
             # Commands and `add_task` send JSON as a text without a type.
             try:
-                return adapter.validate_json(data)
+                return self._as_sent(adapter.validate_json(data), data)
             except ValidationError:
                 if as_bytes(data[:64]).lstrip()[:1] in (b"{", b"["):
                     raise
