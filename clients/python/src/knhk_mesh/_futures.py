@@ -47,7 +47,8 @@ async def failure_of(client: Client, queue: str, task: Json) -> TaskFailed:
     id, state = task["id"], task["state"]
     if state == "cancelled":
         message = f"the task {id} of {queue} was cancelled"
-        return TaskFailed(state, message, "add it again", id=id, queue=queue)
+        help = f"`retry_task({queue!r}, {id!r})` runs it again"
+        return TaskFailed(state, message, help, id=id, queue=queue)
     try:
         traceback = (await _logs.read(client, queue, id, 0)).stderr
     except MeshError:
