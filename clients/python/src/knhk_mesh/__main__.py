@@ -12,8 +12,8 @@ from ._supervisor import Supervisor
 from ._time import seconds
 
 DESCRIPTION = """Serves a queue with a function in several processes, and replaces those that
-crash or hang. Each process imports the module once, and has its number, from 0, in the variable
-KNHK_PROCESS."""
+crash, hang or keep failing. Each process imports the module once, and has its number, from 0, in
+the variable KNHK_PROCESS."""
 WORK_OPTIONS = ("concurrency", "chunk_size", "until_empty", "ttl", "authors", "drain", "lists")
 CONNECT_OPTIONS = ("agent", "data_dir", "url", "token", "scope", "reconnect")
 
@@ -66,12 +66,18 @@ def _parser() -> argparse.ArgumentParser:
         type=_queues,
         help="or several with commas, in the order of preference",
     )
-    add("target", metavar="module:function", type=_target, help="is called with each body")
+    add(
+        "target",
+        metavar="module:function",
+        type=_target,
+        help="is called with each body; or a mapping from queues to functions",
+    )
     add("--processes", **count, default=1, help="how many run (default 1)")
     add("--max-tasks", **count, help="replaces a process after so many attempts")
     add("--concurrency", **count, default=1, help="calls at a time in each process (default 1)")
     add("--chunk-size", **count, help="calls the function with lists of up to so many bodies")
     add("--no-lists", dest="lists", action="store_false", help="takes short tasks one by one too")
+    add("--capture", action="store_true", help="copies print and logging to the log of the task")
     add("--until-empty", action="store_true", help="ends when no task waits or is running")
     add("--drain", **time, default=30, help="for running calls after SIGTERM (default 30s)")
     add("--ttl", **time, default=30, help="the lease of a task (default 30s)")
@@ -100,6 +106,7 @@ def main() -> int:
         queues=options["queue"],
         target=options["target"],
         max_tasks=options["max_tasks"],
+        capture=options["capture"],
         work={name: options[name] for name in WORK_OPTIONS},
         connect={name: options[name] for name in CONNECT_OPTIONS},
     )

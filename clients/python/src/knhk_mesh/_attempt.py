@@ -16,6 +16,7 @@ from typing import Any
 from pydantic_core import to_json
 
 from . import _exchange, _faults, _payloads, _trace, _values
+from ._calls import Call
 from ._claim import FINAL, Claim
 from ._client import (
     NEWER,
@@ -66,6 +67,14 @@ def current_task() -> "Attempt":
     if (attempt := _current.get()) is None:
         raise RuntimeError("this code runs for no task, or for a chunk of several")
     return attempt() if callable(attempt) else attempt
+
+
+def running_task() -> "Attempt | None":
+    """The current task, unless there is none, or this code has outlasted it or was forked."""
+    if _current.get() is None:
+        return None
+    attempt = current_task()
+    return None if attempt._has_left or attempt._client.is_inherited else attempt
 
 
 def set_current(attempt: Callable[[], "Attempt"], traceparent: str | None) -> None:
@@ -148,7 +157,9 @@ class Attempt(Claim):
         self._output: Output | None = None
         self._is_taking = self._was_blocked = self._is_abandoned = self._has_warned = False
         # `work` sets this when it calls its function.
-        self._find_stack: Callable[[], str] | None = None
+        self._call: Call | None = None
+        # `work` sets this to learn of a task that is granted while its event loop is blocked.
+        self._on_blocked_grant: Callable[[Attempt], None] | None = None
         self._stack = ""
         self._has_reported_limit = False
         self._take_query: dict[str, Any] = {}
@@ -204,6 +215,8 @@ class Attempt(Claim):
         logging_stack.cancel()
         # The event loop may be blocked.
         self._report_limit()
+        if self._lost and self._call:
+            self._call.note_loss()
 
     def _until_stack_is_due(self) -> float:
         lead: float = min(STACK_LEAD, self._task["limit_ms"] / 4000)
@@ -211,10 +224,10 @@ class Attempt(Claim):
 
     async def _log_stack(self) -> None:
         await asyncio.sleep(self._until_stack_is_due())
-        if not self._find_stack or self._ending or self._has_left:
+        if not self._call or self._ending or self._has_left:
             return
 
-        self._stack = self._find_stack()
+        self._stack = self._call.stack()
         self.stderr.write(f"Just before its time limit {self._limit()}, the call was at:\n")
         self.stderr.write(self._stack)
         with suppress(MeshError):
@@ -225,7 +238,7 @@ class Attempt(Claim):
 
     def _report_limit(self) -> bool:
         """Returns whether a call of `work` was lost at its limit, and logs that once."""
-        if not (self._find_stack and self._lost and self._until_stack_is_due() <= 0):
+        if not (self._call and self._lost and self._until_stack_is_due() <= 0):
             return False
 
         self._error = f"{TIME_LIMIT} {self._limit()}"
@@ -399,6 +412,8 @@ class Attempt(Claim):
                     taken = await self._request_task(self._session.spare, 0)
                     if taken["task"] and self._is_taking:
                         self._adopt(taken)
+                        if self._on_blocked_grant:
+                            self._on_blocked_grant(self)
 
     def _adopt(self, taken: Json, age: float = 0) -> None:
         task = taken["task"]

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextvars
+import math
 import queue
 import sys
 import threading
@@ -21,10 +22,13 @@ Outcome = tuple[Any, Exception | None]
 
 # A stack is shown from below the last frame of these modules.
 CALLERS = (__name__, f"{__package__}._runner", f"{__package__}._lists")
+# A blocked process is killed so many seconds before a time limit, or a fifth of a short one. Its
+# parent needs that time to report the end.
+KILL_LEAD = 2.0
 
 
 class Interrupted(BaseException):
-    """Is raised in a call that hangs. `except Exception` in a retry loop does not catch it."""
+    """Is raised in a call that has to stop. `except Exception` does not catch it."""
 
 
 def settle(future: asyncio.Future[Outcome], outcome: Outcome) -> None:
@@ -37,6 +41,13 @@ class Call:
         self.queue = queue
         self.deadline = deadline
         """When its tasks reach their limit, by `time.monotonic`."""
+        self.check_from = self.check_until = math.inf
+        """In this period, the event loop of a supervised process has to show that it runs."""
+        self.attempts_left = 1
+        self.lost_at = math.inf
+        """When the last of its attempts was lost."""
+        self.on_change: Callable[[], None] | None = None
+        """Is called when one of these times has changed."""
         self.ended: asyncio.Future[Outcome] | None = None
         """Exists while the outcome of a thread is awaited."""
         self.task: asyncio.Task[Any] | None = None
@@ -47,6 +58,26 @@ class Call:
         self._loop_thread = threading.get_ident()
         self._thread: int | None = None
         self._leaving = threading.Lock()
+
+    def check_before(self, limit: float) -> None:
+        lead = min(KILL_LEAD, (limit - time.monotonic()) / 5)
+        # A limit that has passed cannot be averted.
+        if lead > 0:
+            self.check_from, self.check_until = limit - 2 * lead, limit - lead
+
+    def set_deadline(self, deadline: float) -> None:
+        self.deadline = deadline
+        self.check_before(deadline)
+        if self.on_change:
+            self.on_change()
+
+    def note_loss(self) -> None:
+        """One of its attempts is lost. The keeper calls this, as the event loop may be blocked."""
+        self.attempts_left -= 1
+        if self.attempts_left == 0:
+            self.lost_at = time.monotonic()
+            if self.on_change:
+                self.on_change()
 
     def run_here(self, function: Function, argument: object) -> Outcome:
         began = time.monotonic()

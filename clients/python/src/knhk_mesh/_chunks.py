@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping, Set
 from dataclasses import dataclass
 from typing import Any
 
-from . import _faults
+from . import _faults, _health
 from ._attempt import TIME_LIMIT, Attempt, Running
 from ._calls import Call, Outcome, settle
 from ._endings import RetryLater
@@ -24,6 +24,8 @@ class Item:
     attempt: Attempt
     value: object
     ended: asyncio.Future[Outcome]
+    abandoned: asyncio.Future[Outcome]
+    """Completes when its slot waits no longer, as after a cancellation."""
     has_begun: bool = False
     is_given_back: bool = False
 
@@ -49,18 +51,23 @@ class Chunker:
         self._collecting = asyncio.Lock()
 
     def add(self, attempt: Attempt, value: object) -> Item:
-        item = Item(attempt, value, asyncio.get_running_loop().create_future())
+        loop = asyncio.get_running_loop()
+        item = Item(attempt, value, loop.create_future(), loop.create_future())
         self._items.append(item)
         self._arrived.set()
         return item
 
     async def outcome(self, item: Item) -> Outcome:
         """A task that waits behind a hung chunk is given back, before that costs it an attempt."""
-        await asyncio.wait([item.ended], timeout=(item.attempt._ends - time.monotonic()) / 2)
-        if not item.has_begun:
-            item.is_given_back = True
-            return _not_begun()
-        return await asyncio.shield(item.ended)
+        try:
+            await asyncio.wait([item.ended], timeout=(item.attempt._ends - time.monotonic()) / 2)
+            if not item.has_begun and not item.ended.done():
+                item.is_given_back = True
+                return _not_begun()
+            return await asyncio.shield(item.ended)
+        except asyncio.CancelledError:
+            settle(item.abandoned, (None, None))
+            raise
 
     async def serve(self) -> None:
         """Runs one chunk at a time, until it is cancelled."""
@@ -75,14 +82,19 @@ class Chunker:
         by_queue: dict[str, list[Item]] = {}
         alone = []
         for item in items:
-            # Any task of a chunk that has hung may be the cause.
-            if (item.attempt._task["error"] or "").startswith(TIME_LIMIT):
+            if self._is_suspect(item.attempt):
                 alone.append([item])
             else:
                 by_queue.setdefault(item.attempt.queue, []).append(item)
 
         for chunk in [*by_queue.values(), *alone]:
             await self._run(chunk)
+
+    def _is_suspect(self, attempt: Attempt) -> bool:
+        """Any task of a chunk that has hung, or has broken its process, may be the cause."""
+        if (attempt._task["error"] or "").startswith((TIME_LIMIT, _health.REPLACED)):
+            return True
+        return self._runner.supervision is not None and attempt.number > 1
 
     async def _collect(self) -> None:
         while not self._items:
@@ -131,10 +143,13 @@ class Chunker:
 
     async def _run(self, items: list[Item]) -> None:
         """After an error, it runs each half again, so that one bad input fails no other."""
+        health = self._runner.supervision.health if self._runner.supervision else None
         chunk = []
         for item in items:
             if item.is_given_back or item.attempt.lost or self._runner.needs_new_process:
                 settle(item.ended, _not_begun())
+            elif health and not health.admits(item.attempt):
+                settle(item.ended, (None, _health.given_back()))
             else:
                 item.has_begun = True
                 chunk.append(item)
@@ -144,6 +159,10 @@ class Chunker:
         results, error = await self._call(chunk)
         if error is None:
             results, error = _as_list(results, len(chunk))
+
+        # A failure counts once the chunk is split down to one task, which then uses up an attempt.
+        if health and (error is None or len(chunk) == 1):
+            health.note_outcome(chunk[0].attempt, error)
 
         is_for_all = isinstance(error, RetryLater) and error.checkpoint is None
         if error and len(chunk) > 1 and not is_for_all:
@@ -164,8 +183,13 @@ class Chunker:
         with Running(attempts[0] if len(chunk) == 1 else None):
             task = asyncio.create_task(self._runner.run(call, attempts, values))
 
+        all_abandoned: asyncio.Future[Any] = asyncio.gather(*(it.abandoned for it in chunk))
         try:
-            await asyncio.wait([task], timeout=call.deadline - time.monotonic())
+            await asyncio.wait(
+                [task, all_abandoned],
+                timeout=call.deadline - time.monotonic(),
+                return_when=asyncio.FIRST_COMPLETED,
+            )
             if task.done() and not task.cancelled():
                 return task.result()
         finally:

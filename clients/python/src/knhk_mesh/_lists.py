@@ -143,6 +143,9 @@ class Lists:
     async def _complete(self, held: TaskList, calls: asyncio.Task[Outcome]) -> None:
         finished, begun = held.close()
         self._worker.takes_left += len(held.tasks) - begun
+        if finished and (supervision := self._worker.runner.supervision):
+            supervision.health.note_success()
+
         if begun > finished:
             await held.dissolve()
             await self._worker.resume(held.attempt(finished), held.call, calls)
@@ -172,8 +175,7 @@ class Lists:
             return False
         deadline = held.arrived_at + held.tasks[index]["limit_ms"] / 1000
         if deadline != held.call.deadline:
-            held.call.deadline = deadline
-            self._worker.runner.report_deadline()
+            held.call.set_deadline(deadline)
         return True
 
     def _enter(self, held: TaskList, index: int) -> object:

@@ -3,36 +3,42 @@
 import asyncio
 import gc
 import inspect
-import math
 import re
-import threading
 import time
-from collections.abc import Awaitable, Mapping, Sequence
-from typing import Protocol
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
 
 from . import _faults
 from ._attempt import Attempt
 from ._calls import Call, Function, Outcome, Threads
 from ._client import logger
+from ._health import Health
+from ._watchdog import Watchdog
 
-# So many seconds after its limit, a call counts as hung. A new process is safe sooner, because the
-# old call cannot go on beside the next one.
-HUNG_AFTER, HUNG_AFTER_IF_SUPERVISED = 20.0, 2.0
-# How long a call gets to end after its interrupt.
-INTERRUPT_TIMEOUT = 2.0
+# So many seconds after its limit, a call counts as hung.
+HUNG_AFTER = 20.0
+# In a supervised process, that time counts from the loss of the attempt, whatever its cause. It is
+# shorter, because a process that an interrupt leaves broken is replaced.
+HUNG_AFTER_IF_SUPERVISED = 2.0
+# How long a call gets to end after its interrupt. A new process costs more than a new thread.
+INTERRUPT_TIMEOUT, INTERRUPT_TIMEOUT_IF_SUPERVISED = 2.0, 5.0
 # `work` fails if so many more threads than its concurrency hang for good.
 SPARE_THREADS = 16
 OUT_OF_MEMORY = re.compile(r"memory|alloc|\boom\b", re.IGNORECASE)
 NESTED_LOOP = re.compile("from a running event loop|loop is (already )?running")
 
 
-class Supervisor(Protocol):
-    """Replaces this process if a call hangs."""
+@dataclass
+class Supervision:
+    """What a process of `python -m knhk_mesh work` has beyond an ordinary worker."""
 
-    def note_deadline(self, deadline: float) -> None:
-        """The earliest limit of the running calls has changed."""
-
-    def note_hang(self) -> None: ...
+    watchdog: Watchdog
+    health: Health
+    on_hang: Callable[[asyncio.Future[Outcome]], None]
+    """Gets the future of a call that has not ended after its interrupt."""
+    on_retiring: Callable[[], None]
+    """Is called when the process has a free slot, and takes no more tasks."""
 
 
 def _is_async(function: object) -> bool:
@@ -43,22 +49,49 @@ def _wraps_async(function: object) -> bool:
     return _is_async(inspect.unwrap(getattr(function, "func", function)))  # type: ignore[arg-type]
 
 
+async def _in_own_task(call: Call, run: Callable[[], Awaitable[Outcome]]) -> Outcome:
+    """An asyncio task has a copy of the context, so no later call sees what this one sets."""
+    outer = call.task
+    call.task = asyncio.create_task(_outcome_of(run))
+    try:
+        outcome: Outcome = await call.task
+        return outcome
+    except asyncio.CancelledError as raised:
+        if _faults.is_cancelling():
+            raise
+        return None, _faults.detach(raised)
+    finally:
+        call.task = outer
+
+
+async def _outcome_of(run: Callable[[], Awaitable[Outcome]]) -> Outcome:
+    """Makes an outcome of what a function raises on the event loop. See also `Call.run_here`."""
+    try:
+        return await run()
+    except (Exception, SystemExit) as raised:
+        if _faults.is_stop(raised):
+            raise
+        return None, _faults.detach(raised)
+
+
+async def _await_result(result: Awaitable[object]) -> Outcome:
+    return await result, None
+
+
 class Runner:
     def __init__(self, functions: Mapping[str, Function], concurrency: int) -> None:
         self.threads = Threads()
-        self.supervisor: Supervisor | None = None
+        self.supervision: Supervision | None = None
         self.needs_new_process = False
         self.functions = functions
         self._concurrency = concurrency
         self._on_loop = {
             name for name, it in functions.items() if _is_async(it) or _wraps_async(it)
         }
-        self._running: set[Call] = set()
         # The future of each hung call completes when that call is to be interrupted.
         self._hung: dict[Call, asyncio.Future[None]] = {}
         self._abandoned: set[asyncio.Future[Outcome]] = set()
         self._is_ending = False
-        self._reporting = threading.Lock()
 
     def is_on_loop(self, queue: str) -> bool:
         return queue in self._on_loop
@@ -66,14 +99,17 @@ class Runner:
     async def run(self, call: Call, attempts: Sequence[Attempt], argument: object) -> Outcome:
         """A thread goes on if this is cancelled, so `reclaim` has to follow."""
         for attempt in attempts:
-            attempt._find_stack = call.stack
+            attempt._call = call
+        if self.supervision:
+            call.attempts_left = len(attempts)
+            call.check_before(min(attempt._ends for attempt in attempts))
         return await self.watch(call, self.call(call, self.functions[call.queue], argument))
 
     async def watch(self, call: Call, outcome: Awaitable[Outcome]) -> Outcome:
         """Counts `call` as running until it has its outcome."""
         call.task = asyncio.current_task()
-        self._running.add(call)
-        self.report_deadline()
+        if self.supervision:
+            self.supervision.watchdog.add(call)
         try:
             result, error = await outcome
         finally:
@@ -87,66 +123,49 @@ class Runner:
         return result, error
 
     async def call(self, call: Call, function: Function, argument: object) -> Outcome:
-        began = time.monotonic()
-        try:
-            result, error = await self._begin(call, function, argument)
-            if inspect.isawaitable(result):
-                call.has_changed_thread = call.queue not in self._on_loop
-                result = await result
-            if call.queue in self._on_loop:
-                call.took += time.monotonic() - began
-            return result, error
-        except (Exception, SystemExit) as raised:
-            if _faults.is_stop(raised):
-                raise
-            return None, _faults.detach(raised)
-        except asyncio.CancelledError as raised:
-            if _faults.is_cancelling():
-                raise
-            return None, _faults.detach(raised)
-
-    async def _begin(self, call: Call, function: Function, argument: object) -> Outcome:
-        """Calls the function, whose result may have to be awaited."""
         if call.queue in self._on_loop:
-            try:
-                return function(argument), None
-            except RuntimeError as error:
-                # The wrapper of a coroutine function may need this loop, or run one of its own.
-                if not NESTED_LOOP.search(str(error)):
-                    raise
-                self._on_loop.discard(call.queue)
+            return await _in_own_task(call, partial(self._call_on_loop, call, function, argument))
 
         self.threads.grow_to(self._concurrency + len(self._abandoned))
         call.ended = self.threads.start(call, function, argument)
-        outcome = await asyncio.shield(call.ended)
+        result, error = await asyncio.shield(call.ended)
         call.ended = None
-        return outcome
+        if not inspect.isawaitable(result):
+            return result, error
+
+        call.has_changed_thread = True
+        return await _in_own_task(call, partial(_await_result, result))
+
+    async def _call_on_loop(self, call: Call, function: Function, argument: object) -> Outcome:
+        began = time.monotonic()
+        try:
+            result = function(argument)
+        except RuntimeError as error:
+            # The wrapper of a coroutine function may need this loop, or run one of its own.
+            if not NESTED_LOOP.search(str(error)):
+                raise
+            self._on_loop.discard(call.queue)
+        else:
+            if inspect.isawaitable(result):
+                result = await result
+            call.took += time.monotonic() - began
+            return result, None
+        return await self.call(call, function, argument)
 
     def _forget(self, call: Call) -> None:
-        self._running.discard(call)
-        self.report_deadline()
-
-    def report_deadline(self) -> None:
-        """Any thread may call this."""
-        if not self.supervisor:
-            return
-        with self._reporting:
-            deadlines = (call.deadline for call in self._running.copy())
-            self.supervisor.note_deadline(min(deadlines, default=math.inf))
+        if self.supervision:
+            self.supervision.watchdog.remove(call)
 
     async def reclaim(self, call: Call) -> None:
         """Returns when the slot of a call is free, which takes longer if its attempt was lost."""
         if (ended := call.ended) is None:
             return
-        grace = HUNG_AFTER_IF_SUPERVISED if self.supervisor else HUNG_AFTER
-        await asyncio.wait([ended], timeout=call.deadline + grace - time.monotonic())
-        self._forget(call)
-        if ended.done():
+        if self.supervision:
+            await self._stop(call, ended, self.supervision)
             return
 
-        if self.supervisor:
-            self.needs_new_process = True
-            self.supervisor.note_hang()
+        await asyncio.wait([ended], timeout=call.deadline + HUNG_AFTER - time.monotonic())
+        if ended.done():
             return
 
         # An interrupt may leave the function's state half changed, so it is the last resort.
@@ -162,6 +181,25 @@ class Runner:
         await asyncio.wait([ended], timeout=INTERRUPT_TIMEOUT)
         if not ended.done():
             self._abandon(call, ended)
+
+    async def _stop(
+        self, call: Call, ended: asyncio.Future[Outcome], supervision: Supervision
+    ) -> None:
+        """Interrupts first, so that `finally` blocks run, and a model stays loaded."""
+        try:
+            await asyncio.wait([ended], timeout=HUNG_AFTER_IF_SUPERVISED)
+            if ended.done():
+                return
+
+            logger.warning("a call for %s has lost its attempt, and is interrupted", call.queue)
+            call.interrupt()
+            await asyncio.wait([ended], timeout=INTERRUPT_TIMEOUT_IF_SUPERVISED)
+        finally:
+            self._forget(call)
+
+        if not ended.done():
+            self.needs_new_process = True
+            supervision.on_hang(ended)
 
     def note_end_of_slot(self) -> None:
         """From now on, a hung call would only keep `work` from returning."""

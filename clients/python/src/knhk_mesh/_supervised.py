@@ -3,13 +3,16 @@
 Each report is a line on a pipe:
 
     ready         it has imported the function, and is connected
-    deadline T    the earliest limit of its running calls, by `time.monotonic`
+    deadline T    it has to be killed at this time of `time.monotonic`, unless it reports another
+    replaced N    its successor follows so many replacements for failures since the last success
+    retiring      it has a free slot, and takes no more tasks
     empty         it ends, because no task is left
     retired       it ends, and may be replaced
     hung          the same, but a thread hangs, so it has to be killed
     failed        it cannot work, and the file for errors says why
 """
 
+import asyncio
 import faulthandler
 import fcntl
 import importlib
@@ -22,15 +25,20 @@ import sys
 import threading
 import time
 import traceback
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from types import FunctionType, MethodType
 from typing import Any
 
-from . import _process, sync
+from . import _capture, _process, sync
+from ._calls import Outcome
 from ._client import RETRY, STOPPING, logger
 from ._errors import MeshError
+from ._health import Health
+from ._runner import Supervision
 from ._values import signature_of
+from ._watchdog import Watchdog
 from ._worker import Worker
 
 # The variable with the arguments. Unlike a command line, other users cannot read it.
@@ -44,6 +52,7 @@ class Settings:
     queues: list[str]
     target: str
     max_tasks: int | None
+    capture: bool
     work: dict[str, Any]
     connect: dict[str, Any]
 
@@ -54,6 +63,8 @@ class Link:
 
     worker: int
     is_replacement: bool
+    replacements: int
+    """Those for failures since the last success."""
     reports: int
     errors: int
     parent_alive: int
@@ -63,32 +74,57 @@ class Link:
 
 
 class _Reporter:
-    def __init__(self, link: Link, worker: Worker) -> None:
+    def __init__(self, link: Link, worker: Worker, drain: float) -> None:
         self._link = link
         self._worker = worker
-        self._deadline = math.inf
-
-    def note_deadline(self, deadline: float) -> None:
-        if deadline != self._deadline:
-            self._deadline = deadline
-            self._link.report(f"deadline {deadline}")
-
-    def note_hang(self) -> None:
-        logger.warning("a call hangs: this process finishes its other calls, and takes no more")
-        self._worker.drain()
+        self._drain = drain
+        self._is_retiring = False
 
     async def run(self) -> None:
         """Reports the end from the event loop, because the main thread may hang."""
+        worker = self._worker
+        worker.runner.supervision = Supervision(
+            Watchdog(self._note_deadline, has_several_slots=worker.slot_count > 1),
+            Health(self._link.replacements, self._note_replacements, self._retire),
+            self._note_hang,
+            self._note_retiring,
+        )
         try:
-            await self._worker.run(lent_threads=1)
+            await worker.run(lent_threads=1)
         except Exception as error:
             _report_failure(self._link, error)
             return
 
-        if self._worker.runner.needs_new_process:
+        if worker.runner.needs_new_process:
             self._link.report("hung")
         else:
-            self._link.report("empty" if self._worker.found_empty else "retired")
+            self._link.report("empty" if worker.found_empty else "retired")
+
+    def _note_deadline(self, deadline: float) -> None:
+        self._link.report(f"deadline {deadline}")
+
+    def _note_replacements(self, count: int) -> None:
+        self._link.report(f"replaced {count}")
+
+    def _retire(self, cause: str) -> None:
+        logger.warning("%s: this process finishes its other calls, and is replaced", cause)
+        self._worker.drain()
+
+    def _note_hang(self, ended: asyncio.Future[Outcome]) -> None:
+        self._retire("a call hangs after its interrupt")
+
+        # Only the end of the process stops that call, which may go on spending money.
+        timer = asyncio.get_running_loop().call_later(self._drain, self._give_back_all)
+        ended.add_done_callback(lambda _: timer.cancel())
+
+    def _give_back_all(self) -> None:
+        logger.warning("a call still hangs after --drain, so the running tasks are given back")
+        self._worker.give_back_all()
+
+    def _note_retiring(self) -> None:
+        if not self._is_retiring:
+            self._is_retiring = True
+            self._link.report("retiring")
 
 
 def _report_failure(link: Link, error: BaseException) -> None:
@@ -151,23 +187,40 @@ def main() -> None:
     # Buffered lines would be lost in a crash.
     with suppress(AttributeError):
         sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]
+    if settings.capture:
+        _capture.install()
 
     try:
-        function = _import(settings.target)
+        functions = _functions(settings.queues, settings.target)
         mesh = _connect(settings, link)
-        worker = mesh._mesh._worker(settings.queues, function, **settings.work)
+        worker = mesh._mesh._worker(functions, **settings.work)
     except BaseException as error:
         _report_failure(link, error)
         return
 
     worker.takes_left = settings.max_tasks or math.inf
-    worker.runner.supervisor = reporter = _Reporter(link, worker)
+    reporter = _Reporter(link, worker, settings.work["drain"])
     with mesh, worker.handling_sigterm():
         link.report("ready")
         ended = mesh._loop.start(reporter.run)
         # The thread that has imported the function calls it too, so one that is bound to it works.
         worker.threads.serve()
         ended.result()
+
+
+def _functions(queues: list[str], target: str) -> dict[str, Any]:
+    """The function of each queue, in the order of preference."""
+    found = _import(target)
+    if callable(found) or not isinstance(found, Mapping):
+        _check_function(target, found)
+        return dict.fromkeys(queues, found)
+
+    for queue in queues:
+        if queue not in found:
+            help = f"it has the keys {list(found)}"
+            raise MeshError("usage", f"{target} has no function for the queue {queue}", help)
+        _check_function(f"{target}[{queue!r}]", found[queue])
+    return {queue: found[queue] for queue in queues}
 
 
 def _import(target: str) -> Any:  # noqa: ANN401
@@ -182,11 +235,9 @@ def _import(target: str) -> Any:  # noqa: ANN401
         raise MeshError("usage", str(error), help) from None
 
     try:
-        function = operator.attrgetter(name)(imported)
+        return operator.attrgetter(name)(imported)
     except AttributeError as error:
         raise MeshError("usage", str(error), f"it has imported {imported!r}") from None
-    _check_function(target, function)
-    return function
 
 
 def _check_function(target: str, function: object) -> None:

@@ -22,8 +22,6 @@ from ._errors import MeshError
 from ._mesh import connect
 from ._supervised import ARGUMENTS, DUMP_SIGNAL, Link, Settings
 
-# A process is killed if it has not dealt with a call so many seconds after its limit.
-BLOCKED_AFTER = 10.0
 # How long a process gets to print its stacks, and to exit.
 DUMP_TIMEOUT, EXIT_TIMEOUT = 1.0, 10.0
 # The longest pause before a process is replaced that has crashed before its first call.
@@ -34,6 +32,7 @@ MAX_FAILED_STARTS = 3
 SAME_SIGNAL = 1.0
 # The characters of a crash report that become part of the errors of tasks.
 MAX_CAUSE = 600
+BLOCKED = "a call would block it beyond the time limit or the cancellation of a task"
 CHILD = f"from {__package__}._supervised import main; main()"
 
 
@@ -53,13 +52,18 @@ def _shorten(cause: str) -> str:
 class Child:
     """A process with a process group of its own, which also has its subprocesses."""
 
-    def __init__(self, settings: Settings, number: int, is_replacement: bool) -> None:
-        self.worker = secrets.randbelow(2**53 - 1) + 1
+    def __init__(self, settings: Settings, number: int, before: "Child | None") -> None:
+        # The leader avoids and pauses a failing worker by its id, so a replacement keeps that.
+        self.worker: int = before.worker if before else secrets.randbelow(2**53 - 1) + 1
+        self.replacements: int = before.replacements if before else 0
         self.state = "starting"
         self.was_ready = False
         self.has_called = False
         self.exited = asyncio.Event()
+        self.is_overdue = asyncio.Event()
+        """It is set when the process has been retiring for the time of `--drain`."""
         self.status = 0
+        self._settings = settings
         self._kill_reason: str | None = None
         self._loop = asyncio.get_running_loop()
         self._blocked: asyncio.TimerHandle | None = None
@@ -68,7 +72,8 @@ class Child:
         self._errors = tempfile.TemporaryFile()
         self._reports, reports = os.pipe()
         alive, self._alive = os.pipe()
-        link = Link(self.worker, is_replacement, reports, self._errors.fileno(), alive)
+        errors = self._errors.fileno()
+        link = Link(self.worker, before is not None, self.replacements, reports, errors, alive)
         arguments = json.dumps({"settings": asdict(settings), "link": asdict(link)})
         # `multiprocessing` passes on options such as -O in the same way.
         flags = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]
@@ -96,25 +101,32 @@ class Child:
         *lines, self._unread = (self._unread + data).split(b"\n")
         for line in lines:
             word, _, value = line.decode().partition(" ")
-            if word == "deadline":
-                self._note_deadline(float(value))
-                continue
+            self._note_report(word, value)
 
+    def _note_report(self, word: str, value: str) -> None:
+        if word == "deadline":
+            self._note_deadline(float(value))
+        elif word == "replaced":
+            self.replacements = int(value)
+        elif word == "retiring":
+            # With one call at a time, the process leaves no capacity unused.
+            if self._settings.work["concurrency"] > 1:
+                self._loop.call_later(self._settings.work["drain"], self.is_overdue.set)
+        elif word == "ready":
+            self.state, self.was_ready = word, True
+        else:
             self.state = word
-            if word == "ready":
-                self.was_ready = True
-            else:
-                self.kill_after(0 if word == "hung" else EXIT_TIMEOUT, "it did not exit")
+            self.kill_after(0 if word == "hung" else EXIT_TIMEOUT, "it did not exit")
 
     def _note_deadline(self, deadline: float) -> None:
         self.has_called = True
         if self._blocked:
             self._blocked.cancel()
         if deadline < math.inf:
-            self._blocked = self._loop.call_at(deadline + BLOCKED_AFTER, self._end_blocked)
+            self._blocked = self._loop.call_at(deadline, self._end_blocked)
 
     def _end_blocked(self) -> None:
-        self._kill_reason = "a call blocked it beyond the time limit of its task"
+        self._kill_reason = BLOCKED
         self.send(DUMP_SIGNAL)
         self.kill_after(DUMP_TIMEOUT, self._kill_reason)
 
@@ -219,28 +231,44 @@ class Supervisor:
             self._stop(signal.SIGTERM, self._settings.work["drain"])
 
     async def _keep_running(self, number: int) -> None:
-        is_replacement, backoff = False, 0.0
-        starts_left = 1
+        child: Child | None = None
+        retiring: asyncio.Task[None] | None = None
+        backoff, starts_left = 0.0, 1
         while not self._stopping.is_set():
             try:
-                child = Child(self._settings, number, is_replacement)
+                child = Child(self._settings, number, before=child)
             except OSError as error:
                 self._fail(f"error: process {number} cannot start: {error}")
-                return
+                break
 
             self._children[child.process.pid] = child
-            await child.exited.wait()
-            await self._after_exit(child, number, may_start_again=starts_left > 1)
+            ending = asyncio.create_task(self._await_exit(child, number, starts_left > 1))
+            overdue = asyncio.create_task(child.is_overdue.wait())
+            await asyncio.wait([ending, overdue], return_when=asyncio.FIRST_COMPLETED)
+            overdue.cancel()
+
+            # An overdue process finishes its calls beside its replacement, but only one does. So
+            # a replacement that finds no memory beside it gets its next try when that is free.
+            if retiring and not (child.was_ready and ending.done()):
+                await retiring
+            if child.exited.is_set():
+                await ending
+            else:
+                retiring = ending
+
             starts_left = MAX_FAILED_STARTS if child.was_ready else starts_left - 1
             if child.state == "empty":
-                return
+                break
 
-            is_replacement = True
             backoff = 0 if child.has_called else min(max(2 * backoff, 1), MAX_BACKOFF)
             with suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(self._stopping.wait(), backoff)
 
-    async def _after_exit(self, child: Child, number: int, may_start_again: bool) -> None:
+        if retiring:
+            await retiring
+
+    async def _await_exit(self, child: Child, number: int, may_start_again: bool) -> None:
+        await child.exited.wait()
         errors = child.close()
         cause = f"{child.cause()}\n{errors}".rstrip()
         was_stopped = self._stopping.is_set() and -child.status in (signal.SIGTERM, signal.SIGHUP)
@@ -260,10 +288,14 @@ class Supervisor:
             self._fail(errors)
             return
         if child.state == "hung":
-            logger.warning("process %d was killed, because a call hung beyond its limit", number)
+            logger.warning("process %d was killed, because a call did not stop", number)
         elif child.state == "ready" and not was_stopped:
             logger.warning("process %d has ended: %s", number, cause)
-        await self._report_end(child.worker, _shorten(cause))
+
+        # The report would also end the attempts of a process that runs under the same id. Without
+        # it, the tasks of a crashed process wait for their leases.
+        if all(other.worker != child.worker for other in self._children.values()):
+            await self._report_end(child.worker, _shorten(cause))
 
     async def _report_end(self, worker: int, cause: str) -> None:
         """Frees the tasks of a process. A node before protocol version 5 does that itself."""

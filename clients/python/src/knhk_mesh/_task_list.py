@@ -70,7 +70,7 @@ class TaskList:
         if not self.tasks:
             return self.forget()
 
-        self.call.deadline = self.arrived_at + self.tasks[0]["limit_ms"] / 1000
+        self.call.set_deadline(self.arrived_at + self.tasks[0]["limit_ms"] / 1000)
         self._session.keeper.defer(self._guard)
         # The answer may have waited for a blocked event loop, while the leases ran out.
         if self.arrived_at - self.asked_at > self._ttl / 2:
@@ -195,7 +195,7 @@ class TaskList:
         finished, begun = self.close()
         if begun > finished:
             attempt = self._detached = self.attempt(finished)
-            attempt._find_stack = self.call.stack
+            attempt._call = self.call
             session.leases.add(attempt)
             session.keeper.defer(attempt._keep)
             if self.call.task:

@@ -1,8 +1,8 @@
 """`work`: runs a function for each task of some queues.
 
-Each slot takes a task and waits for its outcome. A coroutine function runs in its slot, and any
-other function on a thread. With chunks, there is one slot for each item of a chunk. After a
-short call, a slot goes on with `Lists`.
+Each slot takes a task and waits for its outcome. A coroutine function runs in an asyncio task of
+its own, and any other function on a thread. With chunks, there is one slot for each item of a
+chunk. After a short call, a slot goes on with `Lists`.
 """
 
 import asyncio
@@ -14,7 +14,7 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from . import _faults
+from . import _faults, _health
 from ._attempt import Attempt
 from ._calls import Call, Outcome
 from ._calls import Function as Function
@@ -95,7 +95,7 @@ class Worker:
         self._session = session
         self._new_attempt = partial(attempt, list(functions))
         self.concurrency = concurrency
-        self._slot_count = concurrency * (chunk_size or 1)
+        self.slot_count = concurrency * (chunk_size or 1)
         self._drain_time = drain
         # A list from one of several queues would ignore their order of preference.
         self._has_lists = lists and chunk_size is None and len(functions) == 1
@@ -129,6 +129,11 @@ class Worker:
         with suppress(RuntimeError):
             self._session.client.loop.call_soon_threadsafe(self._cancel_takes)
 
+    def give_back_all(self) -> None:
+        """Ends a drain early. The threads of running calls go on, so the process has to end."""
+        for slot in self._attempts:
+            slot.cancel()
+
     def _cancel_takes(self) -> None:
         for slot, attempt in self._attempts.items():
             if not attempt._is_granted:
@@ -140,7 +145,7 @@ class Worker:
         self.threads.count = lent_threads
         try:
             self._session.client.check_caller()
-            tasks += (asyncio.create_task(self._slot()) for _ in range(self._slot_count))
+            tasks += (asyncio.create_task(self._slot()) for _ in range(self.slot_count))
             slots = set(tasks)
             if chunker := self._chunker:
                 tasks += (asyncio.create_task(chunker.serve()) for _ in range(self.concurrency))
@@ -149,6 +154,7 @@ class Worker:
             while pending & slots:
                 ended, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
                 self.runner.note_end_of_slot()
+                self._check_retiring()
                 for task in ended:
                     if not (task.cancelled() and self.is_draining):
                         task.result()
@@ -161,6 +167,18 @@ class Worker:
         for it in self._questions:
             warn_of_question(it["queue"], it["id"], it["question"])
         return self.finished
+
+    def _check_retiring(self) -> None:
+        if not self.runner.supervision or len(self._attempts) == self.slot_count:
+            return
+
+        has_taken_all = self.takes_left <= 0 and all(
+            it._is_granted for it in self._attempts.values()
+        )
+        if has_taken_all or self.is_draining:
+            # A list may give takes back, which must not revive a process that is being replaced.
+            self.is_draining = True
+            self.runner.supervision.on_retiring()
 
     async def _slot(self) -> None:
         slot = asyncio.current_task()
@@ -182,12 +200,19 @@ class Worker:
     async def _do(self, attempt: Attempt, lists: Lists) -> None:
         """Takes one task, and returns when the slot is free again."""
         call = item = None
+        supervision = self.runner.supervision
+        if supervision:
+            attempt._on_blocked_grant = supervision.watchdog.note_blocked_grant
+
         with self._counting(attempt):
             async with attempt._hold(math.inf, False):
+                self._check_retiring()
                 value = self._argument(attempt)
                 if self._chunker:
                     item = self._chunker.add(attempt, value)
                     _adopt_outcome(attempt, await self._chunker.outcome(item))
+                elif supervision and not supervision.health.admits(attempt):
+                    raise _health.given_back()
                 else:
                     call = Call(attempt.queue, attempt._ends)
                     _adopt_outcome(attempt, await self.runner.run(call, [attempt], value))
@@ -218,15 +243,19 @@ class Worker:
             if not attempt._is_granted:
                 raise
             self._report(attempt, raised)
+            self._note_health(attempt, raised)
             # It would form a cycle with the frame that holds the argument.
             _faults.drop_frames(raised)
         else:
             self.finished += attempt._ending_raised is None
             if isinstance(attempt._ending_raised, GiveUp):
                 self._report(attempt, attempt._ending_raised)
-            if isinstance(attempt._ending_raised, Misfit):
-                # Each replacement of the process would be a new worker for this task to try.
-                self.takes_left += 1
+            self._note_health(attempt, attempt._ending_raised)
+
+    def _note_health(self, attempt: Attempt, error: Exception | None) -> None:
+        # The chunker does this for each of its calls.
+        if self.runner.supervision and not self._chunker:
+            self.runner.supervision.health.note_outcome(attempt, error)
 
     def _report(self, attempt: Attempt, error: Exception) -> None:
         if attempt._has_reported_limit:
