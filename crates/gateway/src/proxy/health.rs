@@ -118,6 +118,8 @@ pub(super) enum Fault {
     Status(StatusCode),
     NoAnswer,
     BrokenOff,
+    /// A stream had no content, or began with an error.
+    BadStart,
 }
 
 /// The failed calls since the last success.
@@ -146,7 +148,7 @@ impl Health {
         let trial_due = self.trial_at()? <= now;
         let status = match self.streak.as_ref()?.last {
             Fault::Status(status) => Some(status.as_u16()),
-            Fault::NoAnswer | Fault::BrokenOff => None,
+            Fault::NoAnswer | Fault::BrokenOff | Fault::BadStart => None,
         };
         Some(Suspicion { frozen: false, status, trial_due })
     }
@@ -188,8 +190,8 @@ impl Health {
         }
     }
 
-    /// Notes the head of a good response, or its end. The end counts if responses have broken off.
-    /// Otherwise the head does, since a long response may have begun before the failures.
+    /// Notes the start of a good response, or its end. The end counts if responses have broken off.
+    /// Otherwise the start does, since a long response may have begun before the failures.
     pub(super) fn note_success(&mut self, kind: Kind, is_end: bool) {
         if let Some(streak) = &self.streak
             && kind >= streak.kind

@@ -14,6 +14,7 @@
 mod addresses;
 pub(crate) mod caller;
 mod cards;
+mod first_event;
 mod half_close;
 pub(crate) mod health;
 pub(crate) mod members;

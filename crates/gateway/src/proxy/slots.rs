@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use super::first_event::Start;
 use super::health::{Fault, Health, Kind, Suspicion, Tier};
 
 /// How long a server is left out after a call without an answer. It doubles with each further one.
@@ -70,7 +71,11 @@ enum Stage {
         at: Instant,
         activity: u64,
     },
-    /// A response with a good status has begun.
+    /// A good status has come, and no content yet. A stream's status is sent before the model runs.
+    Headed {
+        sent_at: Instant,
+    },
+    /// The content of a response with a good status has begun.
     Succeeding,
     Judged,
 }
@@ -111,16 +116,33 @@ impl Slot {
         response.await
     }
 
-    pub(super) fn note_status(&mut self, status: StatusCode) {
+    pub(super) fn note_status(&mut self, status: StatusCode, is_stream: bool) {
         self.slots.unanswered.store(0, Relaxed);
         if self.kind.has_failed(status) {
             self.note_failure(Fault::Status(status));
         } else if status.is_client_error() {
             self.stage = Stage::Judged;
+        } else if is_stream && let Stage::Sent { at, .. } = self.stage {
+            self.stage = Stage::Headed { sent_at: at };
         } else {
-            self.stage = Stage::Succeeding;
-            self.slots.change_health(|health, _| health.note_success(self.kind, false));
+            self.note_good_start();
         }
+    }
+
+    /// Judges a stream by how its content begins.
+    pub(super) fn note_start(&mut self, start: Start) {
+        if !matches!(self.stage, Stage::Headed { .. }) {
+            return;
+        }
+        match start {
+            Start::Good => self.note_good_start(),
+            Start::Error => self.note_failure(Fault::BadStart),
+        }
+    }
+
+    fn note_good_start(&mut self) {
+        self.stage = Stage::Succeeding;
+        self.slots.change_health(|health, _| health.note_success(self.kind, false));
     }
 
     pub(super) fn note_failure(&mut self, fault: Fault) {
@@ -137,7 +159,7 @@ impl Slot {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        let slots = &self.slots;
+        let slots = Arc::clone(&self.slots);
         match self.stage {
             Stage::Reserved if self.is_trial => slots.change_health(Health::return_trial),
             Stage::Reserved | Stage::Judged => {}
@@ -148,6 +170,11 @@ impl Drop for Slot {
                     slots.note_timeout(activity);
                 }
                 slots.needs_check.notify_one();
+            }
+            Stage::Headed { sent_at } => {
+                if sent_at.elapsed() >= QUIET_TIMEOUT {
+                    self.note_failure(Fault::BadStart);
+                }
             }
             Stage::Succeeding => {
                 slots.change_health(|health, _| health.note_success(self.kind, true));

@@ -2,15 +2,16 @@
 
 use std::convert::Infallible;
 use std::fmt::Display;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use futures_util::stream;
-use http_body_util::BodyExt;
-use hyper::body::Incoming;
+use hyper::body::{Bytes, Frame, Incoming, SizeHint};
 use hyper::header::{self, HeaderValue};
 use hyper::service::service_fn;
 use hyper::{Request, StatusCode};
@@ -24,6 +25,7 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::cards::read_card;
+use super::first_event::{FirstEvent, is_stream};
 use super::health::{Fault, Kind};
 use super::slots::{Slot, Slots};
 use super::{
@@ -233,16 +235,14 @@ impl Upstream {
         // A server that ends may still accept the connection of the next call.
         let response = slot.call(kind, self.send(socket, request)).await;
         let response = response.inspect_err(|_| slot.note_failure(Fault::NoAnswer))?;
-        slot.note_status(response.status());
+
+        // The stream of a GET is a subscription, which may rightly have no event for hours.
+        let is_stream = kind == Kind::Write && is_stream(response.headers());
+        slot.note_status(response.status(), is_stream);
 
         let slots = Arc::clone(&self.slots);
-        let (head, body) = response.into_parts();
-        let body = body.inspect_frame(move |_| slots.note_activity());
-        let body = body.map_err(move |error| {
-            slot.note_failure(Fault::BrokenOff);
-            error
-        });
-        Ok(Response::from_parts(head, Body::new(body)))
+        let first_event = if is_stream { Some(FirstEvent::default()) } else { None };
+        Ok(response.map(|body| Body::new(JudgedBody { body, slots, slot, first_event })))
     }
 
     /// The server's A2A card; `None` if it answers, but has none. This also finds out whether the
@@ -267,5 +267,53 @@ impl Upstream {
             }
         }
         Ok(None)
+    }
+}
+
+/// The body of a response, which tells the slot of its call how it goes.
+struct JudgedBody {
+    body: Body,
+    slots: Arc<Slots>,
+    slot: Slot,
+    /// Only for a stream.
+    first_event: Option<FirstEvent>,
+}
+
+impl hyper::body::Body for JudgedBody {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        let JudgedBody { body, slots, slot, first_event } = &mut *self;
+        let next = ready!(Pin::new(&mut *body).poll_frame(context));
+        match &next {
+            Some(Ok(_)) => slots.note_activity(),
+            Some(Err(_)) => slot.note_failure(Fault::BrokenOff),
+            None => {}
+        }
+
+        if let Some(first_event) = first_event {
+            if let Some(Ok(frame)) = &next
+                && let Some(start) = frame.data_ref().and_then(|bytes| first_event.read(bytes))
+            {
+                slot.note_start(start);
+            }
+            // A body with a known length is not polled for its end.
+            if next.is_none() || body.is_end_stream() {
+                slot.note_start(first_event.at_end());
+            }
+        }
+        Poll::Ready(next)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
     }
 }

@@ -4,6 +4,8 @@
 
 #[path = "../../src/proxy/addresses.rs"]
 mod addresses;
+#[path = "../../src/proxy/first_event.rs"]
+mod first_event;
 #[path = "../../src/proxy/health.rs"]
 mod health;
 #[path = "../../src/state/host.rs"]

@@ -9,6 +9,7 @@ use hyper::StatusCode;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
+use super::first_event::{FirstEvent, Start};
 use super::health::{Fault, Kind, Tier};
 use super::slots::{Slot, Slots};
 
@@ -21,7 +22,7 @@ fn one_slot() -> Arc<Slots> {
 async fn answer(slots: &Arc<Slots>, kind: Kind, status: u16) -> Slot {
     let mut slot = slots.reserve(kind).await;
     slot.call(kind, async {}).await;
-    slot.note_status(StatusCode::from_u16(status).unwrap());
+    slot.note_status(StatusCode::from_u16(status).unwrap(), false);
     slot
 }
 
@@ -87,4 +88,49 @@ async fn a_frozen_server_has_its_card_read_and_gets_no_trial() {
     slots.note_activity();
     slots.note_timeout(before);
     assert_eq!(slots.load().suspect, None);
+}
+
+#[test]
+fn a_stream_is_judged_by_its_first_event_however_its_bytes_are_split() {
+    for (stream, expected) in [
+        ("data: {\"choices\":[],\"error\":null}\n\ndata: {\"error\":1}\n\n", Start::Good),
+        ("event: message_start\r\ndata: {\"text\":\"error\"}\r\n\r\n", Start::Good),
+        ("data: {\"jsonrpc\":\"2.0\",\"error\":{\"code\":-32602}}\n\n", Start::Good),
+        ("data: plain text", Start::Good),
+        (": ping\n\ndata: {\"error\":{\"message\":\"no memory\"}}\n\n", Start::Error),
+        ("event: error\ndata: overloaded\n\n", Start::Error),
+        ("data: {\"object\":\"error\"}\n\n", Start::Error),
+        ("{\"error\":\"no such model\"}", Start::Error),
+        (": ping\n\n", Start::Error),
+    ] {
+        for size in [1, 7, stream.len()] {
+            let mut first = FirstEvent::default();
+            for bytes in stream.as_bytes().chunks(size) {
+                first.read(bytes);
+            }
+            assert_eq!(first.at_end(), expected, "{stream:?}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_status_of_a_stream_proves_nothing_without_its_content() {
+    for (start, patience, expected) in [
+        (None, 5, Tier::Failing),
+        (Some(Start::Error), 0, Tier::Failing),
+        (Some(Start::Good), 5, Tier::Healthy),
+        (None, 1, Tier::Healthy),
+    ] {
+        let slots = one_slot();
+        for _ in 0..3 {
+            let mut slot = slots.reserve(Kind::Write).await;
+            slot.call(Kind::Write, async {}).await;
+            slot.note_status(StatusCode::OK, true);
+            if let Some(start) = start {
+                slot.note_start(start);
+            }
+            sleep(Duration::from_secs(patience)).await;
+        }
+        assert_eq!(Tier::of(slots.load().suspect), expected, "{start:?}, {patience} s");
+    }
 }
