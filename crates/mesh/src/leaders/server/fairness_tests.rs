@@ -7,7 +7,7 @@ use knhk_mesh_table::Table;
 use tokio::time::Instant;
 
 use super::workers::{AttemptReport, Workers};
-use crate::protocol::attempts::{AttemptEnd, Pause, Schedule, Submission, TakeRequest};
+use crate::protocol::attempts::{AttemptEnd, Pause, Schedule, Submission, TakeRequest, worker_key};
 use crate::protocol::tasks::TaskState::{Done, Failed, Waiting};
 use crate::protocol::tasks::{Task, TaskAction, TaskOp, TaskOutcome, TaskRequest, TaskSpec};
 use crate::protocol::{Batch, Command, Holder, Name, Outcome};
@@ -223,4 +223,38 @@ fn a_declined_task_visits_each_worker_at_no_cost_and_then_fails() {
         assert_eq!(leader.take(worker), "-");
     }
     assert_eq!((leader.task("a").state(), leader.task("a").attempts), (Failed, 1));
+}
+
+#[test]
+fn a_proven_worker_retries_a_task_once_while_the_other_one_is_inside_a_long_task() {
+    let mut leader = Leader::with(&["long", "good", "flaky"]);
+    assert_eq!([1, 2].map(|id| leader.take(id)), ["long", "good"]);
+    let (fence, id) = (leader.task("long").fence, String::from("long"));
+    leader.request(0, TaskOp::Act { id, action: TaskAction::Renew(fence, 3 * TTL) });
+    leader.finish("good");
+    assert_eq!(leader.take(2), "flaky");
+    leader.fail("flaky");
+
+    leader.pass(SECOND);
+    assert_eq!(leader.take(2), "-", "the other one may be about to ask");
+    leader.pass(2 * TTL);
+    assert_eq!(leader.take(2), "flaky");
+
+    leader.fail("flaky");
+    leader.pass(5 * SECOND);
+    assert_eq!(leader.take(2), "-", "this worker may be broken");
+}
+
+#[test]
+fn a_worker_whose_process_keeps_crashing_is_paused() {
+    let mut leader = Leader::with(&["long", "a", "b", "c", "d"]);
+    assert_eq!(leader.take(1), "long");
+    for id in ["a", "b", "c"] {
+        assert_eq!(leader.take(2), id);
+        let key = worker_key(&holder(0), 2);
+        leader.workers.on_end(&leader.table.tasks, &name(), key, leader.now);
+        leader.request(0, TaskOp::WorkerEnded { worker: 2 });
+        leader.request(0, TaskOp::Act { id: id.into(), action: TaskAction::Cancel });
+    }
+    assert_eq!(leader.ask(2).unwrap_err().failures, 3);
 }

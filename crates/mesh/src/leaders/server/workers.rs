@@ -180,8 +180,13 @@ impl View<'_> {
         take.is_failing =
             has_healthy && self.workers.get(&key).is_some_and(Worker::has_only_failed);
 
+        let is_proven = self.workers.get(&key).is_some_and(Worker::is_proven);
         for (other, worker) in self.present() {
             if other == key || worker.is_selective {
+                continue;
+            }
+            // A worker that has stopped asking is inside a long task, which may take hours.
+            if is_proven && self.now >= worker.present_until {
                 continue;
             }
             let both_fail = take.is_failing && worker.has_only_failed();
@@ -363,10 +368,14 @@ impl Workers {
         }
     }
 
-    /// The process of a worker has ended, so no task waits for it.
-    pub(super) fn on_end(&mut self, name: &Name, key: WorkerKey, now: Instant) {
-        if let Some(worker) = self.find(name, key) {
-            worker.present_until = now;
+    /// The process of a worker has ended, so no task waits for it. Its replacement may have the
+    /// same key, so a crash during an attempt counts like a failure.
+    pub(super) fn on_end(&mut self, tasks: &Tasks, name: &Name, key: WorkerKey, now: Instant) {
+        let Some(worker) = self.find(name, key) else { return };
+        worker.present_until = now;
+
+        if let Some(task) = tasks.queue(name).and_then(|queue| queue.held_by(key).next()) {
+            worker.count_failure(task.fence, now);
         }
     }
 
@@ -550,6 +559,12 @@ fn idle_row(queue: &Name, key: WorkerKey, holder: &Holder) -> WorkerRow {
 impl Worker {
     const fn has_only_failed(&self) -> bool {
         self.streak.is_some() && self.succeeded_at.is_none()
+    }
+
+    /// Whether it has succeeded, and failed at most once since. After two failures in a row, the
+    /// last attempt of a task is left to another worker, however long that takes.
+    fn is_proven(&self) -> bool {
+        self.succeeded_at.is_some() && self.streak.as_ref().is_none_or(|it| it.failures <= 1)
     }
 
     fn count_failure(&mut self, fence: u64, now: Instant) {
