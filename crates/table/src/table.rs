@@ -112,6 +112,7 @@ impl Table {
         }
 
         self.count_outage();
+        self.tasks.continue_cascades(self.clock);
         self.tasks.evict_for_budget(self.clock);
         self.tasks.events_mut().end_batch();
         self.tasks.page_out();

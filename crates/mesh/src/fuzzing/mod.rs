@@ -12,6 +12,8 @@ mod result_vectors;
 #[cfg(test)]
 mod settings_vectors;
 #[cfg(test)]
+mod subtask_vectors;
+#[cfg(test)]
 mod task_vectors;
 #[cfg(test)]
 mod vectors;

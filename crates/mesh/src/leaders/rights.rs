@@ -14,7 +14,7 @@ pub(crate) const fn needed(op: &TaskOp) -> Option<Verb> {
         TaskOp::GiveBack | TaskOp::Paths { action: Action::Release, .. } => return None,
         TaskOp::Add(_) | TaskOp::Submit(_) | TaskOp::Merge(_) | TaskOp::MergeCopy(_) => Verb::Add,
         TaskOp::Act { action: TaskAction::Cancel | TaskAction::Retry, .. } => Verb::Manage,
-        TaskOp::Clear | TaskOp::ClearOwn => Verb::Manage,
+        TaskOp::Clear | TaskOp::ClearOwn | TaskOp::CancelAll { .. } => Verb::Manage,
         TaskOp::Reply { .. } | TaskOp::Throttle(_) | TaskOp::LiftHold => Verb::Manage,
         TaskOp::ChangeThrottle(_) => Verb::Manage,
         TaskOp::Withdraw { .. } => Verb::Add,

@@ -17,6 +17,7 @@ use crate::protocol::progress::{Checkpoint, MAX_QUESTION, Reply};
 use crate::protocol::quotas::Size;
 use crate::protocol::renewals::Renewals;
 use crate::protocol::signatures::Signature;
+use crate::protocol::subtasks::MAX_READ_CALLS;
 use crate::protocol::tasks::{
     MAX_INLINE, PART_BYTES, Payload, PayloadRef, Task, TaskAction, TaskOp, TaskRequest, TaskSpec,
 };
@@ -297,6 +298,9 @@ fn check_contents(request: &TaskRequest) -> Checked {
         TaskOp::WorkerCrashed { cause, .. } => check_cause(cause),
         TaskOp::TakeList(_) | TaskOp::RenewList { .. } => check_nonces(op.listed_nonces()),
         TaskOp::Withdraw { ids, .. } => check_ids(ids),
+        TaskOp::CancelAll { batch, .. } => batch.as_deref().map_or(Ok(()), check_id),
+        TaskOp::Act { id, action: TaskAction::AwaitSubtasks(_, wait) } => check_id(id)
+            .and(require(wait.read.len() <= MAX_READ_CALLS, "a wait names up to 256 calls")),
         TaskOp::Act {
             id,
             action:

@@ -33,7 +33,7 @@ pub use knhk_mesh_table::protocol::{Action, ClaimState, NotATraceparent, TraceCo
 pub(crate) use knhk_mesh_table::protocol::{
     Batch, Command, Holder, Import, Lease, Name, Outcome, PAGE, Refusal, StoredName, VoterAddress,
     VoterId, attempts, changes, encode, forgotten, inspection, lists, merge, options, progress,
-    quotas, renewals, results, settings, signatures, tasks, throttle,
+    quotas, renewals, results, settings, signatures, subtasks, tasks, throttle,
 };
 use openraft::error::InstallSnapshotError;
 use openraft::raft::{AppendEntriesResponse, InstallSnapshotResponse, VoteResponse};

@@ -21,6 +21,7 @@ use super::quotas::{BudgetChange, GroupQuotas, Size, Use};
 use super::renewals::Renewals;
 use super::results::{FinishedIds, LogTime, ResultPage, ResultQuery};
 use super::settings::Settings;
+use super::subtasks::TreeRow;
 use super::survey::Report;
 use super::tasks::{ContentUse, Counts, Task, TaskQuery, TaskReply, TaskRequest};
 use super::throttle::Obstacles;
@@ -328,6 +329,10 @@ pub(crate) fn forgotten_failures(from: Option<String>) -> Typed<Vec<ForgottenFai
         TaskQuery::ForgottenFailures { from },
         Answer::TaskReply(TaskReply::ForgottenFailures(page)) => page,
     )
+}
+
+pub(crate) fn tree(id: String) -> Typed<Vec<TreeRow>, TaskQuery> {
+    typed!(TaskQuery::Tree { id }, Answer::TaskReply(TaskReply::Tree(rows)) => rows)
 }
 
 pub(crate) fn obstacles(after: String) -> Typed<Vec<Obstacles>, TaskQuery> {

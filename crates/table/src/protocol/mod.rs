@@ -21,6 +21,7 @@ pub mod settings;
 pub mod signatures;
 mod spec;
 mod stored_name;
+pub mod subtasks;
 mod task;
 pub mod tasks;
 pub mod throttle;

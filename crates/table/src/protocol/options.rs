@@ -10,8 +10,10 @@ use super::encode;
 const MAX_OPTION_BYTES: usize = 4_096;
 /// A `u32`: how many tokens of a throttle each attempt takes. Without it, that is 1.
 pub const WEIGHT: Tag = 4;
+/// A [`Parent`](super::subtasks::Parent). Since protocol version 6.
+pub const PARENT: Tag = 6;
 /// The tags that this release knows.
-const KNOWN: &[Tag] = &[WEIGHT];
+const KNOWN: &[Tag] = &[WEIGHT, PARENT];
 
 /// Names an option. An odd one is critical: a worker that does not know it must not run the task.
 pub type Tag = u16;

@@ -9,6 +9,7 @@ use super::inspection::{BatchQuery, FailureGroup, LastHour, Search, SearchStep};
 use super::merge::EventRow;
 use super::results::{FinishedIds, LogTime, ResultPage, ResultQuery};
 use super::settings::Settings;
+use super::subtasks::TreeRow;
 use super::tasks::{Counts, Task, TaskState};
 use super::throttle::Obstacles;
 
@@ -134,6 +135,11 @@ pub enum TaskQuery {
         /// The first batch. Without it, the count of the whole queue comes first.
         from: Option<String>,
     },
+    /// A task and a sample of its descendants. Since version 6.
+    Tree {
+        /// Its id.
+        id: String,
+    },
 }
 
 impl TaskQuery {
@@ -146,7 +152,7 @@ impl TaskQuery {
             Self::Obstacles { .. } | Self::Questions { .. } | Self::InOrder(_) => 4,
             Self::Finished { .. } | Self::Results(_) | Self::Attempt { .. } => 4,
             Self::Settings { .. } | Self::Export { .. } | Self::Batch(_) => 5,
-            Self::ForgottenFailures { .. } => 6,
+            Self::ForgottenFailures { .. } | Self::Tree { .. } => 6,
             _ => 3,
         }
     }
@@ -215,6 +221,8 @@ pub enum TaskReply {
     Settings(Vec<Settings>),
     /// Sorted by the name of the batch.
     ForgottenFailures(Vec<ForgottenFailures>),
+    /// Empty if the task is unknown.
+    Tree(Vec<TreeRow>),
 }
 
 /// The reply to a [`TaskQuery::InUse`].

@@ -15,6 +15,7 @@ use super::progress::{Checkpoint, Reply, RetryLater};
 pub use super::queries::{ContentUse, TaskQuery, TaskReply};
 use super::signatures::Signature;
 pub use super::spec::TaskSpec;
+use super::subtasks::{SubtaskLimit, SubtaskWait};
 pub use super::task::{Status, Task};
 use super::throttle::{Throttle, ThrottleChange};
 use super::{Action, Holder, Name};
@@ -223,6 +224,13 @@ pub enum TaskOp {
         /// The length of the leases from now.
         ttl: Duration,
     },
+    /// Cancels some thousand unfinished tasks, the newest first. Since version 6.
+    CancelAll {
+        /// Only the members of this batch.
+        batch: Option<String>,
+        /// Only tasks with a lower number.
+        before: u64,
+    },
 }
 
 impl TaskOp {
@@ -231,6 +239,9 @@ impl TaskOp {
         use TaskOp::{Act, Add, Clear, DoneFor, GiveBack, Paths, Reopen, Take};
         match self {
             TaskOp::MergeCopy(merge) if merge.items.iter().any(MergeItem::needs_version_6) => 6,
+            TaskOp::Submit(tasks) if tasks.iter().any(|task| task.spec.parent().is_some()) => 6,
+            Add(specs) if specs.iter().any(|spec| spec.parent().is_some()) => 6,
+            Act { action: TaskAction::AwaitSubtasks(..), .. } | TaskOp::CancelAll { .. } => 6,
             TaskOp::ChangeThrottle(_) | TaskOp::WorkerCrashed { .. } => 5,
             TaskOp::TakeList(_) | TaskOp::RenewList { .. } => 5,
             Act { action: TaskAction::Decline(..), .. } => 5,
@@ -324,6 +335,9 @@ pub enum TaskAction {
     /// Ends the attempt with this fence with an error that does not count, and leaves the task to a
     /// worker that has not tried it. Without one, it fails at once. Since protocol version 5.
     Decline(u64, String),
+    /// Ends the attempt with this fence so that it does not count. The task is ready again when all
+    /// its subtasks have ended. Since protocol version 6.
+    AwaitSubtasks(u64, SubtaskWait),
 }
 
 /// What a [`TaskAction`] does to its attempt if it is applied.
@@ -352,6 +366,7 @@ impl TaskAction {
             | TaskAction::Decline(fence, _) => Some((*fence, AttemptChange::Failed)),
             TaskAction::Release(fence)
             | TaskAction::RetryLater(fence, _)
+            | TaskAction::AwaitSubtasks(fence, _)
             | TaskAction::NeedsInput(fence, _) => Some((*fence, AttemptChange::Released)),
             TaskAction::Retry | TaskAction::Cancel => None,
         }
@@ -376,6 +391,10 @@ impl TaskRequest {
             TaskOp::Act { id, action: TaskAction::RetryLater(_, retry) } => {
                 id.len() + retry.reason.len()
             }
+            TaskOp::Act { id, action: TaskAction::AwaitSubtasks(_, wait) } => {
+                id.len() + 5 * wait.read.len()
+            }
+            TaskOp::CancelAll { batch, .. } => batch.as_ref().map_or(0, String::len),
             TaskOp::Checkpoint { id, checkpoint } => id.len() + checkpoint.weight(),
             TaskOp::Reply { id, reply } => id.len() + reply.weight(),
             TaskOp::Act { id, .. } | TaskOp::Confirm { id, .. } => id.len(),
@@ -460,6 +479,15 @@ pub enum TaskOutcome {
     /// The task under each nonce of a [`TaskOp::TakeList`], like [`TaskOutcome::Taken`]. It may
     /// end early. Since version 5.
     TakenList(Vec<Option<Box<Task>>>),
+    /// No subtask was added. Since version 6, like the next one.
+    SubtaskLimit(SubtaskLimit),
+    /// The outcome of a [`TaskOp::CancelAll`].
+    Cancelled {
+        /// How many tasks it has cancelled.
+        count: u64,
+        /// The `before` of the next request, if older tasks are left.
+        next: Option<u64>,
+    },
 }
 
 impl TaskOutcome {

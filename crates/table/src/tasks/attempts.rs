@@ -10,7 +10,8 @@ use super::queue::Detail;
 use super::queue_mut::QueueMut;
 use crate::protocol::attempts::{AttemptEnd, AttemptRecord, Logs, TakeRequest, worker_key};
 use crate::protocol::tasks::TaskAction::{
-    Cancel, Decline, Fail, Finish, GiveUp, NeedsInput, Release, Renew, Retry, RetryLater,
+    AwaitSubtasks, Cancel, Decline, Fail, Finish, GiveUp, NeedsInput, Release, Renew, Retry,
+    RetryLater,
 };
 use crate::protocol::tasks::TaskState::{Cancelled, Done, Failed, Held, Waiting};
 use crate::protocol::tasks::{Status, Task, TaskAction, TaskOutcome};
@@ -191,6 +192,7 @@ impl QueueMut<'_> {
             (GiveUp(_, error), Held) => self.give_up(number, error),
             (Decline(_, error), Held) => self.decline(&task, error),
             (NeedsInput(_, question), Held) => self.ask(number, question),
+            (AwaitSubtasks(_, wait), Held) => self.await_subtasks(&task, &wait),
             (Cancel, Waiting | Held) => {
                 self.note_managed(number, by.node);
                 self.cancel(number);
@@ -203,8 +205,10 @@ impl QueueMut<'_> {
             | (Release(_), Waiting | Failed)
             | (Cancel, Cancelled)
             | (Retry, Waiting | Held) => {}
-            (RetryLater(..) | GiveUp(..) | NeedsInput(..) | Decline(..), Waiting | Failed)
-                if matches!(last_end, Some(AttemptEnd::Released | AttemptEnd::Failed)) => {}
+            (
+                RetryLater(..) | GiveUp(..) | NeedsInput(..) | Decline(..) | AwaitSubtasks(..),
+                Waiting | Failed,
+            ) if matches!(last_end, Some(AttemptEnd::Released | AttemptEnd::Failed)) => {}
             (Cancel | Retry, _) => return Outcome::Task(TaskOutcome::State(state)),
             _ => return Outcome::Lost,
         }

@@ -55,10 +55,14 @@ impl Queue {
     /// Marks a waiting task as ready, because its dependencies are done.
     pub(super) fn mark_ready(&mut self, task: &Task) {
         self.ready.set(ready_key(task), true);
+        self.index_ready_by_author(task, true);
+    }
+
+    pub(super) fn index_ready_by_author(&mut self, task: &Task, is_ready: bool) {
         if let Some(author) = signer_of(task)
             && let Some(open) = self.by_author.get_mut(&author)
         {
-            open.ready.set(ready_key(task), true);
+            open.ready.set(ready_key(task), is_ready);
         }
     }
 

@@ -27,6 +27,8 @@ impl Tasks {
     /// Builds all indexes and totals anew, and names the first that differs. This reads every task.
     pub fn check_indexes(&self) -> Result<(), String> {
         let mut rebuilt = Tasks::default();
+        rebuilt.totals.origins = self.totals.origins;
+        rebuilt.totals.families.cascades = self.totals.families.cascades.clone();
         for (name, queue) in &self.queues {
             for (number, slot) in queue.tasks.slots.iter() {
                 let task = match &slot.place {
@@ -51,7 +53,7 @@ impl Tasks {
                 Queue, kept, rebuilt,
                 [
                     by_id, by_state, ready, by_author, holders, dependents, with_dependencies,
-                    by_batch, unmet, with_batch_dependencies, without_id, expiry,
+                    by_batch, unmet, with_batch_dependencies, without_id, expiry, relatives,
                     timers, open, open_batches, with_contents, shares, batches, by_worker,
                     prefetched, retried, attempts, asking, delayed, of_version_4, lost
                 ],
@@ -64,7 +66,10 @@ impl Tasks {
         }
         compare!(
             Totals, &self.totals, rebuilt.totals,
-            [timers, finished, with_expired, open, finished_size, shares, in_use, in_use_digest],
+            [
+                timers, finished, with_expired, open, finished_size, shares, in_use, in_use_digest,
+                families
+            ],
             except [
                 budget, origin_ms, events, paging, removals, buckets, change_times, is_version_5,
                 origins, clock

@@ -91,6 +91,7 @@ impl Queue {
     pub(super) fn is_ready(&self, task: &Task) -> bool {
         matches!(task.status, Status::Waiting { not_before: None })
             && task.details.question().is_none()
+            && !self.relatives.waiting.contains(&task.number)
             && self.first_dependency(task, |state| state != Done).is_none()
     }
 

@@ -78,10 +78,11 @@ impl Queue {
         tags
     }
 
-    /// Whether an unfinished task names this one as a dependency.
+    /// Whether an unfinished task names this one as a dependency, or is its parent.
     fn is_awaited(&self, number: u64) -> bool {
         let pairs = self.dependents.keys_in((number, 0)..=(number, u64::MAX));
-        pairs.rev().any(|(_, dependent)| self.is_unfinished(dependent))
+        self.relatives.is_kept(number)
+            || pairs.rev().any(|(_, dependent)| self.is_unfinished(dependent))
     }
 }
 

@@ -2,7 +2,8 @@
 //!
 //! From version 6 on, a task whose retention has ended only becomes *overdue*. It is forgotten once
 //! all members of its batch, all dependents of that batch, and its own dependents are overdue or
-//! gone. Reference counts tell that, so a long job costs no scan.
+//! gone, and a subtask once its parent has ended. Reference counts tell that, so a long job costs
+//! no scan.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,9 +23,9 @@ const NO_BATCH: NameHash = [0; 3];
 /// The overdue tasks of a queue, and the references to them from tasks that are not overdue.
 #[derive(Clone, Default, Debug)]
 pub(super) struct Expiry {
-    /// Each with its batch. All other fields follow from this one and the tasks.
+    /// Each with its batch or its family. All other fields follow from this one and the tasks.
     pub(super) overdue: SortedMap<u64, NameHash>,
-    /// From members and dependents.
+    /// From members, dependents and parents.
     batch_references: SortedMap<NameHash, u32>,
     /// From dependents by id.
     task_references: SortedMap<u64, u32>,
@@ -64,9 +65,14 @@ impl Expiry {
     pub(super) fn refer_to_batches(&mut self, task: &Task, is_in: bool) {
         let awaited = task.details.after_batches.iter().map(String::as_str);
         for batch in awaited.chain(batch_name(&task.spec.id)).map(hash_of) {
-            count(&mut self.batch_references, batch, is_in);
-            self.index_batch(batch);
+            self.refer_to_group(batch, is_in);
         }
+    }
+
+    /// Counts a reference to a batch or a family.
+    pub(super) fn refer_to_group(&mut self, group: NameHash, is_in: bool) {
+        count(&mut self.batch_references, group, is_in);
+        self.index_batch(group);
     }
 
     pub(super) fn refer_to_task(&mut self, number: u64, is_in: bool) {
@@ -118,7 +124,8 @@ impl Queue {
 
         if is_overdue {
             let batch = batch_name(&task.spec.id).map_or(NO_BATCH, hash_of);
-            self.expiry.overdue.insert(task.number, batch);
+            let group = self.relatives.family_of(task.number).unwrap_or(batch);
+            self.expiry.overdue.insert(task.number, group);
             self.expiry.index_task(task.number);
         } else {
             self.expiry.unmark(task.number);

@@ -36,6 +36,11 @@ impl Members {
         }
     }
 
+    pub(super) fn contains(&self, batch: NameHash, number: u64) -> bool {
+        let word = self.words.get(&(batch, number / WORD_BITS));
+        word.is_some_and(|word| (word >> (number % WORD_BITS)) & 1 == 1)
+    }
+
     /// The numbers of the members that follow `after`, in ascending order.
     pub(super) fn after(&self, batch: NameHash, after: u64) -> impl Iterator<Item = u64> {
         let words = self.words.range((batch, after / WORD_BITS)..=(batch, u64::MAX));

@@ -4,6 +4,7 @@
 mod attempts;
 mod authors;
 mod batch;
+mod cancel_all;
 mod consistency;
 mod dependencies;
 pub(crate) mod difference;
@@ -11,6 +12,7 @@ pub(crate) mod events;
 mod eviction;
 mod exclusion;
 mod expiry;
+mod families;
 mod forgotten;
 mod ids;
 mod inspection;
@@ -27,11 +29,13 @@ pub(crate) mod prefetch;
 mod progress;
 mod queue;
 mod queue_mut;
+mod requests;
 mod results;
 pub(crate) mod retention;
 mod select;
 pub(crate) mod settings;
 mod shares;
+mod subtasks;
 pub(crate) mod task_map;
 #[cfg(test)]
 mod tests;
@@ -46,6 +50,7 @@ use std::time::Duration;
 
 use events::EventSet;
 use exclusion::Exclusions;
+use families::Families;
 use journal::{Journal, Note};
 use outages::Origins;
 use paging::Paging;
@@ -60,7 +65,7 @@ use task_map::{Place, TaskMap};
 use throttle::Bucket;
 use timers::{Timer, pop_due};
 
-use crate::protocol::attempts::{Fingerprint, Novelty, Schedule, Submission, TakeRequest};
+use crate::protocol::attempts::{Fingerprint, Novelty, TakeRequest};
 use crate::protocol::forgotten::FAILURES_PER_PAGE;
 use crate::protocol::inspection::{BatchQuery, Search};
 use crate::protocol::merge::Events;
@@ -124,6 +129,7 @@ struct Totals {
     in_use: BTreeMap<String, SortedMap<Fingerprint, u32>>,
     /// The sum of the first eight bytes of these contents.
     in_use_digest: u64,
+    families: Families,
     events: EventSet,
     paging: Paging,
     /// Those of the queues that are gone.
@@ -195,8 +201,20 @@ fn adjust<T: Copy + Add<Output = T> + Sub<Output = T>>(sum: &mut T, amount: T, i
 }
 
 impl Tasks {
-    /// Runs `work` on a queue, which exists only while it has tasks.
+    /// Runs `work` on a queue, and tells other queues what it means for their parents and subtasks.
     fn at<R>(
+        &mut self,
+        name: &Name,
+        clock: Duration,
+        work: impl FnOnce(&mut QueueMut<'_>) -> R,
+    ) -> R {
+        let result = self.edit_queue(name, clock, work);
+        self.update_families(clock);
+        result
+    }
+
+    /// Runs `work` on a queue, which exists only while it has tasks.
+    fn edit_queue<R>(
         &mut self,
         name: &Name,
         clock: Duration,
@@ -234,50 +252,19 @@ impl Tasks {
         if op.adds_tasks() && !self.admits_to_queue(&name, holder.node) {
             return Outcome::Full;
         }
+        if let Some(refusal) = self.refuse_subtasks(&name, &holder, &op) {
+            return refusal;
+        }
+        if let TaskOp::CancelAll { batch, before } = &op {
+            return self.cancel_all((&name, &holder), (batch.as_deref(), *before), clock);
+        }
         if matches!(op, TaskOp::Merge(_)) {
             self.exclusions.is_stale = true;
         }
 
         // The note depends on the state of the task before the operation.
         let note_if_applied = self.journal_note_for(&name, &op);
-        let outcome = self.at(&name, clock, |edit| match op {
-            TaskOp::Add(specs) => {
-                let tasks =
-                    specs.into_iter().map(|spec| Submission::new(spec, Schedule::default()));
-                edit.add(&holder, tasks.collect(), 2)
-            }
-            TaskOp::Submit(tasks) => edit.add(&holder, tasks, 3),
-            TaskOp::Take { ttl } => {
-                let take = TakeRequest { ttl, ..TakeRequest::default() };
-                edit.take(holder.clone(), &take, Detail::Version2, fence)
-            }
-            TaskOp::TakeAs(take) => edit.take(holder.clone(), &take, Detail::NoHistory, fence),
-            TaskOp::Log { id, fence, logs } => edit.keep_logs(id, &holder, fence, logs),
-            TaskOp::Merge(tasks) => edit.merge_backup(tasks),
-            TaskOp::GiveBack => edit.give_back(&holder),
-            TaskOp::Act { id, action } => edit.act(id, &holder, action),
-            TaskOp::Finish { id, fence, result, signature } => {
-                edit.finish_signed(id, &holder, fence, result, signature)
-            }
-            TaskOp::FinishAndTake(both) => edit.finish_and_take(holder.clone(), *both, fence),
-            TaskOp::Prefetch(take) => edit.prefetch(holder.clone(), &take, fence),
-            TaskOp::TakeList(list) => edit.take_list(&holder, &list, fence),
-            TaskOp::RenewList { nonces, ttl } => edit.renew_list(&holder, &nonces, ttl),
-            TaskOp::Confirm { id, fence, ttl } => edit.confirm(id, &holder, fence, ttl),
-            TaskOp::Checkpoint { id, checkpoint } => edit.save(id, &holder, *checkpoint),
-            TaskOp::Reply { id, reply } => edit.reply(id, *reply),
-            TaskOp::Throttle(throttle) => edit.change_throttle(throttle.into()),
-            TaskOp::ChangeThrottle(change) => edit.change_throttle(change),
-            TaskOp::LiftHold => edit.lift_hold(),
-            TaskOp::Withdraw { ids, forgets } => edit.withdraw(&ids, &holder, forgets),
-            TaskOp::WorkerEnded { worker } => edit.lose_attempts(&holder, worker, ""),
-            TaskOp::WorkerCrashed { worker, cause } => edit.lose_attempts(&holder, worker, &cause),
-            TaskOp::Clear => edit.clear(None),
-            TaskOp::ClearOwn => edit.clear(Some(holder.node)),
-            // The table executes these.
-            TaskOp::Paths { .. } | TaskOp::DoneFor(_) | TaskOp::Reopen => Outcome::Applied,
-            TaskOp::Revoke { .. } | TaskOp::MergeCopy(_) => Outcome::Applied,
-        });
+        let outcome = self.at(&name, clock, |edit| edit.execute(op, &holder, fence));
 
         let note = match outcome {
             Outcome::Applied => note_if_applied,
@@ -401,7 +388,7 @@ impl Tasks {
 
     pub(crate) fn next_due(&self) -> Option<Duration> {
         let Totals { timers, finished, with_expired, clock, .. } = &self.totals;
-        if !with_expired.is_empty() {
+        if !with_expired.is_empty() || self.is_cascading() {
             return Some(*clock);
         }
         finished.iter().chain([timers]).filter_map(BTreeSet::first).map(|timer| timer.due).min()
@@ -508,6 +495,7 @@ impl Tasks {
                 return TaskReply::Failures(queue.map(Queue::failures).unwrap_or_default());
             }
             TaskQuery::ForgottenFailures { from } => return self.failures_page(name, from.clone()),
+            TaskQuery::Tree { id } => return TaskReply::Tree(self.tree(name, id)),
             TaskQuery::LastHour => return self.last_hour(name, clock),
             TaskQuery::Tasks { state, after } => {
                 queue.map(|queue| queue.page(*state, *after, Detail::Version2, clock))
@@ -526,7 +514,7 @@ impl Tasks {
 
         let mut tasks = tasks.unwrap_or_default();
         if task_query.version() >= 3 {
-            self.mark_throttled(name, &mut tasks, clock);
+            self.mark_waits(name, &mut tasks, clock);
         }
         TaskReply::Tasks(tasks)
     }
@@ -534,14 +522,14 @@ impl Tasks {
     fn search(&self, name: &Name, search: &Search, limit: u16, clock: Duration) -> TaskReply {
         let step = self.queues.get(name).map(|queue| queue.search(search, limit.into(), clock));
         let mut step = step.unwrap_or_default();
-        self.mark_throttled(name, &mut step.found, clock);
+        self.mark_waits(name, &mut step.found, clock);
         TaskReply::Found(step)
     }
 
     fn batch_page(&self, name: &Name, query: &BatchQuery, clock: Duration) -> TaskReply {
         let step = self.queues.get(name).map(|queue| queue.batch_page(query, clock));
         let mut step = step.unwrap_or_default();
-        self.mark_throttled(name, &mut step.found, clock);
+        self.mark_waits(name, &mut step.found, clock);
         TaskReply::Found(step)
     }
 

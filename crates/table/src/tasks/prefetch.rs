@@ -194,6 +194,7 @@ impl Tasks {
                 highest > queue.lowest_prefetched_priority()
             }
             TaskOp::Take { .. } | TaskOp::WorkerEnded { .. } | TaskOp::WorkerCrashed { .. } => true,
+            TaskOp::CancelAll { before: u64::MAX, .. } => true,
             TaskOp::TakeList(list) => !list.is_prefetch && !prefetches(&list.take),
             TaskOp::TakeAs(take) => {
                 if prefetches(take) {

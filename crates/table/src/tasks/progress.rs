@@ -52,7 +52,7 @@ impl Queue {
 
 impl QueueMut<'_> {
     /// Ends the running attempt so that it does not count.
-    fn suspend(&mut self, number: u64, why: &str, not_before: Option<Duration>) {
+    pub(super) fn suspend(&mut self, number: u64, why: &str, not_before: Option<Duration>) {
         let clock = self.clock;
         self.change(number, |task| {
             end_attempt(task, AttemptEnd::Released, why, clock);

@@ -11,6 +11,7 @@ use super::authors::OpenTasks;
 use super::batch::Batch;
 use super::dependencies::Unmet;
 use super::expiry::Expiry;
+use super::families::Relatives;
 use super::ids::{IdKey, NameHash};
 use super::inspection::AttemptIndex;
 use super::members::Members;
@@ -107,7 +108,7 @@ pub struct Queue {
     pub(super) by_batch: Members,
     /// The tasks that are not hidden.
     pub(super) by_state: [SortedSet<u64>; TaskState::ALL.len()],
-    /// The waiting tasks that have no pause, and no dependency that is not done.
+    /// The waiting tasks that have no pause, no unfinished subtask and no unmet dependency.
     pub(super) ready: SortedSet<ReadyKey>,
     pub(super) by_author: BTreeMap<NodeKey, OpenTasks>,
     /// The task that each holder has.
@@ -142,6 +143,7 @@ pub struct Queue {
     /// The failures among them, by batch. `None` stands for the whole queue.
     pub(super) forgotten_failures: BTreeMap<Option<String>, FailureCount>,
     pub(super) expiry: Expiry,
+    pub(super) relatives: Relatives,
     pub(super) removals: Removals,
     /// The tasks that wait for a reply.
     pub(super) asking: SortedSet<u64>,

@@ -111,6 +111,7 @@ impl QueueMut<'_> {
     fn index(&mut self, task: &Task, is_in: bool) {
         let batch = batch_name(&task.spec.id).map(hash_of);
         self.index_share(task, batch, is_in);
+        self.index_in_family(task, is_in);
         let QueueMut { name, queue, totals, .. } = self;
 
         let is_ready = is_in && queue.is_ready(task);
@@ -172,6 +173,7 @@ impl QueueMut<'_> {
         }
         self.index(&task, true);
         self.queue.update_unmet(&task, before);
+        self.note_change_of_parent(&task, before);
         self.queue.tasks.put(number, Place::Memory(task), &mut self.totals.paging);
     }
 
@@ -204,6 +206,7 @@ impl QueueMut<'_> {
         self.queue.expiry.refer_to_batches(task, true);
         self.note_delay(task);
         self.queue.replace_forgotten_failure(&task.spec.id);
+        self.add_relative(task);
         self.index(task, true);
         self.queue.index_id(&task.spec.id, task.number, true);
         self.queue.tasks.put(task.number, place, &mut self.totals.paging);
@@ -235,6 +238,7 @@ impl QueueMut<'_> {
         }
 
         self.queue.expiry.remove(&task);
+        self.remove_relative(number);
         self.queue.delay_origins.remove(&number);
         self.queue.prune_forgotten_failures(&task.spec.id);
         Some(task)
@@ -384,9 +388,10 @@ impl QueueMut<'_> {
         }
     }
 
-    /// Forgets the finished tasks: all, or those of one author.
+    /// Forgets the finished tasks, of all authors or of one, except those that a parent will read.
     pub(super) fn clear(&mut self, author: Option<NodeKey>) -> Outcome {
-        let finished: Vec<_> = self.queue.finished(author).take(FORGOTTEN_AT_ONCE).collect();
+        let unneeded = self.queue.finished(author).filter(|it| !self.queue.relatives.is_kept(*it));
+        let finished: Vec<_> = unneeded.take(FORGOTTEN_AT_ONCE).collect();
         for &number in &finished {
             self.remove(number);
         }

@@ -118,6 +118,7 @@ impl Queue {
             of_version_4: _,
             lost: _,
             without_id: _,
+            relatives: _,
         } = self;
         (*forgotten, hold.as_ref())
     }
@@ -166,6 +167,8 @@ impl Tasks {
             origins: _,
             paging: _,
             removals: _,
+            // A cascade ends within its request, and the rest of this follows from the tasks.
+            families: _,
             // These follow from the tasks.
             timers: _,
             finished: _,

@@ -12,12 +12,14 @@ mod outages;
 mod paging;
 mod progress;
 mod results;
+mod subtasks;
 mod throttle;
 
 use proptest::prelude::*;
 
 use super::retention::RETENTION;
 use super::*;
+use crate::protocol::attempts::{Schedule, Submission};
 use crate::protocol::tasks::TaskAction::{Cancel, Fail, Finish, Release, Renew, Retry};
 use crate::protocol::tasks::TaskState::{Cancelled, Done, Failed, Held, Waiting};
 use crate::protocol::tasks::{TaskAction, TaskOutcome, TaskSpec, TaskState};

@@ -224,8 +224,10 @@ impl Tasks {
         Some(start.saturating_sub(self.totals.clock))
     }
 
-    /// Marks a reader's copies of the tasks that wait only for a throttle or a hold.
-    pub(super) fn mark_throttled(&self, name: &Name, tasks: &mut [Task], clock: Duration) {
+    /// Marks a reader's copies of the tasks that wait for subtasks, or only for a throttle or hold.
+    pub(super) fn mark_waits(&self, name: &Name, tasks: &mut [Task], clock: Duration) {
+        self.mark_waiting_parents(name, tasks);
+
         let Some(queue) = self.queues.get(name) else { return };
         let counts = queue.counts();
         let is_throttled = self.totals.throttled(name, queue, counts, clock).ready < counts.ready;

@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::Tasks;
+use super::families::FamilyKey;
 use super::outages::{Origin, Origins};
+use super::subtasks::Cascade;
 use super::throttle::Spending;
 use crate::protocol::Name;
 use crate::protocol::forgotten::FailureCount;
@@ -15,6 +17,7 @@ pub(crate) struct Version6 {
     origins: Origins,
     queues: Vec<(Name, SavedQueue)>,
     buckets: Vec<(Name, Spending)>,
+    cascades: BTreeMap<FamilyKey, Cascade>,
 }
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -34,6 +37,10 @@ impl Tasks {
     /// Raises a table of version 4 or later to version 6.
     pub(crate) fn enable_version_6(&mut self) -> &mut Origins {
         self.set_version_5(true);
+        if !self.has_version_6() {
+            self.totals.origins = Some(Origins::default());
+            self.update_all_families();
+        }
         self.totals.origins.get_or_insert_default()
     }
 
@@ -60,11 +67,15 @@ impl Tasks {
 
         let buckets = self.totals.buckets.iter();
         let buckets = buckets.map(|(name, bucket)| (name.clone(), bucket.spending)).collect();
-        Some(Version6 { origins, queues, buckets })
+        let cascades = self.totals.families.cascades.clone();
+        Some(Version6 { origins, queues, buckets, cascades })
     }
 
-    pub(crate) fn restore_version_6(&mut self, Version6 { origins, queues, buckets }: Version6) {
+    pub(crate) fn restore_version_6(&mut self, saved: Version6) {
+        let Version6 { origins, queues, buckets, cascades } = saved;
         self.totals.origins = Some(origins);
+        self.totals.families.cascades = cascades;
+        self.update_all_families();
 
         for (name, saved) in queues {
             self.at(&name, self.totals.clock, |edit| {

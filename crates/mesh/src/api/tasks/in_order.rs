@@ -1,4 +1,4 @@
-//! Waits for a list of tasks in its order, and withdraws those that their author no longer wants.
+//! Waits for a list of tasks in its order, and cancels those that are no longer wanted.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -10,8 +10,8 @@ use super::verify::Source;
 use super::{Queue, TaskError, TaskInfo};
 use crate::leaders::client::subscriptions::Awaited;
 use crate::leaders::validation::{MAX_IDS, check_ids};
-use crate::protocol::tasks::{TaskOp, TaskQuery};
-use crate::protocol::{ClaimError, typed};
+use crate::protocol::tasks::{TaskOp, TaskOutcome, TaskQuery};
+use crate::protocol::{ClaimError, Outcome, typed};
 
 /// The tasks of a list as they finish, in its order: see [`Queue::in_order`].
 #[derive(Debug)]
@@ -100,7 +100,29 @@ impl Queue {
         self.request(0, TaskOp::Withdraw { ids, forgets: false }).await.map(drop)
     }
 
-    /// Does the same, and then forgets these tasks with their results.
+    /// Cancels all unfinished tasks of the queue or of a batch, and returns how many they were.
+    ///
+    /// # Errors
+    /// Fails like [`Queue::withdraw`]. It needs the right `manage`, and protocol version 6.
+    pub async fn cancel_all(&self, batch: Option<&str>) -> Result<u64, TaskError> {
+        let mut cancelled: u64 = 0;
+        let mut before = u64::MAX;
+        loop {
+            let op = TaskOp::CancelAll { batch: batch.map(String::from), before };
+            let Outcome::Task(TaskOutcome::Cancelled { count, next }) = self.request(0, op).await?
+            else {
+                return Err(ClaimError::Unavailable.into());
+            };
+
+            cancelled = cancelled.saturating_add(count);
+            match next {
+                Some(next) if next < before => before = next,
+                _ => return Ok(cancelled),
+            }
+        }
+    }
+
+    /// Withdraws tasks, and then forgets these tasks with their results.
     ///
     /// # Errors
     /// Fails like [`Queue::withdraw`].

@@ -63,6 +63,7 @@ pub(super) mod payloads;
 mod progress;
 mod results;
 mod several;
+mod subtasks;
 mod throttle;
 mod types;
 mod verify;
@@ -104,6 +105,10 @@ pub use crate::protocol::inspection::{FailureGroup, MAX_SEARCH, Search};
 #[doc(hidden)]
 pub use crate::protocol::lists::MAX_LIST;
 pub use crate::protocol::progress::RetryLater;
+use crate::protocol::subtasks::SubtaskLimit;
+#[doc(hidden)]
+pub use crate::protocol::subtasks::WAITS_FOR_SUBTASKS;
+pub use crate::protocol::subtasks::{SubtaskCounts, SubtaskWait, TreeRow};
 pub use crate::protocol::tasks::{Counts, MAX_INLINE, Payload, TaskAction, TaskState};
 use crate::protocol::tasks::{Task, TaskOp, TaskOutcome, TaskQuery, TaskRequest};
 pub use crate::protocol::throttle::{Rate, Throttle, ThrottleChange};
@@ -193,6 +198,8 @@ impl Mesh {
 /// | look at tasks | [`get`](Self::get), [`list`](Self::list), [`counts`](Self::counts) |
 /// | see why tasks fail | [`failures`](Self::failures), [`log`](Self::log) |
 /// | cancel or retry | [`withdraw`](Self::withdraw), [`act`](Self::act) |
+/// | stop a whole job | [`cancel_all`](Self::cancel_all) |
+/// | hand work to other tasks | [`Work::subtasks`], [`tree`](Self::tree) |
 /// | answer a task's question | [`questions`](Self::questions), [`reply`](Self::reply) |
 /// | limit the rate | [`set_throttle`](Self::set_throttle) |
 /// | write a worker loop of your own | [`take`](Self::take), [`Attempt`] |
@@ -296,7 +303,8 @@ impl Queue {
         })
     }
 
-    /// Forgets the tasks that are done, failed or cancelled, and returns how many they were.
+    /// Forgets the tasks that are done, failed or cancelled, and returns how many they were. The
+    /// subtasks of an unfinished task stay.
     ///
     /// # Errors
     /// Fails if no leader with a majority answers in time.
@@ -479,6 +487,10 @@ fn refusal_as_error(outcome: Outcome) -> Result<Outcome, TaskError> {
         Outcome::Task(TaskOutcome::Unknown { id }) => Err(TaskError::Unknown(id)),
         Outcome::Task(TaskOutcome::State(state)) => Err(TaskError::State(state)),
         Outcome::Task(TaskOutcome::Blocked { dependency: id }) => Err(TaskError::Blocked(id)),
+        Outcome::Task(TaskOutcome::SubtaskLimit(SubtaskLimit::Depth)) => Err(TaskError::TooDeep),
+        Outcome::Task(TaskOutcome::SubtaskLimit(SubtaskLimit::Number)) => {
+            Err(TaskError::TooManySubtasks)
+        }
         outcome => Ok(outcome),
     }
 }

@@ -189,6 +189,8 @@ pub struct TaskInfo {
     pub checkpoint_type: Option<String>,
     /// Its last 16 KiB of questions and replies, the oldest first.
     pub replies: Vec<Reply>,
+    /// For a subtask: the queue and the id of the task that has added it.
+    pub parent: Option<(String, String)>,
 }
 
 impl TaskInfo {
@@ -208,6 +210,8 @@ pub enum WaitsFor {
     Input,
     /// The throttle of its queue, or the end of a hold.
     Throttle,
+    /// The end of its subtasks.
+    Subtasks,
 }
 
 impl WaitsFor {
@@ -219,6 +223,7 @@ impl WaitsFor {
             Self::Retry => "retry",
             Self::Input => "input",
             Self::Throttle => "throttle",
+            Self::Subtasks => "subtasks",
         }
     }
 }
@@ -303,6 +308,12 @@ fn type_of(payload: Option<&Payload>) -> Option<String> {
     if is_media_type(media_type) { Some(media_type.into()) } else { None }
 }
 
+fn parent_of(task: &Task) -> Option<(String, String)> {
+    let parent = task.spec.parent()?;
+    let is_valid = is_name(&parent.queue) && check_id(&parent.id).is_ok();
+    if is_valid { Some((parent.queue, parent.id)) } else { None }
+}
+
 fn non_empty(text: String) -> Option<String> {
     if text.is_empty() { None } else { Some(text) }
 }
@@ -316,6 +327,8 @@ fn public_reply(reply: progress::Reply) -> Reply {
 impl From<Task> for TaskInfo {
     fn from(task: Task) -> Self {
         let state = task.state();
+        let waits_for_subtasks = task.waits_for_subtasks();
+        let parent = parent_of(&task);
         let Task { number, spec, status, attempts, holder, fence, result, error, .. } = task;
         let Details { author, added_ms, priority, after_batches, history, progress, .. } =
             task.details;
@@ -325,6 +338,7 @@ impl From<Task> for TaskInfo {
         let checkpoint = checkpoint.map(|checkpoint| checkpoint.state);
         let waits_for = match status {
             Status::Waiting { .. } if question.is_some() => Some(WaitsFor::Input),
+            Status::Waiting { .. } if waits_for_subtasks => Some(WaitsFor::Subtasks),
             Status::Waiting { not_before: Some(_) } if fence == 0 => Some(WaitsFor::Delay),
             Status::Waiting { not_before: Some(_) } => Some(WaitsFor::Retry),
             Status::Waiting { .. } if is_throttled => Some(WaitsFor::Throttle),
@@ -338,6 +352,7 @@ impl From<Task> for TaskInfo {
             weight: spec.tokens(),
             waits_for,
             question,
+            parent,
             checkpoint_type: type_of(checkpoint.as_ref()),
             checkpoint: checkpoint.map(|state| state.with_type(None)),
             replies: replies.into_iter().map(public_reply).collect(),
@@ -428,6 +443,12 @@ pub enum TaskError {
     /// This node is behind with its work, and limits the rate of new tasks.
     #[error("this node is overloaded, and has added no task: retry at a lower rate")]
     Overloaded,
+    /// The task has as many ancestors as a task can have.
+    #[error("subtasks can be nested 16 levels deep, and this task is on the last level")]
+    TooDeep,
+    /// The task would have more subtasks than a task can have.
+    #[error("a task can have 500,000 subtasks")]
+    TooManySubtasks,
 }
 
 impl TaskError {

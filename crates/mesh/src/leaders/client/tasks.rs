@@ -330,6 +330,7 @@ impl Client {
                         | TaskAction::RetryLater(fence, _)
                         | TaskAction::GiveUp(fence, _)
                         | TaskAction::Decline(fence, _)
+                        | TaskAction::AwaitSubtasks(fence, _)
                         | TaskAction::NeedsInput(fence, _),
                 }
                 | TaskOp::Finish { id, fence, .. },

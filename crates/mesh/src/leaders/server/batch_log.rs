@@ -121,6 +121,7 @@ pub(super) fn describe_task_request(request: &TaskRequest) -> String {
         TaskOp::Checkpoint { .. } => "save checkpoint of task of",
         TaskOp::Reply { .. } => "reply to task of",
         TaskOp::Throttle(_) | TaskOp::ChangeThrottle(_) | TaskOp::LiftHold => "throttle queue",
+        TaskOp::CancelAll { .. } => "cancel tasks of",
         TaskOp::Withdraw { .. } => "withdraw tasks of",
         TaskOp::WorkerEnded { .. } | TaskOp::WorkerCrashed { .. } => "report dead worker of",
         TaskOp::Log { .. } => "store output of task of",

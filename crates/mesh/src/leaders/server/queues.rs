@@ -132,6 +132,7 @@ impl QueueService {
         let version = self.voter.usable_version(needed.unwrap_or(1)).await;
         let Plan { steps, wall_clock, requests } = self.plan(batch, version);
         let prefetches = self.prefetches.served_by(&requests);
+        let may_cascade = requests.iter().any(|request| may_cascade(&request.op));
 
         // The log gets the wall clock, the requests, and then the prefetches for the added tasks.
         let requests_start = usize::from(wall_clock.is_some());
@@ -150,6 +151,10 @@ impl QueueService {
             // Its handler may have ended.
             let _ = reply.send(result);
         }
+
+        // Workers should get no further subtask of a cancelled task, so this waits for no timer.
+        let is_cascading = || may_cascade && self.voter.log.state().table.tasks.is_cascading();
+        while is_cascading() && self.voter.propose(Command::Tick).await.is_ok() {}
 
         let mut committed = committed.drain(requests_start..requests_end);
         let state = self.voter.log.state();
@@ -388,6 +393,16 @@ fn in_group(group: u64, query: &TaskQuery, ask: impl FnOnce(&TaskQuery) -> TaskR
     reply
 }
 
+/// Whether `op` may cancel or retry a task, and with it all its subtasks.
+const fn may_cascade(op: &TaskOp) -> bool {
+    matches!(
+        op,
+        TaskOp::Act { action: TaskAction::Cancel | TaskAction::Retry, .. }
+            | TaskOp::Withdraw { .. }
+            | TaskOp::CancelAll { .. }
+    )
+}
+
 /// Whether the table has accepted the end of an attempt.
 const fn ends_attempt(outcome: &Outcome) -> bool {
     matches!(
@@ -434,7 +449,7 @@ fn answer_without_commit(
         }
         TaskOp::WorkerEnded { worker } | TaskOp::WorkerCrashed { worker, .. } => {
             let key = worker_key(holder, *worker);
-            workers.on_end(name, key, Instant::now());
+            workers.on_end(&table.tasks, name, key, Instant::now());
 
             let held = table.tasks.queue(name).and_then(|queue| queue.numbers_held_by(key).next());
             if is_current && held.is_none() {

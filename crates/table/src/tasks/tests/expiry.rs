@@ -33,7 +33,7 @@ impl Bench {
     }
 
     /// A new group, which gets each command in a batch of its own.
-    fn successor(&self) -> Bench {
+    pub(super) fn successor(&self) -> Bench {
         let mut next = Bench(Table::default());
         for command in self.0.successor_commands(None, 1, 7, 6) {
             next.apply(TTL, vec![command]);

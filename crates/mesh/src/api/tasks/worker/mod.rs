@@ -16,7 +16,8 @@ use tokio::time::{sleep, timeout_at};
 
 use self::list::{List, warn_of_refusal};
 use super::several::attempt_from;
-use super::{Attempt, Payload, Queue, RetryLater, TaskError, TaskInfo};
+use super::subtasks::ReadCalls;
+use super::{Attempt, Payload, Queue, RetryLater, SubtaskWait, TaskError, TaskInfo};
 use crate::leaders::validation::MAX_ERROR;
 use crate::storage::blob_store::FileError;
 
@@ -39,6 +40,9 @@ pub enum Stop {
     GiveUp(String),
     /// The task waits for a [reply](Queue::reply) to this question, and the attempt does not count.
     NeedsInput(String),
+    /// The task waits for its subtasks, and the attempt does not count. [`Work::subtasks`] returns
+    /// this.
+    AwaitSubtasks(SubtaskWait),
 }
 
 impl Stop {
@@ -88,6 +92,7 @@ pub struct Work {
     pub task: TaskInfo,
     /// The bytes of its body.
     pub body: Vec<u8>,
+    pub(super) read_calls: ReadCalls,
 }
 
 impl Work {
@@ -292,7 +297,7 @@ async fn load(mut queue: Queue, task: TaskInfo) -> Result<Work, Stop> {
 
     loop {
         match queue.read(&task.body).await {
-            Ok(body) => return Ok(Work { queue, task, body }),
+            Ok(body) => return Ok(Work { queue, task, body, read_calls: ReadCalls::default() }),
             // Its holders may come back. The limit of the attempt ends this loop.
             Err(TaskError::File(FileError::Unavailable(_))) => sleep(READ_RETRY).await,
             Err(error) => return Err(Stop::Fail(format!("the body cannot be read: {error}"))),

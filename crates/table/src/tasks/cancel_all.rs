@@ -1,0 +1,51 @@
+//! Cancels the tasks of a queue or a batch in steps. With one request for each, workers would
+//! finish short tasks faster than they are cancelled.
+
+use std::time::Duration;
+
+use super::ids::hash_of;
+use super::{FORGOTTEN_AT_ONCE, Tasks};
+use crate::protocol::tasks::TaskState::{Held, Waiting};
+use crate::protocol::tasks::{TaskAction, TaskOp, TaskOutcome, TaskRequest};
+use crate::protocol::{Holder, Name, Outcome};
+
+impl Tasks {
+    /// The newest go first, so that no task fails because its dependency was cancelled.
+    pub(super) fn cancel_all(
+        &mut self,
+        (name, holder): (&Name, &Holder),
+        (batch, before): (Option<&str>, u64),
+        clock: Duration,
+    ) -> Outcome {
+        let mut ids = Vec::new();
+        let mut next = None;
+        if let Some(queue) = self.queues.get(name) {
+            let mut numbers = Vec::new();
+            for state in [Waiting, Held] {
+                let newest = queue.by_state[state as usize].keys_in(..before).rev();
+                numbers.extend(newest.take(FORGOTTEN_AT_ONCE));
+            }
+            numbers.sort_unstable_by(|a, b| b.cmp(a));
+            numbers.truncate(FORGOTTEN_AT_ONCE);
+            if numbers.len() == FORGOTTEN_AT_ONCE {
+                next = numbers.last().copied();
+            }
+
+            if let Some(batch) = batch.map(hash_of) {
+                numbers.retain(|number| queue.by_batch.contains(batch, *number));
+            }
+            ids.extend(queue.numbered(numbers.into_iter()).map(|task| task.spec.id.clone()));
+        }
+
+        let mut count = 0;
+        for id in ids {
+            let op = TaskOp::Act { id, action: TaskAction::Cancel };
+            let request = TaskRequest { name: name.clone(), holder: holder.clone(), op };
+            // A cancellation issues no fence.
+            if self.execute(request, clock, &mut 0) == Outcome::Applied {
+                count += 1;
+            }
+        }
+        Outcome::Task(TaskOutcome::Cancelled { count, next })
+    }
+}

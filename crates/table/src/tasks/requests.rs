@@ -1,0 +1,53 @@
+//! Dispatches the operation of a request to the rule of its queue.
+
+use super::queue::Detail;
+use super::queue_mut::QueueMut;
+use crate::protocol::attempts::{Schedule, Submission, TakeRequest};
+use crate::protocol::tasks::TaskOp;
+use crate::protocol::{Holder, Outcome};
+
+impl QueueMut<'_> {
+    /// `fence` is the last one that the table has issued.
+    pub(super) fn execute(&mut self, op: TaskOp, holder: &Holder, fence: &mut u64) -> Outcome {
+        match op {
+            TaskOp::Add(specs) => {
+                let tasks =
+                    specs.into_iter().map(|spec| Submission::new(spec, Schedule::default()));
+                self.add(holder, tasks.collect(), 2)
+            }
+            TaskOp::Submit(tasks) => self.add(holder, tasks, 3),
+            TaskOp::Take { ttl } => {
+                let take = TakeRequest { ttl, ..TakeRequest::default() };
+                self.take(holder.clone(), &take, Detail::Version2, fence)
+            }
+            TaskOp::TakeAs(take) => self.take(holder.clone(), &take, Detail::NoHistory, fence),
+            TaskOp::Log { id, fence, logs } => self.keep_logs(id, holder, fence, logs),
+            TaskOp::Merge(tasks) => self.merge_backup(tasks),
+            TaskOp::GiveBack => self.give_back(holder),
+            TaskOp::Act { id, action } => self.act(id, holder, action),
+            TaskOp::Finish { id, fence, result, signature } => {
+                self.finish_signed(id, holder, fence, result, signature)
+            }
+            TaskOp::FinishAndTake(both) => self.finish_and_take(holder.clone(), *both, fence),
+            TaskOp::Prefetch(take) => self.prefetch(holder.clone(), &take, fence),
+            TaskOp::TakeList(list) => self.take_list(holder, &list, fence),
+            TaskOp::RenewList { nonces, ttl } => self.renew_list(holder, &nonces, ttl),
+            TaskOp::Confirm { id, fence, ttl } => self.confirm(id, holder, fence, ttl),
+            TaskOp::Checkpoint { id, checkpoint } => self.save(id, holder, *checkpoint),
+            TaskOp::Reply { id, reply } => self.reply(id, *reply),
+            TaskOp::Throttle(throttle) => self.change_throttle(throttle.into()),
+            TaskOp::ChangeThrottle(change) => self.change_throttle(change),
+            TaskOp::LiftHold => self.lift_hold(),
+            TaskOp::Withdraw { ids, forgets } => self.withdraw(&ids, holder, forgets),
+            TaskOp::WorkerEnded { worker } => self.lose_attempts(holder, worker, ""),
+            TaskOp::WorkerCrashed { worker, cause } => self.lose_attempts(holder, worker, &cause),
+            TaskOp::Clear => self.clear(None),
+            TaskOp::ClearOwn => self.clear(Some(holder.node)),
+            // The table executes these.
+            TaskOp::Paths { .. } | TaskOp::DoneFor(_) | TaskOp::Reopen => Outcome::Applied,
+            TaskOp::Revoke { .. } | TaskOp::MergeCopy(_) | TaskOp::CancelAll { .. } => {
+                Outcome::Applied
+            }
+        }
+    }
+}

@@ -1,0 +1,272 @@
+//! The rules of subtasks (ADR 0159): who may add them, how their parent waits, and how its
+//! cancellation or retry reaches them.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::families::{FamilyKey, Stage};
+use super::queue_mut::QueueMut;
+use super::{FORGOTTEN_AT_ONCE, Tasks};
+use crate::protocol::attempts::{AttemptEnd, AttemptRecord};
+use crate::protocol::subtasks::{
+    MAX_DEPTH, MAX_SUBTASKS, SubtaskCounts, SubtaskLimit, SubtaskWait, TreeRow, WAITS_FOR_SUBTASKS,
+};
+use crate::protocol::tasks::TaskState::{Cancelled, Failed, Waiting};
+use crate::protocol::tasks::{Task, TaskOp, TaskOutcome, TaskSpec, TaskState};
+use crate::protocol::{Holder, Name, Outcome};
+
+/// Follows the reason of a wait if the attempt has not read what the one before had waited for.
+const UNREAD: &str = ", and has not read those of its last start";
+/// So many starts in a row may do that, as after a deploy. The next one fails the task.
+const MAX_UNREAD_STARTS: usize = 1;
+const NEVER_READS: &str = "the function asks for other subtasks at each start, and never reads \
+    those that it has waited for. Keep its items the same, for example by reading them from its \
+    checkpoint. If they are the same, `knhk-mesh task budget` is too small for their results";
+/// The most rows of a tree, and the most subtasks of one task in it.
+const MAX_TREE_ROWS: usize = 200;
+const MAX_SIBLINGS: usize = 10;
+
+/// What has to be passed on to the subtasks of a task. That takes several batches if they are many.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub(crate) struct Cascade {
+    is_retry: bool,
+    /// The queue and the number of the last subtask that it has reached.
+    after: Option<(Name, u64)>,
+}
+
+/// The call for which the last waiting attempt has waited, and how many starts in a row have not
+/// read the results of the one before. A failure begins the count anew.
+fn last_wait(history: &[AttemptRecord]) -> Option<(u32, usize)> {
+    let mut waits = history
+        .iter()
+        .rev()
+        .take_while(|attempt| attempt.end != Some(AttemptEnd::Failed))
+        .filter(|attempt| attempt.end == Some(AttemptEnd::Released))
+        .filter_map(|attempt| attempt.error.strip_prefix(WAITS_FOR_SUBTASKS))
+        .peekable();
+
+    let call = waits.peek()?.strip_prefix(" (call ")?.get(..8)?;
+    let call = u32::from_str_radix(call, 16).ok()?;
+    Some((call, waits.take_while(|reason| reason.ends_with(UNREAD)).count()))
+}
+
+impl QueueMut<'_> {
+    pub(super) fn await_subtasks(&mut self, task: &Task, wait: &SubtaskWait) {
+        let mut reason = format!("{WAITS_FOR_SUBTASKS} (call {:08x})", wait.call);
+        if let Some((call, unread_starts)) = last_wait(&task.details.history)
+            && !wait.read.contains(&call)
+        {
+            if unread_starts >= MAX_UNREAD_STARTS {
+                self.give_up(task.number, NEVER_READS.into());
+                self.begin_cascade(task.number, false);
+                return;
+            }
+            reason += UNREAD;
+        }
+
+        self.suspend(task.number, &reason, None);
+        self.fail_if_blocked(task.number);
+    }
+
+    /// Passes the new state of a task, which was `before`, on to its subtasks.
+    pub(super) fn note_change_of_parent(&mut self, task: &Task, before: TaskState) {
+        let Some(&family) = self.queue.relatives.family_of_parent.get(&task.number) else { return };
+        match (before, task.state()) {
+            (Cancelled, Cancelled) => {}
+            (_, Cancelled) => self.begin_cascade(task.number, false),
+            (Failed | Cancelled, Waiting) => self.begin_cascade(task.number, true),
+            _ => {}
+        }
+        self.totals.families.changed.insert(family);
+    }
+
+    fn begin_cascade(&mut self, parent: u64, is_retry: bool) {
+        let Some(&family) = self.queue.relatives.family_of_parent.get(&parent) else { return };
+        self.totals.families.cascades.insert(family, Cascade { is_retry, after: None });
+    }
+
+    /// Retries a subtask that has failed. If that is not possible, its parent learns of the
+    /// failure.
+    fn retry_subtask(&mut self, number: u64) {
+        let Some(task) = self.queue.tasks.get(number) else { return };
+        if matches!(task.state(), Failed | Cancelled)
+            && !task.is_hidden()
+            && self.blocker(number).is_none()
+            && self.has_room_to_retry(&task)
+        {
+            self.note_event(number, |events, id| events.reset = id);
+            self.retry(number);
+        }
+    }
+}
+
+impl Tasks {
+    /// The outcome of a request that adds subtasks and may not. Only the last attempt of a task can
+    /// add them, or any author could make it wait.
+    pub(super) fn refuse_subtasks(&self, name: &Name, by: &Holder, op: &TaskOp) -> Option<Outcome> {
+        let specs: Vec<&TaskSpec> = match op {
+            TaskOp::Submit(tasks) => tasks.iter().map(|task| &task.spec).collect(),
+            TaskOp::Add(specs) => specs.iter().collect(),
+            _ => return None,
+        };
+        let parent = specs.iter().find_map(|spec| spec.parent())?;
+        if specs.iter().any(|spec| spec.parent().as_ref() != Some(&parent)) {
+            return Some(Outcome::Lost);
+        }
+
+        let parent_queue = Name { region: name.region.clone(), text: parent.queue.clone() };
+        let found = self.queues.get(&parent_queue).and_then(|queue| queue.find_shown(&parent.id));
+        let Some(task) = found else { return Some(Outcome::Lost) };
+        let is_holder = task.holder.as_ref().is_some_and(|holder| {
+            holder.node == by.node && (by.agent.is_empty() || by.agent == holder.agent)
+        });
+        let is_same = task.details.added_ms == parent.added_ms
+            && task.spec.depth().checked_add(1) == Some(parent.depth);
+        if !is_holder || !is_same || task.fence != parent.fence || task.state().is_finished() {
+            return Some(Outcome::Lost);
+        }
+
+        if parent.depth > MAX_DEPTH {
+            return Some(Outcome::Task(TaskOutcome::SubtaskLimit(SubtaskLimit::Depth)));
+        }
+
+        let queue = self.queues.get(name);
+        let new = specs.iter().filter(|spec| queue.is_none_or(|it| it.find(&spec.id).is_none()));
+        let known = self.subtask_counts(parent.family(&name.region)).total();
+        if known + new.count() as u64 > MAX_SUBTASKS {
+            return Some(Outcome::Task(TaskOutcome::SubtaskLimit(SubtaskLimit::Number)));
+        }
+        None
+    }
+
+    fn subtask_counts(&self, family: FamilyKey) -> SubtaskCounts {
+        self.totals.families.all.get(&family).map(|family| family.counts).unwrap_or_default()
+    }
+
+    /// Whether a cancellation or a retry has yet to reach some subtasks, which takes further
+    /// batches.
+    pub fn is_cascading(&self) -> bool {
+        !self.totals.families.cascades.is_empty()
+    }
+
+    /// Takes one step of the cascades, at the end of a batch.
+    pub(crate) fn continue_cascades(&mut self, clock: Duration) {
+        let mut left = FORGOTTEN_AT_ONCE;
+        while left > 0
+            && let Some((&family, cascade)) = self.totals.families.cascades.first_key_value()
+        {
+            let is_retry = cascade.is_retry;
+            let Some((name, numbers)) = self.next_of_cascade(family, cascade, left) else {
+                self.totals.families.cascades.remove(&family);
+                self.totals.families.changed.insert(family);
+                self.update_families(clock);
+                left -= 1;
+                continue;
+            };
+
+            left -= numbers.len();
+            let after = numbers.last().map(|number| (name.clone(), *number));
+            self.totals.families.cascades.insert(family, Cascade { is_retry, after });
+            self.at(&name, clock, |edit| {
+                for number in numbers {
+                    if is_retry {
+                        edit.retry_subtask(number);
+                    } else if edit.queue.state_of(number).is_some_and(|it| !it.is_finished()) {
+                        edit.cancel(number);
+                    }
+                }
+            });
+        }
+    }
+
+    /// Up to `limit` subtasks of one queue that the cascade has to change; `None` at its end.
+    fn next_of_cascade(
+        &self,
+        key: FamilyKey,
+        cascade: &Cascade,
+        limit: usize,
+    ) -> Option<(Name, Vec<u64>)> {
+        let family = self.totals.families.all.get(&key)?;
+        // A merge retries a task on the way to its result.
+        if cascade.is_retry && self.parent_of(family)?.state().is_finished() {
+            return None;
+        }
+
+        let stage = if cascade.is_retry { Stage::Failed } else { Stage::Unfinished };
+        for name in family.queues.keys() {
+            let after = match &cascade.after {
+                Some((queue, _)) if name < queue => continue,
+                Some((queue, number)) if name == queue => *number,
+                _ => 0,
+            };
+
+            let subtasks = self.queues.get(name)?.relatives.subtasks(key, stage, after);
+            let numbers: Vec<u64> = subtasks.take(limit).collect();
+            if !numbers.is_empty() {
+                return Some((name.clone(), numbers));
+            }
+        }
+        None
+    }
+
+    /// Marks a reader's copies of the tasks that wait for their subtasks.
+    pub(super) fn mark_waiting_parents(&self, name: &Name, tasks: &mut [Task]) {
+        let Some(queue) = self.queues.get(name) else { return };
+        for task in tasks {
+            if task.state() == Waiting && queue.relatives.waiting.contains(&task.number) {
+                task.mark_as_waiting_for_subtasks();
+            }
+        }
+    }
+
+    /// The task `id` and some of its descendants: of each task first those that have failed.
+    pub(super) fn tree(&self, name: &Name, id: &str) -> Vec<TreeRow> {
+        let Some(root) = self.queues.get(name).and_then(|queue| queue.find_shown(id)) else {
+            return Vec::new();
+        };
+
+        let mut rows = Vec::new();
+        let mut pending = vec![(0, name, root.number)];
+        while rows.len() < MAX_TREE_ROWS
+            && let Some((level, name, number)) = pending.pop()
+        {
+            let Some(queue) = self.queues.get(name) else { continue };
+            let Some(task) = queue.tasks.get(number) else { continue };
+            if task.is_hidden() {
+                continue;
+            }
+
+            let family = queue.relatives.family_of_parent.get(&number).copied();
+            rows.push(TreeRow {
+                level,
+                queue: name.text.clone(),
+                id: task.spec.id.clone(),
+                state: task.state(),
+                subtasks: family.map(|family| self.subtask_counts(family)).unwrap_or_default(),
+            });
+
+            if let Some(family) = family
+                && level < MAX_DEPTH
+            {
+                let subtasks = self.first_subtasks(family).into_iter().rev();
+                pending.extend(subtasks.map(|(name, number)| (level + 1, name, number)));
+            }
+        }
+        rows
+    }
+
+    fn first_subtasks(&self, key: FamilyKey) -> Vec<(&Name, u64)> {
+        let Some(family) = self.totals.families.all.get(&key) else { return Vec::new() };
+
+        let mut found = Vec::new();
+        for stage in [Stage::Failed, Stage::Unfinished, Stage::Done] {
+            for name in family.queues.keys() {
+                let Some(queue) = self.queues.get(name) else { continue };
+                let numbers = queue.relatives.subtasks(key, stage, 0);
+                found.extend(numbers.take(MAX_SIBLINGS - found.len()).map(|it| (name, it)));
+            }
+        }
+        found
+    }
+}
