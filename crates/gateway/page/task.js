@@ -31,6 +31,7 @@ const WAITS_FOR = {
     retry: "its next attempt",
     input: "a reply",
     throttle: "the throttle of its queue",
+    subtasks: "its subtasks",
 };
 
 const join = (a, b) => {
@@ -187,6 +188,39 @@ function replyTable(replies) {
     return table(["Question", "Reply", "By"], replies.map(row));
 }
 
+function treeTable({ scope }, tree) {
+    const row = ({ level, queue, id, state, ...counts }) => ({
+        key: `${queue}/${id}`,
+        cells: [
+            html(
+                "span",
+                {},
+                mono("\u00a0\u00a0\u00a0".repeat(level)),
+                link(taskHref({ name: queue, scope }, id), id),
+            ),
+            link(queueHref({ name: queue, scope }), queue),
+            badge(state),
+            ["failed", "unfinished", "done"]
+                .filter((name) => counts[name] > 0)
+                .map((name) => `${counts[name]} ${name}`)
+                .join(", "),
+        ],
+    });
+    return table(["Task", "Queue", "State", "Its subtasks"], tree.map(row));
+}
+
+function treeCard(queue, tree) {
+    const all = tree.reduce((sum, task) => sum + task.failed + task.unfinished + task.done, 0);
+    const leftOut = all - (tree.length - 1);
+    const remark = leftOut > 0 && quiet(`${count(leftOut, "further subtask")} not shown`);
+    return card("subtasks", "Subtasks", remark, treeTable(queue, tree));
+}
+
+function parentLink({ scope }, parent) {
+    const [name, ...id] = parent.split("/");
+    return link(taskHref({ name, scope }, id.join("/")), parent);
+}
+
 // A dependency may be a batch, which only a search finds.
 const dependencies = (queue, { after }) =>
     after.map((id, i) => [i > 0 && ", ", link(queueHref(queue, { text: id }), id)]);
@@ -208,6 +242,7 @@ function details(queue, task, path, fence) {
             { id: "about", class: "card content", "aria-label": "About" },
             facts({
                 Author: task.author ?? (task.rejected === "task" ? "rejected" : "unsigned"),
+                "Subtask of": task.parent && parentLink(queue, task.parent),
                 Added: task.added_ms ? date(task.added_ms) : null,
                 Worker: task.holder,
                 Attempts: [
@@ -235,6 +270,7 @@ function details(queue, task, path, fence) {
                     html("p", { class: "text" }, plain(task.question)),
                 ),
             ),
+        task.tree && treeCard(queue, task.tree),
         task.replies && card("replies", "Replies", null, replyTable(task.replies)),
         task.error &&
             task.state !== "done" &&

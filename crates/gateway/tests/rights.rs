@@ -72,6 +72,7 @@ fn samples() -> Vec<Sample> {
         ("set_throttle", "x", json!({ "concurrency": "off" }), "manage:x"),
         ("withdraw_tasks", "x", json!({ "ids": ["mine"] }), "add:x"),
         ("clear_queue", "x", none(), "manage:x"),
+        ("cancel_tasks", "x?batch=none", none(), "manage:x"),
     ]
 }
 

@@ -431,6 +431,9 @@ async fn task_list(Call { session, .. }: Call, List { queue, id, state, after }:
         if state == "done" && task.result_signed_by.is_none() {
             shown["result_unsigned"] = true.into();
         }
+        if let Some(parent) = &task.parent {
+            shown["parent"] = json!(parent);
+        }
         if let Some(what) = &task.waits_for {
             shown["waits_for"] = json!(what);
         }

@@ -36,6 +36,7 @@ pub mod queues;
 pub mod reservations;
 pub mod results;
 pub mod status;
+mod subtasks;
 pub mod tasks;
 pub mod throttles;
 pub mod tokens;
@@ -85,7 +86,7 @@ table! {
     throttles: SetThrottle;
     inspection: SearchTasks, ListFailures, GetActivity;
     logs: GetLog, AppendLog;
-    results: ListResults, WaitInOrder, WithdrawTasks;
+    results: ListResults, WaitInOrder, WithdrawTasks, CancelTasks;
     waits: WaitForQueue, WaitForTask, WaitForLog;
     budget: GetBudget, SetBudget;
     workers: ListWorkers;

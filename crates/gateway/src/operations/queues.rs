@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::files::{failed, receive};
+use super::subtasks::ParentAttempt;
 use super::tasks::{
     ID, LEADER_ERRORS, MEDIA_TYPE, Names, PAYLOAD_ERRORS, Task, describe, is_default, payload,
     with_advice,
@@ -213,6 +214,10 @@ pub struct NewTasks {
     /// Adds nothing, and only tells which tasks are new and which have another body.
     #[serde(default, skip_serializing_if = "is_default")]
     pub check: bool,
+    /// Makes them subtasks of this attempt, which then ends with `await_subtasks`. It needs
+    /// protocol version 6.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub parent: Option<ParentAttempt>,
 }
 
 /// Accepts only objects. serde would also accept an array for a struct.
@@ -224,7 +229,7 @@ fn from_objects<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Vec<NewTask
 
 impl From<Vec<NewTask>> for NewTasks {
     fn from(tasks: Vec<NewTask>) -> Self {
-        NewTasks { tasks, check: false }
+        NewTasks { tasks, check: false, parent: None }
     }
 }
 
@@ -251,7 +256,7 @@ operation! {
         path: { name: String = json!({ "pattern": NAME }) },
         body: { added: NewTasks },
         answer: Vec<Added>,
-        errors: [; LEADER_ERRORS, PAYLOAD_ERRORS, crate::Code::WRITE_ERRORS],
+        errors: [Lost; LEADER_ERRORS, PAYLOAD_ERRORS, crate::Code::WRITE_ERRORS],
         needs: Needs::Right("add:QUEUE", |op, may| may.require(Verb::Add, &op.name)),
         handler: add_tasks,
     }
@@ -282,7 +287,13 @@ async fn add_tasks(AddTasks { name, added }: AddTasks, call: Call) -> Result<Vec
         all.push(task);
     }
     let queue = call.node.queue(&name);
-    let added = if added.check { queue.compare(all).await } else { queue.add_all(all).await };
+    let added = match added.parent {
+        _ if added.check => queue.compare(all).await,
+        Some(ParentAttempt { queue: of, id, fence }) => {
+            queue.add_subtasks(&call.node.queue(&of), &id, fence, all).await
+        }
+        None => queue.add_all(all).await,
+    };
     let added = with_advice(&call, added).await?.into_iter();
     Ok(added.map(|one| Added { id: one.id, new: one.is_new, differs: one.differs }).collect())
 }

@@ -1,5 +1,5 @@
-//! `/v1/results` and `/v1/withdrawals`: how the author of tasks reads their results, and lets them
-//! go.
+//! `/v1/results`, `/v1/withdrawals` and `/v1/cancellations`: how the author of tasks reads their
+//! results, and lets them go.
 
 use knhk_mesh::Verb;
 use knhk_mesh::tasks::{Cursor, TaskError};
@@ -153,4 +153,33 @@ async fn withdraw_tasks(wanted: WithdrawTasks, call: Call) -> Result<(), Error> 
     let (queue, Withdrawal { ids, forget }) = (call.node.queue(&wanted.name), wanted.withdrawal);
     let withdrawn = if forget { queue.forget(ids).await } else { queue.withdraw(ids).await };
     with_advice(&call, withdrawn).await
+}
+
+/// What was cancelled.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct Cancellation {
+    /// The number of tasks.
+    pub cancelled: u64,
+}
+
+operation! {
+    /// Cancels all unfinished tasks of a queue. It needs protocol version 6.
+    CancelTasks {
+        route: post("/v1/cancellations/{name}").in_scope().by_agent(),
+        path: { name: String = json!({ "pattern": NAME }) },
+        query: {
+            /// Only the tasks `BATCH-1`, `BATCH-2` and so on.
+            batch: Option<String> = json!({ "pattern": ID }),
+        },
+        answer: Cancellation,
+        errors: [; LEADER_ERRORS],
+        needs: Needs::Right("manage:QUEUE", |op, may| may.require(Verb::Manage, &op.name)),
+        handler: cancel_tasks,
+    }
+}
+
+async fn cancel_tasks(wanted: CancelTasks, call: Call) -> Result<Cancellation, Error> {
+    let cancelled = call.node.queue(&wanted.name).cancel_all(wanted.batch.as_deref()).await;
+    Ok(Cancellation { cancelled: with_advice(&call, cancelled).await? })
 }

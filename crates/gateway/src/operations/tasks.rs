@@ -7,7 +7,8 @@ use data_encoding::HEXLOWER;
 use knhk_mesh::config::is_name;
 use knhk_mesh::identity::NodeId;
 use knhk_mesh::tasks::{
-    AttemptInfo, Payload, Queue, RetryLater, TaskAction, TaskError, TaskInfo, TaskState,
+    AttemptInfo, Payload, Queue, RetryLater, SubtaskWait, TaskAction, TaskError, TaskInfo,
+    TaskState,
 };
 use knhk_mesh::{ClaimError, Stopped, Verb};
 use schemars::JsonSchema;
@@ -17,6 +18,8 @@ use serde_json::{Value, json};
 pub use super::attempts::{GiveBackTask, Paused, Rejected, TakeTask, Taken, Taking};
 use super::claims::explained;
 use super::progress::Reply;
+use super::subtasks::tree_of;
+pub use super::subtasks::{ParentAttempt, TreeTask};
 use crate::error::{Code, Error};
 use crate::operation::{Authority, Call, JsonBody, Needs, operation};
 use crate::types::{Data, NAME};
@@ -103,8 +106,8 @@ pub struct Task {
     /// How many tokens of a throttle each attempt takes, unless that is 1.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub weight: Option<u32>,
-    /// Why it waits: `delay`, `retry`, `input` or `throttle`. It is left out if the task waits for
-    /// a worker or a dependency.
+    /// Why it waits: `delay`, `retry`, `input`, `throttle` or `subtasks`. It is left out if the
+    /// task waits for a worker or a dependency.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub waits_for: Option<String>,
     /// What its last attempt has asked, until that has a reply.
@@ -122,6 +125,14 @@ pub struct Task {
     /// Its media type.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub checkpoint_type: Option<String>,
+    /// For a subtask: the queue of the task that has added it, a `/`, and its id.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub parent: Option<String>,
+    /// If it has subtasks: the task itself and up to 199 descendants, each after its parent. Of one
+    /// task's subtasks it has up to ten, first those that have failed. Only the request for one
+    /// task has this.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub tree: Vec<TreeTask>,
 }
 
 /// One attempt in the history of a task.
@@ -229,6 +240,8 @@ pub(super) async fn describe(call: &Call, all: Vec<TaskInfo>) -> Result<Vec<Task
             checkpoint,
             checkpoint_file,
             checkpoint_type: task.checkpoint_type,
+            parent: task.parent.map(|(queue, id)| format!("{queue}/{id}")),
+            tree: Vec::new(),
             signed_by: task.author.as_ref().map(|(node, _)| node.to_string()),
             result_signed_by: match task.node {
                 Some(node) if task.is_result_signed => Some(node.to_string()),
@@ -320,6 +333,8 @@ pub(super) async fn with_advice<T>(call: &Call, result: Result<T, TaskError>) ->
         }
         TaskError::StaleCursor => (Code::Conflict, "read the results from the start"),
         TaskError::Overloaded => (Code::Busy, "`knhk-mesh status` says how far it is behind"),
+        TaskError::TooDeep => (Code::TooLarge, "end the recursion sooner, with wider levels"),
+        TaskError::TooManySubtasks => (Code::TooLarge, "let subtasks add the items in groups"),
         TaskError::TooManyLogs => (Code::Busy, "run fewer tasks at a time at this node"),
         _ => (Code::Failed, "see the message and the log of the node"),
     };
@@ -417,8 +432,12 @@ operation! {
 
 async fn get_task(GetTask { task }: GetTask, call: Call) -> Result<Task, Error> {
     let (queue, id) = queue_and_id(&task)?;
-    let found = with_advice(&call, call.node.queue(queue).get(id).await).await?;
-    describe(&call, vec![found]).await?.pop().ok_or_else(|| ClaimError::Unavailable.into())
+    let queue = call.node.queue(queue);
+    let found = with_advice(&call, queue.get(id).await).await?;
+    let tree = with_advice(&call, tree_of(&queue, &found).await).await?;
+
+    let task = describe(&call, vec![found]).await?.pop().ok_or(ClaimError::Unavailable)?;
+    Ok(Task { tree, ..task })
 }
 
 /// What to do with a task.
@@ -447,6 +466,8 @@ pub enum TaskVerb {
     /// Ends it with an error that does not count, and leaves the task to a worker that has not
     /// tried it. Without one, or before protocol version 5, this is `give_up`.
     Decline,
+    /// Ends it so that it does not count. The task is ready again when all its subtasks have ended.
+    AwaitSubtasks,
 }
 
 /// A request about one task. It can be repeated.
@@ -483,6 +504,15 @@ pub struct TaskAct {
     /// For `needs_input`: 1 to 4,096 bytes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub question: Option<String>,
+    /// For `await_subtasks`: a hash of the ids that the attempt waits for.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(range(max = u32::MAX))]
+    pub call: u32,
+    /// For `await_subtasks`: the last such hashes whose results the attempt has read. A task fails
+    /// if two starts in a row have not read what the one before had waited for.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(inner(range(max = u32::MAX)))]
+    pub read_calls: Vec<u32>,
 }
 
 impl TaskAct {
@@ -500,6 +530,8 @@ impl TaskAct {
             delay_ms: None,
             hold_queue: false,
             question: None,
+            call: 0,
+            read_calls: Vec::new(),
         }
     }
 }
@@ -568,6 +600,8 @@ async fn act_on_task(ActOnTask { task, act }: ActOnTask, call: Call) -> Result<(
         delay_ms,
         hold_queue,
         question,
+        call: awaited,
+        read_calls,
     } = act;
     let result = payload(result, result_file)?.with_type(result_type.as_deref());
     if matches!(action, TaskVerb::Retry | TaskVerb::Cancel) {
@@ -589,6 +623,9 @@ async fn act_on_task(ActOnTask { task, act }: ActOnTask, call: Call) -> Result<(
         TaskVerb::Cancel => TaskAction::Cancel,
         TaskVerb::GiveUp => TaskAction::GiveUp(fence, error.unwrap_or_default()),
         TaskVerb::NeedsInput => TaskAction::NeedsInput(fence, question.unwrap_or_default()),
+        TaskVerb::AwaitSubtasks => {
+            TaskAction::AwaitSubtasks(fence, SubtaskWait::new(awaited, &read_calls))
+        }
         TaskVerb::RetryLater => {
             let mut retry = RetryLater::default();
             (retry.delay, retry.holds_queue) = (delay_ms.map(Duration::from_millis), hold_queue);

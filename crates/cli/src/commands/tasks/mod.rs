@@ -21,7 +21,7 @@ mod waiting;
 use std::collections::BTreeSet;
 
 use clap::{Args, Subcommand};
-use knhk_mesh_gateway::operations::{ActOnTask, ClearQueue, GetQueue, GetTask};
+use knhk_mesh_gateway::operations::{ActOnTask, CancelTasks, ClearQueue, GetQueue, GetTask};
 use knhk_mesh_gateway::tasks::{TaskAct, TaskVerb};
 use serde_json::json;
 
@@ -279,6 +279,16 @@ async fn act(chosen: Chosen, verb: TaskVerb, json: bool) -> Result<(), Failure> 
     }
     let link = Link::in_scope(&at)?.persistent();
     let is_retry = verb == TaskVerb::Retry;
+    if all && !is_retry {
+        match link.call_retrying(CancelTasks::new(&queue).batch(batch.clone())).await {
+            // For 0, the listing below tells whether the queue or the batch exists.
+            Ok(answer) if answer.cancelled == 0 => {}
+            Ok(answer) => return print_changed("cancelled", answer.cancelled as usize, json),
+            // Without the right `manage`, or with members of an older release, it goes one by one.
+            Err(why) if why.is_any(&[Code::Denied, Code::Conflict, Code::NoSuchPath]) => {}
+            Err(why) => return Err(why),
+        }
+    }
     if all {
         let states = if is_retry { &["failed"][..] } else { &["waiting", "held"] };
         ids = ids_in_states(&link, &queue, batch.as_deref(), states).await?;
@@ -315,7 +325,10 @@ async fn act(chosen: Chosen, verb: TaskVerb, json: bool) -> Result<(), Failure> 
             }
         }
     }
-    let word = if is_retry { "retried" } else { "cancelled" };
+    print_changed(if is_retry { "retried" } else { "cancelled" }, changed, json)
+}
+
+fn print_changed(word: &str, changed: usize, json: bool) -> Result<(), Failure> {
     match json {
         true => stdout::print_line(&json!({ word: changed })),
         false => stdout::print_line(&format!("{word} {}", counted(changed, "task"))),

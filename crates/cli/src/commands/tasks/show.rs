@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use jiff::Timestamp;
 use knhk_mesh_gateway::operations::{GetTask, ListWorkers};
-use knhk_mesh_gateway::tasks::{PastAttempt, Task};
+use knhk_mesh_gateway::tasks::{PastAttempt, Task, TreeTask};
 use knhk_mesh_gateway::workers::Worker;
 use serde_json::json;
 
@@ -18,7 +18,7 @@ use crate::control::link::Link;
 use crate::failure::Failure;
 use crate::flags::{InScope, QUEUE_SCOPE};
 use crate::git::task::has_unfinished_work;
-use crate::output::formatting::{age, counted};
+use crate::output::formatting::{age, counted, task_state};
 use crate::output::table::aligned;
 use crate::output::terminal::{escaped, escaped_json};
 use crate::output::{eprint, stdout, warn};
@@ -52,6 +52,9 @@ fn length(ms: u64) -> String {
 
 fn facts(task: &Task) -> Vec<[String; 2]> {
     let state = match (task.state.as_str(), task.left_ms, &task.holder) {
+        ("waiting", ..) if task.waits_for.as_deref() == Some("subtasks") => {
+            "waiting for subtasks".into()
+        }
         ("waiting", Some(left), _) => format!("waiting, for at least {}", length(left)),
         ("waiting", ..) if task.question.is_some() => "waiting for input".into(),
         ("waiting", ..) if task.waits_for.is_some() => "waiting for the throttle".into(),
@@ -64,6 +67,7 @@ fn facts(task: &Task) -> Vec<[String; 2]> {
     let facts = [
         ("id", Some(task.id.clone())),
         ("state", Some(state)),
+        ("subtask of", task.parent.as_ref().map(|parent| parent.replacen('/', " ", 1))),
         ("author", Some(author(task))),
         ("added", added),
         ("priority", (task.priority != 0).then(|| task.priority.to_string())),
@@ -108,6 +112,33 @@ fn attempts(history: &[PastAttempt]) -> String {
     aligned(&[titles].into_iter().chain(history.iter().map(row)).collect::<Vec<_>>())
 }
 
+/// The descendants of a task, each indented below its parent.
+fn tree(tasks: &[TreeTask]) -> String {
+    let mut rows = vec![["queue and task", "state", "its subtasks"].map(String::from)];
+    let mut subtasks = 0;
+    for task in tasks {
+        let counts =
+            [(task.failed, "failed"), (task.unfinished, "unfinished"), (task.done, "done")];
+        let mut parts = Vec::new();
+        for (count, state) in counts {
+            subtasks = count.saturating_add(subtasks);
+            if count > 0 {
+                parts.push(format!("{count} {state}"));
+            }
+        }
+
+        let name = format!("{}{} {}", "  ".repeat(task.level.into()), task.queue, task.id);
+        rows.push([escaped(&name), escaped(task_state(&task.state)), parts.join(", ")]);
+    }
+
+    let mut text = aligned(&rows);
+    let left_out = subtasks.saturating_sub(tasks.len() as u64 - 1);
+    if left_out > 0 {
+        text += &format!("and {left_out} more; `knhk-mesh task list QUEUE` has all of a queue\n");
+    }
+    text
+}
+
 pub(super) async fn task(OneTask { queue, id, at }: OneTask, json: bool) -> Result<(), Failure> {
     let link = Link::in_scope(&at)?;
     let mut task = link.call_retrying(GetTask::new(format!("{queue}/{id}"))).await?;
@@ -138,6 +169,9 @@ pub(super) async fn task(OneTask { queue, id, at }: OneTask, json: bool) -> Resu
         let _ = write!(text, "\n{}", attempts(&task.history));
     } else if task.fence > 0 {
         eprint("attempts are recorded only while all members run a release that does so\n");
+    }
+    if !task.tree.is_empty() {
+        text += &format!("\n{}", tree(&task.tree));
     }
     stdout::print(&text)
 }

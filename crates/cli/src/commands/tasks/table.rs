@@ -43,10 +43,10 @@ pub(super) fn worker(task: &Task) -> String {
     task.holder.as_ref().map(|holder| format!("{holder}{remark}")).unwrap_or_default()
 }
 
-/// Only the waits that a person can end are named.
+/// Only the waits that need more than time or a worker are named.
 fn state(task: &Task) -> String {
     match task.waits_for.as_deref() {
-        Some(what @ ("input" | "throttle")) => format!("waiting for {what}"),
+        Some(what @ ("input" | "throttle" | "subtasks")) => format!("waiting for {what}"),
         _ => task_state(&task.state).into(),
     }
 }
