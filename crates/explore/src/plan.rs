@@ -73,6 +73,8 @@ pub(crate) enum Work {
     Updates,
     /// Names and totals of agents, and watches of values that expire.
     Swarm,
+    /// Trees of subtasks.
+    Subtasks,
 }
 
 /// A fault or an act of the operator after which nothing may be lost.
@@ -196,6 +198,8 @@ pub enum Focus {
     Updates,
     /// Names and totals of agents, and watches of values that expire
     Swarm,
+    /// Trees of subtasks
+    Subtasks,
 }
 
 impl Focus {
@@ -229,6 +233,7 @@ impl Focus {
             Focus::TaskCalls => work.contains(&Work::TaskCalls),
             Focus::Files => work.contains(&Work::Files),
             Focus::Updates => work.contains(&Work::Updates),
+            Focus::Subtasks => work.contains(&Work::Subtasks),
             Focus::Swarm => work.contains(&Work::Swarm),
             Focus::Expiry => layout.retention.is_some(),
             Focus::Upgrade => layout.protocol < PROTOCOL_VERSION,
@@ -372,6 +377,11 @@ impl Plan {
             if chance(0.5) {
                 self.add_work(work);
             }
+        }
+
+        // A root has to be kept until the end of the run.
+        if self.layout.protocol >= 6 && self.layout.retention.is_none() && chance(0.5) {
+            self.add_work(Work::Subtasks);
         }
     }
 

@@ -96,6 +96,7 @@ rules! {
     VERSION_FOLLOWS_MEMBERS: "docs/internals/explore.md",
         "rises when all members read a higher one";
     UPDATES_ARE_KEPT: "docs/reference/values.md", "loses no edit of another `update`";
+    SUBTASKS_RUN_ONCE: "docs/reference/subtasks.md", "A subtask that is done never runs again";
     EXPIRIES_ARE_SEEN: "docs/reference/values.md", "reports each expiry within a second";
     NAMES_FOLLOW_AGENTS: "docs/reference/agents.md", "A name leads to the agent that runs";
     TOTALS_ARE_EXACT: "docs/reference/agents.md", "Only agents that are attached and awake count";

@@ -87,7 +87,7 @@ async fn after_a_start() {
         let handing_over = writer.call(move |mesh| async move {
             match kind {
                 "task" => {
-                    drop(mesh.queue("q").add(knhk_mesh::tasks::NewTask::new("")).await.unwrap())
+                    drop(mesh.queue("q").add(knhk_mesh::tasks::NewTask::new("")).await.unwrap());
                 }
                 "message" => drop(mesh.send("n2", "read the plan").await.unwrap()),
                 _ => {}
@@ -143,9 +143,9 @@ async fn no_backlog() {
 
     for is_killed in [false, true] {
         if is_killed {
-            node.kill()
+            node.kill();
         } else {
-            node.stop().await
+            node.stop().await;
         }
         let waited = at_start(node, |mesh| async move {
             // Without the wait, the claim would leave as soon as there is a link.
@@ -251,9 +251,9 @@ async fn six_agents() {
             let node = cluster.node(turn % 3);
             let down = node.keep_down();
             if turn % 2 == 0 {
-                node.kill()
+                node.kill();
             } else {
-                node.stop().await
+                node.stop().await;
             }
             write_backlog(cluster.node((turn + 1) % 3), 1_000, "").await;
             drop(down);

@@ -8,6 +8,7 @@ mod files;
 mod health;
 mod messages;
 mod rights;
+mod subtasks;
 mod swarm;
 mod task_calls;
 mod tasks;
@@ -102,6 +103,7 @@ impl Workload {
                 Work::Files => boxed(files::run(agent)),
                 Work::Updates => boxed(updates::run(agent)),
                 Work::Swarm => boxed(swarm::run(agent)),
+                Work::Subtasks => boxed(subtasks::run(agent)),
             });
         }
         tokio::spawn(boxed(health::run(agent)));
@@ -193,6 +195,9 @@ impl Workload {
                     self.at_each(rules::UPDATES_ARE_KEPT, |it| boxed(updates::check(it))).await;
                 }
                 Work::Swarm => self.check_swarm().await,
+                Work::Subtasks => {
+                    self.at_one(rules::SUBTASKS_RUN_ONCE, |it| boxed(subtasks::check(it))).await;
+                }
                 Work::Rights => {
                     self.at_each(rules::FREEZES_HIDE, |it| boxed(rights::check(it))).await;
                 }
