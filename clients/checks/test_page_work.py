@@ -14,6 +14,7 @@ from pathlib import Path
 import httpx
 import pytest
 from conftest import PATIENCE
+from knhk_mesh import sync
 from page_tools import PHONE, check_looks, go, shows
 from playwright.sync_api import expect
 from test_python import eventually
@@ -121,6 +122,24 @@ def test_the_one_failure_among_10000_tasks_is_read_and_retried_in_three_clicks(a
     page.locator("#search").press_sequentially("ROW 9999")
     expect(page.locator("#tasks tbody tr td:first-child")).to_have_text(["t9999"])
     assert page.evaluate("window.wasNotReloaded")
+
+
+def test_a_task_shows_its_tree_and_a_subtask_leads_to_its_parent(ada, page, axe):
+    with sync.connect(data_dir=ada.data_dir) as mesh:
+        mesh.add_task("q", "plan", id="root")
+        with mesh.take("q") as task:
+            task.subtasks("research", range(12))
+
+    page.goto(ada.json("page")["url"])
+    go(page, "/queues/q/root")
+    shows(page, "#about", "its subtasks")
+    shows(page, "#subtasks", "12 unfinished")
+    shows(page, "#subtasks", "2 further subtasks")
+    check_looks(page, axe, "tree")
+
+    page.locator("#subtasks").get_by_role("link", name="sub.").first.click()
+    page.locator("#about").get_by_role("link", name="q/root").click()
+    shows(page, "h1", "root")
 
 
 def test_back_and_a_reload_return_to_the_scroll_position(ada, page):

@@ -21,6 +21,7 @@ import { Output, taskPath } from "./logs.js";
 import type { Reply } from "./models.js";
 import { load, store } from "./payloads.js";
 import type { Session } from "./session.js";
+import { Subtasks, type SubtaskOptions } from "./subtasks.js";
 import { moment, ms, now, RETRY, sleep, TIMEOUT, type Abortable, type Duration } from "./time.js";
 import { inTraceOfTask } from "./trace.js";
 import { decodeValue, encodeValue } from "./values.js";
@@ -56,6 +57,18 @@ export interface Attempt extends Claim {
     readonly replies: readonly Reply[];
     /** Saves a value that later attempts get as `checkpoint`. */
     readonly saveCheckpoint: (value: Input) => Promise<void>;
+    /**
+     * Runs a task for each item, and returns the results in order, or throws `TaskFailed`.
+     *
+     * While they are unfinished, it throws `WaitingForSubtasks`, and this task holds no slot and
+     * uses no attempt. **The handler then starts again**, and has to ask for the same items. Keep a
+     * model's plan in the checkpoint for that.
+     */
+    readonly subtasks: <R = unknown, I extends Input | bigint = Input>(
+        queue: string,
+        items: Iterable<I> | AsyncIterable<I>,
+        options?: SubtaskOptions<I>,
+    ) => Promise<R[]>;
     /** 1 for the first attempt. */
     readonly number: number;
     /** Who has signed the task: the name of a node, or `agent@node`. Null if it is unsigned. */
@@ -110,6 +123,7 @@ export class AttemptLease extends Lease implements Attempt {
     #task: Wire["Task"] | undefined;
     #path = "";
     #output: Output | undefined;
+    #subtasks: Subtasks | undefined;
     #error: string | undefined;
     #began = Infinity;
     #ends = Infinity;
@@ -190,8 +204,12 @@ export class AttemptLease extends Lease implements Attempt {
         else this.body = decode(task?.body ?? "");
         this.#began = now();
         try {
-            return await handler(this);
+            const result = await handler(this);
+            if (this.#subtasks) this.ending = await this.#subtasks.settle();
+            return result;
         } catch (error) {
+            if (this.#subtasks) this.ending = await this.#subtasks.settle();
+            if (this.ending) return;
             if (!(error instanceof Ending)) throw error;
             if (error.checkpoint !== undefined) await this.saveCheckpoint(error.checkpoint);
             if (error instanceof GiveUp)
@@ -280,6 +298,16 @@ export class AttemptLease extends Lease implements Attempt {
         };
         await client.askRetrying("PUT", taskPath("checkpoints", queue, this.id), { json, signal });
         this.checkpoint = value;
+    };
+
+    readonly subtasks = <R, I extends Input | bigint>(
+        queue: string,
+        items: Iterable<I> | AsyncIterable<I>,
+        options: SubtaskOptions<I> = {},
+    ): Promise<R[]> => {
+        if (!this.#task) throw new Error("this attempt has no task yet");
+        this.#subtasks ??= new Subtasks(this.client, this.queue, this.#task, this.signal);
+        return this.#subtasks.run(queue, items, options) as Promise<R[]>;
     };
 
     get stdout(): Writable {

@@ -66,3 +66,14 @@ export class NeedsInput extends Ending {
         this.fields = { action: "needs_input", question: bytes.toString() };
     }
 }
+
+/** `subtasks` throws this while they are unfinished. A handler that catches it cannot undo it. */
+export class WaitingForSubtasks extends Ending {
+    override name = "WaitingForSubtasks";
+
+    /** @internal */
+    constructor(call: number) {
+        super("the task waits for its subtasks, and starts again after them: let this error pass");
+        this.fields = { action: "await_subtasks", call };
+    }
+}

@@ -7,11 +7,13 @@ lost only when the leader says so, or at its time limit.
 import asyncio
 import math
 import os
+import threading
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncIterable, Awaitable, Callable, Coroutine, Sequence
+from concurrent.futures import Future
 from contextlib import AbstractContextManager, suppress
 from contextvars import ContextVar
-from typing import Any
+from typing import Any, TypeVar
 
 from pydantic_core import to_json
 
@@ -31,11 +33,14 @@ from ._client import (
     logger,
     ms,
 )
-from ._endings import Ending, GiveUp, Misfit, tail
+from ._endings import Ending, GiveUp, Misfit, WaitingForSubtasks, tail
 from ._errors import Empty, Lost, MeshError
+from ._keeper import wait_for_thread
 from ._logs import LogWriter, Output
-from ._queues import Fields
+from ._queues import Fields, NewTask
 from ._session import Session
+from ._subtasks import Items, Options, Subtasks
+from ._time import Duration
 from .models import Data, Reply, as_bytes
 
 # How long one request waits for a task.
@@ -55,6 +60,10 @@ STACK_LEAD = 1.0
 # The most entries in each of the two tables below.
 MAX_REMEMBERED = 1_024
 
+T = TypeVar("T")
+
+# The threads of one function may call `subtasks` at the same moment.
+_creating_subtasks = threading.Lock()
 _cancellations: dict[tuple[int, str, int], int] = {}
 # When the pause of a worker ends, for each queue.
 _pauses: dict[tuple[int, str], float] = {}
@@ -75,6 +84,14 @@ def running_task() -> "Attempt | None":
         return None
     attempt = current_task()
     return None if attempt._has_left or attempt._client.is_inherited else attempt
+
+
+def _is_in_async_code() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
 
 
 def set_current(attempt: Callable[[], "Attempt"], traceparent: str | None) -> None:
@@ -120,7 +137,7 @@ class Attempt(Claim):
     """The questions of earlier attempts with their answers, the oldest first."""
 
     _promises_exclusion = False
-    _endings = (Ending,)
+    _endings = (Ending, WaitingForSubtasks)
 
     def __init__(
         self,
@@ -141,6 +158,7 @@ class Attempt(Claim):
         self._is_loop = is_loop
         self._worker = session.process.loop_worker if is_loop else session.process.worker
         self._ending_raised: Ending | None = None
+        self._subtasks: Subtasks | None = None
         if isinstance(authors, str):
             raise TypeError(f"authors is a list, such as [{authors!r}]")
         if authors is not None and not (authors and all(authors)):
@@ -190,6 +208,93 @@ class Attempt(Claim):
     def stderr(self) -> LogWriter:
         """The same for errors. The traceback of an exception is added to it."""
         return self._open_output().writers["stderr"]
+
+    def subtasks(
+        self,
+        queue: str,
+        items: Items,
+        *,
+        batch: str | None = None,
+        returns: object = None,
+        return_exceptions: bool = False,
+        attempts: int = 3,
+        limit: Duration = 1800,
+        priority: int = 0,
+        weight: int | Callable[[Any], int] = 1,
+        progress: bool = False,
+        window: None = None,
+        timeout: None = None,
+    ) -> Any:  # noqa: ANN401
+        """Runs a task for each item, and returns the list of results. Async code awaits it.
+
+        While they are unfinished, it leaves the function, and this task holds no slot and uses no
+        attempt. **The function then starts again**, and has to ask for the same items. Keep a
+        model's plan in the checkpoint for that. An item that an earlier call had gives the same
+        result, unless `batch` differs.
+
+        The options are those of `Mesh.map`. Nobody waits here, so `progress` shows nothing, and
+        `window` and `timeout` are refused.
+        """
+        if window is not None or timeout is not None:
+            raise TypeError(
+                "subtasks takes no window or timeout, because nobody waits for them: `limit` "
+                "bounds the time of each, and a throttle of their queue how many run at once"
+            )
+
+        task = NewTask("", None, (), attempts, limit, priority)
+        options = Options(task, weight, batch, returns, return_exceptions)
+        with _creating_subtasks:
+            self._subtasks = self._subtasks or Subtasks(self._client, self._queue, self._task)
+        subtasks, preparer = self._subtasks, self._subtasks.preparer(queue, items, options)
+
+        def results_or_leave(results: list[Any] | None) -> list[Any]:
+            if results is None:
+                assert subtasks.ending is not None
+                raise WaitingForSubtasks(subtasks.ending)
+            return results
+
+        async def in_async_code() -> list[Any]:
+            await preparer.add_all(items)
+            running = subtasks.run(queue, preparer.entries, options)
+            return results_or_leave(await self._on_own_loop(running))
+
+        if _is_in_async_code():
+            return in_async_code()
+        if isinstance(items, AsyncIterable):
+            raise TypeError("only an async function can pass an async iterable")
+        for item in items:
+            preparer.add(item)
+        return results_or_leave(self._block_on(subtasks.run(queue, preparer.entries, options)))
+
+    def save_checkpoint(self, value: object) -> Any:  # noqa: ANN401
+        """Saves a value that later attempts get as `checkpoint`. Async code awaits it."""
+        saving = self._save(self._client, value)
+        return self._on_own_loop(saving) if _is_in_async_code() else self._block_on(saving)
+
+    async def _on_own_loop(self, work: Coroutine[None, None, T]) -> T:
+        """A plain function may run an event loop of its own."""
+        if asyncio.get_running_loop() is self._client.loop:
+            return await work
+        return await wait_for_thread(self._submit(work))
+
+    def _block_on(self, work: Coroutine[None, None, T]) -> T:
+        running = self._submit(work)
+        try:
+            return running.result()
+        finally:
+            # The thread may have been interrupted.
+            running.cancel()
+
+    def _submit(self, work: Coroutine[None, None, T]) -> Future[T]:
+        if self._client.is_inherited:
+            work.close()
+            raise RuntimeError("a forked child cannot act for its parent's attempt")
+        return asyncio.run_coroutine_threadsafe(work, self._client.loop)
+
+    @property
+    def _awaited(self) -> Ending | None:
+        """The ending of a function that has left to wait for subtasks, or should have."""
+        return self._subtasks.ending if self._subtasks else None
 
     def _open_output(self) -> Output:
         if self._client.is_inherited:
@@ -451,7 +556,9 @@ class Attempt(Claim):
     def _context(self) -> AbstractContextManager[object]:
         return Running(self)
 
-    def _note_ending(self, ending: Exception) -> None:
+    def _note_ending(self, ending: BaseException) -> None:
+        if isinstance(ending, WaitingForSubtasks):
+            ending = ending.ending
         assert isinstance(ending, Ending)
         self._ending_raised = ending
         if isinstance(ending, GiveUp):
@@ -466,6 +573,7 @@ class Attempt(Claim):
 
     async def _completion(self, client: Client) -> dict[str, object]:
         """The fields of the request that ends the attempt."""
+        self._ending_raised = self._awaited or self._ending_raised
         if ending := self._ending_raised:
             if ending.checkpoint is not None:
                 await self._save(client, ending.checkpoint)

@@ -36,7 +36,7 @@ class Claim:
     """Greater than the fences of all earlier holders, so that a resource can refuse those."""
     _promises_exclusion = True
     # The exceptions that end the block as a result would.
-    _endings: tuple[type[Exception], ...] = ()
+    _endings: tuple[type[BaseException], ...] = ()
 
     def __init__(
         self, session: Session, name: str, ttl: float, done_for: int | None = None
@@ -183,7 +183,7 @@ class Claim:
         """Surrounds the block."""
         return nullcontext()
 
-    def _note_ending(self, ending: Exception) -> None:
+    def _note_ending(self, ending: BaseException) -> None:
         """Is called if the block has raised one of `_endings`."""
 
     async def _note_error(self, error: BaseException) -> None:

@@ -76,3 +76,23 @@ class NeedsInput(Ending):
 
     def fields(self) -> dict[str, object]:
         return {"action": "needs_input", "question": self.question}
+
+
+class AwaitSubtasks(Ending):
+    """Frees the worker, and lets the task wait until its subtasks have ended."""
+
+    def __init__(self, call: int) -> None:
+        super().__init__(call)
+        self.call = call
+        self.read_calls: list[int] = []
+
+    def fields(self) -> dict[str, object]:
+        return {"action": "await_subtasks", "call": self.call, "read_calls": self.read_calls}
+
+
+class WaitingForSubtasks(BaseException):
+    """Leaves a function whose subtasks are unfinished. `except Exception` does not catch it."""
+
+    def __init__(self, ending: AwaitSubtasks) -> None:
+        super().__init__("the task waits for its subtasks, and starts again after them")
+        self.ending = ending

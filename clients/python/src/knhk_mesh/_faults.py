@@ -10,7 +10,7 @@ import traceback
 from collections.abc import Iterator
 from types import CoroutineType, FrameType, MethodType
 
-from ._endings import Ending, GiveUp
+from ._endings import Ending, GiveUp, WaitingForSubtasks
 
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
 # The attribute of a `SystemExit` that has cost a task its attempt.
@@ -29,6 +29,8 @@ class Failure(Exception):
 
 def detach(error: BaseException) -> Exception:
     """Returns what stands for `error` without holding the locals of the failed call."""
+    if isinstance(error, WaitingForSubtasks):
+        return error.ending
     if not isinstance(error, Exception) or isinstance(error, StopIteration | StopAsyncIteration):
         cause, error = error, RuntimeError(describe(error))
         error.__cause__ = cause

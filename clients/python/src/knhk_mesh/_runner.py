@@ -68,7 +68,10 @@ async def _outcome_of(run: Callable[[], Awaitable[Outcome]]) -> Outcome:
     """Makes an outcome of what a function raises on the event loop. See also `Call.run_here`."""
     try:
         return await run()
-    except (Exception, SystemExit) as raised:
+    except (asyncio.CancelledError, KeyboardInterrupt, GeneratorExit):
+        raise
+    except BaseException as raised:
+        # That includes `WaitingForSubtasks`, which a task group wraps in a group of exceptions.
         if _faults.is_stop(raised):
             raise
         return None, _faults.detach(raised)

@@ -4,6 +4,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Iterator
 from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from typing import TypeVar
 
 from ._client import Client, escape, logger
@@ -19,6 +20,9 @@ OUTAGES = ("no_majority", "no_leaders")
 
 T = TypeVar("T")
 
+# The queues of the worker in whose function this code runs.
+queues_of_slot: ContextVar[tuple[str, ...]] = ContextVar("queues_of_slot", default=())
+
 
 async def _cause(client: Client, queue: str) -> str | None:
     """What a person has to do before the tasks of the queue can finish."""
@@ -32,6 +36,12 @@ async def _cause(client: Client, queue: str) -> str | None:
         if count := counts.get("questions"):
             return (
                 f"{count} of the tasks of {queue} need a reply: see `knhk-mesh task list {queue}`"
+            )
+        if queue in queues_of_slot.get() and counts["ready"] and not counts.get("throttle"):
+            return (
+                f"the tasks of {queue} find no free slot, and this task holds one while it waits "
+                "for them. If all slots wait, nothing ever runs: use `current_task().subtasks`, "
+                "which frees the slot"
             )
         if counts["waiting"] and not await client.ask("GET", "workers", patient=False, queue=queue):
             return f"no worker serves the queue {queue}, unless it is busy with another queue"

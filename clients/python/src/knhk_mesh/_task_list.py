@@ -89,6 +89,8 @@ class TaskList:
         attempt = self._attempts.get(index)
         if len(result.raw) > _payloads.MAX_INLINE or (attempt and attempt._output):
             return False
+        if attempt and attempt._awaited:
+            return False
 
         self._results.append(result)
         self._result_bytes += len(result.raw)

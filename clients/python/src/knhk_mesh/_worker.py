@@ -14,7 +14,7 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from . import _faults, _health
+from . import _faults, _health, _stalls
 from ._attempt import Attempt
 from ._calls import Call, Outcome
 from ._calls import Function as Function
@@ -66,6 +66,7 @@ def _warn_unless_it_takes_lists(queue: str, function: Function) -> None:
 
 def _adopt_outcome(attempt: Attempt, outcome: Outcome) -> None:
     attempt.result, error = outcome
+    error = attempt._awaited or error
     if isinstance(error, Ending):
         attempt._note_ending(error)
     elif error:
@@ -183,6 +184,7 @@ class Worker:
     async def _slot(self) -> None:
         slot = asyncio.current_task()
         assert slot is not None
+        _stalls.queues_of_slot.set(tuple(self._decoders))
         lists = Lists(self._session, self, next(iter(self._decoders)), self._new_attempt)
         try:
             while self.takes_left > 0 and not self.is_draining:

@@ -180,13 +180,15 @@ class Task(BaseModel):
     result_type: str | None = None
     weight: int = 1
     waits_for: str | None = None
-    """`delay`, `retry`, `input` or `throttle`; None if it waits for a worker or a dependency."""
+    """`delay`, `retry`, `input`, `throttle` or `subtasks`; None for a worker or a dependency."""
     question: str | None = None
     """What its last attempt has asked, until that has a reply."""
     replies: list[Reply] = []
     checkpoint: Data | None = None
     checkpoint_file: str | None = None
     checkpoint_type: str | None = None
+    parent: str | None = None
+    """For a subtask: the queue of the task that has added it, a `/`, and its id."""
 
     @property
     def body_bytes(self) -> bytes | None:
