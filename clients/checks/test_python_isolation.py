@@ -102,7 +102,8 @@ def test_a_machine_on_which_every_call_crashes_leaves_its_tasks_to_another(ada, 
         until(lambda: mesh.task("q", first.id).error)
 
         # The first task is ready and older, so a worker that had not tried it would take it.
-        assert mesh.submit("q", "good").result(PATIENCE)
+        second = mesh.submit("q", "crashes")
+        until(lambda: mesh.task("q", second.id).error)
         assert len(mesh.task("q", first.id).history) == 1
 
 
@@ -179,7 +180,7 @@ def test_a_cancelled_call_that_goes_on_ends_with_its_process(ada, mesh, start, t
 
 
 def test_a_call_that_blocks_the_event_loop_costs_its_neighbour_no_attempt(ada, mesh, start):
-    neighbour = mesh.submit("q", "waits", limit=15, attempts=1)
+    neighbour = mesh.submit("q", "waits", limit=25, attempts=1)
     start(ada, "--concurrency=2", module=MODULE, target="job:run_async")
     until((ada.home / "waiting").exists)
 

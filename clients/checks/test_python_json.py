@@ -85,7 +85,7 @@ def test_it_also_does_inside_a_dataclass():
 
 @pytest.mark.skipif(VERSION.startswith(("2.11.", "2.12.")), reason="a model keeps its validator")
 def test_it_also_does_inside_a_model():
-    assert sent({"messages": MESSAGES}, Request).messages == MESSAGES
+    assert sent([{"messages": MESSAGES}], list[Request])[0].messages == MESSAGES
     content = sent(Request(messages=MESSAGES), Request).messages[1]["content"]
     assert content == [{"type": "text", "text": "hi"}]
 

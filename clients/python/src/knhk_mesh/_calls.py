@@ -24,7 +24,7 @@ Outcome = tuple[Any, Exception | None]
 CALLERS = (__name__, f"{__package__}._runner", f"{__package__}._lists")
 # A blocked process is killed so many seconds before a time limit, or a fifth of a short one. Its
 # parent needs that time to report the end.
-KILL_LEAD = 2.0
+KILL_LEAD = 5.0
 
 
 class Interrupted(BaseException):
