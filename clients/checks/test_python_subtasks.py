@@ -171,7 +171,7 @@ def test_the_tree_is_shown_and_cancelling_its_root_cancels_all_of_it(ada, mesh):
         assert text in shown
 
     ada.run("task", "cancel", "q", root.id)
-    assert [mesh.queue(it).cancelled for it in ["middle", "leaves"]] == [1, 5_000]
+    assert {it.name: it.cancelled for it in mesh.queues()} == {"q": 1, "middle": 1, "leaves": 5_000}
 
     mesh.retry_task("q", root.id)
     assert ada.json("task", "cancel", "leaves", "--all") == {"cancelled": 5_000}
@@ -219,7 +219,8 @@ def test_a_map_that_waits_for_its_own_slot_names_subtasks(mesh):
 def test_the_example_pays_for_each_call_once(ada, start):
     shutil.copy(ROOT / "clients/python/examples/orchestrator.py", ada.home)
     worker = start(ada, "--capture", queue="research,questions", target="orchestrator:AGENTS")
-    answer = ada.run("task", "run", "questions", "tides and moons").stdout
+    (ada.home / "questions").write_text("tides and moons\n")
+    answer = ada.run("task", "run", "questions", "--from", "questions").stdout
     assert answer.strip() == "notes on tides; notes on moons"
 
     worker.terminate()

@@ -1,7 +1,7 @@
 """An orchestrator that hands the parts of a question to sub-agents, and pays for each once.
 
     python -m knhk_mesh work research,questions orchestrator:AGENTS --capture
-    knhk-mesh task run questions "tides and moons"
+    echo "tides and moons" | knhk-mesh task run questions
 
 docs/reference/subtasks.md explains it.
 """

@@ -38,6 +38,13 @@ export interface components {
         };
         /** @enum {string} */
         AgentState: "starting" | "idle" | "working" | "waiting" | "asleep" | "gone";
+        /** @description The only event of the stream of an update. */
+        BegunUpdate: {
+            /** @description What the request that writes the new value has to name. */
+            id: string;
+            /** @description The value, with the edits of all earlier updates; null if the key has none. */
+            value: components["schemas"]["Data"] | null;
+        };
         /** @description A part of an output stream. */
         Chunk: {
             /** @description The bytes. */
@@ -366,6 +373,11 @@ export interface components {
              * @description When it was sent, in milliseconds since 1970.
              */
             at_ms: number;
+            /**
+             * Format: uint32
+             * @description Present if it was handed out: how often, including to the reader that has it now.
+             */
+            deliveries?: number | null;
             /** @description Its place in the inbox. */
             id: string;
             /** @description The content. */
@@ -634,7 +646,7 @@ export interface components {
             address?: string | null;
             /** @description The id of the message, as in the list of those that were sent. */
             id: string;
-            /** @description With a warning, the most similar address at the receiver's node, if it has an agent. */
+            /** @description With a warning, a similar address at the receiver's node, if there is one. */
             nearest?: string | null;
             /** @description Present if the node has not seen the agent. The message was sent all the same. */
             warning?: string | null;
@@ -1187,6 +1199,8 @@ export interface components {
              * @description Its place in its queue.
              */
             number: number;
+            /** @description For a subtask: the queue of the task that has added it, a `/`, and its id. */
+            parent?: string | null;
             /**
              * Format: int32
              * @description Of the tasks that are ready, those with a higher one are taken first.
@@ -1219,8 +1233,14 @@ export interface components {
             /** @description Present if it belongs to a trace. For its worker, this is the parent of the work. */
             traceparent?: string | null;
             /**
-             * @description Why it waits: `delay`, `retry`, `input` or `throttle`. It is left out if the task waits for
-             *     a worker or a dependency.
+             * @description If it has subtasks: the task itself and up to 199 descendants, each after its parent. Of one
+             *     task's subtasks it has up to ten, first those that have failed. Only the request for one
+             *     task has this.
+             */
+            tree?: components["schemas"]["TreeTask"][];
+            /**
+             * @description Why it waits: `delay`, `retry`, `input`, `throttle` or `subtasks`. It is left out if the
+             *     task waits for a worker or a dependency.
              */
             waits_for?: string | null;
             /**
@@ -1335,6 +1355,35 @@ export interface components {
              * @description The sum.
              */
             sum: number | null;
+        };
+        /** @description One task in a tree of subtasks. */
+        TreeTask: {
+            /**
+             * Format: uint64
+             * @description How many are done.
+             */
+            done: number;
+            /**
+             * Format: uint64
+             * @description How many have failed or were cancelled.
+             */
+            failed: number;
+            /** @description Its id. */
+            id: string;
+            /**
+             * Format: uint8
+             * @description 0 for the root, 1 for its subtasks, and so on.
+             */
+            level: number;
+            /** @description The name of its queue. */
+            queue: string;
+            /** @description `waiting`, `held`, `done`, `failed` or `cancelled`. */
+            state: string;
+            /**
+             * Format: uint64
+             * @description How many of its own subtasks wait or are running.
+             */
+            unfinished: number;
         };
         /** @description The direct messages that wait for one member. */
         Undelivered: {

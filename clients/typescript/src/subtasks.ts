@@ -69,8 +69,9 @@ export class Subtasks {
     ): Promise<unknown[]> {
         const running = this.#run(queue, items, options);
         // A handler that awaits two calls in turn never gets to the second one.
-        const settled = running.catch(ignore).then(() => this.#running.delete(settled));
+        const settled = running.then(ignore, ignore);
         this.#running.add(settled);
+        void settled.then(() => this.#running.delete(settled));
         return running;
     }
 
