@@ -333,12 +333,10 @@ async fn expiries() {
     let began = now();
     let writing = author.call(|mesh| async move {
         let entries = (0..KEYS).map(|number| (format!("alive/{number}"), "x".repeat(number % 400)));
-        let mut writes = tokio::task::JoinSet::new();
-        for (key, value) in entries {
-            let mesh = mesh.clone();
-            writes.spawn(async move { mesh.set_with_ttl(key, value, 10 * SECOND).await.unwrap() });
+        for part in Vec::from_iter(entries).chunks(100) {
+            mesh.set_many(part.to_vec(), Some(10 * SECOND)).await.unwrap();
         }
-        Ok::<_, String>(writes.join_all().await)
+        Ok::<_, String>(())
     });
     writing.await.unwrap();
     let written = now();
@@ -365,8 +363,8 @@ simulated!(a_watch_over_keys_that_expire_later_does_not_wake_an_idle_node, 1, id
 async fn idle_watch() {
     let cluster = Cluster::start(Layout::of(1)).await;
     let counts = at_start(cluster.node(0), |mesh| async move {
-        for batch in 0..10 {
-            let entries = (0..1_000).map(|number| (format!("alive/{batch}/{number}"), "x"));
+        for batch in 0..100 {
+            let entries = (0..100).map(|number| (format!("alive/{batch}/{number}"), "x"));
             mesh.set_many(Vec::from_iter(entries), Some(3_600 * SECOND)).await.unwrap();
         }
 

@@ -420,7 +420,7 @@ impl Node {
                 continue;
             };
 
-            // The entry may hold another record by now. An erasure voids older ones of its slot too.
+            // The entry may hold another record by now. An erasure also voids older ones there.
             let Some((slot, live)) = store.slot_and_record(entry) else { continue };
             let is_above_another = store
                 .records_in(&live.author, slot)

@@ -186,7 +186,7 @@ async fn read(agent: &Agent) -> Result<Reading, String> {
                 };
                 shown.insert(Target::Key(key), number);
             }
-            Some(Value::Set(members)) => {
+            Some(Value::Set(members)) if key == SET => {
                 for member in members {
                     let number = String::from_utf8_lossy(&member).parse().unwrap_or(0);
                     shown.insert(Target::Member(number), number);

@@ -363,6 +363,12 @@ impl Sink for Effects {
     }
 
     fn changed(&mut self, scope: Scope, family: ValueKind, key: &[u8]) {
+        // A node without links sends no digest. Its next peer would take the old one for current,
+        // and believe that it has missed nothing.
+        if self.links.is_empty() {
+            self.hello_digest.clear();
+        }
+
         if is_reserved(key) {
             return self.catalogue_changed.notify_one();
         }

@@ -150,6 +150,11 @@ impl HelloDigest {
         }
     }
 
+    /// Drops a digest that is outdated.
+    pub fn clear(&self) {
+        *self.0.lock() = None;
+    }
+
     /// Encodes the digest with the current time `wall`, because the peer compares it with its own
     /// clock.
     pub(super) fn encode(&self, reply: bool, wall: WallMs) -> Option<Bytes> {
