@@ -30,6 +30,21 @@ def test_no_note_is_overwritten_unawares(ada):
     asyncio.run(main())
 
 
+def test_of_two_writes_with_one_version_at_two_nodes_one_fails(ada, bob):
+    async def main():
+        async with connect(ada, "--name", "one") as one, connect(bob, "--name", "two") as two:
+            for key in "abc":
+                writes = [
+                    it.call_tool("note_set", {"key": key, "value": text, "version": "none"})
+                    for it, text in [(one, "of one"), (two, "of two")]
+                ]
+                answers = [json.loads(it.content[0].text) for it in await asyncio.gather(*writes)]
+                codes = [it["error"]["code"] for it in answers if "error" in it]
+                assert codes == ["precondition_failed"], answers
+
+    asyncio.run(main())
+
+
 def test_a_process_without_a_call_does_not_look_like_a_start_for_each_call(ada):
     async def main():
         for _ in range(3):

@@ -75,7 +75,7 @@ def parse_error(body: bytes) -> MeshError:
     try:
         fields = json.loads(body)["error"]
         kinds = {"taken": Taken, "done": Done, "lost": Lost}
-        if fields["code"] == "taken":
+        if fields["code"] == "taken" and "--wait" in fields["help"]:
             # The node names a flag of the command line.
             fields["help"] = "take another task, or wait for this one with wait=SECONDS"
         return kinds.get(fields["code"], MeshError)(**fields)

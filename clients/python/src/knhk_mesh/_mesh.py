@@ -63,6 +63,7 @@ from .models import (
     Task,
     Token,
     Value,
+    VersionedItem,
     Worker,
     as_bytes,
 )
@@ -186,7 +187,7 @@ class Mesh(Functions):
         value = await self.get(key)
         return None if value is None else as_bytes(value)
 
-    async def item(self, key: Data) -> Item | None:
+    async def item(self, key: Data) -> VersionedItem | None:
         """Returns a key with its value, its author and its version, or None if this node has none."""
         try:
             found, version = await self._client.get_with_version(f"keys/{escape(key)}")
@@ -194,7 +195,7 @@ class Mesh(Functions):
             if error.code != "not_found":
                 raise
             return None
-        return Item.model_validate({**found, "version": version})
+        return VersionedItem.model_validate({**found, "version": version or ""})
 
     async def items(self, prefix: str = "") -> list[Item]:
         """Returns the keys that begin with `prefix`, with their values and authors."""

@@ -41,13 +41,18 @@ class Item(BaseModel):
     agent: str | None = None
     at_ms: int | None
     concurrent: bool
-    version: str | None = None
-    """For `if_version`. Only `Mesh.item` returns it."""
 
     @property
     def value_bytes(self) -> bytes | None:
         """A single value as bytes, also if it is valid UTF-8."""
         return None if self.value is None else as_bytes(self.value)
+
+
+class VersionedItem(Item):
+    """What `Mesh.item` returns."""
+
+    version: str
+    """For `if_version`."""
 
 
 class File(BaseModel):

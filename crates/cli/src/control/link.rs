@@ -248,7 +248,13 @@ impl Link {
 
     /// The messages in the inbox of the agent.
     pub(crate) async fn unread(&self) -> Result<WholeUnread, Failure> {
-        self.call(GetInbox::new()).await
+        loop {
+            match self.call(GetInbox::new()).await {
+                // The node is catching up, and has waited for some seconds before this answer.
+                Err(why) if why.is(Code::Busy) && why.message.contains("has just started") => {}
+                unread => return unread,
+            }
+        }
     }
 
     /// Waits without a limit until the agent has a message.

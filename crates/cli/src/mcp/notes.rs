@@ -2,9 +2,13 @@
 
 use std::collections::HashMap;
 use std::hash::BuildHasher;
+use std::time::Duration;
 
-use knhk_mesh_gateway::Item;
-use knhk_mesh_gateway::operations::{DeleteKey, GetKey, GetNode, ListKeys, SetKey};
+use knhk_mesh_gateway::operations::updates::BegunUpdate;
+use knhk_mesh_gateway::operations::{
+    BeginUpdate, CommitUpdate, DeleteKey, GetKey, GetNode, ListKeys, SetKey,
+};
+use knhk_mesh_gateway::{EventStream, Item};
 use parking_lot::Mutex;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -27,6 +31,10 @@ const ABSENT: &str = "none";
 const MAX_SEEN: usize = 4_096;
 /// A note that changes this often between a read and a write is then written without a condition.
 const MAX_TRIES: usize = 8;
+/// The node asks the voters for 10 s, and waits 15 s for the last write of another node.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(20);
+const UNCHECKED: &str = "The voters do not answer, so the version was checked at this node only. \
+                         Read the note again later, to see whether your text has stayed.";
 
 pub(super) fn tools() -> Vec<Tool> {
     let get = "Returns a shared note and its version. Use it to read a plan in full.";
@@ -90,6 +98,20 @@ impl SeenNotes {
     }
 }
 
+/// The lock of a note, which ends with its stream.
+struct Lock {
+    id: String,
+    _stream: EventStream<BegunUpdate>,
+}
+
+/// What a write has replaced.
+struct Replaced {
+    former: Current,
+    has_changed: bool,
+    /// Whether the writes of other nodes had to wait for it.
+    was_locked: bool,
+}
+
 /// A note as the node has it.
 struct Current {
     item: Option<Item>,
@@ -143,7 +165,8 @@ async fn note_get(Call { session, owner, .. }: Call, NoteGet { key }: NoteGet) -
 async fn note_set(Call { session, owner, .. }: Call, wanted: NoteSet) -> Answer {
     let NoteSet { key, value, version } = wanted;
     let demanded = Some(version).filter(|version| !version.is_empty());
-    let (replaced, has_changed) = replace(&session, &key, &value, demanded.as_deref()).await?;
+    let Replaced { former: replaced, has_changed, was_locked } =
+        replace(&session, &key, &value, demanded.as_deref()).await?;
 
     let result = if value.is_empty() { "deleted" } else { "saved" };
     let mut answer = json!({ result: has_changed });
@@ -152,6 +175,10 @@ async fn note_set(Call { session, owner, .. }: Call, wanted: NoteSet) -> Answer 
         answer["replaced"] = replaced.describe(&session).await;
         answer["warning"] = WARNING.into();
         answer["help"] = "You had not read this text. Write again what should stay of it.".into();
+    }
+
+    if demanded.is_some() && !was_locked {
+        answer["help"] = UNCHECKED.into();
     }
 
     // A version that is read after somebody else's write would let the caller replace that unseen.
@@ -166,15 +193,30 @@ async fn note_set(Call { session, owner, .. }: Call, wanted: NoteSet) -> Answer 
     Ok(answer)
 }
 
-/// Writes or deletes a note. Returns what it has replaced, and whether anything has changed.
+/// Gets the lock of [`BeginUpdate`], whose holder has the last versioned write of any node. Returns
+/// its stream and its id, or `None` if there are no voters to grant it.
+async fn lock(session: &Session, key: &str) -> Result<Option<Lock>, Failure> {
+    let link = session.link.with_extra_timeout(LOCK_TIMEOUT);
+    match link.stream(BeginUpdate::new(key)).await {
+        Ok(mut stream) => {
+            let id = stream.next().await?.parse()?.id;
+            Ok(Some(Lock { id, _stream: stream }))
+        }
+        Err(why) if why.is_any(&[Code::NoLeaders, Code::NoMajority, Code::NoSuchPath]) => Ok(None),
+        Err(why) => Err(why),
+    }
+}
+
+/// Writes or deletes a note.
 async fn replace(
     session: &Session,
     key: &str,
     value: &str,
     demanded: Option<&str>,
-) -> Result<(Current, bool), Failure> {
+) -> Result<Replaced, Failure> {
     let mut tries = 0;
     loop {
+        let lock = if demanded.is_some() { lock(session, key).await? } else { None };
         let current = Current::read(session, key).await?;
         if demanded.is_some() && demanded != current.version.as_deref() {
             let message = "the note has changed since that version, so nothing was written";
@@ -190,14 +232,24 @@ async fn replace(
             Some(version) => session.link.with_condition(Precondition::Version(version.into())),
             None => session.link.clone(),
         };
-        let written = match value {
-            "" => link.call(DeleteKey::new(key)).await,
-            _ => link.call(SetKey::new(key, value.to_owned())).await,
+        let written = match (value, &lock) {
+            ("", _) => link.call(DeleteKey::new(key)).await,
+            (_, Some(lock)) => {
+                let commit = CommitUpdate::new(key, value.to_owned()).id(lock.id.clone());
+                session.link.with_extra_timeout(LOCK_TIMEOUT).call(commit).await
+            }
+            (_, None) => link.call(SetKey::new(key, value.to_owned())).await,
         };
+
         match written {
             Err(why) if why.is(Code::PreconditionFailed) => {}
+            // A plain write has arrived, or the node is catching up.
+            Err(why) if why.is_any(&[Code::Lost, Code::Busy]) && tries <= MAX_TRIES => {}
             Err(why) if !why.is(Code::NotFound) => return Err(why),
-            written => return Ok((current, written.is_ok())),
+            written => {
+                let (has_changed, was_locked) = (written.is_ok(), lock.is_some());
+                return Ok(Replaced { former: current, has_changed, was_locked });
+            }
         }
     }
 }

@@ -136,7 +136,10 @@ fn two_sessions_start_one_node_and_share_tasks_notes_and_topics() {
     assert_eq!(two.call("note_get", json!({ "key": "plan" }))["note"]["untrusted"]["value"], long);
     assert_eq!(two.call("note_list", json!({}))["notes"][0]["cut"], true);
     one.call("note_set", json!({ "key": "plan", "value": "" }));
-    assert_eq!(two.call("note_get", json!({ "key": "plan" })), json!({ "note": null }));
+    assert_eq!(
+        two.call("note_get", json!({ "key": "plan" })),
+        json!({ "note": null, "version": "none" })
+    );
     for text in ["red", "green"] {
         one.call("publish", json!({ "topic": "build/done", "text": text }));
         assert_eq!(texts(&two.call("read", json!({ "topic": "b*", "wait_seconds": 20 }))), [text]);

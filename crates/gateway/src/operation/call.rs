@@ -143,9 +143,18 @@ impl Call {
         else {
             let message = "this node has just started, and is still fetching what it has missed";
             let help = "nothing has changed: try again; `knhk-mesh status` shows the progress";
-            return Err(Error::with_code(Code::Busy, message, help));
+            return Err(Error::with_code(Code::Busy, message, help).with_short_retry());
         };
         Ok(caught_up?)
+    }
+
+    /// The precondition of a write. With one, this waits for the values to compare it with.
+    pub(crate) async fn condition(&self) -> Result<knhk_mesh::Condition, Error> {
+        let condition = self.headers.condition();
+        if condition != knhk_mesh::Condition::default() {
+            self.until_caught_up(Duration::MAX).await?;
+        }
+        Ok(condition)
     }
 }
 

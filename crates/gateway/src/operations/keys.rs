@@ -246,7 +246,7 @@ async fn write(
     update: Update,
     ttl: Option<Duration>,
 ) -> Result<Written, Error> {
-    let condition = call.headers.condition();
+    let condition = call.condition().await?;
     let receipt = match ttl {
         None => call.node.update_if(key, update, condition).await?,
         Some(ttl) => call.node.update_for(key, update, ttl, condition).await?,
@@ -325,7 +325,7 @@ operation! {
 }
 
 async fn delete_key(DeleteKey { key }: DeleteKey, call: Call) -> Result<Written, Error> {
-    Ok(written(&call.node, &call.node.clear_if(key, call.headers.condition()).await?))
+    Ok(written(&call.node, &call.node.clear_if(key, call.condition().await?).await?))
 }
 
 impl From<UpdateError> for Error {

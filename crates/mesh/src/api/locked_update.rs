@@ -435,7 +435,7 @@ impl LockedUpdate {
             // After the lease, the next holder may not have seen the version.
             Ok(_) if lock.left().is_zero() => Err(LockedUpdateError::Unconfirmed),
             Ok((receipt, name)) => {
-                tokio::spawn(boxed(mesh.named("").replace_versions(name, versions)));
+                tokio::spawn(boxed(mesh.named("").replace_versions(name, ttl, versions)));
                 // If this fails, the lock expires.
                 let _ = lock.release().await;
                 Ok(receipt)
@@ -497,8 +497,10 @@ impl Mesh {
 
     /// Marks the version `name` as done, so that the next holder can remove it, and removes the
     /// `earlier` ones. What fails here is left to the next holder, or expires.
-    async fn replace_versions(self, name: String, earlier: Vec<Lease>) {
-        let _ = self.mark_claim_done(&name, 0, VERSION_DONE_FOR).await;
+    async fn replace_versions(self, name: String, ttl: Option<Duration>, earlier: Vec<Lease>) {
+        // Nobody has to wait for a value that has expired, and claims have a quota.
+        let needed_for = ttl.map_or(VERSION_DONE_FOR, |ttl| ttl.saturating_add(2 * MAX_AHEAD));
+        let _ = self.mark_claim_done(&name, 0, needed_for.min(VERSION_DONE_FOR)).await;
         for lease in earlier {
             let name = lease.name.text;
             if let Err(ClaimError::Taken(by)) = self.reopen_claim(&name).await

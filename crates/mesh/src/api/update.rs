@@ -189,6 +189,14 @@ impl Mesh {
         self.write_update(key_of(&key)?, update, Some(ttl), condition).await
     }
 
+    /// The old values of a node that has just started would meet a condition that no longer holds.
+    async fn until_comparable(&self, condition: &Condition) -> Result<(), WriteError> {
+        if *condition == Condition::default() {
+            return Ok(());
+        }
+        self.until_caught_up().await.map_err(|_| WriteError::Stopped)
+    }
+
     async fn write_update(
         &self,
         key: Key,
@@ -196,6 +204,7 @@ impl Mesh {
         ttl: Option<Duration>,
         condition: Condition,
     ) -> Result<Receipt, UpdateError> {
+        self.until_comparable(&condition).await?;
         let (kind, op) = update.into_op(key.clone());
         let is_removal = matches!(op, Op::Remove { .. });
         let completes = if is_removal { Completes::IfChanged } else { Completes::Always };
@@ -239,6 +248,7 @@ impl Mesh {
         condition: Condition,
     ) -> Result<Receipt, UpdateError> {
         let key = key_of(&key)?;
+        self.until_comparable(&condition).await?;
         let idempotency = self.idempotency_key(|request| {
             condition.describe(request.part(key.as_bytes()).part("clear"))
         });
