@@ -405,7 +405,7 @@ async fn report(ReportNumber { key, report }: ReportNumber, call: Call) -> Resul
         return Err(Error::with_code(Code::Overflow, message, "report smaller numbers"));
     }
     let agent = call.agent.as_deref();
-    call.host.report(agent, || call.node.report_weighted(&key, report.value, weight))?;
+    call.host.report(agent, &key, || call.node.report_weighted(&key, report.value, weight))?;
     Ok(report)
 }
 

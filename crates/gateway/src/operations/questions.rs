@@ -71,6 +71,9 @@ fn advice(address: &str, cause: Unanswerable) -> String {
     match cause {
         Unanswerable::NodeOutdated => format!("upgrade knhk-mesh on {node}; {send}"),
         Unanswerable::NotAllowed => "`knhk-mesh status` shows the rights of this node".into(),
+        Unanswerable::Failed => {
+            "it would fail again: change the question, or mend the agent".into()
+        }
         Unanswerable::NodeLeft => "`knhk-mesh agents` lists the agents".into(),
         Unanswerable::Full | Unanswerable::NodeStarting => format!("ask again later; {send}"),
         Unanswerable::NodeAbsent => format!("`knhk-mesh peers` shows when {node} is back; {send}"),

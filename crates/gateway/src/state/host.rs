@@ -48,12 +48,20 @@ struct Entry {
     /// Since when it sleeps, at its own wish or because its TTL has expired. Each request in its
     /// name moves this time.
     asleep_since: Option<Instant>,
-    has_reported: bool,
+    /// When it has last reported each key.
+    reports: BTreeMap<String, Instant>,
     renewed: Instant,
-    /// The programs that have attached this name, each with its last renewal and its TTL.
-    programs: BTreeMap<u64, (Instant, Duration)>,
+    /// The programs that have attached this name.
+    programs: BTreeMap<u64, Program>,
     /// The timer for the end of the TTL, and of a week of sleep. Dropping the entry cancels it.
     _timer: JoinSet<()>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Program {
+    attached: Instant,
+    renewed: Instant,
+    ttl: Duration,
 }
 
 #[derive(Debug, Default)]
@@ -119,17 +127,33 @@ impl Agents {
 }
 
 impl Entry {
-    /// Whether `program` takes over the name of others that have all expired.
-    fn is_new(&self, program: Option<u64>) -> bool {
-        program.is_some_and(|program| !self.programs.contains_key(&program))
-            && !self.programs.is_empty()
-            && self.programs.values().all(|(renewed, ttl)| renewed.elapsed() >= *ttl)
+    /// Removes the programs that have expired, and the one that is `leaving`. A number that is
+    /// older than all others came from one of them, and must not count for its successor.
+    fn remove_ended(&mut self, leaving: Option<u64>, renewing: Option<u64>) {
+        let before = self.programs.len();
+        self.programs.retain(|number, program| {
+            let is_alive = Some(*number) == renewing || program.renewed.elapsed() < program.ttl;
+            is_alive && Some(*number) != leaving
+        });
+        if self.programs.len() == before {
+            return;
+        }
+
+        // Without any program, the agent only sleeps, and keeps its numbers for a plain renewal.
+        let oldest = self.programs.values().map(|program| program.attached).min();
+        let Some(oldest) = oldest.or(renewing.map(|_| Instant::now())) else { return };
+        self.reports.retain(|key, reported| {
+            if *reported < oldest {
+                self.handle.withdraw_number(key);
+            }
+            *reported >= oldest
+        });
     }
 
     fn uses(&self, quota: QuotaKind) -> bool {
         match quota {
             QuotaKind::Skills => !self.declared.skills.is_empty(),
-            QuotaKind::ReportKeys => self.has_reported,
+            QuotaKind::ReportKeys => !self.reports.is_empty(),
             _ => true,
         }
     }
@@ -182,6 +206,7 @@ impl Host {
     pub(crate) fn report(
         &self,
         agent: Option<&str>,
+        key: &str,
         report: impl Fn() -> Result<(), AgentError>,
     ) -> Result<(), AgentError> {
         // Otherwise the agent could be detached to free a key for its own report.
@@ -192,7 +217,7 @@ impl Host {
         let mut agents = self.agents.lock();
         agents.with_quota(report)?;
         if let Some(entry) = agent.and_then(|name| agents.by_name.get_mut(name)) {
-            entry.has_reported = true;
+            entry.reports.insert(key.into(), Instant::now());
         }
         Ok(())
     }
@@ -204,8 +229,11 @@ impl Host {
         request: Attach,
     ) -> Result<knhk_mesh::Agent, AgentError> {
         let mut agents = self.agents.lock();
+        if let Some(entry) = agents.by_name.get_mut(name) {
+            entry.remove_ended(None, program);
+        }
         let before = agents.by_name.get(name);
-        let has_reported = before.is_some_and(|entry| entry.has_reported);
+        let reports = before.map(|entry| entry.reports.clone()).unwrap_or_default();
         let before = before.map(|entry| entry.declared.clone()).unwrap_or_default();
         let mut declared = knhk_mesh::Agent {
             name: name.into(),
@@ -222,11 +250,10 @@ impl Host {
                 agents.limit_dormant();
                 (agents.with_quota(|| self.node.attach(declared.clone()))?, BTreeMap::new())
             }
-            Some(entry) if entry.declared.skills == declared.skills && !entry.is_new(program) => {
+            Some(entry) if entry.declared.skills == declared.skills => {
                 (entry.handle, entry.programs)
             }
-            // The skills of an attached agent cannot change, and the numbers of a program that has
-            // died must not count again. So attach it anew.
+            // The skills of an attached agent cannot change, so attach it anew.
             Some(mut entry) => {
                 drop(entry.handle);
                 match agents.with_quota(|| self.node.attach(declared.clone())) {
@@ -246,11 +273,12 @@ impl Host {
         let renewed = Instant::now();
         let mut timer = JoinSet::new();
         let ttl = request.ttl_ms.map(Duration::from_millis);
-        programs.retain(|other, (at, ttl)| Some(*other) != program && at.elapsed() < *ttl);
-        if let Some(program) = program
-            && programs.len() < MAX_PROGRAMS
-        {
-            programs.insert(program, (renewed, ttl.unwrap_or(Duration::MAX)));
+        if let Some(number) = program {
+            let attached = programs.remove(&number).map_or(renewed, |known| known.attached);
+            if programs.len() < MAX_PROGRAMS {
+                let ttl = ttl.unwrap_or(Duration::MAX);
+                programs.insert(number, Program { attached, renewed, ttl });
+            }
         }
         let is_asleep = declared.state == AgentState::Asleep;
         if let Some(ttl) = ttl.or(is_asleep.then_some(Duration::ZERO)) {
@@ -260,7 +288,7 @@ impl Host {
             handle,
             declared: declared.clone(),
             asleep_since: is_asleep.then_some(renewed),
-            has_reported,
+            reports,
             renewed,
             programs,
             _timer: timer,
@@ -273,10 +301,10 @@ impl Host {
     /// only one of several programs leaves it.
     pub(crate) fn detach(&self, name: &str, program: Option<u64>) -> Option<knhk_mesh::Agent> {
         let mut agents = self.agents.lock();
-        let Entry { programs, declared, .. } = agents.by_name.get_mut(name)?;
-        programs.retain(|other, (at, ttl)| Some(*other) != program && at.elapsed() < *ttl);
-        if program.is_some() && !programs.is_empty() {
-            return Some(declared.clone());
+        let entry = agents.by_name.get_mut(name)?;
+        entry.remove_ended(program, None);
+        if program.is_some() && !entry.programs.is_empty() {
+            return Some(entry.declared.clone());
         }
         agents
             .remove(name)

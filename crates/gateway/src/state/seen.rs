@@ -102,22 +102,10 @@ impl SeenAgents {
     }
 }
 
-fn nearest<'a>(wrong: &str, names: &'a [String]) -> Option<&'a String> {
+pub(crate) fn nearest<'a>(wrong: &str, names: &'a [String]) -> Option<&'a String> {
     let wrong = wrong.to_ascii_lowercase();
     let similarity = |name: &str| strsim::jaro_winkler(&wrong, &name.to_ascii_lowercase());
     let rated = names.iter().filter(|name| !name.is_empty()).map(|name| (similarity(name), name));
     let (similarity, name) = rated.max_by(|a, b| a.0.total_cmp(&b.0))?;
     (similarity >= MIN_SIMILARITY).then_some(name)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_similar_name_is_suggested() {
-        let names = ["reviewer", "deployer"].map(String::from);
-        assert_eq!(nearest("reveiwer", &names), Some(&names[0]));
-        assert_eq!(nearest("tester", &names), None);
-    }
 }

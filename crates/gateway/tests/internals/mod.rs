@@ -31,5 +31,6 @@ mod dormant_agents;
 mod framing;
 mod server_health;
 mod server_urls;
+mod similar_names;
 mod sockets;
 mod token_table;

@@ -252,6 +252,13 @@ impl Table {
         Ok(())
     }
 
+    pub(crate) fn withdraw_number(&mut self, name: &str, key: &str) {
+        if let Ok(entry) = self.attached(name) {
+            entry.numbers.retain(|(other, ..)| **other != *key);
+            self.numbers_changed = true;
+        }
+    }
+
     pub(super) fn summary(&self) -> Summary {
         let awake = self.agents.values().filter(|entry| entry.counts());
         let all = awake.flat_map(|entry| &entry.numbers).chain(&self.own_numbers);

@@ -42,6 +42,12 @@ impl Attached {
     pub fn address(&self) -> String {
         format!("{}@{}", self.agent, self.name())
     }
+
+    /// Takes what the agent has reported under `key` out of the totals.
+    #[doc(hidden)]
+    pub fn withdraw_number(&self, key: &str) {
+        self.inner.agents.change(|table| table.withdraw_number(&self.agent, key));
+    }
 }
 
 impl Deref for Attached {

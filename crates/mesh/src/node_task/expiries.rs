@@ -14,6 +14,8 @@ use crate::protocol::files::is_reserved;
 /// Changed keys are read after this many milliseconds, so that a large set that changes all the
 /// time is not read at each change. Expiries within this time share a step too.
 const STEP_MS: u64 = 100;
+/// The same for keys that nobody watches now.
+const UNWATCHED_STEP_MS: u64 = 10_000;
 /// About how many records one step reads, which takes a few milliseconds.
 const READS_PER_STEP: usize = 4_096;
 
@@ -27,6 +29,9 @@ pub(super) struct Expiries {
     /// The keys whose entries may be outdated, and when the first of them was found.
     dirty: BTreeSet<Changed>,
     dirty_since: Option<WallMs>,
+    /// The same for the keys that nobody watches, which can wait.
+    unwatched: BTreeSet<Changed>,
+    unwatched_since: Option<WallMs>,
     /// When the index was begun, and the key after which its first scan goes on.
     scan: Option<(WallMs, Vec<u8>)>,
 }
@@ -39,6 +44,8 @@ impl Expiries {
             by_time: BTreeSet::new(),
             dirty: BTreeSet::new(),
             dirty_since: None,
+            unwatched: BTreeSet::new(),
+            unwatched_since: None,
             scan: Some((now, Vec::new())),
         }
     }
@@ -48,8 +55,15 @@ impl Expiries {
         self.by_key.len()
     }
 
-    pub(super) fn note_change(&mut self, changed: &Changed) {
-        self.dirty.insert(changed.clone());
+    pub(super) fn note_change(&mut self, changed: &Changed, is_watched: bool) {
+        let keys = if is_watched { &mut self.dirty } else { &mut self.unwatched };
+        keys.insert(changed.clone());
+    }
+
+    /// Lets the next steps read all changed keys, as a new watcher needs.
+    pub(super) fn include_unwatched(&mut self) {
+        self.dirty.append(&mut self.unwatched);
+        self.dirty_since = self.dirty_since.into_iter().chain(self.unwatched_since.take()).min();
     }
 
     /// When [`Expiries::step`] has something to do.
@@ -65,6 +79,12 @@ impl Expiries {
 
     /// Does a part of what is due, and returns the keys whose values have changed by an expiry.
     pub(super) fn step(&mut self, store: &Store, now: WallMs) -> Vec<Changed> {
+        if !self.unwatched.is_empty() {
+            let since = *self.unwatched_since.get_or_insert(now);
+            if now.0 >= since.0 + UNWATCHED_STEP_MS || self.unwatched.len() >= READS_PER_STEP {
+                self.include_unwatched();
+            }
+        }
         if !self.dirty.is_empty() {
             self.dirty_since.get_or_insert(now);
         }

@@ -316,6 +316,7 @@ impl Watchers {
     ) -> Arc<Feed> {
         self.feeds.retain(|feed| feed.strong_count() > 0);
         let log = self.logs[scope as usize].get_or_insert_with(|| Log::new(now));
+        log.expiries.include_unwatched();
         let read = match start {
             Start::Now => log.end.at(log.last()),
             Start::WithExisting => Position { rest: [1, 0], ..log.end.at(log.last()) },
@@ -344,7 +345,9 @@ impl Watchers {
     pub(crate) fn changed(&mut self, scope: Scope, kind: ValueKind, key: &[u8]) {
         let Some(log) = &mut self.logs[scope as usize] else { return };
         let Ok(changed) = Key::try_from(key).map(|key| (key, kind)) else { return };
-        log.expiries.note_change(&changed);
+        let mut feeds = self.feeds.iter().filter_map(Weak::upgrade);
+        let is_watched = feeds.any(|feed| feed.scope == scope && key.starts_with(&feed.prefix));
+        log.expiries.note_change(&changed, is_watched);
         self.report(scope, changed, CAPACITY);
     }
 

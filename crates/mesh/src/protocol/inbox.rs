@@ -84,6 +84,9 @@ pub enum Unanswerable {
     /// The agent's node has found that the asking node lacks the right `send` for it.
     #[error("its node refuses the question, because this node lacks the right `send` for it")]
     NotAllowed,
+    /// The agent has got the question as often as it allows. Since protocol version 6.
+    #[error("it has failed at this question too often")]
+    Failed,
 }
 
 impl Unanswerable {
@@ -102,6 +105,7 @@ impl Unanswerable {
             Self::NodeOutdated => "node_outdated",
             Self::NodeStarting => "node_starting",
             Self::NotAllowed => "not_allowed",
+            Self::Failed => "failed",
         }
     }
 }
