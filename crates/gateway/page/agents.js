@@ -81,7 +81,8 @@ function agentTable(agents) {
 
 function suspicion({ frozen, status }) {
     if (frozen) return "it answers nothing, not even for its card";
-    return status ? `its calls fail with the status ${status}` : "its calls get no whole answer";
+    if (status) return `its calls fail with the status ${status}`;
+    return "its calls get no whole answer, or a stream with an error";
 }
 
 function serverState(load) {

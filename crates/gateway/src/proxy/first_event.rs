@@ -1,8 +1,8 @@
 //! Reads how a streamed response begins. Model servers send the status 200 before they run the
 //! model, so only the first event shows whether a call works.
 
-use hyper::HeaderMap;
 use hyper::header::CONTENT_TYPE;
+use hyper::{HeaderMap, StatusCode};
 use serde_json::Value;
 
 /// Server-sent events, and lines of JSON.
@@ -14,7 +14,8 @@ const MAX_LINE: usize = 16 << 10;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Start {
     Good,
-    Error,
+    /// It has the status that its event names, if any.
+    Error(Option<StatusCode>),
 }
 
 pub(super) fn is_stream(headers: &HeaderMap) -> bool {
@@ -51,18 +52,18 @@ impl FirstEvent {
 
     /// How a stream began that has ended. One without an event has failed.
     pub(super) fn at_end(&mut self) -> Start {
-        self.read(b"\n").unwrap_or(Start::Error)
+        self.read(b"\n").unwrap_or(Start::Error(None))
     }
 }
 
 /// Returns `None` for a line that is no content, such as the comment that keeps a connection alive.
 fn judge(line: &[u8]) -> Option<Start> {
     if let Some(name) = line.strip_prefix(b"event:") {
-        return if name.trim_ascii() == b"error" { Some(Start::Error) } else { None };
+        return if name.trim_ascii() == b"error" { Some(Start::Error(None)) } else { None };
     }
     // llama.cpp has used this field.
     if line.starts_with(b"error:") {
-        return Some(Start::Error);
+        return Some(Start::Error(None));
     }
     if line.starts_with(b":") || line.starts_with(b"id:") || line.starts_with(b"retry:") {
         return None;
@@ -74,7 +75,13 @@ fn judge(line: &[u8]) -> Option<Start> {
     }
 
     let Ok(event) = serde_json::from_slice::<Value>(data) else { return Some(Start::Good) };
-    // An error of JSON-RPC answers its caller, as a status of 400 does, so the server works.
-    let has_error = !event["error"].is_null() && event["jsonrpc"].is_null();
-    if has_error || event["object"] == "error" { Some(Start::Error) } else { Some(Start::Good) }
+    let error = if event["object"] == "error" { &event } else { &event["error"] };
+    let has_error = error.is_object() || error.as_str().is_some_and(|text| !text.is_empty());
+    // An error of JSON-RPC answers its caller, so the server works.
+    if !has_error || !event["jsonrpc"].is_null() {
+        return Some(Start::Good);
+    }
+
+    let code = error["code"].as_u64().and_then(|code| u16::try_from(code).ok());
+    Some(Start::Error(code.and_then(|code| StatusCode::from_u16(code).ok())))
 }

@@ -72,7 +72,9 @@ impl fmt::Display for Suspicion {
         match (self.frozen, self.status) {
             (true, _) => f.write_str("it answers nothing, not even for its card"),
             (false, Some(status)) => write!(f, "its calls fail with the status {status}"),
-            (false, None) => f.write_str("its calls get no whole answer"),
+            (false, None) => {
+                f.write_str("its calls get no whole answer, or a stream with an error")
+            }
         }
     }
 }

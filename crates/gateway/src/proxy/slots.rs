@@ -136,7 +136,11 @@ impl Slot {
         }
         match start {
             Start::Good => self.note_good_start(),
-            Start::Error => self.note_failure(Fault::BadStart),
+            // The caller is at fault, as with a prompt that is too long.
+            Start::Error(Some(status)) if status.is_client_error() => {
+                self.note_status(status, false);
+            }
+            Start::Error(_) => self.note_failure(Fault::BadStart),
         }
     }
 

@@ -97,11 +97,13 @@ fn a_stream_is_judged_by_its_first_event_however_its_bytes_are_split() {
         ("event: message_start\r\ndata: {\"text\":\"error\"}\r\n\r\n", Start::Good),
         ("data: {\"jsonrpc\":\"2.0\",\"error\":{\"code\":-32602}}\n\n", Start::Good),
         ("data: plain text", Start::Good),
-        (": ping\n\ndata: {\"error\":{\"message\":\"no memory\"}}\n\n", Start::Error),
-        ("event: error\ndata: overloaded\n\n", Start::Error),
-        ("data: {\"object\":\"error\"}\n\n", Start::Error),
-        ("{\"error\":\"no such model\"}", Start::Error),
-        (": ping\n\n", Start::Error),
+        ("{\"text\":\"hi\",\"error\":false}\n", Start::Good),
+        ("data: {\"error\":{\"code\":400}}\n\n", Start::Error(Some(StatusCode::BAD_REQUEST))),
+        (": ping\n\ndata: {\"error\":{\"message\":\"no memory\"}}\n\n", Start::Error(None)),
+        ("event: error\ndata: overloaded\n\n", Start::Error(None)),
+        ("data: {\"object\":\"error\"}\n\n", Start::Error(None)),
+        ("{\"error\":\"no such model\"}", Start::Error(None)),
+        (": ping\n\n", Start::Error(None)),
     ] {
         for size in [1, 7, stream.len()] {
             let mut first = FirstEvent::default();
@@ -117,7 +119,8 @@ fn a_stream_is_judged_by_its_first_event_however_its_bytes_are_split() {
 async fn the_status_of_a_stream_proves_nothing_without_its_content() {
     for (start, patience, expected) in [
         (None, 5, Tier::Failing),
-        (Some(Start::Error), 0, Tier::Failing),
+        (Some(Start::Error(None)), 0, Tier::Failing),
+        (Some(Start::Error(Some(StatusCode::BAD_REQUEST))), 5, Tier::Healthy),
         (Some(Start::Good), 5, Tier::Healthy),
         (None, 1, Tier::Healthy),
     ] {
