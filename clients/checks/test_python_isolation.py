@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+from contextlib import suppress
 from contextvars import ContextVar
 
 import pytest
@@ -49,6 +50,8 @@ def run_chunk(items):
     return [run(it) for it in items]
 
 async def run_async(item):
+    if item == "slow":
+        time.sleep(9)
     if item == "blocks":
         wait_for("waiting")
         wait_for("never")
@@ -214,3 +217,15 @@ def test_the_command_takes_a_mapping_from_queues_to_functions(ada, mesh, start):
     output(start(ada, "--until-empty", queue="upper,length", **mapping))
     assert [it.result() for it in futures] == ["ABC", 3]
     assert "no function for the queue lower" in output(start(ada, queue="lower", **mapping), 1)
+
+
+def test_a_blocking_call_without_a_neighbour_is_not_killed_before_its_limit(ada, mesh, start):
+    start(ada, "--concurrency", "2", module=MODULE, target="job:run_async")
+    pid = mesh.submit("q", "quick").result(PATIENCE)
+    slow = mesh.submit("q", "slow", limit=10, attempts=1)
+
+    # A busy machine may make it reach its limit, but its process stays.
+    with suppress(TaskFailed):
+        slow.result(PATIENCE)
+    assert mesh.task("q", slow.id).history[0].end != "lost"
+    assert mesh.submit("q", "quick").result(PATIENCE) == pid

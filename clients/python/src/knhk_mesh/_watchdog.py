@@ -29,6 +29,7 @@ class Watchdog:
         # When the event loop has last shown that it runs, and when it will do so next.
         self._answered_at, self._answers_at = -math.inf, math.inf
         self._timer: asyncio.TimerHandle | None = None
+        self._thread_timer: threading.Timer | None = None
 
     def add(self, call: Call) -> None:
         call.on_change = self.update
@@ -64,12 +65,26 @@ class Watchdog:
             if answer_at < self._answers_at:
                 self._answers_at = answer_at
                 self._loop.call_soon_threadsafe(self._set_timer)
+                self._set_thread_timer()
 
     def _set_timer(self) -> None:
         if self._timer:
             self._timer.cancel()
         if self._answers_at < math.inf:
             self._timer = self._loop.call_later(self._answers_at - time.monotonic(), self._answer)
+
+    def _set_thread_timer(self) -> None:
+        if self._thread_timer:
+            self._thread_timer.cancel()
+        wait = self._answers_at - time.monotonic()
+        self._thread_timer = threading.Timer(wait, self._answer_if_alone)
+        self._thread_timer.daemon = True
+        self._thread_timer.start()
+
+    def _answer_if_alone(self) -> None:
+        """A call that blocks the event loop, and has no neighbour, may use its whole limit."""
+        if len(self._calls) <= 1:
+            self._answer()
 
     def _answer(self) -> None:
         with self._lock:
