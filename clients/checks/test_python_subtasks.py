@@ -14,6 +14,7 @@ from knhk_mesh import TaskFailed, current_task
 from test_python_functions import mesh as mesh
 from test_python_processes import start as start
 
+PAID = []
 KILLED = """
 import os, time
 from knhk_mesh import current_task
@@ -47,17 +48,18 @@ def test_a_tree_of_three_levels_finishes_on_one_slot(mesh):
     assert mesh.task("q", root.id).attempts == 1
 
 
-def test_equal_items_run_each_and_a_later_call_reuses_their_results(mesh):
+def test_equal_items_and_equal_calls_run_each_and_other_calls_share_results(mesh):
     numbers = itertools.count()
 
     def parent(_):
         task = current_task()
         calls = [task.subtasks("sub", ["x", "x"]), task.subtasks("sub", ["x"])]
+        calls.append(task.subtasks("sub", ["x"]))
         return [*calls, task.subtasks("sub", ["x"], batch="again"), task.subtasks("sub", [])]
 
     root = mesh.submit("q", "")
     mesh.work({"q": parent, "sub": lambda _: next(numbers)}, until_empty=True)
-    assert root.result() == [[0, 1], [0], [2], []]
+    assert root.result() == [[0, 1], [0], [2], [3], []]
 
 
 def catches_exceptions(_):
@@ -117,6 +119,66 @@ def test_no_handler_of_exceptions_keeps_a_parent_from_waiting(mesh, parent):
         assert [it.end for it in mesh.task("q", root.id).history] == ["released", "done"]
 
 
+def saves_a_fallback(_):
+    task = current_task()
+    if task.checkpoint is None:
+        task.save_checkpoint(catches_all(_))
+    return task.checkpoint
+
+
+async def pays_after_gather(_):
+    calls = [current_task().subtasks("sub", [it]) for it in "ab"]
+    results = await asyncio.gather(*calls, return_exceptions=True)
+    PAID.append(results)
+    return [it[0] for it in results]
+
+
+async def has_many_calls(_):
+    for step in range(3):
+        calls = [current_task().subtasks("sub", [f"{step} {it}"]) for it in range(300)]
+        await asyncio.gather(*calls)
+    return ["A", "B"]
+
+
+@pytest.mark.parametrize("parent", [saves_a_fallback, pays_after_gather, has_many_calls])
+def test_a_function_goes_on_only_with_its_results(mesh, parent):
+    PAID.clear()
+    root = mesh.submit("q", "")
+    mesh.work({"sub": str.upper, "q": parent}, until_empty=True)
+    assert root.result() == ["A", "B"]
+    assert PAID in ([], [[["A"], ["B"]]])
+
+
+async def forgets_await(_):
+    return f"combine {current_task().subtasks('sub', [1])}"
+
+
+def repeats_after_a_checkpoint(_):
+    task = current_task()
+    for step in range(task.checkpoint or 0, 3):
+        task.subtasks("sub", ["review"])
+        task.save_checkpoint(step + 1)
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+@pytest.mark.parametrize(
+    ("parent", "cause"), [(forgets_await, "not awaited"), (repeats_after_a_checkpoint, "`batch`")]
+)
+def test_a_mistake_that_would_give_a_wrong_result_fails_the_task(mesh, parent, cause):
+    root = mesh.submit("q", "")
+    mesh.work({"sub": str.upper, "q": parent}, until_empty=True)
+    with pytest.raises(TaskFailed, match=cause):
+        root.result()
+
+
+def test_a_wait_for_a_root_names_the_queue_that_lacks_a_worker(mesh):
+    root = mesh.submit("q", "")
+    with mesh.take("q") as task:
+        task.subtasks("typo", [1])
+    with pytest.raises(TimeoutError, match="no worker serves the queue typo"):
+        root.result(timeout=0)
+
+
 def test_a_block_of_take_is_left_too(mesh):
     root = mesh.submit("q", "")
     for _ in range(2):
@@ -140,8 +202,9 @@ def test_retrying_a_parent_repeats_only_the_subtasks_that_failed(mesh):
         results = task.subtasks("sub", ["a", "b"], attempts=1, return_exceptions=keeps_errors)
         return [isinstance(it, TaskFailed) for it in results]
 
-    root = mesh.submit("q", False, attempts=1)
+    root = mesh.submit("q", False)
     mesh.work({"q": parent, "sub": sub}, until_empty=True)
+    assert mesh.task("q", root.id).attempts == 1
     with pytest.raises(TaskFailed, match="503"):
         root.result()
 

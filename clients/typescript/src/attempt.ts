@@ -206,10 +206,18 @@ export class AttemptLease extends Lease implements Attempt {
         try {
             const result = await handler(this);
             if (this.#subtasks) this.ending = await this.#subtasks.settle();
+            if (this.ending) {
+                this.client.warn(
+                    `the task ${this.id} of ${this.queue} has caught WaitingForSubtasks, or has ` +
+                        "not awaited `subtasks`. Its result is ignored, and it starts again later",
+                );
+            }
             return result;
-        } catch (error) {
+        } catch (thrown) {
             if (this.#subtasks) this.ending = await this.#subtasks.settle();
             if (this.ending) return;
+
+            const error = this.#subtasks ? this.#subtasks.asFinal(thrown) : thrown;
             if (!(error instanceof Ending)) throw error;
             if (error.checkpoint !== undefined) await this.saveCheckpoint(error.checkpoint);
             if (error instanceof GiveUp)
@@ -290,6 +298,7 @@ export class AttemptLease extends Lease implements Attempt {
     }
 
     readonly saveCheckpoint = async (value: Input): Promise<void> => {
+        this.#subtasks?.noteCheckpoint();
         const [{ client, queue, fence, signal }, { data, type }] = [this, encodeValue(value)];
         const json = {
             fence,

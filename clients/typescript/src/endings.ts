@@ -72,8 +72,8 @@ export class WaitingForSubtasks extends Ending {
     override name = "WaitingForSubtasks";
 
     /** @internal */
-    constructor(call: number) {
+    constructor() {
         super("the task waits for its subtasks, and starts again after them: let this error pass");
-        this.fields = { action: "await_subtasks", call };
+        this.fields = { action: "await_subtasks" };
     }
 }

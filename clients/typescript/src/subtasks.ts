@@ -6,7 +6,7 @@ import { toParts, type Prepared, type TaskOptions } from "./adding.js";
 import type { Client } from "./client.js";
 import { escape, requireList, type Input, type Wire } from "./data.js";
 import { GiveUp, WaitingForSubtasks } from "./endings.js";
-import { hasCode } from "./errors.js";
+import { hasCode, TaskFailed } from "./errors.js";
 import { outcomeOf } from "./futures.js";
 import { MAX_BATCH_TASKS } from "./merging.js";
 import { isOpen } from "./models.js";
@@ -21,12 +21,15 @@ const MAX_SUBTASKS = 500_000;
 const MAX_READ_CALLS = 256;
 /** How the error of a task begins that a damaged disk has lost. Adding it again replaces it. */
 const LOST = "it was lost with a damaged disk";
+const REPEATED =
+    "this call of `subtasks` has the same items as one before the last checkpoint, so the next " +
+    "start could not tell them apart: pass the round as `batch`";
 
 export interface SubtaskOptions<I = Input> extends Pick<
     TaskOptions,
     "attempts" | "limit" | "priority"
 > {
-    /** An item that an earlier call had gives the same result, unless this name differs. */
+    /** An item that another call had gives the same result, unless this name differs. */
     batch?: string;
     /**
      * Gives a `TaskFailed` in the place of a result, instead of throwing it. The same goes for an
@@ -54,6 +57,13 @@ export class Subtasks {
     /** The calls that have begun, and have not found unfinished subtasks. */
     readonly #calls = new Set<number>();
     readonly #running = new Set<Promise<unknown>>();
+    /** How often each list was asked for, and how many checkpoints were saved before the first. */
+    readonly #asked = new Map<string, { times: number; checkpoints: number }>();
+    readonly #failures = new WeakSet<Error>();
+    #checkpoints = 0;
+    #begun = 0;
+    /** The position of the call that `ending` names. */
+    #awaitedPosition = 0;
 
     constructor(
         private readonly client: Client,
@@ -67,12 +77,27 @@ export class Subtasks {
         items: Iterable<I> | AsyncIterable<I>,
         options: SubtaskOptions<I>,
     ): Promise<unknown[]> {
-        const running = this.#run(queue, items, options);
+        // The handler has caught the wait, and would ask with what it has made of that.
+        const running = this.ending
+            ? Promise.reject(this.ending)
+            : this.#run(queue, items, options);
         // A handler that awaits two calls in turn never gets to the second one.
         const settled = running.then(ignore, ignore);
         this.#running.add(settled);
         void settled.then(() => this.#running.delete(settled));
         return running;
+    }
+
+    /** A handler that has caught the wait must not save what it has made of that. */
+    noteCheckpoint(): void {
+        if (this.ending) throw this.ending;
+        this.#checkpoints++;
+    }
+
+    /** A further attempt would meet the failure of a subtask again, so that one is final. */
+    asFinal(error: unknown): unknown {
+        if (!(error instanceof TaskFailed && this.#failures.has(error))) return error;
+        return new GiveUp(error.summary, { cause: error });
     }
 
     /** Lets concurrent calls add their subtasks too, and returns how the attempt has to end. */
@@ -93,6 +118,8 @@ export class Subtasks {
         const tasks = entries.filter((it): it is Subtask => !(it instanceof Error));
         if (tasks.length > MAX_SUBTASKS) throw new GiveUp("a task can have 500,000 subtasks");
 
+        this.#numberRepetition(tasks);
+        const position = ++this.#begun;
         const call = parseInt(hash(tasks.map((it) => it.id).join()).slice(0, 8), 16);
         this.#calls.add(call);
         await this.client.requireProtocol(6, "subtasks", this.signal);
@@ -100,11 +127,29 @@ export class Subtasks {
         if (finished.length < tasks.length) {
             await this.#add(queue, tasks.slice(finished.length));
             this.#calls.delete(call);
-            throw (this.ending ??= new WaitingForSubtasks(call));
+            this.ending ??= new WaitingForSubtasks();
+            // The next start tells the node only of its last calls.
+            if (position > this.#awaitedPosition) {
+                this.#awaitedPosition = position;
+                this.ending.fields.call = call;
+            }
+            throw this.ending;
         }
 
         const outcomes = (await this.#outcomes(queue, finished, options)).values();
         return entries.map((it) => (it instanceof Error ? it : outcomes.next().value));
+    }
+
+    /** Gives a repeated list other ids, so that it runs again. */
+    #numberRepetition(tasks: Subtask[]): void {
+        const name = hash(tasks.map((it) => it.id).join());
+        const asked = this.#asked.get(name) ?? { times: 0, checkpoints: this.#checkpoints };
+        this.#asked.set(name, asked);
+        if (tasks.length > 0 && asked.checkpoints !== this.#checkpoints) throw new GiveUp(REPEATED);
+
+        asked.times++;
+        if (asked.times === 1) return;
+        for (const task of tasks) task.id += `.${asked.times}`;
     }
 
     /** The task of each item, with the id that it has at every start, or why it gets none. */
@@ -190,6 +235,7 @@ export class Subtasks {
             const group = finished.slice(at, at + PARALLEL_LOADS);
             const loading = group.map((task) => outcomeOf(this.client, queue, task, this.signal));
             for (const outcome of await Promise.all(loading)) {
+                if (outcome instanceof Error) this.#failures.add(outcome);
                 if (outcome instanceof Error && !returnErrors) throw outcome;
                 outcomes.push(outcome);
             }

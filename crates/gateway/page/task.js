@@ -34,6 +34,8 @@ const WAITS_FOR = {
     subtasks: "its subtasks",
 };
 
+const SUBTASK_COUNTS = { failed: "failed or cancelled", unfinished: "unfinished", done: "done" };
+
 const join = (a, b) => {
     const both = new Uint8Array(a.length + b.length);
     both.set(a);
@@ -200,9 +202,9 @@ function treeTable({ scope }, tree) {
             ),
             link(queueHref({ name: queue, scope }), queue),
             badge(state),
-            ["failed", "unfinished", "done"]
-                .filter((name) => counts[name] > 0)
-                .map((name) => `${counts[name]} ${name}`)
+            Object.entries(SUBTASK_COUNTS)
+                .filter(([name]) => counts[name] > 0)
+                .map(([name, label]) => `${counts[name]} ${label}`)
                 .join(", "),
         ],
     });

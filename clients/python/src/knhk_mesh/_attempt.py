@@ -57,6 +57,10 @@ TIME_LIMIT = "the attempt reached its time limit"
 # The leader ends an attempt at its limit, and callers then read its log. So the stack is written
 # this many seconds earlier, or a quarter of a short limit.
 STACK_LEAD = 1.0
+CAUGHT = (
+    "the task %s of %s has caught the exception with which `subtasks` leaves it. Its result is "
+    "ignored, and it starts again after its subtasks"
+)
 # The most entries in each of the two tables below.
 MAX_REMEMBERED = 1_024
 
@@ -64,6 +68,8 @@ T = TypeVar("T")
 
 # The threads of one function may call `subtasks` at the same moment.
 _creating_subtasks = threading.Lock()
+# The asyncio task in which `work` awaits the function.
+function_task: ContextVar[asyncio.Task[Any] | None] = ContextVar("function_task", default=None)
 _cancellations: dict[tuple[int, str, int], int] = {}
 # When the pause of a worker ends, for each queue.
 _pauses: dict[tuple[int, str], float] = {}
@@ -84,6 +90,14 @@ def running_task() -> "Attempt | None":
         return None
     attempt = current_task()
     return None if attempt._has_left or attempt._client.is_inherited else attempt
+
+
+def _cancel_function() -> None:
+    """`gather(return_exceptions=True)` would let an async function go on without its results."""
+    function = function_task.get()
+    is_same_loop = function and function.get_loop() is asyncio.get_running_loop()
+    if function and is_same_loop and function is not asyncio.current_task():
+        function.cancel()
 
 
 def _is_in_async_code() -> bool:
@@ -159,6 +173,7 @@ class Attempt(Claim):
         self._worker = session.process.loop_worker if is_loop else session.process.worker
         self._ending_raised: Ending | None = None
         self._subtasks: Subtasks | None = None
+        self._saving: asyncio.Future[None] | None = None
         if isinstance(authors, str):
             raise TypeError(f"authors is a list, such as [{authors!r}]")
         if authors is not None and not (authors and all(authors)):
@@ -229,8 +244,8 @@ class Attempt(Claim):
 
         While they are unfinished, it leaves the function, and this task holds no slot and uses no
         attempt. **The function then starts again**, and has to ask for the same items. Keep a
-        model's plan in the checkpoint for that. An item that an earlier call had gives the same
-        result, unless `batch` differs.
+        model's plan in the checkpoint for that. A call that repeats an earlier one runs again.
+        Otherwise an item that an earlier call had gives the same result, unless `batch` differs.
 
         The options are those of `Mesh.map`. Nobody waits here, so `progress` shows nothing, and
         `window` and `timeout` are refused.
@@ -247,29 +262,43 @@ class Attempt(Claim):
             self._subtasks = self._subtasks or Subtasks(self._client, self._queue, self._task)
         subtasks, preparer = self._subtasks, self._subtasks.preparer(queue, items, options)
 
-        def results_or_leave(results: list[Any] | None) -> list[Any]:
+        async def in_async_code() -> list[Any]:
+            subtasks.not_awaited -= 1
+            await preparer.add_all(items)
+            results = await self._on_own_loop(subtasks.run(queue, preparer.entries, options))
             if results is None:
-                assert subtasks.ending is not None
-                raise WaitingForSubtasks(subtasks.ending)
+                _cancel_function()
+                raise subtasks.leave()
             return results
 
-        async def in_async_code() -> list[Any]:
-            await preparer.add_all(items)
-            running = subtasks.run(queue, preparer.entries, options)
-            return results_or_leave(await self._on_own_loop(running))
-
         if _is_in_async_code():
+            subtasks.not_awaited += 1
             return in_async_code()
         if isinstance(items, AsyncIterable):
             raise TypeError("only an async function can pass an async iterable")
         for item in items:
             preparer.add(item)
-        return results_or_leave(self._block_on(subtasks.run(queue, preparer.entries, options)))
+
+        results = self._block_on(subtasks.run(queue, preparer.entries, options))
+        if results is None:
+            raise subtasks.leave()
+        return results
 
     def save_checkpoint(self, value: object) -> Any:  # noqa: ANN401
         """Saves a value that later attempts get as `checkpoint`. Async code awaits it."""
+        self._note_checkpoint()
         saving = self._save(self._client, value)
-        return self._on_own_loop(saving) if _is_in_async_code() else self._block_on(saving)
+        if not _is_in_async_code():
+            return self._block_on(saving)
+
+        # It begins at once, so that a missing `await` loses nothing.
+        self._saving = asyncio.ensure_future(self._on_own_loop(saving))
+        return self._saving
+
+    def _note_checkpoint(self) -> None:
+        """A function that has caught `WaitingForSubtasks` would save what it has made of that."""
+        if self._subtasks:
+            self._subtasks.note_checkpoint()
 
     async def _on_own_loop(self, work: Coroutine[None, None, T]) -> T:
         """A plain function may run an event loop of its own."""
@@ -295,6 +324,12 @@ class Attempt(Claim):
     def _awaited(self) -> Ending | None:
         """The ending of a function that has left to wait for subtasks, or should have."""
         return self._subtasks.ending if self._subtasks else None
+
+    def _ending_instead_of_result(self) -> Ending | None:
+        """Why the result that the function has returned must not count."""
+        if self._subtasks and self._subtasks.not_awaited and not self._awaited:
+            return GiveUp("the function has not awaited `subtasks`")
+        return self._awaited
 
     def _open_output(self) -> Output:
         if self._client.is_inherited:
@@ -573,7 +608,11 @@ class Attempt(Claim):
 
     async def _completion(self, client: Client) -> dict[str, object]:
         """The fields of the request that ends the attempt."""
-        self._ending_raised = self._awaited or self._ending_raised
+        if self._awaited and not self._ending_raised:
+            logger.warning(CAUGHT, self.id, self._queue)
+        self._ending_raised = (
+            self._awaited or self._ending_raised or self._ending_instead_of_result()
+        )
         if ending := self._ending_raised:
             if ending.checkpoint is not None:
                 await self._save(client, ending.checkpoint)

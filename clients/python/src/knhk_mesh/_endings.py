@@ -96,3 +96,10 @@ class WaitingForSubtasks(BaseException):
     def __init__(self, ending: AwaitSubtasks) -> None:
         super().__init__("the task waits for its subtasks, and starts again after them")
         self.ending = ending
+
+
+class SubtaskFailed(GiveUp):
+    """A function has let the failure of its subtask pass. A further attempt would meet it again."""
+
+    def fields(self) -> dict[str, object]:
+        return {"action": "give_up", "error": tail(self)}

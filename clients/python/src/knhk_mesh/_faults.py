@@ -10,7 +10,8 @@ import traceback
 from collections.abc import Iterator
 from types import CoroutineType, FrameType, MethodType
 
-from ._endings import Ending, GiveUp, WaitingForSubtasks
+from ._endings import Ending, GiveUp, SubtaskFailed, WaitingForSubtasks
+from ._errors import TaskFailed
 
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
 # The attribute of a `SystemExit` that has cost a task its attempt.
@@ -31,6 +32,10 @@ def detach(error: BaseException) -> Exception:
     """Returns what stands for `error` without holding the locals of the failed call."""
     if isinstance(error, WaitingForSubtasks):
         return error.ending
+    if isinstance(error, TaskFailed) and error.details.get("is_subtask"):
+        final = SubtaskFailed(error.message)
+        final.__cause__ = error
+        error = final
     if not isinstance(error, Exception) or isinstance(error, StopIteration | StopAsyncIteration):
         cause, error = error, RuntimeError(describe(error))
         error.__cause__ = cause

@@ -181,7 +181,9 @@ class Functions:
 
     async def save_checkpoint(self, value: object, task: Attempt | None = None) -> None:
         """Saves a value that later attempts get as `Attempt.checkpoint`, for the current task."""
-        await (task or current_task())._save(self._client, value)
+        task = task or current_task()
+        task._note_checkpoint()
+        await task._save(self._client, value)
 
     async def reply_to_task(self, queue: str, id: str, text: str) -> None:
         """Answers the question of a task, which then runs again."""

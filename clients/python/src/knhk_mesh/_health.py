@@ -6,7 +6,7 @@ One input can leave a process broken, as a CUDA assertion does. Every later call
 from collections.abc import Callable
 
 from ._attempt import Attempt
-from ._endings import GiveUp, Misfit, RetryLater
+from ._endings import GiveUp, Misfit, RetryLater, SubtaskFailed
 from ._faults import Failure
 
 # So many failures in a row replace a process. The number doubles with each replacement that no
@@ -25,7 +25,7 @@ def _is_failure(attempt: Attempt, error: Exception) -> bool:
     """Whether the end of an attempt may be the fault of its process."""
     if attempt._lost:
         return attempt._has_reported_limit
-    return isinstance(error, Failure | GiveUp) and not isinstance(error, Misfit)
+    return isinstance(error, Failure | GiveUp) and not isinstance(error, Misfit | SubtaskFailed)
 
 
 class Health:

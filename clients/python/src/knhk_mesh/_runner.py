@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from . import _faults
-from ._attempt import Attempt
+from ._attempt import Attempt, function_task
 from ._calls import Call, Function, Outcome, Threads
 from ._client import logger
 from ._health import Health
@@ -66,6 +66,7 @@ async def _in_own_task(call: Call, run: Callable[[], Awaitable[Outcome]]) -> Out
 
 async def _outcome_of(run: Callable[[], Awaitable[Outcome]]) -> Outcome:
     """Makes an outcome of what a function raises on the event loop. See also `Call.run_here`."""
+    function_task.set(asyncio.current_task())
     try:
         return await run()
     except (asyncio.CancelledError, KeyboardInterrupt, GeneratorExit):

@@ -24,7 +24,18 @@ T = TypeVar("T")
 queues_of_slot: ContextVar[tuple[str, ...]] = ContextVar("queues_of_slot", default=())
 
 
-async def _cause(client: Client, queue: str) -> str | None:
+async def _queues_of_subtasks(client: Client, queue: str) -> list[str]:
+    """The queues of the unfinished leaves below the first waiting task."""
+    waiting = await client.ask("GET", "tasks", patient=False, queue=queue, state="waiting", limit=1)
+    if not waiting or waiting[0].get("waits_for") != "subtasks":
+        return []
+
+    path = f"tasks/{escape(queue)}/{escape(waiting[0]['id'])}"
+    tree = (await client.ask("GET", path, patient=False)).get("tree", [])
+    return sorted({it["queue"] for it in tree if it["state"] == "waiting" and not it["unfinished"]})
+
+
+async def _cause(client: Client, queue: str, looks_at_subtasks: bool = True) -> str | None:
     """What a person has to do before the tasks of the queue can finish."""
     try:
         counts = await client.ask("GET", f"queues/{escape(queue)}", patient=False)
@@ -37,6 +48,10 @@ async def _cause(client: Client, queue: str) -> str | None:
             return (
                 f"{count} of the tasks of {queue} need a reply: see `knhk-mesh task list {queue}`"
             )
+        if counts["waiting"] and not counts["ready"] and looks_at_subtasks:
+            for name in await _queues_of_subtasks(client, queue):
+                if cause := await _cause(client, name, looks_at_subtasks=False):
+                    return f"{queue} waits for subtasks, and {cause}"
         if queue in queues_of_slot.get() and counts["ready"] and not counts.get("throttle"):
             return (
                 f"the tasks of {queue} find no free slot, and this task holds one while it waits "

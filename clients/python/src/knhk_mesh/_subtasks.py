@@ -12,7 +12,7 @@ from pydantic_core import to_json
 
 from . import _futures, _payloads, _queues
 from ._client import NEWER, Client, Json, escape, insist, outlast
-from ._endings import AwaitSubtasks, GiveUp
+from ._endings import AwaitSubtasks, GiveUp, WaitingForSubtasks
 from ._errors import MeshError
 from ._queues import MAX_BATCH_TASKS, MAX_GROUP_BYTES, OPEN_STATES, PARALLEL_TRANSFERS, NewTask
 from ._values import Decoder, encode_body
@@ -23,6 +23,10 @@ MAX_SUBTASKS = 500_000
 MAX_READ_CALLS = 256
 # How the error of a task begins that a damaged disk has lost. Adding it again replaces it.
 LOST = "it was lost with a damaged disk"
+REPEATED = (
+    "this call of `subtasks` has the same items as one before the last checkpoint, so the next "
+    "start could not tell them apart: pass the round as `batch`"
+)
 # The event loop gets a turn after so many items.
 ITEMS_PER_TURN = 1_000
 
@@ -113,12 +117,36 @@ class Subtasks:
         """Once it is set, the attempt ends with it, whatever its function goes on to do."""
         # The calls that have begun, and have not found unfinished subtasks.
         self._calls: list[int] = []
+        # The position of the call that `ending` names.
+        self._awaited_position = 0
+        self._begun = 0
         self._running: set[asyncio.Future[None]] = set()
+        # How often each list was asked for, and how many checkpoints were saved before the first.
+        self._asked: dict[str, tuple[int, int]] = {}
+        self._checkpoints = 0
+        self.has_left = False
+        """Whether the function was told to leave. What it does afterwards lacks the results."""
+        self.not_awaited = 0
+        """How many calls async code has made, and not awaited."""
+
+    def note_checkpoint(self) -> None:
+        self.leave_again()
+        self._checkpoints += 1
+
+    def leave_again(self) -> None:
+        if self.has_left:
+            raise self.leave()
+
+    def leave(self) -> WaitingForSubtasks:
+        assert self.ending is not None
+        self.has_left = True
+        return WaitingForSubtasks(self.ending)
 
     def preparer(self, queue: str, items: object, options: Options) -> Preparer:
+        self.leave_again()
         _queues.check_name(queue)
         if isinstance(items, str | bytes):
-            raise TypeError("items is a list; put a single item into one")
+            raise TypeError("items must be a list, and not a text: put a single item into one")
         if isinstance(items, Mapping):
             raise TypeError("items is a mapping: pass its .values(), .keys() or .items()")
 
@@ -135,21 +163,23 @@ class Subtasks:
             self._running.discard(ended)
             ended.set_result(None)
 
-        if finished is None:
-            # Concurrent calls add their subtasks first, so that all of them run side by side.
-            while self._running:
-                await asyncio.wait(self._running)
-            assert self.ending is not None
+        # Concurrent calls add their subtasks first, so that all of them run side by side.
+        while self._running:
+            await asyncio.wait(self._running)
+        if self.ending:
             self.ending.read_calls = self._calls[-MAX_READ_CALLS:]
             return None
 
+        assert finished is not None
         outcomes = iter(await self._outcomes(queue, finished, options))
         return [it if isinstance(it, Exception) else next(outcomes) for it in entries]
 
     async def _read_or_add(self, queue: str, entries: list[Entry]) -> list[Json] | None:
-        tasks = [it for it in entries if isinstance(it, NewTask)]
+        tasks = self._number_repetition([it for it in entries if isinstance(it, NewTask)])
         call = int(_hash(to_json([it.id for it in tasks]))[:8], 16)
         self._calls.append(call)
+        self._begun += 1
+        position = self._begun
         if not await self._client.has_protocol(6):
             raise MeshError("usage", "this node knows no subtasks", NEWER)
 
@@ -160,7 +190,19 @@ class Subtasks:
         await self._add(queue, tasks[len(finished) :])
         self._calls.remove(call)
         self.ending = self.ending or AwaitSubtasks(call)
+        # The next start tells the node only of its last calls.
+        if position > self._awaited_position:
+            self._awaited_position, self.ending.call = position, call
         return None
+
+    def _number_repetition(self, tasks: list[NewTask]) -> list[NewTask]:
+        """Gives a repeated list other ids, so that it runs again."""
+        name = _hash(to_json([it.id for it in tasks]))
+        times, checkpoints = self._asked.get(name, (0, self._checkpoints))
+        self._asked[name] = (times + 1, checkpoints)
+        if tasks and checkpoints != self._checkpoints:
+            raise GiveUp(REPEATED)
+        return [replace(it, id=f"{it.id}.{times + 1}") for it in tasks] if times else tasks
 
     async def _read_finished(self, queue: str, tasks: list[NewTask]) -> list[Json]:
         """Reads the tasks up to the first one that is unfinished or missing."""
@@ -221,7 +263,10 @@ class Subtasks:
         self, queue: str, task: Json, decode: Decoder
     ) -> tuple[object, Exception | None]:
         if task["state"] != "done":
-            return None, await _futures.failure_of(self._client, queue, task)
+            failure = await _futures.failure_of(self._client, queue, task)
+            failure.help = "mend the cause, and retry the root of its tree"
+            failure.details["is_subtask"] = True
+            return None, failure
 
         data = await _payloads.load(self._client, task, "result")
         try:

@@ -89,7 +89,7 @@ class TaskList:
         attempt = self._attempts.get(index)
         if len(result.raw) > _payloads.MAX_INLINE or (attempt and attempt._output):
             return False
-        if attempt and attempt._awaited:
+        if attempt and attempt._ending_instead_of_result():
             return False
 
         self._results.append(result)

@@ -66,7 +66,7 @@ def _warn_unless_it_takes_lists(queue: str, function: Function) -> None:
 
 def _adopt_outcome(attempt: Attempt, outcome: Outcome) -> None:
     attempt.result, error = outcome
-    error = attempt._awaited or error
+    error = error and (attempt._awaited or error)
     if isinstance(error, Ending):
         attempt._note_ending(error)
     elif error:

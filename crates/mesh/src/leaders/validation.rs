@@ -12,12 +12,12 @@ use crate::protocol::attempts::{
 use crate::protocol::forgotten::MAX_FAILED_IDS;
 use crate::protocol::lists::MAX_LIST;
 use crate::protocol::merge::MergeItem;
-use crate::protocol::options::WEIGHT;
+use crate::protocol::options::{PARENT, WEIGHT};
 use crate::protocol::progress::{Checkpoint, MAX_QUESTION, Reply};
 use crate::protocol::quotas::Size;
 use crate::protocol::renewals::Renewals;
 use crate::protocol::signatures::Signature;
-use crate::protocol::subtasks::MAX_READ_CALLS;
+use crate::protocol::subtasks::{MAX_READ_CALLS, Parent};
 use crate::protocol::tasks::{
     MAX_INLINE, PART_BYTES, Payload, PayloadRef, Task, TaskAction, TaskOp, TaskRequest, TaskSpec,
 };
@@ -152,6 +152,9 @@ pub(crate) fn check_spec(
 ) -> Checked {
     require(options.is_valid(), "the options of a task have up to 4,096 bytes, and no tag twice")?;
     require(options.get::<u32>(WEIGHT) != Some(0), "the weight of a task is at least 1")?;
+    // It could depend on its own parent, and both would wait for ever.
+    let is_subtask = options.get::<Parent>(PARENT).is_some();
+    require(!is_subtask || after.is_empty(), "a subtask has no dependencies")?;
     require((1..=100).contains(max_attempts), "a task has 1 to 100 attempts")?;
     require(
         TIME_LIMIT_RANGE.contains(limit),

@@ -1,6 +1,7 @@
 //! Cancels the tasks of a queue or a batch in steps. With one request for each, workers would
 //! finish short tasks faster than they are cancelled.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::ids::hash_of;
@@ -34,7 +35,14 @@ impl Tasks {
             if let Some(batch) = batch.map(hash_of) {
                 numbers.retain(|number| queue.by_batch.contains(batch, *number));
             }
-            ids.extend(queue.numbered(numbers.into_iter()).map(|task| task.spec.id.clone()));
+            ids.extend(queue.numbered(numbers.iter().copied()).map(|task| task.spec.id.clone()));
+
+            // A parent that a later step cancels would meanwhile go on without its subtasks.
+            if batch.is_none() {
+                let selected = BTreeSet::from_iter(ids.clone());
+                let ancestors = self.ancestors_in_queue(name, &numbers);
+                ids.extend(ancestors.into_iter().filter(|id| !selected.contains(id)));
+            }
         }
 
         let mut count = 0;

@@ -41,7 +41,7 @@ impl Stage {
 
 #[derive(Clone, Debug)]
 pub(super) struct Family {
-    parent_queue: Name,
+    pub(super) parent_queue: Name,
     parent_id: String,
     parent_added_ms: u64,
     pub(super) counts: SubtaskCounts,

@@ -1,6 +1,7 @@
 //! The rules of subtasks (ADR 0159): who may add them, how their parent waits, and how its
 //! cancellation or retry reaches them.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -12,7 +13,7 @@ use crate::protocol::attempts::{AttemptEnd, AttemptRecord};
 use crate::protocol::subtasks::{
     MAX_DEPTH, MAX_SUBTASKS, SubtaskCounts, SubtaskLimit, SubtaskWait, TreeRow, WAITS_FOR_SUBTASKS,
 };
-use crate::protocol::tasks::TaskState::{Cancelled, Failed, Waiting};
+use crate::protocol::tasks::TaskState::{Cancelled, Failed, Held, Waiting};
 use crate::protocol::tasks::{Task, TaskOp, TaskOutcome, TaskSpec, TaskState};
 use crate::protocol::{Holder, Name, Outcome};
 
@@ -22,7 +23,7 @@ const UNREAD: &str = ", and has not read those of its last start";
 const MAX_UNREAD_STARTS: usize = 1;
 const NEVER_READS: &str = "the function asks for other subtasks at each start, and never reads \
     those that it has waited for. Keep its items the same, for example by reading them from its \
-    checkpoint. If they are the same, `knhk-mesh task budget` is too small for their results";
+    checkpoint. If they are the same, their results were forgotten: raise `knhk-mesh task budget`";
 /// The most rows of a tree, and the most subtasks of one task in it.
 const MAX_TREE_ROWS: usize = 200;
 const MAX_SIBLINGS: usize = 10;
@@ -35,15 +36,14 @@ pub(crate) struct Cascade {
     after: Option<(Name, u64)>,
 }
 
-/// The call for which the last waiting attempt has waited, and how many starts in a row have not
-/// read the results of the one before. A failure begins the count anew.
+/// The call for which the attempt before the running one has waited, and how many starts in a row
+/// have not read the results of the one before. An attempt that has ended in another way may have
+/// read them, so it begins the count anew.
 fn last_wait(history: &[AttemptRecord]) -> Option<(u32, usize)> {
-    let mut waits = history
-        .iter()
-        .rev()
-        .take_while(|attempt| attempt.end != Some(AttemptEnd::Failed))
-        .filter(|attempt| attempt.end == Some(AttemptEnd::Released))
-        .filter_map(|attempt| attempt.error.strip_prefix(WAITS_FOR_SUBTASKS))
+    let ended = history.iter().rev().skip(1);
+    let mut waits = ended
+        .take_while(|attempt| attempt.end == Some(AttemptEnd::Released))
+        .map_while(|attempt| attempt.error.strip_prefix(WAITS_FOR_SUBTASKS))
         .peekable();
 
     let call = waits.peek()?.strip_prefix(" (call ")?.get(..8)?;
@@ -59,7 +59,6 @@ impl QueueMut<'_> {
         {
             if unread_starts >= MAX_UNREAD_STARTS {
                 self.give_up(task.number, NEVER_READS.into());
-                self.begin_cascade(task.number, false);
                 return;
             }
             reason += UNREAD;
@@ -73,16 +72,15 @@ impl QueueMut<'_> {
     pub(super) fn note_change_of_parent(&mut self, task: &Task, before: TaskState) {
         let Some(&family) = self.queue.relatives.family_of_parent.get(&task.number) else { return };
         match (before, task.state()) {
-            (Cancelled, Cancelled) => {}
-            (_, Cancelled) => self.begin_cascade(task.number, false),
-            (Failed | Cancelled, Waiting) => self.begin_cascade(task.number, true),
+            (Failed | Cancelled, Waiting) => self.begin_cascade(family, true),
+            // Nobody would read their results, or could stop them through their parent.
+            (Waiting | Held, Failed | Cancelled) => self.begin_cascade(family, false),
             _ => {}
         }
         self.totals.families.changed.insert(family);
     }
 
-    fn begin_cascade(&mut self, parent: u64, is_retry: bool) {
-        let Some(&family) = self.queue.relatives.family_of_parent.get(&parent) else { return };
+    fn begin_cascade(&mut self, family: FamilyKey, is_retry: bool) {
         self.totals.families.cascades.insert(family, Cascade { is_retry, after: None });
     }
 
@@ -208,6 +206,30 @@ impl Tasks {
             }
         }
         None
+    }
+
+    /// The ids of the unfinished ancestors of `subtasks` that are in their queue `name`.
+    pub(super) fn ancestors_in_queue(&self, name: &Name, subtasks: &[u64]) -> Vec<String> {
+        let Some(queue) = self.queues.get(name) else { return Vec::new() };
+
+        let mut ids = Vec::new();
+        let mut seen = BTreeSet::new();
+        let mut pending =
+            Vec::from_iter(subtasks.iter().flat_map(|it| queue.relatives.family_of(*it)));
+        while let Some(key) = pending.pop() {
+            if seen.insert(key)
+                && let Some(family) = self.totals.families.all.get(&key)
+                && let Some(parent) = self.parent_of(family)
+                && !parent.state().is_finished()
+            {
+                if family.parent_queue == *name {
+                    ids.push(parent.spec.id.clone());
+                }
+                let region = &name.region;
+                pending.extend(parent.spec.parent().map(|above| above.family(region)));
+            }
+        }
+        ids
     }
 
     /// Marks a reader's copies of the tasks that wait for their subtasks.

@@ -117,8 +117,11 @@ fn tree(tasks: &[TreeTask]) -> String {
     let mut rows = vec![["queue and task", "state", "its subtasks"].map(String::from)];
     let mut subtasks = 0;
     for task in tasks {
-        let counts =
-            [(task.failed, "failed"), (task.unfinished, "unfinished"), (task.done, "done")];
+        let counts = [
+            (task.failed, "failed or cancelled"),
+            (task.unfinished, "unfinished"),
+            (task.done, "done"),
+        ];
         let mut parts = Vec::new();
         for (count, state) in counts {
             subtasks = count.saturating_add(subtasks);

@@ -105,6 +105,7 @@ impl Queue {
     /// # Errors
     /// Fails like [`Queue::withdraw`]. It needs the right `manage`, and protocol version 6.
     pub async fn cancel_all(&self, batch: Option<&str>) -> Result<u64, TaskError> {
+        let earlier = self.counts().await?.cancelled;
         let mut cancelled: u64 = 0;
         let mut before = u64::MAX;
         loop {
@@ -117,9 +118,15 @@ impl Queue {
             cancelled = cancelled.saturating_add(count);
             match next {
                 Some(next) if next < before => before = next,
-                _ => return Ok(cancelled),
+                _ => break,
             }
         }
+
+        // The steps do not count the subtasks that are cancelled along with their parents.
+        if batch.is_none() {
+            cancelled = cancelled.max(self.counts().await?.cancelled.saturating_sub(earlier));
+        }
+        Ok(cancelled)
     }
 
     /// Withdraws tasks, and then forgets these tasks with their results.

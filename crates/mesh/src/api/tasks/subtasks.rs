@@ -1,11 +1,9 @@
 //! Tasks that an attempt adds, and for which its own task waits without a slot (ADR 0159).
 
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use knhk_mesh_core::config::is_name;
-use parking_lot::Mutex;
 
 use super::{Added, BACKOFF, NewTask, Queue, Stop, TaskError, TaskInfo, Work};
 use crate::leaders::validation::{MAX_IDS, check_id};
@@ -13,8 +11,39 @@ use crate::protocol::options::PARENT;
 use crate::protocol::subtasks::{MAX_DEPTH, MAX_SUBTASKS, Parent, SubtaskWait, TreeRow};
 use crate::protocol::{ClaimError, typed};
 
-/// The calls of [`Work::subtasks`] that have returned in one attempt.
-pub(super) type ReadCalls = Arc<Mutex<Vec<u32>>>;
+const REPEATED: &str = "this call of `subtasks` has the same tasks as one before the last \
+    checkpoint, so the next start could not tell them apart: put the round into their ids";
+
+/// The calls of [`Work::subtasks`] in one attempt.
+#[derive(Debug, Default)]
+pub(super) struct Calls {
+    /// Those that have returned.
+    read: Vec<u32>,
+    /// How often each list was asked for, and how many checkpoints were saved before the first
+    /// time.
+    asked: HashMap<blake3::Hash, (u64, u64)>,
+    pub(super) checkpoints: u64,
+}
+
+impl Calls {
+    /// Gives a repeated list other ids, so that it runs again. Returns the name of the call.
+    fn begin(&mut self, ids: &mut [String]) -> Result<u32, Stop> {
+        let list = blake3::hash(ids.concat().as_bytes());
+        let (times, checkpoints) = self.asked.entry(list).or_insert((0, self.checkpoints));
+        *times += 1;
+        if *checkpoints != self.checkpoints && !ids.is_empty() {
+            return Err(Stop::GiveUp(REPEATED.into()));
+        }
+        if *times > 1 {
+            for id in ids.iter_mut() {
+                *id += &format!(".{times}");
+            }
+        }
+
+        let call = blake3::hash(ids.concat().as_bytes());
+        Ok(u32::from_le_bytes(std::array::from_fn(|at| call.as_bytes()[at])))
+    }
+}
 
 impl Work {
     /// Runs `tasks` in the queue `queue`, and returns them in their order when all are done, have
@@ -26,8 +55,8 @@ impl Work {
     /// example by keeping its plan in its [checkpoint](Work::save_checkpoint).
     ///
     /// Cancelling the task cancels its subtasks, and retrying it retries those that have failed.
-    /// A body that an earlier call had gives the same result, unless it has another
-    /// [`NewTask::id`]. That is only part of the subtask's id, and no dependency can name it.
+    /// A call that repeats an earlier one runs again. Otherwise a body that an earlier call had
+    /// gives the same result, unless it has another [`NewTask::id`], which is only part of its id.
     ///
     /// ```
     /// use knhk_mesh::tasks::{NewTask, Stop, Work};
@@ -59,18 +88,20 @@ impl Work {
             return Err(Stop::GiveUp(TaskError::TooManySubtasks.to_string()));
         }
 
-        let ids = self.assign_ids(&queue, &mut tasks);
-        let call = blake3::hash(ids.concat().as_bytes());
-        let call = u32::from_le_bytes(std::array::from_fn(|at| call.as_bytes()[at]));
+        let mut ids = self.ids_of(&queue, &tasks);
+        let call = self.calls.lock().begin(&mut ids)?;
+        for (task, id) in tasks.iter_mut().zip(&ids) {
+            task.id = Some(id.clone());
+        }
 
         let finished = Box::pin(queue.finished_prefix(&ids)).await?;
         if finished.len() == ids.len() {
-            self.read_calls.lock().push(call);
+            self.calls.lock().read.push(call);
             return Ok(finished);
         }
 
         match Box::pin(self.add_until_answered(&queue, &tasks[finished.len()..])).await {
-            Ok(()) => Err(Stop::AwaitSubtasks(SubtaskWait::new(call, &self.read_calls.lock()))),
+            Ok(()) => Err(Stop::AwaitSubtasks(SubtaskWait::new(call, &self.calls.lock().read))),
             Err(
                 error @ (TaskError::TooDeep
                 | TaskError::TooManySubtasks
@@ -98,24 +129,22 @@ impl Work {
         Ok(())
     }
 
-    /// Gives each task the id that it has at every start of this function, and returns these.
-    fn assign_ids(&self, queue: &Queue, tasks: &mut [NewTask]) -> Vec<String> {
+    /// The id that each task has at every start of this function.
+    fn ids_of(&self, queue: &Queue, tasks: &[NewTask]) -> Vec<String> {
         let added = self.task.added.map_or(0, |time| time.0);
         let family = format!("{} {} {added} {}", self.queue.name(), self.task.id, queue.name());
 
         let mut occurrences = HashMap::new();
         let mut ids = Vec::with_capacity(tasks.len());
         for task in tasks {
-            let item = (task.id.take(), task.body.fingerprint(), task.body.media_type());
+            let item = (&task.id, task.body.fingerprint(), task.body.media_type());
             let item = format!("{family} {item:?}");
             let occurrence: &mut u64 =
                 occurrences.entry(blake3::hash(item.as_bytes())).or_default();
             *occurrence += 1;
 
             let hash = blake3::hash(format!("{item} {occurrence}").as_bytes());
-            let id = format!("sub.{}", &hash.to_hex()[..24]);
-            task.id = Some(id.clone());
-            ids.push(id);
+            ids.push(format!("sub.{}", &hash.to_hex()[..24]));
         }
         ids
     }

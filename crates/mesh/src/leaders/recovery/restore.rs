@@ -20,6 +20,7 @@ use crate::leaders::merge::sending::{
 use crate::leaders::merge::unmerged::{Items, failure_items, of_claims, settings_items};
 use crate::protocol::copies::Origin;
 use crate::protocol::merge::{Events, MergeItem, MergeTerms};
+use crate::protocol::subtasks::MAX_DEPTH;
 use crate::protocol::tasks::{Part, TaskOp, TaskRequest};
 use crate::protocol::{Action, ClaimError, ClaimState, Holder, Lease, Outcome, typed};
 use crate::storage::restored::{self, Note, SavedClaims};
@@ -140,8 +141,13 @@ async fn merge_saved(
 ) -> Result<(Items, MergeTerms), ClaimError> {
     let leases = saved.leases.iter().filter(|lease| lease.name.region == region);
     let tasks = saved.tasks.parts_of(region).flatten().flat_map(|part| part.tasks);
-    let of_tasks = blocking(move || tasks.map(|task| task.fence).max()).await;
-    let last_fence = leases.clone().map(|lease| lease.fence).chain(of_tasks).max().unwrap_or(0);
+    let (of_tasks, max_depth) = blocking(move || {
+        tasks.fold((0, 0), |(fence, depth), task| {
+            (task.fence.max(fence), task.spec.depth().clamp(depth, MAX_DEPTH))
+        })
+    })
+    .await;
+    let last_fence = leases.clone().map(|lease| lease.fence).fold(of_tasks, u64::max);
     let shared_until_ms = origin.last_added_ms;
     let terms = MergeTerms { last_fence, adds_unfinished: true, shared_until_ms };
     let age = Duration::from_millis(client.context.clock.now().0.saturating_sub(saved.taken));
@@ -154,12 +160,14 @@ async fn merge_saved(
     // The limits have to hold before the tasks arrive, and the counts need those tasks.
     let settings = settings_items(saved.settings_of(region));
     merge_leaving(client, &of_claims(region), settings.clone(), terms).await?;
-    for part in saved.tasks.parts_of(region) {
-        let Part { queue: name, tasks } = readable(part)?;
-        let items = Vec::from_iter(
-            tasks.into_iter().filter(|task| !task.is_lost()).map(item_without_events),
-        );
-        left.extend(merge_leaving(client, &name, items, terms).await?);
+    // A parent that came before its subtasks would be ready, and add them anew.
+    for depth in (0..=max_depth).rev() {
+        for part in saved.tasks.parts_of(region) {
+            let Part { queue: name, mut tasks } = readable(part)?;
+            tasks.retain(|task| !task.is_lost() && task.spec.depth().min(MAX_DEPTH) == depth);
+            let items = Vec::from_iter(tasks.into_iter().map(item_without_events));
+            left.extend(merge_leaving(client, &name, items, terms).await?);
+        }
     }
     left.extend(merge_leaving(client, &of_claims(region), settings, terms).await?);
     let failures = failure_items(saved.failures_of(region));

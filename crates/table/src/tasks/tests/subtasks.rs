@@ -206,3 +206,29 @@ fn all_tasks_of_a_batch_are_cancelled_in_steps_and_none_fails_for_its_dependency
     let counts = bench.counts_in("q");
     assert_eq!((counts.waiting, counts.failed, counts.cancelled), (1, 0, count));
 }
+
+#[test]
+fn no_parent_is_ready_between_the_steps_in_which_its_queue_is_cancelled() {
+    let mut bench = with_root();
+    bench.split("q", "q", &["leaf"]);
+    for number in 1..FORGOTTEN_AT_ONCE {
+        bench.submit(&format!("later{number}"), &[], Duration::ZERO);
+    }
+
+    bench.request(0, TaskOp::CancelAll { batch: None, before: u64::MAX });
+    assert_eq!([bench.task("root").state(), bench.task("leaf").state()], [Cancelled; 2]);
+}
+
+#[test]
+fn a_loop_that_is_postponed_after_each_round_has_read_its_subtasks() {
+    let mut bench = with_root();
+    for round in 1..=4 {
+        bench.split("q", "sub", &[&format!("round{round}")]);
+        bench.finish_next("sub");
+
+        let root = bench.take_in("q").unwrap();
+        let later = crate::protocol::progress::RetryLater::after(Duration::ZERO);
+        bench.act_in("q", "root", TaskAction::RetryLater(root.fence, later));
+    }
+    assert_eq!(bench.task("root").state(), Waiting);
+}

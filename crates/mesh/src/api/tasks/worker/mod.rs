@@ -11,12 +11,13 @@ use futures_util::FutureExt;
 use futures_util::future::try_join_all;
 use knhk_mesh_base::background::panic_text;
 use knhk_mesh_base::future::boxed;
+use parking_lot::Mutex;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{sleep, timeout_at};
 
 use self::list::{List, warn_of_refusal};
 use super::several::attempt_from;
-use super::subtasks::ReadCalls;
+use super::subtasks::Calls;
 use super::{Attempt, Payload, Queue, RetryLater, SubtaskWait, TaskError, TaskInfo};
 use crate::leaders::validation::MAX_ERROR;
 use crate::storage::blob_store::FileError;
@@ -92,7 +93,7 @@ pub struct Work {
     pub task: TaskInfo,
     /// The bytes of its body.
     pub body: Vec<u8>,
-    pub(super) read_calls: ReadCalls,
+    pub(super) calls: Arc<Mutex<Calls>>,
 }
 
 impl Work {
@@ -101,6 +102,7 @@ impl Work {
     /// # Errors
     /// Fails like [`Queue::save_checkpoint`].
     pub async fn save_checkpoint(&self, state: impl Into<Payload>) -> Result<(), TaskError> {
+        self.calls.lock().checkpoints += 1;
         self.queue.save_checkpoint(&self.task.id, self.task.fence, state).await
     }
 }
@@ -297,7 +299,7 @@ async fn load(mut queue: Queue, task: TaskInfo) -> Result<Work, Stop> {
 
     loop {
         match queue.read(&task.body).await {
-            Ok(body) => return Ok(Work { queue, task, body, read_calls: ReadCalls::default() }),
+            Ok(body) => return Ok(Work { queue, task, body, calls: Arc::default() }),
             // Its holders may come back. The limit of the attempt ends this loop.
             Err(TaskError::File(FileError::Unavailable(_))) => sleep(READ_RETRY).await,
             Err(error) => return Err(Stop::Fail(format!("the body cannot be read: {error}"))),
