@@ -41,7 +41,8 @@ def _shorten(cause: str) -> str:
     own_frame = re.escape(f'  File "{os.path.dirname(__file__)}{os.sep}') + r"_(calls|lists)\.py"
     stacks = []
     for paragraph in cause.split("\n\n"):
-        if not paragraph.startswith("Extension modules:"):
+        # Python 3.14 adds the stack of its C functions, which would displace the program's.
+        if not paragraph.startswith(("Extension modules:", "Current thread's C stack trace")):
             # The most recent call is first, so the worker's frames follow those of the function.
             stacks.append(re.split(own_frame, paragraph)[0].rstrip())
 
