@@ -188,6 +188,17 @@ def test_a_block_of_take_is_left_too(mesh):
     assert root.result() == [2.0, 4.0]
 
 
+def test_a_blocking_call_stays_one_under_the_event_loop_of_a_notebook(mesh):
+    async def cell():
+        with mesh.take("q") as task:
+            task.subtasks("sub", ["a", "b"])
+        mesh.work({"sub": str.upper, "q": catches_exceptions}, until_empty=True)
+
+    root = mesh.submit("q", "")
+    asyncio.run(cell())
+    assert root.result() == ["A", "B"]
+
+
 def test_retrying_a_parent_repeats_only_the_subtasks_that_failed(mesh):
     calls, broken = Counter(), {"b"}
 

@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 from pydantic_core import to_json
 
 from . import _exchange, _faults, _payloads, _trace, _values
-from ._calls import Call
+from ._calls import Call, is_in_async_code
 from ._claim import FINAL, Claim
 from ._client import (
     NEWER,
@@ -98,14 +98,6 @@ def _cancel_function() -> None:
     is_same_loop = function and function.get_loop() is asyncio.get_running_loop()
     if function and is_same_loop and function is not asyncio.current_task():
         function.cancel()
-
-
-def _is_in_async_code() -> bool:
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return False
-    return True
 
 
 def set_current(attempt: Callable[[], "Attempt"], traceparent: str | None) -> None:
@@ -271,7 +263,7 @@ class Attempt(Claim):
                 raise subtasks.leave()
             return results
 
-        if _is_in_async_code():
+        if is_in_async_code():
             subtasks.not_awaited += 1
             return in_async_code()
         if isinstance(items, AsyncIterable):
@@ -288,7 +280,7 @@ class Attempt(Claim):
         """Saves a value that later attempts get as `checkpoint`. Async code awaits it."""
         self._note_checkpoint()
         saving = self._save(self._client, value)
-        if not _is_in_async_code():
+        if not is_in_async_code():
             return self._block_on(saving)
 
         # It begins at once, so that a missing `await` loses nothing.

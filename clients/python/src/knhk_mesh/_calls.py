@@ -8,8 +8,8 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from types import CoroutineType, FrameType
 from typing import Any
@@ -25,6 +25,33 @@ CALLERS = (__name__, f"{__package__}._runner", f"{__package__}._lists")
 # A blocked process is killed so many seconds before a time limit, or a fifth of a short one. Its
 # parent needs that time to report the end.
 KILL_LEAD = 5.0
+
+
+# The event loop that blocking code has under it, as in a notebook.
+_blocked_loop: contextvars.ContextVar[asyncio.AbstractEventLoop | None]
+_blocked_loop = contextvars.ContextVar("blocked_loop", default=None)
+
+
+def _running_loop() -> asyncio.AbstractEventLoop | None:
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None
+
+
+@contextmanager
+def blocking_code() -> Iterator[None]:
+    """Marks code that awaits nothing, although its thread may have a running event loop."""
+    outer = _blocked_loop.get()
+    _blocked_loop.set(_running_loop())
+    try:
+        yield
+    finally:
+        _blocked_loop.set(outer)
+
+
+def is_in_async_code() -> bool:
+    return _running_loop() not in (None, _blocked_loop.get())
 
 
 class Interrupted(BaseException):
@@ -84,6 +111,8 @@ class Call:
         try:
             try:
                 self._thread = threading.get_ident()
+                # Each call has a context of its own, so this need not be undone.
+                _blocked_loop.set(_running_loop())
                 return function(argument), None
             finally:
                 # No interrupt may reach the next call of this thread.

@@ -19,6 +19,7 @@ from typing import Any, Concatenate, NoReturn, ParamSpec, TypeVar
 
 from . import _futures, _map, _mesh, _process
 from ._attempt import Attempt, Running
+from ._calls import blocking_code
 from ._client import FORKED, UNPICKLABLE, YEAR
 from ._errors import MeshError
 from ._mesh import Mesh as _Async
@@ -162,7 +163,7 @@ def _take(
 
 @contextmanager
 def _as_current(block: Context[Attempt]) -> Iterator[Attempt]:
-    with block as attempt, Running(attempt):
+    with block as attempt, Running(attempt), blocking_code():
         yield attempt
 
 
