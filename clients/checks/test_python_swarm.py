@@ -282,3 +282,26 @@ def test_a_worker_ignores_a_return_type_that_only_type_checkers_import(ada):
     words = [sys.executable, "-m", "knhk_mesh", "work", "q", "words:split", "--until-empty"]
     subprocess.run(words, env=ada.env | SOURCE, cwd=ada.home, check=True, timeout=PATIENCE)
     assert json.loads(ada.run("task", "result", "q", "one").stdout) == ["to", "be"]
+
+
+def test_the_number_of_a_dead_program_ends_although_its_successor_came_at_once(ada):
+    with connect(data_dir=ada.data_dir) as mesh:
+        client = mesh._mesh._client
+
+        def attach(program, ttl_ms):
+            path, about = "agents/w", {"ttl_ms": ttl_ms}
+            mesh._loop.call(lambda: client.ask("PUT", path, about, program=program))
+
+        def is_counted(key):
+            return ada.run("aggregate", "sum", key, check=False).returncode == 0
+
+        attach(1, 60_000)
+        ada.run("report", "old", "5", "--as", "w")
+        attach(2, 3_600_000)
+        ada.run("report", "new", "5", "--as", "w")
+        eventually(lambda: is_counted("old") and is_counted("new"))
+
+        # The first program renews for the last time, and the second one goes on.
+        attach(1, 1_000)
+        eventually(lambda: attach(2, 3_600_000) or not is_counted("old"))
+        assert is_counted("new")

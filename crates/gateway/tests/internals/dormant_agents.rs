@@ -66,30 +66,3 @@ async fn dormant_agents_do_not_accumulate() {
     let names = names(&host).await;
     assert_eq!((names.len(), &*names[0]), (1 + 32, "live"));
 }
-
-#[tokio::test(start_paused = true)]
-async fn the_numbers_of_a_killed_program_end_although_its_successor_came_at_once() {
-    let host = host().await;
-    let attach = |program| {
-        let about = Attach { ttl_ms: Some(15_000), ..Attach::default() };
-        host.attach("w", Some(program), about).unwrap();
-    };
-    let report = |key| host.report(Some("w"), key, || host.node.named("w").report(key, 5)).unwrap();
-
-    attach(1);
-    report("old");
-    for turn in 0..6 {
-        tokio::time::sleep(Duration::from_secs(5)).await;
-        attach(2);
-        if turn == 0 {
-            report("new");
-        }
-    }
-
-    tokio::time::sleep(Duration::from_secs(5)).await;
-    let region = host.node.status().await.unwrap().region;
-    for (key, nodes) in [("old", 0), ("new", 1)] {
-        let totals = host.node.aggregate_by_node(&region, key).await.unwrap();
-        assert_eq!(totals.nodes.unwrap().len(), nodes, "{key}");
-    }
-}
