@@ -129,5 +129,7 @@ fn exercise(mut table: Table) {
         commands: commands.collect(),
     });
     table.apply(&Batch { after: table.batches, elapsed: Duration::MAX, commands: [].into() });
+    // That batch has ended by cancelling the subtasks of failed tasks, which expire in the next.
+    table.apply(&Batch { after: table.batches, elapsed: Duration::ZERO, commands: [].into() });
     assert_eq!(table.next_expiry(), None);
 }

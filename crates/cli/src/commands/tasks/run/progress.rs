@@ -93,9 +93,8 @@ impl Progress {
         } else if job.is_full.get() {
             Some("the queue is full, so the rest is added later".into())
         } else if is_idle && queue.waiting > 0 {
-            Some(format!(
-                "waiting for a retry, a delay, a dependency or subtasks: see `knhk-mesh task list {name}`"
-            ))
+            let causes = "a retry, a delay, a dependency or subtasks";
+            Some(format!("waiting for {causes}: see `knhk-mesh task list {name}`"))
         } else {
             None
         }
