@@ -121,14 +121,16 @@ async fn stale_neighbour() {
     let down = [first.keep_down(), second.keep_down()];
     first.stop().await;
     second.stop().await;
-    write_backlog(writer, 1_000, "new").await;
+    // This line reorders packets and carries about 70 KB a second. The backlog has to fit into the
+    // 10 s that further peers get (ADR 0157).
+    write_backlog(writer, 400, "new").await;
     drop(down);
 
     let read = at_start(second, |mesh| async move {
         claim(&mesh, "lock").await;
         Ok((text_of(&mesh, "last").await, mesh.list("notes/").await.unwrap().len()))
     });
-    assert_eq!(read.await, ("new".into(), 1_000));
+    assert_eq!(read.await, ("new".into(), 400));
 }
 
 simulated!(a_restart_without_a_backlog_waits_three_round_trips_at_most, 3, no_backlog);

@@ -19,9 +19,7 @@ use super::NodeTask;
 const LINK_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long it waits without progress. A session that has stalled is replaced after 2 s.
 const STALL_TIMEOUT: Duration = Duration::from_secs(3);
-/// The same once it has all records of one peer.
-const FURTHER_STALL_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long it waits without progress while a large frame is arriving over a slow line.
+/// How long it waits without progress while a session or a large frame crosses a slow line.
 const FRAME_TIMEOUT: Duration = Duration::from_secs(20);
 /// The time for the other peers, once it has all records of one. They could invent old records.
 const FURTHER_PEERS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -49,7 +47,7 @@ pub(super) struct CatchUp {
     /// When the first link came up, also in mesh time.
     first_link: Option<(Instant, WallMs)>,
     last_progress: Instant,
-    /// The last progress, or a later time at which a part of a large frame has arrived.
+    /// The last progress, or a later step of a session or part of a large frame.
     last_activity: Instant,
     first_complete: Option<Instant>,
     /// The roots of the records that were on the disk, by scope.
@@ -146,6 +144,11 @@ impl CatchUp {
             comparison.last_root = Some(root);
         }
         comparison.first_root.get_or_insert(root);
+
+        // On a slow line, a session takes seconds to find the next missed records.
+        if matches!(message, Message::Ranges(step) if !step.ranges.is_empty()) {
+            self.last_activity = Instant::now();
+        }
     }
 
     /// Notes that `peer` has no further records.
@@ -190,11 +193,12 @@ impl CatchUp {
 
     /// When the wait for the peer of `comparison` ends without further progress.
     fn deadline_of(&self, comparison: &Comparison) -> Instant {
+        let stalled = (self.last_activity + STALL_TIMEOUT).min(self.last_progress + FRAME_TIMEOUT);
         match self.first_complete {
             Some(at) if self.has_one_complete(comparison) => {
-                (self.last_progress + FURTHER_STALL_TIMEOUT).min(at + FURTHER_PEERS_TIMEOUT)
+                stalled.min(at + FURTHER_PEERS_TIMEOUT)
             }
-            _ => (self.last_activity + STALL_TIMEOUT).min(self.last_progress + FRAME_TIMEOUT),
+            _ => stalled,
         }
     }
 

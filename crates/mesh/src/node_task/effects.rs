@@ -285,6 +285,12 @@ impl Effects {
         }
     }
 
+    /// A node without links sends no digest, so that for its next hello would grow old. A peer that
+    /// starts would take it for current, and believe that it has missed nothing.
+    pub(super) fn forget_hello_digest(&self) {
+        self.hello_digest.clear();
+    }
+
     pub(super) fn awaits_disk(&self) -> bool {
         self.storing.is_some()
     }
@@ -363,12 +369,6 @@ impl Sink for Effects {
     }
 
     fn changed(&mut self, scope: Scope, family: ValueKind, key: &[u8]) {
-        // A node without links sends no digest. Its next peer would take the old one for current,
-        // and believe that it has missed nothing.
-        if self.links.is_empty() {
-            self.hello_digest.clear();
-        }
-
         if is_reserved(key) {
             return self.catalogue_changed.notify_one();
         }

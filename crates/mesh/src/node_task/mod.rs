@@ -400,6 +400,9 @@ impl NodeTask {
             self.effects.requests.requeue(node);
         }
         self.input(Input::LinkDown(peer));
+        if self.effects.links.is_empty() {
+            self.effects.forget_hello_digest();
+        }
     }
 
     fn context(&mut self) -> TaskContext<'_> {
