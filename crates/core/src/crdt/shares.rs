@@ -1,21 +1,30 @@
 //! The shares of a counter that an author's earlier starts have left (ADR 0152). No start continues
 //! the share of another, because it may have forgotten increments of that one. So the author has to
 //! keep these shares few, and let them expire together with its newest one.
+//!
+//! Folding must count no increment twice, even if the author's disk has gone back in time:
+//!
+//! - The sum takes the slot of the oldest share. The history that the author has forgotten knows
+//!   that share too, so if both histories fold it, one sum replaces the other.
+//! - The deletion of a folded share also replaces its forgotten versions, because the sum has a
+//!   part of what those count.
 
 use super::clear::{Cleared, Share};
 use super::value::ValueKind;
 use super::view::LiveRecord;
-use crate::frame::RecordHead;
-use crate::identity::NodeId;
+use crate::frame::{Lineage, RecordHead};
+use crate::identity::{Incarnation, NodeId, Seq};
 use crate::time::{Hlc, WallMs};
 
-/// Shares that were last written so long ago are folded into one. If a rollback has made the author
-/// forget increments of one of those, the sum is wrong once they arrive.
+/// A share is folded when a later one was last written so long ago. Its own age says nothing: the
+/// last share of an old backup is the one that lacks increments.
 const FOLD_AFTER_MS: u64 = 30 * 24 * 3_600 * 1_000;
 /// The most recent shares that are not folded. It bounds what a crash loop leaves.
 const MAX_SHARES: usize = 32;
 /// The unit of a time to live.
 const TTL_UNIT_MS: u64 = 100;
+/// The rank of a folded share's deletion within its start. A floor can still name it.
+const END_OF_START: Seq = Seq(u32::MAX as u64 - 2);
 
 /// Which shares to fold.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -26,26 +35,36 @@ pub(crate) enum Fold {
     All,
 }
 
-/// A new version of the record at `position` of the input.
+/// A record for the slot of the one at `position` of the input.
 pub(crate) struct Rewrite {
     pub(crate) position: usize,
     pub(crate) head: RecordHead,
     pub(crate) payload: Vec<u8>,
 }
 
-/// Folds shares of `me`, and gives the rest the expiry of its newest one. `records` are all records
-/// of the counter `key`. Deletions come first, so that a part of the result never counts twice.
+/// The node whose shares are tidied.
+pub(crate) struct Owner<'a> {
+    pub(crate) id: NodeId,
+    /// Its incarnation, or `None` if it writes no lineages.
+    pub(crate) start: Option<Incarnation>,
+    /// Whether the record at a position of the input is the only one in its slot.
+    pub(crate) is_alone_in_slot: &'a dyn Fn(usize) -> bool,
+}
+
+/// Folds shares of `owner`, and gives the rest the expiry of its newest one. `records` are all
+/// records of the counter `key`. Deletions come first, so that a part of the result never counts
+/// twice.
 pub(crate) fn tidy(
     key: &[u8],
     records: &[LiveRecord<'_>],
-    me: NodeId,
+    owner: &Owner<'_>,
     fold: Fold,
     now: WallMs,
 ) -> Vec<Rewrite> {
     let cleared = Cleared::by(ValueKind::Counter, records.iter().copied());
     let mut shares = Vec::new();
     for (position, live) in records.iter().enumerate() {
-        if live.author == me
+        if live.author == owner.id
             && let Some(rest) = cleared.rest_of(live, now)
         {
             shares.push((position, live, rest));
@@ -55,37 +74,87 @@ pub(crate) fn tidy(
     let Some((_, newest, _)) = shares.last() else { return Vec::new() };
     let expiry = expiry_of(&newest.record.head);
 
-    // The shares before `target` are folded into it.
-    let target = match fold {
+    // The shares up to `last` become one, which continues that one.
+    let last = match fold {
         Fold::All => shares.len() - 1,
         Fold::Old => {
             let is_old = |stamp: Hlc| stamp.wall().0.saturating_add(FOLD_AFTER_MS) <= now.0;
             let old = shares.iter().take_while(|(_, live, _)| is_old(live.record.head.hlc)).count();
-            old.max(shares.len().saturating_sub(MAX_SHARES)).saturating_sub(1)
+            old.saturating_sub(2).max(shares.len().saturating_sub(MAX_SHARES + 1))
         }
     };
+    let (last_position, continued, _) = shares[last];
 
-    let mut rewrites = Vec::new();
-    let mut sums = Share::of(shares[target].1).unwrap_or_default();
-    for (number, &(position, live, rest)) in shares.iter().enumerate() {
-        if number < target
+    let mut sums = Share::of(continued).unwrap_or_default();
+    let mut folded = Vec::new();
+    let mut kept = Vec::new();
+    for (number, &(position, _, rest)) in shares.iter().enumerate() {
+        if number < last
             && let Some(up) = sums.up.checked_add(rest.up)
             && let Some(down) = sums.down.checked_add(rest.down)
         {
             sums = Share { up, down, ..sums };
-            let (head, payload) = live.emptied();
+            folded.push(position);
+        } else if number != last {
+            kept.push(position);
+        }
+    }
+
+    let mut rewrites = Vec::new();
+    if folded.is_empty() {
+        kept.push(last_position);
+    } else {
+        // The sum replaces all that is in its slot, so that slot must hold nothing else.
+        let oldest = folded.iter().copied().find(|position| (owner.is_alone_in_slot)(*position));
+        let sum_position = oldest.unwrap_or(last_position);
+        folded.push(last_position);
+        for position in folded.into_iter().filter(|position| *position != sum_position) {
+            let (head, payload) = deletion_of(&records[position], owner.start);
             rewrites.push(Rewrite { position, head, payload });
-            continue;
         }
 
+        let head = expiring_at(continued.record.head, expiry, cleared.at);
+        let mut head = continued.rewritten(head, owner.start);
+        if let Some(oldest) = oldest {
+            head = in_slot_of(&records[oldest], head, continued.start());
+        }
+        rewrites.push(Rewrite { position: sum_position, head, payload: sums.encode(key).1 });
+    }
+
+    for position in kept {
+        let live = &records[position];
         let head = expiring_at(live.record.head, expiry, cleared.at);
-        let payload =
-            if number == target { sums.encode(key).1 } else { live.record.payload.into() };
-        if head != live.record.head || payload != live.record.payload {
-            rewrites.push(Rewrite { position, head, payload });
+        if head != live.record.head {
+            let head = live.rewritten(head, owner.start);
+            rewrites.push(Rewrite { position, head, payload: live.record.payload.into() });
         }
     }
     rewrites
+}
+
+/// The record that ends a folded share, with all that its start may have added to it.
+fn deletion_of(share: &LiveRecord<'_>, start: Option<Incarnation>) -> (RecordHead, Vec<u8>) {
+    let (head, payload) = share.emptied();
+    let head = share.rewritten(head, start);
+
+    let mut lineage = Lineage::of(&head);
+    if let Some(Lineage { rank: Some((_, seq)), .. }) = &mut lineage {
+        *seq = END_OF_START.max(*seq);
+    }
+    (head.with_lineage(lineage), payload)
+}
+
+/// Moves the `head` of a sum whose newest share is from `start` to the slot of `oldest`. There it
+/// replaces the records of all earlier starts.
+fn in_slot_of(oldest: &LiveRecord<'_>, head: RecordHead, start: Incarnation) -> RecordHead {
+    let head = RecordHead { slot: oldest.record.head.slot, ..head };
+    // No floor can name an unsigned record, because its seq may still change.
+    if oldest.id == LiveRecord::UNSIGNED && oldest.start() == start {
+        return head.with_lineage(None);
+    }
+
+    let floor = oldest.version().lineage_of_reuse().floor.max((start, Seq(0)));
+    head.with_lineage(Lineage::of(&head).map(|lineage| Lineage { floor, ..lineage }))
 }
 
 fn expiry_of(head: &RecordHead) -> Option<u64> {

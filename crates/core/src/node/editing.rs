@@ -291,6 +291,11 @@ impl Node {
         let mut share_slot = None;
         if drafted.has_earlier_shares && matches!(drafted.drafts[..], [(_, None)]) {
             share_slot = writer.any_slot(ctx, Pool::SMALL);
+            // Only a single share may be continued. Another one may be part of a forgotten sum.
+            if share_slot.is_none() {
+                writer.tidy_shares(ctx, edit.key().as_bytes(), Fold::All);
+                share_slot = writer.any_slot(ctx, Pool::SMALL);
+            }
             if share_slot.is_none() {
                 let without_lineage = SlotContext { start: None, ..ctx };
                 let continued = writer.draft(without_lineage, edit, &mut clock)?.drafts;

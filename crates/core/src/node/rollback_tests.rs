@@ -392,7 +392,77 @@ fn the_shares_of_a_counter_are_bounded_and_old_ones_are_folded() {
     author.now.wall.0 += 31 * DAY_MS;
     author.restart();
     author.incr("counter", 1);
-    assert_eq!((author.counter("counter"), author.shares("counter")), (Some(101), 2));
+    assert_eq!((author.counter("counter"), author.shares("counter")), (Some(101), 3));
+}
+
+#[test]
+fn counting_after_the_restore_of_an_old_backup_keeps_every_increment() {
+    let mut author = Author::new(6, u32::MAX);
+    for by in [1, 10, 100] {
+        author.restart();
+        author.incr("counter", by);
+    }
+    let backup = author.disk.clone();
+    author.incr("counter", 1_000);
+    let mut holder = replica();
+    author.meet(&mut holder);
+
+    author.now.wall.0 += 90 * DAY_MS;
+    author.roll_back(&backup);
+    author.incr("counter", 10_000);
+    author.meet(&mut holder);
+    assert_eq!(holder.counter(&key("counter"), author.now.wall), Some(11_111));
+}
+
+/// Each increment has its own two bits of the sum, so the sum shows how often each one counts.
+#[test]
+fn folding_on_both_sides_of_a_rollback_counts_no_increment_twice() {
+    for seed in 0..sized(300, 10_000) {
+        let mut rng = Rng::new(seed);
+        let mut author = Author::new(6, 2 + rng.below(3));
+        let mut holder = replica();
+        let mut snapshots = vec![(author.disk.clone(), 0)];
+        let (mut increments, mut on_disk) = (0, 0);
+        let rollback_at = 15 + rng.below(25);
+
+        for step in 0..60 {
+            if step == rollback_at {
+                author.meet(&mut holder);
+                let (disk, then) = &snapshots[rng.below(snapshots.len() as u32) as usize];
+                author.roll_back(disk);
+                on_disk = *then;
+            }
+
+            let other = key(&format!("key-{}", rng.below(8)));
+            let by = 1 << (2 * increments);
+            let edit = match rng.below(20) {
+                0..5 => Op::Set { key: other, value: "v".into(), ttl: None },
+                5..7 => Op::Delete { key: other },
+                7..13 if increments < 30 => Op::Incr { key: key("counter"), by },
+                13 | 14 => {
+                    snapshots.push((author.disk.clone(), on_disk));
+                    continue;
+                }
+                _ => {
+                    author.now.wall.0 += u64::from(rng.below(4) / 3) * 31 * DAY_MS;
+                    author.restart();
+                    continue;
+                }
+            };
+
+            let counts = matches!(edit, Op::Incr { .. });
+            match author.edit(Edit::Lasting(edit)) {
+                Ok(_) if counts => (increments, on_disk) = (increments + 1, on_disk + by),
+                Ok(_) | Err(WriteError::QuotaExceeded { .. }) => {}
+                Err(error) => panic!("seed {seed}: {error}"),
+            }
+            assert_eq!(author.counter("counter").unwrap_or(0), on_disk.into(), "seed {seed}");
+        }
+
+        author.meet(&mut holder);
+        let sum = holder.counter(&key("counter"), author.now.wall).unwrap_or(0);
+        assert_eq!(sum & !0x0555_5555_5555_5555, 0, "seed {seed}: {sum:b}");
+    }
 }
 
 #[test]

@@ -18,7 +18,7 @@ use super::collector::Collector;
 use super::slots::{HIDDEN, HIDING, SEARCH_INTERVAL, SlotContext, end_of};
 use super::writer::ScopeWriter;
 use super::{Node, NodeId, Now, Phase, Replica, Scope};
-use crate::crdt::shares::{self, Fold, Rewrite};
+use crate::crdt::shares::{self, Fold, Owner, Rewrite};
 use crate::crdt::store::EntryIx;
 use crate::crdt::value::Subject;
 use crate::crdt::view::is_needed;
@@ -236,12 +236,14 @@ impl ScopeWriter {
         let subject = Subject { kind: ValueKind::Counter, key, member: None };
         let (slots, records) = self.records_about(ctx, &[subject]);
 
+        let is_alone_in_slot = |position: usize| self.own_records(ctx, slots[position]).len() == 1;
+        let owner = Owner { id: ctx.me, start: ctx.start, is_alone_in_slot: &is_alone_in_slot };
+
         let mut rewritten = Vec::new();
-        for rewrite in shares::tidy(key, &records, ctx.me, fold, ctx.now.wall) {
+        for rewrite in shares::tidy(key, &records, &owner, fold, ctx.now.wall) {
             let Rewrite { position, head, payload } = rewrite;
-            let own = &records[position];
-            let head = own.rewritten(RecordHead { shared: false, ..head }, ctx.start);
-            rewritten.push((slots[position], head, own.record.agent.to_owned(), payload));
+            let agent = records[position].record.agent.to_owned();
+            rewritten.push((slots[position], RecordHead { shared: false, ..head }, agent, payload));
         }
 
         for (slot, head, agent, payload) in rewritten {
