@@ -324,7 +324,7 @@ dist-check: target/dist-tools/requirements.txt ## Runs the README with each pack
 bench: ## Measures the cost of a record; BENCH (hot_path), BENCH_ARGS (--json).
 	$(CARGO) bench $(LOCKED) -p knhk-mesh-core --bench $(BENCH) -- $(BENCH_ARGS)
 
-scale: ## Runs whole nodes in virtual time, for docs/SCALE.md; SCALE="fleet [NODES]", "claims [REGION]", or either with --help.
+scale: ## Runs whole nodes in virtual time, for docs/internals/specification.md; SCALE="fleet [NODES]", "claims [REGION]", or either with --help.
 	$(CARGO) run $(LOCKED) --release -p knhk-mesh-cli --example scale -- $(or $(SCALE),claims)
 
 include labs/labs.mk release/compat.mk

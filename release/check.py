@@ -54,13 +54,16 @@ class Trial:
         return kept | {"CARGO_TARGET_DIR": str(self.target), "KNHK_MESH_PROFILE": self.profile}
 
     def install(self, source: str | Path, *, compiles: bool) -> None:
-        """Installs the Python package in a new environment, and runs both examples."""
+        """Installs the Python package in a new environment, and runs the examples."""
         python = self.work / "env/bin/python"
         run(sys.executable, "-m", "venv", "--without-pip", self.work / "env")
         pip = [sys.executable, "-m", "pip", "--python", str(python), "install", "--no-cache-dir"]
         run(*pip, source, cwd=self.work, env=self.for_a_build() if compiles else None)
         self.shell_example(python.parent)
-        code = re.findall(r"```python\n(.*?)```", README, re.S)[0]
+        for code in re.findall(r"```python\n(.*?)```", README, re.S):
+            self.python_example(python, code)
+
+    def python_example(self, python: Path, code: str) -> None:
         variables = self.for_a_user(python.parent)
         try:
             printed = run(python, "-c", code, cwd=self.work, env=variables)

@@ -31,8 +31,8 @@ def run(*command, **options):
     return done
 
 
-def example(folder):
-    return re.search(r"```python\n(.*?)```", (folder / "README.md").read_text(), re.S)[1]
+def example(folder, number):
+    return re.findall(r"```python\n(.*?)```", (folder / "README.md").read_text(), re.S)[number]
 
 
 @pytest.fixture(scope="module")
@@ -46,9 +46,11 @@ def python(tmp_path_factory):
     return python
 
 
-@pytest.mark.parametrize("folder", [ROOT, PACKAGE], ids=["project", "package"])
-def test_the_example_of_the_readme_runs_twice(python, machine, folder):
-    code = example(folder)
+@pytest.mark.parametrize(
+    "folder, number", [(ROOT, 0), (ROOT, 1), (PACKAGE, 0)], ids=["agents", "function", "package"]
+)
+def test_the_example_of_the_readme_runs_twice(python, machine, folder, number):
+    code = example(folder, number)
     expected = re.findall(r"print\(.*  # (.*)", code)
     env = machine.env | {"PATH": ""}
     first, second = (run(python, "-W", "default", "-c", code, env=env) for _ in range(2))

@@ -26,9 +26,13 @@ SYSTEMS = {
     "celery": "Celery",
     "nats": "NATS, 3 servers",
 }
+# These rows store nothing, so NATS does the same work with and without its syncs.
+UNSTORED = {"messages", "publish"}
+LESS_IS_BETTER = {"trip", "publish"}
 LEGEND = [
     "From Python. Bars are medians, and a line spans the lowest and the highest run.",
     "knhk-mesh syncs tasks and claims to disk before it answers. The others, as run here, do not.",
+    "For messages, NATS ran in two equivalent configurations, and the better one is shown.",
 ]
 STYLE = """<style>
 svg { --paper: #fff; --ink: #1f2328; --soft: #59636e; --ours: #8b7ff5; --other: #b6bec8 }
@@ -50,10 +54,21 @@ def text(x: float, y: float, words: str, style: str = "label") -> str:
     return f'<text x="{x:.0f}" y="{y:.0f}" class="{style}">{escape(words)}</text>'
 
 
+def better(row: str, one: Spread, other: Spread) -> Spread:
+    """The figure with the better median. A run without one has timed out."""
+    if one["median"] is None or other["median"] is None:
+        return other if one["median"] is None else one
+    if row in LESS_IS_BETTER:
+        return one if one["median"] <= other["median"] else other
+    return one if one["median"] >= other["median"] else other
+
+
 def find(reports: list[Report], row: str) -> tuple[int, dict[str, Spread]]:
     """Returns the number of a report and its bars. A panel never mixes two reports."""
     for number, report in enumerate(reports, 1):
         bars = {name: report[name][row] for name in SYSTEMS if row in report.get(name, {})}
+        if row in UNSTORED and "nats" in bars and row in report.get("nats-sync", {}):
+            bars["nats"] = better(row, bars["nats"], report["nats-sync"][row])
         if len(bars) > 1:
             return number, bars
     raise ValueError(f"no report compares two systems in the row `{row}`")

@@ -17,6 +17,13 @@ WIDTH, HEIGHT = 720, 400
 LEFT, RIGHT, TOP, BOTTOM = 70, 670, 40, 340
 # The vertical axis is logarithmic, from 1 ms to 100 s.
 TIME_LABELS = ["1 ms", "10 ms", "100 ms", "1 s", "10 s", "100 s"]
+STYLE = """<style>
+svg { --paper: #fff; --ink: #333; --grid: #ddd; --target: #666; --rounds: #b45309; --tree: #1d4ed8 }
+@media (prefers-color-scheme: dark) {
+  svg { --paper: #161b22; --ink: #e6edf3; --grid: #30363d }
+  svg { --target: #a5afba; --rounds: #f0a44b; --tree: #79a8ff }
+}
+</style>"""
 
 
 @dataclass(frozen=True)
@@ -24,6 +31,7 @@ class Series:
     """One line of the plot, and the flags of `sim` that measure it."""
 
     label: str
+    # The name of a variable of STYLE.
     colour: str
     flags: tuple[str, ...]
     max_nodes: int
@@ -32,11 +40,11 @@ class Series:
 SERIES = [
     Series(
         "gossip rounds alone, a silent third, 10 % loss",
-        "#b45309",
+        "rounds",
         ("--lanes", "repair", "--silent", "0.33", "--loss", "0.1"),
         100_000,
     ),
-    Series("the default delivery, no faults", "#1d4ed8", (), 1_000_000),
+    Series("the default delivery, no faults", "tree", (), 1_000_000),
 ]
 
 
@@ -61,9 +69,10 @@ def y_of(ms: int) -> float:
     return BOTTOM - (BOTTOM - TOP) * math.log10(max(ms, 1)) / (len(TIME_LABELS) - 1)
 
 
-def text(x: float, y: float, words: str, anchor: str = "middle", colour: str = "#333") -> str:
+def text(x: float, y: float, words: str, anchor: str = "middle", colour: str = "ink") -> str:
     """An SVG text element."""
-    return f'<text x="{x:.0f}" y="{y:.0f}" text-anchor="{anchor}" fill="{colour}">{words}</text>'
+    style = f"fill: var(--{colour}); text-anchor: {anchor}"
+    return f'<text x="{x:.0f}" y="{y:.0f}" style="{style}">{words}</text>'
 
 
 def axes() -> list[str]:
@@ -74,21 +83,38 @@ def axes() -> list[str]:
     ]
     for exponent, label in enumerate(TIME_LABELS):
         y = y_of(10**exponent)
-        parts.append(f'<path d="M{LEFT} {y:.0f}H{RIGHT}" stroke="#ddd"/>')
+        parts.append(f'<path d="M{LEFT} {y:.0f}H{RIGHT}" style="stroke: var(--grid)"/>')
         parts.append(text(LEFT - 18, y + 4, label, "end"))
     return parts + [text(x_of(nodes), BOTTOM + 22, f"{nodes:,}") for nodes in SIZES]
 
 
-def line(times: dict[int, int], label: str, colour: str) -> list[str]:
-    """A line with the time at each point, and its label below the last one."""
+def line(times: dict[int, int], label: str, colour: str, is_target: bool = False) -> list[str]:
+    """A line with its label and the time at each point. The times of the target stand above it,
+    and all others below, so that no line crosses them where two are close."""
     points = " ".join(f"{x_of(nodes):.0f},{y_of(ms):.0f}" for nodes, ms in times.items())
-    parts = [f'<polyline points="{points}" fill="none" stroke="{colour}" stroke-width="2"/>']
+    style = f"fill: none; stroke: var(--{colour}); stroke-width: 2"
+    parts = [f'<polyline points="{points}" style="{style}"/>']
     for nodes, ms in times.items():
         x, y = x_of(nodes), y_of(ms)
-        parts.append(f'<circle cx="{x:.0f}" cy="{y:.0f}" r="3" fill="{colour}"/>')
-        parts.append(text(x, y - 8, f"{ms:,} ms", colour=colour))
+        parts.append(f'<circle cx="{x:.0f}" cy="{y:.0f}" r="3" style="fill: var(--{colour})"/>')
+        # The first point of the target lies below that of the rounds.
+        is_above = is_target != (nodes == SIZES[0])
+        parts.append(text(x, y - 12 if is_above else y + 18, f"{ms:,} ms", colour=colour))
     last = max(times)
-    return [*parts, text(x_of(last), y_of(times[last]) + 34, label, "end", colour)]
+    return [*parts, text(x_of(last), y_of(times[last]) + 46, label, "end", colour)]
+
+
+def draw(measured: dict[Series, dict[int, int]]) -> str:
+    """The plot of the milliseconds of each series, by the number of nodes."""
+    parts = axes() + line(TARGETS, "target", "target", is_target=True)
+    for series, times in measured.items():
+        parts += line(times, series.label, series.colour)
+    head = (
+        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {HEIGHT}" '
+        'font-family="sans-serif" font-size="12">'
+    )
+    background = f'<rect width="{WIDTH}" height="{HEIGHT}" style="fill: var(--paper)"/>'
+    return "\n".join([head, STYLE, background, *parts, "</svg>\n"])
 
 
 def main() -> None:
@@ -98,17 +124,12 @@ def main() -> None:
     parser.add_argument("file", type=Path)
     parser.add_argument("--max", type=int, choices=SIZES, default=SIZES[-1])
     args = parser.parse_args()
-    parts = axes() + line(TARGETS, "target", "#777")
+
+    measured = {}
     for series in SERIES:
         sizes = [nodes for nodes in SIZES if nodes <= min(args.max, series.max_nodes)]
-        times = {nodes: measure(args.binary, series, nodes) for nodes in sizes}
-        parts += line(times, series.label, series.colour)
-    head = (
-        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {HEIGHT}" '
-        'font-family="sans-serif" font-size="12">'
-    )
-    background = f'<rect width="{WIDTH}" height="{HEIGHT}" fill="#fff"/>'
-    args.file.write_text("\n".join([head, background, *parts, "</svg>\n"]), encoding="utf-8")
+        measured[series] = {nodes: measure(args.binary, series, nodes) for nodes in sizes}
+    args.file.write_text(draw(measured), encoding="utf-8")
 
 
 if __name__ == "__main__":

@@ -4,7 +4,7 @@ import math
 import unittest
 from xml.etree import ElementTree
 
-from labs.bench.chart import BAR_WIDTH, PANELS, draw
+from labs.bench.chart import BAR_WIDTH, PANELS, draw, find
 from labs.bench.comparison import Comparison, Figure
 
 
@@ -24,6 +24,11 @@ class ChartTest(unittest.TestCase):
         widths = [float(bar.get("width")) for bar in svg.findall("{*}rect")[1:4]]
         self.assertEqual(widths, [BAR_WIDTH / 2, BAR_WIDTH / 4, 0])
         self.assertLessEqual({"2,000", "1,000", "timeout", "[1] <A & B>"}, set(svg.itertext()))
+
+    def test_nats_is_shown_with_its_best_run_that_does_the_same_work(self):
+        reports = [report({"knhk": [5], "nats": [2], "nats-sync": [3]})]
+        rows = ["messages", "publish", "claims-64"]
+        self.assertEqual([find(reports, row)[1]["nats"]["median"] for row in rows], [3, 2, 2])
 
     def test_systems_of_different_runs_are_not_compared(self):
         with self.assertRaisesRegex(ValueError, "no report compares two systems"):

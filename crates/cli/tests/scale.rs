@@ -1,4 +1,4 @@
-//! The measurements of `docs/SCALE.md`, at small sizes.
+//! The measurements of `docs/internals/specification.md`, at small sizes.
 #![allow(clippy::print_stdout, reason = "figures for whoever runs it with --nocapture")]
 
 #[path = "../examples/scale/claims.rs"]

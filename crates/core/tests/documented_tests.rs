@@ -30,7 +30,7 @@ fn the_tests_that_documents_name_exist() {
     let mut files = Vec::new();
     rust_files(&root.join("crates"), &mut files);
     let code: String = files.iter().map(|file| fs::read_to_string(file).unwrap()).collect();
-    for document in ["docs/TESTING.md", "docs/internals/threats.md"] {
+    for document in ["docs/GUARANTEES.md", "docs/internals/threats.md"] {
         let text = fs::read_to_string(root.join(document)).unwrap();
         let missing: Vec<&str> =
             named(&text).filter(|name| !code.contains(&format!("fn {name}("))).collect();

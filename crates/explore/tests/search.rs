@@ -38,6 +38,18 @@ fn the_manual_has_the_sentence_of_each_rule() {
 }
 
 #[test]
+fn the_page_of_guarantees_names_only_rules_that_exist() {
+    let page = include_str!("../../../docs/GUARANTEES.md");
+    let mut named = Vec::from_iter(page.split('`').skip(1).step_by(2));
+    named.retain(|name| name.chars().all(|letter| letter.is_ascii_uppercase() || letter == '_'));
+
+    assert!(!named.is_empty());
+    for name in named {
+        assert!(rules::ALL.iter().any(|rule| rule.name == name), "{name}");
+    }
+}
+
+#[test]
 fn each_rule_has_a_planted_fault() {
     let patch = concat!(
         include_str!("../planted/core.patch"),
