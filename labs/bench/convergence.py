@@ -100,8 +100,7 @@ def line(times: dict[int, int], label: str, colour: str, is_target: bool = False
         # The first point of the target lies below that of the rounds.
         is_above = is_target != (nodes == SIZES[0])
         parts.append(text(x, y - 12 if is_above else y + 18, f"{ms:,} ms", colour=colour))
-    last = max(times)
-    return [*parts, text(x_of(last), y_of(times[last]) + 46, label, "end", colour)]
+    return [*parts, text(RIGHT, y_of(times[max(times)]) + 46, label, "end", colour)]
 
 
 def draw(measured: dict[Series, dict[int, int]]) -> str:
