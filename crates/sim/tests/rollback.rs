@@ -99,6 +99,31 @@ fn peers_return_what_a_full_node_replaces_unseen_and_a_lost_share_is_reported() 
 }
 
 #[test]
+fn forgotten_increments_of_a_share_that_a_full_node_folds_are_reported() {
+    let (mut world, _) = with_backup(3);
+    use_slots(&mut world, 1);
+    write_all(&mut world, &[incr("sold", 1)]);
+    world.kill(AUTHOR);
+    world.restart(AUTHOR, true, &[HOLDER]);
+    use_slots(&mut world, 1);
+    world.run_for(seconds(10));
+    write_all(&mut world, &[incr("sold", 10)]);
+    let backup = world.disk(AUTHOR);
+    write_all(&mut world, &[incr("sold", 100)]);
+
+    restore(&mut world, backup);
+    use_slots(&mut world, 1);
+    write_all(&mut world, &[incr("sold", 1_000)]);
+    world.restart(HOLDER, true, &[AUTHOR]);
+    world.run_for(seconds(5));
+    agree_within(&mut world, seconds(10));
+
+    let store = world.node(HOLDER).store(Scope::Mesh);
+    assert_eq!(store.counter(&key("sold"), world.clock().wall), Some(1_011));
+    assert_eq!(world.node(AUTHOR).rollback().unwrap().lost_keys, ["sold"]);
+}
+
+#[test]
 fn the_increment_of_a_full_node_spares_the_other_record_in_the_slot_of_its_share() {
     let (mut world, backup) = with_backup(3);
     use_slots(&mut world, 1);

@@ -2,7 +2,7 @@
 //! the share of another, because it may have forgotten increments of that one. So the author has to
 //! keep these shares few, and let them expire together with its newest one.
 //!
-//! Folding must count no increment twice, even if the author's disk has gone back in time:
+//! Folding should count no increment twice, even if the author's disk has gone back in time:
 //!
 //! - The sum takes the slot of the oldest share. The history that the author has forgotten knows
 //!   that share too, so if both histories fold it, one sum replaces the other.
@@ -24,11 +24,13 @@ const MAX_SHARES: usize = 32;
 /// The unit of a time to live.
 const TTL_UNIT_MS: u64 = 100;
 /// The rank of a folded share's deletion within its start. A floor can still name it.
-const END_OF_START: Seq = Seq(u32::MAX as u64 - 2);
+pub(crate) const END_OF_START: Seq = Seq(u32::MAX as u64 - 2);
 
 /// Which shares to fold.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fold {
+    /// Only those beyond the limit, because the sum could replace a forgotten record.
+    Excess,
     /// The old ones, and those beyond the limit.
     Old,
     /// All, because their slots are needed.
@@ -75,12 +77,14 @@ pub(crate) fn tidy(
     let expiry = expiry_of(&newest.record.head);
 
     // The shares up to `last` become one, which continues that one.
+    let excess = shares.len().saturating_sub(MAX_SHARES + 1);
     let last = match fold {
+        Fold::Excess => excess,
         Fold::All => shares.len() - 1,
         Fold::Old => {
             let is_old = |stamp: Hlc| stamp.wall().0.saturating_add(FOLD_AFTER_MS) <= now.0;
             let old = shares.iter().take_while(|(_, live, _)| is_old(live.record.head.hlc)).count();
-            old.saturating_sub(2).max(shares.len().saturating_sub(MAX_SHARES + 1))
+            old.saturating_sub(2).max(excess)
         }
     };
     let (last_position, continued, _) = shares[last];

@@ -310,17 +310,22 @@ impl Node {
 
         let key = edit.key();
         let mut seq = None;
+        let mut taken = Vec::new();
         for (number, (draft, previous)) in (1..).zip(&drafted.drafts) {
+            // An earlier draft may have freed this slot by folding a counter, and taken it.
+            let previous = previous.as_ref().filter(|it| !taken.contains(&it.slot));
             let place = match share_slot {
                 Some(slot) => (slot, writer.lineage_in(ctx, slot)),
-                None => {
-                    writer.place(ctx, draft, previous.as_ref(), is_limited.then_some(&agent))?
-                }
+                None => writer.place(ctx, draft, previous, is_limited.then_some(&agent))?,
             };
             if let Some(Previous { slot, emptied: Some((head, payload)), .. }) = previous
                 && *slot != place.0
             {
                 writer.push(*slot, head, &agent, payload, None, ctx.now);
+            }
+
+            if number < drafted.drafts.len() {
+                taken.push(place.0);
             }
 
             let trace = sink.trace_write(id, scope, draft.payload.len());
@@ -330,7 +335,8 @@ impl Node {
 
         let expires = drafted.do_shares_expire || matches!(edit, Edit::Expiring(..));
         if drafted.has_earlier_shares && (share_slot.is_some() || expires) {
-            writer.tidy_shares(ctx, key.as_bytes(), Fold::Old);
+            let fold = if writer.slots.may_lack_records(ctx) { Fold::Excess } else { Fold::Old };
+            writer.tidy_shares(ctx, key.as_bytes(), fold);
         }
         if let Some(slot) = share_slot {
             writer.tidy.note_further_share(slot);

@@ -23,6 +23,7 @@ use super::twin::Displaced;
 use super::{Node, Now, Phase, Scope};
 use crate::admission::CATALOGUE;
 use crate::codec::{Reader, Writer};
+use crate::crdt::shares::END_OF_START;
 use crate::crdt::value::Subject;
 use crate::crdt::version::Version;
 use crate::crdt::{LiveRecord, ValueKind};
@@ -150,6 +151,11 @@ fn may_displace(new: &Version<'_>, record: &Record<'_>, old: &LiveRecord<'_>) ->
     let Some(subject) = old.subject() else { return false };
     if new.names(&old.version()) {
         return false;
+    }
+
+    // The deletion of a folded share also replaces versions that are not in the sum.
+    if record.head.tombstone && new.rank().1 == END_OF_START {
+        return true;
     }
 
     // With a lineage, a part of a value that accumulates replaces only that of the same start.

@@ -98,6 +98,17 @@ impl Author {
         author
     }
 
+    /// A new node with another key.
+    fn neighbour(&self) -> Self {
+        let signer = Box::new(Keypair::from_secret(&[3; 32]));
+        let restored = Restored { new_key: true, ..Restored::default() };
+        let node = Node::new(settings(), signer, &restored, 1, self.now);
+
+        let mut other = Author { node, disk: Disk::default(), tuning: self.tuning, now: self.now };
+        other.wait(10);
+        other
+    }
+
     fn restart(&mut self) {
         self.roll_back(&self.disk.clone());
     }
@@ -389,10 +400,16 @@ fn the_shares_of_a_counter_are_bounded_and_old_ones_are_folded() {
         author.restart();
     }
 
+    // Age alone folds nothing while a member may hold a forgotten record in one of those slots.
     author.now.wall.0 += 31 * DAY_MS;
     author.restart();
     author.incr("counter", 1);
-    assert_eq!((author.counter("counter"), author.shares("counter")), (Some(101), 3));
+    assert_eq!((author.counter("counter"), author.shares("counter")), (Some(101), 33));
+
+    author.restart();
+    author.settle();
+    author.incr("counter", 1);
+    assert_eq!((author.counter("counter"), author.shares("counter")), (Some(102), 4));
 }
 
 #[test]
@@ -446,6 +463,9 @@ fn folding_on_both_sides_of_a_rollback_counts_no_increment_twice() {
                 _ => {
                     author.now.wall.0 += u64::from(rng.below(4) / 3) * 31 * DAY_MS;
                     author.restart();
+                    if step < rollback_at {
+                        author.settle();
+                    }
                     continue;
                 }
             };
@@ -515,6 +535,26 @@ fn the_shares_of_earlier_starts_cost_no_key() {
 }
 
 #[test]
+fn a_full_node_deletes_its_counter_and_another_node_s_value_of_the_same_key() {
+    let mut author = Author::new(6, 2);
+    author.incr("key", 1);
+    author.restart();
+    author.incr("key", 1);
+    author.set("third slot").unwrap();
+    author.set("last slot").unwrap();
+
+    let mut other = author.neighbour();
+    other.set("key").unwrap();
+    author.learn(other.store());
+    author.wait(100);
+    assert!(author.store().get(&key("key"), author.now.wall).is_some());
+
+    author.edit(Edit::Clear(key("key"))).unwrap();
+    let keys = Vec::from_iter(shown(author.store(), author.now.wall).into_keys());
+    assert_eq!(keys, ["last slot", "third slot"].map(key));
+}
+
+#[test]
 fn a_value_that_a_third_one_pushes_out_of_its_slot_is_reported() {
     let mut author = Author::new(6, 1);
     let snapshot = author.disk.clone();
@@ -525,11 +565,7 @@ fn a_value_that_a_third_one_pushes_out_of_its_slot_is_reported() {
         author.meet(holder);
     }
 
-    let mut reader = Author::new(6, 1);
-    let signer = Box::new(Keypair::from_secret(&[3; 32]));
-    let restored = Restored { new_key: true, ..Restored::default() };
-    reader.node = Node::new(settings(), signer, &restored, 1, author.now);
-    reader.now = author.now;
+    let mut reader = author.neighbour();
     for holder in &holders {
         assert_eq!(reader.node.dropped_records(), None);
         reader.learn(holder);
