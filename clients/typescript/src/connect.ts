@@ -61,9 +61,9 @@ export async function connect(
     requireList("skills", skills);
     signal?.throwIfAborted();
     const reconnect = ms(options.reconnect ?? 30_000);
-    const found = url ? undefined : findNode(options.dataDir, options.start ?? false);
-    const address = makeAddress(found && (await abortable(found, signal)), url || undefined, token);
     const warn = options.onWarning ?? emitWarning;
+    const found = url ? undefined : findNode(options.dataDir, options.start ?? false, warn);
+    const address = makeAddress(found && (await abortable(found, signal)), url || undefined, token);
     const workersWait = options.reconnect === undefined;
     const client = new Client({ address, reconnect, workersWait, query: { agent, scope } }, warn);
     const session = new Session(client, agent, skills, options.handleSignals ?? true);

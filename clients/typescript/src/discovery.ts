@@ -16,7 +16,11 @@ const variable = (name: string): string | undefined => process.env[name] || unde
 const uid = (): number | undefined => process.getuid?.();
 
 /** Returns the socket of the node. */
-export async function findNode(dataDir: string | undefined, start: boolean): Promise<string> {
+export async function findNode(
+    dataDir: string | undefined,
+    start: boolean,
+    warn: (text: string) => void,
+): Promise<string> {
     const named = variable("KNHK_MESH_CONTROL_SOCKET");
     dataDir ||= variable("KNHK_MESH_DATA_DIR");
     let folder = resolve(dataDir ?? defaultDataDir());
@@ -24,6 +28,12 @@ export async function findNode(dataDir: string | undefined, start: boolean): Pro
     if (await listens(path)) return path;
     if (!named && !dataDir) {
         const only = await onlyNode(start);
+        if (only && hasNode(folder) && !follow(path).includes(only)) {
+            warn(
+                `the node in ${folder} does not run, so this uses the one at ${only}, ` +
+                    "which may be in another mesh. Select a node with `dataDir`",
+            );
+        }
         if (only) return only;
         folder = folderToStart(folder);
         path = join(folder, SOCKET);

@@ -25,6 +25,19 @@ function bare({ env: { PATH, HOME, KNHK_MESH_BIND } }, work) {
     return withEnvironment({ PATH, HOME, TMPDIR: HOME, KNHK_MESH_BIND }, work);
 }
 
+scenario("another node than the stopped usual one is named", 0, async ({ machine }) => {
+    const ada = await machine().up("ada");
+    await ada.run("down");
+    ada.spawn(["dev", "--agents", "2"]);
+
+    const warnings = [];
+    await withEnvironment(ada.env, async () => {
+        const onWarning = (text) => warnings.push(text);
+        await eventually(() => use({ onWarning }, (it) => it.status()));
+    });
+    assert.match(warnings[0], /does not run, so this uses the one at/);
+});
+
 scenario("the only node is found", 0, async ({ machine }) => {
     const ada = machine();
     await withEnvironment(ada.env, async () => {

@@ -1,6 +1,7 @@
 """Finds the node of this machine as the command line does (docs/CLI.md), and starts it."""
 
 import json
+import logging
 import os
 import shutil
 import socket
@@ -30,6 +31,13 @@ def find(data_dir: str | Path | None, start: bool) -> Path:
         return path
     if not named and not data_dir:
         if only := _only_node(start):
+            if _has_node(folder) and only != path.resolve():
+                logging.getLogger("knhk_mesh").warning(
+                    "the node in %s does not run, so this uses the one at %s, which may be in "
+                    "another mesh. Select a node with data_dir=",
+                    folder,
+                    only,
+                )
             return only
         folder = _folder_to_start(folder)
         path = folder / SOCKET

@@ -275,8 +275,8 @@ fn what_is_next(contents: Option<Contents>, start: &str, recover: &str) -> Strin
              and claim again:"
         }
         false => {
-            "Only if it was the only voter, or most of the voters were lost too, run this once: on \
-             an admin, on the node that has operator.key, or on any with --key and a copy of it:"
+            "Start the other members too. Only if claims and tasks still fail a minute \
+             later, run this once. It needs an admin, or operator.key in the folder or with --key:"
         }
     };
     format!("\nStart the node:\n\n  {start}\n\n{when}\n\n  {recover}\n\n{files}{claims}\n")
