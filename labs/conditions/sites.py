@@ -110,8 +110,7 @@ class Sites:
         mesh.members = [*mesh.members, node]
         status = node.json("status")
         place = [status.get(field) for field in ("name", "region", "zone")]
-        # The status of 0.1.3 has no zone.
-        if place != [node.name, region, None if self.is_released else zone]:
+        if place != [node.name, region, zone]:
             raise Failed(f"the unit has started {node.name} as {place}")
 
     def _has_voters(self) -> bool:
