@@ -21,6 +21,7 @@ use super::slots::{HIDDEN, HIDING, Pool, SEARCH_INTERVAL, SlotContext, SlotUse, 
 use super::writer::ScopeWriter;
 use crate::crdt::LiveRecord;
 use crate::crdt::op::MAX_VALUE;
+use crate::crdt::store::EntryIx;
 use crate::crdt::view::is_needed;
 use crate::error::WriteError;
 use crate::frame::{Lineage, RecordHead, SlotId};
@@ -106,6 +107,18 @@ impl ScopeWriter {
             max_value: if ctx.is_wide || pools == Pool::SMALL { max_value } else { MAX_VALUE },
             returning: returning.map(Iterator::count).sum(),
         })
+    }
+
+    /// Updates the slots of own records that peers have sent. A disk that has gone back in time may
+    /// have a deletion there, and the slot would be reused before the value's retention is over.
+    pub(super) fn note_recovered(&mut self, ctx: SlotContext<'_>, entries: &[EntryIx]) {
+        for &entry in entries {
+            if let Some((slot, recovered)) = ctx.store.slot_and_record(entry)
+                && self.own_record(ctx, slot).is_some_and(|newest| newest.is(&recovered))
+            {
+                self.slots.set_end(slot, end_of(&recovered.record.head, ctx.now.wall));
+            }
+        }
     }
 
     /// The lineage of a record that takes `slot` for a new subject. It replaces what is there.

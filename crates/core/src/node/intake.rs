@@ -259,6 +259,8 @@ impl Node {
 
         if author == self.id() {
             self.store_recovered(scope, &changed, sink);
+            let (writer, ctx) = self.writer_and_context(now, scope);
+            writer.note_recovered(ctx, &changed);
         } else {
             sink.keep(message.bytes());
         }

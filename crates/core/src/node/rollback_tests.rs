@@ -340,6 +340,31 @@ fn writing_to_both_records_of_a_slot_pushes_out_no_forgotten_one() {
 }
 
 #[test]
+fn a_forgotten_value_that_another_node_hides_keeps_its_slot() {
+    let mut author = Author::new(6, 2);
+    let mut count = 0;
+    while author.set(&format!("old-{count}")).is_ok() {
+        count += 1;
+    }
+    author.edit(Edit::Lasting(Op::Delete { key: key("old-0") })).unwrap();
+    let snapshot = author.disk.clone();
+    author.wait(20_000);
+    author.set("in the slot of old-0").unwrap();
+    author.edit(Edit::Lasting(Op::Delete { key: key("old-1") })).unwrap();
+    let mut other = author.neighbour();
+    other.learn(author.store());
+    other.set("in the slot of old-0").unwrap();
+
+    author.roll_back(&snapshot);
+    author.learn(other.store());
+    author.set("in the slot of old-1").unwrap();
+
+    // The value has to come back if the other node is frozen.
+    let records = author.store().live_records(ValueKind::Lww, b"in the slot of old-0");
+    assert_eq!(records.len(), 2);
+}
+
+#[test]
 fn such_histories_lose_writes_before_version_6() {
     assert!((0..20).any(|seed| !keeps_everything(seed, 5)));
 }
