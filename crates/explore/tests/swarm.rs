@@ -390,3 +390,28 @@ async fn wake_ups() -> u64 {
     sleep(300 * SECOND).await;
     count() - before
 }
+
+simulated!(updates_go_on_after_one_with_a_clock_that_was_ahead, 3, after_a_wrong_clock);
+async fn after_a_wrong_clock() {
+    let cluster = three_nodes().await;
+    let append = |number: usize, word: &'static str| {
+        cluster.node(number).call(move |mesh| async move {
+            let updating = mesh.update_with("plan", |old| async move {
+                [&old.unwrap_or_default()[..], word.as_bytes()].concat()
+            });
+            updating.await
+        })
+    };
+
+    append(2, "a").await.unwrap();
+    cluster.node(1).machine.set_clock_offset(7_200_000);
+    let ahead = append(1, "b").await.unwrap();
+    cluster.node(1).machine.set_clock_offset(0);
+    sleep(10 * SECOND).await;
+
+    let next = append(2, "c").await.unwrap();
+    assert!(next.hlc < ahead.hlc);
+    append(0, "d").await.unwrap();
+    let plan = cluster.node(0).call(|mesh| async move { mesh.get("plan").await }).await;
+    assert_eq!(plan.unwrap().unwrap().value, "abcd");
+}

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   update:KEY#lock-NONCE     one for each node that waits; the lowest fence has the lock
-//!   update:KEY#version-TIME   done; the last write's timestamp, for which the next holder waits
+//!   update:KEY#version-...    done; the last write's timestamp and hash, for the next holder
 //! ```
 
 use std::fmt;
@@ -16,7 +16,7 @@ use knhk_mesh_core::error::WriteError;
 use knhk_mesh_core::frame::header::MAX_AHEAD;
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::messages::Receipt;
-use knhk_mesh_core::time::Hlc;
+use knhk_mesh_core::time::{Hlc, WallMs};
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -187,10 +187,9 @@ impl Mesh {
 
         let reading = async {
             let versions = self.until_first(prefix, fence, end).await?;
-            let newest =
-                versions.iter().filter_map(|it| Some((time_of(it)?, it.holder.node))).max();
-            if let Some((time, author)) = newest {
-                self.until_version(key, time, NodeId(author), end).await?;
+            // Fences give the order, because a timestamp may be from a clock that was ahead.
+            if let Some(newest) = versions.iter().max_by_key(|it| it.fence).and_then(Version::of) {
+                self.until_version(key, newest, end).await?;
             }
 
             let read = self.look_up(key, |store, key, now| {
@@ -224,7 +223,7 @@ impl Mesh {
             // has just ended, it has the version of that lock.
             let leases = self.retry_at_leader(|| boxed(client.leases(region, prefix))).await?;
             let (versions, locks): (Vec<_>, Vec<_>) =
-                leases.into_iter().partition(|lease| time_of(lease).is_some());
+                leases.into_iter().partition(|lease| Version::of(lease).is_some());
             if locks.iter().all(|lock| lock.fence != fence) {
                 return Err(LockedUpdateError::Interrupted);
             }
@@ -248,14 +247,14 @@ impl Mesh {
         }
     }
 
-    /// Waits until this node has the write of `author` with the timestamp `time`, or a later one.
+    /// Waits until this node has that write, or a later one.
     async fn until_version(
         &self,
         key: &Key,
-        time: Hlc,
-        author: NodeId,
+        version: Version,
         end: Instant,
     ) -> Result<(), LockedUpdateError> {
+        let Version { author, time, .. } = version;
         let scope = self.scope;
         let mut changes = self.watch(key).await?;
         let began = Instant::now();
@@ -263,11 +262,14 @@ impl Mesh {
             let key = key.clone();
             let state = self.query(move |view| {
                 let store = view.node.store(scope);
+                let now = view.mesh_time();
+                let shown = store.get(&key, now);
                 let has_version =
-                    store.last_write(ValueKind::Lww, &key).is_some_and(|it| it.1 >= time);
+                    store.last_write(ValueKind::Lww, &key).is_some_and(|it| it.1 >= time)
+                        || shown.as_ref().is_some_and(|entry| version.is_lowered_to(entry, now));
                 let has_later_frame =
                     store.head(&author).is_some_and(|it| it.fields.hlc_max >= time);
-                let may_be_freed = has_later_frame && store.get(&key, view.mesh_time()).is_none();
+                let may_be_freed = has_later_frame && shown.is_none();
                 (has_version, may_be_freed, is_behind(view))
             });
             let (has_version, may_be_freed, is_behind) = state.await?;
@@ -325,10 +327,38 @@ fn prefix_of(key: &Key) -> String {
     format!("update:{text}#")
 }
 
-/// The timestamp in the claim of a version; `None` for a lock.
-fn time_of(lease: &Lease) -> Option<Hlc> {
-    let (_, time) = lease.name.text.rsplit_once("#version-")?;
-    u64::from_str_radix(time, 16).ok().map(Hlc)
+/// The write of an update, as its claim names it.
+#[derive(Clone, Copy)]
+struct Version {
+    author: NodeId,
+    time: Hlc,
+    hash: u64,
+}
+
+impl Version {
+    /// `None` for a lock.
+    fn of(lease: &Lease) -> Option<Self> {
+        let (_, numbers) = lease.name.text.rsplit_once("#version-")?;
+        let (time, hash) = numbers.split_once('-')?;
+        Some(Version {
+            author: NodeId(lease.holder.node),
+            time: Hlc(u64::from_str_radix(time, 16).ok()?),
+            hash: u64::from_str_radix(hash, 16).ok()?,
+        })
+    }
+
+    /// Whether `entry` is this write with an earlier timestamp. A node lowers those that it has
+    /// made while its clock was ahead (ADR 0113).
+    fn is_lowered_to(self, entry: &Entry, now: WallMs) -> bool {
+        // An earlier write of the same bytes looks alike. That does no harm, unless the awaited one
+        // is so little ahead that it stays there, and would win over the next write.
+        let may_win = self.time.wall() >= now && self.time.ahead_of(now) <= 2 * MAX_AHEAD;
+        !may_win && entry.author == self.author && hash_of(&entry.value) == self.hash
+    }
+}
+
+fn hash_of(value: &[u8]) -> u64 {
+    blake3::hash(value).as_bytes().first_chunk().copied().map_or(0, u64::from_le_bytes)
 }
 
 /// A lock that a task renews until it is taken back or dropped.
@@ -419,9 +449,10 @@ impl LockedUpdate {
         // this node's clock is ahead. So it is made only while enough of the lease is left.
         let deadline = lock.deadline();
         let may_write = move || deadline.as_ref().is_some_and(|it| it.left() > MAX_AHEAD);
+        let hash = hash_of(&value);
         let writing = async {
             let receipt = mesh.write_if_unchanged(key, entry, value, ttl, may_write).await?;
-            let name = format!("{prefix}version-{:016x}", receipt.hlc.0);
+            let name = format!("{prefix}version-{:016x}-{hash:016x}", receipt.hlc.0);
             mesh.confirm(&name).await.map_err(|_| LockedUpdateError::Unconfirmed)?;
             Ok::<_, LockedUpdateError>((receipt, name))
         };
@@ -533,7 +564,7 @@ mod tests {
 
         assert_eq!(prefixes[1], "update:plan/3#");
         for prefix in &prefixes {
-            assert!(format!("{prefix}version-{:016x}", u64::MAX).len() <= 255);
+            assert!(format!("{prefix}version-{0:016x}-{0:016x}", u64::MAX).len() <= 255);
             assert_eq!(prefixes.iter().filter(|other| other.starts_with(prefix)).count(), 1);
         }
     }
