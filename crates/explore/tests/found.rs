@@ -10,6 +10,7 @@ use knhk_mesh_explore::cluster::Cluster;
 use knhk_mesh_explore::network::LineFault;
 use knhk_mesh_explore::node::Node;
 use knhk_mesh_explore::plan::Layout;
+use knhk_mesh_machine::DiskFault;
 use tokio::time::{sleep, timeout};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -91,6 +92,31 @@ async fn power_cut_after_deletion() {
     set(deleter, "other").await;
 
     drop(down);
+    cluster.until_converged().await;
+    assert!(!has(deleter, "deleted").await);
+}
+
+simulated!(a_failing_disk_revives_no_deleted_value, 2, retention_ends_beside_failing_disk);
+async fn retention_ends_beside_failing_disk() {
+    let cluster = Cluster::start(Layout { retention: Some(4 * SECOND), ..Layout::of(2) }).await;
+    let [deleter, author] = [0, 1].map(|number| cluster.node(number));
+    set(author, "deleted").await;
+    cluster.until_converged().await;
+    author.machine.set_disk_fault(Some(DiskFault::Failing));
+    author.call(|mesh| async move { mesh.set("refused", "").await }).await.unwrap_err();
+    deleter.call(|mesh| async move { mesh.delete("deleted").await }).await.unwrap();
+
+    // After this, the deleter stores no records of others for 30 s.
+    deleter.machine.set_disk_fault(Some(DiskFault::Full));
+    author.call(|mesh| async move { mesh.set("refused", "again").await }).await.unwrap_err();
+    sleep(SECOND).await;
+    deleter.machine.set_disk_fault(None);
+    sleep(25 * SECOND).await;
+    set(deleter, "other").await;
+
+    author.cut_power();
+    deleter.cut_power();
+    author.machine.set_disk_fault(None);
     cluster.until_converged().await;
     assert!(!has(deleter, "deleted").await);
 }
@@ -187,7 +213,7 @@ async fn deletion_not_stored() {
         .await
         .unwrap();
     sleep(SECOND).await;
-    node.machine.set_disk_fault(Some(knhk_mesh_machine::DiskFault::Failing));
+    node.machine.set_disk_fault(Some(DiskFault::Failing));
     node.call(|mesh| async move { mesh.delete_file("file").await }).await.unwrap_err();
     sleep(10 * SECOND).await;
 

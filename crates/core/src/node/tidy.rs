@@ -293,7 +293,7 @@ impl ScopeWriter {
         }
     }
 
-    fn drop_hidden_values(&mut self, ctx: SlotContext<'_>, is_time_confirmed: bool) {
+    fn drop_hidden_values(&mut self, ctx: SlotContext<'_>, may_end_retention: bool) {
         let (batch_size, pause) = DROP_BATCH;
         self.tidy.resume = ctx.now.mono + pause;
         let mut reads = 0;
@@ -312,8 +312,8 @@ impl ScopeWriter {
             let is_over = match self.visibility(ctx, slot, &own, &mut reads) {
                 Visibility::Obsolete => true,
                 Visibility::HiddenByOthers => {
-                    let is_verified = is_time_confirmed && ctx.verified == ctx.now.wall;
-                    self.slots.retain(slot, ctx.now.wall) >= ctx.tuning.retention && is_verified
+                    let may_end = may_end_retention && ctx.verified == ctx.now.wall;
+                    self.slots.retain(slot, ctx.now.wall) >= ctx.tuning.retention && may_end
                 }
                 Visibility::Shown => false,
             };
@@ -365,14 +365,21 @@ impl Node {
                 self.begin_collection(now, scope, sink);
                 self.release_erasures(now, scope, sink);
                 self.forget_agreements(scope);
+                // A node without writes learns from an empty batch that its disk works again.
+                if self.writer.has_disk_failed {
+                    self.persist(Vec::new(), Vec::new(), sink);
+                }
             }
             self.obey_erasures(now, scope);
             self.erase_hidden(now, scope, sink);
             let (writer, ctx) = self.writer_and_context(now, scope);
             writer.search(ctx);
         }
+        // Others free their deletion once a value is dropped. If the disk still had that value, it
+        // would return at the next start.
+        let may_end_retention = is_time_confirmed && !self.writer.has_disk_failed;
         let (writer, ctx) = self.writer_and_context(now, scope);
-        writer.drop_hidden_values(ctx, is_time_confirmed);
+        writer.drop_hidden_values(ctx, may_end_retention);
         writer.drop_expired_values(ctx);
         self.sign_pending(now, sink);
         self.continue_collection(now, scope, sink);

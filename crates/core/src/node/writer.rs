@@ -59,6 +59,8 @@ pub(super) struct Writer {
     /// Batches that are being written to disk, oldest first.
     storing: VecDeque<Storing>,
     next_persist: u64,
+    /// Whether the disk has refused the last batch.
+    pub(super) has_disk_failed: bool,
     /// Whether the incarnation is being written to disk.
     incarnation_sent: bool,
     /// The earliest time to write the incarnation to disk.
@@ -204,6 +206,7 @@ impl Writer {
             clock: Clock::default(),
             storing: VecDeque::new(),
             next_persist: 0,
+            has_disk_failed: false,
             incarnation_sent: false,
             send_incarnation_at: Time::ZERO,
             recovered: Vec::new(),
@@ -465,6 +468,7 @@ impl Node {
         result: &Result<(), StoreFault>,
         sink: &mut dyn Sink,
     ) {
+        self.writer.has_disk_failed = result.is_err();
         while self.writer.storing.front().is_some_and(|s| s.id <= id) {
             let Some(stored) = self.writer.storing.pop_front() else { break };
             for (write, receipt) in stored.writes {
