@@ -77,6 +77,11 @@ impl Losses {
         *time = backed_up.min(*time);
     }
 
+    /// The number of contents that neither a disk nor a backup has.
+    pub(crate) fn destroyed_contents(&self) -> u64 {
+        self.0.lock().contents.values().filter(|backed_up| backed_up.is_zero()).count() as u64
+    }
+
     /// Whether the bytes of a file, body, result or checkpoint have to stay.
     pub(crate) fn must_keep_content(&self, number: u64, ack: Option<Ack>) -> bool {
         match self.0.lock().contents.get(&number) {

@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use crate::cluster::Cluster;
+use crate::losses::Losses;
 use crate::node::Node;
 use crate::random::{any_of, chance, next_number};
 use crate::report::RECOVERIES;
@@ -30,8 +31,8 @@ async fn maybe_interrupted<T>(node: &Node, repair: impl Future<Output = T>) -> T
     if chance(0.25) { tokio::join!(node.interrupt(), repair).1 } else { repair.await }
 }
 
-/// Returns the path of a complete backup, and when that began.
-pub(crate) async fn back_up(node: &Node) -> (PathBuf, Duration) {
+/// Returns the path of a backup with all contents that still exist, and when that began.
+pub(crate) async fn back_up(node: &Node, losses: &Losses) -> (PathBuf, Duration) {
     let attempt = || async {
         let began = now();
         let path = PathBuf::from(format!("backup-{}", next_number()));
@@ -40,7 +41,7 @@ pub(crate) async fn back_up(node: &Node) -> (PathBuf, Duration) {
         let written = node.call(|mesh| async move { mesh.back_up_with(to, Keys::Included).await });
         let contents = written.await?;
         note!("backup of {node}: {contents:?}");
-        if contents.claims.is_none() || contents.files_missing > 0 {
+        if contents.claims.is_none() || contents.files_missing > losses.destroyed_contents() {
             return Err(format!("the backup of {node} is incomplete"));
         }
         if chance(0.3) {
