@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use knhk_mesh::{LockedUpdateError, Mesh};
+use knhk_mesh::{LockedUpdateError, Mesh, Receipt};
 use knhk_mesh_explore::cluster::Cluster;
 use knhk_mesh_explore::network::{LineFault, LineGuard};
 use knhk_mesh_explore::node::Node;
@@ -391,27 +391,61 @@ async fn wake_ups() -> u64 {
     count() - before
 }
 
+async fn append_word(node: &Node, word: &'static str) -> Result<Receipt, String> {
+    let appending = node.call(move |mesh| async move {
+        let updating = mesh.update_with("plan", |old| async move {
+            [&old.unwrap_or_default()[..], word.as_bytes()].concat()
+        });
+        updating.await
+    });
+    appending.await
+}
+
 simulated!(updates_go_on_after_one_with_a_clock_that_was_ahead, 3, after_a_wrong_clock);
 async fn after_a_wrong_clock() {
     let cluster = three_nodes().await;
-    let append = |number: usize, word: &'static str| {
-        cluster.node(number).call(move |mesh| async move {
-            let updating = mesh.update_with("plan", |old| async move {
-                [&old.unwrap_or_default()[..], word.as_bytes()].concat()
-            });
-            updating.await
-        })
-    };
-
-    append(2, "a").await.unwrap();
+    append_word(cluster.node(2), "a").await.unwrap();
     cluster.node(1).machine.set_clock_offset(7_200_000);
-    let ahead = append(1, "b").await.unwrap();
+    let ahead = append_word(cluster.node(1), "b").await.unwrap();
     cluster.node(1).machine.set_clock_offset(0);
     sleep(10 * SECOND).await;
 
-    let next = append(2, "c").await.unwrap();
+    let next = append_word(cluster.node(2), "c").await.unwrap();
     assert!(next.hlc < ahead.hlc);
-    append(0, "d").await.unwrap();
+    append_word(cluster.node(0), "d").await.unwrap();
     let plan = cluster.node(0).call(|mesh| async move { mesh.get("plan").await }).await;
     assert_eq!(plan.unwrap().unwrap().value, "abcd");
+}
+
+simulated!(an_update_that_changed_nothing_with_a_fast_clock_loses_no_later_edit, 3, same_bytes);
+async fn same_bytes() {
+    let cluster = three_nodes().await;
+    let [reader, fast, other] = [0, 1, 2].map(|number| cluster.node(number));
+    append_word(fast, "a").await.unwrap();
+    cluster.until_converged().await;
+
+    fast.machine.set_clock_offset(7_200_000);
+    append_word(fast, "").await.unwrap();
+    let has_appended = append_word(other, "b").await.is_ok();
+    fast.machine.set_clock_offset(0);
+    sleep(30 * SECOND).await;
+
+    let plan = reader.call(|mesh| async move { mesh.get("plan").await }).await;
+    assert_eq!(plan.unwrap().unwrap().value, if has_appended { "ab" } else { "a" });
+}
+
+simulated!(updates_go_on_after_a_fast_clock_and_a_plain_write, 2, plain_write_after_wrong_clock);
+async fn plain_write_after_wrong_clock() {
+    let cluster = three_nodes().await;
+    let [reader, fast, other] = [0, 1, 2].map(|number| cluster.node(number));
+    fast.machine.set_clock_offset(7_200_000);
+    append_word(fast, "a").await.unwrap();
+    fast.machine.set_clock_offset(0);
+    sleep(10 * SECOND).await;
+
+    other.call(|mesh| async move { mesh.set("plan", "x").await }).await.unwrap();
+    append_word(other, "b").await.unwrap();
+    cluster.until_converged().await;
+    let plan = reader.call(|mesh| async move { mesh.get("plan").await }).await;
+    assert_eq!(plan.unwrap().unwrap().value, "xb");
 }

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   update:KEY#lock-NONCE     one for each node that waits; the lowest fence has the lock
-//!   update:KEY#version-...    done; the last write's timestamp and hash, for the next holder
+//!   update:KEY#version-...    done; names the last write, for which the next holder waits
 //! ```
 
 use std::fmt;
@@ -11,12 +11,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use knhk_mesh_base::future::{BoxFuture, boxed};
-use knhk_mesh_core::crdt::{Edit, Entry, Key, Op, ValueKind};
+use knhk_mesh_core::crdt::{Edit, Entry, Key, Op, Store, ValueKind};
 use knhk_mesh_core::error::WriteError;
 use knhk_mesh_core::frame::header::MAX_AHEAD;
-use knhk_mesh_core::identity::NodeId;
+use knhk_mesh_core::identity::{Incarnation, NodeId, Seq};
 use knhk_mesh_core::messages::Receipt;
-use knhk_mesh_core::time::{Hlc, WallMs};
+use knhk_mesh_core::time::Hlc;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -44,7 +44,7 @@ const RETRY: Duration = Duration::from_millis(200);
 /// How long [`Mesh::update_with`] waits for the lock.
 const DEFAULT_WAIT: Duration = Duration::from_secs(300);
 /// The most bytes of a key in the names of its claims. A hash stands for the rest.
-const MAX_KEY_IN_NAME: usize = 160;
+const MAX_KEY_IN_NAME: usize = 150;
 
 /// Why [`Mesh::update_with`] failed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -187,9 +187,10 @@ impl Mesh {
 
         let reading = async {
             let versions = self.until_first(prefix, fence, end).await?;
-            // Fences give the order, because a timestamp may be from a clock that was ahead.
-            if let Some(newest) = versions.iter().max_by_key(|it| it.fence).and_then(Version::of) {
-                self.until_version(key, newest, end).await?;
+            // Any may be the last one: a timestamp may be from a clock that was ahead, and
+            // a fence from a request that was late.
+            for version in versions.iter().filter_map(Version::of) {
+                self.until_version(key, version, end).await?;
             }
 
             let read = self.look_up(key, |store, key, now| {
@@ -254,7 +255,7 @@ impl Mesh {
         version: Version,
         end: Instant,
     ) -> Result<(), LockedUpdateError> {
-        let Version { author, time, .. } = version;
+        let author = version.author;
         let scope = self.scope;
         let mut changes = self.watch(key).await?;
         let began = Instant::now();
@@ -262,15 +263,9 @@ impl Mesh {
             let key = key.clone();
             let state = self.query(move |view| {
                 let store = view.node.store(scope);
-                let now = view.mesh_time();
-                let shown = store.get(&key, now);
-                let has_version =
-                    store.last_write(ValueKind::Lww, &key).is_some_and(|it| it.1 >= time)
-                        || shown.as_ref().is_some_and(|entry| version.is_lowered_to(entry, now));
-                let has_later_frame =
-                    store.head(&author).is_some_and(|it| it.fields.hlc_max >= time);
-                let may_be_freed = has_later_frame && shown.is_none();
-                (has_version, may_be_freed, is_behind(view))
+                let may_be_freed =
+                    version.has_later_frame(store) && store.get(&key, view.mesh_time()).is_none();
+                (version.is_in(store, &key), may_be_freed, is_behind(view))
             });
             let (has_version, may_be_freed, is_behind) = state.await?;
 
@@ -332,33 +327,52 @@ fn prefix_of(key: &Key) -> String {
 struct Version {
     author: NodeId,
     time: Hlc,
-    hash: u64,
+    /// A node signs a write again with a lower timestamp if its clock was ahead (ADR 0113). The
+    /// position among its records shows that the new record is the later one.
+    position: (Incarnation, Seq),
 }
 
 impl Version {
+    fn claim_name(prefix: &str, receipt: &Receipt) -> String {
+        let (time, incarnation) = (receipt.hlc.0, receipt.incarnation.0);
+        let seq = receipt.seq.map_or(u64::MAX, |seq| seq.0);
+        format!("{prefix}version-{time:016x}-{incarnation:x}-{seq:x}")
+    }
+
     /// `None` for a lock.
     fn of(lease: &Lease) -> Option<Self> {
         let (_, numbers) = lease.name.text.rsplit_once("#version-")?;
-        let (time, hash) = numbers.split_once('-')?;
+        let mut numbers = numbers.split('-');
+        let mut next = || u64::from_str_radix(numbers.next()?, 16).ok();
         Some(Version {
             author: NodeId(lease.holder.node),
-            time: Hlc(u64::from_str_radix(time, 16).ok()?),
-            hash: u64::from_str_radix(hash, 16).ok()?,
+            time: Hlc(next()?),
+            position: (Incarnation(next()?), Seq(next()?)),
         })
     }
 
-    /// Whether `entry` is this write with an earlier timestamp. A node lowers those that it has
-    /// made while its clock was ahead (ADR 0113).
-    fn is_lowered_to(self, entry: &Entry, now: WallMs) -> bool {
-        // An earlier write of the same bytes looks alike. That does no harm, unless the awaited one
-        // is so little ahead that it stays there, and would win over the next write.
-        let may_win = self.time.wall() >= now && self.time.ahead_of(now) <= 2 * MAX_AHEAD;
-        !may_win && entry.author == self.author && hash_of(&entry.value) == self.hash
+    /// Whether `store` has this write of `key`, or a later one.
+    fn is_in(self, store: &Store, key: &Key) -> bool {
+        for live in store.live_records(ValueKind::Lww, key.as_bytes()) {
+            let head = live.record.head;
+            // A later tombstone may only empty the slot of an earlier value.
+            let is_later_value = live.author == self.author
+                && (live.incarnation, live.seq) > self.position
+                && !head.tombstone;
+            if head.hlc >= self.time || is_later_value {
+                return true;
+            }
+        }
+        false
     }
-}
 
-fn hash_of(value: &[u8]) -> u64 {
-    blake3::hash(value).as_bytes().first_chunk().copied().map_or(0, u64::from_le_bytes)
+    /// Whether `store` has a frame that the author has signed with this write, or after it.
+    fn has_later_frame(self, store: &Store) -> bool {
+        store.head(&self.author).is_some_and(|head| {
+            let fields = &head.fields;
+            fields.hlc_max >= self.time || (fields.incarnation, fields.seq_lo) > self.position
+        })
+    }
 }
 
 /// A lock that a task renews until it is taken back or dropped.
@@ -449,10 +463,9 @@ impl LockedUpdate {
         // this node's clock is ahead. So it is made only while enough of the lease is left.
         let deadline = lock.deadline();
         let may_write = move || deadline.as_ref().is_some_and(|it| it.left() > MAX_AHEAD);
-        let hash = hash_of(&value);
         let writing = async {
             let receipt = mesh.write_if_unchanged(key, entry, value, ttl, may_write).await?;
-            let name = format!("{prefix}version-{:016x}-{hash:016x}", receipt.hlc.0);
+            let name = Version::claim_name(&prefix, &receipt);
             mesh.confirm(&name).await.map_err(|_| LockedUpdateError::Unconfirmed)?;
             Ok::<_, LockedUpdateError>((receipt, name))
         };
@@ -563,8 +576,14 @@ mod tests {
         let prefixes = keys.map(|key| prefix_of(&key_of(&key).unwrap()));
 
         assert_eq!(prefixes[1], "update:plan/3#");
+        let longest = Receipt {
+            key: key_of(&"plan").unwrap(),
+            incarnation: Incarnation(u64::MAX),
+            seq: Some(Seq(u64::MAX)),
+            hlc: Hlc(u64::MAX),
+        };
         for prefix in &prefixes {
-            assert!(format!("{prefix}version-{0:016x}-{0:016x}", u64::MAX).len() <= 255);
+            assert!(Version::claim_name(prefix, &longest).len() <= 255);
             assert_eq!(prefixes.iter().filter(|other| other.starts_with(prefix)).count(), 1);
         }
     }
