@@ -10,14 +10,14 @@ use crate::node::log::Log;
 const ABSENT: &str = "this program was built without the feature `telemetry`";
 
 #[derive(Default)]
-pub(crate) struct Export;
+pub(crate) struct Export(());
 
 impl Export {
     pub(crate) async fn start(config: &NodeConfig, log: Log, _: bool) -> Result<Self, Failure> {
         if super::is_wanted(config) {
             log.warn("nothing is exported", &[("why", ABSENT.into())]);
         }
-        Ok(Export)
+        Ok(Export::default())
     }
 
     pub(crate) fn begin_log(&self) {}
