@@ -172,7 +172,7 @@ impl DisasterRun {
         let mut backups = Vec::new();
         let mut victims = Vec::new();
         for &node in &nodes {
-            let (backup, began) = operator::back_up(node, &self.cluster.losses).await;
+            let (backup, began) = operator::back_up(node, self.cluster).await;
             backups.push(backup);
             victims.push((node, Remains::Backup(began)));
             sleep(up_to_ms(1_000)).await;

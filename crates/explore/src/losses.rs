@@ -77,9 +77,9 @@ impl Losses {
         *time = backed_up.min(*time);
     }
 
-    /// The number of contents that neither a disk nor a backup has.
-    pub(crate) fn destroyed_contents(&self) -> u64 {
-        self.0.lock().contents.values().filter(|backed_up| backed_up.is_zero()).count() as u64
+    /// The contents whose last copies a disaster has taken. A backup may have brought them back.
+    pub(crate) fn destroyed_contents(&self) -> BTreeSet<u64> {
+        self.0.lock().contents.keys().copied().collect()
     }
 
     /// Whether the bytes of a file, body, result or checkpoint have to stay.

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use crate::cluster::Cluster;
-use crate::losses::Losses;
+use crate::disks;
 use crate::node::Node;
 use crate::random::{any_of, chance, next_number};
 use crate::report::RECOVERIES;
@@ -32,7 +32,13 @@ async fn maybe_interrupted<T>(node: &Node, repair: impl Future<Output = T>) -> T
 }
 
 /// Returns the path of a backup with all contents that still exist, and when that began.
-pub(crate) async fn back_up(node: &Node, losses: &Losses) -> (PathBuf, Duration) {
+pub(crate) async fn back_up(node: &Node, cluster: &Cluster) -> (PathBuf, Duration) {
+    let mut destroyed = cluster.losses.destroyed_contents();
+    for member in cluster.permanent() {
+        let held = disks::contents(member);
+        destroyed.retain(|number| !held.contains_key(number));
+    }
+
     let attempt = || async {
         let began = now();
         let path = PathBuf::from(format!("backup-{}", next_number()));
@@ -41,7 +47,7 @@ pub(crate) async fn back_up(node: &Node, losses: &Losses) -> (PathBuf, Duration)
         let written = node.call(|mesh| async move { mesh.back_up_with(to, Keys::Included).await });
         let contents = written.await?;
         note!("backup of {node}: {contents:?}");
-        if contents.claims.is_none() || contents.files_missing > losses.destroyed_contents() {
+        if contents.claims.is_none() || contents.files_missing > destroyed.len() as u64 {
             return Err(format!("the backup of {node} is incomplete"));
         }
         if chance(0.3) {
