@@ -230,6 +230,7 @@ impl Node {
         self.return_displaced(now, scope, message, sink);
         let displaced = self.displaced_by(now, scope, message, sink);
         self.note_pushed_out(now, scope, message);
+        let agent_index = self.agent_index_at_risk(now, scope, fields);
 
         let mut changed = Vec::with_capacity(message.leaves().len() + 1);
         let store = &mut self.replicas[scope as usize].store;
@@ -249,6 +250,9 @@ impl Node {
             self.on_own_record(now, via, lane, scope, message, sink);
             self.rescue(now, scope, displaced);
             self.rewrite_displaced(now, scope, message);
+            if let Some(index) = agent_index {
+                self.announce_agents(now, &index);
+            }
         }
 
         self.drop_erased(now, scope, &author, &mut changed);

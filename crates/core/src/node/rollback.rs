@@ -27,7 +27,7 @@ use crate::crdt::shares::END_OF_START;
 use crate::crdt::value::Subject;
 use crate::crdt::version::Version;
 use crate::crdt::{LiveRecord, ValueKind};
-use crate::frame::{Header, Leaf, Record, SlotId, Verified};
+use crate::frame::{Header, Leaf, Record, Slot, SlotId, Verified};
 use crate::identity::{Incarnation, NodeId, Seq};
 use crate::messages::{Lane, Message, Sink};
 use crate::time::Time;
@@ -216,6 +216,25 @@ impl Node {
     pub(super) fn is_in_gap(&self, scope: Scope, fields: &Header) -> bool {
         let Some(gaps) = &self.writer.gaps else { return false };
         fields.author == self.id() && gaps.contain(scope, (fields.incarnation, fields.seq_lo))
+    }
+
+    /// The current index of the node's agents, if the frame with this header may replace it with an
+    /// outdated one. A process writes no index while that on its disk is right, so one that the
+    /// disk has lost would win, and stay until the next change of an agent.
+    pub(super) fn agent_index_at_risk(
+        &mut self,
+        now: Now,
+        scope: Scope,
+        fields: &Header,
+    ) -> Option<Vec<u8>> {
+        let is_own = scope == Scope::Mesh && fields.author == self.id();
+        if !is_own || fields.incarnation >= self.writer_incarnation() {
+            return None;
+        }
+
+        let (writer, context) = self.writer_and_context(now, scope);
+        let current = writer.own_record(context, Slot::AGENTS.into());
+        Some(current.map(|live| live.record.payload.to_vec()).unwrap_or_default())
     }
 
     /// Sends the author of `message` the records of its earlier starts that `message` is about to

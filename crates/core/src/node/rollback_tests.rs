@@ -365,6 +365,30 @@ fn a_forgotten_value_that_another_node_hides_keeps_its_slot() {
 }
 
 #[test]
+fn an_index_of_agents_that_the_disk_has_lost_does_not_outlast_the_current_one() {
+    // The empty index is that of a node without agents.
+    for current in [&b"idle"[..], b""] {
+        let mut author = Author::new(6, u32::MAX);
+        let mut holder = replica();
+        author.node.announce_agents(author.now, current);
+        author.wait(1_000);
+        let backup = author.disk.clone();
+        author.node.announce_agents(author.now, b"asleep");
+        author.wait(1_000);
+        author.meet(&mut holder);
+
+        author.roll_back(&backup);
+        assert_eq!(author.node.announce_agents(author.now, current), Some(false));
+        author.learn(&holder);
+        author.wait(1_000);
+        author.meet(&mut holder);
+
+        let shown = holder.record(&author.node.id(), crate::frame::Slot::AGENTS).unwrap();
+        assert_eq!(shown.record.payload, current);
+    }
+}
+
+#[test]
 fn such_histories_lose_writes_before_version_6() {
     assert!((0..20).any(|seed| !keeps_everything(seed, 5)));
 }
