@@ -93,6 +93,16 @@ fn needle_at<'a>(entry: &'a Entry, node: &Node) -> Option<Needle<'a>> {
     Some(Needle { part: Part::Log, bytes: &entry.bytes, since: copies.created })
 }
 
+/// Says when the entry with these bytes was created, and which nodes have appended it.
+fn describe_origin(bytes: &[u8]) -> String {
+    match COPIES.lock().iter().find(|(entry, _)| entry.bytes == bytes) {
+        Some((_, Copies { created, appended_by, .. })) => {
+            format!("the first is from {created:.3?}, and reached the nodes {appended_by:?}")
+        }
+        None => "no node has appended the first".into(),
+    }
+}
+
 struct Replica<'a> {
     cluster: &'static Cluster,
     group: &'a GroupId,
@@ -202,8 +212,11 @@ impl Replica<'_> {
                 if is_new && agreed.applied.range(index..).any(|(_, it)| it.term <= term) {
                     RAFT_IS_SAFE.broken(format!("{node} leads without committed entry {index}"));
                 }
-                if *agreed.appended.entry((index, term)).or_insert_with(|| bytes.clone()) != bytes {
-                    RAFT_IS_SAFE.broken(format!("{node} has a second entry {index} of {term:?}"));
+                let first = agreed.appended.entry((index, term)).or_insert_with(|| bytes.clone());
+                if *first != bytes {
+                    let origin = describe_origin(first);
+                    RAFT_IS_SAFE
+                        .broken(format!("{node} has a second entry {index} of {term:?}; {origin}"));
                 }
             }
             Step::Applied(own) => {
