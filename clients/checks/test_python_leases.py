@@ -401,9 +401,15 @@ def test_the_end_of_a_subtask_or_child_is_blamed_on_its_cause(mesh, program, wor
         async def leave():
             sys.exit(3)
         async def main():
-            async with knhk_mesh.connect("w") as mesh, mesh.take("q"):
-                ready()
-                {work}
+            parent = os.getpid()
+            try:
+                async with knhk_mesh.connect("w") as mesh, mesh.take("q"):
+                    ready()
+                    {work}
+            finally:
+                # Newer versions of asyncio hang by themselves if a forked child leaves a coroutine.
+                if os.getpid() != parent and sys.version_info >= (3, 14):
+                    os._exit(0)
         asyncio.run(main())
     """)
     worker.wait(PATIENCE)

@@ -4,6 +4,7 @@ import asyncio
 import gc
 import inspect
 import re
+import sys
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -52,16 +53,31 @@ def _wraps_async(function: object) -> bool:
 async def _in_own_task(call: Call, run: Callable[[], Awaitable[Outcome]]) -> Outcome:
     """An asyncio task has a copy of the context, so no later call sees what this one sets."""
     outer = call.task
-    call.task = asyncio.create_task(_outcome_of(run))
+    task = call.task = asyncio.create_task(_outcome_of(run))
+    has_ended_by_itself = False
     try:
-        outcome: Outcome = await call.task
+        # Python 3.10 cannot tell afterwards whether the worker was cancelled, or only the function.
+        if sys.version_info < (3, 11):
+            has_ended_by_itself = await _ends_by_itself(task)
+        outcome: Outcome = await task
         return outcome
     except asyncio.CancelledError as raised:
-        if _faults.is_cancelling():
+        if _faults.is_cancelling() and not has_ended_by_itself:
             raise
         return None, _faults.detach(raised)
     finally:
         call.task = outer
+
+
+async def _ends_by_itself(task: asyncio.Task[Outcome]) -> bool:
+    """Waits for `task`. If the caller is cancelled first, it cancels `task` and returns False."""
+    try:
+        await asyncio.wait([task])
+    except asyncio.CancelledError:
+        if not task.cancel():
+            raise
+        return False
+    return True
 
 
 async def _outcome_of(run: Callable[[], Awaitable[Outcome]]) -> Outcome:
