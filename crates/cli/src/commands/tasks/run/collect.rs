@@ -321,7 +321,8 @@ impl<'a> Collector<'a> {
                 {
                     let text = format!(
                         "warning: {} is done at {worker} with an empty result, but its standard \
-                         error ends with: {last:.200} (see `task logs` and `task show` with that id)",
+                         error ends with: {last:.200} (see `task logs` and `task show` with \
+                         that id)",
                         task.id
                     );
                     bar.suspend(|| warn(&text, *json));
