@@ -15,6 +15,10 @@ use crate::types::NAME;
 /// A request about paths, which acts on all of them or on none. It can be repeated.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(extend("anyOf" = [
+    { "properties": { "action": { "enum": ["release"] } } },
+    { "properties": { "ttl_ms": { "minimum": 1_000, "maximum": 86_400_000 } } },
+]))]
 #[non_exhaustive]
 pub struct Reservation {
     /// What to do.
@@ -22,8 +26,7 @@ pub struct Reservation {
     pub action: Verb,
     /// A random number that identifies the holder, the same in all its requests.
     pub nonce: u64,
-    /// For how long to take or renew the paths (default 30 s).
-    #[schemars(range(min = 1_000, max = 86_400_000))]
+    /// For how long to take or renew the paths (default 30 s). A release ignores it.
     pub ttl_ms: Option<u64>,
     /// Files or folders, relative to the root of the project. A pattern stands for its folder.
     #[schemars(length(min = 1, max = 64))]
