@@ -48,6 +48,57 @@ async fn a_refused_request_leaves_the_claim_with_its_holder() {
 }
 
 #[tokio::test]
+async fn only_the_release_of_paths_ignores_an_invalid_ttl() {
+    let node = leader().await;
+    let mut client = node.client().await;
+    let reserve = |action: &str, nonce: u64, ttl_ms: u64| {
+        let body = json!({ "action": action, "nonce": nonce, "ttl_ms": ttl_ms, "paths": ["src"] });
+        Request::named(Method::POST, "/v1/reservations", "app").json(&body)
+    };
+
+    assert_eq!(ask(&mut client, reserve("take", 1, 999)).await.unwrap_err().code, "usage");
+    ask(&mut client, reserve("take", 1, 600_000)).await.unwrap();
+    assert_eq!(ask(&mut client, reserve("renew", 1, 999)).await.unwrap_err().code, "usage");
+
+    ask(&mut client, reserve("release", 1, 999)).await.unwrap();
+    ask(&mut client, reserve("take", 2, 600_000)).await.unwrap();
+}
+
+#[tokio::test]
+async fn an_update_holds_the_lock_of_its_key_until_it_has_written() {
+    let node = leader().await;
+    let begin = || Request::named(Method::GET, "/v1/updates", "plan");
+    let mut first = node.client().await.events(begin()).await.unwrap();
+    let begun: Value = serde_json::from_str(&first.next().await.unwrap()).unwrap();
+    assert_eq!(begun["value"], Value::Null);
+
+    let impatient = node.client().await.events(begin().header("prefer", "wait=1")).await;
+    assert_eq!(impatient.err().unwrap().code, "taken");
+
+    let id = begun["id"].as_str().unwrap();
+    let commit = Request::named(Method::PUT, "/v1/updates", "plan").with("id", id);
+    ask(&mut node.client().await, commit.body("edited")).await.unwrap();
+
+    let mut second = node.client().await.events(begin()).await.unwrap();
+    let begun: Value = serde_json::from_str(&second.next().await.unwrap()).unwrap();
+    assert_eq!(begun["value"], "edited");
+}
+
+#[tokio::test]
+async fn an_update_without_its_lock_writes_nothing() {
+    let node = leader().await;
+    let mut client = node.client().await;
+
+    let commit = Request::named(Method::PUT, "/v1/updates", "plan").with("id", "unknown");
+    let refused = ask(&mut client, commit.body("edited")).await.unwrap_err();
+    assert_eq!(refused.code, "lost");
+    assert!(refused.help.contains("begin the update again"), "{refused:?}");
+
+    let read = Request::named(Method::GET, "/v1/keys", "plan");
+    assert_eq!(ask(&mut client, read).await.unwrap_err().code, "not_found");
+}
+
+#[tokio::test]
 async fn the_page_gets_held_claims_before_done_ones() {
     let node = leader().await;
     let mut client = node.client().await;
