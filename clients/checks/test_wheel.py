@@ -77,8 +77,9 @@ def test_three_agents_do_each_task_once(python, machine):
 
 
 def test_mypy_accepts_the_package_and_the_examples(python, tmp_path):
-    (tmp_path / "readme.py").write_text(example(ROOT))
+    (tmp_path / "agents.py").write_text(example(ROOT, 0))
+    (tmp_path / "function.py").write_text(example(ROOT, 1))
     (tmp_path / "typed.py").write_text(TYPES)
     mypy = [sys.executable, "-m", "mypy", "--strict", "--python-executable", python]
-    run(*mypy, "readme.py", "typed.py", DIVIDE, cwd=tmp_path)
+    run(*mypy, "agents.py", "function.py", "typed.py", DIVIDE, cwd=tmp_path)
     run(*mypy, PACKAGE / "src/knhk_mesh", cwd=tmp_path)
