@@ -219,8 +219,8 @@ impl Node {
     }
 
     /// The current index of the node's agents, if the frame with this header may replace it with an
-    /// outdated one. A process writes no index while that on its disk is right, so one that the
-    /// disk has lost would win, and stay until the next change of an agent.
+    /// outdated one. A process writes no index if the index on its disk is still right. A later
+    /// index that the disk has lost would then win when a peer returns it, until an agent changes.
     pub(super) fn agent_index_at_risk(
         &mut self,
         now: Now,
