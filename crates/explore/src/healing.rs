@@ -27,12 +27,14 @@ async fn commit(node: &Node) -> Result<(), String> {
 
 /// Checks that each member gets a commit soon after the faults.
 pub(crate) async fn check_commits_resume(cluster: &Cluster) {
-    // A machine that is still joining may have lost its inviter.
-    let mut members = cluster.permanent();
-    members.retain(|node| node.number < cluster.layout.nodes);
+    // A member that lost power while it left finds out only at its next start that it is gone.
     for node in cluster.permanent() {
         node.until_running().await;
     }
+
+    // A machine that is still joining may have lost its inviter.
+    let mut members = cluster.permanent();
+    members.retain(|node| node.number < cluster.layout.nodes);
 
     let healed = now();
     let mut commits = JoinSet::new();
