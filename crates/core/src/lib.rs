@@ -38,7 +38,7 @@ pub mod topology;
 pub const WIRE_VERSION: u8 = 1;
 
 /// The highest protocol version that this release reads. A node announces it in its member record.
-pub const PROTOCOL_VERSION: u8 = 6;
+pub const PROTOCOL_VERSION: u8 = 7;
 
 /// The number of this release.
 pub const RELEASE: &str = env!("CARGO_PKG_VERSION");
