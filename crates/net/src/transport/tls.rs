@@ -24,7 +24,8 @@ use knhk_mesh_core::identity::{Keypair, NodeId};
 use parking_lot::{Mutex, RwLock};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{ResolvesClientCert, Resumption};
-use rustls::crypto::{WebPkiSupportedAlgorithms, ring, verify_tls13_signature};
+use rustls::crypto::ring::cipher_suite::{TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384};
+use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, ring, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{
@@ -36,7 +37,7 @@ use rustls::time_provider::TimeProvider;
 use rustls::version::TLS13;
 use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, Error, OtherError,
-    ServerConfig, SignatureScheme,
+    PeerIncompatible, ServerConfig, SignatureScheme,
 };
 use webpki::KeyUsage;
 use webpki::ring::ED25519;
@@ -63,6 +64,9 @@ const LEAF_TTL_IN_ROTATIONS: u32 = 2;
 const SESSIONS_PER_LINK: usize = 2;
 /// A leaf that was issued this far in the future was issued with a wrong clock.
 const MAX_FUTURE_MS: u64 = 5_000;
+/// The length of what a peer signs in a handshake with SHA-384: 64 spaces, a context of 34 bytes,
+/// and the hash of the transcript (RFC 8446, 4.4.3).
+const SIGNED_BYTES_WITH_SHA_384: usize = 64 + 34 + 48;
 
 /// The TLS server name for dialling a node. It tells the verifier which key to expect, and is never
 /// sent.
@@ -87,6 +91,14 @@ pub(crate) struct Tls {
 
 impl Tls {
     pub(crate) fn new(settings: &Settings, trust: &Arc<Trust>) -> Result<Self, TlsError> {
+        Self::with_provider(settings, trust, provider(settings.aes_256_only))
+    }
+
+    fn with_provider(
+        settings: &Settings,
+        trust: &Arc<Trust>,
+        provider: CryptoProvider,
+    ) -> Result<Self, TlsError> {
         let keypair = settings.keypair.clone();
         let leaf_ttl = LEAF_TTL_IN_ROTATIONS * settings.rotate_every;
         let issued = trust.certificate()?;
@@ -100,14 +112,9 @@ impl Tls {
         let sessions = settings
             .zero_rtt
             .then(|| (Arc::new(ServerSessions::new(capacity)), Tickets::new(settings.max_links)));
-        let mut provider = ring::default_provider();
-        // If the two ends prefer different groups, the handshake costs several times as much.
-        provider.kx_groups = vec![ring::kx_group::X25519];
-        if settings.aes_256_only {
-            provider.cipher_suites = vec![ring::cipher_suite::TLS13_AES_256_GCM_SHA384];
-        }
         let provider = Arc::new(provider);
-        let verifier = Arc::new(Verifier(trust.clone()));
+        let verifier =
+            Arc::new(Verifier { trust: trust.clone(), aes_256_only: settings.aes_256_only });
         let clock: Arc<dyn TimeProvider> = Arc::new(Clock(settings.clock.clone()));
         let mesh = BASE32_NOPAD.encode(&settings.mesh.0);
         let protocol = format!("{PROTOCOL}{}", mesh.to_ascii_lowercase());
@@ -132,6 +139,7 @@ impl Tls {
             .with_client_cert_verifier(verifier)
             .with_cert_resolver(leaf.clone());
         server.alpn_protocols = protocols;
+        server.ignore_client_order = settings.aes_256_only;
         server.send_tls13_tickets = 0;
         server.session_storage = Arc::new(NoServerSessionStorage {});
         if let Some((accepted, _)) = &sessions {
@@ -215,6 +223,20 @@ impl Tls {
     }
 }
 
+fn provider(aes_256_only: bool) -> CryptoProvider {
+    #[allow(deprecated, reason = "ring has no post-quantum key exchange, which we do not use")]
+    let mut provider = ring::default_provider();
+    // If the two ends prefer different groups, the handshake costs several times as much.
+    provider.kx_groups = vec![ring::kx_group::X25519];
+
+    // rustls starts no QUIC connection without AES-128, which protects the first packets. So that
+    // suite stays, and `Verifier::check_suite` refuses a handshake that has chosen it.
+    if aes_256_only {
+        provider.cipher_suites = vec![TLS13_AES_256_GCM_SHA384, TLS13_AES_128_GCM_SHA256];
+    }
+    provider
+}
+
 #[derive(Debug)]
 struct Clock(WallClock);
 
@@ -283,7 +305,10 @@ impl fmt::Debug for Leaf {
 /// dialled one, `access_denied` for a node that is not admitted, `certificate_expired`, and
 /// anything else for an invalid proof.
 #[derive(Debug)]
-struct Verifier(Arc<Trust>);
+struct Verifier {
+    trust: Arc<Trust>,
+    aes_256_only: bool,
+}
 
 /// The signature algorithms of leaves.
 static LEAF_ALGORITHMS: WebPkiSupportedAlgorithms = WebPkiSupportedAlgorithms {
@@ -313,7 +338,17 @@ impl Verifier {
     ) -> Result<NodeId, Error> {
         let [identity] = rest else { return Err(alert(Unproven::BadProof)) };
         let chain = [leaf.clone(), identity.clone()];
-        self.0.prove_peer(&chain, now, usage).map(|proven| proven.node).map_err(alert)
+        self.trust.prove_peer(&chain, now, usage).map(|proven| proven.node).map_err(alert)
+    }
+
+    /// Enforces `aes_256_only`, from the message that the peer has `signed`. Neither rustls nor
+    /// quinn shows the chosen suite, but AES-256-GCM is the only one with SHA-384. A resumed
+    /// session keeps the hash of its full handshake (RFC 8446, 4.6.1).
+    fn check_suite(&self, signed: &[u8]) -> Result<(), Error> {
+        if self.aes_256_only && signed.len() != SIGNED_BYTES_WITH_SHA_384 {
+            return Err(PeerIncompatible::NoCipherSuitesInCommon.into());
+        }
+        Ok(())
     }
 }
 
@@ -342,6 +377,7 @@ macro_rules! verify_signature {
             cert: &CertificateDer<'_>,
             signed: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
+            self.check_suite(message)?;
             verify_tls13_signature(message, cert, signed, &LEAF_ALGORITHMS)
         }
 
@@ -364,7 +400,7 @@ impl ServerCertVerifier for Verifier {
         if expected_node(name).is_some_and(|expected| expected != node) {
             return Err(CertificateError::NotValidForName.into());
         }
-        self.0.check_node(&node).map_err(|_| not_admitted())?;
+        self.trust.check_node(&node).map_err(|_| not_admitted())?;
         Ok(ServerCertVerified::assertion())
     }
 
@@ -385,7 +421,7 @@ impl ClientCertVerifier for Verifier {
         let node = self.prove(leaf, rest, now, KeyUsage::client_auth())?;
         // A denied node may pass here. It is refused after the handshake with its denial, which an
         // alert could not carry.
-        self.0.may_dial(&node).map_err(|_| not_admitted())?;
+        self.trust.may_dial(&node).map_err(|_| not_admitted())?;
         Ok(ClientCertVerified::assertion())
     }
 
@@ -442,6 +478,78 @@ mod tests {
     use super::super::Profile;
     use super::*;
     use knhk_mesh_core::identity::MeshId;
+    use rustls::crypto::ring::cipher_suite::TLS13_CHACHA20_POLY1305_SHA256;
+    use rustls::quic::{ClientConnection, Connection, ServerConnection, Version};
+    use rustls::{AlertDescription, CipherSuite, SupportedCipherSuite};
+
+    fn settings(secret: u8, aes_256_only: bool) -> Settings {
+        let keypair = Arc::new(Keypair::from_secret(&[secret; 32]));
+        Settings { aes_256_only, ..Settings::new(keypair, MeshId([7; 32]), Profile::Normal) }
+    }
+
+    fn node(secret: u8, aes_256_only: bool) -> Tls {
+        let settings = settings(secret, aes_256_only);
+        Tls::new(&settings, &settings.trust(Default::default()).unwrap()).unwrap()
+    }
+
+    /// A peer of another implementation, which has these suites.
+    fn peer_with(suites: &[SupportedCipherSuite]) -> Tls {
+        let settings = settings(9, false);
+        let provider = CryptoProvider { cipher_suites: suites.to_vec(), ..provider(false) };
+        let trust = settings.trust(Default::default()).unwrap();
+        Tls::with_provider(&settings, &trust, provider).unwrap()
+    }
+
+    /// Returns the suite of a handshake as QUIC makes it, or the alert that ends it.
+    #[allow(deprecated, reason = "quinn passes the bytes to `read_hs` too")]
+    fn handshake(dialler: &Tls, acceptor: &Tls) -> Result<CipherSuite, AlertDescription> {
+        let name = server_name(None).try_into().unwrap();
+        let client = ClientConnection::new(dialler.client.clone(), Version::V1, name, vec![0]);
+        let server = ServerConnection::new(acceptor.server.clone(), Version::V1, vec![0]);
+        let mut ends = [Connection::from(client.unwrap()), Connection::from(server.unwrap())];
+
+        while ends.iter().any(|end| end.is_handshaking()) {
+            let [sender, receiver] = &mut ends;
+            loop {
+                let mut bytes = Vec::new();
+                let has_new_keys = sender.write_hs(&mut bytes).is_some();
+                if bytes.is_empty() && !has_new_keys {
+                    break;
+                }
+                if !bytes.is_empty() && receiver.read_hs(&bytes).is_err() {
+                    return Err(receiver.alert().unwrap());
+                }
+            }
+            ends.swap(0, 1);
+        }
+        Ok(ends[0].negotiated_cipher_suite().unwrap().suite())
+    }
+
+    #[test]
+    fn aes_256_only_refuses_the_other_suites_of_tls_1_3() {
+        let restricted = node(1, true);
+        let unrestricted = node(2, false);
+        let refused = Err(AlertDescription::HandshakeFailure);
+
+        for suite in [TLS13_CHACHA20_POLY1305_SHA256, TLS13_AES_128_GCM_SHA256] {
+            let peer = peer_with(&[suite, TLS13_AES_128_GCM_SHA256]);
+            assert_eq!(handshake(&peer, &restricted), refused, "{suite:?}");
+            assert_eq!(handshake(&restricted, &peer), refused, "{suite:?}");
+            assert_eq!(handshake(&peer, &unrestricted), Ok(suite.suite()));
+        }
+    }
+
+    #[test]
+    fn aes_256_only_uses_that_suite_with_each_peer_that_has_it() {
+        let restricted = node(1, true);
+        let prefers_aes_128 = peer_with(&[TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384]);
+        let wanted = Ok(CipherSuite::TLS13_AES_256_GCM_SHA384);
+
+        for peer in [node(2, true), node(3, false), prefers_aes_128] {
+            assert_eq!(handshake(&peer, &restricted), wanted);
+            assert_eq!(handshake(&restricted, &peer), wanted);
+        }
+    }
 
     #[test]
     fn both_ends_of_a_handshake_prefer_x25519() {
