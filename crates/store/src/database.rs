@@ -102,7 +102,8 @@ pub fn create(path: &Path) -> Result<(), StoreError> {
         return Ok(());
     }
     let (new, file) = NewFile::create(path).map_err(|reason| unusable(path, reason))?;
-    drop(Database::builder().create_file(file).map_err(|error| refused(path, error))?);
+    let backend = FileBackend::new(file).map_err(|error| refused(path, error))?;
+    drop(Database::builder().create_with_backend(backend).map_err(|error| refused(path, error))?);
     match new.finish() {
         // Another node created it at the same moment. One of the two gets the lock.
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),

@@ -11,6 +11,7 @@ use bytes::{Bytes, BytesMut};
 use knhk_mesh_core::identity::{Incarnation, MeshId, NodeId};
 use knhk_mesh_core::node::Restored;
 use knhk_mesh_core::time::WallMs;
+use redb::backends::FileBackend;
 use redb::{
     Database, ReadableDatabase, ReadableTable, ReadableTableMetadata, Table, TableDefinition,
 };
@@ -196,7 +197,8 @@ impl StateFile {
         to: File,
         trust: Trust,
     ) -> Result<u64, redb::Error> {
-        let copy = Database::builder().set_cache_size(CACHE_BYTES).create_file(to)?;
+        let backend = FileBackend::new(to)?;
+        let copy = Database::builder().set_cache_size(CACHE_BYTES).create_with_backend(backend)?;
         let source = self.database.begin_read()?;
         let mut transaction = copy.begin_write()?;
         transaction.set_two_phase_commit(true);

@@ -72,6 +72,7 @@ impl Bucket {
         });
         let client = access::client(keys, variables)?.with_bucket_name(name);
         // This fails harmlessly if a provider is installed already.
+        #[allow(deprecated, reason = "ring has no post-quantum key exchange, which we do not use")]
         let _ = rustls::crypto::ring::default_provider().install_default();
         let probe = client.clone().with_retry(access::retrying_for(PROBE_RETRY_TIMEOUT));
         let client = client.with_retry(access::retrying_for(RETRY_TIMEOUT));

@@ -114,6 +114,7 @@ impl Secured {
 }
 
 fn acceptor(authority: &[u8], certificate: &[u8], key: &[u8]) -> TlsAcceptor {
+    #[allow(deprecated, reason = "ring has no post-quantum key exchange, which we do not use")]
     let provider = Arc::new(crypto::ring::default_provider());
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(authority).unwrap()).unwrap();

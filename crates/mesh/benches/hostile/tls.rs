@@ -35,6 +35,7 @@ pub(crate) enum Fault {
 }
 
 pub(crate) fn config(secret: [u8; 32], fault: Fault) -> ClientConfig {
+    #[allow(deprecated, reason = "ring has no post-quantum key exchange, which we do not use")]
     let mut provider = ring::default_provider();
     provider.kx_groups = vec![ring::kx_group::X25519];
     let builder = ClientConfig::builder_with_provider(Arc::new(provider))

@@ -19,6 +19,7 @@ use bytes::Bytes;
 use knhk_mesh_core::admission::Denial;
 use knhk_mesh_core::frame::{Job, Slot, Unverified, verify};
 use knhk_mesh_core::identity::{Incarnation, Keypair, MeshId, NodeId, Signer};
+use redb::backends::FileBackend;
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
 
 use super::backup::{RestoreError, Summary, Trust};
@@ -214,7 +215,8 @@ impl Locked {
         options.read(true).write(true).create(true).truncate(true);
         #[cfg(unix)]
         std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-        let database = Database::builder().create_file(options.open(path)?)?;
+        let backend = FileBackend::new(options.open(path)?)?;
+        let database = Database::builder().create_with_backend(backend)?;
         let transaction = database::begin_write(&database)?;
         {
             let mut meta = transaction.open_table(META)?;

@@ -131,6 +131,7 @@ fn grpc(url: String, pem: Option<Pem>) -> Result<Connection, Error> {
 
 fn http(url: &str, pem: Option<Pem>) -> Result<Connection, Error> {
     // reqwest uses the process-wide crypto provider. The error only means that one is installed.
+    #[allow(deprecated, reason = "ring has no post-quantum key exchange, which we do not use")]
     let _ = rustls::crypto::ring::default_provider().install_default();
     let url = Url::parse(url)?;
     // Following a redirect would send the secret headers to another host.

@@ -17,6 +17,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 const HTTP: &[u8] = b"http/1.1";
 
 fn provider(aes_256_only: bool) -> Arc<CryptoProvider> {
+    #[allow(deprecated, reason = "ring has no post-quantum key exchange, which we do not use")]
     let mut provider = ring::default_provider();
     if aes_256_only {
         provider.cipher_suites = vec![ring::cipher_suite::TLS13_AES_256_GCM_SHA384];
