@@ -6,12 +6,14 @@
 //!                              ├─> port     can it be bound, which process uses it
 //!                              ├─> network  of a running node: direct, relayed, TCP
 //!                              ├─> limits   open files, buffers
+//!                              ├─> cryptography   the backends of this build
 //!                              ├─> seeds ─┬─ do they answer
 //!                              │          └─ their clocks ─> clock
 //!                              └─> Check, Check, ... ─> lines or JSON, exit code
 //! ```
 
 mod clock;
+mod cryptography;
 mod files;
 mod limits;
 mod network;
@@ -152,6 +154,7 @@ async fn examine(config: &NodeConfig, reference: Option<clock::Reading>) -> Vec<
     }
     checks.extend(folder.files);
     checks.extend(limits::check(config));
+    checks.push(cryptography::check());
     checks.push(clock::check(config, &readings));
     checks.extend(seeds.checks);
     checks
