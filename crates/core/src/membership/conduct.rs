@@ -25,6 +25,8 @@ pub(crate) struct Conduct {
     pub(crate) small_room: bool,
     /// An earlier process with its key ran a release below protocol version 3.
     pub(crate) was_below_3: bool,
+    /// It keeps nothing on disk. Members announce this from protocol version 7 on.
+    pub(crate) diskless: bool,
 }
 
 impl Conduct {
@@ -39,6 +41,7 @@ impl Conduct {
             | u8::from(self.returning) << 2
             | u8::from(self.small_room) << 3
             | u8::from(self.was_below_3) << 4
+            | u8::from(self.diskless) << 5
     }
 
     pub(super) const fn of_byte(byte: u8) -> Self {
@@ -48,6 +51,7 @@ impl Conduct {
             returning: byte & 4 != 0,
             small_room: byte & 8 != 0,
             was_below_3: byte & 16 != 0,
+            diskless: byte & 32 != 0,
         }
     }
 }

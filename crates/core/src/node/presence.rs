@@ -60,6 +60,16 @@ impl Node {
         self.conduct_of(node).is_some_and(|said| said.always_on) && !self.is_ephemeral(node)
     }
 
+    /// Whether `node` says that it keeps nothing on disk. Before protocol version 7, no peer does.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_diskless(&self, node: &NodeId) -> bool {
+        if *node == self.id() {
+            return !self.settings.has_disk;
+        }
+        self.conduct_of(node).is_some_and(|said| said.diskless)
+    }
+
     /// Whether the pass of `node` makes it an ephemeral member.
     #[must_use]
     pub fn is_ephemeral(&self, node: &NodeId) -> bool {

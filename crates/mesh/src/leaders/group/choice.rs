@@ -31,6 +31,7 @@ pub(crate) struct Candidate {
     pub(crate) zone: String,
     pub(crate) level: Level,
     pub(crate) is_always_on: bool,
+    pub(crate) is_diskless: bool,
     pub(crate) is_founder: bool,
     /// Whether it may keep a copy as a learner.
     pub(crate) may_learn: bool,
@@ -73,11 +74,8 @@ fn plan_with(
 ) -> Option<Vec<&Candidate>> {
     let voters: Vec<_> = all.iter().filter(|candidate| candidate.seat.is_some()).collect();
     let lasting: Vec<_> = voters.iter().copied().filter(|c| c.state != State::Gone).collect();
-    // An always-on voter that stops does not give its seat to a laptop, which might be asleep when
-    // it returns. One that is absent and has no seat does not keep the others from voting.
-    let only_always_on = all.iter().any(|c| c.is_always_on && c.state <= worst)
-        || (!lasting.is_empty() && lasting.iter().all(|voter| voter.is_always_on));
-    let may_vote = |candidate: &&Candidate| candidate.is_always_on || !only_always_on;
+    let required = Requirements::of(all, &lasting, worst);
+    let may_vote = |candidate: &&Candidate| required.are_met_by(candidate);
     let mut pool: Vec<_> = all.iter().filter(may_vote).filter(|c| c.state <= worst).collect();
     let chosen = choose(&pool, max, wanted);
     let first = *chosen.first()?;
@@ -94,8 +92,39 @@ fn plan_with(
         return Some(pool);
     }
     // Three voters work again when any two return. So shrink to one only if that one is likely to
-    // stay up, or if a voter is gone for good.
-    (first.is_always_on || first.is_founder || lasting.len() < voters.len()).then_some(chosen)
+    // stay up, or if a voter is gone for good. One without a disk is, as soon as it stops.
+    let will_lose_voter = required.disk && voters.iter().any(|voter| voter.is_diskless);
+    let loses_voter = lasting.len() < voters.len() || will_lose_voter;
+    (first.is_always_on || first.is_founder || loses_voter).then_some(chosen)
+}
+
+/// What a member needs in order to vote.
+struct Requirements {
+    always_on: bool,
+    disk: bool,
+}
+
+impl Requirements {
+    /// `voters` are those of `all` that can vote again. Other members matter only if their state is
+    /// `worst` or better: one that is absent and has no seat keeps nobody from voting.
+    fn of(all: &[Candidate], voters: &[&Candidate], worst: State) -> Self {
+        // A voter without a disk never returns, so two restarts would end the group for good.
+        let disk = voters.iter().any(|voter| !voter.is_diskless);
+        let mut required = Requirements { always_on: false, disk };
+        let available = || all.iter().filter(|candidate| candidate.state <= worst);
+
+        // An always-on voter that stops does not give its seat to a laptop, which might be asleep
+        // when it returns.
+        required.always_on = available().any(|it| it.is_always_on && required.are_met_by(it))
+            || (!voters.is_empty() && voters.iter().all(|voter| voter.is_always_on));
+
+        required.disk |= available().any(|it| !it.is_diskless && required.are_met_by(it));
+        required
+    }
+
+    const fn are_met_by(&self, candidate: &Candidate) -> bool {
+        (candidate.is_always_on || !self.always_on) && !(candidate.is_diskless && self.disk)
+    }
 }
 
 /// Chooses an odd number of voters, `max` if possible: first those that need no relay, then those
@@ -126,7 +155,8 @@ mod tests {
 
     /// Each candidate is a region and a zone. A star marks a voter, C a coordinator, F the founder
     /// and O an always-on member. U, Q, A, S and G are the states other than `Here`. The result is
-    /// empty if nothing can change. P and M mark members that are partly or mostly relayed.
+    /// empty if nothing can change. P and M mark members that are partly or mostly relayed, and D
+    /// one without a disk.
     fn chosen(candidates: &str, max: usize) -> Vec<u8> {
         use State::{Away, Gone, Here, Quiet, Stopping, Unknown};
         let states = [('U', Unknown), ('Q', Quiet), ('A', Away), ('S', Stopping), ('G', Gone)];
@@ -136,6 +166,7 @@ mod tests {
             zone: text[1..2].into(),
             level: if text.contains('C') { Level::Coordinator } else { Level::Edge },
             is_always_on: text.contains('O'),
+            is_diskless: text.contains('D'),
             is_founder: text.contains('F'),
             may_learn: true,
             relayed: match text {
@@ -188,6 +219,21 @@ mod tests {
         assert_eq!(chosen("a1* a1* a1S* a1A* a1A*", 3), [0, 1, 3]);
         assert_eq!(chosen("a1FS* a1", 3), [1]);
         assert_eq!(chosen("a1FG* a1A", 3), [0; 0]);
+    }
+
+    #[test]
+    fn a_member_without_a_disk_votes_only_if_none_with_a_disk_can() {
+        assert_eq!(chosen("a1F* a1D a1D", 3), [0]);
+        assert_eq!(chosen("a1F* a1DO a1DO a1DO", 3), [0]);
+        assert_eq!(chosen("a1F* a1D a1 a1", 3), [0, 2, 3]);
+        assert_eq!(chosen("a1* a1* a1A* a1D", 3), [0, 1, 2]);
+        assert_eq!(chosen("a1FS* a1D a1D", 3), [0; 0]);
+        assert_eq!(chosen("a1FG* a1D a1D a1D", 3), [1, 2, 3]);
+
+        assert_eq!(chosen("a1DF* a1D a1D a1A", 3), [0, 1, 2]);
+        assert_eq!(chosen("a1DF* a1D* a1D* a1", 3), [3]);
+        assert_eq!(chosen("a1DF* a1D* a1*", 3), [2]);
+        assert_eq!(chosen("a1DO* a1DO* a1DO* a1", 3), [0, 1, 2]);
     }
 
     #[test]

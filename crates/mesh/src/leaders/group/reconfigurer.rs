@@ -156,7 +156,7 @@ impl Reconfigurer {
                 // One that has just declined must not keep the region from getting a group.
                 let first = there.min_by_key(|c| {
                     let failed = self.paused.get(&c.node).copied();
-                    (failed, !c.is_always_on, c.rank(Level::Aggregator), c.state)
+                    (failed, c.is_diskless, !c.is_always_on, c.rank(Level::Aggregator), c.state)
                 });
                 let first = first.ok_or(ChangeError::NoFounder)?;
                 let group = GroupId { region: region.clone(), ..group.clone() };

@@ -60,6 +60,7 @@ pub(super) fn candidates(
                 zone,
                 level,
                 is_always_on,
+                is_diskless: node.is_diskless(&NodeId(key)),
                 is_founder,
                 may_learn: reads_version(node, key, 3) && !node.is_ephemeral(&NodeId(key)),
                 relayed,

@@ -92,7 +92,7 @@ impl Reconfigurer {
         pool.sort_by_key(|c| {
             let failed = asked.get(&c.node).filter(|(_, id)| id.is_none()).map(|(at, _)| *at);
             let is_near = (&c.region, &c.zone) == (&context.node.region, &context.node.zone);
-            (failed, !c.is_always_on, !is_learner(c), c.relayed, is_near)
+            (failed, c.is_diskless, !c.is_always_on, !is_learner(c), c.relayed, is_near)
         });
         pool
     }
