@@ -12,9 +12,12 @@
 //!
 //! Vectors need whole blocks, so inputs are padded with zeros, and the caller puts the length in
 //! front of variable inputs. The result is the keyed BLAKE3 hash of the padded input.
+//!
+//! blake3 does not promise to keep the call for vectors, so it needs the feature `parallel-hashes`.
+//! Without that, the inputs are hashed one by one, with the same result.
 
-use blake3::IncrementCounter;
-use blake3::platform::Platform;
+#[cfg(feature = "parallel-hashes")]
+mod parallel;
 
 /// A hash of 32 bytes.
 pub type Hash = [u8; 32];
@@ -25,11 +28,6 @@ pub const BLOCK: usize = 64;
 const LANES: usize = 16;
 /// The length of a BLAKE3 chunk in bytes. Longer inputs are hashed one by one.
 const CHUNK: usize = 1_024;
-
-/// The flags of an input that is a single chunk (BLAKE3 specification, 2.2).
-const KEYED: u8 = 1 << 4;
-const START: u8 = 1;
-const END_ROOT: u8 = (1 << 1) | (1 << 3);
 
 /// A key for domain separation: the name of a purpose, padded with zeros. Hashes under different
 /// keys never collide.
@@ -143,16 +141,17 @@ fn of_len(key: &Hash, inputs: &[[u8; CHUNK]], len: usize, out: &mut [Hash]) {
 }
 
 fn lanes<const N: usize>(key: &Hash, inputs: &[&[u8; N]], out: &mut [Hash]) {
-    lanes_on(Platform::detect(), key, inputs, out);
+    #[cfg(feature = "parallel-hashes")]
+    parallel::hash(key, inputs, out);
+    #[cfg(not(feature = "parallel-hashes"))]
+    one_by_one(key, inputs, out);
 }
 
-fn lanes_on<const N: usize>(platform: Platform, key: &Hash, inputs: &[&[u8; N]], out: &mut [Hash]) {
-    let mut words = [0; 8];
-    for (word, bytes) in words.iter_mut().zip(key.as_chunks::<4>().0) {
-        *word = u32::from_le_bytes(*bytes);
+#[cfg(any(test, not(feature = "parallel-hashes")))]
+fn one_by_one<const N: usize>(key: &Hash, inputs: &[&[u8; N]], out: &mut [Hash]) {
+    for (input, hash) in inputs.iter().zip(out) {
+        *hash = blake3::keyed_hash(key, *input).into();
     }
-    let out = out.as_flattened_mut();
-    platform.hash_many(inputs, &words, 0, IncrementCounter::No, KEYED, START, END_ROOT, out);
 }
 
 #[cfg(test)]
@@ -171,31 +170,6 @@ mod tests {
             let expected = inputs.iter().map(|i| blake3::keyed_hash(&KEY, i).into());
             assert_eq!(out[1..], expected.collect::<Vec<Hash>>());
             assert_eq!(out[0], [9; 32]);
-        }
-    }
-
-    /// The instruction sets of this processor.
-    fn platforms() -> Vec<Platform> {
-        #[cfg(target_arch = "x86_64")]
-        let vectors = [Platform::sse2(), Platform::sse41(), Platform::avx2(), Platform::avx512()];
-        #[cfg(target_arch = "aarch64")]
-        let vectors = [Platform::neon()];
-        #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
-        let vectors = [None];
-        vectors.into_iter().flatten().chain([Platform::portable()]).collect()
-    }
-
-    #[test]
-    fn all_instruction_sets_give_the_same_hashes() {
-        let inputs: Vec<[u8; 320]> = (0..LANES).map(|i| [i as u8; 320]).collect();
-        let refs: Vec<&[u8; 320]> = inputs.iter().collect();
-        for platform in platforms() {
-            for count in [1, 3, 4, 8, 15, 16] {
-                let mut out = vec![[0; 32]; count];
-                lanes_on(platform, &KEY, &refs[..count], &mut out);
-                let expected = inputs[..count].iter().map(|i| blake3::keyed_hash(&KEY, i).into());
-                assert_eq!(out, expected.collect::<Vec<Hash>>(), "{platform:?}, {count}");
-            }
         }
     }
 
