@@ -232,7 +232,7 @@ impl Cluster {
             ..Config::default()
         };
         let builder = Mesh::builder()
-            .config(config)
+            .configure(|all| *all = config)
             .always_on(has_one_voter && node.number == 0)
             .data_dir(&node.folder)
             .bind(node.address())

@@ -28,7 +28,7 @@ async fn a_node_without_a_link_is_asked_through_another_and_tells_the_way_of_a_m
     let node = Node::start().await;
     let middle = on_loopback().name("middle").seed(node.mesh.local_addr()).join().await.unwrap();
     let config = Config { max_links: 1, detect: Detect::Off, ..Config::default() };
-    let far = on_loopback().config(config).name("far").seed(middle.local_addr());
+    let far = on_loopback().configure(|all| *all = config).name("far").seed(middle.local_addr());
     let far = far.join().await.unwrap();
     picture_with(&node, |all| all["regions"][0]["nodes"] == json!({ "converged": 3 })).await;
 

@@ -14,6 +14,8 @@
 //! | [stop and start again](#stop-and-start-again) | [`MeshBuilder::data_dir`], [`Mesh::close`] |
 //!
 //! [A complete worker](#a-complete-worker) combines the last three, for a mesh of `knhk-mesh up`.
+//! [Components](#components) leads to the layers below these calls, and
+//! [Build settings](#build-settings) has lines for your `Cargo.toml`.
 //!
 //! # Share values
 //!
@@ -242,6 +244,54 @@
 //!
 //! The tasks of a worker that stops return to the queue, at the latest when their leases expire.
 //! If a member has `--always-on`, only such members vote, so queues work while workers are off.
+//! A worker without a data folder never votes beside a member that has one.
+//!
+//! # Components
+//!
+//! Each node runs all of these, except for telemetry. [`MeshBuilder::configure`] changes their
+//! settings.
+//!
+//! | component | calls | settings |
+//! |---|---|---|
+//! | peer registry | [`Mesh::peer_registry`], [`Mesh::member_states`] | [`MeshBuilder::seed`] |
+//! | gossip | [`Mesh::set`], [`Mesh::watch`], [`Mesh::digest`] | [`config::Config::fanout`] |
+//! | topology | [`Mesh::topology`], [`Mesh::links`] | [`config::Strategy`] |
+//! | partitions | [`Mesh::status`], [`Mesh::health`] | [`config::Detect`], [`config::Mode`] |
+//! | validation | [`Entry::author`], [`Mesh::standings`], [`Mesh::deny`] | [`admission`] |
+//! | regions | [`Mesh::region`], [`Mesh::leaders`] | [`MeshBuilder::region`] |
+//! | aggregation | [`Mesh::report`], [`Mesh::aggregate`] | [`config::Level`] |
+//! | telemetry | `Telemetry::observe` of the crate knhk-mesh-telemetry | `Telemetry::start` |
+//!
+//! One example uses them all, with nine nodes in three regions. In a checkout:
+//!
+//! ```text
+//! cargo run -p knhk-mesh-telemetry --example components
+//! ```
+//!
+//! # Build settings
+//!
+//! Cargo does not let a library choose how its dependencies are compiled. Unoptimised, they take
+//! milliseconds for each signature, so add this to the `Cargo.toml` of your workspace:
+//!
+//! ```toml
+//! [profile.dev.package]
+//! blake3.opt-level = 3
+//! chacha20.opt-level = 3
+//! curve25519-dalek.opt-level = 3
+//! ed25519-dalek.opt-level = 3
+//! sha2.opt-level = 3
+//! # Without debug information, the dependencies build sooner, and the program is much smaller.
+//! "*".debug = false
+//! ```
+//!
+//! On a processor with AVX-512, signatures and the state root are faster with this in your
+//! `.cargo/config.toml`. The program still runs on all others. Cargo ignores these lines while the
+//! variable `RUSTFLAGS` is set.
+//!
+//! ```toml
+//! [target.'cfg(target_arch = "x86_64")']
+//! rustflags = ["--cfg", 'curve25519_dalek_backend="avx512"', "--cfg", "chacha20_avx512"]
+//! ```
 //!
 //! # Logging
 //!
@@ -256,6 +306,8 @@
 //! - `authority` lets the certificates of an X.509 authority admit nodes, and makes them
 //!   (`admission::authority`).
 //! - `config-file` starts a node from a YAML file, environment variables and flags (`config_file`).
+//! - `parallel-hashes` hashes the records of a batch with vector instructions. It uses a call that
+//!   blake3 may change in any release, so it suits a program with a lock file.
 #![forbid(unsafe_code)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 

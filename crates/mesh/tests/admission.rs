@@ -29,7 +29,8 @@ async fn nodes_of_different_meshes_do_not_link() {
     let here = on(&hub, 1).join().await.unwrap();
     let mut config = Config::default();
     config.genesis.name = "other".into();
-    let there = on(&hub, 2).config(config).seed(here.local_addr()).join().await.unwrap();
+    let there =
+        on(&hub, 2).configure(|all| *all = config).seed(here.local_addr()).join().await.unwrap();
     here.set("k", "v").await.unwrap();
     tokio::time::sleep(Duration::from_secs(30)).await;
     assert_eq!(there.get("k").await.unwrap(), None);
@@ -41,7 +42,7 @@ fn with_operator(net: &Network, secret: u8, seed: Option<&Mesh>) -> MeshBuilder 
     let mut config = Config::default();
     config.genesis.admission_key = Some(Keypair::from_secret(&[9; 32]).node_id());
     let identity = Identity::New(Keypair::from_secret(&[secret; 32]));
-    let node = over(net, secret.into()).config(config).identity(identity);
+    let node = over(net, secret.into()).configure(|all| *all = config).identity(identity);
     node.seeds(seed.map(Mesh::local_addr))
 }
 

@@ -88,7 +88,8 @@ async fn totals_survive_new_coordinators_and_end_with_the_last_agent() {
     eventually(|| async { average(&first).await == Some(0.75) }).await;
     let mut others = Vec::new();
     for i in 1..4 {
-        let node = on(&hub, i).config(Config { level: Level::Coordinator, ..Config::default() });
+        let node = on(&hub, i)
+            .configure(|all| *all = Config { level: Level::Coordinator, ..Config::default() });
         others.push(node.clock(clock.clone()).seed(first.local_addr()).join().await.unwrap());
     }
     eventually(|| async { !first.leaders()[0].voters.contains(&first.node_id()) }).await;

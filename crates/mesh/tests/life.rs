@@ -166,7 +166,8 @@ async fn an_ephemeral_node_leaves_when_it_is_closed_and_cannot_come_back() {
 async fn a_node_that_comes_back_names_the_member_that_went_on_and_writes_when_that_is_retired() {
     let folder = TempDir::new().unwrap();
     let config = Config { mode: Mode::ReadOnly, detect: Detect::Auto, ..Config::default() };
-    let start = || on_loopback().config(config.clone()).name("ada").data_dir(folder.path());
+    let start =
+        || on_loopback().configure(|all| *all = config.clone()).name("ada").data_dir(folder.path());
     let ada = start().found().join().await.unwrap();
     let bob = with_invitation(&ada, "bob").await.join().await.unwrap();
     await_other_members(&ada, 1).await;

@@ -17,7 +17,7 @@ async fn peers_that_fill_all_links_of_a_node_do_not_cut_it_off_from_its_own_choi
     let hub = MemoryHub::new();
     let node = |random, max_links, seeds: &[SocketAddr]| {
         let config = Config { max_links, detect: Detect::Off, ..Config::default() };
-        on(&hub, random).config(config).seeds(seeds).join()
+        on(&hub, random).configure(|all| *all = config).seeds(seeds).join()
     };
     let full = node(1, 2, &[]).await.unwrap();
     let _one = node(2, 1, &[full.local_addr()]).await.unwrap();
@@ -71,7 +71,8 @@ async fn a_writer_keeps_to_the_lower_rate_limit_of_its_peer() {
     let hub = MemoryHub::new();
     let ada = on(&hub, 1).join().await.unwrap();
     let config = Config { rate_limit_per_peer: 100, ..Config::default() };
-    let bob = on(&hub, 2).config(config).seed(ada.local_addr()).join().await.unwrap();
+    let bob =
+        on(&hub, 2).configure(|all| *all = config).seed(ada.local_addr()).join().await.unwrap();
     await_members(&ada, 2).await;
     for number in 0..3_000 {
         ada.set(format!("key-{number}"), "value").await.unwrap();
@@ -88,7 +89,12 @@ async fn a_member_with_a_tiny_rate_limit_catches_up_and_delays_nobody() {
     let hub = MemoryHub::new();
     let nodes = swarm(&hub, 2).await;
     let config = Config { rate_limit_per_peer: 5, ..Config::default() };
-    let slow = on(&hub, 9).config(config).seed(nodes[0].local_addr()).join().await.unwrap();
+    let slow = on(&hub, 9)
+        .configure(|all| *all = config)
+        .seed(nodes[0].local_addr())
+        .join()
+        .await
+        .unwrap();
     await_members(&nodes[0], 3).await;
     for number in 0..300 {
         let key = format!("key-{number}");

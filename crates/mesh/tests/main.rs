@@ -12,8 +12,10 @@ mod agents;
 mod backups;
 mod chaos;
 mod clocks;
+mod closing;
 #[cfg(feature = "config-file")]
 mod config_file;
+mod diskless;
 mod distant_lines;
 mod durability;
 mod files;
@@ -31,6 +33,7 @@ mod moving;
 mod offline;
 mod once;
 mod others;
+mod peer_registry;
 mod questions;
 mod regions;
 mod relays;

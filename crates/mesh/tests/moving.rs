@@ -19,7 +19,10 @@ async fn without_founder(net: &Network, n: u64) -> Vec<Mesh> {
     for i in 0..n {
         // By default, a silent member is noticed within 10 s.
         let config = Config { detect: Detect::Fast, ..Config::default() };
-        let node = over(net, i).config(config).name(format!("n{i}")).seed(founder.local_addr());
+        let node = over(net, i)
+            .configure(|all| *all = config)
+            .name(format!("n{i}"))
+            .seed(founder.local_addr());
         nodes.push(node.join().await.unwrap());
     }
     for node in &nodes {

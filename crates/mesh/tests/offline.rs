@@ -30,7 +30,9 @@ async fn start(count: u8) -> (Network, Vec<Mesh>) {
         let (region, zone) = (format!("r{}", i % 3), format!("z{}", i / 3 % 3));
         let name = format!("{region}{zone}-{i}");
         let node = over(&network, i.into())
-            .config(Config { name, region, zone, detect: Detect::Auto, ..Config::default() })
+            .configure(|all| {
+                *all = Config { name, region, zone, detect: Detect::Auto, ..Config::default() }
+            })
             .seeds(nodes.get(usize::from(i / 4)).map(Mesh::local_addr))
             .identity(Identity::New(Keypair::from_secret(&[i; 32])))
             .clock(clock.clone())

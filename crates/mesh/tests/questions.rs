@@ -206,7 +206,8 @@ async fn the_default_limits_allow_20_000_questions_a_second() {
 #[tokio::test(start_paused = true)]
 async fn more_questions_than_a_peer_accepts_are_slowed_down_and_none_is_lost() {
     let (hub, config) = (MemoryHub::new(), Config { rate_limit_per_peer: 10, ..Config::default() });
-    let (ada, bob) = pair_of(|random| on(&hub, random).config(config.clone())).await;
+    let (ada, bob) =
+        pair_of(|random| on(&hub, random).configure(|all| *all = config.clone())).await;
     let mut inbox = bob.inbox();
     let answerer = bob.clone();
     tokio::spawn(async move {

@@ -23,7 +23,7 @@ async fn start(count: usize) -> (Network, Vec<Mesh>) {
     let mut nodes: Vec<Mesh> = Vec::new();
     for i in 0..count {
         let node = over(&network, i as u64)
-            .config(Config::default())
+            .configure(|all| *all = Config::default())
             .region(REGIONS[i % 3])
             .seeds(nodes.get(i / 4).map(Mesh::local_addr))
             .identity(Identity::New(Keypair::from_secret(&[i as u8; 32])))

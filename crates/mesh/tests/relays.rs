@@ -253,7 +253,8 @@ async fn where_few_have_links_a_hidden_node_is_reached_through_the_relays_that_i
     routers[NODES - 1] = Router::Ordinary;
     let internet = Internet::new(&routers);
     let config = Config { detect: Detect::Off, chosen_links: 2, fanout: 2, ..Config::default() };
-    let set = |i, node: MeshBuilder| node.config(config.clone()).name(format!("n{i}"));
+    let set =
+        |i, node: MeshBuilder| node.configure(|all| *all = config.clone()).name(format!("n{i}"));
     let nodes = internet.mesh(NODES, set).await;
     sleep(20 * SECOND).await;
     for sender in &nodes[..NODES - 1] {

@@ -151,8 +151,9 @@ async fn an_author_does_not_exceed_the_rate_limit_of_its_peers() {
     let hub = MemoryHub::new();
     // Peers take 1.6 MB of messages a second, and 13 MB at once.
     let config = Config { rate_limit_per_peer: 100, ..Config::default() };
-    let ada = on(&hub, 1).config(config.clone()).join().await.unwrap();
-    let bob = on(&hub, 2).config(config).seed(ada.local_addr()).join().await.unwrap();
+    let ada = on(&hub, 1).configure(|all| *all = config.clone()).join().await.unwrap();
+    let bob =
+        on(&hub, 2).configure(|all| *all = config).seed(ada.local_addr()).join().await.unwrap();
     await_members(&ada, 2).await;
     let mut at_bob = bob.subscribe("load").await.unwrap();
     for _ in 0..400 {

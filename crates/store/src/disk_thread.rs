@@ -50,7 +50,7 @@ const MIN_FREED_FRACTION: u64 = 16;
 
 type Reply = oneshot::Sender<Result<Summary, BackupError>>;
 
-/// The handle of the thread.
+/// The handle of the thread. The thread ends when it is dropped.
 pub struct DiskThread {
     queue: Arc<Queue>,
     /// One answer for each commit. The channel ends when the file is closed.
@@ -182,6 +182,13 @@ impl DiskThread {
     pub(super) fn close(&self) {
         self.queue.state.lock().closing = true;
         self.queue.wake.notify_one();
+    }
+}
+
+/// A runtime that shuts down drops a node without closing it, and the thread has the folder's lock.
+impl Drop for DiskThread {
+    fn drop(&mut self) {
+        self.close();
     }
 }
 

@@ -1,4 +1,4 @@
-//! Captures the debug log of refused requests, or the errors of the library.
+//! Captures the debug log of refused requests, or the errors or warnings of the library.
 
 use std::cell::{Cell, RefCell};
 use std::fmt::Debug;
@@ -15,8 +15,8 @@ pub const SECRET: &str = "s3cret";
 thread_local! {
     /// The lines of this thread's test, if it captures them.
     static LINES: RefCell<Option<Vec<String>>> = const { RefCell::new(None) };
-    /// Whether that test wants errors in place of refusals.
-    static WANTS_ERRORS: Cell<bool> = const { Cell::new(false) };
+    /// The level of the events that this test wants in place of refusals.
+    static WANTED_LEVEL: Cell<Option<Level>> = const { Cell::new(None) };
 }
 
 /// The global subscriber, because `tracing` caches what is enabled across threads.
@@ -28,8 +28,8 @@ impl Subscriber for Capture {
     }
 
     fn enabled(&self, of: &Metadata<'_>) -> bool {
-        if WANTS_ERRORS.get() {
-            return of.target() == "knhk_mesh" && *of.level() == Level::ERROR;
+        if let Some(level) = WANTED_LEVEL.get() {
+            return of.target() == "knhk_mesh" && *of.level() == level;
         }
         of.target() == "knhk_mesh::refusals" && LINES.with_borrow(Option::is_some)
     }
@@ -61,7 +61,13 @@ pub fn capture() {
 /// Like [`capture`], for the events of the level `error`.
 pub fn capture_errors() {
     capture();
-    WANTS_ERRORS.set(true);
+    WANTED_LEVEL.set(Some(Level::ERROR));
+}
+
+/// Like [`capture`], for the events of the level `warn`.
+pub fn capture_warnings() {
+    capture();
+    WANTED_LEVEL.set(Some(Level::WARN));
 }
 
 /// The lines since the last call, with ` | ` between their fields.

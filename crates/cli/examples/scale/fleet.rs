@@ -134,7 +134,10 @@ async fn join(fleet: &Fleet, net: &Network, progress: &dyn Fn(&str)) -> Vec<Mesh
         let config =
             Config { fanout: 10, mode: Mode::ReadOnly, detect: Detect::Auto, ..Config::default() };
         let transport = TransportKind::QuicOver(net.of_node(number));
-        let node = Mesh::builder().config(config).transport(transport).bind(address(number));
+        let node = Mesh::builder()
+            .configure(|all| *all = config)
+            .transport(transport)
+            .bind(address(number));
         let node = node.region(["us", "eu", "ap"][number % regions]);
         node.random_seed(number as u64).clock(clock.clone())
     };

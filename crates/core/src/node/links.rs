@@ -197,6 +197,35 @@ impl Node {
         self.registry.forget(node)
     }
 
+    /// Takes `node` off the directory at the request of the application, until its next link or
+    /// member record. A member that `has_failed` still counts for the quorum. Returns whether the
+    /// node was known.
+    #[doc(hidden)]
+    pub fn unlist(
+        &mut self,
+        now: Now,
+        node: &NodeId,
+        has_failed: bool,
+        sink: &mut dyn Sink,
+    ) -> bool {
+        // A link needs its entry in the directory. Without one, its messages would be dropped.
+        let peer = self.registry.by_id(node);
+        if let Some(peer) = peer
+            && self.links.get(peer).is_some()
+        {
+            self.end_link(peer, Close::Rotated, sink);
+        }
+
+        self.membership.suspicions_changed();
+        self.membership.check_soon(now.mono);
+        match peer {
+            Some(peer) if has_failed && self.registry.is_counted(peer) => {
+                self.registry.mark_failed(peer)
+            }
+            _ => self.registry.forget(node),
+        }
+    }
+
     /// The directory entry for a member that was unlisted and has come back.
     fn lost_member(&self, node: &NodeId) -> Option<PeerInfo> {
         let live = self.store(Scope::Mesh).record(node, Slot::MEMBER);

@@ -139,7 +139,7 @@ pub(crate) async fn be() -> bool {
     let config = Config { detect: Detect::Auto, ..Config::default() };
     let key = key_file::fresh().unwrap();
     let own = Membership::found(&operator, config.genesis.clone(), key.node_id());
-    let node = Mesh::builder().config(config).identity(Identity::New(key));
+    let node = Mesh::builder().configure(|all| *all = config).identity(Identity::New(key));
     let mesh = node.credentials(Credentials::Membership(own)).join().await.unwrap();
     for number in 0..denied.parse::<u64>().unwrap() {
         let who = Keypair::from_secret(&super::wire::noise()).node_id();

@@ -1,13 +1,27 @@
 //! Stopping a node, and leaving the mesh.
 
 use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use knhk_mesh_base::future::{BoxFuture, boxed};
+#[cfg(doc)]
+use knhk_mesh_core::error::WriteError;
+use knhk_mesh_core::identity::Scope;
+use tokio::time::{Instant, timeout_at};
 
 use super::Mesh;
 use crate::dropped::Dropped;
 use crate::error::Stopped;
 use crate::leaders::group::hand_over::give_up_seats;
-use crate::life::{Handover, await_members, hand_over, hand_over_topics, return_unread};
-use crate::node_task::Farewell;
+use crate::life::{
+    Handover, Undelivered, await_link, await_members, flush_mail, flush_records, hand_over,
+    hand_over_topics, return_unread,
+};
+use crate::members::members;
+use crate::node_task::{Farewell, NodeView};
+
+/// How long [`Mesh::close`] waits for peers in all. The command line gives up after 30 s.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(29);
 
 /// Why a node has not left. It goes on as a member.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -89,35 +103,91 @@ impl Mesh {
         self.stop(Farewell::Purge).await;
     }
 
-    /// Stops the node, which remains a member and can start again with its data folder. Until then
-    /// it does not count for the quorum. Queued messages are sent for up to 1 s, and waiting writes
-    /// are stored. Afterwards the address and the folder are free. Does nothing if the node has
-    /// stopped. A node that has published on topics first waits until a peer holds those messages,
-    /// for up to 25 s on a slow line.
+    /// Delivers what this node has written, and stops it. It remains a member and can start again
+    /// with its data folder; until then it does not count for the quorum. Afterwards the address
+    /// and the folder are free. Does nothing if the node has stopped.
     ///
-    /// An ephemeral node leaves instead, unless something would be lost by that. Then it can start
-    /// again within ten minutes. Call [`Mesh::depart`] first to learn which it is.
+    /// The call waits until a peer holds the node's values, topic messages and files, and until the
+    /// receivers that are online have their direct messages: up to 5 s for a link, and up to 30 s
+    /// in all while data arrives. What stays behind is logged as a warning. A node without peers
+    /// stops at once. Writes that begin meanwhile fail with [`WriteError::Stopped`].
+    ///
+    /// Two kinds of nodes leave the mesh instead:
+    ///
+    /// - One with neither a data folder nor an [identity](crate::MeshBuilder::identity), if
+    ///   another member has a folder. Its key ends with it, so it could never return.
+    /// - An ephemeral one, unless something would be lost by that. Then it can start again within
+    ///   ten minutes. Call [`Mesh::depart`] first to learn which it is.
     pub async fn close(&self) {
-        if self.is_ephemeral().await != Ok(true) {
-            self.flush_topics().await;
-        } else if self.depart(false).await.is_ok() {
-            return;
+        let _closing = self.handle().begin_closing().await;
+        if self.is_ephemeral().await == Ok(true) {
+            self.depart_if_nothing_is_lost().await;
+        } else {
+            self.flush_before_close().await;
         }
         self.close_as_member().await;
     }
 
-    /// The first step of [`Mesh::close`] for a permanent member: waits until a peer holds its
-    /// topic messages.
+    fn depart_if_nothing_is_lost(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            await_link(self.handle(), true).await;
+            if let Err(why @ LeaveError::WouldLose(_)) = self.depart(false).await {
+                tracing::warn!(target: "knhk_mesh", "{why}");
+            }
+        })
+    }
+
+    /// The first step of [`Mesh::close`] for a permanent member: delivers what it has written, and
+    /// leaves if it can never return.
     #[doc(hidden)]
-    pub async fn flush_topics(&self) {
-        if let Some(count @ 1..) = hand_over_topics(self.handle()).await {
-            tracing::warn!(
-                target: "knhk_mesh",
-                count,
-                "no peer has confirmed the last topic messages; with a data folder, the next \
-                 start sends them"
-            );
-        }
+    pub fn flush_before_close(&self) -> impl Future<Output = ()> + Send {
+        boxed(async move {
+            let Some(mut undelivered) = self.flush().await else { return };
+
+            let is_disposable = self.inner.startup.has_disposable_key;
+            if is_disposable
+                && self.query(|view| view.has_links() && others_have_disk(view)).await == Ok(true)
+                && let Ok(handover) = self.depart(true).await
+            {
+                // A member has taken the others, and forwards them.
+                undelivered.direct_messages = handover.mail_undelivered.values().sum();
+            }
+            undelivered.log(self.inner.blobs.store.is_some());
+        })
+    }
+
+    /// Returns what no peer has confirmed in time, or `None` if the node has stopped.
+    async fn flush(&self) -> Option<Undelivered> {
+        let deadline = Instant::now() + FLUSH_TIMEOUT;
+        let handle = self.handle();
+        let blobs = &self.inner.blobs;
+
+        let has_peer_with_disk = self.query(others_have_disk).await.ok()?;
+        let mut files = blobs.files_without_copy().await.ok()?;
+        let needs_link = self.inner.startup.has_disposable_key || !files.is_empty();
+        await_link(handle, needs_link && has_peer_with_disk).await?;
+
+        // Records may be queued behind topic messages, and would seem to make no progress.
+        let topic_messages = match timeout_at(deadline, hand_over_topics(handle)).await {
+            Ok(unconfirmed) => unconfirmed?,
+            Err(_) => self.query(unconfirmed_topic_messages).await.ok()?,
+        };
+        let flushing = async {
+            tokio::join!(flush_records(handle), flush_mail(handle), blobs.flush(&mut files))
+        };
+        // What is missing afterwards shows in the state of the node.
+        let _ = timeout_at(deadline, flushing).await;
+
+        let files = files.len();
+        let undelivered = self.query(move |view| {
+            let mut undelivered = Undelivered::of(view);
+            undelivered.topic_messages = undelivered.topic_messages.max(topic_messages);
+            if others_have_disk(view) {
+                undelivered.files = files;
+            }
+            undelivered
+        });
+        undelivered.await.ok()
     }
 
     /// The last step of [`Mesh::close`]: gives up the seats and stops, without a handover.
@@ -175,4 +245,13 @@ impl Mesh {
         self.inner.owner.stopped().await;
         self.inner.leaders.voters.stopped().await;
     }
+}
+
+/// Whether any other member has a data folder, as far as it says.
+fn others_have_disk(view: &NodeView<'_>) -> bool {
+    members(view.node).iter().skip(1).any(|(id, _)| !view.node.is_diskless(id))
+}
+
+fn unconfirmed_topic_messages(view: &NodeView<'_>) -> usize {
+    Scope::ALL.into_iter().map(|scope| view.node.unconfirmed_messages(scope).count()).sum()
 }

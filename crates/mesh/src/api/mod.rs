@@ -22,6 +22,7 @@ pub(crate) mod freezing;
 pub(crate) mod health;
 pub(crate) mod inbox;
 pub(crate) mod invitations;
+pub(crate) mod join;
 mod leaders;
 pub(crate) mod life;
 pub(crate) mod locked_update;
@@ -57,9 +58,9 @@ use knhk_mesh_core::node::Status;
 use crate::error::Stopped;
 use crate::node_task::{NodeHandle, NodeView};
 use crate::protocol::TraceContext;
-use crate::start::{self, JoinError, MeshBuilder, Running};
+use crate::start::{MeshBuilder, Running};
 use crate::storage::repeats::KeyHash;
-use crate::storage::{Health, OthersFile, Store};
+use crate::storage::{Health, OthersFile};
 
 /// A node of a mesh. Clones are handles of the same node, and every method may be called from any
 /// task. [`Mesh::builder`] starts a node, and [`Mesh::close`] stops it. The [front page](crate)
@@ -87,18 +88,6 @@ pub struct Mesh {
     once: Option<KeyHash>,
     /// The trace that its requests continue.
     trace: Option<TraceContext>,
-}
-
-impl MeshBuilder {
-    /// Starts the node and returns as soon as it listens; it joins the mesh in the background. Must
-    /// be called inside a tokio runtime. The node runs until [`Mesh::close`] or [`Mesh::leave`] is
-    /// called, or its last handle is dropped.
-    ///
-    /// # Errors
-    /// [`JoinError`]; no node was started.
-    pub async fn join(self) -> Result<Mesh, JoinError> {
-        start::node(self, Box::new(Store::open)).await.map(Mesh::new)
-    }
 }
 
 impl Mesh {

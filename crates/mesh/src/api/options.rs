@@ -80,7 +80,7 @@ impl Mesh {
     #[deprecated(note = "use `Mesh::builder()` and `MeshBuilder::join`")]
     pub async fn join(options: Options) -> Result<Mesh, JoinError> {
         let mut builder = MeshBuilder::new()
-            .config(options.config)
+            .configure(|all| *all = options.config)
             .transport(options.transport)
             .bind(options.bind)
             .seeds(options.seeds)

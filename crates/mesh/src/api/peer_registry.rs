@@ -1,5 +1,10 @@
 //! The directory of peers, from which applications choose peers, and their reputations.
 //!
+//! The calls that choose peers, [`PeerRegistry::active_peer_count`] and
+//! [`PeerRegistry::prune_stale_peers`] follow the failure detector, as [`Mesh::member_states`]
+//! does. The calls that list peers also return those that are offline, until their failure is
+//! confirmed.
+//!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -11,6 +16,7 @@
 //! # }
 //! ```
 
+use std::collections::HashSet;
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -25,11 +31,10 @@ use tokio::time::Instant;
 use super::Mesh;
 use crate::clock::Clock;
 use crate::error::Stopped;
+use crate::members::{Presence, presence};
+use crate::node_task::NodeView;
 
 pub use knhk_mesh_core::peer_registry::{PeerInfo, RegisterError};
-
-/// A peer counts as active if it was heard within this time.
-const ACTIVE: Duration = Duration::from_secs(30);
 
 /// What this node knows about a peer.
 #[derive(Clone, PartialEq, Debug)]
@@ -48,7 +53,8 @@ pub struct Peer {
     pub incarnation: Incarnation,
     /// The reputation of the peer at this node, from 0.0 to 1.0. It is not shared with other nodes.
     pub reputation: f32,
-    /// The last contact, or the registration if there was none.
+    /// The last direct contact, or the registration if there was none. In a large mesh, that of a
+    /// healthy peer may be long ago.
     pub last_seen: Instant,
     /// The smoothed round-trip time; `None` if it was never measured.
     pub latency: Option<Duration>,
@@ -125,8 +131,9 @@ impl PeerRegistry {
         Ok(())
     }
 
-    /// Removes a peer from this node's directory until it is heard of again; until then it does
-    /// not count for the quorum. [`Mesh::deny`] keeps it out for good.
+    /// Removes a peer from this node's directory and closes its link, until it is heard of again;
+    /// until then it does not count for the quorum. A member that runs returns within seconds, with
+    /// a new reputation. [`Mesh::deny`] keeps it out for good.
     ///
     /// # Errors
     /// Fails if the peer is unknown or the node has stopped. Nothing has changed.
@@ -135,30 +142,37 @@ impl PeerRegistry {
         if known { Ok(()) } else { Err(RegistryError::UnknownPeer) }
     }
 
-    /// Up to `k` peers, each equally likely, without those of low reputation.
+    /// Up to `k` peers, each equally likely, without those that are offline or of low reputation.
     ///
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn get_random_peers(&self, k: usize) -> Result<Vec<Peer>, Stopped> {
         let mut rng = self.rng();
-        self.choose(move |registry, into| registry.random(k, &mut rng, into)).await
+        self.choose(move |view, into| fill_at_random(view, k, &mut rng, into)).await
     }
 
-    /// Up to `k` peers with the smallest measured latency, without those of low reputation.
+    /// Up to `k` peers with the smallest measured latency, without those that are offline or of low
+    /// reputation.
     ///
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn get_nearest_peers(&self, k: usize) -> Result<Vec<Peer>, Stopped> {
-        self.choose(move |registry, into| registry.nearest(k, into)).await
+        self.choose(move |view, into| into.extend(nearest(view, k))).await
     }
 
-    /// Up to `k` different peers, four fifths near and one fifth random.
+    /// Up to `k` different peers, four fifths near and one fifth random, without those that are
+    /// offline or of low reputation.
     ///
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn get_hybrid_peers(&self, k: usize) -> Result<Vec<Peer>, Stopped> {
         let mut rng = self.rng();
-        self.choose(move |registry, into| registry.hybrid(k, &mut rng, into)).await
+        self.choose(move |view, into| {
+            let k = k.min(view.node.registry().eligible_count());
+            into.extend(nearest(view, (4 * k + 2) / 5));
+            fill_at_random(view, k, &mut rng, into);
+        })
+        .await
     }
 
     /// All peers of a region.
@@ -167,7 +181,7 @@ impl PeerRegistry {
     /// Fails only if the node has stopped.
     pub async fn get_peers_by_region(&self, region: &str) -> Result<Vec<Peer>, Stopped> {
         let region = region.to_owned();
-        self.choose(move |registry, into| registry.by_region(&region, into)).await
+        self.choose(move |view, into| view.node.registry().by_region(&region, into)).await
     }
 
     /// Every peer, in no particular order.
@@ -175,7 +189,7 @@ impl PeerRegistry {
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn get_all_peers(&self) -> Result<Vec<Peer>, Stopped> {
-        self.choose(|registry, into| into.extend(registry.all())).await
+        self.choose(|view, into| into.extend(view.node.registry().all())).await
     }
 
     /// One peer; `None` if it is not in the directory.
@@ -184,7 +198,7 @@ impl PeerRegistry {
     /// Fails only if the node has stopped.
     pub async fn get_peer(&self, id: &NodeId) -> Result<Option<Peer>, Stopped> {
         let id = *id;
-        let found = self.choose(move |registry, into| into.extend(registry.by_id(&id))).await?;
+        let found = self.choose(move |view, into| into.extend(view.node.peer(&id))).await?;
         Ok(found.into_iter().next())
     }
 
@@ -206,13 +220,13 @@ impl PeerRegistry {
         if known { Ok(()) } else { Err(RegistryError::UnknownPeer) }
     }
 
-    /// Removes the peers that were not heard for `timeout`, and returns their number. They still
-    /// count for the quorum.
+    /// Removes the peers that are offline and were not heard for `timeout`, and returns their
+    /// number. They still count for the quorum, and return when they answer again.
     ///
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn prune_stale_peers(&self, timeout: Duration) -> Result<usize, Stopped> {
-        self.0.handle().prune_peers(timeout).await.ok_or(Stopped)
+        self.0.handle().prune_peers(move |view| stale(view, timeout)).await.ok_or(Stopped)
     }
 
     /// How many members of this node's region make a quorum: two thirds, rounded up.
@@ -236,18 +250,13 @@ impl PeerRegistry {
         self.0.query(|view| view.node.registry().count()).await
     }
 
-    /// The number of peers that were heard in the last 30 seconds.
+    /// The number of peers that are not offline.
     ///
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn active_peer_count(&self) -> Result<usize, Stopped> {
         self.0
-            .query(|view| {
-                let since = view.now.mono - ACTIVE;
-                let registry = view.node.registry();
-                let peers = registry.all().filter_map(|ix| registry.get(ix));
-                peers.filter(|peer| peer.last_seen >= since).count()
-            })
+            .query(|view| view.node.registry().all().filter(|peer| is_online(view, *peer)).count())
             .await
     }
 
@@ -265,16 +274,64 @@ impl PeerRegistry {
 
     async fn choose(
         &self,
-        choose: impl FnOnce(&core::PeerRegistry, &mut Vec<PeerIx>) + Send + 'static,
+        choose: impl FnOnce(&NodeView<'_>, &mut Vec<PeerIx>) + Send + 'static,
     ) -> Result<Vec<Peer>, Stopped> {
         self.0
             .query(move |view| {
                 let mut chosen = Vec::new();
                 let registry = view.node.registry();
-                choose(registry, &mut chosen);
+                choose(view, &mut chosen);
                 let peers = chosen.into_iter().filter_map(|ix| registry.get(ix));
                 peers.map(|peer| Peer::of(&peer, view.clock)).collect()
             })
             .await
     }
+}
+
+/// Whether a peer is online, as [`Mesh::member_states`] shows it.
+fn is_online(view: &NodeView<'_>, peer: PeerIx) -> bool {
+    let Some(peer) = view.node.registry().get(peer) else { return false };
+
+    // The application has registered this one, so it counts until it has failed to answer.
+    if view.node.member(&peer.id).is_none() {
+        return !view.is_offline(&peer.id);
+    }
+    presence(view, &peer.id, view.has_link(&peer.id)) == Presence::Here
+}
+
+/// The `k` nearest peers that may be chosen.
+fn nearest(view: &NodeView<'_>, k: usize) -> Vec<PeerIx> {
+    let mut measured = Vec::new();
+    view.node.registry().nearest(usize::MAX, &mut measured);
+    measured.into_iter().filter(|peer| is_online(view, *peer)).take(k).collect()
+}
+
+/// Adds peers that may be chosen to `chosen`, each equally likely, until it has `k`.
+fn fill_at_random(view: &NodeView<'_>, k: usize, rng: &mut Rng, chosen: &mut Vec<PeerIx>) {
+    let taken: HashSet<PeerIx> = chosen.iter().copied().collect();
+    let mut candidates = Vec::new();
+    view.node.registry().random(usize::MAX, rng, &mut candidates);
+
+    // Only those that are drawn are checked, because a check decodes a member record.
+    while chosen.len() < k && !candidates.is_empty() {
+        let peer = candidates.swap_remove(rng.below(candidates.len() as u32) as usize);
+        if !taken.contains(&peer) && is_online(view, peer) {
+            chosen.push(peer);
+        }
+    }
+}
+
+/// The peers that are offline, and were not heard for `timeout`.
+fn stale(view: &NodeView<'_>, timeout: Duration) -> Vec<NodeId> {
+    let registry = view.node.registry();
+    let mut stale = Vec::new();
+    for peer in registry.all().filter_map(|peer| registry.get(peer)) {
+        let Presence::Asleep { since } = presence(view, &peer.id, view.has_link(&peer.id)) else {
+            continue;
+        };
+        if since.unwrap_or_else(|| view.now.mono.since(peer.last_seen)) >= timeout {
+            stale.push(peer.id);
+        }
+    }
+    stale
 }

@@ -72,6 +72,8 @@ struct State {
     /// As of the last repair round: how many complete contents have enough copies, and how many
     /// have too few.
     replication_counts: (usize, usize),
+    /// How many writes of a file have not got a second copy, or not yet.
+    writes_without_copy: usize,
     tasks: task_contents::Tracker,
     read_rates: shares::ReadRates,
     /// When the stored files were last counted against the shares of their authors.

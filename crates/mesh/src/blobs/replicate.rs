@@ -77,7 +77,15 @@ impl Blobs {
         name: &'a str,
         wanted: usize,
     ) -> BoxFuture<'a, Result<Replicated, Stopped>> {
-        self.replicate_for(Purpose::Write, content, name, wanted)
+        Box::pin(async move {
+            let is_file = usize::from(!content.of_task);
+            self.state.lock().writes_without_copy += is_file;
+            let replicated = self.replicate_for(Purpose::Write, content, name, wanted).await?;
+            if !replicated.holders.is_empty() {
+                self.state.lock().writes_without_copy -= is_file;
+            }
+            Ok(replicated)
+        })
     }
 
     /// Asks permanent members, in the order of a [`Placement`], until `wanted` hold `content`.
@@ -286,6 +294,36 @@ impl Blobs {
             }
         }
         Ok(unconfirmed)
+    }
+
+    /// The files that only this node holds, if a write of this process has ended without a copy.
+    pub(crate) async fn files_without_copy(&self) -> Result<Vec<(Content, String)>, Stopped> {
+        let Some(store) = &self.store else { return Ok(Vec::new()) };
+        if self.state.lock().writes_without_copy == 0 {
+            return Ok(Vec::new());
+        }
+
+        let mut files = Vec::from_iter(self.names().await?);
+        files.retain(|(content, _)| store.is_whole(content));
+        let filtered = self.handle.read(move |view| {
+            let me = view.node.id();
+            files.retain(|(it, _)| catalogue::holders(view, it).iter().all(|holder| *holder == me));
+            files
+        });
+        filtered.await.ok_or(Stopped)
+    }
+
+    /// Gets one other permanent member to hold each of `files`, before this node shuts down.
+    /// Removes those for which that succeeds, also if the call is cancelled.
+    pub(crate) async fn flush(&self, files: &mut Vec<(Content, String)>) -> Result<(), Stopped> {
+        while let Some((content, name)) = files.last() {
+            // Members that refuse one file would be asked in vain for thousands more.
+            if self.replicate_for(Purpose::HandOver, *content, name, 1).await?.holders.is_empty() {
+                break;
+            }
+            files.pop();
+        }
+        Ok(())
     }
 
     /// One name of each content in the catalogue.

@@ -309,7 +309,7 @@ impl NodeConfig {
     /// # Errors
     /// The [`JoinError`] that a start would return.
     pub fn check_upgrade(&self, node: Option<NodeId>) -> Result<bool, JoinError> {
-        let mut builder: MeshBuilder = self.builder()?;
+        let mut builder: MeshBuilder = self.builder_without_warnings()?;
         Ok(OldFolder::read(&mut builder, node)?.is_pending())
     }
 

@@ -24,6 +24,23 @@ const CERTIFICATE_FILE: &str = "node.crt";
 const MIN_CHOSEN_LINKS: usize = 12;
 const MAX_LINKS_FLOOR: usize = 64;
 
+const ONLY_COMMAND: &str = "remove it, or start the node with `knhk-mesh run`";
+/// The sections and top-level keys that a [`MeshBuilder`] does not get, each with what to do.
+const IGNORED_BY_LIBRARY: [(&str, &str); 8] = [
+    (
+        "observability",
+        "pass it to `Telemetry::start` of the crate knhk-mesh-telemetry, and take the builder \
+         from `builder_without_warnings`",
+    ),
+    ("invitation_file", "read the file, and pass it to `MeshBuilder::invitation`"),
+    ("secret_file", "read the file, and pass it to `MeshBuilder::secret`"),
+    ("log", "install a subscriber of the crate tracing"),
+    ("backup", ONLY_COMMAND),
+    ("control_socket", ONLY_COMMAND),
+    ("http", ONLY_COMMAND),
+    ("probes", ONLY_COMMAND),
+];
+
 impl NodeConfig {
     /// Fills in the defaults that depend on other keys.
     pub(super) fn fill(&mut self) {
@@ -197,12 +214,30 @@ impl NodeConfig {
         }
     }
 
-    /// The builder of a node with this configuration. It listens on the first of
-    /// [`NodeConfig::bind_candidates`].
+    /// The builder of a node with this configuration. It listens on the first free one of
+    /// [`NodeConfig::bind_candidates`]. A warning names each section that is set, and that only
+    /// the command `knhk-mesh` or another crate applies.
     ///
     /// # Errors
     /// The file that `node.identity` names holds no usable key.
     pub fn builder(&self) -> Result<MeshBuilder, KeyFileError> {
+        for (section, help) in IGNORED_BY_LIBRARY {
+            if self.origins.keys().any(|path| path.split(['.', '[']).next() == Some(section)) {
+                tracing::warn!(
+                    target: "knhk_mesh",
+                    help,
+                    "the library ignores `{section}` of the configuration"
+                );
+            }
+        }
+        self.builder_without_warnings()
+    }
+
+    /// Like [`NodeConfig::builder`], for a program that applies the other sections itself.
+    ///
+    /// # Errors
+    /// The file that `node.identity` names holds no usable key.
+    pub fn builder_without_warnings(&self) -> Result<MeshBuilder, KeyFileError> {
         let identity = match &self.node.identity {
             Some(path) => {
                 key_file::load(path)?;
@@ -215,7 +250,7 @@ impl NodeConfig {
             Transport::Tcp => TransportKind::Tcp,
         };
         let mut builder = MeshBuilder::new()
-            .config(self.core_config())
+            .configure(|all| *all = self.core_config())
             .leaders(self.leader_settings())
             .transport(transport)
             .seeds(self.seeds())
@@ -246,8 +281,10 @@ impl NodeConfig {
         if let Some(hours) = hours.into_iter().flatten().min() {
             builder = builder.rotate_every(Duration::from_secs(hours * 3_600));
         }
-        if let Some(bind) = self.bind_candidates().next() {
+        let mut candidates = self.bind_candidates();
+        if let Some(bind) = candidates.next() {
             builder = builder.bind(bind);
+            builder.fallback_binds = candidates.collect();
         }
         Ok(builder)
     }

@@ -28,7 +28,7 @@ use crate::transport::Link;
 /// How long a step may take on a slow line, while it makes progress.
 pub(super) const MAX_STEP_TIME: Duration = Duration::from_secs(25);
 /// How long a step waits for progress: the records, the mail for linked members, and the rest.
-const STEP_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long one member may take to answer. It waits up to 2 s for its disk.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause between two rounds of asking.
@@ -110,13 +110,17 @@ pub(crate) fn holdings(view: &NodeView<'_>, author: &NodeId) -> Option<Holdings>
     (!view.is_leaving()).then(|| Scope::ALL.map(held))
 }
 
-/// The lasting members with a link: those of this node's region first, then the always-on ones.
+/// The lasting members with a link: those of this node's region first, then those with a disk, and
+/// then the always-on ones.
 pub(super) fn lasting_peers(node: &Node) -> Vec<NodeId> {
     let registry = node.registry();
     let counted = node.linked().filter(|peer| registry.is_counted(*peer));
     let mut all: Vec<_> = counted.filter_map(|peer| registry.get(peer)).collect();
     all.retain(|peer| peer.is_member() && node.presence(&peer.id) == Some(Presence::Running));
-    all.sort_by_key(|peer| (peer.region != node.settings().region, !node.is_always_on(&peer.id)));
+    all.sort_by_cached_key(|peer| {
+        let is_far = peer.region != node.settings().region;
+        (is_far, node.is_diskless(&peer.id), !node.is_always_on(&peer.id))
+    });
     all.into_iter().map(|peer| peer.id).collect()
 }
 
@@ -173,7 +177,7 @@ fn queued(node: &Node) -> BTreeMap<NodeId, Vec<Mail>> {
 pub(crate) fn hand_over(handle: &NodeHandle) -> BoxFuture<'_, Option<Handover>> {
     Box::pin(async move {
         let mut handover = Handover::default();
-        hand_records(handle, &mut handover).await.ok()?;
+        hand_records(handle, [true; 2], &mut handover).await.ok()?;
         // A message that is being stored is not in the inbox yet. A stalled disk acknowledges none.
         let _ =
             timeout(STEP_TIMEOUT, handle.wait_until(|view| view.disk_silence().is_none())).await;
@@ -207,13 +211,21 @@ pub(crate) fn return_unread(handle: &NodeHandle) -> BoxFuture<'_, Result<(), Sto
     })
 }
 
-/// Waits until lasting members hold what this node holds.
-async fn hand_records(handle: &NodeHandle, handover: &mut Handover) -> Result<(), Stopped> {
+/// Waits until lasting members hold this node's records in the `wanted` scopes. If the node leaves,
+/// they also need as many records of others as it has.
+pub(super) async fn hand_records(
+    handle: &NodeHandle,
+    wanted: [bool; 2],
+    handover: &mut Handover,
+) -> Result<(), Stopped> {
     let began = Instant::now();
     let mut deadline = began + STEP_TIMEOUT;
     let mut seen = BTreeSet::new();
     handle.sign_all().await.ok_or(Stopped)?;
     let mut own = handle.read(Unconfirmed::of).await.ok_or(Stopped)?;
+    for scope in Scope::ALL.into_iter().filter(|scope| !wanted[*scope as usize]) {
+        own.hashes[scope as usize] = None;
+    }
     for round in 0.. {
         let plan =
             handle.read_with_status(move |view, status| Round::plan(view.node, status, round));
@@ -245,6 +257,13 @@ async fn hand_records(handle: &NodeHandle, handover: &mut Handover) -> Result<()
             break;
         }
         sleep(PAUSE).await;
+        own.follow(&handle.read(Unconfirmed::of).await.ok_or(Stopped)?);
+    }
+
+    for scope in Scope::ALL {
+        if wanted[scope as usize] && own.hashes[scope as usize].is_none() {
+            handle.confirm_writes(scope).await.ok_or(Stopped)?;
+        }
     }
     handover.records = own.records.iter().sum();
     let open = own.records.iter().zip(own.hashes).filter(|(_, hash)| hash.is_some());
@@ -253,14 +272,14 @@ async fn hand_records(handle: &NodeHandle, handover: &mut Handover) -> Result<()
 }
 
 /// Waits while `waits` holds and the outbox shrinks. Returns false if the time ran out.
-async fn wait_while(
+pub(super) async fn wait_while(
     handle: &NodeHandle,
-    waits: impl Fn(&Node) -> bool + Copy + Send + 'static,
+    waits: impl Fn(&NodeView<'_>) -> bool + Copy + Send + 'static,
 ) -> Option<bool> {
     let began = Instant::now();
     let mut before = handle.read(|view| view.node.outbox().queued().count()).await?;
     loop {
-        let ended = handle.wait_until(move |view| !waits(view.node));
+        let ended = handle.wait_until(move |view| !waits(view));
         if let Ok(ended) = timeout(STEP_TIMEOUT, ended).await {
             return ended.map(|()| true);
         }
@@ -277,7 +296,8 @@ async fn wait_while(
 async fn hand_mail(handle: &NodeHandle, handover: &mut Handover) -> Result<(), Stopped> {
     // Envelopes that this node forwards for others first have to move into its outbox.
     let pending_envelopes = |node: &Node| node.inbox().unread(TO_FORWARD).count();
-    wait_while(handle, move |node| {
+    wait_while(handle, move |view| {
+        let node = view.node;
         let is_linked = |to| node.peer(to).is_some_and(|peer| node.has_link(peer));
         pending_envelopes(node) > 0 || node.outbox().queued().any(|(to, _)| is_linked(to))
     })
@@ -323,7 +343,7 @@ async fn forward_mail(handle: &NodeHandle) -> Option<BTreeSet<MailId>> {
             };
             let mut forwarders: Vec<NodeId> =
                 lasting_peers(node).into_iter().filter(takes).collect();
-            forwarders.sort_by_key(|peer| !node.is_always_on(peer));
+            forwarders.sort_by_key(|peer| (node.is_diskless(peer), !node.is_always_on(peer)));
             (waiting, forwarders, view.trust().keypair.clone(), node.settings().mesh)
         })
         .await?;
@@ -350,7 +370,8 @@ async fn forward_mail(handle: &NodeHandle) -> Option<BTreeSet<MailId>> {
             }
         }
         // A forwarder that begins to leave after it has the envelopes passes them on.
-        let has_them = wait_while(handle, move |node| node.outbox().waits_for(&forwarder)).await?;
+        let waits = move |view: &NodeView<'_>| view.node.outbox().waits_for(&forwarder);
+        let has_them = wait_while(handle, waits).await?;
         if has_them && stays(forwarder).await.is_some() {
             return Some(forwarded);
         }
@@ -383,7 +404,8 @@ impl Unconfirmed {
         let is_near = |id: &NodeId| node.member(id).is_some_and(|member| member.region == *region);
         // Nobody hands anything to an ephemeral node.
         let counts = |scope| {
-            !node.is_ephemeral(&node.id())
+            view.is_leaving()
+                && !node.is_ephemeral(&node.id())
                 && (scope == Scope::Mesh || lasting_peers(node).iter().any(is_near))
         };
         Unconfirmed {
@@ -391,6 +413,16 @@ impl Unconfirmed {
             hashes: own.map(|(_, hash)| Some(hash).filter(|hash| *hash != [0; 32])),
             entries: Scope::ALL
                 .map(|scope| u64::from(counts(scope)) * node.store(scope).len() as u64),
+        }
+    }
+
+    /// Takes the hashes of `now`. They change without a write, when a value expires or another
+    /// member overwrites it.
+    fn follow(&mut self, now: &Unconfirmed) {
+        for (hash, current) in self.hashes.iter_mut().zip(now.hashes) {
+            if hash.is_some() {
+                *hash = current;
+            }
         }
     }
 

@@ -1,15 +1,18 @@
-//! What a node hands over when it leaves the mesh (ADR 0057).
+//! What a node hands over when it shuts down (ADR 0160), or leaves the mesh (ADR 0057).
 //!
 //! ```text
+//!   close ──► flush: a link ─► topics, records and mail reach a peer ─► the vote is given up
 //!   depart ─► handover: records and mail reach others ─► the vote is given up ─► goodbye
 //!                         └─ the receiver is absent ─► forwarder: a lasting member takes the mail
 //! ```
 
 mod envelope;
+mod flush;
 pub(crate) mod forwarder;
 mod handover;
 mod topics;
 
+pub(crate) use flush::{Undelivered, await_link, flush_mail, flush_records};
 pub use handover::Handover;
 pub(crate) use handover::{await_members, hand_over, holdings, return_unread};
 pub(crate) use topics::hand_over_topics;

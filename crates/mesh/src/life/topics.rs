@@ -70,7 +70,7 @@ async fn hand_scope(handle: &NodeHandle, scope: Scope) -> Option<usize> {
                 }
             }
             Holders::Older { is_congested: true } => progress = Instant::now(),
-            // A node that is offline stops at once. A link that ends during the wait may return.
+            // The caller has waited for a link already. One that ends during this wait may return.
             Holders::Unlinked if pauses.failures() == 0 => break,
             Holders::Unlinked => {}
             Holders::Older { is_congested: false } | Holders::Nobody => return Some(0),

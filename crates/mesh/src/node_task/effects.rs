@@ -35,6 +35,8 @@ use super::requests::Requests;
 use super::spans::Spans;
 use super::throttle::Throttle;
 use super::topics::Subscribers;
+use super::unconfirmed::UnconfirmedWrites;
+use super::unlisted::Unlisted;
 use super::watch::Watchers;
 use super::withheld::Withheld;
 use super::writes::Writes;
@@ -67,6 +69,12 @@ pub(super) struct Effects {
     pub(super) catalogue_changed: Arc<Notify>,
     /// The node is about to leave, so it takes nothing that it would have to hand over.
     pub(super) is_leaving: Arc<AtomicBool>,
+    /// Whether the node is about to stop, and waits until its peers have what it has written.
+    pub(super) is_closing: Arc<AtomicBool>,
+    /// Whether this process has had a link with any node.
+    pub(super) has_had_link: bool,
+    pub(super) unconfirmed: UnconfirmedWrites,
+    pub(super) unlisted: Unlisted,
     pub(super) requests: Requests,
     pub(super) dialler: Dialler,
     pub(super) needs: Needs,
@@ -158,6 +166,10 @@ impl Effects {
             throttle: Throttle::default(),
             lie: None,
             is_leaving: Arc::default(),
+            is_closing: Arc::default(),
+            has_had_link: false,
+            unconfirmed: UnconfirmedWrites::default(),
+            unlisted: Unlisted::default(),
             observer: None,
         }
     }
@@ -181,7 +193,7 @@ impl Effects {
     }
 
     /// Like [`Effects::expect_reply`], but refuses the write at once if the disk has failed or the
-    /// node is about to leave. A leaving node still sends the messages that hand over its mail.
+    /// node is about to stop. A leaving node still sends the messages that hand over its mail.
     pub(super) fn expect_stored(
         &mut self,
         reply: Reply,
@@ -189,8 +201,8 @@ impl Effects {
         is_forwarded: bool,
     ) -> Option<WriteId> {
         let id = self.expect_reply(reply, key);
-        if !is_forwarded && self.is_leaving.load(Ordering::Relaxed) {
-            self.done(id, Err(WriteError::Left));
+        if !is_forwarded && let Some(why) = self.refusal_before_stop() {
+            self.done(id, Err(why));
             return None;
         }
         if let Health::Failed(fault) = self.health() {
@@ -198,6 +210,17 @@ impl Effects {
             return None;
         }
         Some(id)
+    }
+
+    /// Why a node that is about to stop refuses writes: it waits only for those that came before.
+    pub(super) fn refusal_before_stop(&self) -> Option<WriteError> {
+        if self.is_leaving.load(Ordering::Relaxed) {
+            Some(WriteError::Left)
+        } else if self.is_closing.load(Ordering::Relaxed) {
+            Some(WriteError::Stopped)
+        } else {
+            None
+        }
     }
 
     pub(super) const fn overload(&self) -> Overload {
@@ -359,6 +382,7 @@ impl Sink for Effects {
     fn done(&mut self, id: WriteId, result: Result<Receipt, WriteError>) {
         self.observe(|observer| observer.written(result.as_ref().map(|_| ())));
         self.writes.ended(&result);
+        self.unconfirmed.end(id, result.is_ok());
         self.dedup.end(id, &result);
         self.mail_traces.end(id);
         self.write_traces.remove(&id);

@@ -156,6 +156,7 @@ impl NodeTask {
         match write {
             Write::Edit { edit, scope, agent, is_limited, reply } => {
                 let Some(id) = self.effects.expect_stored(reply, key, false) else { return };
+                self.effects.unconfirmed.begin(id, scope);
                 if let Some(parent) = trace {
                     self.effects.write_traces.insert(id, parent);
                 }
@@ -170,9 +171,8 @@ impl NodeTask {
             }
             Write::Publish { topic, payload, scope, agent, reply } => {
                 let id = self.effects.expect_reply(reply, key);
-                // The handover waits only for the messages from before it began.
-                if self.effects.is_leaving.load(Relaxed) {
-                    self.effects.done(id, Err(WriteError::Left));
+                if let Some(why) = self.effects.refusal_before_stop() {
+                    self.effects.done(id, Err(why));
                     return;
                 }
 
@@ -180,6 +180,9 @@ impl NodeTask {
                     self.effects.write_traces.insert(id, parent);
                 }
 
+                if self.effects.links.is_empty() {
+                    self.effects.unconfirmed.published_offline[scope as usize] += 1;
+                }
                 self.input(Input::Publish(id, scope, &agent, &topic, &payload));
             }
             Write::Send { draft, reply } => {

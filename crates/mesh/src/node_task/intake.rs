@@ -163,6 +163,9 @@ impl NodeTask {
             catch_up.note_root(&self.node, via, &message);
         }
         self.input(Input::Control(via, &message));
+        if let Message::Digest(digest) = &message {
+            self.confirm_writes_by(via, digest);
+        }
     }
 
     /// Handles a signed message. Duplicates and malformed ones never reach the signature check.

@@ -44,6 +44,8 @@ mod spawn;
 mod tcp;
 mod throttle;
 pub(crate) mod topics;
+mod unconfirmed;
+mod unlisted;
 mod view;
 pub(crate) mod watch;
 mod watchdog;
@@ -346,6 +348,8 @@ impl NodeTask {
                 match self.node.add_peer(self.clock.now(), node, &mut self.effects) {
                     Some(peer) => {
                         self.effects.links.insert(peer, link);
+                        self.effects.has_had_link = true;
+                        self.effects.unconfirmed.published_offline = [0; 2];
                         if let Some(catch_up) = &mut self.effects.catch_up {
                             catch_up.link_up(peer, self.node.mesh_time(self.clock.now()));
                         }
@@ -617,6 +621,9 @@ impl NodeTask {
         self.renew_pass();
         self.try_udp();
         self.refresh_relays();
+        for node in self.effects.unlisted.next_round(&self.node) {
+            self.dial(node, false);
+        }
         if self.effects.links.is_empty() {
             for (node, addresses) in self.peer_cache.draw() {
                 let now = Instant::now();

@@ -13,6 +13,7 @@ use knhk_mesh_core::time::{Now, WallMs};
 use tokio::time::Instant;
 
 use super::reachability::LostDomains;
+use super::unconfirmed::UnconfirmedWrites;
 use super::{Dialler, Effects, LinkInfo, Overload, TaskContext};
 use crate::admission::Trust;
 use crate::clock::Clock;
@@ -51,6 +52,15 @@ impl NodeView<'_> {
     /// Whether there is a link with any node.
     pub(crate) fn has_links(&self) -> bool {
         !self.effects.links.is_empty()
+    }
+
+    /// Whether this process has had a link with any node.
+    pub(crate) const fn has_had_link(&self) -> bool {
+        self.effects.has_had_link
+    }
+
+    pub(crate) const fn unconfirmed_writes(&self) -> &UnconfirmedWrites {
+        &self.effects.unconfirmed
     }
 
     /// Whether `node` is this one or has a link with it.

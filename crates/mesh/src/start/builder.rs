@@ -72,6 +72,10 @@ pub struct MeshBuilder {
     pub(crate) leaders: LeaderSettings,
     pub(crate) transport: TransportKind,
     pub(crate) bind: SocketAddr,
+    /// The addresses to try in turn if `bind` is in use.
+    pub(crate) fallback_binds: Vec<SocketAddr>,
+    /// Whether [`MeshBuilder::config`] has turned failure detection off, perhaps by mistake.
+    has_lost_detection: bool,
     pub(crate) seeds: Vec<String>,
     /// The advertised hosts besides the addresses in `config`.
     pub(crate) advertised: Vec<Host>,
@@ -112,6 +116,8 @@ impl MeshBuilder {
             leaders: LeaderSettings::default(),
             transport: TransportKind::default(),
             bind: SocketAddr::from(([127, 0, 0, 1], 0)),
+            fallback_binds: Vec::new(),
+            has_lost_detection: false,
             seeds: Vec::new(),
             advertised: Vec::new(),
             via: Vec::new(),
@@ -174,6 +180,7 @@ impl MeshBuilder {
     /// be a member: see [`MeshBuilder::found`] and [`MeshBuilder::invitation`].
     pub fn bind(mut self, address: impl Into<SocketAddr>) -> Self {
         self.bind = address.into();
+        self.fallback_binds.clear();
         self
     }
 
@@ -252,9 +259,30 @@ impl MeshBuilder {
 
 /// # Advanced settings
 impl MeshBuilder {
+    /// Changes settings of the protocol, and keeps all others. All nodes of a mesh need the same
+    /// [`Config::genesis`].
+    ///
+    /// ```
+    /// use knhk_mesh::Mesh;
+    /// use knhk_mesh::config::Mode;
+    ///
+    /// let builder = Mesh::builder().name("ada").configure(|config| {
+    ///     config.fanout = 5;
+    ///     config.zone = "eu-west-1a".into();
+    ///     config.mode = Mode::ReadOnly;
+    /// });
+    /// ```
+    pub fn configure(mut self, change: impl FnOnce(&mut Config)) -> Self {
+        change(&mut self.config);
+        self.has_lost_detection &= self.config.detect == Detect::Off;
+        self
+    }
+
     /// Replaces every setting of the protocol, those of `name`, `advertise` and `region` included.
-    /// All nodes of a mesh need the same [`Config::genesis`].
+    /// [`Config::default`] has no failure detection, so a node that gets it this way logs a warning.
+    #[deprecated(note = "use `configure`, which keeps failure detection and the other settings")]
     pub fn config(mut self, config: Config) -> Self {
+        self.has_lost_detection = config.detect == Detect::Off;
         self.config = config;
         self
     }
@@ -408,6 +436,18 @@ impl MeshBuilder {
         Ok(())
     }
 
+    /// Warns of valid settings that the program has probably not meant.
+    pub(crate) fn warn_of_surprises(&self) {
+        if self.has_lost_detection {
+            tracing::warn!(
+                target: "knhk_mesh",
+                help = "change settings with `MeshBuilder::configure` in its place",
+                "`MeshBuilder::config` has turned failure detection off: this node notices no \
+                 partition, and a dead peer only after a minute"
+            );
+        }
+    }
+
     /// Whether the node is a member of a mesh with passes or certificates, or becomes one.
     fn is_member(&self) -> Result<bool, JoinError> {
         let enters = self.invitation.is_some() || self.standing.is_some() || self.secret.is_some();
@@ -464,8 +504,8 @@ mod tests {
 
     #[test]
     fn a_setting_out_of_range_is_named() {
-        let config = Config { fanout: 0, ..Config::default() };
-        assert!(refused(&MeshBuilder::new().config(config)).contains("gossip.fanout"));
+        let without_fanout = MeshBuilder::new().configure(|config| config.fanout = 0);
+        assert!(refused(&without_fanout).contains("gossip.fanout"));
         for seed in ["10.0.0.5", ":9000", "host:http", ""] {
             assert!(refused(&MeshBuilder::new().seed(seed)).contains("host:port"), "{seed}");
         }

@@ -23,6 +23,7 @@ use knhk_mesh_core::time::WallMs;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::cancellation::Cancellation;
 use super::ended_pass::{unless_ended, unless_void};
 use super::{JoinError, MeshBuilder};
 use crate::admission::{
@@ -54,6 +55,8 @@ pub(crate) struct Joined {
     pub(crate) is_new: bool,
     /// Whether it has just founded the mesh, or has not run since.
     pub(crate) has_founded: bool,
+    /// Whether it is told to found a mesh, has the operator's key, and has never had a peer.
+    pub(crate) is_lone_founder: bool,
 }
 
 /// Completes the settings of a node with its membership, if it has one or gets one.
@@ -61,6 +64,7 @@ pub(crate) async fn become_member(
     options: &mut MeshBuilder,
     keypair: &Arc<Keypair>,
     is_new_key: bool,
+    cancellation: &Cancellation,
 ) -> Result<Joined, JoinError> {
     if matches!(options.credentials, Credentials::Certificate { .. }) {
         return Ok(Joined::default());
@@ -89,7 +93,7 @@ pub(crate) async fn become_member(
         (Some(kept), _) => Some(kept),
         (None, Some(invitation)) => {
             let settings = options.transport_settings(keypair, invitation.mesh);
-            let (given, answered) = redeem(settings, &invitation, options).await?;
+            let (given, answered) = redeem(settings, &invitation, options, cancellation).await?;
             if let Some(folder) = &folder {
                 let others = invitation.addresses.iter().filter(|at| !answered.contains(at));
                 let addresses: Vec<_> = answered.iter().chain(others).copied().collect();
@@ -125,8 +129,8 @@ pub(crate) async fn become_member(
         joined.operator = operator_of(folder, &mut membership, own)?;
         // A node that was invited has had a peer from the beginning.
         let has_no_peers = || PeerCache::open(Some(folder.clone()), 0, 0).is_empty();
-        joined.has_founded =
-            options.found && is_new_key && joined.operator.is_some() && has_no_peers();
+        joined.is_lone_founder = options.found && joined.operator.is_some() && has_no_peers();
+        joined.has_founded = joined.is_lone_founder && is_new_key;
     }
     options.config.genesis = membership.genesis.clone();
     if let Some(region) = &membership.pass.terms().region {
@@ -233,6 +237,7 @@ async fn redeem(
     settings: Settings,
     invitation: &Invitation,
     options: &MeshBuilder,
+    cancellation: &Cancellation,
 ) -> Result<(Membership, Vec<SocketAddr>), JoinError> {
     let settings = Settings { folder: None, ..settings };
     let mut listener = None;
@@ -246,15 +251,18 @@ async fn redeem(
         let Some(listener) = &mut listener else { return std::future::pending().await };
         listener.redeemed().await.map_err(AdmissionError::from)
     };
-    let redeemed = tokio::select! {
-        biased;
-        dialled = Box::pin(dial_inviter(settings.clone(), invitation, options)) => dialled,
-        given = listening => given.map(|given| (given, Vec::new())).map_err(JoinError::from),
+    let redeeming = async {
+        tokio::select! {
+            biased;
+            dialled = Box::pin(dial_inviter(settings.clone(), invitation, options)) => dialled,
+            given = listening => given.map(|given| (given, Vec::new())).map_err(JoinError::from),
+        }
     };
+    let redeemed = cancellation.unless_cancelled(redeeming).await;
     if let Some(listener) = listener {
         Box::pin(listener.close()).await;
     }
-    let (given, answered) = redeemed?;
+    let (given, answered) = redeemed.ok_or_else(Cancellation::error)??;
     // A membership of another mesh is refused before it is stored.
     if given.mesh_id() != invitation.mesh {
         return Err(AdmissionError::from(InvitationRefused::Ended).into());

@@ -7,6 +7,7 @@
 //! ```
 
 mod builder;
+pub(crate) mod cancellation;
 pub mod data_folder;
 mod discovery;
 mod ended_pass;
@@ -17,10 +18,11 @@ mod membership;
 mod open;
 pub(crate) mod region;
 
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use knhk_mesh_base::future::{BoxFuture, boxed};
 use knhk_mesh_core::config::{self, Admission, Config};
@@ -34,6 +36,7 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
+use self::cancellation::{Cancellation, OwnerGuard};
 use self::discovery::Discovery;
 use crate::admission::legacy::Gate;
 use crate::admission::{AdmissionError, Credentials, Trust};
@@ -61,11 +64,12 @@ use crate::node_task::{Dialler, NodeHandle, NodeOwner, Parts, PeerCache, Request
 use crate::storage::{OthersThread, Store};
 use crate::task_storage::{self, live::LiveLogs};
 use crate::transport::{self, BindError, Event, Profile, Settings, Transport};
-use open::{OpenStore, Opened, open_in, open_key, open_logs, release};
+use open::{Opened, open_in, open_key, open_logs, release};
 use region::{Regions, scope_of_values};
 
 pub use builder::{Identity, MeshBuilder};
 pub use error::JoinError;
+pub(crate) use open::OpenStore;
 
 /// The parts of a running node. All clones of a [`Mesh`] share them, and the node stops when they
 /// are dropped.
@@ -91,7 +95,27 @@ pub(crate) struct Running {
     pub(crate) spans: Arc<Spans>,
     pub(crate) monitor: Arc<Monitor>,
     pub(crate) has_left: AtomicBool,
+    pub(crate) startup: Startup,
     tasks: JoinSet<()>,
+}
+
+/// What is known about the start of a running node.
+#[derive(Default)]
+pub(crate) struct Startup {
+    /// Whether the node's key ends with this process, so that the member can never return.
+    pub(crate) has_disposable_key: bool,
+    /// Set when the caller of `join` has got its handle.
+    pub(crate) owner_guard: OnceLock<OwnerGuard>,
+    had_empty_store: bool,
+}
+
+impl Running {
+    /// Waits until the node has released its folder and its port, and does not keep it running.
+    pub(crate) fn until_stopped(&self) -> impl Future<Output = ()> + use<> {
+        // The voters stop after the node task.
+        let voters = Arc::clone(&self.leaders.voters);
+        async move { voters.stopped().await }
+    }
 }
 
 /// The key with which a node starts, and the seed of its random choices.
@@ -109,9 +133,11 @@ struct Start {
 pub(crate) fn node(
     mut options: MeshBuilder,
     open_store: OpenStore,
+    cancellation: Cancellation,
 ) -> BoxFuture<'static, Result<Running, JoinError>> {
     Box::pin(async move {
         options.check()?;
+        options.warn_of_surprises();
         let drawn = || getrandom::u64().map_err(|e| JoinError::Randomness(e.to_string()));
         let random = options.random_seed.map_or_else(drawn, Ok)?;
         let secret = options.secret.clone();
@@ -119,6 +145,7 @@ pub(crate) fn node(
             fleet::adopt(&mut options, secret).await?;
         }
         let identity = std::mem::take(&mut options.identity);
+        let has_disposable_key = matches!(identity, Identity::Auto) && options.data_dir.is_none();
         let key = open_key(identity, options.data_dir.clone()).await?;
         let keypair = Arc::new(key.keypair);
         if let Some(folder) = options.data_dir.clone() {
@@ -127,12 +154,15 @@ pub(crate) fn node(
             blocking(move || data_folder::check(&folder, &keypair, mesh)).await?;
         }
         let new_key = key.made || key.unused.is_some();
-        let is_admitted = fleet::redeem(&mut options, &keypair).await?;
-        let (options, joined, gate) = legacy::become_member(options, &keypair, new_key).await?;
+        let redeeming = cancellation.unless_cancelled(fleet::redeem(&mut options, &keypair));
+        let is_admitted = redeeming.await.ok_or_else(Cancellation::error)??;
+        let (options, joined, gate) =
+            legacy::become_member(options, &keypair, new_key, &cancellation).await?;
         let founder = if joined.has_founded { joined.operator.clone() } else { None };
         let start = Start { keypair, new_key, unused_key: key.unused, random, founder, gate };
         let has_pass = matches!(options.credentials, Credentials::Membership(_));
         let mut running = launch(options, start, joined.operator, open_store).await?;
+        running.startup.has_disposable_key = has_disposable_key;
         running.leaders.voters.is_of_fleet.store(secret.is_some(), Ordering::Relaxed);
         if has_pass {
             let receive = fleet::receive_applications(running.handle.clone(), secret.is_some());
@@ -145,17 +175,33 @@ pub(crate) fn node(
             let founding = start_first(voters, first, until);
             running.tasks.spawn(running.handle.background.watch("first Raft group", founding));
         }
-        if joined.has_founded {
+        if joined.has_founded || (joined.is_lone_founder && may_lack_voters(&running).await) {
             match init(&running.leaders.voters, None).await {
                 Ok(()) | Err(FoundError::Exists) => {}
                 Err(why) => return Err(why.into()),
             }
         }
         if joined.is_new || is_admitted {
-            membership::until_member(&running.handle).await;
+            cancellation.unless_cancelled(membership::until_member(&running.handle)).await;
         }
         Ok(running)
     })
+}
+
+/// Whether the first start of a founder may have ended before it had its voters. The node must
+/// have kept its records, and know of no other node: a second group would grant claims again.
+async fn may_lack_voters(running: &Running) -> bool {
+    let voters = &running.leaders.voters;
+    let may_have_forgotten = running.startup.had_empty_store || voters.is_restored();
+    if may_have_forgotten || voters.log_fault(Scope::Mesh).is_some() {
+        return false;
+    }
+
+    let is_alone = running.handle.read(|view| {
+        let node = view.node;
+        !node.is_recovering() && node.store(Scope::Mesh).authors().all(|id| *id == node.id())
+    });
+    is_alone.await == Some(true)
 }
 
 /// A restored node with its open files and its socket, before any of its tasks runs.
@@ -187,7 +233,7 @@ async fn launch(
     let opened =
         open_in(folder.clone(), Arc::clone(&keypair), mesh, current.clone(), open_store).await?;
     let Opened { store, others, restored, kept, is_copy } = opened;
-    let (transport, events) = match bind(&options, &keypair, operator, gate) {
+    let (transport, events) = match bind(&options, &keypair, operator.as_ref(), &gate) {
         Ok(bound) => bound,
         Err(error) => return Err(give_up(error.into(), others, store).await),
     };
@@ -233,7 +279,9 @@ async fn launch(
         logs,
         is_copy,
     };
-    Ok(spawn_tasks(options, ready, unused_key, random).await)
+    let mut running = spawn_tasks(options, ready, unused_key, random).await;
+    running.startup.had_empty_store = is_empty;
+    Ok(running)
 }
 
 async fn spawn_tasks(
@@ -242,19 +290,7 @@ async fn spawn_tasks(
     unused_key: Option<PathBuf>,
     random: u64,
 ) -> Running {
-    let Ready {
-        node,
-        clock,
-        now,
-        transport,
-        events,
-        discovery,
-        addresses,
-        store,
-        others,
-        logs,
-        is_copy,
-    } = ready;
+    let Ready { node, clock, now, transport, discovery, addresses, logs, .. } = ready;
     let folder = options.data_dir.clone();
     let local_addr = transport.local_addr();
     let node_id = node.id();
@@ -274,17 +310,17 @@ async fn spawn_tasks(
         node,
         clock,
         transport,
-        events,
+        events: ready.events,
         commands,
         shared: shared.clone(),
-        store,
-        others,
+        store: ready.store,
+        others: ready.others,
         dialler: Dialler::new(mix(random ^ 2)).expecting(&options.seeds),
         requests: Requests::new(mix(random ^ now.wall.0), incoming, budgets),
         peer_cache: PeerCache::open(folder, options.seeds_per_region, mix(random ^ 4)),
         addresses: (options.profile == Profile::Normal).then_some(addresses),
         unused_key,
-        is_copy,
+        is_copy: ready.is_copy,
     };
     parts.spawn();
     Running {
@@ -292,6 +328,7 @@ async fn spawn_tasks(
         tasks: spawn_background(tasks, &agents, &blobs, &leaders, &handle),
         discovery: discovery.follow(&handle),
         has_left: AtomicBool::new(false),
+        startup: Startup::default(),
         owner,
         trust,
         node: node_id,
@@ -343,17 +380,29 @@ async fn give_up(why: JoinError, others: Option<OthersThread>, store: Store) -> 
     why
 }
 
-/// Opens the socket. Also returns the channel of its events.
+/// Opens the socket at the first free address. Also returns the channel of its events.
 fn bind(
     options: &MeshBuilder,
     keypair: &Arc<Keypair>,
-    operator: Option<Arc<Keypair>>,
-    gate: Gate,
+    operator: Option<&Arc<Keypair>>,
+    gate: &Gate,
 ) -> Result<(Transport, mpsc::Receiver<Event>), BindError> {
     let mesh = options.config.genesis.mesh_id();
-    let settings = Settings { operator, ..options.transport_settings(keypair, mesh) };
     let (event, events) = mpsc::channel(transport::EVENT_CAPACITY);
-    let transport = Transport::bind_with_gate(gate, options.transport.clone(), settings, event)?;
+    let mut bind = options.bind;
+    let mut fallbacks = options.fallback_binds.iter();
+    let transport = loop {
+        let operator = operator.cloned();
+        let settings = Settings { operator, bind, ..options.transport_settings(keypair, mesh) };
+        let kind = options.transport.clone();
+        match Transport::bind_with_gate(gate.clone(), kind, settings, event.clone()) {
+            Err(BindError::Socket { addr, source }) if source.kind() == ErrorKind::AddrInUse => {
+                bind = *fallbacks.next().ok_or(BindError::Socket { addr, source })?;
+            }
+            bound => break bound?,
+        }
+    };
+
     transport.relays().inspect(|relays| relays.configure(options.relays));
     transport.open_tcp(&options.tcp);
     Ok((transport, events))

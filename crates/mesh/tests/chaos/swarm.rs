@@ -89,7 +89,7 @@ impl Swarm {
     /// Starts a node without adding it to the swarm.
     pub(crate) async fn start(&self, identity: Identity, number: u64) -> Mesh {
         let node = over(&self.net, number)
-            .config(self.config.clone())
+            .configure(|all| *all = self.config.clone())
             .seeds(self.nodes.iter().take(3).map(Mesh::local_addr))
             .identity(identity)
             .clock(self.wall.clone())

@@ -1,6 +1,7 @@
 //! Valid and invalid configurations, error messages, and the effect of each key.
 
 mod accepted;
+mod builder;
 mod documented;
 mod effects;
 mod layers;

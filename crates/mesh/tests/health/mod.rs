@@ -25,7 +25,7 @@ fn address(i: u8) -> SocketAddr {
 
 fn node_with(net: &Network, i: u8, config: Config) -> MeshBuilder {
     let name = ["ada", "bob", "cy", "dan"][usize::from(i)];
-    over(net, i.into()).config(config).name(name).bind(address(i))
+    over(net, i.into()).configure(|all| *all = config).name(name).bind(address(i))
 }
 
 fn node(net: &Network, i: u8) -> MeshBuilder {

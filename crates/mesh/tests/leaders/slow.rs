@@ -62,10 +62,11 @@ async fn a_grant_that_comes_after_its_lease_has_ended_is_an_error() {
 async fn a_renewal_overtakes_writes_that_exceed_the_rate_limit_of_the_leader() {
     let (net, strict) =
         (Network::in_memory(1), Config { rate_limit_per_peer: 20, ..Config::default() });
-    let leader = over(&net, 0).bind(address(0)).config(strict).join().await.unwrap();
+    let leader =
+        over(&net, 0).bind(address(0)).configure(|all| *all = strict).join().await.unwrap();
     // At the default interval, gossip alone would keep the leader's token bucket nearly empty.
     let quiet = Config { interval: seconds(1), ..Config::default() };
-    let node = over(&net, 1).bind(address(1)).config(quiet).seeds([address(0)]);
+    let node = over(&net, 1).bind(address(1)).configure(|all| *all = quiet).seeds([address(0)]);
     let node = node.join().await.unwrap();
     leader.init_leaders(None).await.unwrap();
     sleep(seconds(10)).await;

@@ -248,7 +248,7 @@ impl Plan {
         let mut config =
             Config { fanout: self.fanout, interval: self.interval, ..Config::default() };
         config.detect = self.detect;
-        Mesh::builder().config(config)
+        Mesh::builder().configure(|all| *all = config)
     }
 }
 

@@ -488,8 +488,8 @@ impl<'a> Service<'a> {
         let mut failure = None;
         if is_ephemeral {
             failure = self.depart().await.err();
-        } else if timeout(HANDOVER_TIMEOUT, self.mesh.flush_topics()).await.is_err() {
-            self.log.warn("no peer has confirmed the last topic messages", &[]);
+        } else if timeout(HANDOVER_TIMEOUT, self.mesh.flush_before_close()).await.is_err() {
+            self.log.warn("no peer has confirmed the last writes of this node", &[]);
         }
 
         let stopping = async {

@@ -171,7 +171,7 @@ async fn join(
 
 /// The node as the configuration describes it.
 pub(crate) fn node(config: &NodeConfig) -> Result<MeshBuilder, Failure> {
-    let node = config.builder().map_err(|error| {
+    let node = config.builder_without_warnings().map_err(|error| {
         let help = "make a key with `knhk-mesh keygen`; only its owner may be able to read it";
         Failure::new(Local::Identity, &error, help).with_exit_code(exit::BAD_CONFIGURATION)
     })?;

@@ -28,9 +28,14 @@ pub(crate) fn init<'a>(
 ) -> BoxFuture<'a, Result<(), FoundError>> {
     Box::pin(async move {
         voters.context.announcements.read().await;
-        if voters.context.announced("").is_some() || voters.voter(Scope::Mesh).is_some() {
+        // A process that ends during this call may leave a log that has decided nothing.
+        let has_voter = voters.voter(Scope::Mesh).is_some_and(|voter| {
+            voter.log.owner.group.epoch > 0 || !voter.log.is_unfinished_recovery()
+        });
+        if has_voter || voters.context.announced("").is_some() {
             return Err(FoundError::Exists);
         }
+
         found(voters, Scope::Mesh, 0, operator, None).await.map(drop)
     })
 }

@@ -8,6 +8,7 @@ use knhk_mesh_core::identity::Scope;
 use knhk_mesh_core::messages::Message;
 use knhk_mesh_core::node::{Node, Phase, SlotUse, Status};
 use knhk_mesh_core::time::Now;
+use tokio::time::Instant;
 
 use super::{Command, NodeHandle};
 use crate::health::Health;
@@ -18,10 +19,10 @@ use crate::protocol::ClaimError;
 /// Makes an observer for a node.
 pub(crate) type MakeObserver = Box<dyn FnOnce(&Node, Now) -> Box<dyn Observer> + Send>;
 
-/// While this guard exists, the node refuses writes and messages, and takes nothing over.
-pub(crate) struct Leaving(Arc<AtomicBool>);
+/// While this guard exists, the node is about to stop, and refuses writes.
+pub(crate) struct StopGuard(Arc<AtomicBool>);
 
-impl Drop for Leaving {
+impl Drop for StopGuard {
     fn drop(&mut self) {
         self.0.store(false, Ordering::Relaxed);
     }
@@ -85,11 +86,36 @@ impl NodeHandle {
         .await
     }
 
-    /// Prepares the node for leaving the mesh, until the guard is dropped.
-    pub(crate) async fn begin_leaving(&self) -> Option<Leaving> {
+    /// Prepares the node for leaving the mesh, until the guard is dropped. It then also refuses
+    /// the messages of others, and takes nothing over.
+    pub(crate) async fn begin_leaving(&self) -> Option<StopGuard> {
         let flag = self.run(|task| Arc::clone(&task.effects.is_leaving)).await?;
         flag.store(true, Ordering::Relaxed);
-        Some(Leaving(flag))
+        Some(StopGuard(flag))
+    }
+
+    /// Prepares the node for a shutdown, until the guard is dropped. Queued writes are still made.
+    pub(crate) async fn begin_closing(&self) -> Option<StopGuard> {
+        let flag = self.run_now(|task| {
+            task.effects.throttle.end();
+            Arc::clone(&task.effects.is_closing)
+        });
+        let flag = flag.await?;
+
+        // The throttle releases its writes at the end of a turn, before any waiter is woken.
+        self.wait_until(|_| true).await?;
+        flag.store(true, Ordering::Relaxed);
+        Some(StopGuard(flag))
+    }
+
+    /// Notes that a peer holds all records of this node in `scope`.
+    pub(crate) async fn confirm_writes(&self, scope: Scope) -> Option<()> {
+        self.run_now(move |task| task.effects.unconfirmed.confirm(scope)).await
+    }
+
+    /// Dials the seeds and members whose backoff is not over yet.
+    pub(crate) async fn reset_backoffs(&self) -> Option<()> {
+        self.run_now(|task| task.effects.dialler.reset_backoffs(Instant::now())).await
     }
 
     /// Makes the node send what `lie` returns in place of each message, for drills.

@@ -1,7 +1,5 @@
 //! The members: the peer registry, protocol versions, denials, and what this node announces.
 
-use std::time::Duration;
-
 use knhk_mesh_core::error::WriteError;
 use knhk_mesh_core::identity::{Keypair, NodeId, Signer};
 use knhk_mesh_core::messages::Input;
@@ -12,9 +10,20 @@ use tokio::sync::oneshot;
 
 use super::{Command, NodeHandle};
 use crate::admission::{AdmissionError, Denial};
-use crate::node_task::NodeView;
+use crate::node_task::{NodeView, TaskContext};
 use crate::protocol::{Announcement, NodeKey, encode};
 use crate::storage::Health;
+
+impl TaskContext<'_> {
+    /// See [`Node::unlist`].
+    fn unlist(&mut self, id: NodeId, has_failed: bool) -> bool {
+        let was_known = self.node.unlist(self.now, &id, has_failed, self.effects);
+        if was_known {
+            self.effects.unlisted.add(id);
+        }
+        was_known
+    }
+}
 
 impl NodeHandle {
     /// Adds a peer to the registry, or updates it.
@@ -24,7 +33,7 @@ impl NodeHandle {
 
     /// Removes a peer from the registry. Returns whether it was known.
     pub(crate) async fn forget_peer(&self, id: NodeId) -> Option<bool> {
-        self.run(move |task| task.node.registry_mut().forget(&id)).await
+        self.run(move |task| task.unlist(id, false)).await
     }
 
     /// Records a contact with a peer. Returns whether it is known.
@@ -51,9 +60,19 @@ impl NodeHandle {
         self.run_now(move |task| task.on_reachability(from, &unanswered, &heard)).await
     }
 
-    /// Removes the peers that were not heard for `timeout`. Returns their number.
-    pub(crate) async fn prune_peers(&self, timeout: Duration) -> Option<usize> {
-        self.run(move |task| task.node.registry_mut().prune(task.now.mono - timeout)).await
+    /// Removes the peers that `failed` returns from the registry. Returns their number.
+    pub(crate) async fn prune_peers(
+        &self,
+        failed: impl FnOnce(&NodeView<'_>) -> Vec<NodeId> + Send + 'static,
+    ) -> Option<usize> {
+        self.run(move |task| {
+            let failed = failed(&task.view());
+            for id in &failed {
+                task.unlist(*id, true);
+            }
+            failed.len()
+        })
+        .await
     }
 
     /// Adds `delta` to a peer's reputation. Returns the new one, if the peer is known.

@@ -48,7 +48,7 @@ mod tests {
     async fn loops_come_to_share_their_wake_ups_and_keep_their_period() {
         let net = Network::in_memory(1);
         let config = Config { detect: Detect::Thrifty, ..Config::default() };
-        let builder = Mesh::builder().config(config).random_seed(1);
+        let builder = Mesh::builder().configure(|all| *all = config).random_seed(1);
         let mesh = builder.transport(TransportKind::QuicOver(net.of_node(0))).join().await.unwrap();
         let handle = mesh.inner.handle.clone();
 

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use knhk_mesh_core::config::CheckProof;
 use knhk_mesh_core::identity::{Genesis, Keypair, MeshId, NodeId, Signer};
 
+use super::cancellation::Cancellation;
 use super::membership::{self, Joined};
 use super::{JoinError, MeshBuilder};
 use crate::admission::legacy::{Gate, is_certified_for};
@@ -78,13 +79,14 @@ pub(crate) async fn become_member(
     mut options: MeshBuilder,
     key: &Arc<Keypair>,
     is_new_key: bool,
+    cancellation: &Cancellation,
 ) -> Result<(MeshBuilder, Joined, Gate), JoinError> {
     let node = Some(key.node_id());
     let has_files = options.data_dir.is_some();
     let read = move || OldFolder::read(&mut options, node).map(|found| (options, found));
     let (mut options, found) = if has_files { blocking(read).await? } else { read()? };
-    let joined =
-        membership::become_member(&mut options, key, is_new_key || found.may_found).await?;
+    let is_new_key = is_new_key || found.may_found;
+    let joined = membership::become_member(&mut options, key, is_new_key, cancellation).await?;
     let key = Arc::clone(key);
     let upgrade = move || found.upgrade(&options, &key).map(|gate| (options, joined, gate));
     if has_files { blocking(upgrade).await } else { upgrade() }

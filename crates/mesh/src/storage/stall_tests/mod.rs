@@ -88,7 +88,7 @@ async fn node_on(disk: &FakeDisk, folder: &TempDir) -> Mesh {
         .data_dir(folder.path());
     let disk = disk.clone();
     let open = move |_: &Path, node, mesh| open_for(&disk, node, mesh);
-    Mesh::new(crate::start::node(builder, Box::new(open)).await.unwrap())
+    crate::api::join::join_with(builder, Box::new(open)).await.unwrap()
 }
 
 type Write = tokio::task::JoinHandle<Result<Receipt, WriteError>>;

@@ -28,7 +28,7 @@ use super::{Anchors, CertificateError, Proven, Unproven, names};
 const PASS_URI: &str = "knhk-mesh-pass:";
 
 /// The legacy admission rules. The default refuses nobody, and admits nobody extra.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Gate {
     /// The deny list.
     pub denied: BTreeSet<NodeId>,

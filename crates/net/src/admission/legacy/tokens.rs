@@ -17,7 +17,7 @@ pub const BY_TOKEN: u8 = 0;
 const BY_NODE: u8 = 1;
 
 /// Checks passes, and holds that of this node.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Tokens {
     /// The public key that signs tokens.
     pub admission_key: NodeId,

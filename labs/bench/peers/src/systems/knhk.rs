@@ -23,7 +23,7 @@ pub async fn start(count: usize, read_only: bool, receipts: Arc<Receipts>) -> Re
         let mut builder = Mesh::builder().seeds(seeds);
         if read_only {
             let (detect, mode) = (Detect::Fast, Mode::ReadOnly);
-            builder = builder.config(Config { detect, mode, ..Config::default() });
+            builder = builder.configure(|all| *all = Config { detect, mode, ..Config::default() });
         }
         if count > MANY {
             builder = builder.profile(Profile::Lean);

@@ -1,0 +1,171 @@
+//! The steps with which a node that shuts down delivers what it has written. A short program ends
+//! before its first link is up, so the node may have to wait for that first.
+
+use std::time::Duration;
+
+use knhk_mesh_core::identity::{NodeId, Scope};
+use knhk_mesh_core::membership::Presence;
+use knhk_mesh_core::node::{Contacts, Node, Phase};
+use tokio::time::timeout;
+
+use super::handover::{
+    Handover, STEP_TIMEOUT, await_members, hand_records, lasting_peers, wait_while,
+};
+use crate::members::members;
+use crate::node_task::{NodeHandle, NodeView};
+
+/// How long the node waits for a link. That is enough for a round trip of a second, or for two lost
+/// packets of a handshake.
+const LINK_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long it waits if only an earlier process may have left records behind. That is rare, and
+/// each run of a program that only reads would pay for it while its peers are offline.
+const SHORT_LINK_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// What a node has written, and no peer has confirmed.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Undelivered {
+    pub(crate) writes: usize,
+    pub(crate) topic_messages: usize,
+    pub(crate) direct_messages: usize,
+    pub(crate) files: usize,
+}
+
+impl Undelivered {
+    /// What the node task knows of. That leaves out files, and topic messages that had a link.
+    pub(crate) fn of(view: &NodeView<'_>) -> Self {
+        let node = view.node;
+        let direct_messages = node.outbox().queued().filter(|(to, _)| **to != node.id()).count();
+        let mut undelivered = Undelivered { direct_messages, ..Undelivered::default() };
+
+        for scope in Scope::ALL.into_iter().filter(|scope| has_audience(view, *scope)) {
+            undelivered.writes += view.unconfirmed_writes().count(scope);
+            undelivered.topic_messages += view.unconfirmed_writes().published_offline(scope);
+        }
+        undelivered
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        *self == Undelivered::default()
+    }
+
+    /// Warns of what stays behind, if anything does.
+    pub(crate) fn log(&self, has_disk: bool) {
+        if self.is_empty() {
+            return;
+        }
+
+        let Undelivered { writes, topic_messages, direct_messages, files } = *self;
+        let outcome = if has_disk {
+            "it stays in the data folder, and the next start sends it"
+        } else {
+            "without a data folder, what has not arrived is lost"
+        };
+        tracing::warn!(
+            target: "knhk_mesh",
+            writes,
+            topic_messages,
+            direct_messages,
+            files,
+            "this node stops before a peer has confirmed all that it has written; {outcome}"
+        );
+    }
+}
+
+/// The other permanent members that run or can return, and should have the records of `scope`.
+fn audience(node: &Node, scope: Scope) -> impl Iterator<Item = NodeId> {
+    members(node).into_iter().skip(1).map(|(id, _)| id).filter(move |id| {
+        let is_near = node.member(id).is_some_and(|it| it.region == node.settings().region);
+        let has_ended = node.is_diskless(id) && node.presence(id) != Some(Presence::Running);
+        (scope == Scope::Mesh || is_near) && !has_ended && !node.is_ephemeral(id)
+    })
+}
+
+/// Whether the node has seeds, and has never reached anybody.
+fn awaits_first_link(view: &NodeView<'_>) -> bool {
+    !view.has_had_link() && view.dialler().contacts() == Contacts::Unanswered
+}
+
+/// Whether any other node would miss what this one has written in `scope`.
+fn has_audience(view: &NodeView<'_>, scope: Scope) -> bool {
+    awaits_first_link(view) || audience(view.node, scope).next().is_some()
+}
+
+/// Whether a peer may answer if the node waits. Members that have shut down cleanly may have
+/// returned, but only a node that has just started would not know that.
+fn may_get_link(view: &NodeView<'_>) -> bool {
+    let may_run =
+        |id: NodeId| !view.has_had_link() || view.node.presence(&id) == Some(Presence::Running);
+    awaits_first_link(view) || audience(view.node, Scope::Mesh).any(may_run)
+}
+
+/// The scopes in which a peer may lack records of this node.
+fn unconfirmed_scopes(view: &NodeView<'_>) -> [bool; 2] {
+    Scope::ALL.map(|scope| {
+        !view.unconfirmed_writes().is_confirmed(scope)
+            && has_audience(view, scope)
+            && view.node.holdings(scope, &view.node.id()).0 > 0
+    })
+}
+
+/// Waits for a link with a permanent member, if the node has something to deliver. `is_needed` says
+/// that the caller has. Returns `None` if the node has stopped.
+pub(crate) async fn await_link(handle: &NodeHandle, is_needed: bool) -> Option<()> {
+    // A write that waits for the disk is about to be acknowledged.
+    let answered = handle.wait_until(|view| !view.unconfirmed_writes().has_pending());
+    let _ = timeout(STEP_TIMEOUT, answered).await;
+    handle.sign_all().await?;
+
+    let limit = handle.read_with_status(move |view, status| {
+        // Peers refuse a node in any other phase.
+        let is_member = matches!(status.phase, Phase::Starting | Phase::Ready);
+        let has_published =
+            Scope::ALL.into_iter().any(|scope| !view.node.unconfirmed_messages(scope).is_empty());
+        let is_needed = is_needed || (has_published && view.has_had_link());
+
+        if !is_member || !lasting_peers(view.node).is_empty() || !may_get_link(view) {
+            None
+        } else if is_needed || !Undelivered::of(view).is_empty() {
+            Some(LINK_TIMEOUT)
+        } else if !view.has_had_link() && (has_published || unconfirmed_scopes(view) != [false; 2])
+        {
+            Some(SHORT_LINK_TIMEOUT)
+        } else {
+            None
+        }
+    });
+    let Some(limit) = limit.await? else { return Some(()) };
+
+    handle.reset_backoffs().await?;
+    let is_over = |view: &NodeView<'_>| {
+        // The last member that ran may shut down meanwhile.
+        !lasting_peers(view.node).is_empty() || (!view.has_links() && !may_get_link(view))
+    };
+    let _ = timeout(limit, handle.wait_until(is_over)).await;
+    await_members(handle).await
+}
+
+/// Waits until a permanent member holds this node's records, for as long as they make progress.
+pub(crate) async fn flush_records(handle: &NodeHandle) -> Option<()> {
+    let wanted = handle.read_with_status(|view, status| {
+        let mut wanted = unconfirmed_scopes(view);
+        let mut in_region = audience(view.node, Scope::Region);
+        wanted[Scope::Region as usize] &= in_region.any(|id| !view.is_offline(&id));
+        if matches!(status.phase, Phase::Starting | Phase::Ready) { wanted } else { [false; 2] }
+    });
+    let wanted = wanted.await?;
+
+    if wanted.contains(&true) {
+        hand_records(handle, wanted, &mut Handover::default()).await.ok()?;
+    }
+    Some(())
+}
+
+/// Waits until the receivers that are online have their direct messages, for as long as those make
+/// progress.
+pub(crate) async fn flush_mail(handle: &NodeHandle) -> Option<()> {
+    let waits = |view: &NodeView<'_>| {
+        let mut receivers = view.node.outbox().queued().map(|(to, _)| to);
+        view.has_links() && receivers.any(|to| *to != view.node.id() && !view.is_offline(to))
+    };
+    wait_while(handle, waits).await.map(drop)
+}
