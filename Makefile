@@ -9,7 +9,7 @@ SHELL := bash
 	help-accept kill-loop lives scale machines hostile attacker chaos leaders clients clients-python \
 	frameworks clients-typescript eslint typescript-build typescript-types typescript-test \
 	clients-test mypy ruff wheel dist dist-check arm-check explore explore-planted book book-test mdbook \
-	release-check gate-test
+	release-check gate-test outside
 
 export CARGO ?= cargo
 export PATH := $(CURDIR)/target/tools/bin:$(PATH)
@@ -145,6 +145,9 @@ docs: lint-rust
 features: lint-rust ## Checks the builds without default features; part of release-check.
 	$(LINT_CARGO) check $(LOCKED) -p knhk-mesh --lib
 	$(LINT_CARGO) check $(LOCKED) $(SAME_FEATURES) --bin knhk-mesh --no-default-features --features object_store/ring
+
+outside: ## Runs the library in a new crate, with the newest dependencies; part of release-check.
+	$(PYTHON) -B -m release.outside
 
 deny:
 	@.ci/install cargo-deny
@@ -322,7 +325,7 @@ dist-check: target/dist-tools/requirements.txt ## Runs the README with each pack
 ##@ Benchmarks in one process
 
 bench: ## Measures the cost of a record; BENCH (hot_path), BENCH_ARGS (--json).
-	$(CARGO) bench $(LOCKED) -p knhk-mesh-core --bench $(BENCH) -- $(BENCH_ARGS)
+	$(CARGO) bench $(LOCKED) -p knhk-mesh-core --features parallel-hashes --bench $(BENCH) -- $(BENCH_ARGS)
 
 scale: ## Runs whole nodes in virtual time, for docs/internals/specification.md; SCALE="fleet [NODES]", "claims [REGION]", or either with --help.
 	$(CARGO) run $(LOCKED) --release -p knhk-mesh-cli --example scale -- $(or $(SCALE),claims)

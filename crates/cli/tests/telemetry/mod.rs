@@ -1,6 +1,7 @@
 //! What is exported conforms to the registry, and a bad collector only loses telemetry.
 
 mod collector;
+mod components;
 mod delivery;
 mod internals;
 mod registry;
@@ -71,7 +72,7 @@ fn a_simulated_mesh_emits_them_too_and_traces_lead_from_node_to_node() {
         let mut nodes: Vec<Mesh> = Vec::new();
         for i in 0..10 {
             let node = over(&network, i as u64)
-                .config(Config { detect: Detect::Fast, ..Config::default() })
+                .configure(|all| *all = Config { detect: Detect::Fast, ..Config::default() })
                 .name(format!("node-{i}"))
                 .region(["a", "b", "c"][i % 3])
                 .clock(clock.clone())
