@@ -78,6 +78,11 @@ fn join(folder: &Folder, name: &str, inviter: &Node, options: &[&str], binary: B
     start(folder, name, &["join", line.trim()], binary).0
 }
 
+fn start_with_aes_256(folder: &Folder, name: &str, args: &[&str], binary: Binary) -> (Node, Value) {
+    let config = folder.write("aes.yaml", "security:\n  encryption: AES-256-GCM\n");
+    start(folder, name, &[args, &["-c", &config]].concat(), binary)
+}
+
 fn await_success(node: &Node, args: &[&str]) {
     until(&args.join(" "), || node.ask(args).status.success().then_some(()));
 }
@@ -87,6 +92,24 @@ fn await_success(node: &Node, args: &[&str]) {
 fn a_joiner_catches_up_and_files_pass_between_the_releases() {
     for founder_is_old in [true, false] {
         assert_joiner_catches_up(last_release, founder_is_old);
+    }
+}
+
+#[test]
+#[ignore = "make compat"]
+fn nodes_that_allow_only_aes_256_link_whichever_release_dials() {
+    let pairs: [[Binary; 2]; 2] = [[last_release, command], [command, last_release]];
+    for [of_founder, of_joiner] in pairs {
+        let folder = Folder::new();
+        let (ada, greeting) = start_with_aes_256(&folder, "ada", &["up"], of_founder);
+        let invitation = greeting["invitation"].as_str().unwrap();
+        let (bob, _) = start_with_aes_256(&folder, "bob", &["join", invitation], of_joiner);
+
+        for (name, from, to) in [("of-ada", &ada, &bob), ("of-bob", &bob, &ada)] {
+            from.tell(&["set", name, "encrypted"]);
+            to.await_value(name, "encrypted");
+            assert_eq!(to.json(&["peers"])[0]["path"], "direct");
+        }
     }
 }
 
