@@ -5,7 +5,7 @@
 	compat-new-python compat-new-typescript compat-nodes compat-old-node released-source released-binary
 
 # The commit of the last release; docs/TESTING.md says how the next one is added.
-RELEASE := bcd54e0e
+RELEASE := 7597a79f
 COMPAT := target/compat/$(RELEASE)
 # A binary of the last release. If one is named, none is built.
 RELEASED_BIN ?= $(COMPAT)/knhk-mesh
@@ -68,8 +68,10 @@ compat-older: clients-python ## Runs today's node and Python client beside relea
 	RELEASED_BIN=$(abspath $(OLDER_BIN)) target/clients/bin/pytest clients/checks/test_python_talk.py -k last_release
 
 # The tests of the released clients, without those that mostly concern the client's own process.
-RELEASED_PYTHON_TESTS := batches files functions futures jobs lists node paths restart talk tasks tokens
-RELEASED_TYPESCRIPT_TESTS := files functions futures leases lists node paths queues restart talk values
+RELEASED_PYTHON_TESTS := batches busy discovery files forgotten functions futures jobs lists node paths restart \
+	subtasks swarm talk tasks tokens trees
+RELEASED_TYPESCRIPT_TESTS := busy files functions futures leases lists node paths queues restart subtasks swarm \
+	talk values
 compat-python: binary clients-python | $(COMPAT)/source ## Runs today's node with the released Python client.
 	KNHK_MESH_BIN=$${KNHK_MESH_BIN:-target/debug/knhk-mesh} target/clients/bin/pytest --timeout 600 \
 		-o pythonpath=$(abspath $(COMPAT))/source/clients/python/src -k 'not last_release' \

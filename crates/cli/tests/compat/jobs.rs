@@ -42,7 +42,7 @@ pub(super) fn queue_info(node: &Node, queue: &str) -> Value {
 }
 
 /// Takes the next task, as a worker does. Its node checks all signatures then.
-fn take(node: &Node, queue: &str, nonce: u64) -> Value {
+pub(super) fn take(node: &Node, queue: &str, nonce: u64) -> Value {
     let request = Request::named(Method::POST, "/v1/attempts", queue);
     let terms = json!({ "nonce": nonce, "ttl_ms": 600_000, "wait_ms": 60_000 });
     ask(node, request.json(&terms)).unwrap()["task"].take()

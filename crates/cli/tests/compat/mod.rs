@@ -6,6 +6,8 @@ mod accidents;
 mod additions;
 #[cfg(target_os = "linux")]
 mod folders;
+#[cfg(target_os = "linux")]
+mod history;
 mod interface;
 #[cfg(target_os = "linux")]
 mod jobs;
@@ -21,7 +23,8 @@ use std::process::Command;
 use knhk_mesh_testkit::{Run, isolated, json};
 
 /// The releases whose interface and data are kept, the oldest first.
-const RELEASES: [&str; 5] = ["dbad84a2", "a472501b", "2a32d8d6", "ee0a84f4", "bcd54e0e"];
+const RELEASES: [&str; 6] =
+    ["dbad84a2", "a472501b", "2a32d8d6", "ee0a84f4", "bcd54e0e", "7597a79f"];
 
 /// A file in the folder of a release.
 fn released(release: &str, file: &str) -> PathBuf {
