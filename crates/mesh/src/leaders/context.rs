@@ -142,13 +142,13 @@ impl Context {
         self.handle.read(|view| view.node.may_lead(&view.node.id())).await.ok_or(Stopped)
     }
 
-    /// 5 if all members read that protocol version, and otherwise 4.
+    /// The highest protocol version that the mesh has and all members read, and at least 4.
     pub(crate) async fn version_of_all(&self) -> Result<u8, Stopped> {
-        let all_read_5 = self.handle.read(|view| {
-            view.node.announced_by_members().all(|(_, told)| told.protocol >= 5)
-                && view.node.mesh_version() >= 5
+        let lowest = self.handle.read(|view| {
+            let of_members = view.node.announced_by_members().map(|(_, told)| told.protocol);
+            of_members.fold(view.node.mesh_version(), u8::min)
         });
-        Ok(if all_read_5.await.ok_or(Stopped)? { 5 } else { 4 })
+        Ok(lowest.await.ok_or(Stopped)?.max(4))
     }
 
     pub(crate) async fn name_of(&self, node: NodeKey) -> Result<String, Stopped> {
