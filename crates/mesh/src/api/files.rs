@@ -177,7 +177,7 @@ impl Mesh {
         let store = self.inner.blobs.store.clone().ok_or(FileError::NoFolder)?;
         let area = (self.scope, matches!(target, Target::Task(_)));
         if !area.1 {
-            self.versions().await?.require(2)?;
+            self.await_version(2).await?.require(2)?;
         }
         let intake = Some(blocking(move || BlobWriter::begin(store, area)).await?);
         Ok(FileWriter { mesh: self.clone(), target, executable: false, intake, buffer: Vec::new() })

@@ -1,14 +1,20 @@
 //! The release of each member, and the protocol version of the mesh.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::membership::Announced;
 use knhk_mesh_core::node::Node;
+use tokio::time::timeout;
 
 use super::Mesh;
 use crate::error::{Stopped, VersionError};
 use crate::members::labels;
+
+/// How long a call waits for a new node to learn the version of its mesh. That takes a few round
+/// trips, and the node checks once a second.
+const VERSION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The versions in a mesh, as one node sees them: [`Mesh::versions`].
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -108,6 +114,19 @@ impl Mesh {
     /// Fails only if the node has stopped.
     pub async fn versions(&self) -> Result<Versions, Stopped> {
         self.handle().read_versions(|view| Versions::of(view.node)).await.ok_or(Stopped)
+    }
+
+    /// Like [`Mesh::versions`]. If no member is known to be below `needed`, a node that has not
+    /// seen its mesh yet first waits a moment for that.
+    pub(crate) async fn await_version(&self, needed: u8) -> Result<Versions, Stopped> {
+        let versions = self.versions().await?;
+        if !matches!(versions.require(needed), Err(VersionError::MeshNotSeen { .. })) {
+            return Ok(versions);
+        }
+
+        let moved = self.handle().wait_until(move |view| view.node.mesh_version() >= needed);
+        let _ = timeout(VERSION_TIMEOUT, moved).await;
+        self.versions().await
     }
 }
 
