@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use knhk_mesh::admission::{AdmissionError, Grant, InvitationRefused};
 use knhk_mesh::clock::{WallClock, WallMs};
+use knhk_mesh::identity::Keypair;
 use knhk_mesh::transport::quic::faults::Network;
-use knhk_mesh::{JoinError, MailState, Mesh, MeshBuilder};
+use knhk_mesh::{Identity, JoinError, MailState, Mesh, MeshBuilder};
 use knhk_mesh_testkit::{START, agree, eventually, invited, over, started};
 use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
@@ -166,7 +167,10 @@ async fn a_node_without_links_that_starts_with_a_slow_clock_names_it() {
         let again = || node(&net, 1, &clock).data_dir(folder.path());
         let ada = again().found().join().await.unwrap();
         if has_peer {
-            joined(node(&net, 2, &WallClock::manual(START)), &ada).await.close().await;
+            // With a key of its own, it remains a member.
+            let identity = Identity::New(Keypair::from_secret(&[2; 32]));
+            let peer = node(&net, 2, &WallClock::manual(START)).identity(identity);
+            joined(peer, &ada).await.close().await;
         }
         let written = ada.set("plan", "new").await.unwrap();
         ada.close().await;

@@ -4,19 +4,18 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use knhk_mesh::Mesh;
-use knhk_mesh::admission::{Denial, Grant};
+use knhk_mesh::admission::{Credentials, Denial, Grant, Membership};
 use knhk_mesh::clock::WallMs;
-use knhk_mesh::key_file;
+use knhk_mesh::identity::{Genesis, Keypair, Signer};
 use knhk_mesh::leaders::{ObstacleKind, WhyKept};
 use knhk_mesh::transport::quic::faults::Network;
-use knhk_mesh_testkit::{eventually, over, sized, started};
+use knhk_mesh::{Identity, Mesh};
+use knhk_mesh_testkit::{eventually, over, sized};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::cluster::{Cluster, address};
 use super::{HOUR, claim, is_taken, seconds};
-use tempfile::TempDir;
 
 impl Cluster {
     /// The voters of the mesh, as node `at` sees them.
@@ -255,9 +254,11 @@ async fn without_a_majority_nothing_changes_by_itself() {
 #[tokio::test(start_paused = true)]
 async fn a_voter_that_is_removed_is_replaced_at_once() {
     let net = Network::in_memory(1);
-    let folder = TempDir::new().unwrap();
-    let ada = started(over(&net, 0).data_dir(folder.path()).found().join().await.unwrap()).await;
-    let operator = key_file::load(&folder.path().join("operator.key")).unwrap();
+    let [operator, key] = [1, 2].map(|secret| Keypair::from_secret(&[secret; 32]));
+    let membership = Membership::found(&operator, Genesis::default(), key.node_id());
+    let ada = over(&net, 0).identity(Identity::New(key));
+    let ada = ada.credentials(Credentials::Membership(membership)).join().await.unwrap();
+    ada.init_leaders(Some(&operator)).await.unwrap();
     let mut others = Vec::new();
     for i in 1..7 {
         let invitation = ada.invite(Grant::default()).await.unwrap();

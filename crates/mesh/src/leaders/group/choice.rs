@@ -32,6 +32,8 @@ pub(crate) struct Candidate {
     pub(crate) level: Level,
     pub(crate) is_always_on: bool,
     pub(crate) is_diskless: bool,
+    /// Whether it is known to have a disk. Before protocol version 7, a member says neither.
+    pub(crate) has_disk: bool,
     pub(crate) is_founder: bool,
     /// Whether it may keep a copy as a learner.
     pub(crate) may_learn: bool,
@@ -109,7 +111,7 @@ impl Requirements {
     /// `worst` or better: one that is absent and has no seat keeps nobody from voting.
     fn of(all: &[Candidate], voters: &[&Candidate], worst: State) -> Self {
         // A voter without a disk never returns, so two restarts would end the group for good.
-        let disk = voters.iter().any(|voter| !voter.is_diskless);
+        let disk = voters.iter().any(|voter| voter.has_disk);
         let mut required = Requirements { always_on: false, disk };
         let available = || all.iter().filter(|candidate| candidate.state <= worst);
 
@@ -118,7 +120,7 @@ impl Requirements {
         required.always_on = available().any(|it| it.is_always_on && required.are_met_by(it))
             || (!voters.is_empty() && voters.iter().all(|voter| voter.is_always_on));
 
-        required.disk |= available().any(|it| !it.is_diskless && required.are_met_by(it));
+        required.disk |= available().any(|it| it.has_disk && required.are_met_by(it));
         required
     }
 
@@ -156,7 +158,7 @@ mod tests {
     /// Each candidate is a region and a zone. A star marks a voter, C a coordinator, F the founder
     /// and O an always-on member. U, Q, A, S and G are the states other than `Here`. The result is
     /// empty if nothing can change. P and M mark members that are partly or mostly relayed, and D
-    /// one without a disk.
+    /// one without a disk. A question mark stands for one that does not say whether it has a disk.
     fn chosen(candidates: &str, max: usize) -> Vec<u8> {
         use State::{Away, Gone, Here, Quiet, Stopping, Unknown};
         let states = [('U', Unknown), ('Q', Quiet), ('A', Away), ('S', Stopping), ('G', Gone)];
@@ -167,6 +169,7 @@ mod tests {
             level: if text.contains('C') { Level::Coordinator } else { Level::Edge },
             is_always_on: text.contains('O'),
             is_diskless: text.contains('D'),
+            has_disk: !text.contains(['D', '?']),
             is_founder: text.contains('F'),
             may_learn: true,
             relayed: match text {
@@ -234,6 +237,9 @@ mod tests {
         assert_eq!(chosen("a1DF* a1D* a1D* a1", 3), [3]);
         assert_eq!(chosen("a1DF* a1D* a1*", 3), [2]);
         assert_eq!(chosen("a1DO* a1DO* a1DO* a1", 3), [0, 1, 2]);
+
+        assert_eq!(chosen("a1DF* a1D* a1?*", 3), [0, 1, 2]);
+        assert_eq!(chosen("a1F* a1D a1? a1?", 3), [0, 2, 3]);
     }
 
     #[test]

@@ -50,6 +50,7 @@ pub(super) fn candidates(
             let member = node.member(&NodeId(key)).unwrap_or_default();
             let is_founder = group.was_founded_by(key) || (!knows_founder && invites(node, key));
             let is_always_on = node.is_always_on(&NodeId(key));
+            let is_diskless = node.is_diskless(&NodeId(key));
             let relayed = node.reliance_of(&NodeId(key)).relayed;
             let region = member.region;
             let zone = member.zone;
@@ -60,7 +61,8 @@ pub(super) fn candidates(
                 zone,
                 level,
                 is_always_on,
-                is_diskless: node.is_diskless(&NodeId(key)),
+                is_diskless,
+                has_disk: !is_diskless && reads_version(node, key, 7),
                 is_founder,
                 may_learn: reads_version(node, key, 3) && !node.is_ephemeral(&NodeId(key)),
                 relayed,
