@@ -21,7 +21,7 @@ fn with_backup(nodes: usize) -> (World, BTreeMap<Bytes, Bytes>) {
     let config = Config { admission: Admission::Passes, has_disk: true, ..Config::default() };
     let mut world = settled(nodes, config, 1);
     world.run_for(seconds(3));
-    assert_eq!(world.node(AUTHOR).mesh_version(), 6);
+    assert_eq!(world.node(AUTHOR).mesh_version(), knhk_mesh_core::PROTOCOL_VERSION);
 
     (STALE..nodes).for_each(|node| world.kill(node));
     let backup = world.disk(AUTHOR);
