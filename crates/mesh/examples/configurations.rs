@@ -1,6 +1,6 @@
 //! Starts three nodes on this machine from each configuration file, and shares a value and a claim.
 //!
-//! `cargo run -p knhk-mesh --features config-file --example configurations -- deploy/flat_mesh.yaml`
+//! `cargo run -p knhk-mesh --all-features --example configurations -- deploy/flat_mesh.yaml`
 #![allow(clippy::print_stdout, reason = "an example talks to people")]
 
 use std::error::Error;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use knhk_mesh::transport::quic::faults::{Conditions, Network};
 use knhk_mesh::{Mesh, WriteError};
 use knhk_mesh_testkit::refusals::{capture_warnings, logged_once, take_lines};
-use knhk_mesh_testkit::{InTime, await_members, invited, on_loopback, over};
+use knhk_mesh_testkit::{InTime, await_members, eventually, invited, on_loopback, over};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
@@ -47,6 +47,25 @@ async fn a_short_program_delivers_each_kind_of_write_also_over_a_long_round_trip
         assert!(server.region().get("near").await.unwrap().is_some(), "{one_way_ms} ms");
         assert_eq!(news.next().in_time().await.unwrap().unwrap().payload, "done");
         assert_eq!(take_lines(), [""; 0], "{one_way_ms} ms");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn close_delivers_at_any_moment_of_joining_also_through_a_seed_in_another_region() {
+    for pause_ms in (0..600).step_by(25) {
+        let net = network(50);
+        let seed = over(&net, 0).region("us").join().await.unwrap();
+        let near = over(&net, 1).region("eu").seed(seed.local_addr()).join().await.unwrap();
+        await_members(&seed, 2).await;
+
+        let program = over(&net, 2).region("eu").seed(seed.local_addr()).join().await.unwrap();
+        sleep(Duration::from_millis(pause_ms)).await;
+        program.set("far", "1").await.unwrap();
+        program.region().set("near", "2").await.unwrap();
+        program.close().await;
+
+        assert!(near.region().get("near").await.unwrap().is_some(), "after {pause_ms} ms");
+        eventually(|| async { seed.get("far").await.unwrap().is_some() }).await;
     }
 }
 
@@ -139,6 +158,19 @@ async fn a_node_without_peers_or_without_writes_closes_at_once() {
 }
 
 #[tokio::test]
+async fn a_short_program_puts_a_file_before_it_has_seen_its_mesh() {
+    let folder = TempDir::new().unwrap();
+    let server = on_loopback().data_dir(folder.path().join("server")).join().await.unwrap();
+    let program = on_loopback().data_dir(folder.path().join("program"));
+    let program = program.seed(server.local_addr()).join().await.unwrap();
+    program.put_file("result", &b"contents"[..], None).await.unwrap();
+    program.close().await;
+
+    assert!(server.open_file("result").await.unwrap().next().await.unwrap().is_some());
+    server.close().await;
+}
+
+#[tokio::test]
 async fn a_member_that_starts_from_its_folder_delivers_values_messages_and_files() {
     let folder = TempDir::new().unwrap();
     let server = on_loopback().name("server").data_dir(folder.path().join("server"));
@@ -146,6 +178,7 @@ async fn a_member_that_starts_from_its_folder_delivers_values_messages_and_files
     let program = || on_loopback().data_dir(folder.path().join("program"));
     invited(program(), &server).await.close().await;
 
+    let mut inbox = server.inbox();
     for run in 0..3 {
         let mesh = program().join().await.unwrap();
         let name = format!("result/{run}");
@@ -158,7 +191,7 @@ async fn a_member_that_starts_from_its_folder_delivers_values_messages_and_files
         mesh.close().await;
 
         assert!(server.get(&name).await.unwrap().is_some());
-        assert_eq!(server.inbox().next().in_time().await.unwrap().payload, name);
+        assert_eq!(inbox.next().in_time().await.unwrap().payload, name);
         assert!(server.open_file(&name).await.unwrap().next().await.unwrap().is_some());
     }
     server.close().await;

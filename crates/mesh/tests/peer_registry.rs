@@ -78,6 +78,7 @@ async fn pruning_removes_only_offline_peers_and_they_return_when_they_answer() {
     let registry = nodes[0].peer_registry();
     net.cut([nodes[1].local_addr()], false);
     await_online(&nodes[0], 10).await;
+    sleep(Duration::from_secs(5)).await;
     assert_eq!(registry.prune_stale_peers(Duration::from_secs(3_600)).await, Ok(0));
     assert_eq!(registry.prune_stale_peers(Duration::from_secs(5)).await, Ok(1));
     assert_eq!(registry.get_peer(&nodes[1].node_id()).await, Ok(None));
@@ -100,7 +101,8 @@ async fn a_deregistered_peer_that_runs_returns_with_or_without_a_link() {
         await_online(node, 11).await;
     }
     for (number, node) in nodes.iter().enumerate() {
-        node.claim(&format!("lock-{number}"), Duration::from_secs(10)).await.unwrap();
+        let claim = node.claim(&format!("lock-{number}"), Duration::from_secs(10)).await;
+        assert!(claim.is_ok(), "node {number}: {claim:?}");
     }
 }
 

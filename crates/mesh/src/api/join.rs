@@ -1,13 +1,19 @@
 //! Starts a node in a task of its own, so that the caller may stop waiting at any moment.
 
+use std::sync::Arc;
+
 use knhk_mesh_base::future::{BoxFuture, boxed};
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
-use tracing::Instrument;
+use tracing::{Instrument, Span};
 
 use super::Mesh;
 use crate::start::cancellation::{Cancellation, InUse};
 use crate::start::{self, JoinError, MeshBuilder, OpenStore};
 use crate::storage::Store;
+
+/// Holds the only handle of a started node, until the caller or the task takes it.
+type Slot = Arc<Mutex<Option<Mesh>>>;
 
 impl MeshBuilder {
     /// Starts the node and returns as soon as it listens; it joins the mesh in the background. Must
@@ -32,7 +38,7 @@ pub(crate) fn join_with(
 ) -> BoxFuture<'static, Result<Mesh, JoinError>> {
     Box::pin(async move {
         let (task, caller) = split(options, open_store);
-        let task = tokio::spawn(boxed(task.in_current_span()));
+        let task = tokio::spawn(boxed(task));
         if let Some(result) = caller.await {
             return result;
         }
@@ -53,48 +59,57 @@ fn split(
 ) -> (impl Future<Output = ()>, impl Future<Output = Option<Result<Mesh, JoinError>>>) {
     let (in_use, guard) = InUse::new(&options);
     let (is_waiting, cancellation) = Cancellation::new();
-    let (reply, started) = oneshot::channel();
-    let (take, taken) = oneshot::channel();
+    let (reply, started) = oneshot::channel::<Result<Slot, JoinError>>();
 
     let caller = async move {
         let _is_waiting = is_waiting;
-        let result: Result<Mesh, JoinError> = started.await.ok()?;
-        if let Ok(mesh) = &result {
-            mesh.inner.startup.owner_guard.get_or_init(|| guard);
-            let _ = take.send(());
-        }
-        Some(result)
+        let mesh = match started.await.ok()? {
+            Ok(slot) => slot.lock().take()?,
+            Err(error) => return Some(Err(error)),
+        };
+        mesh.inner.startup.owner_guard.get_or_init(|| guard);
+        Some(Ok(mesh))
     };
-    (run(options, open_store, in_use, cancellation, reply, taken), caller)
+    (run(options, open_store, in_use, cancellation, reply, Span::current()), caller)
 }
 
-/// Starts the node, and closes it unless the caller has `taken` it. Ends when the node has stopped.
+/// Starts the node, and closes it unless the caller takes it. Ends when the node has stopped.
 async fn run(
     options: MeshBuilder,
     open_store: OpenStore,
     mut in_use: InUse,
     cancellation: Cancellation,
-    reply: oneshot::Sender<Result<Mesh, JoinError>>,
-    taken: oneshot::Receiver<()>,
+    reply: oneshot::Sender<Result<Slot, JoinError>>,
+    span: Span,
 ) {
     in_use.await_earlier().await;
     if reply.is_closed() {
         return;
     }
 
-    let running = match start::node(options, open_store, cancellation).await {
-        Ok(running) => running,
-        Err(error) => return drop(reply.send(Err(error))),
-    };
+    let running =
+        match start::node(options, open_store, cancellation.clone()).instrument(span).await {
+            Ok(running) => running,
+            Err(error) => {
+                // The caller may have stopped waiting.
+                let _ = reply.send(Err(error));
+                return;
+            }
+        };
     let stopped = running.until_stopped();
-    let mesh = Mesh::new(running);
 
     // The caller may also be dropped after the reply was sent, and before it has read it.
-    let _ = reply.send(Ok(mesh.clone()));
-    if taken.await.is_err() {
-        mesh.close().await;
+    let slot = Arc::new(Mutex::new(Some(Mesh::new(running))));
+    let _ = reply.send(Ok(Arc::clone(&slot)));
+    cancellation.unless_cancelled(std::future::pending::<()>()).await;
+
+    let untaken = slot.lock().take();
+    match untaken {
+        Some(mesh) if mesh.inner.startup.has_disposable_key => mesh.close().await,
+        // An ephemeral node must not leave, because the next start needs its membership.
+        Some(mesh) => mesh.close_as_member().await,
+        None => {}
     }
-    drop(mesh);
     stopped.await;
 }
 

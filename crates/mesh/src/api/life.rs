@@ -7,15 +7,15 @@ use knhk_mesh_base::future::{BoxFuture, boxed};
 #[cfg(doc)]
 use knhk_mesh_core::error::WriteError;
 use knhk_mesh_core::identity::Scope;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::Mesh;
 use crate::dropped::Dropped;
 use crate::error::Stopped;
 use crate::leaders::group::hand_over::give_up_seats;
 use crate::life::{
-    Handover, Undelivered, await_link, await_members, flush_mail, flush_records, hand_over,
-    hand_over_topics, return_unread,
+    Handover, LINK_TIMEOUT, Undelivered, await_link, await_members, flush_mail, flush_records,
+    hand_over, hand_over_topics, lacks_region_peer, return_unread,
 };
 use crate::members::members;
 use crate::node_task::{Farewell, NodeView};
@@ -108,24 +108,30 @@ impl Mesh {
     /// and the folder are free. Does nothing if the node has stopped.
     ///
     /// The call waits until a peer holds the node's values, topic messages and files, and until the
-    /// receivers that are online have their direct messages: up to 5 s for a link, and up to 30 s
+    /// receivers that are online have their direct messages: up to 5 s for a link, and up to 29 s
     /// in all while data arrives. What stays behind is logged as a warning. A node without peers
     /// stops at once. Writes that begin meanwhile fail with [`WriteError::Stopped`].
     ///
-    /// Two kinds of nodes leave the mesh instead:
+    /// Two kinds of nodes leave the mesh instead, which can take as long as [`Mesh::depart`]:
     ///
     /// - One with neither a data folder nor an [identity](crate::MeshBuilder::identity), if
     ///   another member has a folder. Its key ends with it, so it could never return.
     /// - An ephemeral one, unless something would be lost by that. Then it can start again within
     ///   ten minutes. Call [`Mesh::depart`] first to learn which it is.
     pub async fn close(&self) {
-        let _closing = self.handle().begin_closing().await;
+        let _closing = self.begin_closing().await;
         if self.is_ephemeral().await == Ok(true) {
             self.depart_if_nothing_is_lost().await;
         } else {
             self.flush_before_close().await;
         }
         self.close_as_member().await;
+    }
+
+    /// The first step of [`Mesh::close`]: refuses new writes until the result is dropped.
+    #[doc(hidden)]
+    pub async fn begin_closing(&self) -> impl Send + use<> {
+        self.handle().begin_closing().await
     }
 
     fn depart_if_nothing_is_lost(&self) -> BoxFuture<'_, ()> {
@@ -137,23 +143,59 @@ impl Mesh {
         })
     }
 
-    /// The first step of [`Mesh::close`] for a permanent member: delivers what it has written, and
+    /// The second step of [`Mesh::close`] for a permanent member: delivers what it has written, and
     /// leaves if it can never return.
     #[doc(hidden)]
     pub fn flush_before_close(&self) -> impl Future<Output = ()> + Send {
         boxed(async move {
             let Some(mut undelivered) = self.flush().await else { return };
-
-            let is_disposable = self.inner.startup.has_disposable_key;
-            if is_disposable
-                && self.query(|view| view.has_links() && others_have_disk(view)).await == Ok(true)
-                && let Ok(handover) = self.depart(true).await
+            if self.inner.startup.has_disposable_key
+                && self.query(others_have_disk).await == Ok(true)
             {
-                // A member has taken the others, and forwards them.
-                undelivered.direct_messages = handover.mail_undelivered.values().sum();
+                self.depart_without_disk(&mut undelivered).await;
             }
             undelivered.log(self.inner.blobs.store.is_some());
         })
+    }
+
+    /// Leaves if any peer hears that, and updates what stays behind.
+    async fn depart_without_disk(&self, undelivered: &mut Undelivered) {
+        if self.query(|view| view.has_links()).await != Ok(true) {
+            tracing::warn!(
+                target: "knhk_mesh",
+                help = format!("remove it with `knhk-mesh retire {}`", self.node_id().short()),
+                "this node cannot tell any member that it ends, so it stays listed as offline"
+            );
+            return;
+        }
+
+        let Ok(handover) = self.depart(true).await else { return };
+        // A member has taken the other messages, and forwards them.
+        undelivered.direct_messages = handover.mail_undelivered.values().sum();
+
+        // The peer that had confirmed the writes may be leaving too.
+        let losses = handover.losses();
+        if undelivered.is_empty() && !losses.is_empty() {
+            let losses = losses.join(", and ");
+            tracing::warn!(target: "knhk_mesh", "this node has left the mesh, although {losses}");
+        }
+    }
+
+    /// Waits for a link, and until the node knows the members that should get its writes.
+    async fn await_peers(&self, has_files: bool) -> Option<()> {
+        let is_disposable = self.inner.startup.has_disposable_key;
+        let has_peer_with_disk = self.query(others_have_disk).await.ok()?;
+        await_link(self.handle(), (is_disposable || has_files) && has_peer_with_disk).await?;
+
+        // A node that has just started knows its first peer before all other members.
+        let may_lack_members = self.query(move |view| {
+            let lacks_disk = is_disposable && !others_have_disk(view);
+            view.has_links() && (lacks_disk || lacks_region_peer(view))
+        });
+        if may_lack_members.await.ok()? {
+            let _ = timeout(LINK_TIMEOUT, self.until_caught_up()).await;
+        }
+        Some(())
     }
 
     /// Returns what no peer has confirmed in time, or `None` if the node has stopped.
@@ -162,10 +204,8 @@ impl Mesh {
         let handle = self.handle();
         let blobs = &self.inner.blobs;
 
-        let has_peer_with_disk = self.query(others_have_disk).await.ok()?;
         let mut files = blobs.files_without_copy().await.ok()?;
-        let needs_link = self.inner.startup.has_disposable_key || !files.is_empty();
-        await_link(handle, needs_link && has_peer_with_disk).await?;
+        let _ = timeout_at(deadline, self.await_peers(!files.is_empty())).await;
 
         // Records may be queued behind topic messages, and would seem to make no progress.
         let topic_messages = match timeout_at(deadline, hand_over_topics(handle)).await {

@@ -132,8 +132,8 @@ impl PeerRegistry {
     }
 
     /// Removes a peer from this node's directory and closes its link, until it is heard of again;
-    /// until then it does not count for the quorum. A member that runs returns within seconds, with
-    /// a new reputation. [`Mesh::deny`] keeps it out for good.
+    /// until then it does not count for the quorum. A permanent member that runs returns within
+    /// seconds, with a new reputation. [`Mesh::deny`] keeps it out for good.
     ///
     /// # Errors
     /// Fails if the peer is unknown or the node has stopped. Nothing has changed.

@@ -21,6 +21,9 @@ use crate::transport::Link;
 pub(crate) const COPIES: usize = 2;
 /// Limit on the members that one replication asks.
 const MAX_PEERS_ASKED: usize = 8;
+/// A node that shuts down gives up after so many refused files. Members whose disks are full would
+/// otherwise be asked for thousands more.
+const MAX_FLUSH_FAILURES: usize = 32;
 /// The timeout of a request, and how many may go unanswered in a row.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_UNANSWERED: usize = 2;
@@ -316,12 +319,16 @@ impl Blobs {
     /// Gets one other permanent member to hold each of `files`, before this node shuts down.
     /// Removes those for which that succeeds, also if the call is cancelled.
     pub(crate) async fn flush(&self, files: &mut Vec<(Content, String)>) -> Result<(), Stopped> {
-        while let Some((content, name)) = files.last() {
-            // Members that refuse one file would be asked in vain for thousands more.
+        // The first ones in `files` are those that no member has taken.
+        let mut failures = 0;
+        while failures < MAX_FLUSH_FAILURES
+            && let Some((content, name)) = files.get(failures)
+        {
             if self.replicate_for(Purpose::HandOver, *content, name, 1).await?.holders.is_empty() {
-                break;
+                failures += 1;
+            } else {
+                files.swap_remove(failures);
             }
-            files.pop();
         }
         Ok(())
     }

@@ -16,7 +16,7 @@ use crate::node_task::{NodeHandle, NodeView};
 
 /// How long the node waits for a link. That is enough for a round trip of a second, or for two lost
 /// packets of a handshake.
-const LINK_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const LINK_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long it waits if only an earlier process may have left records behind. That is rare, and
 /// each run of a program that only reads would pay for it while its peers are offline.
 const SHORT_LINK_TIMEOUT: Duration = Duration::from_secs(1);
@@ -38,7 +38,9 @@ impl Undelivered {
         let mut undelivered = Undelivered { direct_messages, ..Undelivered::default() };
 
         for scope in Scope::ALL.into_iter().filter(|scope| has_audience(view, *scope)) {
-            undelivered.writes += view.unconfirmed_writes().count(scope);
+            if has_own_records(node, scope) {
+                undelivered.writes += view.unconfirmed_writes().count(scope);
+            }
             undelivered.topic_messages += view.unconfirmed_writes().published_offline(scope);
         }
         undelivered
@@ -80,14 +82,17 @@ fn audience(node: &Node, scope: Scope) -> impl Iterator<Item = NodeId> {
     })
 }
 
-/// Whether the node has seeds, and has never reached anybody.
-fn awaits_first_link(view: &NodeView<'_>) -> bool {
-    !view.has_had_link() && view.dialler().contacts() == Contacts::Unanswered
+/// Whether the node has seeds or links, and has not learned who the members are.
+fn is_joining(view: &NodeView<'_>) -> bool {
+    if !view.has_had_link() {
+        return view.dialler().contacts() == Contacts::Unanswered;
+    }
+    view.node.store(Scope::Mesh).authors().all(|author| *author == view.node.id())
 }
 
 /// Whether any other node would miss what this one has written in `scope`.
 fn has_audience(view: &NodeView<'_>, scope: Scope) -> bool {
-    awaits_first_link(view) || audience(view.node, scope).next().is_some()
+    is_joining(view) || audience(view.node, scope).next().is_some()
 }
 
 /// Whether a peer may answer if the node waits. Members that have shut down cleanly may have
@@ -95,7 +100,7 @@ fn has_audience(view: &NodeView<'_>, scope: Scope) -> bool {
 fn may_get_link(view: &NodeView<'_>) -> bool {
     let may_run =
         |id: NodeId| !view.has_had_link() || view.node.presence(&id) == Some(Presence::Running);
-    awaits_first_link(view) || audience(view.node, Scope::Mesh).any(may_run)
+    is_joining(view) || audience(view.node, Scope::Mesh).any(may_run)
 }
 
 /// The scopes in which a peer may lack records of this node.
@@ -103,8 +108,13 @@ fn unconfirmed_scopes(view: &NodeView<'_>) -> [bool; 2] {
     Scope::ALL.map(|scope| {
         !view.unconfirmed_writes().is_confirmed(scope)
             && has_audience(view, scope)
-            && view.node.holdings(scope, &view.node.id()).0 > 0
+            && has_own_records(view.node, scope)
     })
+}
+
+/// False also if all its values have expired, or were overwritten by others.
+fn has_own_records(node: &Node, scope: Scope) -> bool {
+    node.holdings(scope, &node.id()).0 > 0
 }
 
 /// Waits for a link with a permanent member, if the node has something to deliver. `is_needed` says
@@ -133,15 +143,23 @@ pub(crate) async fn await_link(handle: &NodeHandle, is_needed: bool) -> Option<(
             None
         }
     });
-    let Some(limit) = limit.await? else { return Some(()) };
-
-    handle.reset_backoffs().await?;
-    let is_over = |view: &NodeView<'_>| {
-        // The last member that ran may shut down meanwhile.
-        !lasting_peers(view.node).is_empty() || (!view.has_links() && !may_get_link(view))
-    };
-    let _ = timeout(limit, handle.wait_until(is_over)).await;
+    if let Some(limit) = limit.await? {
+        handle.reset_backoffs().await?;
+        let is_over = |view: &NodeView<'_>| {
+            // The last member that ran may shut down meanwhile.
+            !lasting_peers(view.node).is_empty() || (!view.has_links() && !may_get_link(view))
+        };
+        let _ = timeout(limit, handle.wait_until(is_over)).await;
+    }
     await_members(handle).await
+}
+
+/// Whether the node has written in its region, and knows no other member there. If it has just
+/// joined through another region, their records may still arrive.
+pub(crate) fn lacks_region_peer(view: &NodeView<'_>) -> bool {
+    let has_written = view.unconfirmed_writes().count(Scope::Region) > 0
+        || !view.node.unconfirmed_messages(Scope::Region).is_empty();
+    has_written && audience(view.node, Scope::Region).next().is_none()
 }
 
 /// Waits until a permanent member holds this node's records, for as long as they make progress.
@@ -154,6 +172,15 @@ pub(crate) async fn flush_records(handle: &NodeHandle) -> Option<()> {
     });
     let wanted = wanted.await?;
 
+    // The seed may be in another region, so the link within the own one comes later.
+    if wanted[Scope::Region as usize] {
+        let linked = handle.wait_until(|view| {
+            let node = view.node;
+            let mut peers = node.linked().filter_map(|peer| node.registry().get(peer));
+            !view.has_links() || peers.any(|peer| peer.region == node.settings().region)
+        });
+        let _ = timeout(LINK_TIMEOUT, linked).await;
+    }
     if wanted.contains(&true) {
         hand_records(handle, wanted, &mut Handover::default()).await.ok()?;
     }

@@ -461,6 +461,7 @@ impl Round {
     fn plan(node: &Node, status: &Status, round: usize) -> Self {
         let mut lasting_peers = lasting_peers(node);
         let has_lasting_peers = !lasting_peers.is_empty();
+        prefer_disks(node, &mut lasting_peers);
         let by = round % lasting_peers.len().max(1);
         lasting_peers.rotate_left(by);
         // A frame may have been lost, and the next round of gossip can be seconds away.
@@ -472,4 +473,12 @@ impl Round {
         lasting_peers.truncate(MAX_ASKED);
         Round { asked: lasting_peers, compare_with, has_lasting_peers, agree }
     }
+}
+
+/// Removes the peers without a disk from each region that also has one with a disk.
+fn prefer_disks(node: &Node, peers: &mut Vec<NodeId>) {
+    let region_of = |id: &NodeId| Some(node.registry().get(node.peer(id)?)?.region);
+    let with_disk: BTreeSet<_> =
+        peers.iter().filter(|peer| !node.is_diskless(peer)).map(region_of).collect();
+    peers.retain(|peer| !node.is_diskless(peer) || !with_disk.contains(&region_of(peer)));
 }

@@ -69,8 +69,8 @@ pub(super) struct Effects {
     pub(super) catalogue_changed: Arc<Notify>,
     /// The node is about to leave, so it takes nothing that it would have to hand over.
     pub(super) is_leaving: Arc<AtomicBool>,
-    /// Whether the node is about to stop, and waits until its peers have what it has written.
-    pub(super) is_closing: Arc<AtomicBool>,
+    /// Each caller that is closing the node has a clone.
+    pub(super) closers: Arc<()>,
     /// Whether this process has had a link with any node.
     pub(super) has_had_link: bool,
     pub(super) unconfirmed: UnconfirmedWrites,
@@ -166,7 +166,7 @@ impl Effects {
             throttle: Throttle::default(),
             lie: None,
             is_leaving: Arc::default(),
-            is_closing: Arc::default(),
+            closers: Arc::default(),
             has_had_link: false,
             unconfirmed: UnconfirmedWrites::default(),
             unlisted: Unlisted::default(),
@@ -214,10 +214,10 @@ impl Effects {
 
     /// Why a node that is about to stop refuses writes: it waits only for those that came before.
     pub(super) fn refusal_before_stop(&self) -> Option<WriteError> {
-        if self.is_leaving.load(Ordering::Relaxed) {
-            Some(WriteError::Left)
-        } else if self.is_closing.load(Ordering::Relaxed) {
+        if Arc::strong_count(&self.closers) > 1 {
             Some(WriteError::Stopped)
+        } else if self.is_leaving.load(Ordering::Relaxed) {
+            Some(WriteError::Left)
         } else {
             None
         }

@@ -279,7 +279,7 @@ impl MeshBuilder {
     }
 
     /// Replaces every setting of the protocol, those of `name`, `advertise` and `region` included.
-    /// [`Config::default`] has no failure detection, so a node that gets it this way logs a warning.
+    /// [`Config::default`] has no failure detection, and the node then logs a warning.
     #[deprecated(note = "use `configure`, which keeps failure detection and the other settings")]
     pub fn config(mut self, config: Config) -> Self {
         self.has_lost_detection = config.detect == Detect::Off;

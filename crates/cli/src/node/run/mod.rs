@@ -478,9 +478,11 @@ impl<'a> Service<'a> {
             self.backups.stop().await;
             // Removing the socket could wait for a stalled disk, so the node stops meanwhile.
             let removal = spawn_blocking(move || drop(serving));
-            (removal, self.mesh.is_ephemeral().await == Ok(true))
+            let closing = self.mesh.begin_closing().await;
+            (removal, closing, self.mesh.is_ephemeral().await == Ok(true))
         };
-        let Ok((removal, is_ephemeral)) = timeout(SHUTDOWN_TIMEOUT, preparing).await else {
+        let Ok((removal, _closing, is_ephemeral)) = timeout(SHUTDOWN_TIMEOUT, preparing).await
+        else {
             return false;
         };
 

@@ -2,7 +2,6 @@
 
 use std::future::poll_fn;
 use std::net::{SocketAddr, UdpSocket};
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 use std::task::{Context, Poll, Wake};
@@ -28,8 +27,8 @@ impl Wake for WakeFlag {
     }
 }
 
-/// Runs a start until it has waited `points` times or has replied, and drops its caller. Returns the
-/// rest of its task, and whether the node had started by then.
+/// Runs a start until it has waited `points` times or has replied, and drops its caller. Returns
+/// the rest of its task, and whether the node had started by then.
 async fn drop_join_after(options: MeshBuilder, points: usize) -> (BoxFuture<'static, ()>, bool) {
     let (task, caller) = split(options, Box::new(Store::open));
     let mut task = boxed(task);
@@ -111,9 +110,21 @@ fn a_founder_whose_program_ends_at_any_point_of_join_starts_again_with_its_voter
 
 #[tokio::test]
 async fn an_invited_node_whose_join_is_dropped_at_any_point_joins_with_the_same_invitation() {
+    rejoin_after_each_point(false).await;
+}
+
+#[tokio::test]
+async fn an_ephemeral_node_whose_join_is_dropped_at_any_point_keeps_its_membership() {
+    rejoin_after_each_point(true).await;
+}
+
+async fn rejoin_after_each_point(is_ephemeral: bool) {
     for points in 0.. {
         let ada = Mesh::builder().found().join().await.unwrap();
-        let invitation = ada.invite(Grant::default()).await.unwrap();
+        let invitation = match is_ephemeral {
+            true => ada.invite_ephemeral(Grant::default()).await.unwrap(),
+            false => ada.invite(Grant::default()).await.unwrap(),
+        };
         let folder = TempDir::new().unwrap();
         let bob = || Mesh::builder().data_dir(folder.path()).invitation(invitation.clone());
         let (rest, has_started) = drop_join_after(bob(), points).await;
@@ -135,6 +146,7 @@ async fn the_folder_and_the_port_of_a_dropped_node_can_be_used_at_once() {
     let address = free_address();
     let node = || Mesh::builder().data_dir(folder.path()).bind(address).found();
     for round in 1..=5 {
+        drop(node().join().await.unwrap());
         let mesh = node().join().await.unwrap();
         mesh.incr("starts", 1).await.unwrap();
         assert_eq!(mesh.counter("starts").await.unwrap(), Some(round));

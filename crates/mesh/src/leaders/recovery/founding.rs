@@ -29,8 +29,9 @@ pub(crate) fn init<'a>(
     Box::pin(async move {
         voters.context.announcements.read().await;
         // A process that ends during this call may leave a log that has decided nothing.
+        let is_founding = voters.founding[Scope::Mesh as usize].try_lock().is_err();
         let has_voter = voters.voter(Scope::Mesh).is_some_and(|voter| {
-            voter.log.owner.group.epoch > 0 || !voter.log.is_unfinished_recovery()
+            is_founding || voter.log.owner.group.epoch > 0 || !voter.log.is_unfinished_recovery()
         });
         if has_voter || voters.context.announced("").is_some() {
             return Err(FoundError::Exists);

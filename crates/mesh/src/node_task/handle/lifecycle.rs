@@ -19,10 +19,10 @@ use crate::protocol::ClaimError;
 /// Makes an observer for a node.
 pub(crate) type MakeObserver = Box<dyn FnOnce(&Node, Now) -> Box<dyn Observer> + Send>;
 
-/// While this guard exists, the node is about to stop, and refuses writes.
-pub(crate) struct StopGuard(Arc<AtomicBool>);
+/// While this guard exists, the node refuses writes and messages, and takes nothing over.
+pub(crate) struct Leaving(Arc<AtomicBool>);
 
-impl Drop for StopGuard {
+impl Drop for Leaving {
     fn drop(&mut self) {
         self.0.store(false, Ordering::Relaxed);
     }
@@ -86,26 +86,20 @@ impl NodeHandle {
         .await
     }
 
-    /// Prepares the node for leaving the mesh, until the guard is dropped. It then also refuses
-    /// the messages of others, and takes nothing over.
-    pub(crate) async fn begin_leaving(&self) -> Option<StopGuard> {
+    /// Prepares the node for leaving the mesh, until the guard is dropped.
+    pub(crate) async fn begin_leaving(&self) -> Option<Leaving> {
         let flag = self.run(|task| Arc::clone(&task.effects.is_leaving)).await?;
         flag.store(true, Ordering::Relaxed);
-        Some(StopGuard(flag))
+        Some(Leaving(flag))
     }
 
-    /// Prepares the node for a shutdown, until the guard is dropped. Queued writes are still made.
-    pub(crate) async fn begin_closing(&self) -> Option<StopGuard> {
-        let flag = self.run_now(|task| {
-            task.effects.throttle.end();
-            Arc::clone(&task.effects.is_closing)
-        });
-        let flag = flag.await?;
+    /// Makes the node refuse new writes, until the result is dropped. Queued ones are still made.
+    pub(crate) async fn begin_closing(&self) -> Option<Arc<()>> {
+        self.run_now(|task| task.effects.throttle.end()).await?;
 
         // The throttle releases its writes at the end of a turn, before any waiter is woken.
         self.wait_until(|_| true).await?;
-        flag.store(true, Ordering::Relaxed);
-        Some(StopGuard(flag))
+        self.run_now(|task| Arc::clone(&task.effects.closers)).await
     }
 
     /// Notes that a peer holds all records of this node in `scope`.
