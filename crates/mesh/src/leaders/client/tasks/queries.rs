@@ -1,0 +1,87 @@
+//! Reads queues and tasks at the leader.
+
+use std::collections::BTreeSet;
+
+use knhk_mesh_base::future::BoxFuture;
+
+use crate::leaders::client::Client;
+use crate::protocol::tasks::{Task, TaskQuery, TaskState};
+use crate::protocol::{Answer, ClaimError, Name, Query, Typed, typed};
+
+impl Client {
+    /// Reads from the queue `name` at the leader.
+    pub(crate) async fn task_query<R>(
+        &self,
+        name: &Name,
+        query: Typed<R, TaskQuery>,
+    ) -> Result<R, ClaimError> {
+        let answer = self.task_query_untyped(name, query.body, None).await?;
+        (query.read_reply)(answer).ok_or(ClaimError::Unavailable)
+    }
+
+    /// Asks `fallback` instead of `query` while the voters lack the version of `query`.
+    pub(crate) async fn task_query_or<R>(
+        &self,
+        name: &Name,
+        query: Typed<R, TaskQuery>,
+        fallback: TaskQuery,
+    ) -> Result<R, ClaimError> {
+        let answer = self.task_query_untyped(name, query.body, Some(fallback)).await?;
+        (query.read_reply)(answer).ok_or(ClaimError::Unavailable)
+    }
+
+    /// The part of a query that is not generic. It is boxed, so that it is compiled only once.
+    fn task_query_untyped<'a>(
+        &'a self,
+        name: &'a Name,
+        query: TaskQuery,
+        fallback: Option<TaskQuery>,
+    ) -> BoxFuture<'a, Result<Answer, ClaimError>> {
+        Box::pin(async move {
+            let answer = self.read_queue(name, query).await;
+            if matches!(answer, Err(ClaimError::Version(_)))
+                && let Some(fallback) = fallback
+            {
+                return self.read_queue(name, fallback).await;
+            }
+            answer
+        })
+    }
+
+    async fn read_queue(&self, name: &Name, query: TaskQuery) -> Result<Answer, ClaimError> {
+        let version = query.version();
+        let bytes = query.weight();
+        let query = Query::ReadQueue { name: name.clone(), query };
+        self.ask_in_version(&name.region, version, query, bytes).await
+    }
+
+    /// A page of the tasks in a state that follow a number.
+    pub(crate) async fn page(
+        &self,
+        name: &Name,
+        state: Option<TaskState>,
+        after: u64,
+        with_history: bool,
+    ) -> Result<Vec<Task>, ClaimError> {
+        let query = typed::tasks(TaskQuery::TasksInFull { state, after, with_history });
+        self.task_query_or(name, query, TaskQuery::Tasks { state, after }).await
+    }
+
+    /// The names of all queues of `region`.
+    pub(crate) async fn queue_names(&self, region: &str) -> Result<BTreeSet<Name>, ClaimError> {
+        let mut names = BTreeSet::new();
+
+        // Each page has the queues that follow the name in the query.
+        let mut last = Name { region: region.into(), text: "".into() };
+        loop {
+            let known = names.len();
+            for (queue, _) in self.task_query(&last, typed::queues()).await? {
+                last.text = queue;
+                names.insert(last.clone());
+            }
+            if names.len() == known {
+                return Ok(names);
+            }
+        }
+    }
+}
