@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   the node      refuses new seats, and tells the leader, which may be itself
-//!   the leader    gives the seat to a spare, or shrinks the group (reconfigurer.rs)
+//!   the leader    gives the seat to a spare, or shrinks the group (reconfigurer/stopping.rs)
 //!   a leader      that stops or has no seat left asks a majority to campaign at once
 //!                 (reconfigurer/resignation.rs)
 //! ```

@@ -9,6 +9,8 @@ use std::time::Duration;
 use openraft::ChangeMembers;
 use tokio::time::Instant;
 
+use super::invitations::invite;
+use super::membership::change_members;
 use super::{ChangeError, REPLACE_AFTER, Reconfigurer};
 use crate::leaders::group::choice::{Candidate, State};
 use crate::leaders::raft::learners::COPIES;
@@ -66,10 +68,10 @@ impl Reconfigurer {
         let unwanted = present.keys().copied().filter(|id| !wanted.contains_key(id));
         let unwanted = BTreeSet::from_iter(unwanted);
         if !unwanted.is_empty() {
-            self.change(ChangeMembers::RemoveNodes(unwanted)).await?;
+            change_members(&voter, ChangeMembers::RemoveNodes(unwanted)).await?;
         }
         if wanted.keys().any(|id| !present.contains_key(id)) {
-            self.change(ChangeMembers::AddNodes(wanted)).await?;
+            change_members(&voter, ChangeMembers::AddNodes(wanted)).await?;
         }
         Ok(())
     }
@@ -108,8 +110,8 @@ impl Reconfigurer {
             })
         };
         let due: Vec<_> = chosen.iter().filter(is_due).map(|c| (c.node, c.state)).collect();
-        let group = self.voter.log.owner.group.clone();
-        let joined = self.invite(&group, due.clone(), limit).await;
+        let group = &self.voter.log.owner.group;
+        let joined = invite(&self.voter, &mut self.pauses, group, &due, limit).await;
         let asked = &mut self.placement.asked;
         for (node, _) in due {
             asked.insert(node, (Instant::now(), joined.get(&node).copied()));
