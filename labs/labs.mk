@@ -1,8 +1,7 @@
 # The targets of the labs. The Makefile includes this file, so run them from the repository's root.
 
 .PHONY: faults faults-rules networks cluster agents agents-lab s3-lab unit-check bench-peers bench-clients \
-	bench-queues bench-work bench-files bench-room bench-checker bench-turnover bench-large release-binary \
-	survival bad-line at-rest partition-time failover-time calibration bench-operations bench-churn
+	bench-room bench-large release-binary survival bad-line at-rest partition-time failover-time calibration
 
 # The labs run BINARY or KNHK_MESH_BIN. Otherwise tests run a debug build, and benchmarks a release one.
 LAB_BUILD := $(if $(BINARY),,binary)
@@ -11,19 +10,13 @@ BENCH_BINARY := "$(or $(BINARY),$(KNHK_MESH_BIN),target/release/knhk-mesh)"
 BENCH_CLIENTS := PYTHONPATH=clients/python/src target/clients/bin/python -B -m labs.bench.clients
 LAB_SEEDS = $(if $(SEED),--seeds "$(SEED)-$(SEED)",$(if $(SEEDS),--seeds "$(SEEDS)"))
 # The cases of labs/conditions have limits in real time, so they run a release binary.
-CONDITIONS = $(PYTHON) -B -m labs.conditions $(@:bench-%=%) $(BENCH_BINARY) $(LAB_SEEDS) $(CONDITIONS_ARGS)
+CONDITIONS = $(PYTHON) -B -m labs.conditions $@ $(BENCH_BINARY) $(LAB_SEEDS) $(CONDITIONS_ARGS)
 lab_size = $(if $(2),--$(1) "$(2)")
 
 ##@ Benchmarks of real nodes
 
 release-binary:
 	@[ -n "$(BINARY)$(KNHK_MESH_BIN)" ] || $(CARGO) build $(LOCKED) --release -p knhk-mesh-cli
-
-bench-operations: release-binary ## Measures the time, syncs and traffic of each operation on a slow line; BINARY, CONDITIONS_ARGS.
-	@$(CONDITIONS)
-
-bench-churn: release-binary ## Measures the space and memory that stay after keys, tasks and files have gone; BINARY, CONDITIONS_ARGS.
-	@$(CONDITIONS)
 
 bench-peers: ## Measures the mesh beside iroh-gossip and prints one table; PEERS_ARGS="--nodes 10".
 	cd labs/bench/peers && $(CARGO) run $(LOCKED) --release -- $(PEERS_ARGS)
@@ -57,13 +50,6 @@ bench-clients: release-binary clients-python $(filter $(BENCH_TOOLS)/%,$(NATS_SE
 bench-crowd: release-binary clients-python ## Measures 2,000 Python agents at one node; BINARY, BENCH_ARGS="-o json".
 	@$(BENCH_CLIENTS).crowd $(BENCH_BINARY) $(BENCH_ARGS)
 
-bench-queues: release-binary clients-python ## Measures the cost of a task while 100,000 wait; BINARY, BENCH_ARGS.
-	@$(BENCH_CLIENTS).queues $(BENCH_BINARY) $(BENCH_ARGS)
-
-.PHONY: bench-typescript
-bench-typescript: release-binary clients-python typescript-build ## Compares a TypeScript worker with a Python worker; BINARY, BENCH_ARGS.
-	@$(BENCH_CLIENTS).typescript $(BENCH_BINARY) $(BENCH_ARGS)
-
 .PHONY: convergence-plot
 convergence-plot: release-binary ## Draws docs/convergence.svg, in six minutes and with 10 GiB; BINARY, BENCH_ARGS="--max 10000".
 	@$(PYTHON) -B -m labs.bench.convergence $(BENCH_BINARY) docs/convergence.svg $(BENCH_ARGS)
@@ -90,25 +76,11 @@ comparison-plot: ## Draws the README's chart from `-o json` of bench-jobs and be
 bench-stragglers: release-binary clients-python ## Measures how much 20 slow tasks delay 10,000 short ones; BINARY, BENCH_ARGS.
 	@PYTHONPATH=clients/python/src target/clients/bin/python -B -m labs.bench.stragglers $(BENCH_BINARY) $(BENCH_ARGS)
 
-bench-work: release-binary ## Compares the cost of a command in `work` with GNU parallel; BINARY, BENCH_ARGS.
-	@$(PYTHON) -B -m labs.bench.clients.work $(BENCH_BINARY) $(BENCH_ARGS)
-
-bench-files: release-binary ## Moves a large file between processes, with faults, beside plain quinn; BINARY, MIB (1024).
-	@[ -n "$(QUINN_STREAM)" ] || $(CARGO) build $(LOCKED) --release -p knhk-mesh --example quinn_stream
-	@QUINN_STREAM=$(or $(QUINN_STREAM),target/release/examples/quinn_stream) \
-		$(PYTHON) -B -m labs.bench.clients.files $(BENCH_BINARY) $(or $(MIB),1024)
-
 bench-room: release-binary clients-python ## Measures three nodes with 11,100 and with 111,000 keys; BINARY, BENCH_ARGS="-o json".
 	@$(BENCH_CLIENTS).room $(BENCH_BINARY) $(BENCH_ARGS)
 
-bench-checker: release-binary clients-python ## Compares `task run` of pyflakes with a plain loop, while workers fail; BINARY, BENCH_ARGS.
-	@$(BENCH_CLIENTS).checker $(BENCH_BINARY) $(BENCH_ARGS)
-
 bench-large: release-binary clients-python ## Holds a million tasks, does 200,000 with results of 3 KB, and maps 300,000; BINARY, BENCH_ARGS.
 	@$(BENCH_CLIENTS).large $(BENCH_BINARY) $(BENCH_ARGS)
-
-bench-turnover: release-binary clients-python ## Adds, does and clears 100,000 tasks with results of 5 KB; BINARY, BENCH_ARGS.
-	@$(BENCH_CLIENTS).turnover $(BENCH_BINARY) $(BENCH_ARGS)
 
 ##@ Labs: faults and networks
 

@@ -16,7 +16,6 @@ from labs.harness import seeds
 from .at_rest import at_rest
 from .bad_line import bad_line
 from .calibration import calibration
-from .costs import churn, operations
 from .detection import failover_time, partition_time
 from .lab import Lab
 from .region_loss import region_loss
@@ -50,11 +49,6 @@ NODES = Size("nodes", 5, 3, "members")
 TASKS = Size("tasks", 2000, 1, "tasks")
 KEYS = Size("keys", 100_000, 0, "keys of 256 bytes")
 FILES = Size("files", 1000, 0, "files of 128 KiB")
-LINE = [
-    Size("round_trip_ms", 80, 0, "between any two nodes"),
-    Size("loss_percent", 0, 0, "of the packets between two nodes"),
-    Size("sync_ms", 10, 0, "what a sync of the disk takes"),
-]
 CASES = [
     Case(survival, [TASKS], seeds=10),
     Case(region_loss, [Size("seconds", 40, 10, "of work before each loss")], seeds=3),
@@ -67,8 +61,6 @@ CASES = [
     Case(at_rest, [SECONDS, KEYS, FILES, Size("always_on", 1, 0, "0 makes all three voters")]),
     Case(partition_time, [TRIALS, NODES]),
     Case(failover_time, [TRIALS, NODES]),
-    Case(operations, [TRIALS, *LINE]),
-    Case(churn, [KEYS, TASKS, FILES]),
     Case(calibration, []),
 ]
 

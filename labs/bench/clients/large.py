@@ -15,7 +15,7 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import knhk_mesh
@@ -25,11 +25,19 @@ from labs.harness.node import memory_mb
 from labs.harness.waiting import require
 
 from .servers import TIMEOUT, LoopbackNode, await_voters
-from .turnover import disk_mb
 
 QUEUE = "large"
 WORKERS_PER_NODE = 32
 BEGAN = time.monotonic()
+
+
+def disk_mb(folder: Path) -> float:
+    blocks = 0
+    for path in folder.rglob("*"):
+        # The node removes files meanwhile.
+        with suppress(FileNotFoundError):
+            blocks += path.lstat().st_blocks
+    return round(blocks * 512 / 1e6, 1)
 
 
 def report(step: str, nodes: list[LoopbackNode], **figures: object) -> None:

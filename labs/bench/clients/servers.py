@@ -6,7 +6,7 @@ import socket
 import subprocess
 import time
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from labs.harness.node import Node
@@ -68,13 +68,6 @@ def mesh(
             node.start("join", invitation, *node.options, prepare=limit)
         await_voters(founder, count)
         yield [node.process.pid for node in [founder, *others]]
-
-
-def worker(
-    binary: str, data_dir: Path, *words: str
-) -> AbstractContextManager[subprocess.Popen[bytes]]:
-    """Runs `knhk-mesh work` with these arguments."""
-    return _running([binary, "work", "--data-dir", str(data_dir), *words])
 
 
 def free_port() -> int:
