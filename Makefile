@@ -1,10 +1,10 @@
-# `make help` lists the targets. `make demo` and `make test` need only Rust, a C compiler and make.
+# `make help` lists the everyday targets. `make demo` and `make test` need only Rust, a C compiler and make.
 # The other targets install their tools into target/, or say what is missing. .ci/run is the whole gate.
 
 SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
 .NOTPARALLEL:
-.PHONY: help demo test test-large test-times test-build tools-test chart-test binary verify lint lint-rust fmt-check clippy docs features \
+.PHONY: help help-all demo test test-large test-times test-build tools-test chart-test binary verify lint lint-rust fmt-check clippy docs features \
 	deny advisories fix coverage fuzz fuzz-keep fuzz-unpack bench sim-check sim-accept sim-nightly \
 	help-accept kill-loop lives scale machines hostile attacker chaos leaders clients clients-python \
 	frameworks clients-typescript eslint typescript-build typescript-types typescript-test \
@@ -31,16 +31,22 @@ PYTHON ?= python3
 
 ##@ Every day
 
-# A line that begins with `##@` is the heading of a group.
+# A line that begins with `##@` is the heading of a group. The first group has to fit on one screen.
+LIST_TARGETS = awk -F ':.*\#\# ' -v groups=$(1) \
+	'/^\#\#@ / { if (++group > groups) exit; printf "%s%s\n", gap, substr($$0, 5); gap = "\n" } \
+	/^[a-z0-9-]+:.*\#\# / { printf "  make %-$(2)s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+
 help: ## Prints this list.
-	@awk -F ':.*## ' '/^##@ / { printf "%s%s\n", gap, substr($$0, 5); gap = "\n" } \
-		/^[a-z0-9-]+:.*## / { printf "  make %-21s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@$(call LIST_TARGETS,1,14)
+
+help-all: ## Lists all targets: more tests, labs, benchmarks, packages.
+	@$(call LIST_TARGETS,99,21)
 
 # `cargo install --path` leaves its binary in the target folder. The demo takes that one, unless a
 # source has changed since. Only cargo notices an edit during the install, so it has the last word.
 INSTALLED := $(or $(CARGO_TARGET_DIR),target)/release/knhk-mesh
 SOURCES := Cargo.toml Cargo.lock .cargo crates deploy/grafana deploy/registry
-demo: ## Shows a value, a job, a partition and a lying aggregator on seven nodes, and checks each step.
+demo: ## Shows values, a job and faults on seven nodes.
 	@if [ -z "$${KNHK_MESH_BIN:-}" ] && [ -x "$(INSTALLED)" ]; then \
 		changed=$$(find $(SOURCES) -name tests -prune -o -type f -newer "$(INSTALLED)" -print | sed -n 1p); \
 		if [ -z "$$changed" ]; then \
@@ -53,14 +59,14 @@ demo: ## Shows a value, a job, a partition and a lying aggregator on seven nodes
 	demo/run "$${KNHK_MESH_BIN:-$${CARGO_TARGET_DIR:-target}/debug/knhk-mesh}"
 
 # Only T on the command line is a filter, so that a variable of the shell leaves out no test.
-test: ## Builds and runs the tests that need only Rust; T=FILTER runs those with FILTER in their names.
+test: ## Runs the Rust tests; T=FILTER selects them by name.
 ifeq ($(origin T),command line)
 	@set -f; .ci/test --only $$T
 else
 	@.ci/test
 endif
 
-lint: fmt-check deny clippy docs ## Runs rustfmt, cargo-deny, and clippy and rustdoc of the oldest supported Rust; LINT_RUST.
+lint: fmt-check deny clippy docs ## Runs rustfmt, cargo-deny, clippy and rustdoc; LINT_RUST.
 	@echo "make lint: all passed"
 
 fix: ## Formats, and applies what clippy can repair.
@@ -73,16 +79,20 @@ MDBOOK := mdbook-0.5.2
 mdbook:
 	@.ci/install $(MDBOOK)
 
-book: mdbook ## Builds the manual with search into target/book, and checks its contents and links; needs Python.
+book: mdbook ## Builds and checks the manual in target/book; needs Python.
 	@MDBOOK=$(MDBOOK) $(PYTHON) -B -m release.book
 
 book-test: mdbook
 	MDBOOK=$(MDBOOK) $(PYTHON) -B -m unittest -q release.book.test_book labs.bench.test_chart
 
-##@ More tests and checks
+help-accept: ## Accepts changed help texts of the command line.
+	UPDATE_EXPECTED=1 .ci/test --only --crate cli every_help_text
+	@git diff --stat -- crates/cli/tests/help
 
-release-check: ## Runs the large sizes and long searches that the gate leaves out, with new seeds; SEED=N repeats a run.
+release-check: ## Runs large sizes and long searches; SEED=N repeats a run.
 	@MAKEFLAGS= $(if $(filter command line,$(origin SEED)),RELEASE_SEED='$(SEED)') .ci/run --release
+
+##@ More tests and checks
 
 test-large: ## Runs the large sizes and long waits of the Rust tests; part of release-check.
 	@.ci/test --large
@@ -109,10 +119,6 @@ chart-test: ## Lints and renders the Helm chart; needs helm.
 
 machines: ## Runs the tests in network namespaces, which need root; TIMED=1 also enforces their time limits.
 	$(CARGO) test $(LOCKED) --workspace --test cli_tests -- --ignored --nocapture three_machines:: namespaces::
-
-help-accept: ## Stores the current help texts of the command line as the expected ones.
-	UPDATE_EXPECTED=1 .ci/test --only --crate cli every_help_text
-	@git diff --stat -- crates/cli/tests/help
 
 coverage: ## Prints the line coverage of each crate, and writes target/coverage/lcov.info.
 	@.ci/coverage
