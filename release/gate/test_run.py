@@ -113,6 +113,13 @@ class Gate(unittest.TestCase):
         seed = re.search(r"SEED=(\d+)", self.output)[1]
         self.assertEqual(self.gate("--release", RELEASE_SEED=seed), set())
 
+    def test_a_release_check_runs_the_faults_last_and_again_when_their_lab_changes(self):
+        self.gate("--release", RELEASE_SEED="7")
+        self.assertEqual(self.checkout.calls()[-1], "faults")
+
+        self.checkout.write("labs/faults/run.py", "changed")
+        self.assertEqual(self.gate("faults", "explore-long", RELEASE_SEED="7"), {"faults"})
+
     def test_a_fresh_checkout_gets_the_dependencies_and_no_crate_of_the_workspace(self):
         for name in ("libtokio-1.rlib", "libknhk_mesh-1.rlib", "cli_tests-1"):
             for folder in ("deps", "build", ".fingerprint"):
