@@ -251,7 +251,7 @@ impl Link {
         loop {
             match self.call(GetInbox::new()).await {
                 // The node is catching up, and has waited for some seconds before this answer.
-                Err(why) if why.is(Code::Busy) && why.message.contains("has just started") => {}
+                Err(why) if why.is_catching_up => {}
                 unread => return unread,
             }
         }

@@ -18,6 +18,8 @@ pub(crate) struct Failure {
     /// One of [`exit`].
     pub(crate) exit_code: u8,
     cause: Cause,
+    /// Whether the node is busy because it has just started.
+    pub(crate) is_catching_up: bool,
     pub(crate) message: String,
     pub(crate) help: String,
     /// Printed as text, in place of message and help.
@@ -32,6 +34,7 @@ impl Failure {
         Failure {
             exit_code: cause.exit_code(),
             cause,
+            is_catching_up: false,
             message: message.to_string(),
             help: help.into(),
             text: None,
@@ -118,6 +121,7 @@ impl Failure {
 
 impl From<knhk_mesh_gateway::Error> for Failure {
     fn from(error: knhk_mesh_gateway::Error) -> Self {
+        let is_catching_up = error.is_catching_up();
         let (code, mut details) = (error.kind(), error.details);
         // A code that this release does not know is passed on as it is.
         details.insert("code".into(), error.code.into());
@@ -125,7 +129,7 @@ impl From<knhk_mesh_gateway::Error> for Failure {
             Code::NoSuchPath => "the node runs an older release: restart it with this one",
             _ => &error.help,
         };
-        Failure::new(code, &error.message, help).with_details(details)
+        Failure { is_catching_up, details, ..Failure::new(code, &error.message, help) }
     }
 }
 

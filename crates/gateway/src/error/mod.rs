@@ -24,6 +24,10 @@ pub const MAX_BODY: usize = 512 * 1024;
 /// The retry delay suggested to clients after a brief overload.
 const RETRY_BUSY_MS: u64 = 10;
 
+/// A part of the message of [`Error::catching_up`]. Up to release 0.1.5, commands look for it, and
+/// nodes send no field instead. So it must not change.
+const JUST_STARTED: &str = "has just started";
+
 /// The advice for a value or a message that is too large.
 const USE_A_FILE: &str =
     "nothing was written: store it with `knhk-mesh file put`, and share the name of the file";
@@ -71,6 +75,15 @@ impl Error {
         Error::with_code(Code::Usage, message, "docs/reference/http.md describes the interface")
     }
 
+    /// The node has just started, and has not fetched what it has missed yet.
+    #[must_use]
+    pub fn catching_up() -> Self {
+        let message = format!("this node {JUST_STARTED}, and is still fetching what it has missed");
+        let help = "nothing has changed: try again; `knhk-mesh status` shows the progress";
+        let details = json!({ "catching_up": true, "retry_after_ms": RETRY_BUSY_MS });
+        Error::with_code(Code::Busy, message, help).with(&details)
+    }
+
     pub(crate) fn no_such_path(path: &str) -> Self {
         let message = format!("there is nothing at {path}");
         Error::with_code(Code::NoSuchPath, message, "docs/reference/http.md lists the paths")
@@ -105,6 +118,15 @@ impl Error {
     #[must_use]
     pub fn is_transient(&self) -> bool {
         self.kind().is_transient()
+    }
+
+    /// Returns whether this is [`Error::catching_up`], from a node of any release.
+    #[must_use]
+    pub fn is_catching_up(&self) -> bool {
+        if let Some(flag) = self.details.get("catching_up") {
+            return flag.as_bool() == Some(true);
+        }
+        self.kind() == Code::Busy && self.message.contains(JUST_STARTED)
     }
 
     /// Marks a `busy` error as brief, by adding `retry_after_ms`.

@@ -13,7 +13,7 @@ use super::head::HeadBuilder;
 use super::headers::Headers;
 use super::rights::Authority;
 use super::route::{Route, describe_parameter};
-use crate::error::{Code, Error};
+use crate::error::Error;
 use crate::state::{Host, Served};
 use crate::types::NAME;
 
@@ -141,9 +141,7 @@ impl Call {
     pub(crate) async fn until_caught_up(&self, limit: Duration) -> Result<(), Error> {
         let Ok(caught_up) = timeout(limit.min(CATCH_UP_WAIT), self.node.until_caught_up()).await
         else {
-            let message = "this node has just started, and is still fetching what it has missed";
-            let help = "nothing has changed: try again; `knhk-mesh status` shows the progress";
-            return Err(Error::with_code(Code::Busy, message, help).with_short_retry());
+            return Err(Error::catching_up());
         };
         Ok(caught_up?)
     }
