@@ -7,7 +7,7 @@ use std::time::Duration;
 use knhk_mesh::VersionError;
 use knhk_mesh::identity::NodeId;
 use knhk_mesh::leaders::{
-    self, Action, ClaimError, ClaimInfo, ClaimState, FoundError, ObstacleKind,
+    self, Action, ClaimError, ClaimInfo, ClaimState, FoundError, Obstacle, ObstacleKind,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -170,15 +170,30 @@ impl From<ClaimError> for Error {
 
 /// Converts `error`. If no leader answered, the message names the current cause.
 pub(super) async fn explained(call: &Call, error: ClaimError) -> Error {
-    let is_stopped = error.is_transient() && error != ClaimError::Busy;
-    let plain = Error::from(error);
-    if is_stopped
-        && let Ok(obstacle) = call.node.claims_obstacle().await
-        && obstacle.kind != ObstacleKind::NoLeaders
-    {
-        return Error { message: obstacle.cause, help: obstacle.remedy, ..plain };
+    match obstacle_behind(call, &error).await {
+        Some(obstacle) => Error { message: obstacle.cause, help: obstacle.remedy, ..error.into() },
+        None => error.into(),
     }
-    plain
+}
+
+/// Like [`explained`], for a request about tasks.
+pub(super) async fn explained_for_tasks(call: &Call, error: ClaimError) -> Error {
+    match obstacle_behind(call, &error).await {
+        Some(obstacle) => {
+            Error { message: obstacle.cause_for_tasks(), help: obstacle.remedy, ..error.into() }
+        }
+        None => error.into(),
+    }
+}
+
+/// Why no leader has answered, if that says more than `error`.
+async fn obstacle_behind(call: &Call, error: &ClaimError) -> Option<Obstacle> {
+    if !error.is_transient() || *error == ClaimError::Busy {
+        return None;
+    }
+
+    let obstacle = call.node.claims_obstacle().await.ok()?;
+    if obstacle.kind == ObstacleKind::NoLeaders { None } else { Some(obstacle) }
 }
 
 fn taken(claim: &Claim) -> Error {

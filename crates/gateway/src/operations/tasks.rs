@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 pub use super::attempts::{GiveBackTask, Paused, Rejected, TakeTask, Taken, Taking};
-use super::claims::explained;
+use super::claims::explained_for_tasks;
 use super::progress::Reply;
 use super::subtasks::tree_of;
 pub use super::subtasks::{ParentAttempt, TreeTask};
@@ -279,14 +279,7 @@ pub(super) async fn describe(call: &Call, all: Vec<TaskInfo>) -> Result<Vec<Task
 pub(super) async fn with_advice<T>(call: &Call, result: Result<T, TaskError>) -> Result<T, Error> {
     let error = match result {
         Ok(value) => return Ok(value),
-        Err(TaskError::Leaders(error)) => {
-            let mut error = explained(call, error).await;
-            // The cause is worded for claims, which need the same leaders.
-            if error.message.starts_with("claims are stopped") {
-                error.message.insert_str(0, "tasks and ");
-            }
-            return Err(error);
-        }
+        Err(TaskError::Leaders(error)) => return Err(explained_for_tasks(call, error).await),
         Err(TaskError::File(error)) => return Err(super::files::failed(error)),
         Err(error) => error,
     };

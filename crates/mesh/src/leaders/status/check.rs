@@ -52,7 +52,6 @@ fn obstacle(
     recover: impl Fn(&VoterView) -> String,
 ) -> Obstacle {
     use SeatState::{Copy, Disk, Lost, Votes};
-    let new = |kind, cause: String, remedy: String| Obstacle { kind, cause, remedy };
     let with = |state| voters.iter().filter(|voter| voter.state == state).collect::<Vec<_>>();
     let names = |all: &[&VoterView]| all.iter().map(|v| &v.name[..]).collect::<Vec<_>>().join(", ");
     let [votes, disk, copy, lost] = [Votes, Disk, Copy, Lost].map(|state| with(Some(state)));
@@ -63,7 +62,7 @@ fn obstacle(
     let best = votes.first().or(copy.first()).copied().unwrap_or(&here);
     if voters.is_empty() {
         let remedy = "in a mesh without a founder, run `knhk-mesh leaders init` once, on one node";
-        new(ObstacleKind::NoLeaders, "this node knows no voters".into(), remedy.into())
+        Obstacle::new(ObstacleKind::NoLeaders, "this node knows no voters".into(), remedy.into())
     } else if missing == 0 {
         let mut cause =
             "claims are stopped, because this node reaches voters but no leader".to_owned();
@@ -72,13 +71,14 @@ fn obstacle(
         }
         let remedy = "try again. If that lasts, check the network between this node and the \
             voters, and the load of their machines";
-        new(ObstacleKind::NoLeader, cause, remedy.into())
+        Obstacle::of_claims(ObstacleKind::NoLeader, cause, remedy.into())
     } else if disk.len() >= missing {
         let cause =
             format!("claims are stopped, because the disk of {} failed or stalled", names(&disk));
-        let there = new(ObstacleKind::Disk, cause, DISK_REMEDY.into());
-        let own =
-            own_disk.map(|own| Obstacle { cause: format!("claims are stopped: {own}"), ..own });
+        let there = Obstacle::of_claims(ObstacleKind::Disk, cause, DISK_REMEDY.into());
+        let own = own_disk.map(|own| {
+            Obstacle::of_claims(own.kind, format!("claims are stopped: {own}"), own.remedy)
+        });
         own.unwrap_or(there)
     } else if disk.len() + absent.len() >= missing {
         let waits = missing - disk.len();
@@ -100,7 +100,11 @@ fn obstacle(
                 recover(best)
             ),
         };
-        new(ObstacleKind::VotersAbsent, format!("claims are stopped, because {cause}"), remedy)
+        Obstacle::of_claims(
+            ObstacleKind::VotersAbsent,
+            format!("claims are stopped, because {cause}"),
+            remedy,
+        )
     } else if copy.is_empty() {
         let cause = format!(
             "claims are stopped, because too many voters have lost their logs or are no members \
@@ -108,7 +112,7 @@ fn obstacle(
             names(&lost)
         );
         let first = "Connect the members that are offline first, since they may have newer tasks";
-        new(ObstacleKind::VotersLost, cause, format!("{}. {first}", recover(best)))
+        Obstacle::of_claims(ObstacleKind::VotersLost, cause, format!("{}. {first}", recover(best)))
     } else {
         let cause = format!(
             "claims are stopped, because the data folder of {} was moved, copied or restored, and \
@@ -116,7 +120,7 @@ fn obstacle(
             names(&copy)
         );
         let remedy = format!("make sure that the original does not run, and {}", recover(best));
-        new(ObstacleKind::CopiedFolder, cause, remedy)
+        Obstacle::of_claims(ObstacleKind::CopiedFolder, cause, remedy)
     }
 }
 
@@ -133,7 +137,7 @@ fn no_room(mib: u64, has_folder: bool) -> Obstacle {
         }
         false => "give it a data folder, or clear finished tasks",
     };
-    Obstacle { kind: ObstacleKind::Disk, cause, remedy: remedy.into() }
+    Obstacle::new(ObstacleKind::Disk, cause, remedy.into())
 }
 
 impl Diagnostics {
@@ -163,20 +167,20 @@ impl Diagnostics {
     /// Why a request about the claims of `scope` has just found no leader.
     pub(crate) fn obstacle(&self, view: &NodeView<'_>, scope: Scope) -> Obstacle {
         if view.node.is_retired(&view.node.id()) {
-            return Obstacle {
-                kind: ObstacleKind::VotersLost,
-                cause: "this node was retired, and is no member of the mesh".into(),
-                remedy: "run the command on a member, or join again with a new invitation".into(),
-            };
+            return Obstacle::new(
+                ObstacleKind::VotersLost,
+                "this node was retired, and is no member of the mesh".into(),
+                "run the command on a member, or join again with a new invitation".into(),
+            );
         }
         let known = self.context.announcements.deciding(self.context.region_of(scope));
         let scope = known.as_ref().map_or(Scope::Mesh, |known| known.group.scope());
         if self.is_restarting(scope) {
-            return Obstacle {
-                kind: ObstacleKind::NoLeader,
-                cause: "claims are stopped while the voter of this node restarts".into(),
-                remedy: "try again; `knhk-mesh status` names the part that has failed".into(),
-            };
+            return Obstacle::of_claims(
+                ObstacleKind::NoLeader,
+                "claims are stopped while the voter of this node restarts".into(),
+                "try again; `knhk-mesh status` names the part that has failed".into(),
+            );
         }
         let see = |&VoterAddress { id, node }: &VoterAddress| match node == self.context.me {
             true => VoterView::this_node(self.seat_state(scope, id)),
@@ -216,11 +220,11 @@ impl Diagnostics {
             && matches!(obstacle.kind, ObstacleKind::NoLeader | ObstacleKind::VotersAbsent)
         {
             // The answers of the voters may still wait here, so nobody is advised to recover.
-            return Obstacle {
-                kind: ObstacleKind::NoLeader,
-                cause: "this node is overloaded, and got no answer from a leader in time".into(),
-                remedy: "try again; give this node more CPU time, or lower the load".into(),
-            };
+            return Obstacle::new(
+                ObstacleKind::NoLeader,
+                "this node is overloaded, and got no answer from a leader in time".into(),
+                "try again; give this node more CPU time, or lower the load".into(),
+            );
         }
         obstacle
     }
@@ -235,10 +239,10 @@ impl Diagnostics {
             let time = in_words(voter.stalled_for()?);
             let cause = format!("the disk of this node has stalled for {time}, so it cannot vote");
             let remedy = "find out what blocks the disk; the voter then goes on by itself".into();
-            return Some(Obstacle { kind: ObstacleKind::Disk, cause, remedy });
+            return Some(Obstacle::new(ObstacleKind::Disk, cause, remedy));
         };
         let cause = format!("this node cannot write the log of claims to its disk ({why})");
-        Some(Obstacle { kind: ObstacleKind::Disk, cause, remedy: DISK_REMEDY.into() })
+        Some(Obstacle::new(ObstacleKind::Disk, cause, DISK_REMEDY.into()))
     }
 
     fn is_restarting(&self, scope: Scope) -> bool {
