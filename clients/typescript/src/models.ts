@@ -75,10 +75,18 @@ export function isOpen(state: string | undefined): boolean {
     return state === "waiting" || state === "held";
 }
 
+/** How the error of a placeholder begins. A node up to release 0.1.5 sends no field `lost`. */
+const LOST_ERROR = "it was lost with a damaged disk";
+
+/** @internal Whether it is only the placeholder for a task that a damaged disk has lost. */
+export function isLost({ lost, error }: Wire["Task"]): boolean {
+    return lost ?? (error ?? "").startsWith(LOST_ERROR);
+}
+
 /**
  * Whether it stands for a task whose id a damaged disk has lost. The leader lists those with each
  * batch that may lack them.
  */
-export function hasLostId({ id, error }: Wire["Task"]): boolean {
-    return id.startsWith("lost.") && (error ?? "").includes("damaged disk");
+export function hasLostId(task: Wire["Task"]): boolean {
+    return task.id.startsWith("lost.") && isLost(task);
 }

@@ -1189,6 +1189,8 @@ export interface components {
              * @description How long one may take.
              */
             limit_ms: number;
+            /** @description True if it is only the placeholder for a task that a damaged disk has lost. */
+            lost?: boolean | null;
             /**
              * Format: uint32
              * @description How many it may have.

@@ -9,7 +9,7 @@ import { GiveUp, WaitingForSubtasks } from "./endings.js";
 import { hasCode, TaskFailed } from "./errors.js";
 import { outcomeOf } from "./futures.js";
 import { MAX_BATCH_TASKS } from "./merging.js";
-import { isOpen } from "./models.js";
+import { isLost, isOpen } from "./models.js";
 import { requireOptions } from "./options.js";
 import { PARALLEL_LOADS } from "./payloads.js";
 import { ignore } from "./time.js";
@@ -19,8 +19,6 @@ import { encodeValue } from "./values.js";
 const MAX_SUBTASKS = 500_000;
 /** How many of the calls that have returned the node wants to know. */
 const MAX_READ_CALLS = 256;
-/** How the error of a task begins that a damaged disk has lost. Adding it again replaces it. */
-const LOST = "it was lost with a damaged disk";
 const REPEATED =
     "this call of `subtasks` has the same items as one before the last checkpoint, so the next " +
     "start could not tell them apart: pass the round as `batch`";
@@ -202,7 +200,7 @@ export class Subtasks {
             }
 
             for (const task of page) {
-                if (isOpen(task.state) || task.error?.startsWith(LOST)) return finished;
+                if (isOpen(task.state) || isLost(task)) return finished;
                 finished.push(task);
             }
         }

@@ -38,6 +38,8 @@ MAX_GROUP_BYTES = 8 << 20
 PAGE = 500
 # How many long bodies or results are transferred at a time.
 PARALLEL_TRANSFERS = 8
+# How the error of a placeholder begins. A node up to release 0.1.5 sends no field `lost`.
+LOST_ERROR = "it was lost with a damaged disk"
 OPEN_STATES = ("waiting", "held")
 STATES = (*OPEN_STATES, "done", "failed", "cancelled")
 
@@ -325,10 +327,15 @@ async def _list(
             return found
 
 
+def is_lost(task: Json) -> bool:
+    """Whether it is only the placeholder for a task that a damaged disk has lost."""
+    return bool(task.get("lost") or (task["error"] or "").startswith(LOST_ERROR))
+
+
 def has_lost_id(task: Json) -> bool:
     """Whether it stands for a task whose id a damaged disk has lost. The leader lists those with
     each batch that may lack them."""
-    return bool(task["id"].startswith("lost.") and "damaged disk" in (task["error"] or ""))
+    return bool(task["id"].startswith("lost.") and is_lost(task))
 
 
 async def _batch(client: Client, queue: str, batch: str) -> list[Json]:

@@ -21,8 +21,6 @@ from ._values import Decoder, encode_body
 MAX_SUBTASKS = 500_000
 # How many of the calls that have returned the node wants to know.
 MAX_READ_CALLS = 256
-# How the error of a task begins that a damaged disk has lost. Adding it again replaces it.
-LOST = "it was lost with a damaged disk"
 REPEATED = (
     "this call of `subtasks` has the same items as one before the last checkpoint, so the next "
     "start could not tell them apart: pass the round as `batch`"
@@ -217,7 +215,7 @@ class Subtasks:
                 raise
 
             for task in page:
-                if task["state"] in OPEN_STATES or (task["error"] or "").startswith(LOST):
+                if task["state"] in OPEN_STATES or _queues.is_lost(task):
                     return finished
                 finished.append(task)
         return finished

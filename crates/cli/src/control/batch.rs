@@ -5,7 +5,7 @@ use knhk_mesh_gateway::tasks::Task;
 
 use super::claimant::random_nonce;
 use super::link::Link;
-use super::queues::{Pages, is_lost};
+use super::queues::Pages;
 use crate::failure::{Code, Failure};
 
 /// The maximum number of entries of `after` that a node accepts.
@@ -39,7 +39,7 @@ pub(crate) fn is_member(batch: &str, task: &Task) -> bool {
 }
 
 pub(crate) fn has_lost_id(task: &Task) -> bool {
-    is_lost(task) && task.id.starts_with("lost.")
+    task.is_lost() && task.id.starts_with("lost.")
 }
 
 /// The tasks of `batch` in the queue. Fails if there is none, because the name may be mistyped.

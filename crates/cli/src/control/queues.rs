@@ -78,8 +78,3 @@ pub(crate) fn total(queue: &Queue) -> u64 {
 pub(crate) fn has_no_tasks(queue: &Queue) -> bool {
     total(queue) == 0
 }
-
-/// Whether `task` only stands for one that a damaged disk has lost.
-pub(crate) fn is_lost(task: &Task) -> bool {
-    task.fence == 0 && task.error.as_deref() == Some(knhk_mesh::tasks::TaskInfo::LOST)
-}

@@ -133,6 +133,22 @@ pub struct Task {
     /// task has this.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tree: Vec<TreeTask>,
+    /// True if it is only the placeholder for a task that a damaged disk has lost.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lost: Option<bool>,
+}
+
+impl Task {
+    /// Whether it is only the placeholder for a task that a damaged disk has lost.
+    #[must_use]
+    pub fn is_lost(&self) -> bool {
+        if let Some(lost) = self.lost {
+            return lost;
+        }
+
+        // A node up to release 0.1.5 says so only in the error. A placeholder has had no attempt.
+        self.fence == 0 && self.error.as_deref() == Some(TaskInfo::LOST)
+    }
 }
 
 /// One attempt in the history of a task.
@@ -242,6 +258,7 @@ pub(super) async fn describe(call: &Call, all: Vec<TaskInfo>) -> Result<Vec<Task
             checkpoint_type: task.checkpoint_type,
             parent: task.parent.map(|(queue, id)| format!("{queue}/{id}")),
             tree: Vec::new(),
+            lost: task.is_lost.then_some(true),
             signed_by: task.author.as_ref().map(|(node, _)| node.to_string()),
             result_signed_by: match task.node {
                 Some(node) if task.is_result_signed => Some(node.to_string()),

@@ -31,7 +31,8 @@ pub(crate) struct Unreadable {
 }
 
 impl Task {
-    /// The error of a placeholder.
+    /// The error of a placeholder. Clients up to release 0.1.5 recognise one by this text, so it
+    /// must not change.
     pub const LOST: &str = "it was lost with a damaged disk; add it again with all its options";
 
     /// Whether it only stands for a lost task. It is blocked by itself, which no other task can be,
@@ -220,5 +221,20 @@ impl Tasks {
                 }
             });
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_placeholder_keeps_the_error_that_released_clients_look_for() {
+        let task = Task::lost(1, "t-1".into(), Duration::ZERO);
+        assert!(task.is_lost());
+        assert_eq!(
+            task.error,
+            "it was lost with a damaged disk; add it again with all its options"
+        );
     }
 }

@@ -12,7 +12,7 @@ use super::git::view::{self, View};
 use super::{listing, questions, throttle, waiting};
 use crate::commands::{show, until_timeout};
 use crate::control::link::Link;
-use crate::control::queues::{Pages, has_no_tasks, is_lost, total};
+use crate::control::queues::{Pages, has_no_tasks, total};
 use crate::control::{batch, payloads};
 use crate::failure::{Code, Failure};
 use crate::flags::{InScope, QUEUE_SCOPE};
@@ -242,7 +242,7 @@ pub(super) async fn result(OneTask { queue, id, at }: OneTask, json: bool) -> Re
             _ if task.rejected.is_some() => {
                 (Code::Failed, "to do the work again, add a task with a new id".into())
             }
-            _ if is_lost(&task) => (Code::Failed, format!("add it again with `--id {id}`")),
+            _ if task.is_lost() => (Code::Failed, format!("add it again with `--id {id}`")),
             "waiting" | "held" => {
                 (Code::NotFound, format!("`knhk-mesh task wait {queue} {id}` waits"))
             }

@@ -13,11 +13,6 @@ use crate::random::number_of;
 use crate::rules::{CHECKPOINTS_STAY, TASKS_STAY, text};
 use crate::work::agent::Agent;
 
-/// Whether it stands for a task that a damaged disk has destroyed.
-fn is_placeholder(task: &TaskInfo) -> bool {
-    task.error.as_ref().is_some_and(|error| error.starts_with("it was lost with a damaged disk"))
-}
-
 async fn list(agent: &Agent, queue: &str) -> Result<Vec<TaskInfo>, String> {
     agent.mesh.queue(queue).list(None, 0, usize::MAX).await.map_err(text)
 }
@@ -52,7 +47,7 @@ async fn read(agent: &Agent, queue: &str, task: &str, payload: &Payload) -> Resu
 pub(in crate::work) async fn check_kept(agent: Agent) -> Result<(), String> {
     let history = TASKS.lock().clone();
     let all = [list_served(&agent).await?, list(&agent, PARKED).await?].concat();
-    let mut placeholders = all.iter().filter(|task| is_placeholder(task)).count() as u64;
+    let mut placeholders = all.iter().filter(|task| task.is_lost).count() as u64;
     let was_salvaged =
         agent.losses.may_lack_entries() && agent.plan.disasters.contains(&Disaster::FlippedBit);
     if placeholders > agent.losses.destroyed_tasks() && !was_salvaged {
@@ -65,7 +60,7 @@ pub(in crate::work) async fn check_kept(agent: Agent) -> Result<(), String> {
             continue;
         }
         let id = number.to_string();
-        let Some(task) = all.iter().find(|task| task.id == id && !is_placeholder(task)) else {
+        let Some(task) = all.iter().find(|task| task.id == id && !task.is_lost) else {
             placeholders =
                 placeholders.checked_sub(1).ok_or(format!("task {id} is gone: {known:?}"))?;
             continue;
@@ -89,9 +84,9 @@ pub(in crate::work) async fn check_kept(agent: Agent) -> Result<(), String> {
 
 pub(in crate::work) async fn check_finished(agent: Agent) -> Result<(), String> {
     let all = list_served(&agent).await?;
-    let has_placeholder = all.iter().any(is_placeholder);
+    let has_placeholder = all.iter().any(|task| task.is_lost);
     for task in &all {
-        let may_fail = is_placeholder(task) || (has_placeholder && !task.after.is_empty());
+        let may_fail = task.is_lost || (has_placeholder && !task.after.is_empty());
         if task.state != TaskState::Done && !(task.state == TaskState::Failed && may_fail) {
             let TaskInfo { id, state, waits_for, error, after, .. } = task;
             return Err(format!(

@@ -164,7 +164,7 @@ impl Queue {
 
             for task in page {
                 // The placeholder of a lost task is replaced by adding it again.
-                if !task.state.is_finished() || task.error.as_deref() == Some(TaskInfo::LOST) {
+                if !task.state.is_finished() || task.is_lost {
                     return Ok(finished);
                 }
                 finished.push(task);

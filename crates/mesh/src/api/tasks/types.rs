@@ -191,10 +191,13 @@ pub struct TaskInfo {
     pub replies: Vec<Reply>,
     /// For a subtask: the queue and the id of the task that has added it.
     pub parent: Option<(String, String)>,
+    /// Whether it is only the placeholder for a task that a damaged disk has lost. It has failed,
+    /// and has to be added again.
+    pub is_lost: bool,
 }
 
 impl TaskInfo {
-    /// The error of a task that a damaged disk has lost.
+    /// The error of a task that [is lost](TaskInfo::is_lost).
     pub const LOST: &str = Task::LOST;
 }
 
@@ -329,6 +332,7 @@ impl From<Task> for TaskInfo {
         let state = task.state();
         let waits_for_subtasks = task.waits_for_subtasks();
         let parent = parent_of(&task);
+        let is_lost = task.is_lost();
         let Task { number, spec, status, attempts, holder, fence, result, error, .. } = task;
         let Details { author, added_ms, priority, after_batches, history, progress, .. } =
             task.details;
@@ -353,6 +357,7 @@ impl From<Task> for TaskInfo {
             waits_for,
             question,
             parent,
+            is_lost,
             checkpoint_type: type_of(checkpoint.as_ref()),
             checkpoint: checkpoint.map(|state| state.with_type(None)),
             replies: replies.into_iter().map(public_reply).collect(),

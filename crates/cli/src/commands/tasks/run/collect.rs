@@ -16,7 +16,7 @@ use super::super::waiting::{DISPLAY_INTERVAL, POLL_INTERVAL};
 use super::Job;
 use super::progress::Progress;
 use crate::control::batch;
-use crate::control::queues::{PAGE_SIZE, cannot_list_batch, is_lost};
+use crate::control::queues::{PAGE_SIZE, cannot_list_batch};
 use crate::failure::{Code, Failure};
 use crate::flags::millis;
 use crate::output::formatting::bytes;
@@ -229,13 +229,13 @@ impl<'a> Collector<'a> {
             let Some(index) = index.filter(|index| self.seen.get(*index) == Some(&false)) else {
                 continue;
             };
-            if is_lost(&task) && index >= added {
+            if task.is_lost() && index >= added {
                 // This run is about to add it again.
                 continue;
             }
             // An older node does not compare bodies, so the result may be that of another line.
             let body = self.job.tasks.get(index).and_then(|line| line.body.as_ref());
-            if !is_lost(&task)
+            if !task.is_lost()
                 && body.zip(task.body.as_ref()).is_some_and(|(line, known)| line != known)
             {
                 let message = format!("the queue has the id {} with another body", task.id);
