@@ -111,7 +111,8 @@ class Gate(unittest.TestCase):
         self.assertLess({"test-large", "http-long", "features"}, first)
         self.assertEqual(self.gate("--release"), first)
         seed = re.search(r"SEED=(\d+)", self.output)[1]
-        self.assertEqual(self.gate("--release", RELEASE_SEED=seed), set())
+        # The newest dependencies change without a commit, so `outside` is never cached.
+        self.assertEqual(self.gate("--release", RELEASE_SEED=seed), {"outside"})
 
     def test_a_release_check_runs_the_faults_last_and_again_when_their_lab_changes(self):
         self.gate("--release", RELEASE_SEED="7")
