@@ -94,6 +94,7 @@ pub(crate) fn archive_former_node(
         |why| {
             let message = format!("{}: the files of the former node stay: {why}", folder.display());
             Failure::new(Local::DataDir, &message, "join with another folder: --data-dir DIR")
+                .caused_by(&why)
         },
     )
 }

@@ -110,6 +110,8 @@ pub(crate) enum SocketError {
     InUse(PathBuf),
     /// It cannot be created: the reason, and what to do.
     Unusable(String, &'static str),
+    /// The system has refused to create it: the message, and the error.
+    NotCreated(String, io::Error),
 }
 
 impl From<SocketError> for Failure {
@@ -127,6 +129,10 @@ impl From<SocketError> for Failure {
             }
             SocketError::Unusable(message, help) => {
                 Failure::new(Local::ControlSocket, &message, help)
+            }
+            SocketError::NotCreated(message, error) => {
+                let help = "choose a folder that this user owns: --data-dir DIR";
+                Failure::new(Local::ControlSocket, &message, help).caused_by(&error)
             }
         }
     }
@@ -157,7 +163,7 @@ impl Socket {
     fn create(path: PathBuf, listed: PathBuf) -> Result<Socket, SocketError> {
         let failed = |error: io::Error| {
             let message = format!("cannot create the socket {}: {error}", path.display());
-            SocketError::Unusable(message, "choose a folder that this user owns: --data-dir DIR")
+            SocketError::NotCreated(message, error)
         };
         let temporary_path = temporary_path(&path);
         let folder = path.parent().unwrap_or(Path::new("/"));

@@ -1,16 +1,20 @@
 //! The error of a command: a code for programs, a message, and what to do.
 
 mod cause;
+mod disk_full;
 pub(crate) mod exit;
 
 use std::fmt::Display;
+use std::io;
 
 use knhk_mesh::JoinError;
+use knhk_mesh::admission::InviteError;
 use knhk_mesh::data_folder::Finding;
 pub(crate) use knhk_mesh_gateway::Code;
 
 use cause::Cause;
 pub(crate) use cause::Local;
+pub(crate) use disk_full::is_disk_full;
 
 /// Why a command failed.
 #[derive(Debug)]
@@ -20,6 +24,8 @@ pub(crate) struct Failure {
     cause: Cause,
     /// Whether the node is busy because it has just started.
     pub(crate) is_catching_up: bool,
+    /// Whether a write on this machine has failed for lack of space.
+    pub(crate) is_disk_full: bool,
     pub(crate) message: String,
     pub(crate) help: String,
     /// Printed as text, in place of message and help.
@@ -35,6 +41,7 @@ impl Failure {
             exit_code: cause.exit_code(),
             cause,
             is_catching_up: false,
+            is_disk_full: false,
             message: message.to_string(),
             help: help.into(),
             text: None,
@@ -70,9 +77,24 @@ impl Failure {
         Failure { exit_code, ..self }
     }
 
+    /// Records whether the failed file operation `error` has met a full disk.
+    pub(crate) fn caused_by(self, error: &io::Error) -> Self {
+        Failure { is_disk_full: is_disk_full(error), ..self }
+    }
+
+    /// Records whether a full disk has kept the node from making an invitation.
+    pub(crate) fn caused_by_invite(mut self, error: &InviteError) -> Self {
+        if let InviteError::Admission(error) = error {
+            self.is_disk_full = disk_full::has_failed_admission(error);
+        }
+        self
+    }
+
     /// If `error` is due to a damaged file or one of a newer release, uses the message and the
-    /// advice for that file.
-    pub(crate) fn with_file_advice(self, error: &JoinError) -> Self {
+    /// advice for that file. It also records a full disk.
+    pub(crate) fn with_file_advice(mut self, error: &JoinError) -> Self {
+        self.is_disk_full = disk_full::has_failed_join(error);
+
         match Finding::of(error) {
             Some(found) => Failure { message: found.problem, help: found.advice, ..self },
             None => self,

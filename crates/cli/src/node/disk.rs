@@ -1,13 +1,12 @@
 //! Finds out whether the disk of a data folder is full, for `doctor` and for a start that fails.
 
-use std::io::{self, ErrorKind, Write as _};
+use std::io::{self, Write as _};
 use std::path::Path;
 
 use knhk_mesh::storage::Space;
 use knhk_mesh_core::rng::mix;
-use rustix::io::Errno;
 
-use crate::failure::Failure;
+use crate::failure::{Failure, is_disk_full};
 
 /// What a start writes: the write-ahead logs of the records and of two groups, and some commits.
 const NEEDED_BYTES: usize = 5 << 20;
@@ -16,10 +15,6 @@ const NEEDED_FILES: usize = 8;
 pub(super) const REMEDY: &str = "free space on that disk, or enlarge it, and start the node with \
     the same data folder. Do not delete files in that folder, and do not use an empty one: it \
     holds the node's key and data";
-
-pub(super) fn is_full(error: &io::Error) -> bool {
-    matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
-}
 
 /// `folder`, or its nearest parent that exists.
 pub(super) fn nearest_existing(folder: &Path) -> &Path {
@@ -61,7 +56,7 @@ pub(super) fn refuses_a_start(folder: &Path) -> bool {
         files[0].write_all(bytes.as_flattened())?;
         files[0].sync_data()
     };
-    write().is_err_and(|error| is_full(&error))
+    write().is_err_and(|error| is_disk_full(&error))
 }
 
 /// Gives the failure of a start the cause and the remedy of a full disk.
@@ -71,12 +66,9 @@ pub(super) fn as_disk_full(mut failure: Failure, folder: &Path) -> Failure {
     failure
 }
 
-/// Applies [`as_disk_full`] if a write has failed for lack of space. The errors of a start come
-/// from many layers, some of which keep only the text of the system's error.
+/// Applies [`as_disk_full`] if a write has failed for lack of space.
 pub(super) fn explain(failure: Failure, folder: &Path) -> Failure {
-    let names = |errno| failure.message.contains(&io::Error::from(errno).to_string());
-    let is_due = (names(Errno::NOSPC) || names(Errno::DQUOT)) && failure.help != REMEDY;
-    if is_due { as_disk_full(failure, folder) } else { failure }
+    if failure.is_disk_full { as_disk_full(failure, folder) } else { failure }
 }
 
 #[cfg(test)]

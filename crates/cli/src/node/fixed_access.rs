@@ -87,8 +87,9 @@ fn token_in(file: &Path) -> Result<Token, Failure> {
     };
     let read =
         create_if_missing(file).and_then(|()| text_file::read_bytes(file, text_file::MAX_BYTES));
-    let bytes =
-        read.map_err(|error| failed(&error, "name a file that this user can read or create"))?;
+    let bytes = read.map_err(|error| {
+        failed(&error, "name a file that this user can read or create").caused_by(&error)
+    })?;
     str::from_utf8(bytes.trim_ascii()).ok().and_then(Token::new).ok_or_else(|| {
         let why = "a token has 16 to 256 characters of ASCII, and no spaces";
         failed(&why, "name a file that does not exist, and the node makes a token")

@@ -61,7 +61,9 @@ impl Serving {
             Ok(loopback) => Some(loopback),
             Err(error) if is_wanted => {
                 let message = format!("cannot serve HTTP on loopback: {error}");
-                return Err(Failure::new(Local::Bind, &message, "check the data folder"));
+                return Err(
+                    Failure::new(Local::Bind, &message, "check the data folder").caused_by(&error)
+                );
             }
             // The mesh and the commands work without the port.
             Err(error) => {

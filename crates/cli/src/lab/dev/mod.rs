@@ -354,7 +354,9 @@ async fn serve(
     let is_named = named.is_some();
     let socket = match Socket::open(named, Kind::Dev) {
         Ok(socket) => socket,
-        Err(SocketError::Unusable(why, _)) if !is_named => return Ok(Control::Unavailable(why)),
+        Err(SocketError::Unusable(why, _) | SocketError::NotCreated(why, _)) if !is_named => {
+            return Ok(Control::Unavailable(why));
+        }
         Err(why) => return Err(why.into()),
     };
     let path = socket.path().to_owned();

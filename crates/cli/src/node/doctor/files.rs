@@ -13,6 +13,7 @@ use knhk_mesh::key_file::{self, KeyFileError};
 use knhk_mesh::storage::{self, StoreError};
 
 use super::{Check, State};
+use crate::failure::is_disk_full;
 use crate::node::{disk, node_yaml};
 
 const CONFIGURATION: &str = "configuration";
@@ -225,7 +226,7 @@ fn writable(folder: &Path) -> Result<bool, Check> {
                     let _ = fs::remove_file(&probe);
                     Ok(false)
                 }
-                Err(error) if disk::is_full(&error) => Ok(true),
+                Err(error) if is_disk_full(&error) => Ok(true),
                 Err(error) => failed(folder, &error),
             }
         }

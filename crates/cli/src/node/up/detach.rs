@@ -34,6 +34,7 @@ pub(super) fn start(
     let failed = |error: io::Error| {
         let message = format!("cannot start the node in the background: {error}");
         Failure::new(Local::Detach, &message, "run the command without --detach to see more")
+            .caused_by(&error)
     };
     DirBuilder::new().recursive(true).mode(0o700).create(folder).map_err(failed)?;
     let path = folder.join(log::FILE);
@@ -66,18 +67,24 @@ pub(super) fn start(
             let mut output_text = String::new();
             file.seek(SeekFrom::Start(begin)).map_err(failed)?;
             file.read_to_string(&mut output_text).map_err(failed)?;
-            let why = why_it_ended(&output_text, &path, code);
+            let logged = last_error(&output_text);
+            let why = why_it_ended(&logged, &path, code);
+
             // On a full disk, the process cannot write its error to the log.
-            let is_full = why.message == NO_CAUSE && disk::refuses_a_start(folder);
+            let is_full = !logged["message"].is_string() && disk::refuses_a_start(folder);
             Err(if is_full { disk::as_disk_full(why, folder) } else { why })
         }
     }
 }
 
-/// The error that a process with the exit code `code` left in its log.
-fn why_it_ended(output_text: &str, log: &Path, code: i32) -> Failure {
-    let mut errors = output_text.lines().filter_map(|line| serde_json::from_str::<Json>(line).ok());
-    let error = errors.next_back().map(|line| line["error"].clone()).unwrap_or_default();
+/// The error in the last line of JSON that a process left in its log; null if there is none.
+fn last_error(output_text: &str) -> Json {
+    let mut lines = output_text.lines().filter_map(|line| serde_json::from_str::<Json>(line).ok());
+    lines.next_back().map(|line| line["error"].clone()).unwrap_or_default()
+}
+
+/// The failure of a process that has logged `error`, and has ended with the exit code `code`.
+fn why_it_ended(error: &Json, log: &Path, code: i32) -> Failure {
     let text = |name: &str| error[name].as_str().map(str::to_owned);
     let help = text("help").unwrap_or_else(|| format!("see {}", log.display()));
     let message = text("message").unwrap_or_else(|| NO_CAUSE.into());

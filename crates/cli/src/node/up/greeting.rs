@@ -93,6 +93,7 @@ impl Greeter {
         kept.and_then(|()| ServiceMark::note_up(&self.folder)).map_err(|error| {
             let message = format!("{}: {error}", self.folder.display());
             Failure::new(Local::DataDir, &message, "free space on the disk, and start again")
+                .caused_by(&error)
         })?;
         let former = self.former.filter(|former| !self.is_new && *former != mesh.node_id());
         let joins_again = self.is_invited && !self.is_new && former.is_none();
@@ -168,7 +169,10 @@ impl Greeter {
                 );
                 Err(Failure::new(Code::Denied, &error, &help))
             }
-            Err(error) => Err(Failure::new(Local::Invite, &error, "check the disk of the node")),
+            Err(error) => {
+                let failure = Failure::new(Local::Invite, &error, "check the disk of the node");
+                Err(failure.caused_by_invite(&error))
+            }
         }
     }
 
