@@ -16,12 +16,14 @@ use crate::control::{self, socket};
 /// How long the node may take to answer.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-const NO_PROBLEMS: &str = "no problems";
-
 /// Replaces the line "no problems" of the node if another check has found one.
 pub(super) fn reword_no_problems(checks: &mut [Check]) {
-    if checks.iter().any(|check| check.state != State::Ok) {
-        for check in checks.iter_mut().filter(|check| check.detail == NO_PROBLEMS) {
+    if checks.iter().all(|check| check.state == State::Ok) {
+        return;
+    }
+
+    for check in checks {
+        if check.check == "health" && check.state == State::Ok {
             check.detail = "the node answers, and reports nothing itself".into();
         }
     }
@@ -63,7 +65,7 @@ pub(super) async fn check(
     let help = "`knhk-mesh leaders` names the voters; docs/RECOVERY.md explains their copies";
     checks.extend(warnings.iter().map(|warning| Check::warn("health", warning, help)));
     let is_well = status.problems.is_empty() && warnings.is_empty();
-    checks.extend(is_well.then(|| Check::ok("health", NO_PROBLEMS)));
+    checks.extend(is_well.then(|| Check::ok("health", "no problems")));
     checks.extend(super::network::check(&whole));
     Some((checks, status.clock_skew_ms.map(Reading::of_members)))
 }
