@@ -90,8 +90,8 @@ async fn act_on_paths(wanted: ActOnPaths, call: Call) -> Result<Acted, Error> {
             let help = "work on other files, or wait for these with --wait";
             Err(Error::with_code(Code::Taken, message, help).with(&details))
         }
-        Err(ClaimError::Invalid(rule)) if rule.starts_with("a path") && action != Action::Done => {
-            Err(Error::with_code(Code::NotFound, rule, "name a file or folder of the project"))
+        Err(error) if error.is_invalid_path() && action != Action::Done => {
+            Err(Error::with_code(Code::NotFound, error, "name a file or folder of the project"))
         }
         Err(error) => Err(explained(&call, error).await),
     }

@@ -239,7 +239,7 @@ impl Mesh {
 
 /// The name of the claim for `path`, without `.`, `..`, patterns and capitals.
 fn name_of_path(root: &str, path: &str) -> Result<String, ClaimError> {
-    let outside = ClaimError::Invalid("a path is relative to its project, and stays inside it");
+    let outside = ClaimError::Invalid(ClaimError::PATH_IS_INSIDE);
     if path.starts_with('/') {
         return Err(outside);
     }

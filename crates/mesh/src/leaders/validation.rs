@@ -247,7 +247,7 @@ pub(crate) fn check_request(request: &TaskRequest) -> Checked {
             require(action != Action::Done, "a path is released, and never done")?;
             require((1..=MAX_PATHS).contains(&paths.len()), "a reservation has 1 to 64 paths")?;
             let fits = |path: &String| path.len() <= MAX_PATH && path.starts_with(&name.text);
-            require(paths.iter().all(fits), "a path has up to 440 bytes")?;
+            require(paths.iter().all(fits), ClaimError::PATH_IS_SHORT)?;
         }
         TaskOp::DoneFor(time) => {
             require(DONE_FOR.contains(time), "a claim stays done from one second to 365 days")?;

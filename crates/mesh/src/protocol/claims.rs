@@ -136,6 +136,18 @@ pub enum ClaimError {
 }
 
 impl ClaimError {
+    /// The rules for a reserved path. [`ClaimError::Invalid`] has no other field than its rule, so
+    /// these constants are the codes of such errors.
+    pub(crate) const PATH_IS_INSIDE: &str =
+        "a path is relative to its project, and stays inside it";
+    pub(crate) const PATH_IS_SHORT: &str = "a path has up to 440 bytes";
+
+    /// Whether a path cannot be reserved, because it is outside its project or too long.
+    #[must_use]
+    pub fn is_invalid_path(&self) -> bool {
+        matches!(self, ClaimError::Invalid(Self::PATH_IS_INSIDE | Self::PATH_IS_SHORT))
+    }
+
     /// Whether no leader has decided, so that the same request may succeed after an election, under
     /// less load, or once this node has heard of the voters.
     #[must_use]
