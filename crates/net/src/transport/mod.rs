@@ -14,6 +14,7 @@
 //! peers, their queues fill, and their owners get [`SendError::Full`].
 
 mod counters;
+mod dial_causes;
 pub mod exchange;
 mod kind;
 mod limits;
@@ -44,6 +45,7 @@ use state::TransportState;
 
 pub use crate::protocol::batch;
 pub use counters::{Counters, Datagrams, Refusal, Traffic};
+pub use dial_causes::NoAnswerCause;
 pub use kind::TransportKind;
 pub use limits::HandshakeLimits;
 pub use link::{Link, LinkId, SendError};
@@ -321,7 +323,7 @@ pub enum DialError {
     #[error("handshake failed: {0}")]
     Handshake(String),
     /// The name of a seed was not found.
-    #[error("name not found: {0}")]
+    #[error("{prefix}: {0}", prefix = dial_causes::NAME_NOT_FOUND)]
     NotFound(String),
     /// The address cannot be dialled from here.
     #[error("address cannot be reached: {0}")]

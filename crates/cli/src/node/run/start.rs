@@ -3,7 +3,9 @@
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
-use knhk_mesh::admission::{AdmissionError, Invitation, InvitationRefused, Membership};
+use knhk_mesh::admission::{
+    AdmissionError, Invitation, InvitationRefused, Membership, NoAnswerCause,
+};
 use knhk_mesh::config_file::{Diagnostic, NodeConfig, Origin, Transport};
 use knhk_mesh::storage::StoreError;
 use knhk_mesh::transport::BindError;
@@ -192,9 +194,6 @@ pub(crate) fn is_taken(error: &JoinError) -> bool {
         if source.kind() == std::io::ErrorKind::AddrInUse)
 }
 
-/// Fragments of the error messages that mean that the proxy itself does not work.
-const PROXY_FAULTS: [&str; 3] = ["user or password", "cannot be reached (", "as an HTTP proxy"];
-
 /// Says why an invitation did not make the node a member.
 fn not_invited(error: &JoinError, entry: &Entry, via: &[Host]) -> Option<Failure> {
     let JoinError::Admission(AdmissionError::Invitation(why)) = error else { return None };
@@ -204,8 +203,8 @@ fn not_invited(error: &JoinError, entry: &Entry, via: &[Host]) -> Option<Failure
         _ => return Some(Failure::new(Local::Invitation, error, "").with_exit_code(exit::DENIED)),
     };
     let invitation = entry.invitation()?;
-    Some(match Proxy::from_environment() {
-        _ if causes.contains("TCP connects, but ") => {
+    Some(match NoAnswerCause::of(causes) {
+        NoAnswerCause::NotANode => {
             let message = format!("no answer over UDP, and no node behind TCP, at {causes}");
             let help = "if that is a reverse proxy or a load balancer, configure it as in \
                         docs/reference/networks.md, and add `--via NAME:PORT` here unless the \
@@ -213,24 +212,24 @@ fn not_invited(error: &JoinError, entry: &Entry, via: &[Host]) -> Option<Failure
             Failure::new(Code::Unreachable, &message, help)
         }
         // A proxy refuses a private address too, for which `--via` is the remedy.
-        _ if causes.contains("the proxy ")
-            && !PROXY_FAULTS.iter().any(|fault| causes.contains(fault)) =>
-        {
+        NoAnswerCause::ProxyRefused => {
             no_answer_because(invitation, via, &format!(". The proxy did not help: {causes}"))
         }
-        _ if causes.contains("the proxy ") => {
+        NoAnswerCause::ProxyFailed => {
             let message = format!("no answer over UDP, nor through the proxy, from {causes}");
             Failure::new(Code::Unreachable, &message, "check HTTPS_PROXY, and that the node runs")
         }
-        _ if causes.contains("name not found") => {
+        NoAnswerCause::NameNotFound => {
             let message = format!("a name was not found, and nobody has answered: {causes}");
             Failure::new(Code::Unreachable, &message, "check the name")
         }
-        Err(why) => {
-            let help = format!("HTTPS_PROXY was not used: {why}");
-            Failure::new(Code::Unreachable, error, &help)
-        }
-        Ok(_) => no_answer(invitation, via),
+        _ => match Proxy::from_environment() {
+            Err(why) => {
+                let help = format!("HTTPS_PROXY was not used: {why}");
+                Failure::new(Code::Unreachable, error, &help)
+            }
+            Ok(_) => no_answer(invitation, via),
+        },
     })
 }
 

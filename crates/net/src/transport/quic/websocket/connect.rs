@@ -19,6 +19,7 @@ use super::upgrade::{Socket, upgrade};
 use super::{Names, TcpSettings};
 use crate::dropped::Dropped;
 use crate::host::{Host, canonical, is_one_host};
+use crate::transport::dial_causes::{TCP_CONNECTS, THE_PROXY};
 use crate::transport::state::TransportState;
 use crate::transport::{DialError, Target};
 
@@ -128,7 +129,7 @@ impl Connector {
 
     /// Describes the proxy's last error, unless it has worked since.
     pub(super) fn proxy_failure(&self) -> Option<String> {
-        Some(format!("the proxy {} {}", self.proxy.as_ref()?, self.refusal.lock().as_ref()?))
+        Some(format!("{THE_PROXY}{} {}", self.proxy.as_ref()?, self.refusal.lock().as_ref()?))
     }
 
     async fn race(&self, addr: SocketAddr, host: &Host) -> Result<Socket, DialError> {
@@ -173,7 +174,7 @@ impl Connector {
         }
         let refusal = connected.as_ref().err().cloned();
         let before = std::mem::replace(&mut *self.refusal.lock(), refusal.clone());
-        let describe = |why: &Refusal| format!("the proxy {proxy} {why}");
+        let describe = |why: &Refusal| format!("{THE_PROXY}{proxy} {why}");
         if let Some(why) =
             refusal.filter(|why| why.affects_all_members() && Some(why) != before.as_ref())
         {
@@ -191,7 +192,7 @@ impl Connector {
         stream.set_nodelay(true).or_debug("TCP delays packets");
         let upgraded = timeout_at(deadline, upgrade(&self.tls, stream, host)).await;
         let upgraded = upgraded.map_err(|_| DialError::TimedOut)?;
-        upgraded.map_err(|why| DialError::Handshake(format!("TCP connects, but {host} {why}")))
+        upgraded.map_err(|why| DialError::Handshake(format!("{TCP_CONNECTS}{host} {why}")))
     }
 }
 

@@ -10,6 +10,7 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
 
 use crate::host::Host;
+use crate::transport::dial_causes::{PROXY_IS_NOT_HTTP, PROXY_UNREACHABLE, PROXY_WANTS_PASSWORD};
 
 /// The size limit of the response to `CONNECT`.
 const MAX_ANSWER: usize = 8 << 10;
@@ -46,10 +47,10 @@ pub struct NotAProxy;
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Refusal {
     /// The connection to the proxy failed.
-    #[error("cannot be reached ({0})")]
+    #[error("{PROXY_UNREACHABLE}{0})")]
     Unreachable(String),
     /// Status 407, or 401 as from Tinyproxy.
-    #[error("wants another user or password (401 or 407): write http://USER:PASSWORD@HOST:PORT")]
+    #[error("{PROXY_WANTS_PASSWORD} (401 or 407): write http://USER:PASSWORD@HOST:PORT")]
     Password,
     /// Status 403.
     #[error("forbids the connection (403)")]
@@ -61,7 +62,7 @@ pub enum Refusal {
     #[error("did not get through in time")]
     Silent,
     /// The response is not HTTP.
-    #[error("does not answer as an HTTP proxy")]
+    #[error("{PROXY_IS_NOT_HTTP}")]
     NoHttp,
 }
 
