@@ -1,6 +1,6 @@
 //! The JSON of subtasks: how a request names their parent, and the tree that a task shows.
 
-use knhk_mesh::tasks::{Queue, TaskError, TaskInfo, TreeRow, WAITS_FOR_SUBTASKS, WaitsFor};
+use knhk_mesh::tasks::{Queue, TaskError, TaskInfo, TreeRow, WaitsFor};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -45,8 +45,7 @@ pub struct TreeTask {
 /// The tree of a task that was read with its history; empty if it has no subtasks.
 pub(super) async fn tree_of(queue: &Queue, task: &TaskInfo) -> Result<Vec<TreeTask>, TaskError> {
     // Most tasks have none, and should cost no second request to the leader.
-    let mut reasons = task.history.iter().filter_map(|attempt| attempt.error.as_deref());
-    let has_waited = reasons.any(|reason| reason.starts_with(WAITS_FOR_SUBTASKS));
+    let has_waited = task.history.iter().any(|attempt| attempt.has_awaited_subtasks);
     if !has_waited && task.waits_for != Some(WaitsFor::Subtasks) {
         return Ok(Vec::new());
     }

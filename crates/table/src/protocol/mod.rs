@@ -15,6 +15,7 @@ mod payload;
 pub mod progress;
 mod queries;
 pub mod quotas;
+pub(crate) mod reasons;
 pub mod renewals;
 pub mod results;
 pub mod settings;

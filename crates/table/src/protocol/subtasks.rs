@@ -11,7 +11,8 @@ pub const MAX_DEPTH: u8 = 16;
 pub const MAX_SUBTASKS: u64 = 500_000;
 /// The most calls that a [`SubtaskWait`] names as read.
 pub const MAX_READ_CALLS: usize = 256;
-/// How the history words an attempt that has ended to wait for subtasks.
+/// How the history words an attempt that has ended to wait for subtasks. The table stores it, so
+/// it never changes.
 pub const WAITS_FOR_SUBTASKS: &str = "waits for subtasks";
 
 /// The option of a subtask that names its parent, which is in the same scope.

@@ -9,6 +9,7 @@ use super::prefetch::{is_prefetched, set_prefetched};
 use super::queue::Detail;
 use super::queue_mut::QueueMut;
 use crate::protocol::attempts::{AttemptEnd, AttemptRecord, Logs, TakeRequest, worker_key};
+use crate::protocol::reasons::reports_time_limit;
 use crate::protocol::tasks::TaskAction::{
     AwaitSubtasks, Cancel, Decline, Fail, Finish, GiveUp, NeedsInput, Release, Renew, Retry,
     RetryLater,
@@ -430,7 +431,7 @@ fn resume(task: &mut Task) {
 fn explain_timeout(task: &mut Task, error: String) {
     if let Some(last) = task.details.history.last_mut()
         && last.end == Some(AttemptEnd::Timeout)
-        && error.contains("time limit")
+        && reports_time_limit(&error)
     {
         last.error.clone_from(&error);
         task.error = error;

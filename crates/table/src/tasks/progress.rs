@@ -13,6 +13,7 @@ use crate::protocol::attempts::{AttemptEnd, Author, worker_key};
 use crate::protocol::progress::{
     Checkpoint, MAX_POSTPONEMENTS, MAX_REPLY_BYTES, Reply, RetryLater,
 };
+use crate::protocol::reasons::process_ended;
 use crate::protocol::tasks::TaskState::{Done, Failed, Held, Waiting};
 use crate::protocol::tasks::{Status, Task, TaskAction, TaskOutcome};
 use crate::protocol::throttle::Hold;
@@ -28,8 +29,6 @@ const RECENT_QUESTIONS: usize = 1_024;
 const CHECKPOINT_LEASE: Duration = Duration::from_secs(1);
 /// A task that has failed so often is not declined again. The history holds more attempts.
 const MAX_DECLINES: usize = 64;
-/// How the error begins for an attempt whose worker is known to be dead.
-pub(super) const PROCESS_ENDED: &str = "the process of the worker has ended";
 
 /// When the last questions were asked, and by which tasks. Voters may differ in it, because it only
 /// makes waiters look again.
@@ -219,8 +218,7 @@ impl QueueMut<'_> {
 
     /// Ends the attempts of a dead worker. After its first loss, a task is ready at once.
     pub(super) fn lose_attempts(&mut self, by: &Holder, worker: u64, cause: &str) -> Outcome {
-        let separator = if cause.is_empty() { "" } else { ": " };
-        let error = format!("{PROCESS_ENDED}{separator}{cause}");
+        let error = process_ended(cause);
 
         let held: Vec<_> = self.queue.held_by(worker_key(by, worker)).collect();
         for task in held {

@@ -16,12 +16,12 @@ use super::ids::{IdKey, NameHash};
 use super::inspection::AttemptIndex;
 use super::members::Members;
 use super::outages::Origin;
-use super::progress::{PROCESS_ENDED, RecentQuestions};
+use super::progress::RecentQuestions;
 use super::results::Removals;
 use super::shares::QueueShare;
 use super::task_map::TaskMap;
 use super::timers::Due;
-use crate::protocol::attempts::{AttemptEnd, Fingerprint, Novelty, WorkerKey};
+use crate::protocol::attempts::{Fingerprint, Novelty, WorkerKey};
 use crate::protocol::forgotten::FailureCount;
 use crate::protocol::options::Options;
 use crate::protocol::quotas::Size;
@@ -274,8 +274,7 @@ impl Queue {
     pub fn has_expired_lease(&self) -> bool {
         for task in self.numbered(self.retried.keys().take(MAX_SEARCHED)) {
             if let Some(last) = task.details.history.last()
-                && last.end == Some(AttemptEnd::Lost)
-                && !last.error.starts_with(PROCESS_ENDED)
+                && last.has_expired()
             {
                 return true;
             }

@@ -9,17 +9,17 @@ use serde::{Deserialize, Serialize};
 use super::families::{FamilyKey, Stage};
 use super::queue_mut::QueueMut;
 use super::{FORGOTTEN_AT_ONCE, Tasks};
-use crate::protocol::attempts::{AttemptEnd, AttemptRecord};
+use crate::protocol::attempts::AttemptRecord;
+use crate::protocol::reasons::RecordedWait;
 use crate::protocol::subtasks::{
-    MAX_DEPTH, MAX_SUBTASKS, SubtaskCounts, SubtaskLimit, SubtaskWait, TreeRow, WAITS_FOR_SUBTASKS,
+    MAX_DEPTH, MAX_SUBTASKS, SubtaskCounts, SubtaskLimit, SubtaskWait, TreeRow,
 };
 use crate::protocol::tasks::TaskState::{Cancelled, Failed, Held, Waiting};
 use crate::protocol::tasks::{Task, TaskOp, TaskOutcome, TaskSpec, TaskState};
 use crate::protocol::{Holder, Name, Outcome};
 
-/// Follows the reason of a wait if the attempt has not read what the one before had waited for.
-const UNREAD: &str = ", and has not read those of its last start";
-/// So many starts in a row may do that, as after a deploy. The next one fails the task.
+/// So many starts in a row may leave unread what the one before has waited for, as after a deploy.
+/// The next one fails the task.
 const MAX_UNREAD_STARTS: usize = 1;
 const NEVER_READS: &str = "the function asks for other subtasks at each start, and never reads \
     those that it has waited for. Keep its items the same, for example by reading them from its \
@@ -41,19 +41,15 @@ pub(crate) struct Cascade {
 /// read them, so it begins the count anew.
 fn last_wait(history: &[AttemptRecord]) -> Option<(u32, usize)> {
     let ended = history.iter().rev().skip(1);
-    let mut waits = ended
-        .take_while(|attempt| attempt.end == Some(AttemptEnd::Released))
-        .map_while(|attempt| attempt.error.strip_prefix(WAITS_FOR_SUBTASKS))
-        .peekable();
+    let mut waits = ended.map_while(AttemptRecord::subtask_wait).peekable();
 
-    let call = waits.peek()?.strip_prefix(" (call ")?.get(..8)?;
-    let call = u32::from_str_radix(call, 16).ok()?;
-    Some((call, waits.take_while(|reason| reason.ends_with(UNREAD)).count()))
+    let call = waits.peek()?.call?;
+    Some((call, waits.take_while(|wait| wait.has_not_read).count()))
 }
 
 impl QueueMut<'_> {
     pub(super) fn await_subtasks(&mut self, task: &Task, wait: &SubtaskWait) {
-        let mut reason = format!("{WAITS_FOR_SUBTASKS} (call {:08x})", wait.call);
+        let mut has_not_read = false;
         if let Some((call, unread_starts)) = last_wait(&task.details.history)
             && !wait.read.contains(&call)
         {
@@ -61,9 +57,10 @@ impl QueueMut<'_> {
                 self.give_up(task.number, NEVER_READS.into());
                 return;
             }
-            reason += UNREAD;
+            has_not_read = true;
         }
 
+        let reason = RecordedWait::encode(wait.call, has_not_read);
         self.suspend(task.number, &reason, None);
         self.fail_if_blocked(task.number);
     }

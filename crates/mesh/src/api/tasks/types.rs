@@ -251,6 +251,8 @@ pub struct AttemptInfo {
     pub end: Option<AttemptEnd>,
     /// What went wrong.
     pub error: Option<String>,
+    /// Whether it has ended to wait for subtasks.
+    pub has_awaited_subtasks: bool,
     pub(super) logs: Option<Box<Logs>>,
 }
 
@@ -258,6 +260,7 @@ pub struct AttemptInfo {
 impl From<AttemptRecord> for AttemptInfo {
     fn from(record: AttemptRecord) -> Self {
         AttemptInfo {
+            has_awaited_subtasks: record.has_awaited_subtasks(),
             number: record.number,
             fence: record.fence,
             node: NodeId(record.node),

@@ -1,0 +1,107 @@
+//! The codes in the error of an attempt.
+//!
+//! Up to protocol version 6, the record of an attempt has no field for these facts. They are stored
+//! in its error, and voters of those versions read them there. So these constants are a part of the
+//! format of the table: with another wording, voters would compute different tables. Only this
+//! module reads them, and the rules get typed values.
+
+use super::attempts::{AttemptEnd, AttemptRecord};
+use super::subtasks::WAITS_FOR_SUBTASKS;
+
+/// Comes before the call in the reason of a wait. The call has eight hexadecimal digits.
+const CALL: &str = " (call ";
+/// Ends the reason of a wait if [`RecordedWait::has_not_read`] is set.
+const NOT_READ: &str = ", and has not read those of its last start";
+/// Begins the error of an attempt whose worker is known to be dead.
+const PROCESS_ENDED: &str = "the process of the worker has ended";
+/// A part of the error that the workers of all releases send at the time limit of an attempt.
+const TIME_LIMIT: &str = "time limit";
+
+/// What the history knows of an attempt that has ended to wait for subtasks.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct RecordedWait {
+    /// The call for which it has waited; `None` if a worker has only given a similar reason.
+    pub(crate) call: Option<u32>,
+    /// Whether it has not read the results for which the attempt before it had waited.
+    pub(crate) has_not_read: bool,
+}
+
+impl RecordedWait {
+    /// The error that stores such a wait.
+    pub(crate) fn encode(call: u32, has_not_read: bool) -> String {
+        let end = if has_not_read { NOT_READ } else { "" };
+        format!("{WAITS_FOR_SUBTASKS}{CALL}{call:08x}){end}")
+    }
+
+    fn decode(error: &str) -> Option<Self> {
+        let rest = error.strip_prefix(WAITS_FOR_SUBTASKS)?;
+        Some(RecordedWait { call: decode_call(rest), has_not_read: rest.ends_with(NOT_READ) })
+    }
+}
+
+fn decode_call(text: &str) -> Option<u32> {
+    let digits = text.strip_prefix(CALL)?.get(..8)?;
+    u32::from_str_radix(digits, 16).ok()
+}
+
+impl AttemptRecord {
+    /// The wait for subtasks with which it has ended.
+    pub(crate) fn subtask_wait(&self) -> Option<RecordedWait> {
+        if self.end != Some(AttemptEnd::Released) {
+            return None;
+        }
+        RecordedWait::decode(&self.error)
+    }
+
+    /// Whether it has ended to wait for subtasks.
+    pub fn has_awaited_subtasks(&self) -> bool {
+        self.subtask_wait().is_some()
+    }
+
+    /// Whether it was lost because its lease has expired, while its worker may still run.
+    pub(crate) fn has_expired(&self) -> bool {
+        self.end == Some(AttemptEnd::Lost) && !self.error.starts_with(PROCESS_ENDED)
+    }
+}
+
+/// The error of an attempt whose worker is known to be dead. `cause` may be empty.
+pub(crate) fn process_ended(cause: &str) -> String {
+    if cause.is_empty() {
+        return PROCESS_ENDED.into();
+    }
+    format!("{PROCESS_ENDED}: {cause}")
+}
+
+/// Whether a worker reports with `error` that its attempt has reached the time limit.
+pub(crate) fn reports_time_limit(error: &str) -> bool {
+    error.contains(TIME_LIMIT)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wait_is_stored_as_in_protocol_version_6() {
+        let first = "waits for subtasks (call 00c0ffee)";
+        let again = "waits for subtasks (call 00c0ffee), and has not read those of its last start";
+        for (stored, has_not_read) in [(first, false), (again, true)] {
+            assert_eq!(RecordedWait::encode(0xc0_ffee, has_not_read), stored);
+
+            let wait = RecordedWait { call: Some(0xc0_ffee), has_not_read };
+            assert_eq!(RecordedWait::decode(stored), Some(wait));
+        }
+
+        let without_call = RecordedWait { call: None, has_not_read: false };
+        assert_eq!(RecordedWait::decode("waits for subtasks (call é)"), Some(without_call));
+        assert_eq!(RecordedWait::decode("waits for a reply"), None);
+    }
+
+    #[test]
+    fn a_dead_worker_and_a_time_limit_are_stored_as_in_protocol_version_6() {
+        assert_eq!(process_ended(""), "the process of the worker has ended");
+        assert_eq!(process_ended("signal 9"), "the process of the worker has ended: signal 9");
+        assert!(reports_time_limit("the attempt reached its time limit"));
+        assert!(!reports_time_limit("exit code 1"));
+    }
+}
