@@ -15,7 +15,8 @@ use super::sessions::{is_locked, state_file};
 use crate::control::claimant::random_nonce;
 use crate::control::link::Link;
 
-/// The start of the note of an agent without a waiter. The web page matches it too.
+/// The start of the note of an agent without a waiter. Nodes of all releases pass only the note
+/// on, and their commands and web pages look for these words, so they must not change.
 pub(crate) const CANNOT_BE_WOKEN: &str = "cannot be woken";
 /// The shortest time between two wake-ups of an agent, each of which costs a turn of its model.
 pub(crate) const MIN_WAKE_INTERVAL: Duration = Duration::from_secs(10);
@@ -97,5 +98,17 @@ pub(crate) fn watch_codex(client: &str, link: &Link) {
     {
         // Without the thread, the process is reaped when `mcp` ends.
         let _ = std::thread::Builder::new().spawn(move || watcher.wait());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_note_of_an_agent_without_a_waiter_keeps_its_released_words() {
+        let sessions = tempfile::tempdir().unwrap();
+        assert_eq!(note(sessions.path(), "ada", "codex", String::new()), "cannot be woken");
+        assert_eq!(note(sessions.path(), "ada", "codex", "t-1".into()), "cannot be woken; t-1");
     }
 }

@@ -82,7 +82,7 @@ pub(super) async fn run(mut options: Invite, json: bool) -> Result<(), Failure> 
         Some(which) => revoke(&link, which, json).await,
         None => match show(&link, ListInvitations::new(), json, |all| listed(&all)).await {
             // Release 0.1.2 has the path, but only to make one.
-            Err(why) if why.message.ends_with("does not support GET") => {
+            Err(why) if why.is_unknown_get() => {
                 let message = "the node runs an older release, which cannot list invitations";
                 Err(Failure::new(Code::Usage, &message, "restart it with this one"))
             }

@@ -69,7 +69,7 @@ pub(crate) async fn check(
         match link.call_retrying(AddTasks::new(queue, part)).await {
             Ok(all) => differing
                 .extend(all.into_iter().filter(|added| added.differs).map(|added| added.id)),
-            Err(why) if is_unknown_field(&why, "check") => {
+            Err(why) if why.is_unknown_field("check") => {
                 differing.extend(compare_with_list(link, queue, tasks).await?);
                 break;
             }
@@ -121,11 +121,6 @@ fn into_requests(tasks: impl Iterator<Item = NewTask>) -> impl Iterator<Item = V
         }
         Some(part)
     })
-}
-
-/// Whether a node of an older release has refused a request for this field.
-fn is_unknown_field(why: &Failure, field: &str) -> bool {
-    why.is(Code::Usage) && why.message.contains(&format!("unknown field `{field}`"))
 }
 
 /// The ids of the nodes that `authors` name, for [`Worker::authors`]. A worker looks them up once,
@@ -203,17 +198,15 @@ impl Worker {
             taken = link.call(take).await;
         }
         match taken {
-            Err(why)
-                if why.is(Code::Usage) && !self.also.is_empty() && why.message.contains("also") =>
-            {
+            Err(why) if why.is_unknown_parameter("also") => {
                 let message = "the node runs an older release, which gives a worker one queue";
                 Err(Failure::new(Code::Usage, &message, "upgrade and restart the node"))
             }
-            Err(why) if is_unknown_field(&why, "worker") && self.authors.is_some() => {
+            Err(why) if why.is_unknown_field("worker") && self.authors.is_some() => {
                 let message = "the node runs an older release, which cannot check authors";
                 Err(Failure::new(Code::Usage, &message, "upgrade and restart the node"))
             }
-            Err(why) if is_unknown_field(&why, "worker") => {
+            Err(why) if why.is_unknown_field("worker") => {
                 link.call(TakeTask::new(&self.queue, taking)).await
             }
             taken => taken,

@@ -3,6 +3,7 @@
 mod cause;
 mod disk_full;
 pub(crate) mod exit;
+mod older_node;
 
 use std::fmt::Display;
 use std::io;
