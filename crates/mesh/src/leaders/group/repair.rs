@@ -12,7 +12,7 @@ use openraft::error::Fatal;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
-use super::voters::{DELETED, LogFault, Voters};
+use super::voters::{LogFault, Voters};
 use crate::fs::new_file::NewFile;
 use crate::leaders::folder::LogFolder;
 use crate::leaders::raft::log::{self, Log};
@@ -73,6 +73,7 @@ async fn repair(voters: &Voters, scope: Scope) {
 async fn diagnose(voters: &Voters, voter: &Voter) -> LogFault {
     let group = voter.log.owner.group.clone();
     let mut disk_error = voter.log.state().last_error.clone();
+    let is_deleted = voter.log.state().is_block_file_deleted;
 
     // A panic is logged already, and any error of openraft is only its effect.
     if voter.failure().is_none() {
@@ -95,8 +96,7 @@ async fn diagnose(voters: &Voters, voter: &Voter) -> LogFault {
     let Some(why) = disk_error else { return LogFault::Internal(group) };
     let fault = voter.log.state().table.tasks.check_store().err().map(|error| error.kind());
     if let Some(blocks) = &voter.log.blocks
-        && (why == DELETED
-            || matches!(fault, Some(ErrorKind::InvalidData | ErrorKind::UnexpectedEof)))
+        && (is_deleted || matches!(fault, Some(ErrorKind::InvalidData | ErrorKind::UnexpectedEof)))
     {
         let damage = format!("{} was damaged ({why})", blocks.path.display());
         *voters.last_damage.lock() = Some((damage, Instant::now()));

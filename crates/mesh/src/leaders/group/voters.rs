@@ -37,9 +37,6 @@ use crate::protocol::tasks::fingerprint;
 /// The capacity of the queue of voters that are about to stop.
 const MAX_STOPS: usize = 16;
 
-/// Why a voter stops whose block file is gone.
-pub(super) const DELETED: &str = "it was deleted";
-
 /// Why a log of this node does not vote.
 #[derive(Clone)]
 pub(crate) enum LogFault {
@@ -440,7 +437,10 @@ async fn until_damaged(voter: &Voter) -> io::Error {
             return error;
         }
         if blocks.is_deleted() {
-            return io::Error::new(io::ErrorKind::NotFound, DELETED);
+            // The log keeps only its first error.
+            let mut state = voter.log.state();
+            state.is_block_file_deleted = state.last_error.is_none();
+            return io::Error::new(io::ErrorKind::NotFound, "it was deleted");
         }
     }
 }

@@ -149,6 +149,8 @@ pub(crate) struct State {
     pub(crate) last_batch: Option<Instant>,
     /// Why a write failed. The voter stops after that.
     pub(crate) last_error: Option<String>,
+    /// Whether that error is the deletion of the block file.
+    pub(crate) is_block_file_deleted: bool,
     /// Gets a panic in the code of the file. The voter of this log restarts after that.
     pub(crate) background: Background,
     /// Whether a panic has left the table in the middle of a batch.
