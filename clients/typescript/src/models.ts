@@ -79,8 +79,9 @@ export function isOpen(state: string | undefined): boolean {
 const LOST_ERROR = "it was lost with a damaged disk";
 
 /** @internal Whether it is only the placeholder for a task that a damaged disk has lost. */
-export function isLost({ lost, error }: Wire["Task"]): boolean {
-    return lost ?? (error ?? "").startsWith(LOST_ERROR);
+export function isLost({ lost, error, fence }: Wire["Task"]): boolean {
+    // A placeholder has never run, so a worker cannot have written its error.
+    return lost ?? (!fence && (error ?? "").startsWith(LOST_ERROR));
 }
 
 /**

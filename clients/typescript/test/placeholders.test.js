@@ -10,4 +10,5 @@ test("a placeholder is known by its field, or by the error of release 0.1.5", ()
     assert.ok(isLost({ error: released }));
     assert.ok(!isLost({ error: "a task that it may depend on was lost with a damaged disk" }));
     assert.ok(!isLost({ error: null }));
+    assert.ok(!isLost({ error: released, fence: 7 }));
 });

@@ -32,6 +32,7 @@ pub use knhk_mesh_net::admission::{
     NotAStandingInvitation, NotAdmitted, NotAnInvitation, OpenInvitation, Pass, StandingInvitation,
     StandingTerms, Terms, invitation_id,
 };
+#[doc(hidden)]
 pub use knhk_mesh_net::transport::NoAnswerCause;
 
 /// Whether the mesh has an operator's key, and `signature` is that key's for `statement`.

@@ -52,7 +52,7 @@ LOG_INTERVAL = 0.25
 MIN_RUN, FREE_CANCELLATIONS = 0.1, 2
 # How long a block whose generator was closed waits to see how the program goes on.
 GENERATOR_GRACE = 0.5
-# How the leader words the error of an attempt that took too long.
+# How the leader words the error of an attempt that took too long. Its table never changes that.
 TIME_LIMIT = "the attempt reached its time limit"
 # The leader ends an attempt at its limit, and callers then read its log. So the stack is written
 # this many seconds earlier, or a quarter of a short limit.

@@ -329,7 +329,9 @@ async def _list(
 
 def is_lost(task: Json) -> bool:
     """Whether it is only the placeholder for a task that a damaged disk has lost."""
-    return bool(task.get("lost") or (task["error"] or "").startswith(LOST_ERROR))
+    # A placeholder has never run, so a worker cannot have written its error.
+    has_run = bool(task.get("fence"))
+    return bool(task.get("lost") or (not has_run and (task["error"] or "").startswith(LOST_ERROR)))
 
 
 def has_lost_id(task: Json) -> bool:

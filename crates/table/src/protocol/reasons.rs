@@ -16,6 +16,8 @@ const NOT_READ: &str = ", and has not read those of its last start";
 const PROCESS_ENDED: &str = "the process of the worker has ended";
 /// A part of the error that the workers of all releases send at the time limit of an attempt.
 const TIME_LIMIT: &str = "time limit";
+/// The error of an attempt that the table ends at its time limit. Python workers look for it.
+pub(crate) const TIMED_OUT: &str = "the attempt reached its time limit";
 
 /// What the history knows of an attempt that has ended to wait for subtasks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -101,7 +103,8 @@ mod tests {
     fn a_dead_worker_and_a_time_limit_are_stored_as_in_protocol_version_6() {
         assert_eq!(process_ended(""), "the process of the worker has ended");
         assert_eq!(process_ended("signal 9"), "the process of the worker has ended: signal 9");
-        assert!(reports_time_limit("the attempt reached its time limit"));
+        assert_eq!(TIMED_OUT, "the attempt reached its time limit");
+        assert!(reports_time_limit(TIMED_OUT));
         assert!(!reports_time_limit("exit code 1"));
     }
 }

@@ -9,7 +9,7 @@ use super::prefetch::{is_prefetched, set_prefetched};
 use super::queue::Detail;
 use super::queue_mut::QueueMut;
 use crate::protocol::attempts::{AttemptEnd, AttemptRecord, Logs, TakeRequest, worker_key};
-use crate::protocol::reasons::reports_time_limit;
+use crate::protocol::reasons::{TIMED_OUT, reports_time_limit};
 use crate::protocol::tasks::TaskAction::{
     AwaitSubtasks, Cancel, Decline, Fail, Finish, GiveUp, NeedsInput, Release, Renew, Retry,
     RetryLater,
@@ -293,7 +293,7 @@ impl QueueMut<'_> {
 
         match task.status {
             Status::Held { lease_ends } if lease_ends == Some(task.deadline) => {
-                self.fail(number, AttemptEnd::Timeout, "the attempt reached its time limit".into());
+                self.fail(number, AttemptEnd::Timeout, TIMED_OUT.into());
             }
             Status::Held { .. } => {
                 self.fail(number, AttemptEnd::Lost, "the worker stopped answering".into());

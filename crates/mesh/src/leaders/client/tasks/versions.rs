@@ -16,7 +16,7 @@ use crate::leaders::verifier::accepts_unsigned;
 use crate::members::{labels, members};
 use crate::protocol::{Answer, ClaimError, Outcome, Query, Typed};
 
-/// The version from which tasks are signed. Only its requests have a fallback, in version 2.
+/// The version from which tasks are signed. Its requests fall back to version 2.
 const SIGNED_VERSION: u8 = 3;
 /// For how long a refusal of [`SIGNED_VERSION`] is cached.
 const RECHECK: Duration = Duration::from_secs(1);
