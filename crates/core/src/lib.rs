@@ -29,6 +29,7 @@ pub mod security;
 pub mod summary;
 pub mod telemetry;
 pub mod time;
+mod timekeeping;
 pub mod token_bucket;
 pub mod topics;
 pub mod topology;

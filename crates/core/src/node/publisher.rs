@@ -4,7 +4,6 @@
 use bytes::Bytes;
 
 use super::frames::{Origin, Unsigned};
-use super::timekeeping::slow_clock_error;
 use super::writer::check_stamp;
 use super::{Node, Now, Replica, Restored, Scope};
 use crate::crdt::Key;
@@ -14,6 +13,7 @@ use crate::frame::{Chain, Slot};
 use crate::identity::{Incarnation, Seq};
 use crate::messages::{Message, Receipt, Sink};
 use crate::time::Hlc;
+use crate::timekeeping::slow_clock_error;
 use crate::topics;
 
 /// The end of the log in `chain`. The next incarnation's log names it as its floor.

@@ -1,5 +1,5 @@
 //! Lowers the stamps that this node has signed while its clock was ahead, because peers refuse them
-//! (ADR 0113). [`super::timekeeping`] decides when.
+//! (ADR 0113). [`crate::timekeeping`] decides when.
 //!
 //! What readers see does not change, even if the clock is wrong now and was right before. A record
 //! stays above the records of its key that it was above. If one of those is in the future too, the
@@ -8,7 +8,6 @@
 use std::collections::BTreeSet;
 
 use super::slots::is_for_values;
-use super::timekeeping::{StepBack, TOLERANCE_MS};
 use super::{Node, Now, Replica};
 use crate::crdt::store::EntryIx;
 use crate::crdt::view::is_overwritten;
@@ -17,6 +16,7 @@ use crate::frame::header::MAX_AHEAD;
 use crate::frame::{RecordHead, SlotId};
 use crate::messages::Sink;
 use crate::time::{Hlc, WallMs};
+use crate::timekeeping::{StepBack, TOLERANCE_MS};
 
 /// The inputs to one lowering.
 #[derive(Clone, Copy)]

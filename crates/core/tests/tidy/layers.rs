@@ -27,7 +27,7 @@ const CORE: Crate = Crate {
         &["admission", "frame", "peer_registry"],
         &["crdt", "topology", "topics", "mail", "partition", "summary"],
         &["links", "messages", "security"],
-        &["gossip", "membership", "hierarchy"],
+        &["gossip", "membership", "hierarchy", "timekeeping"],
         &["node"],
     ],
     beside: &[
