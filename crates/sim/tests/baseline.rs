@@ -4,10 +4,14 @@
 //! `make sim-check` compares; `make sim-accept` writes the figures of this code into
 //! `tests/baseline.json`, to be committed with the change that explains them.
 
+mod histories;
+
 use std::collections::BTreeMap;
 use std::path::Path;
 
 use knhk_mesh_core::config::Delivery;
+use knhk_mesh_core::rng::mix;
+use knhk_mesh_sim::World;
 use knhk_mesh_sim::adversary::Kind;
 use knhk_mesh_sim::report::Verdict;
 use knhk_mesh_sim::spread::{Spread, run};
@@ -45,10 +49,33 @@ fn runs() -> Vec<(String, Spread)> {
     runs
 }
 
+/// The figures of a history, which has no rounds. Its hash also covers the disks.
+fn figures_of(world: &World) -> Figures {
+    let mut hash = world.trace();
+    for node in 0..world.len() {
+        for byte in world.disk(node).values().flatten() {
+            hash = mix(hash ^ u64::from(*byte));
+        }
+    }
+
+    let tally = world.tally();
+    Figures {
+        rounds: 0,
+        sim_ms: world.now().0 / 1_000_000,
+        copies_per_agent: tally.copies as f64 / world.len() as f64,
+        bytes_per_agent: tally.bytes as f64 / world.len() as f64,
+        events: tally.events,
+        trace_hash: format!("{hash:016x}"),
+    }
+}
+
 #[test]
 fn the_figures_are_those_of_the_baseline() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/baseline.json");
     let mut now = BTreeMap::new();
+    for (name, history) in histories::ALL {
+        now.insert(name.to_owned(), figures_of(&history()));
+    }
     for (name, spread) in runs() {
         let report = run(&spread, &mut |_| ()).unwrap();
         assert_eq!(report.verdict, Verdict::Pass, "{name}: {report:?}");
