@@ -4,6 +4,7 @@
 //! run this code.
 #![forbid(unsafe_code)]
 
+mod access;
 pub mod admission;
 pub mod backoff;
 mod capacity;
@@ -20,10 +21,13 @@ pub mod identity;
 pub mod links;
 pub mod mail;
 pub mod membership;
+mod mesh_version;
 pub mod messages;
 pub mod node;
 pub mod partition;
 pub mod peer_registry;
+mod phase;
+mod presence;
 pub mod rng;
 pub mod security;
 pub mod summary;

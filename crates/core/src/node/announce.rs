@@ -7,26 +7,21 @@ use bytes::Bytes;
 
 use super::frames::Unsigned;
 use super::{Node, NodeId, Now, Phase, Scope};
-use crate::admission::{Denial, Pass, Proof};
+use crate::admission::{Denial, Pass};
 use crate::error::WriteError;
 use crate::frame::{Kind, RecordHead, Slot};
 use crate::membership::{Member, Reliance, Suspicion};
 use crate::messages::{Message, Sink};
-use crate::partition::OwnVote;
 use crate::time::{Hlc, WallMs};
 
 impl Node {
     /// Publishes a new proof of admission in the member record.
     pub(super) fn on_proof(&mut self, now: Now, proof: Bytes, sink: &mut dyn Sink) {
-        if self.writer.proof == proof {
+        if !self.access.set_own_proof(access_context!(self), proof, now.wall) {
             return;
         }
-        let own = Proof { node: self.id(), at: now.wall, proof };
-        self.writer.rights = own.rights(&self.settings);
-        self.writer.proof = own.proof;
-        self.check_own_pass();
-        self.own_vote =
-            if self.is_ephemeral(&self.id()) { OwnVote::Never } else { OwnVote::Counts };
+
+        self.presences.set_ephemeral(self.is_ephemeral(&self.id()));
         if self.phase == Phase::Ready {
             self.announce(now, Scope::Mesh, false, sink);
         }
@@ -54,7 +49,7 @@ impl Node {
             region: config.region.clone(),
             zone: config.zone.clone(),
             addresses: self.addresses.to_vec(),
-            proof: self.writer.proof.clone(),
+            proof: self.access.own_proof().clone(),
             leads: self.registry.own_leader().is_some(),
             reports: self.hierarchy.reports(),
             level: config.level,
@@ -126,7 +121,7 @@ impl Node {
     /// The member record of `node`.
     #[must_use]
     pub fn member(&self, node: &NodeId) -> Option<Member> {
-        Member::decode(self.store(Scope::Mesh).record(node, Slot::MEMBER)?.record.payload).ok()
+        self.policy().member(node)
     }
 
     /// What `node` says about the relays that it needs.
@@ -203,7 +198,7 @@ impl Node {
     /// If the node has a pass, denies its own later incarnations, so that nobody can use a copy of
     /// its key.
     fn deny_later_starts(&mut self, now: Now, sink: &mut dyn Sink) {
-        let Ok(pass) = Pass::decode(&self.writer.proof) else { return };
+        let Ok(pass) = Pass::decode(self.access.own_proof()) else { return };
         let last = self.writer_incarnation();
         // Peers refuse a departure that is dated in their future.
         let wall = self.verified_time(now);

@@ -207,7 +207,7 @@ impl Node {
             store.export(&store.entries_by(node), usize::MAX).messages
         });
         // The proof comes last, so that it is the last to go when room is needed.
-        for message in records.chain(self.proof_of(node)).collect::<Vec<_>>() {
+        for message in records.chain(self.access.proof_message(node)).collect::<Vec<_>>() {
             self.archive.get_or_insert_default().add(now.mono, *node, &message);
         }
     }
@@ -237,7 +237,7 @@ impl Node {
         for bytes in proofs {
             let Ok(Message::Proofs(proofs)) = Message::decode(bytes) else { continue };
             for proof in &proofs {
-                self.admitted.admit(&self.settings, proof);
+                self.access.admit(&self.settings, proof);
                 self.archive_if_revocable(now, &proof.node, bytes);
             }
         }
@@ -254,7 +254,11 @@ impl Node {
             return self.archive_if_revocable(now, &author, bytes);
         };
         let job = Job::new(message, self.settings.mesh).with_known_header(&header);
-        let Some(verified) = verify(job).ok().filter(|it| self.admits_author(it)) else { return };
+        let Some(verified) =
+            verify(job).ok().filter(|it| self.access.admit_author(access_context!(self), it))
+        else {
+            return;
+        };
         if let Some(cause) = self.forgetter_of_message(&verified) {
             return self.archive.get_or_insert_default().add(now.mono, cause, bytes);
         }

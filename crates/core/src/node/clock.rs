@@ -48,7 +48,6 @@ impl Node {
         self.timekeeping.stamping_time(&self.clock_context(now))
     }
 
-    #[allow(dead_code, reason = "for the contexts of other parts")]
     pub(super) fn times(&self, now: Now) -> Times {
         self.timekeeping.times(&self.clock_context(now))
     }

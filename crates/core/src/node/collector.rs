@@ -279,7 +279,7 @@ impl Node {
         });
         candidates.sort_by_cached_key(|(node, _)| {
             let has_small_room = self.announced_by(node).is_some_and(|it| it.conduct.small_room);
-            (has_small_room, !self.invites_everywhere(node), !self.is_always_on(node))
+            (has_small_room, !self.policy().invites_everywhere(node), !self.is_always_on(node))
         });
 
         let regions = BTreeSet::from_iter(permanent.values());

@@ -1,92 +1,21 @@
-//! Who is a member, and who is denied. A denial carries its own signature. It spreads over the tree
-//! of the mesh, and repair brings it to nodes that were disconnected. Replicas drop all records
-//! that it makes void, so that they hold the same state afterwards.
-//!
-//! ```text
-//!   for ever              links close, records are refused; the node itself enters Phase::Denied
-//!   up to an incarnation  records are dropped; a running process starts a higher incarnation
-//!   by itself             links close; nobody can go on with the key of a node that left
-//! ```
-//!
-//! The operator's denial of an admin revokes that admin's denials and freezes. The nodes that it
-//! denied are members again ([`super::own_exclusion`]). Their records come back from the archive
-//! ([`super::archive`]), or from themselves.
+//! Carries a denial, a freeze or a retirement to all that it concerns: the stores, gossip, the disk,
+//! the directory, links and messages. [`crate::access`] has the rules.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::Bytes;
-
-use super::freezing::disk_key;
-use super::{Node, NodeId, Now, Phase, Scope};
-use crate::admission::{Denial, Pass, Proof};
-use crate::config::Admission;
-use crate::error::{Refused, WriteError};
-use crate::frame::Slot;
-use crate::frame::header::MAX_AHEAD;
-use crate::identity::PeerIx;
-use crate::membership::{Member, Presence};
-use crate::messages::sink::Stored;
+use super::Node;
+use crate::access::{Interruption, MAX_RETIRED, NotRetired, denial_rows, freeze_row};
+use crate::admission::Denial;
+use crate::error::WriteError;
+use crate::frame::{Kind, RecordHead, Slot};
+use crate::identity::{NodeId, PeerIx, Scope, Signer};
+use crate::membership::Presence;
 use crate::messages::{Close, Message, Sink};
+use crate::phase::Phase;
 use crate::telemetry::Event;
-use crate::time::WallMs;
+use crate::time::{Hlc, Now};
 
 impl Node {
-    /// Whether `node` became a member by signing the record `member` at the time `at`.
-    pub(super) fn admits(&self, node: &NodeId, member: &Member, at: WallMs) -> bool {
-        let pass = match self.settings.admission {
-            Admission::Passes => Pass::decode(&member.proof).ok(),
-            Admission::Open | Admission::Proofs(_) => None,
-        };
-        let is_allowed = pass.is_none_or(|pass| {
-            let region = &pass.terms().region;
-            region.as_ref().is_none_or(|region| *region == member.region)
-                && !self.is_of_denied(&pass)
-        });
-        let proof = Proof { node: *node, at, proof: member.proof.clone() };
-        is_allowed
-            && !self.is_denied(node)
-            && !self.is_retired(node)
-            && self.admitted.is_valid(&self.settings, &proof)
-    }
-
-    /// Whether the holder of `pass` is excluded, because a node that invited it was denied.
-    pub(super) fn is_of_denied(&self, pass: &Pass) -> bool {
-        let mut denials =
-            pass.inviters().filter_map(|node| self.store(Scope::Mesh).denial_of(&node));
-        denials.any(|denial| denial.excludes_holder_of(pass))
-    }
-
-    /// The latest pass in a member record of `node` whose signatures were valid.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn verified_pass(&self, node: &NodeId) -> Option<Pass> {
-        self.pass_of(node)
-    }
-
-    /// Whether `node` is denied for ever.
-    #[must_use]
-    pub fn is_denied(&self, node: &NodeId) -> bool {
-        self.store(Scope::Mesh).denies(node) || self.is_revocably_denied(node)
-    }
-
-    /// Whether `node` is an admin, and neither gone nor appointed by one that was denied.
-    #[must_use]
-    pub fn is_admin(&self, node: &NodeId) -> bool {
-        self.pass_of(node).is_some_and(|pass| pass.is_admin() && !self.is_of_denied(&pass))
-            && self.presence(node).is_some_and(|presence| presence != Presence::Gone)
-    }
-
-    /// Whether the state has freezes, denials or passes by admins, or passes with a list of rights.
-    /// Only protocol version 3 accepts these.
-    #[must_use]
-    pub fn has_version_3_state(&self) -> bool {
-        let store = self.store(Scope::Mesh);
-        let mut passes = store.authors().filter_map(|author| self.pass_of(author));
-        store.denials().any(|denial| denial.admin().is_some())
-            || store.freezes().next().is_some()
-            || passes.any(|pass| pass.needs_version_3())
-    }
-
     pub(super) fn on_denial(
         &mut self,
         now: Now,
@@ -97,20 +26,11 @@ impl Node {
         if !self.store(Scope::Mesh).is_news(denial) || self.is_forgotten_departure(denial) {
             return;
         }
-        // Only the latest departures are kept, so one dated in the future would displace others.
-        // A freeze with such a date could not be taken back.
-        let latest = self.mesh_time(now).0.saturating_add(MAX_AHEAD.as_millis() as u64);
-        if (denial.is_of_itself() || denial.freezes().is_some()) && denial.at.0 > latest {
-            self.on_refused(now, via, Refused::Future, sink);
-            return;
+
+        match self.policy().check_denial(denial, self.mesh_time(now)) {
+            Ok(()) => self.deny(now, denial, Some(via), sink),
+            Err(why) => self.on_refused(now, via, why, sink),
         }
-        let mesh = &self.settings.mesh;
-        let key = self.settings.genesis.admission_key.as_ref();
-        if key.is_none_or(|key| denial.check(key, mesh).is_err()) {
-            self.on_refused(now, via, Refused::Signature, sink);
-            return;
-        }
-        self.deny(now, denial, Some(via), sink);
     }
 
     /// Applies a denial whose signature is valid, and forwards it.
@@ -134,49 +54,38 @@ impl Node {
         if denial.node == self.id() && denial.is_for_ever() && denial.admin().is_some() {
             return self.await_revocation(denial, sink);
         }
+
         let mut erased = Vec::new();
         if denial.admin().is_some() && denial.node != self.id() {
             // The node's own records must not push what it has erased out of the archive.
             erased = self.take_archived(&denial.node);
             self.archive_author(now, &denial.node);
         }
-        let freezes = self.store(Scope::Mesh).freezes_revoked_by(denial);
+
+        // The store will not show any more what the denial has changed.
+        let store = self.store(Scope::Mesh);
+        let freezes = store.freezes_revoked_by(denial);
         let were_frozen: BTreeMap<NodeId, bool> =
             freezes.iter().map(|freeze| (freeze.node, self.is_frozen(&freeze.node))).collect();
-        let void_before = self.store(Scope::Mesh).voids(&denial.node, denial.up_to);
-        let was_final =
-            self.store(Scope::Mesh).denial_of(&denial.node).is_some_and(|it| it.is_final());
-        let revoked = self.store(Scope::Mesh).revoked_by(denial);
-        let [mesh, region] = &mut self.replicas;
-        let entry = mesh.store.deny(denial, &mut |f, key| sink.changed(Scope::Mesh, f, key));
-        let Some(entry) = entry else { return };
-        region.store.drop_denied(denial, &mut |f, key| sink.changed(Scope::Region, f, key));
-        let (gossip, mut context) = self.gossip_context(Scope::Mesh, now, sink);
-        gossip.note_changes(&mut context, &[entry]);
-        gossip.push(&mut context, &Message::Denial(denial.clone()), via);
+        let was_void = store.voids(&denial.node, denial.up_to);
+        let was_final = store.denial_of(&denial.node).is_some_and(|held| held.is_final());
+        let revoked = store.revoked_by(denial);
+
+        if !self.merge_denial(now, denial, via, sink) {
+            return;
+        }
         self.store_denial(denial, &revoked, &freezes, sink);
         self.forget_denied_messages(denial);
-        let excludes = denial.is_exclusion();
-        if !void_before {
+
+        if !was_void {
             self.make_void(denial, sink);
-        } else if excludes && !was_final {
+        } else if denial.is_exclusion() && !was_final {
             // The signer has changed, on which the passes and denials of the node depend.
             sink.emit(Event::Denied(denial.node));
         }
-        if denial.is_for_ever() {
-            self.forget_invited(&denial.node, sink);
-        }
-        self.retirements_changed(now, &denial.node, sink);
-        if excludes {
-            for node in self.invited_by(&[denial.node]) {
-                self.retirements_changed(now, &node, sink);
-            }
-        }
-        for node in self.invited_by(&revoked) {
-            self.retirements_changed(now, &node, sink);
-            self.member_changed(now, &node, sink);
-        }
+        self.update_invited(now, denial, &revoked, sink);
         self.merge_all_archived(now, &erased, sink);
+
         if !denial.is_of_itself() {
             for node in [denial.node].iter().chain(&revoked) {
                 self.denial_changed(now, node, sink);
@@ -190,42 +99,23 @@ impl Node {
         self.update_own_exclusion(denial, sink);
     }
 
-    /// Brings back or hides what depends on whether `node` is denied.
-    fn denial_changed(&mut self, now: Now, node: &NodeId, sink: &mut dyn Sink) {
-        self.restore_archived(now, node, sink);
-        self.update_access(now, node, sink);
-        if *node != self.id() {
-            self.update_held_mail(node, sink);
-        }
-    }
+    /// Gives `denial` to both stores and to gossip. Returns whether the store has taken it.
+    fn merge_denial(
+        &mut self,
+        now: Now,
+        denial: &Denial,
+        via: Option<PeerIx>,
+        sink: &mut dyn Sink,
+    ) -> bool {
+        let [mesh, region] = &mut self.replicas;
+        let entry = mesh.store.deny(denial, &mut |kind, key| sink.changed(Scope::Mesh, kind, key));
+        let Some(entry) = entry else { return false };
+        region.store.drop_denied(denial, &mut |kind, key| sink.changed(Scope::Region, kind, key));
 
-    /// The authors whose passes depend on one of `inviters`.
-    fn invited_by(&self, inviters: &[NodeId]) -> Vec<NodeId> {
-        if inviters.is_empty() {
-            return Vec::new();
-        }
-        let depends = |pass: Pass| pass.inviters().any(|node| inviters.contains(&node));
-        let authors = self.store(Scope::Mesh).authors().copied();
-        authors.filter(|author| self.pass_of(author).is_some_and(depends)).collect()
-    }
-
-    /// Forgets the members whose inviter was denied.
-    fn forget_invited(&mut self, inviter: &NodeId, sink: &mut dyn Sink) {
-        let members = self.registry.all().filter_map(|peer| self.registry.get(peer));
-        let is_void = |node: &NodeId| {
-            let live = self.store(Scope::Mesh).record(node, Slot::MEMBER);
-            let member = live.and_then(|live| Member::decode(live.record.payload).ok());
-            let pass = member.and_then(|member| Pass::decode(&member.proof).ok());
-            pass.is_some_and(|pass| {
-                pass.inviters().any(|node| node == *inviter) && self.is_of_denied(&pass)
-            })
-        };
-        let invited: Vec<NodeId> = members.map(|view| view.id).filter(is_void).collect();
-        for node in invited {
-            if self.forget_member(&node, Close::Denied, sink) {
-                sink.emit(Event::MemberLeft(node));
-            }
-        }
+        let (gossip, mut context) = self.gossip_context(Scope::Mesh, now, sink);
+        gossip.note_changes(&mut context, &[entry]);
+        gossip.push(&mut context, &Message::Denial(denial.clone()), via);
+        true
     }
 
     /// Stores `denial`, and deletes the stored denials of the `revoked` nodes and these `freezes`.
@@ -236,38 +126,84 @@ impl Node {
         freezes: &[Denial],
         sink: &mut dyn Sink,
     ) {
-        let key = |node: &NodeId| Bytes::copy_from_slice(&node.0);
-        let bytes = Message::Denial(denial.clone()).encode();
         if denial.is_of_itself() && denial.node != self.id() {
             // Departures accumulate, so store them with the records of others, which are compacted.
-            return sink.keep(&bytes);
+            return sink.keep(&Message::Denial(denial.clone()).encode());
         }
-        let deleted = revoked.iter().map(key).chain(freezes.iter().map(disk_key));
-        let deleted = deleted.map(|key| Stored { key, bytes: Bytes::new() });
-        let records = deleted.chain([Stored { key: key(&denial.node), bytes }]).collect();
-        self.persist(Vec::new(), records, sink);
+        self.persist(Vec::new(), denial_rows(denial, revoked, freezes), sink);
     }
 
+    /// Reports a denial that makes more incarnations void, and removes the node if it is out.
     fn make_void(&mut self, denial: &Denial, sink: &mut dyn Sink) {
         let node = &denial.node;
         let for_ever = denial.is_for_ever();
-        let denied = Event::Denied(*node);
-        let forgotten = Event::Forgotten(*node, denial.up_to);
-        sink.emit(if for_ever { denied } else { forgotten });
+        sink.emit(if for_ever {
+            Event::Denied(*node)
+        } else {
+            Event::Forgotten(*node, denial.up_to)
+        });
         if *node == self.id() {
-            self.own_node_denied(denial, sink);
-            return;
+            return self.own_node_denied(denial, sink);
         }
+
         self.forget_delayed(node);
+
         // The goodbye of a node that leaves comes after its denial, over the same links.
-        let leaves = denial.is_of_itself();
-        if (for_ever && !leaves) || self.store(Scope::Mesh).record(node, Slot::MEMBER).is_none() {
+        let is_banned = for_ever && !denial.is_of_itself();
+        if is_banned || self.store(Scope::Mesh).record(node, Slot::MEMBER).is_none() {
             let why = if for_ever { Close::Denied } else { Close::Rotated };
-            if self.forget_member(node, why, sink) && (!for_ever || leaves) {
+            if self.forget_member(node, why, sink) && !is_banned {
                 sink.emit(Event::MemberLeft(*node));
             }
         }
         self.membership.suspicions_changed();
+    }
+
+    /// Updates the members and the retirements that depend on the pass of the denied node, or on
+    /// that of a node whose denial is `revoked`.
+    fn update_invited(
+        &mut self,
+        now: Now,
+        denial: &Denial,
+        revoked: &[NodeId],
+        sink: &mut dyn Sink,
+    ) {
+        if denial.is_for_ever() {
+            self.remove_invited(&denial.node, sink);
+        }
+
+        self.retirements_changed(now, &denial.node, sink);
+        if denial.is_exclusion() {
+            for node in self.policy().invited_by(&[denial.node]) {
+                self.retirements_changed(now, &node, sink);
+            }
+        }
+
+        for node in self.policy().invited_by(revoked) {
+            self.retirements_changed(now, &node, sink);
+            self.member_changed(now, &node, sink);
+        }
+    }
+
+    /// Removes the members whose inviter was denied.
+    fn remove_invited(&mut self, inviter: &NodeId, sink: &mut dyn Sink) {
+        let members = self.registry.all().filter_map(|peer| Some(self.registry.get(peer)?.id));
+        let invited = members.filter(|node| self.policy().has_void_pass_from(node, inviter));
+
+        for node in Vec::from_iter(invited) {
+            if self.forget_member(&node, Close::Denied, sink) {
+                sink.emit(Event::MemberLeft(node));
+            }
+        }
+    }
+
+    /// Brings back or hides what depends on whether `node` is denied.
+    fn denial_changed(&mut self, now: Now, node: &NodeId, sink: &mut dyn Sink) {
+        self.restore_archived(now, node, sink);
+        self.update_access(now, node, sink);
+        if *node != self.id() {
+            self.update_held_mail(node, sink);
+        }
     }
 
     fn own_node_denied(&mut self, denial: &Denial, sink: &mut dyn Sink) {
@@ -288,7 +224,314 @@ impl Node {
         self.recovery = None;
         self.phase = Phase::Denied;
         self.refuse_waiting(&WriteError::Denied, sink);
-        let links: Vec<_> = self.linked().collect();
-        links.into_iter().for_each(|peer| self.end_link(peer, Close::Denied, sink));
+        self.end_all_links(Close::Denied, sink);
+    }
+
+    /// Stops taking part, because an admin has denied this node.
+    fn await_revocation(&mut self, denial: &Denial, sink: &mut dyn Sink) {
+        let interruption = Interruption {
+            denial: denial.clone(),
+            phase: self.phase,
+            recovers_silently: self.recovers_silently(),
+        };
+        if self.access.interrupt(interruption) {
+            sink.emit(Event::Denied(denial.node));
+        }
+        self.stop_taking_part(sink);
+    }
+
+    /// Handles a `denial` that was just stored, which may end an exclusion or begin one.
+    fn update_own_exclusion(&mut self, denial: &Denial, sink: &mut dyn Sink) {
+        let Some(ended) = self.access.update_own_exclusion(access_context!(self), denial) else {
+            return;
+        };
+
+        self.phase = ended.phase;
+        if self.phase == Phase::Recovering {
+            // A recovery asks each peer when its link comes up.
+            self.recovery = Some(Box::default());
+            if ended.recovers_silently {
+                self.answer_only_when_recovered();
+            }
+            self.end_all_links(Close::Silent, sink);
+        } else if self.phase.takes_part() {
+            // The others have dropped the records of this incarnation, or archived them.
+            self.start_above(self.writer_incarnation());
+        }
+    }
+
+    /// Whether the node is recovering its records, or was when an admin denied it.
+    pub(super) fn lacks_own_records(&self) -> bool {
+        self.access.interrupted_phase().unwrap_or(self.phase) == Phase::Recovering
+    }
+
+    /// Applies a freeze or an unfreeze whose signature is valid. Returns whether it was new.
+    fn apply_freeze(&mut self, now: Now, freeze: &Denial, sink: &mut dyn Sink) -> bool {
+        let was_frozen = self.is_frozen(&freeze.node);
+        let Some(entry) = self.replicas[0].store.deny(freeze, &mut |_, _| ()) else { return false };
+
+        let (gossip, mut context) = self.gossip_context(Scope::Mesh, now, sink);
+        gossip.note_changes(&mut context, &[entry]);
+        self.persist(Vec::new(), vec![freeze_row(freeze)], sink);
+
+        if was_frozen != self.is_frozen(&freeze.node) {
+            self.freeze_changed(now, &freeze.node, sink);
+        }
+        true
+    }
+
+    /// Handles that `node` has become frozen, or has ceased to be.
+    fn freeze_changed(&mut self, now: Now, node: &NodeId, sink: &mut dyn Sink) {
+        let is_frozen = self.is_frozen(node);
+        sink.emit(if is_frozen { Event::Frozen(*node) } else { Event::Unfrozen(*node) });
+        self.update_access(now, node, sink);
+        self.retirements_changed(now, node, sink);
+        if *node == self.id() {
+            return;
+        }
+
+        self.update_held_mail(node, sink);
+        if is_frozen {
+            self.forget_member(node, Close::Denied, sink);
+            self.unlist_if_offline(now, node);
+        } else {
+            self.member_changed(now, node, sink);
+            if self.is_receiver(node) == Some(true) {
+                sink.connect(*node, true);
+            }
+        }
+
+        self.membership.suspicions_changed();
+        self.membership.check_soon(now.mono);
+    }
+
+    /// Holds back, releases or deletes the unread messages of `sender`, whose exclusion may have
+    /// changed.
+    pub(super) fn update_held_mail(&mut self, sender: &NodeId, sink: &mut dyn Sink) {
+        if !self.is_excluded(sender) {
+            return self.release_mail(sender, sink);
+        }
+        self.mail.inbox.hold(sender);
+        if self.store(Scope::Mesh).denial_of(sender).is_some_and(|denial| denial.is_final()) {
+            let on_disk = self.mail.inbox.delete_held(|from, _| from == sender);
+            self.store_mail(on_disk, sink);
+        }
+    }
+
+    /// Holds back the messages on disk whose senders are excluded.
+    pub(super) fn restore_held_mail(&mut self) {
+        let me = self.id();
+        for sender in self.excluded().into_iter().filter(|node| *node != me) {
+            self.mail.inbox.hold(&sender);
+        }
+    }
+
+    /// Tells the mesh that `node` is gone for good. The caller has made sure that it is not here.
+    /// `operator` is needed unless this node is an inviter.
+    ///
+    /// # Errors
+    /// [`NotRetired`].
+    pub fn retire(
+        &mut self,
+        now: Now,
+        node: NodeId,
+        operator: Option<&dyn Signer>,
+        sink: &mut impl Sink,
+    ) -> Result<(), NotRetired> {
+        let operator =
+            operator.filter(|key| Some(key.node_id()) == self.settings.genesis.admission_key);
+        if operator.is_none() && !self.policy().may_retire(&node) {
+            return Err(NotRetired::NotAllowed);
+        }
+
+        if let Some(why) = self.phase.refuses_writes() {
+            return Err(why.into());
+        }
+        if self.is_retired(&self.id()) {
+            return Err(WriteError::Denied.into());
+        }
+        if self.phase != Phase::Ready {
+            return Err(WriteError::Busy { waiting: self.waiting_writes().0 }.into());
+        }
+
+        let mut nodes = BTreeSet::from_iter(self.policy().retired_by_this_node().copied());
+        let is_new = nodes.insert(node);
+        if nodes.len() > MAX_RETIRED {
+            return Err(NotRetired::Full);
+        }
+
+        if is_new && self.lineage_start().is_some() {
+            self.write_single(now, &self.policy().retirement_payload(&[node].into(), operator));
+        }
+        let head = RecordHead::new(Slot::RETIRED, Kind::RETIRED, Hlc::default());
+        self.put(now, Scope::Mesh, head, &self.policy().retirement_payload(&nodes, operator), sink);
+        self.sign_pending(now, sink);
+        Ok(())
+    }
+
+    /// Without a free slot, the retirement is only in the list of all.
+    fn write_single(&mut self, now: Now, payload: &[u8]) {
+        let hlc = self.own_stamp(now);
+        let (writer, ctx) = self.writer_and_context(now, Scope::Mesh);
+        if let Ok(slot) = writer.take_slot(ctx, payload.len(), true) {
+            let head = RecordHead::new(slot.number(), Kind::RETIRED, hlc);
+            writer.push_new(ctx, slot, head, "", payload);
+        }
+    }
+
+    /// Handles a change of the list of `author`, or of its right to have one.
+    pub(super) fn retirements_changed(&mut self, now: Now, author: &NodeId, sink: &mut dyn Sink) {
+        for node in self.access.read_retirements(access_context!(self), author) {
+            if !self.is_retired(&node) {
+                if let Some(peer) = self.peer(&node).filter(|peer| self.has_retired_link(*peer)) {
+                    self.end_link(peer, Close::Rotated, sink);
+                }
+                self.member_changed(now, &node, sink);
+            } else if self.forget_member(&node, Close::Rotated, sink) {
+                sink.emit(Event::MemberLeft(node));
+                self.membership.suspicions_changed();
+            }
+            self.mail_receiver_back(now, &node);
+        }
+    }
+
+    /// Keeps the links of this node, if it is retired, for another ten seconds.
+    #[doc(hidden)]
+    pub const fn prolong_handover(&mut self) {
+        self.handover.prolong();
+    }
+
+    /// If this node is retired, hands over its records, and then closes its links.
+    pub(super) fn retirement_timeout(&mut self, now: Now, sink: &mut dyn Sink) {
+        if !self.access.has_retirements() {
+            return;
+        }
+        let me = self.id();
+        if !self.phase.takes_part() || self.presence(&me) != Some(Presence::Gone) {
+            return self.handover.prolong();
+        }
+
+        let stores = self.replicas.each_ref().map(|replica| &replica.store);
+        if self.handover.on_timeout(now.mono, &me, stores, &self.links, sink) {
+            self.stop_taking_part(sink);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{Config, Settings};
+    use crate::crdt::ValueKind;
+    use crate::error::StoreFault;
+    use crate::identity::{Incarnation, Keypair, Seq};
+    use crate::mail::{Mail, MailId};
+    use crate::messages::sink::{PersistId, WriteId};
+    use crate::messages::{Input, Lane, Persist, Receipt};
+    use crate::node::Restored;
+    use crate::time::{Time, WallMs};
+
+    const SENDER: NodeId = NodeId([2; 32]);
+    const NOW: Now = Now { mono: Time::ZERO, wall: WallMs(1_000_000_000) };
+
+    #[derive(Default)]
+    struct Disk {
+        pending: Vec<PersistId>,
+    }
+
+    impl Sink for Disk {
+        fn persist(&mut self, batch: Persist) {
+            self.pending.push(batch.id);
+        }
+        fn send(&mut self, _: &[PeerIx], _: Lane, _: &Message) {}
+        fn done(&mut self, _: WriteId, _: Result<Receipt, WriteError>) {}
+        fn changed(&mut self, _: Scope, _: ValueKind, _: &[u8]) {}
+        fn connect(&mut self, _: NodeId, _: bool) {}
+        fn disconnect(&mut self, _: PeerIx, _: Close) {}
+        fn emit(&mut self, _: Event) {}
+    }
+
+    struct Receiver {
+        node: Node,
+        disk: Disk,
+    }
+
+    impl Receiver {
+        /// A node that has stored message 1, and is writing message 2.
+        fn with_pending_write() -> Self {
+            let settings = Settings::new(Config { has_disk: true, ..Config::default() }).unwrap();
+            let signer = Box::new(Keypair::from_secret(&[1; 32]));
+            let restored = Restored { new_key: true, ..Restored::default() };
+            let node = Node::new(settings, signer, &restored, 1, NOW);
+            let mut receiver = Receiver { node, disk: Disk::default() };
+            receiver.node.handle(NOW, Input::Timeout, &mut receiver.disk);
+            while !receiver.disk.pending.is_empty() {
+                receiver.complete_writes(true);
+            }
+            receiver.receive(1);
+            receiver.complete_writes(true);
+            receiver.receive(2);
+            receiver
+        }
+
+        fn receive(&mut self, seq: u64) {
+            let id = MailId { incarnation: Incarnation(1), seq: Seq(seq) };
+            let (from_agent, to_agent) = (String::new(), String::new());
+            let mail = Mail { id, from_agent, to_agent, time: NOW.wall, payload: "text".into() };
+            self.node.take_mail(NOW, SENDER, &[mail], &mut self.disk);
+        }
+
+        /// Completes the pending writes, but not those that this causes.
+        fn complete_writes(&mut self, is_stored: bool) {
+            for id in core::mem::take(&mut self.disk.pending) {
+                let result = if is_stored { Ok(()) } else { Err(StoreFault("disk full".into())) };
+                self.node.handle(NOW, Input::Persisted(id, result), &mut self.disk);
+            }
+        }
+
+        fn freeze_and_unfreeze(&mut self) {
+            let (key, mesh) = (Keypair::from_secret(&[3; 32]), self.node.settings.mesh);
+            for (frozen, serial) in [(true, 1), (false, 2)] {
+                let freeze = Denial::freeze(&key, None, &mesh, SENDER, frozen, WallMs(serial));
+                assert!(self.node.apply_freeze(NOW, &freeze, &mut self.disk));
+                assert_eq!(self.node.inbox().count(""), 0);
+            }
+        }
+
+        /// The messages that a reader sees, and the last one that is acknowledged.
+        fn state(&self) -> (Vec<u64>, u64) {
+            let inbox = self.node.inbox();
+            let unread = inbox.unread("").map(|(_, received)| received.mail.id.seq.0).collect();
+            (unread, inbox.status(&SENDER).last.seq.0)
+        }
+    }
+
+    #[test]
+    fn an_unfreeze_releases_mail_although_a_failed_batch_is_not_repeated() {
+        for has_recovered in [true, false] {
+            let mut receiver = Receiver::with_pending_write();
+            receiver.complete_writes(false);
+            receiver.freeze_and_unfreeze();
+            receiver.complete_writes(has_recovered);
+            assert_eq!(receiver.state(), (vec![1], 1));
+            assert!(receiver.disk.pending.is_empty(), "no write is retried");
+            receiver.receive(2);
+            receiver.complete_writes(true);
+            assert_eq!(receiver.state(), (vec![1, 2], 2));
+        }
+    }
+
+    #[test]
+    fn an_unfreeze_during_a_write_releases_mail_and_acknowledges_only_what_is_stored() {
+        for (is_stored, expected) in [(true, (vec![1, 2], 2)), (false, (vec![1], 1))] {
+            let mut receiver = Receiver::with_pending_write();
+            receiver.freeze_and_unfreeze();
+            assert_eq!(receiver.state(), (vec![], 1));
+            receiver.complete_writes(is_stored);
+            // The release is being written, so this batch is ignored.
+            receiver.receive(3);
+            receiver.complete_writes(true);
+            assert_eq!(receiver.state(), expected);
+        }
     }
 }

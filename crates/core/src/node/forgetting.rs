@@ -5,10 +5,10 @@
 
 use std::collections::BTreeSet;
 
-use super::admitted::proof_in;
 use super::erasing::OnErased;
 use super::slots::Pool;
 use super::{Node, NodeId, Now, Scope};
+use crate::access::proof_in;
 use crate::admission::{Denial, Pass};
 use crate::crdt::store::erasures::Erasure;
 use crate::crdt::store::forgotten::{self, MAX_LISTED, ShortId, listed_in, short_id};
@@ -56,7 +56,7 @@ impl Node {
         {
             return None;
         }
-        self.forgetter(author, self.pass_of(author).as_ref())
+        self.forgetter(author, self.policy().pass_of(author).as_ref())
     }
 
     pub(super) fn is_forgotten_departure(&self, denial: &Denial) -> bool {
@@ -67,13 +67,7 @@ impl Node {
     /// inviter could also admit any key, so that says as much as the pass did.
     #[must_use]
     pub fn is_forgotten_member(&self, node: &NodeId) -> bool {
-        let store = self.store(Scope::Mesh);
-        store.lists_naming(node).iter().any(|list| self.invites_everywhere(&list.author))
-            && store.head(node).is_none()
-    }
-
-    pub(super) fn invites_everywhere(&self, node: &NodeId) -> bool {
-        self.may_retire_in(node) == Some(None)
+        self.policy().is_forgotten_member(node)
     }
 
     /// Drops all that this replica has of the members that the lists name.
@@ -88,7 +82,9 @@ impl Node {
             if denial.is_some_and(|denial| self.is_forgotten_departure(&denial)) {
                 self.replicas[Scope::Mesh as usize].store.remove_denial(&node, &mut |_, _| ());
             }
-            let Some(cause) = self.forgetter(&node, self.pass_of(&node).as_ref()) else { continue };
+            let Some(cause) = self.forgetter(&node, self.policy().pass_of(&node).as_ref()) else {
+                continue;
+            };
 
             // The member record comes first, because it admits the others if they are restored.
             if let Some(member) = self.store(Scope::Mesh).entry_at(&node, Slot::MEMBER) {
@@ -106,7 +102,7 @@ impl Node {
                 });
             }
 
-            self.presences.stopped.remove(&node);
+            self.presences.remove_stopped(&node);
             self.note_limits(&node);
             if self.peer(&node).is_none_or(|peer| !self.has_link(peer)) {
                 self.registry.forget(&node);
@@ -125,7 +121,10 @@ impl Node {
     ) {
         // A member of an older release would keep them, and have another root.
         let all_read_lists = self.announced_by_members().all(|(_, it)| it.protocol >= 6);
-        if self.mesh_version() < 6 || !all_read_lists || !self.invites_everywhere(&self.id()) {
+        if self.mesh_version() < 6
+            || !all_read_lists
+            || !self.policy().invites_everywhere(&self.id())
+        {
             return;
         }
 
@@ -136,7 +135,7 @@ impl Node {
         unseen.remove(&self.settings.region);
 
         let unneeded = former.iter().filter(|node| {
-            let end = self.pass_of(node).and_then(|pass| self.end_of_ephemeral(&pass));
+            let end = self.policy().pass_of(node).and_then(|pass| self.end_of_ephemeral(&pass));
             end.is_some_and(|end| end < synced)
                 && self.member(node).is_some_and(|member| !unseen.contains(&member.region))
                 && self.has_left_nothing(node)

@@ -16,10 +16,10 @@ use core::time::Duration;
 
 use bytes::Bytes;
 
-use super::admitted::{may_prove_admission, proof_in};
 use super::mail::MAIL_DISCOUNT;
 use super::pacer::{topic_scopes, work_of};
 use super::{Node, NodeId, Now, Scope};
+use crate::access::may_prove_admission;
 use crate::admission::Proof;
 use crate::crdt::store::{EntryIx, Known};
 use crate::error::Refused;
@@ -115,7 +115,7 @@ impl Node {
         }
 
         let scope = self.scope_for(fields)?;
-        if !self.is_admitted(&fields.author) && !may_prove_admission(&message) {
+        if !self.policy().is_admitted(&fields.author) && !may_prove_admission(&message) {
             return Err(Refused::NotAdmitted);
         }
         if self.has_small_room() && fields.author != self.id() && message.has_wide_slots() {
@@ -140,20 +140,8 @@ impl Node {
     /// The scope of a frame, if its author may write there.
     pub(super) fn scope_for(&self, fields: &Header) -> Result<Scope, Refused> {
         let scope = self.settings.scope_of(fields.scope).ok_or(Refused::Scope)?;
-        self.check_not_void(&fields.author, fields.incarnation)?;
+        self.policy().check_not_void(&fields.author, fields.incarnation)?;
         Ok(scope)
-    }
-
-    /// Checks that no denial covers this incarnation of `author`.
-    pub(super) fn check_not_void(
-        &self,
-        author: &NodeId,
-        incarnation: Incarnation,
-    ) -> Result<(), Refused> {
-        if !self.store(Scope::Mesh).voids(author, incarnation) {
-            return Ok(());
-        }
-        Err(if self.is_denied(author) { Refused::NotAdmitted } else { Refused::Floored })
     }
 
     pub(super) fn on_verified(
@@ -177,7 +165,7 @@ impl Node {
             self.on_refused(now, via, why, sink);
             return;
         }
-        if !self.admits_author(message) {
+        if !self.access.admit_author(access_context!(self), message) {
             self.on_refused(now, via, Refused::NotAdmitted, sink);
             return;
         }
@@ -311,7 +299,7 @@ impl Node {
         }
 
         // The member record with the proof may be gone.
-        if let Some(proof) = self.proof_of(author) {
+        if let Some(proof) = self.access.proof_message(author) {
             sink.keep(&proof);
         }
     }
@@ -347,11 +335,11 @@ impl Node {
         sink: &mut dyn Sink,
     ) {
         let member_changed = self.is_slot_among(author, Slot::MEMBER, changed);
-        let retired_changed = self.note_retirements(changed);
+        let retired_changed = self.access.note_retirements(access_context!(self), changed);
         let group_changed =
             Slot::GROUPS.into_iter().any(|slot| self.is_slot_among(author, slot, changed));
         // A floor or a conviction may have removed the member record.
-        let access_may_change = self.restricts_authors()
+        let access_may_change = self.policy().restricts_authors()
             && (member_changed || self.store(Scope::Mesh).entry_at(author, Slot::MEMBER).is_none());
 
         // The next timeout applies the lists, so that a flood of them costs one pass.
@@ -408,13 +396,11 @@ impl Node {
     }
 
     pub(super) fn member_changed(&mut self, now: Now, author: &NodeId, sink: &mut dyn Sink) {
-        let Some(live) = self.store(Scope::Mesh).record(author, Slot::MEMBER) else { return };
+        let Some(live) = self.replicas[0].store.record(author, Slot::MEMBER) else { return };
         let Ok(member) = Member::decode(live.record.payload) else { return };
 
         // The node's own proof is kept too: repair sends it before the node's own records.
-        if let Some(proof) = proof_in(author, &live.record) {
-            self.admitted.renew(&self.settings, &proof);
-        }
+        self.access.renew_proof(&self.settings, author, &live.record);
         if *author == self.id() {
             return;
         }
@@ -431,7 +417,7 @@ impl Node {
             return;
         }
         self.notice_stop(now, author, sink);
-        if self.unlist_if_absent(now, author) {
+        if self.unlist_if_offline(now, author) {
             return;
         }
 
@@ -471,7 +457,7 @@ impl Node {
         let is_new = known.is_none_or(|peer| !peer.is_member());
         // Any member can bring records of invented keys, which must not become members.
         let moved = known.is_some_and(|peer| peer.region != member.region);
-        if (is_new || moved) && !self.admits(author, &member, signed_at) {
+        if (is_new || moved) && !self.policy().admits(author, &member, signed_at) {
             return None;
         }
 
@@ -480,7 +466,8 @@ impl Node {
         let info = PeerInfo { id: *author, name, addresses, region, zone, leads, incarnation };
         // The directory refuses the node itself.
         let peer = self.registry.register(info, now.mono).ok()?;
-        self.count_member(peer, author);
+        let (presences, mut context) = self.presence_context(now);
+        presences.count_member(&mut context, peer, author);
         Some((peer, is_new))
     }
 

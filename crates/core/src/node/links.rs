@@ -9,7 +9,7 @@ use crate::frame::Slot;
 use crate::identity::{Incarnation, PeerIx};
 use crate::links::Link;
 use crate::membership::Member;
-use crate::messages::{Close, Sink};
+use crate::messages::{Close, Lane, Sink};
 use crate::peer_registry::PeerInfo;
 use crate::telemetry::Event;
 
@@ -41,7 +41,8 @@ impl Node {
         });
         let peer = self.registry.register(info, now.mono).ok()?;
         if self.registry.get(peer).is_some_and(|view| view.is_member()) {
-            self.count_member(peer, &node);
+            let (presences, mut context) = self.presence_context(now);
+            presences.count_member(&mut context, peer, &node);
             sink.emit(Event::MemberJoined(node));
             self.membership.suspicions_changed();
         }
@@ -115,6 +116,27 @@ impl Node {
         }
     }
 
+    /// Adds the link with the retired `node`, which learns of its retirement and gets no content.
+    fn add_retired_link(&mut self, now: Now, mut link: Link, node: &NodeId, sink: &mut dyn Sink) {
+        let peer = link.peer;
+        link.set_retired();
+        link.set_in_region(
+            self.member(node).is_some_and(|member| member.region == self.settings.region),
+        );
+        self.links.add(link);
+
+        for message in self.policy().messages_for_retired(node) {
+            sink.send(&[peer], Lane::Bulk, &message);
+        }
+        let (gossip, mut context) = self.gossip_context(Scope::Mesh, now, sink);
+        gossip.send_root(&mut context, peer);
+        self.mail_link_up(now, node, sink);
+    }
+
+    pub(super) fn has_retired_link(&self, peer: PeerIx) -> bool {
+        self.links.get(peer).is_some_and(Link::is_retired)
+    }
+
     /// The addresses of `node` from its member record, even if it is no longer listed.
     #[must_use]
     pub fn addresses_of(&self, node: &NodeId) -> Vec<SocketAddr> {
@@ -163,6 +185,12 @@ impl Node {
     pub(super) fn end_link(&mut self, peer: PeerIx, why: Close, sink: &mut dyn Sink) {
         self.forget_link(peer);
         sink.disconnect(peer, why);
+    }
+
+    pub(super) fn end_all_links(&mut self, why: Close, sink: &mut dyn Sink) {
+        for peer in Vec::from_iter(self.linked()) {
+            self.end_link(peer, why, sink);
+        }
     }
 
     fn forget_link(&mut self, peer: PeerIx) {
@@ -232,7 +260,9 @@ impl Node {
         let member = live.as_ref().and_then(|live| Member::decode(live.record.payload).ok());
         let member = member.filter(|member| !member.left);
         let is_member = match (&member, &live) {
-            (Some(member), Some(live)) => self.admits(node, member, live.record.head.hlc.wall()),
+            (Some(member), Some(live)) => {
+                self.policy().admits(node, member, live.record.head.hlc.wall())
+            }
             _ => self.registry.is_failed(node),
         };
         if !is_member || self.is_frozen(node) {
@@ -286,7 +316,7 @@ impl Node {
         } else if let Some(node) = self.registry.get(peer).map(|peer| peer.id)
             && !self.registry.is_counted(peer)
         {
-            self.unlist_if_absent(now, &node);
+            self.unlist_if_offline(now, &node);
         }
         self.membership.check_soon(now.mono);
     }

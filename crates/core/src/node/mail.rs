@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use super::frames::MAX_WAITING;
 use super::reading::{self, Reading};
-use super::rights::require_send;
 use super::{Node, NodeId, Now, Phase};
+use crate::access::require_send;
 use crate::admission::Rights;
 use crate::crdt::Key;
 use crate::crdt::op::MAX_VALUE;
@@ -135,7 +135,7 @@ impl Node {
         while !matches!(self.phase, Phase::Recovering | Phase::Starting)
             && let Some((id, draft)) = self.mail.waiting.pop_front()
         {
-            let excluded = self.own_exclusion();
+            let excluded = self.policy().own_exclusion();
             let queued = self
                 .shown_phase()
                 .refuses_writes()

@@ -17,9 +17,12 @@
 //! A node holds two replicas, one for the scope of the mesh and one for that of its region, and one
 //! table of links.
 
+// First, because the other modules use its macros.
+#[macro_use]
+mod contexts;
+
 mod access;
 mod accessors;
-mod admitted;
 mod allocation;
 mod announce;
 mod archive;
@@ -32,19 +35,15 @@ mod erasing;
 mod filters;
 mod forgetting;
 mod frames;
-mod freezing;
 mod handover;
 mod intake;
 mod joined;
 mod links;
 mod mail;
-mod own_exclusion;
 mod pacer;
 mod pacing;
-mod phase;
 mod presence;
 mod publisher;
-mod quorum;
 mod reading;
 mod recovery;
 mod regional;
@@ -52,8 +51,6 @@ mod requests;
 mod restamping;
 mod restore;
 mod retention;
-mod retirement;
-mod rights;
 mod rollback;
 #[cfg(test)]
 mod rollback_tests;
@@ -70,7 +67,6 @@ mod topology;
 mod tuning;
 mod twin;
 mod undeliverable;
-mod version;
 mod writer;
 
 use std::net::SocketAddr;
@@ -78,7 +74,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::admission::Admitted;
+pub use crate::access::NotRetired;
+use crate::access::{AccessControl, Handover};
 use crate::config::Settings;
 use crate::crdt::Store;
 use crate::error::Refused;
@@ -86,10 +83,14 @@ use crate::gossip::{Filter, Gossip};
 use crate::hierarchy::Hierarchy;
 use crate::identity::{Incarnation, NodeId, PeerIx, Scope, ScopeId, Signer};
 use crate::links::Links;
-use crate::membership::{self, Membership};
+use crate::membership::Membership;
+pub use crate::mesh_version::Contacts;
+use crate::mesh_version::MeshVersion;
 use crate::messages::{Close, Input, Message, Sink};
-use crate::partition::{OwnVote, PartitionStatus};
 use crate::peer_registry::{Directory, PeerRegistry};
+pub use crate::phase::Phase;
+pub use crate::presence::EPHEMERAL_SILENCE;
+use crate::presence::Presences;
 use crate::rng::Rng;
 use crate::security::{Accounts, Debts};
 use crate::telemetry::Counters;
@@ -104,14 +105,8 @@ use frames::{NextFrame, Outgoing, Request};
 pub use intake::Checked;
 use intake::Delayed;
 use mail::Mailbox;
-use own_exclusion::OwnExclusion;
 use pacer::Pacer;
-pub use phase::Phase;
-pub use presence::EPHEMERAL_SILENCE;
-use presence::Presences;
 use recovery::Recovery;
-pub use retirement::NotRetired;
-use retirement::Retirements;
 pub use rollback::Rollback;
 use send_budget::SendBudget;
 pub use slots::SlotUse;
@@ -119,8 +114,6 @@ pub use status::{Standing, Status};
 pub use topology::{PeerDistance, TopologyStatus};
 #[doc(hidden)]
 pub use tuning::Tuning;
-pub use version::Contacts;
-use version::MeshVersion;
 use writer::{ScopeWriter, Writer};
 
 /// The state that the shell read from disk.
@@ -169,7 +162,8 @@ pub struct Node {
     disk_time: WallMs,
     /// When [`Node::is_refetching`] ends at the earliest; never if it is false.
     refetch_until: Time,
-    admitted: Admitted,
+    access: AccessControl,
+    handover: Handover,
     /// Frames whose timestamps are ahead of mesh time.
     delayed: Vec<Delayed>,
     accounts: Accounts,
@@ -186,10 +180,6 @@ pub struct Node {
     /// A reference keeps a node small, because a simulation has a million.
     tuning: &'static Tuning,
     presences: Presences,
-    /// Whether this node counts for the quorum, according to its pass.
-    own_vote: OwnVote,
-    retirements: Retirements,
-    exclusion: OwnExclusion,
     limited: slot_limits::Limited,
     /// `None` until there are erasures or lists to apply.
     swept: Option<Box<erasing::Swept>>,
@@ -256,8 +246,7 @@ impl Node {
         node.restore_others(now, restored.others.into_iter().chain(others));
         node.open_gaps(restored.incarnation.is_some());
         node.restore_times(now);
-        node.restore_version();
-        node.restore_presence();
+        node.restore_presence(now);
         node.restore_held_mail();
         node.sweep_erased(now, &mut |_, _, _| ());
         node.expire_archive(now);
@@ -317,7 +306,8 @@ impl Node {
             hierarchy: Hierarchy::default(),
             disk_time: WallMs(0),
             refetch_until: Time::NEVER,
-            admitted: Admitted::default(),
+            access: AccessControl::new(),
+            handover: Handover::default(),
             delayed: Vec::new(),
             accounts: Accounts::default(),
             restore_at: Time::NEVER,
@@ -327,10 +317,7 @@ impl Node {
             has_joined: false,
             version: MeshVersion::new(),
             tuning: &tuning::DEFAULT,
-            presences: Presences::default(),
-            own_vote: OwnVote::Counts,
-            retirements: Retirements::default(),
-            exclusion: OwnExclusion::default(),
+            presences: Presences::new(),
             limited: slot_limits::Limited::default(),
             swept: None,
             archive: None,
@@ -439,7 +426,11 @@ impl Node {
         }
         match message {
             Message::Denial(denial) => self.on_denial(now, via, denial, sink),
-            Message::Proofs(proofs) => self.on_proofs(now, via, proofs, sink),
+            Message::Proofs(proofs) => {
+                if let Err(why) = self.access.on_proofs(&self.settings, proofs) {
+                    self.on_refused(now, via, why, sink);
+                }
+            }
             Message::Recover(page) => self.on_recover(now, via, *page, sink),
             Message::Recovered(answer) => self.on_recovered(now, via, answer, sink),
             Message::Heartbeat { .. }
@@ -582,57 +573,5 @@ impl Node {
         if let Some(suspicions) = due.suspicions {
             self.write_suspicions(now, &suspicions, sink);
         }
-    }
-
-    /// The gossip of `scope`, and the other parts of the node that it needs.
-    fn gossip_context<'a, S: Sink + ?Sized>(
-        &'a mut self,
-        scope: Scope,
-        now: Now,
-        sink: &'a mut S,
-    ) -> (&'a mut Gossip, crate::gossip::Context<'a, S>) {
-        let Node { settings, registry, replicas, links, debts, admitted, rng, counters, .. } = self;
-        let Replica { store, gossip, .. } = &mut replicas[scope as usize];
-        let context = crate::gossip::Context {
-            now,
-            settings,
-            store,
-            links,
-            registry,
-            topology: &self.topology,
-            debts,
-            admitted,
-            rng,
-            counters,
-            sink,
-        };
-        (gossip, context)
-    }
-
-    fn membership_context<'a, S: Sink + ?Sized>(
-        &'a mut self,
-        now: Now,
-        sink: &'a mut S,
-    ) -> (&'a mut Membership, membership::Context<'a, S>) {
-        let me = self.id();
-        let mesh_time = self.mesh_time(now);
-        let is_active = self.phase.takes_part();
-        let converged = self.membership.partition() == PartitionStatus::Recovering
-            && self.has_converged(now.mono);
-        let Node { settings, registry, replicas, links, rng, membership, .. } = self;
-        let context = membership::Context {
-            now: now.mono,
-            settings,
-            is_active,
-            converged,
-            me,
-            mesh_time,
-            store: &replicas[0].store,
-            registry,
-            links,
-            rng,
-            sink,
-        };
-        (membership, context)
     }
 }

@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, VecDeque};
 use super::intake::approximate_len;
 use super::mail::MAIL_DISCOUNT;
 use super::requests::{CALL_DISCOUNT, price_of_call};
-use super::retirement::is_for_retired;
+use crate::access::is_for_retired;
 use crate::codec::Reader;
 use crate::config::Settings;
 use crate::frame::{SignedHeader, Tag};

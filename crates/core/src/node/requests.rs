@@ -4,7 +4,6 @@
 use core::time::Duration;
 
 use super::{Node, NodeId, Now, Phase, Scope};
-use crate::config::Admission;
 use crate::frame::{Kind, RecordHead, Slot};
 use crate::identity::PeerIx;
 use crate::messages::sink::Caller;
@@ -67,7 +66,7 @@ impl Node {
     }
 
     pub(super) fn gives_discounts(&self, peer: &NodeId) -> bool {
-        self.announced_by(peer).is_some_and(|announced| announced.protocol >= 3)
+        self.roster().reads_version(peer, 3)
     }
 
     /// The cost of a request or answer of `len` bytes, as time of the rate limit that a peer with
@@ -100,16 +99,6 @@ impl Node {
         if let Some(peer) = self.registry.get(via).filter(|peer| !self.is_retired(&peer.id)) {
             let may_lead = self.may_lead(&peer.id);
             sink.call(Caller { node: peer.id, region: peer.region.into(), may_lead }, call);
-        }
-    }
-
-    /// Whether the pass of `node` allows it to lead. In a mesh without passes, every node with all
-    /// rights may.
-    #[must_use]
-    pub fn may_lead(&self, node: &NodeId) -> bool {
-        match self.settings.admission {
-            Admission::Passes => self.pass_of(node).is_some_and(|pass| pass.may_lead()),
-            _ => self.rights_of(node).is_some_and(|rights| rights.is_all()),
         }
     }
 

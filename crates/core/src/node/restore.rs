@@ -64,7 +64,7 @@ impl Node {
             match Message::decode(bytes) {
                 Ok(Message::Proofs(proofs)) => {
                     for proof in &proofs {
-                        self.admitted.admit(&self.settings, proof);
+                        self.access.admit(&self.settings, proof);
                         self.archive_if_revocable(now, &proof.node, bytes);
                     }
                     continue;
@@ -99,17 +99,15 @@ impl Node {
                 self.disk_time = self.disk_time.max(header.fields.hlc_max.wall());
             }
         }
-        self.admit_restored();
         self.restore_access();
-        self.note_retirements(&Vec::from_iter(self.store(Scope::Mesh).all_entries()));
         let authors = self.authors(Scope::Mesh);
         for author in &authors {
-            self.read_retirements(author);
+            self.access.read_retirements(access_context!(self), author);
             self.note_limits(author);
         }
         let me = self.id();
         for author in authors.iter().filter(|author| **author != me) {
-            if !self.unlist_if_absent(now, author) {
+            if !self.unlist_if_offline(now, author) {
                 self.list_member(now, author);
             }
         }

@@ -68,7 +68,7 @@ impl Node {
             let job = Job::new(message, self.settings.mesh).with_known_header(&header);
             if let Some(scope) = self.settings.topics_of(fields.scope)
                 && !self.drops_messages_of(now, &fields.author)
-                && self.check_not_void(&fields.author, fields.incarnation).is_ok()
+                && self.policy().check_not_void(&fields.author, fields.incarnation).is_ok()
                 && self.store(scope).refuses(&fields.author, fields.incarnation).is_none()
                 && let Ok(verified) = verify(job)
             {

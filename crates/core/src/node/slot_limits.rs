@@ -179,7 +179,7 @@ impl Node {
     /// A time before which the ephemeral member `node` had no records, if this process ran then.
     /// Where such members come and go all day, there is always one that has not agreed yet.
     fn admission_of_ephemeral(&self, now: Now, node: &NodeId) -> Option<Time> {
-        let pass = self.pass_of(node).filter(Pass::is_ephemeral)?;
+        let pass = self.policy().pass_of(node).filter(Pass::is_ephemeral)?;
         let before_end = (Pass::LASTS_EPHEMERAL + MAX_INVITER_SKEW).as_millis() as u64;
         let admitted = pass.original().terms().until.0.saturating_sub(before_end);
 

@@ -68,7 +68,7 @@ impl Node {
         let peers = self.registry.all().filter_map(|peer| self.registry.get(peer));
         let ids = peers.filter(|peer| peer.is_member()).map(|peer| peer.id);
         let ids = ids.chain(self.registry.failed().copied()).chain([self.id()]);
-        let ids = ids.filter(|id| !self.lacks(id, Verb::Report));
+        let ids = ids.filter(|id| !self.policy().lacks_right(id, Verb::Report));
         let mut regions = BTreeMap::new();
         for member in ids.filter_map(|id| self.member(&id)).filter(|member| member.reports) {
             *regions.entry(member.region).or_default() += 1;

@@ -326,7 +326,7 @@ impl ScopeWriter {
 
 impl Node {
     pub(super) fn tidy_timeout(&mut self, now: Now, scope: Scope, sink: &mut dyn Sink) {
-        let is_excluded = self.own_exclusion().is_some();
+        let is_excluded = self.policy().own_exclusion().is_some();
         self.keep_retention(scope, sink);
         if self.lineage_start().is_none() {
             self.update_settled_for_tidy(now, scope);
@@ -356,7 +356,7 @@ impl Node {
             if is_regular {
                 tidy.regular = Some(now.mono + interval + self.rng.part_of(interval));
                 self.sign_pending(now, sink);
-                self.forget_unused_proofs();
+                self.drop_unused_proofs();
                 let (writer, ctx) = self.writer_and_context(now, scope);
                 writer.slots.load(ctx);
                 writer.tidy.begin_scan();

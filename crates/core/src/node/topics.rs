@@ -47,10 +47,10 @@ impl Node {
     /// Whether the author is a member that may publish, and may have written in this incarnation.
     fn accepts_messages(&self, now: Now, scope: Scope, fields: &Header) -> Result<(), Refused> {
         let (author, incarnation) = (&fields.author, fields.incarnation);
-        self.check_not_void(author, incarnation)?;
-        if !self.is_admitted(author)
+        self.policy().check_not_void(author, incarnation)?;
+        if !self.policy().is_admitted(author)
             || self.drops_messages_of(now, author)
-            || self.lacks(author, Verb::Pub)
+            || self.policy().lacks_right(author, Verb::Pub)
         {
             return Err(Refused::NotAdmitted);
         }
@@ -69,7 +69,7 @@ impl Node {
 
         // By a clock that jumps ahead and back, they would be dropped and then accepted again.
         let reached = Hlc::at(self.verified_time(now));
-        let age = self.announced_at(author).map(|at| reached.ahead_of(at));
+        let age = self.roster().announced_at(author).map(|at| reached.ahead_of(at));
         age.is_some_and(|age| age >= KEPT_AFTER_LEAVING) || self.has_purged(author)
     }
 
@@ -180,6 +180,20 @@ impl Node {
     /// Drops the messages that `author` published up to the incarnation `up_to`.
     pub(super) fn forget_messages(&mut self, author: &NodeId, up_to: Incarnation) {
         self.replicas.iter_mut().for_each(|replica| replica.topics.forget(author, up_to));
+    }
+
+    /// The frames of messages that were delivered and are kept, for a subscriber that asks later.
+    pub fn kept_messages(&self, scope: Scope) -> impl Iterator<Item = &bytes::Bytes> {
+        self.topics(scope).kept().filter(|frame| self.policy().may_publish(frame))
+    }
+
+    /// Whether subscribers get `delivery`. A forbidden frame stays in the log of its author, so
+    /// that it leaves no gap there.
+    pub(super) fn may_deliver(&self, delivery: &Delivery) -> bool {
+        match delivery {
+            Delivery::Frame(frame) => self.policy().may_publish(frame),
+            Delivery::Missed { .. } => true,
+        }
     }
 
     pub(super) fn deliver(&self, scope: Scope, deliveries: &[Delivery], sink: &mut dyn Sink) {

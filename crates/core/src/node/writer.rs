@@ -22,7 +22,6 @@ use super::slots::{SlotContext, Slots};
 use super::tidy::Tidy;
 use super::twin::Twin;
 use super::{Node, NodeId, Now, Phase, Replica, Restored, Scope};
-use crate::admission::Rights;
 use crate::config::Mode;
 use crate::crdt::store::EntryIx;
 use crate::crdt::value::Subject;
@@ -67,12 +66,6 @@ pub(super) struct Writer {
     send_incarnation_at: Time,
     /// Records that peers returned, to be written to disk with the incarnation.
     pub(super) recovered: Vec<Stored>,
-    /// The proof of admission in the member record.
-    pub(super) proof: Bytes,
-    /// The rights in that proof.
-    pub(super) rights: Rights,
-    /// See [`Node::ignore_own_rights`].
-    pub(super) ignores_rights: bool,
     /// The start of this process.
     since: Time,
     /// Whether the disk is known to have the incarnations of all earlier processes.
@@ -210,9 +203,6 @@ impl Writer {
             incarnation_sent: false,
             send_incarnation_at: Time::ZERO,
             recovered: Vec::new(),
-            proof: Bytes::new(),
-            rights: Rights::all(),
-            ignores_rights: false,
             since: now,
             knows_past: false,
             has_past: false,

@@ -190,6 +190,11 @@ impl PeerRegistry {
         }
     }
 
+    /// The node whose peers these are.
+    pub(crate) const fn own_id(&self) -> NodeId {
+        self.own
+    }
+
     /// The directory as it is now.
     #[must_use]
     pub fn snapshot(&self) -> Arc<Directory> {

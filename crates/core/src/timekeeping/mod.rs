@@ -90,13 +90,13 @@ pub(crate) struct Context {
 
 /// The current time, for each of its purposes. Other parts have this in their contexts.
 #[derive(Clone, Copy)]
-#[allow(dead_code, reason = "for the contexts of other parts")]
 pub(crate) struct Times {
     /// The wall clock, corrected by the clocks of the peers.
     pub(crate) mesh: WallMs,
     /// See [`Timekeeping::stamping_time`].
     pub(crate) stamping: WallMs,
     /// See [`Timekeeping::verified_time`].
+    #[allow(dead_code, reason = "for the contexts of other parts")]
     pub(crate) verified: WallMs,
 }
 

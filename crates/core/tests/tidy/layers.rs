@@ -23,11 +23,13 @@ const CORE: Crate = Crate {
     root: "crates/core/src/lib.rs",
     layers: &[
         &["error", "time", "rng", "codec", "hash", "digest"],
-        &["identity", "config", "telemetry", "token_bucket", "backoff", "capacity"],
+        &["identity", "config", "telemetry", "token_bucket", "backoff", "capacity", "phase"],
         &["admission", "frame", "peer_registry"],
         &["crdt", "topology", "topics", "mail", "partition", "summary"],
         &["links", "messages", "security"],
-        &["gossip", "membership", "hierarchy", "timekeeping"],
+        &["gossip", "membership", "hierarchy", "timekeeping", "access"],
+        &["presence"],
+        &["mesh_version"],
         &["node"],
     ],
     beside: &[

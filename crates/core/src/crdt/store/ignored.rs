@@ -82,7 +82,7 @@ impl Store {
     }
 
     /// Forgets the access of the authors without records.
-    pub(crate) fn forget_unused_access(&mut self) {
+    pub(crate) fn drop_unused_access(&mut self) {
         let Some(mut restrictions) = self.restrictions.take() else { return };
         restrictions.access.retain(|author, _| self.find_author(author).is_some());
         self.restrictions = Some(restrictions);

@@ -224,7 +224,7 @@ impl Node {
         if let Some(why) = self.shown_phase().refuses_writes() {
             return Err(why);
         }
-        if let Some(why) = self.own_exclusion() {
+        if let Some(why) = self.policy().own_exclusion() {
             return Err(why);
         }
 

@@ -7,13 +7,11 @@
 
 use core::time::Duration;
 
-use super::{Node, NodeId, Now, Scope};
+use super::{Context, Presences, Roster};
 use crate::config::Mode;
-use crate::frame::Slot;
-use crate::identity::PeerIx;
+use crate::identity::NodeId;
 use crate::membership::Presence;
-use crate::messages::{Lane, Message, Sink};
-use crate::partition::{WATCH_ALL_UP_TO, is_one_of_enough_zones, may_count_again};
+use crate::partition::{Detector, WATCH_ALL_UP_TO, is_one_of_enough_zones, may_count_again};
 use crate::time::{Time, WallMs};
 
 /// Below this protocol version, a returning node counts again once it has met more than a third.
@@ -35,25 +33,94 @@ pub(super) struct Rejoin {
     next_dial: Time,
 }
 
-impl Node {
+/// How far a returning node has got.
+#[derive(PartialEq, Eq, Debug)]
+pub(crate) enum Return {
+    /// It has met enough members, and counts again.
+    Done,
+    /// It still waits, and has to dial these members.
+    Waiting { dial: Vec<NodeId> },
+}
+
+impl Presences {
     /// Reads from the records that were on disk how the last process of this node ended.
-    pub(super) fn restore_presence(&mut self) {
-        let last = self.announced_by(&self.id()).map(|last| last.conduct).unwrap_or_default();
-        self.presences.own.returning = last.is_out()
-            && self.settings.mode == Mode::ReadOnly
-            && self.membership.detector().is_some()
-            && self.counted_members().next().is_some();
+    pub(crate) fn restore(&mut self, context: &Context<'_>) {
+        let roster = self.roster(context);
+        let me = &context.policy.me;
+        let last = roster.announced_by(me).map(|last| last.conduct).unwrap_or_default();
+        let announced_at = roster.announced_at(me);
+
+        self.own.returning = last.is_out()
+            && context.policy.settings.mode == Mode::ReadOnly
+            && context.membership.detector().is_some()
+            && roster.counted_members().next().is_some();
 
         if last.stopped && !last.returning {
-            self.presences.rejoin.stopped_at = self.announced_at(&self.id());
+            self.rejoin.stopped_at = announced_at;
         }
     }
 
+    /// Checks whether this returning node has met enough members. It `was_confirmed` if a peer has
+    /// had the same records.
+    pub(crate) fn try_to_count_again(
+        &mut self,
+        context: &Context<'_>,
+        was_confirmed: bool,
+    ) -> Return {
+        let roster = self.roster(context);
+        let (met, unmet): (Vec<_>, Vec<_>) =
+            roster.counted_members().partition(|node| roster.has_met(node));
+        if met.is_empty() {
+            self.rejoin.met = None;
+            return self.end_return_if(unmet.is_empty());
+        }
+
+        // In a large region nobody has links with half of the members, and samples decide instead.
+        let is_small = met.len() + unmet.len() <= WATCH_ALL_UP_TO;
+        if is_small && !may_count_again(met.len(), unmet.len(), roster.tie_rivals().is_empty()) {
+            self.rejoin.met = None;
+            return Return::Waiting { dial: self.unmet_to_dial(context, met.len(), unmet) };
+        }
+
+        // A member that seems to count may have stopped too, with its newer record still in
+        // transit.
+        let wait = if was_confirmed { RECORD_WAIT } else { RECORD_WAIT_UNDER_LOAD };
+        let met_at = *self.rejoin.met.get_or_insert(context.now);
+        self.end_return_if(context.now.since(met_at) >= wait)
+    }
+
+    const fn end_return_if(&mut self, counts: bool) -> Return {
+        if !counts {
+            return Return::Waiting { dial: Vec::new() };
+        }
+        self.own.returning = false;
+        Return::Done
+    }
+
+    /// In its first seconds, a node dials only as many members as gossip needs. If there are more,
+    /// its writes would be refused before it has met half of them.
+    fn unmet_to_dial(
+        &mut self,
+        context: &Context<'_>,
+        met: usize,
+        unmet: Vec<NodeId>,
+    ) -> Vec<NodeId> {
+        let dials_all_anyway = met + unmet.len() <= context.policy.settings.wanted_links();
+        if dials_all_anyway || context.now < self.rejoin.next_dial {
+            return Vec::new();
+        }
+
+        self.rejoin.next_dial = context.now + DIAL_INTERVAL;
+        unmet
+    }
+}
+
+impl Roster<'_> {
     /// The other members of the region that may be writing. A returning node waits for them.
-    pub fn counted_members(&self) -> impl Iterator<Item = NodeId> {
-        let listed = self.registry.all().filter(|peer| self.registry.is_counted(*peer));
-        let listed = listed.filter_map(|peer| self.registry.get(peer)).map(|peer| peer.id);
-        listed.chain(self.registry.failed().copied()).filter(|node| self.shares_region(node))
+    pub(crate) fn counted_members(self) -> impl Iterator<Item = NodeId> {
+        let listed = self.registry.all().filter(move |peer| self.registry.is_counted(*peer));
+        let listed = listed.filter_map(move |peer| self.registry.get(peer)).map(|peer| peer.id);
+        listed.chain(self.registry.failed().copied()).filter(move |node| self.shares_region(node))
     }
 
     /// The other members of the region that have stopped, and may count again, each with the time
@@ -61,10 +128,10 @@ impl Node {
     fn members_that_may_return(&self) -> Vec<(NodeId, WallMs)> {
         let mut members = Vec::new();
         for (node, at) in &self.presences.stopped {
-            if *node != self.id()
+            if *node != self.policy.me
                 && self.shares_region(node)
-                && !self.is_ephemeral(node)
-                && !self.is_frozen(node)
+                && !self.policy.is_ephemeral(node)
+                && !self.policy.is_frozen(node)
                 && self.presence(node) != Some(Presence::Gone)
             {
                 members.push((*node, *at));
@@ -74,54 +141,18 @@ impl Node {
     }
 
     fn shares_region(&self, node: &NodeId) -> bool {
-        self.member(node).is_some_and(|member| member.region == self.settings.region)
+        self.policy.member(node).is_some_and(|member| member.region == self.policy.settings.region)
     }
 
     fn has_met(&self, node: &NodeId) -> bool {
-        self.peer(node).is_some_and(|peer| self.has_link(peer))
-    }
-
-    /// Sends a new peer the member record of a returning node. That peer may be returning too, and
-    /// would count this node as met. Repair can take longer than [`RECORD_WAIT`].
-    pub(super) fn send_returning_record(&self, peer: PeerIx, sink: &mut dyn Sink) {
-        let store = self.store(Scope::Mesh);
-        if self.is_returning()
-            && let Some(entry) = store.entry_at(&self.id(), Slot::MEMBER)
-            && let Some(record) = store.export_alone(entry)
-        {
-            sink.send(&[peer], Lane::Bulk, &Message::exported(record));
-        }
-    }
-
-    /// Whether this returning node has met enough members. If not, it dials the others.
-    pub(super) fn try_to_count_again(&mut self, now: Now, sink: &mut dyn Sink) -> bool {
-        let (met, unmet): (Vec<_>, Vec<_>) =
-            self.counted_members().partition(|node| self.has_met(node));
-        if met.is_empty() {
-            self.presences.rejoin.met = None;
-            return unmet.is_empty();
-        }
-
-        // In a large region nobody has links with half of the members, and samples decide instead.
-        let is_small = met.len() + unmet.len() <= WATCH_ALL_UP_TO;
-        if is_small && !may_count_again(met.len(), unmet.len(), self.tie_rivals().is_empty()) {
-            self.presences.rejoin.met = None;
-            self.dial_unmet(now, met.len(), &unmet, sink);
-            return false;
-        }
-
-        // A member that seems to count may have stopped too, with its newer record still in
-        // transit.
-        let wait = if self.was_confirmed { RECORD_WAIT } else { RECORD_WAIT_UNDER_LOAD };
-        now.mono.since(*self.presences.rejoin.met.get_or_insert(now.mono)) >= wait
+        self.linked_peer(node).is_some()
     }
 
     /// The stopped members for which this returning node waits, if it has met exactly half of the
     /// counted ones. It counts again when they are started or retired.
-    #[must_use]
-    pub fn awaited_stopped_members(&self) -> Vec<NodeId> {
+    pub(crate) fn awaited_stopped_members(&self) -> Vec<NodeId> {
         let met = self.counted_members().filter(|node| self.has_met(node)).count();
-        let is_tie = self.is_returning() && 2 * met == self.counted_members().count();
+        let is_tie = self.presences.own.returning && 2 * met == self.counted_members().count();
         if is_tie { self.tie_rivals() } else { Vec::new() }
     }
 
@@ -129,7 +160,7 @@ impl Node {
     /// All compare the same signed timestamps, so wrong clocks cannot let two sides win.
     fn tie_rivals(&self) -> Vec<NodeId> {
         let mut rivals = Vec::new();
-        let own_stop = self.presences.rejoin.stopped_at.map(|at| (at, self.id()));
+        let own_stop = self.presences.rejoin.stopped_at.map(|at| (at, self.policy.me));
         for (node, at) in self.members_that_may_return() {
             if self.has_met(&node) {
                 continue;
@@ -145,39 +176,15 @@ impl Node {
         rivals
     }
 
-    /// In its first seconds, a node dials only as many members as gossip needs. If there are more,
-    /// its writes would be refused before it has met half of them.
-    fn dial_unmet(&mut self, now: Now, met: usize, unmet: &[NodeId], sink: &mut dyn Sink) {
-        let dials_all_anyway = met + unmet.len() <= self.settings.wanted_links();
-        if dials_all_anyway || now.mono < self.presences.rejoin.next_dial {
-            return;
-        }
-        self.presences.rejoin.next_dial = now.mono + DIAL_INTERVAL;
-
-        let (membership, mut context) = self.membership_context(now, sink);
-        for node in unmet {
-            membership.dial_urgently(&mut context, *node);
-        }
-    }
-
-    /// Tells the partition detector before each check whether a majority is a quorum.
-    pub(super) fn update_zone_quorum(&mut self, now: Time) {
-        if self.membership.detector().is_some_and(|detector| detector.is_due(now)) {
-            let lacks_one_zone = self.lacks_one_zone(now);
-            self.membership.set_lacks_one_zone(lacks_one_zone);
-        }
-    }
-
     /// Whether at least a third of the other counted members are missing, all in one of enough
     /// zones, and no outdated member could return on their side.
-    fn lacks_one_zone(&self, now: Time) -> bool {
-        let Some(detector) = self.membership.detector() else { return false };
+    pub(crate) fn lacks_one_zone(&self, detector: &Detector, now: Time) -> bool {
         if !detector.watches_all() {
             return false;
         }
 
         // While two thirds are reachable, no record has to be read.
-        let region = &self.settings.region;
+        let region = &self.policy.settings.region;
         let failed = self.registry.members_in(region) - self.registry.count_in(region) - 1;
         let missing = failed + detector.unreachable(now);
         if missing == 0 || 3 * missing < failed + detector.witnesses().count() {
@@ -193,10 +200,10 @@ impl Node {
         // A zone whose only member is restarting is still a zone.
         nodes.extend(self.members_that_may_return().into_iter().map(|(node, _)| (node, false)));
 
-        let mut zones = vec![self.settings.zone.clone()];
+        let mut zones = vec![self.policy.settings.zone.clone()];
         let mut missing_zones = Vec::new();
         for (node, is_missing) in nodes {
-            let Some(member) = self.member(&node) else { return false };
+            let Some(member) = self.policy.member(&node) else { return false };
             if member.wire_version < MAJORITY_VERSION {
                 return false;
             }

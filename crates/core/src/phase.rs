@@ -23,11 +23,11 @@ pub enum Phase {
 }
 
 impl Phase {
-    pub(super) const fn takes_part(self) -> bool {
+    pub(crate) const fn takes_part(self) -> bool {
         matches!(self, Phase::Recovering | Phase::Starting | Phase::Ready)
     }
 
-    pub(super) const fn refuses_writes(self) -> Option<WriteError> {
+    pub(crate) const fn refuses_writes(self) -> Option<WriteError> {
         match self {
             Phase::Recovering | Phase::Starting | Phase::Ready => None,
             Phase::Left => Some(WriteError::Left),
