@@ -36,8 +36,8 @@ pub(crate) use denials::{denial_rows, freeze_row};
 pub(crate) use handover::Handover;
 pub(crate) use own_exclusion::Interruption;
 pub(crate) use proofs::{may_prove_admission, proof_in};
+pub(crate) use retirement::MAX_RETIRED;
 pub use retirement::NotRetired;
-pub(crate) use retirement::{MAX_RETIRED, is_for_retired};
 pub(crate) use rights::require_send;
 
 /// What this node has verified about the others, and its own credentials.

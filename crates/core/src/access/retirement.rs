@@ -112,19 +112,6 @@ fn is_signed(
     operator.has_signed(&statement(&settings.mesh, author, nodes), &signature)
 }
 
-/// Whether a retired peer may get `message`. These hold no content, and let a node that does not
-/// send its records by itself hand them over in sessions.
-pub(crate) const fn is_for_retired(message: &Message) -> bool {
-    matches!(
-        message,
-        Message::Digest(_)
-            | Message::Ranges(_)
-            | Message::Want(..)
-            | Message::Heartbeat { .. }
-            | Message::MailStatus(_)
-    )
-}
-
 impl AccessControl {
     pub(crate) fn has_retirements(&self) -> bool {
         !self.retirements.by_author.is_empty()

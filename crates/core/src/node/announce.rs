@@ -170,7 +170,8 @@ impl Node {
         if self.phase == Phase::Ready {
             self.sign_pending(now, sink);
             // Peers end their links when they get the goodbye.
-            self.send_last_statuses(now, sink);
+            let (mailbox, mut context) = self.mailbox_context(now, sink);
+            mailbox.send_last_statuses(&mut context);
             self.deny_later_starts(now, sink);
             for scope in Scope::ALL {
                 let writer = &mut self.replicas[scope as usize].writer;

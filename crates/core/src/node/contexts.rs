@@ -3,13 +3,16 @@
 
 use super::{Node, Replica};
 use crate::access::Policy;
+use crate::disk::Disk;
 use crate::gossip::{self, Gossip};
 use crate::identity::Scope;
+use crate::mailbox::{self, Mailbox};
 use crate::membership::{self, Membership};
 use crate::mesh_version::{self, Joining, MeshVersion};
 use crate::messages::Sink;
 use crate::partition::PartitionStatus;
 use crate::presence::{self, Presences, Roster};
+use crate::pubsub::{self, PubSub};
 use crate::time::Now;
 
 /// The [context](crate::access::Context) of access control.
@@ -26,12 +29,23 @@ macro_rules! access_context {
 /// The [`Roster`] of the node.
 macro_rules! roster {
     ($node:ident) => {
-        Roster {
+        crate::presence::Roster {
             presences: &$node.presences,
             policy: $node.access.policy(access_context!($node)),
             registry: &$node.registry,
             links: &$node.links,
             phase: $node.phase,
+        }
+    };
+}
+
+/// The [authors](pubsub::Authors) of messages on topics in a scope.
+macro_rules! authors {
+    ($node:ident, $scope:expr, $now:ident) => {
+        crate::pubsub::Authors {
+            times: $node.times($now),
+            roster: roster!($node),
+            store: &$node.replicas[$scope as usize].store,
         }
     };
 }
@@ -74,6 +88,47 @@ impl Node {
             roster: roster!(self),
         };
         (&mut self.version, context)
+    }
+
+    pub(super) fn mailbox_context<'a>(
+        &'a mut self,
+        now: Now,
+        sink: &'a mut dyn Sink,
+    ) -> (&'a mut Mailbox, mailbox::Context<'a>) {
+        let stored_incarnation = self.incarnation_for_disk();
+        let context = mailbox::Context {
+            now: now.mono,
+            times: self.times(now),
+            latest_stamp: self.writer.clock.last(),
+            incarnation: self.writer_incarnation(),
+            shown_phase: self.shown_phase(),
+            roster: roster!(self),
+            version: &self.version,
+            joining: self.joining(),
+            is_catching_up: self.replicas[0].gossip.is_catching_up(),
+            is_behind: self.behind(now).is_some(),
+            send_budget: &mut self.send_budget,
+            disk: Disk { queue: &mut self.writer.disk, incarnation: stored_incarnation },
+            sink,
+        };
+        (&mut self.mailbox, context)
+    }
+
+    pub(super) fn pubsub_context<'a>(
+        &'a mut self,
+        scope: Scope,
+        now: Now,
+        sink: &'a mut dyn Sink,
+    ) -> (&'a mut PubSub, pubsub::Context<'a>) {
+        let context = pubsub::Context {
+            now,
+            scope,
+            authors: authors!(self, scope, now),
+            debts: &mut self.debts,
+            rng: &mut self.rng,
+            sink,
+        };
+        (&mut self.pubsub[scope as usize], context)
     }
 
     pub(super) fn gossip_context<'a, S: Sink + ?Sized>(

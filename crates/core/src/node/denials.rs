@@ -75,7 +75,7 @@ impl Node {
             return;
         }
         self.store_denial(denial, &revoked, &freezes, sink);
-        self.forget_denied_messages(denial);
+        self.drop_denied_messages(denial);
 
         if !was_void {
             self.make_void(denial, sink);
@@ -202,7 +202,8 @@ impl Node {
         self.restore_archived(now, node, sink);
         self.update_access(now, node, sink);
         if *node != self.id() {
-            self.update_held_mail(node, sink);
+            let (mailbox, mut context) = self.mailbox_context(now, sink);
+            mailbox.on_exclusion_changed(&mut context, node);
         }
     }
 
@@ -290,40 +291,21 @@ impl Node {
             return;
         }
 
-        self.update_held_mail(node, sink);
+        let (mailbox, mut context) = self.mailbox_context(now, sink);
+        mailbox.on_exclusion_changed(&mut context, node);
         if is_frozen {
             self.forget_member(node, Close::Denied, sink);
             self.unlist_if_offline(now, node);
         } else {
             self.member_changed(now, node, sink);
-            if self.is_receiver(node) == Some(true) {
+            let (_, context) = self.mailbox_context(now, sink);
+            if context.is_receiver(node) == Some(true) {
                 sink.connect(*node, true);
             }
         }
 
         self.membership.suspicions_changed();
         self.membership.check_soon(now.mono);
-    }
-
-    /// Holds back, releases or deletes the unread messages of `sender`, whose exclusion may have
-    /// changed.
-    pub(super) fn update_held_mail(&mut self, sender: &NodeId, sink: &mut dyn Sink) {
-        if !self.is_excluded(sender) {
-            return self.release_mail(sender, sink);
-        }
-        self.mail.inbox.hold(sender);
-        if self.store(Scope::Mesh).denial_of(sender).is_some_and(|denial| denial.is_final()) {
-            let on_disk = self.mail.inbox.delete_held(|from, _| from == sender);
-            self.store_mail(on_disk, sink);
-        }
-    }
-
-    /// Holds back the messages on disk whose senders are excluded.
-    pub(super) fn restore_held_mail(&mut self) {
-        let me = self.id();
-        for sender in self.excluded().into_iter().filter(|node| *node != me) {
-            self.mail.inbox.hold(&sender);
-        }
     }
 
     /// Tells the mesh that `node` is gone for good. The caller has made sure that it is not here.
@@ -391,7 +373,7 @@ impl Node {
                 sink.emit(Event::MemberLeft(node));
                 self.membership.suspicions_changed();
             }
-            self.mail_receiver_back(now, &node);
+            self.retry_mail(now, &node);
         }
     }
 
@@ -478,7 +460,8 @@ mod tests {
             let id = MailId { incarnation: Incarnation(1), seq: Seq(seq) };
             let (from_agent, to_agent) = (String::new(), String::new());
             let mail = Mail { id, from_agent, to_agent, time: NOW.wall, payload: "text".into() };
-            self.node.take_mail(NOW, SENDER, &[mail], &mut self.disk);
+            let (mailbox, mut context) = self.node.mailbox_context(NOW, &mut self.disk);
+            mailbox.receive(&mut context, SENDER, &[mail]);
         }
 
         /// Completes the pending writes, but not those that this causes.

@@ -16,24 +16,20 @@ use core::time::Duration;
 
 use bytes::Bytes;
 
-use super::mail::MAIL_DISCOUNT;
-use super::pacer::{topic_scopes, work_of};
 use super::{Node, NodeId, Now, Scope};
 use crate::access::may_prove_admission;
-use crate::admission::Proof;
 use crate::crdt::store::{EntryIx, Known};
 use crate::error::Refused;
 use crate::frame::header::{MAX_AHEAD, MAX_CLOCK_SKEW};
-use crate::frame::{FrameRef, Header, Job, Kind, Slot, Tag, Unverified, Verified};
+use crate::frame::{Header, Job, Kind, Slot, Tag, Unverified, Verified};
 use crate::identity::{Incarnation, PeerIx};
-use crate::mail::Mail;
 use crate::membership::Member;
-use crate::messages::{Close, Input, Lane, Message, Ranges, Sink};
+use crate::messages::{Close, Input, Lane, Message, Sink};
+use crate::pacer::{approximate_len, topic_scopes, work_of};
 use crate::peer_registry::PeerInfo;
 use crate::security::{self, MAX_MESSAGE};
 use crate::telemetry::{Event, Operation};
 use crate::time::{Hlc, Time, WallMs};
-use crate::topics::Span;
 
 /// The maximum number of frames delayed because of their timestamps; at most one per author.
 pub(super) const MAX_DELAYED: usize = 256;
@@ -291,7 +287,7 @@ impl Node {
         incarnation: Incarnation,
         sink: &mut dyn Sink,
     ) {
-        self.forget_messages(author, incarnation);
+        self.drop_messages(author, incarnation);
         if *author == self.id() {
             self.own_key_convicted(scope, incarnation, sink);
         } else if self.store(scope).is_convicted(author) {
@@ -409,7 +405,7 @@ impl Node {
             if self.forget_member(author, Close::Leaving, sink) {
                 sink.emit(Event::MemberLeft(*author));
             }
-            return self.mail_receiver_back(now, author);
+            return self.retry_mail(now, author);
         }
 
         // The links of a retired node stay open until it has learned of its retirement.
@@ -434,8 +430,8 @@ impl Node {
         }
         self.assign_role(now, peer, sink);
         self.region_known(now, peer, sink);
-        self.mail_receiver_back(now, author);
-        self.ask_for_mail_status(author, sink);
+        self.retry_mail(now, author);
+        self.mailbox.ask_for_status(&self.roster(), author, sink);
         if is_new {
             sink.emit(Event::MemberJoined(*author));
             self.membership.check_soon(now.mono);
@@ -488,7 +484,8 @@ impl Node {
 
         if let Some(scope) = self.settings.topics_of(fields.scope) {
             if lane == Lane::Bulk && message.tag() == Tag::Frame {
-                self.on_repair_frame(now, via, scope, message.bytes().len(), sink);
+                let (pubsub, mut context) = self.pubsub_context(scope, now, sink);
+                pubsub.on_repair_frame(&mut context, via, message.bytes().len());
             }
             return self.on_duplicate_delta(now, via, lane, scope, &fields.author, sink);
         }
@@ -614,21 +611,6 @@ impl Node {
         for (peer, reputation) in restored {
             self.reputation_changed(peer, reputation);
         }
-    }
-}
-
-/// The bytes that a control message counts against the rate limit.
-pub(super) fn approximate_len(message: &Message) -> usize {
-    match message {
-        Message::Have(_, refs) | Message::Want(_, refs) => refs.len() * size_of::<FrameRef>(),
-        Message::Missing(_, spans) => spans.len() * size_of::<Span>(),
-        Message::Ranges(ranges) => ranges.ranges.len() * (Ranges::MAX_LEN / Ranges::MAX_RANGES),
-        Message::Proofs(proofs) => proofs.iter().map(Proof::wire_len).sum(),
-        Message::Mail(batch) => {
-            batch.iter().map(Mail::wire_len).sum::<usize>() / MAIL_DISCOUNT as usize
-        }
-        Message::Report(report) => report.wire_len(),
-        _ => 64,
     }
 }
 

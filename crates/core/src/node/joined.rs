@@ -1,7 +1,7 @@
 //! Convergence: whether a node agrees with its peers, and whether a node that has just started has
 //! caught up with its mesh.
 
-use super::{Node, Now, Phase, Replica, Scope};
+use super::{Node, NodeId, Now, Phase, Replica, Scope};
 use crate::frame::Slot;
 use crate::gossip::Behind;
 use crate::identity::PeerIx;
@@ -45,6 +45,36 @@ impl Node {
     #[must_use]
     pub const fn is_recovering(&self) -> bool {
         self.recovery.is_some()
+    }
+
+    /// The number of application records of `author` that this node holds in `scope`, and a
+    /// fingerprint that is equal on two nodes if they hold the same ones. O(records of `author`).
+    #[must_use]
+    pub fn holdings(&self, scope: Scope, author: &NodeId) -> (usize, [u8; 32]) {
+        let store = self.store(scope);
+        let records = store.entries_by(author).into_iter().filter_map(|ix| store.live_record(ix));
+        let (mut count, mut sum) = (0, [0; 32]);
+        for live in records {
+            let slot = live.record.head.slot;
+            count += usize::from(slot.0 >= Slot::FIRST_SPARE.start);
+            if slot.0 >= Slot::FIRST_SPARE.start || slot == Slot::RETIRED {
+                for (sum, byte) in sum.iter_mut().zip(live.id) {
+                    *sum ^= byte;
+                }
+            }
+        }
+        (count, sum)
+    }
+
+    /// Sends the root of each scope to `node`, so that the two repair what differs now.
+    pub fn compare_with(&mut self, now: Now, node: &NodeId, sink: &mut impl Sink) {
+        let Some(peer) = self.peer(node) else { return };
+        for scope in Scope::ALL {
+            if self.links.in_scope_mut(peer, scope).is_some() {
+                let (gossip, mut context) = self.gossip_context(scope, now, sink);
+                gossip.send_root(&mut context, peer);
+            }
+        }
     }
 
     /// Starts a session with `peer`, unless one runs or the limits on sessions forbid it.

@@ -81,7 +81,7 @@ impl Node {
             sink.disconnect(peer, Close::Full);
             return;
         }
-        let is_chosen = dialled && (asked_for || !self.was_dialled_for_mail(&node));
+        let is_chosen = dialled && (asked_for || !self.mailbox.has_dialled(&node));
         let mut link = Link::new(peer, is_chosen);
         link.note_use(now.mono);
         self.changed_peers.push(peer);
@@ -100,9 +100,10 @@ impl Node {
             // The hello of QUIC may contain an older digest, and that of TCP contains none.
             gossip.send_root(&mut context, peer);
         }
-        self.compare_topics(now, Scope::Mesh, &[peer], false, sink);
+        self.compare_topics(now, Scope::Mesh, &[peer], sink);
         self.region_known(now, peer, sink);
-        self.mail_link_up(now, &node, sink);
+        let (mailbox, mut context) = self.mailbox_context(now, sink);
+        mailbox.on_link_up(&mut context, &node);
         self.send_unreturned(&node, sink);
         self.send_returning_record(peer, sink);
         if self.recovery.is_some() {
@@ -130,7 +131,8 @@ impl Node {
         }
         let (gossip, mut context) = self.gossip_context(Scope::Mesh, now, sink);
         gossip.send_root(&mut context, peer);
-        self.mail_link_up(now, node, sink);
+        let (mailbox, mut context) = self.mailbox_context(now, sink);
+        mailbox.on_link_up(&mut context, node);
     }
 
     pub(super) fn has_retired_link(&self, peer: PeerIx) -> bool {
@@ -220,7 +222,7 @@ impl Node {
         if why == Close::Leaving {
             self.keep_messages_of_departed(node);
         } else {
-            self.forget_messages(node, Incarnation(u64::MAX));
+            self.drop_messages(node, Incarnation(u64::MAX));
         }
         self.registry.forget(node)
     }
@@ -295,7 +297,7 @@ impl Node {
             if has_spoken || !context.store.is_empty() {
                 gossip.send_root(&mut context, peer);
             }
-            self.compare_topics(now, Scope::Region, &[peer], false, sink);
+            self.compare_topics(now, Scope::Region, &[peer], sink);
         }
     }
 

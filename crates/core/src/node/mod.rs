@@ -35,16 +35,13 @@ mod erasing;
 mod filters;
 mod forgetting;
 mod frames;
-mod handover;
 mod intake;
 mod joined;
 mod links;
 mod mail;
-mod pacer;
 mod pacing;
 mod presence;
 mod publisher;
-mod reading;
 mod recovery;
 mod regional;
 mod requests;
@@ -54,19 +51,15 @@ mod retention;
 mod rollback;
 #[cfg(test)]
 mod rollback_tests;
-mod saved_topics;
-mod send_budget;
 mod slot_limits;
 mod slots;
 mod status;
 mod summaries;
 mod tidy;
-mod topic_repair;
 mod topics;
 mod topology;
 mod tuning;
 mod twin;
-mod undeliverable;
 mod writer;
 
 use std::net::SocketAddr;
@@ -83,20 +76,22 @@ use crate::gossip::{Filter, Gossip};
 use crate::hierarchy::Hierarchy;
 use crate::identity::{Incarnation, NodeId, PeerIx, Scope, ScopeId, Signer};
 use crate::links::Links;
+use crate::mailbox::{self, Mailbox};
 use crate::membership::Membership;
 pub use crate::mesh_version::Contacts;
 use crate::mesh_version::MeshVersion;
 use crate::messages::{Close, Input, Message, Sink};
+use crate::pacer::{Pacer, SendBudget};
 use crate::peer_registry::{Directory, PeerRegistry};
 pub use crate::phase::Phase;
 pub use crate::presence::EPHEMERAL_SILENCE;
 use crate::presence::Presences;
+use crate::pubsub::PubSub;
 use crate::rng::Rng;
 use crate::security::{Accounts, Debts};
 use crate::telemetry::Counters;
 use crate::time::{Now, Time, WallMs};
 use crate::timekeeping::Timekeeping;
-use crate::topics::Topics;
 use crate::topology::Topology;
 pub use archive::RETENTION;
 pub use dropped::DroppedRecords;
@@ -104,11 +99,8 @@ pub use frames::Mark;
 use frames::{NextFrame, Outgoing, Request};
 pub use intake::Checked;
 use intake::Delayed;
-use mail::Mailbox;
-use pacer::Pacer;
 use recovery::Recovery;
 pub use rollback::Rollback;
-use send_budget::SendBudget;
 pub use slots::SlotUse;
 pub use status::{Standing, Status};
 pub use topology::{PeerDistance, TopologyStatus};
@@ -156,7 +148,8 @@ pub struct Node {
     /// See [`Node::cap_links`].
     link_cap: usize,
     recovery: Option<Box<Recovery>>,
-    mail: Mailbox,
+    mailbox: Mailbox,
+    pubsub: [PubSub; 2],
     hierarchy: Hierarchy,
     /// The latest timestamp among the records of others that were on disk at the start.
     disk_time: WallMs,
@@ -188,13 +181,11 @@ pub struct Node {
     dropped: Option<Box<DroppedRecords>>,
 }
 
-/// Everything that a node has for one scope: the records and topic messages, their gossip, and its
-/// own writes.
+/// Everything that a node has for one scope: the records, their gossip, and its own writes.
 struct Replica {
     store: Store,
     gossip: Gossip,
     writer: ScopeWriter,
-    topics: Topics,
     /// The next frame of this node's topic messages.
     publisher: NextFrame,
 }
@@ -247,7 +238,7 @@ impl Node {
         node.open_gaps(restored.incarnation.is_some());
         node.restore_times(now);
         node.restore_presence(now);
-        node.restore_held_mail();
+        node.mailbox.hold_restored(&node.access.policy(access_context!(node)));
         node.sweep_erased(now, &mut |_, _, _| ());
         node.expire_archive(now);
         node
@@ -283,7 +274,6 @@ impl Node {
                 store: Store::new(Arc::clone(&settings), id, hash_seed),
                 gossip: Gossip::new(scope, &settings, &mut rng, now),
                 writer: ScopeWriter::start(id, incarnation),
-                topics: Topics::default(),
                 publisher: NextFrame::start(id.topics(), incarnation),
             }
         });
@@ -302,7 +292,8 @@ impl Node {
             changed_peers: Vec::new(),
             link_cap: usize::MAX,
             recovery: None,
-            mail: Mailbox::default(),
+            mailbox: Mailbox::default(),
+            pubsub: Default::default(),
             hierarchy: Hierarchy::default(),
             disk_time: WallMs(0),
             refetch_until: Time::NEVER,
@@ -371,11 +362,13 @@ impl Node {
             }
             Input::Send(id, draft) => self.on_send(now, id, draft, sink),
             Input::Read(id, agent, up_to) => {
-                self.on_mail_read(now, id, agent, &(Default::default()..=up_to), sink);
+                let (mailbox, mut context) = self.mailbox_context(now, sink);
+                mailbox.remove(&mut context, id, agent, &(Default::default()..=up_to));
             }
             Input::Persisted(id, result) => {
                 self.on_persisted(now, id, &result, sink);
-                self.mail_persisted(now, id, result.is_ok(), sink);
+                let (mailbox, mut context) = self.mailbox_context(now, sink);
+                mailbox.on_persisted(&mut context, id, result.is_ok());
                 self.sign_after_commit(now, sink);
             }
             Input::Congested(..) => {
@@ -440,13 +433,12 @@ impl Node {
                 let (membership, mut context) = self.membership_context(now, sink);
                 membership.on_message(&mut context, via, message);
             }
-            Message::Call(call) if mail::is_progress(call) => {
-                self.on_mail_progress(now, via, call, sink);
+            Message::Call(call) if mailbox::is_progress(call) => {
+                self.on_mail(now, via, message, sink);
             }
             Message::Call(call) => self.on_call(via, call, sink),
             Message::Report(_) | Message::ReportHeld(..) => self.on_report(now, via, message, sink),
-            Message::Mail(batch) => self.on_mail(now, via, batch, sink),
-            Message::MailStatus(status) => self.on_mail_status(now, via, status, sink),
+            Message::Mail(_) | Message::MailStatus(_) => self.on_mail(now, via, message, sink),
             _ => self.on_refused(now, via, Refused::Malformed, sink),
         }
     }
@@ -523,10 +515,11 @@ impl Node {
         let others = self
             .replicas
             .iter()
-            .map(|replica| replica.gossip.next_timeout().min(replica.topics.next_timeout()));
+            .map(|replica| replica.gossip.next_timeout())
+            .chain(self.pubsub.iter().map(PubSub::next_timeout));
         let some = delayed.chain(slots).chain(recovery).chain(start).chain([self.restore_at]);
         let all =
-            some.chain(others).chain([self.next_signing(), self.mail.next_timeout(self.phase)]);
+            some.chain(others).chain([self.next_signing(), self.mailbox.next_timeout(self.phase)]);
         all.chain(self.hierarchy.next_timeout()).fold(self.membership.next_timeout(), Time::min)
     }
 
@@ -548,7 +541,7 @@ impl Node {
             self.topics_timeout(now, scope, sink);
             let (gossip, mut context) = self.gossip_context(scope, now, sink);
             let compared = gossip.on_timeout(&mut context);
-            self.compare_topics(now, scope, &compared, false, sink);
+            self.compare_topics(now, scope, &compared, sink);
             self.filter_timeout(now, scope, sink);
         }
         self.rebalance(now, sink);

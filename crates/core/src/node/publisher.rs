@@ -5,7 +5,7 @@ use bytes::Bytes;
 
 use super::frames::{Origin, Unsigned};
 use super::writer::check_stamp;
-use super::{Node, Now, Replica, Restored, Scope};
+use super::{Node, Now, Restored, Scope};
 use crate::crdt::Key;
 use crate::crdt::op::MAX_VALUE;
 use crate::error::WriteError;
@@ -46,6 +46,7 @@ impl Node {
         if len > MAX_VALUE {
             return Err(WriteError::TooLarge { len, max: MAX_VALUE });
         }
+
         self.check_clock(now)?;
         // Peers would refuse the message, and unlike a value it is never signed again.
         if let Some(ahead) = self.stamps_ahead(now)
@@ -53,11 +54,13 @@ impl Node {
         {
             return Err(slow_clock_error(ahead));
         }
+
         let wall = self.mesh_time(now);
         let mut clock = self.writer.clock.clone();
         let hlc = clock.stamp(wall, Hlc(0));
         check_stamp(hlc, self.writer.clock.last(), wall, self.membership.clock_lead(now))?;
         self.writer.clock = clock;
+
         let log = &mut self.replicas[scope as usize].publisher;
         let bytes = topics::encode(
             topic.as_bytes(),
@@ -74,11 +77,10 @@ impl Node {
 
     /// Signs the next frame of messages, delivers it to the subscribers here, and sends it.
     pub(super) fn sign_messages(&mut self, now: Now, scope: Scope, sink: &mut dyn Sink) {
-        let Replica { publisher, topics, .. } = &mut self.replicas[scope as usize];
+        let publisher = &mut self.replicas[scope as usize].publisher;
         let (frame, _) = publisher.sign(&self.settings, &*self.signer);
-        let mut deliveries = Vec::new();
-        topics.add_own(now.mono, &frame, &mut deliveries);
-        deliveries.iter().for_each(|delivery| sink.deliver(scope, delivery));
+        self.pubsub[scope as usize].add_own(now.mono, scope, &frame, sink);
+
         self.charge_own(now, scope, &frame, sink);
         let (gossip, mut context) = self.gossip_context(scope, now, sink);
         gossip.compare_soon(&mut context);

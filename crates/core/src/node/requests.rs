@@ -8,7 +8,7 @@ use crate::frame::{Kind, RecordHead, Slot};
 use crate::identity::PeerIx;
 use crate::messages::sink::Caller;
 use crate::messages::{Call, Lane, Message, Sink};
-use crate::security::tokens_for;
+use crate::pacer::{CALL_DISCOUNT, CALLS_PER_TOKEN, DISCOUNT_VERSION, price_of_call};
 use crate::time::Hlc;
 
 /// A link is not replaced for this long after this node sent a request over it. Answers do not
@@ -16,15 +16,6 @@ use crate::time::Hlc;
 const IN_USE: Duration = Duration::from_secs(60);
 /// Longer requests and answers use the bulk lane, because they would fill the control lane.
 const MAX_URGENT: usize = 4_096;
-/// This many short requests or answers cost one token, because they have no signature to verify.
-const CALLS_PER_TOKEN: u32 = 5;
-/// From protocol version 3 on, a node divides the cost of requests and answers by this (ADR 0101).
-pub(super) const CALL_DISCOUNT: u32 = 16;
-
-/// The cost of a request or answer of `len` bytes at a peer with this rate limit and no discount.
-pub(super) fn price_of_call(len: usize, rate_limit: u32) -> Duration {
-    tokens_for(len * CALLS_PER_TOKEN as usize, rate_limit * CALLS_PER_TOKEN)
-}
 
 /// Whether `message` is an answer that its sender charges to the node that has asked.
 pub(super) const fn is_long_answer(message: &Message) -> bool {
@@ -62,11 +53,7 @@ impl Node {
     /// The number by which `peer` divides [`Node::price_of_call`].
     #[must_use]
     pub fn call_discount(&self, peer: &NodeId) -> u32 {
-        if self.gives_discounts(peer) { CALL_DISCOUNT } else { 1 }
-    }
-
-    pub(super) fn gives_discounts(&self, peer: &NodeId) -> bool {
-        self.roster().reads_version(peer, 3)
+        if self.roster().reads_version(peer, DISCOUNT_VERSION) { CALL_DISCOUNT } else { 1 }
     }
 
     /// The cost of a request or answer of `len` bytes, as time of the rate limit that a peer with
@@ -79,13 +66,13 @@ impl Node {
     /// Charges a sent request or answer of `len` bytes to the send budget, which frames and direct
     /// messages share.
     pub fn count_call(&mut self, now: Now, len: usize) {
-        self.spend_time(now, self.price_of_call(len));
+        self.send_budget.spend_time(now.mono, self.price_of_call(len));
     }
 
     /// Like [`Node::count_call`], with the discount of the peer `to`. Returns the cost.
     pub fn count_call_to(&mut self, now: Now, to: &NodeId, len: usize) -> Duration {
         let cost = self.price_of_call(len) / self.call_discount(to);
-        self.spend_time(now, cost);
+        self.send_budget.spend_time(now.mono, cost);
         cost
     }
 

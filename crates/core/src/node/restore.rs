@@ -29,7 +29,10 @@ impl Node {
     /// are skipped.
     pub(super) fn restore_own(&mut self, now: Now, bytes: &Bytes) {
         if Entry::is_entry(bytes) || Marks::is_entry(bytes) || Holes::is_entry(bytes) {
-            return self.restore_mail(now, bytes);
+            if let Err(why) = self.mailbox.restore(now.mono, bytes) {
+                self.counters.refuse(why);
+            }
+            return;
         }
         if let Ok(Message::Denial(denial)) = Message::decode(bytes) {
             self.replicas[0].store.deny(&denial, &mut |_, _| ());

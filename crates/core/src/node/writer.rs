@@ -10,7 +10,6 @@
 //! Each scope has its own [`ScopeWriter`]. A write also sees the records that are not signed yet.
 
 use core::time::Duration;
-use std::collections::VecDeque;
 
 use bytes::Bytes;
 
@@ -26,6 +25,7 @@ use crate::config::Mode;
 use crate::crdt::store::EntryIx;
 use crate::crdt::value::Subject;
 use crate::crdt::{Clock, Key, LiveRecord, key_of};
+use crate::disk::{Disk, DiskQueue};
 use crate::error::{StoreFault, WriteError};
 use crate::frame::header::MAX_AHEAD;
 use crate::frame::{
@@ -55,9 +55,7 @@ pub(super) struct ScopeWriter {
 /// The writer state that all scopes share: the clock, and the writes that wait for the disk.
 pub(super) struct Writer {
     pub(super) clock: Clock,
-    /// Batches that are being written to disk, oldest first.
-    storing: VecDeque<Storing>,
-    next_persist: u64,
+    pub(super) disk: DiskQueue,
     /// Whether the disk has refused the last batch.
     pub(super) has_disk_failed: bool,
     /// Whether the incarnation is being written to disk.
@@ -76,11 +74,6 @@ pub(super) struct Writer {
     /// `None` at the first start, and after a recovery.
     pub(super) gaps: Option<Box<Gaps>>,
     pub(super) unreturned: Option<Box<Unreturned>>,
-}
-
-struct Storing {
-    id: PersistId,
-    writes: Vec<(WriteId, Receipt)>,
 }
 
 impl ScopeWriter {
@@ -197,8 +190,7 @@ impl Writer {
     pub(super) fn new(now: Time) -> Self {
         Writer {
             clock: Clock::default(),
-            storing: VecDeque::new(),
-            next_persist: 0,
+            disk: DiskQueue::default(),
             has_disk_failed: false,
             incarnation_sent: false,
             send_incarnation_at: Time::ZERO,
@@ -236,29 +228,6 @@ impl Writer {
         (began_meanwhile || stamp.wall().0 > since)
             && stamp.ahead_of(now.wall) <= MAX_AHEAD
             && !up.is_zero()
-    }
-
-    /// The number of writes that wait for the disk.
-    pub(super) fn storing(&self) -> usize {
-        self.storing.iter().map(|batch| batch.writes.len()).sum()
-    }
-
-    pub(super) fn is_disk_idle(&self) -> bool {
-        self.storing.is_empty()
-    }
-
-    /// Registers a batch that is being written to disk; `writes` are acknowledged when it is
-    /// stored.
-    fn store(&mut self, writes: Vec<(WriteId, Receipt)>) -> PersistId {
-        self.next_persist += 1;
-        let id = PersistId(self.next_persist);
-        match self.storing.back_mut() {
-            // A peer can cause many batches without writes while the disk stalls, so these are
-            // joined.
-            Some(last) if last.writes.is_empty() && writes.is_empty() => last.id = id,
-            _ => self.storing.push_back(Storing { id, writes }),
-        }
-        id
     }
 }
 
@@ -425,6 +394,15 @@ impl Node {
         stored
     }
 
+    /// The incarnation that each batch stores: none while the node lacks its own records.
+    pub(super) fn incarnation_for_disk(&self) -> Option<Incarnation> {
+        (!self.lacks_own_records()).then_some(self.writer_incarnation())
+    }
+
+    fn disk(&mut self) -> Disk<'_> {
+        Disk { incarnation: self.incarnation_for_disk(), queue: &mut self.writer.disk }
+    }
+
     /// Writes a batch to disk; `writes` are acknowledged when it is stored.
     pub(super) fn persist(
         &mut self,
@@ -432,10 +410,7 @@ impl Node {
         records: Vec<Stored>,
         sink: &mut dyn Sink,
     ) -> PersistId {
-        let batch = self.next_batch(writes, records, sink);
-        let id = batch.id;
-        sink.persist(batch);
-        id
+        self.disk().persist(writes, records, sink)
     }
 
     /// Makes the batch that has to be given to `sink` next.
@@ -445,10 +420,7 @@ impl Node {
         records: Vec<Stored>,
         sink: &mut dyn Sink,
     ) -> Persist {
-        sink.storing(&writes);
-        let id = self.writer.store(writes);
-        let incarnation = (!self.lacks_own_records()).then_some(self.writer_incarnation());
-        Persist { id, incarnation, records }
+        self.disk().next_batch(writes, records, sink)
     }
 
     pub(super) fn on_persisted(
@@ -459,15 +431,9 @@ impl Node {
         sink: &mut dyn Sink,
     ) {
         self.writer.has_disk_failed = result.is_err();
-        while self.writer.storing.front().is_some_and(|s| s.id <= id) {
-            let Some(stored) = self.writer.storing.pop_front() else { break };
-            for (write, receipt) in stored.writes {
-                let outcome = result.clone().map(|()| receipt).map_err(WriteError::NotStored);
-                sink.done(write, outcome);
-            }
-        }
+        self.writer.disk.on_persisted(id, result, sink);
         let started = self.writer.incarnation_sent && self.phase == Phase::Starting;
-        if !started || !self.writer.storing.is_empty() {
+        if !started || !self.writer.disk.is_idle() {
             return;
         }
         if result.is_err() {
@@ -587,6 +553,6 @@ pub(super) mod tests {
             node.handle(now, Input::Verified(via, Lane::Bulk, &frame), &mut disk);
         }
         assert_eq!(disk.0.len(), 300);
-        assert_eq!(node.writer.storing.len(), 1);
+        assert_eq!(node.writer.disk.len(), 1);
     }
 }

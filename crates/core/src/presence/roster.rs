@@ -162,6 +162,12 @@ impl Roster<'_> {
         Some(self.policy.store.record(node, Slot::MEMBER)?.record.head.hlc.wall())
     }
 
+    /// Whether the last frame of `author` deletes all that it wrote before.
+    pub(crate) fn has_purged(&self, author: &NodeId) -> bool {
+        let last = self.policy.store.head(author).map(|head| &head.fields);
+        last.is_some_and(|last| last.seq_lo.0 > 0 && last.floor == (last.incarnation, last.seq_lo))
+    }
+
     /// Whether `node` is an ephemeral member whose record is too old.
     pub(crate) fn has_lapsed(&self, times: Times, node: &NodeId) -> bool {
         if !self.has_record_as_old_as(times, node, EPHEMERAL_SILENCE) {

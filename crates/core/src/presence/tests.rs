@@ -5,13 +5,18 @@ use std::sync::Arc;
 use super::*;
 use crate::access::{self, AccessControl};
 use crate::config::{Config, Settings};
-use crate::crdt::Store;
+use crate::crdt::{Store, ValueKind};
+use crate::error::WriteError;
 use crate::frame::{Chain, Kind, RecordHead, Slot, sign_frame};
-use crate::identity::{Incarnation, Keypair, ScopeId, Signer as _};
+use crate::identity::{Incarnation, Keypair, Scope, ScopeId, Signer as _};
 use crate::links::Link;
 use crate::membership::{Announced, Member};
+use crate::messages::sink::{PersistId, WriteId};
+use crate::messages::{Close, Lane, Message, Persist, Receipt, Sink};
 use crate::peer_registry::PeerInfo;
+use crate::telemetry::Event;
 use crate::time::Hlc;
+use crate::topics::Delivery;
 
 const AT: WallMs = WallMs(1_000_000_000);
 pub(crate) const TIMES: Times = Times { mesh: AT, stamping: AT, verified: AT };
@@ -70,7 +75,6 @@ impl Mesh {
     }
 
     /// Adds a member that reads the newest version, and a link with it.
-    #[allow(dead_code, reason = "for the tests of other parts")]
     pub(crate) fn add_linked(&mut self, secret: u8) -> PeerIx {
         let peer = self.add(secret, &Announced::new(1));
         self.links.add(Link::new(peer, false));
@@ -87,6 +91,37 @@ impl Mesh {
             phase: Phase::Ready,
         }
     }
+}
+
+/// The effects of a part.
+#[derive(Default)]
+pub(crate) struct Effects {
+    pub(crate) sent: Vec<Message>,
+    pub(crate) persisted: Vec<PersistId>,
+    pub(crate) refused: Vec<(WriteId, WriteError)>,
+    pub(crate) dialled: Vec<NodeId>,
+    pub(crate) delivered: usize,
+}
+
+impl Sink for Effects {
+    fn send(&mut self, _: &[PeerIx], _: Lane, message: &Message) {
+        self.sent.push(message.clone());
+    }
+    fn persist(&mut self, batch: Persist) {
+        self.persisted.push(batch.id);
+    }
+    fn done(&mut self, id: WriteId, result: Result<Receipt, WriteError>) {
+        self.refused.extend(result.err().map(|why| (id, why)));
+    }
+    fn connect(&mut self, node: NodeId, _: bool) {
+        self.dialled.push(node);
+    }
+    fn deliver(&mut self, _: Scope, _: &Delivery) {
+        self.delivered += 1;
+    }
+    fn changed(&mut self, _: Scope, _: ValueKind, _: &[u8]) {}
+    fn disconnect(&mut self, _: PeerIx, _: Close) {}
+    fn emit(&mut self, _: Event) {}
 }
 
 #[test]

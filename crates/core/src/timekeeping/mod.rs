@@ -96,7 +96,6 @@ pub(crate) struct Times {
     /// See [`Timekeeping::stamping_time`].
     pub(crate) stamping: WallMs,
     /// See [`Timekeeping::verified_time`].
-    #[allow(dead_code, reason = "for the contexts of other parts")]
     pub(crate) verified: WallMs,
 }
 

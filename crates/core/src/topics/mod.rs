@@ -283,11 +283,11 @@ impl Topics {
 
     /// Drops everything that `author` published up to the incarnation `up_to`.
     pub fn forget(&mut self, author: &NodeId, up_to: Incarnation) {
-        self.forget_range(author, &(Incarnation(0)..=up_to));
+        self.drop_range(author, &(Incarnation(0)..=up_to));
     }
 
     /// Drops everything that `author` published in these incarnations.
-    pub(crate) fn forget_range(&mut self, author: &NodeId, void: &RangeInclusive<Incarnation>) {
+    pub(crate) fn drop_range(&mut self, author: &NodeId, void: &RangeInclusive<Incarnation>) {
         let kept = self.of(author, *void.start()).map(|log| (*author, log.head.fields.incarnation));
         let keys: Vec<_> = kept.filter(|key| void.contains(&key.1)).collect();
         keys.into_iter().for_each(|key| self.remove(Some(key)));

@@ -27,9 +27,10 @@ const CORE: Crate = Crate {
         &["admission", "frame", "peer_registry"],
         &["crdt", "topology", "topics", "mail", "partition", "summary"],
         &["links", "messages", "security"],
-        &["gossip", "membership", "hierarchy", "timekeeping", "access"],
+        &["gossip", "membership", "hierarchy", "timekeeping", "access", "pacer", "disk"],
         &["presence"],
-        &["mesh_version"],
+        &["mesh_version", "pubsub"],
+        &["mailbox"],
         &["node"],
     ],
     beside: &[

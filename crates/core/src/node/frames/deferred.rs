@@ -53,7 +53,7 @@ impl Node {
     /// Signs and stores the next records without sending them, if only the send budget delays them.
     pub(super) fn defer_writes(&mut self, now: Now, sink: &mut dyn Sink) {
         let debt = self.send_budget.next().since(now.mono);
-        if debt.is_zero() || debt > MAX_DEBT || sink.has_more() || !self.writer.is_disk_idle() {
+        if debt.is_zero() || debt > MAX_DEBT || sink.has_more() || !self.writer.disk.is_idle() {
             return;
         }
 

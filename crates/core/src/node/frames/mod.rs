@@ -197,7 +197,7 @@ impl Node {
     pub fn waiting_writes(&self) -> (usize, usize) {
         let records = self.replicas.iter().flat_map(|replica| &replica.writer.next.records);
         let unsigned = records.filter(|record| record.write.is_some()).count();
-        (self.outgoing.waiting.len() + unsigned + self.writer.storing(), MAX_WAITING)
+        (self.outgoing.waiting.len() + unsigned + self.writer.disk.waiting_writes(), MAX_WAITING)
     }
 
     pub(super) fn on_request(
@@ -311,7 +311,7 @@ impl Node {
 
         // Writes that arrive during a commit share the next frame and the next commit.
         let mut records = self.replicas.iter().flat_map(|replica| &replica.writer.next.records);
-        self.writer.is_disk_idle() && records.any(|record| record.write.is_some())
+        self.writer.disk.is_idle() && records.any(|record| record.write.is_some())
     }
 
     /// The next request, if its frame has room.
@@ -414,7 +414,7 @@ impl Node {
 
         let len = self.work_in_mesh(frame.bytes());
         let price = tokens_for(len, self.settings.rate_limit_per_peer);
-        self.spend_time(now, price);
+        self.send_budget.spend_time(now.mono, price);
 
         // Without links, nobody gets the frame, so there is no rate limit to keep.
         if !self.links.is_empty() {

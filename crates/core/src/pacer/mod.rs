@@ -11,21 +11,28 @@
 //!
 //! The rest of the burst covers messages that the network delays, and then delivers together.
 
+mod budget;
+mod cost;
+mod sink;
+#[cfg(test)]
+mod tests;
+
 use core::time::Duration;
 use std::collections::{BTreeMap, VecDeque};
 
-use super::intake::approximate_len;
-use super::mail::MAIL_DISCOUNT;
-use super::requests::{CALL_DISCOUNT, price_of_call};
-use crate::access::is_for_retired;
-use crate::codec::Reader;
 use crate::config::Settings;
-use crate::frame::{SignedHeader, Tag};
-use crate::identity::{PeerIx, Scope, ScopeId};
+use crate::identity::{PeerIx, ScopeId};
 use crate::messages::{Lane, Message, Sink};
-use crate::security::{BURST, discounted_len, tokens_for};
+use crate::security::{BURST, tokens_for};
 use crate::time::Time;
 use crate::token_bucket::TokenBucket;
+
+pub(crate) use budget::SendBudget;
+pub(crate) use cost::{
+    CALL_DISCOUNT, CALLS_PER_TOKEN, DISCOUNT_VERSION, MAIL_DISCOUNT, approximate_len,
+    price_of_call, topic_scopes, work_of,
+};
+pub(crate) use sink::PacedSink;
 
 const IDLE_DIGEST_BURST: Duration = Duration::from_secs(4);
 const DATA_BURST: Duration = Duration::from_secs(6);
@@ -49,42 +56,25 @@ const EARLY_MESSAGES: u32 = 64;
 
 /// How a peer charges the messages of this node.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) struct RateLimit {
-    pub(super) per_second: u32,
+pub(crate) struct RateLimit {
+    pub(crate) per_second: u32,
     /// Whether requests, answers and direct messages cost less (ADR 0101).
-    pub(super) has_discounts: bool,
+    pub(crate) has_discounts: bool,
     /// Whether the peer was retired, and so gets no content at any rate.
-    pub(super) is_retired: bool,
+    pub(crate) is_retired: bool,
 }
 
-/// The scopes whose frames carry topic messages.
-pub(super) fn topic_scopes(settings: &Settings) -> [ScopeId; 2] {
-    Scope::ALL.map(|scope| settings.scope_id(scope).topics())
-}
-
-/// The bytes that a signed message counts against the rate limit, at both ends of a link.
-pub(super) fn work_of(signed: &[u8], topic_scopes: [ScopeId; 2], has_bulk_discount: bool) -> usize {
-    let len = signed.len();
-    // Up to 4 KiB, all messages cost the same.
-    if len <= 4_096 {
-        return len;
-    }
-
-    let mut reader = Reader::new(&signed[1..]);
-    let Ok(header) = SignedHeader::read(&mut reader) else { return len };
-    // Appending to a log takes less time than a merge.
-    if topic_scopes.contains(&header.fields.scope) {
-        return len / 4;
-    }
-    if !has_bulk_discount {
-        return len;
-    }
-
-    let records = match Tag::of(signed) {
-        Some(Tag::Proof) => reader.u16().unwrap_or(header.fields.count),
-        _ => header.fields.count,
-    };
-    discounted_len(len, usize::from(records))
+/// Whether a retired peer may get `message`. These hold no content, and let a node that does not
+/// send its records by itself hand them over in sessions.
+const fn is_for_retired(message: &Message) -> bool {
+    matches!(
+        message,
+        Message::Digest(_)
+            | Message::Ranges(_)
+            | Message::Want(..)
+            | Message::Heartbeat { .. }
+            | Message::MailStatus(_)
+    )
 }
 
 /// The queues of a link.
@@ -215,7 +205,8 @@ impl Buckets {
     }
 }
 
-pub(super) struct Pacer {
+/// The tokens and the queues of all links.
+pub(crate) struct Pacer {
     /// What is assumed of a peer that is not in `limits`.
     usual: RateLimit,
     limits: BTreeMap<PeerIx, RateLimit>,
@@ -232,7 +223,7 @@ pub(super) struct Pacer {
 }
 
 impl Pacer {
-    pub(super) fn new(settings: &Settings) -> Self {
+    pub(crate) fn new(settings: &Settings) -> Self {
         Pacer {
             usual: RateLimit {
                 per_second: settings.rate_limit_per_peer,
@@ -249,7 +240,7 @@ impl Pacer {
         }
     }
 
-    pub(super) fn set_limit(&mut self, peer: PeerIx, limit: RateLimit, now: Time) {
+    pub(crate) fn set_limit(&mut self, peer: PeerIx, limit: RateLimit, now: Time) {
         if let Some(known) = self.limits.get_mut(&peer) {
             *known = limit;
             return;
@@ -269,7 +260,7 @@ impl Pacer {
         }
     }
 
-    pub(super) fn set_bulk_discount(&mut self, peer: PeerIx, has_discount: bool) {
+    pub(crate) fn set_bulk_discount(&mut self, peer: PeerIx, has_discount: bool) {
         match self.bulk_peers.binary_search(&peer) {
             Err(at) if has_discount => self.bulk_peers.insert(at, peer),
             Ok(at) if !has_discount => _ = self.bulk_peers.remove(at),
@@ -277,12 +268,12 @@ impl Pacer {
         }
     }
 
-    pub(super) fn has_bulk_discount(&self, peer: PeerIx) -> bool {
+    pub(crate) fn has_bulk_discount(&self, peer: PeerIx) -> bool {
         self.bulk_peers.binary_search(&peer).is_ok()
     }
 
     /// Drops what waits for a link that has ended. Its bucket stays, as the peer's account does.
-    pub(super) fn forget(&mut self, peer: PeerIx) {
+    pub(crate) fn remove_link(&mut self, peer: PeerIx) {
         self.limits.remove(&peer);
         self.set_bulk_discount(peer, false);
         self.backlogs.remove(&peer);
@@ -310,7 +301,7 @@ impl Pacer {
     }
 
     /// Charges a message of `peer` that the peer charges to this node.
-    pub(super) fn charge(&mut self, peer: PeerIx, message: &Message, now: Time) {
+    pub(crate) fn charge(&mut self, peer: PeerIx, message: &Message, now: Time) {
         let cost = self.cost(peer, message);
         let bucket = self.buckets.of(peer, now);
         if bucket.has_tokens(now, CONTROL_BURST) {
@@ -319,7 +310,7 @@ impl Pacer {
     }
 
     /// Returns true if `message` may be sent now. Otherwise it is queued or dropped.
-    pub(super) fn admit(&mut self, peer: PeerIx, lane: Lane, message: &Message, now: Time) -> bool {
+    pub(crate) fn admit(&mut self, peer: PeerIx, lane: Lane, message: &Message, now: Time) -> bool {
         let is_retired = self.limits.get(&peer).is_some_and(|limit| limit.is_retired);
         if is_retired && !is_for_retired(message) {
             return false;
@@ -357,7 +348,7 @@ impl Pacer {
     }
 
     /// Sends the queued messages for which there are tokens.
-    pub(super) fn release(&mut self, now: Time, sink: &mut dyn Sink) {
+    pub(crate) fn release(&mut self, now: Time, sink: &mut dyn Sink) {
         if now >= self.next_sweep {
             self.next_sweep = now + SWEEP_INTERVAL;
             self.buckets.0.retain(|(_, bucket)| !bucket.is_full(now));
@@ -383,7 +374,7 @@ impl Pacer {
     }
 
     /// Sends all queued frames, because the node stops.
-    pub(super) fn flush(&mut self, sink: &mut dyn Sink) {
+    pub(crate) fn flush(&mut self, sink: &mut dyn Sink) {
         for (peer, backlog) in &mut self.backlogs {
             while let Some(queued) = backlog.queues[Class::Frames as usize].pop() {
                 sink.send(&[*peer], queued.lane, &queued.message);
@@ -394,7 +385,7 @@ impl Pacer {
     }
 
     /// When to call [`Pacer::release`] next.
-    pub(super) fn next_timeout(&self) -> Option<Time> {
+    pub(crate) fn next_timeout(&self) -> Option<Time> {
         self.backlogs.iter().filter_map(|(peer, backlog)| self.release_time(*peer, backlog)).min()
     }
 
@@ -410,7 +401,7 @@ impl Pacer {
     }
 
     /// The time that the queued frames of the slowest link take; `None` if no frames wait.
-    pub(super) fn frame_delay(&self) -> Option<Duration> {
+    pub(crate) fn frame_delay(&self) -> Option<Duration> {
         let min_rate = self.usual.per_second / MAX_SLOWDOWN;
         let mut longest: Option<Duration> = None;
         for (peer, backlog) in &self.backlogs {
@@ -427,13 +418,13 @@ impl Pacer {
         longest
     }
 
-    pub(super) fn is_congested(&self, peer: PeerIx) -> bool {
+    pub(crate) fn is_congested(&self, peer: PeerIx) -> bool {
         let Some(backlog) = self.backlogs.get(&peer) else { return false };
         let cost: Duration = backlog.queues.iter().map(|queue| queue.cost).sum();
         cost > CONGESTED_AFTER
     }
 
-    pub(super) fn take_dropped(&mut self) -> u32 {
+    pub(crate) fn take_dropped(&mut self) -> u32 {
         core::mem::take(&mut self.dropped)
     }
 }
