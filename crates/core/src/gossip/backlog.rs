@@ -120,7 +120,7 @@ impl Backlog {
         };
     }
 
-    pub(super) fn forget(&mut self, peer: PeerIx) {
+    pub(super) fn remove_peer(&mut self, peer: PeerIx) {
         self.expected.take_if(|(source, _)| *source == peer);
         self.counts.remove(&peer);
     }

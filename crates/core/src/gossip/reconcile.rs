@@ -356,7 +356,7 @@ impl Gossip {
     pub fn forget_session(&mut self, peer: PeerIx) {
         self.sessions.running.retain(|s| s.peer != peer);
         if let Some(backlog) = &mut self.sessions.backlog {
-            backlog.forget(peer);
+            backlog.remove_peer(peer);
         }
     }
 

@@ -123,7 +123,7 @@ impl Sender {
         in_share.min(in_reserve)
     }
 
-    fn has_room(&self, agent: AgentTag, demand: Demand, used: usize) -> bool {
+    fn has_capacity(&self, agent: AgentTag, demand: Demand, used: usize) -> bool {
         self.shortage(agent, demand, used) == 0
     }
 
@@ -168,7 +168,7 @@ impl Sender {
             let agent = AgentTag::of(&mail.to_agent);
             let is_new = mail.id > self.marks.of(agent) && !lagging.contains_key(&agent);
             let is_new = is_new && is_allowed(mail);
-            if is_new && !is_refused && self.has_room(agent, Demand::of(mail), *used) {
+            if is_new && !is_refused && self.has_capacity(agent, Demand::of(mail), *used) {
                 self.full.remove(&agent);
                 self.count(mail);
                 *used += mail.size();
@@ -670,7 +670,7 @@ impl Inbox {
             let Some(sender) = self.senders.get_mut(node) else { return false };
             let mut full = core::mem::take(&mut sender.full);
             let before = full.len();
-            full.retain(|agent, demand| !sender.has_room(*agent, *demand, self.size));
+            full.retain(|agent, demand| !sender.has_capacity(*agent, *demand, self.size));
             self.read.extend((full.len() < before).then_some(*node));
             sender.full = full;
             !sender.full.is_empty()

@@ -4,9 +4,10 @@ use core::time::Duration;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use super::{Node, intake};
+use super::Node;
 use crate::config::Settings;
 use crate::crdt::Store;
+use crate::delayed::MAX_DELAYED;
 use crate::digest::Root;
 use crate::identity::{NodeId, PeerIx, Scope};
 use crate::links::Links;
@@ -126,7 +127,7 @@ impl Node {
     /// The number of frames that wait because of their timestamps, and its limit.
     #[must_use]
     pub fn delayed(&self) -> (usize, usize) {
-        (self.delayed.len(), intake::MAX_DELAYED)
+        (self.delayed.len(), MAX_DELAYED)
     }
 
     /// The counters since the start.

@@ -13,6 +13,7 @@ use crate::messages::Sink;
 use crate::partition::PartitionStatus;
 use crate::presence::{self, Presences, Roster};
 use crate::pubsub::{self, PubSub};
+use crate::reputation::{self, Reputations};
 use crate::time::Now;
 
 /// The [context](crate::access::Context) of access control.
@@ -79,6 +80,20 @@ impl Node {
             rng: &mut self.rng,
         };
         (&mut self.presences, context)
+    }
+
+    pub(super) fn reputation_context(
+        &mut self,
+        now: Now,
+    ) -> (&mut Reputations, reputation::Context<'_>) {
+        let context = reputation::Context {
+            now: now.mono,
+            settings: &self.settings,
+            registry: &mut self.registry,
+            links: &mut self.links,
+            accounts: &mut self.accounts,
+        };
+        (&mut self.reputations, context)
     }
 
     pub(super) fn version_context(&mut self) -> (&mut MeshVersion, mesh_version::Context<'_>) {

@@ -146,13 +146,13 @@ impl Node {
             return self.own_node_denied(denial, sink);
         }
 
-        self.forget_delayed(node);
+        self.delayed.drop_author(node);
 
         // The goodbye of a node that leaves comes after its denial, over the same links.
         let is_banned = for_ever && !denial.is_of_itself();
         if is_banned || self.store(Scope::Mesh).record(node, Slot::MEMBER).is_none() {
             let why = if for_ever { Close::Denied } else { Close::Rotated };
-            if self.forget_member(node, why, sink) && !is_banned {
+            if self.remove_member(node, why, sink) && !is_banned {
                 sink.emit(Event::MemberLeft(*node));
             }
         }
@@ -191,7 +191,7 @@ impl Node {
         let invited = members.filter(|node| self.policy().has_void_pass_from(node, inviter));
 
         for node in Vec::from_iter(invited) {
-            if self.forget_member(&node, Close::Denied, sink) {
+            if self.remove_member(&node, Close::Denied, sink) {
                 sink.emit(Event::MemberLeft(node));
             }
         }
@@ -294,7 +294,7 @@ impl Node {
         let (mailbox, mut context) = self.mailbox_context(now, sink);
         mailbox.on_exclusion_changed(&mut context, node);
         if is_frozen {
-            self.forget_member(node, Close::Denied, sink);
+            self.remove_member(node, Close::Denied, sink);
             self.unlist_if_offline(now, node);
         } else {
             self.member_changed(now, node, sink);
@@ -369,7 +369,7 @@ impl Node {
                     self.end_link(peer, Close::Rotated, sink);
                 }
                 self.member_changed(now, &node, sink);
-            } else if self.forget_member(&node, Close::Rotated, sink) {
+            } else if self.remove_member(&node, Close::Rotated, sink) {
                 sink.emit(Event::MemberLeft(node));
                 self.membership.suspicions_changed();
             }

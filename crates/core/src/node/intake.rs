@@ -10,7 +10,7 @@
 //!
 //! The checks before the signature are ordered by cost; verifying a signature takes about 20
 //! microseconds. A refused message is counted, and lowers the sender's reputation if the sender is
-//! at fault. Reputation recovers with time; at zero the link is closed.
+//! at fault ([`crate::reputation`]).
 
 use core::time::Duration;
 
@@ -19,6 +19,7 @@ use bytes::Bytes;
 use super::{Node, NodeId, Now, Scope};
 use crate::access::may_prove_admission;
 use crate::crdt::store::{EntryIx, Known};
+use crate::delayed::Delayed;
 use crate::error::Refused;
 use crate::frame::header::{MAX_AHEAD, MAX_CLOCK_SKEW};
 use crate::frame::{Header, Job, Kind, Slot, Tag, Unverified, Verified};
@@ -27,16 +28,9 @@ use crate::membership::Member;
 use crate::messages::{Close, Input, Lane, Message, Sink};
 use crate::pacer::{approximate_len, topic_scopes, work_of};
 use crate::peer_registry::PeerInfo;
-use crate::security::{self, MAX_MESSAGE};
+use crate::security::MAX_MESSAGE;
 use crate::telemetry::{Event, Operation};
-use crate::time::{Hlc, Time, WallMs};
-
-/// The maximum number of frames delayed because of their timestamps; at most one per author.
-pub(super) const MAX_DELAYED: usize = 256;
-
-/// Reputations rise by [`RESTORE_STEP`] at this interval, from 0 to 0.75 in ten minutes.
-pub(super) const RESTORE_INTERVAL: Duration = Duration::from_secs(10);
-pub(super) const RESTORE_STEP: f32 = 0.0125;
+use crate::time::{Hlc, WallMs};
 
 /// The result of checking a signed message before its signature.
 #[derive(Clone, Debug)]
@@ -58,14 +52,6 @@ enum Lead {
     Early,
     /// More than 5 s: the frame is refused.
     Future,
-}
-
-/// A frame that waits because of its timestamp.
-pub(super) struct Delayed {
-    pub(super) due: Time,
-    via: PeerIx,
-    lane: Lane,
-    message: Verified,
 }
 
 /// Compares the latest timestamp of a frame with mesh time. Frames of the node itself are always
@@ -169,7 +155,7 @@ impl Node {
         let wall = self.mesh_time(now);
         match lead(fields, &self.id(), wall) {
             Lead::Due => self.merge(now, via, lane, message, sink),
-            Lead::Early if self.may_delay(&fields.author) => {
+            Lead::Early if self.delayed.has_capacity_for(&fields.author) => {
                 let wait = fields.hlc_max.ahead_of(wall).saturating_sub(MAX_CLOCK_SKEW);
                 let message = message.clone();
                 self.delayed.push(Delayed { due: now.mono + wait, via, lane, message });
@@ -179,18 +165,8 @@ impl Node {
         }
     }
 
-    fn may_delay(&self, author: &NodeId) -> bool {
-        self.delayed.len() < MAX_DELAYED
-            && self.delayed.iter().all(|delayed| delayed.message.header().fields.author != *author)
-    }
-
-    pub(super) fn forget_delayed(&mut self, author: &NodeId) {
-        self.delayed.retain(|delayed| delayed.message.header().fields.author != *author);
-    }
-
     pub(super) fn merge_delayed(&mut self, now: Now, sink: &mut dyn Sink) {
-        while let Some(at) = self.delayed.iter().position(|delayed| delayed.due <= now.mono) {
-            let Delayed { via, lane, message, .. } = self.delayed.swap_remove(at);
+        while let Some(Delayed { via, lane, message, .. }) = self.delayed.pop_due(now.mono) {
             self.merge(now, via, lane, &message, sink);
         }
     }
@@ -291,7 +267,7 @@ impl Node {
         if *author == self.id() {
             self.own_key_convicted(scope, incarnation, sink);
         } else if self.store(scope).is_convicted(author) {
-            self.forget_member(author, Close::Denied, sink);
+            self.remove_member(author, Close::Denied, sink);
         }
 
         // The member record with the proof may be gone.
@@ -402,7 +378,7 @@ impl Node {
         }
 
         if member.left {
-            if self.forget_member(author, Close::Leaving, sink) {
+            if self.remove_member(author, Close::Leaving, sink) {
                 sink.emit(Event::MemberLeft(*author));
             }
             return self.retry_mail(now, author);
@@ -419,7 +395,7 @@ impl Node {
 
         let Some((peer, is_new)) = self.list_member(now, author) else {
             // The member may have moved to a region that its pass does not allow.
-            if self.forget_member(author, Close::Denied, sink) {
+            if self.remove_member(author, Close::Denied, sink) {
                 sink.emit(Event::MemberLeft(*author));
             }
             return;
@@ -552,28 +528,8 @@ impl Node {
         self.counters.refuse(why);
         sink.emit(Event::Refused(why));
 
-        let blame = security::blame(why);
-        if blame <= 0.0 {
-            return;
-        }
-
-        let before = self.registry.get(via).map_or(1.0, |peer| peer.reputation);
-        let Some(reputation) = self.change_reputation(now, via, -blame) else { return };
-        self.accounts.blame(via, why, before - reputation, now.mono);
-
-        let threshold = self.settings.byzantine_threshold;
-        if before >= threshold
-            && reputation < threshold
-            && let Some(peer) = self.registry.get(via)
-        {
-            sink.emit(Event::Distrusted(peer.id, why));
-        }
-
-        if reputation <= 0.0
-            && let Some(node) = self.registry.get(via).map(|peer| peer.id)
-            && self.links.get(via).is_some()
-        {
-            self.accounts.bar(node, now.mono);
+        let (reputations, mut context) = self.reputation_context(now);
+        if reputations.on_refused(&mut context, via, why, sink) {
             self.end_link(via, Close::Protocol, sink);
         }
     }
@@ -582,35 +538,8 @@ impl Node {
     /// the peer is gone. The tree avoids peers with a low reputation, and reputations rise again
     /// with time.
     pub fn change_reputation(&mut self, now: Now, peer: PeerIx, delta: f32) -> Option<f32> {
-        let reputation = self.registry.update_reputation(peer, delta)?;
-        if reputation < 1.0 {
-            self.restore_at = self.restore_at.min(now.mono + RESTORE_INTERVAL);
-        }
-        self.reputation_changed(peer, reputation);
-        Some(reputation)
-    }
-
-    fn reputation_changed(&mut self, peer: PeerIx, reputation: f32) {
-        if let Some(link) = self.links.get_mut(peer) {
-            link.set_distrusted(reputation < self.settings.byzantine_threshold);
-        }
-    }
-
-    pub(super) fn reputation_timeout(&mut self, now: Now) {
-        if now.mono < self.restore_at {
-            return;
-        }
-
-        let restored = self.registry.restore_reputations(RESTORE_STEP);
-        self.restore_at =
-            if restored.is_empty() { Time::NEVER } else { now.mono + RESTORE_INTERVAL };
-
-        self.accounts.retain_blames(|peer| {
-            self.registry.get(peer).is_some_and(|view| view.reputation < 1.0)
-        });
-        for (peer, reputation) in restored {
-            self.reputation_changed(peer, reputation);
-        }
+        let (reputations, mut context) = self.reputation_context(now);
+        reputations.change(&mut context, peer, delta)
     }
 }
 

@@ -17,6 +17,10 @@ use crate::telemetry::Event;
 /// more peers than links would displace each other before they are served.
 const MIN_IDLE: Duration = Duration::from_secs(2);
 
+fn is_idle(link: &Link, now: Now) -> bool {
+    !link.chosen() && !link.is_in_tree() && now.mono.since(link.used_until) >= MIN_IDLE
+}
+
 impl Node {
     /// Returns the index for a peer with a new link. The caller needs it before
     /// [`Input::LinkUp`](crate::messages::Input::LinkUp), because the node may send on the link
@@ -30,6 +34,7 @@ impl Node {
         if let Some(peer) = self.registry.by_id(&node) {
             return Some(peer);
         }
+
         let info = self.lost_member(&node).unwrap_or_else(|| PeerInfo {
             id: node,
             name: String::new(),
@@ -40,6 +45,7 @@ impl Node {
             incarnation: Incarnation(0),
         });
         let peer = self.registry.register(info, now.mono).ok()?;
+
         if self.registry.get(peer).is_some_and(|view| view.is_member()) {
             let (presences, mut context) = self.presence_context(now);
             presences.count_member(&mut context, peer, &node);
@@ -59,10 +65,10 @@ impl Node {
         let asked_for = self.membership.dial_answered(&node, now.mono);
         let is_seed = dialled && !asked_for;
         let Some(peer) = self.register_peer(now, node, sink) else { return };
-        let convicted = self.replicas.iter().any(|replica| replica.store.is_convicted(&node));
-        if convicted || self.is_denied(&node) || self.is_frozen(&node) {
-            sink.disconnect(peer, Close::Denied);
-            return;
+
+        let is_convicted = self.replicas.iter().any(|replica| replica.store.is_convicted(&node));
+        if is_convicted || self.is_denied(&node) || self.is_frozen(&node) {
+            return sink.disconnect(peer, Close::Denied);
         }
         if self.links.get(peer).is_some() {
             // The peer dialled first.
@@ -72,15 +78,14 @@ impl Node {
             return;
         }
         if self.accounts.barred_for(&node, now.mono).is_some() {
-            sink.disconnect(peer, Close::Protocol);
-            return;
+            return sink.disconnect(peer, Close::Protocol);
         }
-        let gone = matches!(self.phase, Phase::Left | Phase::KeyInUse)
+        let is_gone = matches!(self.phase, Phase::Left | Phase::KeyInUse)
             || (self.phase == Phase::Denied && self.is_retired(&self.id()));
-        if gone || !self.make_room(now, dialled, sink) {
-            sink.disconnect(peer, Close::Full);
-            return;
+        if is_gone || !self.ensure_link_capacity(now, dialled, sink) {
+            return sink.disconnect(peer, Close::Full);
         }
+
         let is_chosen = dialled && (asked_for || !self.mailbox.has_dialled(&node));
         let mut link = Link::new(peer, is_chosen);
         link.note_use(now.mono);
@@ -88,12 +93,29 @@ impl Node {
         if self.is_retired(&node) {
             return self.add_retired_link(now, link, &node, sink);
         }
+
         self.hierarchy.link_up(&node, &mut link, now.mono);
         self.hierarchy.report_soon(&node, now.mono);
         self.links.add(link);
         self.assign_role(now, peer, sink);
         let (membership, mut context) = self.membership_context(now, sink);
         membership.link_up(&mut context, peer);
+
+        self.greet(now, peer, &node, dialled, sink);
+        if self.recovery.is_some() {
+            self.request_own_records(now, peer, node, is_seed, sink);
+        }
+        self.exchange_own_records(now, peer, sink);
+
+        self.membership.check_soon(now.mono);
+        let (membership, mut context) = self.membership_context(now, sink);
+        if let Some(surplus) = membership.surplus(&mut context, Some(peer)) {
+            self.end_link(surplus, Close::Rotated, sink);
+        }
+    }
+
+    /// Sends what a peer has to know at the beginning of a link.
+    fn greet(&mut self, now: Now, peer: PeerIx, node: &NodeId, dialled: bool, sink: &mut dyn Sink) {
         let (gossip, mut context) = self.gossip_context(Scope::Mesh, now, sink);
         gossip.join_tree(&mut context, peer);
         if dialled {
@@ -102,19 +124,12 @@ impl Node {
         }
         self.compare_topics(now, Scope::Mesh, &[peer], sink);
         self.region_known(now, peer, sink);
+
         let (mailbox, mut context) = self.mailbox_context(now, sink);
-        mailbox.on_link_up(&mut context, &node);
-        self.send_unreturned(&node, sink);
+        mailbox.on_link_up(&mut context, node);
+
+        self.send_unreturned(node, sink);
         self.send_returning_record(peer, sink);
-        if self.recovery.is_some() {
-            self.request_own_records(now, peer, node, is_seed, sink);
-        }
-        self.exchange_own_records(now, peer, sink);
-        self.membership.check_soon(now.mono);
-        let (membership, mut context) = self.membership_context(now, sink);
-        if let Some(surplus) = membership.surplus(&mut context, Some(peer)) {
-            self.end_link(surplus, Close::Rotated, sink);
-        }
     }
 
     /// Adds the link with the retired `node`, which learns of its retirement and gets no content.
@@ -166,26 +181,27 @@ impl Node {
         self.link_cap = cap;
     }
 
-    /// Makes room for one more link, if possible, by closing the one that has been idle for the
-    /// longest time. For a link that this node dialled, one is closed in any case, preferably one
-    /// that a peer dialled, so that peers cannot occupy all links and isolate the node.
-    fn make_room(&mut self, now: Now, dialled: bool, sink: &mut dyn Sink) -> bool {
+    /// Returns whether there is capacity for one more link, if need be by closing the one that has
+    /// been idle for the longest time. For a link that this node dialled, one is closed in any
+    /// case, preferably one that a peer dialled, so that peers cannot occupy all links and isolate
+    /// the node.
+    fn ensure_link_capacity(&mut self, now: Now, dialled: bool, sink: &mut dyn Sink) -> bool {
         if self.links.len() < self.link_limit() {
             return true;
         }
-        let is_idle = |link: &Link| {
-            !link.chosen() && !link.is_in_tree() && now.mono.since(link.used_until) >= MIN_IDLE
-        };
-        let may_go = self.links.iter().filter(|link| dialled || is_idle(link));
-        let out = may_go.min_by_key(|link| (link.chosen(), link.is_in_tree(), link.used_until));
-        let Some(out) = out.map(|link| link.peer) else { return false };
-        self.end_link(out, Close::Full, sink);
+
+        let candidates = self.links.iter().filter(|link| dialled || is_idle(link, now));
+        let evicted =
+            candidates.min_by_key(|link| (link.chosen(), link.is_in_tree(), link.used_until));
+        let Some(peer) = evicted.map(|link| link.peer) else { return false };
+
+        self.end_link(peer, Close::Full, sink);
         true
     }
 
     /// Closes a link. The shell reports later that it is down.
     pub(super) fn end_link(&mut self, peer: PeerIx, why: Close, sink: &mut dyn Sink) {
-        self.forget_link(peer);
+        self.remove_link(peer);
         sink.disconnect(peer, why);
     }
 
@@ -195,30 +211,35 @@ impl Node {
         }
     }
 
-    fn forget_link(&mut self, peer: PeerIx) {
+    /// Removes a link from all parts that know of it.
+    fn remove_link(&mut self, peer: PeerIx) {
         for scope in Scope::ALL {
-            if self.links.in_scope_mut(peer, scope).is_some_and(|it| it.eager) {
+            if self.links.in_scope_mut(peer, scope).is_some_and(|link| link.eager) {
                 self.replicas[scope as usize].gossip.lose_branch();
             }
         }
+
         self.links.remove(peer);
         self.changed_peers.push(peer);
         self.registry.link_down(peer);
         self.topology.link_down(peer);
         self.membership.link_down(peer);
-        self.replicas.iter_mut().for_each(|replica| replica.gossip.forget_session(peer));
+        for replica in &mut self.replicas {
+            replica.gossip.forget_session(peer);
+        }
         if let Some(recovery) = &mut self.recovery {
             recovery.forget(peer);
         }
     }
 
     /// Removes a node from the directory and closes its link.
-    pub(super) fn forget_member(&mut self, node: &NodeId, why: Close, sink: &mut dyn Sink) -> bool {
+    pub(super) fn remove_member(&mut self, node: &NodeId, why: Close, sink: &mut dyn Sink) -> bool {
         if let Some(peer) = self.registry.by_id(node)
             && self.links.get(peer).is_some()
         {
             self.end_link(peer, why, sink);
         }
+
         if why == Close::Leaving {
             self.keep_messages_of_departed(node);
         } else {
@@ -270,6 +291,7 @@ impl Node {
         if !is_member || self.is_frozen(node) {
             return None;
         }
+
         let incarnation = live.map_or(Incarnation(1), |live| live.incarnation);
         let Member { name, addresses, region, zone, leads, .. } = member.unwrap_or_default();
         let leads = leads && self.may_lead(node);
@@ -282,23 +304,27 @@ impl Node {
         let Some(view) = self.registry.get(peer).filter(|view| view.is_member()) else {
             return;
         };
-        let here = view.region == self.settings.region;
-        if self.links.get_mut(peer).is_some_and(|link| link.set_in_region(here)) {
-            let (gossip, mut context) = self.gossip_context(Scope::Region, now, sink);
-            // In an active scope the new link would duplicate every frame until it is pruned.
-            if let Some(in_region) = context.links.in_scope_mut(peer, Scope::Region)
-                && gossip.is_active(now.mono)
-            {
-                in_region.eager = false;
-            }
-            // This node ignored what the peer has said about the region so far.
-            let in_mesh = context.links.in_scope_mut(peer, Scope::Mesh);
-            let has_spoken = in_mesh.is_some_and(|link| link.last_root.is_some());
-            if has_spoken || !context.store.is_empty() {
-                gossip.send_root(&mut context, peer);
-            }
-            self.compare_topics(now, Scope::Region, &[peer], sink);
+        let is_here = view.region == self.settings.region;
+        let Some(link) = self.links.get_mut(peer) else { return };
+        if !link.set_in_region(is_here) {
+            return;
         }
+
+        let (gossip, mut context) = self.gossip_context(Scope::Region, now, sink);
+        // In an active scope the new link would duplicate every frame until it is pruned.
+        if let Some(in_region) = context.links.in_scope_mut(peer, Scope::Region)
+            && gossip.is_active(now.mono)
+        {
+            in_region.eager = false;
+        }
+
+        // This node ignored what the peer has said about the region so far.
+        let in_mesh = context.links.in_scope_mut(peer, Scope::Mesh);
+        let has_spoken = in_mesh.is_some_and(|link| link.last_root.is_some());
+        if has_spoken || !context.store.is_empty() {
+            gossip.send_root(&mut context, peer);
+        }
+        self.compare_topics(now, Scope::Region, &[peer], sink);
     }
 
     /// Compares the records with peers soon, because a partition has ended.
@@ -311,9 +337,10 @@ impl Node {
     }
 
     pub(super) fn on_link_down(&mut self, now: Now, peer: PeerIx) {
-        self.forget_link(peer);
-        let stranger = self.registry.get(peer).is_some_and(|p| !p.is_member());
-        if stranger {
+        self.remove_link(peer);
+
+        // A node that is not a member has its index only for the duration of its link.
+        if self.registry.get(peer).is_some_and(|view| !view.is_member()) {
             self.registry.deregister(peer);
         } else if let Some(node) = self.registry.get(peer).map(|peer| peer.id)
             && !self.registry.is_counted(peer)

@@ -16,6 +16,18 @@
 //!
 //! A node holds two replicas, one for the scope of the mesh and one for that of its region, and one
 //! table of links.
+//!
+//! A *part*, such as [`crate::gossip`], owns its state and cannot see the node. The files here only
+//! lend it a context, and carry out what it returns. Read them in this order:
+//!
+//! ```text
+//!   dispatch.rs   which part gets an input
+//!   timers.rs     the deadlines, and the order of the parts at a timeout
+//!   contexts.rs   what each part may use
+//!   intake.rs     the path of a received frame
+//!   links.rs      what follows when a link opens or closes
+//!   denials.rs    what follows from a denial, a freeze or a retirement
+//! ```
 
 // First, because the other modules use its macros.
 #[macro_use]
@@ -29,6 +41,7 @@ mod archive;
 mod clock;
 mod collector;
 mod denials;
+mod dispatch;
 mod dropped;
 mod editing;
 mod erasing;
@@ -56,6 +69,7 @@ mod slots;
 mod status;
 mod summaries;
 mod tidy;
+mod timers;
 mod topics;
 mod topology;
 mod tuning;
@@ -71,42 +85,44 @@ pub use crate::access::NotRetired;
 use crate::access::{AccessControl, Handover};
 use crate::config::Settings;
 use crate::crdt::Store;
-use crate::error::Refused;
-use crate::gossip::{Filter, Gossip};
+use crate::delayed::DelayedFrames;
+use crate::gossip::Gossip;
 use crate::hierarchy::Hierarchy;
-use crate::identity::{Incarnation, NodeId, PeerIx, Scope, ScopeId, Signer};
+use crate::identity::{Incarnation, NodeId, PeerIx, Scope, Signer};
 use crate::links::Links;
-use crate::mailbox::{self, Mailbox};
+use crate::mailbox::Mailbox;
 use crate::membership::Membership;
-pub use crate::mesh_version::Contacts;
 use crate::mesh_version::MeshVersion;
-use crate::messages::{Close, Input, Message, Sink};
+#[cfg(doc)]
+use crate::messages::{Input, Sink};
 use crate::pacer::{Pacer, SendBudget};
 use crate::peer_registry::{Directory, PeerRegistry};
-pub use crate::phase::Phase;
-pub use crate::presence::EPHEMERAL_SILENCE;
 use crate::presence::Presences;
 use crate::pubsub::PubSub;
+use crate::reputation::Reputations;
 use crate::rng::Rng;
 use crate::security::{Accounts, Debts};
 use crate::telemetry::Counters;
 use crate::time::{Now, Time, WallMs};
 use crate::timekeeping::Timekeeping;
 use crate::topology::Topology;
+use frames::{NextFrame, Outgoing};
+use recovery::Recovery;
+use writer::{ScopeWriter, Writer};
+
+pub use crate::mesh_version::Contacts;
+pub use crate::phase::Phase;
+pub use crate::presence::EPHEMERAL_SILENCE;
 pub use archive::RETENTION;
 pub use dropped::DroppedRecords;
 pub use frames::Mark;
-use frames::{NextFrame, Outgoing, Request};
 pub use intake::Checked;
-use intake::Delayed;
-use recovery::Recovery;
 pub use rollback::Rollback;
 pub use slots::SlotUse;
 pub use status::{Standing, Status};
 pub use topology::{PeerDistance, TopologyStatus};
 #[doc(hidden)]
 pub use tuning::Tuning;
-use writer::{ScopeWriter, Writer};
 
 /// The state that the shell read from disk.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -127,58 +143,66 @@ pub struct Restored {
 
 /// One node of a mesh.
 pub struct Node {
+    // Who this node is.
     settings: Arc<Settings>,
+    /// A reference keeps a node small, because a simulation has a million.
+    tuning: &'static Tuning,
     signer: Box<dyn Signer + Send>,
     /// Where others dial this node.
     addresses: Box<[SocketAddr]>,
-    replicas: [Replica; 2],
-    links: Links,
-    debts: Debts,
-    registry: PeerRegistry,
-    topology: Topology,
-    membership: Membership,
-    writer: Writer,
-    timekeeping: Timekeeping,
-    outgoing: Outgoing,
-    send_budget: SendBudget,
-    /// `None` while [`Node::paced`] has lent it to the sink.
-    pacer: Option<Pacer>,
-    /// The peers whose link or member record has changed since the pacer was last updated.
-    changed_peers: Vec<PeerIx>,
-    /// See [`Node::cap_links`].
-    link_cap: usize,
-    recovery: Option<Box<Recovery>>,
-    mailbox: Mailbox,
-    pubsub: [PubSub; 2],
-    hierarchy: Hierarchy,
-    /// The latest timestamp among the records of others that were on disk at the start.
-    disk_time: WallMs,
-    /// When [`Node::is_refetching`] ends at the earliest; never if it is false.
-    refetch_until: Time,
-    access: AccessControl,
-    handover: Handover,
-    /// Frames whose timestamps are ahead of mesh time.
-    delayed: Vec<Delayed>,
-    accounts: Accounts,
-    /// When reputations next recover by a step; never if all are 1.0.
-    restore_at: Time,
-    counters: Counters,
-    rng: Rng,
     phase: Phase,
     /// Whether a peer has had the same records as this process, with its member record.
     was_confirmed: bool,
     /// See [`Node::has_joined`].
     has_joined: bool,
-    version: MeshVersion,
-    /// A reference keeps a node small, because a simulation has a million.
-    tuning: &'static Tuning,
-    presences: Presences,
+    timekeeping: Timekeeping,
+    counters: Counters,
+    rng: Rng,
+
+    // Records.
+    replicas: [Replica; 2],
+    delayed: DelayedFrames,
+    writer: Writer,
+    outgoing: Outgoing,
+    recovery: Option<Box<Recovery>>,
+    /// The latest timestamp among the records of others that were on disk at the start.
+    disk_time: WallMs,
+    /// When [`Node::is_refetching`] ends at the earliest; never if it is false.
+    refetch_until: Time,
     limited: slot_limits::Limited,
     /// `None` until there are erasures or lists to apply.
     swept: Option<Box<erasing::Swept>>,
     /// `None` until the first message.
     archive: Option<Box<archive::Archive>>,
     dropped: Option<Box<DroppedRecords>>,
+
+    // Messages and numbers.
+    mailbox: Mailbox,
+    /// By scope.
+    pubsub: [PubSub; 2],
+    hierarchy: Hierarchy,
+
+    // Members.
+    registry: PeerRegistry,
+    membership: Membership,
+    presences: Presences,
+    version: MeshVersion,
+    access: AccessControl,
+    handover: Handover,
+
+    // Links, and the limits on what they carry.
+    links: Links,
+    /// See [`Node::cap_links`].
+    link_cap: usize,
+    topology: Topology,
+    accounts: Accounts,
+    debts: Debts,
+    reputations: Reputations,
+    send_budget: SendBudget,
+    /// `None` while [`Node::paced`] has lent it to the sink.
+    pacer: Option<Pacer>,
+    /// The peers whose link or member record has changed since the pacer was last updated.
+    changed_peers: Vec<PeerIx>,
 }
 
 /// Everything that a node has for one scope: the records, their gossip, and its own writes.
@@ -218,27 +242,34 @@ impl Node {
         let me = signer.node_id();
         let registry = PeerRegistry::new(me, (&**settings).into());
         let mut node = Self::with_registry(settings, signer, registry, seed, now);
-        let lost = restored.incarnation.is_none() && !restored.new_key;
-        core::mem::take(&mut restored.records)
-            .into_iter()
-            .for_each(|record| node.restore_own(now, &record));
+
+        for record in core::mem::take(&mut restored.records) {
+            node.restore_own(now, &record);
+        }
         let heads = node.replicas.iter().filter_map(|replica| replica.store.head(&me));
         let signed = heads.map(|head| head.fields.incarnation).max();
         node.begin_process(now, &restored, signed);
         node.doubt_earlier_messages(now, &restored);
-        node.phase = Phase::Starting;
-        if lost || restored.outdated {
+
+        // An old key without an incarnation on disk has lost its records.
+        let is_lost = restored.incarnation.is_none() && !restored.new_key;
+        if node.is_denied(&me) {
+            node.phase = Phase::Denied;
+        } else if is_lost || restored.outdated {
             node.phase = Phase::Recovering;
             node.recovery = Some(Box::default());
+        } else {
+            node.phase = Phase::Starting;
         }
-        if node.is_denied(&me) {
-            (node.phase, node.recovery) = (Phase::Denied, None);
-        }
+
         node.restore_others(now, restored.others.into_iter().chain(others));
         node.open_gaps(restored.incarnation.is_some());
+
+        // These depend on the records of all members.
         node.restore_times(now);
         node.restore_presence(now);
         node.mailbox.hold_restored(&node.access.policy(access_context!(node)));
+
         node.sweep_erased(now, &mut |_, _, _| ());
         node.expire_archive(now);
         node
@@ -277,6 +308,7 @@ impl Node {
                 publisher: NextFrame::start(id.topics(), incarnation),
             }
         });
+
         Node {
             addresses: settings.addresses.as_slice().into(),
             replicas,
@@ -299,9 +331,9 @@ impl Node {
             refetch_until: Time::NEVER,
             access: AccessControl::new(),
             handover: Handover::default(),
-            delayed: Vec::new(),
+            delayed: DelayedFrames::default(),
             accounts: Accounts::default(),
-            restore_at: Time::NEVER,
+            reputations: Reputations::new(),
             counters: Counters::default(),
             phase: Phase::Ready,
             was_confirmed: false,
@@ -317,254 +349,6 @@ impl Node {
             signer,
             registry,
             rng,
-        }
-    }
-
-    /// Handles one input. This never fails and never blocks.
-    pub fn handle(&mut self, now: Now, input: Input<'_>, sink: &mut impl Sink) {
-        if let (Input::Control(via, message), Some(pacer)) = (&input, &mut self.pacer)
-            && requests::is_long_answer(message)
-        {
-            pacer.charge(*via, message, now.mono);
-        }
-        if matches!(input, Input::Leave { .. }) {
-            // The process ends before the pacer would send the goodbye.
-            self.handle_input(now, input, sink);
-            return self.flush_pacer(sink);
-        }
-        self.paced(now, sink, |node, sink| node.handle_input(now, input, sink));
-    }
-
-    fn handle_input(&mut self, now: Now, input: Input<'_>, sink: &mut dyn Sink) {
-        if let Some(via) = input.came_over() {
-            self.membership.heard(via, now.mono);
-            if !self.charge(now, via, &input, sink.lag()) {
-                return self.on_refused(now, via, Refused::Rate, sink);
-            }
-        }
-        match input {
-            Input::Verified(via, lane, message) => {
-                self.spend(now, self.work_in_mesh(message.bytes()));
-                self.on_verified(now, via, lane, message, sink);
-            }
-            Input::Duplicate(via, lane, message) => {
-                self.on_duplicate(now, via, lane, message, sink);
-            }
-            Input::Refused(via, why) => self.on_refused(now, via, why, sink),
-            Input::Control(via, message) => self.on_control(now, via, message, sink),
-            Input::Write(id, scope, agent, op) => {
-                let request = Request::Write(op.clone().into(), false);
-                self.on_request(now, (id, scope, agent.into()), request, sink);
-            }
-            Input::Publish(id, scope, agent, topic, payload) => {
-                let request = Request::Publish(topic.clone(), payload.clone());
-                self.on_request(now, (id, scope, agent.into()), request, sink);
-            }
-            Input::Send(id, draft) => self.on_send(now, id, draft, sink),
-            Input::Read(id, agent, up_to) => {
-                let (mailbox, mut context) = self.mailbox_context(now, sink);
-                mailbox.remove(&mut context, id, agent, &(Default::default()..=up_to));
-            }
-            Input::Persisted(id, result) => {
-                self.on_persisted(now, id, &result, sink);
-                let (mailbox, mut context) = self.mailbox_context(now, sink);
-                mailbox.on_persisted(&mut context, id, result.is_ok());
-                self.sign_after_commit(now, sink);
-            }
-            Input::Congested(..) => {
-                self.counters.congested = self.counters.congested.saturating_add(1);
-            }
-            Input::LinkUp { node, dialled } => self.on_link_up(now, node, dialled, sink),
-            Input::LinkDown(peer) => self.on_link_down(now, peer),
-            // The next regular check of the links dials another member. Dialling at once would
-            // cause a burst of dials when a partition begins.
-            Input::DialFailed(node) => {
-                let (membership, mut context) = self.membership_context(now, sink);
-                membership.dial_failed(&mut context, &node);
-            }
-            Input::NoRoom(node) => self.membership.dial_found_no_room(&node, now.mono),
-            Input::Rtt(peer, rtt) => self.on_rtt(now, peer, rtt, sink),
-            Input::Deny(denial) => self.deny(now, denial, None, sink),
-            Input::Proof(proof) => self.on_proof(now, proof, sink),
-            Input::Moved(addresses) => self.on_moved(now, addresses, sink),
-            Input::Roles(roles) => self.on_roles(now, roles, sink),
-            Input::Numbers(summary) => self.on_numbers(now, summary, sink),
-            Input::Leave { purge } => self.on_leave(now, purge, sink),
-            Input::Timeout => self.on_timeout(now, sink),
-        }
-        self.follow_leaders(now, sink);
-    }
-
-    fn on_control(&mut self, now: Now, via: PeerIx, message: &Message, sink: &mut dyn Sink) {
-        let Some(link) = self.links.get_mut(via) else {
-            return self.counters.refuse(Refused::UnknownPeer);
-        };
-        if link.is_retired() && matches!(message, Message::Denial(_) | Message::Report(_)) {
-            return;
-        }
-        // Unlike other calls, a filter does not show that the link is in use.
-        if let Message::Call(call) = message
-            && Filter::is_in(call)
-        {
-            return self.on_filter(now, via, call, sink);
-        }
-        if matches!(message, Message::Call(_) | Message::Mail(_) | Message::MailStatus(_)) {
-            link.note_use(now.mono);
-        }
-        if let Some(id) = message.scope() {
-            return match self.settings.topics_of(id) {
-                Some(scope) => self.on_topics(now, via, scope, message, sink),
-                None => self.on_gossip(now, via, id, message, sink),
-            };
-        }
-        match message {
-            Message::Denial(denial) => self.on_denial(now, via, denial, sink),
-            Message::Proofs(proofs) => {
-                if let Err(why) = self.access.on_proofs(&self.settings, proofs) {
-                    self.on_refused(now, via, why, sink);
-                }
-            }
-            Message::Recover(page) => self.on_recover(now, via, *page, sink),
-            Message::Recovered(answer) => self.on_recovered(now, via, answer, sink),
-            Message::Heartbeat { .. }
-            | Message::RollCall
-            | Message::ProbeRequest(_)
-            | Message::Reachable(_) => {
-                let (membership, mut context) = self.membership_context(now, sink);
-                membership.on_message(&mut context, via, message);
-            }
-            Message::Call(call) if mailbox::is_progress(call) => {
-                self.on_mail(now, via, message, sink);
-            }
-            Message::Call(call) => self.on_call(via, call, sink),
-            Message::Report(_) | Message::ReportHeld(..) => self.on_report(now, via, message, sink),
-            Message::Mail(_) | Message::MailStatus(_) => self.on_mail(now, via, message, sink),
-            _ => self.on_refused(now, via, Refused::Malformed, sink),
-        }
-    }
-
-    /// Handles a message about one scope. A peer may learn earlier than this node that both are in
-    /// one region; its messages are ignored until this node knows as well and greets the peer.
-    fn on_gossip(
-        &mut self,
-        now: Now,
-        via: PeerIx,
-        scope: ScopeId,
-        message: &Message,
-        sink: &mut dyn Sink,
-    ) {
-        let Some(scope) = self.settings.scope_of(scope) else {
-            return self.on_refused(now, via, Refused::Scope, sink);
-        };
-        let Some(link) = self.links.get_mut(via) else { return };
-        if scope == Scope::Region && matches!(message, Message::Digest(of) if of.count > 0) {
-            link.note_records_of_region();
-        }
-        if link.in_scope(scope).is_none() {
-            return;
-        }
-        if let Message::Digest(digest) = message {
-            self.on_peer_clock(now, via, digest.wall, sink);
-        }
-        let recovering = self.recovery.is_some();
-        let was_catching_up = self.replicas[scope as usize].gossip.is_catching_up();
-        let (gossip, mut context) = self.gossip_context(scope, now, sink);
-        match message {
-            // Recovery counts the messages that it receives, so other repair has to wait.
-            Message::Digest(_) | Message::Have(..) | Message::Ranges(_) if recovering => {}
-            Message::Digest(digest) => gossip.on_digest(&mut context, via, digest),
-            Message::Have(_, refs) => gossip.on_have(&mut context, via, refs),
-            Message::Want(_, refs) => {
-                if !refs.is_empty() {
-                    gossip.note_gap(&context);
-                }
-                gossip.on_want(&mut context, via, refs);
-            }
-            Message::Ranges(ranges) => {
-                if let Err(why) = gossip.on_ranges(&mut context, via, ranges) {
-                    self.on_refused(now, via, why, sink);
-                }
-            }
-            _ => gossip.on_prune(&mut context, via),
-        }
-        if was_catching_up && !self.replicas[scope as usize].gossip.is_catching_up() {
-            self.caught_up(now, scope, sink);
-        }
-        if let Message::Digest(digest) = message {
-            if !recovering {
-                self.note_agreement(now, scope, via, &digest.root);
-                self.note_refetched(now, scope, digest.count as usize);
-            }
-            self.notice_joining(now);
-        }
-    }
-
-    /// The time at which to call [`Node::handle`] with [`Input::Timeout`].
-    #[must_use]
-    pub fn next_timeout(&self) -> Time {
-        let slots = if self.phase == Phase::Ready {
-            self.replicas.iter().filter_map(|replica| replica.writer.tidy.next_timeout()).min()
-        } else {
-            None
-        };
-        let delayed = self.delayed.iter().map(|delayed| delayed.due);
-        let recovery = self.recovery.as_deref().and_then(Recovery::next_timeout);
-        let start = self.writer.next_timeout(self.phase).into_iter();
-        let start = start.chain(self.writer.twin.next_timeout());
-        let start = start.chain(self.pacer.as_ref().and_then(Pacer::next_timeout));
-        let others = self
-            .replicas
-            .iter()
-            .map(|replica| replica.gossip.next_timeout())
-            .chain(self.pubsub.iter().map(PubSub::next_timeout));
-        let some = delayed.chain(slots).chain(recovery).chain(start).chain([self.restore_at]);
-        let all =
-            some.chain(others).chain([self.next_signing(), self.mailbox.next_timeout(self.phase)]);
-        all.chain(self.hierarchy.next_timeout()).fold(self.membership.next_timeout(), Time::min)
-    }
-
-    fn on_timeout(&mut self, now: Now, sink: &mut dyn Sink) {
-        self.merge_delayed(now, sink);
-        self.clock_timeout(now, sink);
-        self.continue_recovery(now, sink);
-        self.presence_timeout(now, sink);
-        self.retirement_timeout(now, sink);
-        self.write_timeout(now, sink);
-        self.reputation_timeout(now);
-        self.mail_timeout(now, sink);
-        self.summaries_timeout(now, sink);
-        self.version_timeout(now, sink);
-        self.archive.iter_mut().for_each(|archive| archive.expire(now.mono));
-        self.sweep_erased(now, &mut |scope, kind, key| sink.changed(scope, kind, key));
-        for scope in Scope::ALL {
-            self.tidy_timeout(now, scope, sink);
-            self.topics_timeout(now, scope, sink);
-            let (gossip, mut context) = self.gossip_context(scope, now, sink);
-            let compared = gossip.on_timeout(&mut context);
-            self.compare_topics(now, scope, &compared, sink);
-            self.filter_timeout(now, scope, sink);
-        }
-        self.rebalance(now, sink);
-        let held_writes = self.holds_writes();
-        let (membership, mut context) = self.membership_context(now, sink);
-        let due = membership.on_timeout(&mut context);
-        if held_writes && !self.holds_writes() {
-            self.fill_frames(now, sink);
-        }
-        for dead in due.dead_links {
-            self.end_link(dead, Close::Silent, sink);
-        }
-        if let Some(surplus) = due.surplus {
-            self.end_link(surplus, Close::Rotated, sink);
-        }
-        if due.compare {
-            self.compare_again(now, sink);
-        }
-        if due.refute {
-            self.refute(now, sink);
-        }
-        if let Some(suspicions) = due.suspicions {
-            self.write_suspicions(now, &suspicions, sink);
         }
     }
 }

@@ -174,7 +174,7 @@ impl Node {
 
         for node in self.roster().uncounted_members() {
             if self.unlist_if_offline(now, &node) && self.is_ephemeral(&node) {
-                self.forget_member(&node, Close::Leaving, sink);
+                self.remove_member(&node, Close::Leaving, sink);
                 sink.emit(Event::MemberLeft(node));
             }
         }

@@ -3,7 +3,6 @@
 use core::time::Duration;
 use std::collections::BTreeSet;
 
-use super::intake::{RESTORE_INTERVAL, RESTORE_STEP};
 use super::{Node, NodeId, Now, Phase, Scope};
 use crate::admission::Denial;
 use crate::config::Mode;
@@ -13,7 +12,6 @@ use crate::membership::Suspected;
 use crate::partition::{Detector, PartitionStatus};
 use crate::security::Blame;
 use crate::telemetry::Counters;
-use crate::time::Time;
 
 /// The status of a node.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -169,25 +167,13 @@ impl Node {
             reputation,
             threshold,
             blames: blames.iter().map(|blame| (*blame, now.mono.since(blame.last))).collect(),
-            trusted_in: self.time_to_restore(reputation, threshold, now.mono),
-            restored_in: self.time_to_restore(reputation, 1.0, now.mono),
+            trusted_in: self.reputations.time_to_reach(reputation, threshold, now.mono),
+            restored_in: self.reputations.time_to_reach(reputation, 1.0, now.mono),
             barred: self.accounts.barred_for(node, now.mono),
             suspected: self.membership.suspected(node, now.mono),
             convicted: store.convictions_of(node),
             key_convicted: store.is_convicted(node),
             denial: store.denial_of(node),
         }
-    }
-
-    fn time_to_restore(&self, reputation: f32, wanted: f32, now: Time) -> Duration {
-        let first = self.restore_at.since(now).min(RESTORE_INTERVAL);
-        // This adds the same steps as the timer does, because floating-point sums are not exact.
-        let mut reached = reputation;
-        let mut steps = 0;
-        while reached < wanted.min(1.0) {
-            reached = (reached + RESTORE_STEP).min(1.0);
-            steps += 1;
-        }
-        if steps == 0 { Duration::ZERO } else { first + RESTORE_INTERVAL * (steps - 1) }
     }
 }

@@ -263,7 +263,7 @@ impl Directory {
             None => return Err(RegisterError::Exhausted),
         };
         let ix = PeerIx::new(index, self.slots[index].generation);
-        self.forget_failed(&peer.id);
+        self.remove_failed(&peer.id);
         let row = Row {
             id: peer.id,
             name: peer.name.into(),
@@ -387,7 +387,7 @@ impl Directory {
     }
 
     /// Stops counting a failed member. False if it is not one.
-    pub(super) fn forget_failed(&mut self, id: &NodeId) -> bool {
+    pub(super) fn remove_failed(&mut self, id: &NodeId) -> bool {
         let Some(region) = self.failed.remove(id) else { return false };
         self.regions[usize::from(region)].failed -= 1;
         self.names.release(region);

@@ -79,7 +79,7 @@ impl Eligible {
         assert!(self.index(place) >= first_excluded, "it was excluded");
         self.swap(self.index(place), first_excluded);
         self.excluded -= 1;
-        self.forget_if_all_eligible();
+        self.clear_if_all_eligible();
     }
 
     /// A member was appended to the list, at `place`: it is eligible.
@@ -109,7 +109,7 @@ impl Eligible {
         if index_of_last != len - 1 {
             self.link(index_of_last, place);
         }
-        self.forget_if_all_eligible();
+        self.clear_if_all_eligible();
     }
 
     fn swap(&mut self, a: usize, b: usize) {
@@ -131,7 +131,7 @@ impl Eligible {
     }
 
     /// If nobody is excluded, the order does not matter.
-    fn forget_if_all_eligible(&mut self) {
+    fn clear_if_all_eligible(&mut self) {
         if self.excluded == 0 {
             self.touched = Vec::new();
             self.places.clear();

@@ -235,7 +235,7 @@ impl PeerRegistry {
         if let Some(ix) = self.by_id(id) {
             return self.deregister(ix);
         }
-        self.directory.is_failed(id) && Arc::make_mut(&mut self.directory).forget_failed(id)
+        self.directory.is_failed(id) && Arc::make_mut(&mut self.directory).remove_failed(id)
     }
 
     /// Marks as failed every peer that was not seen since `older_than`, and returns their number. A

@@ -36,7 +36,7 @@ pub(crate) struct Mesh {
     store: Store,
     access: AccessControl,
     presences: Presences,
-    registry: PeerRegistry,
+    pub(crate) registry: PeerRegistry,
 }
 
 impl Mesh {

@@ -178,7 +178,7 @@ impl Topics {
         self.take_turns(&author, now, &mut Vec::new(), out);
         self.trim(&author, MAX_OF_AUTHOR, now, out);
         if self.size > MAX_SIZE {
-            self.make_room(now, out);
+            self.enforce_capacity(now, out);
         }
         true
     }
@@ -260,7 +260,7 @@ impl Topics {
 
     /// Evicts the oldest frames of the largest authors until an eighth of [`MAX_SIZE`] is free
     /// (max-min fairness). So an author cannot displace the messages of those that write less.
-    fn make_room(&mut self, now: Time, out: &mut Vec<Delivery>) {
+    fn enforce_capacity(&mut self, now: Time, out: &mut Vec<Delivery>) {
         let mut sizes: BTreeMap<NodeId, usize> = BTreeMap::new();
         for ((author, _), log) in &self.logs {
             *sizes.entry(*author).or_default() += log.size;
