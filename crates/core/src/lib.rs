@@ -33,6 +33,7 @@ pub mod peer_registry;
 mod phase;
 mod presence;
 mod pubsub;
+mod records;
 mod reputation;
 pub mod rng;
 pub mod security;

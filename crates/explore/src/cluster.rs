@@ -216,7 +216,7 @@ impl Cluster {
         }
         if let Some(time) = self.layout.retention {
             tuning.retention = time;
-            tuning.tidy_interval = time / 2;
+            tuning.gc_interval = time / 2;
         }
         tuning
     }

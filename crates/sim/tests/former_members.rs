@@ -12,7 +12,7 @@ const PERMANENT: usize = 3;
 const LAPTOP: usize = 2;
 
 fn shorten_retention(world: &mut World, i: usize) {
-    let tuning = Tuning { retention: seconds(60), tidy_interval: seconds(20), ..Tuning::default() };
+    let tuning = Tuning { retention: seconds(60), gc_interval: seconds(20), ..Tuning::default() };
     world.node_mut(i).set_tuning(tuning);
 }
 

@@ -56,7 +56,7 @@ pub(crate) struct Owner<'a> {
 /// Folds shares of `owner`, and gives the rest the expiry of its newest one. `records` are all
 /// records of the counter `key`. Deletions come first, so that a part of the result never counts
 /// twice.
-pub(crate) fn tidy(
+pub(crate) fn plan_rewrites(
     key: &[u8],
     records: &[LiveRecord<'_>],
     owner: &Owner<'_>,

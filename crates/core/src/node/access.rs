@@ -191,10 +191,7 @@ impl Node {
 
         if has_changed {
             // Its erasures may have begun or ceased to count.
-            if let Some(swept) = &mut self.swept {
-                swept.authors.clear();
-                swept.has_applied_lists = false;
-            }
+            self.records.sweep.access_changed();
             self.restore_archived(now, author, sink);
         }
     }
@@ -257,7 +254,7 @@ mod tests {
     use crate::identity::{Genesis, Keypair, ScopeId, Signer as _};
     use crate::membership::Member;
     use crate::messages::{Input, Lane};
-    use crate::node::writer::tests::Stalled;
+    use crate::node::writing::tests::Stalled;
     use crate::node::{Phase, Restored};
     use crate::time::{Hlc, Now, Time, WallMs};
 

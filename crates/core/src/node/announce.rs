@@ -5,7 +5,6 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 
-use super::frames::Unsigned;
 use super::{Node, NodeId, Now, Phase, Scope};
 use crate::admission::{Denial, Pass};
 use crate::error::WriteError;
@@ -89,10 +88,7 @@ impl Node {
     /// Adds a record of the node itself to the next frame.
     fn place(&mut self, now: Now, scope: Scope, head: RecordHead, payload: &[u8]) {
         let hlc = self.own_stamp(now);
-        let bytes = RecordHead { hlc, ..head }.encode(payload);
-        let slot = head.slot.into();
-        let writer = &mut self.replicas[scope as usize].writer;
-        writer.next.push(Unsigned { slot, hlc, bytes, write: None });
+        self.records.writer.scope_mut(scope).push_reserved(&RecordHead { hlc, ..head }, payload);
     }
 
     /// Publishes the index of this node's agents with the next frame; the index is opaque to the
@@ -102,8 +98,7 @@ impl Node {
             return None;
         }
         let (writer, ctx) = self.writer_and_context(now, Scope::Mesh);
-        let old = writer.own_record(ctx, Slot::AGENTS.into());
-        let is_new = old.map_or(&[][..], |live| live.record.payload) != index;
+        let is_new = writer.agent_index(ctx) != index;
         if is_new {
             let head = RecordHead::new(Slot::AGENTS, Kind::AGENTS, Hlc::default());
             self.place(now, Scope::Mesh, RecordHead { ephemeral: true, ..head }, index);
@@ -174,10 +169,8 @@ impl Node {
             mailbox.send_last_statuses(&mut context);
             self.deny_later_starts(now, sink);
             for scope in Scope::ALL {
-                let writer = &mut self.replicas[scope as usize].writer;
                 if purge {
-                    writer.next.chain.floor =
-                        (writer.next.chain.incarnation, writer.next.chain.next);
+                    self.records.writer.scope_mut(scope).raise_floor();
                 }
                 let wrote = self.store(scope).head(&self.id()).is_some();
                 if scope == Scope::Mesh || (purge && wrote) {

@@ -2,7 +2,6 @@
 
 use core::time::Duration;
 
-use super::restamping::Lowering;
 use super::{Node, Phase};
 use crate::error::WriteError;
 use crate::identity::{PeerIx, Scope};
@@ -15,7 +14,7 @@ impl Node {
         Context {
             now,
             mesh_time: self.mesh_time(now),
-            latest_stamp: self.writer.clock.last(),
+            latest_stamp: self.records.writer.clock.last(),
             watches_peers: self.membership.detector().is_some(),
             merged: self.counters.merged,
         }
@@ -76,17 +75,18 @@ impl Node {
                 stamps.members = stamps.members.max(head.map(|head| head.fields.hlc_max));
             }
         }
-        if self.disk_time > WallMs(0) {
-            stamps.other_authors = Some(Hlc::at(self.disk_time));
+        let disk_time = self.records.repair.refetch.disk_time();
+        if disk_time > WallMs(0) {
+            stamps.other_authors = Some(Hlc::at(disk_time));
         }
 
-        self.writer.clock.observe(stamps.own_frames, stamps.own_frames.wall());
+        self.records.writer.clock.observe(stamps.own_frames, stamps.own_frames.wall());
         self.timekeeping.restore(now, stamps);
     }
 
     /// Notices a step of the wall clock, and compares it with those of the peers soon.
     pub(super) fn notice_clock_step(&mut self, now: Now, sink: &mut dyn Sink) {
-        if self.timekeeping.detect_step(now, self.writer.clock.last()) {
+        if self.timekeeping.detect_step(now, self.records.writer.clock.last()) {
             self.compare_again(now, sink);
         }
     }
@@ -130,16 +130,14 @@ impl Node {
     fn follow_accepted_clock(&mut self, now: Now, accepted: AcceptedClock, sink: &mut dyn Sink) {
         let were_stamps_ahead = self.stamps_ahead(now).is_some();
 
-        let AcceptedClock { time, step, keep_expiry_up_to } = accepted;
-        let (clock, is_blocked) =
-            self.lower_stamps(now, Lowering { time, step, keep_expiry_up_to }, sink);
+        let (clock, is_blocked) = self.lower_stamps(now, accepted, sink);
         self.timekeeping.stamps_lowered(is_blocked.then_some(self.counters.merged));
 
         if were_stamps_ahead {
             // Peers have refused the latest messages on topics, so a new log has to begin.
             self.start_above(self.writer_incarnation());
             self.timekeeping.reset_latest_stamp(clock.last());
-            self.writer.clock = clock;
+            self.records.writer.clock = clock;
         }
     }
 }

@@ -13,6 +13,7 @@ use crate::messages::Sink;
 use crate::partition::PartitionStatus;
 use crate::presence::{self, Presences, Roster};
 use crate::pubsub::{self, PubSub};
+use crate::records::MeshContext;
 use crate::reputation::{self, Reputations};
 use crate::time::Now;
 
@@ -51,7 +52,34 @@ macro_rules! authors {
     };
 }
 
+/// The stores of both scopes.
+macro_rules! stores {
+    ($node:ident) => {
+        [&$node.replicas[0].store, &$node.replicas[1].store]
+    };
+}
+
+/// The [`MeshContext`] for garbage collection.
+macro_rules! mesh_context {
+    ($node:ident) => {
+        crate::records::MeshContext {
+            me: $node.registry.own_id(),
+            stores: stores!($node),
+            settings: &$node.settings,
+            tuning: $node.tuning,
+            version: $node.mesh_version(),
+            roster: roster!($node),
+            membership: &$node.membership,
+            knows_all_members: $node.knows_all_members(),
+        }
+    };
+}
+
 impl Node {
+    pub(super) fn mesh_context(&self) -> MeshContext<'_> {
+        mesh_context!(self)
+    }
+
     pub(super) fn policy(&self) -> Policy<'_> {
         self.access.policy(access_context!(self))
     }
@@ -114,7 +142,7 @@ impl Node {
         let context = mailbox::Context {
             now: now.mono,
             times: self.times(now),
-            latest_stamp: self.writer.clock.last(),
+            latest_stamp: self.records.writer.clock.last(),
             incarnation: self.writer_incarnation(),
             shown_phase: self.shown_phase(),
             roster: roster!(self),
@@ -123,7 +151,10 @@ impl Node {
             is_catching_up: self.replicas[0].gossip.is_catching_up(),
             is_behind: self.behind(now).is_some(),
             send_budget: &mut self.send_budget,
-            disk: Disk { queue: &mut self.writer.disk, incarnation: stored_incarnation },
+            disk: Disk {
+                queue: &mut self.records.writer.disk.queue,
+                incarnation: stored_incarnation,
+            },
             sink,
         };
         (&mut self.mailbox, context)

@@ -12,6 +12,7 @@ use crate::identity::{NodeId, PeerIx, Scope, Signer};
 use crate::membership::Presence;
 use crate::messages::{Close, Message, Sink};
 use crate::phase::Phase;
+use crate::records::gc::forgetting::is_forgotten_departure;
 use crate::telemetry::Event;
 use crate::time::{Hlc, Now};
 
@@ -23,7 +24,9 @@ impl Node {
         denial: &Denial,
         sink: &mut dyn Sink,
     ) {
-        if !self.store(Scope::Mesh).is_news(denial) || self.is_forgotten_departure(denial) {
+        if !self.store(Scope::Mesh).is_news(denial)
+            || is_forgotten_departure(self.mesh_context(), denial)
+        {
             return;
         }
 
@@ -58,7 +61,7 @@ impl Node {
         let mut erased = Vec::new();
         if denial.admin().is_some() && denial.node != self.id() {
             // The node's own records must not push what it has erased out of the archive.
-            erased = self.take_archived(&denial.node);
+            erased = self.records.archive.take(&denial.node);
             self.archive_author(now, &denial.node);
         }
 
@@ -222,7 +225,7 @@ impl Node {
 
     /// Stops all activity, because this node was denied or retired.
     pub(super) fn stop_taking_part(&mut self, sink: &mut dyn Sink) {
-        self.recovery = None;
+        self.records.repair.recovery = None;
         self.phase = Phase::Denied;
         self.refuse_waiting(&WriteError::Denied, sink);
         self.end_all_links(Close::Denied, sink);
@@ -250,7 +253,7 @@ impl Node {
         self.phase = ended.phase;
         if self.phase == Phase::Recovering {
             // A recovery asks each peer when its link comes up.
-            self.recovery = Some(Box::default());
+            self.records.repair.recovery = Some(Box::default());
             if ended.recovers_silently {
                 self.answer_only_when_recovered();
             }

@@ -1,12 +1,12 @@
 //! Gives each input, and each control message of a peer, to the part that handles it.
 
-use super::frames::Request;
 use super::{Node, requests};
 use crate::error::Refused;
 use crate::gossip::Filter;
 use crate::identity::{PeerIx, Scope, ScopeId};
 use crate::mailbox;
 use crate::messages::{Input, Message, Sink};
+use crate::records::write::Request;
 use crate::time::Now;
 
 impl Node {

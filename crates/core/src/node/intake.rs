@@ -208,8 +208,7 @@ impl Node {
         let author = fields.author;
         if author == self.id() {
             self.on_own_record(now, via, lane, scope, message, sink);
-            self.rescue(now, scope, displaced);
-            self.rewrite_displaced(now, scope, message);
+            self.rewrite_displaced(now, scope, message, displaced);
             if let Some(index) = agent_index {
                 self.announce_agents(now, &index);
             }
@@ -222,9 +221,7 @@ impl Node {
         }
 
         if author == self.id() {
-            self.store_recovered(scope, &changed, sink);
-            let (writer, ctx) = self.writer_and_context(now, scope);
-            writer.note_recovered(ctx, &changed);
+            self.keep_returned(now, scope, &changed, sink);
         } else {
             sink.keep(message.bytes());
         }
@@ -287,7 +284,7 @@ impl Node {
         sink: &mut dyn Sink,
     ) {
         let wall = self.mesh_time(now);
-        self.writer.clock.observe(hlc, wall);
+        self.records.writer.clock.observe(hlc, wall);
 
         if scope == Scope::Mesh {
             self.after_mesh_merge(now, author, changed, sink);
@@ -319,7 +316,7 @@ impl Node {
         if store.has_forgotten_members()
             && changed.iter().any(|entry| store.kind_of(*entry) == Some(Kind::FORGOTTEN))
         {
-            self.swept.get_or_insert_default().has_applied_lists = false;
+            self.records.sweep.lists_changed();
         }
 
         if group_changed && self.may_lead(author) {

@@ -44,7 +44,7 @@ impl Node {
     #[doc(hidden)]
     #[must_use]
     pub const fn is_recovering(&self) -> bool {
-        self.recovery.is_some()
+        self.records.repair.recovery.is_some()
     }
 
     /// The number of application records of `author` that this node holds in `scope`, and a
@@ -132,7 +132,7 @@ mod tests {
     use crate::identity::{Keypair, ScopeId, Signer as _};
     use crate::messages::{Digest, Input, Message};
     use crate::node::Restored;
-    use crate::node::writer::tests::Stalled;
+    use crate::node::writing::tests::Stalled;
     use crate::time::WallMs;
 
     #[test]

@@ -72,7 +72,7 @@ impl Node {
         }
         if self.links.get(peer).is_some() {
             // The peer dialled first.
-            if is_seed && let Some(recovery) = &mut self.recovery {
+            if is_seed && let Some(recovery) = &mut self.records.repair.recovery {
                 recovery.add_seed(&node);
             }
             return;
@@ -102,8 +102,8 @@ impl Node {
         membership.link_up(&mut context, peer);
 
         self.greet(now, peer, &node, dialled, sink);
-        if self.recovery.is_some() {
-            self.request_own_records(now, peer, node, is_seed, sink);
+        if let Some(recovery) = &mut self.records.repair.recovery {
+            recovery.link_up(now.mono, peer, node, is_seed, sink);
         }
         self.exchange_own_records(now, peer, sink);
 
@@ -227,8 +227,8 @@ impl Node {
         for replica in &mut self.replicas {
             replica.gossip.forget_session(peer);
         }
-        if let Some(recovery) = &mut self.recovery {
-            recovery.forget(peer);
+        if let Some(recovery) = &mut self.records.repair.recovery {
+            recovery.link_down(peer);
         }
     }
 

@@ -3,13 +3,13 @@
 use core::ops::RangeInclusive;
 
 use super::Node;
-use super::frames::MAX_WAITING;
 use crate::error::WriteError;
 use crate::identity::{NodeId, PeerIx};
 use crate::mail::{Draft, Inbox, Mail, MailId, Outbox};
 use crate::messages::sink::WriteId;
 use crate::messages::{Close, Message, Sink};
 use crate::phase::Phase;
+use crate::records::write::MAX_WAITING;
 use crate::time::Now;
 
 impl Node {

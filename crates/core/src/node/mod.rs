@@ -25,6 +25,8 @@
 //!   timers.rs     the deadlines, and the order of the parts at a timeout
 //!   contexts.rs   what each part may use
 //!   intake.rs     the path of a received frame
+//!   writing.rs    the path of a write, which signing.rs continues
+//!   gc.rs         the order of the steps of garbage collection
 //!   links.rs      what follows when a link opens or closes
 //!   denials.rs    what follows from a denial, a freeze or a retirement
 //! ```
@@ -35,19 +37,13 @@ mod contexts;
 
 mod access;
 mod accessors;
-mod allocation;
 mod announce;
 mod archive;
 mod clock;
-mod collector;
 mod denials;
 mod dispatch;
-mod dropped;
-mod editing;
-mod erasing;
 mod filters;
-mod forgetting;
-mod frames;
+mod gc;
 mod intake;
 mod joined;
 mod links;
@@ -55,26 +51,24 @@ mod mail;
 mod pacing;
 mod presence;
 mod publisher;
-mod recovery;
 mod regional;
+mod repair;
 mod requests;
-mod restamping;
 mod restore;
-mod retention;
-mod rollback;
 #[cfg(test)]
 mod rollback_tests;
-mod slot_limits;
+mod signing;
+#[cfg(test)]
+mod signing_tests;
 mod slots;
 mod status;
 mod summaries;
-mod tidy;
 mod timers;
 mod topics;
 mod topology;
-mod tuning;
-mod twin;
-mod writer;
+#[cfg(test)]
+mod twin_tests;
+mod writing;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -99,30 +93,26 @@ use crate::pacer::{Pacer, SendBudget};
 use crate::peer_registry::{Directory, PeerRegistry};
 use crate::presence::Presences;
 use crate::pubsub::PubSub;
+use crate::records::{DEFAULT_TUNING, Records};
 use crate::reputation::Reputations;
 use crate::rng::Rng;
 use crate::security::{Accounts, Debts};
 use crate::telemetry::Counters;
-use crate::time::{Now, Time, WallMs};
+use crate::time::Now;
 use crate::timekeeping::Timekeeping;
 use crate::topology::Topology;
-use frames::{NextFrame, Outgoing};
-use recovery::Recovery;
-use writer::{ScopeWriter, Writer};
 
 pub use crate::mesh_version::Contacts;
 pub use crate::phase::Phase;
 pub use crate::presence::EPHEMERAL_SILENCE;
-pub use archive::RETENTION;
-pub use dropped::DroppedRecords;
-pub use frames::Mark;
+#[doc(hidden)]
+pub use crate::records::Tuning;
+pub use crate::records::repair::{DroppedRecords, Rollback};
+pub use crate::records::write::Mark;
+pub use crate::records::{RETENTION, SlotUse};
 pub use intake::Checked;
-pub use rollback::Rollback;
-pub use slots::SlotUse;
 pub use status::{Standing, Status};
 pub use topology::{PeerDistance, TopologyStatus};
-#[doc(hidden)]
-pub use tuning::Tuning;
 
 /// The state that the shell read from disk.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -162,19 +152,7 @@ pub struct Node {
     // Records.
     replicas: [Replica; 2],
     delayed: DelayedFrames,
-    writer: Writer,
-    outgoing: Outgoing,
-    recovery: Option<Box<Recovery>>,
-    /// The latest timestamp among the records of others that were on disk at the start.
-    disk_time: WallMs,
-    /// When [`Node::is_refetching`] ends at the earliest; never if it is false.
-    refetch_until: Time,
-    limited: slot_limits::Limited,
-    /// `None` until there are erasures or lists to apply.
-    swept: Option<Box<erasing::Swept>>,
-    /// `None` until the first message.
-    archive: Option<Box<archive::Archive>>,
-    dropped: Option<Box<DroppedRecords>>,
+    records: Records,
 
     // Messages and numbers.
     mailbox: Mailbox,
@@ -205,13 +183,10 @@ pub struct Node {
     changed_peers: Vec<PeerIx>,
 }
 
-/// Everything that a node has for one scope: the records, their gossip, and its own writes.
+/// The signed records of one scope, and their gossip.
 struct Replica {
     store: Store,
     gossip: Gossip,
-    writer: ScopeWriter,
-    /// The next frame of this node's topic messages.
-    publisher: NextFrame,
 }
 
 impl Node {
@@ -257,7 +232,7 @@ impl Node {
             node.phase = Phase::Denied;
         } else if is_lost || restored.outdated {
             node.phase = Phase::Recovering;
-            node.recovery = Some(Box::default());
+            node.records.repair.recovery = Some(Box::default());
         } else {
             node.phase = Phase::Starting;
         }
@@ -271,7 +246,7 @@ impl Node {
         node.mailbox.hold_restored(&node.access.policy(access_context!(node)));
 
         node.sweep_erased(now, &mut |_, _, _| ());
-        node.expire_archive(now);
+        node.records.archive.drop_expired(node.verified_time(now));
         node
     }
 
@@ -300,12 +275,9 @@ impl Node {
         let hash_seed = rng.next_u64();
         let replicas = Scope::ALL.map(|scope| {
             let id = settings.scope_id(scope);
-            let incarnation = Incarnation::after(None, now.wall);
             Replica {
                 store: Store::new(Arc::clone(&settings), id, hash_seed),
                 gossip: Gossip::new(scope, &settings, &mut rng, now),
-                writer: ScopeWriter::start(id, incarnation),
-                publisher: NextFrame::start(id.topics(), incarnation),
             }
         });
 
@@ -316,19 +288,15 @@ impl Node {
             debts: Debts::default(),
             topology: Topology::new(),
             membership: Membership::new(&settings, &mut rng, now.mono),
-            writer: Writer::new(now.mono),
+            records: Records::new(&settings, now),
             timekeeping: Timekeeping::new(now),
-            outgoing: Outgoing::new(),
             send_budget: SendBudget::default(),
             pacer: Some(Pacer::new(&settings)),
             changed_peers: Vec::new(),
             link_cap: usize::MAX,
-            recovery: None,
             mailbox: Mailbox::default(),
             pubsub: Default::default(),
             hierarchy: Hierarchy::default(),
-            disk_time: WallMs(0),
-            refetch_until: Time::NEVER,
             access: AccessControl::new(),
             handover: Handover::default(),
             delayed: DelayedFrames::default(),
@@ -339,12 +307,8 @@ impl Node {
             was_confirmed: false,
             has_joined: false,
             version: MeshVersion::new(),
-            tuning: &tuning::DEFAULT,
+            tuning: &DEFAULT_TUNING,
             presences: Presences::new(),
-            limited: slot_limits::Limited::default(),
-            swept: None,
-            archive: None,
-            dropped: None,
             settings,
             signer,
             registry,

@@ -22,8 +22,7 @@ impl Node {
     /// Whether `node` says that it is meant to run all the time. An ephemeral member never is.
     #[must_use]
     pub fn is_always_on(&self, node: &NodeId) -> bool {
-        self.roster().conduct_of(node).is_some_and(|said| said.always_on)
-            && !self.is_ephemeral(node)
+        self.roster().is_always_on(node)
     }
 
     /// Whether `node` says that it keeps nothing on disk. Before protocol version 7, no peer does.

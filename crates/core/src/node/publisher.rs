@@ -1,25 +1,19 @@
 //! Publishes messages on topics. A message is acknowledged as soon as it has a sequence number in
-//! this node's log, that is, once it is in the next frame ([`super::frames`]).
+//! this node's log, that is, once it is in the next frame ([`super::signing`]).
 
 use bytes::Bytes;
 
-use super::frames::{Origin, Unsigned};
-use super::writer::check_stamp;
 use super::{Node, Now, Restored, Scope};
 use crate::crdt::Key;
 use crate::crdt::op::MAX_VALUE;
 use crate::error::WriteError;
-use crate::frame::{Chain, Slot};
-use crate::identity::{Incarnation, Seq};
+use crate::frame::Slot;
 use crate::messages::{Message, Receipt, Sink};
+use crate::records::Unsigned;
+use crate::records::write::{Origin, check_stamp};
 use crate::time::Hlc;
 use crate::timekeeping::slow_clock_error;
 use crate::topics;
-
-/// The end of the log in `chain`. The next incarnation's log names it as its floor.
-pub(super) const fn end_of_log(chain: &Chain) -> (Incarnation, Seq) {
-    if chain.next.0 > 0 { (chain.incarnation, chain.next) } else { chain.floor }
-}
 
 impl Node {
     /// Marks the end of the previous log as unknown, so that subscribers learn that an earlier
@@ -27,8 +21,9 @@ impl Node {
     /// end.
     pub(super) fn doubt_earlier_messages(&mut self, now: Now, restored: &Restored) {
         if restored.incarnation.is_some() || !restored.new_key {
-            for replica in &mut self.replicas {
-                replica.publisher.chain.floor = topics::unknown_end(now.wall);
+            for scope in Scope::ALL {
+                self.records.writer.next_messages_mut(scope).chain.floor =
+                    topics::unknown_end(now.wall);
             }
         }
     }
@@ -56,12 +51,12 @@ impl Node {
         }
 
         let wall = self.mesh_time(now);
-        let mut clock = self.writer.clock.clone();
+        let mut clock = self.records.writer.clock.clone();
         let hlc = clock.stamp(wall, Hlc(0));
-        check_stamp(hlc, self.writer.clock.last(), wall, self.membership.clock_lead(now))?;
-        self.writer.clock = clock;
+        check_stamp(hlc, self.records.writer.clock.last(), wall, self.membership.clock_lead(now))?;
+        self.records.writer.clock = clock;
 
-        let log = &mut self.replicas[scope as usize].publisher;
+        let log = self.records.writer.next_messages_mut(scope);
         let bytes = topics::encode(
             topic.as_bytes(),
             payload,
@@ -77,7 +72,7 @@ impl Node {
 
     /// Signs the next frame of messages, delivers it to the subscribers here, and sends it.
     pub(super) fn sign_messages(&mut self, now: Now, scope: Scope, sink: &mut dyn Sink) {
-        let publisher = &mut self.replicas[scope as usize].publisher;
+        let publisher = self.records.writer.next_messages_mut(scope);
         let (frame, _) = publisher.sign(&self.settings, &*self.signer);
         self.pubsub[scope as usize].add_own(now.mono, scope, &frame, sink);
 

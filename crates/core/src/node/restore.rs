@@ -1,28 +1,18 @@
 //! What a node reads from its disk at the start: its own records and the denials, whose signatures
 //! are checked again, and the records of others, which the node verified before it stored them.
-//!
-//! A replica forgets departed authors if there are too many. A disk older than the oldest goodbye
-//! that is still kept would bring such authors back. So a restarted node sends no records in
-//! sessions until it has caught up with a peer. If the goodbyes then show that its disk was
-//! outdated, it drops the authors of which it has neither a goodbye nor news, and fetches them
-//! again. Goodbyes are signed, so no peer can cause this by a false claim. If all nodes restart,
-//! the one with the newest disk drops nothing.
+//! If that disk turns out to be outdated, the node drops the latter and fetches them again.
 
-use core::time::Duration;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::{Node, NodeId, Now, Scope};
 use crate::crdt::store::Known;
-use crate::frame::{Job, Slot, Unverified, verify};
+use crate::frame::{Job, Unverified, verify};
 use crate::identity::Incarnation;
 use crate::mail::{Entry, Holes, Marks};
 use crate::messages::{Message, Sink};
-use crate::time::Time;
-
-/// The first peers may have dropped the same records, so their agreement proves nothing.
-const MIN_REFETCH: Duration = Duration::from_secs(3_600);
+use crate::records::gc::Archive;
 
 impl Node {
     /// Merges one of this node's records, or a denial. Records of a region that the node has left
@@ -38,6 +28,7 @@ impl Node {
             self.replicas[0].store.deny(&denial, &mut |_, _| ());
             return;
         }
+
         match Unverified::read(bytes).and_then(|message| verify(self.job_for(message))) {
             Ok(verified) => {
                 if let Some(scope) = self.settings.scope_of(verified.header().fields.scope) {
@@ -62,6 +53,7 @@ impl Node {
     /// Merges the records of others, and lists the members among their authors. Messages and
     /// authors that the node would refuse today are skipped.
     pub(super) fn restore_others(&mut self, now: Now, others: impl Iterator<Item = Bytes>) {
+        let me = self.id();
         for bytes in others {
             let bytes = &bytes;
             match Message::decode(bytes) {
@@ -78,13 +70,12 @@ impl Node {
                 }
                 _ => {}
             }
-            let message = Unverified::read(bytes);
-            let Ok(message) = message else {
-                self.restore_retention(bytes);
-                self.restore_archive_dates(bytes);
-                self.writer.gaps.get_or_insert_default().restore(bytes);
+
+            let Ok(message) = Unverified::read(bytes) else {
+                self.records.restore_note(stores!(self), &me, bytes);
                 continue;
             };
+
             let header = Arc::clone(message.header());
             if header.fields.author == self.id() {
                 continue;
@@ -93,22 +84,23 @@ impl Node {
                 self.archive_if_revocable(now, &header.fields.author, bytes);
                 continue;
             };
+
             let job = Job::new(message, self.settings.mesh).with_known_header(&header);
             let Ok(verified) = verify(job) else { continue };
             let replica = &mut self.replicas[scope as usize];
             if replica.store.merge(&verified, &mut Vec::new(), &mut |_, _| ()).is_ok() {
                 replica.gossip.catch_up(now.mono);
-                self.writer.clock.observe(header.fields.hlc_max, now.wall);
-                self.disk_time = self.disk_time.max(header.fields.hlc_max.wall());
+                self.records.writer.clock.observe(header.fields.hlc_max, now.wall);
+                self.records.repair.refetch.note_restored(header.fields.hlc_max.wall());
             }
         }
+
         self.restore_access();
         let authors = self.authors(Scope::Mesh);
         for author in &authors {
             self.access.read_retirements(access_context!(self), author);
             self.note_limits(author);
         }
-        let me = self.id();
         for author in authors.iter().filter(|author| **author != me) {
             if !self.unlist_if_offline(now, author) {
                 self.list_member(now, author);
@@ -124,23 +116,15 @@ impl Node {
     /// outdated.
     pub(super) fn caught_up(&mut self, now: Now, scope: Scope, sink: &mut dyn Sink) {
         if scope == Scope::Mesh
-            && let Some(gaps) = &mut self.writer.gaps
+            && let Some(gaps) = &mut self.records.repair.gaps
         {
             gaps.end_note(sink);
         }
-        if self.store(scope).forgets_before().is_none_or(|time| time <= self.disk_time) {
-            return;
-        }
 
-        // An author with a goodbye, or with news since the start, is not outdated. This node may
-        // have the only copy of its values.
-        let mut outdated = self.authors(scope);
-        outdated.retain(|author| {
-            let store = self.store(scope);
-            *author != self.id()
-                && store.head(author).is_none_or(|it| it.fields.hlc_max.wall() <= self.disk_time)
-                && store.record(author, Slot::MEMBER).is_none_or(|it| !it.record.head.ephemeral)
-        });
+        let (store, me) = (&self.replicas[scope as usize].store, self.id());
+        let Some(outdated) = self.records.repair.refetch.begin(now.mono, store, &me) else {
+            return;
+        };
         for author in outdated {
             let store = &mut self.replicas[scope as usize].store;
             let on_change = &mut |kind, key: &[u8]| sink.changed(scope, kind, key);
@@ -149,14 +133,23 @@ impl Node {
                 self.registry.forget(&author);
             }
         }
-        self.refetch_until = now.mono + MIN_REFETCH;
 
-        self.archive = None;
+        self.records.archive = Archive::default();
+        self.rewrite_kept(sink);
+    }
+
+    /// Replaces the records of others on disk by those that the stores hold.
+    fn rewrite_kept(&self, sink: &mut dyn Sink) {
         sink.drop_kept();
-        self.besides_records().iter().for_each(|message| sink.keep(message));
-        for store in Scope::ALL.map(|scope| self.store(scope)) {
+        for message in self.besides_records() {
+            sink.keep(&message);
+        }
+
+        for store in stores!(self) {
             for entries in store.entries_of_others(&self.id()).chunks(256) {
-                store.export(entries, usize::MAX).messages.iter().for_each(|it| sink.keep(it));
+                for message in store.export(entries, usize::MAX).messages {
+                    sink.keep(&message);
+                }
             }
         }
     }
@@ -166,14 +159,39 @@ impl Node {
     #[doc(hidden)]
     #[must_use]
     pub fn is_refetching(&self) -> bool {
-        self.refetch_until != Time::NEVER
+        self.records.repair.refetch.is_running()
     }
 
     /// Notes that a peer has `count` entries in `scope`.
     pub(super) fn note_refetched(&mut self, now: Now, scope: Scope, count: usize) {
         let has_as_many = self.store(scope).len() >= count || self.has_small_room();
-        if scope == Scope::Mesh && has_as_many && now.mono >= self.refetch_until {
-            self.refetch_until = Time::NEVER;
+        if scope == Scope::Mesh && has_as_many {
+            self.records.repair.refetch.note_complete(now.mono);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::config::{Config, Settings};
+    use crate::identity::Keypair;
+    use crate::node::Restored;
+    use crate::records::gc::retention::TAG;
+    use crate::time::{Time, WallMs};
+
+    proptest! {
+        #[test]
+        fn a_note_about_unknown_values_retains_nothing(scope in 0..3u8, rest: Vec<u8>) {
+            let others = vec![[&[TAG, scope][..], &rest].concat().into()];
+            let restored = Restored { others, new_key: true, ..Restored::default() };
+            let settings = Settings::new(Config::default()).unwrap();
+            let now = Now { mono: Time::ZERO, wall: WallMs(1_000_000) };
+            let key = Box::new(Keypair::from_secret(&[1; 32]));
+            let node = Node::new(settings, key, &restored, 1, now);
+            prop_assert_eq!(node.archived().count(), 0);
         }
     }
 }

@@ -18,6 +18,7 @@ use crate::messages::{Close, Input, Message, Sink};
 use crate::messages::{Lane, Persist, Receipt};
 use crate::sized;
 use crate::telemetry::Event;
+use crate::time::{Time, WallMs};
 
 const PEER: NodeId = NodeId([2; 32]);
 const DAY_MS: u64 = 24 * 3_600 * 1_000;
@@ -93,7 +94,7 @@ impl Author {
         node.set_tuning(tuning);
         node.found_mesh(&Keypair::from_secret(&[9; 32]));
         // This turns the repair of ADR 0131 off.
-        node.writer.gaps = None;
+        node.records.repair.gaps = None;
 
         let mut author = Author { node, disk, tuning, now };
         author.wait(10);

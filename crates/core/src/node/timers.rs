@@ -5,11 +5,11 @@
 //! the next timeout of another part.
 
 use super::Node;
-use super::recovery::Recovery;
 use crate::identity::Scope;
 use crate::messages::{Close, Sink};
 use crate::pacer::Pacer;
 use crate::phase::Phase;
+use crate::records::repair::recovery::Recovery;
 use crate::time::{Now, Time};
 
 /// Why a node needs a timeout.
@@ -60,14 +60,15 @@ impl Node {
     #[inline]
     fn timers(&self) -> [(Timer, Time); 16] {
         let [mesh, region] = &self.replicas;
+        let recovery = self.records.repair.recovery.as_deref();
         [
             (Timer::DelayedFrame, or_never(self.delayed.next_timeout())),
-            (Timer::Recovery, or_never(self.recovery.as_deref().and_then(Recovery::next_timeout))),
-            (Timer::Incarnation, or_never(self.writer.next_timeout(self.phase))),
-            (Timer::Twin, or_never(self.writer.twin.next_timeout())),
+            (Timer::Recovery, or_never(recovery.and_then(Recovery::next_timeout))),
+            (Timer::Incarnation, or_never(self.incarnation_due())),
+            (Timer::Twin, or_never(self.records.repair.twin.next_timeout())),
             (Timer::Signing, self.next_signing()),
-            (Timer::GarbageCollection(Scope::Mesh), self.next_collection(Scope::Mesh)),
-            (Timer::GarbageCollection(Scope::Region), self.next_collection(Scope::Region)),
+            (Timer::GarbageCollection(Scope::Mesh), self.next_gc(Scope::Mesh)),
+            (Timer::GarbageCollection(Scope::Region), self.next_gc(Scope::Region)),
             (Timer::Pacer, or_never(self.pacer.as_ref().and_then(Pacer::next_timeout))),
             (Timer::Reputation, self.reputations.next_timeout()),
             (Timer::Mailbox, self.mailbox.next_timeout(self.phase)),
@@ -80,11 +81,11 @@ impl Node {
         ]
     }
 
-    fn next_collection(&self, scope: Scope) -> Time {
+    fn next_gc(&self, scope: Scope) -> Time {
         if self.phase != Phase::Ready {
             return Time::NEVER;
         }
-        or_never(self.replicas[scope as usize].writer.tidy.next_timeout())
+        or_never(self.records.writer.scope(scope).gc.next_timeout())
     }
 
     /// Gives each part its turn. The pacer has had its turn before any input.
@@ -103,13 +104,11 @@ impl Node {
         self.summaries_timeout(now, sink);
         self.version_timeout(now, sink);
 
-        if let Some(archive) = &mut self.archive {
-            archive.expire(now.mono);
-        }
+        self.records.archive.drop_oldest(now.mono);
         self.sweep_erased(now, &mut |scope, kind, key| sink.changed(scope, kind, key));
 
         for scope in Scope::ALL {
-            self.tidy_timeout(now, scope, sink);
+            self.gc_timeout(now, scope, sink);
             self.topics_timeout(now, scope, sink);
             self.gossip_timeout(now, scope, sink);
         }

@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 
-use super::publisher::end_of_log;
 use super::{Checked, Node};
 use crate::admission::Denial;
 use crate::error::Refused;
@@ -48,14 +47,7 @@ impl Node {
     /// Returns what [`Node::restore_topics`] needs. The node must publish nothing afterwards.
     #[must_use]
     pub fn saved_topics(&self) -> Vec<Bytes> {
-        let ends = self.replicas.each_ref().map(|replica| {
-            // Count unsigned messages too: they were acknowledged, so subscribers must learn that
-            // they are missing.
-            let mut chain = replica.publisher.chain.clone();
-            chain.next.0 += replica.publisher.records.len() as u64;
-            end_of_log(&chain)
-        });
-
+        let ends = Scope::ALL.map(|scope| self.records.writer.end_of_messages(scope));
         let mut saved = vec![SavedEnds { stopped: self.writer_incarnation(), ends }.encode()];
         for pubsub in &self.pubsub {
             saved.extend(pubsub.logs().saved());
@@ -76,8 +68,8 @@ impl Node {
         let mut saved = saved.into_iter();
         let Some(Ok(first)) = saved.next().map(|first| SavedEnds::decode(&first)) else { return };
         if last == Some(first.stopped) {
-            for (replica, end) in self.replicas.iter_mut().zip(first.ends) {
-                replica.publisher.chain.floor = end;
+            for (scope, end) in Scope::ALL.into_iter().zip(first.ends) {
+                self.records.writer.next_messages_mut(scope).chain.floor = end;
             }
         }
 

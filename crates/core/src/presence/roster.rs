@@ -157,6 +157,11 @@ impl Roster<'_> {
         self.announced_by(node).map(|announced| announced.conduct)
     }
 
+    /// Whether `node` says that it is meant to run all the time. An ephemeral member never is.
+    pub(crate) fn is_always_on(&self, node: &NodeId) -> bool {
+        self.conduct_of(node).is_some_and(|said| said.always_on) && !self.policy.is_ephemeral(node)
+    }
+
     /// When `node` signed its member record.
     pub(crate) fn announced_at(&self, node: &NodeId) -> Option<WallMs> {
         Some(self.policy.store.record(node, Slot::MEMBER)?.record.head.hlc.wall())

@@ -19,7 +19,7 @@ use crate::time::Hlc;
 use crate::topics::Delivery;
 
 const AT: WallMs = WallMs(1_000_000_000);
-pub(crate) const TIMES: Times = Times { mesh: AT, stamping: AT, verified: AT };
+pub(crate) const TIMES: Times = Times { mono: Time::ZERO, mesh: AT, stamping: AT, verified: AT };
 
 pub(crate) fn key(secret: u8) -> Keypair {
     Keypair::from_secret(&[secret; 32])

@@ -91,6 +91,7 @@ pub(crate) struct Context {
 /// The current time, for each of its purposes. Other parts have this in their contexts.
 #[derive(Clone, Copy)]
 pub(crate) struct Times {
+    pub(crate) mono: Time,
     /// The wall clock, corrected by the clocks of the peers.
     pub(crate) mesh: WallMs,
     /// See [`Timekeeping::stamping_time`].
@@ -159,6 +160,7 @@ impl Timekeeping {
 
     pub(crate) fn times(&self, context: &Context) -> Times {
         Times {
+            mono: context.now.mono,
             mesh: context.mesh_time,
             stamping: self.stamping_time(context),
             verified: self.verified_time(context),

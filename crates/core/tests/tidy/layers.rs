@@ -39,7 +39,7 @@ const CORE: Crate = Crate {
             "reputation",
         ],
         &["presence"],
-        &["mesh_version", "pubsub"],
+        &["mesh_version", "pubsub", "records"],
         &["mailbox"],
         &["node"],
     ],
@@ -53,6 +53,20 @@ const CORE: Crate = Crate {
         ("config", "identity"),
         ("telemetry", "identity"),
     ],
+};
+
+const RECORDS: Crate = Crate {
+    root: "crates/core/src/records/mod.rs",
+    layers: &[
+        &["tuning"],
+        &["context"],
+        &["slots", "next_frame"],
+        &["own"],
+        &["gc"],
+        &["write"],
+        &["repair"],
+    ],
+    beside: &[],
 };
 
 const BASE: Crate = Crate {
@@ -256,8 +270,8 @@ const EXPLORE: Crate = Crate {
 };
 
 const CRATES: &[Crate] = &[
-    CORE, BASE, NET, TABLE, MESH, LEADERS, RAFT, GROUP, SIM, TELEMETRY, GATEWAY, CLI, GIT, WORKER,
-    MACHINE, EXPLORE,
+    CORE, RECORDS, BASE, NET, TABLE, MESH, LEADERS, RAFT, GROUP, SIM, TELEMETRY, GATEWAY, CLI, GIT,
+    WORKER, MACHINE, EXPLORE,
 ];
 
 impl Crate {

@@ -44,7 +44,7 @@ fn mesh(seed: u64) -> World {
 }
 
 fn tuning() -> Tuning {
-    Tuning { retention: seconds(60), tidy_interval: seconds(20), ..Tuning::default() }
+    Tuning { retention: seconds(60), gc_interval: seconds(20), ..Tuning::default() }
 }
 
 fn restart(world: &mut World, node: usize) {

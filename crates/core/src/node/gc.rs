@@ -1,0 +1,392 @@
+//! Runs [garbage collection](crate::records::gc): calls its steps in order, signs what they write,
+//! and lets the stores drop what they name. The header of [`crate::records`] leads to the rules.
+
+use std::collections::BTreeSet;
+
+use super::{Node, Phase};
+use crate::access::proof_in;
+use crate::crdt::store::EntryIx;
+use crate::crdt::{Key, Store, ValueKind};
+use crate::digest::Root;
+use crate::frame::{Slot, Verified};
+use crate::identity::{NodeId, PeerIx, Scope};
+use crate::messages::Sink;
+use crate::records::gc::collector::{self, Plan};
+use crate::records::gc::erasures::{self, Sweep, ToErase};
+use crate::records::gc::{Archive, Due, Gc, forgetting, is_time_confirmed};
+use crate::time::{Hlc, Now};
+
+/// Called with each key whose records were dropped.
+type OnChange<'a> = &'a mut dyn FnMut(Scope, ValueKind, &[u8]);
+
+impl Node {
+    /// Does the garbage collection of `scope` that is due.
+    pub(super) fn gc_timeout(&mut self, now: Now, scope: Scope, sink: &mut dyn Sink) {
+        self.keep_retention_notes(scope, sink);
+        self.resume_gc_if_settled(now, scope);
+        let is_time_confirmed = self.may_drop_expired(now, scope);
+        if is_time_confirmed {
+            let verified = self.verified_time(now);
+            self.records.writer.scope_mut(scope).queue_expired(verified);
+        }
+
+        // A retired node writes nothing: nobody could free those slots again. A frozen one does not
+        // see its own records.
+        if self.policy().own_exclusion().is_some() {
+            self.records.writer.scope_mut(scope).gc = Gc::default();
+            return;
+        }
+        if self.phase != Phase::Ready {
+            return;
+        }
+
+        let gc = &mut self.records.writer.scope_mut(scope).gc;
+        let Some(due) = gc.take_due(now.mono, self.tuning.gc_interval, &mut self.rng) else {
+            return;
+        };
+        if due >= Due::Pass {
+            self.begin_gc_pass(now, scope, sink);
+        }
+        if due >= Due::Search {
+            self.search_hidden(now, scope, sink);
+        }
+
+        // Others free their deletion once a value is dropped. If the disk still had that value, it
+        // would return at the next start.
+        let may_end_retention = is_time_confirmed && !self.records.writer.disk.has_failed();
+        let (writer, ctx) = self.writer_and_context(now, scope);
+        writer.drop_values(ctx, may_end_retention);
+        self.sign_pending(now, sink);
+
+        self.continue_collection(now, scope, sink);
+        let time = self.mesh_time(now);
+        let store = &mut self.replicas[scope as usize].store;
+        self.records.writer.scope_mut(scope).gc.continue_key_scan(store, time);
+    }
+
+    fn keep_retention_notes(&mut self, scope: Scope, sink: &mut dyn Sink) {
+        let (store, me) = (&self.replicas[scope as usize].store, self.id());
+        for note in self.records.writer.scope_mut(scope).take_retention_notes(scope, store, &me) {
+            sink.keep(&note);
+        }
+    }
+
+    /// Before protocol version 6, the records of an earlier start wait until all members agree.
+    fn resume_gc_if_settled(&mut self, now: Now, scope: Scope) {
+        let writer = &self.records.writer;
+        let is_waiting = self.lineage_start().is_none()
+            && writer.process.has_past
+            && !writer.scope(scope).gc.has_settled();
+
+        if is_waiting {
+            self.update_settled(now, scope);
+            self.records.writer.scope_mut(scope).resume_if_settled(now.mono);
+        }
+    }
+
+    fn may_drop_expired(&self, now: Now, scope: Scope) -> bool {
+        if !self.records.writer.scope(scope).slots().has_ended_records() {
+            return false;
+        }
+
+        let is_catching_up = self.replicas[scope as usize].gossip.is_catching_up();
+        let authors = self.store(Scope::Mesh).author_count();
+        is_time_confirmed(self.clock_skew_ms(now), is_catching_up, authors)
+    }
+
+    /// The hourly work.
+    fn begin_gc_pass(&mut self, now: Now, scope: Scope, sink: &mut dyn Sink) {
+        self.sign_pending(now, sink);
+        self.drop_unused_proofs();
+        let (writer, ctx) = self.writer_and_context(now, scope);
+        writer.begin_pass(ctx);
+
+        let times = self.times(now);
+        let gone = Archive::gone_authors(self.mesh_context());
+        self.records.archive.date(times.stamping, &gone, sink);
+        self.records.archive.drop_expired(times.verified);
+
+        self.begin_collection(now, scope, sink);
+        self.release_erasures(now, scope, sink);
+        let agreements = &mut self.records.writer.scope_mut(scope).agreements;
+        agreements.retain(|node| self.registry.is_known(node));
+
+        // A node without writes learns from an empty batch that its disk works again.
+        if self.records.writer.disk.has_failed() {
+            self.persist(Vec::new(), Vec::new(), sink);
+        }
+    }
+
+    /// Erases the records of others that own ones hide, and then updates the states of the slots.
+    fn search_hidden(&mut self, now: Now, scope: Scope, sink: &mut dyn Sink) {
+        if self.mesh_version() < 3 {
+            let (writer, ctx) = self.writer_and_context(now, scope);
+            writer.drop_erased_values(ctx);
+        }
+
+        if self.all_read_version_2() {
+            // Erasures that still wait for their frame would be replaced instead of extended.
+            self.sign_pending(now, sink);
+            let (writer, ctx) = self.writer_and_context(now, scope);
+            let is_scarce = writer.slots().are_scarce(ctx);
+            let hidden = erasures::erasable(self.mesh_context(), scope, self.times(now), is_scarce);
+            self.write_erasures(now, scope, hidden, sink);
+        }
+
+        let (writer, ctx) = self.writer_and_context(now, scope);
+        writer.search(ctx);
+    }
+
+    fn write_erasures(&mut self, now: Now, scope: Scope, to_erase: ToErase, sink: &mut dyn Sink) {
+        if to_erase.is_empty() {
+            return;
+        }
+
+        let hlc = self.next_stamp(now);
+        let (writer, ctx) = self.writer_and_context(now, scope);
+        writer.write_erasures(ctx, hlc, to_erase);
+        self.sign_pending(now, sink);
+    }
+
+    fn next_stamp(&mut self, now: Now) -> Hlc {
+        let time = self.mesh_time(now);
+        self.records.writer.clock.stamp(time, Hlc::default())
+    }
+
+    /// Notes when `peer` was last in sync, given the root that it sent.
+    pub(super) fn note_agreement(&mut self, now: Now, scope: Scope, peer: PeerIx, root: &Root) {
+        let writer = self.records.writer.scope_mut(scope);
+        if writer.needs_agreements()
+            && let Some(time) = self.replicas[scope as usize].gossip.last_had(root, now.mono)
+            && let Some(peer) = self.registry.get(peer)
+        {
+            writer.agreements.note(peer.id, time);
+        }
+    }
+
+    /// Updates the last time at which every member was in sync with this node, if that is due.
+    pub(super) fn update_settled(&mut self, now: Now, scope: Scope) {
+        let writer = self.records.writer.scope(scope);
+        if !writer.is_settled_time_due(now.mono) {
+            return;
+        }
+
+        let (mesh, started) = (self.mesh_context(), self.records.writer.process.started);
+        let settled = writer.agreements.settled_time(mesh, scope, self.times(now), started);
+        self.records.writer.scope_mut(scope).set_settled(settled);
+    }
+
+    /// Calls `visit` for the keys of `scope` that begin with `prefix`, follow `after` and may have
+    /// a value. It returns whether the key has one of that type, or `None` to end the scan. The
+    /// work is bounded: if keys are left, this returns the one after which to go on.
+    #[doc(hidden)]
+    pub fn scan_keys(
+        &mut self,
+        now: Now,
+        scope: Scope,
+        (prefix, after): (&[u8], &[u8]),
+        visit: &mut dyn FnMut(&Store, &Key, ValueKind) -> Option<bool>,
+    ) -> Option<Key> {
+        let time = self.mesh_time(now);
+        self.replicas[scope as usize].store.scan_keys((prefix, after), time, visit)
+    }
+
+    /// Begins the hourly pass over the former members for which this node is the collector.
+    fn begin_collection(&mut self, now: Now, scope: Scope, sink: &mut dyn Sink) {
+        let (mesh, times) = (self.mesh_context(), self.times(now));
+        let former = collector::former_members(mesh, scope, times);
+        if former.is_empty() || !self.may_collect(now) {
+            return;
+        }
+
+        let writer = self.records.writer.scope(scope);
+        let plan = Plan::new(mesh, scope, times, former, writer.gc.collector(), &writer.agreements);
+        if scope == Scope::Mesh {
+            let forgettable = forgetting::forgettable(mesh, &plan.assigned, plan.synced);
+            self.list_as_forgotten(now, forgettable, sink);
+        }
+        self.records.writer.scope_mut(scope).gc.collector_mut().begin(plan);
+    }
+
+    /// Judges the next records of former members, and erases those that nobody needs.
+    fn continue_collection(&mut self, now: Now, scope: Scope, sink: &mut dyn Sink) {
+        if !self.records.writer.scope(scope).gc.collector().is_some_and(|it| it.has_work()) {
+            return;
+        }
+
+        let (mesh, times) = (mesh_context!(self), self.times(now));
+        let collector = self.records.writer.scope_mut(scope).gc.collector_mut();
+        let verdicts = collector.step(mesh, scope, times, &self.records.archive);
+        if verdicts.is_empty() || !self.may_collect(now) {
+            return;
+        }
+
+        self.update_settled(now, scope);
+        let (writer, ctx) = self.writer_and_context(now, scope);
+        let to_erase = writer.write_replacements(ctx, verdicts);
+        self.write_erasures(now, scope, to_erase, sink);
+    }
+
+    /// Whether this node can write, and sees all records of its scopes.
+    fn may_collect(&self, now: Now) -> bool {
+        self.mesh_version() >= 6
+            && self.all_read_version_2()
+            && self.may_write().is_ok()
+            && self.check_clock(now).is_ok()
+            && !self.is_refetching()
+            // With a smaller quota than the others, this node would lack some of their records.
+            && (!self.has_small_room() || self.members_with_other_room().is_empty())
+    }
+
+    fn list_as_forgotten(&mut self, now: Now, mut nodes: BTreeSet<NodeId>, sink: &mut dyn Sink) {
+        nodes.retain(|node| !forgetting::has_listed(self.store(Scope::Mesh), &self.id(), node));
+        if nodes.is_empty() {
+            return;
+        }
+
+        let hlc = self.next_stamp(now);
+        let (writer, ctx) = self.writer_and_context(now, Scope::Mesh);
+        writer.list_as_forgotten(ctx, hlc, nodes);
+        self.sign_pending(now, sink);
+    }
+
+    /// Frees the slots of this node's erasures of forgotten members.
+    fn release_erasures(&mut self, now: Now, scope: Scope, sink: &mut dyn Sink) {
+        let me = self.id();
+        let may_list = self.own_rights().is_all() && !self.is_ephemeral(&me);
+        let has_lists = self.store(Scope::Mesh).has_forgotten_members();
+        if !may_list || !has_lists || self.check_clock(now).is_err() {
+            return;
+        }
+
+        let start = self.lineage_start();
+        let mut releases = forgetting::releasable_erasures(self.mesh_context(), scope, start);
+        self.list_as_forgotten(now, releases.iter().map(|it| it.member).collect(), sink);
+        releases.retain(|it| forgetting::has_listed(self.store(Scope::Mesh), &me, &it.member));
+
+        let (writer, ctx) = self.writer_and_context(now, scope);
+        writer.release_erasures(ctx, releases);
+    }
+
+    /// Whether an inviter has listed `node` as a former member, and its records are dropped. An
+    /// inviter could also admit any key, so that says as much as the pass did.
+    #[must_use]
+    pub fn is_forgotten_member(&self, node: &NodeId) -> bool {
+        self.policy().is_forgotten_member(node)
+    }
+
+    /// The author of a list of forgotten members because of which `message` is not merged.
+    pub(super) fn forgetter_of_message(&self, message: &Verified) -> Option<NodeId> {
+        let author = &message.header().fields.author;
+        if self.store(Scope::Mesh).lists_naming(author).is_empty() {
+            return None;
+        }
+
+        // The pass that this node knows may have been renewed since.
+        let mesh = self.mesh_context();
+        let member = message.leaves().iter().rfind(|it| message.slot(it) == Slot::MEMBER.into());
+        let proof = member.and_then(|leaf| proof_in(author, &message.record(leaf)?));
+        if proof.is_some_and(|proof| forgetting::is_readmitted(mesh, &proof)) {
+            return None;
+        }
+        forgetting::forgetter(mesh, author)
+    }
+
+    /// Drops the records among `changed` that were erased before they arrived.
+    pub(super) fn drop_erased(
+        &mut self,
+        now: Now,
+        scope: Scope,
+        author: &NodeId,
+        changed: &mut Vec<EntryIx>,
+    ) {
+        let is_named = self.store(scope).erasures_of(author).next().is_some();
+        if !is_named || !self.mesh_context().is_gone(author) {
+            return;
+        }
+
+        let times = self.times(now);
+        let store = &mut self.replicas[scope as usize].store;
+        erasures::apply_to_arrived(store, &mut self.records.archive, times, author, changed);
+    }
+
+    /// Applies the erasures among `changed`.
+    pub(super) fn apply_erasures(
+        &mut self,
+        now: Now,
+        scope: Scope,
+        changed: &[EntryIx],
+        sink: &mut dyn Sink,
+    ) {
+        if !self.store(scope).has_erasures() {
+            return;
+        }
+
+        for &entry in changed {
+            let Some((author, voided)) = self.store(scope).voided_by(entry) else { continue };
+            if voided.is_empty() {
+                continue;
+            }
+
+            if author == self.id() {
+                self.records.writer.scope_mut(scope).search_soon(now.mono);
+            } else if self.mesh_context().is_gone(&author) {
+                let on_change = &mut |scope, kind, key: &[u8]| sink.changed(scope, kind, key);
+                self.apply_erasure(now, scope, entry, on_change);
+            }
+        }
+    }
+
+    fn apply_erasure(&mut self, now: Now, scope: Scope, erasure: EntryIx, on_change: OnChange<'_>) {
+        let times = self.times(now);
+        let store = &mut self.replicas[scope as usize].store;
+        erasures::apply(store, &mut self.records.archive, times, erasure, &mut |kind, key| {
+            on_change(scope, kind, key);
+        });
+    }
+
+    /// Applies new lists of forgotten members, and the erasures of the authors that have gone since
+    /// the last time.
+    pub(super) fn sweep_erased(&mut self, now: Now, on_change: OnChange<'_>) {
+        let has_lists = self.store(Scope::Mesh).has_forgotten_members();
+        if has_lists && self.records.sweep.take_changed_lists() {
+            for node in forgetting::listed_nodes(self.mesh_context()) {
+                self.drop_if_forgotten(now, &node, on_change);
+            }
+        }
+
+        let has_erasures = Scope::ALL.into_iter().any(|scope| self.store(scope).has_erasures());
+        if !has_erasures || !self.records.sweep.is_due(now.mono) {
+            return;
+        }
+
+        let erased = Sweep::erased_authors(self.mesh_context());
+        for author in self.records.sweep.begin(now.mono, erased) {
+            for scope in Scope::ALL {
+                for erasure in Vec::from_iter(self.store(scope).erasures_of(&author)) {
+                    self.apply_erasure(now, scope, erasure, on_change);
+                }
+            }
+        }
+    }
+
+    /// Drops all that this replica has of `node`, if a list of forgotten members applies to it.
+    fn drop_if_forgotten(&mut self, now: Now, node: &NodeId, on_change: OnChange<'_>) {
+        let denial = self.store(Scope::Mesh).denial_of(node);
+        if denial.is_some_and(|it| forgetting::is_forgotten_departure(self.mesh_context(), &it)) {
+            self.replicas[Scope::Mesh as usize].store.remove_denial(node, &mut |_, _| ());
+        }
+        let Some(forgetter) = forgetting::forgetter(self.mesh_context(), node) else { return };
+
+        let times = self.times(now);
+        let stores = self.replicas.each_mut().map(|replica| &mut replica.store);
+        let archive = &mut self.records.archive;
+        forgetting::drop_records(stores, archive, times, node, forgetter, on_change);
+
+        self.presences.remove_stopped(node);
+        self.note_limits(node);
+        if self.peer(node).is_none_or(|peer| !self.has_link(peer)) {
+            self.registry.forget(node);
+        }
+    }
+}

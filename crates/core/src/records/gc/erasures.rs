@@ -1,0 +1,252 @@
+//! Erases the hidden values of authors that are gone, to free their memory. The node whose record
+//! hides such a value writes an erasure, and each replica drops the value for as long as it
+//! considers the author gone (ADR 0072). It archives the value first, in case the erasure is that
+//! of a liar. The erased values of a live member are only hidden, and it gives them up like others.
+//!
+//! Live members keep hidden values for seven days, and a deletion keeps its slot that long. So a
+//! node that is short of slots erases these too, which frees up to 64 slots for one.
+
+use core::time::Duration;
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::archive::Archive;
+use super::search::{contested, drop_value, erased_entries};
+use super::{BATCH_SIZE, Gc, MAX_READS};
+use crate::crdt::store::EntryIx;
+use crate::crdt::store::erasures::Erasure;
+use crate::crdt::view::is_needed;
+use crate::crdt::{LiveRecord, Store, ValueKind};
+use crate::frame::{Age, Kind, Slot, SlotId};
+use crate::identity::{NodeId, Scope};
+use crate::records::context::{Context, MeshContext};
+use crate::records::own::OwnRecords;
+use crate::time::Time;
+use crate::timekeeping::Times;
+
+/// How often a node checks for authors that have gone since their erasures arrived.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The records to erase, by their author and group of slots. Each group takes one erasure.
+#[derive(Default)]
+pub(crate) struct ToErase {
+    pub(in crate::records) groups: BTreeMap<(NodeId, u32), BTreeMap<SlotId, Age>>,
+}
+
+impl ToErase {
+    pub(crate) fn add(&mut self, author: NodeId, slot: SlotId, age: Age) {
+        self.groups.entry((author, Erasure::group_of(slot))).or_default().insert(slot, age);
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.groups.is_empty()
+    }
+}
+
+/// The records of gone authors that own records hide. If slots are scarce, also those of other
+/// members that own deletions hide.
+pub(crate) fn erasable(
+    mesh: MeshContext<'_>,
+    scope: Scope,
+    now: Times,
+    are_slots_scarce: bool,
+) -> ToErase {
+    // A member of protocol version 2 would show the values of a live author again.
+    let erases_early = are_slots_scarce && mesh.version >= 3 && mesh.all_announce(3);
+
+    let store = mesh.store(scope);
+    let mut to_erase = ToErase::default();
+    let mut is_gone = BTreeMap::new();
+    let mut reads = 0;
+    for entry in contested(store, &mesh.me, now.mono) {
+        if !store.counts(entry) {
+            continue;
+        }
+        let Some(own) = store.live_record(entry) else { continue };
+        let frees_slot = erases_early && !own.shows(now.verified);
+        let hides_all_older = own.clears() || own.record.head.kind == Kind::LWW;
+
+        let (slots, rivals) = rivals(store, &own, &mesh.me);
+        reads += rivals.len();
+        for (&slot, theirs) in slots.iter().zip(&rivals) {
+            let author = theirs.author;
+            if theirs.record.head.hlc >= own.record.head.hlc || !can_erase(store, &author, slot) {
+                continue;
+            }
+
+            let may_erase = (frees_slot && author != mesh.me)
+                || *is_gone.entry(author).or_insert_with(|| mesh.is_gone(&author));
+            if !may_erase {
+                continue;
+            }
+
+            if !hides_all_older {
+                // Keep that author's deletions of whole values: they may hide writes of others,
+                // including writes that have not arrived yet.
+                if theirs.clears() || reads > MAX_READS {
+                    continue;
+                }
+                reads += rivals.len();
+                if is_needed(theirs, &rivals, now.verified) {
+                    continue;
+                }
+            }
+            to_erase.add(author, slot, (theirs.incarnation, theirs.seq));
+        }
+
+        if reads > MAX_READS {
+            break;
+        }
+    }
+    to_erase
+}
+
+/// Whether an erasure may name this slot of `author`. It would void both records of a slot that has
+/// two, and the records about the node itself are never erased.
+fn can_erase(store: &Store, author: &NodeId, slot: SlotId) -> bool {
+    slot.number().0 >= Slot::FIRST_SPARE.start && store.entries_in(author, slot)[1].is_none()
+}
+
+/// The records that affect the subject of `live`, and their slots. The erasures of other nodes than
+/// `me` are disregarded, because those nodes may be frozen later.
+fn rivals<'a>(
+    store: &'a Store,
+    live: &LiveRecord<'a>,
+    me: &NodeId,
+) -> (Vec<SlotId>, Vec<LiveRecord<'a>>) {
+    let Some(subject) = live.subject() else { return Default::default() };
+    let stored = store.stored_about(subject);
+    let counting =
+        stored.filter(|entry| store.is_allowed(*entry) && !store.is_erased_by(*entry, me));
+    counting.filter_map(|entry| store.slot_and_record(entry)).unzip()
+}
+
+/// Archives and drops the records that `erasure` names. Their author has to be gone.
+pub(crate) fn apply(
+    store: &mut Store,
+    archive: &mut Archive,
+    now: Times,
+    erasure: EntryIx,
+    on_change: &mut dyn FnMut(ValueKind, &[u8]),
+) {
+    let Some(eraser) = store.live_record(erasure).map(|live| live.author) else { return };
+    if let Some((_, voided)) = store.voided_by(erasure) {
+        for entry in voided {
+            archive.add_entry(now, eraser, store, entry);
+            store.erase(entry, &mut |kind, key| on_change(kind, key));
+        }
+    }
+
+    // The author may have nothing but its goodbye now.
+    store.drop_excess_goodbyes(&mut |_, _| ());
+}
+
+/// Drops the records among `changed` that were erased before they arrived. Their `author` has to be
+/// gone.
+pub(crate) fn apply_to_arrived(
+    store: &mut Store,
+    archive: &mut Archive,
+    now: Times,
+    author: &NodeId,
+    changed: &mut Vec<EntryIx>,
+) {
+    let mut erasures = BTreeSet::new();
+    for &entry in changed.iter() {
+        if let Some((slot, _)) = store.slot_and_record(entry) {
+            erasures.extend(store.erasures_near(author, slot));
+        }
+    }
+
+    for erasure in erasures {
+        // The merge has reported these keys already.
+        apply(store, archive, now, erasure, &mut |_, _| ());
+    }
+    changed.retain(|entry| store.frame_ref(*entry).is_some());
+}
+
+impl Gc {
+    /// Drops this node's values that were erased while the other nodes considered it gone. Only
+    /// replicas of protocol version 2 need that at once, because they show such values.
+    pub(crate) fn drop_erased_values(&mut self, own: &mut OwnRecords, ctx: Context<'_>) {
+        let mut count = 0;
+        for entry in BTreeSet::from_iter(erased_entries(ctx)) {
+            let Some((slot, erased)) = ctx.store.slot_and_record(entry) else { continue };
+            // A deletion takes no space, and may hide something.
+            if !erased.shows(ctx.now.wall) {
+                continue;
+            }
+
+            if count == BATCH_SIZE {
+                self.search_soon(own, ctx.now.mono);
+                return;
+            }
+            count += 1;
+
+            if own.record_in(ctx, slot).is_some_and(|newest| newest.is(&erased)) {
+                drop_value(own, ctx, slot);
+            }
+        }
+    }
+}
+
+/// Which erasures and lists of forgotten members this replica has applied. They may arrive before
+/// it considers their subject gone. The state is allocated on first use.
+#[derive(Default)]
+pub(crate) struct Sweep(Option<Box<Swept>>);
+
+#[derive(Default)]
+struct Swept {
+    /// The authors whose erased records were dropped.
+    authors: BTreeSet<NodeId>,
+    next: Time,
+    /// Whether all members that the lists of forgotten ones name were dropped.
+    has_applied_lists: bool,
+}
+
+impl Sweep {
+    /// Returns true once after each change of the lists of forgotten members.
+    pub(crate) fn take_changed_lists(&mut self) -> bool {
+        let swept = self.0.get_or_insert_default();
+        let have_changed = !swept.has_applied_lists;
+        swept.has_applied_lists = true;
+        have_changed
+    }
+
+    pub(crate) fn lists_changed(&mut self) {
+        if let Some(swept) = &mut self.0 {
+            swept.has_applied_lists = false;
+        }
+    }
+
+    /// Notes that the erasures and lists of some author may have begun or ceased to count.
+    pub(crate) fn access_changed(&mut self) {
+        if let Some(swept) = &mut self.0 {
+            swept.authors.clear();
+            swept.has_applied_lists = false;
+        }
+    }
+
+    pub(crate) fn is_due(&self, now: Time) -> bool {
+        self.0.as_ref().is_none_or(|swept| now >= swept.next)
+    }
+
+    /// The authors that are gone, and that an erasure names.
+    pub(crate) fn erased_authors(mesh: MeshContext<'_>) -> BTreeSet<NodeId> {
+        let mut erased = BTreeSet::new();
+        for author in mesh.store(Scope::Mesh).authors() {
+            let is_named = mesh.stores.iter().any(|it| it.erasures_of(author).next().is_some());
+            if is_named && mesh.is_gone(author) {
+                erased.insert(*author);
+            }
+        }
+        erased
+    }
+
+    /// Begins a sweep. Returns those of the `erased` authors whose erasures are not applied yet.
+    pub(crate) fn begin(&mut self, now: Time, erased: BTreeSet<NodeId>) -> Vec<NodeId> {
+        let swept = self.0.get_or_insert_default();
+        let new = Vec::from_iter(erased.difference(&swept.authors).copied());
+        swept.authors = erased;
+        swept.next = now + SWEEP_INTERVAL;
+        new
+    }
+}

@@ -1,0 +1,139 @@
+//! The records of a node: how its own are written, how long any record is kept, and how a lost one
+//! is repaired. The part owns [`Records`], borrows a context for each call, and sends its effects
+//! to a sink. `node` calls it, and passes the frames that it signs to the store and to gossip.
+//!
+//! # The life of a record
+//!
+//! An author has a fixed number of slots. A record ends when the next one takes its slot, and then
+//! it ends on every replica. The upper names are the variants of `SlotState` (`slots/state.rs`).
+//!
+//! ```text
+//!   write ──> next frame ──> signed ──> store, disk and peers
+//!                 │
+//!                 ├─ a value ──> LIVE ── other nodes hide it ──> RETAINED ── 7 days ──┐
+//!                 │               └───── an own record hides it ──────────────────────┤
+//!                 │                                                                   v
+//!                 ├─ a deletion of a known value ──> HIDING               HIDDEN: value dropped
+//!                 │                                    │ hides nothing any more       │
+//!                 │                                    v                              │
+//!                 └─ another deletion, or expiry ──> ENDS AT                          │
+//!                                                      │ every member has seen that,  │
+//!                                                      v or no other slot is left     │
+//!                                              the slot is reused <───────────────────┘
+//!
+//!   its author is gone ──> hidden or ended ──> erased ──> archived for 7 days ──> dropped
+//!                          nothing is left, and the author is ephemeral ──> forgotten
+//! ```
+//!
+//! # When a deletion is freed
+//!
+//! A deletion that is freed too early brings back what it hid. These functions decide, for one of
+//! the node's own:
+//!
+//! | question | function | file |
+//! |---|---|---|
+//! | Does it hide a known value? | `OwnRecords::needs` | `gc/needed.rs` |
+//! | When is that asked? | `Gc::search`, and again before reuse | `gc/search.rs` |
+//! | When does an own hidden value go? | `Gc::drop_hidden_values` | `gc/search.rs` |
+//! | When does that of another author go? | `erasable` | `gc/erasures.rs` |
+//! | Can a member bring an older write? | `Agreements::settled_time` | `gc/settled.rs` |
+//! | Is its slot reused? | `ScopeWriter::free_slot` | `write/allocation.rs` |
+//! | And if no other slot is left? | `any_slot`, `move_deletion` | `write/allocation.rs` |
+//!
+//! And for one of an author that is gone:
+//!
+//! | question | function | file |
+//! |---|---|---|
+//! | Does a present member erase it? | `erasable` | `gc/erasures.rs` |
+//! | Can a member bring an older write? | `Plan::new` | `gc/collector.rs` |
+//! | Does the collector erase it? | `Step::judge`, `hides_a_value` | `gc/verdict.rs` |
+//! | When is the erasure freed? | `forgettable`, `releasable_erasures` | `gc/forgetting.rs` |
+//!
+//! `Node::gc_timeout` in `node/gc.rs` calls them in order.
+//!
+//! # Layers
+//!
+//! From the top: `repair`; `write`; `gc`; `own`; `slots` and `next_frame`; `context`; `tuning`.
+
+mod context;
+pub(crate) mod gc;
+mod next_frame;
+mod own;
+pub(crate) mod repair;
+mod slots;
+#[cfg(test)]
+mod tests;
+mod tuning;
+pub(crate) mod write;
+
+use bytes::Bytes;
+
+use crate::config::Settings;
+use crate::crdt::Store;
+use crate::identity::{NodeId, Scope};
+use crate::time::Now;
+pub(crate) use context::{Context, MeshContext};
+use gc::erasures::Sweep;
+use gc::{Archive, retention};
+pub(crate) use next_frame::Unsigned;
+use repair::Repair;
+use slots::SlotLimits;
+pub use slots::SlotUse;
+pub(crate) use tuning::DEFAULT_TUNING;
+pub use tuning::{RETENTION, Tuning};
+use write::Writer;
+
+/// The state of writing, garbage collection and repair. The signed records are in the stores.
+pub(crate) struct Records {
+    /// The own records of both scopes, with their slots and their garbage collection.
+    pub(crate) writer: Writer,
+    pub(crate) slot_limits: SlotLimits,
+    pub(crate) sweep: Sweep,
+    pub(crate) archive: Archive,
+    pub(crate) repair: Repair,
+}
+
+impl Records {
+    pub(crate) fn new(settings: &Settings, now: Now) -> Self {
+        Records {
+            writer: Writer::new(settings, now),
+            slot_limits: SlotLimits::default(),
+            sweep: Sweep::default(),
+            archive: Archive::default(),
+            repair: Repair::default(),
+        }
+    }
+
+    /// What the next start needs of this state: the archive, since when values are retained, and
+    /// the gaps of the disk. `stores` are by scope.
+    pub(crate) fn export<'a>(
+        &'a self,
+        stores: [&'a Store; 2],
+        me: NodeId,
+    ) -> impl Iterator<Item = Bytes> {
+        let retained = Scope::ALL.into_iter().flat_map(move |scope| {
+            let table = self.writer.scope(scope).slots();
+            let slots = Vec::from_iter(table.retained());
+            retention::encode(table, scope, stores[scope as usize], &me, &slots)
+        });
+        let gaps = self.repair.gaps.as_ref().and_then(|gaps| gaps.note());
+        self.archive.export().chain(retained).chain(gaps)
+    }
+
+    /// About the size of [`Records::export`] in bytes.
+    pub(crate) fn export_size(&self) -> usize {
+        let retained = Scope::ALL.map(|scope| self.writer.scope(scope).slots().retained().len());
+        self.archive.size() + retention::BYTES_PER_SLOT * retained.iter().sum::<usize>()
+    }
+
+    /// Reads `bytes` if they are one of the notes of [`Records::export`]. The stores have to hold
+    /// the node's own records already.
+    pub(crate) fn restore_note(&mut self, stores: [&Store; 2], me: &NodeId, bytes: &[u8]) {
+        if let Some((scope, body)) = retention::split(bytes) {
+            let table = &mut self.writer.scope_mut(scope).own.slots;
+            retention::restore(table, stores[scope as usize], me, body);
+        }
+        self.archive.restore_dates(bytes);
+        self.repair.gaps.get_or_insert_default().restore(bytes);
+    }
+}

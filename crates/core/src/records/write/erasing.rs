@@ -1,0 +1,132 @@
+//! Writes the records with which garbage collection frees those of other authors: erasures, and
+//! lists of forgotten members. `gc/` decides what they name.
+
+use super::ScopeWriter;
+use crate::crdt::LiveRecord;
+use crate::crdt::store::erasures::Erasure;
+use crate::crdt::store::forgotten::{self, MAX_LISTED, ShortId, listed_in, short_id};
+use crate::frame::{Kind, RecordHead, SlotId};
+use crate::identity::NodeId;
+use crate::records::context::Context;
+use crate::records::gc::collector::Verdicts;
+use crate::records::gc::erasures::ToErase;
+use crate::records::gc::forgetting::Release;
+use crate::records::slots::{Pool, SlotUse};
+use crate::time::Hlc;
+
+/// The maximum number of erasures that one search writes.
+const MAX_ERASURES: usize = 512;
+
+impl ScopeWriter {
+    /// Extends this node's erasures, which have to be signed, or writes new ones.
+    pub(crate) fn write_erasures(&mut self, ctx: Context<'_>, hlc: Hlc, to_erase: ToErase) {
+        let mut groups = to_erase.groups.into_iter();
+        for ((author, _), ages) in groups.by_ref().take(MAX_ERASURES) {
+            let Some(&first) = ages.keys().next() else { continue };
+            let earlier = own_erasure_near(ctx, &author, first);
+
+            let known = earlier.and_then(|(_, live)| Erasure::read(&live.record));
+            let mut erasure = known.unwrap_or_else(|| Erasure::new(author, first));
+            for (slot, age) in ages {
+                let known = erasure.ages.entry(slot).or_insert(age);
+                *known = age.max(*known);
+            }
+
+            let (slot, lineage) = if let Some((slot, live)) = earlier {
+                (slot, live.lineage_of_update(ctx.start))
+            } else if let Ok(slot) = self.take_slot(ctx, Erasure::MAX_LEN, true) {
+                (slot, self.lineage_in(ctx, slot))
+            } else {
+                // Without a slot, the values stay hidden as they are.
+                break;
+            };
+            let head = RecordHead::new(slot.number(), Kind::ERASURE, hlc).with_lineage(lineage);
+            self.own.push(slot, &head, "", &erasure.encode(), None, ctx.now);
+        }
+
+        if groups.next().is_some() {
+            self.search_soon(ctx.now.mono);
+        }
+    }
+
+    /// Writes the deletions that the collector's `verdicts` ask for. Returns the records to erase,
+    /// which are none if half of the small slots are in use: the rest is for the node's own keys.
+    pub(crate) fn write_replacements(&mut self, ctx: Context<'_>, verdicts: Verdicts) -> ToErase {
+        let SlotUse { used, slots } = self.own.slots.in_use(Pool::SMALL, ctx);
+        if 2 * used >= slots {
+            return ToErase::default();
+        }
+
+        let Verdicts { mut to_erase, to_replace } = verdicts;
+        for entry in to_replace {
+            if let Some((slot, live)) = ctx.store.slot_and_record(entry)
+                && let Some((head, payload)) = live.without_value()
+                && let Some(own_slot) = self.free_slot(ctx, Pool::SMALL)
+            {
+                self.push_new(ctx, own_slot, RecordHead { trace: None, ..head }, "", &payload);
+                to_erase.add(live.author, slot, (live.incarnation, live.seq));
+            }
+        }
+        to_erase
+    }
+
+    /// Adds `nodes` to this node's lists of forgotten members, as far as it has spare slots. This
+    /// has to be the writer of the mesh's scope.
+    pub(crate) fn list_as_forgotten(
+        &mut self,
+        ctx: Context<'_>,
+        hlc: Hlc,
+        nodes: impl IntoIterator<Item = NodeId>,
+    ) {
+        let (mut open_slot, members) = open_list(ctx).unzip();
+        let mut members = members.unwrap_or_default();
+        members.extend(nodes.into_iter().map(|node| short_id(&node)));
+
+        for list in members.chunks(MAX_LISTED) {
+            let Some(slot) = open_slot.take().or_else(|| self.free_slot(ctx, Pool::SPARE)) else {
+                break;
+            };
+            let head = RecordHead::new(slot.number(), Kind::FORGOTTEN, hlc);
+            self.push_new(ctx, slot, head, "", &forgotten::encode(self.own.incarnation(), list));
+        }
+    }
+
+    /// Deletes own erasures, which frees their slots.
+    pub(crate) fn release_erasures(&mut self, ctx: Context<'_>, releases: Vec<Release>) {
+        for Release { slot, head, payload, .. } in releases {
+            self.own.push(slot, &head, "", &payload, None, ctx.now);
+        }
+    }
+}
+
+/// This node's erasure for the group of slots of `author` that contains `slot`, and its own slot.
+fn own_erasure_near<'a>(
+    ctx: Context<'a>,
+    author: &NodeId,
+    slot: SlotId,
+) -> Option<(SlotId, LiveRecord<'a>)> {
+    for entry in ctx.store.erasures_near(author, slot) {
+        // The older of two records in a slot is never continued in place (ADR 0152).
+        if !ctx.store.is_second(entry)
+            && let Some((own_slot, live)) = ctx.store.slot_and_record(entry)
+            && live.author == ctx.me
+        {
+            return Some((own_slot, live));
+        }
+    }
+    None
+}
+
+/// A list of this node that is not full, and is alone in its slot.
+fn open_list(Context { store, me, .. }: Context<'_>) -> Option<(SlotId, Vec<ShortId>)> {
+    for entry in store.entries_by(&me) {
+        if store.kind_of(entry) == Some(Kind::FORGOTTEN)
+            && let Some((slot, list)) = store.slot_and_record(entry)
+            && listed_in(&list.record).len() < MAX_LISTED
+            && store.entries_in(&me, slot)[1].is_none()
+        {
+            return Some((slot, listed_in(&list.record).to_vec()));
+        }
+    }
+    None
+}
