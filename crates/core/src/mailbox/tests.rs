@@ -59,7 +59,7 @@ fn draft(to: NodeId) -> Draft {
 fn a_batch_is_acknowledged_only_when_it_is_on_disk() {
     for is_stored in [true, false] {
         let (mut around, mut mailbox) = (Surroundings::new(), Mailbox::default());
-        let peer = around.mesh.add_linked(2);
+        let (sender, peer) = (id(2), around.mesh.add_linked(2));
         let Draft { to_agent, from_agent, payload, .. } = draft(id(1));
         let id = MailId { incarnation: Incarnation(1), seq: Seq(1) };
         let mail = Mail { id, from_agent, to_agent, time: TIMES.mesh, payload };
@@ -71,9 +71,12 @@ fn a_batch_is_acknowledged_only_when_it_is_on_disk() {
         let write = around.effects.persisted[0];
         mailbox.on_persisted(&mut around.at(1_000), write, is_stored);
         mailbox.on_timeout(&mut around.at(2_000));
+
+        // The first status names the ids below the first message, which needs a `Progress`.
         let is_acknowledged =
-            matches!(&around.effects.sent[..], [Message::MailStatus(status)] if status.last == id);
-        assert_eq!(is_acknowledged, is_stored);
+            matches!(&around.effects.sent[..], [Message::Call(call)] if is_progress(call));
+        assert_eq!(is_acknowledged, is_stored, "{:?}", around.effects.sent);
+        assert_eq!(mailbox.inbox().status(&sender).last == id, is_stored);
         assert_eq!(mailbox.inbox().count(""), usize::from(is_stored));
     }
 }

@@ -1,4 +1,4 @@
-//! The questions that [`crate::access`] answers for the caller, and how its answers reach the stores.
+//! The questions that [`crate::access`] answers for the caller, and how the stores learn of it.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,5 @@
-//! Carries a denial, a freeze or a retirement to all that it concerns: the stores, gossip, the disk,
-//! the directory, links and messages. [`crate::access`] has the rules.
+//! Carries a denial, a freeze or a retirement to all that it concerns: the stores, gossip, the
+//! disk, the directory, links and messages. [`crate::access`] has the rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -3,7 +3,7 @@
 use super::{Node, requests};
 use crate::error::Refused;
 use crate::gossip::Filter;
-use crate::identity::{PeerIx, Scope, ScopeId};
+use crate::identity::PeerIx;
 use crate::mailbox;
 use crate::messages::{Input, Message, Sink};
 use crate::records::write::Request;
@@ -138,66 +138,6 @@ impl Node {
             Message::Report(_) | Message::ReportHeld(..) => self.on_report(now, via, message, sink),
             Message::Mail(_) | Message::MailStatus(_) => self.on_mail(now, via, message, sink),
             _ => self.on_refused(now, via, Refused::Malformed, sink),
-        }
-    }
-
-    /// Handles a message about one scope. A peer may learn earlier than this node that both are in
-    /// one region; its messages are ignored until this node knows as well and greets the peer.
-    fn on_gossip(
-        &mut self,
-        now: Now,
-        via: PeerIx,
-        scope: ScopeId,
-        message: &Message,
-        sink: &mut dyn Sink,
-    ) {
-        let Some(scope) = self.settings.scope_of(scope) else {
-            return self.on_refused(now, via, Refused::Scope, sink);
-        };
-        let Some(link) = self.links.get_mut(via) else { return };
-        if scope == Scope::Region && matches!(message, Message::Digest(digest) if digest.count > 0)
-        {
-            link.note_records_of_region();
-        }
-        if link.in_scope(scope).is_none() {
-            return;
-        }
-
-        if let Message::Digest(digest) = message {
-            self.on_peer_clock(now, via, digest.wall, sink);
-        }
-
-        let is_recovering = self.is_recovering();
-        let was_catching_up = self.replicas[scope as usize].gossip.is_catching_up();
-        let (gossip, mut context) = self.gossip_context(scope, now, sink);
-        match message {
-            // Recovery counts the messages that it receives, so other repair has to wait.
-            Message::Digest(_) | Message::Have(..) | Message::Ranges(_) if is_recovering => {}
-            Message::Digest(digest) => gossip.on_digest(&mut context, via, digest),
-            Message::Have(_, refs) => gossip.on_have(&mut context, via, refs),
-            Message::Want(_, refs) => {
-                if !refs.is_empty() {
-                    gossip.note_gap(&context);
-                }
-                gossip.on_want(&mut context, via, refs);
-            }
-            Message::Ranges(ranges) => {
-                if let Err(why) = gossip.on_ranges(&mut context, via, ranges) {
-                    self.on_refused(now, via, why, sink);
-                }
-            }
-            _ => gossip.on_prune(&mut context, via),
-        }
-
-        if was_catching_up && !self.replicas[scope as usize].gossip.is_catching_up() {
-            self.caught_up(now, scope, sink);
-        }
-        if let Message::Digest(digest) = message {
-            if !is_recovering {
-                self.note_agreement(now, scope, via, &digest.root);
-                self.note_refetched(now, scope, digest.count as usize);
-            }
-            self.notice_joining(now);
         }
     }
 }

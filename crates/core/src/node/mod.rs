@@ -17,8 +17,9 @@
 //! A node holds two replicas, one for the scope of the mesh and one for that of its region, and one
 //! table of links.
 //!
-//! A *part*, such as [`crate::gossip`], owns its state and cannot see the node. The files here only
-//! lend it a context, and carry out what it returns. Read them in this order:
+//! A *part*, such as [`crate::gossip`], owns its state and cannot see the node. The files here
+//! lend it a context, carry out what it returns, and order the steps that concern several parts.
+//! Read them in this order:
 //!
 //! ```text
 //!   dispatch.rs   which part gets an input
@@ -42,8 +43,8 @@ mod archive;
 mod clock;
 mod denials;
 mod dispatch;
-mod filters;
 mod gc;
+mod gossip;
 mod intake;
 mod joined;
 mod links;
@@ -75,7 +76,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-pub use crate::access::NotRetired;
 use crate::access::{AccessControl, Handover};
 use crate::config::Settings;
 use crate::crdt::Store;
@@ -102,6 +102,7 @@ use crate::time::Now;
 use crate::timekeeping::Timekeeping;
 use crate::topology::Topology;
 
+pub use crate::access::NotRetired;
 pub use crate::mesh_version::Contacts;
 pub use crate::phase::Phase;
 pub use crate::presence::EPHEMERAL_SILENCE;

@@ -117,15 +117,6 @@ impl Node {
         self.membership_timeout(now, sink);
     }
 
-    fn gossip_timeout(&mut self, now: Now, scope: Scope, sink: &mut dyn Sink) {
-        // Topics have no rounds of their own, and are compared with the same peers.
-        let (gossip, mut context) = self.gossip_context(scope, now, sink);
-        let compared = gossip.on_timeout(&mut context);
-        self.compare_topics(now, scope, &compared, sink);
-
-        self.filter_timeout(now, scope, sink);
-    }
-
     fn membership_timeout(&mut self, now: Now, sink: &mut dyn Sink) {
         let held_writes = self.holds_writes();
         let (membership, mut context) = self.membership_context(now, sink);

@@ -1,0 +1,117 @@
+//! Gives [`crate::gossip`] its control messages and its timeouts, and sends the filters with which
+//! it finds gaps in the tree.
+
+use super::{Node, Now, Scope};
+use crate::error::Refused;
+use crate::gossip::{FILTER_VERSION, Filter};
+use crate::identity::{PeerIx, ScopeId};
+use crate::messages::{Call, Lane, Message, Sink};
+
+impl Node {
+    /// Handles a message about one scope. A peer may learn earlier than this node that both are in
+    /// one region; its messages are ignored until this node knows as well and greets the peer.
+    pub(super) fn on_gossip(
+        &mut self,
+        now: Now,
+        via: PeerIx,
+        scope: ScopeId,
+        message: &Message,
+        sink: &mut dyn Sink,
+    ) {
+        let Some(scope) = self.settings.scope_of(scope) else {
+            return self.on_refused(now, via, Refused::Scope, sink);
+        };
+        let Some(link) = self.links.get_mut(via) else { return };
+        if scope == Scope::Region && matches!(message, Message::Digest(digest) if digest.count > 0)
+        {
+            link.note_records_of_region();
+        }
+        if link.in_scope(scope).is_none() {
+            return;
+        }
+
+        if let Message::Digest(digest) = message {
+            self.on_peer_clock(now, via, digest.wall, sink);
+        }
+
+        let is_recovering = self.is_recovering();
+        let was_catching_up = self.replicas[scope as usize].gossip.is_catching_up();
+        let (gossip, mut context) = self.gossip_context(scope, now, sink);
+        match message {
+            // Recovery counts the messages that it receives, so other repair has to wait.
+            Message::Digest(_) | Message::Have(..) | Message::Ranges(_) if is_recovering => {}
+            Message::Digest(digest) => gossip.on_digest(&mut context, via, digest),
+            Message::Have(_, refs) => gossip.on_have(&mut context, via, refs),
+            Message::Want(_, refs) => {
+                if !refs.is_empty() {
+                    gossip.note_gap(&context);
+                }
+                gossip.on_want(&mut context, via, refs);
+            }
+            Message::Ranges(ranges) => {
+                if let Err(why) = gossip.on_ranges(&mut context, via, ranges) {
+                    self.on_refused(now, via, why, sink);
+                }
+            }
+            _ => gossip.on_prune(&mut context, via),
+        }
+
+        if was_catching_up && !self.replicas[scope as usize].gossip.is_catching_up() {
+            self.caught_up(now, scope, sink);
+        }
+        if let Message::Digest(digest) = message {
+            if !is_recovering {
+                self.note_agreement(now, scope, via, &digest.root);
+                self.note_refetched(now, scope, digest.count as usize);
+            }
+            self.notice_joining(now);
+        }
+    }
+
+    pub(super) fn gossip_timeout(&mut self, now: Now, scope: Scope, sink: &mut dyn Sink) {
+        // Topics have no rounds of their own, and are compared with the same peers.
+        let (gossip, mut context) = self.gossip_context(scope, now, sink);
+        let compared = gossip.on_timeout(&mut context);
+        self.compare_topics(now, scope, &compared, sink);
+
+        self.filter_timeout(now, scope, sink);
+    }
+
+    fn filter_timeout(&mut self, now: Now, scope: Scope, sink: &mut dyn Sink) {
+        let (gossip, mut context) = self.gossip_context(scope, now, sink);
+        if let Some((filter, to)) = gossip.next_filter(&mut context) {
+            self.send_filter(&filter, to, sink);
+        }
+    }
+
+    pub(super) fn on_filter(&mut self, now: Now, via: PeerIx, call: &Call, sink: &mut dyn Sink) {
+        let filter = match Filter::decode(call) {
+            Ok(filter) => filter,
+            Err(why) => return self.on_refused(now, via, why, sink),
+        };
+        let carries_scope = self.links.in_scope_mut(via, filter.scope).is_some();
+        if !carries_scope || self.has_retired_link(via) {
+            return;
+        }
+
+        let (gossip, mut context) = self.gossip_context(filter.scope, now, sink);
+        if let Some(reply) = gossip.on_filter(&mut context, via, &filter) {
+            self.send_filter(&reply, vec![via], sink);
+        }
+    }
+
+    fn send_filter(&self, filter: &Filter, mut to: Vec<PeerIx>, sink: &mut dyn Sink) {
+        // A node that recovers its own records ignores offers.
+        if self.records.repair.recovery.is_some() {
+            return;
+        }
+
+        to.retain(|peer| {
+            let announced = self.registry.get(*peer).and_then(|it| self.announced_by(&it.id));
+            announced.is_some_and(|it| it.protocol >= FILTER_VERSION)
+        });
+        if !to.is_empty() {
+            sink.send(&to, Lane::Digest, &Message::Call(filter.encode()));
+        }
+    }
+}
