@@ -121,7 +121,7 @@ impl Policy<'_> {
         } else if *author == self.me {
             Access::ALL
         } else if let Some(rights) = self.control.admitted.rights_of(author)
-            && self.store.may_have_forgotten()
+            && self.store.may_have_dropped_goodbyes()
         {
             // An author that left long ago may have lost its goodbye, and still have records in the
             // region.

@@ -5,7 +5,7 @@
 //! # The life of a record
 //!
 //! An author has a fixed number of slots. A record ends when the next one takes its slot, and then
-//! it ends on every replica. The upper names are the variants of `SlotState` (`slots/state.rs`).
+//! it ends on every replica. The names in capitals are the variants of [`slots::SlotState`].
 //!
 //! ```text
 //!   write ──> next frame ──> signed ──> store, disk and peers
@@ -25,6 +25,9 @@
 //!                          nothing is left, and the author is ephemeral ──> forgotten
 //! ```
 //!
+//! An expired value that hides an older one is HIDING too. A node without any other slot gives up a
+//! RETAINED value early, but never a HIDING record.
+//!
 //! # When a deletion is freed
 //!
 //! A deletion that is freed too early brings back what it hid. These functions decide, for one of
@@ -32,6 +35,7 @@
 //!
 //! | question | function | file |
 //! |---|---|---|
+//! | Which state does it get? | `SlotState::after_write` | `slots/state.rs` |
 //! | Does it hide a known value? | `OwnRecords::needs` | `gc/needed.rs` |
 //! | When is that asked? | `Gc::search`, and again before reuse | `gc/search.rs` |
 //! | When does an own hidden value go? | `Gc::drop_hidden_values` | `gc/search.rs` |

@@ -40,7 +40,7 @@ impl Store {
 
     /// Whether so many authors have left that some goodbyes may have been dropped. The number can
     /// fall below the limit again, when a departed author returns, is denied or is listed.
-    pub(crate) fn may_have_forgotten(&self) -> bool {
+    pub(crate) fn may_have_dropped_goodbyes(&self) -> bool {
         let listed = self.restrictions.as_ref().map_or(0, |it| it.forgotten.len());
         2 * (self.departed as usize + listed) >= self.max_departed as usize
     }

@@ -13,9 +13,9 @@
 //! author's write that a deletion hides can. So a deletion keeps its slot while it hides a known
 //! write, and while an offline member may have an unknown one.
 //!
-//! The first two choices cannot destroy a record that the node lacks after a rollback of its
-//! disk (ADR 0152). The slots of protocol version 1 are used first, so that a small mesh needs
-//! nothing else.
+//! The first two choices cannot destroy a record that the node lacks after a rollback of its disk
+//! (ADR 0152). The slots of protocol version 1 are used first, so that a small mesh needs nothing
+//! else.
 
 use super::ScopeWriter;
 use crate::crdt::LiveRecord;

@@ -11,8 +11,8 @@
 //! A write that waits for the disk is urgent unless a commit is in flight; whatever arrives during
 //! a commit shares the next frame and commit. Records that are acknowledged before they are signed
 //! have no such signal of load. They are urgent if nothing came just before them, or if a reader
-//! waits for them. Without a token of the send budget, a small write is deferred. So
-//! are all writes in a busy mesh (`batching.rs`).
+//! waits for them. Without a token of the send budget, a small write is deferred (`deferred.rs`).
+//! So are all writes in a busy mesh (`batching.rs`).
 //!
 //! Backpressure: while the next frame is full, writers get no receipts. So they are as fast as the
 //! links, but the wait is bounded, so that a slow peer cannot stop them.
