@@ -27,7 +27,8 @@ pub enum Event {
     Distrusted(NodeId, Refused),
     /// The operator denied a node.
     Denied(NodeId),
-    /// The operator made the records of a node up to an incarnation void.
+    /// The operator made the records of a node up to an incarnation void, with `forget`. This
+    /// is unrelated to the garbage collection of ephemeral members.
     Forgotten(NodeId, Incarnation),
     /// The node recovered its records from peers and accepts writes again.
     Recovered {

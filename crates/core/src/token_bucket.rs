@@ -31,7 +31,7 @@ where
         self.full_at
     }
 
-    /// Whether the bucket is full, and so can be forgotten.
+    /// Whether the bucket is full, and so can be dropped.
     #[must_use]
     pub fn is_full(&self, now: T) -> bool {
         self.full_at <= now

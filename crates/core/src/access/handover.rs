@@ -8,14 +8,11 @@ use crate::crdt::Store;
 use crate::frame::Slot;
 use crate::identity::{NodeId, PeerIx, Scope};
 use crate::links::{Link, Links};
-use crate::messages::{Lane, Message, Page, Sink};
+use crate::messages::{FIRST_PAGE, Lane, MAX_PAGE_BYTES, Message, Page, Sink};
 use crate::time::Time;
 
 /// How long a retired node keeps its links after it has sent its records.
 const LINGER: Duration = Duration::from_secs(10);
-const FIRST_PAGE: Page = (Scope::Mesh, Slot(0));
-/// The maximum number of bytes in a page.
-const MAX_PAGE: usize = 512 * 1024;
 
 /// The progress of this node's handover.
 #[derive(Default)]
@@ -56,7 +53,7 @@ impl Handover {
 
         let (scope, slot) = page;
         let store = stores[scope as usize];
-        let (entries, rest) = store.part_of(me, slot, MAX_PAGE);
+        let (entries, rest) = store.part_of(me, slot, MAX_PAGE_BYTES);
         for message in store.export(&entries, usize::MAX).messages {
             sink.send(&[peer], Lane::Bulk, &Message::Signed(message));
         }

@@ -110,7 +110,7 @@ impl Admitted {
             || proof.is_valid(settings)
     }
 
-    /// Forgets the proofs of all nodes for which `keep` returns false.
+    /// Drops the proofs of all nodes for which `keep` returns false.
     pub fn retain(&mut self, keep: impl Fn(&NodeId) -> bool) {
         self.proofs.retain(|node, _| keep(node));
     }

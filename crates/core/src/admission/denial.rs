@@ -150,7 +150,7 @@ impl Denial {
         w.into_vec()
     }
 
-    /// The encoding has room for one incarnation: the last void one in an operator's denial, the
+    /// The encoding can hold one incarnation: the last void one in an operator's denial, the
     /// last valid one in a node's own.
     fn write_fields(&self, w: &mut Writer) {
         let stays = self.from.0.wrapping_sub(1);

@@ -167,7 +167,7 @@ impl Pass {
         self.admin
     }
 
-    /// Whether this is the pass of an admin whose chain has room for a further one.
+    /// Whether this is the pass of an admin whose chain can take a further one.
     #[must_use]
     pub fn may_appoint_admins(&self) -> bool {
         self.admin && self.chain().count() < Self::MAX_ADMINS

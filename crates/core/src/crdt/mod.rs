@@ -13,7 +13,7 @@
 //! number of slots bounds the memory, concurrent writes never conflict, and a malicious author can
 //! only damage its own records. A new record carries forward the state of the one it replaces: the
 //! sums of a counter, or the causal context of a register or set member ([`seen`]). A counter has a
-//! share for each start of an author, because a later start may have forgotten increments.
+//! share for each start of an author, because a later start may have lost increments.
 
 mod clear;
 pub(crate) mod drafting;

@@ -229,7 +229,7 @@ mod tests {
 
     #[test]
     fn a_list_includes_entries_of_the_replaced_record() {
-        // There is room for one entry. Author 3 has no record here, so it is left out.
+        // One entry fits. Author 3 has no record here, so it is left out.
         let seen = entries(&[(2, 5), (3, 8)]);
         let list = join(AuthorTag([1; 8]), &[write(1, 9, &seen), write(2, 5, &[])], 1).unwrap();
         assert_eq!(list, entries(&[(2, 5)]));

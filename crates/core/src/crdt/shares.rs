@@ -1,12 +1,12 @@
 //! The shares of a counter that an author's earlier starts have left (ADR 0152). No start continues
-//! the share of another, because it may have forgotten increments of that one. So the author has to
+//! the share of another, because it may have lost increments of that one. So the author has to
 //! keep these shares few, and let them expire together with its newest one.
 //!
 //! Folding should count no increment twice, even if the author's disk has gone back in time:
 //!
-//! - The sum takes the slot of the oldest share. The history that the author has forgotten knows
+//! - The sum takes the slot of the oldest share. The history that the author has lost knows
 //!   that share too, so if both histories fold it, one sum replaces the other.
-//! - The deletion of a folded share also replaces its forgotten versions, because the sum has a
+//! - The deletion of a folded share also replaces its lost versions, because the sum has a
 //!   part of what those count.
 
 use super::clear::{Cleared, Share};
@@ -29,7 +29,7 @@ pub(crate) const END_OF_START: Seq = Seq(u32::MAX as u64 - 2);
 /// Which shares to fold.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fold {
-    /// Only those beyond the limit, because the sum could replace a forgotten record.
+    /// Only those beyond the limit, because the sum could replace a lost record.
     Excess,
     /// The old ones, and those beyond the limit.
     Old,
@@ -44,7 +44,7 @@ pub(crate) struct Rewrite {
     pub(crate) payload: Vec<u8>,
 }
 
-/// The node whose shares are tidied.
+/// The node whose shares are folded.
 pub(crate) struct Owner<'a> {
     pub(crate) id: NodeId,
     /// Its incarnation, or `None` if it writes no lineages.

@@ -86,7 +86,7 @@ impl<'a> Version<'a> {
     }
 
     /// The lineage of the next write to this record's subject. It keeps the floor, so that it does
-    /// not end a record of another subject that the author may have forgotten.
+    /// not end a record of another subject that the author may have lost.
     pub(crate) fn lineage_of_update(&self) -> Lineage {
         Lineage { floor: self.floor.unwrap_or(just_above(self.rank)), rank: None }
     }
@@ -127,7 +127,7 @@ impl LiveRecord<'_> {
     }
 
     /// Gives `head` the lineage of a record that only rewrites this one, as in garbage collection.
-    /// It inherits the rank, so that it loses to a later write which the author has forgotten.
+    /// It inherits the rank, so that it loses to a later write which the author has lost.
     pub(crate) fn rewritten(&self, head: RecordHead, start: Option<Incarnation>) -> RecordHead {
         let rank = Some(self.version().rank).filter(|rank| Some(rank.0) != start);
         head.with_lineage(self.lineage_of_update(start).map(|lineage| Lineage { rank, ..lineage }))

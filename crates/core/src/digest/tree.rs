@@ -3,7 +3,7 @@
 //! descend where they differ, and finally list the items.
 //!
 //! A set of up to 32 items is one sorted list. A longer list becomes a node with 16 children, and a
-//! subtree with only 16 items becomes a list again. A list has room for a whole page of 16 slots
+//! subtree with only 16 items becomes a list again. A list can hold a whole page of 16 slots
 //! and others, so that an attacker cannot make the tree deep with one or two records beside a page.
 //!
 //! ```text

@@ -54,7 +54,7 @@ impl Slot {
     /// Where a replica keeps the newest header of an author. This slot is not used on the wire.
     pub const HEAD: Slot = Slot(0xffff);
 
-    /// The longest payload in this slot. A small one has room for a key of 255 bytes and a value of
+    /// The longest payload in this slot. A small one can hold a key of 255 bytes and a value of
     /// 1 KiB. Reserved slots can hold certificates.
     #[must_use]
     pub const fn max_payload(self) -> usize {

@@ -2,7 +2,7 @@
 //!
 //! Within one start of each side, every batch continues the one before it. Across a start, that
 //! need not hold: a receiver may have lost what it had acknowledged, and a sender may use ids below
-//! those that it has forgotten. So the receiver notes the range that it skips at each such point.
+//! those that it has dropped. So the receiver notes the range that it skips at each such point.
 //! Usually the sender has no message in it. If it has one, that message is lost.
 
 use bytes::Bytes;

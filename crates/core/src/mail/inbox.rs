@@ -17,7 +17,7 @@ use crate::identity::NodeId;
 use crate::time::{Time, WallMs};
 
 /// Fair sharing: a sender may use an eighth of the free capacity. So one sender gets 7 MiB, and 40
-/// of them still leave room for others. Beyond that, a sender has a reserve of the same size, and
+/// of them still leave space for others. Beyond that, a sender has a reserve of the same size, and
 /// each receiving agent may use an eighth of what is left of it. The notices of a sender have such
 /// shares of their own, so that returning old messages always frees capacity for new ones.
 const SHARE_DIVISOR: usize = 8;
@@ -247,7 +247,7 @@ impl Inbox {
         (used, CAPACITY.saturating_sub(self.size - used) / (SHARE_DIVISOR + 1))
     }
 
-    /// The agent whose unread messages take the most room.
+    /// The agent whose unread messages take the most space.
     #[must_use]
     pub fn fullest_agent(&self) -> Option<&str> {
         let mut sizes = BTreeMap::<&str, usize>::new();
@@ -657,15 +657,15 @@ impl Inbox {
         self.read.remove(sender);
     }
 
-    /// The senders that have to get their status, because messages were read or there is room
+    /// The senders that have to get their status, because messages were read or there is space
     /// again.
     pub fn take_news(&mut self) -> BTreeSet<NodeId> {
         let share = CAPACITY.saturating_sub(self.size) / SHARE_DIVISOR;
         let size = |node: &NodeId| self.senders.get(node).map_or(0, |sender| sender.size);
-        let (have_room, refused): (BTreeSet<NodeId>, BTreeSet<NodeId>) =
+        let (have_capacity, refused): (BTreeSet<NodeId>, BTreeSet<NodeId>) =
             self.refused.iter().partition(|node| size(node) + MAX_BATCH <= share);
         self.refused = refused;
-        self.read.extend(have_room);
+        self.read.extend(have_capacity);
         self.with_full.retain(|node| {
             let Some(sender) = self.senders.get_mut(node) else { return false };
             let mut full = core::mem::take(&mut sender.full);

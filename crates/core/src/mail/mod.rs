@@ -218,7 +218,7 @@ pub fn read_batch(r: &mut Reader<'_>) -> Result<Vec<Mail>, Refused> {
 pub struct Status {
     /// The id up to which the messages are stored.
     pub last: MailId,
-    /// Whether there is no room for the next ones.
+    /// Whether there is no capacity for the next ones.
     pub is_full: bool,
     /// The ids of the first unread messages. If there are 16, later ones may be unread as well.
     pub unread: Vec<MailId>,

@@ -16,7 +16,7 @@ use crate::time::{Now, Time, WallMs};
 const FIRST_RETRY_DELAY: Duration = Duration::from_secs(2);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// Caps the backoff while there is a link: a batch is resent after at most [`FIRST_RETRY_DELAY`]
-/// plus one second per this many bytes. So a receiver whose disk has recovered gets it soon, and a
+/// plus one second per this many bytes. So a receiver whose disk works again gets it soon, and a
 /// slow link is not flooded.
 const RESEND_BYTES_PER_SECOND: u64 = 8 * 1_024;
 /// The minimum time between two batches while the first is unacknowledged or the send budget is
@@ -202,7 +202,7 @@ impl Queue {
         self.full.iter().filter_map(|agent| self.by_agent.get(agent))
     }
 
-    /// The size of the messages for agents that have room.
+    /// The size of the messages for agents that are not full.
     fn sendable(&self) -> usize {
         self.size - self.full_agent_queues().map(|agent_queue| agent_queue.size).sum::<usize>()
     }
@@ -219,7 +219,7 @@ impl Queue {
             len += mail.wire_len();
             len <= MAX_BATCH
         };
-        // If every agent is full, send a batch anyway, to probe whether there is room again.
+        // If every agent is full, send a batch anyway, to probe whether one has capacity.
         if [0, self.size].contains(&self.sendable()) {
             return self.mails.values().take(MAX_MAILS).take_while(fits).cloned().collect();
         }
@@ -233,7 +233,7 @@ impl Queue {
     /// Schedules the retry after a batch was sent. The batch is empty if there was no link.
     fn schedule_retry(&mut self, now: Time, batch: &[Mail], has_token: bool, discount: u32) {
         let len: usize = batch.iter().map(Mail::wire_len).sum();
-        // A full inbox reports when it has room again, and so does a receiver that comes back, so
+        // A full inbox reports when it has capacity, and so does a receiver that comes back, so
         // these retries can be slow.
         let longest = match batch.is_empty() || self.is_full || self.sendable() == 0 {
             true => MAX_RETRY_DELAY,
@@ -248,7 +248,7 @@ impl Queue {
 }
 
 impl Outbox {
-    /// If there is no room for `mail`, returns the bytes already queued for `to`. One receiver may
+    /// If `mail` does not fit, returns the bytes already queued for `to`. One receiver may
     /// use at most as much as remains free for all others, plus a small reserve for each of its
     /// agents.
     #[must_use]

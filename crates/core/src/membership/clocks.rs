@@ -86,7 +86,7 @@ impl Clocks {
         epoch(now).abs_diff(self.epoch) > JUMP_THRESHOLD_MS
     }
 
-    /// Forgets peers that are not witnesses any more. If enough of `witnesses` were heard, updates
+    /// Removes peers that are no longer witnesses. If enough of `witnesses` were heard, updates
     /// the offset.
     pub(super) fn update_offset(
         &mut self,

@@ -191,7 +191,7 @@ impl Membership {
         false
     }
 
-    /// Dials `peer`, if there is room for another dial.
+    /// Dials `peer`, if the limit allows another dial.
     pub(super) fn dial<S: Sink + ?Sized>(
         &mut self,
         context: &mut Context<'_, S>,
@@ -355,7 +355,7 @@ impl Dials {
         self.0.retain(|dial| dial.node != *node || dial.state == State::Answered);
     }
 
-    /// Forgets dials that timed out.
+    /// Removes dials that timed out.
     pub(super) fn expire(&mut self, now: Time) {
         self.0.retain(|dial| dial.deadline > now);
     }

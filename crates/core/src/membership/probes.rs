@@ -119,7 +119,7 @@ impl Probes {
         self.all.iter_mut().find(|probe| probe.node == *node)
     }
 
-    /// Starts to probe `node` after `delay`, if there is room.
+    /// Starts to probe `node` after `delay`, if the limit allows it.
     pub(super) fn start(&mut self, node: NodeId, delay: Duration, now: Time) {
         if self.get(&node).is_none() && self.all.len() < MAX_PROBES {
             self.all.push(Probe::new(node, now, now + delay, now + REPORT_AFTER + 2 * delay));

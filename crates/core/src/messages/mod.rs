@@ -306,6 +306,10 @@ impl Digest {
 /// The start of one page of an author's records: a scope and a slot.
 pub type Page = (Scope, Slot);
 
+pub(crate) const FIRST_PAGE: Page = (Scope::Mesh, Slot(0));
+/// The size of one page, which fits the queue of a link.
+pub(crate) const MAX_PAGE_BYTES: usize = 512 * 1024;
+
 /// Ends one page of the answer to [`Message::Recover`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Recovered {
@@ -535,7 +539,7 @@ pub enum Close {
     Leaving,
     /// Both nodes dialled at the same time, and the other link is kept.
     Duplicate,
-    /// The node has no room for another link.
+    /// The node has no capacity for another link.
     Full,
     /// The peer is not admitted.
     Denied,

@@ -63,7 +63,7 @@ pub enum Input<'a> {
     LinkDown(PeerIx),
     /// A dial that [`Sink::connect`] requested has failed.
     DialFailed(NodeId),
-    /// A dial has failed because one of the two nodes has no room for another link. This does not
+    /// A dial has failed because one of the two nodes is at its limit of links. This does not
     /// suggest that the other node is dead.
     NoRoom(NodeId),
     /// The round-trip time of a link was measured.

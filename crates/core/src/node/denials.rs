@@ -494,11 +494,11 @@ mod tests {
 
     #[test]
     fn an_unfreeze_releases_mail_although_a_failed_batch_is_not_repeated() {
-        for has_recovered in [true, false] {
+        for disk_works_again in [true, false] {
             let mut receiver = Receiver::with_pending_write();
             receiver.complete_writes(false);
             receiver.freeze_and_unfreeze();
-            receiver.complete_writes(has_recovered);
+            receiver.complete_writes(disk_works_again);
             assert_eq!(receiver.state(), (vec![1], 1));
             assert!(receiver.disk.pending.is_empty(), "no write is retried");
             receiver.receive(2);

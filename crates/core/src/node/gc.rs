@@ -76,7 +76,7 @@ impl Node {
         let writer = &self.records.writer;
         let is_waiting = self.lineage_start().is_none()
             && writer.process.has_past
-            && !writer.scope(scope).gc.has_settled();
+            && !writer.scope(scope).gc.have_all_agreed();
 
         if is_waiting {
             self.update_settled(now, scope);
@@ -85,13 +85,12 @@ impl Node {
     }
 
     fn may_drop_expired(&self, now: Now, scope: Scope) -> bool {
-        if !self.records.writer.scope(scope).slots().has_ended_records() {
+        if !self.records.writer.scope(scope).slots().has_non_live_slots() {
             return false;
         }
 
         let is_catching_up = self.replicas[scope as usize].gossip.is_catching_up();
-        let authors = self.store(Scope::Mesh).author_count();
-        is_time_confirmed(self.clock_skew_ms(now), is_catching_up, authors)
+        is_time_confirmed(self.clock_skew_ms(now), is_catching_up, self.store(Scope::Mesh))
     }
 
     /// The hourly work.

@@ -5,7 +5,7 @@
 //!
 //! ```text
 //!   packet   check --Job--> verify --Verified--> handle -> store.merge -> digest -> push, changed
-//!   write    handle(Write) -> draft -> frame -> store.merge -> push, persist -> Persisted -> done
+//!   write    handle(Write) -> draft -> frame -> store.merge -> persist, push -> Persisted -> done
 //!   timer    next_timeout -> handle(Timeout) -> rounds, links, delayed frames, recovery
 //! ```
 //!
@@ -24,9 +24,9 @@
 //! ```text
 //!   dispatch.rs   which part gets an input
 //!   timers.rs     the deadlines, and the order of the parts at a timeout
-//!   contexts.rs   what each part may use
+//!   contexts.rs   what each part may use; slots.rs has the context of a write
 //!   intake.rs     the path of a received frame
-//!   writing.rs    the path of a write, which signing.rs continues
+//!   writing.rs    the checks and the queue of a write; signing.rs fills and signs its frame
 //!   gc.rs         the order of the steps of garbage collection
 //!   links.rs      what follows when a link opens or closes
 //!   denials.rs    what follows from a denial, a freeze or a retirement

@@ -452,7 +452,7 @@ fn the_shares_of_a_counter_are_bounded_and_old_ones_are_folded() {
         author.restart();
     }
 
-    // Age alone folds nothing while a member may hold a forgotten record in one of those slots.
+    // Age alone folds nothing while a member may hold a lost record in one of those slots.
     author.now.wall.0 += 31 * DAY_MS;
     author.restart();
     author.incr("counter", 1);

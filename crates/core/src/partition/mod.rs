@@ -46,11 +46,11 @@ pub(crate) use sampler::{NEIGHBOURS, Region, Sampler};
 /// The number of consecutive failed checks after which a partition is reported.
 const FAILED_CHECKS: u8 = 2;
 /// How long enough members have to be reachable before the node is healthy again.
-const MIN_RECOVERY: Duration = Duration::from_secs(1);
+const MIN_HEALING: Duration = Duration::from_secs(1);
 /// The maximum time spent in the state `Recovering`.
-const MAX_RECOVERY: Duration = Duration::from_secs(5);
+const MAX_HEALING: Duration = Duration::from_secs(5);
 /// The same after the verdict of a sample. In a large region, roots are seldom equal.
-const MAX_SAMPLED_RECOVERY: Duration = Duration::from_secs(2);
+const MAX_SAMPLED_HEALING: Duration = Duration::from_secs(2);
 /// A check that is this late shows that the process was paused (Lifeguard's local health).
 const PAUSE_THRESHOLD: Duration = Duration::from_millis(150);
 /// A new witness counts as reachable for this long, until it has a link.
@@ -586,7 +586,7 @@ impl Detector {
         self.reachable = reachable as u32;
         self.required = needed.to_stay_healthy as u32;
 
-        let mut enough = reachable >= needed.to_recover;
+        let mut enough = reachable >= needed.to_heal;
         if enough || now.since(self.started) >= GRACE {
             self.formed = true;
         }
@@ -638,8 +638,8 @@ impl Detector {
             State::Recovering { since } => {
                 let span = now.since(since);
                 let longest =
-                    if self.verdict.is_some() { MAX_SAMPLED_RECOVERY } else { MAX_RECOVERY };
-                if span < MIN_RECOVERY || (!converged && span < longest) {
+                    if self.verdict.is_some() { MAX_SAMPLED_HEALING } else { MAX_HEALING };
+                if span < MIN_HEALING || (!converged && span < longest) {
                     return None;
                 }
 

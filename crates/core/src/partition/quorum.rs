@@ -36,7 +36,7 @@ pub(crate) enum OwnVote {
 /// How many members or witnesses, this node included, have to be reachable.
 pub(super) struct Thresholds {
     pub(super) to_stay_healthy: usize,
-    pub(super) to_recover: usize,
+    pub(super) to_heal: usize,
 }
 
 impl OwnVote {
@@ -56,14 +56,14 @@ impl OwnVote {
                 // This node is counted as reachable, although it has no vote.
                 Thresholds {
                     to_stay_healthy: needed.to_stay_healthy + 1,
-                    to_recover: needed.to_recover + 1,
+                    to_heal: needed.to_heal + 1,
                 }
             }
             OwnVote::Awaited => {
                 let needed = thresholds(census, watched, counting, mode);
                 Thresholds {
                     to_stay_healthy: needed.to_stay_healthy.max(reachable + 1),
-                    to_recover: needed.to_recover.max(reachable + 1),
+                    to_heal: needed.to_heal.max(reachable + 1),
                 }
             }
             OwnVote::Counts | OwnVote::Never => thresholds(census, watched, counting, mode),
@@ -76,18 +76,18 @@ fn thresholds(census: Census, watched: usize, counting: Counting, mode: Mode) ->
     let Census { members, listed } = census;
     // In a mesh of two, the other member is usually asleep and not cut off.
     if members == 2 && mode == Mode::Available {
-        return Thresholds { to_stay_healthy: 1, to_recover: 1 };
+        return Thresholds { to_stay_healthy: 1, to_heal: 1 };
     }
     if counting != Counting::Sample {
         let needed = if counting == Counting::All { quorum(members) } else { members / 2 + 1 };
-        return Thresholds { to_stay_healthy: needed, to_recover: needed };
+        return Thresholds { to_stay_healthy: needed, to_heal: needed };
     }
 
     let listed = listed.max(1);
     let half = (watched * members).div_ceil(2 * listed);
     // Six in ten may be more than there are witnesses.
     let six_in_ten = (6 * watched * members).div_ceil(10 * listed).min(watched);
-    Thresholds { to_stay_healthy: half, to_recover: six_in_ten.max(half) }
+    Thresholds { to_stay_healthy: half, to_heal: six_in_ten.max(half) }
 }
 
 /// Whether the zones of the `missing` members are the same named one, and `all` members are in at

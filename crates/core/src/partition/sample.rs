@@ -14,7 +14,7 @@ use crate::time::Time;
 const MARGIN: usize = 20;
 /// The lead that ends a partition. A node that is cut off tries again and again, so each try has to
 /// err far less often.
-const MARGIN_TO_RECOVER: usize = 40;
+const MARGIN_TO_HEAL: usize = 40;
 /// The most members in a sample, however large the region is.
 const MAX_SIZE: usize = 256;
 /// So many members are added at a time. If all nodes take a sample at once, each also gets this
@@ -47,7 +47,7 @@ pub(crate) struct Contacts {
 #[derive(Debug)]
 pub(super) struct Sample {
     pub(super) started: Time,
-    is_recovery: bool,
+    is_healing: bool,
     retry_interval: Duration,
     timeout: Duration,
     /// The number of members, and whether this node is one.
@@ -73,7 +73,7 @@ struct Probe {
 impl Sample {
     pub(super) fn new(
         population: Population,
-        is_recovery: bool,
+        is_healing: bool,
         round_trip: Duration,
         now: Time,
     ) -> Self {
@@ -83,7 +83,7 @@ impl Sample {
 
         Sample {
             started: now,
-            is_recovery,
+            is_healing,
             retry_interval: round_trip * 4 / 5,
             timeout: round_trip * TIMEOUT_TRIPS,
             members: undrawn.len() + usize::from(has_self),
@@ -155,7 +155,7 @@ impl Sample {
                 contacts.pings.push(probe.peer);
             }
             // After a partition, an old link may still be backing off.
-            if !is_linked || (self.is_recovery && probe.tries == TRIES) {
+            if !is_linked || (self.is_healing && probe.tries == TRIES) {
                 contacts.dials.push(probe.peer);
             }
         }
@@ -188,7 +188,7 @@ impl Sample {
     fn is_cut_off(&self) -> Option<bool> {
         let Sample { answered, unreachable, members, .. } = *self;
         let pending = self.pending.len();
-        let margin = if self.is_recovery { MARGIN_TO_RECOVER } else { MARGIN };
+        let margin = if self.is_healing { MARGIN_TO_HEAL } else { MARGIN };
         let is_majority = 2 * (answered + usize::from(self.has_self)) > members;
 
         if is_majority || answered >= unreachable + pending + margin {
@@ -197,7 +197,7 @@ impl Sample {
             Some(true)
         } else if pending == 0 && !self.can_draw() {
             // The cut is near the middle.
-            Some(self.is_recovery || answered <= unreachable)
+            Some(self.is_healing || answered <= unreachable)
         } else {
             None
         }
@@ -216,12 +216,12 @@ mod tests {
     use super::*;
 
     /// In how many of 1,000 samples a node that reaches `reached` others counts as cut off.
-    fn cut_off(listed: usize, failed: usize, reached: usize, is_recovery: bool) -> usize {
+    fn cut_off(listed: usize, failed: usize, reached: usize, is_healing: bool) -> usize {
         let is_cut_off = |seed: &u64| {
             let listed = (0..listed).map(|index| PeerIx::new(index, 0)).collect();
             let population = Population { listed, failed, has_self: true };
             let mut sample =
-                Sample::new(population, is_recovery, Duration::from_millis(250), Time::ZERO);
+                Sample::new(population, is_healing, Duration::from_millis(250), Time::ZERO);
             let mut rng = Rng::new(*seed);
             let verdict = (0..).step_by(50).find_map(|ms| {
                 let mut contacts = Contacts::default();

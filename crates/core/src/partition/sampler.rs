@@ -197,8 +197,8 @@ impl Sampler {
     fn start_sample(&mut self, now: Time, region: &Region<'_>) {
         self.sampled_census = [region.members, region.failed];
         let population = (region.population)();
-        let is_recovery = self.verdict.is_cut_off;
-        self.sample = Some(Sample::new(population, is_recovery, self.round_trip, now));
+        let is_healing = self.verdict.is_cut_off;
+        self.sample = Some(Sample::new(population, is_healing, self.round_trip, now));
         self.answered_before = self.answering(now);
 
         // Ask the neighbours at once: their answers show that the verdict does not cover them.

@@ -166,10 +166,7 @@ fn a_partition_is_noticed_and_heals_after_a_steady_second() {
     bench.run(3_000, |_, _| true);
     let Change::Healed(after) = bench.changes[2].1 else { panic!("{:?}", bench.changes) };
     assert_eq!((bench.changes[1].1, bench.changes.len()), (Change::Recovering, 3));
-    assert!(
-        after >= MIN_RECOVERY && after < MIN_RECOVERY + Duration::from_millis(200),
-        "{after:?}"
-    );
+    assert!(after >= MIN_HEALING && after < MIN_HEALING + Duration::from_millis(200), "{after:?}");
     assert_eq!(bench.detector.last_recovery(), Some(after));
 }
 

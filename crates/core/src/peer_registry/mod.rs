@@ -453,7 +453,7 @@ impl PeerRegistry {
         self.observed.peers.get(&(ix.index() as u32))
     }
 
-    /// Forgets what was observed of a peer, and takes it off the list with `remove`.
+    /// Drops what was observed of a peer, and takes it off the list with `remove`.
     fn remove(&mut self, ix: PeerIx, remove: fn(&mut Directory, PeerIx)) -> bool {
         let Some(place) = self.row(ix).map(|row| row.place()) else { return false };
         self.observed.eligible.swap_removed(place, self.directory.members().len());

@@ -47,7 +47,7 @@ impl Names {
             self.names[usize::from(ix)] = name;
             ix
         } else {
-            assert!(self.names.len() < Self::MAX, "the caller checked the room");
+            assert!(self.names.len() < Self::MAX, "the caller checked the capacity");
             self.names.push(name);
             (self.names.len() - 1) as NameIx
         };

@@ -13,7 +13,7 @@
 //!                 ├─ a value ──> LIVE ── other nodes hide it ──> RETAINED ── 7 days ──┐
 //!                 │               └───── an own record hides it ──────────────────────┤
 //!                 │                                                                   v
-//!                 ├─ a deletion of a known value ──> HIDING               HIDDEN: value dropped
+//!                 ├─ a deletion of a shared key ───> HIDING               HIDDEN: value dropped
 //!                 │                                    │ hides nothing any more       │
 //!                 │                                    v                              │
 //!                 └─ another deletion, or expiry ──> ENDS AT                          │
@@ -25,8 +25,9 @@
 //!                          nothing is left, and the author is ephemeral ──> forgotten
 //! ```
 //!
-//! An expired value that hides an older one is HIDING too. A node without any other slot gives up a
-//! RETAINED value early, but never a HIDING record.
+//! A key is *shared* if another node has written it too. An expired value that hides an older one
+//! is HIDING as well. A node without any other slot gives up a RETAINED value early, but never a
+//! HIDING record.
 //!
 //! # When a deletion is freed
 //!
@@ -36,13 +37,16 @@
 //! | question | function | file |
 //! |---|---|---|
 //! | Which state does it get? | `SlotState::after_write` | `slots/state.rs` |
-//! | Does it hide a known value? | `OwnRecords::needs` | `gc/needed.rs` |
-//! | When is that asked? | `Gc::search`, and again before reuse | `gc/search.rs` |
+//! | Does it hide a known value? | `OwnRecords::needs`, by `is_needed` | `gc/needed.rs` |
+//! | When is that asked? | `Gc::search` | `gc/search.rs` |
+//! | When does it stop HIDING? | `Slots::release_hiding` | `slots/mod.rs` |
 //! | When does an own hidden value go? | `Gc::drop_hidden_values` | `gc/search.rs` |
 //! | When does that of another author go? | `erasable` | `gc/erasures.rs` |
 //! | Can a member bring an older write? | `Agreements::settled_time` | `gc/settled.rs` |
-//! | Is its slot reused? | `ScopeWriter::free_slot` | `write/allocation.rs` |
-//! | And if no other slot is left? | `any_slot`, `move_deletion` | `write/allocation.rs` |
+//! | Can a peer hold a newer own record? | `Slots::may_lack_records` | `slots/mod.rs` |
+//! | Is its slot reused? | `take_slot`, `take_free_slot` | `write/allocation.rs` |
+//! | Is it still unneeded then? | `first_unneeded` | `write/allocation.rs` |
+//! | And if no other is left? | `free_or_evict_slot`, `move_deletion` | `write/allocation.rs` |
 //!
 //! And for one of an author that is gone:
 //!
@@ -53,7 +57,8 @@
 //! | Does the collector erase it? | `Step::judge`, `hides_a_value` | `gc/verdict.rs` |
 //! | When is the erasure freed? | `forgettable`, `releasable_erasures` | `gc/forgetting.rs` |
 //!
-//! `Node::gc_timeout` in `node/gc.rs` calls them in order.
+//! `Node::gc_timeout` in `node/gc.rs` runs the searches and the collector, and `note_agreement`
+//! beside it records what the members have seen. A slot is reused only when a record needs one.
 //!
 //! # Layers
 //!

@@ -66,7 +66,7 @@ pub(crate) struct Repair {
 struct Search {
     /// The peer that has sent the last new frame on request, and when.
     source: Option<(PeerIx, Time)>,
-    /// The same peer, but it is not forgotten when another source is tried.
+    /// The same peer, but it is kept when another source is tried.
     holder: Option<PeerIx>,
     /// The author, if it was asked and has not said that it lacks the messages.
     awaited_author: Option<PeerIx>,

@@ -81,7 +81,7 @@ impl Store {
         true
     }
 
-    /// Forgets the access of the authors without records.
+    /// Drops the access of the authors without records.
     pub(crate) fn drop_unused_access(&mut self) {
         let Some(mut restrictions) = self.restrictions.take() else { return };
         restrictions.access.retain(|author, _| self.find_author(author).is_some());

@@ -1,6 +1,7 @@
 //! Replaces own values that have expired by deletions, which frees their memory on every node.
 
 use super::{BATCH_SIZE, Gc};
+use crate::crdt::Store;
 use crate::frame::Kind;
 use crate::frame::header::MAX_AHEAD;
 use crate::records::context::Context;
@@ -20,9 +21,10 @@ pub(super) const MIN_DROPPED_BYTES: usize = 200;
 pub(crate) fn is_time_confirmed(
     skew_ms: Option<i64>,
     is_catching_up: bool,
-    authors: usize,
+    mesh_store: &Store,
 ) -> bool {
-    let Some(skew_ms) = skew_ms else { return authors <= 1 };
+    // Counting scans all authors, and this runs at each timeout.
+    let Some(skew_ms) = skew_ms else { return mesh_store.author_count() <= 1 };
     !is_catching_up && u128::from(skew_ms.unsigned_abs()) <= MAX_AHEAD.as_millis()
 }
 

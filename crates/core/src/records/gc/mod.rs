@@ -70,7 +70,7 @@ pub(crate) struct Gc {
     /// The end time up to which expired values were queued.
     queued_until: WallMs,
     /// Whether all members have agreed since this start. Only kept before protocol version 6.
-    has_settled: bool,
+    have_all_agreed: bool,
     /// Allocated on first use, because a simulation has many nodes.
     queues: Option<Box<Queues>>,
 }
@@ -160,14 +160,14 @@ impl Gc {
     }
 
     /// Whether all members have agreed with the node since this start.
-    pub(crate) const fn has_settled(&self) -> bool {
-        self.has_settled
+    pub(crate) const fn have_all_agreed(&self) -> bool {
+        self.have_all_agreed
     }
 
     /// Once all members have agreed, what was not rewritten until then gets its turn.
     pub(crate) fn resume_if_settled(&mut self, own: &OwnRecords, now: Time) {
         if own.slots.settled > WallMs(0) {
-            self.has_settled = true;
+            self.have_all_agreed = true;
             self.queued_until = WallMs(0);
             self.search_soon(own, now);
         }
@@ -178,6 +178,6 @@ impl Gc {
         ctx.start.is_some()
             || record.incarnation == own.incarnation()
             || ctx.restart.is_none()
-            || self.has_settled
+            || self.have_all_agreed
     }
 }

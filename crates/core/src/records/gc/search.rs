@@ -71,7 +71,7 @@ impl Gc {
                 }
                 Visibility::HiddenByOthers => {
                     shown_again.remove(&slot);
-                    if own.slots.retain(slot, now) >= ctx.tuning.retention {
+                    if own.slots.mark_retained(slot, now) >= ctx.tuning.retention {
                         self.queues().hidden.push(slot);
                     }
                 }
@@ -117,7 +117,7 @@ impl Gc {
             let is_over = match visibility(own, ctx, slot, &record, &mut reads) {
                 Visibility::Obsolete => true,
                 Visibility::HiddenByOthers => {
-                    let retained_for = own.slots.retain(slot, ctx.now.wall);
+                    let retained_for = own.slots.mark_retained(slot, ctx.now.wall);
                     let is_time_verified = ctx.verified == ctx.now.wall;
                     retained_for >= ctx.tuning.retention && may_end_retention && is_time_verified
                 }
@@ -141,8 +141,8 @@ pub(super) fn contested(store: &Store, me: &NodeId, now: Time) -> Vec<EntryIx> {
 
 /// This node's entries that the erasures of others name.
 pub(super) fn erased_entries(ctx: Context<'_>) -> impl Iterator<Item = EntryIx> {
-    let erasures = Vec::from_iter(ctx.store.erasures_of(&ctx.me));
-    let voided = erasures.into_iter().filter_map(move |erasure| ctx.store.voided_by(erasure));
+    let erasures = ctx.store.erasures_of(&ctx.me);
+    let voided = erasures.filter_map(move |erasure| ctx.store.voided_by(erasure));
     voided.flat_map(|(_, entries)| entries)
 }
 

@@ -23,7 +23,7 @@ use crate::crdt::Store;
 use crate::frame::Slot;
 use crate::identity::{NodeId, PeerIx, Scope, ScopeId};
 use crate::links::Link;
-use crate::messages::{Lane, Message, Page, Recovered, Sink};
+use crate::messages::{FIRST_PAGE, Lane, MAX_PAGE_BYTES, Message, Page, Recovered, Sink};
 use crate::telemetry::Event;
 use crate::time::Time;
 
@@ -38,9 +38,6 @@ const SENDING_TIMEOUT: Duration = Duration::from_secs(60);
 /// The limit of extensions for one page, because other traffic of the peer looks the same. It lets
 /// a page through a line of 128 kbit/s.
 const MAX_EXTENSIONS: u8 = 8;
-/// The size of one page in bytes, which fits the queue of a link.
-pub(crate) const MAX_ANSWER: usize = 512 * 1024;
-pub(crate) const FIRST_PAGE: Page = (Scope::Mesh, Slot(0));
 
 /// A recovery that is running.
 #[derive(Default)]
@@ -269,7 +266,7 @@ pub(crate) fn send_page(
 ) {
     let store = stores[scope as usize];
     let (entries, rest) = match link.in_scope(scope) {
-        Some(_) => store.part_of(node, first, MAX_ANSWER),
+        Some(_) => store.part_of(node, first, MAX_PAGE_BYTES),
         None => (Vec::new(), None),
     };
 

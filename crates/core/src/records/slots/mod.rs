@@ -59,7 +59,7 @@ pub(crate) struct Slots {
 
 impl Slots {
     /// Whether any slot has another state than [`SlotState::Live`].
-    pub(crate) fn has_ended_records(&self) -> bool {
+    pub(crate) fn has_non_live_slots(&self) -> bool {
         !self.states.is_empty()
     }
 
@@ -161,7 +161,7 @@ impl Slots {
 
     /// Marks the value in `slot` as retained, unless it is already. Returns for how long it has
     /// been.
-    pub(crate) fn retain(&mut self, slot: SlotId, now: WallMs) -> Duration {
+    pub(crate) fn mark_retained(&mut self, slot: SlotId, now: WallMs) -> Duration {
         if let SlotState::Retained { since } = self.state(slot) {
             return Duration::from_millis(now.0.saturating_sub(since.0));
         }

@@ -77,7 +77,7 @@ impl ScopeWriter {
         is_deletion: bool,
     ) -> Result<SlotId, WriteError> {
         let (pools, max_value) = Pool::for_payload(len);
-        if let Some(slot) = self.free_slot(ctx, pools) {
+        if let Some(slot) = self.take_free_slot(ctx, pools) {
             return Ok(slot);
         }
 
@@ -86,17 +86,19 @@ impl ScopeWriter {
             // An erasure may free the slots of deletions.
             self.search_soon(ctx.now.mono);
         }
-        if let Some(slot) = self.any_slot(ctx, pools).or_else(|| self.retained_slot(ctx, pools)) {
+        if let Some(slot) =
+            self.free_or_evict_slot(ctx, pools).or_else(|| self.retained_slot(ctx, pools))
+        {
             return Ok(slot);
         }
 
         if pools == Pool::SMALL {
             while self.gc.fold_next_counter(&mut self.own, ctx) {
-                if let Some(slot) = self.any_slot(ctx, pools) {
+                if let Some(slot) = self.free_or_evict_slot(ctx, pools) {
                     return Ok(slot);
                 }
             }
-            if is_deletion && let Some(slot) = self.any_slot(ctx, Pool::SPARE) {
+            if is_deletion && let Some(slot) = self.free_or_evict_slot(ctx, Pool::SPARE) {
                 return Ok(slot);
             }
         }
@@ -151,7 +153,7 @@ impl ScopeWriter {
     }
 
     /// A slot that was never used, or whose reuse cannot bring back a deleted value.
-    pub(crate) fn free_slot(&mut self, ctx: Context<'_>, pools: &[Pool]) -> Option<SlotId> {
+    pub(crate) fn take_free_slot(&mut self, ctx: Context<'_>, pools: &[Pool]) -> Option<SlotId> {
         let safe = WallMs(ctx.now.wall.0.saturating_sub(HOLD_MS)).min(self.own.slots.settled);
         for pool in Pool::usable(pools, ctx) {
             // Even the slot of a hidden record may hold a newer one at another member.
@@ -172,8 +174,12 @@ impl ScopeWriter {
     }
 
     /// A free slot, or else the one whose record ended first.
-    pub(crate) fn any_slot(&mut self, ctx: Context<'_>, pools: &[Pool]) -> Option<SlotId> {
-        if let Some(slot) = self.free_slot(ctx, pools) {
+    pub(crate) fn free_or_evict_slot(
+        &mut self,
+        ctx: Context<'_>,
+        pools: &[Pool],
+    ) -> Option<SlotId> {
+        if let Some(slot) = self.take_free_slot(ctx, pools) {
             return Some(slot);
         }
 
@@ -205,7 +211,8 @@ impl ScopeWriter {
     }
 
     /// Moves the ended record in `slot` to a small or spare slot, without its value. So a deletion
-    /// lasts just as long if it replaced a large value, or if the node is full.
+    /// can outlast the reuse of a large slot, or of a small one on a full node. It is lost if it is
+    /// too long for such a slot, or if none can be had; a full spare pool evicts its oldest one.
     fn move_deletion(&mut self, ctx: Context<'_>, slot: SlotId, from: &[Pool]) {
         let Some(own) = self.own.record_in(ctx, slot) else { return };
         let moved = if own.clears() {
@@ -218,8 +225,9 @@ impl ScopeWriter {
             return;
         }
 
-        let small = if from == Pool::SMALL { None } else { self.any_slot(ctx, Pool::SMALL) };
-        if let Some(to) = small.or_else(|| self.any_slot(ctx, Pool::SPARE)) {
+        let small =
+            if from == Pool::SMALL { None } else { self.free_or_evict_slot(ctx, Pool::SMALL) };
+        if let Some(to) = small.or_else(|| self.free_or_evict_slot(ctx, Pool::SPARE)) {
             // It hides nothing that is known, or it would have kept its slot.
             self.push_new(ctx, to, RecordHead { shared: false, ..head }, "", &payload);
         }

@@ -205,7 +205,7 @@ impl ScopeWriter {
             if previous.is_replaced && !previous.is_second {
                 return Ok((previous.slot, previous.lineage));
             }
-            if let Some(slot) = self.any_slot(ctx, Pool::for_payload(len).0) {
+            if let Some(slot) = self.free_or_evict_slot(ctx, Pool::for_payload(len).0) {
                 return Ok((slot, self.lineage_in(ctx, slot)));
             }
 
@@ -289,14 +289,14 @@ impl ScopeWriter {
         if !drafted.has_earlier_shares || !matches!(drafted.drafts[..], [(_, None)]) {
             return Ok(None);
         }
-        if let Some(slot) = self.any_slot(ctx, Pool::SMALL) {
+        if let Some(slot) = self.free_or_evict_slot(ctx, Pool::SMALL) {
             return Ok(Some(slot));
         }
 
         // Only a single share may be continued. Another one may be part of a sum that the disk has
         // lost.
         fold_shares(&mut self.own, ctx, edit.key().as_bytes(), Fold::All);
-        if let Some(slot) = self.any_slot(ctx, Pool::SMALL) {
+        if let Some(slot) = self.free_or_evict_slot(ctx, Pool::SMALL) {
             return Ok(Some(slot));
         }
 

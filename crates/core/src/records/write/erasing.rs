@@ -61,7 +61,7 @@ impl ScopeWriter {
         for entry in to_replace {
             if let Some((slot, live)) = ctx.store.slot_and_record(entry)
                 && let Some((head, payload)) = live.without_value()
-                && let Some(own_slot) = self.free_slot(ctx, Pool::SMALL)
+                && let Some(own_slot) = self.take_free_slot(ctx, Pool::SMALL)
             {
                 self.push_new(ctx, own_slot, RecordHead { trace: None, ..head }, "", &payload);
                 to_erase.add(live.author, slot, (live.incarnation, live.seq));
@@ -83,7 +83,8 @@ impl ScopeWriter {
         members.extend(nodes.into_iter().map(|node| short_id(&node)));
 
         for list in members.chunks(MAX_LISTED) {
-            let Some(slot) = open_slot.take().or_else(|| self.free_slot(ctx, Pool::SPARE)) else {
+            let Some(slot) = open_slot.take().or_else(|| self.take_free_slot(ctx, Pool::SPARE))
+            else {
                 break;
             };
             let head = RecordHead::new(slot.number(), Kind::FORGOTTEN, hlc);

@@ -2,7 +2,7 @@
 //! at once if there is no disk.
 //!
 //! ```text
-//!   request --> queue --draft, slot--> next frame --> signed --> store, tree, disk
+//!   request --> queue --draft, slot--> next frame --> signed --> store, disk, tree
 //!                                          |                                   |
 //!   done(Receipt) <------------------------'---------------- Persisted --------'
 //! ```

@@ -79,12 +79,12 @@ impl ScopeWriter {
 
     /// Whether any decision depends on when peers last had the same records.
     pub(crate) fn needs_agreements(&self) -> bool {
-        self.own.slots.has_ended_records() || self.gc.collector().is_some()
+        self.own.slots.has_non_live_slots() || self.gc.collector().is_some()
     }
 
     /// Whether the settled time matters, and is due to be computed again.
     pub(crate) fn is_settled_time_due(&self, now: Time) -> bool {
-        self.own.slots.has_ended_records() && self.agreements.is_scan_due(now)
+        self.own.slots.has_non_live_slots() && self.agreements.is_scan_due(now)
     }
 
     pub(crate) const fn set_settled(&mut self, settled: Settled) {
