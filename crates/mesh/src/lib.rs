@@ -243,8 +243,11 @@
 //! ```
 //!
 //! The tasks of a worker that stops return to the queue, at the latest when their leases expire.
-//! If a member has `--always-on`, only such members vote, so queues work while workers are off.
-//! A worker without a data folder never votes beside a member that has one.
+//!
+//! The mesh and each region have their own voters. Among the members of each, those with
+//! `--always-on` vote if there are any, and those without a data folder only if no other can. So
+//! give workers the region of a machine that stays on. Workers that are often killed should get
+//! [ephemeral invitations](Mesh::invite_ephemeral): they never vote, and the mesh forgets them.
 //!
 //! # Components
 //!
@@ -296,7 +299,8 @@
 //! # Logging
 //!
 //! Errors that no call can return are [`tracing`] events with the target `knhk_mesh`. Faults of
-//! this machine are warnings. What peers can cause has the level `debug`.
+//! this machine are warnings, and changes of members and voters have the level `info`. What peers
+//! can cause has the level `debug`.
 //!
 //! # Features
 //!

@@ -16,13 +16,15 @@ use crate::storage::Store;
 type Slot = Arc<Mutex<Option<Mesh>>>;
 
 impl MeshBuilder {
-    /// Starts the node and returns as soon as it listens; it joins the mesh in the background. Must
-    /// be called inside a tokio runtime. The node runs until [`Mesh::close`] or [`Mesh::leave`] is
-    /// called, or its last handle is dropped.
+    /// Starts the node. A new member waits for its [invitation](MeshBuilder::invitation) to be
+    /// accepted. Any other node returns as soon as it listens, and finds its peers in the
+    /// background. Must be called inside a tokio runtime. The node runs until [`Mesh::close`] or
+    /// [`Mesh::leave`] is called, or its last handle is dropped.
     ///
     /// The call can be cancelled, for example by a timeout. The node is then closed in the
     /// background, and the next `join` of this process with the same folder or port waits for that.
-    /// It also waits for a node whose last handle was dropped.
+    /// It also waits for a node whose last handle was dropped. Without a data folder the next call
+    /// has a new key, so it needs another use of the invitation.
     ///
     /// # Errors
     /// [`JoinError`]; no node was started.

@@ -138,7 +138,11 @@ impl Mesh {
         Box::pin(async move {
             await_link(self.handle(), true).await;
             if let Err(why @ LeaveError::WouldLose(_)) = self.depart(false).await {
-                tracing::warn!(target: "knhk_mesh", "{why}");
+                if self.inner.blobs.store.is_some() {
+                    tracing::warn!(target: "knhk_mesh", "{why}");
+                } else {
+                    tracing::warn!(target: "knhk_mesh", "{why}; without a data folder, that is lost");
+                }
             }
         })
     }

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use super::handover::{
     Handover, STEP_TIMEOUT, await_members, hand_records, lasting_peers, wait_while,
 };
-use crate::members::members;
+use crate::members::{knows_other_nodes, members};
 use crate::node_task::{NodeHandle, NodeView};
 
 /// How long the node waits for a link. That is enough for a round trip of a second, or for two lost
@@ -82,12 +82,12 @@ fn audience(node: &Node, scope: Scope) -> impl Iterator<Item = NodeId> {
     })
 }
 
-/// Whether the node has seeds or links, and has not learned who the members are.
+/// Whether the node has seeds, an invitation or links, and has not learned who the members are.
 fn is_joining(view: &NodeView<'_>) -> bool {
     if !view.has_had_link() {
-        return view.dialler().contacts() == Contacts::Unanswered;
+        return view.has_started_by_joining() || view.dialler().contacts() == Contacts::Unanswered;
     }
-    view.node.store(Scope::Mesh).authors().all(|author| *author == view.node.id())
+    !knows_other_nodes(view.node)
 }
 
 /// Whether any other node would miss what this one has written in `scope`.

@@ -3,6 +3,9 @@
 mod names;
 mod presence;
 
+use knhk_mesh_core::identity::Scope;
+use knhk_mesh_core::node::Node;
+
 pub use names::FindError;
 pub(crate) use names::{
     LabelCache, MAX_LISTED, all_labels, find, labels, matches_any, members, require_version_of_all,
@@ -10,3 +13,8 @@ pub(crate) use names::{
 };
 pub use presence::{MemberStatus, Presence};
 pub(crate) use presence::{member_states, presence};
+
+/// Whether `node` holds a record of any other node.
+pub(crate) fn knows_other_nodes(node: &Node) -> bool {
+    node.store(Scope::Mesh).authors().any(|author| *author != node.id())
+}

@@ -73,6 +73,8 @@ pub(super) struct Effects {
     pub(super) closers: Arc<()>,
     /// Whether this process has had a link with any node.
     pub(super) has_had_link: bool,
+    /// Whether the node was started with an invitation, and knew no other member then.
+    pub(super) has_started_by_joining: bool,
     pub(super) unconfirmed: UnconfirmedWrites,
     pub(super) unlisted: Unlisted,
     pub(super) requests: Requests,
@@ -168,6 +170,7 @@ impl Effects {
             is_leaving: Arc::default(),
             closers: Arc::default(),
             has_had_link: false,
+            has_started_by_joining: false,
             unconfirmed: UnconfirmedWrites::default(),
             unlisted: Unlisted::default(),
             observer: None,

@@ -48,6 +48,8 @@ pub(crate) struct Parts {
     pub(crate) unused_key: Option<PathBuf>,
     /// Whether the data folder is a copy, whose original may still be running.
     pub(crate) is_copy: bool,
+    /// Whether the node was given an invitation, and knows no other member.
+    pub(crate) is_joining: bool,
 }
 
 impl Parts {
@@ -66,6 +68,7 @@ impl Parts {
         let hello_digest = transport.hello_digest();
         let has_seeds = dialler.contacts() != Contacts::None;
         let mut effects = Effects::new(store, others, dialler, requests, hello_digest, self.shared);
+        effects.has_started_by_joining = self.is_joining;
         effects.catch_up = CatchUp::begin(&mut node, has_seeds);
         self.commands.caught_up.send_replace(effects.catch_up.is_none());
 

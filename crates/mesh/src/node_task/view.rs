@@ -59,6 +59,11 @@ impl NodeView<'_> {
         self.effects.has_had_link
     }
 
+    /// Whether the node was started with an invitation, and knew no other member then.
+    pub(crate) const fn has_started_by_joining(&self) -> bool {
+        self.effects.has_started_by_joining
+    }
+
     pub(crate) const fn unconfirmed_writes(&self) -> &UnconfirmedWrites {
         &self.effects.unconfirmed
     }

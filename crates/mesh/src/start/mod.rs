@@ -52,7 +52,7 @@ use crate::leaders::group::bootstrap::start_first;
 use crate::leaders::recovery::founding::init;
 use crate::leaders::{FoundError, Leaders, Logs};
 use crate::life::forwarder;
-use crate::members::LabelCache;
+use crate::members::{LabelCache, knows_other_nodes};
 use crate::monitor::Monitor;
 use crate::multiplexer::Streams;
 use crate::node_task::addresses::OwnAddresses;
@@ -107,6 +107,8 @@ pub(crate) struct Startup {
     /// Set when the caller of `join` has got its handle.
     pub(crate) owner_guard: OnceLock<OwnerGuard>,
     had_empty_store: bool,
+    /// Whether the node was given an invitation, and knew no other member.
+    is_joining: bool,
 }
 
 impl Running {
@@ -127,6 +129,7 @@ struct Start {
     /// The operator's key, if the node has just founded the mesh.
     founder: Option<Arc<Keypair>>,
     gate: Gate,
+    has_invitation: bool,
 }
 
 /// Starts a node. `open_store` opens its store if there is a data folder.
@@ -156,10 +159,12 @@ pub(crate) fn node(
         let new_key = key.made || key.unused.is_some();
         let redeeming = cancellation.unless_cancelled(fleet::redeem(&mut options, &keypair));
         let is_admitted = redeeming.await.ok_or_else(Cancellation::error)??;
+        let has_invitation = options.invitation.is_some();
         let (options, joined, gate) =
             legacy::become_member(options, &keypair, new_key, &cancellation).await?;
         let founder = if joined.has_founded { joined.operator.clone() } else { None };
-        let start = Start { keypair, new_key, unused_key: key.unused, random, founder, gate };
+        let unused_key = key.unused;
+        let start = Start { keypair, new_key, unused_key, random, founder, gate, has_invitation };
         let has_pass = matches!(options.credentials, Credentials::Membership(_));
         let mut running = launch(options, start, joined.operator, open_store).await?;
         running.startup.has_disposable_key = has_disposable_key;
@@ -181,7 +186,8 @@ pub(crate) fn node(
                 Err(why) => return Err(why.into()),
             }
         }
-        if joined.is_new || is_admitted {
+        // An earlier start may have got the pass, and have ended before its first link.
+        if joined.is_new || is_admitted || running.startup.is_joining {
             cancellation.unless_cancelled(membership::until_member(&running.handle)).await;
         }
         Ok(running)
@@ -197,10 +203,8 @@ async fn may_lack_voters(running: &Running) -> bool {
         return false;
     }
 
-    let is_alone = running.handle.read(|view| {
-        let node = view.node;
-        !node.is_recovering() && node.store(Scope::Mesh).authors().all(|id| *id == node.id())
-    });
+    let is_alone =
+        running.handle.read(|view| !view.node.is_recovering() && !knows_other_nodes(view.node));
     is_alone.await == Some(true)
 }
 
@@ -218,12 +222,13 @@ struct Ready {
     others: Option<OthersThread>,
     logs: Logs,
     is_copy: bool,
+    is_joining: bool,
 }
 
 /// Opens the files and the socket of a member, and starts its tasks.
 async fn launch(
     options: MeshBuilder,
-    Start { keypair, new_key, unused_key, random, founder, gate }: Start,
+    Start { keypair, new_key, unused_key, random, founder, gate, has_invitation }: Start,
     operator: Option<Arc<Keypair>>,
     open_store: OpenStore,
 ) -> Result<Running, JoinError> {
@@ -266,6 +271,7 @@ async fn launch(
     }
 
     prepare(&mut node, &options, founder.as_deref(), is_empty, now);
+    let is_joining = has_invitation && !knows_other_nodes(&node);
     let ready = Ready {
         node,
         clock,
@@ -278,9 +284,11 @@ async fn launch(
         others,
         logs,
         is_copy,
+        is_joining,
     };
     let mut running = spawn_tasks(options, ready, unused_key, random).await;
     running.startup.had_empty_store = is_empty;
+    running.startup.is_joining = is_joining;
     Ok(running)
 }
 
@@ -321,6 +329,7 @@ async fn spawn_tasks(
         addresses: (options.profile == Profile::Normal).then_some(addresses),
         unused_key,
         is_copy: ready.is_copy,
+        is_joining: ready.is_joining,
     };
     parts.spawn();
     Running {

@@ -8,7 +8,7 @@ use std::task::{Context, Poll, Wake};
 use std::time::Duration;
 
 use knhk_mesh_base::future::BoxFuture;
-use knhk_mesh_testkit::{InTime, eventually, until};
+use knhk_mesh_testkit::{InTime, until};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
@@ -132,8 +132,11 @@ async fn rejoin_after_each_point(is_ephemeral: bool) {
 
         let bob = bob().join().await.unwrap();
         bob.set("key", "value").await.unwrap();
-        eventually(|| async { ada.get("key").await.unwrap().is_some() }).await;
+        assert_eq!(bob.member_states().await.unwrap().len(), 2, "after {points} await points");
         assert_eq!(ada.member_states().await.unwrap().len(), 2, "after {points} await points");
+
+        bob.close().await;
+        assert!(ada.get("key").await.unwrap().is_some(), "after {points} await points");
         if has_started {
             break;
         }
