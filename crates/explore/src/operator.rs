@@ -145,7 +145,10 @@ pub(crate) async fn recover_when_needed(cluster: &'static Cluster, is_calm: bool
             let all_run =
                 cluster.members().iter().all(|it| it.is_running() || it.id.get().is_none());
             if all_run && now() > *since + PATIENCE {
-                note!("{node} says: {obstacle:?}");
+                // The line is part of the hash, which a private field should not change.
+                let (kind, cause, remedy) = (obstacle.kind, obstacle.cause, obstacle.remedy);
+                let fields = format!("kind: {kind:?}, cause: {cause:?}, remedy: {remedy:?}");
+                note!("{node} says: Obstacle {{ {fields} }}");
                 if scope == Scope::Mesh && !is_calm {
                     cluster.losses.allow_divergence();
                 }
