@@ -138,11 +138,9 @@ impl Mesh {
         Box::pin(async move {
             await_link(self.handle(), true).await;
             if let Err(why @ LeaveError::WouldLose(_)) = self.depart(false).await {
-                if self.inner.blobs.store.is_some() {
-                    tracing::warn!(target: "knhk_mesh", "{why}");
-                } else {
-                    tracing::warn!(target: "knhk_mesh", "{why}; without a data folder, that is lost");
-                }
+                let has_disk = self.inner.blobs.store.is_some();
+                let outcome = if has_disk { "" } else { "; without a data folder, that is lost" };
+                tracing::warn!(target: "knhk_mesh", "{why}{outcome}");
             }
         })
     }
