@@ -138,7 +138,8 @@ fn an_old_node_that_joins_late_reads_the_records_of_version_6_and_has_the_same_r
 
     let old = join(&folder, "old", &ada, &[], last_release);
     until("equal roots", || (old.tell(&["digest"]) == ada.tell(&["digest"])).then_some(()));
-    assert_eq!(old.tell(&["list"]), ada.tell(&["list"]));
+    // The table of `list` has ages, which may change between the two calls. Its JSON has times.
+    assert_eq!(old.json(&["list"]), ada.json(&["list"]));
     assert_eq!([old.get("count"), old.get("gone-1")], [Some("3".into()), None]);
 }
 
