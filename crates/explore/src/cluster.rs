@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use knhk_mesh::admission::{AdmissionError, Grant, Invitation};
 use knhk_mesh::config::{Config, Detect, Mode};
-use knhk_mesh::identity::NodeId;
+use knhk_mesh::identity::{Keypair, NodeId};
 use knhk_mesh::storage::StoreError;
 use knhk_mesh::storage::backup::{self, Trust};
-use knhk_mesh::{JoinError, Mesh, MeshBuilder, Rights};
+use knhk_mesh::{Identity, JoinError, Mesh, MeshBuilder, Rights};
 use knhk_mesh_base::simulation;
 use knhk_mesh_core::node::Tuning;
 use parking_lot::Mutex;
@@ -135,6 +135,21 @@ impl Cluster {
         self.add_node(node)
     }
 
+    /// Adds an ephemeral member, with the key of a `former` one or a new key.
+    pub(crate) fn add_runner(
+        &'static self,
+        inviter: &'static Node,
+        former: Option<&Node>,
+    ) -> &'static Node {
+        let mut node = Node::new(self.all().len(), true);
+        let key_of = former.and_then(|former| former.key_of).unwrap_or(node.number);
+        note!("{node} is a runner with the key of n{key_of}, and {inviter} invites it");
+        node.key_of = Some(key_of);
+        node.inviter = Some(inviter);
+        node.is_outdated.store(inviter.is_outdated.load(Relaxed), Relaxed);
+        self.add_node(node)
+    }
+
     fn add_node(&'static self, node: Node) -> &'static Node {
         let node: &Node = Box::leak(Box::new(node));
         self.nodes.lock().push(node);
@@ -186,7 +201,7 @@ impl Cluster {
 
     async fn invite(&self, node: &'static Node) -> Invitation {
         loop {
-            for inviter in self.running() {
+            for inviter in node.inviter.map_or_else(|| self.running(), |it| vec![it]) {
                 let invited = inviter.call(|mesh| async move {
                     let grant = Grant { uses: Some(1), ..Grant::default() };
                     if node.is_guest {
@@ -234,6 +249,7 @@ impl Cluster {
         let builder = Mesh::builder()
             .configure(|all| *all = config)
             .always_on(has_one_voter && node.number == 0)
+            .identity(identity_of(node))
             .data_dir(&node.folder)
             .bind(node.address())
             .tcp(false)
@@ -250,19 +266,7 @@ impl Cluster {
         for node in self.members() {
             node.until_running().await;
         }
-        let check = || async {
-            let mut roots = Vec::new();
-            for node in self.members() {
-                let root = node.call(|mesh| async move { mesh.digest().await }).await?;
-                roots.push((node.number, root));
-            }
-            if roots.iter().all(|(_, root)| *root == roots[0].1) {
-                Ok(())
-            } else {
-                Err(format!("the roots differ: {roots:?}"))
-            }
-        };
-        NODES_CONVERGE.eventually(check).await;
+        NODES_CONVERGE.eventually(|| check_equal_roots(self.members())).await;
     }
 
     /// Waits until the leader confirms that all copies of the log are current.
@@ -278,6 +282,27 @@ impl Cluster {
         };
         WORK_GOES_ON.eventually(check).await;
     }
+}
+
+/// Checks that `nodes` hold the same records of the mesh.
+pub(crate) async fn check_equal_roots(nodes: Vec<&'static Node>) -> Result<(), String> {
+    let mut roots = Vec::new();
+    for node in nodes {
+        let root = node.call(|mesh| async move { mesh.digest().await }).await?;
+        roots.push((node.number, root));
+    }
+
+    if roots.iter().all(|(_, root)| *root == roots[0].1) {
+        Ok(())
+    } else {
+        Err(format!("the roots differ: {roots:?}"))
+    }
+}
+
+fn identity_of(node: &Node) -> Identity {
+    let Some(owner) = node.key_of else { return Identity::Auto };
+    let key = Keypair::from_secret(&[owner as u8; 32]);
+    if owner == node.number { Identity::New(key) } else { Identity::Existing(key) }
 }
 
 /// Does what the error of a start tells the operator to do.

@@ -9,6 +9,7 @@
 // The layers, from the top.
 pub mod run;
 
+mod absences;
 mod bursts;
 mod disasters;
 mod outages;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use knhk_mesh::TransportKind;
 use knhk_mesh::transport::quic::faults::Network;
-use knhk_mesh_machine::now;
+use knhk_mesh_machine::{monotonic_lead, now};
 use parking_lot::Mutex;
 
 use crate::random::{chance, next_number, up_to_ms};
@@ -61,6 +61,7 @@ pub struct LineGuard {
 impl Lines {
     pub(crate) fn new(regions: usize) -> Lines {
         let network = Network::in_memory(0);
+        network.set_clock_leads(monotonic_lead);
         let faults = Faults::default();
         let shared = Arc::clone(&faults);
         network.set_shaper(Box::new(move |from, to, bytes| {

@@ -31,6 +31,10 @@ pub struct Node {
     pub folder: PathBuf,
     /// Whether it joins as an ephemeral member.
     pub is_ephemeral: bool,
+    /// The number of the machine whose key it has, if the search provides the key.
+    pub(crate) key_of: Option<usize>,
+    /// The member that invites it; any that runs, if there is none.
+    pub(crate) inviter: Option<&'static Node>,
     /// Whether it has only the rights of a guest.
     pub(crate) is_guest: bool,
     /// Whether its next process has the old protocol version of the layout.
@@ -66,6 +70,8 @@ impl Node {
             machine: Machine::new(&folder),
             folder,
             is_ephemeral,
+            key_of: None,
+            inviter: None,
             is_guest: false,
             is_outdated: AtomicBool::new(false),
             ended_processes: AtomicU64::new(0),

@@ -28,6 +28,8 @@ pub struct Layout {
     pub slots_per_pool: u32,
     /// The protocol version with which the nodes begin.
     pub protocol: u8,
+    /// How many other authors one record lists.
+    pub listed_authors: usize,
 }
 
 impl Layout {
@@ -43,6 +45,7 @@ impl Layout {
             retention: None,
             slots_per_pool: u32::MAX,
             protocol: PROTOCOL_VERSION,
+            listed_authors: 32,
         }
     }
 
@@ -130,6 +133,8 @@ pub(crate) enum Kind {
     ClaimBursts,
     /// A member with few rights is frozen, unfrozen and denied.
     Rights,
+    /// Members are offline for minutes to weeks, while others delete what they have written.
+    Absences,
 }
 
 #[derive(Clone, Debug)]
@@ -176,6 +181,8 @@ pub enum Focus {
     Burst,
     /// Rights, freezes and denials
     Rights,
+    /// Members are offline for minutes to weeks
+    Absence,
     /// Short retention times
     Expiry,
     /// A change of the protocol version
@@ -225,6 +232,7 @@ impl Focus {
             Focus::TopicBurst => kind == Kind::TopicBursts,
             Focus::Burst => kind == Kind::ClaimBursts,
             Focus::Rights => kind == Kind::Rights,
+            Focus::Absence => kind == Kind::Absences,
             Focus::Values => work.contains(&Work::Values),
             Focus::Topics => work.contains(&Work::Topics),
             Focus::Messages => work.contains(&Work::Messages),
@@ -313,6 +321,7 @@ impl Plan {
             60..64 => (Kind::TopicBursts, 2),
             64..68 => (Kind::ClaimBursts, 3),
             68..76 => (Kind::Rights, 2),
+            76..82 => (Kind::Absences, 2),
             _ => (Kind::Faults, 1),
         };
         let mut plan = Plan {
@@ -356,6 +365,7 @@ impl Plan {
                 plan.layout.is_read_only = false;
                 plan.work = vec![Rights];
             }
+            Kind::Absences => plan.add_absences(),
         }
 
         // The holders of files need slots too, which nothing reserves.
@@ -431,6 +441,19 @@ impl Plan {
         if !(is_alone && first == FlippedBit) {
             self.layout.add_age();
         }
+    }
+
+    /// The clocks skip days, so the times of real nodes apply. The run does its own work.
+    fn add_absences(&mut self) {
+        self.layout = Layout {
+            regions: one_of(&[1, 1, 2]),
+            has_one_voter: true,
+            protocol: one_of(&[6, PROTOCOL_VERSION, PROTOCOL_VERSION]),
+            listed_authors: one_of(&[1, 1, 2, 32]),
+            ..Layout::of(one_of(&[2, 3, 3, 3, 4]))
+        };
+        self.work.clear();
+        self.faults.clear();
     }
 
     /// Makes three failure domains, of which one will be lost.

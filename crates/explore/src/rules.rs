@@ -36,6 +36,7 @@ macro_rules! rules {
 
 rules! {
     WRITES_STAY: "docs/reference/storage.md", "loses no acknowledged write or direct message";
+    DELETIONS_HOLD: "docs/reference/values.md", "A deleted value can return only in these cases";
     NODES_CONVERGE: "docs/reference/values.md", "Every node holds all keys of the mesh";
     NODES_RESTART: "docs/RECOVERY.md", "A machine that only restarts needs nothing.";
     MESSAGES_ONCE: "docs/reference/messages.md",

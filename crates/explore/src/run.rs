@@ -11,7 +11,7 @@ use crate::plan::{Kind, Plan};
 use crate::random::{chance, up_to_ms};
 use crate::timeline::note;
 use crate::work::{self, Workload};
-use crate::{bursts, disasters, healing, operator, outages, raft, residency, upgrade};
+use crate::{absences, bursts, disasters, healing, operator, outages, raft, residency, upgrade};
 
 /// The scenario of `make explore`.
 pub async fn random_run() {
@@ -24,6 +24,10 @@ pub async fn random_run() {
         residency::prepare(cluster).await;
     }
     cluster.grow().await;
+    if plan.kind == Kind::Absences {
+        absences::run(cluster).await;
+        return cluster.lines.hash_datagrams();
+    }
     if plan.kind == Kind::RollingRestart {
         sleep(Duration::from_secs(5)).await;
     }
@@ -84,6 +88,7 @@ async fn main_event(
             bursts::inject(cluster, workload).await;
         }
         Kind::Rights => work::administer_guest(cluster).await,
+        Kind::Absences => {}
         Kind::Faults | Kind::Region | Kind::RollingRestart | Kind::TopicBursts => {
             sleep(plan.duration).await;
         }

@@ -14,6 +14,8 @@ use crate::host::Semaphore;
 const MAX_WAKE_DELAY: Duration = Duration::from_micros(20);
 /// What the wall clocks show at the start, since 1970.
 const WALL_START: Duration = Duration::from_secs(1_800_000_000);
+/// What a monotonic clock shows at the start, so that a program can compute earlier instants.
+pub(crate) const UPTIME: Duration = Duration::from_secs(1_000_000);
 pub(crate) const NEVER: Duration = Duration::MAX;
 
 static KERNEL: Mutex<Option<Kernel>> = Mutex::new(None);
@@ -25,6 +27,8 @@ thread_local! {
 
 pub(crate) struct Kernel {
     pub(crate) now: Duration,
+    /// The sum of all skips, which move the clocks of the machines and not `now`.
+    skipped: Duration,
     /// For the scheduler and the disks.
     pub(crate) rng: Rng,
     /// For `getrandom`.
@@ -43,6 +47,9 @@ pub(crate) struct MachineState {
     pub(crate) disk: Disk,
     pub(crate) clock_offset_ms: i64,
     pub(crate) paused_until: Duration,
+    /// By how much its monotonic clock is ahead of the time of the simulation.
+    pub(crate) monotonic_lead: Duration,
+    pub(crate) asleep_since: Option<Duration>,
 }
 
 #[derive(Clone, Copy)]
@@ -63,6 +70,7 @@ pub(crate) fn start(seed: u64) {
     let turn = Semaphore::leaked();
     let kernel = Kernel {
         now: Duration::ZERO,
+        skipped: Duration::ZERO,
         rng: Rng::new(mix(seed) ^ 1),
         entropy: Rng::new(mix(seed) ^ 2),
         machines: Vec::new(),
@@ -104,7 +112,46 @@ impl Kernel {
     pub(crate) fn wall_clock(&mut self) -> Duration {
         let offset_ms = self.machine().map_or(0, |machine| machine.clock_offset_ms);
         let offset = Duration::from_millis(offset_ms.unsigned_abs());
-        if offset_ms < 0 { WALL_START + self.now - offset } else { WALL_START + self.now + offset }
+        let time = WALL_START + self.now + self.skipped;
+        if offset_ms < 0 { time - offset } else { time + offset }
+    }
+
+    /// What the monotonic clock of the running thread shows.
+    pub(crate) fn monotonic_clock(&mut self) -> Duration {
+        self.now + self.machine().map_or(UPTIME, |machine| machine.monotonic_lead)
+    }
+
+    /// Moves all wall clocks on, and the monotonic clocks and timers of the machines that are awake.
+    pub(crate) fn skip(&mut self, time: Duration) {
+        self.skipped += time;
+        for machine in &mut self.machines {
+            if machine.asleep_since.is_none() {
+                machine.monotonic_lead += time;
+            }
+        }
+
+        for thread in &mut self.waiting {
+            let is_awake =
+                thread.machine.is_some_and(|it| self.machines[it].asleep_since.is_none());
+            if is_awake && thread.wake_at != NEVER {
+                thread.wake_at = thread.wake_at.saturating_sub(time).max(self.now);
+            }
+        }
+    }
+
+    /// Ends the sleep of a machine. Its monotonic clock and its timers go on where they stood.
+    pub(crate) fn wake_machine(&mut self, number: usize) {
+        let machine = &mut self.machines[number];
+        let Some(since) = machine.asleep_since.take() else { return };
+        let slept = self.now - since;
+        machine.monotonic_lead -= slept;
+        machine.paused_until = Duration::ZERO;
+
+        for thread in &mut self.waiting {
+            if thread.machine == Some(number) {
+                thread.wake_at = thread.wake_at.saturating_add(slept);
+            }
+        }
     }
 
     /// Adds a thread on the machine of the running one.

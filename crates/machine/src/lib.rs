@@ -21,4 +21,4 @@ mod machine;
 
 pub use disk::{DiskFault, Snapshot, SyncedWrite};
 pub use host::pin_to_core;
-pub use machine::{Machine, now, simulate};
+pub use machine::{Machine, monotonic_lead, now, simulate, skip};

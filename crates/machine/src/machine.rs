@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::disk::{Disk, DiskFault, Snapshot, SyncedWrite};
 use crate::host::close_files_below;
-use crate::kernel::{self, IS_SIMULATED, Kernel, MachineState, NEVER, with_kernel};
+use crate::kernel::{self, IS_SIMULATED, Kernel, MachineState, NEVER, UPTIME, with_kernel};
 
 /// Unoptimised futures are large.
 const STACK_BYTES: usize = 16 << 20;
@@ -32,6 +32,19 @@ pub fn now() -> Duration {
     with_kernel(|kernel| kernel.now).unwrap_or_default()
 }
 
+/// Lets `time` pass at once for all machines. [`now`] and the timers of the test stay as they are,
+/// and so does the monotonic clock of a machine that sleeps.
+pub fn skip(time: Duration) {
+    in_simulation(|kernel| kernel.skip(time));
+}
+
+/// By how much the monotonic clock of the machine with this number is ahead of [`now`].
+pub fn monotonic_lead(machine: usize) -> Duration {
+    with_kernel(|kernel| Some(kernel.machines.get(machine)?.monotonic_lead))
+        .flatten()
+        .unwrap_or(UPTIME)
+}
+
 #[expect(clippy::expect_used, reason = "it is a mistake of the test")]
 fn in_simulation<R>(work: impl FnOnce(&mut Kernel) -> R) -> R {
     with_kernel(work).expect("a machine is used outside its simulation")
@@ -45,9 +58,13 @@ impl Machine {
     /// Adds a machine whose disk holds all paths that begin with `folder`.
     pub fn new(folder: &Path) -> Machine {
         in_simulation(|kernel| {
-            let disk = Disk::new(folder);
-            let paused_until = Duration::ZERO;
-            kernel.machines.push(MachineState { disk, clock_offset_ms: 0, paused_until });
+            kernel.machines.push(MachineState {
+                disk: Disk::new(folder),
+                clock_offset_ms: 0,
+                paused_until: Duration::ZERO,
+                monotonic_lead: UPTIME,
+                asleep_since: None,
+            });
             Machine(kernel.machines.len() - 1)
         })
     }
@@ -99,6 +116,20 @@ impl Machine {
     pub fn pause(self, time: Duration) {
         let until = now() + time;
         self.with(|machine| machine.paused_until = machine.paused_until.max(until));
+    }
+
+    /// Stops all its threads and its monotonic clock, like the suspend of a laptop.
+    pub fn sleep(self) {
+        let since = now();
+        self.with(|machine| {
+            machine.asleep_since.get_or_insert(since);
+            machine.paused_until = NEVER;
+        });
+    }
+
+    /// Ends [`Machine::sleep`].
+    pub fn wake(self) {
+        in_simulation(|kernel| kernel.wake_machine(self.0));
     }
 
     /// Lets it do so many further writes, syncs and changes of names. At the next one, it halts

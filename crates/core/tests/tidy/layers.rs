@@ -263,7 +263,7 @@ const EXPLORE: Crate = Crate {
         &["cluster", "records", "simulation"],
         &["faults", "operator", "raft", "residency", "work"],
         &["destruction", "healing", "upgrade"],
-        &["bursts", "disasters", "outages"],
+        &["absences", "bursts", "disasters", "outages"],
         &["run"],
     ],
     beside: &[],

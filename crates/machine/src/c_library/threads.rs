@@ -8,10 +8,8 @@ use std::time::Duration;
 use libc::{clockid_t, pthread_attr_t, pthread_t, timespec};
 
 use super::fail;
-use crate::kernel::{IS_SIMULATED, NEVER, Thread, with_kernel};
+use crate::kernel::{IS_SIMULATED, Kernel, NEVER, Thread, with_kernel};
 
-/// What the monotonic clock shows at the start, so that a program can compute earlier instants.
-const UPTIME: Duration = Duration::from_secs(1_000_000);
 /// Time stands still while a thread runs, so one that reads it this often is in an endless loop.
 const MAX_CLOCK_READS: u64 = 3_000_000;
 
@@ -160,7 +158,7 @@ unsafe fn time_until(deadline: *const timespec) -> Duration {
     if deadline.is_null() {
         return NEVER;
     }
-    duration(deadline).saturating_sub(UPTIME + with_kernel(|kernel| kernel.now).unwrap_or_default())
+    duration(deadline).saturating_sub(with_kernel(Kernel::monotonic_clock).unwrap_or_default())
 }
 
 #[unsafe(no_mangle)]
@@ -190,7 +188,7 @@ unsafe extern "C" fn clock_gettime(clock: clockid_t, into: *mut timespec) -> c_i
     let read = with_kernel(|kernel| {
         kernel.clock_reads += 1;
         let is_wall = clock == libc::CLOCK_REALTIME;
-        (if is_wall { kernel.wall_clock() } else { UPTIME + kernel.now }, kernel.clock_reads)
+        (if is_wall { kernel.wall_clock() } else { kernel.monotonic_clock() }, kernel.clock_reads)
     });
     let Some((time, reads)) = read else { return real!(clock_gettime(clock, into) -> c_int) };
     assert!(reads != MAX_CLOCK_READS, "a thread is in a busy loop");

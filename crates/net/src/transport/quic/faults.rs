@@ -88,6 +88,7 @@ struct Switch {
     rng: Rng,
     one_way: Option<OneWay>,
     filter: Option<Filter>,
+    clock_lead: Option<fn(usize) -> Duration>,
     conditions: Conditions,
     /// The addresses that the conditions apply to; all if there are none.
     exposed: BTreeSet<SocketAddr>,
@@ -131,6 +132,7 @@ impl Network {
             rng: Rng::new(seed),
             one_way: None,
             filter: None,
+            clock_lead: None,
             conditions: Conditions::default(),
             exposed: BTreeSet::new(),
             cut: Cut::default(),
@@ -165,6 +167,12 @@ impl Network {
     /// Replaces the filter by one that also gets the size, and returns a delay or `None`.
     pub fn set_shaper(&self, shaper: Filter) {
         self.switch.lock().filter = Some(shaper);
+    }
+
+    /// Lets each node have a monotonic clock of its own, which is so far ahead of a common one.
+    #[doc(hidden)]
+    pub fn set_clock_leads(&self, lead_of_node: fn(usize) -> Duration) {
+        self.switch.lock().clock_lead = Some(lead_of_node);
     }
 
     /// Sets what happens to all datagrams from now on.
@@ -334,7 +342,11 @@ impl Switch {
             }
             way += delay + self.rng.part_of(jitter);
         }
-        Outcome::Arrives(now + way)
+
+        // The receiver reads the time of arrival on its own clock.
+        let [sender, receiver] =
+            [from.network.node, node].map(|it| self.clock_lead.map_or(Duration::ZERO, |of| of(it)));
+        Outcome::Arrives(now + way + receiver - sender)
     }
 
     fn note(
