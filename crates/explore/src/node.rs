@@ -181,6 +181,13 @@ impl Node {
         self.end_process();
     }
 
+    /// Kills it, also in its sleep, and never starts it again.
+    pub fn kill_for_good(&self) {
+        self.is_gone.store(true, Relaxed);
+        self.machine.wake();
+        self.kill();
+    }
+
     /// Kills it, and drops or tears what it has not synced.
     pub fn cut_power(&self) {
         self.end_process();

@@ -44,6 +44,26 @@ async fn unsynced_bytes() {
     assert_eq!(outcomes, [[1, 1, 1], [1, 1, 2], [1, 2, 1], [1, 2, 2]].into());
 }
 
+simulated!(a_skip_moves_all_clocks_but_the_monotonic_one_of_a_sleeping_machine, 1, skips);
+async fn skips() {
+    let machine = machine();
+    let read = async || run(machine, || (Instant::now(), SystemTime::now())).await;
+    let whole_seconds = |from: (Instant, SystemTime), to: (Instant, SystemTime)| {
+        ((to.0 - from.0).as_secs(), to.1.duration_since(from.1).unwrap().as_secs())
+    };
+
+    let start = read().await;
+    knhk_mesh_machine::skip(1_000 * SECOND);
+    let awake = read().await;
+    assert_eq!(whole_seconds(start, awake), (1_000, 1_000));
+
+    machine.sleep();
+    knhk_mesh_machine::skip(1_000 * SECOND);
+    sleep(5 * SECOND).await;
+    machine.wake();
+    assert_eq!(whole_seconds(awake, read().await), (0, 1_005));
+}
+
 simulated!(a_rename_is_durable_only_after_the_sync_of_its_folder, 1, unsynced_names);
 async fn unsynced_names() {
     fn replace(text: &str) {

@@ -101,6 +101,8 @@ impl Machine {
             let machine = &mut kernel.machines[self.0];
             machine.paused_until = Duration::ZERO;
             machine.disk.operations_left = None;
+            // The test may create the runtime of the next process, whose timers count from then.
+            machine.monotonic_lead = machine.monotonic_lead.max(UPTIME);
             // SAFETY: the threads of this machine were just removed from the scheduler.
             unsafe { close_files_below(&machine.disk.folder) };
         });

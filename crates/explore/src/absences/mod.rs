@@ -8,7 +8,6 @@ mod history;
 mod model;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use knhk_mesh_core::admission::Pass;
@@ -165,6 +164,7 @@ impl Run {
 
     /// A node writes a key without a link, and another one deletes or overwrites it later.
     async fn delete_offline_write(&mut self) {
+        let runner = if chance(0.4) { self.add_runner().await } else { None };
         let mut key = self.history.any_key();
         if chance(0.5) {
             key = self.history.fresh_key(key.of);
@@ -175,7 +175,9 @@ impl Run {
 
         let mut groups = self.connected_groups();
         groups.pop();
-        if groups.is_empty() || chance(0.3) {
+        if let Some(runner) = runner {
+            groups = Vec::from_iter(self.cut_off_nodes(vec![runner]).await);
+        } else if groups.is_empty() || chance(0.3) {
             groups.extend(self.cut_off().await);
         }
         let Some(writer) = any_of(&groups.concat()) else { return };
@@ -192,8 +194,14 @@ impl Run {
         if chance(0.3) && !writer.is_gone() {
             self.change(writer, key, 0.0).await;
         }
-        if chance(0.3) {
-            self.sleep_overnight(deleter).await;
+
+        match below(4) {
+            0 => self.sleep_overnight(deleter).await,
+            1 => {}
+            _ => self.let_pass(&[MINUTE, MINUTE]).await,
+        }
+        if chance(0.4) {
+            self.bring_back().await;
         }
     }
 
@@ -299,15 +307,14 @@ impl Run {
     }
 
     async fn end(&mut self, runner: &'static Node, is_killed: bool) {
-        let _down = runner.keep_down();
         if is_killed {
-            runner.machine.wake();
-            runner.kill();
             self.killed.push(runner);
         } else {
+            // A runner that cannot leave only stops, and would be started again.
+            let _down = runner.keep_down();
             runner.stop().await;
         }
-        runner.is_gone.store(true, Relaxed);
+        runner.kill_for_good();
 
         for group in &mut self.offline {
             group.nodes.retain(|node| !node.is_gone());
