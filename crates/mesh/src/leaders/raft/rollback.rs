@@ -122,7 +122,39 @@ async fn ask_for_log(
     Ok(log)
 }
 
-/// Asks all members that may have a copy of `log`, until they have answered or the time is up.
+/// Repeats [`ask_for_log`] until `node` answers.
+async fn ask_until_answered(
+    context: &Context,
+    node: NodeKey,
+    group: &GroupId,
+    own: LogEnd,
+) -> Option<LogReport> {
+    loop {
+        match ask_for_log(context, node, group, own).await {
+            Ok(log) => return log,
+            Err(_) => sleep(RETRY).await,
+        }
+    }
+}
+
+/// How the wait for one member has ended.
+enum Reply {
+    Log(Option<LogReport>),
+    /// This is no answer: a frozen member may return, and its log has to be compared then.
+    Gone,
+}
+
+/// A node that has just started may learn only now that `node` has left.
+async fn await_reply(context: &Context, node: NodeKey, group: &GroupId, own: LogEnd) -> Reply {
+    tokio::select! {
+        biased;
+        log = ask_until_answered(context, node, group, own) => Reply::Log(log),
+        Some(()) = context.handle.wait_until(move |view| is_gone(view.node, node)) => Reply::Gone,
+    }
+}
+
+/// Asks all members that may have a copy of `log`, until each has answered or is gone, or the time
+/// is up.
 pub(crate) async fn ask_for_logs(context: &Arc<Context>, log: &Log) -> Result<Reports, Stopped> {
     let own = log.state().end();
     let members = log.state().members();
@@ -156,21 +188,16 @@ pub(crate) async fn ask_copy_holders(
             if is_new && reports.unanswered.insert(node) {
                 let context = Arc::clone(context);
                 let group = group.clone();
-                asked.spawn(async move {
-                    loop {
-                        match ask_for_log(&context, node, &group, own).await {
-                            Ok(log) => return (node, log),
-                            Err(_) => sleep(RETRY).await,
-                        }
-                    }
-                });
+                asked.spawn(async move { (node, await_reply(&context, node, &group, own).await) });
             }
         }
-        let Ok(Some(Ok((node, log)))) = timeout_at(deadline, asked.join_next()).await else {
+        let Ok(Some(Ok((node, reply)))) = timeout_at(deadline, asked.join_next()).await else {
             return Ok(reports);
         };
         reports.unanswered.remove(&node);
-        reports.answers.push((node, log));
+        if let Reply::Log(log) = reply {
+            reports.answers.push((node, log));
+        }
     }
 }
 
