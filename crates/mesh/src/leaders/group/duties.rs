@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use super::exclusion::{apply_exclusions, excluded_nodes, exclusion_changes};
 use crate::error::Stopped;
-use crate::leaders::raft::learners::trailer;
+use crate::leaders::raft::learners::{VoterLag, trailer};
 use crate::leaders::raft::rollback::campaign_above;
 use crate::leaders::raft::voter::Voter;
 use crate::leaders::timeouts::CHECK_EVERY;
@@ -48,6 +48,7 @@ pub(super) async fn announce_and_tick(voter: Arc<Voter>) {
     voter.context.announcements.read().await;
     let Some(mut exclusions) = exclusion_changes(&voter.context).await else { return };
     let mut excluded = None;
+    let mut lag = VoterLag::default();
     while until_leading(&voter).await.is_ok() {
         // A leader without followers sends no heartbeats, which would do this.
         voter.hear_leader();
@@ -55,6 +56,7 @@ pub(super) async fn announce_and_tick(voter: Arc<Voter>) {
             voter.propose_best_effort(Command::Tick).await;
         }
         overtake_lost_announcement(&voter).await;
+        lag.check(&voter);
         if announcement(&voter).is_some_and(|new| announced != Some(new)) {
             announced = announce(&voter).await;
         }

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use openraft::RaftMetrics;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -75,13 +76,14 @@ fn copies(voter: &Voter) -> Learners {
     let in_sync = voter.learners.in_sync.borrow().clone();
     let seats = voter.seats();
     let has_contents = voter.learners.has_contents.lock().clone();
+    let lagging = voter.learners.lagging_voters.lock().clone();
     let mut copies = Learners { overdue: *voter.learners.overdue.lock(), ..Learners::default() };
     for (id, node) in members.nodes().filter(|(id, _)| **id != voter.log.owner.id) {
         if seats.contains_key(id) {
             let is_silent = !voter.answers(*id) && voter.silence_of(*id) >= max_lag(voter);
-            copies
-                .behind
-                .extend((is_silent || has_contents.get(id) == Some(&false)).then_some(node));
+            if is_silent || lagging.contains(id) || has_contents.get(id) == Some(&false) {
+                copies.behind.push(*node);
+            }
         } else if in_sync.contains(id) && has_contents.get(id) == Some(&true) {
             copies.in_sync.push(*node);
         } else if seats.len() == 1 && seats.contains_key(&voter.log.owner.id) {
@@ -135,7 +137,7 @@ pub(crate) async fn track(voter: Arc<Voter>) {
             let now = metrics.borrow_and_update();
             let report = |id: &VoterId| Report {
                 id: *id,
-                matched: now.replication.as_ref().and_then(|all| Some((*all.get(id)?)?.index)),
+                matched: matched_index(&now, *id),
                 is_here: here.contains(id),
             };
             (now.last_applied.map(|last| last.index), Vec::from_iter(learners.keys().map(report)))
@@ -149,6 +151,59 @@ pub(crate) async fn track(voter: Arc<Voter>) {
         if is_behind || timeout(CHECK_EVERY, metrics.changed()).await.is_ok() {
             sleep(CHECK_BEHIND_EVERY).await;
         }
+    }
+}
+
+/// The index of the last entry that `id` has stored, by the metrics of its leader.
+fn matched_index(leader: &RaftMetrics<VoterId, NodeKey>, id: VoterId) -> Option<u64> {
+    let matched = leader.replication.as_ref()?.get(&id)?;
+    matched.map(|last| last.index)
+}
+
+/// Finds the voters that lag, by the rule for learners. No commit waits for a minority, so a voter
+/// that answers each heartbeat may lack any number of entries.
+#[derive(Default)]
+pub(crate) struct VoterLag {
+    /// The term of this leader, and the time of its first check in it.
+    term: Option<(u64, Instant)>,
+    tracker: Tracker,
+}
+
+impl VoterLag {
+    /// The leader calls this before it decides what to announce.
+    pub(crate) fn check(&mut self, voter: &Voter) {
+        let now = Instant::now();
+        let seats = voter.seats();
+        let members = voter.members();
+        let metrics = voter.raft.metrics().borrow().clone();
+        if self.term.is_none_or(|(term, _)| term != metrics.current_term) {
+            let term = Some((metrics.current_term, now));
+            *self = VoterLag { term, tracker: Tracker::default() };
+        }
+
+        let mut reports = Vec::new();
+        for &id in seats.keys() {
+            if id != metrics.id {
+                reports.push(Report { id, matched: matched_index(&metrics, id), is_here: true });
+            }
+        }
+        let applied = metrics.last_applied.map(|last| last.index);
+        let in_sync = self.tracker.update(now, applied, &reports, max_lag(voter));
+
+        // A new leader has not heard from all voters yet. Until it can have, it adds none to those
+        // that were announced as behind.
+        let is_new = self.term.is_some_and(|(_, began)| now - began < max_lag(voter));
+        let known = voter.context.announcements.of_group(&voter.log.owner.group);
+        let behind = known.map(|known| known.trailer.learners.behind).unwrap_or_default();
+        let mut lagging = BTreeSet::new();
+        for Report { id, .. } in reports {
+            let was_behind =
+                members.membership().get_node(&id).is_some_and(|it| behind.contains(it));
+            if !in_sync.contains(&id) && (was_behind || !is_new) {
+                lagging.insert(id);
+            }
+        }
+        *voter.learners.lagging_voters.lock() = lagging;
     }
 }
 
@@ -228,7 +283,7 @@ async fn publish(voter: &Voter, in_sync: BTreeSet<VoterId>) {
     }
 }
 
-/// The state of a learner at one moment.
+/// The state of a learner or voter at one moment.
 struct Report {
     id: VoterId,
     /// The index of the last entry that it has stored.
@@ -236,7 +291,7 @@ struct Report {
     is_here: bool,
 }
 
-/// Decides which learners are in sync, from the age of the oldest entry that each one lacks.
+/// Decides which copies are in sync, from the age of the oldest entry that each one lacks.
 #[derive(Default)]
 struct Tracker {
     /// The last applied index at some moments. The first one has no time, and counts as old.

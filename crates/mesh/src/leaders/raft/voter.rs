@@ -80,6 +80,8 @@ pub(crate) struct LearnerState {
     pub(crate) in_sync: watch::Sender<BTreeSet<VoterId>>,
     /// Whether each of the other voters and learners has the long bodies and results.
     pub(crate) has_contents: Mutex<BTreeMap<VoterId, bool>>,
+    /// The other voters whose logs lag too far to count as current.
+    pub(crate) lagging_voters: Mutex<BTreeSet<VoterId>>,
     /// A member that is here and should have a copy, if none has been in sync for a while.
     pub(crate) overdue: Mutex<Option<NodeKey>>,
 }
