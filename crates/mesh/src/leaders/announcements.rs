@@ -23,6 +23,7 @@ use tokio::sync::watch;
 use super::members::{is_gone, reaches, reads_version_2};
 use crate::dropped::Dropped;
 use crate::node_task::{NodeHandle, NodeView};
+use crate::protocol::copies::ShortGroupId;
 use crate::protocol::{Announcement, Group, GroupId, NodeKey, SeatState, VoterAddress, VoterId};
 
 /// The most groups that a node knows.
@@ -146,6 +147,18 @@ impl Announcements {
     /// The group that decides about the claims of `region`.
     pub(super) fn deciding(&self, region: &str) -> Option<Announcement> {
         self.announced(region).or_else(|| self.announced(""))
+    }
+
+    /// The id of the group that decides about the claims of `region`. A recovery changes it.
+    pub(crate) fn deciding_group(&self, region: &str) -> Option<ShortGroupId> {
+        let groups = self.groups.borrow();
+        let known = groups.get(region).or_else(|| groups.get(""))?;
+        Some(ShortGroupId::of(&known.group))
+    }
+
+    /// Whether another group than `before` decides about the claims of `region` now.
+    pub(crate) fn is_replaced(&self, region: &str, before: Option<ShortGroupId>) -> bool {
+        before.is_some() && before != self.deciding_group(region)
     }
 
     /// The epoch of the group that decides about the claims of `region`.

@@ -569,7 +569,9 @@ impl Attempt {
     /// do: the limit of the attempt does not run out while they are absent.
     ///
     /// # Errors
-    /// After [`TaskError::Lost`], the result does not count.
+    /// After [`TaskError::Lost`], the result does not count. [`ClaimError::Unavailable`] means that
+    /// a recovery has replaced the voters meanwhile. If the old ones have accepted the result, it
+    /// is merged with their copy.
     pub async fn finish(self, result: impl Into<Payload>) -> Result<(), TaskError> {
         self.finish_with(result.into(), None).await.map(drop)
     }
@@ -656,6 +658,8 @@ impl Attempt {
         let queue = &self.guard.queue;
         let mut backoff = BACKOFF;
         let has_result = matches!(action, TaskAction::Finish(..));
+        let announcements = &queue.mesh.inner.leaders.context.announcements;
+        let first_group = announcements.deciding_group(&queue.name.region);
 
         let outcome = loop {
             match queue.act_and_take(&self.task.id, action.clone(), next).await {
@@ -664,6 +668,12 @@ impl Attempt {
                     if error.is_transient() && (has_result || Instant::now() < self.ends) =>
                 {
                     queue.pause_before_retry(&mut backoff).await;
+                }
+                // The new group cannot tell whether the old one has accepted an earlier call.
+                Err(TaskError::Lost | TaskError::Unknown(_))
+                    if announcements.is_replaced(&queue.name.region, first_group) =>
+                {
+                    return Err(ClaimError::Unavailable.into());
                 }
                 Err(error) => return Err(error),
             }

@@ -30,7 +30,7 @@ use super::context::Context;
 use super::timeouts::{grace_period, until_overdue};
 use crate::error::Stopped;
 use crate::leaders::announcements::Leader;
-use crate::protocol::tasks::{TaskOp, TaskRequest};
+use crate::protocol::tasks::{TaskOp, TaskOutcome, TaskRequest};
 use crate::protocol::{Action, Answer, ClaimError, NodeKey, Outcome, Query, Request, Typed, typed};
 use batcher::{Batcher, Op};
 use holds::Holds;
@@ -169,9 +169,20 @@ impl Client {
         asked: Instant,
         sending: &Sending,
     ) -> Result<Answer, ClaimError> {
+        let announcements = &self.context.announcements;
+        let first_group = announcements.deciding_group(region);
         let mut pause = RETRY_IF_BUSY;
         loop {
             let answer = self.ask_across_election(region, &query, sending).await?;
+
+            // A group that a recovery has replaced may have carried out an earlier try. Its
+            // successor knows that only after the merge, which takes over no lease.
+            if reports_missing_state(&answer)
+                && !is_renewal(&query)
+                && announcements.is_replaced(region, first_group)
+            {
+                return Err(ClaimError::Unavailable);
+            }
             if !matches!(answer, Answer::Outcome(Outcome::Busy)) {
                 return Ok(answer);
             }
@@ -378,6 +389,22 @@ impl Client {
 /// Whether these requests or their answer may fill a message.
 const fn is_list(requests: &[TaskRequest]) -> bool {
     matches!(requests, [_, _, ..] | [TaskRequest { op: TaskOp::TakeList(_), .. }])
+}
+
+/// Whether the leader refuses because it lacks the task, the attempt, the claim or the question.
+const fn is_missing_state(outcome: &Outcome) -> bool {
+    matches!(
+        outcome,
+        Outcome::Lost | Outcome::Task(TaskOutcome::Unknown { .. } | TaskOutcome::NoQuestion)
+    )
+}
+
+fn reports_missing_state(answer: &Answer) -> bool {
+    match answer {
+        Answer::Outcome(outcome) => is_missing_state(outcome),
+        Answer::Outcomes(all) => all.iter().flatten().any(is_missing_state),
+        _ => false,
+    }
 }
 
 /// Whether the node that has answered leads the group that decides about the request.
