@@ -34,6 +34,7 @@ mod machines;
 mod overload;
 mod search;
 mod swarm;
+mod voters;
 mod workers;
 
 /// Starts this binary again with only the test `name`, in which this call runs the scenario.

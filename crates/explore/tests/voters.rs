@@ -1,0 +1,248 @@
+//! What the voters wait for at a start, and what they answer and report around a recovery.
+
+use std::hash::{DefaultHasher, Hasher};
+use std::time::Duration;
+
+use knhk_mesh::ClaimError;
+use knhk_mesh::tasks::{Attempt, NewTask, Payload, Queue, TaskAction, TaskError, TaskState};
+use knhk_mesh_explore::cluster::Cluster;
+use knhk_mesh_explore::network::LineFault;
+use knhk_mesh_explore::node::Node;
+use knhk_mesh_explore::plan::Layout;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Node 0 is the only voter, and the two others are its learners.
+async fn start_with_one_voter() -> &'static Cluster {
+    let cluster = Cluster::start(Layout { has_one_voter: true, ..Layout::of(3) }).await;
+    sleep(10 * SECOND).await;
+    cluster.until_copied().await;
+    cluster
+}
+
+async fn recover(node: &Node) {
+    node.call(|mesh| async move { mesh.recover_leaders(None).await }).await.unwrap();
+}
+
+/// Bytes that cannot be compressed, and differ for each `number`.
+fn noise(number: usize, len: usize) -> Vec<u8> {
+    let mut hasher = DefaultHasher::new();
+    hasher.write_usize(number);
+
+    let mut bytes = Vec::new();
+    for position in 0..len {
+        hasher.write_usize(position);
+        bytes.push(hasher.finish() as u8);
+    }
+    bytes
+}
+
+async fn add_tasks(node: &Node, queue: &'static str, count: usize, body_bytes: usize) {
+    let added = node.call(move |mesh| async move {
+        for number in 0..count {
+            mesh.queue(queue).add(NewTask::new(noise(number, body_bytes))).await?;
+        }
+        Ok::<_, TaskError>(())
+    });
+    added.await.unwrap();
+}
+
+simulated!(a_single_voter_does_not_wait_for_a_learner_that_has_left, 2, learner_left);
+async fn learner_left() {
+    let cluster = start_with_one_voter().await;
+    let [voter, leaver] = [0, 1].map(|number| cluster.node(number));
+
+    // The voter hears of the leave only after its start, from the other learner.
+    let down = voter.keep_down();
+    voter.kill();
+    leaver.call(|mesh| async move { mesh.depart(true).await }).await.unwrap();
+    let _gone = leaver.keep_down();
+    leaver.kill();
+    drop(down);
+    voter.until_running().await;
+
+    let began = Instant::now();
+    voter.call(|mesh| async move { mesh.claim("job", 30 * SECOND).await.map(drop) }).await.unwrap();
+    assert!(began.elapsed() < 2 * SECOND, "{:?}", began.elapsed());
+}
+
+/// Starts three voters with one task. Returns the leader and a follower.
+async fn start_with_task() -> (&'static Cluster, &'static Node, &'static Node) {
+    let cluster = Cluster::start(Layout::of(3)).await;
+    sleep(10 * SECOND).await;
+    let leader = cluster.leader().await.unwrap();
+    add_tasks(leader, "q", 1, 1).await;
+    sleep(SECOND).await;
+    (cluster, leader, cluster.node((leader.number + 1) % 3))
+}
+
+/// Saves a checkpoint of that task, and gives the task back.
+async fn save_checkpoint(node: &Node) {
+    let saved = node.call(|mesh| async move {
+        let queue = mesh.queue("q");
+        let attempt = queue.take().await?;
+        attempt.save_checkpoint("half done").await?;
+        queue.act(&attempt.task().id, TaskAction::Release(attempt.task().fence)).await
+    });
+    saved.await.unwrap();
+}
+
+async fn checkpoint_of_next_attempt(node: &Node) -> Option<Payload> {
+    let taken = node.call(|mesh| async move {
+        mesh.queue("q").take().await.map(|attempt| attempt.task().checkpoint.clone())
+    });
+    taken.await.unwrap()
+}
+
+simulated!(a_recovery_from_a_voter_that_is_listed_as_current_has_the_checkpoint, 2, catching_up);
+async fn catching_up() {
+    let (cluster, leader, follower) = start_with_task().await;
+
+    // The follower answers all heartbeats, but needs half a minute for the entries.
+    let _narrow = cluster.lines.impair(&[follower.number], LineFault::BytesPerSecond(100_000));
+    add_tasks(leader, "backlog", 1_000, 3_000).await;
+    save_checkpoint(leader).await;
+
+    // A copy that keeps advancing is current until it lags by 8 s.
+    sleep(10 * SECOND).await;
+    cluster.until_copied().await;
+
+    let _cut = cluster.lines.impair(&[follower.number], LineFault::Cut);
+    recover(follower).await;
+    assert_eq!(checkpoint_of_next_attempt(follower).await, Some("half done".into()));
+}
+
+// This pins a limit: a group cannot hand out what only machines beyond its reach have.
+simulated!(a_checkpoint_that_an_attempt_after_a_recovery_has_missed_is_listed, 1, missed);
+async fn missed() {
+    let (cluster, leader, follower) = start_with_task().await;
+    let cut = cluster.lines.impair(&[follower.number], LineFault::Cut);
+    save_checkpoint(leader).await;
+    recover(follower).await;
+    assert_eq!(checkpoint_of_next_attempt(follower).await, None);
+
+    drop(cut);
+    sleep(30 * SECOND).await;
+    let list = std::fs::read_to_string(leader.folder.join("unmerged.jsonl")).unwrap();
+    assert!(list.contains(r#""checkpoint":"half done""#), "{list}");
+}
+
+/// So many results are sent, one in each tenth of a second.
+const RESULTS: usize = 100;
+
+/// What the recovered group knows of the tasks whose results are under way.
+#[derive(Clone, Copy, PartialEq)]
+enum Known {
+    Nothing,
+    TasksWithoutAttempts,
+}
+
+simulated!(a_result_that_the_old_voter_has_accepted_is_not_refused_as_unknown, 2, unknown_task);
+async fn unknown_task() {
+    assert_no_refused_result_counts(&finish_across_recovery(Known::Nothing, finish_once).await);
+}
+
+simulated!(a_result_that_the_old_voter_has_accepted_is_not_refused_as_lost, 2, unknown_attempt);
+async fn unknown_attempt() {
+    let results = finish_across_recovery(Known::TasksWithoutAttempts, finish_once).await;
+    assert_no_refused_result_counts(&results);
+}
+
+simulated!(an_attempt_that_repeats_its_result_across_a_recovery_is_not_refused, 2, repeated);
+async fn repeated() {
+    let results = finish_across_recovery(Known::Nothing, |_, it| it.finish("result")).await;
+    assert_no_refused_result_counts(&results);
+}
+
+// This pins a limit: a refusal speaks only for its own call, and the merge may come at any time.
+simulated!(a_result_can_count_although_its_second_call_is_refused, 1, second_call);
+async fn second_call() {
+    let results = finish_across_recovery(Known::Nothing, |queue, attempt| async move {
+        let task = attempt.task();
+        let action = TaskAction::Finish(task.fence, "result".into());
+        match queue.act(&task.id, action.clone()).await {
+            Err(error) if error.is_transient() => queue.act(&task.id, action).await,
+            outcome => outcome,
+        }
+    });
+
+    let results = results.await;
+    assert!(results.iter().any(|it| it.counts && matches!(it.outcome, Err(TaskError::Unknown(_)))));
+}
+
+/// What a worker was told, and whether its task is done after the merge.
+struct Sent {
+    outcome: Result<(), TaskError>,
+    counts: bool,
+}
+
+fn assert_no_refused_result_counts(results: &[Sent]) {
+    let mut undecided = 0;
+    for Sent { outcome, counts } in results {
+        match outcome {
+            Ok(()) => assert!(counts, "an accepted result is lost"),
+            Err(TaskError::Leaders(ClaimError::Unavailable)) => undecided += usize::from(*counts),
+            Err(error) => assert!(!counts, "a result counts after {error:?}"),
+        }
+    }
+    assert!(undecided > 0, "no result was under way when the group changed");
+}
+
+/// Sends the result in one call, as the gateway does.
+async fn finish_once(queue: Queue, attempt: Attempt) -> Result<(), TaskError> {
+    let task = attempt.task();
+    queue.act(&task.id, TaskAction::Finish(task.fence, "result".into())).await
+}
+
+/// Finishes tasks at the old voter while it learns that a recovery has replaced it.
+async fn finish_across_recovery<F>(known: Known, finish: fn(Queue, Attempt) -> F) -> Vec<Sent>
+where
+    F: Future<Output = Result<(), TaskError>> + Send + 'static,
+{
+    let cluster = start_with_one_voter().await;
+    let [voter, recovered, learner] = [0, 1, 2].map(|number| cluster.node(number));
+    if known == Known::TasksWithoutAttempts {
+        add_tasks(voter, "q", RESULTS, 1).await;
+    }
+    let cut = cluster.lines.impair(&[recovered.number], LineFault::Cut);
+    recover(recovered).await;
+    if known == Known::Nothing {
+        add_tasks(voter, "q", RESULTS, 1).await;
+    }
+
+    // The merge needs several round trips, so a repeated result arrives before it.
+    let _far = cluster.lines.impair(&[recovered.number], LineFault::DelayMs(200));
+    let outcomes = voter.call(move |mesh| async move {
+        let queue = mesh.queue("q");
+        let mut attempts = Vec::new();
+        for _ in 0..RESULTS {
+            attempts.push(queue.take().await?);
+        }
+
+        // Each answer waits for this disk, so some results are always committed and unanswered.
+        learner.machine.set_sync_time(SECOND / 2);
+        drop(cut);
+        let mut finishing = JoinSet::new();
+        for attempt in attempts {
+            let id = attempt.task().id.clone();
+            let finished = finish(queue.clone(), attempt);
+            finishing.spawn(async move { (id, finished.await) });
+            sleep(SECOND / 10).await;
+        }
+        Ok::<_, TaskError>(finishing.join_all().await)
+    });
+    let outcomes = outcomes.await.unwrap();
+    sleep(20 * SECOND).await;
+
+    let done = voter
+        .call(|mesh| async move { mesh.queue("q").list(Some(TaskState::Done), 0, RESULTS).await });
+    let done = done.await.unwrap();
+
+    let mut results = Vec::new();
+    for (id, outcome) in outcomes {
+        results.push(Sent { outcome, counts: done.iter().any(|task| task.id == id) });
+    }
+    results
+}
