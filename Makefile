@@ -6,7 +6,7 @@ SHELL := bash
 .NOTPARALLEL:
 .PHONY: help help-all demo test test-large test-times test-build tools-test chart-test binary verify lint lint-rust fmt-check clippy docs features \
 	deny advisories fix coverage fuzz fuzz-keep fuzz-unpack bench sim-check sim-accept sim-nightly \
-	help-accept kill-loop lives scale machines hostile attacker chaos leaders clients clients-python \
+	help-accept kill-loop lives deleting-load scale machines hostile attacker chaos leaders clients clients-python \
 	frameworks clients-typescript eslint typescript-build typescript-types typescript-test \
 	clients-test mypy ruff wheel dist dist-check arm-check explore explore-planted book book-test mdbook \
 	release-check gate-test outside
@@ -194,6 +194,9 @@ explore: ## Searches for faults in simulated meshes; MINUTES (5), SEEDS, FROM, F
 
 explore-planted: ## Plants faults, one at a time, and checks that explore finds them; FAULT, SEEDS (100), FROM (1).
 	@crates/explore/plant $(FAULT)
+
+deleting-load: ## Deletes 10,000 and 100,000 keys a day beside killed runners, in virtual time.
+	.ci/test --only --crate explore deleting_load:: --ignored
 
 chaos: ## Runs whole nodes with faults in virtual time; CHAOS_NODES (50, at most 1,000), CHAOS_SEED (1).
 	CHAOS_NODES=$(CHAOS_NODES) .ci/test --only --crate mesh chaos

@@ -45,6 +45,13 @@ impl Sub<Duration> for Time {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct WallMs(pub u64);
 
+impl WallMs {
+    /// The time that is `span` earlier, or zero.
+    pub(crate) const fn before(self, span: Duration) -> WallMs {
+        WallMs(self.0.saturating_sub(span.as_millis() as u64))
+    }
+}
+
 /// The current time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Now {

@@ -136,7 +136,7 @@ impl Cluster {
     }
 
     /// Adds an ephemeral member, with the key of a `former` one or a new key.
-    pub(crate) fn add_runner(
+    pub fn add_runner(
         &'static self,
         inviter: &'static Node,
         former: Option<&Node>,
@@ -225,7 +225,8 @@ impl Cluster {
     }
 
     fn tuning(&self, node: &Node) -> Tuning {
-        let mut tuning = Tuning { slots_per_pool: self.layout.slots_per_pool, ..Tuning::default() };
+        let Layout { slots_per_pool, listed_authors, .. } = self.layout;
+        let mut tuning = Tuning { slots_per_pool, listed_authors, ..Tuning::default() };
         if node.is_outdated.load(Relaxed) {
             tuning.protocol = self.layout.protocol;
         }

@@ -16,8 +16,9 @@ macro_rules! test_name {
 
 /// Declares a test that runs an async function with so many seeds.
 macro_rules! simulated {
-    ($name:ident, $seeds:literal, $scenario:path) => {
+    ($(#[$attribute:meta])* $name:ident, $seeds:literal, $scenario:path) => {
         #[test]
+        $(#[$attribute])*
         fn $name() {
             for seed in 0..$seeds {
                 let (report, timeline) = crate::simulate(test_name!($name), seed, $scenario);
@@ -27,7 +28,9 @@ macro_rules! simulated {
     };
 }
 
+mod absences;
 mod copies;
+mod deleting_load;
 mod found;
 mod healing;
 mod machines;
@@ -48,7 +51,7 @@ where
     }
 
     let mut command = Command::new(std::env::current_exe().unwrap());
-    command.args(["--exact", name, "--quiet", "--nocapture"]);
+    command.args(["--exact", name, "--quiet", "--nocapture", "--include-ignored"]);
     command.env("KNHK_TEST_SIMULATED_SEED", seed.to_string());
     let mut timeline = Vec::new();
     let report = run_process(&mut command, |line| {

@@ -53,6 +53,7 @@ fn the_page_of_guarantees_names_only_rules_that_exist() {
 fn each_rule_has_a_planted_fault() {
     let patch = concat!(
         include_str!("../planted/core.patch"),
+        include_str!("../planted/freeing.patch"),
         include_str!("../planted/mesh.patch"),
         include_str!("../planted/store.patch"),
         include_str!("../planted/table.patch")

@@ -36,6 +36,7 @@ mod rollback;
 mod room;
 mod scenario_files;
 mod scenarios;
+mod settling;
 mod spread;
 mod standing;
 mod topics;

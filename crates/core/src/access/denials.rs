@@ -96,8 +96,13 @@ impl Policy<'_> {
 
     /// Whether the holder of `pass` is excluded, because a node that invited it was denied.
     pub(crate) fn is_of_denied(&self, pass: &Pass) -> bool {
+        self.void_since(pass).is_some()
+    }
+
+    /// The time of a denial that excludes the holder of `pass` together with its inviter.
+    pub(crate) fn void_since(&self, pass: &Pass) -> Option<WallMs> {
         let mut denials = pass.inviters().filter_map(|node| self.store.denial_of(&node));
-        denials.any(|denial| denial.excludes_holder_of(pass))
+        denials.find(|denial| denial.excludes_holder_of(pass)).map(|denial| denial.at)
     }
 
     /// Whether the pass in the member record of `node` depends on `inviter`, and is void.

@@ -24,6 +24,7 @@ use crate::error::{Refused, WriteError};
 use crate::frame::{Kind, Slot, SlotId};
 use crate::identity::{MeshId, NodeId, Signer};
 use crate::messages::Message;
+use crate::time::WallMs;
 
 const DOMAIN: &[u8] = b"knhk-mesh retired v1\0";
 /// The maximum number of members in one list, which has to fit into its slot.
@@ -189,6 +190,23 @@ impl Policy<'_> {
             }
         }
         false
+    }
+
+    /// The stamp of the first record that retires `node`.
+    pub(crate) fn retired_at(&self, node: &NodeId) -> Option<WallMs> {
+        let mut stamps = Vec::new();
+        for (author, list) in &self.control.retirements.by_author {
+            if !list.contains_key(node) {
+                continue;
+            }
+
+            // The whole list has the stamp of its author's latest retirement.
+            let single = self.entry_of_single(author, node);
+            let entry = single.or_else(|| self.store.entry_at(author, Slot::RETIRED));
+            let record = entry.and_then(|entry| self.store.live_record(entry));
+            stamps.extend(record.map(|live| live.record.head.hlc.wall()));
+        }
+        stamps.into_iter().min()
     }
 
     /// Whether `node` was retired, or has left.

@@ -4,13 +4,14 @@
 //! Counters need more. An author's share is a running sum, so an increment by an author that has
 //! not seen the deletion would bring its whole share back. The deletion therefore lists the shares
 //! that it has seen (the offsets), and readers subtract them. An author that has seen the deletion
-//! starts a new share, which is told from the old one by its start time.
+//! starts a new share, which is told from the old one by its start time. A record holds
+//! 32 offsets, so the deletion of a counter with more authors has several.
 
 use core::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use super::seen::AuthorTag;
-use super::value::{Body, MAX_OFFSETS, OFFSET_LEN, Payload, ValueKind, clearing_of};
+use super::value::{Body, OFFSET_LEN, Payload, ValueKind, clearing_of};
 use super::view::LiveRecord;
 use crate::codec::{Reader, Writer};
 use crate::frame::Kind;
@@ -124,20 +125,40 @@ fn read_offset(bytes: &[u8]) -> Option<(AuthorTag, Share)> {
     Some((tag, Share { since, up: r.u64().ok()?, down: r.u64().ok()? }))
 }
 
-/// The payload of a record that deletes a whole value; `others` are the records of other authors.
-/// If there are too many shares, it lists the most recently written ones, which are the most likely
-/// to grow. Those of an author's earlier starts cannot grow, and come last.
-pub(super) fn payload<'a>(key: &[u8], others: impl Iterator<Item = LiveRecord<'a>>) -> Vec<u8> {
+/// The authors whose shares `live` subtracts, if it deletes a counter.
+pub(super) fn subtracted_authors<'a>(
+    live: &LiveRecord<'a>,
+) -> impl Iterator<Item = AuthorTag> + use<'a> {
+    let clearing = clearing_of(live.record.head.kind, live.record.payload);
+    let offsets = clearing.map_or(&[][..], |(_, offsets)| offsets);
+    offsets.chunks(OFFSET_LEN).filter_map(read_offset).map(|(tag, _)| tag)
+}
+
+/// The payloads of the records that delete a whole value; `others` are the records of other
+/// authors. They list the newest share of each author, which is the one that can grow. Earlier ones
+/// only fill the last record.
+pub(super) fn payloads<'a>(
+    key: &[u8],
+    others: impl Iterator<Item = LiveRecord<'a>>,
+    offsets_per_record: usize,
+) -> Vec<Vec<u8>> {
+    let others = others.filter(|live| !live.record.head.tombstone);
     let mut shares: Vec<_> = others.filter_map(|live| Some((live, Share::of(&live)?))).collect();
     shares.sort_unstable_by_key(|(live, _)| Reverse(live.record.head.hlc));
     let mut authors = BTreeSet::new();
     let (newest, earlier): (Vec<_>, Vec<_>) =
         shares.into_iter().partition(|(live, _)| authors.insert(live.author));
 
-    let mut w = Writer::default();
-    w.u8(key.len() as u8).bytes(key);
-    for (live, share) in newest.into_iter().chain(earlier).take(MAX_OFFSETS) {
-        w.bytes(&AuthorTag::of(&live.author).0).u64(share.since.0).u64(share.up).u64(share.down);
+    let records = newest.len().div_ceil(offsets_per_record).max(1);
+    let mut offsets = newest.into_iter().chain(earlier);
+    let mut payloads = Vec::with_capacity(records);
+    for _ in 0..records {
+        let mut w = Writer::default();
+        w.u8(key.len() as u8).bytes(key);
+        for (live, Share { since, up, down }) in offsets.by_ref().take(offsets_per_record) {
+            w.bytes(&AuthorTag::of(&live.author).0).u64(since.0).u64(up).u64(down);
+        }
+        payloads.push(w.into_vec());
     }
-    w.into_vec()
+    payloads
 }

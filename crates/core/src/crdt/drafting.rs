@@ -1,15 +1,17 @@
 //! Turns a write into a record ([`Draft`]). The new record has a later timestamp than all records
 //! of the key that this replica holds, and replaces the author's own record of the key (in a set,
 //! of the member). If a value has outgrown its slot, the record gets another one, and the old
-//! record loses its value.
+//! record loses its value. A write that has to name more authors than fit into one record gets
+//! further ones.
 
 use core::time::Duration;
+use std::collections::BTreeSet;
 
 use super::clear::{self, Cleared, Share};
 use super::hlc::Clock;
 use super::op::{MAX_VALUE, Op};
-use super::seen::{AuthorTag, ENTRY_LEN, MAX_SEEN, Seen, join};
-use super::value::{Body, Payload, Subject, ValueKind};
+use super::seen::{AuthorTag, Candidates, ENTRY_LEN, MAX_SEEN, Overwritten, Seen};
+use super::value::{Body, MAX_OFFSETS, Payload, Subject, ValueKind};
 use super::view::{self, LiveRecord};
 use crate::error::WriteError;
 use crate::frame::{Kind, RecordHead, Slot};
@@ -18,6 +20,9 @@ use crate::time::{Hlc, WallMs};
 
 /// The most records of one counter that a node has, because other nodes have deleted its shares.
 const MAX_OWN_SHARES: usize = 4;
+/// See [`Author::listed`].
+pub(crate) const LISTED_AUTHORS: usize = MAX_OFFSETS;
+const _: () = assert!(2 * LISTED_AUTHORS == MAX_SEEN);
 
 /// A record without a slot.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -46,6 +51,20 @@ pub(crate) struct Author {
     pub(crate) id: NodeId,
     /// Its incarnation, if each start has its own share of a counter.
     pub(crate) start: Option<Incarnation>,
+    /// A time that has been reached even if its clock is ahead.
+    pub(crate) verified: WallMs,
+    /// The most offsets in one record. A list of seen writes is padded to as many entries, and has
+    /// at most twice as many.
+    pub(crate) listed: usize,
+    /// Whether a write may become several records.
+    pub(crate) may_split: bool,
+}
+
+impl Author {
+    /// An author without a node around it, whose clock is right.
+    pub(super) const fn plain(id: NodeId, verified: WallMs) -> Self {
+        Author { id, start: None, verified, listed: LISTED_AUTHORS, may_split: false }
+    }
 }
 
 /// A draft, and the author's record that it replaces or has outgrown.
@@ -66,8 +85,8 @@ pub fn draft(
     clock: &mut Clock,
     wall: WallMs,
 ) -> Result<Option<Draft>, WriteError> {
-    let me = Author { id: me, start: None };
-    Ok(plan(op, None, me, live_records, clock, wall)?.map(|(draft, _)| draft))
+    let mut planned = plan(op, None, Author::plain(me, wall), live_records, clock, wall)?;
+    Ok(planned.pop().map(|(draft, _)| draft))
 }
 
 /// The subjects whose records `op` depends on.
@@ -86,7 +105,8 @@ pub(crate) fn subjects_of(op: &Op) -> impl Iterator<Item = Subject<'_>> {
     kinds.iter().map(move |&kind| Subject { kind, key: op.key().as_bytes(), member })
 }
 
-/// Like [`draft`], but takes a time to live, and also returns the author's previous record.
+/// Like [`draft`], but takes a time to live, and returns all records of the write, each with the
+/// author's previous one.
 pub(crate) fn plan<'a>(
     op: &Op,
     ttl: Option<Duration>,
@@ -94,7 +114,7 @@ pub(crate) fn plan<'a>(
     live_records: &[LiveRecord<'a>],
     clock: &mut Clock,
     wall: WallMs,
-) -> Result<Option<Planned<'a>>, WriteError> {
+) -> Result<Vec<Planned<'a>>, WriteError> {
     if let Op::Set { value, .. }
     | Op::Put { value, .. }
     | Op::Add { member: value, .. }
@@ -111,53 +131,45 @@ pub(crate) fn plan<'a>(
 
     for subject in subjects_of(op) {
         let held = KeyRecords::new(subject, me, live_records, wall);
-        if let Some((mut draft, own)) = held.apply(op, ttl.is_some(), clock)? {
-            if !draft.tombstone && draft.kind != Kind::SET_REMOVE {
-                draft.ttl_ds = ttl.map_or(0, tenths);
-            }
-            return Ok(Some((draft, own)));
+        let mut planned = held.apply(op, ttl.is_some(), clock)?;
+        let Some((draft, _)) = planned.first_mut() else { continue };
+
+        if !draft.tombstone && draft.kind != Kind::SET_REMOVE {
+            draft.ttl_ds = ttl.map_or(0, tenths);
         }
+        return Ok(planned);
     }
-    Ok(None)
+    Ok(Vec::new())
 }
 
-/// Creates the record that deletes the whole value `subject`; `None` if there is no value.
+/// Creates the records that delete the whole value `subject`; none if there is no value.
 pub(crate) fn plan_clearing<'a>(
     subject: Subject<'_>,
     me: Author,
     live_records: &[LiveRecord<'a>],
     clock: &mut Clock,
     wall: WallMs,
-) -> Option<Planned<'a>> {
+) -> Vec<Planned<'a>> {
     let held = KeyRecords::new(subject, me, live_records, wall);
     if !held.has_value() {
-        return None;
+        return Vec::new();
     }
 
-    let (mut draft, own) = match subject.kind.clear_kind() {
-        None => held.draft(Body::Lww(b""), clock),
-        Some(kind) => {
-            let records = held.records.iter().copied();
-            let payload = clear::payload(held.key, records.filter(|live| live.author != me.id));
-
-            // This record hides all own records of the value, so it can reuse the slot of any.
-            // Prefer an earlier deletion, or repeated deletions of a key would use more and more
-            // slots.
-            let own = held.records.iter().filter(|live| live.author == me.id);
-            let own = own.max_by_key(|live| (live.clears(), live.record.head.hlc)).copied();
-            held.place(kind, payload, held.stamp(clock), own)
-        }
+    let mut planned = match subject.kind.clear_kind() {
+        None => vec![held.draft(Body::Lww(b""), clock)],
+        Some(kind) => held.clear(kind, clock),
     };
-    draft.tombstone = true;
-    Some((draft, own))
+    for (draft, _) in &mut planned {
+        draft.tombstone = true;
+    }
+    planned
 }
 
 /// The live records that affect one subject.
 struct KeyRecords<'k, 'a> {
     kind: ValueKind,
     key: &'k [u8],
-    me: NodeId,
-    start: Option<Incarnation>,
+    me: Author,
     wall: WallMs,
     records: Vec<LiveRecord<'a>>,
 }
@@ -170,14 +182,7 @@ impl<'k, 'a> KeyRecords<'k, 'a> {
                 records.push(*live);
             }
         }
-        KeyRecords {
-            kind: subject.kind,
-            key: subject.key,
-            me: me.id,
-            start: me.start,
-            wall,
-            records,
-        }
+        KeyRecords { kind: subject.kind, key: subject.key, me, wall, records }
     }
 
     fn has_value(&self) -> bool {
@@ -197,7 +202,7 @@ impl<'k, 'a> KeyRecords<'k, 'a> {
         op: &Op,
         expires: bool,
         clock: &mut Clock,
-    ) -> Result<Option<Planned<'a>>, WriteError> {
+    ) -> Result<Vec<Planned<'a>>, WriteError> {
         let has_effect = match op {
             Op::Set { .. } | Op::Put { .. } | Op::Add { .. } => true,
             Op::Delete { .. } | Op::Remove { .. } => self.has_value(),
@@ -205,37 +210,80 @@ impl<'k, 'a> KeyRecords<'k, 'a> {
             Op::Max { value, .. } | Op::Min { value, .. } => self.improves(*value, expires),
         };
         if !has_effect {
-            return Ok(None);
+            return Ok(Vec::new());
         }
 
         let planned = match op {
             Op::Set { value, .. } => self.draft(Body::Lww(value), clock),
-            Op::Delete { .. } => {
-                let (draft, own) = if self.kind == ValueKind::Lww {
-                    self.draft(Body::Lww(b""), clock)
-                } else {
-                    let seen = self.seen(0)?;
-                    self.draft(Body::Multi { seen: Seen::of(&seen), value: b"" }, clock)
-                };
+            Op::Delete { .. } if self.kind == ValueKind::Lww => {
+                let (draft, own) = self.draft(Body::Lww(b""), clock);
                 (Draft { tombstone: true, ..draft }, own)
             }
-            Op::Put { value, .. } => {
-                let seen = self.seen(value.len())?;
-                self.draft(Body::Multi { seen: Seen::of(&seen), value }, clock)
-            }
+            Op::Delete { .. } => return self.overwrite(None, None, clock),
+            Op::Put { value, .. } => return self.overwrite(None, Some(value), clock),
+            Op::Add { member, .. } => return self.overwrite(Some(member), Some(b""), clock),
+            Op::Remove { member, .. } => return self.overwrite(Some(member), None, clock),
             Op::Incr { by, .. } => self.increment(*by, clock)?,
-            Op::Add { member, .. } => {
-                let seen = self.seen(2 + member.len())?;
-                self.draft(Body::Add { member, seen: Seen::of(&seen) }, clock)
-            }
-            Op::Remove { member, .. } => {
-                let seen = self.seen(2 + member.len())?;
-                self.draft(Body::Remove { member, seen: Seen::of(&seen) }, clock)
-            }
             Op::Max { value, .. } => self.draft(Body::Max(*value), clock),
             Op::Min { value, .. } => self.draft(Body::Min(*value), clock),
         };
-        Ok(Some(planned))
+        Ok(vec![planned])
+    }
+
+    /// Overwrites a multi-value register, or a `member` of a set, whose value is empty. Without a
+    /// `value`, the write is a deletion.
+    fn overwrite(
+        &self,
+        member: Option<&[u8]>,
+        value: Option<&[u8]>,
+        clock: &mut Clock,
+    ) -> Result<Vec<Planned<'a>>, WriteError> {
+        let content = member.map_or(0, |member| 2 + member.len()) + value.map_or(0, <[u8]>::len);
+        let lists = self.lists_of_seen(content, value.is_none())?;
+
+        // The first list goes with the value. That record gets the latest stamp, because it is the
+        // one that the author's next write replaces.
+        let mut planned = Vec::with_capacity(lists.len());
+        for (number, list) in lists.iter().enumerate().rev() {
+            let seen = Seen::of(list);
+            let (value, own) = if number == 0 { (value, self.own()) } else { (None, None) };
+            let body = match (member, value) {
+                (Some(member), Some(_)) => Body::Add { member, seen },
+                (Some(member), None) => Body::Remove { member, seen },
+                (None, value) => Body::Multi { seen, value: value.unwrap_or_default() },
+            };
+
+            let payload = Payload { key: self.key, body }.encode();
+            let (draft, own) = self.place(body.kind(), payload, self.stamp(clock), own);
+            planned.push((Draft { tombstone: member.is_none() && value.is_none(), ..draft }, own));
+        }
+
+        // The value comes first, so that a full node that refuses it has deleted nothing.
+        planned.reverse();
+        Ok(planned)
+    }
+
+    /// The records of `kind` that delete the whole value.
+    fn clear(&self, kind: Kind, clock: &mut Clock) -> Vec<Planned<'a>> {
+        let others = self.records.iter().filter(|live| live.author != self.me.id);
+        let payloads = clear::payloads(self.key, others.clone().copied(), self.me.listed);
+        let shares = others.filter(|live| !live.record.head.tombstone);
+        let listed = BTreeSet::from_iter(shares.map(|live| AuthorTag::of(&live.author)));
+
+        // These records hide all own records of the value, so they can reuse their slots. Earlier
+        // deletions go first, or repeated deletions of a key would use more and more slots. One
+        // that subtracts an erased share has to stay, because its author may return and add to it.
+        let mut replaced = Vec::new();
+        for live in &self.records {
+            let is_repeated = clear::subtracted_authors(live).all(|tag| listed.contains(&tag));
+            if live.author == self.me.id && is_repeated {
+                replaced.push(*live);
+            }
+        }
+        replaced.sort_by_key(|live| (live.clears(), live.record.head.hlc));
+
+        let hlc = self.stamp(clock);
+        payloads.into_iter().map(|payload| self.place(kind, payload, hlc, replaced.pop())).collect()
     }
 
     /// The author's latest record of the key. There may be an older one without a value
@@ -246,11 +294,22 @@ impl<'k, 'a> KeyRecords<'k, 'a> {
         own.max_by_key(|live| (live.record.head.hlc, live.incarnation, live.seq)).copied()
     }
 
+    /// The record that the author's next one replaces. If only its own clock says that a share or a
+    /// candidate has expired, that stays: the other members may still count it.
+    fn replaced(&self) -> Option<LiveRecord<'a>> {
+        let own = self.own()?;
+        let may_still_count = self.kind.accumulates()
+            && !own.shows(self.wall)
+            && own.shows(self.me.verified)
+            && self.own_records().count() < MAX_OWN_SHARES;
+        if may_still_count { None } else { Some(own) }
+    }
+
     /// The author's records, without the shares that its earlier starts have left.
     fn own_records(&self) -> impl Iterator<Item = &LiveRecord<'a>> + Clone {
-        let start = if self.kind == ValueKind::Counter { self.start } else { None };
+        let start = if self.kind == ValueKind::Counter { self.me.start } else { None };
         self.records.iter().filter(move |live| {
-            live.author == self.me
+            live.author == self.me.id
                 && (live.clears() || start.is_none_or(|start| live.start() == start))
         })
     }
@@ -291,7 +350,7 @@ impl<'k, 'a> KeyRecords<'k, 'a> {
         // continue the stored ones need a new start time, or readers would subtract again.
         let hlc = self.stamp(clock);
         let continues = rest.is_some() && rest == own.and_then(|own| Share::of(&own));
-        if (cleared.at.is_some() || self.start.is_some()) && !continues {
+        if (cleared.at.is_some() || self.me.start.is_some()) && !continues {
             share.since = hlc;
         }
 
@@ -301,28 +360,45 @@ impl<'k, 'a> KeyRecords<'k, 'a> {
             && own.is_some_and(|own| own.shows(self.wall))
             && own_records.clone().all(|live| !live.clears())
             && own_records.count() < MAX_OWN_SHARES;
-        let replaced = if is_retained { None } else { own };
+        let replaced = if is_retained { None } else { self.replaced() };
 
         let (kind, payload) = share.encode(self.key);
         Ok(self.place(kind, payload, hlc, replaced))
     }
 
-    /// The list of seen writes for a payload with `content` more bytes after the key. It is as
-    /// short as necessary for a small slot, if the record can fit into one.
-    fn seen(&self, content: usize) -> Result<Vec<u8>, WriteError> {
-        let writes: Vec<_> = self.records.iter().filter_map(LiveRecord::causal_write).collect();
-        let me = AuthorTag::of(&self.me);
+    /// The lists of seen writes for a payload with `content` more bytes after the key. There is
+    /// one, unless too many authors have to be named. It is as short as necessary for a small slot,
+    /// if the record can fit into one.
+    fn lists_of_seen(&self, content: usize, deletes: bool) -> Result<Vec<Vec<u8>>, WriteError> {
+        let (me, replaced) = (self.me.id, self.own());
+        let causal = self.records.iter().filter_map(|live| Some((live, live.causal_write()?)));
+        let (records, writes): (Vec<&LiveRecord<'_>>, Vec<_>) = causal.clone().unzip();
+
+        let of_others = causal.clone().filter(|(live, _)| live.author != me);
+        let by_others = Overwritten::by(of_others.map(|(_, write)| write));
+        let staying =
+            causal.filter(|(live, _)| live.author == me && !replaced.is_some_and(|it| it.is(live)));
+        let by_own = Overwritten::by_some(&writes, staying.map(|(_, write)| write));
+
+        // A deletion names every value itself, so that it holds whatever becomes of other records.
+        let names_all = deletes && self.me.may_split;
+        let candidates = Candidates::of(AuthorTag::of(&me), &writes, |at| {
+            let is_named = names_all && records[at].shows(self.me.verified);
+            !by_own.covers(&writes[at]) && (is_named || !by_others.covers(&writes[at]))
+        });
+
+        let longest = 2 * self.me.listed;
+        if candidates.needed > longest && !self.me.may_split {
+            return Err(WriteError::TooManyWriters { writers: candidates.needed, max: longest });
+        }
 
         // The key and the list each begin with one byte for their length.
         let fixed = 1 + self.key.len() + content + 1;
-        if let Some(free) = Slot(Slot::SMALL.start).max_payload().checked_sub(fixed)
-            && let Ok(list) = join(me, &writes, free / ENTRY_LEN)
-        {
-            return Ok(list);
-        }
-
-        join(me, &writes, MAX_SEEN)
-            .map_err(|writers| WriteError::TooManyWriters { writers, max: MAX_SEEN })
+        let capacity = match Slot(Slot::SMALL.start).max_payload().checked_sub(fixed) {
+            Some(free) if candidates.needed <= free / ENTRY_LEN => longest.min(free / ENTRY_LEN),
+            _ => longest,
+        };
+        Ok(candidates.into_lists(capacity, self.me.listed))
     }
 
     fn stamp(&self, clock: &mut Clock) -> Hlc {
@@ -332,7 +408,7 @@ impl<'k, 'a> KeyRecords<'k, 'a> {
 
     fn draft(&self, body: Body<'_>, clock: &mut Clock) -> Planned<'a> {
         let payload = Payload { key: self.key, body }.encode();
-        self.place(body.kind(), payload, self.stamp(clock), self.own())
+        self.place(body.kind(), payload, self.stamp(clock), self.replaced())
     }
 
     /// Creates a draft that takes the slot of `own` if the payload fits into it.
@@ -355,7 +431,7 @@ impl<'k, 'a> KeyRecords<'k, 'a> {
         }
 
         let shared =
-            self.records.iter().any(|live| live.author != self.me || live.record.head.shared);
+            self.records.iter().any(|live| live.author != self.me.id || live.record.head.shared);
         let draft =
             Draft { kind, tombstone: false, shared, payload, hlc, ttl_ds: 0, replaces, outgrown };
         (draft, own)

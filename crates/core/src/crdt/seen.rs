@@ -16,6 +16,9 @@
 //! A member of a set is a register of this kind with the values "present" and "absent". The member
 //! is in the set if one of its values is "present", which equals an observed-remove set.
 //!
+//! A write that has to name more authors than a list holds gets further records, which have a list
+//! and no value. Readers combine the lists of all records.
+//!
 //! A list cannot do much harm: it only counts for timestamps below that of its own record, and
 //! records from the future are refused. A malicious author can hide older writes, as any later
 //! write can, but not the next write of another author.
@@ -29,8 +32,6 @@ use crate::time::Hlc;
 
 /// The maximum number of entries in a list.
 pub const MAX_SEEN: usize = 64;
-/// A list is padded to this length with entries carried over from older lists.
-const CARRIED: usize = 32;
 /// The length of an entry in bytes: a tag and a timestamp.
 pub(super) const ENTRY_LEN: usize = 16;
 
@@ -88,7 +89,7 @@ impl<'a> Seen<'a> {
         core::iter::from_fn(move || Some((AuthorTag(r.array().ok()?), Hlc(r.u64().ok()?))))
     }
 
-    /// The list with these entries, which [`join`] encoded.
+    /// The list with these entries, which [`Candidates::into_lists`] encoded.
     pub(super) const fn of(entries: &'a [u8]) -> Self {
         Seen(entries)
     }
@@ -111,6 +112,13 @@ impl Write<'_> {
         let own = hlc.0.checked_sub(1).map(|below| (author, Hlc(below)));
         self.seen.iter().filter(move |&(tag, seen)| tag != author && seen < hlc).chain(own)
     }
+
+    /// Whether this write overwrites `older`, and all that `older` overwrites.
+    pub(super) fn includes(&self, older: &Write<'_>) -> bool {
+        let covered: BTreeMap<AuthorTag, Hlc> = self.overwrites().collect();
+        let mut wanted = older.overwrites().chain([(older.author, older.hlc)]);
+        wanted.all(|(tag, hlc)| covered.get(&tag) >= Some(&hlc))
+    }
 }
 
 /// For each author of a set of writes, the latest timestamp that another write overwrites.
@@ -118,7 +126,18 @@ pub(super) struct Overwritten(Vec<(AuthorTag, Option<Hlc>)>);
 
 impl Overwritten {
     pub(super) fn by<'a>(writes: impl Iterator<Item = Write<'a>> + Clone) -> Self {
-        let mut authors: Vec<_> = writes.clone().map(|w| (w.author, None)).collect();
+        Self::of_authors(writes.clone().map(|w| (w.author, None)).collect(), writes)
+    }
+
+    /// Which of `all` writes are overwritten by `some` of them.
+    pub(super) fn by_some<'a>(all: &[Write<'_>], some: impl Iterator<Item = Write<'a>>) -> Self {
+        Self::of_authors(all.iter().map(|w| (w.author, None)).collect(), some)
+    }
+
+    fn of_authors<'a>(
+        mut authors: Vec<(AuthorTag, Option<Hlc>)>,
+        writes: impl Iterator<Item = Write<'a>>,
+    ) -> Self {
         authors.sort_unstable();
         authors.dedup();
 
@@ -139,48 +158,64 @@ impl Overwritten {
     }
 }
 
-/// Encodes the list for a new write by `me`, given the current records `writes`. It has every write
-/// that is not yet overwritten, and is padded to 32 entries with older ones as far as `capacity`
-/// allows.
-///
-/// # Errors
-/// Returns the number of necessary entries if it exceeds `capacity` or [`MAX_SEEN`].
-pub(super) fn join(me: AuthorTag, writes: &[Write<'_>], capacity: usize) -> Result<Vec<u8>, usize> {
-    let others = writes.iter().filter(|w| w.author != me).copied();
-    let overwritten = Overwritten::by(others.clone());
+/// The authors that a new write can list, each with its latest timestamp.
+pub(super) struct Candidates {
+    /// Those that it has to list come first, and then the newest of the others.
+    entries: Vec<(AuthorTag, Hlc)>,
+    /// How many it has to list.
+    pub(super) needed: usize,
+}
 
-    // For each author: whether the list needs its entry, and its latest timestamp.
-    let mut latest: BTreeMap<AuthorTag, (bool, Hlc)> = BTreeMap::new();
-    for write in others {
-        let (is_needed, hlc) = latest.entry(write.author).or_default();
-        *is_needed |= !overwritten.covers(&write);
-        *hlc = write.hlc.max(*hlc);
-    }
-    for write in writes {
-        for (author, seen) in write.overwrites() {
-            if author != me && author != write.author {
-                let (_, hlc) = latest.entry(author).or_default();
-                *hlc = seen.max(*hlc);
+impl Candidates {
+    /// The candidates for a write by `me`, given the current records `writes`. It has to list those
+    /// for which `is_needed` holds.
+    pub(super) fn of(
+        me: AuthorTag,
+        writes: &[Write<'_>],
+        is_needed: impl Fn(usize) -> bool,
+    ) -> Self {
+        let mut latest: BTreeMap<AuthorTag, (bool, Hlc)> = BTreeMap::new();
+        for (position, write) in writes.iter().enumerate() {
+            if write.author != me {
+                let (needed, hlc) = latest.entry(write.author).or_default();
+                *needed |= is_needed(position);
+                *hlc = write.hlc.max(*hlc);
+            }
+
+            for (author, seen) in write.overwrites() {
+                if author != me && author != write.author {
+                    let (_, hlc) = latest.entry(author).or_default();
+                    *hlc = seen.max(*hlc);
+                }
             }
         }
+
+        let mut ranked = Vec::from_iter(latest);
+        ranked.sort_by_key(|&(_, rank)| core::cmp::Reverse(rank));
+        let needed = ranked.iter().filter(|(_, (needed, _))| *needed).count();
+        let entries = ranked.into_iter().map(|(author, (_, hlc))| (author, hlc)).collect();
+        Candidates { entries, needed }
     }
 
-    let needed = latest.values().filter(|(needed, _)| *needed).count();
-    if needed > capacity.min(MAX_SEEN) {
-        return Err(needed);
-    }
+    /// Encodes the needed entries in lists of up to `capacity`. If they are fewer than `padded`,
+    /// the only list is filled up to that with others.
+    pub(super) fn into_lists(mut self, capacity: usize, padded: usize) -> Vec<Vec<u8>> {
+        self.entries.truncate(self.needed.max(padded.min(capacity)));
+        if self.entries.is_empty() {
+            return vec![Vec::new()];
+        }
 
-    // The needed entries sort first, then the newest of the others.
-    let mut entries: Vec<_> = latest.into_iter().collect();
-    entries.sort_by_key(|&(_, rank)| core::cmp::Reverse(rank));
-    entries.truncate(needed.max(CARRIED.min(capacity)));
-    entries.sort_unstable_by_key(|&(author, _)| author);
-
-    let mut w = Writer::with_capacity(entries.len() * ENTRY_LEN);
-    for (author, (_, hlc)) in entries {
-        w.bytes(&author.0).u64(hlc.0);
+        let mut lists = Vec::new();
+        for part in self.entries.chunks_mut(capacity) {
+            part.sort_unstable();
+            let mut w = Writer::with_capacity(part.len() * ENTRY_LEN);
+            for (author, hlc) in part {
+                w.bytes(&author.0).u64(hlc.0);
+            }
+            lists.push(w.into_vec());
+        }
+        lists
     }
-    Ok(w.into_vec())
 }
 
 #[cfg(test)]
@@ -197,6 +232,17 @@ mod tests {
             w.bytes(&[author; 8]).u64(hlc);
         });
         w.into_vec()
+    }
+
+    /// The lists of author 1, which has to name the writes that nobody else has overwritten.
+    fn lists(writes: &[Write<'_>], capacity: usize) -> Vec<Vec<(u8, u64)>> {
+        let me = AuthorTag([1; 8]);
+        let overwritten = Overwritten::by(writes.iter().filter(|it| it.author != me).copied());
+        let candidates = Candidates::of(me, writes, |at| !overwritten.covers(&writes[at]));
+
+        let lists = candidates.into_lists(capacity, 32);
+        let decode = |list| Seen::of(list).iter().map(|(tag, hlc)| (tag.0[0], hlc.0)).collect();
+        lists.iter().map(|list| decode(list)).collect()
     }
 
     #[test]
@@ -216,23 +262,17 @@ mod tests {
         let history: Vec<_> = (10..70).map(|n| (n as u8, n)).collect();
         let history = entries(&history);
         let writes = [write(2, 100, &history), write(3, 5, &[]), write(1, 99, &[])];
-        let own = AuthorTag([1; 8]);
-        let tags = |capacity| {
-            let list = join(own, &writes, capacity).unwrap();
-            Seen::of(&list).iter().map(|(tag, hlc)| (tag.0[0], hlc.0)).collect::<Vec<_>>()
-        };
-        assert_eq!(tags(2), [(2, 100), (3, 5)]);
-        assert_eq!(tags(4), [(2, 100), (3, 5), (68, 68), (69, 69)]);
-        assert_eq!(tags(60).len(), CARRIED);
-        assert_eq!(join(own, &writes, 1), Err(2));
+        assert_eq!(lists(&writes, 2), [[(2, 100), (3, 5)]]);
+        assert_eq!(lists(&writes, 4), [[(2, 100), (3, 5), (68, 68), (69, 69)]]);
+        assert_eq!(lists(&writes, 60)[0].len(), 32);
+        assert_eq!(lists(&writes, 1), [[(2, 100)], [(3, 5)]]);
     }
 
     #[test]
     fn a_list_includes_entries_of_the_replaced_record() {
         // One entry fits. Author 3 has no record here, so it is left out.
         let seen = entries(&[(2, 5), (3, 8)]);
-        let list = join(AuthorTag([1; 8]), &[write(1, 9, &seen), write(2, 5, &[])], 1).unwrap();
-        assert_eq!(list, entries(&[(2, 5)]));
+        assert_eq!(lists(&[write(1, 9, &seen), write(2, 5, &[])], 1), [[(2, 5)]]);
     }
 
     #[test]

@@ -16,9 +16,6 @@ use crate::frame::{Lineage, RecordHead};
 use crate::identity::{Incarnation, NodeId, Seq};
 use crate::time::{Hlc, WallMs};
 
-/// A share is folded when a later one was last written so long ago. Its own age says nothing: the
-/// last share of an old backup is the one that lacks increments.
-const FOLD_AFTER_MS: u64 = 30 * 24 * 3_600 * 1_000;
 /// The most recent shares that are not folded. It bounds what a crash loop leaves.
 const MAX_SHARES: usize = 32;
 /// The unit of a time to live.
@@ -31,8 +28,10 @@ pub(crate) const END_OF_START: Seq = Seq(u32::MAX as u64 - 2);
 pub(crate) enum Fold {
     /// Only those beyond the limit, because the sum could replace a lost record.
     Excess,
-    /// The old ones, and those beyond the limit.
-    Old,
+    /// Those beyond the limit, and those after which a later one was last written before this time.
+    /// A share's own age says nothing: the last share of an old backup is the one that lacks
+    /// increments.
+    Old(WallMs),
     /// All, because their slots are needed.
     All,
 }
@@ -81,9 +80,9 @@ pub(crate) fn plan_rewrites(
     let last = match fold {
         Fold::Excess => excess,
         Fold::All => shares.len() - 1,
-        Fold::Old => {
-            let is_old = |stamp: Hlc| stamp.wall().0.saturating_add(FOLD_AFTER_MS) <= now.0;
-            let old = shares.iter().take_while(|(_, live, _)| is_old(live.record.head.hlc)).count();
+        Fold::Old(limit) => {
+            let stamps = shares.iter().map(|(_, live, _)| live.record.head.hlc);
+            let old = stamps.take_while(|stamp| stamp.wall() <= limit).count();
             old.saturating_sub(2).max(excess)
         }
     };

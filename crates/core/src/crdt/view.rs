@@ -11,7 +11,9 @@ use bytes::Bytes;
 
 use super::clear::Cleared;
 pub use super::needed::is_needed;
-pub(crate) use super::needed::{is_overwritten, visible};
+pub(crate) use super::needed::{
+    can_hide, can_hide_others, hides, is_overwritten, is_visible, supersedes, visible,
+};
 use super::seen::{AuthorTag, Overwritten, Seen, Write};
 use super::value::{Body, Payload, Subject, body_of};
 use super::{Key, Store, ValueKind};

@@ -30,6 +30,8 @@ impl Kind {
     pub const AGENT_NAMES: Kind = Kind(6);
     /// A record that only has a trace context, in [`Slot::TRACE`].
     pub const TRACE: Kind = Kind(7);
+    /// A hash over records that the author holds, in [`Slot::TRACE`]. From protocol version 7 on.
+    pub const FINGERPRINT: Kind = Kind(8);
     /// A last-writer-wins register.
     pub const LWW: Kind = Kind(16);
     /// A multi-value register.

@@ -25,7 +25,8 @@ impl Slot {
     pub const RETIRED: Slot = Slot(5);
     /// Hashes of the names that the author's agents have had.
     pub const AGENT_NAMES: Slot = Slot(6);
-    /// The trace context of the author's last sampled write, from protocol version 6 on.
+    /// The trace context of the author's last sampled write, from protocol version 6 on, or its
+    /// fingerprint.
     pub const TRACE: Slot = Slot(7);
     /// The 16,384 slots of applications for values of up to 1 KiB. The slots below are reserved.
     pub const SMALL: Range<u16> = 16..16_400;

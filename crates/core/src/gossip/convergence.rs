@@ -36,7 +36,13 @@ impl Gossip {
         heard.any(|(tag, _)| is_later(tag))
     }
 
-    fn count_agreeing(&self, links: &Links, now: Time, settings: &Settings) -> (u32, u32) {
+    /// How many peers have sent a root lately, and how many of them one of this node's roots.
+    pub(crate) fn count_agreeing(
+        &self,
+        links: &Links,
+        now: Time,
+        settings: &Settings,
+    ) -> (u32, u32) {
         let mut heard = 0;
         let mut agree = 0;
         for tag in self.recent_roots(links, now, settings) {

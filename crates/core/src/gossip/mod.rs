@@ -44,7 +44,7 @@ use crate::peer_registry::PeerRegistry;
 use crate::rng::Rng;
 use crate::security::{Debts, Request, price_of};
 use crate::telemetry::{Counters, Event, Operation};
-use crate::time::{Now, Time};
+use crate::time::{Now, Time, WallMs};
 use crate::topology::{Distance, Topology};
 use active::{ACTIVE_GRACE, Unsent};
 use gaps::RecentFrames;
@@ -99,6 +99,8 @@ pub struct Gossip {
     recent: Vec<Recent>,
     /// The number of changes that were removed from the front of `recent`.
     dropped: usize,
+    /// The wall time of the last change.
+    changed_at: WallMs,
     sessions: Sessions,
     next_round: Time,
     /// The earliest time of the next round with leaders of other regions.
@@ -152,6 +154,8 @@ struct PastRoot {
     changes: usize,
     /// The time at which the node first had this root.
     since: Time,
+    /// The wall time of the last change before it.
+    changed_at: WallMs,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -230,6 +234,7 @@ impl Gossip {
             roots: Vec::new(),
             recent: Vec::new(),
             dropped: 0,
+            changed_at: WallMs(0),
             sessions: Sessions::default(),
             next_round,
             next_bridge_round: Time::ZERO,
@@ -368,6 +373,7 @@ impl Gossip {
         entries: &[EntryIx],
     ) {
         let at = context.now.mono;
+        self.changed_at = context.now.wall;
         self.recent.extend(entries.iter().map(|&entry| Recent { entry, at }));
         if self.recent.len() > 2 * RECENT
             && let keep = self.recent_to_keep(at)
@@ -422,15 +428,15 @@ impl Gossip {
                 self.roots.remove(0);
             }
             let changes = self.dropped + self.recent.len();
-            self.roots.push(PastRoot { tag, changes, since: now });
+            self.roots.push(PastRoot { tag, changes, since: now, changed_at: self.changed_at });
         }
         root
     }
 
-    /// A time at which this node had `root`, if it is one of its last roots.
-    pub(crate) fn last_had(&self, root: &Root, now: Time) -> Option<Time> {
+    /// A wall time at which this node had `root`, if it is one of its last roots.
+    pub(crate) fn last_had(&self, root: &Root, now: WallMs) -> Option<WallMs> {
         let at = self.roots.iter().rposition(|past| past.tag == root.tag())?;
-        Some(if at + 1 == self.roots.len() { now } else { self.roots[at].since })
+        Some(if at + 1 == self.roots.len() { now } else { self.roots[at].changed_at.min(now) })
     }
 
     /// The entries that changed since the node had `root`, except those younger than `grace`;

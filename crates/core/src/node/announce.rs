@@ -86,7 +86,7 @@ impl Node {
     }
 
     /// Adds a record of the node itself to the next frame.
-    fn place(&mut self, now: Now, scope: Scope, head: RecordHead, payload: &[u8]) {
+    pub(super) fn place(&mut self, now: Now, scope: Scope, head: RecordHead, payload: &[u8]) {
         let hlc = self.own_stamp(now);
         self.records.writer.scope_mut(scope).push_reserved(&RecordHead { hlc, ..head }, payload);
     }

@@ -87,6 +87,7 @@ impl Node {
     /// Notices a step of the wall clock, and compares it with those of the peers soon.
     pub(super) fn notice_clock_step(&mut self, now: Now, sink: &mut dyn Sink) {
         if self.timekeeping.detect_step(now, self.records.writer.clock.last()) {
+            self.lower_evidence(now);
             self.compare_again(now, sink);
         }
     }

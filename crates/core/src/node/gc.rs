@@ -3,13 +3,12 @@
 
 use std::collections::BTreeSet;
 
-use super::{Node, Phase};
+use super::{Node, Phase, Tuning};
 use crate::access::proof_in;
 use crate::crdt::store::EntryIx;
 use crate::crdt::{Key, Store, ValueKind};
-use crate::digest::Root;
 use crate::frame::{Slot, Verified};
-use crate::identity::{NodeId, PeerIx, Scope};
+use crate::identity::{Incarnation, NodeId, Scope};
 use crate::messages::Sink;
 use crate::records::gc::collector::{self, Plan};
 use crate::records::gc::erasures::{self, Sweep, ToErase};
@@ -26,8 +25,8 @@ impl Node {
         self.resume_gc_if_settled(now, scope);
         let is_time_confirmed = self.may_drop_expired(now, scope);
         if is_time_confirmed {
-            let verified = self.verified_time(now);
-            self.records.writer.scope_mut(scope).queue_expired(verified);
+            let until = self.verified_time(now).before(self.tuning.drop_delay);
+            self.records.writer.scope_mut(scope).queue_expired(until);
         }
 
         // A retired node writes nothing: nobody could free those slots again. A frozen one does not
@@ -48,6 +47,7 @@ impl Node {
             self.begin_gc_pass(now, scope, sink);
         }
         if due >= Due::Search {
+            self.void_forgotten_starts(now, scope, sink);
             self.search_hidden(now, scope, sink);
         }
 
@@ -103,12 +103,12 @@ impl Node {
         let times = self.times(now);
         let gone = Archive::gone_authors(self.mesh_context());
         self.records.archive.date(times.stamping, &gone, sink);
-        self.records.archive.drop_expired(times.verified);
+        self.records.archive.drop_expired(times.verified.before(self.tuning.archive_time));
 
+        self.sign_fingerprint(now, scope, sink);
+        self.review_evidence(now, scope);
         self.begin_collection(now, scope, sink);
         self.release_erasures(now, scope, sink);
-        let agreements = &mut self.records.writer.scope_mut(scope).agreements;
-        agreements.retain(|node| self.registry.is_known(node));
 
         // A node without writes learns from an empty batch that its disk works again.
         if self.records.writer.disk.has_failed() {
@@ -127,8 +127,10 @@ impl Node {
             // Erasures that still wait for their frame would be replaced instead of extended.
             self.sign_pending(now, sink);
             let (writer, ctx) = self.writer_and_context(now, scope);
-            let is_scarce = writer.slots().are_scarce(ctx);
-            let hidden = erasures::erasable(self.mesh_context(), scope, self.times(now), is_scarce);
+            let (is_scarce, settled) =
+                (writer.slots().are_scarce(ctx), writer.slots().settled().time);
+            let (mesh, times) = (self.mesh_context(), self.times(now));
+            let hidden = erasures::erasable(mesh, scope, times, settled, is_scarce);
             self.write_erasures(now, scope, hidden, sink);
         }
 
@@ -150,29 +152,6 @@ impl Node {
     fn next_stamp(&mut self, now: Now) -> Hlc {
         let time = self.mesh_time(now);
         self.records.writer.clock.stamp(time, Hlc::default())
-    }
-
-    /// Notes when `peer` was last in sync, given the root that it sent.
-    pub(super) fn note_agreement(&mut self, now: Now, scope: Scope, peer: PeerIx, root: &Root) {
-        let writer = self.records.writer.scope_mut(scope);
-        if writer.needs_agreements()
-            && let Some(time) = self.replicas[scope as usize].gossip.last_had(root, now.mono)
-            && let Some(peer) = self.registry.get(peer)
-        {
-            writer.agreements.note(peer.id, time);
-        }
-    }
-
-    /// Updates the last time at which every member was in sync with this node, if that is due.
-    pub(super) fn update_settled(&mut self, now: Now, scope: Scope) {
-        let writer = self.records.writer.scope(scope);
-        if !writer.is_settled_time_due(now.mono) {
-            return;
-        }
-
-        let (mesh, started) = (self.mesh_context(), self.records.writer.process.started);
-        let settled = writer.agreements.settled_time(mesh, scope, self.times(now), started);
-        self.records.writer.scope_mut(scope).set_settled(settled);
     }
 
     /// Calls `visit` for the keys of `scope` that begin with `prefix`, follow `after` and may have
@@ -198,11 +177,17 @@ impl Node {
             return;
         }
 
-        let writer = self.records.writer.scope(scope);
-        let plan = Plan::new(mesh, scope, times, former, writer.gc.collector(), &writer.agreements);
+        let plan = Plan::new(mesh, scope, former);
         if scope == Scope::Mesh {
-            let forgettable = forgetting::forgettable(mesh, &plan.assigned, plan.synced);
-            self.list_as_forgotten(now, forgettable, sink);
+            // A member is forgotten in both scopes. A region without records has no rounds.
+            let mut settled = self.settled(Scope::Mesh).permanent;
+            if !self.store(Scope::Region).is_empty() {
+                self.review_evidence(now, Scope::Region);
+                settled = settled.min(self.settled(Scope::Region).permanent);
+            }
+
+            let forgettable = forgetting::forgettable(self.mesh_context(), &plan.assigned, settled);
+            self.list_as_forgotten(now, &forgettable, sink);
         }
         self.records.writer.scope_mut(scope).gc.collector_mut().begin(plan);
     }
@@ -213,14 +198,14 @@ impl Node {
             return;
         }
 
-        let (mesh, times) = (mesh_context!(self), self.times(now));
+        self.update_settled(now, scope);
+        let (mesh, times, settled) = (mesh_context!(self), self.times(now), self.settled(scope));
         let collector = self.records.writer.scope_mut(scope).gc.collector_mut();
-        let verdicts = collector.step(mesh, scope, times, &self.records.archive);
+        let verdicts = collector.step(mesh, scope, times, &self.records.archive, settled);
         if verdicts.is_empty() || !self.may_collect(now) {
             return;
         }
 
-        self.update_settled(now, scope);
         let (writer, ctx) = self.writer_and_context(now, scope);
         let to_erase = writer.write_replacements(ctx, verdicts);
         self.write_erasures(now, scope, to_erase, sink);
@@ -237,9 +222,12 @@ impl Node {
             && (!self.has_small_room() || self.members_with_other_room().is_empty())
     }
 
-    fn list_as_forgotten(&mut self, now: Now, mut nodes: BTreeSet<NodeId>, sink: &mut dyn Sink) {
-        nodes.retain(|node| !forgetting::has_listed(self.store(Scope::Mesh), &self.id(), node));
-        if nodes.is_empty() {
+    fn list_as_forgotten(&mut self, now: Now, nodes: &BTreeSet<NodeId>, sink: &mut dyn Sink) {
+        // A listed key may have joined again at a member that has been offline. A list that is
+        // stamped after the end of that pass would drop its new values.
+        let Tuning { retention, .. } = *self.tuning;
+        let earliest = self.mesh_time(now).before(retention - retention / 100);
+        if nodes.is_empty() || self.settled(Scope::Mesh).permanent < earliest {
             return;
         }
 
@@ -258,9 +246,12 @@ impl Node {
             return;
         }
 
-        let start = self.lineage_start();
-        let mut releases = forgetting::releasable_erasures(self.mesh_context(), scope, start);
-        self.list_as_forgotten(now, releases.iter().map(|it| it.member).collect(), sink);
+        let (settled, start) = (self.settled(scope).time, self.lineage_start());
+        let mut releases =
+            forgetting::releasable_erasures(self.mesh_context(), scope, settled, start);
+        let mut unlisted = BTreeSet::from_iter(releases.iter().map(|it| it.member));
+        unlisted.retain(|node| !forgetting::has_listed(self.store(Scope::Mesh), &me, node));
+        self.list_as_forgotten(now, &unlisted, sink);
         releases.retain(|it| forgetting::has_listed(self.store(Scope::Mesh), &me, &it.member));
 
         let (writer, ctx) = self.writer_and_context(now, scope);
@@ -299,9 +290,11 @@ impl Node {
         author: &NodeId,
         changed: &mut Vec<EntryIx>,
     ) {
-        let is_named = self.store(scope).erasures_of(author).next().is_some();
-        if !is_named || !self.mesh_context().is_gone(author) {
+        if self.store(scope).erasures_of(author).next().is_none() {
             return;
+        }
+        if !self.mesh_context().is_gone(author) {
+            return self.records.sweep.note_kept(author);
         }
 
         let times = self.times(now);
@@ -332,6 +325,8 @@ impl Node {
             } else if self.mesh_context().is_gone(&author) {
                 let on_change = &mut |scope, kind, key: &[u8]| sink.changed(scope, kind, key);
                 self.apply_erasure(now, scope, entry, on_change);
+            } else {
+                self.records.sweep.note_kept(&author);
             }
         }
     }
@@ -369,6 +364,55 @@ impl Node {
         }
     }
 
+    /// Raises the floor above the starts of this key that the mesh has forgotten, so that no old
+    /// disk or backup brings back their deleted values.
+    fn void_forgotten_starts(&mut self, now: Now, scope: Scope, sink: &mut dyn Sink) {
+        let me = self.id();
+        let Some((_, last)) = forgetting::forgotten_starts(self.mesh_context(), &me) else {
+            return;
+        };
+
+        // A malicious list must not make this node void anything that it holds.
+        let store = self.store(scope);
+        let mut own =
+            store.entries_by(&me).into_iter().filter_map(|entry| store.live_record(entry));
+        if own.any(|live| live.start() <= last) {
+            return;
+        }
+
+        // The floor is in the header of the next frame. In the region, that is the next write.
+        if self.records.writer.scope_mut(scope).void_starts(last) && scope == Scope::Mesh {
+            self.announce(now, scope, false, sink);
+        }
+    }
+
+    /// Drops what the disk had of the forgotten memberships of keys that have joined again. Peers
+    /// are not refused such records, or a malicious list could keep replicas apart.
+    pub(super) fn drop_forgotten_starts(&mut self, now: Now) {
+        if !self.store(Scope::Mesh).has_forgotten_members() {
+            return;
+        }
+
+        let times = self.times(now);
+        for node in forgetting::listed_nodes(self.mesh_context()) {
+            if node != self.id()
+                && let Some((forgetter, last)) =
+                    forgetting::forgotten_starts(self.mesh_context(), &node)
+            {
+                let stores = self.replicas.each_mut().map(|replica| &mut replica.store);
+                let (archive, on_change) = (&mut self.records.archive, &mut |_, _, _: &[u8]| ());
+                forgetting::drop_records(
+                    stores,
+                    archive,
+                    times,
+                    (&node, last),
+                    forgetter,
+                    on_change,
+                );
+            }
+        }
+    }
+
     /// Drops all that this replica has of `node`, if a list of forgotten members applies to it.
     fn drop_if_forgotten(&mut self, now: Now, node: &NodeId, on_change: OnChange<'_>) {
         let denial = self.store(Scope::Mesh).denial_of(node);
@@ -380,7 +424,8 @@ impl Node {
         let times = self.times(now);
         let stores = self.replicas.each_mut().map(|replica| &mut replica.store);
         let archive = &mut self.records.archive;
-        forgetting::drop_records(stores, archive, times, node, forgetter, on_change);
+        let all = (node, Incarnation(u64::MAX));
+        forgetting::drop_records(stores, archive, times, all, forgetter, on_change);
 
         self.presences.remove_stopped(node);
         self.note_limits(node);

@@ -61,7 +61,7 @@ impl Node {
         }
         if let Message::Digest(digest) = message {
             if !is_recovering {
-                self.note_agreement(now, scope, via, &digest.root);
+                self.note_root(now, scope, via, digest);
                 self.note_refetched(now, scope, digest.count as usize);
             }
             self.notice_joining(now);

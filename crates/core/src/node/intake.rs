@@ -289,6 +289,7 @@ impl Node {
         if scope == Scope::Mesh {
             self.after_mesh_merge(now, author, changed, sink);
         }
+        self.note_fingerprint(now, scope, author, changed);
         self.apply_erasures(now, scope, changed, sink);
 
         let (gossip, mut context) = self.gossip_context(scope, now, sink);
@@ -317,6 +318,11 @@ impl Node {
             && changed.iter().any(|entry| store.kind_of(*entry) == Some(Kind::FORGOTTEN))
         {
             self.records.sweep.lists_changed();
+            if !self.store(Scope::Mesh).lists_naming(&self.id()).is_empty() {
+                for scope in Scope::ALL {
+                    self.records.writer.scope_mut(scope).search_soon(now.mono);
+                }
+            }
         }
 
         if group_changed && self.may_lead(author) {

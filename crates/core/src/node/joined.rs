@@ -51,19 +51,7 @@ impl Node {
     /// fingerprint that is equal on two nodes if they hold the same ones. O(records of `author`).
     #[must_use]
     pub fn holdings(&self, scope: Scope, author: &NodeId) -> (usize, [u8; 32]) {
-        let store = self.store(scope);
-        let records = store.entries_by(author).into_iter().filter_map(|ix| store.live_record(ix));
-        let (mut count, mut sum) = (0, [0; 32]);
-        for live in records {
-            let slot = live.record.head.slot;
-            count += usize::from(slot.0 >= Slot::FIRST_SPARE.start);
-            if slot.0 >= Slot::FIRST_SPARE.start || slot == Slot::RETIRED {
-                for (sum, byte) in sum.iter_mut().zip(live.id) {
-                    *sum ^= byte;
-                }
-            }
-        }
-        (count, sum)
+        self.store(scope).holdings(author)
     }
 
     /// Sends the root of each scope to `node`, so that the two repair what differs now.

@@ -43,6 +43,7 @@ mod archive;
 mod clock;
 mod denials;
 mod dispatch;
+mod evidence;
 mod gc;
 mod gossip;
 mod intake;
@@ -111,6 +112,7 @@ pub use crate::records::Tuning;
 pub use crate::records::repair::{DroppedRecords, Rollback};
 pub use crate::records::write::Mark;
 pub use crate::records::{RETENTION, SlotUse};
+pub use evidence::EarlyFreeing;
 pub use intake::Checked;
 pub use status::{Standing, Status};
 pub use topology::{PeerDistance, TopologyStatus};
@@ -247,7 +249,8 @@ impl Node {
         node.mailbox.hold_restored(&node.access.policy(access_context!(node)));
 
         node.sweep_erased(now, &mut |_, _, _| ());
-        node.records.archive.drop_expired(node.verified_time(now));
+        node.drop_forgotten_starts(now);
+        node.records.archive.drop_expired(node.verified_time(now).before(node.tuning.archive_time));
         node
     }
 

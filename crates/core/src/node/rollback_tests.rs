@@ -464,6 +464,38 @@ fn the_shares_of_a_counter_are_bounded_and_old_ones_are_folded() {
     assert_eq!((author.counter("counter"), author.shares("counter")), (Some(102), 4));
 }
 
+/// A limit: the records of a fold are merged one by one, and no reader can tell from a sum which
+/// shares it includes, because a rollback may have hidden some from its author.
+#[test]
+fn a_member_that_has_a_part_of_a_fold_is_off_until_it_has_the_rest() {
+    let mut author = Author::new(6, u32::MAX);
+    for _ in 0..33 {
+        author.incr("counter", 1);
+        author.restart();
+    }
+    let before = messages_of(author.store());
+    author.incr("counter", 1);
+
+    let store = author.store();
+    let mut sums = BTreeSet::new();
+    for entry in store.all_entries().filter(|entry| store.live_record(*entry).is_some()) {
+        let part = store.export_alone(entry).unwrap();
+        let part = verify(Job::new(Unverified::read(&part).unwrap(), settings().mesh)).unwrap();
+
+        let mut member = replica();
+        for message in before.iter().chain([&part]) {
+            member.merge(message, &mut Vec::new(), &mut |_, _| ()).unwrap();
+        }
+        sums.extend(member.counter(&key("counter"), author.now.wall));
+
+        for message in messages_of(store) {
+            member.merge(&message, &mut Vec::new(), &mut |_, _| ()).unwrap();
+        }
+        assert_eq!(member.counter(&key("counter"), author.now.wall), Some(34));
+    }
+    assert_eq!(sums, [32, 33, 34].into());
+}
+
 #[test]
 fn counting_after_the_restore_of_an_old_backup_keeps_every_increment() {
     let mut author = Author::new(6, u32::MAX);

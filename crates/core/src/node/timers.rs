@@ -104,7 +104,7 @@ impl Node {
         self.summaries_timeout(now, sink);
         self.version_timeout(now, sink);
 
-        self.records.archive.drop_oldest(now.mono);
+        self.records.archive.drop_oldest(now.mono, self.tuning.archive_time);
         self.sweep_erased(now, &mut |scope, kind, key| sink.changed(scope, kind, key));
 
         for scope in Scope::ALL {

@@ -147,6 +147,7 @@ impl Node {
         let mut clock = self.records.writer.clock.clone();
         let last = clock.last();
         let (writer, ctx) = self.writer_and_context(now, scope);
+        let verified = ctx.verified;
         let drafted = writer.draft(ctx, edit, &mut clock)?;
         drafted.check_stamps(last, ctx.now.wall, lead)?;
         if drafted.needs_version_2(edit) && !self.all_read_version_2() {
@@ -154,7 +155,7 @@ impl Node {
         }
         self.records.writer.clock = clock;
 
-        if drafted.leaves_garbage(|author| self.mesh_context().is_gone(author)) {
+        if drafted.leaves_garbage(|author| self.mesh_context().has_ended(author, verified)) {
             self.records.writer.scope_mut(scope).search_soon(now.mono);
         }
         Ok(drafted)

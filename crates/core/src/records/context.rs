@@ -2,6 +2,7 @@
 
 use super::tuning::Tuning;
 use crate::access::Policy;
+use crate::admission::Pass;
 use crate::config::Settings;
 use crate::crdt::Store;
 use crate::identity::{Incarnation, NodeId, Scope};
@@ -65,12 +66,57 @@ impl<'a> MeshContext<'a> {
         *node != self.me && self.roster.presence(node) == Some(Presence::Gone)
     }
 
+    /// The time from which `node` cannot return: it has left, was retired or denied, or its
+    /// pass has ended before the `verified` time. A lapsed member can still return.
+    pub(crate) fn ended_at(&self, node: &NodeId, verified: WallMs) -> Option<WallMs> {
+        if !self.is_gone(node) {
+            return None;
+        }
+
+        let policy = self.policy();
+        if policy.is_retired(node) {
+            return Some(policy.retired_at(node).unwrap_or(verified));
+        }
+
+        let has_left = policy.member(node).is_none_or(|member| member.left);
+        if has_left || policy.is_denied(node) {
+            return Some(self.last_signed(node));
+        }
+        let pass = policy.pass_of(node)?;
+
+        // A member whose inviter was denied keeps its data if it is invited again. The wait has to
+        // end, because a malicious inviter may have invented any number of them.
+        let grace = self.tuning.retention.as_millis() as u64;
+        let void = policy.void_since(&pass).map(|since| WallMs(since.0.saturating_add(grace)));
+        self.end_of_ephemeral(&pass).or(void).filter(|end| *end <= verified)
+    }
+
+    /// Whether `node` cannot return: see [`MeshContext::ended_at`].
+    pub(crate) fn has_ended(&self, node: &NodeId, verified: WallMs) -> bool {
+        self.ended_at(node, verified).is_some()
+    }
+
+    /// When an ephemeral pass expires. A shorter retention, as in `make explore`, moves that too.
+    pub(crate) fn end_of_ephemeral(&self, pass: &Pass) -> Option<WallMs> {
+        if !pass.is_ephemeral() {
+            return None;
+        }
+        Some(pass.terms().until.before(Pass::LASTS_EPHEMERAL.saturating_sub(self.tuning.retention)))
+    }
+
+    /// The latest stamp in the newest frames of `node`; zero if there are none.
+    pub(crate) fn last_signed(&self, node: &NodeId) -> WallMs {
+        let heads = self.stores.iter().filter_map(|store| store.head(node));
+        heads.map(|head| head.fields.hlc_max.wall()).max().unwrap_or_default()
+    }
+
     /// Whether `node` is a member, online or not.
     pub(crate) fn is_present(&self, node: &NodeId) -> bool {
         self.roster.presence(node).is_some_and(|presence| presence != Presence::Gone)
     }
 
-    /// Whether `node` runs, and this node would have noticed its failure.
+    /// Whether `node` seems to run. That chooses the collector, and is no evidence for freeing: a
+    /// member stays listed if nobody can confirm its failure.
     pub(crate) fn is_online(&self, node: &NodeId) -> bool {
         let Roster { registry, links, .. } = self.roster;
         let Some(peer) = registry.by_id(node) else { return *node == self.me };

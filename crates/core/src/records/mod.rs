@@ -10,19 +10,19 @@
 //! ```text
 //!   write ──> next frame ──> signed ──> store, disk and peers
 //!                 │
-//!                 ├─ a value ──> LIVE ── other nodes hide it ──> RETAINED ── 7 days ──┐
-//!                 │               └───── an own record hides it ──────────────────────┤
-//!                 │                                                                   v
-//!                 ├─ a deletion of a shared key ───> HIDING               HIDDEN: value dropped
-//!                 │                                    │ hides nothing any more       │
-//!                 │                                    v                              │
-//!                 └─ another deletion, or expiry ──> ENDS AT                          │
-//!                                                      │ every member has seen that,  │
-//!                                                      v or no other slot is left     │
-//!                                              the slot is reused <───────────────────┘
+//!                 ├─ a value ──> LIVE ── an own record hides it ──> HIDDEN: value dropped ──┐
+//!                 │               └───── other nodes hide it ──> RETAINED ──┐               │
+//!                 │                                                         │ 7 days,       │
+//!                 ├─ a deletion of a shared key ───> HIDING                 │ value dropped │
+//!                 │                                    │ hides no value     │               │
+//!                 │                                    v                    │               │
+//!                 └─ another deletion, or expiry ──> ENDS AT <──────────────┘               │
+//!                                                      │ that time is settled,              │
+//!                                                      v or no other slot is left           │
+//!                                              the slot is reused <─────────────────────────┘
 //!
-//!   its author is gone ──> hidden or ended ──> erased ──> archived for 7 days ──> dropped
-//!                          nothing is left, and the author is ephemeral ──> forgotten
+//!   its author cannot return ──> hidden or ended ──> erased ──> archived for 7 days ──> dropped
+//!                                nothing is left, and the author is ephemeral ──> forgotten
 //! ```
 //!
 //! A key is *shared* if another node has written it too. An expired value that hides an older one
@@ -31,34 +31,35 @@
 //!
 //! # When a deletion is freed
 //!
-//! A deletion that is freed too early brings back what it hid. These functions decide, for one of
-//! the node's own:
+//! A deletion that is freed too early brings back what it hid. So a record is freed only when no
+//! member that can return may still bring something that it hides (ADR 0161). Every caller gets the
+//! same answers:
 //!
 //! | question | function | file |
 //! |---|---|---|
-//! | Which state does it get? | `SlotState::after_write` | `slots/state.rs` |
-//! | Does it hide a known value? | `OwnRecords::needs`, by `is_needed` | `gc/needed.rs` |
-//! | When is that asked? | `Gc::search` | `gc/search.rs` |
-//! | When does it stop HIDING? | `Slots::release_hiding` | `slots/mod.rs` |
-//! | When does an own hidden value go? | `Gc::drop_hidden_values` | `gc/search.rs` |
-//! | When does that of another author go? | `erasable` | `gc/erasures.rs` |
-//! | Can a member bring an older write? | `Agreements::settled_time` | `gc/settled.rs` |
-//! | Can a peer hold a newer own record? | `Slots::may_lack_records` | `slots/mod.rs` |
-//! | Is its slot reused? | `take_slot`, `take_free_slot` | `write/allocation.rs` |
-//! | Is it still unneeded then? | `first_unneeded` | `write/allocation.rs` |
-//! | And if no other is left? | `free_or_evict_slot`, `move_deletion` | `write/allocation.rs` |
+//! | Can this member return? | `MeshContext::ended_at` | `context.rs` |
+//! | Up to when have all passed on their records? | `Evidence::scan` | `gc/settled.rs` |
+//! | Does this record hide that one? | `hides` | `crdt/needed.rs` |
+//! | Does it hide any stored value? | `hides_a_value` | `gc/needed.rs` |
+//! | Does a newer one hide all that it could? | `supersedes` | `crdt/needed.rs` |
 //!
-//! And for one of an author that is gone:
+//! These are the callers:
 //!
-//! | question | function | file |
+//! | decision | function | file |
 //! |---|---|---|
-//! | Does a present member erase it? | `erasable` | `gc/erasures.rs` |
-//! | Can a member bring an older write? | `Plan::new` | `gc/collector.rs` |
-//! | Does the collector erase it? | `Step::judge`, `hides_a_value` | `gc/verdict.rs` |
-//! | When is the erasure freed? | `forgettable`, `releasable_erasures` | `gc/forgetting.rs` |
+//! | The state of an own slot | `SlotState::after_write`, `Gc::search` | `gc/search.rs` |
+//! | Dropping an own hidden value | `Gc::drop_hidden_values` | `gc/search.rs` |
+//! | Reusing a slot | `take_free_slot`, `first_unneeded` | `write/allocation.rs` |
+//! | Freeing early, on a full node | `free_or_evict_slot` | `write/allocation.rs` |
+//! | Erasing what an own record hides | `erasable` | `gc/erasures.rs` |
+//! | Erasing as the collector | `Step::judge` | `gc/verdict.rs` |
+//! | Freeing an erasure | `forgettable`, `releasable_erasures` | `gc/forgetting.rs` |
 //!
-//! `Node::gc_timeout` in `node/gc.rs` runs the searches and the collector, and `note_agreement`
-//! beside it records what the members have seen. A slot is reused only when a record needs one.
+//! After a restart, no slot is reused while a peer may hold a newer record in it: see
+//! `Slots::may_lack_records`.
+//!
+//! `Node::gc_timeout` in `node/gc.rs` runs the searches and the collector, and `node/evidence.rs`
+//! records what the members have passed on. A slot is reused only when a record needs one.
 //!
 //! # Layers
 //!
@@ -86,6 +87,7 @@ use gc::erasures::Sweep;
 use gc::{Archive, retention};
 pub(crate) use next_frame::Unsigned;
 use repair::Repair;
+pub(crate) use slots::Settled;
 use slots::SlotLimits;
 pub use slots::SlotUse;
 pub(crate) use tuning::DEFAULT_TUNING;

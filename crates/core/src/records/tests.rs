@@ -3,20 +3,21 @@
 use core::time::Duration;
 use std::sync::Arc;
 
+use super::gc::erasures::ToErase;
 use super::gc::{Due, Gc};
-use super::slots::{Pool, SlotState};
+use super::slots::{Pool, Settled, SlotState};
 use super::write::{ScopeWriter, Write};
 use super::{Context, RETENTION, Tuning};
 use crate::config::{Config, Settings};
 use crate::crdt::{Clock, Edit, Key, Op, Store, ValueKind};
 use crate::error::WriteError;
 use crate::frame::{SlotId, Verified};
-use crate::identity::{Incarnation, Keypair, NodeId, PeerIx, Scope, ScopeId, Signer};
+use crate::identity::{Incarnation, Keypair, NodeId, PeerIx, Scope, ScopeId, Seq, Signer};
 use crate::messages::sink::WriteId;
 use crate::messages::{Close, Lane, Message, Persist, Receipt, Sink};
 use crate::rng::Rng;
 use crate::telemetry::Event;
-use crate::time::{Now, Time, WallMs};
+use crate::time::{Hlc, Now, Time, WallMs};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -100,9 +101,9 @@ impl Authors {
     }
 
     /// Writes `op` two seconds later. Returns the slot of the last record that it has become.
-    fn write(&mut self, author: usize, op: Op) -> Result<SlotId, WriteError> {
+    fn write(&mut self, author: usize, op: impl Into<Edit>) -> Result<SlotId, WriteError> {
         self.wait(2 * SECOND);
-        let edit = Edit::from(op);
+        let edit = op.into();
         let write = Write {
             id: WriteId(0),
             scope: Scope::Mesh,
@@ -137,7 +138,8 @@ impl Authors {
 
     /// Pretends that all members agree with `author`.
     fn settle(&mut self, author: usize) {
-        self.writers[author].own.slots.settled = self.now.wall;
+        let settled = Settled { time: self.now.wall, ..Settled::default() };
+        self.writers[author].own.slots.set_settled(settled);
     }
 }
 
@@ -175,7 +177,7 @@ fn a_deletion_keeps_its_slot_until_the_value_that_it_hides_is_dropped() {
     authors.collect_after(SECOND, 0, false);
     assert_eq!(authors.state(0, value), retained);
     authors.collect_after(SECOND, 0, true);
-    assert_eq!(authors.state(0, value), SlotState::Hidden);
+    assert_eq!(authors.state(0, value), SlotState::EndsAt(authors.now.wall));
 
     authors.collect_after(SECOND, 1, true);
     authors.settle(1);
@@ -209,6 +211,45 @@ fn a_full_node_gives_up_the_value_that_it_has_retained_longest() {
         authors.collect_after(2 * SECOND, 0, true);
     }
     assert_eq!(authors.write(0, set("c")), Ok(longest));
+}
+
+#[test]
+fn a_full_node_counts_a_deletion_as_freed_early_only_when_the_spare_slots_are_full() {
+    let mut authors = Authors::new();
+    authors.tuning.slots_per_pool = 1;
+    let spare = Pool::FirstSpare.ids().len();
+
+    for number in 0..spare + 3 {
+        authors.write(0, set(&number.to_string())).unwrap();
+        let freed = authors.writers[0].own.slots.freed_early().count;
+        assert_eq!(freed as usize, number.saturating_sub(spare));
+        authors.write(0, delete(&number.to_string())).unwrap();
+    }
+
+    // The oldest have gone first.
+    let is_kept = |name: &[u8]| !authors.store.live_records(ValueKind::Lww, name).is_empty();
+    assert_eq!([b"0", b"1", b"2"].map(|name| is_kept(name)), [false, false, true]);
+}
+
+#[test]
+fn a_reset_keeps_an_earlier_one_that_subtracts_a_share_which_is_erased_since() {
+    let mut authors = Authors::new();
+    let add = |by| Op::Incr { key: key("counter"), by };
+    let share = authors.write(1, add(1_000)).unwrap();
+    authors.write(0, Edit::Clear(key("counter"))).unwrap();
+
+    let mut to_erase = ToErase::default();
+    to_erase.add(keypair(1).node_id(), share, (Incarnation(1), Seq(0)));
+    authors.wait(SECOND);
+    let hlc = Hlc::at(authors.now.wall);
+    authors.with(0, |writer, ctx| writer.write_erasures(ctx, hlc, to_erase));
+    authors.write(0, add(1)).unwrap();
+    authors.write(0, Edit::Clear(key("counter"))).unwrap();
+
+    // The author of the share may still add to it, without having seen either reset.
+    let records = authors.store.live_records(ValueKind::Counter, b"counter");
+    let lengths = records.iter().filter(|live| live.clears()).map(|live| live.record.payload.len());
+    assert_eq!(lengths.max(), Some(1 + "counter".len() + 32));
 }
 
 #[test]

@@ -169,7 +169,10 @@ impl Store {
                 let is_rewrite = |(_, record): (_, Record<'_>)| {
                     Lineage::of(&record.head).is_some_and(|lineage| lineage.rank.is_some())
                 };
-                let complete = message.tag() == Tag::Frame && state.complete;
+                // So is any record whose successor an erasure has dropped.
+                let complete = message.tag() == Tag::Frame
+                    && state.complete
+                    && self.erasures_of(&fields.author).next().is_none();
                 if nothing_new || (complete && !message.records().any(is_rewrite)) {
                     return Ok(Known::Duplicate);
                 }

@@ -199,6 +199,24 @@ impl Store {
         records.chain(self.find_slot(author, Slot::HEAD)).collect()
     }
 
+    /// The number of application records of `author`, and the XOR of their ids. That includes its
+    /// list of retired members.
+    pub(crate) fn holdings(&self, author: &NodeId) -> (usize, Hash) {
+        let (mut count, mut sum) = (0, Hash::default());
+        for ix in self.entries_by(author) {
+            let Entry { slot, id, .. } = self.entries[ix as usize];
+            let is_of_application = (Slot::FIRST_SPARE.start..Slot::END).contains(&slot.0);
+            count += usize::from(is_of_application);
+
+            if is_of_application || slot == Slot::RETIRED {
+                for (sum, byte) in sum.iter_mut().zip(id) {
+                    *sum ^= byte;
+                }
+            }
+        }
+        (count, sum)
+    }
+
     /// The records, headers and convictions of all authors but `own`, in the order in which
     /// [`Store::export`] needs the fewest messages.
     #[must_use]

@@ -14,12 +14,16 @@ impl Replica {
         let whole = Subject { kind, key: b"k", member: None };
         let planned = plan_clearing(
             whole,
-            Author { id: self.me, start: None },
+            Author::plain(self.me, WallMs(wall)),
             &held,
             &mut self.clock,
             WallMs(wall),
         );
-        planned.map(|(draft, _)| draft).map(|draft| self.store(draft, NO_ID)).is_some()
+        let drafts = Vec::from_iter(planned.into_iter().map(|(draft, _)| draft));
+        for draft in &drafts {
+            self.store(draft.clone(), NO_ID);
+        }
+        !drafts.is_empty()
     }
 
     fn write_for(&mut self, op: &Op, ttl_ms: u64, wall: u64) {
@@ -28,12 +32,12 @@ impl Replica {
         let planned = plan(
             op,
             ttl,
-            Author { id: self.me, start: None },
+            Author::plain(self.me, WallMs(wall)),
             &held,
             &mut self.clock,
             WallMs(wall),
         );
-        let (draft, _) = planned.unwrap().unwrap();
+        let (draft, _) = planned.unwrap().remove(0);
         self.store(draft, NO_ID);
     }
 

@@ -6,6 +6,7 @@
 //! which a backdated erasure cannot shorten, and replicas still agree at once. One replica with a
 //! record is enough, because repair spreads it again.
 
+use core::time::Duration;
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
@@ -19,7 +20,6 @@ use crate::frame::{Hash, Unverified};
 use crate::identity::{NodeId, Scope};
 use crate::messages::Sink;
 use crate::records::context::MeshContext;
-use crate::records::tuning::RETENTION;
 use crate::time::{Time, WallMs};
 use crate::timekeeping::Times;
 
@@ -62,7 +62,7 @@ impl Archive {
         contents.messages.insert(id, (Bytes::copy_from_slice(message), names_file));
         contents.by_age.push_back((now, id));
         contents.size += message.len() + OVERHEAD;
-        self.drop_oldest(now);
+        self.drop_oldest(now, Duration::MAX);
     }
 
     /// Archives a record that is about to be dropped because of a record by `cause`, unless it has
@@ -103,11 +103,11 @@ impl Archive {
         taken
     }
 
-    /// Drops the messages that exceed the capacity, or that this process has held for seven days.
-    pub(crate) fn drop_oldest(&mut self, now: Time) {
+    /// Drops the messages that exceed the capacity, or that this process has held for `retention`.
+    pub(crate) fn drop_oldest(&mut self, now: Time, retention: Duration) {
         let Some(contents) = self.0.as_deref_mut() else { return };
         while let Some((since, id)) = contents.by_age.front()
-            && (contents.size > CAPACITY || now.since(*since) >= RETENTION)
+            && (contents.size > CAPACITY || now.since(*since) >= retention)
         {
             if let Some((message, _)) = contents.messages.remove(id) {
                 contents.size -= message.len() + OVERHEAD;
@@ -116,13 +116,12 @@ impl Archive {
         }
     }
 
-    /// Drops the messages whose date is seven days before the `verified` time.
-    pub(crate) fn drop_expired(&mut self, verified: WallMs) {
+    /// Drops the messages whose date is no later than `limit`.
+    pub(crate) fn drop_expired(&mut self, limit: WallMs) {
         let Some(Contents { messages, by_age, size, dates }) = self.0.as_deref_mut() else {
             return;
         };
 
-        let limit = WallMs(verified.0.saturating_sub(RETENTION.as_millis() as u64));
         messages.retain(|(_, hash), (message, _)| {
             let has_expired = dates.get(hash).is_some_and(|date| *date <= limit);
             if has_expired {

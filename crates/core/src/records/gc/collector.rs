@@ -4,26 +4,22 @@
 //!
 //! Each hourly pass is planned first, and then judges the records in steps (`verdict.rs`).
 
-use core::time::Duration;
+use core::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::BATCH_SIZE;
 use super::archive::Archive;
 use super::erasures::ToErase;
 use super::forgetting::not_yet_adopted;
-use super::settled::Agreements;
 use super::verdict::{Step, Verdict};
 use crate::crdt::store::EntryIx;
 use crate::crdt::store::erasures::Erasure;
 use crate::identity::{NodeId, Scope};
 use crate::records::context::MeshContext;
-use crate::records::slots::is_for_values;
-use crate::time::{Now, WallMs};
+use crate::records::slots::{Settled, is_for_values};
+use crate::time::WallMs;
 use crate::timekeeping::Times;
 
-/// A member that is online at the start and the end of this time has passed on what it had before.
-/// Equal roots show that too, but are rare in a busy or large mesh.
-const SYNCED_AFTER: Duration = Duration::from_secs(3_600);
 /// About how many records one step reads.
 const READS_PER_STEP: usize = 1 << 15;
 /// Judging a record takes about as long as reading so many.
@@ -40,20 +36,6 @@ pub(crate) struct Collector {
     /// Those that this node has yet to look at, and the entries of the current one.
     authors: Vec<NodeId>,
     entries: Vec<EntryIx>,
-    /// When the last pass began, in verified time.
-    last_pass: Option<Now>,
-    members: BTreeMap<NodeId, Seen>,
-    /// The earliest [`Seen::synced`] of all other permanent members.
-    synced: WallMs,
-}
-
-/// What a collector has seen of another permanent member.
-#[derive(Clone, Copy, Default)]
-struct Seen {
-    /// Whether it was online at the last pass.
-    was_online: bool,
-    /// The member has passed on the records that it had at this time.
-    synced: WallMs,
 }
 
 /// The plan of one pass.
@@ -61,10 +43,6 @@ pub(crate) struct Plan {
     former: BTreeSet<NodeId>,
     /// The former members whose collector is this node.
     pub(crate) assigned: Vec<NodeId>,
-    began: Now,
-    members: BTreeMap<NodeId, Seen>,
-    /// Every permanent member has passed on the records that it had at this time.
-    pub(crate) synced: WallMs,
 }
 
 /// What one step has decided.
@@ -86,14 +64,15 @@ impl Verdicts {
     }
 }
 
-/// The authors of `scope` that are gone, and have signed nothing for the retention time.
+/// The authors of `scope` that cannot return, and have signed nothing for the retention time.
 pub(crate) fn former_members(mesh: MeshContext<'_>, scope: Scope, now: Times) -> BTreeSet<NodeId> {
     let then = retention_ago(mesh, now);
     let mut former = BTreeSet::new();
     for author in mesh.store(scope).authors() {
-        let mut heads = mesh.stores.iter().filter_map(|store| store.head(author));
-        let has_signed_since = heads.any(|head| head.fields.hlc_max.wall() >= then);
-        if !has_signed_since && mesh.is_gone(author) && !mesh.policy().is_frozen(author) {
+        if mesh.last_signed(author) < then
+            && mesh.has_ended(author, now.verified)
+            && !mesh.policy().is_frozen(author)
+        {
             former.insert(*author);
         }
     }
@@ -101,47 +80,18 @@ pub(crate) fn former_members(mesh: MeshContext<'_>, scope: Scope, now: Times) ->
 }
 
 fn retention_ago(mesh: MeshContext<'_>, now: Times) -> WallMs {
-    WallMs(now.verified.0.saturating_sub(mesh.tuning.retention.as_millis() as u64))
+    now.verified.before(mesh.tuning.retention)
 }
 
 impl Plan {
-    /// Plans a pass over the `former` members. `collector` has what earlier passes have seen.
-    pub(crate) fn new(
-        mesh: MeshContext<'_>,
-        scope: Scope,
-        now: Times,
-        former: BTreeSet<NodeId>,
-        collector: Option<&Collector>,
-        agreements: &Agreements,
-    ) -> Self {
-        let permanent = permanent_members(mesh, scope);
-        let last_pass = collector.and_then(|collector| collector.last_pass);
+    /// Plans a pass over the `former` members.
+    pub(crate) fn new(mesh: MeshContext<'_>, scope: Scope, former: BTreeSet<NodeId>) -> Self {
+        let mut assigned = assigned_to_me(mesh, &former, &permanent_members(mesh, scope));
 
-        let mut members = BTreeMap::new();
-        for node in permanent.keys().filter(|node| **node != mesh.me) {
-            let known = collector.and_then(|collector| collector.members.get(node));
-            let mut seen = known.copied().unwrap_or_default();
-            let is_online = mesh.is_online(node);
-
-            if let Some(last) = last_pass {
-                let has_stayed =
-                    seen.was_online && is_online && now.mono.since(last.mono) >= SYNCED_AFTER;
-                let has_agreed = agreements.last_with(node).is_some_and(|at| at >= last.mono);
-                if has_stayed || has_agreed {
-                    seen.synced = last.wall;
-                }
-            }
-            seen.was_online = is_online;
-            members.insert(*node, seen);
-        }
-
-        Plan {
-            assigned: assigned_to_me(mesh, &former, &permanent),
-            former,
-            began: Now { mono: now.mono, wall: now.verified },
-            synced: members.values().map(|seen| seen.synced).min().unwrap_or(now.verified),
-            members,
-        }
+        // A record can be erased only after those that it hides, so the pass begins with the
+        // oldest author, which is the last one here.
+        assigned.sort_by_cached_key(|author| Reverse(mesh.last_signed(author)));
+        Plan { former, assigned }
     }
 }
 
@@ -206,10 +156,6 @@ impl Collector {
     /// Begins a pass. If the last one has not ended, that goes on with its own authors.
     pub(crate) fn begin(&mut self, plan: Plan) {
         self.former = plan.former;
-        self.last_pass = Some(plan.began);
-        self.members = plan.members;
-        self.synced = plan.synced;
-
         if !self.has_work() {
             self.authors = plan.assigned;
         }
@@ -222,10 +168,11 @@ impl Collector {
         scope: Scope,
         now: Times,
         archive: &Archive,
+        settled: Settled,
     ) -> Verdicts {
-        let Collector { former, authors, entries, synced, .. } = self;
+        let Collector { former, authors, entries } = self;
         let store = mesh.store(scope);
-        let mut step = Step::new(mesh, scope, archive, former, *synced, retention_ago(mesh, now));
+        let mut step = Step::new(mesh, scope, archive, former, settled, retention_ago(mesh, now));
 
         let mut verdicts = Verdicts::default();
         while step.reads < READS_PER_STEP && verdicts.cost() < BATCH_SIZE - 1 {
@@ -254,7 +201,7 @@ impl Collector {
                 continue;
             }
 
-            match step.judge(entry, &live) {
+            match step.judge(entry, &live, &verdicts.to_erase) {
                 Verdict::Keep => {}
                 Verdict::Erase => verdicts.to_erase.add(live.author, slot, age),
                 Verdict::Replace => verdicts.to_replace.push(entry),

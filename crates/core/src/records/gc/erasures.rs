@@ -1,26 +1,29 @@
-//! Erases the hidden values of authors that are gone, to free their memory. The node whose record
-//! hides such a value writes an erasure, and each replica drops the value for as long as it
+//! Erases the hidden values of authors that cannot return, to free their memory. The node whose
+//! record hides such a value writes an erasure, and each replica drops the value for as long as it
 //! considers the author gone (ADR 0072). It archives the value first, in case the erasure is that
 //! of a liar. The erased values of a live member are only hidden, and it gives them up like others.
 //!
-//! Live members keep hidden values for seven days, and a deletion keeps its slot that long. So a
-//! node that is short of slots erases these too, which frees up to 64 slots for one.
+//! Live members keep hidden values for seven days, and a killed runner can return for as long. A
+//! deletion keeps its slot meanwhile. So a node that is short of slots erases these values too,
+//! which frees up to 64 slots for one.
 
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::archive::Archive;
+use super::needed::hides_a_value;
 use super::search::{contested, drop_value, erased_entries};
 use super::{BATCH_SIZE, Gc, MAX_READS};
 use crate::crdt::store::EntryIx;
 use crate::crdt::store::erasures::Erasure;
-use crate::crdt::view::is_needed;
+use crate::crdt::view::{can_hide, hides, supersedes};
 use crate::crdt::{LiveRecord, Store, ValueKind};
-use crate::frame::{Age, Kind, Slot, SlotId};
+use crate::frame::{Age, Slot, SlotId};
 use crate::identity::{NodeId, Scope};
 use crate::records::context::{Context, MeshContext};
 use crate::records::own::OwnRecords;
-use crate::time::Time;
+use crate::records::slots::SlotState;
+use crate::time::{Time, WallMs};
 use crate::timekeeping::Times;
 
 /// How often a node checks for authors that have gone since their erasures arrived.
@@ -40,61 +43,92 @@ impl ToErase {
     pub(crate) fn is_empty(&self) -> bool {
         self.groups.is_empty()
     }
+
+    fn has(&self, store: &Store, entry: EntryIx) -> bool {
+        let Some((slot, live)) = store.slot_and_record(entry) else { return false };
+        let group = self.groups.get(&(live.author, Erasure::group_of(slot)));
+        group.and_then(|ages| ages.get(&slot)) >= Some(&(live.incarnation, live.seq))
+    }
 }
 
-/// The records of gone authors that own records hide. If slots are scarce, also those of other
-/// members that own deletions hide.
+/// The rule by which any node erases a record that no reader sees.
+pub(super) struct Rule<'a> {
+    pub(super) store: &'a Store,
+    pub(super) me: NodeId,
+    /// The settled time.
+    pub(super) settled: WallMs,
+    /// Values are judged as readers see them at this time.
+    pub(super) time: WallMs,
+}
+
+impl Rule<'_> {
+    /// Whether `record` hides a stored value that stays after `pending` is erased.
+    pub(super) fn hides_a_value(
+        &self,
+        record: &LiveRecord<'_>,
+        pending: &ToErase,
+        reads: &mut usize,
+    ) -> bool {
+        let is_pending = |entry, _: &LiveRecord<'_>| pending.has(self.store, entry);
+        can_hide(record)
+            && hides_a_value((self.store, &self.me), record, self.time, is_pending, reads)
+    }
+
+    /// Whether a member that can return may bring a write that `record` hides.
+    pub(super) fn may_hide_unknown(&self, record: &LiveRecord<'_>) -> bool {
+        can_hide(record) && record.record.head.hlc.wall() >= self.settled
+    }
+}
+
+/// The records that own ones hide, and whose authors cannot return. If slots are scarce, also those
+/// of other members that own deletions hide.
 pub(crate) fn erasable(
     mesh: MeshContext<'_>,
     scope: Scope,
     now: Times,
+    settled: WallMs,
     are_slots_scarce: bool,
 ) -> ToErase {
     // A member of protocol version 2 would show the values of a live author again.
     let erases_early = are_slots_scarce && mesh.version >= 3 && mesh.all_announce(3);
 
     let store = mesh.store(scope);
+    let rule = Rule { store, me: mesh.me, settled, time: now.verified };
+    // The node may run out of slots for erasures, so none of them may depend on another.
+    let no_pending = ToErase::default();
+
     let mut to_erase = ToErase::default();
-    let mut is_gone = BTreeMap::new();
+    let mut has_ended = BTreeMap::new();
     let mut reads = 0;
     for entry in contested(store, &mesh.me, now.mono) {
+        let Some(own) = store.live_record(entry) else { continue };
         if !store.counts(entry) {
             continue;
         }
-        let Some(own) = store.live_record(entry) else { continue };
         let frees_slot = erases_early && !own.shows(now.verified);
-        let hides_all_older = own.clears() || own.record.head.kind == Kind::LWW;
 
-        let (slots, rivals) = rivals(store, &own, &mesh.me);
-        reads += rivals.len();
-        for (&slot, theirs) in slots.iter().zip(&rivals) {
+        for (slot, theirs) in rivals(store, &own, &mesh.me) {
+            reads += 1;
+            if reads > MAX_READS {
+                return to_erase;
+            }
+
             let author = theirs.author;
-            if theirs.record.head.hlc >= own.record.head.hlc || !can_erase(store, &author, slot) {
+            let may_erase = frees_slot
+                || *has_ended
+                    .entry(author)
+                    .or_insert_with(|| mesh.has_ended(&author, now.verified));
+            if !may_erase || !can_erase(store, &author, slot) {
                 continue;
             }
 
-            let may_erase = (frees_slot && author != mesh.me)
-                || *is_gone.entry(author).or_insert_with(|| mesh.is_gone(&author));
-            if !may_erase {
-                continue;
+            let is_unneeded = supersedes(&own, &theirs)
+                || (hides(&own, &theirs, now.verified)
+                    && !rule.may_hide_unknown(&theirs)
+                    && !rule.hides_a_value(&theirs, &no_pending, &mut reads));
+            if is_unneeded {
+                to_erase.add(author, slot, (theirs.incarnation, theirs.seq));
             }
-
-            if !hides_all_older {
-                // Keep that author's deletions of whole values: they may hide writes of others,
-                // including writes that have not arrived yet.
-                if theirs.clears() || reads > MAX_READS {
-                    continue;
-                }
-                reads += rivals.len();
-                if is_needed(theirs, &rivals, now.verified) {
-                    continue;
-                }
-            }
-            to_erase.add(author, slot, (theirs.incarnation, theirs.seq));
-        }
-
-        if reads > MAX_READS {
-            break;
         }
     }
     to_erase
@@ -106,18 +140,28 @@ fn can_erase(store: &Store, author: &NodeId, slot: SlotId) -> bool {
     slot.number().0 >= Slot::FIRST_SPARE.start && store.entries_in(author, slot)[1].is_none()
 }
 
-/// The records that affect the subject of `live`, and their slots. The erasures of other nodes than
-/// `me` are disregarded, because those nodes may be frozen later.
+/// The older records of other authors that affect the subject of `own`, with their slots, oldest
+/// first. The erasures of other nodes than `me` are disregarded, because those may be frozen later.
 fn rivals<'a>(
     store: &'a Store,
-    live: &LiveRecord<'a>,
+    own: &LiveRecord<'a>,
     me: &NodeId,
-) -> (Vec<SlotId>, Vec<LiveRecord<'a>>) {
-    let Some(subject) = live.subject() else { return Default::default() };
-    let stored = store.stored_about(subject);
-    let counting =
-        stored.filter(|entry| store.is_allowed(*entry) && !store.is_erased_by(*entry, me));
-    counting.filter_map(|entry| store.slot_and_record(entry)).unzip()
+) -> Vec<(SlotId, LiveRecord<'a>)> {
+    let Some(subject) = own.subject() else { return Vec::new() };
+
+    let mut rivals = Vec::new();
+    for entry in store.stored_about(subject) {
+        if let Some((slot, live)) = store.slot_and_record(entry)
+            && live.author != *me
+            && live.record.head.hlc < own.record.head.hlc
+            && store.is_allowed(entry)
+            && !store.is_erased_by(entry, me)
+        {
+            rivals.push((slot, live));
+        }
+    }
+    rivals.sort_by_key(|(_, live)| live.record.head.hlc);
+    rivals
 }
 
 /// Archives and drops the records that `erasure` names. Their author has to be gone.
@@ -182,7 +226,7 @@ impl Gc {
             count += 1;
 
             if own.record_in(ctx, slot).is_some_and(|newest| newest.is(&erased)) {
-                drop_value(own, ctx, slot);
+                drop_value(own, ctx, slot, SlotState::Hidden);
             }
         }
     }
@@ -222,6 +266,14 @@ impl Sweep {
         if let Some(swept) = &mut self.0 {
             swept.authors.clear();
             swept.has_applied_lists = false;
+        }
+    }
+
+    /// Notes that erased records of `author` are kept, because it is not gone now. It may be gone
+    /// again before the next sweep.
+    pub(crate) fn note_kept(&mut self, author: &NodeId) {
+        if let Some(swept) = &mut self.0 {
+            swept.authors.remove(author);
         }
     }
 

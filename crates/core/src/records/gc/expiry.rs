@@ -9,9 +9,6 @@ use crate::records::own::OwnRecords;
 use crate::records::slots::{SlotState, end_of};
 use crate::time::WallMs;
 
-/// An expired value is dropped after this time, when it has expired by every member's clock. A node
-/// that keeps writing has reused most slots by then.
-const EXPIRED_FOR_MS: u64 = 15_000;
 /// A shorter expired value stays, because its deletion would take about as much space.
 pub(super) const MIN_DROPPED_BYTES: usize = 200;
 
@@ -29,9 +26,8 @@ pub(crate) fn is_time_confirmed(
 }
 
 impl Gc {
-    /// Queues the slots whose records have ended long enough before the `verified` time.
-    pub(crate) fn queue_expired(&mut self, own: &OwnRecords, verified: WallMs) {
-        let until = WallMs(verified.0.saturating_sub(EXPIRED_FOR_MS));
+    /// Queues the slots whose records have ended no later than `until`.
+    pub(crate) fn queue_expired(&mut self, own: &OwnRecords, until: WallMs) {
         let ended = own.slots.ended_between(self.queued_until, until);
         self.queues().expired.extend(ended);
         self.queued_until = until;

@@ -2,6 +2,10 @@
 //! [list](crate::crdt::store::forgotten), and replicas then drop and refuse their member records,
 //! passes and departures. A list only applies to a member whose pass had expired when it was
 //! written, so it cannot remove one that runs.
+//!
+//! The key of a forgotten member may join again. The list that names it then keeps its stamp, so
+//! that it never applies to the new pass, and the node voids its forgotten starts with its
+//! floor. It may be killed before that, so a restart also drops what the disk has of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,18 +23,9 @@ use crate::timekeeping::Times;
 /// rest waits for the next one.
 const MAX_PER_PASS: usize = 4_096;
 
-/// When an ephemeral pass expires. A shorter retention, as in `make explore`, moves that too.
-fn end_of_ephemeral(mesh: MeshContext<'_>, pass: &Pass) -> Option<WallMs> {
-    if !pass.is_ephemeral() {
-        return None;
-    }
-    let early = Pass::LASTS_EPHEMERAL.saturating_sub(mesh.tuning.retention);
-    Some(WallMs(pass.terms().until.0.saturating_sub(early.as_millis() as u64)))
-}
-
 /// The author of a list that applies to `node`, if it has this `pass`.
 fn forgetter_with_pass(mesh: MeshContext<'_>, node: &NodeId, pass: &Pass) -> Option<NodeId> {
-    let end = end_of_ephemeral(mesh, pass)?;
+    let end = mesh.end_of_ephemeral(pass)?;
     if *node == mesh.me {
         return None;
     }
@@ -66,6 +61,22 @@ pub(crate) fn has_listed(mesh_store: &Store, author: &NodeId, node: &NodeId) -> 
     mesh_store.lists_naming(node).iter().any(|list| list.author == *author)
 }
 
+/// If `node` has joined again after it was forgotten: the author of the list, and an incarnation
+/// between the two memberships. A member is listed only when it has been silent for seven days.
+pub(crate) fn forgotten_starts(
+    mesh: MeshContext<'_>,
+    node: &NodeId,
+) -> Option<(NodeId, Incarnation)> {
+    let store = mesh.store(Scope::Mesh);
+    let mut lists = store.lists_naming(node);
+    lists.retain(|list| !mesh.policy().is_ephemeral(&list.author));
+    let list = lists.into_iter().max_by_key(|list| list.record.head.hlc)?;
+
+    let last = Incarnation::after(None, list.record.head.hlc.wall().before(mesh.tuning.retention));
+    let has_joined_again = store.head(node)?.fields.incarnation > last;
+    has_joined_again.then_some((list.author, last))
+}
+
 /// The nodes that any list names, and of which this replica has records or a denial.
 pub(crate) fn listed_nodes(mesh: MeshContext<'_>) -> BTreeSet<NodeId> {
     let mesh_store = mesh.store(Scope::Mesh);
@@ -74,37 +85,41 @@ pub(crate) fn listed_nodes(mesh: MeshContext<'_>) -> BTreeSet<NodeId> {
     known.filter(|node| !mesh_store.lists_naming(node).is_empty()).collect()
 }
 
-/// Archives and drops all records of `node`, which a list of `forgetter` names.
+/// Archives and drops the records of `node` up to an incarnation. A list of `forgetter` names it.
 pub(crate) fn drop_records(
     stores: [&mut Store; 2],
     archive: &mut Archive,
     now: Times,
-    node: &NodeId,
+    (node, up_to): (&NodeId, Incarnation),
     forgetter: NodeId,
     on_change: &mut dyn FnMut(Scope, ValueKind, &[u8]),
 ) {
     // The member record comes first, because it admits the others if they are restored.
     let mesh_store = &*stores[Scope::Mesh as usize];
-    if let Some(member) = mesh_store.entry_at(node, Slot::MEMBER) {
+    let is_dropped =
+        |store: &Store, entry| store.live_record(entry).is_some_and(|it| it.incarnation <= up_to);
+    if let Some(member) = mesh_store.entry_at(node, Slot::MEMBER)
+        && is_dropped(mesh_store, member)
+    {
         archive.add_entry(now, forgetter, mesh_store, member);
     }
 
     for (scope, store) in Scope::ALL.into_iter().zip(stores) {
         for entry in store.entries_by(node) {
-            if store.kind_of(entry) >= Some(Kind::LWW) {
+            if store.kind_of(entry) >= Some(Kind::LWW) && is_dropped(store, entry) {
                 archive.add_entry(now, forgetter, store, entry);
             }
         }
-        store.drop_up_to(node, Incarnation(u64::MAX), &mut |kind, key| on_change(scope, kind, key));
+        store.drop_up_to(node, up_to, &mut |kind, key| on_change(scope, kind, key));
     }
 }
 
 /// Those of the `former` members that this node may forget, because nothing of them is needed.
-/// Every permanent member has passed on what it had at the time `synced`.
+/// Every permanent member has passed on what it had at the time `settled`.
 pub(crate) fn forgettable(
     mesh: MeshContext<'_>,
     former: &[NodeId],
-    synced: WallMs,
+    settled: WallMs,
 ) -> BTreeSet<NodeId> {
     // A member of an older release would keep them, and have another root.
     let all_read_lists = mesh.version >= 6 && mesh.all_announce(6);
@@ -129,8 +144,9 @@ pub(crate) fn forgettable(
             break;
         }
 
-        let end = mesh.policy().pass_of(node).and_then(|pass| end_of_ephemeral(mesh, &pass));
-        if end.is_some_and(|end| end < synced)
+        let end = mesh.policy().pass_of(node).and_then(|pass| mesh.end_of_ephemeral(&pass));
+        if end.is_some_and(|end| end < settled)
+            && forgetter(mesh, node).is_none()
             && mesh.policy().member(node).is_some_and(|it| !other_regions.contains(&it.region))
             && has_left_nothing(mesh, node)
         {
@@ -198,10 +214,12 @@ pub(crate) struct Release {
     pub(in crate::records) payload: Vec<u8>,
 }
 
-/// The own erasures in `scope` that can be released. `start` is the lineage of new records.
+/// The own erasures in `scope` that can be released. Each has to be `settled`: a member that lacks
+/// it would keep the records if their key joined again. `start` is the lineage of new records.
 pub(crate) fn releasable_erasures(
     mesh: MeshContext<'_>,
     scope: Scope,
+    settled: WallMs,
     start: Option<Incarnation>,
 ) -> Vec<Release> {
     let store = mesh.store(scope);
@@ -210,6 +228,7 @@ pub(crate) fn releasable_erasures(
         if store.kind_of(entry) == Some(Kind::ERASURE)
             && let Some((slot, own)) = store.slot_and_record(entry)
             && let Some(mut erasure) = Erasure::read(&own.record)
+            && own.record.head.hlc.wall() < settled
             && mesh.policy().is_forgotten_member(&erasure.author)
             && releases.len() < MAX_PER_PASS
         {

@@ -1,13 +1,14 @@
 //! Garbage collection. It drops the node's own values that other records hide, and erases the
-//! values of gone authors that its own records hide. After that, the slots of the deletions can be
-//! reused. A value that only other nodes hide is retained for seven days first (ADR 0095).
+//! values of former members that its own records hide. After that, the slots of the deletions can
+//! be reused. A value that only other nodes hide is retained for seven days first (ADR 0095).
 //!
 //! ```text
-//!   own records         needed.rs      whether readers depend on a record
-//!                       search.rs      finds the records that hide or are hidden, and drops values
+//!   the two questions   settled.rs     up to which time all members have passed on their records
+//!                       fingerprint.rs evidence for that without a link
+//!                       needed.rs      whether a record hides a stored value
+//!   own records         search.rs      finds the records that hide or are hidden, and drops values
 //!                       expiry.rs      replaces expired values by deletions
 //!                       shares.rs      folds the shares of a counter
-//!                       settled.rs     up to which time all members have seen them
 //!                       retention.rs   stores since when a value is retained
 //!   records of others   erasures.rs    which ones to erase; applies the erasures of all nodes
 //!                       collector.rs   the pass over former members, with verdict.rs
@@ -25,6 +26,7 @@ mod archive;
 pub(crate) mod collector;
 pub(crate) mod erasures;
 mod expiry;
+pub(crate) mod fingerprint;
 pub(crate) mod forgetting;
 mod needed;
 pub(crate) mod retention;
@@ -47,7 +49,7 @@ use collector::Collector;
 pub(crate) use expiry::is_time_confirmed;
 pub(crate) use needed::is_erased;
 pub(crate) use search::SEARCH_INTERVAL;
-pub(crate) use settled::{Agreements, Settled};
+pub(crate) use settled::Evidence;
 pub(crate) use shares::fold_shares;
 
 /// The maximum number of values dropped in one batch, and the pause between batches, so that
@@ -71,6 +73,8 @@ pub(crate) struct Gc {
     queued_until: WallMs,
     /// Whether all members have agreed since this start. Only kept before protocol version 6.
     have_all_agreed: bool,
+    /// Whether a record other than a fingerprint has changed since the node signed its last one.
+    pub(crate) has_news: bool,
     /// Allocated on first use, because a simulation has many nodes.
     queues: Option<Box<Queues>>,
 }
@@ -166,7 +170,7 @@ impl Gc {
 
     /// Once all members have agreed, what was not rewritten until then gets its turn.
     pub(crate) fn resume_if_settled(&mut self, own: &OwnRecords, now: Time) {
-        if own.slots.settled > WallMs(0) {
+        if own.slots.settled().have_all_agreed {
             self.have_all_agreed = true;
             self.queued_until = WallMs(0);
             self.search_soon(own, now);

@@ -1,11 +1,42 @@
-//! Whether an own record is still needed. A value is needed while readers see it, and a deletion
-//! while it hides a known value. No slot is reused while it has a needed record.
+//! Whether a record is still needed. A value is needed while readers see it, and any record while
+//! it hides a stored value. No slot is reused, and no record erased, while it is needed.
 
-use crate::crdt::LiveRecord;
-use crate::crdt::view::is_needed;
+use crate::crdt::store::EntryIx;
+use crate::crdt::view::{hides, is_needed};
+use crate::crdt::{LiveRecord, Store};
 use crate::frame::SlotId;
+use crate::identity::NodeId;
 use crate::records::context::Context;
 use crate::records::own::OwnRecords;
+use crate::time::WallMs;
+
+/// Whether `record` hides a stored value as readers see it at `time`, and adds the number of
+/// records read to `reads`. A value for which `is_exempt` holds does not count.
+///
+/// The values of frozen authors count, and so do those that other nodes than `me` have erased. A
+/// freeze or an unfreeze may leave `record` as the only one that hides them.
+pub(super) fn hides_a_value(
+    (store, me): (&Store, &NodeId),
+    record: &LiveRecord<'_>,
+    time: WallMs,
+    is_exempt: impl Fn(EntryIx, &LiveRecord<'_>) -> bool,
+    reads: &mut usize,
+) -> bool {
+    let Some(subject) = record.subject() else { return false };
+    for entry in store.stored_about(subject) {
+        *reads += 1;
+        if let Some(value) = store.live_record(entry)
+            && value.shows(time)
+            && !is_exempt(entry, &value)
+            && store.may_count(entry)
+            && !store.is_erased_by(entry, me)
+            && hides(record, &value, time)
+        {
+            return true;
+        }
+    }
+    false
+}
 
 impl OwnRecords {
     /// Whether readers would see something else without this record of the node.
@@ -24,24 +55,14 @@ impl OwnRecords {
         let Some(subject) = own.subject() else { return own.shows(wall) };
         let (_, records) = self.records_about(ctx, &[subject]);
         *reads += records.len();
-        if own.shows(wall) {
-            return is_needed(own, &records, wall);
+        if is_needed(own, &records, wall) {
+            return true;
         }
 
-        // A freeze or an unfreeze may leave a deletion as the only record that hides a value.
-        for entry in ctx.store.stored_about(subject) {
-            *reads += 1;
-            if ctx.store.may_count(entry)
-                && !ctx.store.is_erased_by(entry, &ctx.me)
-                && let Some(other) = ctx.store.live_record(entry)
-                && other.author != ctx.me
-                && other.shows(ctx.verified)
-                && is_needed(own, &[other], ctx.verified)
-            {
-                return true;
-            }
-        }
-        is_needed(own, &records, wall)
+        // A value that is not needed is superseded, or hides nothing. The stored records of this
+        // node may have been replaced in the next frame, and were among `records` otherwise.
+        let is_own = |_, value: &LiveRecord<'_>| value.author == ctx.me;
+        !own.shows(wall) && hides_a_value((ctx.store, &ctx.me), own, ctx.verified, is_own, reads)
     }
 }
 

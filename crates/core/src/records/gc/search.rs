@@ -6,7 +6,7 @@ use core::time::Duration;
 use super::needed::is_erased;
 use super::{BATCH_PAUSE, BATCH_SIZE, Gc, MAX_READS};
 use crate::crdt::store::EntryIx;
-use crate::crdt::view::is_needed;
+use crate::crdt::view::is_visible;
 use crate::crdt::{LiveRecord, Store, ValueKind};
 use crate::frame::{Kind, RecordHead, SlotId};
 use crate::identity::NodeId;
@@ -114,17 +114,18 @@ impl Gc {
                 continue;
             }
 
-            let is_over = match visibility(own, ctx, slot, &record, &mut reads) {
-                Visibility::Obsolete => true,
+            match visibility(own, ctx, slot, &record, &mut reads) {
+                Visibility::Obsolete => drop_value(own, ctx, slot, SlotState::Hidden),
                 Visibility::HiddenByOthers => {
                     let retained_for = own.slots.mark_retained(slot, ctx.now.wall);
                     let is_time_verified = ctx.verified == ctx.now.wall;
-                    retained_for >= ctx.tuning.retention && may_end_retention && is_time_verified
+                    if retained_for >= ctx.tuning.retention && may_end_retention && is_time_verified
+                    {
+                        // At a member that lacks what hides this value, it still hides older ones.
+                        drop_value(own, ctx, slot, SlotState::EndsAt(ctx.now.wall));
+                    }
                 }
-                Visibility::Shown => false,
-            };
-            if is_over {
-                drop_value(own, ctx, slot);
+                Visibility::Shown => {}
             }
         }
     }
@@ -156,20 +157,20 @@ fn visibility(
 ) -> Visibility {
     let (_, mut rivals) = own.records_about(ctx, record.subject().as_slice());
     *reads += rivals.len();
-    if !is_erased(ctx, slot, record) && is_needed(record, &rivals, ctx.now.wall) {
+    if !is_erased(ctx, slot, record) && is_visible(record, &rivals, ctx.now.wall) {
         return Visibility::Shown;
     }
 
     rivals.retain(|rival| rival.author == ctx.me);
-    if ctx.retains && is_needed(record, &rivals, ctx.now.wall) {
+    if ctx.retains && is_visible(record, &rivals, ctx.now.wall) {
         Visibility::HiddenByOthers
     } else {
         Visibility::Obsolete
     }
 }
 
-/// Replaces the record in `slot` with one that has no value.
-pub(super) fn drop_value(own: &mut OwnRecords, ctx: Context<'_>, slot: SlotId) {
+/// Replaces the record in `slot` with one that has no value, and gives the slot this `state`.
+pub(super) fn drop_value(own: &mut OwnRecords, ctx: Context<'_>, slot: SlotId, state: SlotState) {
     let Some(old) = own.record_in(ctx, slot) else { return };
     let blank = RecordHead { kind: Kind::LWW, tombstone: true, ttl_ds: 0, ..old.record.head };
     let (head, payload) = match ctx.start {
@@ -179,5 +180,5 @@ pub(super) fn drop_value(own: &mut OwnRecords, ctx: Context<'_>, slot: SlotId) {
 
     let head = old.rewritten(RecordHead { shared: false, ..head }, ctx.start);
     own.push(slot, &head, "", &payload, None, ctx.now);
-    own.slots.set_state(slot, SlotState::Hidden);
+    own.slots.set_state(slot, state);
 }

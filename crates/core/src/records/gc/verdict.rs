@@ -1,23 +1,24 @@
 //! What the collector does with one record of a former member (ADR 0156).
 //!
 //! A deletion or an expired value may still hide an older write that only an offline member has. So
-//! it stays until every permanent member has been online. The collector replaces a long value by a
-//! deletion of its own, which hides the same.
+//! it stays until it is settled. The collector replaces a long value by a deletion of its own,
+//! which hides the same.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::archive::Archive;
+use super::erasures::{Rule, ToErase};
 use super::expiry::MIN_DROPPED_BYTES;
 use crate::admission::CATALOGUE;
 use crate::crdt::store::EntryIx;
 use crate::crdt::store::erasures::Erasure;
 use crate::crdt::value::Subject;
-use crate::crdt::view::{is_needed, visible};
+use crate::crdt::view::visible;
 use crate::crdt::{LiveRecord, Store, ValueKind};
 use crate::frame::{Age, Kind, SlotId};
 use crate::identity::{NodeId, Scope};
 use crate::records::context::MeshContext;
-use crate::records::slots::{Pool, end_of};
+use crate::records::slots::{Pool, Settled, end_of};
 use crate::time::{Hlc, WallMs};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -37,8 +38,7 @@ pub(super) struct Step<'a> {
     store: &'a Store,
     archive: &'a Archive,
     former: &'a BTreeSet<NodeId>,
-    /// Every permanent member has passed on the records that it had at this time.
-    synced: WallMs,
+    settled: Settled,
     /// Seven days before the verified time. Records are judged as readers saw them then.
     then: WallMs,
     /// The visible records of former members, so that a counter is added up only once.
@@ -53,15 +53,21 @@ impl<'a> Step<'a> {
         scope: Scope,
         archive: &'a Archive,
         former: &'a BTreeSet<NodeId>,
-        synced: WallMs,
+        settled: Settled,
         then: WallMs,
     ) -> Self {
         let store = mesh.store(scope);
-        Step { mesh, store, archive, former, synced, then, visible: BTreeMap::new(), reads: 0 }
+        Step { mesh, store, archive, former, settled, then, visible: BTreeMap::new(), reads: 0 }
     }
 
-    /// Decides about `live`, a record of a former member.
-    pub(super) fn judge(&mut self, entry: EntryIx, live: &LiveRecord<'a>) -> Verdict {
+    /// Decides about `live`, a record of a former member. The records in `pending` are erased
+    /// together with it.
+    pub(super) fn judge(
+        &mut self,
+        entry: EntryIx,
+        live: &LiveRecord<'a>,
+        pending: &ToErase,
+    ) -> Verdict {
         let store = self.store;
         let head = &live.record.head;
         let Some(subject) = live.subject() else {
@@ -82,18 +88,17 @@ impl<'a> Step<'a> {
         if !has_ended && (!live.shows(self.then) || self.is_visible(subject, live)) {
             return Verdict::Keep;
         }
-        if subject.kind.accumulates() && !live.clears() {
-            return Verdict::Erase;
-        }
 
         // The record that hides this one also hides all older ones.
         if subject.kind == ValueKind::Lww && !has_ended {
             return Verdict::Erase;
         }
-        if self.hides_a_value(subject, live) {
+
+        let rule = Rule { store, me: self.mesh.me, settled: self.settled.time, time: self.then };
+        if rule.hides_a_value(live, pending, &mut self.reads) {
             return Verdict::Keep;
         }
-        if head.hlc.wall() < self.synced {
+        if !rule.may_hide_unknown(live) {
             return Verdict::Erase;
         }
 
@@ -148,31 +153,8 @@ impl<'a> Step<'a> {
 
         self.is_long_gone(eraser)
             && self.former.contains(author)
-            && head.hlc_max.wall() < self.synced
+            && head.hlc_max.wall() < self.settled.permanent
             && age < (head.incarnation, head.seq_end())
             && store.entry_in(author, slot).is_none()
-    }
-
-    fn hides_a_value(&mut self, subject: Subject<'_>, live: &LiveRecord<'_>) -> bool {
-        let store = self.store;
-        for entry in store.stored_about(subject) {
-            self.reads += 1;
-            let Some(other) = store.live_record(entry) else { continue };
-            if other.is(live) || !other.shows(self.then) || !store.may_count(entry) {
-                continue;
-            }
-
-            // A deletion of a counter also subtracts from shares that stay visible.
-            let is_hidden = if subject.kind == ValueKind::Counter {
-                is_needed(live, &[other], self.then)
-            } else {
-                let both = visible(subject, &[other, *live], self.then);
-                !both.contains(&(other.record.head.hlc, other.author))
-            };
-            if is_hidden {
-                return true;
-            }
-        }
-        false
     }
 }

@@ -38,6 +38,26 @@ impl SlotUse {
     }
 }
 
+/// Up to which time the other members have passed on their records (`gc/settled.rs`). The default
+/// says that nothing is known.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Settled {
+    /// The settled time: no member that can return may bring an earlier write.
+    pub(crate) time: WallMs,
+    /// The same for the permanent members alone, which get the last writes of those that end.
+    pub(crate) permanent: WallMs,
+    /// Whether each present member has sent an equal root since this start, or has joined since.
+    pub(crate) have_all_agreed: bool,
+}
+
+/// The deletions that a full node has freed before they were settled.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct FreedEarly {
+    pub(crate) count: u64,
+    /// The latest of their stamps.
+    pub(crate) until: WallMs,
+}
+
 /// The slots for applications in one scope.
 #[derive(Default)]
 pub(crate) struct Slots {
@@ -48,16 +68,41 @@ pub(crate) struct Slots {
     /// The slots that are not [`SlotState::Live`], and the same sorted by pool and state.
     states: BTreeMap<SlotId, PackedState>,
     by_state: BTreeSet<(Pool, PackedState, SlotId)>,
-    /// The last time at which all members were in sync with this node. They have seen every record
-    /// that ended before it.
-    pub(super) settled: WallMs,
     /// When the states were last compared with the records of others; `None` until then.
     pub(super) searched: Option<Time>,
+    /// Allocated on first use, because a simulation has many nodes.
+    freeing: Option<Box<Freeing>>,
+}
+
+/// What only a node needs that has ended or hidden records.
+#[derive(Default)]
+struct Freeing {
+    settled: Settled,
+    freed_early: FreedEarly,
     /// The earliest time of a retained slot that is not on disk yet.
     unsaved: Option<WallMs>,
 }
 
 impl Slots {
+    pub(crate) fn settled(&self) -> Settled {
+        self.freeing.as_ref().map(|freeing| freeing.settled).unwrap_or_default()
+    }
+
+    pub(crate) fn set_settled(&mut self, settled: Settled) {
+        self.freeing.get_or_insert_default().settled = settled;
+    }
+
+    pub(crate) fn freed_early(&self) -> FreedEarly {
+        self.freeing.as_ref().map(|freeing| freeing.freed_early).unwrap_or_default()
+    }
+
+    /// Counts a deletion with this `stamp` as freed before it was settled.
+    pub(crate) fn count_freed_early(&mut self, stamp: WallMs) {
+        let freed = &mut self.freeing.get_or_insert_default().freed_early;
+        freed.count += 1;
+        freed.until = freed.until.max(stamp);
+    }
+
     /// Whether any slot has another state than [`SlotState::Live`].
     pub(crate) fn has_non_live_slots(&self) -> bool {
         !self.states.is_empty()
@@ -70,7 +115,7 @@ impl Slots {
     /// Whether members may hold records of this node that its disk lacks. Only their agreement
     /// since this start shows that the disk has not gone back in time.
     pub(crate) fn may_lack_records(&self, ctx: Context<'_>) -> bool {
-        ctx.restart.is_some() && self.settled == WallMs(0)
+        ctx.restart.is_some() && !self.settled().have_all_agreed
     }
 
     /// The next slot of `pool` that this start has not considered yet. Each start begins at a
@@ -167,7 +212,8 @@ impl Slots {
         }
 
         self.set_state(slot, SlotState::Retained { since: now });
-        self.unsaved = Some(self.unsaved.map_or(now, |first| first.min(now)));
+        let unsaved = &mut self.freeing.get_or_insert_default().unsaved;
+        *unsaved = Some(unsaved.map_or(now, |first| first.min(now)));
         Duration::ZERO
     }
 
@@ -184,7 +230,8 @@ impl Slots {
 
     /// The slots that have become retained since the last call.
     pub(crate) fn take_newly_retained(&mut self) -> Vec<SlotId> {
-        let Some(since) = self.unsaved.take() else { return Vec::new() };
+        let unsaved = self.freeing.as_mut().and_then(|freeing| freeing.unsaved.take());
+        let Some(since) = unsaved else { return Vec::new() };
         self.all_in_states(&(SlotState::Retained { since }..=LAST_RETAINED))
     }
 

@@ -2,7 +2,7 @@
 //! deletion or has expired. In order of preference, a new key gets this slot:
 //!
 //! ```text
-//!   1. one whose record has ended, if every member is known to have seen that
+//!   1. one whose record has ended before the settled time
 //!   2. one that was never used
 //!   3. the one whose record ended first; that record moves to a smaller or a spare slot
 //!   4. the one whose value other nodes have hidden for the longest time
@@ -11,7 +11,8 @@
 //!
 //! The next record in a slot replaces the old one, so the old one can never come back. But another
 //! author's write that a deletion hides can. So a deletion keeps its slot while it hides a known
-//! write, and while an offline member may have an unknown one.
+//! write, and while an offline member may have an unknown one. Only if the spare slots are full too
+//! is it freed early, and that is counted.
 //!
 //! The first two choices cannot destroy a record that the node lacks after a rollback of its disk
 //! (ADR 0152). The slots of protocol version 1 are used first, so that a small mesh needs nothing
@@ -21,15 +22,13 @@ use super::ScopeWriter;
 use crate::crdt::LiveRecord;
 use crate::crdt::op::MAX_VALUE;
 use crate::crdt::store::EntryIx;
+use crate::crdt::view::can_hide_others;
 use crate::error::WriteError;
 use crate::frame::{Lineage, RecordHead, SlotId};
 use crate::records::context::Context;
 use crate::records::gc::{SEARCH_INTERVAL, is_erased};
 use crate::records::slots::{Pool, SlotState, SlotUse};
 use crate::time::WallMs;
-
-/// How long the slot of an ended record is left unused, if there are other slots.
-const HOLD_MS: u64 = 1_000;
 
 impl ScopeWriter {
     /// Checks that `agent` may have a further slot for a payload of `len` bytes. Large slots are
@@ -154,7 +153,7 @@ impl ScopeWriter {
 
     /// A slot that was never used, or whose reuse cannot bring back a deleted value.
     pub(crate) fn take_free_slot(&mut self, ctx: Context<'_>, pools: &[Pool]) -> Option<SlotId> {
-        let safe = WallMs(ctx.now.wall.0.saturating_sub(HOLD_MS)).min(self.own.slots.settled);
+        let safe = ctx.now.wall.before(ctx.tuning.reuse_delay).min(self.own.slots.settled().time);
         for pool in Pool::usable(pools, ctx) {
             // Even the slot of a hidden record may hold a newer one at another member.
             if !self.own.slots.may_lack_records(ctx)
@@ -184,11 +183,21 @@ impl ScopeWriter {
         }
 
         let (state, slot) = self.first_unneeded(ctx, pools, ctx.now.wall)?;
-        let is_unseen_by_a_member = state > SlotState::EndsAt(self.own.slots.settled);
-        if is_unseen_by_a_member && pools != Pool::SPARE {
-            self.move_deletion(ctx, slot, pools);
+        let is_settled = state <= SlotState::EndsAt(self.own.slots.settled().time);
+        if !is_settled && (pools == Pool::SPARE || !self.move_deletion(ctx, slot, pools)) {
+            self.note_freed_early(ctx, slot);
         }
         Some(slot)
+    }
+
+    /// Counts the record in `slot` as freed early, if it may hide a write that has not arrived.
+    fn note_freed_early(&mut self, ctx: Context<'_>, slot: SlotId) {
+        let Some(own) = self.own.record_in(ctx, slot) else { return };
+        let stamp = own.record.head.hlc.wall();
+
+        if can_hide_others(&own) && stamp > self.own.slots.settled().time {
+            self.own.slots.count_freed_early(stamp);
+        }
     }
 
     /// Gives up the value that has been retained for the longest time.
@@ -211,26 +220,29 @@ impl ScopeWriter {
     }
 
     /// Moves the ended record in `slot` to a small or spare slot, without its value. So a deletion
-    /// can outlast the reuse of a large slot, or of a small one on a full node. It is lost if it is
-    /// too long for such a slot, or if none can be had; a full spare pool evicts its oldest one.
-    fn move_deletion(&mut self, ctx: Context<'_>, slot: SlotId, from: &[Pool]) {
-        let Some(own) = self.own.record_in(ctx, slot) else { return };
+    /// can outlast the reuse of a large slot, or of a small one on a full node. Returns false if it
+    /// is too long for such a slot, or if none can be had; a full spare pool evicts its oldest one.
+    fn move_deletion(&mut self, ctx: Context<'_>, slot: SlotId, from: &[Pool]) -> bool {
+        let Some(own) = self.own.record_in(ctx, slot) else { return false };
         let moved = if own.clears() {
             Some((own.record.head, own.record.payload.to_vec()))
         } else {
             own.without_value()
         };
-        let Some((head, payload)) = moved else { return };
+        let Some((head, payload)) = moved else { return false };
         if Pool::for_payload(payload.len()).0 != Pool::SMALL {
-            return;
+            return false;
         }
 
         let small =
             if from == Pool::SMALL { None } else { self.free_or_evict_slot(ctx, Pool::SMALL) };
-        if let Some(to) = small.or_else(|| self.free_or_evict_slot(ctx, Pool::SPARE)) {
-            // It hides nothing that is known, or it would have kept its slot.
-            self.push_new(ctx, to, RecordHead { shared: false, ..head }, "", &payload);
-        }
+        let Some(to) = small.or_else(|| self.free_or_evict_slot(ctx, Pool::SPARE)) else {
+            return false;
+        };
+
+        // It hides nothing that is known, or it would have kept its slot.
+        self.push_new(ctx, to, RecordHead { shared: false, ..head }, "", &payload);
+        true
     }
 
     /// Takes the slot whose record ended first, if that was no later than `until` and no reader

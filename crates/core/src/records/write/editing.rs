@@ -70,9 +70,9 @@ impl Drafted {
     }
 
     /// Whether the write may hide values that garbage collection can drop: those of this node, or
-    /// of an author for which `is_gone` holds.
-    pub(crate) fn leaves_garbage(&self, is_gone: impl Fn(&NodeId) -> bool) -> bool {
-        self.clears() || (!self.drafts.is_empty() && self.others.iter().any(is_gone))
+    /// of an author that cannot return.
+    pub(crate) fn leaves_garbage(&self, cannot_return: impl Fn(&NodeId) -> bool) -> bool {
+        self.clears() || (!self.drafts.is_empty() && self.others.iter().any(cannot_return))
     }
 }
 
@@ -135,7 +135,13 @@ impl ScopeWriter {
         edit: &Edit,
         clock: &mut Clock,
     ) -> Result<Drafted, WriteError> {
-        let me = Author { id: ctx.me, start: ctx.start };
+        let me = Author {
+            id: ctx.me,
+            start: ctx.start,
+            verified: ctx.verified,
+            listed: ctx.tuning.listed_authors,
+            may_split: true,
+        };
         let wall = ctx.now.wall;
         let whole =
             ValueKind::ALL.map(|kind| Subject { kind, key: edit.key().as_bytes(), member: None });
@@ -148,10 +154,8 @@ impl ScopeWriter {
 
         let mut planned = Vec::new();
         match edit {
-            Edit::Lasting(op) => planned.extend(plan(op, None, me, &records, clock, wall)?),
-            Edit::Expiring(op, ttl) => {
-                planned.extend(plan(op, Some(*ttl), me, &records, clock, wall)?);
-            }
+            Edit::Lasting(op) => planned = plan(op, None, me, &records, clock, wall)?,
+            Edit::Expiring(op, ttl) => planned = plan(op, Some(*ttl), me, &records, clock, wall)?,
             Edit::Clear(_) => {
                 for subject in whole {
                     planned.extend(plan_clearing(subject, me, &records, clock, wall));
@@ -261,7 +265,8 @@ impl ScopeWriter {
         let key = write.edit.key();
         let expires = drafted.do_shares_expire || matches!(write.edit, Edit::Expiring(..));
         if drafted.has_earlier_shares && (share_slot.is_some() || expires) {
-            let fold = if self.own.slots.may_lack_records(ctx) { Fold::Excess } else { Fold::Old };
+            let old = Fold::Old(ctx.now.wall.before(ctx.tuning.fold_delay));
+            let fold = if self.own.slots.may_lack_records(ctx) { Fold::Excess } else { old };
             fold_shares(&mut self.own, ctx, key.as_bytes(), fold);
         }
         if let Some(slot) = share_slot {

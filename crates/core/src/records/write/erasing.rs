@@ -1,6 +1,8 @@
 //! Writes the records with which garbage collection frees those of other authors: erasures, and
 //! lists of forgotten members. `gc/` decides what they name.
 
+use std::collections::BTreeSet;
+
 use super::ScopeWriter;
 use crate::crdt::LiveRecord;
 use crate::crdt::store::erasures::Erasure;
@@ -20,8 +22,8 @@ const MAX_ERASURES: usize = 512;
 impl ScopeWriter {
     /// Extends this node's erasures, which have to be signed, or writes new ones.
     pub(crate) fn write_erasures(&mut self, ctx: Context<'_>, hlc: Hlc, to_erase: ToErase) {
-        let mut groups = to_erase.groups.into_iter();
-        for ((author, _), ages) in groups.by_ref().take(MAX_ERASURES) {
+        let mut has_written = false;
+        for ((author, _), ages) in to_erase.groups.into_iter().take(MAX_ERASURES) {
             let Some(&first) = ages.keys().next() else { continue };
             let earlier = own_erasure_near(ctx, &author, first);
 
@@ -42,9 +44,11 @@ impl ScopeWriter {
             };
             let head = RecordHead::new(slot.number(), Kind::ERASURE, hlc).with_lineage(lineage);
             self.own.push(slot, &head, "", &erasure.encode(), None, ctx.now);
+            has_written = true;
         }
 
-        if groups.next().is_some() {
+        // Some are left, or hid only what is erased now.
+        if has_written {
             self.search_soon(ctx.now.mono);
         }
     }
@@ -71,25 +75,44 @@ impl ScopeWriter {
     }
 
     /// Adds `nodes` to this node's lists of forgotten members, as far as it has spare slots. This
-    /// has to be the writer of the mesh's scope.
+    /// has to be the writer of the mesh's scope, and all its records have to be signed.
     pub(crate) fn list_as_forgotten(
         &mut self,
         ctx: Context<'_>,
         hlc: Hlc,
-        nodes: impl IntoIterator<Item = NodeId>,
+        nodes: &BTreeSet<NodeId>,
     ) {
-        let (mut open_slot, members) = open_list(ctx).unzip();
-        let mut members = members.unwrap_or_default();
-        members.extend(nodes.into_iter().map(|node| short_id(&node)));
+        let added = BTreeSet::from_iter(nodes.iter().map(short_id));
+        let mut members = Vec::new();
+        let mut open_slot = None;
 
-        for list in members.chunks(MAX_LISTED) {
-            let Some(slot) = open_slot.take().or_else(|| self.take_free_slot(ctx, Pool::SPARE))
-            else {
-                break;
-            };
-            let head = RecordHead::new(slot.number(), Kind::FORGOTTEN, hlc);
-            self.push_new(ctx, slot, head, "", &forgotten::encode(self.own.incarnation(), list));
+        // A later stamp would make a list apply to a member that has joined again.
+        let known = BTreeSet::from_iter(ctx.store.authors().map(short_id));
+        for (slot, list) in own_lists(ctx) {
+            let mut listed = listed_in(&list.record).to_vec();
+            let count = listed.len();
+            listed.retain(|member| !added.contains(member));
+
+            let is_open = listed.len() < MAX_LISTED && listed.iter().all(|it| !known.contains(it));
+            if is_open && open_slot.is_none() {
+                (open_slot, members) = (Some(slot), listed);
+            } else if listed.len() < count {
+                // Replicas read only one of an author's lists for each member.
+                self.write_list(ctx, slot, list.record.head.hlc, &listed);
+            }
         }
+
+        members.extend(added);
+        for list in members.chunks(MAX_LISTED) {
+            let slot = open_slot.take().or_else(|| self.free_or_evict_slot(ctx, Pool::SPARE));
+            let Some(slot) = slot else { break };
+            self.write_list(ctx, slot, hlc, list);
+        }
+    }
+
+    fn write_list(&mut self, ctx: Context<'_>, slot: SlotId, hlc: Hlc, members: &[ShortId]) {
+        let head = RecordHead::new(slot.number(), Kind::FORGOTTEN, hlc);
+        self.push_new(ctx, slot, head, "", &forgotten::encode(self.own.incarnation(), members));
     }
 
     /// Deletes own erasures, which frees their slots.
@@ -118,16 +141,16 @@ fn own_erasure_near<'a>(
     None
 }
 
-/// A list of this node that is not full, and is alone in its slot.
-fn open_list(Context { store, me, .. }: Context<'_>) -> Option<(SlotId, Vec<ShortId>)> {
+/// This node's lists of forgotten members that are alone in their slots.
+fn own_lists(Context { store, me, .. }: Context<'_>) -> Vec<(SlotId, LiveRecord<'_>)> {
+    let mut lists = Vec::new();
     for entry in store.entries_by(&me) {
         if store.kind_of(entry) == Some(Kind::FORGOTTEN)
             && let Some((slot, list)) = store.slot_and_record(entry)
-            && listed_in(&list.record).len() < MAX_LISTED
             && store.entries_in(&me, slot)[1].is_none()
         {
-            return Some((slot, listed_in(&list.record).to_vec()));
+            lists.push((slot, list));
         }
     }
-    None
+    lists
 }

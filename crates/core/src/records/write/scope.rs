@@ -5,25 +5,26 @@ use bytes::Bytes;
 
 use crate::crdt::Store;
 use crate::frame::{RecordHead, Slot};
-use crate::identity::{Incarnation, NodeId, Scope, ScopeId};
-use crate::records::context::Context;
-use crate::records::gc::{Agreements, Gc, SEARCH_INTERVAL, Settled, retention};
+use crate::identity::{Incarnation, NodeId, Scope, ScopeId, Seq};
+use crate::records::context::{Context, MeshContext};
+use crate::records::gc::{Evidence, Gc, SEARCH_INTERVAL, retention};
 use crate::records::next_frame::Unsigned;
 use crate::records::own::OwnRecords;
 use crate::records::slots::{Pool, SlotUse, Slots};
 use crate::time::{Time, WallMs};
+use crate::timekeeping::Times;
 
 /// The node's own records in one scope, and the state of their garbage collection.
 pub(crate) struct ScopeWriter {
     pub(in crate::records) own: OwnRecords,
     pub(crate) gc: Gc,
-    pub(crate) agreements: Agreements,
+    pub(crate) evidence: Evidence,
 }
 
 impl ScopeWriter {
     pub(crate) fn start(scope: ScopeId, incarnation: Incarnation) -> Self {
         let own = OwnRecords::start(scope, incarnation);
-        ScopeWriter { own, gc: Gc::default(), agreements: Agreements::default() }
+        ScopeWriter { own, gc: Gc::default(), evidence: Evidence::default() }
     }
 
     pub(crate) const fn slots(&self) -> &Slots {
@@ -60,6 +61,15 @@ impl ScopeWriter {
         chain.floor = (chain.incarnation, chain.next);
     }
 
+    /// Lets the next frame void the records of all starts up to `last`. Returns whether that is
+    /// new.
+    pub(crate) fn void_starts(&mut self, last: Incarnation) -> bool {
+        let floor = &mut self.own.next.chain.floor;
+        let before = *floor;
+        *floor = before.max((Incarnation(last.0.saturating_add(1)), Seq(0)));
+        *floor > before
+    }
+
     /// How many slots for small, medium and large values are in use.
     pub(crate) fn slots_in_use(&mut self, ctx: Context<'_>) -> [SlotUse; 3] {
         let counted = Pool::SIZE_CLASSES.map(|pools| self.own.slots.in_use(pools, ctx));
@@ -77,19 +87,15 @@ impl ScopeWriter {
         Pool::SIZE_CLASSES.map(|pools| self.own.slots.in_use(pools, ctx))
     }
 
-    /// Whether any decision depends on when peers last had the same records.
-    pub(crate) fn needs_agreements(&self) -> bool {
+    /// Whether any decision depends on the settled time.
+    pub(crate) fn needs_evidence(&self) -> bool {
         self.own.slots.has_non_live_slots() || self.gc.collector().is_some()
     }
 
-    /// Whether the settled time matters, and is due to be computed again.
-    pub(crate) fn is_settled_time_due(&self, now: Time) -> bool {
-        self.own.slots.has_non_live_slots() && self.agreements.is_scan_due(now)
-    }
-
-    pub(crate) const fn set_settled(&mut self, settled: Settled) {
-        self.own.slots.settled = settled.time;
-        self.agreements.note_scan(settled);
+    /// Computes the settled time again.
+    pub(crate) fn update_settled(&mut self, mesh: MeshContext<'_>, scope: Scope, now: Times) {
+        let started = WallMs(self.own.incarnation().started_ms());
+        self.own.slots.set_settled(self.evidence.scan(mesh, scope, now, started));
     }
 
     /// See [`Gc::resume_if_settled`].
@@ -113,8 +119,8 @@ impl ScopeWriter {
     }
 
     /// See [`Gc::queue_expired`].
-    pub(crate) fn queue_expired(&mut self, verified: WallMs) {
-        self.gc.queue_expired(&self.own, verified);
+    pub(crate) fn queue_expired(&mut self, until: WallMs) {
+        self.gc.queue_expired(&self.own, until);
     }
 
     /// Drops the next batches of hidden and of expired values.
