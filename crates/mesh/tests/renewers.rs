@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use knhk_mesh::admission::{Denial, Grant, Membership, NEVER, Pass, Terms};
+use knhk_mesh::admission::{AdmissionError, Denial, Grant, Membership, NEVER, Pass, Terms};
 use knhk_mesh::clock::{WallClock, WallMs};
 use knhk_mesh::transport::quic::faults::Network;
-use knhk_mesh::{Mesh, MeshBuilder, Problem, key_file};
+use knhk_mesh::{JoinError, Mesh, MeshBuilder, Problem, key_file};
 use knhk_mesh_testkit::{START, await_members, eventually, invited, over};
 use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
@@ -256,4 +256,28 @@ async fn an_inviter_whose_clock_goes_back_forgets_no_lapse() {
         site.deny_laptop().await;
         assert!(!site.has_server().await, "{has_laptop}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_ephemeral_member_whose_pass_has_expired_brings_its_records_no_more() {
+    let mut site = Site::new().await;
+    let folder = TempDir::new().unwrap();
+    let builder =
+        |site: &Site| over(&site.net, 9).data_dir(folder.path()).clock(site.clock.clone());
+    let invitation = site.nodes[CLOUD].invite_ephemeral(Grant::default()).await.unwrap();
+    let runner = builder(&site).invitation(invitation).join().await.unwrap();
+    for node in &site.nodes {
+        node.close().await;
+    }
+
+    // It runs all the time, so it has not lapsed by its own record.
+    runner.set("key", "offline").await.unwrap();
+    site.go_to(8).await;
+    runner.close().await;
+    assert!(!runner.has_left());
+
+    site.start(CLOUD).await;
+    let invitation = site.nodes[CLOUD].invite_ephemeral(Grant::default()).await.unwrap();
+    let refused = builder(&site).invitation(invitation).join().await.unwrap_err();
+    assert!(matches!(refused, JoinError::Admission(AdmissionError::Left)), "{refused}");
 }

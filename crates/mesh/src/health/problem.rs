@@ -331,6 +331,20 @@ pub enum Problem {
         /// The names of the first members with the other one.
         others: String,
     },
+    /// All slots were in use, so the node has freed deletions that an offline member may lack.
+    #[error(
+        "{who} has been offline for so long that this node has no slots left to keep its \
+         deletions. It has freed {count} early, and {who} may bring back an older value of those \
+         keys. Start {who}, and then check the keys that it has written. Only if it is gone for \
+         good, run `knhk-mesh retire` for it"
+    )]
+    #[non_exhaustive]
+    DeletionsFreed {
+        /// The permanent member.
+        who: String,
+        /// The number of deletions that the node has freed early since its start.
+        count: u64,
+    },
     /// The last scheduled backup has failed.
     #[error("scheduled backups fail: {why}. {}", capitalised(remedy))]
     #[non_exhaustive]
@@ -599,6 +613,7 @@ impl Problem {
             Problem::Quota(_) => "quota",
             Problem::Ends(credential) => credential.kind.problem(),
             Problem::OtherRoom { .. } => "other_room",
+            Problem::DeletionsFreed { .. } => "deletions_freed",
             Problem::BackupFailed { .. } => "backup_failed",
             Problem::OneCopy { .. } => "one_copy",
             Problem::Unmerged { .. } => "unmerged",
@@ -622,6 +637,7 @@ impl Problem {
             Problem::OtherVersion { who, .. }
             | Problem::PeerClock { who, .. }
             | Problem::RecordsDropped { who, .. }
+            | Problem::DeletionsFreed { who, .. }
             | Problem::PeerNotAdmitted { who, .. } => who,
             Problem::MailStuck { to, .. } | Problem::InboxFull(to) => to,
             Problem::Redelivered { agent, .. } => agent,

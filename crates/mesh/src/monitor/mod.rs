@@ -248,6 +248,7 @@ impl Monitor {
         problems
             .extend(quotas.iter().filter(|quota| quota.is_problem()).cloned().map(Problem::Quota));
         problems.extend(quotas::small_room_mismatch(view, &names));
+        problems.extend(quotas::deletions_freed(view, &names));
         let credentials = credentials::all(view, &names);
         problems.extend(
             credentials

@@ -92,6 +92,14 @@ pub(super) fn small_room_mismatch(view: &NodeView<'_>, names: &Names<'_>) -> Opt
     (!others.is_empty()).then_some(Problem::OtherRoom { is_small, others })
 }
 
+/// The problems that offline members may bring back what this node has deleted; one for each of the
+/// first ten.
+pub(super) fn deletions_freed(view: &NodeView<'_>, names: &Names<'_>) -> Vec<Problem> {
+    let freed = view.node.early_freeing();
+    let offline = freed.offline.iter().take(10).map(|node| name_of(names, node));
+    offline.map(|who| Problem::DeletionsFreed { who, count: freed.count }).collect()
+}
+
 /// All links, if their limit is near. A node with ephemeral members shows the links with those, and
 /// the others lower the limit.
 fn links(view: &NodeView<'_>) -> Option<Quota> {

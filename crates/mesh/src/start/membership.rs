@@ -27,7 +27,7 @@ use super::cancellation::Cancellation;
 use super::ended_pass::{unless_ended, unless_void};
 use super::{JoinError, MeshBuilder};
 use crate::admission::{
-    AdmissionError, Credentials, InvitationRefused, Membership, OPERATOR_FILE, port_of,
+    AdmissionError, Credentials, InvitationRefused, Membership, NotAdmitted, OPERATOR_FILE, port_of,
 };
 use crate::dropped::Dropped;
 use crate::fs::key_file;
@@ -153,8 +153,13 @@ async fn kept_membership(
     };
 
     let now = options.clock.now();
-    if stored.check(&keypair.node_id(), now).is_err() {
-        return Ok(None);
+    match stored.check(&keypair.node_id(), now) {
+        Ok(()) => {}
+        // The others no longer wait for such a member, so its last writes could undo deletions.
+        Err(NotAdmitted::Expired) if stored.pass.is_ephemeral() && options.data_dir.is_some() => {
+            return Err(AdmissionError::Left.into());
+        }
+        Err(_) => return Ok(None),
     }
     if invitation.is_limited() && stored.pass.rights().is_all() {
         return Err(AdmissionError::WiderRights.into());

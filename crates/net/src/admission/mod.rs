@@ -112,7 +112,8 @@ pub enum AdmissionError {
          same data folder, which keeps all data"
     )]
     OwnPass(NotAdmitted),
-    /// The node left the mesh for good, or it is ephemeral and was off for ten minutes.
+    /// The node left the mesh for good, or it is ephemeral and was off for ten minutes, or offline
+    /// until its pass expired.
     #[error(
         "this node left the mesh for good, or was ephemeral. `knhk-mesh join INVITATION` makes the \
          machine a new member, and a new mesh needs another data folder"

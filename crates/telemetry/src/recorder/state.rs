@@ -132,6 +132,7 @@ impl Recorder {
         add(metric::gossip_sessions(), core.sessions.into());
         add(metric::gossip_duplicates(), core.duplicates);
         add(metric::state_merged(), core.merged);
+        add(metric::state_freed_early(), node.early_freeing().count);
         add(metric::queue_overflows(), core.congested.into());
         table
     }
