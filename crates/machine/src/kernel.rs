@@ -121,7 +121,8 @@ impl Kernel {
         self.now + self.machine().map_or(UPTIME, |machine| machine.monotonic_lead)
     }
 
-    /// Moves all wall clocks on, and the monotonic clocks and timers of the machines that are awake.
+    /// Moves all wall clocks on, and the monotonic clocks and timers of the machines that are
+    /// awake.
     pub(crate) fn skip(&mut self, time: Duration) {
         self.skipped += time;
         for machine in &mut self.machines {
