@@ -3,8 +3,8 @@
 //!
 //! Counters need more. An author's share is a running sum, so an increment by an author that has
 //! not seen the deletion would bring its whole share back. The deletion therefore lists the shares
-//! that it has seen (the offsets), and readers subtract them. An author that has seen the deletion
-//! starts a new share, which is told from the old one by its start time. A record holds
+//! that it has seen (the offsets), and readers subtract them. An author whose whole share is
+//! deleted starts a new one, which is told from the old one by its start time. A record holds
 //! 32 offsets, so the deletion of a counter with more authors has several.
 
 use core::cmp::Reverse;

@@ -342,15 +342,16 @@ impl<'k, 'a> KeyRecords<'k, 'a> {
         let cleared = self.cleared();
         let rest = own.and_then(|own| cleared.rest_of(&own, self.wall));
 
-        let mut share = rest.unwrap_or_default();
+        // A deletion names the shares that it subtracts by their start time. So a share of which
+        // anything counts keeps that time and its whole sums: a further deletion may be on its way.
+        let continued = if rest.is_some() { own.and_then(|own| Share::of(&own)) } else { None };
+        let mut share = continued.unwrap_or_default();
         let sum = if by > 0 { &mut share.up } else { &mut share.down };
         *sum = sum.checked_add(by.unsigned_abs()).ok_or(WriteError::Overflow)?;
 
-        // A deletion names the shares that it subtracts by their start time. Sums that do not
-        // continue the stored ones need a new start time, or readers would subtract again.
+        // New sums need a new start time, or readers would subtract from them again.
         let hlc = self.stamp(clock);
-        let continues = rest.is_some() && rest == own.and_then(|own| Share::of(&own));
-        if (cleared.at.is_some() || self.me.start.is_some()) && !continues {
+        if (cleared.at.is_some() || self.me.start.is_some()) && continued.is_none() {
             share.since = hlc;
         }
 

@@ -111,8 +111,22 @@ fn an_increment_beside_a_deletion_does_not_bring_the_old_sum_back() {
     assert_eq!(a.shows(ValueKind::Counter, 3_000), "1");
     a.write(&op(ValueKind::Counter, 2), 3_000, NO_ID).unwrap();
     assert_eq!(a.shows(ValueKind::Counter, 4_000), "3");
-    a.slots.retain(|(author, _), _| *author != b.me);
-    assert_eq!(a.shows(ValueKind::Counter, 4_000), "3", "the deletion is not needed any more");
+}
+
+#[test]
+fn an_increment_between_hearing_of_two_deletions_brings_back_nothing_that_both_have_seen() {
+    let [mut a, mut b] = [1, 2].map(Replica::new);
+    a.write(&op(ValueKind::Counter, 100), 1_000, NO_ID).unwrap();
+    b.merge_all(&a);
+    b.clear(ValueKind::Counter, 2_000);
+    a.write(&op(ValueKind::Counter, 10), 2_001, NO_ID).unwrap();
+    a.merge_all(&b);
+    b.merge_all(&a);
+
+    b.clear(ValueKind::Counter, 3_000);
+    a.write(&op(ValueKind::Counter, 1), 3_001, NO_ID).unwrap();
+    a.merge_all(&b);
+    assert_eq!(a.shows(ValueKind::Counter, 4_000), "1");
 }
 
 #[test]
