@@ -286,7 +286,7 @@ impl Cluster {
 }
 
 /// Checks that `nodes` hold the same records of the mesh.
-pub(crate) async fn check_equal_roots(nodes: Vec<&'static Node>) -> Result<(), String> {
+pub async fn check_equal_roots(nodes: Vec<&'static Node>) -> Result<(), String> {
     let mut roots = Vec::new();
     for node in nodes {
         let root = node.call(|mesh| async move { mesh.digest().await }).await?;

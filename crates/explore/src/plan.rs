@@ -321,7 +321,7 @@ impl Plan {
             60..64 => (Kind::TopicBursts, 2),
             64..68 => (Kind::ClaimBursts, 3),
             68..76 => (Kind::Rights, 2),
-            76..82 => (Kind::Absences, 2),
+            76..84 => (Kind::Absences, 2),
             _ => (Kind::Faults, 1),
         };
         let mut plan = Plan {

@@ -3,10 +3,11 @@
 
 use std::ops::Range;
 
-use knhk_mesh_explore::cluster::Cluster;
+use knhk_mesh_explore::cluster::{Cluster, check_equal_roots};
 use knhk_mesh_explore::network::LineFault;
 use knhk_mesh_explore::node::Node;
 use knhk_mesh_explore::plan::Layout;
+use knhk_mesh_explore::rules::NODES_CONVERGE;
 use tokio::task::JoinSet;
 
 use crate::absences::{PASS, clear, get, let_pass, records, runner, set};
@@ -33,15 +34,17 @@ async fn write(node: &Node, numbers: Range<usize>, deletes: bool) {
     written.await.unwrap();
 }
 
+async fn until_equal(one: &'static Node, other: &'static Node) {
+    NODES_CONVERGE.eventually(|| check_equal_roots(vec![one, other])).await;
+}
+
 /// One day, in which `job` works until it is killed. The deleting node reports no problem.
 async fn run_day(cluster: &'static Cluster, day: usize, keys: usize) {
     let (cloud, job) = (cluster.node(0), runner(cluster, None).await);
     let (first, half) = (day * keys, keys / 2);
+    until_equal(cloud, job).await;
     write(job, first..first + half, false).await;
-    let last = format!("key/{}", first + half - 1).leak();
-    while get(cloud, last).await.is_none() {
-        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
-    }
+    until_equal(cloud, job).await;
     job.kill_for_good();
 
     for pass in 0..PASSES_PER_DAY {

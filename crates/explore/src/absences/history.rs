@@ -23,12 +23,8 @@ pub(super) struct History {
 }
 
 impl History {
-    /// Most runs have few types, so that their writes meet.
     pub(super) fn new() -> History {
-        let mut types = vec![Type::Multi, Type::Counter, Type::Set, Type::Max, Type::Min];
-        types.retain(|_| chance(0.3));
-        types.push(Type::Single);
-
+        let types = [Type::Single, Type::Multi, Type::Counter, Type::Set, Type::Max, Type::Min];
         let keys = types.into_iter().map(|of| Key { of, number: 0 }).collect();
         History { model: Model::default(), known: BTreeMap::new(), keys }
     }

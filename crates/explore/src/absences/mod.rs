@@ -24,7 +24,7 @@ use crate::timeline::note;
 use history::History;
 use model::{Key, Type};
 
-const STEPS: usize = 22;
+const STEPS: usize = 36;
 const MAX_RUNNERS: usize = 3;
 const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -105,16 +105,16 @@ async fn check_not_behind(node: &Node) -> Result<(), String> {
 impl Run {
     async fn take_step(&mut self) {
         match below(20) {
-            0..3 => self.write_anywhere().await,
-            3..7 => self.delete_offline_write().await,
-            7..9 => self.suspend().await,
-            9..11 => self.bring_back().await,
-            11..13 => _ = self.add_runner().await,
-            13 => self.end_runner().await,
-            14 => self.hand_over_offline().await,
-            15 => self.restart().await,
-            16 => self.let_pass(&[6 * MINUTE, 6 * MINUTE]).await,
-            17 => self.sleep_overnight(one_of(&self.online())).await,
+            0..2 => self.write_anywhere().await,
+            2..4 => self.delete_for_many_writers().await,
+            4..11 => self.delete_offline_write().await,
+            11 => self.suspend().await,
+            12..14 => self.bring_back().await,
+            14 => _ = self.add_runner().await,
+            15 => self.end_runner().await,
+            16 => self.write_result_offline().await,
+            17 => self.restart().await,
+            18 => self.sleep_overnight(one_of(&self.online())).await,
             _ => self.let_pass(OVER_A_WEEK).await,
         }
     }
@@ -165,13 +165,7 @@ impl Run {
     /// A node writes a key without a link, and another one deletes or overwrites it later.
     async fn delete_offline_write(&mut self) {
         let runner = if chance(0.4) { self.add_runner().await } else { None };
-        let mut key = self.history.any_key();
-        if chance(0.5) {
-            key = self.history.fresh_key(key.of);
-        }
-        for _ in 0..below(3) {
-            self.change(one_of(&self.online()), key, 0.0).await;
-        }
+        let key = self.key_with_few_writers().await;
 
         let mut groups = self.connected_groups();
         groups.pop();
@@ -182,12 +176,14 @@ impl Run {
         }
         let Some(writer) = any_of(&groups.concat()) else { return };
         self.change(writer, key, 0.0).await;
-
-        if chance(0.6) {
+        if chance(0.5) {
             self.let_pass(&[12 * MINUTE]).await;
         }
-        let deleter = one_of(&self.online());
-        if chance(0.7) {
+
+        // The deletion of a runner is freed by the collector.
+        let passing = if chance(0.25) { self.add_runner().await } else { None };
+        let deleter = passing.unwrap_or_else(|| one_of(&self.online()));
+        if chance(0.8) {
             self.change(deleter, key, 0.0).await;
         }
         self.change(deleter, key, 0.85).await;
@@ -195,14 +191,61 @@ impl Run {
             self.change(writer, key, 0.0).await;
         }
 
-        match below(4) {
-            0 => self.sleep_overnight(deleter).await,
-            1 => {}
-            _ => self.let_pass(&[MINUTE, MINUTE]).await,
+        if let Some(passing) = passing {
+            self.end(passing, chance(0.3)).await;
+            self.let_pass(OVER_A_WEEK).await;
+        } else if writer.is_ephemeral && !writer.is_gone() && chance(0.4) {
+            self.let_pass(&[MINUTE]).await;
+            self.hand_over_offline(writer).await;
+        } else if chance(0.3) {
+            self.sleep_overnight(deleter).await;
+        } else {
+            self.let_pass(&[MINUTE, MINUTE]).await;
         }
-        if chance(0.4) {
+
+        if chance(0.6) {
             self.bring_back().await;
         }
+    }
+
+    /// More members than a record lists write a key at once. One of them writes it again, without
+    /// having seen its deletion.
+    async fn delete_for_many_writers(&mut self) {
+        self.add_runner().await;
+        let key = self.history.fresh_key(one_of(&[Type::Counter, Type::Set, Type::Multi]));
+        let deleter = one_of(&self.online_permanent());
+        let mut writers = self.online();
+        writers.retain(|node| node.number != deleter.number);
+
+        let before = self.offline.len();
+        for &writer in &writers {
+            self.cut_off_nodes(vec![writer]).await;
+            self.change(writer, key, 0.0).await;
+        }
+        for group in self.offline.split_off(before) {
+            group.come_back().await;
+        }
+        self.check().await;
+
+        let Some(late) = any_of(&writers) else { return };
+        self.cut_off_nodes(vec![late]).await;
+        self.change(deleter, key, 1.0).await;
+        self.change(late, key, 0.0).await;
+        if let Some(group) = self.offline.pop() {
+            group.come_back().await;
+        }
+    }
+
+    /// A deletion that hides no known value is the first to be freed.
+    async fn key_with_few_writers(&mut self) -> Key {
+        let mut key = self.history.any_key();
+        if chance(0.7) {
+            key = self.history.fresh_key(key.of);
+        }
+        for _ in 0..one_of(&[0, 0, 0, 1, 2, 4]) {
+            self.change(one_of(&self.online()), key, 0.0).await;
+        }
+        key
     }
 
     async fn sleep_overnight(&mut self, node: &'static Node) {
@@ -246,21 +289,12 @@ impl Run {
         Some(nodes)
     }
 
-    /// Lets offline members sleep, or switches them off.
     async fn suspend(&mut self) {
         if chance(0.6) {
             self.cut_off().await;
         }
-        let Some(group) = self.offline.last_mut() else { return };
-        if !matches!(group.state, State::Running) {
-            return;
-        }
-
-        // An ephemeral member cannot start again.
-        if chance(0.7) || group.nodes.iter().any(|node| node.is_ephemeral) {
-            group.sleep();
-        } else {
-            group.switch_off().await;
+        if let Some(group) = self.offline.last_mut() {
+            group.suspend().await;
         }
     }
 
@@ -322,27 +356,42 @@ impl Run {
         self.offline.retain(|group| !group.nodes.is_empty());
     }
 
-    /// A runner gives its result to members that are offline, and ends.
-    async fn hand_over_offline(&mut self) {
+    /// A runner writes its result without a link, and only offline members get it.
+    async fn write_result_offline(&mut self) {
         let Some(runner) = self.add_runner().await else { return };
-        let Some(mut nodes) = self.cut_off().await else { return };
-        let Some(position) = self.offline.len().checked_sub(1) else { return };
-        if nodes.iter().any(|node| node.is_ephemeral) {
-            return;
-        }
-
-        nodes.push(runner);
-        let numbers = Vec::from_iter(nodes.iter().map(|node| node.number));
-        self.offline[position].cut = self.cluster.lines.impair(&numbers, LineFault::Cut);
-        self.offline[position].nodes = nodes;
+        self.cut_off_nodes(vec![runner]).await;
 
         let key = self.history.fresh_key(Type::Single);
         self.change(runner, key, 0.0).await;
-        self.end(runner, chance(0.3)).await;
-        if chance(0.8) {
-            self.offline[position].switch_off().await;
+        self.hand_over_offline(runner).await;
+    }
+
+    /// Permanent members are cut off together with an offline `runner`, which then ends.
+    async fn hand_over_offline(&mut self, runner: &'static Node) {
+        let is_alone = |group: &Offline| group.has(runner) && group.nodes.len() == 1;
+        if !self.offline.iter().any(is_alone) {
+            return;
         }
-        if chance(0.5) {
+        let Some(mut nodes) = self.cut_off().await else { return };
+        if nodes.iter().all(|node| node.is_ephemeral) {
+            return;
+        }
+
+        // The new cut is in force before the old ones end.
+        nodes.push(runner);
+        let numbers = Vec::from_iter(nodes.iter().map(|node| node.number));
+        let cut = self.cluster.lines.impair(&numbers, LineFault::Cut);
+        self.offline.retain(|group| nodes.iter().all(|node| !group.has(node)));
+        self.offline.push(Offline { nodes, state: State::Running, cut });
+        self.check().await;
+
+        self.end(runner, chance(0.3)).await;
+        if let Some(group) = self.offline.last_mut()
+            && chance(0.7)
+        {
+            group.suspend().await;
+        }
+        if chance(0.7) {
             self.let_pass(OVER_A_WEEK).await;
         }
     }
@@ -383,6 +432,20 @@ impl Run {
 impl Offline {
     fn has(&self, node: &Node) -> bool {
         self.nodes.iter().any(|other| other.number == node.number)
+    }
+
+    /// Lets its nodes sleep, or switches them off.
+    async fn suspend(&mut self) {
+        if !matches!(self.state, State::Running) {
+            return;
+        }
+
+        // An ephemeral member cannot start again.
+        if chance(0.5) || self.nodes.iter().any(|node| node.is_ephemeral) {
+            self.sleep();
+        } else {
+            self.switch_off().await;
+        }
     }
 
     fn sleep(&mut self) {
