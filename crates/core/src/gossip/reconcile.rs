@@ -16,8 +16,9 @@
 //!
 //! A session has at most 8 steps, and each step has to go one level deeper into the digest tree.
 //! Each side sends at most 256 KiB of digests and 2 MiB of records. Whatever is left over is found
-//! by the next session. A step that arrives after its session has ended starts a new one
-//! (ADR 0031). `sessions.rs` has the timeouts, and the limits on the number of sessions.
+//! by a later session, because a truncated answer begins at a random range. A step that arrives
+//! after its session has ended starts a new one (ADR 0031). `sessions.rs` has the timeouts, and the
+//! limits on the number of sessions.
 //!
 //! If all digests of step 0 agree although the roots differ, an attacker chose records whose
 //! digests cancel out. The answer then lists a random part of the records, another one in each
@@ -66,6 +67,8 @@ struct Reply {
     send: Vec<EntryIx>,
     /// The remaining budget for records, in bytes.
     budget_left: usize,
+    /// Whether a range did not fit into the message.
+    is_truncated: bool,
 }
 
 impl Reply {
@@ -78,6 +81,8 @@ impl Reply {
         if self.ranges.len() < Ranges::MAX_RANGES && self.bytes + len <= Ranges::MAX_LEN - 64 {
             self.bytes += len;
             self.ranges.push(Range { prefix, content });
+        } else {
+            self.is_truncated = true;
         }
     }
 }
@@ -181,12 +186,19 @@ impl Gossip {
             self.end_session(context, at);
             return Err(Refused::Session);
         }
-        let sent = self.sessions.running[at].record_bytes;
-        let mut reply = Reply { budget_left: MAX_RECORD_BYTES - sent, ..Reply::default() };
-        let limit = if theirs.step + 1 >= LIST_FROM { u32::MAX } else { MAX_LISTED };
-        for range in &theirs.ranges {
-            answer_range(context, limit, range, &mut reply);
+
+        let budget = MAX_RECORD_BYTES - self.sessions.running[at].record_bytes;
+        let mut reply = answer_ranges(context, theirs, 0, budget);
+
+        // The first differences may be records that one side has dropped for good, and the other
+        // would drop too if a session ever reached the erasure. A backlog shows that sessions
+        // make progress.
+        let has_backlog = theirs.session >= BACKLOG_ID_BITS || self.sessions.backlog.is_some();
+        if reply.is_truncated && !has_backlog {
+            let first = context.rng.below(theirs.ranges.len() as u32) as usize;
+            reply = answer_ranges(context, theirs, first, budget);
         }
+
         let seem_equal = reply.ranges.is_empty() && reply.send.is_empty();
         if theirs.step == 0 && seem_equal && theirs.root != context.store.root().tag() {
             list_random_part(context, &mut reply);
@@ -410,6 +422,25 @@ fn in_bounds(theirs: &Ranges) -> bool {
         RangeContent::Items { .. } => range.prefix.depth() + 1 >= theirs.step,
     };
     theirs.step < MAX_STEPS && theirs.ranges.iter().all(deep_enough)
+}
+
+/// Answers the ranges of a step as far as the reply can hold them, beginning with number `first`.
+fn answer_ranges<S: Sink + ?Sized>(
+    context: &mut Context<'_, S>,
+    theirs: &Ranges,
+    first: usize,
+    budget: usize,
+) -> Reply {
+    let mut reply = Reply { budget_left: budget, ..Reply::default() };
+    let limit = if theirs.step + 1 >= LIST_FROM { u32::MAX } else { MAX_LISTED };
+
+    let (before, from_first) = theirs.ranges.split_at(first);
+    for range in from_first.iter().chain(before) {
+        answer_range(context, limit, range, &mut reply);
+    }
+
+    reply.ranges.sort_by_key(|range| range.prefix.first());
+    reply
 }
 
 /// Answers one range. Parts with at most `limit` items are listed.

@@ -435,6 +435,33 @@ fn many_records_under_one_prefix_do_not_hide_others() {
 }
 
 #[test]
+fn records_that_a_peer_refuses_do_not_hide_those_that_it_sends() {
+    let mut a = costs::side_with(60, 1);
+    let mut b = costs::side_with(30, 1);
+    let key = Keypair::from_secret(&[100; 32]);
+    let mut chain = Chain::start(ScopeId::MESH, Incarnation(1), Default::default());
+    let head = |page: u16| RecordHead::new(Slot(16 * page), Kind(99), Hlc::at(WallMs(1)));
+    let news = Vec::from_iter((1..=20).map(|page| head(page).encode(b"new")));
+    let shared = b.store.len();
+    b.merge(&sign_frame(&mut chain, &news, &b.settings.mesh, &key));
+    let expected = a.store.len() + b.store.len() - shared;
+
+    // B has dropped half of A's authors for good, so it ignores A's records.
+    for _ in 0..100 {
+        if a.store.len() == expected {
+            return;
+        }
+        a.later(MAX_AGE);
+        b.later(MAX_AGE);
+        assert!(a.start());
+        exchange(&mut a, &mut b, |is_from_a, it| {
+            (!is_from_a || matches!(it, Message::Ranges(_))).then_some(it)
+        });
+    }
+    panic!("{} records are missing", expected - a.store.len());
+}
+
+#[test]
 fn the_number_of_sessions_is_limited_and_stalled_ones_end() {
     let script = (0..40).map(|i| (0, 16 + i, true, false)).collect();
     let [mut a, ..] = sides(&script);
