@@ -251,6 +251,9 @@ pub enum WriteError {
         /// The number of slots for large values.
         slots: usize,
     },
+    /// The node is ephemeral, and its pass has expired. No member would ever get the write.
+    #[error("the pass of this ephemeral node has expired: nothing was written")]
+    PassExpired,
 }
 
 /// A kind of action. Its position is its code on the wire.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use knhk_mesh::admission::{AdmissionError, Denial, Grant, Membership, NEVER, Pass, Terms};
 use knhk_mesh::clock::{WallClock, WallMs};
 use knhk_mesh::transport::quic::faults::Network;
-use knhk_mesh::{JoinError, Mesh, MeshBuilder, Problem, key_file};
+use knhk_mesh::{JoinError, Mesh, MeshBuilder, Problem, WriteError, key_file};
 use knhk_mesh_testkit::{START, await_members, eventually, invited, over};
 use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
@@ -273,6 +273,9 @@ async fn an_ephemeral_member_whose_pass_has_expired_brings_its_records_no_more()
     // It runs all the time, so it has not lapsed by its own record.
     runner.set("key", "offline").await.unwrap();
     site.go_to(8).await;
+    assert_eq!(runner.set("key", "later").await.unwrap_err(), WriteError::PassExpired);
+    let problem = runner.health().await.unwrap().problems[0].to_string();
+    assert!(problem.contains("without what it has written offline"), "{problem}");
     runner.close().await;
     assert!(!runner.has_left());
 

@@ -5,6 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use knhk_mesh::admission::Membership;
+use knhk_mesh::clock::WallClock;
 use knhk_mesh::identity::{MeshId, NodeId, Signer as _};
 use knhk_mesh::key_file::{self, KEY_FILE};
 use knhk_mesh::storage::text_file;
@@ -17,8 +18,9 @@ const LEFT_MARKER: &str = "left";
 const LEFT_TEXT: &str = "This node has left its mesh, or was retired.\n";
 /// File with the reason why an ephemeral node stopped without handing over its data.
 const HANDOVER_FAILURE: &str = "not-handed-over";
-pub(crate) const START_AGAIN: &str =
-    "start it again within ten minutes, while another member is here";
+const START_AGAIN: &str = "start it again within ten minutes, while another member is here";
+const JOIN_AGAIN: &str = "its pass has expired, so `knhk-mesh join INVITATION` makes it a new \
+                          member, without those records";
 /// The file with the hashes of agent tokens.
 pub(crate) const AGENT_TOKENS_FILE: &str = "agent-tokens";
 /// Name prefixes of the files that belong to one node key.
@@ -63,8 +65,17 @@ async fn write_or_remove(folder: Option<&Path>, name: &str, text: Option<&str>) 
 /// Fails if the node that has just stopped in `folder` has data that no other member has.
 pub(crate) fn check_handover(folder: &Path) -> Result<(), Failure> {
     match text_file::read(folder.join(HANDOVER_FAILURE)) {
-        Ok(why) => Err(Failure::new(Local::NotHandedOver, &why, START_AGAIN)),
+        Ok(why) => Err(Failure::new(Local::NotHandedOver, &why, handover_remedy(Some(folder)))),
         Err(_) => Ok(()),
+    }
+}
+
+/// What can be done for an ephemeral node that has stopped without handing over its data.
+pub(crate) fn handover_remedy(folder: Option<&Path>) -> &'static str {
+    let membership = folder.and_then(|folder| Membership::read(folder).ok().flatten());
+    match membership {
+        Some(kept) if kept.pass.terms().until <= WallClock::system().now() => JOIN_AGAIN,
+        _ => START_AGAIN,
     }
 }
 

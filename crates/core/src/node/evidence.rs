@@ -8,14 +8,14 @@ use crate::identity::{NodeId, PeerIx, Scope};
 use crate::messages::{Digest, Sink};
 use crate::records::Settled;
 use crate::records::gc::fingerprint;
-use crate::time::{Hlc, Now};
+use crate::time::{Hlc, Now, WallMs};
 
-/// The deletions that a node has freed early since its start, because all its slots were in use.
+/// The deletions that a node has freed early, because all its slots were in use.
 #[doc(hidden)]
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct EarlyFreeing {
-    /// Their number.
+    /// Their number since the start of the node.
     pub count: u64,
     /// The permanent members that have been offline since before one of them, and may bring back an
     /// older value.
@@ -126,13 +126,14 @@ impl Node {
         let mut all = EarlyFreeing::default();
         for scope in Scope::ALL {
             let writer = self.records.writer.scope(scope);
-            let freed = writer.slots().freed_early();
-            if freed.count > 0 {
-                all.count += freed.count;
+            all.count += writer.slots().freed_early().count;
+
+            let until = writer.slots().freed_early_until();
+            if until > WallMs(0) {
                 all.offline.extend(writer.evidence.offline_since(
                     self.mesh_context(),
                     scope,
-                    freed.until,
+                    until,
                 ));
             }
         }

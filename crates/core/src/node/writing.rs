@@ -132,6 +132,18 @@ impl Node {
         Err(WriteError::Partitioned { recovering, reachable, required, retry_after_ms })
     }
 
+    /// An ephemeral member cannot return once its pass has expired, so its writes would be lost.
+    fn check_pass(&self, now: Now) -> Result<(), WriteError> {
+        if !self.presences.is_ephemeral() {
+            return Ok(());
+        }
+
+        match self.policy().pass_of(&self.id()) {
+            Some(pass) if pass.terms().until <= now.wall => Err(WriteError::PassExpired),
+            _ => Ok(()),
+        }
+    }
+
     /// Drafts the records of a write, and checks that the mesh accepts them.
     fn draft_checked(
         &mut self,
@@ -141,6 +153,7 @@ impl Node {
     ) -> Result<Drafted, WriteError> {
         self.may_write()?;
         self.check_clock(now)?;
+        self.check_pass(now)?;
         self.update_settled(now, scope);
 
         let lead = self.membership.clock_lead(now);

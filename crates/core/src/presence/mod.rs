@@ -103,6 +103,10 @@ impl Presences {
         self.own_vote = if is_ephemeral { OwnVote::Never } else { OwnVote::Counts };
     }
 
+    pub(crate) fn is_ephemeral(&self) -> bool {
+        self.own_vote == OwnVote::Never
+    }
+
     /// Whether this node counts for the quorum now.
     pub(crate) const fn own_vote(&self) -> OwnVote {
         if self.own.returning { OwnVote::Awaited } else { self.own_vote }

@@ -225,7 +225,7 @@ impl From<WriteError> for Error {
                 refused(Code::Busy, "nothing was sent: try again later")
             }
             WriteError::Left => refused(Code::Left, "start the node again"),
-            WriteError::Denied => {
+            WriteError::Denied | WriteError::PassExpired => {
                 refused(Code::Denied, "`knhk-mesh status` says why, and how the machine comes back")
             }
             WriteError::Convicted => refused(

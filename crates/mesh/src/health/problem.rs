@@ -13,6 +13,10 @@ use super::obstacle::{Obstacle, ObstacleKind};
 use super::{Credential, Quota};
 use crate::clock::{WallMs, difference, far_off, in_utc};
 
+const EPHEMERAL_JOINS_AGAIN: &str = ". That makes this ephemeral node a new member, without what \
+    it has written offline: first copy the values that you need (`knhk-mesh list`), and write \
+    them again afterwards";
+
 /// Something that is wrong, and what to do about it.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -269,9 +273,9 @@ pub enum Problem {
     #[error(
         "the pass of this node ended on {}, so the others refuse it. Get an invitation from a \
          member (`knhk-mesh invite`), and run `knhk-mesh down` and `knhk-mesh join INVITATION` \
-         with the same data folder, which keeps all data. If it is not {} now, set the clock \
-         instead",
+         with the same data folder{}. If it is not {} now, set the clock instead",
         in_utc(*at),
+        if *is_ephemeral { EPHEMERAL_JOINS_AGAIN } else { ", which keeps all data" },
         in_utc(*shows)
     )]
     #[non_exhaustive]
@@ -280,6 +284,8 @@ pub enum Problem {
         at: WallMs,
         /// What the clock shows.
         shows: WallMs,
+        /// Whether the node is ephemeral, so that it cannot bring its data back.
+        is_ephemeral: bool,
     },
     /// The pass or the certificate of another member has ended.
     #[error(
@@ -333,17 +339,15 @@ pub enum Problem {
     },
     /// All slots were in use, so the node has freed deletions that an offline member may lack.
     #[error(
-        "{who} has been offline for so long that this node has no slots left to keep its \
-         deletions. It has freed {count} early, and {who} may bring back an older value of those \
-         keys. Start {who}, and then check the keys that it has written. Only if it is gone for \
-         good, run `knhk-mesh retire` for it"
+        "this node has no slots left for the deletions that it has made while {who} was offline. \
+         It frees the oldest early, so {who} may bring back older values of those keys. Start \
+         {who}, list its values with `knhk-mesh changes --by {who}`, and delete again those that \
+         have returned. Only if it is gone for good, run `knhk-mesh retire` for it"
     )]
     #[non_exhaustive]
     DeletionsFreed {
         /// The permanent member.
         who: String,
-        /// The number of deletions that the node has freed early since its start.
-        count: u64,
     },
     /// The last scheduled backup has failed.
     #[error("scheduled backups fail: {why}. {}", capitalised(remedy))]

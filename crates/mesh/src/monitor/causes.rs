@@ -83,7 +83,8 @@ fn replace_symptoms(
         })
     };
     let until = trust.pass().map(|pass| pass.terms().until).filter(|at| *at <= view.now.wall);
-    let ended = until.map(|at| Problem::PassEnded { at, shows: view.now.wall });
+    let is_ephemeral = trust.pass().is_some_and(|pass| pass.is_ephemeral());
+    let ended = until.map(|at| Problem::PassEnded { at, shows: view.now.wall, is_ephemeral });
     if let Some(cause) = own_clock.or(ended) {
         problems.retain(|problem| !is_symptom(problem));
         return problems.insert(0, cause);

@@ -97,7 +97,7 @@ pub(super) fn small_room_mismatch(view: &NodeView<'_>, names: &Names<'_>) -> Opt
 pub(super) fn deletions_freed(view: &NodeView<'_>, names: &Names<'_>) -> Vec<Problem> {
     let freed = view.node.early_freeing();
     let offline = freed.offline.iter().take(10).map(|node| name_of(names, node));
-    offline.map(|who| Problem::DeletionsFreed { who, count: freed.count }).collect()
+    offline.map(|who| Problem::DeletionsFreed { who }).collect()
 }
 
 /// All links, if their limit is near. A node with ephemeral members shows the links with those, and

@@ -218,27 +218,34 @@ async fn the_number_of_files_warns_at_four_fifths() {
 #[tokio::test(start_paused = true)]
 async fn a_node_that_frees_deletions_early_names_the_offline_member_until_it_is_retired() {
     let (net, clock) = (Network::in_memory(1), virtual_clock());
-    let ada = node(&net, 0).clock(clock.clone()).small_room(true).found().join().await.unwrap();
+    let folders = [(); 2].map(|()| tempfile::TempDir::new().unwrap());
+    let small = |n: u8| {
+        let folder = folders[usize::from(n)].path();
+        node(&net, n).clock(clock.clone()).small_room(true).data_dir(folder)
+    };
+    let ada = small(0).found().join().await.unwrap();
     let invitation = ada.invite(Grant::default()).await.unwrap();
-    // A node without a folder would leave at its shutdown.
-    let folder = tempfile::TempDir::new().unwrap();
-    let bob = node(&net, 1).clock(clock).small_room(true).data_dir(folder.path());
-    let bob = bob.invitation(invitation).join().await.unwrap();
+    let bob = small(1).invitation(invitation).join().await.unwrap();
     agree(&[ada.clone(), bob.clone()]).await;
     bob.close().await;
     sleep(TTL).await;
 
     // The small slots and the eight spare ones keep a deletion each.
     for n in 0..16_384 + 9 {
-        if n == 16_384 + 8 {
+        if n == 16_384 + 7 {
             assert!(!problem_names(&ada).await.contains(&"deletions_freed"));
         }
         ada.set(format!("key-{n}"), "v").await.unwrap();
         ada.delete(format!("key-{n}")).await.unwrap();
     }
     let text = shows(&ada, "deletions_freed").await;
-    assert!(text.starts_with("bob has been offline") && text.contains("freed 1 early"), "{text}");
+    assert!(text.contains("while bob was offline"), "{text}");
     assert!(ada.health().await.unwrap().can_write);
+
+    // The warning outlasts a restart.
+    ada.close().await;
+    let ada = small(0).found().join().await.unwrap();
+    assert_eq!(shows(&ada, "deletions_freed").await, text);
 
     ada.retire(bob.node_id(), None).await.unwrap();
     eventually(|| async { !problem_names(&ada).await.contains(&"deletions_freed") }).await;

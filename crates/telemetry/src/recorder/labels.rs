@@ -73,6 +73,7 @@ pub(super) fn write(why: &WriteError) -> WriteRefusal {
         WriteError::Left
         | WriteError::Convicted
         | WriteError::Denied
+        | WriteError::PassExpired
         | WriteError::Frozen
         | WriteError::KeyInUse => WriteRefusal::NotAMember,
         _ => WriteRefusal::Invalid,

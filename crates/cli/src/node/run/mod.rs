@@ -466,9 +466,9 @@ impl<'a> Service<'a> {
             _ => None,
         });
         let why = cause.map_or_else(|| why.into(), |cause| format!("{why}. {cause}"));
-        self.log.warn(&why, &[("help", former_member::START_AGAIN.into())]);
-        former_member::set_handover_failure(self.started.node.data_dir.as_deref(), Some(&why))
-            .await;
+        let folder = self.started.node.data_dir.as_deref();
+        self.log.warn(&why, &[("help", former_member::handover_remedy(folder).into())]);
+        former_member::set_handover_failure(folder, Some(&why)).await;
     }
 
     /// Stops the node, which remains a member unless it is ephemeral. Returns false if the time

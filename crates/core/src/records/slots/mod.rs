@@ -96,6 +96,23 @@ impl Slots {
         self.freeing.as_ref().map(|freeing| freeing.freed_early).unwrap_or_default()
     }
 
+    /// A time after which no deletion was freed early; zero if there is no sign that any was. The
+    /// count ends with the process, but a full spare pool is on the disk: deletions move there
+    /// before they are freed.
+    pub(crate) fn freed_early_until(&self) -> WallMs {
+        let counted = self.freed_early().until;
+        let pools = if self.uses_wide_slots() { Pool::SPARE } else { &[Pool::FirstSpare] };
+        if pools.iter().any(|pool| (self.held[*pool as usize] as usize) < pool.ids().len()) {
+            return counted;
+        }
+
+        let firsts = pools.iter().filter_map(|pool| self.ended_by(*pool, WallMs(u64::MAX)).next());
+        match firsts.min() {
+            Some((SlotState::EndsAt(oldest), _)) => counted.max(oldest),
+            _ => counted,
+        }
+    }
+
     /// Counts a deletion with this `stamp` as freed before it was settled.
     pub(crate) fn count_freed_early(&mut self, stamp: WallMs) {
         let freed = &mut self.freeing.get_or_insert_default().freed_early;
