@@ -124,6 +124,35 @@ async fn region_is_off() {
     assert_eq!(get(cluster.node(0), "result").await.as_deref(), Some("passed"));
 }
 
+simulated!(a_key_that_joins_again_does_not_vouch_for_its_former_writes, 2, relayed_before_rejoin);
+async fn relayed_before_rejoin() {
+    let cluster = Cluster::start(Layout::of(3)).await;
+    let [cloud, ada, bob] = [0, 1, 2].map(|number| cluster.node(number));
+    let first = runner(cluster, None).await;
+    cluster.until_converged().await;
+
+    let alone = cluster.lines.impair(&[first.number], LineFault::Cut);
+    set(first, "key", "offline").await;
+    sleep(SECOND).await;
+    set(ada, "key", "online").await;
+    clear(ada, "key").await;
+    let_pass(&[MINUTE, MINUTE]).await;
+
+    // Bob has agreed since the deletion, and only then gets the runner's write.
+    let together = cluster.lines.impair(&[bob.number, first.number], LineFault::Cut);
+    drop(alone);
+    sleep(20 * SECOND).await;
+    first.kill_for_good();
+    let_a_week_pass().await;
+    runner(cluster, Some(first)).await;
+    let_pass(&[PASS, PASS]).await;
+    reuse_slots(ada).await;
+
+    drop(together);
+    cluster.until_converged().await;
+    assert_eq!(get(cloud, "key").await, None);
+}
+
 simulated!(a_runner_that_returns_within_its_pass_undoes_no_deletion, 2, cut_off_runner);
 async fn cut_off_runner() {
     let cluster = Cluster::start(Layout::of(1)).await;

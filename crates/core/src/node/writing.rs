@@ -191,6 +191,9 @@ impl Node {
         let (writer, ctx) = self.writer_and_context(now, scope);
         writer.write(ctx, &write, drafted, &mut clock, sink)?;
         self.records.writer.clock = clock;
+
+        // A first deletion has to know the members as they are now: one may join again later.
+        self.update_settled(now, scope);
         Ok(())
     }
 

@@ -34,6 +34,8 @@ const SCAN_INTERVAL_PER_MEMBER: Duration = Duration::from_micros(100);
 #[derive(Default)]
 pub(crate) struct Evidence {
     by_member: BTreeMap<NodeId, Passed>,
+    /// The ephemeral members as the last scan has found them.
+    admissions: BTreeMap<NodeId, Admission>,
     next_scan: Time,
 }
 
@@ -45,6 +47,16 @@ struct Passed {
     compared: WallMs,
     /// Whether it has sent an equal root. Only that shows that it has no other record of this node.
     has_agreed: bool,
+}
+
+/// The key of an ephemeral member may join again, without its records. The evidence of the new
+/// membership says nothing about what the former one has given to an offline member.
+#[derive(Clone, Copy)]
+struct Admission {
+    admitted: WallMs,
+    passed: WallMs,
+    /// What the former memberships had passed on, while they are waited for.
+    formerly_passed: Option<WallMs>,
 }
 
 impl Evidence {
@@ -80,12 +92,16 @@ impl Evidence {
             passed.time = passed.time.min(now.before(MAX_SIGNING_DELAY));
             passed.compared = passed.compared.min(now);
         }
+        for admission in self.admissions.values_mut() {
+            admission.passed = admission.passed.min(now.before(MAX_SIGNING_DELAY));
+        }
         self.next_scan = Time::ZERO;
     }
 
     /// Keeps only the members for which `is_known` holds.
     pub(crate) fn retain(&mut self, is_known: impl Fn(&NodeId) -> bool) {
         self.by_member.retain(|member, _| is_known(member));
+        self.admissions.retain(|member, _| is_known(member));
     }
 
     pub(crate) fn is_scan_due(&self, now: Time) -> bool {
@@ -108,13 +124,16 @@ impl Evidence {
         let mut has_members = false;
         let mut ended = Vec::new();
         for member in others_in_scope(mesh, scope) {
+            let admitted = admitted_at(mesh, member);
+            let time = self.passed_by(member).max(admitted.unwrap_or_default());
+            if let Some(admitted) = admitted {
+                self.note_admission(*member, admitted, time);
+            }
             if let Some(end) = mesh.ended_at(member, now.verified) {
-                ended.push((member, end));
+                ended.push((end, time));
                 continue;
             }
 
-            let admitted = admitted_at(mesh, member);
-            let time = self.passed_by(member).max(admitted.unwrap_or_default());
             settled.time = settled.time.min(time);
             if admitted.is_none() {
                 settled.permanent = settled.permanent.min(time);
@@ -134,13 +153,31 @@ impl Evidence {
         }
 
         // A former member may have given its last writes to one that has been offline since.
-        for (member, end) in ended {
+        for (end, passed) in ended {
             if end > settled.permanent {
-                let admitted = admitted_at(mesh, member).unwrap_or_default();
-                settled.time = settled.time.min(self.passed_by(member).max(admitted));
+                settled.time = settled.time.min(passed);
+            }
+        }
+
+        // So may a former membership, which ended no later than the key was admitted again.
+        for admission in self.admissions.values_mut() {
+            if admission.admitted <= settled.permanent.before(MAX_INVITER_SKEW) {
+                admission.formerly_passed = None;
+            }
+            if let Some(passed) = admission.formerly_passed {
+                settled.time = settled.time.min(passed);
             }
         }
         settled
+    }
+
+    fn note_admission(&mut self, member: NodeId, admitted: WallMs, passed: WallMs) {
+        let mut formerly_passed = None;
+        if let Some(before) = self.admissions.get(&member) {
+            let has_joined_again = admitted > before.admitted;
+            formerly_passed = before.formerly_passed.or(has_joined_again.then_some(before.passed));
+        }
+        self.admissions.insert(member, Admission { admitted, passed, formerly_passed });
     }
 
     /// The permanent members that may hold a write from before `time` which this node lacks. One
