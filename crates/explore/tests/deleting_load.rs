@@ -39,6 +39,7 @@ async fn until_equal(one: &'static Node, other: &'static Node) {
 }
 
 /// One day, in which `job` works until it is killed. The deleting node reports no problem.
+#[expect(clippy::print_stdout, reason = "the run takes minutes, and shows its progress")]
 async fn run_day(cluster: &'static Cluster, day: usize, keys: usize) {
     let (cloud, job) = (cluster.node(0), runner(cluster, None).await);
     let (first, half) = (day * keys, keys / 2);

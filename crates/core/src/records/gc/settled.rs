@@ -34,8 +34,6 @@ const SCAN_INTERVAL_PER_MEMBER: Duration = Duration::from_micros(100);
 #[derive(Default)]
 pub(crate) struct Evidence {
     by_member: BTreeMap<NodeId, Passed>,
-    /// The ephemeral members as the last scan has found them.
-    admissions: BTreeMap<NodeId, Admission>,
     next_scan: Time,
 }
 
@@ -47,6 +45,8 @@ struct Passed {
     compared: WallMs,
     /// Whether it has sent an equal root. Only that shows that it has no other record of this node.
     has_agreed: bool,
+    /// What the last scan has found, if the member is ephemeral.
+    admission: Option<Admission>,
 }
 
 /// The key of an ephemeral member may join again, without its records. The evidence of the new
@@ -91,9 +91,9 @@ impl Evidence {
         for passed in self.by_member.values_mut() {
             passed.time = passed.time.min(now.before(MAX_SIGNING_DELAY));
             passed.compared = passed.compared.min(now);
-        }
-        for admission in self.admissions.values_mut() {
-            admission.passed = admission.passed.min(now.before(MAX_SIGNING_DELAY));
+            if let Some(admission) = &mut passed.admission {
+                admission.passed = admission.passed.min(now.before(MAX_SIGNING_DELAY));
+            }
         }
         self.next_scan = Time::ZERO;
     }
@@ -101,7 +101,6 @@ impl Evidence {
     /// Keeps only the members for which `is_known` holds.
     pub(crate) fn retain(&mut self, is_known: impl Fn(&NodeId) -> bool) {
         self.by_member.retain(|member, _| is_known(member));
-        self.admissions.retain(|member, _| is_known(member));
     }
 
     pub(crate) fn is_scan_due(&self, now: Time) -> bool {
@@ -160,7 +159,7 @@ impl Evidence {
         }
 
         // So may a former membership, which ended no later than the key was admitted again.
-        for admission in self.admissions.values_mut() {
+        for admission in self.by_member.values_mut().filter_map(|it| it.admission.as_mut()) {
             if admission.admitted <= settled.permanent.before(MAX_INVITER_SKEW) {
                 admission.formerly_passed = None;
             }
@@ -172,12 +171,13 @@ impl Evidence {
     }
 
     fn note_admission(&mut self, member: NodeId, admitted: WallMs, passed: WallMs) {
+        let admission = &mut self.by_member.entry(member).or_default().admission;
         let mut formerly_passed = None;
-        if let Some(before) = self.admissions.get(&member) {
+        if let Some(before) = admission {
             let has_joined_again = admitted > before.admitted;
             formerly_passed = before.formerly_passed.or(has_joined_again.then_some(before.passed));
         }
-        self.admissions.insert(member, Admission { admitted, passed, formerly_passed });
+        *admission = Some(Admission { admitted, passed, formerly_passed });
     }
 
     /// The permanent members that may hold a write from before `time` which this node lacks. One
