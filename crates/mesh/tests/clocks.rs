@@ -63,7 +63,10 @@ async fn a_node_that_starts_with_a_wrong_clock_is_told_and_works_when_it_is_set(
     for error in CLOCK_ERRORS {
         let (net, folder) = (Network::in_memory(1), TempDir::new().unwrap());
         let clock = WallClock::manual(START);
-        let ada = node(&net, 1, &WallClock::manual(START)).found().join().await.unwrap();
+        // Without a disk, ada may give its vote to bob, and then lack a majority as well.
+        let adas_folder = TempDir::new().unwrap();
+        let ada = node(&net, 1, &WallClock::manual(START)).data_dir(adas_folder.path());
+        let ada = started(ada.found().join().await.unwrap()).await;
         joined(node(&net, 2, &clock).data_dir(folder.path()), &ada).await.close().await;
         clock.set(off_by(error));
         let bob =
@@ -143,7 +146,9 @@ async fn mail_outlasts_a_clock_that_is_years_ahead() {
 async fn a_node_whose_pass_has_ended_is_told_and_joins_again_with_its_data() {
     let (net, folder) = (Network::in_memory(1), TempDir::new().unwrap());
     let clock = WallClock::manual(START);
-    let ada = node(&net, 1, &clock).found().join().await.unwrap();
+    let adas_folder = TempDir::new().unwrap();
+    let ada = node(&net, 1, &clock).data_dir(adas_folder.path()).found().join().await.unwrap();
+    let ada = started(ada).await;
     let again = || node(&net, 2, &clock).data_dir(folder.path());
     let bob = joined(again(), &ada).await;
     clock.set(off_by(100 * DAY));

@@ -15,7 +15,7 @@ use super::collector::Received;
 use crate::common::repository;
 
 /// The metrics that may be zero in each export of an exercise.
-const MAY_BE_ZERO: [&str; 20] = [
+const MAY_BE_ZERO: [&str; 21] = [
     "mesh.clock.offset",
     "mesh.disk.failed",
     "mesh.disk.usage",
@@ -30,6 +30,8 @@ const MAY_BE_ZERO: [&str; 20] = [
     "mesh.overload.dropped",
     "mesh.overload.waiting",
     "mesh.peer.byzantine",
+    // That takes more deletions than a node has slots.
+    "mesh.state.freed_early",
     // Nobody calls its server. `expose.rs` checks these.
     "mesh.server.active",
     "mesh.server.calls",
