@@ -194,7 +194,9 @@ impl Gossip {
         // would drop too if a session ever reached the erasure. A backlog shows that sessions
         // make progress.
         let has_backlog = theirs.session >= BACKLOG_ID_BITS || self.sessions.backlog.is_some();
-        if reply.is_truncated && !has_backlog {
+        // The check for a disk that is older than all goodbyes (`refetch.rs`) needs the order.
+        let needs_order = self.is_catching_up() || context.store.forgets_before().is_some();
+        if reply.is_truncated && !has_backlog && !needs_order {
             let first = context.rng.below(theirs.ranges.len() as u32) as usize;
             reply = answer_ranges(context, theirs, first, budget);
         }
