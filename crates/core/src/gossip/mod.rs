@@ -133,6 +133,8 @@ pub struct Gossip {
     /// The [second](active::second_of) in which this node last answered the session of a peer.
     last_answered: u8,
     has_lost_branch: bool,
+    /// The number of truncated answers in sessions without a backlog, since the last equal root.
+    truncated_steps: u8,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -244,6 +246,7 @@ impl Gossip {
             differed: false,
             shaped_by: None,
             catching_up: None,
+            truncated_steps: 0,
             load: ScopeLoad::default(),
             unsent: None,
             recent_frames: None,
@@ -512,6 +515,7 @@ impl Gossip {
         if theirs.root == mine {
             in_scope.unequal = 0;
             self.catching_up = None;
+            self.truncated_steps = 0;
             return;
         }
         if let Some(lacking) = self.changes_since(&theirs.root, grace, now) {

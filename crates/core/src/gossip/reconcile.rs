@@ -16,7 +16,7 @@
 //!
 //! A session has at most 8 steps, and each step has to go one level deeper into the digest tree.
 //! Each side sends at most 256 KiB of digests and 2 MiB of records. Whatever is left over is found
-//! by a later session, because a truncated answer begins at a random range. A step that arrives
+//! by a later session, because truncated answers soon begin at random ranges. A step that arrives
 //! after its session has ended starts a new one (ADR 0031). `sessions.rs` has the timeouts, and the
 //! limits on the number of sessions.
 //!
@@ -53,6 +53,8 @@ pub const MAX_RECORD_BYTES: usize = 2 * 1024 * 1024;
 /// The bits that are set in the session ids of a node with a backlog. The greater id continues if
 /// both sides start a session, and such a node has to keep its own.
 const BACKLOG_ID_BITS: u32 = 0xffff_0000;
+/// After so many truncated answers without an equal root, they begin at a random range.
+const MAX_STEPS_IN_ORDER: u8 = 32;
 /// A range with at most this many items is listed instead of divided.
 const MAX_LISTED: u32 = 32;
 /// From this step on all ranges are listed, because a later list could not be answered. Otherwise
@@ -194,9 +196,10 @@ impl Gossip {
         // would drop too if a session ever reached the erasure. A backlog shows that sessions
         // make progress.
         let has_backlog = theirs.session >= BACKLOG_ID_BITS || self.sessions.backlog.is_some();
-        // The check for a disk that is older than all goodbyes (`refetch.rs`) needs the order.
-        let needs_order = self.is_catching_up() || context.store.forgets_before().is_some();
-        if reply.is_truncated && !has_backlog && !needs_order {
+        if reply.is_truncated && !has_backlog {
+            self.truncated_steps = self.truncated_steps.saturating_add(1);
+        }
+        if reply.is_truncated && !has_backlog && self.truncated_steps > MAX_STEPS_IN_ORDER {
             let first = context.rng.below(theirs.ranges.len() as u32) as usize;
             reply = answer_ranges(context, theirs, first, budget);
         }

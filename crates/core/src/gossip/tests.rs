@@ -447,7 +447,7 @@ fn records_that_a_peer_refuses_do_not_hide_those_that_it_sends() {
     let expected = a.store.len() + b.store.len() - shared;
 
     // B has dropped half of A's authors for good, so it ignores A's records.
-    for _ in 0..100 {
+    for _ in 0..200 {
         if a.store.len() == expected {
             return;
         }
