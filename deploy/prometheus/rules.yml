@@ -62,6 +62,13 @@ groups:
         annotations:
           summary: A node has a problem. Its status says what to do.
 
+      - alert: MeshNodeWarning
+        expr: sum by (mesh_region, mesh_problem_code) (mesh_health_warnings) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: A node has a warning. Its status says what to do.
+
       - alert: MeshMemberFailed
         expr: max by (mesh_region) (mesh_peer_failed) > 0
         for: 5m
@@ -125,7 +132,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Nodes cannot write or claim.
+          summary: Nodes cannot write or claim, or are still copying their data.
 
       - alert: MeshCredentialEnds
         expr: min by (mesh_region) (mesh_health_validity_seconds) < 2 * 86400

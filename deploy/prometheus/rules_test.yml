@@ -82,6 +82,39 @@ tests:
             exp_annotations:
               summary: A node has a problem. Its status says what to do.
 
+  # A node that is still joining answers Prometheus, but is not a member yet.
+  - interval: 1m
+    input_series:
+      - series: up{job="knhk-mesh", instance="a"}
+        values: "1x20"
+      - series: mesh_health_problems{mesh_region="eu", mesh_problem_code="unreached", instance="a"}
+        values: "1x20"
+      - series: mesh_health_problems{mesh_region="us", mesh_problem_code="unreached", instance="b"}
+        values: "1 1 stale"
+    alert_rule_test:
+      - {alertname: MeshNodeProblem, eval_time: 4m}
+      - alertname: MeshNodeProblem
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: warning, mesh_region: eu, mesh_problem_code: unreached}
+            exp_annotations:
+              summary: A node has a problem. Its status says what to do.
+
+  - interval: 1m
+    input_series:
+      - series: mesh_health_warnings{mesh_region="eu", mesh_problem_code="one_copy"}
+        values: "1x20"
+      - series: mesh_health_warnings{mesh_region="eu", mesh_problem_code="filling"}
+        values: "1x8 0x11"
+    alert_rule_test:
+      - {alertname: MeshNodeWarning, eval_time: 9m}
+      - alertname: MeshNodeWarning
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: {severity: warning, mesh_region: eu, mesh_problem_code: one_copy}
+            exp_annotations:
+              summary: A node has a warning. Its status says what to do.
+
   - interval: 1m
     input_series:
       - series: mesh_disk_failed{mesh_region="eu"}
@@ -250,7 +283,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, mesh_region: eu}
             exp_annotations:
-              summary: Nodes cannot write or claim.
+              summary: Nodes cannot write or claim, or are still copying their data.
 
   - interval: 1m
     input_series:
