@@ -413,3 +413,48 @@ tests:
             exp_annotations:
               summary: Nodes are overloaded, and up to 8s behind. Give them more CPU, or write less.
       - {alertname: MeshNodeOverloaded, eval_time: 20m}
+
+  # The query for autoscalers, of docs/FLEETS.md and the chart. The leader is `a`, and then `b`.
+  - interval: 1m
+    input_series:
+      - series: mesh_leader_active{instance="a", mesh_scope="mesh"}
+        values: "1 1 0 1 0 0 0"
+      - series: mesh_leader_active{instance="b", mesh_scope="mesh"}
+        values: "0 0 0 1 1 1 1"
+      - series: mesh_leader_active{instance="c", mesh_scope="region"}
+        values: "1x6"
+      - series: mesh_task_count{instance="a", mesh_task_queue="review", mesh_task_state="ready"}
+        values: "_ 7 0 7 0 0 0"
+      - series: mesh_task_count{instance="a", mesh_task_queue="review", mesh_task_state="held"}
+        values: "_ 2 0 2 0 0 0"
+      - series: mesh_task_count{instance="a", mesh_task_queue="review", mesh_task_state="blocked"}
+        values: "_ 50 0 50 0 0 0"
+      - series: mesh_task_count{instance="b", mesh_task_queue="review", mesh_task_state="ready"}
+        values: "_ _ _ 6 0 stale"
+      - series: mesh_task_count{instance="b", mesh_task_queue="lint", mesh_task_state="ready"}
+        values: "_ _ _ 30x3"
+      - series: mesh_task_count{instance="b", mesh_task_queue="other", mesh_task_state="ready"}
+        values: "_ _ _ _ _ 40 0"
+    promql_expr_test:
+      # The queue does not exist yet.
+      - eval_time: 0m
+        exp_samples: [{value: 0}]
+        expr: &backlog |
+          (
+            sum(max by (mesh_task_queue, mesh_task_state) (
+              mesh_task_count{mesh_task_queue=~"review", mesh_task_state=~"ready|held"})) > 0
+            or clamp_max(sum(mesh_task_count{mesh_task_queue="other", mesh_task_state=~"ready|held"}), 1)
+            or vector(0)
+          ) and on () mesh_leader_active{mesh_scope="mesh"} > 0
+      # Ready and running tasks count, and blocked ones do not.
+      - {expr: *backlog, eval_time: 1m, exp_samples: [{value: 9}]}
+      # The mesh has no leader. The former one exports zeros, and a region has its own.
+      - {expr: *backlog, eval_time: 2m, exp_samples: []}
+      # Prometheus still has the last samples of the former leader.
+      - {expr: *backlog, eval_time: 3m, exp_samples: [{value: 9}]}
+      # The queue is empty.
+      - {expr: *backlog, eval_time: 4m, exp_samples: [{value: 0}]}
+      # The queue may be among those that have no label of their own.
+      - {expr: *backlog, eval_time: 5m, exp_samples: [{value: 1}]}
+      # Those are empty too.
+      - {expr: *backlog, eval_time: 6m, exp_samples: [{value: 0}]}

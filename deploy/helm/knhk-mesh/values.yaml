@@ -85,7 +85,7 @@ ephemeral:
   # For example:
   #   - name: worker
   #     image: registry.example.org/reviewer
-  #     command: [knhk-mesh, work, review, --, ./review-it]
+  #     command: [knhk-mesh, work, review, --drain=30s, --, ./review-it]
   #     resources: {requests: {cpu: 500m, memory: 256Mi}}
   #   - name: linter
   #     image: registry.example.org/linter
@@ -101,6 +101,23 @@ ephemeral:
     metrics:
       - type: Resource
         resource: {name: cpu, target: {type: Utilization, averageUtilization: 70}}
+    # With `queues`, KEDA scales by their ready and running tasks in place of `metrics`, and
+    # `minReplicas` may be 0. KEDA refuses a Deployment that has another autoscaler, so if `metrics`
+    # were in use, run `kubectl delete hpa RELEASE-ephemeral` before the upgrade.
+    backlog:
+      queues: []
+      # The URL of a Prometheus that scrapes the permanent nodes, of all regions for the scope mesh.
+      prometheus: ""
+      # How many tasks the workers of one pod run at a time.
+      tasksPerPod: 1
+      # mesh or region, as for `work --scope`.
+      scope: mesh
+      # Labels that select this mesh if Prometheus has several, such as 'namespace="agents"'.
+      selector: ""
+      # If Prometheus asks for credentials, for example `bearer` and `{name: prometheus}`, which
+      # names a TriggerAuthentication.
+      authModes: ""
+      authenticationRef: {}
   nodeSelector: {}
   tolerations: []
   podAnnotations: {}
@@ -115,7 +132,8 @@ agentCpuRequest: 100m
 # The port on the pod's loopback for agents that have a `token`.
 agentPort: 7700
 
-# The agents stop first, and the node then needs up to 15 s, or 45 s behind a slow line.
+# The agents stop first, and the node then needs up to 15 s, or 45 s behind a slow line. Add the
+# time of a worker's --drain to that.
 terminationGracePeriodSeconds: 60
 
 # These meet the restricted level of the Pod Security Standards.

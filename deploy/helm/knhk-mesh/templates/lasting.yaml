@@ -3,6 +3,7 @@
 {{- fail "lasting.replicas has to be at least 3, so that a lost disk loses no claim or task" }}
 {{- end }}
 # Its name is the seed. A node becomes ready only after it has met the others.
+{{- /* With an empty disk it is unready until it has its data, so the others have to find it before. */}}
 apiVersion: v1
 kind: Service
 metadata:
