@@ -12,11 +12,13 @@ write_files:
       topology: single_region_mesh
       agent_count: 100-1000
       bootstrap:
-        # This name has the addresses of all permanent nodes.
+        # This name has the addresses of all permanent nodes, ready or not.
         seeds: ["mesh.internal.example.org:9000"]
+      # From `fleet invite --ephemeral`. Otherwise each killed machine counts for the quorum for an hour.
       invitation_file: /etc/knhk-mesh/invitation
       # Point the health check of the group at /livez. With /readyz, it would replace every machine
-      # while the permanent nodes have no majority.
+      # while the permanent nodes have no majority. But /livez does not tell that a permanent machine
+      # has its data: replace the next one only when /readyz answers 200 (docs/FLEETS.md).
       probes: 0.0.0.0:9465
   - path: /etc/systemd/system/knhk-mesh.service.d/fleet.conf
     content: |
@@ -33,7 +35,9 @@ write_files:
       [Service]
       User=knhk-mesh
       Environment=KNHK_MESH_DATA_DIR=/var/lib/knhk-mesh
-      ExecStart=/usr/local/bin/knhk-mesh work review -- /usr/local/bin/review-it
+      ExecStart=/usr/local/bin/knhk-mesh work review --drain 60s -- /usr/local/bin/review-it
+      # Longer than --drain. The group has to give a machine that long to shut down.
+      TimeoutStopSec=90
       # SIGTERM goes only to `work`. A command that got it too would fail its attempt.
       KillMode=mixed
       Restart=always
