@@ -209,6 +209,28 @@ def values(space: Namespace) -> None:
     space.await_that("it starts again under fsGroup", lambda: space.ask("alone", "get k"))
 
 
+def replacement(space: Namespace) -> None:
+    """All volumes are replaced as FLEETS.md says, which waits only for readiness."""
+    found(space, ["mesh"])
+    space.helm("mesh", {"lasting": PERMANENT}, "--wait")
+    space.await_that("the mesh has three voters", lambda: has_groups(space, [3]))
+    node = "kubectl exec -i mesh-0 -- knhk-mesh"
+    space.shell(f"seq 500 | {node} task add jobs --lines\nhead -c 2000000 /dev/urandom >file")
+    space.shell(f"for i in $(seq 10); do (echo $i; cat file) | {node} file put f$i -; done")
+
+    def volumes() -> set[str]:
+        return set(space.shell("kubectl get pvc -o jsonpath={..volumeName}").split())
+
+    before = volumes()
+    space.follow("all_ready")
+    space.check("each node has a new volume", len(volumes() - before) == 3, volumes())
+    tasks = space.ask("mesh-0", "task list jobs") or []
+    space.check("all tasks are left", len(tasks) == 500, len(tasks))
+    read = f"for i in $(seq 10); do {node} file get f$i - | cmp - <(echo $i; cat file); done"
+    ended = space.attempt(read)
+    space.check("all files are left", ended.returncode == 0, ended.stderr)
+
+
 def _regions(space: Namespace, file: str, releases: dict[str, Object]) -> None:
     found(space, list(releases))
     # Nobody ever answers at the last seed.
@@ -244,4 +266,4 @@ def hierarchical(space: Namespace) -> None:
     _regions(space, "hierarchical.yaml", releases)
 
 
-CASES = {case.__name__: case for case in (upgrade, values, multi_region, hierarchical)}
+CASES = {case.__name__: case for case in (upgrade, values, replacement, multi_region, hierarchical)}
