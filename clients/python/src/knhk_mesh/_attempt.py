@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 
 from pydantic_core import to_json
 
-from . import _exchange, _faults, _payloads, _trace, _values
+from . import _exchange, _faults, _otel, _payloads, _trace, _values
 from ._calls import Call, is_in_async_code
 from ._claim import FINAL, Claim
 from ._client import (
@@ -107,19 +107,22 @@ def set_current(attempt: Callable[[], "Attempt"], traceparent: str | None) -> No
 
 
 class Running:
-    """Makes `attempt` the current task, for a block that may end in another context."""
+    """Sets the current task and its trace, for a block that may end in another context."""
 
-    def __init__(self, attempt: "Attempt | None") -> None:
-        self._attempt = attempt
+    def __init__(self, attempt: "Attempt | None", traceparent: str | None) -> None:
+        self._attempt, self._traceparent = attempt, traceparent
+        self._parent = _otel.Parent()
 
     def __enter__(self) -> None:
         self._outer, self._outer_trace = _current.get(), _trace.of_task.get()
         _current.set(self._attempt)
-        _trace.of_task.set(self._attempt.traceparent if self._attempt else None)
+        _trace.of_task.set(self._traceparent)
+        self._parent.set(self._traceparent)
 
     def __exit__(self, *_: object) -> None:
         _current.set(self._outer)
         _trace.of_task.set(self._outer_trace)
+        self._parent.clear()
 
 
 class Attempt(Claim):
@@ -581,7 +584,7 @@ class Attempt(Claim):
             self.checkpoint = _values.decode(saved, self._task.get("checkpoint_type"))
 
     def _context(self) -> AbstractContextManager[object]:
-        return Running(self)
+        return Running(self, self.traceparent)
 
     def _note_ending(self, ending: BaseException) -> None:
         if isinstance(ending, WaitingForSubtasks):

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping, Set
 from dataclasses import dataclass
 from typing import Any
 
-from . import _faults, _health
+from . import _faults, _health, _trace
 from ._attempt import TIME_LIMIT, Attempt, Running
 from ._calls import Call, Outcome, settle
 from ._endings import RetryLater
@@ -32,6 +32,12 @@ class Item:
 
 def _not_begun() -> Outcome:
     return None, RetryLater(0, reason="its worker was busy with another chunk")
+
+
+def _shared_trace(attempts: list[Attempt]) -> str | None:
+    """A span has one parent, so a call continues a trace only if all its tasks belong to that."""
+    traces = {it.traceparent and _trace.trace_id(it.traceparent) for it in attempts}
+    return attempts[0].traceparent if len(traces) == 1 else None
 
 
 class Chunker:
@@ -180,7 +186,7 @@ class Chunker:
         attempts = [item.attempt for item in chunk]
         call = Call(attempts[0].queue, max(attempt._ends for attempt in attempts))
         values = [item.value for item in chunk]
-        with Running(attempts[0] if len(chunk) == 1 else None):
+        with Running(attempts[0] if len(chunk) == 1 else None, _shared_trace(attempts)):
             task = asyncio.create_task(self._runner.run(call, attempts, values))
 
         all_abandoned: asyncio.Future[Any] = asyncio.gather(*(it.abandoned for it in chunk))

@@ -3,11 +3,12 @@
 import asyncio
 import math
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import suppress
 
 from pydantic_core import ValidationError, from_json
 
+from . import _otel
 from ._client import NEWER, TIMEOUT, Client, logger, ms, timed_out
 from ._connection import LOST, Call, Connection
 from ._errors import MeshError
@@ -122,14 +123,22 @@ class Inbox(AsyncIterator[Letter]):
         self._returned_at = -math.inf
         self._timer: asyncio.TimerHandle | None = None
         self._ending_prefetch: asyncio.Task[None] | None = None
+        self._parent = _otel.Parent()
 
-    async def __anext__(self) -> Letter:
+    def __anext__(self) -> Coroutine[None, None, Letter]:
+        # This runs in the reader's context, even if `wait_for` gives the read a task of its own.
+        self._parent.clear()
+        return self._hand_out()
+
+    async def _hand_out(self) -> Letter:
         self._client.check_caller()
         await self._reading.acquire()
         try:
             if self._is_closed:
                 raise stream_ended()
-            return await self._next()
+            letter = await self._next()
+            self._parent.set(letter.traceparent)
+            return letter
         finally:
             self._reading.release()
             self._returned_at = time.monotonic()
@@ -198,6 +207,7 @@ class Inbox(AsyncIterator[Letter]):
 
     def close(self) -> None:
         self._is_closed = True
+        self._parent.clear()
         if self._client.is_inherited:
             return
         for pending in (self._timer, self._ending_prefetch):

@@ -8,7 +8,7 @@ from contextvars import copy_context
 from functools import partial
 from typing import Protocol
 
-from . import _exchange, _faults, _payloads, _task_list
+from . import _exchange, _faults, _otel, _payloads, _task_list
 from ._attempt import Attempt, set_current
 from ._calls import Call, Function, Outcome
 from ._client import Json
@@ -61,6 +61,7 @@ class Lists:
         self._ttl = 0.0
         # The list that is being taken, or has not begun.
         self._next: TaskList | None = None
+        self._parent = _otel.Parent()
 
     def note_single(self, attempt: Attempt, call: Call) -> None:
         """After a short call, the request with its result also takes a list."""
@@ -182,6 +183,7 @@ class Lists:
         """Makes a task the current one, and returns its argument."""
         task = held.tasks[index]
         set_current(partial(held.attempt, index), task.get("traceparent"))
+        self._parent.set(task.get("traceparent"))
         body = _payloads.decode(task["body"]) or ""
         return self._worker.decode(self._queue, body, task.get("body_type"))
 

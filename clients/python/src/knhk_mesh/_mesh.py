@@ -427,6 +427,8 @@ class Mesh(Functions):
         message goes to one of them.
 
         A message at which programs have failed `max_deliveries` times returns to its sender.
+
+        With OpenTelemetry, the spans that the reader starts continue the trace of its message.
         """
         if max_deliveries is not None and (type(max_deliveries) is not int or max_deliveries < 1):
             raise ValueError("max_deliveries is a whole number of at least 1, or None")

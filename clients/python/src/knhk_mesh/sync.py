@@ -17,7 +17,7 @@ from functools import partial, wraps
 from queue import Empty, SimpleQueue
 from typing import Any, Concatenate, NoReturn, ParamSpec, TypeVar
 
-from . import _futures, _map, _mesh, _process
+from . import _futures, _map, _mesh, _otel, _process
 from ._attempt import Attempt, Running
 from ._calls import blocking_code
 from ._client import FORKED, UNPICKLABLE, YEAR
@@ -25,7 +25,7 @@ from ._errors import MeshError
 from ._mesh import Mesh as _Async
 from ._time import Duration, seconds
 from ._update import Edit, Update
-from .models import Data
+from .models import Data, Letter
 
 __all__ = ["Future", "Mesh", "as_completed", "connect"]
 
@@ -151,6 +151,32 @@ def _stream(
     return contextmanager(stream)
 
 
+def _inbox(
+    method: Callable[Concatenate[_Async, P], AsyncContext[AsyncIterator[Letter]]],
+) -> Callable[Concatenate["Mesh", P], Context[Iterator[Letter]]]:
+    stream = _stream(method)
+
+    @wraps(method)
+    def inbox(self: "Mesh", /, *args: P.args, **kwargs: P.kwargs) -> Iterator[Iterator[Letter]]:
+        # The span that the asynchronous inbox sets does not reach the reader's thread.
+        parent = _otel.Parent()
+
+        def read() -> Letter | None:
+            parent.clear()
+            letter = next(letters, None)
+            if letter:
+                parent.set(letter.traceparent)
+            return letter
+
+        with stream(self, *args, **kwargs) as letters:
+            try:
+                yield iter(read, None)
+            finally:
+                parent.clear()
+
+    return contextmanager(inbox)
+
+
 def _take(
     method: Callable[Concatenate[_Async, P], AsyncContext[Attempt]],
 ) -> Callable[Concatenate["Mesh", P], Context[Attempt]]:
@@ -163,7 +189,7 @@ def _take(
 
 @contextmanager
 def _as_current(block: Context[Attempt]) -> Iterator[Attempt]:
-    with block as attempt, Running(attempt), blocking_code():
+    with block as attempt, Running(attempt, attempt.traceparent), blocking_code():
         yield attempt
 
 
@@ -345,7 +371,7 @@ class Mesh:
     send = _call(_Async.send)
     ask = _call(_Async.ask)
     reply = _call(_Async.reply)
-    inbox = _stream(_Async.inbox)
+    inbox = _inbox(_Async.inbox)
     claim = _block(_Async.claim)
     claims = _call(_Async.claims)
     reopen = _call(_Async.reopen)
