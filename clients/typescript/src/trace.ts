@@ -1,24 +1,16 @@
 // Finds the trace that a request continues (W3C Trace Context).
 
 import { AsyncLocalStorage } from "node:async_hooks";
+import { activeTraceparent, withParent } from "./otel.js";
 
 const FORM = /^[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}(-[!-~]{0,200})?$/;
-// Where @opentelemetry/api registers itself, and where a context has its span.
-const API = Symbol.for("opentelemetry.js.api.1");
-const SPAN = Symbol.for("OpenTelemetry Context Key SPAN");
-
-interface Span {
-    spanContext(): { traceId: string; spanId: string; traceFlags: number };
-}
-interface Api {
-    context?: { active(): { getValue(key: symbol): Span | undefined } };
-}
 
 const parents = new AsyncLocalStorage<string>();
 const ofTask = new AsyncLocalStorage<string>();
 
 /**
- * Lets the messages, questions, new tasks and writes of `work` continue this trace. Without a
+ * Lets the messages, questions, new tasks and writes of `work` continue this trace. With
+ * OpenTelemetry, the spans that `work` starts are children of `traceparent`. Without a
  * `traceparent`, as in a letter or a task that has no trace, it only runs `work`.
  */
 export function trace<T>(traceparent: string | null | undefined, work: () => T): T {
@@ -26,17 +18,20 @@ export function trace<T>(traceparent: string | null | undefined, work: () => T):
     if (!FORM.test(traceparent)) {
         throw new TypeError(`${JSON.stringify(traceparent)} is not a traceparent`);
     }
-    return parents.run(traceparent, work);
+    return parents.run(traceparent, () => withParent(traceparent, work));
 }
 
 /** Runs background work in exactly this trace, or in none. */
 export function inTrace<T>(traceparent: string | undefined, work: () => T): T {
-    return traceparent === currentTrace() ? work() : parents.run(traceparent ?? "", work);
+    if (traceparent === currentTrace()) return work();
+    if (traceparent === undefined) return parents.run("", work);
+    return parents.run(traceparent, () => withParent(traceparent, work));
 }
 
 /** Runs the handler of a task, whose trace counts where the program names none. */
 export function inTraceOfTask<T>(traceparent: string | null, work: () => T): T {
-    return traceparent === null ? work() : ofTask.run(traceparent, work);
+    if (traceparent === null) return work();
+    return ofTask.run(traceparent, () => withParent(traceparent, work));
 }
 
 /** The variable TRACEPARENT, unless it is not valid. */
@@ -45,13 +40,18 @@ export function traceOfProcess(): string | undefined {
     return FORM.test(parent) ? parent : undefined;
 }
 
+function traceId(traceparent: string): string {
+    return traceparent.slice(3, 35);
+}
+
 /** That of `trace`, or else the current span of OpenTelemetry, or else that of the task. */
 export function currentTrace(): string | undefined {
-    const own = parents.getStore();
-    if (own !== undefined) return own || undefined;
-    const api = (globalThis as { [API]?: Api })[API];
-    const span = api?.context?.active().getValue(SPAN)?.spanContext();
-    if (!span || !/[^0]/.test(span.traceId)) return ofTask.getStore();
-    const parent = `00-${span.traceId}-${span.spanId}-${span.traceFlags.toString(16).padStart(2, "0")}`;
-    return FORM.test(parent) ? parent : undefined;
+    const ofBlock = parents.getStore();
+    if (ofBlock === "") return undefined;
+
+    const ofSpan = activeTraceparent();
+    if (ofSpan === undefined) return ofBlock ?? ofTask.getStore();
+    if (!FORM.test(ofSpan)) return ofBlock;
+    // A block decides the trace. Within that trace, a span that it has started is the nearer parent.
+    return ofBlock === undefined || traceId(ofBlock) === traceId(ofSpan) ? ofSpan : ofBlock;
 }
