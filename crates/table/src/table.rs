@@ -23,6 +23,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::protocol::quotas::Use;
+use crate::protocol::transitions::{Transition, TransitionKind, Transitions};
 use crate::protocol::{
     Action, Batch, ClaimState, Command, Holder, Import, Lease, Name, NodeKey, Outcome, PAGE,
     StoredLease, VoterAddress,
@@ -89,6 +90,18 @@ pub struct ClaimCounts {
 impl Table {
     /// Advances the clock, fires the timers that are due, and returns one outcome for each command.
     pub fn apply(&mut self, batch: &Batch) -> Vec<Outcome> {
+        self.apply_and_report(batch, false).0
+    }
+
+    /// Like [`Table::apply`], and also returns what the batch has changed. `is_verbose` includes
+    /// each change of a task's state.
+    pub fn apply_and_report(
+        &mut self,
+        batch: &Batch,
+        is_verbose: bool,
+    ) -> (Vec<Outcome>, Transitions) {
+        *self.tasks.transitions() = Transitions { is_verbose, ..Transitions::default() };
+
         // Time that a leader measured before it knew all earlier batches must not shorten the
         // leases that they have granted.
         let mut elapsed = if batch.after == self.batches { batch.elapsed } else { Duration::ZERO };
@@ -102,6 +115,7 @@ impl Table {
         while self.by_end.first().is_some_and(|(end, _)| *end <= self.clock)
             && let Some((_, name)) = self.by_end.pop_first()
         {
+            self.record_expiry(&name);
             self.end(&name, ClaimState::Expired);
         }
         self.tasks.advance(self.clock);
@@ -116,7 +130,27 @@ impl Table {
         self.tasks.evict_for_budget(self.clock);
         self.tasks.events_mut().end_batch();
         self.tasks.page_out();
-        outcomes
+        (outcomes, std::mem::take(self.tasks.transitions()))
+    }
+
+    /// The time of the last batch by its leader's clock, in milliseconds since 1970; `None` before
+    /// protocol version 6.
+    pub fn last_batch_ms(&self) -> Option<u64> {
+        self.tasks.origins().leader.unix_ms(self.clock)
+    }
+
+    fn record_expiry(&mut self, name: &Name) {
+        let Some(lease) = self.leases.get(name) else { return };
+        // A claim that is done expires too, which is no failure of its holder.
+        if lease.state == ClaimState::Held {
+            self.tasks.transitions().record(|| Transition {
+                name: name.clone(),
+                id: String::new(),
+                holder: Some(lease.holder.clone()),
+                attempts: 0,
+                kind: TransitionKind::ClaimExpired,
+            });
+        }
     }
 
     fn execute(&mut self, command: Command) -> Outcome {

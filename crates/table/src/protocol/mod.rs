@@ -27,6 +27,7 @@ mod task;
 pub mod tasks;
 pub mod throttle;
 mod trace;
+pub mod transitions;
 
 pub(crate) use claims::StoredLease;
 pub use claims::{

@@ -199,7 +199,12 @@ impl Table {
 
     /// The name and the counts of each queue that has visible tasks.
     pub fn queues(&self) -> impl Iterator<Item = (&str, Counts)> {
-        self.tasks.all_counts()
+        self.queues_after(Duration::ZERO)
+    }
+
+    /// The same, `elapsed` after the last batch. A throttle gets tokens without a batch.
+    pub fn queues_after(&self, elapsed: Duration) -> impl Iterator<Item = (&str, Counts)> {
+        self.tasks.all_counts(elapsed)
     }
 }
 

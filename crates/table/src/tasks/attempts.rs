@@ -16,6 +16,7 @@ use crate::protocol::tasks::TaskAction::{
 };
 use crate::protocol::tasks::TaskState::{Cancelled, Done, Failed, Held, Waiting};
 use crate::protocol::tasks::{Status, Task, TaskAction, TaskOutcome};
+use crate::protocol::transitions::TransitionKind;
 use crate::protocol::{Holder, NodeKey, Outcome};
 
 /// The backoff after the first failed attempt. It doubles with each further one.
@@ -287,6 +288,9 @@ impl QueueMut<'_> {
             return;
         }
         if is_prefetched(&task) {
+            if task.state() == Held {
+                self.record(&task, TransitionKind::LeaseExpired);
+            }
             self.expire_prefetch(number);
             return;
         }
@@ -296,6 +300,7 @@ impl QueueMut<'_> {
                 self.fail(number, AttemptEnd::Timeout, TIMED_OUT.into());
             }
             Status::Held { .. } => {
+                self.record(&task, TransitionKind::LeaseExpired);
                 self.fail(number, AttemptEnd::Lost, "the worker stopped answering".into());
             }
             _ => self.change(number, |task| task.status = Status::new(task.state(), None)),

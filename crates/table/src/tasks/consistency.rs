@@ -72,7 +72,7 @@ impl Tasks {
             ],
             except [
                 budget, origin_ms, events, paging, removals, buckets, change_times, is_version_5,
-                origins, clock
+                origins, clock, transitions
             ]
         );
         Ok(())

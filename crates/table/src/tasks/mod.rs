@@ -41,6 +41,7 @@ pub(crate) mod task_map;
 mod tests;
 pub(crate) mod throttle;
 mod timers;
+mod transitions;
 pub(crate) mod version_6;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -74,6 +75,7 @@ use crate::protocol::tasks::{
     ContentUse, Counts, PART_BYTES, Part, Task, TaskAction, TaskOp, TaskOutcome, TaskQuery,
     TaskReply, TaskRequest, TaskState,
 };
+use crate::protocol::transitions::Transitions;
 use crate::protocol::{Name, NodeKey, Outcome, PAGE, hash_prefix};
 use crate::sorted::SortedMap;
 
@@ -143,6 +145,8 @@ struct Totals {
     origins: Option<Origins>,
     /// The time of the last batch.
     clock: Duration,
+    /// Those of the batch that is being applied.
+    transitions: Transitions,
 }
 
 impl Totals {
@@ -431,11 +435,12 @@ impl Tasks {
         self.totals.throttled(name, queue, queue.counts(), clock)
     }
 
-    /// The name and the counts of each queue.
-    pub(crate) fn all_counts(&self) -> impl Iterator<Item = (&str, Counts)> {
+    /// The name and the counts of each queue, `elapsed` after the last batch.
+    pub(crate) fn all_counts(&self, elapsed: Duration) -> impl Iterator<Item = (&str, Counts)> {
+        let clock = self.totals.clock.saturating_add(elapsed);
         self.queues
             .keys()
-            .map(|name| (&name.text[..], self.counts(name)))
+            .map(move |name| (&name.text[..], self.counts_at(name, clock)))
             .filter(|(_, counts)| counts.total() > 0)
     }
 

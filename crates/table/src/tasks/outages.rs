@@ -28,6 +28,11 @@ impl Origin {
     pub(crate) fn at(unix_ms: u64, clock: Duration) -> Self {
         Origin(unix_ms.saturating_sub(millis(clock)).max(1))
     }
+
+    /// The wall time at which the table's clock shows `clock`.
+    pub(crate) fn unix_ms(self, clock: Duration) -> Option<u64> {
+        (self != Origin::UNSET).then(|| self.0.saturating_add(millis(clock)))
+    }
 }
 
 /// What the leaders have told a table about the wall time.

@@ -17,6 +17,7 @@ use crate::protocol::reasons::process_ended;
 use crate::protocol::tasks::TaskState::{Done, Failed, Held, Waiting};
 use crate::protocol::tasks::{Status, Task, TaskAction, TaskOutcome};
 use crate::protocol::throttle::Hold;
+use crate::protocol::transitions::TransitionKind;
 use crate::protocol::{Holder, Outcome};
 
 /// The longest time for which one worker holds back a queue.
@@ -225,6 +226,7 @@ impl QueueMut<'_> {
             if is_prefetched(&task) {
                 self.expire_prefetch(task.number);
             } else if task.state() == Held {
+                self.record(&task, TransitionKind::WorkerEnded);
                 self.fail(task.number, AttemptEnd::Lost, error.clone());
                 self.change(task.number, |task| {
                     if task.state() == Waiting && task.details.losses() == 1 {

@@ -174,6 +174,7 @@ impl QueueMut<'_> {
         self.index(&task, true);
         self.queue.update_unmet(&task, before);
         self.note_change_of_parent(&task, before);
+        self.record_state(&task, Some(before));
         self.queue.tasks.put(number, Place::Memory(task), &mut self.totals.paging);
     }
 
@@ -291,6 +292,7 @@ impl QueueMut<'_> {
             if let Some(batch) = self.queue.forgotten_obstacle(&task) {
                 block(&mut task, batch, self.clock);
             }
+            self.record_state(&task, None);
             self.insert(task);
             self.note_event(number, |events, id| events.created = id);
         }

@@ -167,6 +167,7 @@ impl Tasks {
             origins: _,
             paging: _,
             removals: _,
+            transitions: _,
             // A cascade ends within its request, and the rest of this follows from the tasks.
             families: _,
             // These follow from the tasks.
