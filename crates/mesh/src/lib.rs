@@ -12,6 +12,7 @@
 //! | [divide work](#divide-work) | [`Mesh::queue`], [`tasks::Worker`] |
 //! | [join two machines](#join-two-machines) | [`Mesh::invite`], [`MeshBuilder::invitation`] |
 //! | [stop and start again](#stop-and-start-again) | [`MeshBuilder::data_dir`], [`Mesh::close`] |
+//! | [see what happens](#logging) | [`Mesh::events`], [`Mesh::health`] |
 //!
 //! [A complete worker](#a-complete-worker) combines the last three, for a mesh of `knhk-mesh up`.
 //! [Components](#components) leads to the layers below these calls, and
@@ -259,7 +260,7 @@
 //! | peer registry | [`Mesh::peer_registry`], [`Mesh::member_states`] | [`MeshBuilder::seed`] |
 //! | gossip | [`Mesh::set`], [`Mesh::watch`], [`Mesh::digest`] | [`config::Config::fanout`] |
 //! | topology | [`Mesh::topology`], [`Mesh::links`] | [`config::Strategy`] |
-//! | partitions | [`Mesh::status`], [`Mesh::health`] | [`config::Detect`], [`config::Mode`] |
+//! | partitions | [`Mesh::status`], [`Mesh::events`] | [`config::Detect`], [`config::Mode`] |
 //! | validation | [`Entry::author`], [`Mesh::standings`], [`Mesh::deny`] | [`admission`] |
 //! | regions | [`Mesh::region`], [`Mesh::leaders`] | [`MeshBuilder::region`] |
 //! | aggregation | [`Mesh::report`], [`Mesh::aggregate`] | [`config::Level`] |
@@ -298,9 +299,11 @@
 //!
 //! # Logging
 //!
-//! Errors that no call can return are [`tracing`] events with the target `knhk_mesh`. Faults of
-//! this machine are warnings, and changes of members and voters have the level `info`. What peers
-//! can cause has the level `debug`.
+//! The log consists of [`tracing`] events whose targets begin with `knhk_mesh`. Faults of this
+//! machine and a partition are warnings. The level `info` has each event of [`Mesh::events`], and
+//! at the voters each expired lease and each task that fails for good. `debug` adds links, repairs,
+//! each change of a task, and what peers can cause. The events of the dependency openraft are left
+//! out, unless the filter has `openraft=debug`.
 //!
 //! # Features
 //!
@@ -310,6 +313,7 @@
 //! - `authority` lets the certificates of an X.509 authority admit nodes, and makes them
 //!   (`admission::authority`).
 //! - `config-file` starts a node from a YAML file, environment variables and flags (`config_file`).
+//! - `opentelemetry` makes the spans of a program and those of the mesh one trace (`otel`).
 //! - `parallel-hashes` hashes the records of a batch with vector instructions. It uses a call that
 //!   blake3 may change in any release, so it suits a program with a lock file.
 #![forbid(unsafe_code)]
@@ -349,6 +353,9 @@ pub mod storage;
 pub mod transport;
 
 pub mod admission;
+pub mod events;
+#[cfg(feature = "opentelemetry")]
+pub mod otel;
 
 pub mod health;
 pub mod key_file;
@@ -388,7 +395,7 @@ pub use api::usage::Usage;
 pub use api::versions::{MemberVersion, Versions};
 pub use api::{Mesh, peer_registry};
 pub use error::{Stopped, UpgradeError, VersionError};
-pub use health::Problem;
+pub use health::{Problem, Warning};
 pub use host::{Host, NotAHost};
 #[doc(hidden)]
 pub use knhk_mesh_base::background;

@@ -18,6 +18,7 @@ mod config_file;
 mod diskless;
 mod distant_lines;
 mod durability;
+mod events;
 mod files;
 mod fleet;
 mod freezing;

@@ -1,4 +1,5 @@
-//! Captures the debug log of refused requests, or the errors or warnings of the library.
+//! Captures the debug log of refused requests, the errors or warnings of the library, or all that a
+//! program would log.
 
 use std::cell::{Cell, RefCell};
 use std::fmt::Debug;
@@ -17,6 +18,8 @@ thread_local! {
     static LINES: RefCell<Option<Vec<String>>> = const { RefCell::new(None) };
     /// The level of the events that this test wants in place of refusals.
     static WANTED_LEVEL: Cell<Option<Level>> = const { Cell::new(None) };
+    /// Whether it wants the events of all crates from `info` up, each after its level.
+    static WANTS_ALL_CRATES: Cell<bool> = const { Cell::new(false) };
 }
 
 /// The global subscriber, because `tracing` caches what is enabled across threads.
@@ -28,6 +31,9 @@ impl Subscriber for Capture {
     }
 
     fn enabled(&self, of: &Metadata<'_>) -> bool {
+        if WANTS_ALL_CRATES.get() {
+            return !of.is_span() && *of.level() <= Level::INFO;
+        }
         if let Some(level) = WANTED_LEVEL.get() {
             return of.target() == "knhk_mesh" && *of.level() == level;
         }
@@ -36,6 +42,7 @@ impl Subscriber for Capture {
 
     fn event(&self, event: &Event<'_>) {
         let mut values = Vec::new();
+        values.extend(WANTS_ALL_CRATES.get().then(|| event.metadata().level().to_string()));
         event.record(&mut |_: &Field, value: &dyn Debug| values.push(format!("{value:?}")));
         let line = values.join(" | ").replace('"', "");
         LINES.with_borrow_mut(|lines| lines.as_mut().unwrap().push(line));
@@ -68,6 +75,12 @@ pub fn capture_errors() {
 pub fn capture_warnings() {
     capture();
     WANTED_LEVEL.set(Some(Level::WARN));
+}
+
+/// Like [`capture`], for what a program logs whose subscriber takes all crates at the level `info`.
+pub fn capture_default_log() {
+    capture();
+    WANTS_ALL_CRATES.set(true);
 }
 
 /// The lines since the last call, with ` | ` between their fields.

@@ -22,6 +22,8 @@ use crate::node_task::{Farewell, NodeView};
 
 /// How long [`Mesh::close`] waits for peers in all. The command line gives up after 30 s.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(29);
+/// How long it looks for data of which the node has the last copy.
+const LAST_COPY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why a node has not left. It goes on as a member.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -109,8 +111,9 @@ impl Mesh {
     ///
     /// The call waits until a peer holds the node's values, topic messages and files, and until the
     /// receivers that are online have their direct messages: up to 5 s for a link, and up to 29 s
-    /// in all while data arrives. What stays behind is logged as a warning. A node without peers
-    /// stops at once. Writes that begin meanwhile fail with [`WriteError::Stopped`].
+    /// in all while data arrives. What stays behind is logged as a warning, and the log also says
+    /// if the node has the last copy of tasks or files. A node without peers stops at once. Writes
+    /// that begin meanwhile fail with [`WriteError::Stopped`].
     ///
     /// Two kinds of nodes leave the mesh instead, which can take as long as [`Mesh::depart`]:
     ///
@@ -235,7 +238,11 @@ impl Mesh {
     /// The last step of [`Mesh::close`]: gives up the seats and stops, without a handover.
     #[doc(hidden)]
     pub async fn close_as_member(&self) {
-        give_up_seats(&self.inner.leaders.voters, false).await;
+        for seat in give_up_seats(&self.inner.leaders.voters, false).await {
+            tracing::info!(target: "knhk_mesh", why = %seat, "this node stops as a voter");
+        }
+        // A stalled node has to stop all the same.
+        let _ = timeout(LAST_COPY_TIMEOUT, boxed(self.inner.monitor.log_last_copies())).await;
         self.stop(Farewell::Silent).await;
     }
 

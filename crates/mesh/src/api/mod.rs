@@ -17,6 +17,7 @@ mod backup;
 mod backup_files;
 mod claims;
 pub(crate) mod condition;
+mod events;
 pub(crate) mod files;
 pub(crate) mod freezing;
 pub(crate) mod health;

@@ -104,7 +104,7 @@ impl Mesh {
             return Err(AskError::TooLarge { len, max: MAX_VALUE });
         }
         let from_agent = self.sending_agent()?.into();
-        let span = self.inner.spans.begin(self.trace, || Step::Asked(address.into()));
+        let span = self.inner.spans.begin(self.parent_span(), || Step::Asked(address.into()));
         let question = Question {
             from_agent,
             to_agent: String::new(),

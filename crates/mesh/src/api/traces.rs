@@ -28,6 +28,14 @@ impl Mesh {
         Mesh { trace: Some(parent), ..self.clone() }
     }
 
+    /// The parent of the operations of this handle.
+    pub(super) fn parent_span(&self) -> Option<TraceContext> {
+        #[cfg(feature = "opentelemetry")]
+        return crate::otel::active_or(self.trace);
+        #[cfg(not(feature = "opentelemetry"))]
+        self.trace
+    }
+
     /// The parent for the work on the message or question with this `id` in an inbox, if it belongs
     /// to a trace. A node knows this of the last 16,384 such messages since its start.
     #[must_use]

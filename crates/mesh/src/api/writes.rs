@@ -75,14 +75,12 @@ impl Mesh {
     ) -> Result<Receipt, WriteError> {
         let (reply, answer) = oneshot::channel();
         let write = write(reply);
-        if idempotency.is_none() && self.trace.is_none() {
+        let trace = self.parent_span();
+        if idempotency.is_none() && trace.is_none() {
             self.inner.owner.write(write).await;
         } else {
-            let guarded = Guarded {
-                writes: vec![(idempotency, write)],
-                trace: self.trace,
-                ..Guarded::default()
-            };
+            let guarded =
+                Guarded { writes: vec![(idempotency, write)], trace, ..Guarded::default() };
             self.inner.owner.write_guarded(guarded).await;
         }
         receipt_in(answer).await
@@ -111,7 +109,7 @@ impl Mesh {
         &self,
         (guarded, answers): (Guarded, Vec<Answer>),
     ) -> Vec<Result<Receipt, WriteError>> {
-        let guarded = Guarded { trace: self.trace, ..guarded };
+        let guarded = Guarded { trace: self.parent_span(), ..guarded };
         // If the node has stopped, each answer says so.
         self.inner.owner.write_guarded(guarded).await;
         let mut results = Vec::with_capacity(answers.len());
@@ -136,7 +134,7 @@ impl Mesh {
     ) -> Result<MailId, E> {
         let receipt = match draft {
             Ok(draft) => {
-                let span = self.inner.spans.begin(self.trace, || Step::MailSent(draft.to));
+                let span = self.inner.spans.begin(self.parent_span(), || Step::MailSent(draft.to));
                 let traced = span.context.map(|context| self.in_trace(context));
                 let sender = traced.as_ref().unwrap_or(self);
                 let receipt =

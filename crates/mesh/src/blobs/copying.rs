@@ -59,7 +59,9 @@ impl Blobs {
         all.insert(content, Copying { asker, state: state.clone() });
         let blobs = Arc::clone(self);
         tokio::spawn(boxed(async move {
-            match blobs.copy(&store, content, asker, share, &progress).await {
+            let copied = blobs.copy(&store, content, asker, share, &progress).await;
+            blobs.state.lock().last_copy_error = copied.as_ref().err().map(ToString::to_string);
+            match copied {
                 Ok(()) => drop(progress.send_replace(Reply::Kept)),
                 Err(error) => {
                     let why = declined(&error);

@@ -8,10 +8,12 @@
 //!   get ──► download.rs: the local store, or else the nearest holder
 //!   placement.rs: chooses a member in another region or zone for a copy
 //!   repair.rs: collects garbage, announces local contents, and replaces lost copies
+//!   census.rs: counts the running holders of all files, for the health of the node
 //!   task_contents.rs: the same for the contents of tasks, which have no names
 //! ```
 
 pub(crate) mod catalogue;
+pub(crate) mod census;
 mod copying;
 pub(crate) mod download;
 mod holders;
@@ -34,6 +36,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::fs::blocking;
+use crate::health::Warning;
 use crate::node_task::{NodeHandle, Shared};
 use crate::protocol::files::Content;
 use crate::storage::blob_store::BlobStore;
@@ -52,6 +55,8 @@ pub(crate) struct Blobs {
     pub(crate) task_content_added: Notify,
     /// Changes after each round of garbage collection of task contents.
     pub(crate) task_rounds: watch::Sender<()>,
+    /// Changes after each round of the repair task.
+    pub(crate) repair_rounds: watch::Sender<()>,
     state: Mutex<State>,
 }
 
@@ -72,6 +77,10 @@ struct State {
     /// As of the last repair round: how many complete contents have enough copies, and how many
     /// have too few.
     replication_counts: (usize, usize),
+    /// As of the same round: the warning of files that no running member holds.
+    unheld: Option<Warning>,
+    /// Why the last copy into this node has failed, unless a later one has succeeded.
+    last_copy_error: Option<String>,
     /// How many writes of a file have not got a second copy, or not yet.
     writes_without_copy: usize,
     tasks: task_contents::Tracker,
@@ -105,6 +114,7 @@ impl Blobs {
                 changed,
                 task_content_added: Default::default(),
                 task_rounds: Default::default(),
+                repair_rounds: Default::default(),
                 state: Default::default(),
             });
             let background = &blobs.handle.background;
@@ -118,6 +128,10 @@ impl Blobs {
     /// How many files here have enough copies, and how many have too few.
     pub(crate) fn replication_counts(&self) -> (usize, usize) {
         self.state.lock().replication_counts
+    }
+
+    pub(crate) fn last_copy_error(&self) -> Option<String> {
+        self.state.lock().last_copy_error.clone()
     }
 
     /// How many bytes another node has of the copy that it is making for this one.

@@ -1,7 +1,7 @@
 //! The repair task, which reconciles the blob store with the catalogue. Each round removes contents
 //! that have no name, announces the ones that are here, completes partial copies, and replicates
 //! contents with too few copies, or with all in one failure domain. A node without files runs a
-//! round only when the catalogue changes.
+//! round only when the catalogue changes, or a member comes or goes.
 //!
 //! A content whose name another node has hidden stays as long as the hidden record, or until its
 //! space is needed (ADR 0095).
@@ -16,6 +16,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::census::{Unheld, find_unheld};
 use super::peers::{Peer, Place, peers};
 use super::placement::can_spread;
 use super::replicate::{COPIES, Purpose};
@@ -65,10 +66,11 @@ struct Snapshot {
     announcements: BTreeSet<(Content, NodeId)>,
     /// The other members that are given copies, by scope.
     peers: [Vec<Peer>; 2],
+    unheld: Unheld,
 }
 
 impl Snapshot {
-    fn of(view: &NodeView<'_>, phase: Phase) -> Snapshot {
+    fn of(view: &NodeView<'_>, store: &BlobStore, phase: Phase) -> Snapshot {
         let is_ready = phase == Phase::Ready;
         let own = view.node.id();
         let announcements: BTreeSet<_> = catalogue::all_announcements(view).into_iter().collect();
@@ -82,6 +84,7 @@ impl Snapshot {
         Snapshot {
             is_ready,
             place: Place::of_own_copies(view),
+            unheld: find_unheld(view, store, &announcements),
             own_announcements,
             announcements,
             peers: Scope::ALL.map(lasting),
@@ -123,6 +126,7 @@ pub(super) async fn run(blobs: Arc<Blobs>) {
     };
     loop {
         let Ok((has_work, scan_time)) = repair.round().await else { return };
+        repair.blobs.repair_rounds.send_replace(());
         sleep((scan_time * SLEEP_FACTOR).clamp(MIN_ROUND_INTERVAL, 2 * ROUND_INTERVAL)).await;
         tokio::select! {
             () = repair.blobs.changed.notified() => {}
@@ -241,14 +245,17 @@ impl Repair {
             self.audit().await;
         }
         let named = self.blobs.sweep().await?;
-        let timed = self.blobs.handle.read_with_status(|view, status| {
+        let store = Arc::clone(&self.store);
+        let timed = self.blobs.handle.read_with_status(move |view, status| {
             let begun = Instant::now();
             // Doubled, because `sweep` takes about as long to read the names.
-            (Snapshot::of(view, status.phase), 2 * begun.elapsed())
+            (Snapshot::of(view, &store, status.phase), 2 * begun.elapsed())
         });
         let (view, scan_time) = timed.await.ok_or(Stopped)?;
         let (items, _) = self.store.items();
-        let has_work = !(items.is_empty() && view.own_announcements.is_empty());
+        let has_work =
+            !items.is_empty() || !view.own_announcements.is_empty() || view.unheld.needs_recheck;
+        self.blobs.state.lock().unheld.clone_from(&view.unheld.warning);
         self.note_members(&view);
         self.spread_attempts.retain(|content, _| items.contains_key(content));
         self.retry_at.retain(|content, at| items.contains_key(content) && Instant::now() < *at);
@@ -263,6 +270,8 @@ impl Repair {
                 }
             };
             self.replicating.remove(&content);
+            let size = content.size;
+            tracing::debug!(target: "knhk_mesh::repair", size, has_enough_copies, "file repair");
             // Wait after a success too, because the new holder's announcement may still be in
             // transit.
             let pause = if has_enough_copies { ROUND_INTERVAL } else { RETRY_DELAY };

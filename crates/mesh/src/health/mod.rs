@@ -6,6 +6,7 @@ mod credentials;
 pub(crate) mod obstacle;
 mod problem;
 mod quotas;
+pub(crate) mod warning;
 
 use std::time::Duration;
 
@@ -17,6 +18,7 @@ use crate::api::Mesh;
 pub use credentials::{Credential, CredentialKind};
 pub use problem::Problem;
 pub use quotas::{Quota, QuotaKind};
+pub use warning::Warning;
 
 /// The health report of a node: [`Mesh::health`].
 #[derive(Clone, PartialEq, Debug)]
@@ -38,12 +40,15 @@ pub struct Health {
     pub load: Load,
     /// What is wrong or will be soon. The text of each problem also says what to do.
     pub problems: Vec<Problem>,
+    /// What puts data or availability at risk, although the node works.
+    pub warnings: Vec<Warning>,
 }
 
 impl Health {
-    /// Whether the node can do its work now: it is a member, it is not behind its peers, and
-    /// neither writes nor claims fail. It may have problems all the same, such as a pass that ends
-    /// next week. An overloaded node is ready, even if its claims time out for that reason.
+    /// Whether the node can do its work now, and the next machine may be taken away: it is a
+    /// member, it is not behind its peers, neither writes nor claims fail, and it has no
+    /// [`Warning::InitialSync`]. It may have problems all the same, such as a pass that ends next
+    /// week. An overloaded node is ready, even if its claims time out for that reason.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         let is_behind = self.problems.iter().any(|it| matches!(it, Problem::Behind { .. }));
@@ -52,7 +57,13 @@ impl Health {
             .iter()
             .any(|it| matches!(it, Problem::Overloaded { delays_claims: true, .. }));
         let can_claim = self.claims != Claims::Fail || are_claims_late;
-        self.is_member && self.can_write && can_claim && !is_behind
+        self.is_member && self.can_write && can_claim && !is_behind && self.initial_sync().is_none()
+    }
+
+    /// The warning that keeps a node with a new disk unready.
+    #[must_use]
+    pub fn initial_sync(&self) -> Option<&Warning> {
+        self.warnings.iter().find(|it| matches!(it, Warning::InitialSync { .. }))
     }
 }
 

@@ -78,16 +78,6 @@ fn records(node: &Node) -> Vec<Announcement> {
     all.into_iter().collect()
 }
 
-/// Writes the voters of a group to the audit log.
-fn log_voters(of: &Announcement) {
-    let voters = Vec::from_iter(of.voter_nodes().map(|node| NodeId(node).to_string()));
-    let region = &of.group.region;
-    let epoch = of.group.epoch;
-    let voters = voters.join(",");
-    let leader = NodeId(of.leader);
-    tracing::info!(target: "knhk_mesh", %region, epoch, %voters, %leader, "voters changed");
-}
-
 /// The log of one of this node's voters, whose members it trusts.
 pub(crate) struct OwnLog {
     pub(crate) group: GroupId,
@@ -287,9 +277,6 @@ impl Announcements {
     fn publish(&self, new: &Announcement) {
         self.groups.send_if_modified(|groups| {
             let old = groups.insert(new.group.region.clone(), new.clone());
-            if old.as_ref().is_none_or(|old| old.group != new.group || old.voters != new.voters) {
-                log_voters(new);
-            }
             old.as_ref() != Some(new)
         });
     }

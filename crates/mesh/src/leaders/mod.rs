@@ -33,7 +33,7 @@ pub(crate) mod context;
 mod announcements;
 
 pub(crate) mod folder;
-mod members;
+pub(crate) mod members;
 pub(crate) mod refusal;
 mod rights;
 mod settings;

@@ -5,7 +5,9 @@
 //!   its last claims, the leader's answer ────> claims.rs ──────┤
 //!   the outbox ──────────────────────────────> mail.rs ────────┼─> Health, with its problems
 //!   slots, mail, tasks, files, the disk ─────> quotas.rs ──────┤
-//!   pass, certificates ──────────────────────> credentials.rs ─┘
+//!   pass, certificates ──────────────────────> credentials.rs ─┤
+//!   copies, files, zones ────────────────────> initial_sync/, ─┘  and its warnings
+//!                                              zones.rs
 //! ```
 
 mod causes;
@@ -14,11 +16,14 @@ mod credentials;
 mod damage;
 mod disk;
 mod domains;
+pub(crate) mod initial_sync;
+mod last_copy;
 mod mail;
 mod overload;
 mod quotas;
 mod work;
 mod writes;
+mod zones;
 
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
@@ -38,7 +43,7 @@ use crate::agents::Agents;
 #[cfg(doc)]
 use crate::api::Mesh;
 use crate::blobs::Blobs;
-use crate::health::{Health, Problem, QuotaKind};
+use crate::health::{Health, Problem, Quota, QuotaKind, Warning};
 use crate::leaders::Leaders;
 use crate::members::{labels, members};
 use crate::multiplexer::Streams;
@@ -94,6 +99,7 @@ pub(crate) struct Monitor {
     /// What is wrong with the scheduled backups, which the command line makes.
     pub(crate) backups: Mutex<Option<Problem>>,
     pub(crate) servers: work::Servers,
+    pub(crate) initial_sync: Arc<initial_sync::InitialSync>,
 }
 
 impl Services for Monitor {
@@ -125,6 +131,7 @@ impl Monitor {
             last_overload: Default::default(),
             backups: Default::default(),
             servers: Default::default(),
+            initial_sync: Default::default(),
         })
     }
 
@@ -273,6 +280,26 @@ impl Monitor {
             && !view.node.is_pass_void();
         let can_write = takes_part && !writes_stop && !problems.iter().any(Problem::stops_writes);
         let is_member = takes_part && !is_refused;
-        Health { is_member, can_write, claims, undelivered, quotas, credentials, load, problems }
+        let warnings = self.warnings(view, &quotas, &names);
+        Health {
+            is_member,
+            can_write,
+            claims,
+            undelivered,
+            quotas,
+            credentials,
+            load,
+            problems,
+            warnings,
+        }
+    }
+
+    fn warnings(&self, view: &NodeView<'_>, quotas: &[Quota], names: &Names<'_>) -> Vec<Warning> {
+        let mut warnings = Vec::from_iter(self.initial_sync.warning());
+        warnings.extend(self.leaders.diagnostics.warnings(view));
+        warnings.extend(self.blobs.unheld_files());
+        warnings.extend(zones::warnings(view.node, &self.groups(), names));
+        warnings.extend(quotas.iter().filter_map(Warning::of_budget));
+        warnings
     }
 }

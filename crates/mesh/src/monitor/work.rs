@@ -42,9 +42,11 @@ impl Monitor {
     pub(super) fn work(&self) -> Work {
         let count = |deed: &Deed| (*deed, self.counters.0[*deed as usize].load(Ordering::Relaxed));
         let (secure_files, lone_files) = self.blobs.replication_counts();
+        let (led_scopes, queues) = self.leaders.diagnostics.led_queues();
         Work {
             deeds: Deed::ALL.iter().map(count).collect(),
-            queues: self.leaders.diagnostics.led_queues(),
+            queues,
+            led_scopes,
             file_bytes: self.blobs.store.as_ref().map_or(0, |store| store.used()),
             secure_files,
             lone_files,

@@ -1,4 +1,4 @@
-//! The audit log: who has joined or left, and who was denied or frozen by whom, with ids.
+//! Logs who was denied or frozen by whom, with ids, and tells which events are news about a member.
 
 use std::collections::BTreeSet;
 
@@ -7,32 +7,33 @@ use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::node::Node;
 use knhk_mesh_core::telemetry::Event;
 
-/// With more remembered entries, all are forgotten, so some are logged again.
-const MAX_LOGGED: usize = 65_536;
+/// With more remembered entries, all are forgotten, so some count as news again.
+const MAX_SEEN: usize = 65_536;
 
 /// The events that wait to be logged.
 #[derive(Default)]
 pub(super) struct Audit {
     events: Vec<Event>,
-    /// The joins (true) and departures that were logged. A member can repeat both at will, and
-    /// must not flood the log with that.
-    logged: BTreeSet<(NodeId, bool)>,
+    /// The joins (true) and departures so far. A member can repeat both at will, and news costs a
+    /// sync of the disk.
+    seen: BTreeSet<(NodeId, bool)>,
 }
 
 impl Audit {
     /// Returns whether `event` is news about a member.
     pub(super) fn note(&mut self, event: Event) -> bool {
-        if self.logged.len() >= MAX_LOGGED {
-            self.logged.clear();
+        if self.seen.len() >= MAX_SEEN {
+            self.seen.clear();
         }
-        let is_wanted = match event {
-            Event::MemberJoined(node) => self.logged.insert((node, true)),
-            Event::MemberLeft(node) => self.logged.insert((node, false)),
-            Event::Denied(_) | Event::Forgotten(..) | Event::Frozen(_) | Event::Unfrozen(_) => true,
+        match event {
+            Event::MemberJoined(node) => self.seen.insert((node, true)),
+            Event::MemberLeft(node) => self.seen.insert((node, false)),
+            Event::Denied(_) | Event::Forgotten(..) | Event::Frozen(_) | Event::Unfrozen(_) => {
+                self.events.push(event);
+                true
+            }
             _ => false,
-        };
-        self.events.extend(is_wanted.then_some(event));
-        is_wanted
+        }
     }
 
     /// Logs the events, with the details that the state has now.
@@ -40,12 +41,6 @@ impl Audit {
         let store = state.store(Scope::Mesh);
         for event in self.events.drain(..) {
             let (what, node, denial) = match event {
-                Event::MemberJoined(node) | Event::MemberLeft(node) => {
-                    let what = if event == Event::MemberLeft(node) { "left" } else { "joined" };
-                    let name = state.member(&node).map(|member| member.name).unwrap_or_default();
-                    tracing::info!(target: "knhk_mesh", %node, %name, "member {what}");
-                    continue;
-                }
                 Event::Denied(node) => ("denied", node, state.denial_of(&node)),
                 Event::Forgotten(node, _) => ("forgotten", node, store.denial_of(&node)),
                 Event::Frozen(node) => ("frozen", node, store.freeze_of(&node).cloned()),

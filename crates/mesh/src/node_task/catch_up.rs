@@ -81,6 +81,11 @@ impl CatchUp {
         }))
     }
 
+    /// Whether the node has all records of one peer, and waits for no other.
+    pub(super) const fn has_records(&self) -> bool {
+        self.first_complete.is_some() && self.deadline.is_none()
+    }
+
     pub(super) fn link_up(&mut self, peer: PeerIx, mesh_time: WallMs) {
         let now = Instant::now();
         let (first_link, _) = *self.first_link.get_or_insert((now, mesh_time));

@@ -31,6 +31,7 @@ use super::overload::{Overload, OverloadMeter};
 use super::questions::Questions;
 use super::reachability::Reachability;
 use super::relays::Needs;
+use super::reporter::Reporter;
 use super::requests::Requests;
 use super::spans::Spans;
 use super::throttle::Throttle;
@@ -41,6 +42,7 @@ use super::watch::Watchers;
 use super::withheld::Withheld;
 use super::writes::Writes;
 use crate::admission::AdmissionError;
+use crate::events::HubOwner;
 use crate::protocol::files::is_reserved;
 use crate::protocol::{Inbound, InboxRequest, TraceContext};
 use crate::storage::{Answer, Health, OthersThread, Store};
@@ -98,6 +100,8 @@ pub(super) struct Effects {
     /// The links to close once the transport has those denials, which it sends as the reason.
     pub(super) denied_links: Vec<Link>,
     pub(super) audit: super::audit::Audit,
+    pub(super) reporter: Reporter,
+    pub(super) events: HubOwner,
     /// Members to dial, and whether that is urgent.
     pub(super) wanted: Vec<(NodeId, bool)>,
     /// Callers that wait until a denial is on disk, and whether it was new.
@@ -127,6 +131,7 @@ impl Effects {
         requests: Requests,
         hello_digest: Arc<HelloDigest>,
         shared: Shared,
+        events: HubOwner,
     ) -> Self {
         Effects {
             links: Links::default(),
@@ -158,6 +163,8 @@ impl Effects {
             denied: Vec::new(),
             denied_links: Vec::new(),
             audit: super::audit::Audit::default(),
+            reporter: Reporter::default(),
+            events,
             wanted: Vec::new(),
             denials: Vec::new(),
             replies: HashMap::new(),
@@ -489,6 +496,7 @@ impl Sink for Effects {
 
     fn emit(&mut self, event: Event) {
         self.observe(|observer| observer.event(event));
+        self.reporter.note(event);
         // A node that forgot a member would drop deletions that this member still has to get.
         if self.audit.note(event)
             && let Some(others) = &self.others

@@ -33,6 +33,7 @@ use super::throttle::Held;
 use super::{NodeView, TaskContext};
 use crate::admission::{AdmissionError, Denial};
 use crate::dropped::Dropped;
+use crate::events::{EventHub, HubOwner};
 use crate::protocol::{Answer, NodeKey, Request, RequestError, Typed, encode};
 use crate::transport::Link;
 
@@ -126,6 +127,7 @@ pub(crate) struct CommandQueue {
     pub(super) receiver: mpsc::Receiver<Command>,
     pub(super) limits_writes: Arc<AtomicBool>,
     pub(super) caught_up: watch::Sender<bool>,
+    pub(super) events: HubOwner,
 }
 
 /// Keeps the node task running. Writes use it directly, which saves upgrading a weak handle.
@@ -136,6 +138,7 @@ pub(crate) struct NodeOwner {
     limits_writes: Arc<AtomicBool>,
     budgets: Arc<LinkBudgets>,
     background: Background,
+    events: Arc<EventHub>,
 }
 
 impl NodeOwner {
@@ -144,12 +147,17 @@ impl NodeOwner {
         let (sender, receiver) = mpsc::channel(MAX_COMMANDS);
         let limits_writes = Arc::<AtomicBool>::default();
         let caught_up = watch::Sender::new(false);
+        let events = Arc::<EventHub>::default();
         let queue = CommandQueue {
             receiver,
             limits_writes: Arc::clone(&limits_writes),
             caught_up: caught_up.clone(),
+            events: HubOwner(Arc::clone(&events)),
         };
-        (NodeOwner { commands: sender, caught_up, limits_writes, budgets, background }, queue)
+        (
+            NodeOwner { commands: sender, caught_up, limits_writes, budgets, background, events },
+            queue,
+        )
     }
 
     pub(crate) fn is_caught_up(&self) -> bool {
@@ -175,6 +183,7 @@ impl NodeOwner {
             limits_writes: Arc::clone(&self.limits_writes),
             budgets: Arc::clone(&self.budgets),
             background: self.background.clone(),
+            events: Arc::clone(&self.events),
         }
     }
 
@@ -215,6 +224,7 @@ pub(crate) struct NodeHandle {
     budgets: Arc<LinkBudgets>,
     /// Watches the long-lived tasks of the node.
     pub(crate) background: Background,
+    pub(crate) events: Arc<EventHub>,
 }
 
 impl NodeHandle {

@@ -93,7 +93,7 @@ impl NodeTask {
         if lane == Lane::Digest && self.reads_backlog() {
             return 1;
         }
-        if self.received.is_overdue(waited) && self.can_be_repaired(lane, &bytes) {
+        if self.received.is_overdue(waited) && self.can_be_repaired(via, lane, &bytes) {
             self.effects.meter.note_dropped();
             return 0;
         }
@@ -115,11 +115,17 @@ impl NodeTask {
 
     /// Whether this is a new frame of records. Messages on topics are kept only for a time, so
     /// repair may come too late for them.
-    fn can_be_repaired(&self, lane: Lane, bytes: &Bytes) -> bool {
+    fn can_be_repaired(&self, via: PeerIx, lane: Lane, bytes: &Bytes) -> bool {
         if lane == Lane::Bulk || Tag::of(bytes) != Some(Tag::Frame) {
             return false;
         }
         let Ok(header) = SignedHeader::read(&mut Reader::new(&bytes[1..])) else { return false };
+
+        // If all peers dropped the last frames of a node that has left, nobody could repair that.
+        let link = self.effects.links.get(via);
+        if link.is_some_and(|link| link.node() == header.fields.author && link.ended().is_some()) {
+            return false;
+        }
         self.node.settings().scope_of(header.fields.scope).is_some()
     }
 

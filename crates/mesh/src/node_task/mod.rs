@@ -37,6 +37,7 @@ pub(crate) mod questions;
 mod reachability;
 mod receive_queue;
 mod relays;
+mod reporter;
 mod requests;
 pub(crate) mod seeds;
 pub(crate) mod spans;
@@ -71,9 +72,10 @@ use tokio::time::Instant;
 use crate::admission::{Trust, addresses_of_inviter};
 use crate::clock::Clock;
 use crate::dropped::Dropped;
+use crate::events::Member;
 use crate::fs::key_file;
 use crate::storage::{Answer, OthersThread};
-use crate::transport::{Event, Transport};
+use crate::transport::{Down, Event, Link, Transport};
 use addresses::OwnAddresses;
 use effects::Effects;
 use handle::{Command, Function, Waiter};
@@ -100,6 +102,8 @@ const COMMANDS_PER_TURN: usize = 128;
 const REFRESH_EVERY: Duration = Duration::from_secs(5);
 /// At shutdown, the timeout for the disk, and then for the links.
 const STOP_GRACE: Duration = Duration::from_secs(1);
+/// The most that the lag of the node adds to the timeout for the links.
+const MAX_LAG_GRACE: Duration = Duration::from_secs(3);
 
 /// Mutable access to the node and its effects, for the function of a [`Command::Run`].
 struct TaskContext<'a> {
@@ -164,7 +168,9 @@ impl NodeTask {
         let mut grace = Duration::ZERO;
         if matches!(end, End::Stopped(_)) {
             self.flush().await;
-            grace = STOP_GRACE;
+            // A node that lacks CPU time needs longer to send its last record, which says that it
+            // stops or leaves.
+            grace = STOP_GRACE + MAX_LAG_GRACE.min(4 * self.effects.meter.lag());
         }
         self.transport.shutdown(grace).await;
         if let Some(others) = self.effects.others.take() {
@@ -286,6 +292,7 @@ impl NodeTask {
         }
         if self.effects.reachability.is_due(self.clock.now().mono) {
             self.context().check_reachability();
+            self.context().report_presence();
             self.follow_up();
         }
         self.effects.release_calls();
@@ -336,6 +343,7 @@ impl NodeTask {
             Event::Up(link) if !self.check_new_link(&link) => {}
             Event::Up(link) => {
                 let node = link.node();
+                self.log_link(&link, None);
                 self.end_old_link(&link);
                 self.support(&link);
                 let dialled = link.dialled();
@@ -362,6 +370,7 @@ impl NodeTask {
             }
             Event::Down { link, why, .. } => {
                 let ended = self.effects.links.peer(link).and_then(|it| self.effects.links.get(it));
+                ended.inspect(|ended| self.log_link(ended, Some(why)));
                 ended.inspect(|ended| self.effects.dialler.note_refusal(ended.addr(), why));
                 self.effects.dialler.link_down(link, why, Instant::now());
                 self.suspect_twin(link, why);
@@ -396,6 +405,19 @@ impl NodeTask {
                 let _ = reply.send(found.unwrap_or_default());
             }
         }
+    }
+
+    /// Logs that `link` is up, or why it has `ended`.
+    fn log_link(&self, link: &Link, ended: Option<Down>) {
+        tracing::debug!(
+            target: "knhk_mesh::links",
+            name = Member::known_to(&self.node, link.node()).name,
+            address = %link.addr(),
+            dialled = link.dialled(),
+            cause = ended.map(tracing::field::display),
+            "link {}",
+            if ended.is_some() { "closed" } else { "opened" }
+        );
     }
 
     fn link_down(&mut self, peer: PeerIx) {
@@ -570,6 +592,9 @@ impl NodeTask {
             self.node.handle(self.clock.now(), Input::Congested(peer, lane), &mut self.effects);
         }
         self.effects.audit.write(&self.node);
+        if self.effects.reporter.has_pending() {
+            self.context().report_events();
+        }
         for node in take(&mut self.effects.denied) {
             self.exclusion_changed(node);
         }

@@ -116,9 +116,11 @@ pub struct ServerLoad {
 pub struct Work {
     /// The count of each operation since the start.
     pub deeds: Vec<(Deed, u64)>,
-    /// The queues of the groups that the node leads. Beyond 64 of a group, they are added up under
-    /// an empty name.
+    /// The queues of the groups in `led_scopes`. Beyond 64 of a group, they are added up under an
+    /// empty name.
     pub queues: Vec<(String, Counts)>,
+    /// The scopes whose groups the node leads, while a majority of their voters answers it.
+    pub led_scopes: Vec<Scope>,
     /// The bytes that files take in the data folder.
     pub file_bytes: u64,
     /// The number of files here that two lasting members hold.

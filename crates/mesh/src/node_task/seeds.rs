@@ -9,6 +9,8 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use knhk_mesh_core::backoff::Backoff;
 use knhk_mesh_core::config::OutOfRange;
 use tokio::task::JoinHandle;
@@ -66,11 +68,18 @@ async fn resolve(handle: NodeHandle, local: SocketAddr, mut seeds: Vec<Seed>) ->
     update_dialler(&handle, &seeds).await?;
     let mut lookups_alone = 0_u32;
     loop {
-        for i in 0..seeds.len() {
-            if seeds[i].is_name && seeds[i].look_up(local).await {
+        // A lookup that hangs must not delay the addresses of the other seeds.
+        let mut lookups = FuturesUnordered::new();
+        for (index, mut seed) in seeds.iter().cloned().enumerate().filter(|(_, it)| it.is_name) {
+            lookups.push(async move { (index, seed.look_up(local).await, seed) });
+        }
+        while let Some((index, has_changed, seed)) = lookups.next().await {
+            seeds[index] = seed;
+            if has_changed {
                 update_dialler(&handle, &seeds).await?;
             }
         }
+
         let names = seeds.iter().filter(|seed| seed.is_name);
         let pause = names.map(Seed::pause).min()?;
         // Nodes that start together appear under their name one after the other.
@@ -92,6 +101,7 @@ async fn update_dialler(handle: &NodeHandle, seeds: &[Seed]) -> Option<()> {
     handle.set_seeds(addresses, unknown).await
 }
 
+#[derive(Clone)]
 struct Seed {
     text: String,
     is_name: bool,

@@ -10,6 +10,7 @@ use tokio::sync::{Notify, mpsc};
 use super::addresses::OwnAddresses;
 use super::catch_up::CatchUp;
 use super::inboxes::Inboxes;
+use super::reporter::Reporter;
 use super::spans::Spans;
 use super::watchdog::Watchdog;
 use super::{CommandQueue, Dialler, Effects, NodeTask, PeerCache, Requests};
@@ -67,7 +68,10 @@ impl Parts {
 
         let hello_digest = transport.hello_digest();
         let has_seeds = dialler.contacts() != Contacts::None;
-        let mut effects = Effects::new(store, others, dialler, requests, hello_digest, self.shared);
+        let hub = self.commands.events;
+        let mut effects =
+            Effects::new(store, others, dialler, requests, hello_digest, self.shared, hub);
+        effects.reporter = Reporter::new(&node);
         effects.has_started_by_joining = self.is_joining;
         effects.catch_up = CatchUp::begin(&mut node, has_seeds);
         self.commands.caught_up.send_replace(effects.catch_up.is_none());

@@ -59,6 +59,14 @@ impl NodeView<'_> {
         self.effects.has_had_link
     }
 
+    /// Whether the node has compared its records with those of its first peers, and is not known to
+    /// lack any.
+    pub(crate) fn has_records_of_peers(&self) -> bool {
+        self.effects.catch_up.as_ref().is_none_or(|catch_up| catch_up.has_records())
+            && !self.node.is_recovering()
+            && self.node.behind(self.now).is_none()
+    }
+
     /// Whether the node was started with an invitation, and knew no other member then.
     pub(crate) const fn has_started_by_joining(&self) -> bool {
         self.effects.has_started_by_joining

@@ -10,6 +10,7 @@ mod claims;
 pub(crate) mod copies;
 mod groups;
 mod inbox;
+pub(crate) mod raft_log_filter;
 pub(crate) mod raft_runtime;
 pub(crate) mod snapshot;
 pub(crate) mod streams;
@@ -33,7 +34,7 @@ pub use knhk_mesh_table::protocol::{Action, ClaimState, NotATraceparent, TraceCo
 pub(crate) use knhk_mesh_table::protocol::{
     Batch, Command, Holder, Import, Lease, Name, Outcome, PAGE, Refusal, StoredName, VoterAddress,
     VoterId, attempts, changes, encode, forgotten, inspection, lists, merge, options, progress,
-    quotas, renewals, results, settings, signatures, subtasks, tasks, throttle,
+    quotas, renewals, results, settings, signatures, subtasks, tasks, throttle, transitions,
 };
 use openraft::error::InstallSnapshotError;
 use openraft::raft::{AppendEntriesResponse, InstallSnapshotResponse, VoteResponse};

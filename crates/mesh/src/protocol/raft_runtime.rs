@@ -10,6 +10,8 @@ use knhk_mesh_base::background::Background;
 use knhk_mesh_base::future::boxed;
 use openraft::{AsyncRuntime, OptionalSend, TokioRuntime as Tokio};
 
+use super::raft_log_filter::RaftLogFilter;
+
 tokio::task_local! {
     /// Watches the tasks of one voter. openraft passes no context to `spawn`, so the caller of
     /// `Raft::new` sets this, and each task hands it on to those that it starts.
@@ -52,6 +54,7 @@ impl AsyncRuntime for RaftRuntime {
     {
         let background = RAFT_TASKS.try_with(Background::clone).unwrap_or_default();
         let task = boxed(RAFT_TASKS.scope(background.clone(), future));
+        let task = boxed(RaftLogFilter::current().apply_to(task));
         Tokio::spawn(boxed(async move {
             match background.catch("Raft", task).await {
                 Some(output) => output,

@@ -25,6 +25,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::ended_pass::unless_void;
+use super::lookups::look_up_seeds;
 use super::membership::{JOIN_TIMEOUT, MAX_ASKED, PAUSE};
 use super::{Identity, JoinError, MeshBuilder};
 use crate::admission::{
@@ -177,13 +178,15 @@ pub(super) async fn redeem(
 
 /// The present addresses of the seeds and further hosts, and why some have none.
 pub(super) async fn look_up(options: &MeshBuilder) -> (Vec<SocketAddr>, Vec<String>) {
-    let (mut addresses, mut unknown) = (Vec::new(), Vec::new());
     let via = options.via.iter().map(|host| host.or_port(USUAL_PORT).to_string());
     let hosts: Vec<String> = via.chain(options.seeds.iter().cloned()).collect();
-    for host in hosts {
-        match options.tcp.names.look_up_seed(&host).await {
+    let results = look_up_seeds(options, &hosts).await;
+
+    let (mut addresses, mut unknown) = (Vec::new(), Vec::new());
+    for (host, result) in hosts.iter().zip(results) {
+        match result {
             Ok(found) => addresses.extend(found),
-            Err(why) => unknown.push(format!("{host} ({})", DialError::NotFound(why.to_string()))),
+            Err(why) => unknown.push(format!("{host} ({})", DialError::NotFound(why))),
         }
     }
     (addresses, unknown)

@@ -25,6 +25,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::cancellation::Cancellation;
 use super::ended_pass::{unless_ended, unless_void};
+use super::lookups::look_up_seeds;
 use super::{JoinError, MeshBuilder};
 use crate::admission::{
     AdmissionError, Credentials, InvitationRefused, Membership, NotAdmitted, OPERATOR_FILE, port_of,
@@ -286,9 +287,7 @@ async fn dial_inviter(
     // The own clock may be wrong, which the handshake with the inviter would show.
     let has_ended = settings.clock.now() >= invitation.until;
     let mut addresses = invitation.addresses.clone();
-    for seed in &options.seeds {
-        addresses.extend(options.tcp.names.look_up_seed(seed).await.into_iter().flatten());
-    }
+    addresses.extend(look_up_seeds(options, &options.seeds).await.into_iter().flatten().flatten());
     let mut unknown = String::new();
     for host in &options.via {
         match options.tcp.names.look_up(host).await {

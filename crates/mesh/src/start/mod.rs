@@ -14,6 +14,7 @@ mod ended_pass;
 mod error;
 mod fleet;
 pub(crate) mod legacy;
+mod lookups;
 mod membership;
 mod open;
 pub(crate) mod region;
@@ -54,6 +55,7 @@ use crate::leaders::{FoundError, Leaders, Logs};
 use crate::life::forwarder;
 use crate::members::{LabelCache, knows_other_nodes};
 use crate::monitor::Monitor;
+use crate::monitor::initial_sync::Marker;
 use crate::multiplexer::Streams;
 use crate::node_task::addresses::OwnAddresses;
 use crate::node_task::budget::LinkBudgets;
@@ -270,6 +272,14 @@ async fn launch(
         }
     }
 
+    let mut marker = None;
+    if let Some(folder) = &options.data_dir
+        && !is_ephemeral(&options)
+    {
+        // Nothing existed before the founder.
+        marker = Marker::open(folder, is_empty && founder.is_none()).await;
+    }
+
     prepare(&mut node, &options, founder.as_deref(), is_empty, now);
     let is_joining = has_invitation && !knows_other_nodes(&node);
     let ready = Ready {
@@ -289,7 +299,17 @@ async fn launch(
     let mut running = spawn_tasks(options, ready, unused_key, random).await;
     running.startup.had_empty_store = is_empty;
     running.startup.is_joining = is_joining;
+    if let Some(marker) = marker {
+        let Running { monitor, leaders, blobs, handle, tasks, .. } = &mut running;
+        let sync = Arc::clone(&monitor.initial_sync);
+        let syncing = sync.begin(marker, Arc::clone(leaders), Arc::clone(blobs));
+        tasks.spawn(handle.background.watch("initial sync", syncing));
+    }
     Ok(running)
+}
+
+fn is_ephemeral(options: &MeshBuilder) -> bool {
+    matches!(&options.credentials, Credentials::Membership(own) if own.pass.is_ephemeral())
 }
 
 async fn spawn_tasks(

@@ -5,6 +5,7 @@
 #![allow(clippy::print_stdout, reason = "figures for whoever runs it with --nocapture")]
 
 mod flood;
+mod mass_failure;
 mod rest;
 mod swarm;
 

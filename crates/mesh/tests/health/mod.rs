@@ -60,7 +60,10 @@ async fn shows(node: &Mesh, name: &str) -> String {
 async fn is_well(node: &Mesh) {
     let health = within(MINUTE, async || {
         let health = node.health().await.unwrap();
-        if health.problems.is_empty() { Ok(health) } else { Err(format!("{:?}", health.problems)) }
+        if health.problems.is_empty() && health.initial_sync().is_none() {
+            return Ok(health);
+        }
+        Err(format!("{:?} {:?}", health.problems, health.warnings))
     })
     .await;
     assert!(health.is_ready(), "{health:?}");

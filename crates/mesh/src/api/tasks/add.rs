@@ -77,8 +77,9 @@ impl Queue {
     pub async fn add_all(&self, tasks: Vec<NewTask>) -> Result<Vec<Added>, TaskError> {
         check_queue(&self.name.text)?;
         let spans = &self.mesh.inner.spans;
-        let span =
-            spans.begin(self.mesh.trace, || Step::TasksAdded(self.name.text.clone(), tasks.len()));
+        let span = spans.begin(self.mesh.parent_span(), || {
+            Step::TasksAdded(self.name.text.clone(), tasks.len())
+        });
 
         let is_list = tasks.len() > 1;
         let has_ids = tasks.iter().any(|task| task.id.is_some());

@@ -60,7 +60,8 @@ impl Queue {
                 if let Some(deed) = deed {
                     self.count(deed, 1);
                 }
-                spans.end_attempt((scope, fence), deed == Some(Deed::TaskFinished));
+                // An attempt that waits for its subtasks, or is handed back, has not failed.
+                spans.end_attempt((scope, fence), deed != Some(Deed::TaskFailed));
             }
             (Effect::Renews { fence, .. } | Effect::Ends { fence, .. }, Err(TaskError::Lost)) => {
                 spans.end_attempt((scope, fence), false);

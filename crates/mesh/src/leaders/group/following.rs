@@ -22,9 +22,15 @@ const RETIRE_AFTER: Duration = Duration::from_secs(60);
 pub(crate) async fn follow_announcements(voters: &Voters, announced: &Notify) {
     let context = &voters.context;
     let mut told = Roles::default();
+    let mut reported = Vec::new();
     let Some(mut exclusions) = exclusion_changes(context).await else { return };
     loop {
         let has_unvouched = context.announcements.read().await;
+        let groups = context.announcements.groups();
+        if groups != reported {
+            let before = std::mem::replace(&mut reported, groups.clone());
+            context.handle.report_groups(before, groups).await;
+        }
         for scope in Scope::ALL {
             retire(voters, scope).await;
         }

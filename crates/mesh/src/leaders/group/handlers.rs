@@ -1,5 +1,6 @@
 //! Routes the requests of peers to this node's voters, and answers those about their logs.
 
+use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::messages::sink::Caller;
 use knhk_mesh_table::Table;
 use tokio::sync::oneshot;
@@ -31,7 +32,8 @@ impl Voters {
         id: VoterId,
         rpc: Rpc,
     ) -> Result<Answer, RefusalCause> {
-        self.find(|owner| owner.id == id)?.voter.on_rpc(from, rpc).await
+        let voter = &self.find(|owner| owner.id == id)?.voter;
+        voter.log_filter.clone().apply_to(boxed(voter.on_rpc(from, rpc))).await
     }
 
     /// A voter of the group of `region` tells its leader that it is about to stop.

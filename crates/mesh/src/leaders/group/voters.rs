@@ -26,7 +26,7 @@ use crate::leaders::merge::superseded::Superseded;
 use crate::leaders::raft::log::{self, DamagedLog, Found, Log, Owner, Source};
 use crate::leaders::raft::log_copy::LogCopy;
 use crate::leaders::raft::voter::Voter;
-use crate::leaders::raft::{compaction, contents, learners, rollback};
+use crate::leaders::raft::{compaction, contents, learners, rollback, task_log};
 use crate::leaders::refusal::RefusalCause;
 use crate::leaders::server::Service;
 use crate::protocol::GroupId;
@@ -225,8 +225,10 @@ impl Voters {
                 ("rollback check", boxed(rollback::at_start(Arc::clone(&voter)))),
                 ("missing task contents", boxed(contents::find_missing(Arc::clone(&voter)))),
                 ("copies of task contents", boxed(contents::confirm_copies(Arc::clone(&voter)))),
+                ("log of task changes", boxed(task_log::follow(Arc::clone(&voter)))),
             ];
             for (name, task) in parts {
+                let task = boxed(voter.log_filter.clone().apply_to(task));
                 #[cfg(test)]
                 let task = super::failure_tests::with_injected_panic(name, self.context.me, task);
                 tasks.spawn(voter.background.watch(name, task));
@@ -247,7 +249,7 @@ impl Voters {
         voter.comparison.end_start();
         self.context.missing[scope as usize].send_replace(MissingContents::default());
         // It may have stopped by itself.
-        let _ = voter.raft.shutdown().await;
+        let _ = voter.log_filter.clone().apply_to(boxed(voter.raft.shutdown())).await;
         if self.is_crashing.load(Relaxed) {
             voter.log.abandon().await;
         } else {

@@ -10,6 +10,7 @@ mod observed;
 mod receiving;
 mod snapshots;
 mod stall;
+mod transitions;
 mod writes;
 
 use std::collections::BTreeMap;
@@ -49,6 +50,7 @@ use receiving::Receiving;
 pub(crate) use snapshots::read_part;
 use snapshots::{Growth, LastSnapshot};
 use stall::Writes;
+pub(crate) use transitions::{Applied, TASK_LOG_TARGET};
 
 /// The keys of four rows. The others are the entries, by their index.
 pub(super) const OWNER: u64 = u64::MAX - 4;
@@ -157,6 +159,7 @@ pub(crate) struct State {
     is_half_applied: bool,
     /// A snapshot and entries before this index may have tasks or claims of a region.
     regional_until: Option<u64>,
+    subscriber: Option<transitions::Subscriber>,
 }
 
 impl State {
@@ -441,7 +444,7 @@ impl RaftStateMachine<Types> for Log {
                 }
                 state.last_batch = Some(Instant::now());
                 state.note_regional_commands(entry.log_id.index, &batch.commands);
-                outcomes = state.table.apply(batch);
+                outcomes = state.apply_batch(entry.log_id.index, batch);
                 state.note_regional_tasks();
             }
             self.observe_apply(&state, &entry, &outcomes);

@@ -9,4 +9,5 @@ pub(crate) mod log;
 pub(crate) mod log_copy;
 pub(crate) mod remote;
 pub(crate) mod rollback;
+pub(crate) mod task_log;
 pub(crate) mod voter;

@@ -18,6 +18,7 @@ use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use knhk_mesh_base::background::{Background, Failure};
+use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::rng::Rng;
 use openraft::{Config, LogId, Raft, RaftMetrics, SnapshotPolicy, StoredMembership, Vote};
 use parking_lot::Mutex;
@@ -31,6 +32,7 @@ use crate::leaders::announcements::OwnLog;
 use crate::leaders::context::Context;
 use crate::leaders::refusal::RefusalCause;
 use crate::leaders::timeouts::Progress;
+use crate::protocol::raft_log_filter::RaftLogFilter;
 use crate::protocol::raft_runtime::RAFT_TASKS;
 use crate::protocol::{NodeKey, Types, VoterId};
 use proposals::Proposal;
@@ -47,6 +49,8 @@ pub(crate) struct Voter {
     /// Watches its tasks, and those of openraft.
     pub(crate) background: Background,
     pub(crate) raft: Raft<Types>,
+    /// For the futures that call `raft`.
+    pub(crate) log_filter: RaftLogFilter,
     pub(crate) log: Log,
     /// Its members, which the announcements of the group are checked against.
     own_log: Arc<OwnLog>,
@@ -172,7 +176,9 @@ impl Voter {
             context.handle.background.clone()
         };
         let raft = Raft::new(log.owner.id, config, peers, log.clone(), log.clone());
-        let raft = RAFT_TASKS.scope(background.clone(), raft).await.map_err(io::Error::other)?;
+        let log_filter = RaftLogFilter::new();
+        let raft = log_filter.clone().apply_to(boxed(RAFT_TASKS.scope(background.clone(), raft)));
+        let raft = raft.await.map_err(io::Error::other)?;
 
         let (proposals, proposed) = mpsc::channel(MAX_PROPOSALS);
         let timers = Mutex::new(Timers {
@@ -195,6 +201,7 @@ impl Voter {
             context,
             background,
             raft,
+            log_filter,
             log,
             own_log,
             proposals,
@@ -346,6 +353,12 @@ impl Voter {
     /// Whether this voter leads and can commit: a majority answers it, and so does its disk.
     pub(crate) fn has_quorum(&self) -> bool {
         self.leads().is_some() && self.is_majority(|id| self.answers(id)) && !self.is_stalled()
+    }
+
+    /// Whether this voter can commit, and has done so in its term, which completes its table.
+    pub(crate) fn is_working_leader(&self) -> bool {
+        let committed = self.timers.lock().committed;
+        self.has_quorum() && committed.is_some() && self.leads() == committed
     }
 
     /// Whether this voter leads, and its table has everything that earlier leaders committed.

@@ -1,5 +1,6 @@
 //! Reports where the claims and tasks are stored.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use knhk_mesh_core::identity::{NodeId, Scope};
@@ -9,10 +10,11 @@ use knhk_mesh_table::Table;
 use super::Diagnostics;
 #[cfg(doc)]
 use crate::api::Mesh;
-use crate::health::Problem;
+use crate::health::{Problem, Warning};
 use crate::leaders::client::probe::Verdict;
-use crate::leaders::members::{is_gone, is_outdated, label, reaches};
+use crate::leaders::members::{has_stopped, is_gone, is_outdated, label, reaches};
 use crate::leaders::recovery::report::Recovery;
+use crate::members::{Presence, presence};
 use crate::node_task::NodeView;
 use crate::protocol::{Announcement, NodeKey};
 
@@ -45,54 +47,88 @@ impl Diagnostics {
     }
 
     fn copies_of(&self, view: &NodeView<'_>, scope: Scope) -> Option<Copies> {
-        let names = |nodes: &[NodeKey]| {
-            let mut names = Vec::from_iter(nodes.iter().map(|node| label(view.node, *node)));
-            names.sort_unstable();
-            names.dedup();
-            names
-        };
         let known = self.context.announced(self.context.region_of(scope))?;
-        let subject = subject(&known);
-        let learners = &known.trailer.learners;
-        let is_confirmed = self.is_confirmed(view, &known);
-        let is_current = |node: &NodeKey| is_confirmed && reaches(view, *node) != Some(false);
-        let voters = known.voter_nodes();
-        let voters = voters.filter(|node| !learners.behind.contains(node));
-        let (voters, absent): (Vec<_>, Vec<_>) = voters.partition(is_current);
-        let (in_sync, lagging): (Vec<_>, Vec<_>) =
-            learners.in_sync.iter().copied().partition(is_current);
-        let current = [names(&voters), names(&in_sync)].concat();
-        let behind = names(&[absent, lagging, learners.behind.clone()].concat());
-        let of_copies = match &current[..] {
-            [] if is_confirmed => Some(format!(
-                "no copy of {subject} has all long bodies and results. Start the members that are \
-                 offline, and check the file quota of {}",
-                behind.join(", ")
-            )),
-            [] => Some(format!(
-                "no copy of {subject} is known to be current, because no leader confirms one; \
-                 they were last stored on {}",
-                behind.join(", ")
-            )),
-            [only] => why_only_one(view, &known)
-                .map(|why| format!("{subject} have only one copy, on {only}: {why}")),
-            _ => None,
-        };
-        let mut uncompared = self.uncompared(scope);
+        let holders = Holders::of(view, &known, self.is_confirmed(view, &known));
+
+        let warnings = self.warnings_of(view, &known, &holders);
+        let texts = warnings.iter().map(ToString::to_string);
+        Some(Copies {
+            region: region_of(&known),
+            current: [names(view, &holders.voters), names(view, &holders.learners)].concat(),
+            behind: names(view, &holders.behind),
+            warning: texts.reduce(|first, next| format!("{first}. Also, {next}")),
+            recovery: self.recoveries.last(scope),
+        })
+    }
+
+    /// The warnings about the copies of the groups of the mesh and of the own region.
+    pub(crate) fn warnings(&self, view: &NodeView<'_>) -> Vec<Warning> {
+        let mut all = Vec::new();
+        for scope in Scope::ALL {
+            let Some(known) = self.context.announced(self.context.region_of(scope)) else {
+                continue;
+            };
+
+            // In a large mesh, most nodes neither link with the leader nor probe it.
+            let is_unwatched =
+                reaches(view, known.leader).is_none() && !self.client.known(scope).fails();
+            let is_confirmed = is_unwatched || self.is_confirmed(view, &known);
+
+            let warnings = self.warnings_of(view, &known, &Holders::of(view, &known, is_confirmed));
+            if warnings.is_empty() {
+                all.extend(offline_voters(view, &known));
+            }
+            all.extend(warnings);
+        }
+        all
+    }
+
+    /// Those of [`Copies::warning`].
+    fn warnings_of(
+        &self,
+        view: &NodeView<'_>,
+        known: &Announcement,
+        holders: &Holders,
+    ) -> Vec<Warning> {
+        let mut warnings = Vec::new();
+        let region = region_of(known);
+        let behind = || names(view, &holders.behind).join(", ");
+        match Vec::from_iter(holders.current())[..] {
+            [] if holders.is_confirmed => {
+                warnings.push(Warning::ContentsMissing { region, behind: behind() });
+            }
+            [] => warnings.push(Warning::CopiesUnconfirmed { region, behind: behind() }),
+            [only] => {
+                if let Some(why) = why_only_one(view, known) {
+                    warnings.push(Warning::OneCopy { region, only: label(view.node, only), why });
+                }
+            }
+            _ => {}
+        }
+
+        let mut uncompared = self.uncompared(known.group.scope());
         uncompared.retain(|node| !is_gone(view.node, *node));
-        let of_log = (!uncompared.is_empty()).then(|| {
-            let is_old = uncompared.iter().any(|node| is_outdated(view.node, *node, 4));
-            format!(
-                "the log of {subject} was not compared with that of {} since this node started. If \
-                 this disk went back in time, finished work may run again until they are back{}",
-                names(&uncompared).join(", "),
-                if is_old { "; upgrade knhk-mesh there if that lasts" } else { "" }
-            )
-        });
-        let warning = of_copies.into_iter().chain(of_log).reduce(|a, b| format!("{a}. Also, {b}"));
-        let region = Some(known.group.region.clone()).filter(|region| !region.is_empty());
-        let recovery = self.recoveries.last(scope);
-        Some(Copies { region, current, behind, warning, recovery })
+        if !uncompared.is_empty() {
+            warnings.push(Warning::LogNotCompared {
+                region: region_of(known),
+                names: names(view, &uncompared).join(", "),
+                is_outdated: uncompared.iter().any(|node| is_outdated(view.node, *node, 4)),
+            });
+        }
+        warnings
+    }
+
+    /// Whether this node is a voter or learner of `scope`, and no other one is running and current.
+    pub(crate) fn is_only_copy(&self, view: &NodeView<'_>, scope: Scope) -> bool {
+        let Some(known) = self.context.announced(self.context.region_of(scope)) else {
+            return false;
+        };
+        let me = self.context.me;
+        let holders = Holders::of(view, &known, true);
+
+        let is_other = |node: &NodeKey| *node != me && !has_stopped(view.node, *node);
+        let has_copy = holders.current().contains(&me) || known.leader == me;
+        has_copy && !holders.current().iter().any(is_other)
     }
 
     /// The members whose copies the voter of `scope` could not compare with its log.
@@ -128,11 +164,58 @@ impl Diagnostics {
     }
 }
 
-fn subject(known: &Announcement) -> String {
-    match &known.group.region[..] {
-        "" => "tasks and claims".into(),
-        region => format!("the tasks and claims of region {region}"),
+/// The members of a group, by whether their copies are current.
+struct Holders {
+    /// Whether the leader still works. If not, all are behind.
+    is_confirmed: bool,
+    voters: Vec<NodeKey>,
+    learners: Vec<NodeKey>,
+    behind: Vec<NodeKey>,
+}
+
+impl Holders {
+    fn of(view: &NodeView<'_>, known: &Announcement, is_confirmed: bool) -> Self {
+        let announced = &known.trailer.learners;
+        let is_current = |node: &NodeKey| is_confirmed && reaches(view, *node) != Some(false);
+
+        let voters = known.voter_nodes().filter(|node| !announced.behind.contains(node));
+        let (voters, absent): (Vec<_>, Vec<_>) = voters.partition(is_current);
+        let (learners, lagging): (Vec<_>, Vec<_>) =
+            announced.in_sync.iter().copied().partition(is_current);
+        let behind = [absent, lagging, announced.behind.clone()].concat();
+        Holders { is_confirmed, voters, learners, behind }
     }
+
+    fn current(&self) -> BTreeSet<NodeKey> {
+        self.voters.iter().chain(&self.learners).copied().collect()
+    }
+}
+
+/// The labels of `nodes`, sorted.
+fn names(view: &NodeView<'_>, nodes: &[NodeKey]) -> Vec<String> {
+    let mut names = Vec::from_iter(nodes.iter().map(|node| label(view.node, *node)));
+    names.sort_unstable();
+    names.dedup();
+    names
+}
+
+fn region_of(known: &Announcement) -> Option<String> {
+    Some(known.group.region.clone()).filter(|region| !region.is_empty())
+}
+
+/// An offline learner is normal, so only voters count.
+fn offline_voters(view: &NodeView<'_>, known: &Announcement) -> Option<Warning> {
+    let is_offline = |node: &NodeKey| {
+        let id = NodeId(*node);
+        id != view.node.id() && presence(view, &id, view.is_linked(&id)) != Presence::Here
+    };
+    let offline = Vec::from_iter(known.voter_nodes().filter(is_offline));
+    if offline.is_empty() {
+        return None;
+    }
+
+    let names = names(view, &offline).join(", ");
+    Some(Warning::OfflineCopy { region: region_of(known), names })
 }
 
 /// Returns `None` if no other member may keep a copy.

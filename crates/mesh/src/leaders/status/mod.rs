@@ -5,6 +5,8 @@ pub(crate) mod copies;
 
 use std::sync::Arc;
 
+use knhk_mesh_core::identity::Scope;
+
 use super::client::Client;
 use super::context::Context;
 use super::group::voters::Voters;
@@ -23,14 +25,21 @@ pub(crate) struct Diagnostics {
 }
 
 impl Diagnostics {
-    /// The queues and their counts. Further ones are added up under an empty name.
-    pub(crate) fn led_queues(&self) -> Vec<(String, Counts)> {
-        let own = self.context.led_scopes().filter(|(_, leader)| leader.0 == self.context.me);
+    /// The scopes that this node leads with a majority, and their queues with their counts. Further
+    /// queues are added up under an empty name. A leader that is cut off has outdated counts.
+    pub(crate) fn led_queues(&self) -> (Vec<Scope>, Vec<(String, Counts)>) {
+        let mut scopes = Vec::new();
         let mut all = Vec::new();
-        for voter in own.filter_map(|(scope, _)| self.voters.voter(scope)) {
+        for (scope, leader) in self.context.led_scopes() {
+            let Some(voter) = self.voters.voter(scope) else { continue };
+            if leader.0 != self.context.me || !voter.is_working_leader() {
+                continue;
+            }
+
+            scopes.push(scope);
             let state = voter.log.state();
             // Queues that have ended must not take the names of those with work.
-            let mut queues = Vec::from_iter(state.table.queues());
+            let mut queues = Vec::from_iter(state.table.queues_after(state.since_last_batch()));
             queues.sort_by_key(|(_, counts)| counts.waiting == 0 && counts.held == 0);
             let mut queues = queues.into_iter();
             all.extend(queues.by_ref().take(MAX_NAMED).map(|(name, counts)| (name.into(), counts)));
@@ -46,6 +55,6 @@ impl Diagnostics {
             }
             all.extend(rest.map(|counts| (String::new(), counts)));
         }
-        all
+        (scopes, all)
     }
 }

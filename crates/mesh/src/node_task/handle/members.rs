@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 use super::{Command, NodeHandle};
 use crate::admission::{AdmissionError, Denial};
 use crate::node_task::{NodeView, TaskContext};
-use crate::protocol::{Announcement, NodeKey, encode};
+use crate::protocol::{Announcement, Group, NodeKey, encode};
 use crate::storage::Health;
 
 impl TaskContext<'_> {
@@ -198,6 +198,17 @@ impl NodeHandle {
             order_voters(task.node, &mut announcement);
             let (scope, bytes) = (announcement.group.scope(), encode(&announcement));
             (task.node.announce_group(task.now, scope, &bytes, task.effects), announcement)
+        })
+        .await
+    }
+
+    /// Reports the changes of leaders and voters since `before`. Both are sorted by region.
+    pub(crate) async fn report_groups(&self, before: Vec<Group>, groups: Vec<Group>) -> Option<()> {
+        self.run_now(move |task| {
+            for group in &groups {
+                let position = before.binary_search_by_key(&&group.region, |it| &it.region);
+                task.report_group(position.ok().map(|position| &before[position]), group);
+            }
         })
         .await
     }

@@ -62,6 +62,11 @@ impl Reachability {
         self.suspects.contains(id)
     }
 
+    /// The members whose probes have timed out.
+    pub(super) fn unanswered(&self) -> impl Iterator<Item = NodeId> {
+        self.suspects.unanswered()
+    }
+
     pub(super) fn hears_anybody(&self) -> bool {
         self.received.keys().any(|id| self.hears(id, SILENT_AFTER + 2))
     }

@@ -284,11 +284,17 @@ where
     let task = attempt.task().clone();
     let function = Arc::clone(function);
 
-    let mut call = Call::new();
-    call.spawn(async move {
+    #[cfg(feature = "opentelemetry")]
+    let context = crate::otel::context(task.trace);
+    let running = async move {
         let work = load(queue, task).await?;
         function(work).await.map(R::into)
-    });
+    };
+    #[cfg(feature = "opentelemetry")]
+    let running = opentelemetry::context::FutureExt::with_context(running, context);
+
+    let mut call = Call::new();
+    call.spawn(running);
     call
 }
 

@@ -24,6 +24,8 @@ pub(super) struct Receiving {
     refused: Option<(u64, Instant)>,
     /// Whether the file has lost chunks, so that only a first one may follow.
     is_emptied: bool,
+    /// The offset of the last chunk that has arrived.
+    offset: u64,
 }
 
 impl Log {
@@ -38,6 +40,7 @@ impl Log {
     /// Whether the chunk of a snapshot at `offset` may be stored.
     pub(crate) fn admits_chunk(&self, offset: u64) -> bool {
         let mut receiving = self.receiving.lock();
+        receiving.offset = offset;
         let recent = receiving.refused.filter(|(_, at)| at.elapsed() < RETRY_AFTER);
         let size = recent.map_or(offset, |(size, _)| size.max(offset));
         let fits = match &self.blocks {
@@ -54,6 +57,11 @@ impl Log {
             receiving.is_emptied = false;
         }
         !receiving.is_emptied
+    }
+
+    /// About how many bytes of a snapshot have arrived; 0 if none is on its way.
+    pub(crate) fn received_bytes(&self) -> u64 {
+        self.receiving.lock().offset
     }
 
     /// The least size of the table, if this log lacks it because it does not fit.

@@ -1,0 +1,203 @@
+//! The initial sync: a permanent node that began with an empty disk is not ready until the next
+//! machine may go (ADR 0162). This module only watches. Gossip, Raft and the repair of files copy
+//! the data, as they do for any node.
+//!
+//! ```text
+//!   the records of its peers ─┬─► tasks.rs: its copy of each Raft log, then the long contents
+//!                             └─► files.rs: a second running holder for each file
+//! ```
+//!
+//! What no running member has does not keep the node unready. If an offline member has it, the sync
+//! stays open, and the node is unready again while that member is back with the only copy.
+
+mod files;
+mod marker;
+mod tasks;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use knhk_mesh_core::identity::Scope;
+use knhk_mesh_core::node::Contacts;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+
+use crate::blobs::Blobs;
+use crate::error::Stopped;
+use crate::health::Warning;
+use crate::leaders::Leaders;
+use crate::members::knows_other_nodes;
+use crate::node_task::NodeView;
+pub(crate) use marker::Marker;
+use tasks::TaskCopy;
+
+/// A node needs this long to find out which members run. Until then, one without a link may.
+const LINK_GRACE: Duration = Duration::from_secs(10);
+/// The pause between two checks while the node is unready: a tenth of the time so far, within these
+/// bounds. The copies make progress without events, and `status` shows that progress.
+const MIN_PAUSE: Duration = Duration::from_millis(20);
+const MAX_PAUSE: Duration = Duration::from_secs(1);
+/// The pause is at least so many times as long as a scan of the files, which blocks the node task.
+const PAUSE_PER_SCAN: u32 = 20;
+
+const RECORDS: &str = "the records of its peers";
+
+/// What a check has found about one kind of data.
+enum Verdict {
+    Complete,
+    /// Only members that do not run may have the rest.
+    Unavailable,
+    /// The node is not ready, because it lacks this.
+    Lacks(String),
+}
+
+/// What the node lacks, while that keeps it unready.
+#[derive(Default)]
+pub(crate) struct InitialSync(Mutex<Option<String>>);
+
+impl InitialSync {
+    pub(super) fn warning(&self) -> Option<Warning> {
+        self.0.lock().clone().map(|lacks| Warning::InitialSync { lacks })
+    }
+
+    /// Makes the node unready at once. Returns the task that ends this.
+    pub(crate) fn begin(
+        self: Arc<Self>,
+        marker: Marker,
+        leaders: Arc<Leaders>,
+        blobs: Arc<Blobs>,
+    ) -> impl Future<Output = Result<(), Stopped>> {
+        *self.0.lock() = Some(RECORDS.into());
+        let checker = Checker {
+            leaders,
+            blobs,
+            marker,
+            began: Instant::now(),
+            has_records_since: None,
+            tasks: Scope::ALL.map(TaskCopy::new),
+            scan_time: Duration::ZERO,
+        };
+        self.run(checker)
+    }
+
+    async fn run(self: Arc<Self>, mut checker: Checker) -> Result<(), Stopped> {
+        let mut repair_rounds = checker.blobs.repair_rounds.subscribe();
+        loop {
+            repair_rounds.mark_unchanged();
+            let verdicts = checker.check().await?;
+            if verdicts.iter().all(|verdict| matches!(verdict, Verdict::Complete)) {
+                break;
+            }
+
+            let mut lacks = Vec::new();
+            for verdict in verdicts {
+                if let Verdict::Lacks(what) = verdict {
+                    lacks.push(what);
+                }
+            }
+            *self.0.lock() = (!lacks.is_empty()).then(|| lacks.join(", and "));
+
+            if lacks.is_empty() {
+                // Each member that joins or returns causes a round.
+                repair_rounds.changed().await.map_err(|_| Stopped)?;
+            } else {
+                let pause = (checker.began.elapsed() / 10).clamp(MIN_PAUSE, MAX_PAUSE);
+                sleep(pause.max(PAUSE_PER_SCAN * checker.scan_time)).await;
+            }
+        }
+
+        *self.0.lock() = None;
+        let took_ms = checker.began.elapsed().as_millis() as u64;
+        tracing::debug!(target: "knhk_mesh::repair", took_ms, "initial sync complete");
+        checker.marker.remove().await;
+        Ok(())
+    }
+}
+
+/// What the node knows of its mesh.
+enum Records {
+    /// It has no peer, and no reason to expect one.
+    Alone,
+    /// It has no link. `may_link` is false if it knows no member, and all its seeds have failed.
+    Unlinked {
+        may_link: bool,
+    },
+    Fetching,
+    Complete,
+}
+
+struct Checker {
+    leaders: Arc<Leaders>,
+    blobs: Arc<Blobs>,
+    marker: Marker,
+    began: Instant,
+    has_records_since: Option<Instant>,
+    /// By scope.
+    tasks: [TaskCopy; 2],
+    scan_time: Duration,
+}
+
+impl Checker {
+    async fn check(&mut self) -> Result<Vec<Verdict>, Stopped> {
+        let context = &self.leaders.context;
+        let read = context.handle.read(|view| (records(view), view.trust().uses_passes()));
+        let (records, uses_passes) = read.await.ok_or(Stopped)?;
+
+        if self.has_records_since.is_none() {
+            match records {
+                Records::Alone | Records::Complete => {}
+                Records::Unlinked { may_link }
+                    if !may_link || self.began.elapsed() > LINK_GRACE =>
+                {
+                    return Ok(vec![Verdict::Unavailable]);
+                }
+                _ => return Ok(vec![Verdict::Lacks(RECORDS.into())]),
+            }
+
+            // A mesh with passes has voters. If none are announced, the first peers were new too.
+            context.announcements.read().await;
+            if uses_passes && context.announced("").is_none() {
+                return Ok(vec![Verdict::Lacks("a leader that tells it of the tasks".into())]);
+            }
+        }
+
+        let is_settling =
+            self.has_records_since.get_or_insert_with(Instant::now).elapsed() < LINK_GRACE;
+        let mut verdicts = Vec::new();
+        for copy in &mut self.tasks {
+            verdicts.push(copy.check(&self.leaders, &self.blobs, is_settling).await?);
+        }
+
+        let scan_began = Instant::now();
+        let census = self.blobs.census().await?;
+        self.scan_time = scan_began.elapsed().min(MAX_PAUSE);
+        verdicts
+            .push(files::check(&self.blobs, context, census, &mut self.marker, is_settling).await?);
+        Ok(verdicts)
+    }
+}
+
+fn records(view: &NodeView<'_>) -> Records {
+    if view.has_links() {
+        return if view.has_records_of_peers() { Records::Complete } else { Records::Fetching };
+    }
+
+    let knows_members = knows_other_nodes(view.node) || view.node.is_recovering();
+    if !knows_members && view.dialler().contacts() == Contacts::None {
+        return Records::Alone;
+    }
+    let is_dialling = view.dialler().seeds().iter().any(|seed| seed.failure.is_none());
+    Records::Unlinked { may_link: knows_members || is_dialling }
+}
+
+/// The error of the last copy into this node, as the end of a sentence.
+fn cause_of_delay(blobs: &Blobs) -> String {
+    blobs
+        .last_copy_error()
+        .map(|error| format!("; the last copy failed: {error}"))
+        .unwrap_or_default()
+}
+
+fn megabytes(bytes: u64) -> String {
+    format!("{:.1} MB", bytes as f64 / 1e6)
+}

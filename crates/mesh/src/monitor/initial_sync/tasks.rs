@@ -1,0 +1,218 @@
+//! Whether this node has its copy of the tasks and claims of one group, with their long bodies and
+//! results, or the group needs no copy here.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use knhk_mesh_core::identity::{NodeId, Scope};
+
+use super::{Verdict, cause_of_delay, megabytes};
+use crate::blobs::Blobs;
+use crate::error::Stopped;
+use crate::health::warning::tasks_of;
+use crate::leaders::Leaders;
+use crate::leaders::members::{has_stopped, is_gone, is_outdated};
+use crate::leaders::raft::learners::COPIES;
+use crate::leaders::raft::voter::Voter;
+use crate::members::{Presence, presence};
+use crate::node_task::NodeView;
+use crate::protocol::files::Content;
+use crate::protocol::{Announcement, NodeKey, VoterId};
+
+/// The protocol version from which a member tells which contents it has.
+const HOLDS_BLOBS_SINCE: u8 = 4;
+
+/// The progress of the copy of one scope.
+pub(super) struct TaskCopy {
+    scope: Scope,
+    /// Set once the own log is a member of the group.
+    contents: Option<Contents>,
+}
+
+/// The contents that a log needs.
+struct Contents {
+    log: VoterId,
+    /// The last entry of the log when it was first seen as a member.
+    applied: u64,
+    /// Those that it lacked then, and still lacks; `None` until the tasks were scanned.
+    wanted: Option<BTreeSet<Content>>,
+}
+
+impl TaskCopy {
+    pub(super) const fn new(scope: Scope) -> Self {
+        TaskCopy { scope, contents: None }
+    }
+
+    /// While the node `is_settling`, the announcement may be older than the loss of a voter.
+    pub(super) async fn check(
+        &mut self,
+        leaders: &Leaders,
+        blobs: &Blobs,
+        is_settling: bool,
+    ) -> Result<Verdict, Stopped> {
+        let context = &leaders.context;
+        let Some(known) = context.announced(context.region_of(self.scope)) else {
+            return Ok(Verdict::Complete);
+        };
+        let known = Arc::new(known);
+        let voter = leaders.voters.voter(self.scope).filter(|it| it.log.owner.group == known.group);
+
+        if let Some(voter) = &voter
+            && let Some(applied) = applied_as_member(voter)
+        {
+            let log = voter.log.owner.id;
+            self.contents.take_if(|contents| contents.log != log);
+            let contents = self.contents.get_or_insert(Contents { log, applied, wanted: None });
+            return contents.check(leaders, blobs, &known).await;
+        }
+
+        let group = Arc::clone(&known);
+        let is_needed = context.handle.read(move |view| is_needed(view, &group, is_settling));
+        if !is_needed.await.ok_or(Stopped)? {
+            return Ok(Verdict::Complete);
+        }
+
+        let region = Some(known.group.region.as_str()).filter(|region| !region.is_empty());
+        let leader = context.name_of(known.leader).await?;
+        let progress = progress(voter.as_deref(), &leader);
+        Ok(Verdict::Lacks(format!("its copy of {}: {progress}", tasks_of(region))))
+    }
+}
+
+/// The last applied index, if the log is a full member of its group: a voter, or a learner of a
+/// single voter. The entry that has made it one is later than all that existed at the join.
+fn applied_as_member(voter: &Voter) -> Option<u64> {
+    let metrics = voter.raft.metrics().borrow().clone();
+    let members = metrics.membership_config.membership();
+    let is_applied = metrics.last_applied >= *metrics.membership_config.log_id();
+
+    // While the voters change, a majority of the former ones is needed too.
+    let [voters] = &members.get_joint_config()[..] else { return None };
+    let is_learner = voters.len() == 1 && members.get_node(&metrics.id).is_some();
+    let is_member = voters.contains(&metrics.id) || is_learner;
+    if !is_applied || !is_member {
+        return None;
+    }
+    metrics.last_applied.map(|last| last.index)
+}
+
+fn copy_holders(known: &Announcement) -> BTreeSet<NodeKey> {
+    let learners = &known.trailer.learners;
+    known.voter_nodes().chain(learners.in_sync.iter().chain(&learners.behind).copied()).collect()
+}
+
+fn is_here(view: &NodeView<'_>, node: NodeKey) -> bool {
+    let id = NodeId(node);
+    presence(view, &id, view.is_linked(&id)) == Presence::Here
+}
+
+/// Whether the leader gives this node a copy: it names the node already, or the group lacks a
+/// running member that this one can replace.
+fn is_needed(view: &NodeView<'_>, known: &Announcement, is_settling: bool) -> bool {
+    let node = view.node;
+    let holders = copy_holders(known);
+    if !node.may_lead(&node.id()) {
+        return false;
+    }
+    if holders.contains(&node.id().0) {
+        return true;
+    }
+
+    // The leader does not replace a member that only this node fails to reach.
+    let is_running = |holder: &NodeKey| {
+        let is_missed_by_leader = known.trailer.learners.behind.contains(holder)
+            || *holder == known.leader
+            || has_stopped(node, *holder)
+            || is_gone(node, *holder);
+        is_here(view, *holder) || !(is_settling || is_missed_by_leader)
+    };
+    let voters = known.voters.len();
+    if voters == 1 {
+        return holders.into_iter().filter(is_running).count() < COPIES;
+    }
+
+    // Beside always-on voters, no other member gets a seat.
+    let may_vote = node.is_always_on(&node.id())
+        || !known.voter_nodes().any(|voter| node.is_always_on(&NodeId(voter)));
+    let after_next_loss = known.voter_nodes().filter(is_running).count().saturating_sub(1);
+    may_vote && 2 * after_next_loss <= voters
+}
+
+fn progress(voter: Option<&Voter>, leader: &str) -> String {
+    let Some(Voter { log, .. }) = voter else {
+        return format!("the leader {leader} has not begun to send it");
+    };
+    if let Some(size) = log.lacks_room_for() {
+        return format!("it has over {}, and this disk is too full for that", megabytes(size));
+    }
+
+    match (log.received_bytes(), log.state().last_log_id()) {
+        (0, None) => format!("the leader {leader} has not begun to send it"),
+        (0, Some(last)) => format!("{leader} has sent the log up to entry {}", last.index),
+        (bytes, _) => format!("{leader} has sent {} of a snapshot", megabytes(bytes)),
+    }
+}
+
+impl Contents {
+    async fn check(
+        &mut self,
+        leaders: &Leaders,
+        blobs: &Blobs,
+        known: &Announcement,
+    ) -> Result<Verdict, Stopped> {
+        if blobs.store.as_ref().is_none_or(|store| store.quota == 0) {
+            return Ok(Verdict::Complete);
+        }
+
+        let context = &leaders.context;
+        let (wanted, has_tried_all) = {
+            let missing = context.missing[known.group.scope() as usize].borrow();
+            if missing.applied < self.applied {
+                return Ok(Verdict::Lacks("the list of the long bodies and results".into()));
+            }
+            let wanted =
+                self.wanted.get_or_insert_with(|| missing.contents.keys().copied().collect());
+            wanted.retain(|content| missing.contents.contains_key(content));
+            (Vec::from_iter(wanted.iter().copied()), wanted.is_subset(&missing.failed))
+        };
+        if wanted.is_empty() {
+            return Ok(Verdict::Complete);
+        }
+        if has_tried_all && !may_be_held(leaders, blobs, known, &wanted).await? {
+            return Ok(Verdict::Unavailable);
+        }
+
+        Ok(Verdict::Lacks(format!(
+            "{} of the long bodies and results of tasks ({}){}",
+            wanted.len(),
+            megabytes(wanted.iter().map(|content| content.size).sum()),
+            cause_of_delay(blobs)
+        )))
+    }
+}
+
+/// Whether a running member has one of `contents`, or a running voter or learner does not tell. A
+/// download also fails on a slow line or with a full quota, so its failure proves nothing.
+async fn may_be_held(
+    leaders: &Leaders,
+    blobs: &Blobs,
+    known: &Announcement,
+    contents: &[Content],
+) -> Result<bool, Stopped> {
+    let mut holders = copy_holders(known);
+    holders.remove(&leaders.context.me);
+    let running = leaders.context.handle.read(move |view| {
+        holders.retain(|it| is_here(view, *it) && !is_outdated(view.node, *it, HOLDS_BLOBS_SINCE));
+        BTreeSet::from_iter(holders.into_iter().map(NodeId))
+    });
+    let mut unanswered = running.await.ok_or(Stopped)?;
+
+    let answers = blobs.ask_for_copies(&known.group.region, contents, unanswered.clone()).await?;
+    for (member, holds) in answers {
+        if holds.contains(&true) {
+            return Ok(true);
+        }
+        unanswered.remove(&member);
+    }
+    Ok(!unanswered.is_empty())
+}
