@@ -104,7 +104,7 @@ tests:
     input_series:
       - series: mesh_health_warnings{mesh_region="eu", mesh_problem_code="one_copy"}
         values: "1x20"
-      - series: mesh_health_warnings{mesh_region="eu", mesh_problem_code="filling"}
+      - series: mesh_health_warnings{mesh_region="eu", mesh_problem_code="initial_sync"}
         values: "1x8 0x11"
     alert_rule_test:
       - {alertname: MeshNodeWarning, eval_time: 9m}

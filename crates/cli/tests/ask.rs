@@ -196,7 +196,7 @@ fn the_node_and_its_peers_are_described() {
                  records clock_skew_ms partition partition_mode reachable required \
                  recovery_ms storage storage_error others_bytes others_error seeds problems \
                  only_voter others release protocol mesh_version releases upgrade health \
-                 ephemeral zone zones zone_warnings";
+                 ephemeral zone zones zone_warnings warnings";
     let status = until("a heard clock", || {
         let status = a.json(&["status"]);
         (status["clock_skew_ms"].is_i64() && status["converged"] == true).then_some(status)

@@ -85,8 +85,25 @@ fn a_service_waits_for_an_inviter_and_a_revoked_invitation_admits_nobody() {
     worker.args(line("worker").split(' ')).args(["--probes", &probes]).stderr(Stdio::null());
     let _worker = worker.start();
     assert_eq!(probed(&probes), [200, 503, 503]);
+
+    let status = format!("status --timeout 200ms --data-dir {}", folder.at("worker"));
+    until("`status` to say what the node waits for", || {
+        let output = run(&status);
+        let said = text(&output.stderr);
+        assert!(!output.status.success());
+        (said.contains("waits for an inviter") && said.contains(&ada.address)).then_some(())
+    });
+    let unreached = "mesh_problem_code=\"unreached\"}";
+    let metrics = || answer(&probes, "GET /metrics").unwrap().1;
+    #[cfg(feature = "telemetry")]
+    until("the problem", || metrics().contains(&format!("{unreached} 1")).then_some(()));
+
     ada.signal(rustix::process::Signal::CONT);
     until("readiness", || (probed(&probes) == [200; 3]).then_some(()));
+    until("the end of the problem", || {
+        (!metrics().contains(&format!("{unreached} 1"))).then_some(())
+    });
+    assert_eq!(std::fs::read(folder.path("worker/control.sock.lock")).unwrap(), b"");
 
     let join = ["join", &invitation, "--bind", "127.0.0.1:0", "--via", &ada.address];
     let (laptop, greeting) = Node::member(&folder.path("laptop"), &join, &mut command());
@@ -96,6 +113,58 @@ fn a_service_waits_for_an_inviter_and_a_revoked_invitation_admits_nobody() {
     let refused = run(&line("late"));
     assert_eq!(refused.status.code(), Some(8));
     assert!(text(&refused.stderr).contains("revoked"), "{}", text(&refused.stderr));
+}
+
+#[test]
+fn only_an_invitation_for_permanent_members_warns_of_machines_that_come_and_go() {
+    let folder = Folder::new();
+    printed(&format!("fleet found {} a b c", folder.at("f")));
+    for (flag, warns) in [("", true), (" --ephemeral", false)] {
+        let output = run(&format!("fleet invite {}{flag}", folder.at("f")));
+        assert_eq!(text(&output.stderr).contains("warning: without --ephemeral"), warns);
+        assert_eq!(text(&output.stdout).lines().count(), 1);
+    }
+}
+
+#[test]
+#[cfg(feature = "telemetry")]
+fn the_probes_and_the_metrics_can_have_one_port() {
+    let (folder, address) = (Folder::new(), free_address());
+    let _node = Node::start(&folder.path("a"), &["--probes", &address, "--metrics", &address]);
+    until("metrics", || {
+        answer(&address, "GET /metrics").filter(|it| it.1.contains("# TYPE mesh_"))
+    });
+    until("readiness", || (probed(&address) == [200; 3]).then_some(()));
+}
+
+#[test]
+#[cfg(feature = "telemetry")]
+fn a_warning_is_in_the_status_the_log_and_the_metrics_until_it_ends() {
+    let (folder, probes) = (Folder::new(), free_address());
+    let start =
+        |name: &str, how: &[&str]| Node::named(&folder.path(name), name, how, &mut command()).0;
+    let ada = start("ada", &["up", "--probes", &probes]);
+    let invitation = ada.json(&["invite"])["invitation"].as_str().unwrap().to_owned();
+    let bob = start("bob", &["join", &invitation]);
+    let copies = || ada.json(&["status"])["copies"][0]["current"].as_array().map(Vec::len);
+    until("two copies", || (copies() == Some(2)).then_some(()));
+
+    let await_metric = |count: u32| {
+        let line = format!(
+            "mesh_health_warnings{{mesh_region=\"local\",mesh_problem_code=\"one_copy\"}} {count}"
+        );
+        until("the metric", || answer(&probes, "GET /metrics").filter(|it| it.1.contains(&line)));
+    };
+    bob.stop();
+    await_metric(1);
+    let status = ada.json(&["status", "--check"]);
+    assert_eq!(status["warnings"][0]["code"], "one_copy");
+    assert_eq!(ada.logged("member offline")["name"], "bob");
+    while ada.logged("warning")["code"] != "one_copy" {}
+
+    let _bob = start("bob", &["up"]);
+    assert_eq!(ada.logged("warning ended")["code"], "one_copy");
+    await_metric(0);
 }
 
 #[test]

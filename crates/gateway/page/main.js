@@ -75,11 +75,10 @@ function content() {
     if (view !== messagesView) stopListening();
     const picture = view === networkView ? usePicture().data : null;
     const node = picture ?? useStatus().data;
-    const messages = [
-        ...(node?.problems ?? []).map((it) => it.message),
-        ...(node?.copies ?? []).map((it) => it.warning),
-        ...(node?.zone_warnings ?? []).map((it) => it.message),
-    ];
+    // The picture of the network has no list of warnings.
+    const warnings =
+        node?.warnings?.map((it) => it.message) ?? node?.copies?.map((it) => it.warning) ?? [];
+    const messages = [...(node?.problems ?? []).map((it) => it.message), ...warnings];
     fill(
         "viewer",
         node &&

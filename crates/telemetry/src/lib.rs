@@ -37,10 +37,11 @@ use export::Exporter;
 use recorder::Recorder;
 pub use region::Notice;
 use region::{Region, Regions, unix_nanos};
-use registry::TelemetrySignal;
 pub use registry::{Event, Value};
+use registry::{PartitionStatus, TelemetrySignal, metric};
 pub use settings::Otlp;
 use settings::Sampler;
+use table::Table;
 
 /// How long [`Telemetry::stop`] waits for the final export.
 const FINAL_EXPORT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -123,6 +124,16 @@ impl Telemetry {
         mesh.observe(move |node, now| Box::new(this.recorder(node, now))).await
     }
 
+    /// Lets `/metrics` show an unready node of `region`, until [`Telemetry::observe`] is called. If
+    /// an attempt to join `has_failed`, the node has the problem `unreached`.
+    pub fn report_joining(&self, region: &str, has_failed: bool) {
+        let mut gauges = Table::default();
+        gauges.record(metric::nodes(PartitionStatus::Healthy), 1.0);
+        gauges.record(metric::health_ready(), 0.0);
+        gauges.record(metric::health_problems("unreached"), has_failed.into());
+        self.regions.lock().joining = Some((region.into(), gauges));
+    }
+
     /// Subscribes to notices. A slow reader misses some.
     #[must_use]
     pub fn notices(&self) -> broadcast::Receiver<Notice> {
@@ -181,6 +192,8 @@ impl Telemetry {
             }
             region
         };
-        self.regions.lock().entry(name.clone()).or_insert_with(start).clone()
+        let mut regions = self.regions.lock();
+        regions.joining = None;
+        regions.observed.entry(name.clone()).or_insert_with(start).clone()
     }
 }

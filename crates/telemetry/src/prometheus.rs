@@ -14,7 +14,7 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::region::Regions;
+use crate::region::{ByName, Regions};
 use crate::registry::{Instrument, Metric, Series};
 use crate::table::{Point, Table};
 
@@ -84,8 +84,10 @@ fn answer(
 }
 
 pub(crate) fn page(regions: &Regions) -> String {
-    let regions = regions.lock().clone();
-    render(regions.iter().map(|(name, region)| (&name[..], region.metrics())).collect())
+    let ByName { observed, joining } = regions.lock().clone();
+    let tables = observed.iter().map(|(name, region)| (&name[..], region.metrics()));
+    let joining = joining.iter().map(|(name, gauges)| (&name[..], gauges.clone()));
+    render(tables.chain(joining).collect())
 }
 
 pub(crate) fn render(mut tables: Vec<(&str, Table)>) -> String {

@@ -87,8 +87,15 @@ impl Region {
     }
 }
 
-/// The regions of the nodes of this process, by name.
-pub(crate) type Regions = Arc<Mutex<BTreeMap<String, Arc<Region>>>>;
+/// The regions of the nodes of this process.
+pub(crate) type Regions = Arc<Mutex<ByName>>;
+
+#[derive(Clone, Default)]
+pub(crate) struct ByName {
+    pub(crate) observed: BTreeMap<String, Arc<Region>>,
+    /// The region and the gauges of a node that has not joined yet.
+    pub(crate) joining: Option<(String, Table)>,
+}
 
 /// An occurrence that the process should log.
 #[derive(Clone, Debug)]

@@ -22,7 +22,7 @@ use crate::failure::{Code, Failure, Local, exit};
 use crate::flags::{ConnectionFlags, MemberRights};
 use crate::node::run::entry;
 use crate::operator::{key, keygen};
-use crate::output::{eprint, stdout};
+use crate::output::{eprint, stdout, warn};
 
 /// The subfolder that holds one secret for each permanent node, and nothing else.
 const NODES: &str = "nodes";
@@ -236,6 +236,13 @@ fn invite(options: Invite, json: bool) -> Result<(), Failure> {
         InviteError::Randomness(why) => keygen::unusable(&why),
         _ => Failure::new(Code::Usage, &"a region has a name of 1 to 64 bytes", "check --region"),
     })?;
+    if !options.ephemeral {
+        let warning = "warning: without --ephemeral, a machine that is gone counts for the quorum \
+                       for an hour, so a few lost ones stop all writes. Give --ephemeral for \
+                       spot machines and auto-scaling groups";
+        warn(warning, json);
+    }
+
     let (id, invitation) = (invitation.id().to_string(), invitation.to_string());
     if json {
         let (until, rights) = (until.map(|until| until.0), rights.texts());

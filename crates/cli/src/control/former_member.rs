@@ -24,8 +24,9 @@ const JOIN_AGAIN: &str = "its pass has expired, so `knhk-mesh join INVITATION` m
 /// The file with the hashes of agent tokens.
 pub(crate) const AGENT_TOKENS_FILE: &str = "agent-tokens";
 /// Name prefixes of the files that belong to one node key.
-pub(crate) const IDENTITY_FILES: [&str; 9] = [
+pub(crate) const IDENTITY_FILES: [&str; 10] = [
     "state.",
+    "initial-sync",
     "others.",
     "leaders",
     "region",

@@ -1,7 +1,7 @@
 //! A command's client for its node. A link connects on demand, so the node may restart between two
 //! requests.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
@@ -317,12 +317,23 @@ impl Link {
         asking: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
         let request_timeout = self.connection.request_timeout();
-        timeout(request_timeout, asking).await.unwrap_or_else(|_| Err(timed_out(request_timeout)))
+        timeout(request_timeout, asking).await.unwrap_or_else(|_| {
+            Err(still_joining(&self.socket).unwrap_or_else(|| timed_out(request_timeout)))
+        })
     }
 }
 
 fn parse<T: DeserializeOwned>(reply: Reply) -> Result<T, Failure> {
     Ok(reply?.cast::<T>().parse()?)
+}
+
+/// Why the node at `socket` does not answer, if it waits for an inviter.
+pub(crate) fn still_joining(socket: &Path) -> Option<Failure> {
+    let why = super::socket::join_note(socket)?;
+    let message = format!("the node has not joined yet, and waits for an inviter: {why}");
+    let help = "check that a node runs at each seed, that their names resolve, and that firewalls \
+                allow UDP to them. The node keeps trying";
+    Some(Failure::new(Local::Timeout, &message, help))
 }
 
 fn timed_out(timeout: Duration) -> Failure {

@@ -1,7 +1,8 @@
 //! The path and the creation of the control socket. It is bound in a private folder and then
 //! renamed, so that no other user can open it at any moment. A lock file beside it shows whether
 //! its process still runs; if not, the next process replaces the socket. A link in the user's
-//! runtime folder lets commands find it: [`running`](super::running).
+//! runtime folder lets commands find it: [`running`](super::running). The lock file is empty,
+//! except while the node waits for an inviter: then it says why.
 //!
 //! ```text
 //!   control.sock.lock ─┬─ locked: refuse
@@ -192,7 +193,18 @@ impl Socket {
             ));
         }
         let listener = bind(&path, &temporary_path).map_err(failed)?;
-        Ok(Socket { listener, path, listed })
+        let socket = Socket { listener, path, listed };
+        // An earlier process may have been killed while it joined.
+        socket.set_join_note("");
+        Ok(socket)
+    }
+
+    /// Leaves the text for [`join_note`]. An empty one removes it.
+    pub(crate) fn set_join_note(&self, why: &str) {
+        // Nothing is written at an ordinary start, which has to work with a full disk too.
+        if join_note(&self.path).unwrap_or_default() != why {
+            let _ = fs::write(lock_of(&self.path), why);
+        }
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -268,6 +280,12 @@ fn lock(path: &Path) -> io::Result<bool> {
 pub(crate) fn is_free(path: &Path) -> bool {
     let path = fs::read_link(path).unwrap_or_else(|_| path.to_owned());
     File::open(lock_of(&path)).map_or(true, |file| file.try_lock_shared().is_ok())
+}
+
+/// Why the node at the socket `path` has not joined, if it waits for an inviter.
+pub(crate) fn join_note(path: &Path) -> Option<String> {
+    let path = fs::read_link(path).unwrap_or_else(|_| path.to_owned());
+    fs::read_to_string(lock_of(&path)).ok().filter(|note| !note.is_empty())
 }
 
 fn bind(path: &Path, temporary_path: &Path) -> io::Result<UnixListener> {

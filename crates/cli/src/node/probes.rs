@@ -19,10 +19,10 @@ use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use knhk_mesh::Mesh;
-use knhk_mesh::Problem;
 use knhk_mesh::background::Background;
 use knhk_mesh::config_file::NodeConfig;
 use knhk_mesh::health::Health;
+use knhk_mesh::{Problem, Warning};
 use tokio::net::TcpListener;
 use tokio::sync::{Mutex, watch};
 use tokio::task::{AbortHandle, JoinSet};
@@ -195,8 +195,8 @@ impl Endpoints {
                     Some(health) if path == "/livez" || health.is_ready() => ok,
                     // Only the codes are shown, because the messages name members and addresses.
                     Some(health) => {
-                        let names: Vec<_> =
-                            health.problems.iter().map(|problem| problem.name()).collect();
+                        let mut names = Vec::from_iter(health.problems.iter().map(Problem::name));
+                        names.extend(health.initial_sync().map(Warning::name));
                         not(&format!("not ready: {}", names.join(", ")))
                     }
                 }

@@ -44,7 +44,7 @@ const STATUS: &str = "name node incarnation mesh region state problems others me
                       reachable required recovery_ms storage storage_error others_bytes \
                       others_error seeds refused only_voter release protocol mesh_version \
                       releases upgrade health ephemeral admin admins paths reach copies frozen \
-                      rights zone zones zone_warnings";
+                      rights zone zones zone_warnings warnings";
 const DRILL: &str = "agents minority runs detection_ms recovery_ms agreement_ms false_alarms \
                      node_seconds lost_writes acknowledged_writes writes_not_refused \
                      majority_writes_refused undetected unrecovered";
@@ -309,7 +309,7 @@ const ROWS: &[Row] = &[
     ),
     row(
         "fleet-invite",
-        "fleet invite DIR/fleet-1",
+        "fleet invite DIR/fleet-1 --ephemeral",
         "invitation id until_ms rights",
         "fleet invite DIR",
         5,

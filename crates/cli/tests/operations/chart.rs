@@ -120,3 +120,23 @@ fn an_overridden_variable_comes_before_its_users_and_after_those_that_it_uses() 
     let expected = [variable("A", "new"), variable("B", "$(A)"), variable("C", "$(B)")];
     assert!(pod["containers"][0]["env"].as_array().unwrap().ends_with(&expected), "{pod}");
 }
+
+#[test]
+#[ignore = "needs helm: make chart-test"]
+fn unready_pods_are_reachable_and_the_workers_scale_by_the_query_of_the_guide() {
+    let backlog = json!({ "queues": ["review"], "prometheus": "http://prometheus:9090" });
+    let autoscaling = json!({ "enabled": true, "minReplicas": 0, "backlog": backlog });
+    let objects = render(&json!({ "ephemeral": { "autoscaling": autoscaling } }));
+
+    let mut services = objects.iter().filter(|it| it["spec"]["clusterIP"] == "None").peekable();
+    assert!(services.peek().is_some());
+    assert!(services.all(|service| service["spec"]["publishNotReadyAddresses"] == true));
+
+    let without_spaces = |text: &str| String::from_iter(text.split_whitespace());
+    let trigger = &find(&objects, "ScaledObject", "mesh-ephemeral")["spec"]["triggers"][0];
+    let query = without_spaces(trigger["metadata"]["query"].as_str().unwrap());
+    for file in ["docs/FLEETS.md", "deploy/prometheus/rules_test.yml"] {
+        let text = std::fs::read_to_string(repository().join(file)).unwrap();
+        assert!(without_spaces(&text).contains(&query), "{file} lacks {query}");
+    }
+}

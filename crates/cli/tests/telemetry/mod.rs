@@ -1,9 +1,11 @@
 //! What is exported conforms to the registry, and a bad collector only loses telemetry.
 
+mod backlog;
 mod collector;
 mod components;
 mod delivery;
 mod internals;
+mod program_spans;
 mod registry;
 mod secured;
 mod traces;
@@ -86,7 +88,20 @@ fn a_simulated_mesh_emits_them_too_and_traces_lead_from_node_to_node() {
         nodes[0].init_leaders(None).await.unwrap();
         sleep(Duration::from_secs(8)).await;
         assert_eq!(sum(&telemetry.metrics(), "\"tasks\""), 18.0, "each agent counts once");
-        let staged = exercise::run(&nodes, &guest, &network, |_| ());
+        // The export runs in real time, which may be too short for one during the exercise.
+        let await_export = |stage: &str| {
+            if stage != "a liar" {
+                return;
+            }
+            let before = collector.received.lock().metrics.len();
+            for name in ["mesh.health.problems", "mesh.server.up", "mesh.telemetry.collector.up"] {
+                until(name, || {
+                    let received = collector.received.lock();
+                    received.metrics[before..].iter().any(|it| it.name == name).then_some(())
+                });
+            }
+        };
+        let staged = exercise::run(&nodes, &guest, &network, await_export);
         timeout(Duration::from_secs(60), staged).await.unwrap().unwrap();
         sleep(Duration::from_secs(3)).await;
         assert_eq!(sum(&telemetry.metrics(), "mesh_nodes{"), 9.0, "the guest has left");

@@ -15,7 +15,7 @@ use super::collector::Received;
 use crate::common::repository;
 
 /// The metrics that may be zero in each export of an exercise.
-const MAY_BE_ZERO: [&str; 21] = [
+const MAY_BE_ZERO: [&str; 22] = [
     "mesh.clock.offset",
     "mesh.disk.failed",
     "mesh.disk.usage",
@@ -24,6 +24,8 @@ const MAY_BE_ZERO: [&str; 21] = [
     "mesh.file.held",
     "mesh.file.usage",
     "mesh.gossip.lag",
+    // Those of its partition can end between two exports. `fleet.rs` checks this one.
+    "mesh.health.warnings",
     "mesh.leader.unavailable",
     "mesh.overload.active",
     "mesh.overload.delay",

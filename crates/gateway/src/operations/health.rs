@@ -127,7 +127,7 @@ pub struct Ready {
 }
 
 operation! {
-    /// Succeeds if the node is a member, is not behind its peers, and its writes and claims work.
+    /// Succeeds if the node is a member, has its data, and its writes and claims work.
     GetReady {
         route: get("/v1/ready"),
         answer: Ready,
@@ -143,7 +143,13 @@ async fn get_ready(_: GetReady, call: Call) -> Result<Ready, Error> {
     if health.is_ready() {
         return Ok(Ready { health: Health::from(&health), problems });
     }
-    let first = problems.first().map_or("the node has left the mesh", |first| &first.message);
-    let error = Error::with_code(Code::NotReady, first, "`knhk-mesh status` shows all problems");
+
+    // The first problem may be one that does not keep the node unready.
+    let cause = match (health.initial_sync(), problems.first()) {
+        (Some(initial_sync), _) if health.can_write => initial_sync.to_string(),
+        (_, Some(first)) => first.message.clone(),
+        (_, None) => "the node has left the mesh".into(),
+    };
+    let error = Error::with_code(Code::NotReady, &cause, "`knhk-mesh status` shows all problems");
     Err(error.with(&json!({ "problems": problems })))
 }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::paths::{self, Path, Reach};
 use super::topology::{self, Topology};
 use super::versions::Versions;
-use super::zones::{self, ZoneWarning};
+use super::zones::ZoneWarning;
 use crate::error::Error;
 use crate::operation::{Call, Needs, Scope, operation};
 use crate::types::{Copies, Problem};
@@ -129,6 +129,11 @@ pub struct WholeStatus {
     /// The groups that have most of their voters in one zone.
     #[serde(default)]
     pub zone_warnings: Vec<ZoneWarning>,
+    /// What puts data or availability at risk, although the node works. Nodes before release 0.1.6
+    /// do not tell it.
+    #[serde(default)]
+    #[schemars(with = "Vec<Problem>")]
+    pub warnings: Option<Vec<Problem>>,
 }
 
 impl WholeStatus {
@@ -136,6 +141,14 @@ impl WholeStatus {
     /// no problems only if this is empty too.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
+        match &self.warnings {
+            Some(warnings) => warnings.iter().map(|warning| warning.message.clone()).collect(),
+            None => self.warnings_of_older_node(),
+        }
+    }
+
+    /// Derives the warnings of a node that does not list them.
+    fn warnings_of_older_node(&self) -> Vec<String> {
         let is_offline = |name: &&String| {
             self.status.others.iter().any(|other| other.name == **name && other.state == "asleep")
         };
@@ -283,12 +296,12 @@ async fn get_status(GetStatus { explain }: GetStatus, call: Call) -> Result<Whol
     let mut frozen: Vec<_> = call.node.frozen().await?.into_iter().map(name).collect();
     frozen.sort_unstable();
     let copies = call.node.copies().await?.into_iter().map(Copies::from).collect();
+    let warnings = Some(health.warnings.iter().map(Problem::from).collect());
+    let zone_warnings = health.warnings.iter().filter_map(ZoneWarning::of).collect();
     let health = Some((&health).into());
     let rights = call.node.rights().texts();
 
     let places = call.node.zones().await?;
-    let groups = call.node.leaders();
-    let zone_warnings = groups.iter().filter_map(|group| zones::warning(group, &places)).collect();
     let zone = places.get(&call.node.node_id()).map(|(_, zone)| zone.clone());
     let zones = places.into_iter().map(|(id, (_, zone))| (name(id), zone)).collect();
 
@@ -307,6 +320,7 @@ async fn get_status(GetStatus { explain }: GetStatus, call: Call) -> Result<Whol
         zone,
         zones,
         zone_warnings,
+        warnings,
     })
 }
 

@@ -1,9 +1,6 @@
 //! The warning of `/v1/status` that a group of voters depends on one zone.
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use knhk_mesh::identity::NodeId;
-use knhk_mesh::leaders::Group;
+use knhk_mesh::Warning;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -19,40 +16,13 @@ pub struct ZoneWarning {
     pub message: String,
 }
 
-/// The warning for `group`. `zones` has the region and the zone of each member, because zones of
-/// different regions may have the same name.
-pub(super) fn warning(
-    group: &Group,
-    zones: &BTreeMap<NodeId, (String, String)>,
-) -> Option<ZoneWarning> {
-    // A single voter is reported as such.
-    let voters = group.voters.len();
-    if voters == 1 {
-        return None;
+impl ZoneWarning {
+    pub(super) fn of(warning: &Warning) -> Option<Self> {
+        let Warning::ZoneMajority { region, zone, .. } = warning else { return None };
+        Some(ZoneWarning {
+            region: region.clone(),
+            zone: zone.clone(),
+            message: warning.to_string(),
+        })
     }
-
-    let mut available: BTreeSet<_> = zones.values().collect();
-    if let Some(own) = &group.region {
-        available.retain(|(region, _)| region == own);
-    }
-    if available.len() < 2 {
-        return None;
-    }
-
-    for place in available {
-        let held = group.voters.iter().filter(|voter| zones.get(*voter) == Some(place)).count();
-        if 2 * held <= voters {
-            continue;
-        }
-
-        let (region, zone) = place;
-        let scope = if group.region.is_some() { "that region" } else { "the mesh" };
-        let message = format!(
-            "zone {zone} of region {region} has {held} of the {voters} voters of {scope}, so tasks \
-             and claims stop without that zone. Run a node that may vote in each of three zones, \
-             with the same `--always-on` and `node.level` as the voters"
-        );
-        return Some(ZoneWarning { region: group.region.clone(), zone: zone.clone(), message });
-    }
-    None
 }

@@ -44,6 +44,12 @@ pub struct Problem {
     pub message: String,
 }
 
+impl From<&knhk_mesh::Warning> for Problem {
+    fn from(warning: &knhk_mesh::Warning) -> Self {
+        Problem { code: warning.name().into(), message: warning.to_string() }
+    }
+}
+
 impl From<&knhk_mesh::Problem> for Problem {
     fn from(problem: &knhk_mesh::Problem) -> Self {
         Problem { code: problem.name().into(), message: problem.to_string() }

@@ -27,6 +27,13 @@ pub(super) struct Convergence {
     next_event: Time,
 }
 
+impl Convergence {
+    /// Whether the node has a change that its peers have not confirmed.
+    pub(super) const fn is_pending(&self) -> bool {
+        self.changed.is_some()
+    }
+}
+
 impl Recorder {
     fn emit(&self, event: registry::Event) {
         if self.region.exports_events {

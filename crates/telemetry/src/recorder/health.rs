@@ -18,6 +18,8 @@ pub(super) struct Tables {
     /// Every problem code seen so far. Each keeps reporting zero, because a collector repeats the
     /// last value of a series that stops.
     seen: BTreeSet<&'static str>,
+    /// The same for warnings.
+    seen_warnings: BTreeSet<&'static str>,
 }
 
 impl Tables {
@@ -27,6 +29,11 @@ impl Tables {
         for code in &self.seen {
             let count = health.problems.iter().filter(|problem| problem.name() == *code).count();
             table.record(metric::health_problems(code), count as f64);
+        }
+        self.seen_warnings.extend(health.warnings.iter().map(knhk_mesh::Warning::name));
+        for code in &self.seen_warnings {
+            let count = health.warnings.iter().filter(|warning| warning.name() == *code).count();
+            table.record(metric::health_warnings(code), count as f64);
         }
         for quota in &health.quotas {
             table.record(metric::health_quota(quota.kind.name()), quota.share());

@@ -76,6 +76,8 @@ pub(crate) struct Recorder {
     took: [Duration; OPERATIONS],
     /// The number of peers in the last round.
     fanout: u32,
+    /// Whether a peer has changed its latency group since the last rebalance.
+    has_regrouped: bool,
     /// The events of the current turn of the node's loop.
     events: Vec<Event>,
     /// The sampled operations of the current turn, with their end times.
@@ -145,6 +147,7 @@ impl Recorder {
             begun: [Instant::now(); OPERATIONS],
             took: Default::default(),
             fanout: 0,
+            has_regrouped: false,
             events: Vec::new(),
             sampled: Vec::new(),
             partition: PartitionStatus::Healthy.name(),
@@ -197,6 +200,7 @@ impl Observer for Recorder {
     fn event(&mut self, event: Event) {
         match event {
             Event::Round { links } => self.fanout = links,
+            Event::Regrouped(_) => self.has_regrouped = true,
             Event::Refused(_) => {}
             _ => self.events.push(event),
         }

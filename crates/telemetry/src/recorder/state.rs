@@ -189,7 +189,9 @@ impl Recorder {
                 Some(region) if *region == node.settings().region => Scope::Region,
                 Some(_) => continue,
             };
-            gauges.record(metric::leader_active(scope.into()), (group.leader == self.node).into());
+            // An autoscaler takes the counts of tasks for true while this is 1.
+            let is_active = self.work.led_scopes.contains(&scope);
+            gauges.record(metric::leader_active(scope.into()), is_active.into());
             let is_unavailable = group.lacks_majority(node, now);
             gauges.record(metric::leader_unavailable(scope.into()), is_unavailable.into());
             self.track_leader(scope, &group);

@@ -3,6 +3,7 @@
 //! from that context and its own node id. The next hop can thus compute its parent span, and a
 //! trace shows the path of the record.
 
+use std::mem::take;
 use std::time::Duration;
 
 use knhk_mesh::identity::NodeId;
@@ -25,6 +26,15 @@ impl Recorder {
         // Only a change of the status makes a span, and that is too rare for sampling.
         if operation == Operation::PartitionCheck {
             return self.sample_rate > 0.0;
+        }
+
+        // An idle mesh makes no spans, because they would outnumber those of work.
+        let has_effect = match operation {
+            Operation::Rebalance => take(&mut self.has_regrouped),
+            _ => self.convergence.is_pending(),
+        };
+        if !has_effect {
+            return false;
         }
 
         // Only one round in 100 rebalances, so it is sampled 100 times as often.

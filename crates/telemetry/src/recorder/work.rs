@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use knhk_mesh::identity::Scope;
 use knhk_mesh::observer::{Deed, ServerLoad, Work};
 use knhk_mesh::tasks::Counts;
 use knhk_mesh_core::time::Time;
@@ -19,6 +20,8 @@ pub(super) struct Tables {
     pub(super) gauges: Table,
     /// The counters of labels that were freed since the last flush.
     pub(super) ended: Vec<Series>,
+    /// The scopes whose queues are in `gauges`.
+    pub(super) led_scopes: Vec<Scope>,
     queue_names: Names<MAX_NAMES>,
     server_names: Names<MAX_NAMES>,
     /// The labels of queues. Each reports zero until it is freed, because a collector repeats the
@@ -49,6 +52,7 @@ impl Tables {
         self.gauges.record(metric::file_usage(), work.file_bytes as f64);
         self.gauges.record(metric::file_held(FileCopies::Enough), work.secure_files as f64);
         self.gauges.record(metric::file_held(FileCopies::TooFew), work.lone_files as f64);
+        self.led_scopes.clone_from(&work.led_scopes);
         self.set_queues(&work.queues, now);
         self.set_servers(&work.servers, now);
     }

@@ -62,7 +62,7 @@ pub(super) async fn check(
         }
     }));
     let warnings = whole.warnings();
-    let help = "`knhk-mesh leaders` names the voters; docs/RECOVERY.md explains their copies";
+    let help = "docs/TROUBLESHOOTING.md explains each warning";
     checks.extend(warnings.iter().map(|warning| Check::warn("health", warning, help)));
     let is_well = status.problems.is_empty() && warnings.is_empty();
     checks.extend(is_well.then(|| Check::ok("health", "no problems")));
@@ -71,6 +71,10 @@ pub(super) async fn check(
 }
 
 fn no_answer(socket: &Path) -> Check {
+    if let Some(why) = control::link::still_joining(socket) {
+        return Check::fail("running", &why.message, &why.help);
+    }
+
     let (at, seconds) = (socket.display(), TIMEOUT.as_secs());
     let detail = format!("a node runs at {at}, but has not answered within {seconds} s");
     let help = "it may lack CPU time, or be suspended: read its log, or run `knhk-mesh status \

@@ -1,4 +1,5 @@
-//! Adds the `tracing` events of the library to the log. They report errors that it cannot return.
+//! Adds the `tracing` events of the library to the log: what happens in the mesh, and the errors
+//! that the library cannot return.
 
 use std::collections::VecDeque;
 use std::fmt::Debug;
@@ -182,6 +183,10 @@ impl Visit for Entry {
     }
 
     fn record_u64(&mut self, field: &field::Field, value: u64) {
+        self.add(field, value);
+    }
+
+    fn record_bool(&mut self, field: &field::Field, value: bool) {
         self.add(field, value);
     }
 

@@ -2,6 +2,7 @@
 
 mod filter;
 mod library;
+mod line_limit;
 
 use std::fmt::Display;
 use std::io::IsTerminal;
@@ -14,6 +15,7 @@ use crate::failure::{Failure, Local};
 use crate::output::eprint;
 use crate::output::terminal::{escaped, escaped_json};
 pub(crate) use library::LibraryEvents;
+pub(crate) use line_limit::LineLimit;
 
 /// The format, if no flag sets it.
 pub(crate) const VARIABLE: &str = "KNHK_MESH_LOG";

@@ -8,7 +8,7 @@ use knhk_mesh::identity::NodeId;
 use knhk_mesh::storage::Health;
 use knhk_mesh::transport::DialError;
 use knhk_mesh_core::node::Phase;
-use knhk_mesh_core::partition::PartitionStatus;
+use knhk_mesh_core::partition::WATCH_ALL_UP_TO;
 
 use super::Service;
 use super::state::{SEED_LOG_INTERVAL, State};
@@ -20,20 +20,32 @@ impl Service<'_> {
     pub(super) async fn log_changes(&mut self, now: &State) {
         if self.log.is_interactive() {
             self.report_connections(now.connected.clone());
-        } else if now.counts != self.counts {
-            self.counts = now.counts;
-            let (members, links) = now.counts;
-            self.log.info("peers", &[("members", members.into()), ("links", links.into())]);
+        } else {
+            self.log_counts(now.counts);
         }
         if now.phase != Phase::Denied {
             self.log_seeds(&now.seeds);
         }
-        self.log_partition(now);
         self.log_retirement(now.is_retired).await;
         self.log_phase(now.phase);
         self.log_storage(now.storage.clone());
         self.log_others(now.others.clone());
         self.problems.log(self.log, &now.problems);
+        self.warnings.log(self.log, &now.warnings);
+    }
+
+    fn log_counts(&mut self, (members, links): (usize, usize)) {
+        let (members_before, links_before) = self.counts;
+        // In a large mesh, links open and close all the time.
+        let have_links_changed = match members <= WATCH_ALL_UP_TO {
+            true => links != links_before,
+            false => (links == 0) != (links_before == 0),
+        };
+
+        if (members != members_before || have_links_changed) && self.counts_limit.admit() {
+            self.counts = (members, links);
+            self.log.info("peers", &[("members", members.into()), ("links", links.into())]);
+        }
     }
 
     async fn log_retirement(&mut self, is_retired: bool) {
@@ -81,33 +93,6 @@ impl Service<'_> {
                 }
             }
             self.seeds_logged.insert(seed.clone(), (failure.clone(), Instant::now()));
-        }
-    }
-
-    fn log_partition(&mut self, now: &State) {
-        let before = std::mem::replace(&mut self.partition, now.partition);
-        if before.name() == self.partition.name() {
-            return;
-        }
-        let event = self.partition.name();
-        match self.partition {
-            PartitionStatus::Partitioned { reachable, required } => {
-                let fields = [
-                    ("reachable", reachable.into()),
-                    ("required", required.into()),
-                    ("mode", now.mode.name().into()),
-                ];
-                self.log.warn(event, &fields);
-            }
-            PartitionStatus::Recovering => self.log.info(event, &[]),
-            PartitionStatus::Healthy => {
-                // Every heal has a recovery, which can begin and end between two polls.
-                if matches!(before, PartitionStatus::Partitioned { .. }) {
-                    self.log.info(PartitionStatus::Recovering.name(), &[]);
-                }
-                let took = now.recovery.map(|took| took.as_millis() as u64);
-                self.log.info(event, &[("recovery_ms", took.into())]);
-            }
         }
     }
 

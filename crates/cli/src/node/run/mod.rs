@@ -8,12 +8,14 @@
 
 mod changes;
 pub(crate) mod entry;
+mod join_progress;
 mod joined;
 mod notify;
 mod options;
 mod problems;
 pub(crate) mod start;
 mod state;
+mod warnings;
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
@@ -28,7 +30,6 @@ use knhk_mesh::storage::Health;
 use knhk_mesh::transport::{BindError, DialError};
 use knhk_mesh::{LeaveError, Mesh, Problem};
 use knhk_mesh_core::node::Phase;
-use knhk_mesh_core::partition::PartitionStatus;
 use knhk_mesh_gateway::Nodes;
 use tokio::signal::unix::{Signal, SignalKind};
 use tokio::sync::mpsc;
@@ -40,7 +41,7 @@ use crate::control::{former_member, socket};
 use crate::failure::{Failure, exit};
 use crate::node::config::{NodeFlags, placement};
 use crate::node::fixed_access::{self, FixedAccess};
-use crate::node::log::{LibraryEvents, Log, LogFormat, text};
+use crate::node::log::{LibraryEvents, LineLimit, Log, LogFormat, text};
 use crate::node::node_yaml;
 use crate::node::probes::Probes;
 use crate::node::service::marking;
@@ -53,6 +54,7 @@ use crate::output;
 use crate::process::{StopSignals, block_on_node_runtime, listen, spawn_blocking};
 use crate::s3::Schedule;
 pub(crate) use entry::Entry;
+use join_progress::JoinProgress;
 use options::has_own_port;
 pub(crate) use options::load;
 
@@ -176,9 +178,12 @@ pub(crate) async fn serve(
     let reloads = greeter.is_none().then(|| listen(SignalKind::hangup()));
     let mut reloads = reloads.transpose()?;
     let any_port = greeter.is_some() && !has_own_port(&config);
-    let joining = start::until_joined(&config, entry, any_port, greeter.is_none().then_some(log))?;
+    start::check_entry(&config, entry)?;
     let export = Export::start(&config, log, !log.is_interactive()).await?;
     let probes = Probes::open(&config, export.metrics()).await?;
+    let progress = JoinProgress::new(&config, &socket, &export, log);
+    let joining =
+        start::until_joined(&config, entry, any_port, greeter.is_none().then_some(progress));
     let mesh = tokio::select! {
         mesh = joining => mesh?,
         reason = next_signal(&mut signals) => {
@@ -347,14 +352,15 @@ struct Service<'a> {
     seeds_logged: HashMap<String, (Option<DialError>, Instant)>,
     /// The last logged numbers of members and links.
     counts: (usize, usize),
+    counts_limit: LineLimit,
     /// The connected nodes and their names, if a person is told of them.
     here: BTreeMap<NodeId, String>,
     phase: Phase,
-    partition: PartitionStatus,
     storage: Health,
     /// The last logged problem of the file with other nodes' records.
     others: Option<String>,
     problems: problems::Problems,
+    warnings: warnings::Warnings,
     backups: Schedule,
     /// Whether the node was retired; `None` before the first check.
     is_retired: Option<bool>,
@@ -373,12 +379,13 @@ impl<'a> Service<'a> {
             current,
             seeds_logged: HashMap::new(),
             counts: (1, 0),
+            counts_limit: LineLimit::default(),
             here: BTreeMap::new(),
             phase: Phase::Ready,
-            partition: PartitionStatus::Healthy,
             storage: Health::Good,
             others: None,
             problems: problems::Problems::default(),
+            warnings: warnings::Warnings::default(),
             backups,
             is_retired: None,
         }

@@ -12,10 +12,10 @@ use knhk_mesh::transport::BindError;
 use knhk_mesh::{Host, JoinError, Mesh, MeshBuilder, Proxy};
 
 use super::Entry;
+use super::join_progress::JoinProgress;
 use super::joined::confirm;
 use crate::control::former_member::{archive_former_node, mark, put_back};
 use crate::failure::{Code, Failure, Local, exit};
-use crate::node::log::{Log, text};
 use crate::process;
 
 /// The first port that `up` tries.
@@ -96,35 +96,36 @@ pub(crate) fn listen_addresses(
     }))
 }
 
-/// Checks that the node may start, and returns the future that starts it. With a standing
-/// invitation and a `log`, that retries until an inviter answers, because the machines of a fleet
-/// start in any order.
-pub(super) fn until_joined<'a>(
-    config: &'a NodeConfig,
-    entry: &'a Entry,
+/// Starts the node. With a standing invitation and a service's `progress`, this retries until an
+/// inviter answers, because the machines of a fleet start in any order.
+pub(super) async fn until_joined(
+    config: &NodeConfig,
+    entry: &Entry,
     any_port: bool,
-    log: Option<Log>,
-) -> Result<impl Future<Output = Result<Mesh, Failure>> + 'a, Failure> {
-    let mut candidates = addresses(config, entry, any_port)?;
-    let is_join = log.is_none() && entry.invited_to().is_some();
-    let log = if matches!(entry, Entry::Standing(_)) { log } else { None };
-    Ok(async move {
-        loop {
-            match (join(config, entry, candidates).await, log) {
-                (Err(why), Some(log)) if why.is(Code::Unreachable) => {
-                    log.warn("waiting for an inviter", &[("why", text(&why))]);
+    progress: Option<JoinProgress<'_>>,
+) -> Result<Mesh, Failure> {
+    let is_join = progress.is_none() && entry.invited_to().is_some();
+    let progress = if matches!(entry, Entry::Standing(_)) { progress } else { None };
+    if let Some(progress) = &progress {
+        progress.begin();
+    }
+
+    loop {
+        let candidates = addresses(config, entry, any_port)?;
+        match (join(config, entry, candidates).await, &progress) {
+            (Err(why), Some(progress)) if why.is(Code::Unreachable) => progress.failed(&why),
+            (Ok(mesh), _) if is_join => {
+                if confirm(&mesh, config.node.data_dir.as_deref()).await? {
+                    return Ok(mesh);
                 }
-                (Ok(mesh), _) if is_join => {
-                    if confirm(&mesh, config.node.data_dir.as_deref()).await? {
-                        return Ok(mesh);
-                    }
-                }
-                (joined, _) => return joined,
             }
-            tokio::time::sleep(JOIN_RETRY).await;
-            candidates = addresses(config, entry, any_port)?;
+            (joined, _) => {
+                progress.iter().for_each(JoinProgress::end);
+                return joined;
+            }
         }
-    })
+        tokio::time::sleep(JOIN_RETRY).await;
+    }
 }
 
 /// Starts the node at the first free one of `addresses`.

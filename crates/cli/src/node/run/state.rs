@@ -6,17 +6,15 @@ use std::time::Duration;
 
 use knhk_mesh::identity::NodeId;
 use knhk_mesh::storage::Health;
-use knhk_mesh::{Mesh, Problem, SeedStatus, Stopped};
-use knhk_mesh_core::config::Mode;
+use knhk_mesh::{Mesh, Problem, SeedStatus, Stopped, Warning};
 use knhk_mesh_core::node::Phase;
-use knhk_mesh_core::partition::PartitionStatus;
 use tokio::sync::mpsc;
 
 /// How often the state is read. Problems such as an expiring pass begin without an event.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The result of one seed is logged at most this often.
 pub(super) const SEED_LOG_INTERVAL: Duration = Duration::from_secs(10);
-/// How often the same state is sent, because problems and seeds are logged with a delay.
+/// How often the same state is sent, because some changes are logged with a delay.
 const MAX_SENDS: u64 = 2 * SEED_LOG_INTERVAL.as_secs() / POLL_INTERVAL.as_secs();
 
 #[derive(Clone, PartialEq)]
@@ -27,10 +25,6 @@ pub(super) struct State {
     pub(super) connected: BTreeMap<NodeId, String>,
     pub(super) seeds: Vec<SeedStatus>,
     pub(super) phase: Phase,
-    pub(super) partition: PartitionStatus,
-    pub(super) mode: Mode,
-    /// How long the last recovery from a partition took.
-    pub(super) recovery: Option<Duration>,
     pub(super) is_retired: bool,
     /// Whether another process uses the key, and this one has nothing left to hand over.
     pub(super) has_yielded: bool,
@@ -38,6 +32,7 @@ pub(super) struct State {
     /// The problem of the file with other nodes' records.
     pub(super) others: Option<String>,
     pub(super) problems: Vec<Problem>,
+    pub(super) warnings: Vec<Warning>,
 }
 
 /// Sends the state whenever it has changed, until the node stops.
@@ -62,19 +57,18 @@ pub(super) async fn follow(mesh: Mesh, with_names: bool, states: mpsc::Sender<St
 
 async fn read(mesh: &Mesh, with_names: bool) -> Result<State, Stopped> {
     let status = mesh.status().await?;
+    let health = mesh.recent_health().await?;
     Ok(State {
         counts: (status.members, status.links),
         connected: if with_names { connected(mesh).await? } else { BTreeMap::new() },
         seeds: mesh.network().await?.seeds,
         phase: status.phase,
-        partition: status.partition,
-        mode: status.mode,
-        recovery: status.recovery,
         is_retired: mesh.is_retired().await?,
         has_yielded: status.phase == Phase::KeyInUse && !mesh.is_yielding().await,
         storage: mesh.storage().await?,
         others: mesh.others_file().await?.and_then(|others| others.problem()),
-        problems: mesh.recent_health().await?.problems,
+        problems: health.problems,
+        warnings: health.warnings,
     })
 }
 

@@ -26,6 +26,8 @@ impl Export {
         None
     }
 
+    pub(crate) fn report_joining(&self, _: &str, _: bool) {}
+
     pub(crate) async fn observe(&self, _: &Mesh) {}
 
     pub(crate) async fn stop(&self) {}

@@ -1,5 +1,7 @@
 //! Starts the export if the configuration asks for it, and logs its notices.
 
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use knhk_mesh::Mesh;
@@ -11,7 +13,7 @@ use tokio::sync::broadcast::error::RecvError;
 
 use crate::failure::{Failure, Local};
 use crate::node::config::environment;
-use crate::node::log::{Log, text};
+use crate::node::log::{LineLimit, Log, text};
 use crate::process::{boxed, spawn_blocking};
 
 /// The exporter, if one is configured, and the signal that it may start to log.
@@ -35,7 +37,8 @@ impl Export {
         if !super::is_wanted(config) && !otlp.exports() && warnings.is_empty() {
             return Ok(Export(None, may_log));
         }
-        let keys = config.observability.clone();
+        let mut keys = config.observability.clone();
+        keys.metrics_bind.take_if(|address| is_served_by_probes(*address, config));
         let started = Telemetry::start_with(keys, config.topology, otlp).await;
         let help = "choose another port with --metrics 127.0.0.1:PORT";
         let telemetry = started.map_err(|error| Failure::new(Local::Bind, &error, help))?;
@@ -65,6 +68,12 @@ impl Export {
         Some(Box::new(move || telemetry.metrics()))
     }
 
+    pub(crate) fn report_joining(&self, region: &str, has_failed: bool) {
+        if let Some(telemetry) = &self.0 {
+            telemetry.report_joining(region, has_failed);
+        }
+    }
+
     pub(crate) async fn observe(&self, node: &Mesh) {
         if let Some(telemetry) = &self.0 {
             // A node that stopped has nothing to export.
@@ -79,7 +88,17 @@ impl Export {
     }
 }
 
+/// Whether the server of the probes, which has `/metrics` too, listens at `address`.
+fn is_served_by_probes(address: SocketAddr, config: &NodeConfig) -> bool {
+    config.probes.is_some_and(|probes| {
+        let is_same_ip = probes.ip() == address.ip()
+            || (probes.ip().is_unspecified() && (probes.is_ipv6() || address.is_ipv4()));
+        is_same_ip && probes.port() == address.port() && address.port() != 0
+    })
+}
+
 fn log_notices(mut notices: Receiver<Notice>, log: Log, logs_events: bool) {
+    let mut limits = BTreeMap::<&str, LineLimit>::new();
     loop {
         match notices.blocking_recv() {
             Ok(Notice::CollectorDown(collector, why)) => {
@@ -89,7 +108,12 @@ fn log_notices(mut notices: Receiver<Notice>, log: Log, logs_events: bool) {
             Ok(Notice::CollectorUp(collector)) => {
                 log.info("collector reached again", &[("collector", collector.into())]);
             }
-            Ok(Notice::Event(event)) if logs_events => log_event(&event, log),
+            Ok(Notice::Event(event)) if logs_events => {
+                // The library logs such events too, and names those beyond its own limit.
+                if limits.entry(event.name).or_default().admit() {
+                    log_event(&event, log);
+                }
+            }
             Ok(Notice::Event(_)) | Err(RecvError::Lagged(_)) => {}
             Err(RecvError::Closed) => return,
         }
