@@ -6,7 +6,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use knhk_mesh::admission::{AdmissionError, Grant, Invitation};
+use knhk_mesh::admission::{AdmissionError, Grant, Invitation, NodeSecret};
 use knhk_mesh::config::{Config, Detect, Mode};
 use knhk_mesh::identity::{Keypair, NodeId};
 use knhk_mesh::storage::StoreError;
@@ -19,7 +19,7 @@ use tokio::time::sleep;
 
 use crate::losses::Losses;
 use crate::network::Lines;
-use crate::node::Node;
+use crate::node::{Node, address_of};
 use crate::plan::Layout;
 use crate::random::{chance, next_number, one_of};
 use crate::rules::{NODES_CONVERGE, NODES_RESTART, WORK_GOES_ON, on_host, text};
@@ -47,7 +47,7 @@ impl Cluster {
     }
 
     /// It has no node yet.
-    pub(crate) fn new(layout: Layout) -> &'static Cluster {
+    pub fn new(layout: Layout) -> &'static Cluster {
         simulation::start(layout.size_divisor);
         if let Some(time) = layout.retention {
             knhk_mesh_table::simulate_retention(time);
@@ -150,6 +150,14 @@ impl Cluster {
         self.add_node(node)
     }
 
+    /// Adds a permanent machine of a fleet. Its seeds are all other machines.
+    pub fn add_with_secret(&'static self, secret: NodeSecret) -> &'static Node {
+        let mut node = Node::new(self.all().len(), false);
+        note!("{node} is a new member with a secret");
+        node.secret = Some(secret);
+        self.add_node(node)
+    }
+
     fn add_node(&'static self, node: Node) -> &'static Node {
         let node: &Node = Box::leak(Box::new(node));
         self.nodes.lock().push(node);
@@ -160,7 +168,7 @@ impl Cluster {
     async fn supervise(&'static self, node: &'static Node) {
         loop {
             let mut invitation = None;
-            if node.number > 0 && node.id.get().is_none() {
+            if node.number > 0 && node.id.get().is_none() && node.secret.is_none() {
                 invitation = Some(self.invite(node).await);
             }
             node.kept_down.closed().await;
@@ -252,9 +260,14 @@ impl Cluster {
             .always_on(has_one_voter && node.number == 0)
             .identity(identity_of(node))
             .data_dir(&node.folder)
-            .bind(node.address())
+            .bind(address_of(node.number))
             .tcp(false)
             .transport(self.lines.transport_of(node.number));
+        if let Some(secret) = &node.secret {
+            let numbers = 0..self.all().len().max(self.layout.nodes);
+            let others = numbers.filter(|number| *number != node.number);
+            return builder.secret(secret.clone()).seeds(others.map(address_of));
+        }
         match invitation {
             Some(invitation) => builder.invitation(invitation),
             None if node.id.get().is_none() => builder.found(),

@@ -13,6 +13,7 @@ mod absences;
 mod bursts;
 mod disasters;
 mod outages;
+mod replacement;
 
 mod destruction;
 mod healing;

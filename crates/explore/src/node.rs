@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use knhk_mesh::Mesh;
+use knhk_mesh::admission::NodeSecret;
 use knhk_mesh::identity::NodeId;
 use knhk_mesh_machine::{Machine, now};
 use parking_lot::Mutex;
@@ -35,6 +36,8 @@ pub struct Node {
     pub(crate) key_of: Option<usize>,
     /// The member that invites it; any that runs, if there is none.
     pub(crate) inviter: Option<&'static Node>,
+    /// What it starts from, if it belongs to a fleet.
+    pub(crate) secret: Option<NodeSecret>,
     /// Whether it has only the rights of a guest.
     pub(crate) is_guest: bool,
     /// Whether its next process has the old protocol version of the layout.
@@ -55,6 +58,10 @@ pub struct Node {
     runtime: watch::Sender<Option<Handle>>,
 }
 
+pub(crate) fn address_of(number: usize) -> SocketAddr {
+    SocketAddr::from(([127, 0, 0, 1], 2_000 + number as u16))
+}
+
 impl fmt::Display for Node {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "n{}", self.number)
@@ -72,6 +79,7 @@ impl Node {
             is_ephemeral,
             key_of: None,
             inviter: None,
+            secret: None,
             is_guest: false,
             is_outdated: AtomicBool::new(false),
             ended_processes: AtomicU64::new(0),
@@ -84,10 +92,6 @@ impl Node {
             kept_down: watch::Sender::new(()),
             runtime: watch::Sender::new(None),
         }
-    }
-
-    pub(crate) fn address(&self) -> SocketAddr {
-        SocketAddr::from(([127, 0, 0, 1], 2_000 + self.number as u16))
     }
 
     pub(crate) fn is_gone(&self) -> bool {

@@ -135,6 +135,8 @@ pub(crate) enum Kind {
     Rights,
     /// Members are offline for minutes to weeks, while others delete what they have written.
     Absences,
+    /// The permanent machines of a fleet are replaced by empty ones, one at a time.
+    Replacement,
 }
 
 #[derive(Clone, Debug)]
@@ -183,6 +185,8 @@ pub enum Focus {
     Rights,
     /// Members are offline for minutes to weeks
     Absence,
+    /// All permanent machines are replaced by empty ones
+    Replacement,
     /// Short retention times
     Expiry,
     /// A change of the protocol version
@@ -233,6 +237,7 @@ impl Focus {
             Focus::Burst => kind == Kind::ClaimBursts,
             Focus::Rights => kind == Kind::Rights,
             Focus::Absence => kind == Kind::Absences,
+            Focus::Replacement => kind == Kind::Replacement,
             Focus::Values => work.contains(&Work::Values),
             Focus::Topics => work.contains(&Work::Topics),
             Focus::Messages => work.contains(&Work::Messages),
@@ -322,6 +327,7 @@ impl Plan {
             64..68 => (Kind::ClaimBursts, 3),
             68..76 => (Kind::Rights, 2),
             76..84 => (Kind::Absences, 2),
+            84..87 => (Kind::Replacement, 3),
             _ => (Kind::Faults, 1),
         };
         let mut plan = Plan {
@@ -366,6 +372,7 @@ impl Plan {
                 plan.work = vec![Rights];
             }
             Kind::Absences => plan.add_absences(),
+            Kind::Replacement => plan.add_replacement(),
         }
 
         // The holders of files need slots too, which nothing reserves.
@@ -451,6 +458,17 @@ impl Plan {
             protocol: one_of(&[6, PROTOCOL_VERSION, PROTOCOL_VERSION]),
             listed_authors: one_of(&[1, 1, 2, 32]),
             ..Layout::of(one_of(&[2, 3, 3, 3, 4]))
+        };
+        self.work.clear();
+        self.faults.clear();
+    }
+
+    /// The run does its own work.
+    fn add_replacement(&mut self) {
+        self.layout = Layout {
+            zones: self.layout.zones,
+            size_divisor: self.layout.size_divisor,
+            ..Layout::of(one_of(&[3, 3, 3, 4, 5]))
         };
         self.work.clear();
         self.faults.clear();

@@ -11,14 +11,20 @@ use crate::plan::{Kind, Plan};
 use crate::random::{chance, up_to_ms};
 use crate::timeline::note;
 use crate::work::{self, Workload};
-use crate::{absences, bursts, disasters, healing, operator, outages, raft, residency, upgrade};
+use crate::{
+    absences, bursts, disasters, healing, operator, outages, raft, replacement, residency, upgrade,
+};
 
 /// The scenario of `make explore`.
 pub async fn random_run() {
     let plan: &Plan = Box::leak(Box::new(Plan::draw()));
     note!("{plan:?}");
     let cluster = Cluster::new(plan.layout.clone());
-    raft::observe(cluster, plan.kind == Kind::Disasters);
+    raft::observe(cluster, matches!(plan.kind, Kind::Disasters | Kind::Replacement));
+    if plan.kind == Kind::Replacement {
+        replacement::run(cluster).await;
+        return cluster.lines.hash_datagrams();
+    }
     cluster.add(false).until_running().await;
     if plan.kind == Kind::Region {
         residency::prepare(cluster).await;
@@ -88,7 +94,7 @@ async fn main_event(
             bursts::inject(cluster, workload).await;
         }
         Kind::Rights => work::administer_guest(cluster).await,
-        Kind::Absences => {}
+        Kind::Absences | Kind::Replacement => {}
         Kind::Faults | Kind::Region | Kind::RollingRestart | Kind::TopicBursts => {
             sleep(plan.duration).await;
         }

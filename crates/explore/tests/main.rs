@@ -33,6 +33,7 @@ mod copies;
 mod deleting_load;
 mod found;
 mod healing;
+mod initial_sync;
 mod machines;
 mod overload;
 mod search;

@@ -27,7 +27,7 @@ async fn recover(node: &Node) {
 }
 
 /// Bytes that cannot be compressed, and differ for each `number`.
-fn noise(number: usize, len: usize) -> Vec<u8> {
+pub(crate) fn noise(number: usize, len: usize) -> Vec<u8> {
     let mut hasher = DefaultHasher::new();
     hasher.write_usize(number);
 

@@ -8,7 +8,7 @@ use knhk_mesh_machine::now;
 use tokio::time::{sleep, timeout};
 
 use super::agent::Agent;
-use crate::node::Node;
+use crate::node::address_of;
 use crate::plan::Fault;
 use crate::random::next_number;
 use crate::report::OVERLOADS;
@@ -41,7 +41,7 @@ pub(super) async fn run(agent: Agent) {
         }
         if reported.contains(&"unreached") && agent.cluster.all().iter().any(|it| it.is_gone()) {
             note!("its inviter may be gone, so the operator names the other members");
-            let addresses = agent.cluster.running().into_iter().map(Node::address);
+            let addresses = agent.cluster.running().into_iter().map(|node| address_of(node.number));
             let _ = agent.mesh.set_seeds(addresses);
         }
         if !reported.is_empty() || agent.node.is_stopping.load(Relaxed) {

@@ -1,0 +1,164 @@
+//! When a member that began with an empty disk is ready, and what it says until then.
+
+use std::time::Duration;
+
+use knhk_mesh::Warning;
+use knhk_mesh::admission::{NEVER, NodeSecret};
+use knhk_mesh::health::Health;
+use knhk_mesh::identity::Keypair;
+use knhk_mesh::tasks::NewTask;
+use knhk_mesh_explore::cluster::Cluster;
+use knhk_mesh_explore::network::LineFault;
+use knhk_mesh_explore::node::Node;
+use knhk_mesh_explore::plan::Layout;
+use knhk_mesh_explore::rules::ROLLOUTS_LOSE_NOTHING;
+use tokio::time::sleep;
+
+use crate::voters::noise;
+
+const SECOND: Duration = Duration::from_secs(1);
+const NARROW: LineFault = LineFault::BytesPerSecond(50_000);
+
+async fn start_fleet() -> &'static Cluster {
+    let cluster = Cluster::new(Layout::of(3));
+    let operator = Keypair::from_secret(&[1; 32]);
+    for secret in NodeSecret::found(&operator, &["n0", "n1", "n2"], NEVER).unwrap() {
+        cluster.add_with_secret(secret);
+    }
+    for node in cluster.members() {
+        until(node, Health::is_ready).await;
+    }
+    cluster
+}
+
+async fn health(node: &Node) -> Health {
+    node.until_running().await;
+    node.call(|mesh| async move { mesh.health().await }).await.unwrap()
+}
+
+async fn until(node: &Node, is_wanted: fn(&Health) -> bool) -> Health {
+    let check = || async {
+        let health = health(node).await;
+        if is_wanted(&health) { Ok(health) } else { Err(format!("{health:?}")) }
+    };
+    ROLLOUTS_LOSE_NOTHING.eventually(check).await
+}
+
+fn warnings(health: &Health) -> Vec<&'static str> {
+    health.warnings.iter().map(Warning::name).collect()
+}
+
+/// Checks that only the initial sync keeps `node` unready, and that its text has `words`.
+async fn assert_lacks(node: &Node, words: &str) {
+    let health = health(node).await;
+    let said = health.initial_sync().map(ToString::to_string).unwrap_or_default();
+    assert!(!health.is_ready() && said.contains(words), "{health:?}");
+}
+
+/// Stores a file of 2 MB at node 0. Returns its other holder, and the node without a copy.
+async fn put_file(cluster: &Cluster) -> [&'static Node; 2] {
+    let stored = cluster
+        .node(0)
+        .call(|mesh| async move { mesh.put_file("model", &noise(0, 2_000_000)[..], None).await });
+    assert_eq!(stored.await.unwrap().shortfall, None);
+    sleep(10 * SECOND).await;
+
+    let files = cluster.node(0).call(|mesh| async move { mesh.files("").await }).await.unwrap();
+    let [one, two] = [1, 2].map(|number| cluster.node(number));
+    if files[0].holders.contains(one.id.get().unwrap()) { [one, two] } else { [two, one] }
+}
+
+async fn replace_disk(node: &Node) {
+    let _down = node.keep_down();
+    node.stop().await;
+    node.machine.erase_disk().unwrap();
+}
+
+simulated!(a_new_disk_is_unready_across_a_restart_until_each_file_has_two_holders, 2, slow_file);
+async fn slow_file() {
+    let cluster = start_fleet().await;
+    put_file(cluster).await;
+    let _lines = [0, 1, 2].map(|number| cluster.lines.impair(&[number], NARROW));
+    let new = cluster.node(0);
+    replace_disk(new).await;
+
+    sleep(20 * SECOND).await;
+    assert_lacks(new, "1 file (2.0 MB) whose only copy is on n").await;
+    assert_eq!(health(new).await.problems, [], "`status --check` passes");
+    new.cut_power();
+    sleep(10 * SECOND).await;
+    assert_lacks(new, "1 file").await;
+
+    until(new, Health::is_ready).await;
+    sleep(SECOND).await;
+    let files = new.call(|mesh| async move { mesh.files("").await }).await.unwrap();
+    assert!(files[0].holders.len() >= 2, "{files:?}");
+    assert!(!new.folder.join("initial-sync").exists());
+}
+
+simulated!(a_file_without_a_running_holder_is_a_warning_until_that_returns, 2, offline_holder);
+async fn offline_holder() {
+    let cluster = start_fleet().await;
+    let [holder, third] = put_file(cluster).await;
+    let new = cluster.node(0);
+
+    // The voters get the new log first, so that they keep their majority.
+    let narrow = cluster.lines.impair(&[holder.number], NARROW);
+    replace_disk(new).await;
+    sleep(20 * SECOND).await;
+    let down = holder.keep_down();
+    holder.kill();
+    for node in [new, third] {
+        until(node, |it| it.is_ready() && warnings(it).contains(&"files_without_holder")).await;
+    }
+
+    drop(down);
+    until(new, |health| health.initial_sync().is_some()).await;
+    drop(narrow);
+    for node in [new, third] {
+        until(node, |health| health.is_ready() && health.warnings.is_empty()).await;
+    }
+}
+
+simulated!(a_new_disk_tells_how_much_of_the_tasks_has_arrived, 2, slow_tasks);
+async fn slow_tasks() {
+    let cluster = start_fleet().await;
+    let added = cluster.node(0).call(|mesh| async move {
+        mesh.queue("q").add_all((0..600).map(|it| NewTask::new(noise(it, 4_000))).collect()).await
+    });
+    added.await.unwrap();
+    let new = cluster.node(1);
+    let _line = cluster.lines.impair(&[new.number], NARROW);
+    replace_disk(new).await;
+
+    sleep(25 * SECOND).await;
+    assert_lacks(new, "its copy of tasks and claims: n").await;
+    assert_lacks(new, " has sent ").await;
+    until(new, Health::is_ready).await;
+
+    // Its copy is the only one that is left.
+    let _down = [0, 2].map(|number| cluster.node(number).keep_down());
+    cluster.node(0).kill();
+    cluster.node(2).kill();
+    sleep(10 * SECOND).await;
+    let counts = new.call(|mesh| async move {
+        let operator = Keypair::from_secret(&[1; 32]);
+        mesh.recover_leaders(Some(&operator)).await.unwrap();
+        mesh.queue("q").counts().await
+    });
+    assert_eq!(counts.await.unwrap().waiting, 600);
+}
+
+simulated!(a_further_member_is_ready_at_once_although_the_others_hold_data, 2, further_member);
+async fn further_member() {
+    let cluster = Cluster::start(Layout::of(3)).await;
+    cluster.until_copied().await;
+    put_file(cluster).await;
+
+    let _line = cluster.lines.impair(&[3], NARROW);
+    let new = cluster.add(false);
+    new.until_running().await;
+    sleep(8 * SECOND).await;
+    let health = health(new).await;
+    assert!(health.is_ready() && health.warnings.is_empty(), "{health:?}");
+}
