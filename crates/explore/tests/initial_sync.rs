@@ -6,6 +6,7 @@ use knhk_mesh::Warning;
 use knhk_mesh::admission::{NEVER, NodeSecret};
 use knhk_mesh::health::Health;
 use knhk_mesh::identity::Keypair;
+use knhk_mesh::storage::backup::{Keys, Trust, restore_with_keys};
 use knhk_mesh::tasks::NewTask;
 use knhk_mesh_explore::cluster::Cluster;
 use knhk_mesh_explore::network::LineFault;
@@ -20,9 +21,13 @@ const SECOND: Duration = Duration::from_secs(1);
 const NARROW: LineFault = LineFault::BytesPerSecond(50_000);
 
 async fn start_fleet() -> &'static Cluster {
-    let cluster = Cluster::new(Layout::of(3));
+    start_fleet_of(&["n0", "n1", "n2"]).await
+}
+
+async fn start_fleet_of(names: &[&str]) -> &'static Cluster {
+    let cluster = Cluster::new(Layout::of(names.len()));
     let operator = Keypair::from_secret(&[1; 32]);
-    for secret in NodeSecret::found(&operator, &["n0", "n1", "n2"], NEVER).unwrap() {
+    for secret in NodeSecret::found(&operator, names, NEVER).unwrap() {
         cluster.add_with_secret(secret);
     }
     for node in cluster.members() {
@@ -36,12 +41,13 @@ async fn health(node: &Node) -> Health {
     node.call(|mesh| async move { mesh.health().await }).await.unwrap()
 }
 
-async fn until(node: &Node, is_wanted: fn(&Health) -> bool) -> Health {
-    let check = || async {
-        let health = health(node).await;
-        if is_wanted(&health) { Ok(health) } else { Err(format!("{health:?}")) }
-    };
-    ROLLOUTS_LOSE_NOTHING.eventually(check).await
+async fn check(node: &Node, is_wanted: fn(&Health) -> bool) -> Result<(), String> {
+    let health = health(node).await;
+    if is_wanted(&health) { Ok(()) } else { Err(format!("{health:?}")) }
+}
+
+async fn until(node: &Node, is_wanted: fn(&Health) -> bool) {
+    ROLLOUTS_LOSE_NOTHING.eventually(|| check(node, is_wanted)).await;
 }
 
 fn warnings(health: &Health) -> Vec<&'static str> {
@@ -161,4 +167,54 @@ async fn further_member() {
     sleep(8 * SECOND).await;
     let health = health(new).await;
     assert!(health.is_ready() && health.warnings.is_empty(), "{health:?}");
+}
+
+simulated!(a_restored_disk_is_unready_until_it_has_what_came_after_its_backup, 2, restored);
+async fn restored() {
+    let cluster = start_fleet().await;
+    let node = cluster.node(0);
+    let backup = node.folder.join("backup");
+    let to = backup.clone();
+    node.call(|mesh| async move { mesh.back_up_with(to, Keys::Included).await }).await.unwrap();
+    std::fs::copy(backup, "backup").unwrap();
+    put_file(cluster).await;
+
+    let _lines = [0, 1, 2].map(|number| cluster.lines.impair(&[number], NARROW));
+    let down = node.keep_down();
+    replace_disk(node).await;
+    restore_with_keys("backup".as_ref(), &node.folder, Trust::AskPeers).unwrap();
+    drop(down);
+
+    sleep(25 * SECOND).await;
+    assert_lacks(node, "1 file").await;
+    until(node, Health::is_ready).await;
+}
+
+simulated!(a_new_disk_waits_for_a_spare_member_that_has_taken_its_seat, 3, spare_member);
+async fn spare_member() {
+    let cluster = start_fleet_of(&["n0", "n1", "n2", "n3", "n4"]).await;
+    cluster.until_copied().await;
+    let added = cluster
+        .node(0)
+        .call(|mesh| async move { mesh.queue("q").add(NewTask::new(noise(0, 3_000_000))).await });
+    added.await.unwrap();
+    sleep(10 * SECOND).await;
+    let group = cluster.node(0).call(|mesh| async move { mesh.leaders().pop().ok_or("none") });
+    let ids = group.await.unwrap().voters;
+    let mut voters = cluster.members();
+    voters.retain(|node| ids.contains(node.id.get().unwrap()));
+
+    let lines = [0, 1, 2, 3, 4].map(|number| cluster.lines.impair(&[number], NARROW));
+    for node in voters {
+        replace_disk(node).await;
+        ROLLOUTS_LOSE_NOTHING.within(400 * SECOND, || check(node, Health::is_ready)).await;
+    }
+
+    drop(lines);
+    let body = cluster.node(0).call(|mesh| async move {
+        let queue = mesh.queue("q");
+        let attempt = queue.take().await?;
+        queue.read(&attempt.task().body).await
+    });
+    assert!(body.await.unwrap() == noise(0, 3_000_000));
 }

@@ -246,3 +246,32 @@ where
     }
     results
 }
+
+simulated!(a_region_whose_only_log_went_back_to_its_founding_can_be_recovered, 3, half_founded);
+async fn half_founded() {
+    let cluster = Cluster::new(Layout { regions: 2, has_one_voter: true, ..Layout::of(2) });
+    let voter = cluster.add(false);
+    voter.until_running().await;
+    cluster.add(false);
+    while !voter.folder.join("leaders-region.redb").exists() {
+        sleep(Duration::from_millis(1)).await;
+    }
+    sleep(Duration::from_millis(5)).await;
+    let snapshot = voter.machine.snapshot().unwrap();
+    sleep(10 * SECOND).await;
+
+    let down = voter.keep_down();
+    voter.kill();
+    voter.machine.roll_back(&snapshot).unwrap();
+    drop(down);
+    sleep(20 * SECOND).await;
+
+    let recovered = voter.call(|mesh| async move {
+        let region = mesh.region();
+        let obstacle = region.check_claims().await.unwrap().obstacle.unwrap();
+        assert!(obstacle.remedy.contains("leaders recover --yes --scope region"), "{obstacle:?}");
+        region.recover_leaders(None).await.unwrap();
+        region.claim("job", 30 * SECOND).await.map(drop)
+    });
+    recovered.await.unwrap();
+}

@@ -27,6 +27,8 @@ const READY_WITHIN: Duration = Duration::from_secs(240);
 /// The operator takes the first moment at which a node is ready.
 const PROBE_INTERVAL: Duration = Duration::from_millis(20);
 
+const NARROW: LineFault = LineFault::BytesPerSecond(100_000);
+
 struct Rollout {
     cluster: &'static Cluster,
     operator: Keypair,
@@ -46,6 +48,11 @@ pub(crate) async fn run(cluster: &'static Cluster) {
     // With both orders in one rollout, two machines could go without a new one between them.
     let new_starts_first = chance(0.2);
     let mut old = cluster.members();
+    // A spare member takes the seat of a voter that stops, and may be slow to fetch its contents.
+    let mut slow_lines = Vec::new();
+    if chance(0.5) {
+        slow_lines.extend(old.iter().map(|node| cluster.lines.impair(&[node.number], NARROW)));
+    }
     while !old.is_empty() {
         let node = old.swap_remove(below(old.len()));
         if chance(0.5) {
@@ -62,6 +69,7 @@ pub(crate) async fn run(cluster: &'static Cluster) {
         }
     }
 
+    drop(slow_lines);
     if chance(0.5) {
         rollout.restart_all().await;
     }
@@ -150,8 +158,8 @@ impl Rollout {
     /// A narrow line makes megabytes take as long as gigabytes do in a data centre.
     fn slow_line(&self, number: usize) -> LineGuard {
         let fault = one_of(&[
-            LineFault::BytesPerSecond(100_000),
-            LineFault::BytesPerSecond(100_000),
+            NARROW,
+            NARROW,
             LineFault::BytesPerSecond(500_000),
             LineFault::DelayMs(100),
             LineFault::Loss(0.05),

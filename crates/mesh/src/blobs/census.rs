@@ -96,12 +96,13 @@ pub(super) fn find_unheld(
 }
 
 impl Blobs {
-    /// Scans the catalogue in the node task. A node without a data folder finds nothing.
-    pub(crate) async fn census(&self) -> Result<Census, Stopped> {
+    /// Scans the catalogue in the node task. A node without a data folder finds nothing. With
+    /// `requires_link`, a holder that this node has no link with is absent.
+    pub(crate) async fn census(&self, requires_link: bool) -> Result<Census, Stopped> {
         let Some(store) = self.store.clone() else {
             return Ok(Census { files: Vec::new(), has_false_announcements: false });
         };
-        self.handle.read(move |view| take_census(view, &store)).await.ok_or(Stopped)
+        self.handle.read(move |view| take_census(view, &store, requires_link)).await.ok_or(Stopped)
     }
 
     /// The warning of files without a running holder, as of the last repair round.
@@ -110,9 +111,12 @@ impl Blobs {
     }
 }
 
-fn take_census(view: &NodeView<'_>, store: &BlobStore) -> Census {
+fn take_census(view: &NodeView<'_>, store: &BlobStore, requires_link: bool) -> Census {
     let announcements = BTreeSet::from_iter(catalogue::all_announcements(view));
-    let is_running = |id: &NodeId| presence(view, id, view.is_linked(id)) == Presence::Here;
+    let is_running = |id: &NodeId| {
+        let is_linked = view.is_linked(id);
+        (is_linked || !requires_link) && presence(view, id, is_linked) == Presence::Here
+    };
 
     // A content with several names counts by its oldest one.
     let mut names = Vec::from_iter(catalogue::all(view.node, view.mesh_time()));

@@ -12,7 +12,13 @@ const MAX_NAMED: usize = 10;
 
 pub(super) fn write(limiter: &LogLimiter, event: &Event) {
     let message = message_of(event);
-    if !limiter.admit(message, || subject_of(event)) {
+    let is_admitted = match event {
+        Event::MemberJoined(_) | Event::MemberLeft(_) => {
+            limiter.admit_audited(message, || subject_of(event))
+        }
+        _ => limiter.admit(message, || subject_of(event)),
+    };
+    if !is_admitted {
         return;
     }
 

@@ -12,9 +12,11 @@ use tokio::time::Instant;
 /// Each message gets 20 lines at once, and then one in 15 s.
 const LINE_COST: Duration = Duration::from_secs(15);
 const CAPACITY: Duration = LINE_COST.saturating_mul(20);
-/// A combined line has at most so many bytes of subjects, and only counts the others. Container
-/// runtimes split lines at 16 KiB.
+/// The most bytes of subjects in a combined line. Container runtimes split lines at 16 KiB.
 const MAX_SUBJECT_BYTES: usize = 12 << 10;
+/// The audit log may use so many combined lines at once, which name over 10,000 members. Any other
+/// message has one. Further subjects are only counted.
+const MAX_AUDIT_LINES: usize = 64;
 
 /// The state of each message.
 #[derive(Default)]
@@ -37,6 +39,24 @@ impl LogLimiter {
     /// Whether the caller may log a line with `message` now. If not, `subject` becomes a part of a
     /// later line.
     pub(crate) fn admit(&self, message: &'static str, subject: impl FnOnce() -> String) -> bool {
+        self.admit_within(1, message, subject)
+    }
+
+    /// Like [`LogLimiter::admit`], for the audit log, which should name every subject.
+    pub(super) fn admit_audited(
+        &self,
+        message: &'static str,
+        subject: impl FnOnce() -> String,
+    ) -> bool {
+        self.admit_within(MAX_AUDIT_LINES, message, subject)
+    }
+
+    fn admit_within(
+        &self,
+        lines: usize,
+        message: &'static str,
+        subject: impl FnOnce() -> String,
+    ) -> bool {
         let now = Instant::now();
         let mut limits = self.0.lock();
         let limit = limits.entry(message).or_insert_with(|| Limit::new(now));
@@ -48,7 +68,7 @@ impl LogLimiter {
 
         let combined = &mut limit.combined;
         combined.count += 1;
-        if combined.bytes < MAX_SUBJECT_BYTES {
+        if combined.bytes < lines * MAX_SUBJECT_BYTES {
             let subject = subject();
             let bytes = subject.len() + 1;
             if !subject.is_empty() && combined.subjects.insert(subject) {
@@ -96,9 +116,32 @@ impl Limit {
 }
 
 fn write(due: Vec<(&'static str, Combined)>) {
-    for (of, Combined { count, subjects, .. }) in due {
-        let names = Vec::from_iter(subjects).join(",");
-        tracing::info!(target: "knhk_mesh", of, count, names, "lines combined");
+    for (of, combined) in due {
+        for (count, names) in combined.into_lines() {
+            tracing::info!(target: "knhk_mesh", of, count, names, "lines combined");
+        }
+    }
+}
+
+impl Combined {
+    /// The count and the subjects of each line. The last one counts all that are left.
+    fn into_lines(self) -> Vec<(u64, String)> {
+        let mut lines = Vec::new();
+        let mut names = Vec::new();
+        let mut bytes = 0;
+        let mut left = self.count;
+        for subject in self.subjects {
+            if bytes >= MAX_SUBJECT_BYTES {
+                left -= names.len() as u64;
+                lines.push((names.len() as u64, std::mem::take(&mut names).join(",")));
+                bytes = 0;
+            }
+            bytes += subject.len() + 1;
+            names.push(subject);
+        }
+
+        lines.push((left, names.join(",")));
+        lines
     }
 }
 
@@ -140,5 +183,18 @@ mod tests {
         let [(_, combined)] = &limiter.take_due(true)[..] else { panic!("one line is due") };
         assert_eq!(combined.count, 100_000 - 20);
         assert!(combined.bytes < MAX_SUBJECT_BYTES + 20);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_audit_log_names_each_of_ten_thousand_members_that_join_at_once() {
+        let limiter = LogLimiter::default();
+        for number in 0..10_020 {
+            limiter.admit_audited("member joined", || format!("node-{number}~{number:052}"));
+        }
+
+        let lines = limiter.take_due(true).remove(0).1.into_lines();
+        assert!(lines.iter().all(|(_, names)| names.len() < MAX_SUBJECT_BYTES + 100));
+        assert_eq!(lines.iter().map(|(count, _)| count).sum::<u64>(), 10_000);
+        assert_eq!(lines.iter().flat_map(|(_, names)| names.split(',')).count(), 10_000);
     }
 }

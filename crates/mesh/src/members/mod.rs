@@ -12,7 +12,7 @@ pub(crate) use names::{
     require_version_of_others,
 };
 pub use presence::{MemberStatus, Presence};
-pub(crate) use presence::{member_states, presence};
+pub(crate) use presence::{is_partial_mesh, member_states, presence};
 
 /// Whether `node` holds a record of any other node.
 pub(crate) fn knows_other_nodes(node: &Node) -> bool {

@@ -82,7 +82,7 @@ pub(crate) fn member_states(view: &NodeView<'_>) -> Vec<MemberStatus> {
 
 /// Whether the mesh is so large or divided that healthy members may have no link with this node.
 /// False if this node has no link at all.
-fn is_partial_mesh(view: &NodeView<'_>) -> bool {
+pub(crate) fn is_partial_mesh(view: &NodeView<'_>) -> bool {
     let registry = view.node.registry();
     let region = &view.node.settings().region;
     let has_regions = registry.members_in(region) > 1 && registry.members_outside(region) > 2;

@@ -17,7 +17,7 @@ impl Monitor {
     /// runs, so that the mesh goes on without the data. The last node of a mesh that is shut down
     /// has the last copy of everything, which is only noted.
     pub(crate) async fn log_last_copies(&self) -> Option<()> {
-        let census = self.blobs.census().await.ok()?;
+        let census = self.blobs.census(false).await.ok()?;
         let files = census.files.iter().filter(|it| it.is_here && it.running.is_empty()).count();
 
         let leaders = Arc::clone(&self.leaders);

@@ -70,6 +70,8 @@ struct Seed {
     /// Why the last dial failed; `None` once the seed was reached.
     failure: Option<DialError>,
     has_answered: bool,
+    /// Whether it has turned out to be this node.
+    is_myself: bool,
 }
 
 #[cfg_attr(test, derive(Clone))]
@@ -122,6 +124,12 @@ impl Dialler {
         }
     }
 
+    /// Whether this node is among its own seeds, and no other one has answered its dial.
+    pub(crate) fn is_only_running_seed(&self) -> bool {
+        self.seeds.iter().any(|seed| seed.is_myself)
+            && self.seeds.iter().all(|seed| seed.is_myself || seed.failure.is_some())
+    }
+
     /// Replaces the seeds. Known ones keep their backoff, new ones are due at once.
     pub(crate) fn set_seeds(&mut self, seeds: &[SocketAddr], now: Instant) {
         self.seeds.retain(|seed| seeds.contains(&seed.addr));
@@ -136,6 +144,7 @@ impl Dialler {
                 let has_answered = false;
                 self.seeds.push(Seed {
                     addr,
+                    is_myself: false,
                     backoff,
                     state,
                     link: None,
@@ -322,6 +331,7 @@ impl Dialler {
         };
         let Some(node) = target.node else {
             let seed = self.seeds.iter_mut().find(|seed| seed.addr == target.addr)?;
+            seed.is_myself = *why == DialError::Myself;
             seed.has_answered |= matches!(why, DialError::AlreadyLinked) || why.is_at_capacity();
             // A dial over UDP also fails if one over TCP has reached the seed meanwhile.
             if reached || (seed.link.is_some() && *why == DialError::TimedOut) {

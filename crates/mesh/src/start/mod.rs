@@ -276,8 +276,9 @@ async fn launch(
     if let Some(folder) = &options.data_dir
         && !is_ephemeral(&options)
     {
-        // Nothing existed before the founder.
-        marker = Marker::open(folder, is_empty && founder.is_none()).await;
+        // Nothing existed before the founder. A restored folder lacks what came after its backup.
+        let is_new_disk = (is_empty && founder.is_none()) || node.is_recovering();
+        marker = Marker::open(folder, is_new_disk).await;
     }
 
     prepare(&mut node, &options, founder.as_deref(), is_empty, now);

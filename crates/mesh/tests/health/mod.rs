@@ -13,8 +13,10 @@ use knhk_mesh::identity::Keypair;
 use knhk_mesh::transport::quic::faults::Network;
 use knhk_mesh::{ClaimError, Identity, Mesh, MeshBuilder};
 use knhk_mesh_testkit::{
-    MINUTE, START, await_members, eventually, invited, over, problem_names, virtual_clock, within,
+    MINUTE, START, await_members, eventually, invited, over, problem_names, started, virtual_clock,
+    within,
 };
+use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
 const TTL: Duration = Duration::from_secs(60);
@@ -241,4 +243,26 @@ fn each_problem_is_in_the_manual_and_none_advises_to_delete_what_a_member_wrote(
         assert!(manual.contains(&format!("| `{name}` |")), "{name}");
     }
     assert!(!source.contains("mesh forget") && !source.contains("mesh deny"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_disk_whose_seeds_never_answer_is_ready_only_if_it_is_a_seed_itself() {
+    let net = Network::in_memory(1);
+    let folder = TempDir::new().unwrap();
+    let start = async |i: u8, seeds: &[u8]| {
+        let builder = node(&net, i).data_dir(folder.path().join(i.to_string()));
+        started(builder.seeds(seeds.iter().copied().map(address)).join().await.unwrap()).await
+    };
+
+    let joiner = start(0, &[1]).await;
+    sleep(MINUTE).await;
+    let health = joiner.health().await.unwrap();
+    let said = health.initial_sync().unwrap().to_string();
+    assert!(!health.is_ready() && said.contains("none of its seeds has answered"), "{said}");
+
+    let first = start(2, &[2, 3]).await;
+    eventually(|| async { first.health().await.unwrap().is_ready() }).await;
+
+    let _seed = start(1, &[]).await;
+    eventually(|| async { joiner.health().await.unwrap().is_ready() }).await;
 }

@@ -55,11 +55,22 @@ pub struct Transitions {
     pub omitted: u64,
     /// Whether [`TransitionKind::Changed`] is recorded.
     pub(crate) is_verbose: bool,
+    /// How many of `all` are of that kind. They have a limit of their own, and displace no other.
+    pub(crate) changes: usize,
 }
 
 impl Transitions {
     pub(crate) fn record(&mut self, transition: impl FnOnce() -> Transition) {
-        if self.all.len() < MAX_TRANSITIONS {
+        if self.all.len() - self.changes < MAX_TRANSITIONS {
+            self.all.push(transition());
+        } else {
+            self.omitted += 1;
+        }
+    }
+
+    pub(crate) fn record_change(&mut self, transition: impl FnOnce() -> Transition) {
+        if self.changes < MAX_TRANSITIONS {
+            self.changes += 1;
             self.all.push(transition());
         } else {
             self.omitted += 1;

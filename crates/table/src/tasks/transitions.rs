@@ -14,13 +14,17 @@ impl Tasks {
 
 impl QueueMut<'_> {
     pub(super) fn record(&mut self, task: &Task, kind: TransitionKind) {
-        self.totals.transitions.record(|| Transition {
+        let transition = || Transition {
             name: self.name.clone(),
             id: task.spec.id.clone(),
             holder: task.holder.clone(),
             attempts: task.attempts,
             kind,
-        });
+        };
+        match kind {
+            TransitionKind::Changed { .. } => self.totals.transitions.record_change(transition),
+            _ => self.totals.transitions.record(transition),
+        }
     }
 
     /// Records the state of `task` if it differs from `before`, which is `None` for a new task.

@@ -130,6 +130,8 @@ fn log_event(event: &Event, log: Log) {
             Value::Double(value) => (*key, (*value).into()),
         })
         .collect();
-    let write = if event.is_warning() { Log::warn } else { Log::info };
+    // The successor of a leader that has shut down reports it as lost too.
+    let is_warning = event.is_warning() && event.name != "mesh.leader.lost";
+    let write = if is_warning { Log::warn } else { Log::info };
     write(log, event.name, &fields);
 }

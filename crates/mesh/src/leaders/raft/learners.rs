@@ -21,7 +21,7 @@ use crate::leaders::members::{has_stopped, is_gone, reaches, reads_version};
 use crate::leaders::refusal::RefusalCause;
 use crate::leaders::timeouts::CHECK_EVERY;
 use crate::protocol::copies::{Learners, Trailer};
-use crate::protocol::{NodeKey, Rpc, VoterId, typed};
+use crate::protocol::{Announcement, NodeKey, Rpc, VoterId, typed};
 
 /// Voters and learners together, unless there are more voters.
 pub(crate) const COPIES: usize = 3;
@@ -77,11 +77,22 @@ fn copies(voter: &Voter) -> Learners {
     let seats = voter.seats();
     let has_contents = voter.learners.has_contents.lock().clone();
     let lagging = voter.learners.lagging_voters.lock().clone();
+    let uses_contents = voter.log.state().table.tasks.contents_digest().is_some();
+    let known = voter.context.announcements.of_group(&voter.log.owner.group);
+    // A voter gets its seat with the log alone, and fetches the long contents afterwards.
+    let is_unconfirmed = |id: VoterId, node: NodeKey| {
+        uses_contents && known.as_ref().is_some_and(|known| !was_current(known, id, node))
+    };
+
     let mut copies = Learners { overdue: *voter.learners.overdue.lock(), ..Learners::default() };
     for (id, node) in members.nodes().filter(|(id, _)| **id != voter.log.owner.id) {
         if seats.contains_key(id) {
             let is_silent = !voter.answers(*id) && voter.silence_of(*id) >= max_lag(voter);
-            if is_silent || lagging.contains(id) || has_contents.get(id) == Some(&false) {
+            let lacks_contents = match has_contents.get(id) {
+                Some(has_all) => !has_all,
+                None => is_unconfirmed(*id, *node),
+            };
+            if is_silent || lagging.contains(id) || lacks_contents {
                 copies.behind.push(*node);
             }
         } else if in_sync.contains(id) && has_contents.get(id) == Some(&true) {
@@ -93,8 +104,19 @@ fn copies(voter: &Voter) -> Learners {
     // The former log of a node stays a member for a while.
     copies.behind.retain(|node| *node != voter.context.me && !copies.in_sync.contains(node));
     let missing = voter.context.missing[voter.log.owner.group.scope() as usize].borrow();
-    copies.behind.extend(missing.is_stuck().then_some(voter.context.me));
+    let is_scanned = Some(missing.applied) >= members.log_id().map(|id| id.index);
+    let is_fetching = !is_scanned || !missing.contents.is_empty();
+    if missing.is_stuck() || (is_fetching && is_unconfirmed(voter.log.owner.id, voter.context.me)) {
+        copies.behind.push(voter.context.me);
+    }
     copies
+}
+
+/// Whether `known` lists the log `id` on `node` as a current copy.
+fn was_current(known: &Announcement, id: VoterId, node: NodeKey) -> bool {
+    let Learners { in_sync, behind, .. } = &known.trailer.learners;
+    let is_voter = known.voters.iter().any(|voter| voter.id == id);
+    in_sync.contains(&node) || (is_voter && !behind.contains(&node))
 }
 
 fn max_lag(voter: &Voter) -> Duration {

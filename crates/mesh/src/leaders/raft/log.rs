@@ -163,6 +163,11 @@ pub(crate) struct State {
 }
 
 impl State {
+    /// Whether the log has all of the table with which its group began.
+    fn has_table(&self) -> bool {
+        self.table.is_open || self.with_unapplied().is_open
+    }
+
     pub(crate) fn last_log_id(&self) -> Option<LogId<VoterId>> {
         self.entries.values().next_back().map(|entry| entry.log_id).or(self.purged)
     }
@@ -311,7 +316,14 @@ impl Log {
         let state = self.state();
         let is_recovery =
             matches!(self.owner.source, Source::Recovery(_)) || state.inherited.is_open;
-        is_recovery && !state.table.is_open && !state.with_unapplied().is_open
+        is_recovery && !state.has_table()
+    }
+
+    /// Whether this log has no other voter, and lacks a part of the table with which its group
+    /// began. Its import is under way or was interrupted, or its disk has gone back to that time.
+    pub(crate) fn is_half_founded(&self) -> bool {
+        let state = self.state();
+        !state.has_table() && state.members().voter_ids().all(|id| id == self.owner.id)
     }
 
     /// Whether `id` votes, according to the applied entries.

@@ -121,8 +121,8 @@ impl Service {
             }
             Query::SetBudget { name, budget } => self.set_budget(from, &name, budget).await,
             Query::ChangeBudget { name, change } => self.change_budget(from, &name, change).await,
-            // The group of an interrupted recovery must not pass for one that works.
-            Query::Silent if voter.log.is_unfinished_recovery() => Err(RefusalCause::OtherGroup),
+            // A group without its table must not pass for one that works.
+            Query::Silent if voter.log.is_half_founded() => Err(RefusalCause::OtherGroup),
             Query::Silent => {
                 voter.require_current()?;
                 let silent = voter.seats().into_iter().filter(|(id, _)| !voter.answers(*id));

@@ -252,7 +252,10 @@ impl Diagnostics {
     fn seat_state(&self, scope: Scope, id: VoterId) -> SeatState {
         match (self.voters.log_fault(scope), self.voters.voter(scope)) {
             (Some(LogFault::Disk { .. }), _) => SeatState::Disk,
-            (_, Some(voter)) if voter.log.owner.id == id && voter.has_lost_seat() => {
+            (_, Some(voter))
+                if voter.log.owner.id == id
+                    && (voter.has_lost_seat() || voter.log.is_half_founded()) =>
+            {
                 SeatState::Lost
             }
             (_, Some(voter)) if voter.log.owner.id == id => match voter.is_stalled() {

@@ -99,7 +99,7 @@ impl Diagnostics {
             }
             [] => warnings.push(Warning::CopiesUnconfirmed { region, behind: behind() }),
             [only] => {
-                if let Some(why) = why_only_one(view, known) {
+                if let Some(why) = why_only_one(view, known, only) {
                     warnings.push(Warning::OneCopy { region, only: label(view.node, only), why });
                 }
             }
@@ -219,7 +219,7 @@ fn offline_voters(view: &NodeView<'_>, known: &Announcement) -> Option<Warning> 
 }
 
 /// Returns `None` if no other member may keep a copy.
-fn why_only_one(view: &NodeView<'_>, known: &Announcement) -> Option<String> {
+fn why_only_one(view: &NodeView<'_>, known: &Announcement, only: NodeKey) -> Option<String> {
     let node = view.node;
     let region = &known.group.region;
     let is_in_scope = |id: &NodeId| {
@@ -227,13 +227,15 @@ fn why_only_one(view: &NodeView<'_>, known: &Announcement) -> Option<String> {
     };
     let all = node.announced_by_members().map(|(id, _)| id).chain([node.id()]);
     let may_keep = all.filter(|id| {
-        id.0 != known.leader && node.may_lead(id) && !node.is_ephemeral(id) && is_in_scope(id)
+        id.0 != only && node.may_lead(id) && !node.is_ephemeral(id) && is_in_scope(id)
     });
     // The lowest rank is the member that will have a copy first.
     let needed = node.mesh_version().clamp(3, Table::NEWEST_VERSION);
-    let rank =
-        |id: NodeId| (is_outdated(node, id.0, needed), reaches(view, id.0) == Some(false), id.0);
-    let (is_old, is_asleep, best) = may_keep.map(rank).min()?;
+    let rank = |id: NodeId| {
+        let has_begun = known.trailer.learners.behind.contains(&id.0);
+        (is_outdated(node, id.0, needed), reaches(view, id.0) == Some(false), !has_begun, id.0)
+    };
+    let (is_old, is_asleep, _, best) = may_keep.map(rank).min()?;
     let name = label(node, best);
     Some(if is_outdated(node, known.leader, 3) {
         "upgrade knhk-mesh there, so that other members keep copies".into()

@@ -36,13 +36,14 @@ pub(super) async fn check(
     // The clock of an author may be ahead.
     let mut files = census.files;
     let cutoff = marker.cutoff.unwrap_or(files.iter().map(|file| file.written).fold(now, Ord::max));
+    if marker.cutoff.is_none() {
+        marker.set_cutoff(cutoff).await;
+    }
+
     files.retain(|file| file.written <= cutoff && !file.is_here && file.running.len() < 2);
     files.retain(|file| !file.running.is_empty() || !file.absent.is_empty());
     if files.is_empty() {
         return Ok(Verdict::Complete);
-    }
-    if marker.cutoff.is_none() {
-        marker.set_cutoff(cutoff).await;
     }
 
     let pending = context.handle.read(move |view| {
@@ -67,8 +68,9 @@ pub(super) async fn check(
     }
 
     let files = if count == 1 { "1 file".into() } else { format!("{count} files") };
+    let copy = if is_settling { "known copy" } else { "copy" };
     Ok(Verdict::Lacks(format!(
-        "{files} ({}) whose only copy is on {}{}",
+        "{files} ({}) whose only {copy} is on {}{}",
         megabytes(bytes),
         holders.join(" or "),
         cause_of_delay(blobs)

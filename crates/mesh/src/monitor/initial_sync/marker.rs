@@ -20,11 +20,11 @@ pub(crate) struct Marker {
 }
 
 impl Marker {
-    /// Creates the file if the disk `is_empty`, and else reads it. This has to precede the first
+    /// Creates the file if the disk `is_new`, and else reads it. This has to precede the first
     /// commit of the store, after which a start does not find the disk empty.
-    pub(crate) async fn open(folder: &Path, is_empty: bool) -> Option<Marker> {
+    pub(crate) async fn open(folder: &Path, is_new: bool) -> Option<Marker> {
         let mut marker = Marker { path: folder.join(FILE), cutoff: None };
-        if is_empty {
+        if is_new {
             marker.write().await;
             return Some(marker);
         }

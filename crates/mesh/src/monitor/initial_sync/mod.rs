@@ -26,13 +26,15 @@ use crate::blobs::Blobs;
 use crate::error::Stopped;
 use crate::health::Warning;
 use crate::leaders::Leaders;
-use crate::members::knows_other_nodes;
+use crate::members::{is_partial_mesh, knows_other_nodes};
 use crate::node_task::NodeView;
 pub(crate) use marker::Marker;
 use tasks::TaskCopy;
 
 /// A node needs this long to find out which members run. Until then, one without a link may.
 const LINK_GRACE: Duration = Duration::from_secs(10);
+/// The same in a large mesh, where a node hears only from others that a member has failed.
+const LARGE_MESH_GRACE: Duration = Duration::from_secs(45);
 /// The pause between two checks while the node is unready: a tenth of the time so far, within these
 /// bounds. The copies make progress without events, and `status` shows that progress.
 const MIN_PAUSE: Duration = Duration::from_millis(20);
@@ -118,10 +120,10 @@ impl InitialSync {
 enum Records {
     /// It has no peer, and no reason to expect one.
     Alone,
-    /// It has no link. `may_link` is false if it knows no member, and all its seeds have failed.
-    Unlinked {
-        may_link: bool,
-    },
+    /// It has never met a member. Its seeds may have all the data, and be out of its reach.
+    Unreached,
+    /// It has no link with the members that it knows, or is the first of its seeds to run.
+    Unlinked,
     Fetching,
     Complete,
 }
@@ -140,15 +142,20 @@ struct Checker {
 impl Checker {
     async fn check(&mut self) -> Result<Vec<Verdict>, Stopped> {
         let context = &self.leaders.context;
-        let read = context.handle.read(|view| (records(view), view.trust().uses_passes()));
-        let (records, uses_passes) = read.await.ok_or(Stopped)?;
+        let read = context
+            .handle
+            .read(|view| (records(view), view.trust().uses_passes(), is_partial_mesh(view)));
+        let (records, uses_passes, is_partial_mesh) = read.await.ok_or(Stopped)?;
 
         if self.has_records_since.is_none() {
             match records {
                 Records::Alone | Records::Complete => {}
-                Records::Unlinked { may_link }
-                    if !may_link || self.began.elapsed() > LINK_GRACE =>
-                {
+                // A node that was recovered by itself is the only voter of a mesh.
+                Records::Unreached if context.announced("").is_none() => {
+                    let lacks = format!("{RECORDS}, since none of its seeds has answered");
+                    return Ok(vec![Verdict::Lacks(lacks)]);
+                }
+                Records::Unreached | Records::Unlinked if self.began.elapsed() > LINK_GRACE => {
                     return Ok(vec![Verdict::Unavailable]);
                 }
                 _ => return Ok(vec![Verdict::Lacks(RECORDS.into())]),
@@ -161,15 +168,15 @@ impl Checker {
             }
         }
 
-        let is_settling =
-            self.has_records_since.get_or_insert_with(Instant::now).elapsed() < LINK_GRACE;
+        let grace = if is_partial_mesh { LARGE_MESH_GRACE } else { LINK_GRACE };
+        let is_settling = self.has_records_since.get_or_insert_with(Instant::now).elapsed() < grace;
         let mut verdicts = Vec::new();
         for copy in &mut self.tasks {
             verdicts.push(copy.check(&self.leaders, &self.blobs, is_settling).await?);
         }
 
         let scan_began = Instant::now();
-        let census = self.blobs.census().await?;
+        let census = self.blobs.census(is_settling).await?;
         self.scan_time = scan_began.elapsed().min(MAX_PAUSE);
         verdicts
             .push(files::check(&self.blobs, context, census, &mut self.marker, is_settling).await?);
@@ -182,12 +189,17 @@ fn records(view: &NodeView<'_>) -> Records {
         return if view.has_records_of_peers() { Records::Complete } else { Records::Fetching };
     }
 
-    let knows_members = knows_other_nodes(view.node) || view.node.is_recovering();
-    if !knows_members && view.dialler().contacts() == Contacts::None {
-        return Records::Alone;
+    if knows_other_nodes(view.node) || view.node.is_recovering() {
+        return Records::Unlinked;
     }
-    let is_dialling = view.dialler().seeds().iter().any(|seed| seed.failure.is_none());
-    Records::Unlinked { may_link: knows_members || is_dialling }
+
+    let dialler = view.dialler();
+    match dialler.contacts() {
+        Contacts::None => Records::Alone,
+        Contacts::Answered if dialler.is_only_running_seed() => Records::Alone,
+        _ if dialler.is_only_running_seed() => Records::Unlinked,
+        _ => Records::Unreached,
+    }
 }
 
 /// The error of the last copy into this node, as the end of a sentence.

@@ -11,7 +11,7 @@ use crate::blobs::Blobs;
 use crate::error::Stopped;
 use crate::health::warning::tasks_of;
 use crate::leaders::Leaders;
-use crate::leaders::members::{has_stopped, is_gone, is_outdated};
+use crate::leaders::members::{has_stopped, is_gone, is_outdated, label};
 use crate::leaders::raft::learners::COPIES;
 use crate::leaders::raft::voter::Voter;
 use crate::members::{Presence, presence};
@@ -67,12 +67,15 @@ impl TaskCopy {
         }
 
         let group = Arc::clone(&known);
-        let is_needed = context.handle.read(move |view| is_needed(view, &group, is_settling));
-        if !is_needed.await.ok_or(Stopped)? {
-            return Ok(Verdict::Complete);
+        let found = context.handle.read(move |view| {
+            (is_needed(view, &group, is_settling), check_other_copies(view, &group))
+        });
+        let (is_needed, of_others) = found.await.ok_or(Stopped)?;
+        if !is_needed {
+            return Ok(of_others);
         }
 
-        let region = Some(known.group.region.as_str()).filter(|region| !region.is_empty());
+        let region = region_of(&known);
         let leader = context.name_of(known.leader).await?;
         let progress = progress(voter.as_deref(), &leader);
         Ok(Verdict::Lacks(format!("its copy of {}: {progress}", tasks_of(region))))
@@ -136,6 +139,30 @@ fn is_needed(view: &NodeView<'_>, known: &Announcement, is_settling: bool) -> bo
         || !known.voter_nodes().any(|voter| node.is_always_on(&NodeId(voter)));
     let after_next_loss = known.voter_nodes().filter(is_running).count().saturating_sub(1);
     may_vote && 2 * after_next_loss <= voters
+}
+
+/// For a node that needs no copy itself. Another member may have taken the seat of the machine that
+/// has gone, and still be fetching from the last current copy.
+fn check_other_copies(view: &NodeView<'_>, known: &Announcement) -> Verdict {
+    let running = copy_holders(known).into_iter().filter(|holder| is_here(view, *holder));
+    let (behind, current): (Vec<_>, Vec<_>) =
+        running.partition(|holder| known.trailer.learners.behind.contains(holder));
+
+    match (&current[..], behind.first()) {
+        ([only], Some(fetching)) => Verdict::Lacks(format!(
+            "a second copy of {}: {} is still fetching them from {}",
+            tasks_of(region_of(known)),
+            label(view.node, *fetching),
+            label(view.node, *only)
+        )),
+        // The warning `contents_missing` reports this.
+        ([], Some(_)) => Verdict::Unavailable,
+        _ => Verdict::Complete,
+    }
+}
+
+fn region_of(known: &Announcement) -> Option<&str> {
+    Some(known.group.region.as_str()).filter(|region| !region.is_empty())
 }
 
 fn progress(voter: Option<&Voter>, leader: &str) -> String {
