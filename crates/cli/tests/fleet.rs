@@ -93,6 +93,8 @@ fn a_service_waits_for_an_inviter_and_a_revoked_invitation_admits_nobody() {
         assert!(!output.status.success());
         (said.contains("waits for an inviter") && said.contains(&ada.address)).then_some(())
     });
+    let examined = run(&format!("doctor --data-dir {}", folder.at("worker")));
+    assert!(!examined.status.success() && text(&examined.stdout).contains("waits for an inviter"));
     let unreached = "mesh_problem_code=\"unreached\"}";
     let metrics = || answer(&probes, "GET /metrics").unwrap().1;
     #[cfg(feature = "telemetry")]

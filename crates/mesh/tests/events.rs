@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use knhk_mesh::Mesh;
+use knhk_mesh::admission::Grant;
 use knhk_mesh::events::{Event, Events, OfflineCause};
 use knhk_mesh::tasks::NewTask;
 use knhk_mesh::transport::quic::faults::Network;
@@ -102,6 +103,28 @@ async fn the_log_names_an_absent_member_its_lost_task_and_its_return() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_ephemeral_member_that_is_away_for_25_s_is_reported_once_with_that_time() {
+    let net = Network::in_memory(5);
+    let clock = virtual_clock();
+    let [ada, _bob, _cat] = start(&net).await;
+    let invitation = ada.invite_ephemeral(Grant::default()).await.unwrap();
+    let spot = over(&net, 4).clock(clock).name("spot").invitation(invitation);
+    let spot = spot.join().await.unwrap();
+    sleep(MINUTE).await;
+    let mut events = ada.events();
+
+    net.cut([spot.local_addr()], false);
+    sleep(25 * SECOND).await;
+    net.heal();
+
+    let offline = events.next().in_time().await.unwrap().unwrap();
+    assert!(matches!(&offline, Event::MemberOffline { member, .. } if member.name == "spot"));
+    let back = events.next().in_time().await.unwrap().unwrap();
+    let Event::MemberOnline { offline_for: Some(away), .. } = back else { panic!("{back:?}") };
+    assert!((23..=40).contains(&away.as_secs()), "{away:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_task_that_fails_for_good_and_an_expired_claim_are_logged_without_their_texts() {
     capture_default_log();
     let net = Network::in_memory(3);
@@ -141,7 +164,7 @@ async fn an_idle_mesh_logs_nothing_and_an_orderly_stop_no_warning() {
         sleep(MINUTE).await;
     }
     lines.extend(take_lines());
-    assert_has_line(&lines, &["INFO | this node stops with the last copy | 1 | 0 | 0"]);
+    assert_has_line(&lines, &["INFO | this node stops with the last copy | 1 | 0 | 0 | 0"]);
     assert!(lines.iter().all(|line| line.starts_with("INFO")), "{lines:#?}");
     assert!(lines.len() < 60, "the events of openraft are left out: {lines:#?}");
 }

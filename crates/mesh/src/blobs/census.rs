@@ -63,7 +63,7 @@ pub(super) fn find_unheld(
     announcements: &BTreeSet<(Content, NodeId)>,
 ) -> Unheld {
     // The announcements may be among the records that this node lacks.
-    if view.node.behind(view.now).is_some() {
+    if view.node.is_recovering() || view.node.behind(view.now).is_some() {
         return Unheld { warning: None, needs_recheck: true };
     }
 

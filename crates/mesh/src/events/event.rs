@@ -52,7 +52,7 @@ pub enum Event {
     MemberOnline {
         /// The member.
         member: Member,
-        /// The time since [`Event::MemberOffline`]; `None` if it went before this process began.
+        /// About how long it was away; `None` if it went before this process began.
         offline_for: Option<Duration>,
     },
     /// A member has signed contradicting records, so all nodes refuse it.

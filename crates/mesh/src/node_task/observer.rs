@@ -121,6 +121,8 @@ pub struct Work {
     pub queues: Vec<(String, Counts)>,
     /// The scopes whose groups the node leads, while a majority of their voters answers it.
     pub led_scopes: Vec<Scope>,
+    /// The scopes whose leaders have failed the node's last request.
+    pub failing_scopes: Vec<Scope>,
     /// The bytes that files take in the data folder.
     pub file_bytes: u64,
     /// The number of files here that two lasting members hold.

@@ -3,7 +3,8 @@
 //!
 //! A member is offline at once if it says that it stops, or if the mesh agrees that it has failed.
 //! Otherwise two rounds of `reachability` in a row have to miss it, so that a short stall of either
-//! node is not reported.
+//! node is not reported. A linked member that the detector does not watch is missed once a probe
+//! has timed out, which is sooner than `status` calls it offline.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
@@ -26,7 +27,7 @@ use crate::protocol::Group;
 pub(super) struct Reporter {
     /// Core's events wait until its call has returned, because their names need the node.
     pending: Vec<CoreEvent>,
-    /// The offline members, each with the time at which that was reported.
+    /// The offline members, each with the time at which it was last heard.
     offline: BTreeMap<NodeId, Option<Instant>>,
     /// The other members that the last round has missed.
     missed: BTreeSet<NodeId>,
@@ -118,7 +119,13 @@ impl TaskContext<'_> {
             return;
         }
 
-        self.effects.reporter.offline.insert(id, Some(Instant::now()));
+        let silence = match cause {
+            OfflineCause::NoAnswer if self.view().is_linked(&id) => {
+                self.effects.reachability.silence_of(&id)
+            }
+            _ => Duration::ZERO,
+        };
+        self.effects.reporter.offline.insert(id, Instant::now().checked_sub(silence));
         // Files may have lost their last running holder.
         self.effects.catalogue_changed.notify_one();
         self.publish(Event::MemberOffline { member: self.member(id), cause });
@@ -126,7 +133,10 @@ impl TaskContext<'_> {
 
     fn report_if_back(&mut self, id: NodeId) {
         // The link of a member that stops lasts a moment longer.
-        if self.view().is_offline(&id) || self.node.presence(&id) != Some(Presence::Running) {
+        let is_running = self.node.presence(&id) == Some(Presence::Running);
+        let is_silent =
+            self.view().is_offline(&id) || self.effects.reachability.has_ignored_own_probe(&id);
+        if is_silent || !is_running {
             return;
         }
         let Some(since) = self.effects.reporter.offline.remove(&id) else { return };
@@ -134,6 +144,13 @@ impl TaskContext<'_> {
         self.effects.catalogue_changed.notify_one();
         let offline_for = since.map(|since| since.elapsed());
         self.publish(Event::MemberOnline { member: self.member(id), offline_for });
+    }
+
+    fn is_missed(&self, id: &NodeId) -> bool {
+        let view = self.view();
+        let is_link_silent =
+            view.is_linked(id) && self.effects.reachability.has_ignored_own_probe(id);
+        self.node.peer(id).is_some() && (is_link_silent || view.is_offline(id))
     }
 
     /// Runs after each round of `reachability`. It looks only at the members that are in doubt,
@@ -150,7 +167,7 @@ impl TaskContext<'_> {
 
         let in_doubt = self.unreached_witnesses().chain(self.effects.reachability.unanswered());
         let mut missed = BTreeSet::from_iter(in_doubt);
-        missed.retain(|id| self.node.peer(id).is_some() && self.view().is_offline(id));
+        missed.retain(|id| self.is_missed(id));
 
         let missed_before = take(&mut self.effects.reporter.missed);
         for id in missed.intersection(&missed_before) {

@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use knhk_mesh::health::Health;
+use knhk_mesh::leaders::ObstacleKind;
+use knhk_mesh::{Problem, Warning};
 
 use crate::registry::metric;
 use crate::table::Table;
@@ -15,6 +17,8 @@ const MAX_VALIDITY: Duration = Duration::from_secs(365 * 24 * 3_600);
 pub(super) struct Tables {
     pub(super) counters: Table,
     pub(super) gauges: Table,
+    /// Whether voters run that have lost their logs, or must not use them.
+    pub(super) needs_recovery: bool,
     /// Every problem code seen so far. Each keeps reporting zero, because a collector repeats the
     /// last value of a series that stops.
     seen: BTreeSet<&'static str>,
@@ -24,13 +28,18 @@ pub(super) struct Tables {
 
 impl Tables {
     pub(super) fn set(&mut self, health: &Health) {
+        self.needs_recovery = health.problems.iter().any(|problem| {
+            let Problem::Voters(obstacle) = problem else { return false };
+            matches!(obstacle.kind, ObstacleKind::VotersLost | ObstacleKind::CopiedFolder)
+        });
+
         let mut table = Table::default();
-        self.seen.extend(health.problems.iter().map(knhk_mesh::Problem::name));
+        self.seen.extend(health.problems.iter().map(Problem::name));
         for code in &self.seen {
             let count = health.problems.iter().filter(|problem| problem.name() == *code).count();
             table.record(metric::health_problems(code), count as f64);
         }
-        self.seen_warnings.extend(health.warnings.iter().map(knhk_mesh::Warning::name));
+        self.seen_warnings.extend(health.warnings.iter().map(Warning::name));
         for code in &self.seen_warnings {
             let count = health.warnings.iter().filter(|warning| warning.name() == *code).count();
             table.record(metric::health_warnings(code), count as f64);

@@ -192,9 +192,14 @@ impl Recorder {
             // An autoscaler takes the counts of tasks for true while this is 1.
             let is_active = self.work.led_scopes.contains(&scope);
             gauges.record(metric::leader_active(scope.into()), is_active.into());
-            let is_unavailable = group.lacks_majority(node, now);
+            let is_lost = self.health.needs_recovery && self.work.failing_scopes.contains(&scope);
+            let is_unavailable = is_lost || group.lacks_majority(node, now);
             gauges.record(metric::leader_unavailable(scope.into()), is_unavailable.into());
-            self.track_leader(scope, &group);
+
+            // A node with a new disk reads an old announcement of its own, which is no election.
+            if is_active || group.leader != self.node {
+                self.track_leader(scope, &group);
+            }
         }
     }
 

@@ -22,6 +22,7 @@ pub(super) struct Tables {
     pub(super) ended: Vec<Series>,
     /// The scopes whose queues are in `gauges`.
     pub(super) led_scopes: Vec<Scope>,
+    pub(super) failing_scopes: Vec<Scope>,
     queue_names: Names<MAX_NAMES>,
     server_names: Names<MAX_NAMES>,
     /// The labels of queues. Each reports zero until it is freed, because a collector repeats the
@@ -53,6 +54,7 @@ impl Tables {
         self.gauges.record(metric::file_held(FileCopies::Enough), work.secure_files as f64);
         self.gauges.record(metric::file_held(FileCopies::TooFew), work.lone_files as f64);
         self.led_scopes.clone_from(&work.led_scopes);
+        self.failing_scopes.clone_from(&work.failing_scopes);
         self.set_queues(&work.queues, now);
         self.set_servers(&work.servers, now);
     }

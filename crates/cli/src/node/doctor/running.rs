@@ -36,8 +36,14 @@ pub(super) async fn check(
     keypair: Option<&Keypair>,
     is_folder_free: bool,
 ) -> Option<(Vec<Check>, Option<Reading>)> {
-    let node = keypair?.node_id().to_string();
     let socket = socket::named(None, config.node.data_dir.as_deref())?;
+    if let Some(why) = control::link::still_joining(&socket)
+        && !socket::is_free(&socket)
+    {
+        return Some((vec![Check::fail("running", &why.message, &why.help)], None));
+    }
+
+    let node = keypair?.node_id().to_string();
     let asked = tokio::time::timeout(TIMEOUT, async {
         let mut client = control::connect(&socket).await.ok()?;
         Some((client.call(GetStatus::new()).await.ok()?, client.process()))
@@ -71,10 +77,6 @@ pub(super) async fn check(
 }
 
 fn no_answer(socket: &Path) -> Check {
-    if let Some(why) = control::link::still_joining(socket) {
-        return Check::fail("running", &why.message, &why.help);
-    }
-
     let (at, seconds) = (socket.display(), TIMEOUT.as_secs());
     let detail = format!("a node runs at {at}, but has not answered within {seconds} s");
     let help = "it may lack CPU time, or be suspended: read its log, or run `knhk-mesh status \

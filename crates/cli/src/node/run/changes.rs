@@ -1,6 +1,6 @@
 //! Logs each change of the node's state once.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use knhk_mesh::SeedStatus;
@@ -24,7 +24,7 @@ impl Service<'_> {
             self.log_counts(now.counts);
         }
         if now.phase != Phase::Denied {
-            self.log_seeds(&now.seeds);
+            self.log_seeds(&now.seeds, &now.offline);
         }
         self.log_retirement(now.is_retired).await;
         self.log_phase(now.phase);
@@ -70,7 +70,7 @@ impl Service<'_> {
         }
     }
 
-    fn log_seeds(&mut self, now: &[SeedStatus]) {
+    fn log_seeds(&mut self, now: &[SeedStatus], offline: &BTreeSet<String>) {
         self.seeds_logged.retain(|seed, _| now.iter().any(|now| now.seed == *seed));
         for SeedStatus { seed, failure } in now {
             let last = self.seeds_logged.get(seed);
@@ -82,6 +82,13 @@ impl Service<'_> {
             let mut fields = vec![("seed", text(seed))];
             match failure {
                 None => self.log.info("seed reached", &fields),
+                // The configuration is right, and `member offline` has told the cause.
+                Some(why @ (DialError::TimedOut | DialError::Leaving))
+                    if offline.contains(seed) =>
+                {
+                    fields.push(("why", text(why)));
+                    self.log.info("seed not reached, trying again", &fields);
+                }
                 Some(why) => {
                     fields.push(("why", text(why)));
                     fields.extend(help(why).map(|help| ("help", help.into())));

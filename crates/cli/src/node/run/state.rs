@@ -1,21 +1,23 @@
 //! Reads the part of the node's state that is logged. This runs on the node's runtime, so the main
 //! thread, which may block on the log, sleeps while nothing changes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use knhk_mesh::identity::NodeId;
 use knhk_mesh::storage::Health;
-use knhk_mesh::{Mesh, Problem, SeedStatus, Stopped, Warning};
+use knhk_mesh::{Mesh, Presence, Problem, SeedStatus, Stopped, Warning};
 use knhk_mesh_core::node::Phase;
 use tokio::sync::mpsc;
+
+use super::problems::RECOVERY_GRACE;
 
 /// How often the state is read. Problems such as an expiring pass begin without an event.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The result of one seed is logged at most this often.
 pub(super) const SEED_LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// How often the same state is sent, because some changes are logged with a delay.
-const MAX_SENDS: u64 = 2 * SEED_LOG_INTERVAL.as_secs() / POLL_INTERVAL.as_secs();
+const MAX_SENDS: u64 = 2 * RECOVERY_GRACE.as_secs() / POLL_INTERVAL.as_secs();
 
 #[derive(Clone, PartialEq)]
 pub(super) struct State {
@@ -24,6 +26,8 @@ pub(super) struct State {
     /// The connected nodes and their names, if a person is told of them.
     pub(super) connected: BTreeMap<NodeId, String>,
     pub(super) seeds: Vec<SeedStatus>,
+    /// The addresses of the offline members, if a seed has failed.
+    pub(super) offline: BTreeSet<String>,
     pub(super) phase: Phase,
     pub(super) is_retired: bool,
     /// Whether another process uses the key, and this one has nothing left to hand over.
@@ -58,10 +62,13 @@ pub(super) async fn follow(mesh: Mesh, with_names: bool, states: mpsc::Sender<St
 async fn read(mesh: &Mesh, with_names: bool) -> Result<State, Stopped> {
     let status = mesh.status().await?;
     let health = mesh.recent_health().await?;
+    let seeds = mesh.network().await?.seeds;
+    let has_failed_seed = seeds.iter().any(|seed| seed.failure.is_some());
     Ok(State {
         counts: (status.members, status.links),
         connected: if with_names { connected(mesh).await? } else { BTreeMap::new() },
-        seeds: mesh.network().await?.seeds,
+        seeds,
+        offline: if has_failed_seed { offline_addresses(mesh).await? } else { BTreeSet::new() },
         phase: status.phase,
         is_retired: mesh.is_retired().await?,
         has_yielded: status.phase == Phase::KeyInUse && !mesh.is_yielding().await,
@@ -70,6 +77,12 @@ async fn read(mesh: &Mesh, with_names: bool) -> Result<State, Stopped> {
         problems: health.problems,
         warnings: health.warnings,
     })
+}
+
+async fn offline_addresses(mesh: &Mesh) -> Result<BTreeSet<String>, Stopped> {
+    let mut members = mesh.member_states().await?;
+    members.retain(|member| member.presence != Presence::Here);
+    Ok(members.iter().filter_map(|member| Some(member.address?.to_string())).collect())
 }
 
 async fn connected(mesh: &Mesh) -> Result<BTreeMap<NodeId, String>, Stopped> {

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use knhk_mesh_core::identity::NodeId;
 use tokio::sync::mpsc;
+use tracing::field::display;
 use tracing::{debug, info};
 
 use super::log::{Applied, TASK_LOG_TARGET};
@@ -70,6 +71,8 @@ fn log_transition(hub: &EventHub, transition: &Transition, worker: Option<&str>)
     let Transition { name, id: task, attempts, kind, .. } = transition;
     let region = Some(name.region.as_str()).filter(|region| !region.is_empty());
     let queue = name.text.as_str();
+    // Several nodes may have one name.
+    let node = transition.holder.as_ref().map(|holder| display(NodeId(holder.node)));
 
     let (message, cause) = match *kind {
         TransitionKind::Changed { from, to } => {
@@ -77,14 +80,14 @@ fn log_transition(hub: &EventHub, transition: &Transition, worker: Option<&str>)
             let to = to.name();
             debug!(
                 target: TASK_LOG_TARGET,
-                queue, task, from, to, worker, attempts, region, "task changed"
+                queue, task, from, to, worker, attempts, region, node, "task changed"
             );
             return;
         }
         TransitionKind::ClaimExpired => {
             if hub.log_limiter.admit("claim expired", || name.text.clone()) {
                 let claim = name.text.as_str();
-                info!(target: "knhk_mesh", claim, holder = worker, region, "claim expired");
+                info!(target: "knhk_mesh", claim, holder = worker, region, node, "claim expired");
             }
             return;
         }
@@ -94,7 +97,7 @@ fn log_transition(hub: &EventHub, transition: &Transition, worker: Option<&str>)
     };
 
     if hub.log_limiter.admit(message, || format!("{queue}/{task}")) {
-        info!(target: "knhk_mesh", queue, task, worker, attempts, cause, region, "{message}");
+        info!(target: "knhk_mesh", queue, task, worker, attempts, cause, region, node, "{message}");
     }
 }
 

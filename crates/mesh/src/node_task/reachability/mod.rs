@@ -67,6 +67,16 @@ impl Reachability {
         self.suspects.unanswered()
     }
 
+    /// Whether this node has found `id` silent itself, and its probe has timed out.
+    pub(super) fn has_ignored_own_probe(&self, id: &NodeId) -> bool {
+        self.suspects.is_own(id) && self.suspects.is_unanswered(id)
+    }
+
+    /// About how long ago `id` was last heard.
+    pub(super) fn silence_of(&self, id: &NodeId) -> Duration {
+        ROUND.saturating_mul(u32::try_from(self.suspects.silent_rounds(id)).unwrap_or(u32::MAX))
+    }
+
     pub(super) fn hears_anybody(&self) -> bool {
         self.received.keys().any(|id| self.hears(id, SILENT_AFTER + 2))
     }

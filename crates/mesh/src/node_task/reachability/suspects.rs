@@ -126,6 +126,11 @@ impl Suspects {
         self.all.get(id).is_some_and(|suspect| suspect.reporter.is_none())
     }
 
+    /// The rounds since `id` was heard; 0 if it never was.
+    pub(super) fn silent_rounds(&self, id: &NodeId) -> u64 {
+        self.heard.get(id).map_or(0, |at| self.round - at)
+    }
+
     /// Has `id` probed until it is heard.
     pub(super) fn suspect(&mut self, id: NodeId) {
         self.all.entry(id).or_default().reporter = None;
@@ -167,7 +172,7 @@ impl Suspects {
         self.all.get(id).is_some_and(|suspect| suspect.is_offline)
     }
 
-    fn is_unanswered(&self, id: &NodeId) -> bool {
+    pub(super) fn is_unanswered(&self, id: &NodeId) -> bool {
         self.all.get(id).is_some_and(|suspect| suspect.is_unanswered(self.round))
     }
 
