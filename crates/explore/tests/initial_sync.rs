@@ -218,3 +218,23 @@ async fn spare_member() {
     });
     assert!(body.await.unwrap() == noise(0, 3_000_000));
 }
+
+simulated!(entries_for_a_lost_log_do_not_keep_the_new_one_from_catching_up, 2, lost_log);
+async fn lost_log() {
+    let cluster = start_fleet().await;
+    cluster.until_copied().await;
+    let leader = cluster.leader().await.unwrap();
+    let new = cluster.node((leader.number + 1) % 3);
+
+    let down = new.keep_down();
+    replace_disk(new).await;
+    let added = leader.call(|mesh| async move {
+        mesh.queue("q").add_all((0..500).map(|it| NewTask::new(noise(it, 4_000))).collect()).await
+    });
+    added.await.unwrap();
+
+    // The tasks alone need 40 s on this line.
+    let _line = cluster.lines.impair(&[new.number], NARROW);
+    drop(down);
+    until(new, Health::is_ready).await;
+}

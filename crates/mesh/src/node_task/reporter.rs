@@ -3,8 +3,8 @@
 //!
 //! A member is offline at once if it says that it stops, or if the mesh agrees that it has failed.
 //! Otherwise two rounds of `reachability` in a row have to miss it, so that a short stall of either
-//! node is not reported. A linked member that the detector does not watch is missed once a probe
-//! has timed out, which is sooner than `status` calls it offline.
+//! node is not reported. A member that the detector does not watch is missed once it has fallen
+//! silent, which is sooner than `status` calls it offline.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
@@ -119,10 +119,10 @@ impl TaskContext<'_> {
             return;
         }
 
+        let reachability = &self.effects.reachability;
+        let was_heard_lately = self.view().is_linked(&id) || reachability.has_fallen_silent(&id);
         let silence = match cause {
-            OfflineCause::NoAnswer if self.view().is_linked(&id) => {
-                self.effects.reachability.silence_of(&id)
-            }
+            OfflineCause::NoAnswer if was_heard_lately => reachability.silence_of(&id),
             _ => Duration::ZERO,
         };
         self.effects.reporter.offline.insert(id, Instant::now().checked_sub(silence));
@@ -135,7 +135,7 @@ impl TaskContext<'_> {
         // The link of a member that stops lasts a moment longer.
         let is_running = self.node.presence(&id) == Some(Presence::Running);
         let is_silent =
-            self.view().is_offline(&id) || self.effects.reachability.has_ignored_own_probe(&id);
+            self.view().is_offline(&id) || self.effects.reachability.has_fallen_silent(&id);
         if is_silent || !is_running {
             return;
         }
@@ -147,10 +147,10 @@ impl TaskContext<'_> {
     }
 
     fn is_missed(&self, id: &NodeId) -> bool {
-        let view = self.view();
-        let is_link_silent =
-            view.is_linked(id) && self.effects.reachability.has_ignored_own_probe(id);
-        self.node.peer(id).is_some() && (is_link_silent || view.is_offline(id))
+        let Some(peer) = self.node.peer(id) else { return false };
+        let is_watched = self.node.reaches(peer, self.now).is_some();
+        self.view().is_offline(id)
+            || (!is_watched && self.effects.reachability.has_fallen_silent(id))
     }
 
     /// Runs after each round of `reachability`. It looks only at the members that are in doubt,

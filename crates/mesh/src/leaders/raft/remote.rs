@@ -41,6 +41,8 @@ const BATCH_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_TIMEOUTS: u32 = 32;
 /// The fewest short entries in an append that count as a backlog.
 const MIN_BACKLOG: usize = 100;
+/// After a refusal, an append of this size is preceded by an empty one.
+const BYTES_PER_PROBE: usize = 1 << 10;
 /// How often a chunk of a snapshot is sent before the snapshot begins again.
 const CHUNK_TRIES: u32 = 5;
 /// The most chunks in flight. They are more than the link's budget allows at a round trip of
@@ -88,7 +90,8 @@ impl RaftNetworkFactory<Types> for Peers {
     async fn new_client(&mut self, id: VoterId, node: &NodeKey) -> Replica {
         let remote = Remote::new(&self.handle, id, *node);
         let peers = self.clone();
-        Replica { remote, peers, timeouts: 1, taken: None, commit_timer: JoinSet::new() }
+        let commit_timer = JoinSet::new();
+        Replica { remote, peers, timeouts: 1, was_refused: false, taken: None, commit_timer }
     }
 }
 
@@ -98,6 +101,8 @@ pub(crate) struct Replica {
     peers: Peers,
     /// For how many timeouts an append is awaited. It doubles while that is not enough.
     timeouts: u32,
+    /// Whether the receiver has refused the last append, as a node does that has lost this log.
+    was_refused: bool,
     /// Set if the last append that was sent had only batches, and was taken.
     taken: Option<Taken>,
     /// Sends the append that was held back, unless another one comes first.
@@ -161,6 +166,18 @@ impl Replica {
             }
             () = until_new_link(handle, *node) => Err(RequestError::Timeout),
         }
+    }
+
+    /// Sends `request` without its entries. Appends for a log that was lost would otherwise fill
+    /// the line over which the node's new log has to catch up.
+    async fn probe(&self, request: &AppendEntriesRequest<Types>) -> Result<(), RequestError> {
+        let empty = AppendEntriesRequest {
+            vote: request.vote,
+            prev_log_id: request.prev_log_id,
+            entries: Vec::new(),
+            leader_commit: None,
+        };
+        self.transfer(typed::append(empty), self.timeouts).await.map(drop)
     }
 
     /// Returns the receiver's vote, and the time that the chunk took.
@@ -273,10 +290,15 @@ impl RaftNetwork<Types> for Replica {
         // A learner is always a few entries behind a busy leader, which is no backlog.
         let is_backlog = (bytes >= BYTES_PER_REQUEST || request.entries.len() >= MIN_BACKLOG)
             && request.entries.last().is_some_and(|last| Some(last.log_id) < request.leader_commit);
+        if self.was_refused && bytes >= BYTES_PER_PROBE {
+            Box::pin(self.probe(&request)).await.map_err(unreachable)?;
+        }
+
         self.peers.handle.admit(self.remote.node, Class::Log, bytes).await;
         let sent = Instant::now();
         // Boxed, because openraft moves the future of each call several times.
         let answer = Box::pin(self.transfer(typed::append(request), self.timeouts)).await;
+        self.was_refused = matches!(answer, Err(RequestError::Refused));
         match answer {
             Err(RequestError::Timeout) => self.timeouts = MAX_TIMEOUTS.min(2 * self.timeouts),
             Ok(_) if sent.elapsed() < self.timeout() => self.timeouts = 1,

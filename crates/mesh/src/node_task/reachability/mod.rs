@@ -67,9 +67,11 @@ impl Reachability {
         self.suspects.unanswered()
     }
 
-    /// Whether this node has found `id` silent itself, and its probe has timed out.
-    pub(super) fn has_ignored_own_probe(&self, id: &NodeId) -> bool {
-        self.suspects.is_own(id) && self.suspects.is_unanswered(id)
+    /// Whether this node has heard `id` itself, but not for 16 s, and its probe has timed out.
+    pub(super) fn has_fallen_silent(&self, id: &NodeId) -> bool {
+        self.suspects.is_own(id)
+            && self.suspects.is_unanswered(id)
+            && self.suspects.silent_rounds(id) >= SILENT_AFTER + PROBE_TIMEOUT
     }
 
     /// About how long ago `id` was last heard.
