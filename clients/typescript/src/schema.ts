@@ -1035,6 +1035,12 @@ export interface components {
             /** @description What has to happen before all members speak the same protocol version; null if they do. */
             upgrade: string | null;
             /**
+             * @description What puts data or availability at risk, although the node works. Nodes before release 0.1.6
+             *     do not tell it.
+             * @default null
+             */
+            warnings: components["schemas"]["Problem"][];
+            /**
              * @description The zone of the node; null if it has none.
              * @default null
              */

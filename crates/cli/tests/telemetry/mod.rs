@@ -57,6 +57,17 @@ fn a_real_mesh_emits_the_signals_of_the_registry() {
     registry::check(&collector.received.lock());
 }
 
+/// Waits for an export with the metrics that are zero again after an exercise.
+fn await_metrics_of_exercise(collector: &Collector) {
+    let before = collector.received.lock().metrics.len();
+    for name in ["mesh.health.problems", "mesh.server.up", "mesh.telemetry.collector.up"] {
+        until(name, || {
+            let received = collector.received.lock();
+            received.metrics[before..].iter().any(|it| it.name == name).then_some(())
+        });
+    }
+}
+
 #[test]
 fn a_simulated_mesh_emits_them_too_and_traces_lead_from_node_to_node() {
     let (collector, runtime) = Collector::start();
@@ -90,15 +101,8 @@ fn a_simulated_mesh_emits_them_too_and_traces_lead_from_node_to_node() {
         assert_eq!(sum(&telemetry.metrics(), "\"tasks\""), 18.0, "each agent counts once");
         // The export runs in real time, which may be too short for one during the exercise.
         let await_export = |stage: &str| {
-            if stage != "a liar" {
-                return;
-            }
-            let before = collector.received.lock().metrics.len();
-            for name in ["mesh.health.problems", "mesh.server.up", "mesh.telemetry.collector.up"] {
-                until(name, || {
-                    let received = collector.received.lock();
-                    received.metrics[before..].iter().any(|it| it.name == name).then_some(())
-                });
+            if stage == "a liar" {
+                await_metrics_of_exercise(&collector);
             }
         };
         let staged = exercise::run(&nodes, &guest, &network, await_export);

@@ -35,7 +35,7 @@ async fn a_task_belongs_to_the_active_span_and_its_function_runs_below_it() {
     // Without telemetry at the node, the context is passed on unchanged.
     for (id, expected) in [("traced", span(1, 2)), ("untraced", span(0, 0))] {
         let result = queue.get(id).await.unwrap().result.unwrap();
-        assert_eq!(queue.read(&result).await.unwrap(), expected.to_string()[3..52].as_bytes());
+        assert_eq!(queue.read(&result).await.unwrap(), expected.to_string().as_bytes()[3..52]);
     }
 }
 

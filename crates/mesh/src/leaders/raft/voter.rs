@@ -129,26 +129,30 @@ pub(crate) fn has_entry(
     id == leader.id || leader.replication.as_ref().and_then(|all| *all.get(&id)?) >= entry
 }
 
+fn raft_config(context: &Context) -> Config {
+    let silence = context.settings.silence().as_millis() as u64;
+    Config {
+        enable_tick: false,
+        // Without ticks, these are the timeouts of appends and votes. `remote.rs` has its own.
+        heartbeat_interval: 3_600_000,
+        election_timeout_min: 0,
+        // For this long after an append, a follower refuses votes.
+        election_timeout_max: silence + 1,
+        // `log/snapshots.rs` decides.
+        snapshot_policy: SnapshotPolicy::Never,
+        // `compaction.rs` purges.
+        max_in_snapshot_log_to_keep: u64::MAX,
+        ..Config::default()
+    }
+}
+
 impl Voter {
     /// The caller has to run [`Voter::run_timers`] and [`Voter::write_batches`].
     pub(crate) async fn new(
         context: Arc<Context>,
         log: Log,
     ) -> io::Result<(Arc<Voter>, mpsc::Receiver<Proposal>)> {
-        let silence = context.settings.silence().as_millis() as u64;
-        let config = Arc::new(Config {
-            enable_tick: false,
-            // Without ticks, these are the timeouts of appends and votes. `remote.rs` has its own.
-            heartbeat_interval: 3_600_000,
-            election_timeout_min: 0,
-            // For this long after an append, a follower refuses votes.
-            election_timeout_max: silence + 1,
-            // `log/snapshots.rs` decides.
-            snapshot_policy: SnapshotPolicy::Never,
-            // `compaction.rs` purges.
-            max_in_snapshot_log_to_keep: u64::MAX,
-            ..Config::default()
-        });
+        let config = Arc::new(raft_config(&context));
         let catch_up = Arc::new(Progress::new());
 
         // No voter resumes its term as leader. If its disk went back in time, it would give the ids
