@@ -3,6 +3,7 @@
 //! signature covers, so that records of one mesh are not valid in another.
 
 mod key_cache;
+mod split_key;
 
 use core::fmt;
 use core::str::FromStr;
@@ -10,7 +11,7 @@ use std::sync::LazyLock;
 
 use curve25519_dalek::constants::EIGHT_TORSION;
 use data_encoding::{BASE32_NOPAD, Specification};
-use ed25519_dalek::{Signature, Signer as _, SigningKey, Verifier as _, VerifyingKey};
+use ed25519_dalek::{Signature, Signer as _, SigningKey, VerifyingKey};
 use sha2::{Digest as _, Sha256};
 
 use crate::codec::{Reader, Writer};
@@ -43,8 +44,7 @@ impl NodeId {
         let signature = Signature::from_bytes(signature);
         // The same result as `verify_strict`, which decompresses R to find its order. `verify`
         // accepts only a canonical R, so comparing bytes is enough.
-        !SMALL_ORDER.contains(signature.r_bytes())
-            && key_cache::get(self).is_some_and(|key| key.verify(message, &signature).is_ok())
+        !SMALL_ORDER.contains(signature.r_bytes()) && key_cache::verify(self, message, &signature)
     }
 
     /// The first eight characters, for display.
@@ -381,6 +381,7 @@ mod tests {
     #[test]
     fn signatures_with_points_of_small_order_are_judged_as_by_strict_verification() {
         use curve25519_dalek::{EdwardsPoint, Scalar};
+        use ed25519_dalek::Verifier as _;
         let (mut valid, mut only_lax) = (0, 0);
         let point = |scalar: Scalar, torsion: usize| {
             (EdwardsPoint::mul_base(&scalar) + EIGHT_TORSION[torsion % 8]).compress().to_bytes()
