@@ -19,7 +19,7 @@ use crate::storage::blob_store::{BlobStore, FileError, Part, Share};
 /// Limits on concurrent copies: in total when a peer asks, and for each asker (including this
 /// node).
 const MAX_COPIES_IN_FLIGHT: usize = 12;
-pub(super) const MAX_COPIES_PER_ASKER: usize = 4;
+pub(crate) const MAX_COPIES_PER_ASKER: usize = 4;
 /// How many ranges of a partial copy are checked between two progress reports.
 const RANGES_PER_CHECK: u32 = 256;
 /// How long a failure is remembered, so that the asker learns of it.

@@ -42,6 +42,7 @@ use crate::protocol::files::Content;
 use crate::storage::blob_store::BlobStore;
 use crate::transport::Transport;
 use crate::transport::exchange::Exchange;
+pub(crate) use copying::MAX_COPIES_PER_ASKER;
 
 /// The part of a node that stores, serves and fetches files.
 pub(crate) struct Blobs {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Added, NewTask, Purpose, Queue, TaskError, refusal_as_error};
+use super::{Added, NewTask, Queue, TaskError, refusal_as_error};
 use crate::leaders::validation::{check_delay, check_queue, check_spec};
 use crate::node_task::observer::{Deed, Step};
 use crate::protocol::attempts::{Fingerprint, Novelty, Schedule, Submission};
@@ -101,9 +101,8 @@ impl Queue {
 
         let mut outcomes = Vec::new();
         for mut part in parts {
-            for Submission { spec, .. } in &mut part {
-                self.store_if_long(&mut spec.body, Purpose::Body).await?;
-            }
+            self.store_long_bodies(part.iter_mut().map(|task| &mut task.spec.body).collect())
+                .await?;
 
             let uploads = self.uploads(part.iter().map(|task| &task.spec.body));
             let submitted = self.submit(part, has_ids, is_list, outcomes.is_empty());

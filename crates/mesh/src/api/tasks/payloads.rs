@@ -4,12 +4,15 @@
 
 use std::time::Duration;
 
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use sha2::{Digest, Sha256};
 use tokio::time::{Instant, sleep};
 
 use super::{BACKOFF, MAX_INLINE, Payload, Queue, TaskError, check_queue};
 use crate::api::Mesh;
 use crate::api::files::{FileReader, FileWriter, Target};
+use crate::blobs::MAX_COPIES_PER_ASKER;
 
 use crate::error::Stopped;
 use crate::leaders::verifier::GOSSIP_TIMEOUT;
@@ -177,6 +180,20 @@ impl Queue {
         Ok(())
     }
 
+    /// Stores those of `bodies` that are too long to be inline, several at a time.
+    pub(super) async fn store_long_bodies(
+        &self,
+        bodies: Vec<&mut Payload>,
+    ) -> Result<(), TaskError> {
+        let mut storing = Vec::new();
+        for body in bodies {
+            if is_long(body) {
+                storing.push(self.store_if_long(body, Purpose::Body));
+            }
+        }
+        Box::pin(run_concurrently(storing)).await
+    }
+
     /// The contents among `payloads` that this node has stored.
     pub(super) fn uploads<'a>(
         &self,
@@ -201,6 +218,7 @@ impl Queue {
         request: impl Future<Output = Result<T, TaskError>>,
     ) -> Result<T, TaskError> {
         let blobs = &self.mesh.inner.blobs;
+        let mut copying = Vec::new();
         for content in uploads {
             if !blobs.store.as_ref().is_some_and(|store| store.keep(content)) {
                 let name = content.stored_name("tasks/...", self.mesh.node_id());
@@ -208,8 +226,10 @@ impl Queue {
             }
 
             let copies = self.mesh.inner.leaders.context.copies_in_sync(content.scope);
-            let ensured = blobs.ensure_task_content_copy(*content, copies);
-            Box::pin(ensured).await.map_err(FileError::from)?;
+            copying.push(blobs.ensure_task_content_copy(*content, copies));
+        }
+        if !copying.is_empty() {
+            Box::pin(run_concurrently(copying)).await.map_err(FileError::from)?;
         }
 
         let result = request.await;
@@ -222,6 +242,29 @@ impl Queue {
         }
         result
     }
+}
+
+fn is_long(payload: &Payload) -> bool {
+    matches!(payload.borrowed(), PayloadRef::Bytes(bytes) if bytes.len() > MAX_INLINE)
+}
+
+/// Runs as many of `transfers` at a time as a peer copies for one node, until one fails. Each
+/// mostly waits for disks and round trips.
+async fn run_concurrently<T, E>(
+    transfers: Vec<impl Future<Output = Result<T, E>>>,
+) -> Result<(), E> {
+    let mut running = FuturesUnordered::new();
+    for transfer in transfers {
+        if running.len() == MAX_COPIES_PER_ASKER {
+            running.next().await.transpose()?;
+        }
+        running.push(transfer);
+    }
+
+    while let Some(result) = running.next().await {
+        result?;
+    }
+    Ok(())
 }
 
 pub(super) async fn store(mut writer: FileWriter, bytes: &[u8]) -> Result<Payload, FileError> {
