@@ -323,11 +323,13 @@ export class Mesh implements AsyncDisposable {
     }
 
     /**
-     * Waits until the node has the messages that were published with `wait: false`. Rejects with the
-     * first error since the last `flush`, whose `details.failed` counts the messages in doubt.
+     * Waits until the node has the messages and answers that were given with `wait: false`. Rejects
+     * with the first error of a message since the last `flush`, whose `details.failed` counts the
+     * messages in doubt.
      */
     async flush(options: Abortable = {}): Promise<void> {
         const { signal } = checkOptions(options);
+        await this.#session.answers.drain(signal);
         return this.#session.publisher.flush(signal);
     }
 
@@ -398,11 +400,23 @@ export class Mesh implements AsyncDisposable {
     /**
      * Answers a question. If the letter is no question, its sender gets a message. Returns false and
      * warns if the asker has stopped waiting, which must not end a loop that answers all others.
+     *
+     * With `wait: false`, the answer to a question is only sent: the result is true, and any failure
+     * is a warning. The call waits only while 256 answers or 1 MiB are unconfirmed.
      */
-    async reply(letter: models.Letter, message: Input, options: Abortable = {}): Promise<boolean> {
-        const { signal } = checkOptions(options);
+    async reply(
+        letter: models.Letter,
+        message: Input,
+        options: With<{ wait?: boolean }> = {},
+    ): Promise<boolean> {
+        const { wait = true, signal } = checkOptions(options, "wait");
         if (!letter.is_question)
             return this.send(letter.reply_to, message, { signal }).then(() => true);
+        if (!wait) {
+            const path = `answers/${escape(letter.id)}`;
+            await this.#session.answers.send(path, serialize(message), signal);
+            return true;
+        }
         try {
             const request = { body: serialize(message), repeat: "never", signal } as const;
             await this.#client.send("POST", `answers/${escape(letter.id)}`, request);

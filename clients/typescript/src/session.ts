@@ -1,6 +1,7 @@
 // What one `connect` holds at its node: the attachment of its agent, and leases.
 
 import type { Action } from "./actions.js";
+import { Answers } from "./answers.js";
 import { Publisher } from "./batches.js";
 import type { Client } from "./client.js";
 import { escape, nonce, type Wire } from "./data.js";
@@ -29,6 +30,7 @@ export class Session implements Holder {
     readonly id = nextId();
     readonly leases = new Table<Held>();
     readonly publisher: Publisher;
+    readonly answers: Answers;
     readonly removals: Removals;
     readonly exchanges: Exchanges;
     readonly additions = new Merger<object, Wire["Added"]>();
@@ -50,6 +52,7 @@ export class Session implements Holder {
         readonly handlesSignals: boolean,
     ) {
         this.publisher = new Publisher(client);
+        this.answers = new Answers(client);
         this.removals = new Removals(client);
         this.exchanges = new Exchanges(client);
         this.#description = { skills, ttl_ms: AGENT_TTL };
@@ -186,6 +189,7 @@ export class Session implements Holder {
                         ),
                 );
             }
+            await this.answers.drain();
             await this.publisher.flush();
         } finally {
             if (this.stop({})) {

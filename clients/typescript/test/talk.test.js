@@ -65,6 +65,31 @@ scenario("a question gets its answer whatever other mail comes", 2, async ({ ada
     await fails(coder.ask("absent@bob", "anybody?", { timeout: Infinity }), /absent/);
 });
 
+scenario("answers that do not wait arrive, and a failed one is a warning", 1, async ({ ada }) => {
+    const warnings = [];
+    const onWarning = (text) => warnings.push(text);
+    const [asker, echo] = [await ada.connect("asker"), await ada.connect("echo", { onWarning })];
+    const letters = echo.inbox();
+    await asker.send("echo", "the inbox is open");
+    await next(letters);
+
+    const numbers = [...range(20)].map(String);
+    const asked = Promise.all(numbers.map((it) => asker.ask("echo", it, { timeout: PATIENCE })));
+    let question;
+    for (let count = 0; count < numbers.length; count++) {
+        question = await next(letters);
+        assert.equal(await echo.reply(question, question.message, { wait: false }), true);
+    }
+    assert.deepEqual(
+        (await asked).map((it) => it.message),
+        numbers,
+    );
+
+    await echo.reply(question, "a second answer", { wait: false });
+    await echo.flush();
+    assert.match(warnings.join("\n"), /^an answer was not sent/);
+});
+
 scenario("two consumers share an inbox and lose nothing", 1, async ({ ada }) => {
     const [one, other] = [await ada.connect("worker"), await ada.connect("worker")];
     for (const number of range(20)) await one.send("worker@ada", number);

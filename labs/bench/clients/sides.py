@@ -58,12 +58,11 @@ async def of_mesh(nodes: list[MeshNode]) -> AsyncIterator[Side]:
     ):
 
         async def read_all() -> None:
-            async with asyncio.TaskGroup() as replies:
-                async for letter in letters:
-                    if letter.is_question:
-                        replies.create_task(receiver.reply(letter, PAYLOAD))
-                    else:
-                        arrived.release()
+            async for letter in letters:
+                if letter.is_question:
+                    await receiver.reply(letter, PAYLOAD, wait=False)
+                else:
+                    arrived.release()
 
         async def store(_: int) -> None:
             await sender.send(receiver.address, PAYLOAD)

@@ -288,6 +288,33 @@ class Client:
         permits = (self._long_poll_permits if waiting else self._permits) if patient else None
         return self._call(head, body, parse, None, repeat, waiting, patient, permits)
 
+    def try_post(self, path: str, body: bytes, on_end: Callable[[MeshError | None], None]) -> bool:
+        """Sends a request once, and calls `on_end` with its error. This needs no asyncio task.
+
+        Returns False, and sends nothing, if that would have to wait for a connection or a permit.
+        """
+        head = self.head("POST", path, {})
+        if parent := _trace.current() or self._trace:
+            head += f"\ntraceparent: {parent}"
+        _check_size(head, body)
+        connection, deadlines = self._connection, self._waiting.deadlines
+        if not (connection and connection.is_open and self._permits.try_acquire()):
+            return False
+
+        call = connection.begin(head, body, None, len(deadlines) < 2)
+        self._waiting.add(call, TIMEOUT)
+
+        def end(answered: asyncio.Future[tuple[bytes, bytes]]) -> None:
+            status, answer = answered.result()
+            del deadlines[call]
+            self._permits.release()
+            if status == LATE:
+                connection.cancel(call)
+            on_end(None if status == b"200" else _error_of(status, answer, connection))
+
+        call.answered.add_done_callback(end)
+        return True
+
     async def wait(
         self, path: str, body: dict[str, object] | None = None, /, **query: Json
     ) -> Json:

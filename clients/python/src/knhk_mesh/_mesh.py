@@ -339,12 +339,12 @@ class Mesh(Functions):
         await self._client.ask("POST", f"topics/{escape(topic)}", message, repeat="never")
 
     async def flush(self) -> None:
-        """Waits until the node has the messages that were published with `wait=False`.
+        """Waits until the node has the messages and answers that were given with `wait=False`.
 
-        Raises the first error since the last `flush`. Its `details["failed"]` is the number of
-        messages that are not known to be published.
+        Raises the first error of a message since the last `flush`. Its `details["failed"]` is the
+        number of messages that are not known to be published.
         """
-        await self._session.publisher.flush()
+        await self._session.flush()
 
     async def publish_many(self, topic: str, messages: Iterable[Data]) -> None:
         """Publishes many messages in their order, much faster than one by one.
@@ -398,14 +398,20 @@ class Mesh(Functions):
         )
         return answer
 
-    async def reply(self, letter: Letter, message: Data) -> bool:
+    async def reply(self, letter: Letter, message: Data, *, wait: bool = True) -> bool:
         """Answers a question. If the letter is no question, its sender gets a message.
 
         Returns False and logs a warning if the asker has stopped waiting. That is no error, because
         one impatient asker must not end a loop that answers all others.
+
+        With `wait=False`, the answer to a question is only sent: the call returns True, and any
+        failure is logged. It waits only while 256 answers or 1 MiB are unconfirmed.
         """
         if not letter.is_question:
             await self.send(letter.reply_to, message)
+            return True
+        if not wait:
+            await self._session.answers.send(f"answers/{escape(letter.id)}", to_bytes(message))
             return True
         try:
             await self._client.ask("POST", f"answers/{escape(letter.id)}", message, repeat="never")

@@ -233,17 +233,42 @@ def _groups(tasks: Iterable[NewTask], is_lazy: bool) -> Iterator[list[NewTask]]:
         yield group
 
 
+def _upload_chunks(tasks: list[NewTask]) -> list[list[NewTask]]:
+    """Splits a list with many long bodies, so that workers begin while the rest is uploaded."""
+    chunks: list[list[NewTask]] = [[]]
+    size = uploads = 0
+    for task in tasks:
+        if size >= MAX_GROUP_BYTES and uploads >= PARALLEL_TRANSFERS:
+            chunks.append([])
+            size = uploads = 0
+        chunks[-1].append(task)
+        if isinstance(task.body, str | bytes) and len(task.body) > _payloads.MAX_INLINE:
+            size += len(task.body)
+            uploads += 1
+
+    # A wrong argument in a later chunk has to fail before the first one is added.
+    for chunk in chunks[1:]:
+        for task in chunk:
+            _fields(task, "")
+            if not isinstance(task.body, str | bytes):
+                _payloads.to_bytes(task.body)
+    return chunks
+
+
 async def add_many(
     client: Client, queue: str, tasks: Iterable[NewTask], is_lazy: bool
 ) -> list[str]:
     ids: list[str] = []
     try:
         for group in _groups(tasks, is_lazy):
-            split = list(parts(await all_fields(client, queue, group)))
-            if any(task.id is not None for task in group):
-                await _refuse_conflicts(client, queue, group, split)
-            for part in split:
-                ids += await add_part(client, queue, part)
+            # Ids have to be compared before any task is added, which needs all bodies.
+            has_ids = any(task.id is not None for task in group)
+            for chunk in [group] if has_ids else _upload_chunks(group):
+                split = list(parts(await all_fields(client, queue, chunk)))
+                if has_ids:
+                    await _refuse_conflicts(client, queue, chunk, split)
+                for part in split:
+                    ids += await add_part(client, queue, part)
     except MeshError as error:
         error.details["added"] = ids
         raise

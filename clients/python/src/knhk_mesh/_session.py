@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import Protocol
 
 from . import _process
+from ._answers import Answers
 from ._client import RETRY, Client, escape, logger, ms
 from ._errors import MeshError
 from ._keeper import wait_for_thread
@@ -52,6 +53,7 @@ class Session:
         # Until when each map that ends waits for the next answer of the node.
         self.deadlines: dict[object, float] = {}
         self.publisher = Publisher(client)
+        self.answers = Answers(client)
         self.leases: set[Lease] = set()
         # Whether `work` waits for the node without a limit.
         self.workers_wait = True
@@ -173,14 +175,25 @@ class Session:
             return
         try:
             if cause is None and asyncio.get_running_loop() is self.client.loop:
-                await self.publisher.flush()
-            elif self.publisher.pending and self._stopping is None:
-                await wait_for_thread(self.keeper.submit(self._drain_publisher()))
+                await self.flush()
+            elif self._has_unsent and self._stopping is None:
+                await wait_for_thread(self.keeper.submit(self._drain_unsent()))
         finally:
             await self._close(cause)
 
-    async def _drain_publisher(self) -> None:
-        await self.publisher.drain_at_exit(self.spare, STOP_TIMEOUT / 3)
+    async def flush(self) -> None:
+        await self.answers.drain()
+        await self.publisher.flush()
+
+    @property
+    def _has_unsent(self) -> bool:
+        return bool(self.publisher.pending or self.answers.pending)
+
+    async def _drain_unsent(self) -> None:
+        await asyncio.gather(
+            self.publisher.drain_at_exit(self.spare, STOP_TIMEOUT / 3),
+            self.answers.drain_at_exit(STOP_TIMEOUT / 3),
+        )
 
     async def _close(self, cause: BaseException | None) -> None:
         if self.client.is_closed:
@@ -209,8 +222,8 @@ class Session:
 
     async def stop(self, cause: BaseException | None, is_exit: bool = True) -> None:
         """Runs on the keeper, and gives back all that the session holds."""
-        if self._stopping is None and self.publisher.pending:
-            await self._drain_publisher()
+        if self._stopping is None and self._has_unsent:
+            await self._drain_unsent()
         if self._stopping is None:
             self.client.interrupt()
             if self._watching:
