@@ -3,6 +3,7 @@
 use knhk_mesh::Mesh;
 use knhk_mesh::tasks::{NewTask, Payload, Purpose, Queue};
 
+use crate::disks;
 use crate::node::Node;
 use crate::random::{below, content, next_number, one_of};
 use crate::rules::{ROLLOUTS_LOSE_NOTHING, WORK_GOES_ON, text};
@@ -45,6 +46,18 @@ impl Data {
             WORK_GOES_ON.eventually(|| node.call(|mesh| store(mesh, item))).await;
             note!("{node} has stored {item:?}");
             self.0.push(item);
+        }
+    }
+
+    /// The next machine may go only if two disks have each file and each long result.
+    pub(super) fn check_two_copies(&self, members: &[&'static Node]) {
+        let disks = Vec::from_iter(members.iter().map(|node| disks::contents(node)));
+        for item in &self.0 {
+            let (Item::File(number) | Item::LongResult(number)) = item else { continue };
+            let copies = disks.iter().filter(|disk| disk.contains_key(number)).count();
+            if copies < 2 {
+                ROLLOUTS_LOSE_NOTHING.broken(format!("{item:?} is on {copies} disks at readiness"));
+            }
         }
     }
 

@@ -128,6 +128,7 @@ impl Rollout {
         let _line = self.slow_line(node.number);
         drop(down);
         until_ready_beside_restarts(node).await;
+        self.data.check_two_copies(&self.cluster.members());
     }
 
     /// The new machine has a secret of its own.
@@ -138,6 +139,7 @@ impl Rollout {
 
         let _line = self.slow_line(number);
         until_ready_beside_restarts(self.cluster.add_with_secret(secret)).await;
+        self.data.check_two_copies(&self.cluster.members());
     }
 
     async fn retire(&self, old: &'static Node) {

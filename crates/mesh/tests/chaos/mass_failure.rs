@@ -1,8 +1,8 @@
 //! Counts the lines that the survivors log when half of the nodes fail at once.
 
 use knhk_mesh::config::{Config, Detect};
-use knhk_mesh_testkit::MINUTE;
 use knhk_mesh_testkit::refusals::{capture_default_log, take_lines};
+use knhk_mesh_testkit::{MINUTE, keep_alive};
 use tokio::time::sleep;
 
 use super::swarm::{Swarm, run};
@@ -19,7 +19,10 @@ fn the_failure_of_half_the_nodes_takes_few_lines_of_the_log() {
         for _ in 0..nodes() / 2 {
             swarm.kill(swarm.nodes.len() - 1);
         }
-        sleep(2 * MINUTE).await;
+        for _ in 0..24 {
+            keep_alive();
+            sleep(MINUTE / 12).await;
+        }
         (swarm.nodes.len(), take_lines())
     });
 
