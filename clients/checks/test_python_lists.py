@@ -10,7 +10,17 @@ from collections import Counter
 import knhk_mesh
 import pytest
 from conftest import PATIENCE
-from knhk_mesh import GiveUp, Lost, MeshError, RetryLater, _exchange, _lists, _merger, _task_list
+from knhk_mesh import (
+    GiveUp,
+    Lost,
+    MeshError,
+    RetryLater,
+    _exchange,
+    _lists,
+    _merger,
+    _task_list,
+    _transfers,
+)
 from knhk_mesh import current_task as task
 from knhk_mesh._client import Client
 from test_python_functions import TRACE, worker
@@ -378,3 +388,26 @@ def test_a_take_that_is_cancelled_during_a_shared_request_holds_no_task(ada, mes
     add(mesh, 12)
     asyncio.run(main())
     assert [(it.state, it.attempts) for it in mesh.tasks("q")] == [("done", 1)] * 12
+
+
+def test_prompts_and_answers_travel_in_lists_without_a_transfer(mesh, posts, monkeypatch):
+    monkeypatch.delattr(_transfers.IdleConnections, "request")
+    prompts = [f"{number} é\n".ljust(6_000, "x") for number in range(65)]
+    ids = mesh.add_tasks("q", prompts)
+    assert mesh.work("q", lambda body: body[::-1], until_empty=True) == 65
+
+    assert posts["lists"] <= 3 and posts["tasks"] == 0
+    assert mesh.results("q") == dict(zip(ids, (it[::-1] for it in prompts), strict=True))
+    listed = mesh.tasks("q")[0]
+    assert listed.body is None and listed.body_file and listed.result_file
+
+
+def test_long_payloads_share_a_few_connections(mesh, monkeypatch):
+    opened, open = [], _transfers.Transfer.open
+    monkeypatch.setattr(_transfers.Transfer, "open", lambda *it: opened.append(1) or open(*it))
+    bodies = [bytes([255, number]) * 300_000 for number in range(30)]
+    ids = mesh.add_tasks("q", bodies)
+    assert mesh.work("q", lambda body: body[::-1], until_empty=True) == 30
+
+    assert mesh.results("q") == dict(zip(ids, (it[::-1] for it in bodies), strict=True))
+    assert len(opened) <= 2 * _transfers.MAX_KEPT

@@ -15,10 +15,13 @@ import { hasCode, MeshError, STOPPING, TRANSIENT } from "./errors.js";
 import { MAX_BATCH_BYTES, MAX_BATCH_TASKS } from "./merging.js";
 import { formerJson } from "./numbers.js";
 import { requireOptions } from "./options.js";
-import { store } from "./payloads.js";
+import { MAX_INLINE, PARALLEL_LOADS, store } from "./payloads.js";
 import type { Session } from "./session.js";
 import { ms, type Abortable, type Duration } from "./time.js";
 import { JSON_TYPE } from "./values.js";
+
+/** A list without ids is added in chunks, each with so many bytes of long bodies. */
+const CHUNK_BYTES = 8 << 20;
 
 export interface TaskOptions {
     /** The earlier tasks or batches that have to be done first. */
@@ -75,12 +78,8 @@ export function abbreviate(ids: string[]): string {
     return ids.slice(0, 3).join(", ") + (ids.length > 3 ? ` and ${ids.length - 3} more` : "");
 }
 
-async function toFields(
-    client: Client,
-    queue: string,
-    task: Prepared,
-    signal?: AbortSignal,
-): Promise<object> {
+/** All fields but the body. */
+function optionFields(task: Prepared): object {
     requireList("after", task.after);
     return {
         // With an id, a repetition adds nothing twice.
@@ -92,8 +91,16 @@ async function toFields(
         delay_ms: ms(task.delay) || undefined,
         weight: task.weight && Math.ceil(task.weight),
         body_type: task.type,
-        ...(await store(client, queue, "body", task.body, signal)),
     };
+}
+
+async function toFields(
+    client: Client,
+    queue: string,
+    task: Prepared,
+    signal?: AbortSignal,
+): Promise<object> {
+    return { ...optionFields(task), ...(await store(client, queue, "body", task.body, signal)) };
 }
 
 function post(
@@ -242,13 +249,61 @@ async function addGroup(
         }
         bodies.set(id, body);
     }
-    const parts = await toParts(client, queue, group, signal);
-    const checked = [];
-    for (const tasks of bodies.size > 0 ? parts : []) {
-        checked.push(...(await post(client, queue, { tasks, check: true }, signal)));
+    // Ids have to be compared before any task is added, which needs all bodies.
+    for (const chunk of bodies.size > 0 ? [group] : uploadChunks(group)) {
+        const parts = await toParts(client, queue, chunk, signal);
+        const checked = [];
+        for (const tasks of bodies.size > 0 ? parts : []) {
+            checked.push(...(await post(client, queue, { tasks, check: true }, signal)));
+        }
+        refuseDiffering(queue, checked);
+        for (const part of parts) added.push(...(await addPart(client, queue, part, signal)));
     }
-    refuseDiffering(queue, checked);
-    for (const part of parts) added.push(...(await addPart(client, queue, part, signal)));
+}
+
+/** Splits a list with many long bodies, so that workers begin while the rest is uploaded. */
+function uploadChunks(group: Prepared[]): Prepared[][] {
+    const chunks: Prepared[][] = [[]];
+    let [bytes, uploads] = [0, 0];
+    for (const task of group) {
+        if (bytes >= CHUNK_BYTES && uploads >= PARALLEL_LOADS) {
+            chunks.push([]);
+            [bytes, uploads] = [0, 0];
+        }
+        chunks.at(-1)?.push(task);
+        if (task.body.length > MAX_INLINE) {
+            bytes += task.body.length;
+            uploads++;
+        }
+        // A wrong option in a later chunk has to fail before the first one is added.
+        if (chunks.length > 1) optionFields(task);
+    }
+    return chunks;
+}
+
+/** The fields of each task. It uploads several long bodies at a time, since each waits for disks. */
+async function allFields(
+    client: Client,
+    queue: string,
+    group: Prepared[],
+    signal?: AbortSignal,
+): Promise<object[]> {
+    const all: object[] = [];
+    const rest = group.entries();
+    let hasFailed = false;
+    const convert = async (): Promise<void> => {
+        for (const [at, task] of rest) {
+            if (hasFailed) return;
+            try {
+                all[at] = await toFields(client, queue, task, signal);
+            } catch (error) {
+                hasFailed = true;
+                throw error;
+            }
+        }
+    };
+    await Promise.all(Array.from({ length: Math.min(group.length, PARALLEL_LOADS) }, convert));
+    return all;
 }
 
 /** Uploads long bodies, and splits the tasks into requests that a node takes. */
@@ -260,12 +315,11 @@ export async function toParts(
 ): Promise<object[][]> {
     const parts: object[][] = [];
     let size = Infinity;
-    for (const task of group) {
+    for (const fields of await allFields(client, queue, group, signal)) {
         if (size >= MAX_BATCH_BYTES || parts.at(-1)?.length === MAX_BATCH_TASKS) {
             parts.push([]);
             size = 0;
         }
-        const fields = await toFields(client, queue, task, signal);
         parts.at(-1)?.push(fields);
         size += JSON.stringify(fields).length;
     }

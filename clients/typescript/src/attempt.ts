@@ -19,7 +19,7 @@ import { Lease, type Claim } from "./lease.js";
 import type { TaskList } from "./lists.js";
 import { Output, taskPath } from "./logs.js";
 import type { Reply } from "./models.js";
-import { load, store } from "./payloads.js";
+import { load, MAX_INLINE, store } from "./payloads.js";
 import type { Session } from "./session.js";
 import { Subtasks, type SubtaskOptions } from "./subtasks.js";
 import { moment, ms, now, RETRY, sleep, TIMEOUT, type Abortable, type Duration } from "./time.js";
@@ -199,7 +199,8 @@ export class AttemptLease extends Lease implements Attempt {
 
     async #loadAndCall<T extends Input | void>(handler: Handler<T>): Promise<T | undefined> {
         const task = this.#task;
-        if (task && (task.body_file ?? task.checkpoint_file ?? task.checkpoint) != null)
+        const bodyFile = task?.body == null ? task?.body_file : null;
+        if (task && (bodyFile ?? task.checkpoint_file ?? task.checkpoint) != null)
             await this.#loadBody(task);
         else this.body = decode(task?.body ?? "");
         this.#began = now();
@@ -266,7 +267,7 @@ export class AttemptLease extends Lease implements Attempt {
     /** The JSON of a result that can share a request: it is short, and no output goes before it. */
     async #sharedResult(action: Action): Promise<string | undefined> {
         if (!action.result || action.before?.length) return undefined;
-        if (action.result.data.length > MAX_SHARED_RESULT) return undefined;
+        if (Buffer.byteLength(action.result.data) > MAX_INLINE) return undefined;
 
         await storeResult(this.client, action);
         const { result, result_type } = action.json ?? {};

@@ -95,6 +95,9 @@ class Semaphore {
     }
 }
 
+/** With `Prefer: inline`, the tasks of these routes come with their payloads of up to 32 KiB. */
+const TASK_PATHS = /^(?:attempts|lists|results|tasks|waits\/tasks)\b/;
+
 /** The client of one node, for one agent and scope. */
 export class Client {
     /** Is called when the node has ended a connection. */
@@ -238,6 +241,7 @@ export class Client {
         let head = `${method} ${this.target(path, query)}`;
         if (repeat === "keyed") head += `\nidempotency-key: ${this.#session}-${++this.#writes}`;
         if (waiting) head += `\nprefer: wait=${Math.ceil(Math.min(waiting, YEAR) / 1000)}`;
+        if (TASK_PATHS.test(path)) head += "\nprefer: inline";
         if (lastEventId) head += `\nlast-event-id: ${lastEventId}`;
         if (header) head += `\n${header}`;
         const parent = currentTrace() ?? this.#trace;

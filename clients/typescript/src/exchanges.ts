@@ -12,7 +12,7 @@ import { now } from "./time.js";
 /** After a node or its mesh has refused lists, tasks go singly for so long. It may be upgraded. */
 const RECHECK = 10_000;
 /** The most bytes of JSON for a result that shares a request. */
-export const MAX_SHARED_RESULT = 4096;
+export const MAX_SHARED_RESULT = 48 << 10;
 
 export interface Exchange {
     /** The JSON of each result. */

@@ -110,7 +110,7 @@ export async function* download(
     signal?: AbortSignal,
 ): AsyncGenerator<Buffer> {
     for (let offset = 0, failedAt; offset < size;) {
-        const [before, request] = [offset, { query: { offset, hash }, signal }];
+        const [before, request] = [offset, { query: { offset, hash }, isRepeatable: true, signal }];
         try {
             for await (const piece of transfer(client, "GET", `files/${escape(name)}`, request)) {
                 offset += piece.length;

@@ -3,10 +3,10 @@
 import type { Action } from "./actions.js";
 import { nonce, type Wire } from "./data.js";
 import { hasCode, STOPPING, TRANSIENT } from "./errors.js";
-import { listPath, MAX_SHARED_RESULT, type Exchanged } from "./exchanges.js";
+import { listPath, type Exchanged } from "./exchanges.js";
 import type { TakeDuty } from "./keeper-messages.js";
 import { nextId } from "./keeper.js";
-import { MAX_BATCH_BYTES, MAX_BATCH_TASKS } from "./merging.js";
+import { MAX_BATCH_TASKS } from "./merging.js";
 import type { Held, Session } from "./session.js";
 import { ignore, now, RETRY, sleepInBackground } from "./time.js";
 
@@ -17,8 +17,8 @@ const MAX_TASKS = 64;
 const BEGIN_WITHIN = 50;
 /** A later answer may have waited for a blocked event loop, so its tasks are given back. */
 const ANSWER_WITHIN = 1000;
-/** With more bytes of results, the next one might not fit the request. */
-const MAX_BYTES = MAX_BATCH_BYTES - MAX_SHARED_RESULT;
+/** No task begins once the results have more bytes of JSON. A request can have 512 KiB. */
+const MAX_BYTES = 256 << 10;
 
 interface Listed {
     nonce: number;

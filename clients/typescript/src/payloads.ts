@@ -1,4 +1,4 @@
-// Bodies and results of tasks. The node keeps long ones as files that go with their task.
+// Bodies and results of tasks. Long ones have the name of a file, which goes with their task.
 
 import type { Client } from "./client.js";
 import { asBytes, decode, encode, escape, fromBytes } from "./data.js";
@@ -11,10 +11,10 @@ import { collect, inPieces, upload } from "./transfer.js";
 type Field = "body" | "result" | "checkpoint";
 
 /** A longer body or result is uploaded before its request. */
-const MAX_INLINE = 32 << 10;
+export const MAX_INLINE = 32 << 10;
 /** For so long, a file with another hash than the signed one may still be an earlier one. */
 const HASH_TIMEOUT = 3000;
-/** How many long results are downloaded at a time. */
+/** How many long payloads are uploaded or downloaded at a time. */
 export const PARALLEL_LOADS = 8;
 
 /** Returns the field of a request for a body or a result. */
@@ -28,7 +28,8 @@ export async function store(
     if (Buffer.byteLength(data) <= MAX_INLINE) return { [field]: encode(data) };
     const what = {
         query: { purpose: field === "body" ? field : "result" },
-        body: inPieces(asBytes(data)),
+        body: [...inPieces(asBytes(data))],
+        isRepeatable: true,
         signal,
     };
     const { file } = await upload<Wire["StoredPayload"]>(client, `payloads/${escape(queue)}`, what);
@@ -44,7 +45,8 @@ export async function load(
 ): Promise<Data | null> {
     const [data = null, name = null] = [task[field], task[`${field}_file`]];
     const signed = field === "checkpoint" ? undefined : task[`${field}_hash`];
-    if (name === null) return data === null ? null : decode(data);
+    if (data !== null) return decode(data);
+    if (name === null) return null;
     // The file's record travels by gossip and the task through the leaders, so it may come later.
     const fits = (hash: string): boolean => (signed ?? hash) === hash;
     let file = await find(client, name, signal);

@@ -1158,7 +1158,10 @@ export interface components {
             attempts: number;
             /** @description Who added it: the name of a node, or `agent@node`; null unless it is signed. */
             author: string | null;
-            /** @description What to do; null if that is longer than 4,096 bytes, or a file. */
+            /**
+             * @description What to do; null if that is longer than 4,096 bytes, or a file. With `Prefer: inline`, a
+             *     body, a result or a checkpoint of up to 32 KiB may be present beside its name.
+             */
             body: components["schemas"]["Data"] | null;
             /** @description In that case, its name in `/v1/files`. */
             body_file: string | null;

@@ -1,7 +1,7 @@
-// Requests with streamed bodies. Each has its own connection, so it delays no other call.
+// Requests with streamed bodies. None shares its connection with another call, so it delays none.
 
 import { once } from "node:events";
-import { request, type IncomingMessage } from "node:http";
+import { Agent, request, type IncomingMessage } from "node:http";
 import { dial } from "./address.js";
 import type { Client, Query } from "./client.js";
 import { asBytes, parseJson, type Name } from "./data.js";
@@ -10,12 +10,33 @@ import { ignore, onAbort } from "./time.js";
 
 export const PIECE = 512 << 10;
 
+/** Further connections are closed after their transfers. */
+const MAX_KEPT = 8;
+/** The node closes a connection after 30 s without a request. */
+const MAX_IDLE = 20_000;
+
 export type Pieces = Iterable<Name> | AsyncIterable<Name>;
 
 export interface Transfer {
     query: Query;
     body?: Pieces;
+    /** Whether it may be sent twice. Only then does it use the connection of an earlier one. */
+    isRepeatable?: boolean;
     signal?: AbortSignal | undefined;
+}
+
+const agents = new WeakMap<Client, Agent>();
+
+/** Keeps the idle connections of `client`. They keep no process alive. */
+function agentOf(client: Client): Agent {
+    const known = agents.get(client);
+    if (known) return known;
+
+    const agent = new Agent({ keepAlive: true, maxFreeSockets: MAX_KEPT, timeout: MAX_IDLE });
+    agent.createConnection = () => dial(client.settings.address);
+    onAbort(client.closing, () => agent.destroy());
+    agents.set(client, agent);
+    return agent;
 }
 
 /** Yields the body of a successful answer. An error of `body` ends the request, and is thrown. */
@@ -23,7 +44,7 @@ export async function* transfer(
     client: Client,
     method: string,
     path: string,
-    { query, body, signal }: Transfer,
+    { query, body, isRepeatable, signal }: Transfer,
 ): AsyncGenerator<Buffer> {
     const signals = [signal, client.closing];
     for (const it of signals) it?.throwIfAborted();
@@ -32,12 +53,13 @@ export async function* transfer(
         method,
         path: address.prefix + client.target(path, query),
         headers: { ...address.headers, ...(body && { "transfer-encoding": "chunked" }) },
-        createConnection: () => dial(address),
+        ...(isRepeatable ? { agent: agentOf(client) } : { createConnection: () => dial(address) }),
     }).on("error", ignore);
     const listeners = signals.map((it) => onAbort(it, () => sent.destroy()));
     const answered = once(sent, "response") as Promise<[IncomingMessage]>;
     let sourceFailure: { error: unknown } | undefined;
     let hasAnswer = false;
+    let isComplete = false;
 
     async function upload(): Promise<void> {
         for await (const piece of body ?? []) {
@@ -57,21 +79,29 @@ export async function* transfer(
     try {
         const [response] = await answered;
         hasAnswer = true;
+        // The node says with each answer whether it has room for an idle connection.
+        if (!response.headers["keep-alive"]) sent.shouldKeepAlive = false;
         for await (const piece of response as AsyncIterable<Buffer>) {
             if (response.statusCode === 200) yield piece;
             else refusal.push(piece);
         }
-        if (response.statusCode === 200) return;
+        isComplete = response.statusCode === 200;
+        if (isComplete) return;
     } catch (error) {
         for (const it of signals) it?.throwIfAborted();
         if (sourceFailure) throw sourceFailure.error;
+        if (sent.reusedSocket && !hasAnswer) {
+            // The node may have closed the connection a moment ago.
+            yield* transfer(client, method, path, { query, signal, ...(body && { body }) });
+            return;
+        }
         throw unreachable(
             (error as Error).message,
             "check it with `knhk-mesh status`, and try again",
         );
     } finally {
         for (const remove of listeners) remove();
-        sent.destroy();
+        if (!isComplete || !isRepeatable) sent.destroy();
     }
     throw parseError(Buffer.concat(refusal).toString());
 }

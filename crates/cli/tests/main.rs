@@ -67,4 +67,5 @@ mod three_machines;
 mod trust;
 #[cfg(target_os = "linux")]
 mod work;
+mod work_lists;
 mod zones;

@@ -29,6 +29,7 @@ macro_rules! simulated {
 }
 
 mod absences;
+mod attachments;
 mod copies;
 mod deleting_load;
 mod found;

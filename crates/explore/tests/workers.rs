@@ -32,28 +32,3 @@ async fn distant_workers() {
     let took = took.await.unwrap();
     assert!(took < Duration::from_millis(1_500), "the last one began after {took:?}");
 }
-
-simulated!(long_bodies_of_a_list_are_stored_several_at_a_time, 1, distant_bodies);
-async fn distant_bodies() {
-    let cluster = Cluster::start(Layout::of(3)).await;
-    cluster.until_copied().await;
-    let _distance = cluster.lines.impair(&[1], LineFault::DelayMs(20));
-
-    let took = cluster.node(1).call(|mesh| async move {
-        let queue = mesh.queue("q");
-        let body = |number: usize| crate::voters::noise(number / 2, 6_000);
-        let began = Instant::now();
-        queue.add(NewTask::new(body(100))).await?;
-        let alone = began.elapsed();
-
-        // Each body occurs twice.
-        let added = queue.add_all((0..48).map(|it| NewTask::new(body(it))).collect()).await?;
-        let in_list = (began.elapsed() - alone) / 48;
-        for (number, task) in added.iter().enumerate() {
-            assert!(queue.read(&queue.get(&task.id).await?.body).await? == body(number));
-        }
-        Ok::<_, TaskError>((alone, in_list))
-    });
-    let (alone, in_list) = took.await.unwrap();
-    assert!(3 * in_list < alone, "{alone:?} alone, and {in_list:?} in a list");
-}

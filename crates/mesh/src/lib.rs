@@ -333,8 +333,9 @@ mod start;
 mod dispatch;
 mod monitor;
 
-mod agents;
 mod blobs;
+
+mod agents;
 mod invitations;
 pub mod leaders;
 mod life;

@@ -8,7 +8,8 @@
 //!   close        a checkpoint, then delete the log                database: format 1
 //! ```
 //!
-//! Formats 3 and 4 stand for 1 and 2 once the rows refer to the blocks of `leaders*.tasks`.
+//! Formats 3 and 4 stand for 1 and 2 once the rows refer to the blocks of `leaders*.tasks`, and
+//! formats 5 and 6 once a snapshot has attached contents.
 //!
 //! Releases that do not know the log refuse format 2. An entry is, in postcard, the start and the
 //! end of the keys to remove, and a list of the keys and values to insert after that.
@@ -34,12 +35,32 @@ pub const ROWS: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
 const FORMAT_COMPLETE: u64 = 1;
 /// The format of a file that is incomplete without its log.
 const FORMAT_LOGGED: u64 = 2;
-/// What is added to both if the rows may refer to blocks of tasks.
-const WITH_BLOCKS: u64 = 2;
 /// The newest format.
-pub const FORMAT_KNOWN: u64 = FORMAT_LOGGED + WITH_BLOCKS;
+pub const FORMAT_KNOWN: u64 = FORMAT_LOGGED + Extension::Contents as u64;
 /// Writes wait for a checkpoint, so a larger log would mean fewer but longer pauses.
 const LOG_BYTES: usize = 1 << 20;
+
+/// What the rows may have that older releases would misread. Its value is added to the format, and
+/// each one includes those before it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Extension {
+    /// Nothing.
+    None = 0,
+    /// References to blocks of tasks.
+    Blocks = 2,
+    /// The contents at the end of a snapshot, which release 0.1.5 would drop without a word.
+    Contents = 4,
+}
+
+impl Extension {
+    const fn of(format: Option<u64>) -> Self {
+        match format {
+            None | Some(..=2) => Extension::None,
+            Some(3 | 4) => Extension::Blocks,
+            Some(5..) => Extension::Contents,
+        }
+    }
+}
 
 /// Rows by their keys.
 pub type Rows = BTreeMap<u64, Vec<u8>>;
@@ -86,12 +107,8 @@ fn logged(database: &Database, path: &Path, log: &WalFile) -> Result<Option<Chan
 
 fn generation_of(database: &Database, path: &Path) -> Result<Option<Generation>, StoreError> {
     let format = database::format_of(database).map_err(|error| failure(path, error))?;
-    let generation = wal::generation_in(database, FORMAT_LOGGED + with_blocks(format));
+    let generation = wal::generation_in(database, FORMAT_LOGGED + Extension::of(format) as u64);
     generation.map_err(|error| failure(path, error))
-}
-
-fn with_blocks(format: Option<u64>) -> u64 {
-    if format > Some(FORMAT_LOGGED) { WITH_BLOCKS } else { 0 }
 }
 
 /// Writes that the database lacks. The removals come first.
@@ -143,8 +160,7 @@ pub struct RowFile {
     wal: Option<Wal>,
     /// What is in the log, and not yet in the database.
     pending: Changes,
-    /// [`WITH_BLOCKS`] or 0.
-    with_blocks: u64,
+    extension: Extension,
     was_written: bool,
     has_failed: bool,
 }
@@ -164,11 +180,11 @@ impl RowFile {
             log,
             wal: None,
             pending,
-            with_blocks: with_blocks(format),
+            extension: Extension::of(format),
             was_written,
             has_failed,
         };
-        if format != Some(FORMAT_COMPLETE + file.with_blocks) {
+        if format != Some(FORMAT_COMPLETE + file.extension as u64) {
             file.checkpoint().map_err(|error| failure(path, error))?;
             file.log.remove().or_debug("there is no write-ahead log to delete");
         }
@@ -202,12 +218,13 @@ impl RowFile {
         self.unless_failed(Self::checkpoint)
     }
 
-    /// Moves to the formats whose rows may refer to blocks of tasks, which older releases refuse.
-    pub fn allow_blocks(&mut self) -> Result<(), redb::Error> {
-        match std::mem::replace(&mut self.with_blocks, WITH_BLOCKS) {
-            WITH_BLOCKS => Ok(()),
-            _ => self.unless_failed(Self::checkpoint),
+    /// Moves to the formats with `extension`, which older releases refuse.
+    pub fn allow(&mut self, extension: Extension) -> Result<(), redb::Error> {
+        if extension <= self.extension {
+            return Ok(());
         }
+        self.extension = extension;
+        self.unless_failed(Self::checkpoint)
     }
 
     /// Commits `change` to the database itself, with two syncs. It does not see what is only in the
@@ -274,7 +291,7 @@ impl RowFile {
             }
             let mut meta = transaction.open_table(META)?;
             let format = if generation.is_some() { FORMAT_LOGGED } else { FORMAT_COMPLETE };
-            meta.insert(FORMAT, &(format + self.with_blocks).to_le_bytes()[..])?;
+            meta.insert(FORMAT, &(format + self.extension as u64).to_le_bytes()[..])?;
             Generation::store(generation, &mut meta)?;
         }
         Ok(transaction.commit()?)
@@ -284,6 +301,25 @@ impl RowFile {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn release_0_1_5_refuses_a_file_with_contents_and_this_one_replays_its_log() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("leaders.redb");
+        database::create(&path).unwrap();
+        let open = |known| database::open(&path, &path, known, |_| Ok(())).map(|it| it.0);
+
+        let mut file = RowFile::open(open(FORMAT_KNOWN).unwrap(), &path, log_of(&path)).unwrap();
+        file.write(0..0, vec![(1, b"stored".into())]).unwrap();
+        file.allow(Extension::Contents).unwrap();
+        file.allow(Extension::Blocks).unwrap();
+        file.write(0..0, vec![(2, b"logged".into())]).unwrap();
+        drop(file);
+
+        assert!(matches!(open(4), Err(StoreError::Version { found: 6, .. })));
+        let rows = read(&open(FORMAT_KNOWN).unwrap(), &path, &log_of(&path)).unwrap();
+        assert_eq!(rows, [(1, b"stored".into()), (2, b"logged".into())].into());
+    }
 
     #[test]
     fn the_bytes_of_an_entry_never_change_and_one_of_another_length_is_refused() {

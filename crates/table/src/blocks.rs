@@ -5,6 +5,8 @@
 //!   record   u32 length of the content | u64 checksum | content: the queue's name, the task
 //! ```
 //!
+//! The attached contents of tasks are in blocks of their own, whose records have the same header.
+//!
 //! A checksum is the start of the content's BLAKE3 hash, XOR the seed of its block. So a record of
 //! another block that once had the same index does not pass.
 
@@ -114,20 +116,32 @@ impl Block {
         Ok((content, rest))
     }
 
-    /// All its records, each with its offset. Some may be outdated.
-    pub(crate) fn read_all(&self) -> io::Result<Vec<(u32, Name, Task)>> {
+    /// Visits the offset and the content of all its records. Some may be outdated.
+    pub(crate) fn for_each_record(
+        &self,
+        mut visit: impl FnMut(u32, &[u8]) -> io::Result<()>,
+    ) -> io::Result<()> {
         let mut bytes = vec![0; self.len as usize];
         self.store.read(self.index, 0, &mut bytes)?;
 
-        let mut records = Vec::new();
         let mut rest = &bytes[..];
         while !rest.is_empty() {
             let offset = self.len - rest.len() as u32;
             let (content, following) = self.split_record(rest)?;
-            let (name, task) = postcard::from_bytes(content).map_err(|_| damaged())?;
-            records.push((offset, name, task));
+            visit(offset, content)?;
             rest = following;
         }
+        Ok(())
+    }
+
+    /// All its tasks, each with its offset. Some may be outdated.
+    pub(crate) fn read_all(&self) -> io::Result<Vec<(u32, Name, Task)>> {
+        let mut records = Vec::new();
+        self.for_each_record(|offset, content| {
+            let (name, task) = postcard::from_bytes(content).map_err(|_| damaged())?;
+            records.push((offset, name, task));
+            Ok(())
+        })?;
         Ok(records)
     }
 }
@@ -151,12 +165,22 @@ impl Location {
     }
 
     pub(crate) fn read(&self) -> io::Result<Task> {
+        self.read_with(|content| {
+            let record = postcard::from_bytes::<((&str, &str), Task)>(content);
+            record.map(|(_name, task)| task).map_err(|_| damaged())
+        })
+    }
+
+    /// Decodes the content of its record, if that has the right checksum.
+    pub(crate) fn read_with<T>(
+        &self,
+        decode: impl FnOnce(&[u8]) -> io::Result<T>,
+    ) -> io::Result<T> {
         let mut bytes = vec![0; self.len.get() as usize];
         self.block.store.read(self.block.index, self.offset, &mut bytes)?;
 
         let (content, _) = self.block.split_record(&bytes)?;
-        let record = postcard::from_bytes::<((&str, &str), Task)>(content);
-        record.map(|(_name, task)| task).map_err(|_| damaged())
+        decode(content)
     }
 }
 
@@ -185,6 +209,10 @@ impl NewBlock {
 
     /// Returns the location of each record.
     pub(crate) fn write(mut self, store: &Arc<dyn BlockStore>) -> io::Result<Vec<Location>> {
+        if self.records.is_empty() {
+            return Ok(Vec::new());
+        }
+
         let seed = self.records.iter().fold(0, |seed: u64, (_, sum)| seed.rotate_left(7) ^ sum);
         for (offset, sum) in &self.records {
             self.bytes[offset + 4..offset + HEAD_BYTES]

@@ -17,6 +17,7 @@ pub mod protocol;
 
 pub use blocks::{BLOCK_BYTES, BlockStore, CACHE_BYTES};
 pub use table::{ClaimCounts, Commands, Decoder, Encoded, Frozen, Renewal, Salvage, Table};
+pub use tasks::contents::Contents;
 pub use tasks::difference::Difference;
 pub use tasks::prefetch::Pending;
 pub use tasks::retention::simulate_retention;

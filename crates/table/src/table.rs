@@ -129,6 +129,7 @@ impl Table {
         self.tasks.continue_cascades(self.clock);
         self.tasks.evict_for_budget(self.clock);
         self.tasks.events_mut().end_batch();
+        self.tasks.remove_unused_contents();
         self.tasks.page_out();
         (outcomes, std::mem::take(self.tasks.transitions()))
     }
@@ -211,6 +212,7 @@ impl Table {
             }
             Command::VerifiedTime { unix_ms } => self.set_verified_time(unix_ms),
             Command::ForgottenFailures(chunk) => self.import_failures(chunk),
+            Command::Contents(chunk) => self.import_contents(chunk),
             Command::Tick => {}
             // The table is open already, or lacks the protocol version for these.
             Command::Import(_) | Command::Tasks(_) | Command::Events(_) => {}

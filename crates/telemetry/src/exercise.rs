@@ -63,18 +63,33 @@ pub async fn run(
     guest.set_seeds([first.local_addr()])?;
     until(async || Ok(first.names().await?.values().any(|name| name == guest.name()))).await?;
     until(async || Ok(guest.status().await?.links > 2)).await?;
+    let (neighbour, rebalances) = until_grouped(guest, nodes).await?;
     guest.leave().await;
     done("a node that joins and leaves");
 
     cut_off_leader(nodes, network).await?;
     done("a partition, a lost leader and an election");
 
-    until(async || Ok(first.topology().await?.rebalances > 0)).await?;
+    until(async || Ok(neighbour.topology().await?.rebalances > rebalances)).await?;
     done("a rebalancing");
 
     send_tampered_frames(last, nodes).await?;
     done("a liar");
     Ok(())
+}
+
+/// Waits until one of `nodes` has put `guest` into a latency group. Returns that node, and how many
+/// rebalancings it has had. Only one that follows such a change makes a span.
+async fn until_grouped<'a>(guest: &Mesh, nodes: &'a [Mesh]) -> Result<(&'a Mesh, u32), Error> {
+    loop {
+        for node in nodes {
+            let topology = node.topology().await?;
+            if topology.peers.iter().any(|it| it.node == guest.node_id() && it.group.is_some()) {
+                return Ok((node, topology.rebalances));
+            }
+        }
+        sleep(POLL_INTERVAL).await;
+    }
 }
 
 /// Sends a message, a question and a task from `first` to `last`, in one sampled trace.

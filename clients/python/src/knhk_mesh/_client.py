@@ -20,6 +20,7 @@ from ._errors import MeshError, parse_error
 from ._legacy import PlainHttp
 from ._merger import Merger
 from ._time import Duration, seconds
+from ._transfers import IdleConnections
 from ._waiting import Permits, Waiting
 
 # The timeout of a request, and the delay before a retry or the next poll, in seconds.
@@ -44,6 +45,8 @@ STOPPING = {"unreachable", "left"}
 STARTING = {"partitioned", "no_leaders"}
 # The errors after which a request that was sent may still take effect.
 UNCERTAIN = {"timeout", "no_majority", *STOPPING}
+# With `Prefer: inline`, the tasks of these routes come with their payloads of up to 32 KiB.
+TASK_PATHS = ("attempts/", "lists/", "results/", "tasks", "waits/tasks/")
 PLAIN_NAME = re.compile("[A-Za-z0-9_/-]*")
 ETAG = re.compile(b'^etag: "(.*)"$', re.MULTILINE)
 ENCODER = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"))
@@ -114,6 +117,7 @@ class Client:
         self._open_waits = 0
         self._waiting = Waiting()
         self.merger = Merger(loop)
+        self.idle_transfers = IdleConnections()
         self.lacks_lists_until = -math.inf
         self.shares_until = -math.inf
         self.fastest_commit: float | None = None
@@ -201,7 +205,10 @@ class Client:
     def close(self) -> None:
         self.is_closed = self.is_stopping = True
         self._waiting.close()
-        if self._connection and not self.loop.is_closed():
+        if self.loop.is_closed():
+            return
+        self.idle_transfers.close()
+        if self._connection:
             self._connection.close()
 
     def interrupt(self) -> None:
@@ -278,6 +285,8 @@ class Client:
             head += f"\nidempotency-key: {self._session}-{self._writes}"
         if header:
             head += f"\n{header}"
+        if path.startswith(TASK_PATHS):
+            head += "\nprefer: inline"
         if parent := _trace.current() or self._trace:
             head += f"\ntraceparent: {parent}"
         if not isinstance(body, bytes):
@@ -324,7 +333,8 @@ class Client:
             if body:
                 return await self.ask("POST", path, {**body, "wait_ms": 0})
             return await self.ask("GET", path, wait_ms=0, **query)
-        head = f"{self.head('POST' if body else 'GET', path, query)}\nprefer: wait={LONG_POLL}"
+        head = self.head("POST" if body else "GET", path, query)
+        head += f"\nprefer: wait={LONG_POLL}, inline"
         self._open_waits += 1
         try:
             return await self._call(

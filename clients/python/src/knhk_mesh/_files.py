@@ -20,6 +20,7 @@ from typing import BinaryIO, TypeAlias
 
 from ._client import STOPPING, Client, escape
 from ._errors import MeshError, parse_error
+from ._transfers import lost
 from .models import File
 
 PIECE = 512 << 10
@@ -50,11 +51,6 @@ async def _find_as_typed(client: Client, name: str) -> File | None:
     return max(similar, key=lambda it: it.at_ms, default=None)
 
 
-def _lost(why: object) -> MeshError:
-    help = "check it with `knhk-mesh status`, and try again"
-    return MeshError("unreachable", f"the node is not reachable: {why}", help)
-
-
 @asynccontextmanager
 async def _request(
     client: Client, head: str, headers: str = ""
@@ -65,7 +61,7 @@ async def _request(
     try:
         transport = await address.dial(protocol)
     except OSError as error:
-        raise _lost(error) from None
+        raise lost(error) from None
     try:
         writer = asyncio.StreamWriter(transport, protocol, reader, asyncio.get_running_loop())
         line = f"{method} {address.path(target)} HTTP/1.1\r\n"
@@ -79,7 +75,7 @@ async def _read(reader: asyncio.StreamReader, length: int) -> bytes:
     try:
         return await reader.readexactly(length)
     except (OSError, EOFError):
-        raise _lost("the connection has ended") from None
+        raise lost("the connection has ended") from None
 
 
 async def _answer(reader: asyncio.StreamReader) -> int:
@@ -87,7 +83,7 @@ async def _answer(reader: asyncio.StreamReader) -> int:
     try:
         status, *lines = (await reader.readuntil(b"\r\n\r\n")).lower().split(b"\r\n")
     except (OSError, EOFError):
-        raise _lost("the connection has ended") from None
+        raise lost("the connection has ended") from None
     lengths = (line.split(b":")[1] for line in lines if line.startswith(b"content-length:"))
     length = int(next(lengths, b"0"))
     if status.split()[1] != b"200":
@@ -356,4 +352,4 @@ async def _read_some(reader: asyncio.StreamReader) -> bytes:
     with suppress(OSError):
         if piece := await reader.read(PIECE):
             return piece
-    raise _lost("the connection has ended")
+    raise lost("the connection has ended")

@@ -54,6 +54,7 @@ class Lists:
         self._session, self._client, self._worker = session, session.client, worker
         self._queue, self._new_attempt = queue, attempt
         self._mean_time: float | None = None
+        self._mean_result_bytes = 0.0
         self._singles_in_a_row = 0
         # The options of the latest single take, which lists share.
         self._options: Fields = {}
@@ -67,7 +68,7 @@ class Lists:
         """After a short call, the request with its result also takes a list."""
         self._note_time(call.took, 1)
         task = attempt._task
-        if task["attempts"] > 1 or task["max_attempts"] == 1 or task["body_file"]:
+        if task["attempts"] > 1 or task["max_attempts"] == 1 or _payloads.is_file(task, "body"):
             return
         if not self._size(1) or attempt._output or call.has_changed_thread:
             return
@@ -92,7 +93,8 @@ class Lists:
 
         fitting = WORK_AHEAD / self._mean_time if self._mean_time else MAX_TASKS
         share = worker.takes_left / worker.concurrency
-        size = int(min(fitting, share, GROWTH * last_size, MAX_TASKS))
+        by_size = _task_list.MAX_RESULT_BYTES / max(1, self._mean_result_bytes)
+        size = int(min(fitting, share, by_size, GROWTH * last_size, MAX_TASKS))
         return size if size > 1 else 0
 
     async def _send_first(self, result: Fields) -> bool:
@@ -156,6 +158,7 @@ class Lists:
             await calls
             if finished:
                 self._note_time(held.call.took, finished)
+                self._mean_result_bytes = held.result_bytes / finished
             held.is_sent = True
             if await self._exchange(held.results(), held.nonces[begun:]):
                 held.forget()

@@ -344,7 +344,7 @@ class Mapper:
             self._notify()
             await self._on_space.wait()
         outcomes: list[tuple[Data, str | None] | TaskFailed]
-        if all(it["state"] == "done" and not it["result_file"] for it in tasks):
+        if all(it["state"] == "done" and not _payloads.is_file(it, "result") for it in tasks):
             outcomes = [
                 (_payloads.decode(it["result"]) or "", it.get("result_type")) for it in tasks
             ]

@@ -1,4 +1,4 @@
-"""Bodies and results of tasks. The node keeps long ones as files that go with their task."""
+"""Bodies and results of tasks. Long ones have the name of a file, which goes with their task."""
 
 import asyncio
 import hashlib
@@ -6,20 +6,17 @@ import io
 import re
 import time
 from base64 import b64decode, b64encode
-from contextlib import suppress
-from socket import SO_SNDBUF, SOL_SOCKET
 
-from pydantic_core import from_json
+from pydantic_core import from_json, to_json
 
 from . import _files
-from ._client import RETRY, TIMEOUT, Client, Json, as_text, escape
+from ._client import RETRY, STOPPING, TIMEOUT, Client, Json, as_text, escape
 from ._errors import MeshError
+from ._transfers import lost
 from .models import Data
 
 # A longer body or result is uploaded before its request.
 MAX_INLINE = 32 << 10
-# The send buffer of such an upload. The system may allow less.
-SEND_BUFFER = 1 << 20
 # With a node of release 0.1.1, such an upload is an ordinary file, kept for so many days.
 DAYS = {"body": 30, "result": 8}
 # The names that have the BLAKE3 or SHA-256 hash of their bytes, or its first half.
@@ -46,6 +43,11 @@ def encode(raw: bytes) -> object:
     return data if isinstance(data, str) else {"base64": b64encode(raw).decode()}
 
 
+def json_size(raw: bytes) -> int:
+    """The length of `encode(raw)` in a request. Escapes can make it six times as long."""
+    return len(to_json(encode(raw)))
+
+
 def decode(data: Json) -> Data | None:
     return b64decode(data["base64"]) if isinstance(data, dict) else data
 
@@ -67,32 +69,39 @@ async def _upload(client: Client, queue: str, field: str, raw: bytes) -> str:
     head = client.head(
         "PUT", f"payloads/{escape(queue)}", {"purpose": "body" if field == "body" else "result"}
     )
-    async with _files._request(client, head, f"Content-Length: {len(raw)}\r\n") as (reader, writer):
-        if client.address.socket:
-            # Unlike TCP, a Unix socket does not grow its send buffer, which slows a long upload.
-            with suppress(OSError):
-                writer.get_extra_info("socket").setsockopt(SOL_SOCKET, SO_SNDBUF, SEND_BUFFER)
-        # The node may refuse the upload before its end.
-        answer = asyncio.ensure_future(_files._answer(reader))
-        try:
-            with suppress(OSError):
-                view = memoryview(raw)
-                for at in range(0, len(raw), _files.PIECE):
-                    if answer.done():
-                        break
-                    writer.write(view[at : at + _files.PIECE])
-                    await writer.drain()
-            return str(from_json(await _files._read(reader, await answer))["file"])
-        finally:
-            answer.cancel()
+    answer = await client.idle_transfers.request(client.address, head, raw)
+    return str(from_json(answer)["file"])
+
+
+async def _download(client: Client, name: str, hash: str, size: int) -> Data:
+    head = client.head("GET", f"files/{escape(name)}", {"hash": hash})
+    try:
+        answer = await client.idle_transfers.request(client.address, head)
+        if len(answer) != size:
+            raise lost(f"it has sent {len(answer)} of the {size} bytes of {name}")
+    except MeshError as error:
+        if error.code not in STOPPING:
+            raise
+        # This one resumes after a restart of the node, and learns why an answer broke off.
+        return to_data(await _files.read(client, name, hash, size))
+
+    try:
+        return answer.decode()
+    except UnicodeDecodeError:
+        return bytes(answer)
+
+
+def is_file(task: Json, field: str) -> bool:
+    """Whether `load` has to download it."""
+    return task.get(field) is None and task.get(f"{field}_file") is not None
 
 
 async def load(client: Client, task: Json, field: str, timeout: float = TIMEOUT) -> Data | None:
     data, name = task.get(field), task.get(f"{field}_file")
-    if name is None:
+    if name is None or data is not None:
         return decode(data)
     if stored := STORED.fullmatch(name):
-        return to_data(await _files.read(client, name, stored[1], int(stored[2])))
+        return await _download(client, name, stored[1], int(stored[2]))
     # The file's record travels by gossip and the task through the leaders, so it may come later.
     began, signed = time.monotonic(), task.get(f"{field}_hash")
     while (file := await _files.find(client, name)) is None or signed not in (None, file.hash):

@@ -244,7 +244,7 @@ class Subtasks:
         for at in range(0, len(finished), PARALLEL_TRANSFERS):
             group = finished[at : at + PARALLEL_TRANSFERS]
             loads = [self._outcome(queue, task, decode) for task in group]
-            if any(task["result_file"] for task in group):
+            if any(_payloads.is_file(task, "result") for task in group):
                 loaded = await asyncio.gather(*loads)
             else:
                 loaded = [await load for load in loads]

@@ -27,8 +27,10 @@ from ._values import Encoded
 
 # No task begins later than so many seconds after its list has arrived.
 BEGIN_WITHIN = 0.05
-# No task begins once the results have so many bytes.
-MAX_RESULT_BYTES = 64 << 10
+# No task begins once the results have so many bytes in JSON.
+MAX_RESULT_BYTES = 256 << 10
+# The escapes of shorter results are not counted, because a whole list of them fits in any case.
+SHORT_RESULT = 64
 
 
 class TaskList:
@@ -51,7 +53,7 @@ class TaskList:
         """How many results were refused for good."""
 
         self._results: list[Encoded] = []
-        self._result_bytes = 0
+        self.result_bytes = 0
         # Task i begins in step 2i, and adds its result in step 2i + 1. The first thread to write
         # a step decides whether it happens, because `setdefault` is atomic.
         self._steps: dict[int, bool] = {}
@@ -80,7 +82,7 @@ class TaskList:
         """Returns whether this task may run."""
         if time.monotonic() - self.arrived_at > BEGIN_WITHIN:
             return False
-        if self._result_bytes >= MAX_RESULT_BYTES or self.tasks[index]["body_file"]:
+        if self.result_bytes >= MAX_RESULT_BYTES or _payloads.is_file(self.tasks[index], "body"):
             return False
         return self._steps.setdefault(2 * index, True)
 
@@ -93,7 +95,8 @@ class TaskList:
             return False
 
         self._results.append(result)
-        self._result_bytes += len(result.raw)
+        size = len(result.raw)
+        self.result_bytes += size if size <= SHORT_RESULT else _payloads.json_size(result.raw)
         if not self._steps.setdefault(2 * index + 1, True):
             return False
         if attempt:

@@ -61,10 +61,15 @@ impl Held {
         let _ = self.state.subscribe().wait_for(|state| state.is_lost).await;
     }
 
+    /// Notes that the leader has refused a renewal that the caller has sent itself.
+    pub(crate) fn lose(&self) {
+        self.state.send_modify(|state| state.is_lost = true);
+    }
+
     /// Stops the renewals. The lease counts as lost, and expires at its deadline.
     pub(crate) fn abandon(&mut self) {
         self.renewals.abort_all();
-        self.state.send_modify(|state| state.is_lost = true);
+        self.lose();
     }
 }
 

@@ -17,6 +17,7 @@ use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use super::claimant::random_nonce;
+use super::idle_connections::IdleConnections;
 use super::retry::Retry;
 use super::{connect_long, connect_with, running};
 use crate::failure::{Code, Failure, Local};
@@ -83,8 +84,11 @@ pub(crate) struct Link {
     condition: Option<Precondition>,
     /// The shared connection of a persistent link. Otherwise each request opens its own.
     long: Option<Arc<Mutex<Option<Client>>>>,
+    transfers: Arc<IdleConnections>,
     /// Whether an outage is printed if there is no terminal for the progress bar.
     reports_outages: bool,
+    /// Whether tasks should come with their payloads of up to 32 KiB.
+    prefers_inline: bool,
 }
 
 impl Link {
@@ -99,13 +103,20 @@ impl Link {
             scope,
             condition: None,
             long: None,
+            transfers: Arc::default(),
             reports_outages: false,
+            prefers_inline: false,
         }
     }
 
     /// Sets whether [`Link::call_until_answered`] prints why it waits if its bar is hidden.
     pub(crate) fn reporting_outages(self, reports_outages: bool) -> Link {
         Link { reports_outages, ..self }
+    }
+
+    /// The same link for a command that reads the payloads of the tasks that it gets.
+    pub(crate) fn preferring_inline(self) -> Link {
+        Link { prefers_inline: true, ..self }
     }
 
     /// Makes this link and its clones share one long connection. If the node restarts during a
@@ -136,7 +147,8 @@ impl Link {
 
     /// The same link, with only the rights of an agent token. It shares no connection with others.
     pub(crate) fn with_token(self, token: &str) -> Link {
-        Link { token: Some(token.into()), long: self.long.map(|_| Arc::default()), ..self }
+        let long = self.long.map(|_| Arc::default());
+        Link { token: Some(token.into()), long, transfers: Arc::default(), ..self }
     }
 
     /// The same link, whose writes have this `condition`.
@@ -211,7 +223,11 @@ impl Link {
             if *counts_once && self.long.is_some() {
                 return self.write_with_key(request).await;
             }
-            Ok(self.client().await?.call_request(request.clone()).await?)
+            let mut request = request.clone();
+            if self.prefers_inline {
+                request = request.header("prefer", "inline");
+            }
+            Ok(self.client().await?.call_request(request).await?)
         })
         .await
     }
@@ -291,15 +307,32 @@ impl Link {
                 Some(long) => self.share(&mut *long.lock().await).await?,
                 None => connect_with(&self.socket, self.token.as_deref()).await?,
             };
-            let mut client =
-                client.at_node(self.connection.number).in_scope(self.scope).in_trace(*TRACE);
-            match &self.condition {
-                Some(Precondition::Absent) => client.if_none_match("*"),
-                Some(Precondition::Version(version)) => client.if_match(version),
-                None => &mut client,
-            };
-            Ok(client.as_agent(self.agent.as_deref()))
+            Ok(self.configured(client))
         })
+    }
+
+    /// A client for an upload or a download, on the connection of an earlier one if that is open.
+    pub(super) async fn transfer_client(&self) -> Result<Client, Failure> {
+        match self.transfers.take() {
+            Some(client) => Ok(self.configured(client)),
+            None => self.per_request().client().await,
+        }
+    }
+
+    /// Keeps the connection of a transfer that has read its whole answer.
+    pub(super) fn keep_transfer_client(&self, client: Client) {
+        self.transfers.put(client);
+    }
+
+    fn configured(&self, client: Client) -> Client {
+        let mut client =
+            client.at_node(self.connection.number).in_scope(self.scope).in_trace(*TRACE);
+        match &self.condition {
+            Some(Precondition::Absent) => client.if_none_match("*"),
+            Some(Precondition::Version(version)) => client.if_match(version),
+            None => &mut client,
+        };
+        client.as_agent(self.agent.as_deref())
     }
 
     /// Returns a client on the `cached` connection, and reconnects if that has closed.

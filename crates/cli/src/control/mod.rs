@@ -4,6 +4,7 @@
 pub(crate) mod batch;
 pub(crate) mod claimant;
 pub(crate) mod former_member;
+mod idle_connections;
 pub(crate) mod known_folders;
 pub(crate) mod lease;
 pub(crate) mod letters;

@@ -1,6 +1,7 @@
 //! Task payloads: bodies and results. Short ones travel inside the request, and long ones are
 //! stored as files.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use hyper::body::Bytes;
@@ -11,6 +12,7 @@ use knhk_mesh_gateway::operations::{GetStatus, PutFile, PutPayload};
 use knhk_mesh_gateway::progress::NewCheckpoint;
 use knhk_mesh_gateway::tasks::Task;
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::link::{Link, Unary};
@@ -18,11 +20,14 @@ use super::retry::Retry;
 use super::transfer;
 use crate::failure::{Code, Failure};
 use crate::flags::millis;
+use crate::process::boxed;
 
 /// The longest body or result that a command handles. It holds them in memory.
 pub(crate) const MAX_PAYLOAD: usize = 64 << 20;
 /// A longer one is uploaded before its request.
-const MAX_INLINE: usize = 32 << 10;
+pub(crate) const MAX_INLINE: usize = 32 << 10;
+/// How many bodies of a list are uploaded at a time. Each mostly waits for disks and round trips.
+const PARALLEL_UPLOADS: usize = 8;
 /// The longest file that the answer of a tool shows.
 const MAX_SHOWN: u64 = 32_000;
 /// A task reaches a node by Raft and its file's name by gossip, which may take this much longer.
@@ -35,6 +40,10 @@ fn too_large() -> Failure {
     Failure::new(Code::TooLarge, &message, "use `knhk-mesh file`, and pass the name of the file")
 }
 
+pub(crate) fn check_size(len: usize) -> Result<(), Failure> {
+    if len > MAX_PAYLOAD { Err(too_large()) } else { Ok(()) }
+}
+
 /// Returns a short payload inline. Uploads a long one, and returns its file name.
 pub(crate) async fn store(
     link: &Link,
@@ -45,9 +54,7 @@ pub(crate) async fn store(
     if bytes.len() <= MAX_INLINE {
         return Ok((Some(bytes[..].into()), None));
     }
-    if bytes.len() > MAX_PAYLOAD {
-        return Err(too_large());
-    }
+    check_size(bytes.len())?;
     // An upload has no timeout, so this request also detects a node that hangs.
     let name = if link
         .call(GetStatus::new())
@@ -63,6 +70,33 @@ pub(crate) async fn store(
         upload(link, put.ttl_ms(millis(purpose.life())), bytes).await?.name
     };
     Ok((None, Some(name)))
+}
+
+/// Uploads the long ones of `bodies`, several at a time. Returns their names by their indexes.
+pub(crate) async fn store_long_bodies(
+    link: &Link,
+    queue: &str,
+    bodies: impl Iterator<Item = (usize, Result<Vec<u8>, Failure>)>,
+) -> Result<BTreeMap<usize, String>, Failure> {
+    let mut uploads = JoinSet::new();
+    let mut names = BTreeMap::new();
+    let mut long = bodies.filter(|(_, it)| !it.as_ref().is_ok_and(|it| it.len() <= MAX_INLINE));
+    loop {
+        while uploads.len() < PARALLEL_UPLOADS
+            && let Some((index, body)) = long.next()
+        {
+            let (link, queue, body) = (link.clone(), queue.to_owned(), body?);
+            uploads.spawn(boxed(async move {
+                (index, store(&link, &queue, Purpose::Body, body).await)
+            }));
+        }
+
+        let Some(uploaded) = uploads.join_next().await else { return Ok(names) };
+        let (index, stored) = uploaded.map_err(|error| Failure::new(Code::Failed, &error, ""))?;
+        if let (_, Some(name)) = stored? {
+            names.insert(index, name);
+        }
+    }
 }
 
 /// Stores `bytes` as [`store`] does, for a checkpoint of the attempt with `fence`.
@@ -83,7 +117,11 @@ async fn upload<O: Unary>(link: &Link, put: O, bytes: Vec<u8>) -> Result<O::Answ
     // This cannot fail: the channel is new and has capacity for one item.
     let _ = send.try_send(Ok(bytes.into()));
     drop(send);
-    Ok(link.per_request().client().await?.upload(put, Some(size), pieces).await?.parse()?)
+
+    let mut client = link.transfer_client().await?;
+    let answer = client.upload(put, Some(size), pieces).await?.parse()?;
+    link.keep_transfer_client(client);
+    Ok(answer)
 }
 
 /// Where the body or the result of a task is.
@@ -131,9 +169,16 @@ impl Payload {
     }
 
     async fn load_up_to(&self, link: &Link, max_size: u64) -> Result<Vec<u8>, Failure> {
-        let Some(name) = &self.file else {
-            return Ok(self.data.as_ref().and_then(Data::bytes).unwrap_or_default());
-        };
+        let inline = self.data.as_ref().and_then(Data::bytes);
+        let Some(name) = &self.file else { return Ok(inline.unwrap_or_default()) };
+        // A link that prefers it gets the bytes of a stored payload beside its name.
+        if let Some(bytes) = inline
+            && bytes.len() as u64 <= max_size
+            && fits_name(name, &bytes)
+        {
+            return Ok(bytes);
+        }
+
         let file = find(link, name, self.hash.as_deref()).await?;
         let bytes = read(link, &file, max_size).await?;
         // A node of an older release does not check this.

@@ -1,4 +1,5 @@
-//! Moves the bytes of files between a command and its node. Each transfer has its own connection.
+//! Moves the bytes of files between a command and its node. No transfer shares its connection
+//! with a concurrent request.
 
 use std::io::{self, Read};
 use std::time::Duration;
@@ -56,15 +57,19 @@ pub(crate) async fn fetch(
     mut offset: u64,
     mut write: impl FnMut(&[u8]) -> Result<bool, Failure>,
 ) -> Result<(), Failure> {
-    let link = link.per_request();
     while offset < file.size {
         let rest = GetFile::new(file.name.as_str()).offset(offset).hash(file.hash.clone());
-        let (mut pieces, before) = (link.client().await?.download(rest).await?, offset);
+        let mut client = link.transfer_client().await?;
+        let (mut pieces, before) = (client.begin_download(rest).await?, offset);
         loop {
             let bytes = match pieces.next().await {
                 Ok(Some(bytes)) => bytes,
                 Err(why) if offset == before => return Err(why.into()),
-                Ok(None) | Err(_) => break,
+                Err(_) => break,
+                Ok(None) => {
+                    link.keep_transfer_client(client);
+                    break;
+                }
             };
             if !write(&bytes)? {
                 return Ok(());

@@ -237,7 +237,7 @@ impl Worker {
     }
 
     /// Asks once to extend an attempt.
-    async fn renew(&self, id: &str, fence: u64) -> Renewal {
+    pub(crate) async fn renew(&self, id: &str, fence: u64) -> Renewal {
         let mut act = TaskAct::new(TaskVerb::Renew, fence);
         act.ttl_ms = Some(millis(self.ttl));
         match self.link.with_extra_timeout(self.ttl).call(self.request(id, act)).await {

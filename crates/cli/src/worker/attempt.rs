@@ -8,12 +8,13 @@ use std::path::Path;
 use std::process::ExitStatus;
 use std::time::Duration;
 
+use knhk_mesh::lease::Renewal;
 use knhk_mesh::tasks::Purpose;
 use knhk_mesh_gateway::tasks::{Task, TaskAct, TaskVerb};
 use rustix::process::Signal;
 use serde_json::json;
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::client::Transcript;
 use super::logs::Logs;
@@ -36,8 +37,6 @@ use crate::supervisor::{self, End, Request, Stream};
 
 /// How long the capture and the upload of work may each take after the attempt was stopped.
 pub(super) const SAVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a worker that stops waits for the voters and for its standard output.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// When a signal goes to all processes, the worker may get it this much later than its command.
 const SIGNAL_DELAY: Duration = Duration::from_secs(1);
 /// How long a result waits for storage space, which a node frees some seconds after `task clear`.
@@ -57,7 +56,7 @@ pub(super) enum Outcome {
 }
 
 /// What is printed for an attempt: a word such as `done`, and the reason.
-type Line = (&'static str, Option<String>);
+pub(super) type Line = (&'static str, Option<String>);
 
 pub(super) struct Attempt<'a> {
     pub(super) shared: &'a Shared,
@@ -114,19 +113,20 @@ impl<'a> Attempt<'a> {
         self.variables.borrow_mut().push((name.into(), Some(value)));
     }
 
-    /// Fails if the worker is at fault. It has given the task back then.
-    pub(super) async fn run(mut self, slot: &mut Slot) -> Result<(), Failure> {
-        let working = async {
-            let outcome = self.execute(slot).await?;
-            tokio::select! {
+    /// Reports what [`Attempt::execute`] has returned. Fails if the worker is at fault. It has
+    /// given the task back then.
+    pub(super) async fn conclude(
+        mut self,
+        executed: Result<Outcome, Failure>,
+    ) -> Result<(), Failure> {
+        let line = match executed {
+            Ok(outcome) => tokio::select! {
                 biased;
                 line = self.report(outcome) => line,
-                () = self.until_given_up() => {
-                    Ok(("stopped", Some("the voters did not answer".into())))
-                }
-            }
+                () = self.shared.until_given_up() => Ok(given_up()),
+            },
+            Err(why) => Err(why),
         };
-        let line = working.await;
         if !matches!(line, Ok(("done", _))) {
             Box::pin(self.save("its result was not stored".into())).await;
         }
@@ -138,7 +138,26 @@ impl<'a> Attempt<'a> {
         if let Some(scratch) = self.scratch.take() {
             self.shared.remove(scratch).await;
         }
-        self.print(line?).await
+        let line = format_line(self.shared, self.task, &line?, self.denied.take());
+        print(self.shared, line).await
+    }
+
+    /// Renews the lease at once. If the leader refuses, the command is stopped.
+    pub(super) async fn renew_now(&self) {
+        tokio::select! {
+            biased;
+            renewal = self.worker.renew(&self.task.id, self.task.fence) => {
+                if renewal == Renewal::Refused {
+                    self.lease.lose();
+                }
+            }
+            () = self.shared.until_given_up() => {}
+        }
+    }
+
+    /// Ends an attempt whose result is sent with those of its list.
+    pub(super) async fn send_logs(self) {
+        self.logs.flush(true).await;
     }
 
     /// Returns when the command has to end, with the reason.
@@ -149,11 +168,6 @@ impl<'a> Attempt<'a> {
             () = self.lease.lost() => Outcome::Lost,
             () = self.shared.until(Phase::Stopping) => Outcome::Interrupted,
         }
-    }
-
-    async fn until_given_up(&self) {
-        self.shared.until(Phase::Stopping).await;
-        sleep(REPORT_TIMEOUT).await;
     }
 
     async fn load_body(&self) -> Result<Vec<u8>, Failure> {
@@ -171,7 +185,7 @@ impl<'a> Attempt<'a> {
     }
 
     /// Fails only if this worker cannot do the task.
-    async fn execute(&self, slot: &mut Slot) -> Result<Outcome, Failure> {
+    pub(super) async fn execute(&self, slot: &mut Slot) -> Result<Outcome, Failure> {
         let body = tokio::select! {
             biased;
             outcome = self.until_stopped() => return Ok(outcome),
@@ -473,39 +487,55 @@ impl<'a> Attempt<'a> {
         };
         self.shared.retry(end).await
     }
+}
 
-    /// Prints one line about the attempt. If nobody reads it, only this job waits.
-    async fn print(&self, (outcome, why): Line) -> Result<(), Failure> {
-        let Task { id, attempts, max_attempts, .. } = self.task;
-        let denied = self.denied.take();
-        let note = denial(&denied).map(|it| format!("; {it}")).unwrap_or_default();
-        let line = match why {
-            _ if self.shared.json => {
-                let mut told =
-                    json!({ "id": id, "attempt": attempts, "outcome": outcome, "why": why });
-                if !denied.is_empty() {
-                    told["denied"] = denied.into();
-                }
-                escaped_json(&told.to_string())
+/// The line for a result that a worker which stops could not report.
+pub(super) fn given_up() -> Line {
+    ("stopped", Some("the voters did not answer".into()))
+}
+
+fn format_line(shared: &Shared, task: &Task, (outcome, why): &Line, denied: Vec<String>) -> String {
+    let Task { id, attempts, max_attempts, .. } = task;
+    let note = denial(&denied).map(|it| format!("; {it}")).unwrap_or_default();
+    match why {
+        _ if shared.json => {
+            let mut told = json!({ "id": id, "attempt": attempts, "outcome": outcome, "why": why });
+            if !denied.is_empty() {
+                told["denied"] = denied.into();
             }
-            None => escaped(&format!("{id} {outcome}{note}")),
-            Some(why) => {
-                let mut lines = why.lines().map(str::trim).filter(|line| !line.is_empty());
-                let ends = Vec::from_iter(lines.next().into_iter().chain(lines.next_back()));
-                let why = ends.join(if ends.first().is_some_and(|it| it.ends_with("...")) {
-                    " "
-                } else {
-                    " ... "
-                });
-                let count = format!("attempt {attempts} of {max_attempts}");
-                escaped(&format!("{id} {outcome} in {count}: {why}{note}"))
-            }
-        };
-        let printing = spawn_blocking(move || stdout::print_line(&line));
-        tokio::select! {
-            printed = printing => printed.unwrap_or(Ok(())),
-            () = self.until_given_up() => Ok(()),
+            escaped_json(&told.to_string())
         }
+        None => escaped(&format!("{id} {outcome}{note}")),
+        Some(why) => {
+            let mut lines = why.lines().map(str::trim).filter(|line| !line.is_empty());
+            let ends = Vec::from_iter(lines.next().into_iter().chain(lines.next_back()));
+            let why = ends.join(if ends.first().is_some_and(|it| it.ends_with("...")) {
+                " "
+            } else {
+                " ... "
+            });
+            let count = format!("attempt {attempts} of {max_attempts}");
+            escaped(&format!("{id} {outcome} in {count}: {why}{note}"))
+        }
+    }
+}
+
+/// Prints the same `line` about each of `tasks`.
+pub(super) async fn print_all(
+    shared: &Shared,
+    tasks: impl Iterator<Item = &Task>,
+    line: Line,
+) -> Result<(), Failure> {
+    let lines = Vec::from_iter(tasks.map(|task| format_line(shared, task, &line, Vec::new())));
+    if lines.is_empty() { Ok(()) } else { print(shared, lines.join("\n")).await }
+}
+
+/// Prints the lines about attempts. If nobody reads them, only this job waits.
+async fn print(shared: &Shared, lines: String) -> Result<(), Failure> {
+    let printing = spawn_blocking(move || stdout::print_line(&lines));
+    tokio::select! {
+        printed = printing => printed.unwrap_or(Ok(())),
+        () = shared.until_given_up() => Ok(()),
     }
 }
 

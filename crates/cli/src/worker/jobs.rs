@@ -11,7 +11,8 @@ use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::attempt::{self, Attempt};
+use super::attempt;
+use super::list::{Held, List};
 use super::options::Work;
 use super::shared::{LONG_POLL, Phase, Shared};
 use crate::control::worker::Worker;
@@ -53,6 +54,7 @@ impl Shared {
     async fn run_job(self: Rc<Self>) -> Result<(), Failure> {
         let Work { queues, options, until_empty, .. } = &self.work;
         let (mut slot, mut backoff) = (Slot::default(), BACKOFF);
+        let mut list = List::new(&self);
         while !self.is_in(Phase::Draining) {
             let mut worker = Worker::new(&self.link, &queues[0], options.ttl);
             worker.also = queues[1..].into();
@@ -81,7 +83,7 @@ impl Shared {
             };
             worker.also.clear();
             worker.queue = taken.queue.unwrap_or(worker.queue);
-            match Attempt::new(&self, &worker, &task).run(&mut slot).await {
+            match Box::pin(list.run(Held { worker, task }, &mut slot)).await {
                 Ok(()) => backoff.reset(),
                 Err(why) if why.is(Local::AgentUnavailable) => {
                     self.pause(backoff.next_delay(), &why).await;

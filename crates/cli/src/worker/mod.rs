@@ -8,6 +8,7 @@ mod client;
 mod failures;
 mod in_worktree;
 mod jobs;
+mod list;
 mod logs;
 pub(crate) mod options;
 mod ports;
@@ -64,17 +65,11 @@ pub(crate) async fn run(mut work: Work, json: bool) -> Result<(), Failure> {
         true => Some(open_clone(json).await?),
         false => None,
     };
-    let link = Link::in_scope(&work.at)?.for_agent(work.options.as_agent.clone()).persistent();
-    // Only now does a missing node end the command. Later it means that the node restarts.
-    for name in &work.queues {
-        match link.call(GetQueue::new(name)).await {
-            Err(why) if !why.is_transient() || why.is_node_down() => return Err(why),
-            Ok(queue) if has_no_tasks(&queue) && !json => {
-                eprint(&format!("the queue {name} has no tasks yet\n"));
-            }
-            _ => {}
-        }
-    }
+    let link = Link::in_scope(&work.at)?
+        .for_agent(work.options.as_agent.clone())
+        .persistent()
+        .preferring_inline();
+    check_queues(&link, &work.queues, json).await?;
     let authors = ids_of_authors(&link, &work.options.authors).await?;
     let signals = StopSignals::listen()?;
     let mut hangup = Hangup::listen()?;
@@ -111,6 +106,20 @@ pub(crate) async fn run(mut work: Work, json: bool) -> Result<(), Failure> {
         supervisor::die_of_hangup();
     }
     result
+}
+
+/// Only now does a missing node end the command. Later it means that the node restarts.
+async fn check_queues(link: &Link, queues: &[String], json: bool) -> Result<(), Failure> {
+    for name in queues {
+        match link.call(GetQueue::new(name)).await {
+            Err(why) if !why.is_transient() || why.is_node_down() => return Err(why),
+            Ok(queue) if has_no_tasks(&queue) && !json => {
+                eprint(&format!("the queue {name} has no tasks yet\n"));
+            }
+            _ => {}
+        }
+    }
+    Ok(())
 }
 
 async fn open_clone(json: bool) -> Result<Repository, Failure> {

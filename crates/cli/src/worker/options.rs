@@ -79,6 +79,9 @@ pub(crate) struct WorkOptions {
     /// With --worktree, go on from the unfinished work of an earlier attempt, as --agent does
     #[arg(long)]
     resume: bool,
+    /// Take short tasks one by one too, so that a crash repeats at most one command of each job
+    #[arg(long)]
+    no_lists: bool,
 }
 
 impl WorkOptions {
@@ -99,6 +102,7 @@ impl WorkOptions {
             check,
             setup,
             resume,
+            no_lists,
         } = self;
         let codes = ok_exit.iter().map(u8::to_string).collect::<Vec<_>>().join(",");
         let mut all = vec![format!("--jobs={jobs}"), format!("--ok-exit={codes}")];
@@ -114,6 +118,7 @@ impl WorkOptions {
         all.extend(check.iter().map(|command| format!("--check={command}")));
         all.extend(setup.iter().map(|command| format!("--setup={command}")));
         all.extend(resume.then(|| "--resume".into()));
+        all.extend(no_lists.then(|| "--no-lists".into()));
         all
     }
 
@@ -252,4 +257,11 @@ pub(crate) struct Work {
     /// The command and its arguments
     #[arg(last = true, required_unless_present = "agent")]
     pub(super) command: Vec<OsString>,
+}
+
+impl Work {
+    /// Whether short tasks come in lists. With several queues, each take has to look at all.
+    pub(super) fn takes_lists(&self) -> bool {
+        !self.options.no_lists && !self.options.has_worktrees() && self.queues.len() == 1
+    }
 }

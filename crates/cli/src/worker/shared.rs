@@ -21,6 +21,8 @@ use crate::supervisor::scratch::Scratch;
 
 /// How long one request waits for a task.
 pub(super) const LONG_POLL: Duration = Duration::from_secs(60);
+/// How long a worker that stops waits for the voters and for its standard output.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A worker goes through these in order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -89,6 +91,12 @@ impl Shared {
     pub(super) async fn until(&self, phase: Phase) {
         // The sender is a part of `self`.
         let _ = self.phase.subscribe().wait_for(|now| *now >= phase).await;
+    }
+
+    /// Returns when a worker that stops no longer waits for the voters or its standard output.
+    pub(super) async fn until_given_up(&self) {
+        self.until(Phase::Stopping).await;
+        sleep(REPORT_TIMEOUT).await;
     }
 
     /// Prints a line for people on standard error.

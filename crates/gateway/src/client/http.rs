@@ -19,6 +19,8 @@ pub(super) struct Http {
     requests: SendRequest<Body>,
     /// The value of the header `Authorization` in each request.
     authorization: Option<HeaderValue>,
+    /// Whether the last answer has invited another request.
+    is_kept_alive: bool,
 }
 
 impl Http {
@@ -30,7 +32,11 @@ impl Http {
         let (requests, connection) = connected.map_err(io::Error::other)?;
         // A connection error also fails the request in flight, which reports it.
         tokio::spawn(async move { drop(connection.await) });
-        Ok(Http { requests, authorization })
+        Ok(Http { requests, authorization, is_kept_alive: false })
+    }
+
+    pub(super) fn is_reusable(&self) -> bool {
+        self.is_kept_alive && !self.requests.is_closed()
     }
 
     /// Sends a request, and returns the headers and the body of its answer if it succeeded.
@@ -54,6 +60,7 @@ impl Http {
         let answer =
             self.requests.send_request(request).await.map_err(|error| no_answer(&error))?;
         let status = answer.status();
+        self.is_kept_alive = answer.headers().contains_key("keep-alive");
         if status.is_success() {
             let lines = answer.headers().iter().flat_map(|(name, value)| {
                 [name.as_str(), ": ", value.to_str().unwrap_or_default(), "\n"]

@@ -46,8 +46,26 @@ impl Client {
         mut self,
         operation: impl Operation<Answer = Download>,
     ) -> Result<Pieces, Error> {
+        self.begin_download(operation).await
+    }
+
+    /// Like [`Client::download`]. After the last piece, this client can send another request.
+    ///
+    /// # Errors
+    ///
+    /// The errors are those of [`Client::call`].
+    pub async fn begin_download(
+        &mut self,
+        operation: impl Operation<Answer = Download>,
+    ) -> Result<Pieces, Error> {
         let request = Request::of(operation, &self.caller);
         Ok(Pieces(self.http()?.send(request).await?.1))
+    }
+
+    /// Whether the node keeps this connection open for a further transfer, for some seconds.
+    #[must_use]
+    pub fn is_reusable(&self) -> bool {
+        matches!(&self.connection, Connection::Http(http) if http.is_reusable())
     }
 
     fn http(&mut self) -> Result<&mut Http, Error> {

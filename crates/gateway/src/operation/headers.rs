@@ -37,6 +37,8 @@ const IF_NONE_MATCH_DOC: &str = "The value has to have none of these ETags, or w
 pub(crate) struct Headers {
     /// How long the client wants to wait, if the operation waits (`Prefer`, RFC 7240).
     pub(crate) wait: Option<Duration>,
+    /// `Prefer: inline`: tasks come with the bytes of their long payloads, as far as that is cheap.
+    pub(crate) prefers_inline: bool,
     pub(super) idempotency_key: Option<String>,
     pub(super) traceparent: Option<String>,
     /// `Last-Event-ID`: the last event of this stream that the client received.
@@ -63,6 +65,7 @@ impl Headers {
                 append(&mut headers.traceparent);
             } else if is("prefer") {
                 headers.wait = headers.wait.or_else(|| preferred_wait(value));
+                headers.prefers_inline |= value.split([',', ';']).any(|it| it.trim() == "inline");
             } else if is("last-event-id") && !value.trim().is_empty() {
                 append(&mut headers.last_event_id);
             } else if is("if-match") {

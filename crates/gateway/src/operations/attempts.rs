@@ -11,8 +11,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use super::inline::{Wanted, describe_inline};
 use super::progress::{Question, open_questions};
-use super::tasks::{LEADER_ERRORS, Task, describe, is_default, ttl, with_advice};
+use super::tasks::{LEADER_ERRORS, Task, is_default, ttl, with_advice};
 use crate::error::Error;
 use crate::operation::{Authority, Call, JsonBody, Needs, operation};
 use crate::state::kept::{Attempts, Lease};
@@ -220,7 +221,8 @@ async fn take_task(wanted: TakeTask, call: Call) -> Result<Taken, Error> {
             if wanted.keep {
                 keep(&call, &queues[at], Attempts::one(&task), options.ttl, &processes);
             }
-            taken.task = describe(&call, vec![*task]).await?.pop();
+            taken.task =
+                describe_inline(&call, &queues[at], vec![*task], Wanted::Input).await?.pop();
         }
         Next::Paused(pause, counts) => {
             let left_ms = pause.left.as_millis() as u64;

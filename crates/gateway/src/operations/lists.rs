@@ -7,9 +7,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::attempts::{PROCESSES, keep, processes, queue_of_worker};
-use super::tasks::{
-    ID, LEADER_ERRORS, MEDIA_TYPE, Task, check_holder, describe, payload, ttl, with_advice,
-};
+use super::inline::{Wanted, describe_inline};
+use super::tasks::{ID, LEADER_ERRORS, MEDIA_TYPE, Task, check_holder, payload, ttl, with_advice};
 use crate::error::Error;
 use crate::operation::{Call, JsonBody, Needs, operation};
 use crate::state::kept::{Attempts, Listed};
@@ -160,7 +159,7 @@ async fn exchange_tasks(wanted: ExchangeTasks, call: Call) -> Result<Exchanged, 
         }
     }
 
-    let tasks = describe_in_place(&call, answer.tasks).await?;
+    let tasks = describe_in_place(&call, &queue, answer.tasks).await?;
     Ok(Exchanged { refused, tasks, lists: answer.has_lists })
 }
 
@@ -193,11 +192,12 @@ fn keep_all(
 
 async fn describe_in_place(
     call: &Call,
+    queue: &Queue,
     tasks: Vec<Option<TaskInfo>>,
 ) -> Result<Vec<Option<Task>>, Error> {
     let are_held: Vec<bool> = tasks.iter().map(Option::is_some).collect();
     let held: Vec<TaskInfo> = tasks.into_iter().flatten().collect();
-    let mut described = describe(call, held).await?.into_iter();
+    let mut described = describe_inline(call, queue, held, Wanted::Input).await?.into_iter();
 
     let mut all = Vec::with_capacity(are_held.len());
     for is_held in are_held {

@@ -17,6 +17,7 @@ pub mod files;
 pub mod freezes;
 pub mod health;
 pub mod inbox;
+mod inline;
 pub mod inspection;
 pub mod invitations;
 pub mod keys;

@@ -7,8 +7,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use super::inline::{Wanted, describe_inline};
 use super::queues::{Queue, queue};
-use super::tasks::{ID, LEADER_ERRORS, Task, describe, with_advice};
+use super::tasks::{ID, LEADER_ERRORS, Task, with_advice};
 use super::waits::time_to_wait;
 use crate::error::Error;
 use crate::operation::{Call, JsonBody, Needs, operation};
@@ -70,10 +71,12 @@ async fn list_results(wanted: ListResults, call: Call) -> Result<Results, Error>
     let start = if as_finished { Cursor::AS_FINISHED } else { Cursor::IN_ORDER };
     let after = after.map_or(Ok(start), |text| text.parse()).map_err(TaskError::from);
     let (after, wait) = (with_advice(&call, after).await?, time_to_wait(&call, wait_ms));
-    let page = call.node.queue(&name).results(batch.as_deref(), after, wait).await;
+    let source = call.node.queue(&name);
+    let page = source.results(batch.as_deref(), after, wait).await;
     let page = with_advice(&call, page).await?;
     let (cursors, tasks): (Vec<_>, Vec<_>) = page.tasks.into_iter().unzip();
-    let tasks = describe(&call, tasks).await?.into_iter().zip(cursors);
+    let tasks =
+        describe_inline(&call, &source, tasks, Wanted::Result).await?.into_iter().zip(cursors);
     Ok(Results {
         results: tasks.map(|(task, at)| Finished { task, cursor: at.to_string() }).collect(),
         next: page.next.to_string(),
@@ -118,7 +121,8 @@ async fn wait_in_order(
 ) -> Result<Vec<Task>, Error> {
     let (queue, wait) = (call.node.queue(&name), time_to_wait(&call, awaited.wait_ms));
     let tasks = queue.wait_in_order(&awaited.ids, awaited.fence, wait).await;
-    Ok(describe(&call, with_advice(&call, tasks).await?).await?)
+    let tasks = with_advice(&call, tasks).await?;
+    Ok(describe_inline(&call, &queue, tasks, Wanted::Result).await?)
 }
 
 /// Tasks that their author no longer wants.

@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 
 pub use super::attempts::{GiveBackTask, Paused, Rejected, TakeTask, Taken, Taking};
 use super::claims::explained_for_tasks;
+use super::inline::{Wanted, describe_inline};
 use super::progress::Reply;
 use super::subtasks::tree_of;
 pub use super::subtasks::{ParentAttempt, TreeTask};
@@ -46,7 +47,8 @@ pub struct Task {
     pub number: u64,
     /// `waiting`, `held`, `done`, `failed` or `cancelled`.
     pub state: String,
-    /// What to do; null if that is longer than 4,096 bytes, or a file.
+    /// What to do; null if that is longer than 4,096 bytes, or a file. With `Prefer: inline`, a
+    /// body, a result or a checkpoint of up to 32 KiB may be present beside its name.
     pub body: Option<Data>,
     /// In that case, its name in `/v1/files`.
     pub body_file: Option<String>,
@@ -425,7 +427,7 @@ async fn list_tasks(wanted: ListTasks, call: Call) -> Result<Vec<Task>, Error> {
 
     let found = with_advice(&call, found).await?;
     let page = call.answer.page(found, (limit, None), |task| task.number)?;
-    Ok(describe(&call, page).await?)
+    Ok(describe_inline(&call, &queue, page, Wanted::Result).await?)
 }
 
 operation! {
@@ -446,7 +448,8 @@ async fn get_task(GetTask { task }: GetTask, call: Call) -> Result<Task, Error> 
     let found = with_advice(&call, queue.get(id).await).await?;
     let tree = with_advice(&call, tree_of(&queue, &found).await).await?;
 
-    let task = describe(&call, vec![found]).await?.pop().ok_or(ClaimError::Unavailable)?;
+    let task = describe_inline(&call, &queue, vec![found], Wanted::All).await?.pop();
+    let task = task.ok_or(ClaimError::Unavailable)?;
     Ok(Task { tree, ..task })
 }
 

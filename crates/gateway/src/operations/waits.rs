@@ -7,9 +7,10 @@ use knhk_mesh::ClaimError;
 use serde_json::json;
 use tokio::time::timeout;
 
+use super::inline::{Wanted, describe_inline};
 use super::logs::{Log, describe_log};
 use super::queues::{Queue, with_obstacles};
-use super::tasks::{LEADER_ERRORS, Task, describe, queue_and_id, task_schema, with_advice};
+use super::tasks::{LEADER_ERRORS, Task, queue_and_id, task_schema, with_advice};
 use crate::error::Error;
 use crate::operation::{Call, Needs, operation};
 use crate::types::NAME;
@@ -87,7 +88,8 @@ async fn wait_for_task(wanted: WaitForTask, call: Call) -> Result<Task, Error> {
         Err(_) => queue.get(id).await,
     };
     let found = with_advice(&call, found).await?;
-    describe(&call, vec![found]).await?.pop().ok_or_else(|| ClaimError::Unavailable.into())
+    let found = describe_inline(&call, &queue, vec![found], Wanted::All).await?.pop();
+    found.ok_or_else(|| ClaimError::Unavailable.into())
 }
 
 operation! {

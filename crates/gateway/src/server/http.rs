@@ -19,7 +19,7 @@ use http_body_util::{BodyExt, LengthLimitError, Limited};
 use tokio::time::{Instant, timeout_at};
 use tokio_tungstenite::tungstenite::handshake::server::create_response;
 
-use super::{Connection, Upgrade};
+use super::{Connection, IDLE_TIMEOUT, Upgrade};
 use crate::error::{Error, MAX_BODY};
 use crate::operation::{
     Arguments, Download, Entry, Headers, Incoming, KEEP_ALIVE, Refusal, Reply, StreamItem,
@@ -83,6 +83,7 @@ async fn answer(
     }
     let headers = headers(&parts, connection.is_from_owner());
     let wait_limit = headers.wait_limit();
+    let may_keep = entry.route.transfers && served.has_spare_connections();
     let (head, reply) = entry.run(served, Incoming { arguments, headers, origin }).await?;
     let body = match reply {
         _ if head.status == StatusCode::NOT_MODIFIED => ().into_response(),
@@ -93,7 +94,10 @@ async fn answer(
             ([kind, (CONTENT_LENGTH, length.to_string()), (ETAG, etag)], body).into_response()
         }
     };
-    Ok((head.status, AppendHeaders(head.headers), body).into_response())
+    // Clients keep the connection of a transfer for the next one only if they are told so.
+    let keep_alive =
+        may_keep.then(|| ("keep-alive", format!("timeout={}", IDLE_TIMEOUT.as_secs())));
+    Ok((head.status, AppendHeaders(head.headers), AppendHeaders(keep_alive), body).into_response())
 }
 
 /// Forwards a request to an exposed server.

@@ -152,6 +152,11 @@ impl Served {
         self.connections.take("connections of agents", help)
     }
 
+    /// Whether so few persistent connections are open that idle ones keep nobody out.
+    pub(crate) fn has_spare_connections(&self) -> bool {
+        self.connections.free.available_permits() > self.connections.limit / 2
+    }
+
     /// Node `i`.
     pub(crate) fn node(&self, i: usize) -> Result<Mesh, Error> {
         let all = self.nodes.len();

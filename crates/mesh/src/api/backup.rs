@@ -69,13 +69,15 @@ impl Mesh {
             let leaders = &self.inner.leaders;
             // The file has a name while it grows, so that the caller can show the progress.
             let (staged, file) = NewFile::create(&to).map_err(|error| failed(error.to_string()))?;
-            let claims = match save_claims(&leaders.voters, &leaders.client, file).await {
-                Ok(claims) => claims,
-                Err(SaveError::Destination(error)) => return Err(failed(error.to_string())),
-                Err(SaveError::Source(error)) => {
-                    return Err(BackupError::Source { folder, reason: error.to_string() });
-                }
-            };
+            let mut pinned = knhk_mesh_table::Contents::default();
+            let claims =
+                match save_claims(&leaders.voters, &leaders.client, file, &mut pinned).await {
+                    Ok(claims) => claims,
+                    Err(SaveError::Destination(error)) => return Err(failed(error.to_string())),
+                    Err(SaveError::Source(error)) => {
+                        return Err(BackupError::Source { folder, reason: error.to_string() });
+                    }
+                };
             let summary = match self.handle().back_up(part).await {
                 Err(BackupError::Io { reason, .. }) => return Err(failed(reason)),
                 own => own?,
@@ -105,7 +107,7 @@ impl Mesh {
             };
             let finish = async {
                 let (new, needed) = blocking(pack).await?;
-                let (new, head) = self.add_files(new, to.clone(), needed, pause).await?;
+                let (new, head) = self.add_files(new, to.clone(), needed, pause, pinned).await?;
                 blocking(move || new.finish()).await.map(|()| head)
             };
             match finish.await {

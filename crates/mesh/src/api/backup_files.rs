@@ -10,17 +10,19 @@ use std::sync::Arc;
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::node::Node;
 use knhk_mesh_core::time::WallMs;
+use knhk_mesh_table::Contents;
 
 use super::Mesh;
 use crate::blobs::catalogue;
 use crate::blobs::download::Download;
+use crate::blobs::in_tables::name_in_table;
 use crate::dropped::Dropped;
 use crate::fs::blocking;
 use crate::fs::new_file::NewFile;
 use crate::members::{Presence, presence};
 use crate::protocol::files::Content;
-use crate::protocol::tasks::{Part, Task};
-use crate::protocol::{content_of, scope_of_region};
+use crate::protocol::tasks::{Part, Task, fingerprint};
+use crate::protocol::{Name, content_of, scope_of_region, typed};
 use crate::storage::blob_store::RemovalPause;
 use crate::storage::restored::SavedClaims;
 use crate::storage::with_files::Head;
@@ -65,6 +67,7 @@ impl Mesh {
         to: PathBuf,
         needed: Vec<Needed>,
         pause: Option<RemovalPause>,
+        in_tables: Contents,
     ) -> io::Result<(NewFile, Head)> {
         let blobs = &self.inner.blobs;
         let pinned = |item: Needed| (item, pause.as_ref().and_then(|pause| pause.pin(item.0)));
@@ -87,10 +90,18 @@ impl Mesh {
         let mut free_bytes = store.quota.saturating_sub(store.used());
         let mut failures = BTreeMap::new();
         for ((content, origin), pin) in needed {
+            let region = self.inner.leaders.context.region_of(content.scope);
+            if let Some(bytes) = name_in_table(&content).and_then(|it| in_tables.get(region, &it)) {
+                let record = [&content.encode()[..], &bytes].concat();
+                file = blocking(move || file.write_all(&record).map(|()| file)).await?;
+                head.files += 1;
+                continue;
+            }
+
             // The catalogue has no holders for the contents of tasks, so their failures count per
             // origin.
             let failures: &mut usize = failures.entry(origin).or_default();
-            let is_held = pin.is_some();
+            let is_held = pin.is_some() || blobs.is_in_table(&content);
             // A file whose holders are away must not use up the tries of the others.
             let is_offered = self.handle().read(move |view| {
                 let is_here =
@@ -98,7 +109,10 @@ impl Mesh {
                 content.of_task || catalogue::holders(view, &content).iter().any(is_here)
             });
             let may_fetch = content.size <= free_bytes && *failures < MAX_FAILURES;
-            let mut is_added = is_held || (may_fetch && is_offered.await == Some(true));
+            let mut is_added = is_held
+                || (may_fetch
+                    && is_offered.await == Some(true)
+                    && !self.is_cleared(&content).await);
             if is_added {
                 (file, is_added) = self.add_file(file, (content, origin)).await?;
                 *failures += usize::from(!is_added);
@@ -109,6 +123,21 @@ impl Mesh {
         }
         blocking(move || head.write(&mut file)).await?;
         Ok((new, head))
+    }
+
+    /// Whether the tables have removed `content` with its last task. A search for it would take
+    /// seconds, and count as a failure.
+    async fn is_cleared(&self, content: &Content) -> bool {
+        if name_in_table(content).is_none() {
+            return false;
+        }
+
+        let leaders = &self.inner.leaders;
+        let region = leaders.context.region_of(content.scope).into();
+        let question = typed::in_use(vec![fingerprint(&content.hash)]);
+        let answer =
+            leaders.client.task_query(&Name { region, text: String::new() }, question).await;
+        answer.is_ok_and(|answer| answer.are_used == [false])
     }
 
     /// Appends one content. Returns false if that is not available; the backup is then unchanged.

@@ -18,7 +18,7 @@ use crate::error::Stopped;
 use crate::fs::blocking;
 use crate::protocol::files::Content;
 use crate::storage::blob_store::FileError;
-use crate::storage::blob_store::ranges::Range;
+use crate::storage::blob_store::ranges::{self, Range};
 use crate::transport::Link;
 
 /// Limit on the ranges that are in flight or buffered.
@@ -208,8 +208,12 @@ impl Source {
     }
 
     async fn read_local(&self, index: u32) -> Option<Range> {
-        let store = self.blobs.store.clone()?;
         let content = self.content;
+        if let Some(bytes) = self.blobs.read_from_table(&content) {
+            return ranges::verify(&content, index, &bytes);
+        }
+
+        let store = self.blobs.store.clone()?;
         let was_whole = store.item(&content)?.is_whole;
         let range = blocking(move || store.read(&content, index)).await;
         if was_whole && range.is_none() {
@@ -223,7 +227,9 @@ impl Source {
         let content = self.content;
         let hint = self.hint;
         let is_task_read = content.of_task && !self.is_missing;
+        let with_tables = self.blobs.table_holders(&content);
         let found = self.blobs.handle.read(move |view| {
+            let with_tables = if view.node.mesh_version() >= 7 { with_tables } else { Vec::new() };
             let announcements = catalogue::holders(view, &content);
             let mut all = peers_for(view, &content);
             // Nobody announces the contents of tasks. If the author has placed a copy in this
@@ -237,18 +243,27 @@ impl Source {
                     choices.find(|it| it.distance.locality < Locality::Elsewhere).map(|it| it.id);
             }
 
-            all.retain(|it| announcements.contains(&it.id) || [hint, near].contains(&Some(it.id)));
+            all.retain(|it| {
+                announcements.contains(&it.id)
+                    || with_tables.contains(&it.id)
+                    || [hint, near].contains(&Some(it.id))
+            });
             all.extend(hint.and_then(|hint| Peer::if_retired(view, hint)));
-            all
+
+            // A content of this size is usually in the tables, unless a voter asks for its file.
+            let leader = with_tables.first().copied();
+            let first = if is_task_read { leader } else { leader.and(hint) };
+            (all, first)
         });
-        let mut found = found.await.ok_or(Stopped)?;
+        let (mut found, first) = found.await.ok_or(Stopped)?;
         let mut state = self.state.lock();
         // A holder that has just withdrawn a damaged copy still has most of its ranges.
         let has_withdrawn = |old: &&Peer| found.iter().all(|peer| peer.id != old.id);
         let former: Vec<_> = state.holders.iter().filter(has_withdrawn).cloned().collect();
         let old_position = |peer: &Peer| state.holders.iter().position(|old| old.id == peer.id);
         found.sort_by_key(|peer| {
-            (!peer.is_here, peer.is_suspect, old_position(peer), peer.distance)
+            let is_later = Some(peer.id) != first;
+            (!peer.is_here, peer.is_suspect, old_position(peer), is_later, peer.distance)
         });
         found.extend(former);
         found.truncate(MAX_HOLDERS_ASKED);

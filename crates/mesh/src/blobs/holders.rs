@@ -20,19 +20,24 @@ const MAX_OTHERS_ASKED: usize = 32;
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Blobs {
+    /// Whether `content` is here and complete, as a file or in a table.
+    pub(crate) fn has_task_content(&self, content: &Content) -> bool {
+        self.store.as_ref().is_some_and(|it| it.is_whole(content)) || self.is_in_table(content)
+    }
+
     /// Whether each of these blobs of `region` is here and complete.
     pub(crate) fn holds_task_contents(&self, region: &str, all: &[([u8; 32], u64)]) -> Vec<bool> {
         let scope = scope_of_region(region);
         let holds = |&(hash, size): &([u8; 32], u64)| {
             let content = Content { of_task: true, scope, hash, size };
-            self.store.as_ref().is_some_and(|store| store.is_whole(&content))
+            self.has_task_content(&content)
         };
         all.iter().take(PAGE).map(holds).collect()
     }
 
     /// This node if it has `content`, and the other member that has last confirmed a copy to it.
     pub(crate) fn known_holders(&self, content: &Content, own: NodeId) -> Vec<NodeId> {
-        let is_here = self.store.as_ref().is_some_and(|store| store.is_whole(content));
+        let is_here = self.has_task_content(content);
         is_here.then_some(own).into_iter().chain(self.other_holder(content)).collect()
     }
 

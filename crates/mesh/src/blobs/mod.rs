@@ -10,6 +10,7 @@
 //!   repair.rs: collects garbage, announces local contents, and replaces lost copies
 //!   census.rs: counts the running holders of all files, for the health of the node
 //!   task_contents.rs: the same for the contents of tasks, which have no names
+//!   in_tables.rs: reads those that are in the table of a voter
 //! ```
 
 pub(crate) mod catalogue;
@@ -17,6 +18,7 @@ pub(crate) mod census;
 mod copying;
 pub(crate) mod download;
 mod holders;
+pub(crate) mod in_tables;
 mod peers;
 mod placement;
 mod repair;
@@ -27,7 +29,7 @@ mod task_contents;
 
 use std::collections::HashMap;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use knhk_mesh_core::identity::{NodeId, Scope};
 use parking_lot::Mutex;
@@ -37,6 +39,7 @@ use tokio::time::Instant;
 
 use crate::fs::blocking;
 use crate::health::Warning;
+use crate::leaders::group::voters::Voters;
 use crate::node_task::{NodeHandle, Shared};
 use crate::protocol::files::Content;
 use crate::storage::blob_store::BlobStore;
@@ -50,6 +53,8 @@ pub(crate) struct Blobs {
     exchange: Arc<Exchange>,
     /// `None` without a data folder.
     pub(crate) store: Option<Arc<BlobStore>>,
+    /// Weak, so that their logs close with the node.
+    voters: Weak<Voters>,
     /// Wakes the repair task.
     pub(crate) changed: Arc<Notify>,
     /// Notified when the content of a task is added to the store.
@@ -97,6 +102,7 @@ impl Blobs {
         handle: &NodeHandle,
         transport: &Transport,
         shared: &Shared,
+        voters: Weak<Voters>,
         folder: Option<PathBuf>,
         quota: u64,
     ) -> impl Future<Output = (Arc<Self>, JoinSet<()>)> + use<> {
@@ -112,6 +118,7 @@ impl Blobs {
                 handle,
                 exchange,
                 store,
+                voters,
                 changed,
                 task_content_added: Default::default(),
                 task_rounds: Default::default(),

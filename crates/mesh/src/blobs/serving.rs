@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::identity::{NodeId, Scope};
 use tokio::sync::{Semaphore, mpsc};
@@ -59,12 +60,20 @@ impl Blobs {
             Ask::Range(index) | Ask::Check(index) | Ask::Prove(index, _) => *index,
         };
         let store = self.store.clone()?;
-        let was_whole = store.item(&content)?.is_whole;
+        let in_table = match asked.ask {
+            Ask::Range(0) if !store.is_whole(&content) => self.read_from_table(&content),
+            _ => None,
+        };
+        let was_whole = in_table.is_none() && store.item(&content)?.is_whole;
         let now = Instant::now();
         let ready_at = self.state.lock().read_rates.charge(peer, store.quota, now);
         if ready_at > now {
             sleep_until(ready_at).await;
         }
+        if let Some(bytes) = in_table {
+            return Some(Reply::Range(Bytes::from_owner(bytes)));
+        }
+
         let _reader = readers.acquire().await.ok()?;
         let ask = asked.ask.clone();
         let (reply, is_whole) = blocking(move || {

@@ -2,6 +2,8 @@
 //! answers of proxies, and the write-ahead logs. They are here because these types are private.
 
 #[cfg(test)]
+mod attachment_vectors;
+#[cfg(test)]
 mod merge_vectors;
 #[cfg(test)]
 mod outage_vectors;

@@ -388,6 +388,7 @@ fn samples() -> BTreeSet<String> {
         .chain(super::settings_vectors::all())
         .chain(super::outage_vectors::all())
         .chain(super::subtask_vectors::all())
+        .chain(super::attachment_vectors::all())
         .chain(of_copies())
         .chain(of_quotas_and_workers())
         .chain(of_renewals())

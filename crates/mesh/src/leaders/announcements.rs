@@ -135,7 +135,7 @@ impl Announcements {
     }
 
     /// The group that decides about the claims of `region`.
-    pub(super) fn deciding(&self, region: &str) -> Option<Announcement> {
+    pub(crate) fn deciding(&self, region: &str) -> Option<Announcement> {
         self.announced(region).or_else(|| self.announced(""))
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use knhk_mesh_core::config::is_name;
 
 use crate::protocol::attempts::{
-    Author, MAX_AUTHORS, MAX_INLINE_LOG, MAX_OTHERS, Submission, TakeRequest,
+    Author, MAX_AUTHORS, MAX_INLINE_LOG, MAX_OTHERS, Submission, Tail, TakeRequest,
 };
 use crate::protocol::forgotten::MAX_FAILED_IDS;
 use crate::protocol::lists::MAX_LIST;
@@ -37,6 +37,8 @@ const DONE_FOR: RangeInclusive<Duration> =
 const MAX_DELAY: Duration = Duration::from_secs(365 * 86_400);
 /// The longest request that adds signed tasks. A client's longest chunk fits, with 256 signatures.
 const MAX_SUBMIT_BYTES: usize = 7 * PART_BYTES / 2;
+/// The longest request with its attached contents, which has to fit into an entry of the log.
+const MAX_BYTES_WITH_ATTACHMENTS: usize = 224 << 10;
 
 /// The most ids in a request that withdraws tasks or waits for them.
 pub(crate) const MAX_IDS: usize = 256;
@@ -136,6 +138,11 @@ fn check_payload(payload: &Payload) -> Checked {
         payload.media_type().is_none_or(is_media_type),
         "a media type is like application/json, without parameters, and has up to 64 bytes",
     )?;
+    if let Some(bytes) = payload.attachment() {
+        let is_named = payload.stored().is_some_and(|it| it.fits_log() && it.is_name_of(bytes));
+        require(is_named, "an attached content has up to 32 KiB, and the hash in its name")?;
+    }
+
     match payload.borrowed() {
         PayloadRef::Bytes(bytes) => {
             require(bytes.len() <= MAX_INLINE, "a body or a result has up to 4,096 bytes")
@@ -199,6 +206,8 @@ fn check_nonces(nonces: &[u64]) -> Checked {
 
 fn check_merged_task(Task { spec, result, details, .. }: &Task) -> Checked {
     details.signatures().try_for_each(check_signature)?;
+    let logs = details.history.iter().filter_map(|attempt| attempt.logs.as_deref());
+    logs.flatten().try_for_each(check_not_attached)?;
     if let Some(progress) = &details.progress {
         progress.checkpoint.iter().try_for_each(check_checkpoint)?;
         progress.question.as_deref().map_or(Ok(()), check_question)?;
@@ -268,6 +277,22 @@ fn check_cause(cause: &str) -> Checked {
     require(cause.len() <= 960, "a cause has up to 960 bytes")
 }
 
+/// Whether `request` has up to `limit` bytes without its attachments, and fits an entry with them.
+fn fits(request: &TaskRequest, limit: usize) -> bool {
+    let weight = request.weight();
+    weight - request.op.attached_bytes() <= limit && weight <= MAX_BYTES_WITH_ATTACHMENTS
+}
+
+/// A request with an attached log would not count as one of version 7.
+fn check_not_attached(tail: &Tail) -> Checked {
+    require(tail.bytes.attachment().is_none(), "a log is inline or stored, and never attached")
+}
+
+fn check_log(tail: &Tail) -> Checked {
+    require(tail.bytes.weight() <= MAX_INLINE_LOG, "a log is too long")?;
+    check_not_attached(tail)
+}
+
 /// Checks what a request carries beside its name and its holder.
 fn check_contents(request: &TaskRequest) -> Checked {
     let TaskRequest { name, holder, op } = request;
@@ -313,7 +338,7 @@ fn check_contents(request: &TaskRequest) -> Checked {
         } => check_id(id).and(require(error.len() <= MAX_ERROR, "an error has up to 1,024 bytes")),
         TaskOp::Act { id, .. } | TaskOp::Confirm { id, .. } => check_id(id),
         TaskOp::Submit(tasks) => {
-            require(request.weight() <= MAX_SUBMIT_BYTES, "too many tasks are added at once")?;
+            require(fits(request, MAX_SUBMIT_BYTES), "too many tasks are added at once")?;
             tasks.iter().try_for_each(|Submission { spec, schedule, signature }| {
                 signature.as_deref().map_or(Ok(()), check_signature)?;
                 check_spec(spec).and(check_payload(&spec.body)).and(check_delay(schedule.delay))
@@ -324,7 +349,7 @@ fn check_contents(request: &TaskRequest) -> Checked {
             tasks.iter().try_for_each(check_merged_task)
         }
         TaskOp::MergeCopy(merge) => {
-            require(request.weight() <= 3 * PART_BYTES, "too many tasks are merged at once")?;
+            require(fits(request, 3 * PART_BYTES), "too many tasks are merged at once")?;
             merge.items.iter().try_for_each(|item| check_merge_item(name, item))
         }
         TaskOp::Finish { id, result, signature, .. } => {
@@ -333,9 +358,7 @@ fn check_contents(request: &TaskRequest) -> Checked {
         TaskOp::FinishAndTake(both) => check_id(&both.id)
             .and(check_payload(&both.result))
             .and(check_signature(&both.signature)),
-        TaskOp::Log { id, logs, .. } => logs.iter().try_for_each(|tail| {
-            check_id(id).and(require(tail.bytes.weight() <= MAX_INLINE_LOG, "a log is too long"))
-        }),
+        TaskOp::Log { id, logs, .. } => check_id(id).and(logs.iter().try_for_each(check_log)),
         _ => Ok(()),
     }
 }

@@ -11,6 +11,7 @@ use openraft::raft::{
 };
 use openraft::{LogId, Vote};
 
+use super::attachments::SharedBytes;
 use super::attempts::{Fingerprint, Logs, Novelty, WorkerRow};
 use super::changes::{ChangePage, ChangesQuery};
 use super::copies::{LogComparison, LogEnd, LogPosition, Offer};
@@ -372,6 +373,10 @@ pub(crate) fn last_hour() -> Typed<LastHour, TaskQuery> {
 pub(crate) fn in_use(contents: Vec<Fingerprint>) -> Typed<ContentUse, TaskQuery> {
     let query = TaskQuery::InUse(contents);
     typed!(query, Answer::TaskReply(TaskReply::InUse(reply)) => reply)
+}
+
+pub(crate) fn contents(wanted: Vec<Fingerprint>) -> Typed<Vec<Option<SharedBytes>>, TaskQuery> {
+    typed!(TaskQuery::Contents(wanted), Answer::TaskReply(TaskReply::Contents(page)) => page)
 }
 
 pub(crate) fn finished(after: Option<LogTime>) -> Typed<FinishedIds, TaskQuery> {

@@ -332,7 +332,9 @@ async fn spawn_tasks(
     let context = Context::new(&node, options.leaders, options.clock, handle.clone(), random);
     let leaders = Leaders::start(context, logs).await;
     let shared = Shared::default();
-    let (blobs, tasks) = Blobs::start(&handle, &transport, &shared, folder.clone(), quota).await;
+    let voters = Arc::downgrade(&leaders.voters);
+    let (blobs, tasks) =
+        Blobs::start(&handle, &transport, &shared, voters, folder.clone(), quota).await;
     let (agents, live_logs, monitor) = serve_requests(&handle, &leaders, &blobs, asked, &shared);
     let streams = Streams::start(node_id, &handle, &transport, mix(random ^ now.wall.0 ^ 5));
     let parts = Parts {

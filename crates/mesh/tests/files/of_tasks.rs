@@ -72,21 +72,47 @@ async fn cleared_results_free_the_quota_and_an_upload_waits_for_its_task() {
 async fn a_node_that_leaves_hands_over_the_results_that_only_it_has() {
     let site = Site::new();
     let [ada] = mesh([site.node("ada")]).await;
-    let result = done(&queue_of(&ada).await, bytes(5_000, 1)).await.unwrap();
+    let result = done(&queue_of(&ada).await, bytes(40_000, 1)).await.unwrap();
     let bob = invited(site.node("bob"), &ada).await;
     let nodes = [ada, bob];
     linked(&nodes).await;
     assert_eq!(nodes[0].depart(true).await.unwrap().files_unconfirmed, 0);
-    assert!(nodes[1].queue("q").read(&result).await.unwrap() == bytes(5_000, 1));
+    assert!(nodes[1].queue("q").read(&result).await.unwrap() == bytes(40_000, 1));
 }
 
 #[tokio::test]
 async fn both_holders_of_a_body_can_leave_at_once() {
     let site = Site::new();
     let [_ada, bob, eve] = mesh([site.node("ada"), site.node("bob"), site.node("eve")]).await;
-    let bodies = (0..10).map(|seed| NewTask::new(bytes(6_000, seed)));
+    let bodies = (0..10).map(|seed| NewTask::new(bytes(40_000, seed)));
     queue_of(&bob).await.add_all(bodies.collect()).await.unwrap();
     let (first, second) = tokio::join!(bob.depart(true), eve.depart(true));
     assert_eq!([first, second].map(|it| it.unwrap().files_unconfirmed), [0, 0]);
     assert_eq!(site.task_contents("ada").len(), 10);
+}
+
+#[tokio::test]
+async fn a_result_in_the_table_is_read_like_a_file_and_is_in_the_backup_of_any_member() {
+    let site = Site::new();
+    let [ada, bob] = mesh([site.node("ada").always_on(true), site.node("bob")]).await;
+    eventually(|| async { bob.versions().await.unwrap().mesh >= 7 }).await;
+    let content = bytes(20_000, 1);
+    let result = done(&queue_of(&bob).await, content.clone()).await.unwrap();
+    assert!(site.task_contents("ada").is_empty() && site.task_contents("bob").is_empty());
+
+    let Payload::File(name) = &result else { panic!("{result:?}") };
+    let guest = invited(on_loopback(), &ada).await;
+    for node in [&ada, &bob, &guest] {
+        assert!(get(node, name).await.unwrap() == content);
+    }
+    assert!(guest.files("tasks/q/").await.unwrap()[0].holders.contains(&ada.node_id()));
+
+    let contents = bob.back_up_with(site.path("copy"), Keys::Included).await.unwrap();
+    assert_eq!((contents.files, contents.files_missing), (1, 0));
+    for node in [ada, bob, guest] {
+        node.vanish().await;
+    }
+    backup::restore_with_keys(&site.path("copy"), &site.path("new"), Trust::Newest).unwrap();
+    let bob = site.node("new").join().await.unwrap();
+    assert!(get(&bob, name).await.unwrap() == content);
 }

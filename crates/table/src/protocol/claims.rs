@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::attachments::ContentChunk;
 use super::changes::Excluded;
 use super::forgotten::ForgottenFailures;
 use super::merge::EventChunk;
@@ -240,6 +241,9 @@ pub enum Command {
     },
     /// A chunk of the forgotten failures of a new group.
     ForgottenFailures(Vec<ForgottenFailures>),
+    /// A chunk of the contents of a new group, after its tasks. It marks the table as one of
+    /// version 7.
+    Contents(ContentChunk),
 }
 
 impl Command {
@@ -255,6 +259,7 @@ impl Command {
             Command::Exclude(nodes) => 64 + 33 * nodes.len(),
             Command::Events(_) | Command::Throttles(_) | Command::Settings(_) => PART_BYTES,
             Command::ForgottenFailures(_) => PART_BYTES,
+            Command::Contents(chunk) => 64 + chunk.weight(),
             _ => 64,
         }
     }

@@ -161,6 +161,16 @@ impl MergeItem {
         }
     }
 
+    /// The same, to change it.
+    pub fn task_mut(&mut self) -> Option<&mut Task> {
+        match self {
+            MergeItem::Task { task, .. }
+            | MergeItem::NumberedTask { task, .. }
+            | MergeItem::Progress(task) => Some(task),
+            _ => None,
+        }
+    }
+
     /// Whether a node of version 4 could not read it.
     pub const fn needs_version_5(&self) -> bool {
         matches!(self, Self::NumberedTask { .. } | Self::Progress(_) | Self::Settings(_))

@@ -3,6 +3,7 @@
 //! Postcard encodes them without names, so the order of all fields and variants is part of the
 //! protocol and of the stored formats. `crates/mesh/src/fuzzing/vectors.txt` pins their bytes.
 
+pub mod attachments;
 pub mod attempts;
 pub mod changes;
 mod claims;

@@ -1,8 +1,12 @@
 //! The body, the result or the checkpoint of a task.
 
+use std::borrow::Cow;
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
 
 use super::StoredName;
+use super::attachments::SharedBytes;
 use super::attempts::Fingerprint;
 
 /// The body or the result of a task.
@@ -19,6 +23,18 @@ pub enum Payload {
     /// The name of a file after its media type.
     #[doc(hidden)]
     TypedFile(Box<str>, String),
+    /// The name of a stored content with its bytes, in a request to a leader. The task gets only
+    /// the name. Since protocol version 7.
+    #[doc(hidden)]
+    Attached(Box<Attachment>),
+}
+
+/// See [`Payload::Attached`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Attachment {
+    media_type: Option<Box<str>>,
+    name: String,
+    bytes: SharedBytes,
 }
 
 /// A borrowed [`Payload`]. Other crates match on this, so that the compiler finds every place that
@@ -45,6 +61,10 @@ impl Payload {
             (Payload::File(name) | Payload::TypedFile(_, name), Some(media_type)) => {
                 Payload::TypedFile(media_type.into(), name)
             }
+            (Payload::Attached(mut attachment), media_type) => {
+                attachment.media_type = media_type.map(Box::from);
+                Payload::Attached(attachment)
+            }
         }
     }
 
@@ -56,13 +76,44 @@ impl Payload {
             Payload::TypedBytes(media_type, _) | Payload::TypedFile(media_type, _) => {
                 Some(media_type)
             }
+            Payload::Attached(attachment) => attachment.media_type.as_deref(),
         }
     }
 
     /// Whether it has a media type.
     #[doc(hidden)]
-    pub const fn is_typed(&self) -> bool {
-        matches!(self, Payload::TypedBytes(..) | Payload::TypedFile(..))
+    pub fn is_typed(&self) -> bool {
+        self.media_type().is_some()
+    }
+
+    /// Attaches the `bytes` of the content that it names. Inline bytes stay as they are.
+    #[doc(hidden)]
+    pub fn attach(&mut self, bytes: Arc<[u8]>) {
+        let PayloadRef::File(name) = self.borrowed() else { return };
+        let media_type = self.media_type().map(Box::from);
+        let attachment = Attachment { media_type, name: name.into(), bytes: SharedBytes(bytes) };
+        *self = Payload::Attached(Box::new(attachment));
+    }
+
+    /// The bytes that are attached to it.
+    #[doc(hidden)]
+    pub fn attachment(&self) -> Option<&Arc<[u8]>> {
+        let Payload::Attached(attachment) = self else { return None };
+        Some(&attachment.bytes.0)
+    }
+
+    /// Removes the attached bytes, and returns them.
+    #[doc(hidden)]
+    pub fn detach(&mut self) -> Option<Arc<[u8]>> {
+        let bytes = Arc::clone(self.attachment()?);
+        *self = self.without_attachment().into_owned();
+        Some(bytes)
+    }
+
+    /// The form in which a task has it, and in which it is signed.
+    pub(crate) fn without_attachment(&self) -> Cow<'_, Payload> {
+        let Payload::Attached(attachment) = self else { return Cow::Borrowed(self) };
+        Cow::Owned(Payload::File(attachment.name.clone()).with_type(self.media_type()))
     }
 
     /// Borrows it for an exhaustive match.
@@ -71,17 +122,22 @@ impl Payload {
         match self {
             Payload::Bytes(bytes) | Payload::TypedBytes(_, bytes) => PayloadRef::Bytes(bytes),
             Payload::File(name) | Payload::TypedFile(_, name) => PayloadRef::File(name),
+            Payload::Attached(attachment) => PayloadRef::File(&attachment.name),
         }
     }
 
     /// Its length in the log, in bytes.
     #[doc(hidden)]
-    pub const fn weight(&self) -> usize {
+    pub fn weight(&self) -> usize {
         match self {
             Payload::Bytes(bytes) => bytes.len(),
             Payload::File(name) => name.len(),
             Payload::TypedBytes(media_type, bytes) => 1 + media_type.len() + bytes.len(),
             Payload::TypedFile(media_type, name) => 1 + media_type.len() + name.len(),
+            Payload::Attached(attachment) => {
+                let media_type = attachment.media_type.as_deref().map_or(0, str::len);
+                8 + media_type + attachment.name.len() + attachment.bytes.0.len()
+            }
         }
     }
 
@@ -92,6 +148,12 @@ impl Payload {
             PayloadRef::Bytes(_) => None,
             PayloadRef::File(name) => StoredName::parse(name),
         }
+    }
+
+    /// The size of the content that it names, if a table may store that; or else 0.
+    #[doc(hidden)]
+    pub fn attachable_size(&self) -> u64 {
+        self.stored().filter(StoredName::fits_log).map_or(0, |name| name.size)
     }
 
     /// Equal bytes have the same fingerprint, whether they are inline, stored, or in a file that

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::attachments::SharedBytes;
 use super::attempts::{Fingerprint, Novelty, WorkerRow};
 use super::changes::{ChangePage, ChangesQuery};
 use super::forgotten::ForgottenFailures;
@@ -140,6 +141,8 @@ pub enum TaskQuery {
         /// Its id.
         id: String,
     },
+    /// The bytes of those contents of the region that the table stores itself. Since version 7.
+    Contents(Vec<Fingerprint>),
 }
 
 impl TaskQuery {
@@ -153,6 +156,7 @@ impl TaskQuery {
             Self::Finished { .. } | Self::Results(_) | Self::Attempt { .. } => 4,
             Self::Settings { .. } | Self::Export { .. } | Self::Batch(_) => 5,
             Self::ForgottenFailures { .. } | Self::Tree { .. } => 6,
+            Self::Contents(_) => 7,
             _ => 3,
         }
     }
@@ -169,7 +173,9 @@ impl TaskQuery {
             TaskQuery::DoneEvents { names } | TaskQuery::InOrder(names) => {
                 names.iter().map(|name| name.len() + 2).sum()
             }
-            TaskQuery::InUse(contents) => size_of_val(&contents[..]),
+            TaskQuery::InUse(contents) | TaskQuery::Contents(contents) => {
+                size_of_val(&contents[..])
+            }
             _ => 0,
         }
     }
@@ -223,6 +229,8 @@ pub enum TaskReply {
     ForgottenFailures(Vec<ForgottenFailures>),
     /// Empty if the task is unknown.
     Tree(Vec<TreeRow>),
+    /// One for each content of the query, as far as they fit into a page.
+    Contents(Vec<Option<SharedBytes>>),
 }
 
 /// The reply to a [`TaskQuery::InUse`].

@@ -72,6 +72,7 @@ impl Signature {
     pub fn leaf_of_task(&self, queue: &Name, spec: &TaskSpec, agent: &str, priority: i32) -> Hash {
         let TaskSpec { id, body, after: _, max_attempts, limit, trace, options } = spec;
         let Signature { dependencies, file, .. } = self;
+        let body = body.without_attachment();
         let fields =
             (queue, id, body, max_attempts, limit, trace, agent, priority, dependencies, file);
 
@@ -85,7 +86,7 @@ impl Signature {
 
     /// The hash of `result` as the answer to `attempt`, which [`hash_of_attempt`] computes.
     pub fn leaf_of_result(&self, attempt: &Hash, result: &Payload) -> Hash {
-        hash(&RESULT, &(attempt, result, self.file))
+        hash(&RESULT, &(attempt, result.without_attachment(), self.file))
     }
 
     /// The root that has to be signed if `leaf` is genuine; `None` if the path is malformed.
@@ -140,12 +141,12 @@ fn sign_tree(pending: &mut [&mut Signature], mesh: &MeshId, key: &dyn Signer) ->
 /// What a result answers: the attempt of `agent` with `fence` at this body. It has only what a
 /// worker gets in every protocol version.
 pub fn hash_of_attempt(queue: &Name, spec: &TaskSpec, fence: u64, agent: &str) -> Hash {
-    hash(&ATTEMPT, &(queue, &spec.id, &spec.body, fence, agent))
+    hash(&ATTEMPT, &(queue, &spec.id, spec.body.without_attachment(), fence, agent))
 }
 
 /// The hash of `state` as the checkpoint of `attempt`, which [`hash_of_attempt`] computes.
 pub fn leaf_of_checkpoint(attempt: &Hash, state: &Payload) -> Hash {
-    hash(&CHECKPOINT, &(attempt, state))
+    hash(&CHECKPOINT, &(attempt, state.without_attachment()))
 }
 
 /// The hash of a reply to a question of the task `spec`.

@@ -43,7 +43,7 @@ impl TaskSpec {
     }
 
     /// Whether a node of version 3 could not read it.
-    pub const fn needs_version_4(&self) -> bool {
+    pub fn needs_version_4(&self) -> bool {
         !self.options.is_empty() || self.body.is_typed()
     }
 

@@ -20,7 +20,7 @@ pub use super::task::{Status, Task};
 use super::throttle::{Throttle, ThrottleChange};
 use super::{Action, Holder, Name};
 
-/// The longest body or result in the log, in bytes.
+/// The longest body or result that a task has as bytes. A longer one is named like a file.
 pub const MAX_INLINE: usize = 4_096;
 /// A request, a chunk of an import or a page takes no further task beyond this many bytes.
 pub const PART_BYTES: usize = 48 << 10;
@@ -238,6 +238,7 @@ impl TaskOp {
     pub fn version(&self) -> u8 {
         use TaskOp::{Act, Add, Clear, DoneFor, GiveBack, Paths, Reopen, Take};
         match self {
+            _ if self.has_attachments() => 7,
             TaskOp::MergeCopy(merge) if merge.items.iter().any(MergeItem::needs_version_6) => 6,
             TaskOp::Submit(tasks) if tasks.iter().any(|task| task.spec.parent().is_some()) => 6,
             Add(specs) if specs.iter().any(|spec| spec.parent().is_some()) => 6,
@@ -488,6 +489,9 @@ pub enum TaskOutcome {
         /// The `before` of the next request, if older tasks are left.
         next: Option<u64>,
     },
+    /// The leader did not put the request into its log, because it has no room for the attached
+    /// contents. Since version 7.
+    NotAttached,
 }
 
 impl TaskOutcome {

@@ -1,11 +1,13 @@
 //! How a table gets into a backup or into a new group.
 
 use super::Table;
+use crate::protocol::attachments::ContentChunk;
 use crate::protocol::forgotten::{FAILURES_PER_PAGE, ForgottenFailures};
 use crate::protocol::settings::Settings;
 use crate::protocol::tasks::Part;
 use crate::protocol::{Command, Import, Lease, PAGE};
 use crate::tasks::Parts;
+use crate::tasks::contents::ContentPlace;
 use crate::tasks::events::task_chunks;
 use crate::tasks::retention::keep_during_import;
 
@@ -66,6 +68,20 @@ impl Table {
         self.tasks.enable_version_6();
         for failures in chunk {
             self.tasks.import_failures(failures);
+        }
+    }
+
+    /// An open table takes no contents from a chunk, but the mark of version 7.
+    pub(super) fn import_contents(&mut self, ContentChunk { region, contents }: ContentChunk) {
+        if !self.tasks.has_version_4() {
+            return;
+        }
+
+        self.tasks.enable_version_7();
+        if !self.is_open {
+            for (content, bytes) in contents {
+                self.tasks.store_content(&region, content, ContentPlace::Memory(bytes.0));
+            }
         }
     }
 
@@ -145,6 +161,10 @@ impl Table {
                 commands.push(Command::ForgottenFailures(page.into()));
             }
         }
+        if self.tasks.contents().regions().any(|candidate| self.exports(region, candidate)) {
+            // The contents follow later, and need a `Begin` like this mark.
+            commands.push(Command::Contents(ContentChunk::default()));
+        }
         if commands.is_empty() && self.tasks.lost() > 0 {
             // Only a table of version 5 replaces placeholders.
             commands.push(Command::Settings(Vec::new()));
@@ -152,7 +172,7 @@ impl Table {
         commands
     }
 
-    /// The tasks, the claims, `further` commands, and the one that opens the table.
+    /// The tasks, the claims, `further` commands, the contents, and the one that opens the table.
     fn commands_with(
         &self,
         region: Option<&str>,
@@ -190,7 +210,10 @@ impl Table {
             self.export(region, epoch).into_iter().map(Command::Import).collect();
         // An open table ignores imports, so the one that opens it comes last.
         let opening = claims.pop();
-        let commands = parts.map(Command::Tasks).chain(claims).chain(further).chain(opening);
+        let regions = tasks.contents().regions().filter(|it| self.exports(region, it));
+        let contents = tasks.contents().chunks(&Vec::from_iter(regions));
+        let commands = parts.map(Command::Tasks).chain(claims).chain(further);
+        let commands = commands.chain(contents.map(Command::Contents)).chain(opening);
 
         // The new table must not open if a task could not be read.
         let fault = tasks.paging().fault.clone();

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Table;
+use super::snapshot::Damage;
 use crate::blocks::BlockStore;
 use crate::protocol::tasks::{TaskOp, TaskOutcome, TaskRequest};
 use crate::protocol::{Action, Batch, Command, Name, Outcome};
@@ -44,13 +45,22 @@ fn attempt_in(op: &TaskOp) -> Option<(&str, u64)> {
 }
 
 impl Salvage {
-    /// Begins with a snapshot as [`Table::read_stored`] takes it.
-    pub fn of_snapshot(from: impl Read, store: &Arc<dyn BlockStore>) -> io::Result<Salvage> {
-        let mut unreadable = Vec::new();
-        let table = Table::read_index(from, store, None, Some(&mut unreadable))?;
-        let mut salvage = Salvage { table, ..Salvage::default() };
+    /// Begins with a snapshot as [`Table::read_stored`] takes it, which `open` returns. A task with
+    /// a damaged body, result or checkpoint is lost like one with a damaged record.
+    pub fn of_snapshot<R: Read>(
+        open: impl Fn() -> io::Result<R>,
+        store: &Arc<dyn BlockStore>,
+    ) -> io::Result<Salvage> {
+        let mut damage = Damage::default();
+        let mut table = Table::read_index(open()?, store, None, Some(&mut damage))?;
+        if !damage.contents.is_empty() {
+            // The contents follow the tasks, so only a second pass can leave those out.
+            damage.tasks.clear();
+            table = Table::read_index(open()?, store, None, Some(&mut damage))?;
+        }
 
-        for (task, events) in unreadable {
+        let mut salvage = Salvage { table, ..Salvage::default() };
+        for (task, events) in damage.tasks {
             salvage.diverge();
             let Table { tasks, clock, .. } = &mut salvage.table;
             // A merge must not take the task for one that was cleared here.
@@ -193,6 +203,7 @@ impl Salvage {
         for (queue, number) in unnamed {
             table.tasks.fail_possible_dependents(&queue, number, table.clock);
         }
+        table.tasks.remove_unused_contents();
         table
     }
 }

@@ -1,14 +1,14 @@
 //! The two encodings of a table. Both are written and read piece by piece (ADR 0119).
 //!
 //! ```text
-//!   whole   claims | queues with their tasks | versions 3 to 6
-//!   index   mark | claims | blocks | queues with the places of their tasks | versions 3 to 6
+//!   whole   claims | queues with their tasks | versions 3 to 6 | contents
+//!   index   mark | claims | blocks | queues with their tasks' places | versions 3 to 6 | contents
 //! ```
 //!
 //! The whole table is what nodes send each other. It ends with the last part that its protocol
 //! version has, and an older release ignores what follows its own. An index stays on its node.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
 use std::iter::{once, once_with};
 use std::num::NonZeroU32;
@@ -21,10 +21,13 @@ use serde::{Deserialize, Serialize};
 use super::Table;
 use super::outages::Outages;
 use crate::blocks::{Block, BlockStore, Fault, Location, damaged};
+use crate::protocol::attachments::SharedBytes;
+use crate::protocol::attempts::Fingerprint;
 use crate::protocol::merge::{EventChunk, Events};
 use crate::protocol::quotas::Size;
-use crate::protocol::tasks::{Part, Task};
+use crate::protocol::tasks::{Part, Task, fingerprint};
 use crate::protocol::{ClaimState, Name, encode};
+use crate::tasks::contents::{ContentPlace, Contents};
 use crate::tasks::events::{Cursor, task_chunks};
 use crate::tasks::lost::Unreadable;
 use crate::tasks::settings::ChangeTimes;
@@ -49,6 +52,8 @@ pub struct Frozen {
     /// Empty in older versions.
     version_3: Arc<[u8]>,
     version_4: Option<Version4>,
+    /// `None` before version 7.
+    contents: Option<Contents>,
     fault: Fault,
 }
 
@@ -81,6 +86,25 @@ struct Row<T> {
 enum RowPlace<T> {
     Inline(T),
     Block { index: u32, offset: u32, len: NonZeroU32 },
+}
+
+/// A content with its region. In a whole table, it is always inline.
+type ContentRow = (String, Fingerprint, RowPlace<SharedBytes>);
+
+/// What a salvage cannot read of a snapshot.
+#[derive(Default)]
+pub(super) struct Damage {
+    pub(super) tasks: Vec<(Unreadable, Events)>,
+    /// Each with its region. A task that names one of these counts as unreadable.
+    pub(super) contents: BTreeSet<(String, Fingerprint)>,
+}
+
+impl Damage {
+    fn has_content_of(&self, queue: &Name, task: &Task) -> bool {
+        let mut contents =
+            task.stored().map(|name| (queue.region.clone(), fingerprint(&name.hash)));
+        !self.contents.is_empty() && contents.any(|content| self.contents.contains(&content))
+    }
 }
 
 type Pieces = Box<dyn Iterator<Item = Vec<u8>> + Send + Sync>;
@@ -118,11 +142,16 @@ impl Frozen {
         self.blocks.iter().map(|block| block.index)
     }
 
+    /// Whether it has attached contents.
+    pub fn has_contents(&self) -> bool {
+        self.contents.as_ref().is_some_and(|contents| contents.len() > 0)
+    }
+
     /// Encodes the table with all its tasks.
     pub fn whole(self) -> Encoded {
         let events = self.queues.clone().unwrap_or_default();
         let claims = self.claims.to_vec();
-        self.encoded(claims, whole_rows, events)
+        self.encoded(claims, whole_rows, events, true)
     }
 
     /// Encodes it for [`Table::read_stored`], which finds the tasks in their blocks. Without any
@@ -133,7 +162,7 @@ impl Frozen {
         }
 
         let head = [&INDEX_MARK[..], &self.claims, &encode(&self.blocks)].concat();
-        self.encoded(head, index_rows, Vec::new())
+        self.encoded(head, index_rows, Vec::new(), false)
     }
 
     /// `rows` encodes the tasks of a queue. The events of the queues in `events` follow later.
@@ -142,8 +171,9 @@ impl Frozen {
         head: Vec<u8>,
         rows: fn(TaskMap) -> I,
         events: Vec<(Name, TaskMap)>,
+        is_whole: bool,
     ) -> Encoded {
-        let Frozen { queues, version_3, version_4, fault, .. } = self;
+        let Frozen { queues, version_3, version_4, contents, fault, .. } = self;
         let mut sections: Vec<Pieces> = vec![Box::new(once(head))];
 
         if let Some(queues) = queues {
@@ -158,6 +188,9 @@ impl Frozen {
         if let Some(version_4) = version_4 {
             // This visits all tasks to count their chunks, so it waits until it is read.
             sections.push(Box::new(once_with(move || version_4.into_pieces(events)).flatten()));
+        }
+        if let Some(contents) = contents {
+            sections.push(Box::new(content_rows(contents, is_whole)));
         }
 
         let pieces = Box::new(sections.into_iter().flatten());
@@ -206,6 +239,22 @@ fn index_rows(tasks: TaskMap) -> impl Iterator<Item = Vec<u8>> {
         };
         encode(&Row { events, place })
     })
+}
+
+/// Encodes the number of contents, and each of them.
+fn content_rows(contents: Contents, is_whole: bool) -> impl Iterator<Item = Vec<u8>> {
+    let count = encode(&contents.len());
+    let rows = contents.clone().into_places().filter_map(move |(region, content, place)| {
+        let place = match &place {
+            ContentPlace::Block(Location { block, offset, len }) if !is_whole => {
+                RowPlace::Block { index: block.index, offset: *offset, len: *len }
+            }
+            _ => RowPlace::Inline(SharedBytes(contents.load(&place)?)),
+        };
+        let row: ContentRow = (region, content, place);
+        Some(encode(&row))
+    });
+    once(count).chain(rows)
 }
 
 /// The claims are one value, and this is above their maximum number with the longest names.
@@ -280,6 +329,7 @@ impl Table {
             blocks: Vec::new(),
             version_3: Arc::default(),
             version_4: None,
+            contents: self.tasks.has_version_7().then(|| self.tasks.contents().clone()),
             fault: paging.fault.clone(),
         };
         for block in paging.blocks() {
@@ -331,6 +381,7 @@ impl Table {
             }
             Ok(())
         })?;
+        table.read_contents(from, &BTreeMap::new(), None)?;
         Ok(table)
     }
 
@@ -345,12 +396,12 @@ impl Table {
         Table::read_index(from, store, writable, None)
     }
 
-    /// With `unreadable`, a task that cannot be read goes to that list, and is no error.
+    /// With `damage`, a task or content that cannot be read is noted there, and is no error.
     pub(super) fn read_index(
         from: impl Read,
         store: &Arc<dyn BlockStore>,
         writable: Option<Arc<dyn BlockStore>>,
-        mut unreadable: Option<&mut Vec<(Unreadable, Events)>>,
+        mut damage: Option<&mut Damage>,
     ) -> io::Result<Table> {
         let from = &mut Decoder::new(from);
         from.fill()?;
@@ -382,13 +433,13 @@ impl Table {
                         let location = Location { block, offset, len };
                         let task = location.read();
                         if task.is_err()
-                            && let Some(list) = &mut unreadable
+                            && let Some(damage) = &mut damage
                         {
                             // Its number is lost with its record, so it gets the next free one.
                             number = number.saturating_add(1);
                             let id = location.unverified_id(queue);
                             let lost = Unreadable { queue: queue.clone(), number, previous, id };
-                            list.push((lost, events));
+                            damage.tasks.push((lost, events));
                             continue;
                         }
                         (task?, Place::Block(location))
@@ -396,11 +447,21 @@ impl Table {
                 };
 
                 number = task.number;
+                if let Some(damage) = &mut damage
+                    && damage.has_content_of(queue, &task)
+                {
+                    let id = Some(task.spec.id);
+                    let lost = Unreadable { queue: queue.clone(), number, previous, id };
+                    damage.tasks.push((lost, events));
+                    continue;
+                }
+
                 previous = number;
                 table.tasks.restore_task(queue, &task, place, events);
             }
             Ok(())
         })?;
+        table.read_contents(from, &blocks, damage)?;
 
         if let Some(store) = writable {
             table.tasks.store_in(Arc::clone(&store), store.cache_bytes());
@@ -465,5 +526,39 @@ impl Table {
         }
 
         self.tasks.check_store()
+    }
+
+    /// Reads what version 7 adds, and verifies the contents in `blocks`.
+    fn read_contents(
+        &mut self,
+        from: &mut Decoder<impl Read>,
+        blocks: &BTreeMap<u32, Arc<Block>>,
+        mut damage: Option<&mut Damage>,
+    ) -> io::Result<()> {
+        if from.is_at_end()? {
+            return Ok(());
+        }
+
+        self.tasks.enable_version_7();
+        for _ in 0..from.value::<usize>()? {
+            let (region, content, place): ContentRow = from.value()?;
+            let place = match place {
+                RowPlace::Inline(bytes) => ContentPlace::Memory(bytes.0),
+                RowPlace::Block { index, offset, len } => {
+                    let block = Arc::clone(blocks.get(&index).ok_or_else(damaged)?);
+                    ContentPlace::Block(Location { block, offset, len })
+                }
+            };
+
+            match (place.read(), &mut damage) {
+                (Ok(_), _) => self.tasks.store_content(&region, content, place),
+                (Err(_), Some(damage)) => drop(damage.contents.insert((region, content))),
+                (Err(error), None) => return Err(error),
+            }
+            self.tasks.page_out();
+            self.tasks.check_store()?;
+        }
+        self.tasks.remove_unused_contents();
+        Ok(())
     }
 }

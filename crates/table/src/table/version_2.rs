@@ -13,11 +13,13 @@ use crate::protocol::{Action, ClaimState, Holder, Lease, Name, NodeKey, Outcome,
 impl Table {
     /// The last protocol version that has changed the rules of a table. A table rises no further,
     /// so that every node that knows those rules can vote.
-    pub const NEWEST_VERSION: u8 = 6;
+    pub const NEWEST_VERSION: u8 = 7;
 
     /// The protocol version that a voter has to read.
     pub fn version(&self) -> u8 {
-        if self.tasks.has_version_4() && self.tasks.has_version_6() {
+        if self.tasks.has_version_4() && self.tasks.has_version_7() {
+            7
+        } else if self.tasks.has_version_4() && self.tasks.has_version_6() {
             6
         } else if self.tasks.has_version_4() && self.tasks.has_version_5() {
             5
@@ -77,7 +79,7 @@ impl Table {
         Outcome::Applied
     }
 
-    pub(super) fn request(&mut self, request: TaskRequest) -> Outcome {
+    pub(super) fn request(&mut self, mut request: TaskRequest) -> Outcome {
         if !self.decides(&request.name.region) {
             return Outcome::Elsewhere;
         }
@@ -88,14 +90,19 @@ impl Table {
             return Outcome::Elsewhere;
         }
 
-        if request.op.version() >= 5 {
+        let version = request.op.version();
+        if version >= 5 {
             if !self.tasks.has_version_4() {
                 return Outcome::Outdated;
             }
             self.tasks.set_version_5(true);
         }
-        if request.op.version() >= 6 {
+        if version >= 6 {
             self.tasks.enable_version_6();
+        }
+        if version >= 7 {
+            self.tasks.enable_version_7();
+            self.tasks.store_attachments(&request.name.region, &mut request.op);
         }
 
         match request.op {

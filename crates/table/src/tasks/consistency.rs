@@ -68,13 +68,13 @@ impl Tasks {
             Totals, &self.totals, rebuilt.totals,
             [
                 timers, finished, with_expired, open, finished_size, shares, in_use, in_use_digest,
-                families
+                open_bodies, families
             ],
             except [
                 budget, origin_ms, events, paging, removals, buckets, change_times, is_version_5,
-                origins, clock, transitions
+                origins, is_version_7, content_store, clock, transitions
             ]
         );
-        Ok(())
+        self.check_contents()
     }
 }

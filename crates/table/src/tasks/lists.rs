@@ -11,6 +11,9 @@ use crate::protocol::lists::TakeList;
 use crate::protocol::tasks::{PART_BYTES, TaskOutcome};
 use crate::protocol::{Holder, Name, Outcome};
 
+/// A list takes no further task once the attachable bodies of its tasks have so many bytes.
+const MAX_BODY_BYTES: u64 = 512 << 10;
+
 impl Queue {
     /// Whether the agent of `by` has a task under one of `nonces`.
     pub fn holds_any(&self, by: &Holder, nonces: &[u64]) -> bool {
@@ -59,6 +62,7 @@ impl QueueMut<'_> {
         let is_repeated = self.queue.holds_any(by, &list.nonces);
         let mut tasks = Vec::new();
         let mut bytes = 0;
+        let mut body_bytes = 0;
         let mut last_number = 0;
 
         for nonce in &list.nonces {
@@ -84,10 +88,13 @@ impl QueueMut<'_> {
             };
 
             let Outcome::Task(TaskOutcome::Taken(task)) = outcome else { break };
-            // All voters have to stop at the same task, so this sum is part of the protocol.
+            // All voters have to stop at the same task, so these sums are part of the protocol.
             bytes += task.weight();
+            if self.totals.is_version_7 {
+                body_bytes += task.spec.body.attachable_size();
+            }
             tasks.push(Some(task));
-            if bytes >= PART_BYTES {
+            if bytes >= PART_BYTES || body_bytes >= MAX_BODY_BYTES {
                 break;
             }
         }

@@ -6,6 +6,7 @@ mod authors;
 mod batch;
 mod cancel_all;
 mod consistency;
+pub(crate) mod contents;
 mod dependencies;
 pub(crate) mod difference;
 pub(crate) mod events;
@@ -49,6 +50,7 @@ use std::ops::{Add, Bound, Sub};
 use std::sync::Arc;
 use std::time::Duration;
 
+use contents::ContentStore;
 use events::EventSet;
 use exclusion::Exclusions;
 use families::Families;
@@ -131,6 +133,10 @@ struct Totals {
     in_use: BTreeMap<String, SortedMap<Fingerprint, u32>>,
     /// The sum of the first eight bytes of these contents.
     in_use_digest: u64,
+    /// Those of them that the table stores itself.
+    content_store: ContentStore,
+    /// The bytes of the bodies of unfinished tasks that have the size of an attachment.
+    open_bodies: u64,
     families: Families,
     events: EventSet,
     paging: Paging,
@@ -143,6 +149,8 @@ struct Totals {
     is_version_5: bool,
     /// A table follows the rules of version 6 once it has these.
     origins: Option<Origins>,
+    /// Whether the table follows the rules of protocol version 7.
+    is_version_7: bool,
     /// The time of the last batch.
     clock: Duration,
     /// Those of the batch that is being applied.
@@ -191,6 +199,7 @@ impl Totals {
             self.in_use_digest = self.in_use_digest.wrapping_add(prefix);
         } else if after == 0 {
             self.in_use_digest = self.in_use_digest.wrapping_sub(prefix);
+            self.content_store.note_unreferenced(region, content);
         }
     }
 }
@@ -322,6 +331,17 @@ impl Tasks {
     /// Whether the table follows the rules of protocol version 5.
     pub(crate) const fn has_version_5(&self) -> bool {
         self.totals.has_version_5()
+    }
+
+    /// Whether the table follows the rules of protocol version 7.
+    pub(crate) const fn has_version_7(&self) -> bool {
+        self.totals.is_version_7
+    }
+
+    /// Raises a table of version 4 or later to version 7.
+    pub(crate) fn enable_version_7(&mut self) {
+        self.enable_version_6();
+        self.totals.is_version_7 = true;
     }
 
     pub(crate) fn set_wall_clock(&mut self, unix_ms: u64, clock: Duration) {
@@ -481,6 +501,9 @@ impl Tasks {
             }
             TaskQuery::Compare(tasks) => return TaskReply::Compared(self.novelties(name, tasks)),
             TaskQuery::InUse(contents) => return self.content_use(&name.region, contents),
+            TaskQuery::Contents(wanted) => {
+                return TaskReply::Contents(self.content_page(&name.region, wanted));
+            }
             // The leader knows the workers, and the table does not.
             TaskQuery::Workers => return TaskReply::Workers(Vec::new()),
             // The table answers, because it also has the claims.
@@ -578,14 +601,6 @@ impl Tasks {
     /// Whether a task of `region` refers to this stored content.
     pub fn uses(&self, region: &str, content: Fingerprint) -> bool {
         self.totals.in_use.get(region).is_some_and(|counts| counts.get(&content).is_some())
-    }
-
-    /// Changes with the set of stored contents that tasks refer to; `None` if it is empty.
-    pub fn contents_digest(&self) -> Option<u64> {
-        if self.totals.in_use.is_empty() {
-            return None;
-        }
-        Some(self.totals.in_use_digest)
     }
 
     /// Adds tasks whose times count from `clock`, except those that are here already.

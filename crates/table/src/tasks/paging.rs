@@ -11,15 +11,21 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::{fmt, io};
 
+use super::contents::ContentPlace;
 use super::task_map::Place;
 use super::{Tasks, adjust};
-use crate::blocks::{BLOCK_BYTES, Block, BlockStore, Fault, NewBlock};
+use crate::blocks::{BLOCK_BYTES, Block, BlockStore, Fault, Location, NewBlock};
 use crate::protocol::{Name, encode};
 
 /// So many blocks may be in use beyond twice the bytes of their tasks.
 const SPARE_BLOCKS: usize = 16;
 /// The most blocks that are compacted after one batch.
 const COMPACTED_AT_ONCE: usize = 4;
+/// The limit of the cache while paging is suspended.
+const UNLIMITED: usize = usize::MAX;
+/// Contents are written once so many bytes of them are in memory. The table waits for that write,
+/// and a snapshot has to copy those in memory.
+const CONTENT_CACHE_BYTES: usize = 3 * BLOCK_BYTES;
 
 #[derive(Clone, Default)]
 pub(crate) struct Paging {
@@ -27,10 +33,26 @@ pub(crate) struct Paging {
     store: Option<Arc<dyn BlockStore>>,
     cache_limit: usize,
     cached_bytes: usize,
-    /// By index: the blocks that have tasks, and the bytes of these.
-    blocks: BTreeMap<u32, (Arc<Block>, u32)>,
+    cached_content_bytes: usize,
+    /// By index.
+    blocks: BTreeMap<u32, UsedBlock>,
     stored_bytes: u64,
     pub(crate) fault: Fault,
+}
+
+#[derive(Clone)]
+struct UsedBlock {
+    block: Arc<Block>,
+    kind: RecordKind,
+    /// The bytes of its records that are not outdated.
+    bytes: u32,
+}
+
+/// What the records of a block are.
+#[derive(Clone, Copy)]
+enum RecordKind {
+    Tasks,
+    Contents,
 }
 
 /// Shows nothing, because equal tables differ in it.
@@ -45,34 +67,56 @@ impl Paging {
     pub(super) fn count(&mut self, place: &Place, is_in: bool) {
         match place {
             Place::Memory(task) => adjust(&mut self.cached_bytes, task.weight(), is_in),
-            Place::Block(location) => {
-                let block = &location.block;
-                let len = location.len.get();
-                let (_, bytes) =
-                    self.blocks.entry(block.index).or_insert_with(|| (Arc::clone(block), 0));
-                adjust(bytes, len, is_in);
-                adjust(&mut self.stored_bytes, u64::from(len), is_in);
+            Place::Block(location) => self.count_record(location, RecordKind::Tasks, is_in),
+        }
+    }
 
-                if *bytes == 0 {
-                    self.blocks.remove(&block.index);
-                }
+    /// The same for a content.
+    pub(super) fn count_content(&mut self, place: &ContentPlace, is_in: bool) {
+        match place {
+            ContentPlace::Memory(bytes) => {
+                adjust(&mut self.cached_content_bytes, bytes.len(), is_in);
+            }
+            ContentPlace::Block(location) => {
+                self.count_record(location, RecordKind::Contents, is_in);
             }
         }
     }
 
+    fn count_record(&mut self, location: &Location, kind: RecordKind, is_in: bool) {
+        let block = &location.block;
+        let len = location.len.get();
+        let unused = || UsedBlock { block: Arc::clone(block), kind, bytes: 0 };
+        let used = self.blocks.entry(block.index).or_insert_with(unused);
+        adjust(&mut used.bytes, len, is_in);
+        adjust(&mut self.stored_bytes, u64::from(len), is_in);
+
+        if used.bytes == 0 {
+            self.blocks.remove(&block.index);
+        }
+    }
+
+    fn has_too_many_contents(&self) -> bool {
+        self.cache_limit != UNLIMITED
+            && self.cached_content_bytes > self.cache_limit.min(CONTENT_CACHE_BYTES)
+    }
+
+    pub(super) const fn has_store(&self) -> bool {
+        self.store.is_some()
+    }
+
     pub(crate) fn blocks(&self) -> impl ExactSizeIterator<Item = &Block> {
-        self.blocks.values().map(|(block, _)| &**block)
+        self.blocks.values().map(|used| &*used.block)
     }
 
     /// The block with the fewest bytes in use, if too many of all bytes are outdated.
-    fn next_to_compact(&self) -> Option<Arc<Block>> {
+    fn next_to_compact(&self) -> Option<UsedBlock> {
         let allocated = (self.blocks.len().saturating_sub(SPARE_BLOCKS) * BLOCK_BYTES) as u64;
         if allocated <= 2 * self.stored_bytes {
             return None;
         }
 
-        let (emptiest, _) = self.blocks.values().min_by_key(|(_, bytes)| *bytes)?;
-        Some(Arc::clone(emptiest))
+        self.blocks.values().min_by_key(|used| used.bytes).cloned()
     }
 }
 
@@ -82,11 +126,12 @@ impl Tasks {
     pub fn store_in(&mut self, store: Arc<dyn BlockStore>, cache_limit: usize) {
         self.totals.paging.store = Some(store);
         self.totals.paging.cache_limit = cache_limit;
+        self.totals.content_store.list_cached();
     }
 
     /// Keeps further changes in memory, so that a copy can be read on a full disk.
     pub const fn suspend_paging(&mut self) {
-        self.totals.paging.cache_limit = usize::MAX;
+        self.totals.paging.cache_limit = UNLIMITED;
     }
 
     /// Whether `store` is the one that [`Tasks::store_in`] has named.
@@ -100,7 +145,7 @@ impl Tasks {
         self.totals.paging.fault.check()
     }
 
-    /// The indexes of the blocks that have tasks.
+    /// The indexes of the blocks that have tasks or contents.
     pub fn blocks(&self) -> impl ExactSizeIterator<Item = u32> {
         self.totals.paging.blocks().map(|block| block.index)
     }
@@ -122,11 +167,23 @@ impl Tasks {
 
     fn try_page_out(&mut self, store: &Arc<dyn BlockStore>) -> io::Result<()> {
         for _ in 0..COMPACTED_AT_ONCE {
-            let Some(block) = self.totals.paging.next_to_compact() else { break };
-            self.read_into_cache(&block)?;
+            let totals = &mut self.totals;
+            let Some(UsedBlock { block, kind, .. }) = totals.paging.next_to_compact() else {
+                break;
+            };
+            match kind {
+                RecordKind::Tasks => self.read_into_cache(&block)?,
+                RecordKind::Contents => {
+                    totals.content_store.read_into_cache(&block, &mut totals.paging)?;
+                }
+            }
         }
 
-        if self.totals.paging.cached_bytes > self.totals.paging.cache_limit {
+        let totals = &mut self.totals;
+        if totals.paging.has_too_many_contents() {
+            totals.content_store.write_cache(store, &mut totals.paging)?;
+        }
+        if totals.paging.cached_bytes > totals.paging.cache_limit {
             self.write_cache(store)?;
         }
         Ok(())

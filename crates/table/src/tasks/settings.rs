@@ -164,6 +164,7 @@ impl Tasks {
             origin_ms: _,
             clock: _,
             is_version_5: _,
+            is_version_7: _,
             origins: _,
             paging: _,
             removals: _,
@@ -179,6 +180,9 @@ impl Tasks {
             shares: _,
             in_use: _,
             in_use_digest: _,
+            open_bodies: _,
+            // A backup has these as files, and a merge attaches them to their tasks.
+            content_store: _,
         } = totals;
 
         let mut settings = Settings::new(name);

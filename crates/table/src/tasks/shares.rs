@@ -50,6 +50,8 @@ impl Unit {
 pub(super) struct Share {
     queues: usize,
     open: Size,
+    /// See [`Totals::open_bodies`].
+    open_bodies: u64,
     /// The oldest one of each queue.
     pub(super) finished: [BTreeSet<Timer>; 2],
     pub(super) finished_size: [Size; 2],
@@ -60,6 +62,7 @@ pub(super) struct Share {
 pub(super) struct QueueShare {
     tasks: usize,
     open: Size,
+    open_bodies: u64,
     /// When the retention of the finished tasks ends. Each has the tag of its batch, or 0.
     pub(super) timers: [SortedMap<Due, u32>; 2],
     /// The same for those whose retention has ended, and that their job keeps.
@@ -154,6 +157,11 @@ impl QueueMut<'_> {
             adjust(&mut self.queue.open, size, is_in);
             adjust(&mut share.open, size, is_in);
             adjust(&mut queue_share.open, size, is_in);
+
+            let body = task.spec.body.attachable_size();
+            adjust(&mut totals.open_bodies, body, is_in);
+            adjust(&mut share.open_bodies, body, is_in);
+            adjust(&mut queue_share.open_bodies, body, is_in);
         }
 
         if share.queues == 0 {
@@ -230,6 +238,25 @@ impl Tasks {
             Some(queue) => own < MAX_QUEUES || queue.shares.contains_key(&Some(author)),
             None => self.queues.len() + own < 2 * MAX_QUEUES,
         }
+    }
+
+    /// Whether the table has room for `bytes` more of attached contents. These get half as much as
+    /// the budget, beside it, so that they never cause a refusal or an eviction.
+    pub fn has_room_for_contents(&self, bytes: u64) -> bool {
+        self.content_bytes() + bytes <= self.totals.budget().bytes / 2
+    }
+
+    /// Whether `author` may attach `bytes` more of bodies in the queue `name`: up to half of its
+    /// share for unfinished tasks. One backlog would otherwise leave the others only files.
+    pub fn has_room_for_bodies(&self, name: &Name, author: NodeKey, bytes: u64) -> bool {
+        let author = Some(author);
+        let own = self.totals.shares.get(&author).map_or(0, |share| share.open_bodies);
+        let queue_share = self.queues.get(name).and_then(|queue| queue.shares.get(&author));
+        let in_queue = queue_share.map_or(0, |share| share.open_bodies);
+
+        let capacity = self.totals.open_capacity().bytes / 2;
+        let node_limit = capacity.saturating_sub(self.totals.open_bodies - own) / 2;
+        own + in_queue + 2 * bytes <= node_limit
     }
 
     /// The size of all tasks, as it counts against the budget.

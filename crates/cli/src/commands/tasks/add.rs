@@ -1,6 +1,5 @@
 //! `task add`, and the options that `task run` shares with it.
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, IsTerminal, Read};
 use std::path::{Path, PathBuf};
@@ -16,6 +15,7 @@ use serde_json::json;
 use super::budget;
 use super::git::add::GitOptions;
 use super::lines::Splitter;
+use super::new_batch::NewBatch;
 use super::records::Records;
 use crate::control::link::Link;
 use crate::control::payloads::{self, MAX_PAYLOAD};
@@ -29,8 +29,6 @@ use crate::output::{eprint, stdout, warn};
 const MAX_LIST: usize = 2 << 30;
 /// How much is read or printed at a time.
 const CHUNK_BYTES: usize = 64 << 10;
-/// How many tasks of a list are in memory while they are compared with the queue.
-const COMPARED_AT_ONCE: usize = 1_024;
 
 #[derive(Debug, Args)]
 #[command(mut_arg("scope", |arg| arg.help(QUEUE_SCOPE)))]
@@ -162,61 +160,6 @@ impl Source {
     }
 }
 
-/// A list that has been checked, and whose long bodies are stored.
-pub(super) struct Batch {
-    pub(super) name: String,
-    common: NewTask,
-    bodies: Records,
-    /// The names of the long bodies, by their indexes.
-    files: BTreeMap<usize, String>,
-}
-
-impl Batch {
-    /// Builds each task when it is needed.
-    pub(super) fn tasks(
-        &mut self,
-    ) -> Result<impl Iterator<Item = Result<NewTask, Failure>>, Failure> {
-        let Batch { name, common, bodies, files } = self;
-        Ok(bodies.read()?.enumerate().map(move |(index, body)| -> Result<NewTask, Failure> {
-            let body = body?;
-            let mut task = common.clone();
-            task.id = Some(batch::id(name, index));
-            match files.get(&index) {
-                Some(file) => task.body_file = Some(file.clone()),
-                None => task.body = Some(body[..].into()),
-            }
-            Ok(task)
-        }))
-    }
-
-    /// Fails if the queue has one of its ids with another body.
-    async fn check(&mut self, link: &Link, queue: &str) -> Result<(), Failure> {
-        let name = self.name.clone();
-        let mut tasks = self.tasks()?;
-        let mut first: Option<String> = None;
-        let mut count = 0;
-        loop {
-            let part = tasks.by_ref().take(COMPARED_AT_ONCE).collect::<Result<Vec<_>, _>>()?;
-            if part.is_empty() {
-                break;
-            }
-            let differing = worker::check(link, queue, &part).await?;
-            count += differing.len();
-            first = first.or(differing.into_iter().next());
-        }
-
-        let Some(first) = first else { return Ok(()) };
-        let message = format!(
-            "the queue has the batch {name} with another body in {}, first in {first}, so nothing \
-             was added",
-            counted(count, "task"),
-        );
-        let help = "give the changed list another --id, or none; under the same --id, a list can \
-                    only grow at its end";
-        Err(Failure::new(Code::Conflict, &message, help))
-    }
-}
-
 impl Settings {
     /// A task without an id and a body.
     async fn task(&self, link: &Link, queue: &str) -> Result<NewTask, Failure> {
@@ -234,23 +177,10 @@ impl Settings {
         link: &Link,
         queue: &str,
         chosen: Option<&str>,
-        mut bodies: Records,
-    ) -> Result<Batch, Failure> {
-        let name = chosen.map_or_else(batch::random_name, String::from);
+        bodies: Records,
+    ) -> Result<NewBatch, Failure> {
         let common = self.task(link, queue).await?;
-
-        let mut files = BTreeMap::new();
-        for (index, body) in bodies.read()?.enumerate() {
-            if let (_, Some(file)) = payloads::store(link, queue, Purpose::Body, body?).await? {
-                files.insert(index, file);
-            }
-        }
-
-        let mut batch = Batch { name, common, bodies, files };
-        if chosen.is_some() {
-            batch.check(link, queue).await?;
-        }
-        Ok(batch)
+        NewBatch::prepare(link, queue, chosen, common, bodies).await
     }
 }
 
@@ -375,7 +305,7 @@ async fn list(add: &Add, json: bool) -> Result<(), Failure> {
     let sent = send(&link, &add.queue, &mut batch, &mut report).await;
     report.bar.finish_and_clear();
 
-    let name = batch.name;
+    let name = batch.name();
     if let Err(mut why) = sent {
         if report.added > 0 {
             why.message += &format!("; the first {} of {count} tasks were added", report.added);
@@ -401,19 +331,16 @@ async fn list(add: &Add, json: bool) -> Result<(), Failure> {
 async fn send(
     link: &Link,
     queue: &str,
-    batch: &mut Batch,
+    batch: &mut NewBatch,
     report: &mut Report,
 ) -> Result<(), Failure> {
-    let mut unreadable = None;
-    let tasks = batch.tasks()?.map_while(|task| match task {
-        Ok(task) => Some(task),
-        Err(why) => {
-            unreadable = Some(why);
-            None
+    loop {
+        let tasks = batch.next_chunk(link, queue).await?;
+        if tasks.is_empty() {
+            return Ok(());
         }
-    });
-    worker::add(link, queue, tasks.fuse(), |part| report.note(&part)).await?;
-    unreadable.map_or(Ok(()), Err)
+        worker::add(link, queue, tasks, |part| report.note(&part)).await?;
+    }
 }
 
 /// Prints and counts the tasks of a list as they are added.

@@ -6,6 +6,7 @@ mod git;
 mod lines;
 mod listing;
 mod logs;
+mod new_batch;
 mod outcome;
 mod previews;
 mod questions;
@@ -137,8 +138,8 @@ pub(crate) enum Task {
     ///
     /// Unfinished tasks get two thirds of the budget, and those of one node in one queue a sixth.
     /// Finished tasks get the rest; beyond it, they are forgotten before their seven days. Bodies
-    /// and results above 4 KiB count against the file quota instead. An admin or a voter can change
-    /// the budget.
+    /// and results of 4 to 32 KiB get half as much again, beside the budget. Longer ones, and those
+    /// beyond that, count against the file quota. An admin or a voter can change the budget.
     Budget(budget::Options),
 }
 

@@ -1,7 +1,7 @@
 //! A list of byte strings that is written once and then read, perhaps several times. A long one is
 //! in a temporary file. Each record ends with a NUL byte, which neither JSON nor a line contains.
 
-use std::io::{self, BufRead, BufReader, BufWriter, Seek, Write};
+use std::io::{self, BufRead, BufReader, BufWriter, Read, Seek, Write};
 
 use tempfile::SpooledTempFile;
 
@@ -12,6 +12,7 @@ const MEMORY_BUDGET: usize = 16 << 20;
 pub(super) struct Records {
     file: BufWriter<SpooledTempFile>,
     count: usize,
+    longest: usize,
 }
 
 fn failed(error: &io::Error) -> Failure {
@@ -26,17 +27,23 @@ impl Records {
     }
 
     fn with_budget(bytes: usize) -> Self {
-        Records { file: BufWriter::new(SpooledTempFile::new(bytes)), count: 0 }
+        Records { file: BufWriter::new(SpooledTempFile::new(bytes)), count: 0, longest: 0 }
     }
 
     pub(super) const fn count(&self) -> usize {
         self.count
     }
 
+    /// The length of the longest record.
+    pub(super) const fn longest(&self) -> usize {
+        self.longest
+    }
+
     pub(super) fn push(&mut self, record: &[u8]) -> Result<(), Failure> {
         self.file.write_all(record).map_err(|error| failed(&error))?;
         self.file.write_all(&[0]).map_err(|error| failed(&error))?;
         self.count += 1;
+        self.longest = self.longest.max(record.len());
         Ok(())
     }
 
@@ -46,9 +53,21 @@ impl Records {
     ) -> Result<impl Iterator<Item = Result<Vec<u8>, Failure>>, Failure> {
         // This also flushes the buffer.
         self.file.rewind().map_err(|error| failed(&error))?;
-        let records = BufReader::new(self.file.get_mut()).split(0);
-        Ok(records.map(|record| record.map_err(|error| failed(&error))))
+        Ok(records_of(self.file.get_mut()))
     }
+
+    /// The same for the last time.
+    pub(super) fn into_records(
+        mut self,
+    ) -> Result<impl Iterator<Item = Result<Vec<u8>, Failure>>, Failure> {
+        self.file.rewind().map_err(|error| failed(&error))?;
+        let (file, _) = self.file.into_parts();
+        Ok(records_of(file))
+    }
+}
+
+fn records_of(file: impl Read) -> impl Iterator<Item = Result<Vec<u8>, Failure>> {
+    BufReader::new(file).split(0).map(|record| record.map_err(|error| failed(&error)))
 }
 
 #[cfg(test)]

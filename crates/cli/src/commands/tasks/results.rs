@@ -127,7 +127,7 @@ impl Printer<'_> {
 
 pub(super) async fn run(options: Results, json: bool) -> Result<(), Failure> {
     let Results { queue, batch, follow, as_finished, at } = &options;
-    let link = Link::in_scope(at)?.persistent();
+    let link = Link::in_scope(at)?.persistent().preferring_inline();
     let tally = Tally::default();
     let mut printer = Printer { link: link.clone(), options: &options, json, tally, batch_size: 0 };
     let mut counts = None;

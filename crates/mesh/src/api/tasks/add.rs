@@ -2,16 +2,24 @@
 
 use std::collections::BTreeMap;
 
-use super::{Added, NewTask, Queue, TaskError, refusal_as_error};
+use super::{Added, NewTask, Purpose, Queue, TaskError, refusal_as_error};
 use crate::leaders::validation::{check_delay, check_queue, check_spec};
 use crate::node_task::observer::{Deed, Step};
+use crate::protocol::attachments::MAX_ATTACHED;
 use crate::protocol::attempts::{Fingerprint, Novelty, Schedule, Submission};
 use crate::protocol::options::WEIGHT;
-use crate::protocol::tasks::{MAX_INLINE, PART_BYTES, Payload, TaskOp, TaskOutcome, TaskSpec};
+use crate::protocol::tasks::{
+    MAX_INLINE, PART_BYTES, Payload, PayloadRef, TaskOp, TaskOutcome, TaskSpec,
+};
 use crate::protocol::{ClaimError, Outcome, typed};
 
 /// The most tasks that one entry of the log adds, so that applying it holds up nothing else.
 const ADDED_AT_ONCE: usize = 256;
+/// The most bytes of a part with the bodies that may be attached to it. With its signatures, it
+/// has to fit into an entry of the log.
+const MAX_BYTES_WITH_BODIES: usize = 3 * PART_BYTES;
+/// An upper bound of the length of a stored content's name, with its media type.
+const NAME_BYTES: usize = 320;
 
 type Part = Vec<Submission>;
 
@@ -27,28 +35,53 @@ fn check_same_bodies(list: &[Added]) -> Result<(), TaskError> {
     }
 }
 
-/// Splits tasks into chunks, each of which is added atomically. A long body counts as if it were
-/// inline, which keeps the time between its replication and the commit of its task short.
+/// What the body of a task adds to its request: without an attachment, and as one.
+fn weights_of(body: &Payload) -> (usize, usize) {
+    let length = match body.borrowed() {
+        PayloadRef::Bytes(bytes) => bytes.len(),
+        PayloadRef::File(_) => 0,
+    };
+
+    if (MAX_INLINE + 1..=MAX_ATTACHED).contains(&length) {
+        (NAME_BYTES, length)
+    } else if length > MAX_ATTACHED || body.stored().is_some() {
+        // A file counts as if it were inline, which keeps the time between its replication and the
+        // commit of its task short. A name that is passed on may get its bytes attached.
+        (MAX_INLINE, body.attachable_size() as usize)
+    } else {
+        (body.weight(), 0)
+    }
+}
+
+/// Splits tasks into chunks, each of which is added atomically.
 fn split(tasks: Part) -> Vec<Part> {
     let mut parts: Vec<Part> = Vec::new();
     let mut bytes = 0;
+    let mut attached = 0;
     for task in tasks {
-        let body = &task.spec.body;
-        let size = if body.stored().is_some() { MAX_INLINE } else { body.weight().min(MAX_INLINE) };
-        let weight = task.spec.weight() - body.weight() + size;
+        let (inline, attachment) = weights_of(&task.spec.body);
+        let weight = task.spec.weight() - task.spec.body.weight() + inline;
+        let fits =
+            bytes <= PART_BYTES && bytes + weight + attached + attachment <= MAX_BYTES_WITH_BODIES;
 
         match parts.last_mut() {
-            Some(part) if part.len() < ADDED_AT_ONCE && bytes <= PART_BYTES => {
+            Some(part) if part.len() < ADDED_AT_ONCE && fits => {
                 part.push(task);
                 bytes += weight;
+                attached += attachment;
             }
             _ => {
                 parts.push(vec![task]);
                 bytes = weight;
+                attached = attachment;
             }
         }
     }
     parts
+}
+
+fn bodies_of(part: &mut Part) -> Vec<&mut Payload> {
+    part.iter_mut().map(|task| &mut task.spec.body).collect()
 }
 
 impl Queue {
@@ -100,13 +133,9 @@ impl Queue {
         }
 
         let mut outcomes = Vec::new();
-        for mut part in parts {
-            self.store_long_bodies(part.iter_mut().map(|task| &mut task.spec.body).collect())
-                .await?;
-
-            let uploads = self.uploads(part.iter().map(|task| &task.spec.body));
-            let submitted = self.submit(part, has_ids, is_list, outcomes.is_empty());
-            let added = self.with_uploads(&uploads, submitted).await?;
+        for part in parts {
+            let added =
+                Box::pin(self.add_part(part, has_ids, is_list, outcomes.is_empty())).await?;
             if is_list {
                 check_same_bodies(&added)?;
             }
@@ -151,20 +180,41 @@ impl Queue {
         Ok(Submission::new(spec, Schedule { priority, delay }))
     }
 
-    /// Adds one part. Falls back to the request of protocol version 2 if the leader needs that.
-    async fn submit(
+    /// Attaches or stores the long bodies of one part, and adds it.
+    async fn add_part(
         &self,
         mut part: Part,
         has_ids: bool,
         is_list: bool,
         is_first: bool,
     ) -> Result<Vec<Added>, TaskError> {
-        let ids: Vec<_> = part.iter().map(|task| task.spec.id.clone()).collect();
-        let needs_version_3 = part
-            .iter()
-            .any(|task| task.schedule != Schedule::default() || task.spec.needs_version_4());
+        self.store_long(bodies_of(&mut part), Purpose::Body).await?;
+        loop {
+            let uploads = self.uploads(part.iter().map(|task| &task.spec.body));
+            let submitted = self.submit(&mut part, has_ids, is_list, is_first);
+            let added = self.with_uploads(&uploads, submitted).await;
+            if !self.store_if_declined(&added, bodies_of(&mut part), Purpose::Body).await? {
+                return added;
+            }
+        }
+    }
 
-        self.sign_tasks(&mut part).await;
+    /// Sends one part. Falls back to the request of protocol version 2 if the leader needs that.
+    async fn submit(
+        &self,
+        part: &mut Part,
+        has_ids: bool,
+        is_list: bool,
+        is_first: bool,
+    ) -> Result<Vec<Added>, TaskError> {
+        let ids: Vec<_> = part.iter().map(|task| task.spec.id.clone()).collect();
+        let has_no_fallback = part.iter().any(|task| {
+            task.schedule != Schedule::default()
+                || task.spec.needs_version_4()
+                || task.spec.body.attachment().is_some()
+        });
+
+        self.sign_tasks(part).await;
         let client = &self.mesh.inner.leaders.client;
         let request = self.request_for(0, TaskOp::Submit(part.clone()));
         // `Busy` says that nothing was added, so after it a caller would add the first parts again.
@@ -181,19 +231,19 @@ impl Queue {
                 return Ok(answers.map(|(id, novelty)| added(id, novelty)).collect());
             }
             Ok(_) => return Err(ClaimError::Unavailable.into()),
-            Err(error @ TaskError::Leaders(ClaimError::Version(_))) if !needs_version_3 => error,
+            Err(error @ TaskError::Leaders(ClaimError::Version(_))) if !has_no_fallback => error,
             Err(error) => return Err(error),
         };
 
         // Leaders of version 2 do not compare bodies.
         if has_ids && self.counts().await?.total() > 0 {
-            let compared = self.compare_specs(&Vec::from_iter(&part)).await?;
+            let compared = self.compare_specs(&Vec::from_iter(&*part)).await?;
             if compared.iter().any(|task| task.differs) || (!is_list && !compared[0].is_new) {
                 return Ok(compared);
             }
         }
 
-        let specs = part.into_iter().map(|task| task.spec).collect();
+        let specs = part.iter().map(|task| task.spec.clone()).collect();
         match self.request(0, TaskOp::Add(specs)).await {
             Ok(Outcome::Task(TaskOutcome::Added { are_new })) => {
                 let answers = ids.into_iter().zip(are_new);

@@ -675,7 +675,10 @@ impl Attempt {
                 {
                     return Err(ClaimError::Unavailable.into());
                 }
-                Err(error) => return Err(error),
+                Err(error) => {
+                    queue.fail_if_not_stored(&self.task.id, self.task.fence, &error).await;
+                    return Err(error);
+                }
             }
         };
 

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::observed::Effect;
 use super::verify::Source;
-use super::{MAX_LIST, Payload, Queue, TakeOptions, TaskAction, TaskError, TaskInfo};
+use super::{MAX_LIST, Payload, Purpose, Queue, TakeOptions, TaskAction, TaskError, TaskInfo};
 use crate::leaders::validation::{check_queue, check_request};
 use crate::node_task::observer::Deed;
 use crate::protocol::lists::TakeList;
@@ -125,7 +125,7 @@ impl Queue {
         let mut are_listed = Vec::with_capacity(request.finish.len());
         let mut singles = Vec::new();
         for result in &request.finish {
-            let listed = self.listed_finish(result);
+            let listed = self.listed_finish(result).await;
             are_listed.push(listed.is_some());
             match listed {
                 Some(finish) => requests.push(finish),
@@ -155,6 +155,7 @@ impl Queue {
             };
             finished.push(answer.ok_or(ClaimError::Unavailable)?);
         }
+        self.finish_declined(&request.finish, &mut finished).await;
         for outcome in outcomes.by_ref().take(request.give_back.len()) {
             if let Outcome::Granted { fence } = outcome {
                 self.mesh.inner.spans.end_attempt((self.mesh.scope, fence), false);
@@ -196,22 +197,41 @@ impl Queue {
         self.act(&result.id, TaskAction::Finish(result.fence, result.result.clone())).await
     }
 
+    /// Repeats the results whose attachments the leader has declined, which become files now.
+    async fn finish_declined(&self, results: &[ListResult], answers: &mut [Result<(), TaskError>]) {
+        let mut repeats = Vec::new();
+        for (result, answer) in results.iter().zip(answers) {
+            if matches!(answer, Err(TaskError::NotAttached)) {
+                repeats.push(async move { *answer = self.finish_singly(result).await });
+            }
+        }
+
+        if !repeats.is_empty() {
+            self.mesh.inner.leaders.client.note_declined_attachment(&self.name);
+            join_all(repeats).await;
+        }
+    }
+
     /// The request for a result; `None` if it is not valid, or if something has to be stored or
     /// read before it can be signed.
-    fn listed_finish(&self, ListResult { id, fence, result }: &ListResult) -> Option<TaskRequest> {
-        let has_output = self.mesh.inner.live_logs.ends(&(self.name.clone(), *fence)).is_some();
+    async fn listed_finish(&self, listed: &ListResult) -> Option<TaskRequest> {
+        let ListResult { id, fence, mut result } = listed.clone();
+        if self.mesh.inner.live_logs.ends(&(self.name.clone(), fence)).is_some() {
+            return None;
+        }
+
+        self.attach_if_possible(&mut result, Purpose::Result).await;
         let is_inline = match result.borrowed() {
             PayloadRef::Bytes(bytes) => bytes.len() <= super::MAX_INLINE,
             PayloadRef::File(_) => false,
         };
-        if has_output || !is_inline {
+        if !is_inline && result.attachment().is_none() {
             return None;
         }
 
-        let attempt = self.verifier().attempt(&self.name, id, *fence)?;
-        let signature = Signature::for_result(&attempt, result, None);
-        let op =
-            TaskOp::Finish { id: id.clone(), fence: *fence, result: result.clone(), signature };
+        let attempt = self.verifier().attempt(&self.name, &id, fence)?;
+        let signature = Signature::for_result(&attempt, &result, None);
+        let op = TaskOp::Finish { id, fence, result, signature };
         let request = self.request_for(0, op);
         check_request(&request).ok()?;
         Some(request)
@@ -219,6 +239,10 @@ impl Queue {
 
     fn note_finished(&self, fence: u64, outcome: Outcome) -> Result<(), TaskError> {
         let answer = super::refusal_as_error(outcome).map(drop);
+        if matches!(answer, Err(TaskError::NotAttached)) {
+            return answer;
+        }
+
         if answer.is_ok() {
             self.mesh.inner.leaders.prefetcher.needs_no_confirmation(self.name.clone(), fence);
         }

@@ -47,6 +47,7 @@
 //! shows how to write a worker loop of your own.
 
 mod add;
+mod attachments;
 mod attempt;
 mod budget;
 pub(super) mod export;
@@ -277,9 +278,7 @@ impl Queue {
             }
 
             let has_result = result.is_some();
-            let uploads = self.uploads(result.as_deref());
-            let request = self.send_action(id, action, next);
-            let outcome = self.with_uploads(&uploads, request).await;
+            let outcome = self.send_with_result(id, action, next).await;
 
             if let Some(attempt) = with_output
                 && matches!(outcome, Ok(_) | Err(TaskError::Lost))
@@ -301,6 +300,28 @@ impl Queue {
             }
             outcome
         })
+    }
+
+    /// Sends `action`, whose result is inline, attached or stored.
+    async fn send_with_result(
+        &self,
+        id: &str,
+        mut action: TaskAction,
+        next: Option<TakeOptions>,
+    ) -> Result<Outcome, TaskError> {
+        loop {
+            let TaskAction::Finish(_, result) = &action else {
+                return self.send_action(id, action, next).await;
+            };
+            let uploads = self.uploads([result]);
+            let request = self.send_action(id, action.clone(), next);
+            let outcome = self.with_uploads(&uploads, request).await;
+
+            let TaskAction::Finish(_, result) = &mut action else { return outcome };
+            if !self.store_if_declined(&outcome, vec![result], Purpose::Result).await? {
+                return outcome;
+            }
+        }
     }
 
     /// Forgets the tasks that are done, failed or cancelled, and returns how many they were. The
@@ -483,6 +504,7 @@ fn refusal_as_error(outcome: Outcome) -> Result<Outcome, TaskError> {
         Outcome::Lost => Err(TaskError::Lost),
         Outcome::Full => Err(TaskError::Full),
         Outcome::Task(TaskOutcome::NoQuestion) => Err(TaskError::NoQuestion),
+        Outcome::Task(TaskOutcome::NotAttached) => Err(TaskError::NotAttached),
         Outcome::Task(TaskOutcome::DiskFull) => Err(TaskError::DiskFull),
         Outcome::Task(TaskOutcome::Unknown { id }) => Err(TaskError::Unknown(id)),
         Outcome::Task(TaskOutcome::State(state)) => Err(TaskError::State(state)),

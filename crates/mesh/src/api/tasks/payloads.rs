@@ -1,6 +1,6 @@
-//! Bodies, results and logs that are too long for the Raft log. The node stores them as blobs,
-//! which are deleted with their task. While a member lacks protocol version 3, they are files that
-//! expire.
+//! Bodies, results and logs that are too long to be inline. A task has only their names. The node
+//! attaches those of up to 32 KiB to its request, and stores the others as blobs, which are deleted
+//! with their task. While a member lacks protocol version 3, they are files that expire.
 
 use std::time::Duration;
 
@@ -13,7 +13,6 @@ use super::{BACKOFF, MAX_INLINE, Payload, Queue, TaskError, check_queue};
 use crate::api::Mesh;
 use crate::api::files::{FileReader, FileWriter, Target};
 use crate::blobs::MAX_COPIES_PER_ASKER;
-
 use crate::error::Stopped;
 use crate::leaders::verifier::GOSSIP_TIMEOUT;
 use crate::protocol::files::Content;
@@ -49,7 +48,7 @@ impl Purpose {
         format!("{}-{}", self.stem(queue), &hash.to_hex()[..32])
     }
 
-    fn stem(self, queue: &str) -> String {
+    pub(super) fn stem(self, queue: &str) -> String {
         format!("tasks/{queue}/{}", if self == Purpose::Body { "body" } else { "result" })
     }
 
@@ -115,6 +114,10 @@ impl Queue {
             PayloadRef::File(name) => name,
         };
 
+        if let Some(bytes) = Box::pin(self.read_from_table(&[payload])).await.pop().flatten() {
+            return Ok(bytes.to_vec());
+        }
+
         let signed = self.verifier().expected_file(&self.name.region, name);
         let mut backoff = BACKOFF;
         let began = Instant::now();
@@ -162,36 +165,52 @@ impl Queue {
         Ok(self.mesh.create_writer(target).await?)
     }
 
-    /// Stores `payload` if it is too long to be inline.
+    /// Attaches or stores `payload` if it is too long to be inline.
     pub(super) async fn store_if_long(
         &self,
         payload: &mut Payload,
         purpose: Purpose,
     ) -> Result<(), TaskError> {
-        if let PayloadRef::Bytes(bytes) = payload.borrowed()
-            && bytes.len() > MAX_INLINE
-        {
+        if is_long(payload) || self.may_name_content_in_table(payload) {
             // The writer is large, and most payloads need none.
-            let stored = async {
-                Ok::<_, TaskError>(store(self.create_payload(purpose).await?, bytes).await?)
-            };
-            *payload = Box::pin(stored).await?.with_type(payload.media_type());
+            Box::pin(self.store_long(vec![payload], purpose)).await?;
         }
         Ok(())
     }
 
-    /// Stores those of `bodies` that are too long to be inline, several at a time.
-    pub(super) async fn store_long_bodies(
+    /// Does the same for several payloads, of which it stores several at a time.
+    pub(super) async fn store_long(
         &self,
-        bodies: Vec<&mut Payload>,
+        mut payloads: Vec<&mut Payload>,
+        purpose: Purpose,
     ) -> Result<(), TaskError> {
+        self.attach_passed_on(&mut payloads).await;
+
         let mut storing = Vec::new();
-        for body in bodies {
-            if is_long(body) {
-                storing.push(self.store_if_long(body, Purpose::Body));
+        for payload in payloads {
+            self.attach_if_possible(payload, purpose).await;
+            if is_long(payload) {
+                storing.push(self.store_as_file(payload, purpose));
             }
         }
-        Box::pin(run_concurrently(storing)).await
+        run_concurrently(storing).await
+    }
+
+    /// Stores the bytes that `payload` has, inline or attached, and leaves it only their name.
+    pub(super) async fn store_as_file(
+        &self,
+        payload: &mut Payload,
+        purpose: Purpose,
+    ) -> Result<(), TaskError> {
+        let bytes = match (payload.attachment(), payload.borrowed()) {
+            (Some(bytes), _) => bytes,
+            (None, PayloadRef::Bytes(bytes)) => bytes,
+            (None, PayloadRef::File(_)) => return Ok(()),
+        };
+
+        let stored = store(self.create_payload(purpose).await?, bytes).await?;
+        *payload = stored.with_type(payload.media_type());
+        Ok(())
     }
 
     /// The contents among `payloads` that this node has stored.
@@ -203,6 +222,7 @@ impl Queue {
         for payload in payloads {
             if let Some(name) = payload.stored()
                 && name.node == self.mesh.node_id()
+                && payload.attachment().is_none()
             {
                 uploads.push(content_of(&name, self.mesh.scope));
             }
@@ -210,7 +230,7 @@ impl Queue {
         uploads
     }
 
-    /// Sends the `request` that attaches `uploads` to tasks. Before that, this checks that they are
+    /// Sends the `request` that gives `uploads` to tasks. Before that, this checks that they are
     /// still stored here, and renews their replicas.
     pub(super) async fn with_uploads<T>(
         &self,
@@ -250,7 +270,7 @@ fn is_long(payload: &Payload) -> bool {
 
 /// Runs as many of `transfers` at a time as a peer copies for one node, until one fails. Each
 /// mostly waits for disks and round trips.
-async fn run_concurrently<T, E>(
+pub(super) async fn run_concurrently<T, E>(
     transfers: Vec<impl Future<Output = Result<T, E>>>,
 ) -> Result<(), E> {
     let mut running = FuturesUnordered::new();

@@ -46,15 +46,20 @@ impl Queue {
     ) -> Result<(), TaskError> {
         let mut state = state.into();
         self.store_if_long(&mut state, Purpose::Result).await?;
-        let uploads = self.uploads([&state]);
-
         let attempt = self.own_attempt(id, fence).await?;
-        let signature = Signature::for_leaf(leaf_of_checkpoint(&attempt, &state));
-        let by = self.signer();
-        let checkpoint = Box::new(Checkpoint { state, by, fence, signature });
 
-        let request = self.request(0, TaskOp::Checkpoint { id: id.into(), checkpoint });
-        Box::pin(self.with_uploads(&uploads, request)).await.map(drop)
+        loop {
+            let signature = Signature::for_leaf(leaf_of_checkpoint(&attempt, &state));
+            let by = self.signer();
+            let checkpoint = Box::new(Checkpoint { state: state.clone(), by, fence, signature });
+
+            let uploads = self.uploads([&state]);
+            let request = self.request(0, TaskOp::Checkpoint { id: id.into(), checkpoint });
+            let saved = Box::pin(self.with_uploads(&uploads, request)).await;
+            if !self.store_if_declined(&saved, vec![&mut state], Purpose::Result).await? {
+                return saved.map(drop);
+            }
+        }
     }
 
     /// Up to `limit` tasks that wait for a reply, whose [numbers](TaskInfo::number) follow `after`.

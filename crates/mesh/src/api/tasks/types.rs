@@ -457,6 +457,11 @@ pub enum TaskError {
     /// The task would have more subtasks than a task can have.
     #[error("a task can have 500,000 subtasks")]
     TooManySubtasks,
+    /// The leader has no room for an attached content. The node stores that as a file instead, so
+    /// no call returns this.
+    #[doc(hidden)]
+    #[error("the leader has no room for a long body or result in its log")]
+    NotAttached,
 }
 
 impl TaskError {

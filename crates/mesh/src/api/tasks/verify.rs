@@ -246,7 +246,8 @@ impl Queue {
             let op =
                 TaskOp::Finish { id: id.into(), fence: *fence, result: result.clone(), signature };
             match self.send_result(op, next).await {
-                Err(TaskError::Leaders(ClaimError::Version(_))) => {}
+                Err(TaskError::Leaders(ClaimError::Version(_)))
+                    if result.attachment().is_none() => {}
                 outcome => return outcome,
             }
         }

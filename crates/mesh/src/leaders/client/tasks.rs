@@ -5,8 +5,10 @@
 //! ```
 //!
 //! `versions` checks that the voters understand it, `pacing` charges its bytes to the link, and
-//! `leases` records the leases that its outcome begins or ends. `workers` has the long polls.
+//! `leases` records the leases that its outcome begins or ends. `workers` has the long polls,
+//! and `attachments` the contents that travel in the log.
 
+mod attachments;
 mod leases;
 mod pacing;
 mod queries;
@@ -15,7 +17,7 @@ mod workers;
 
 use knhk_mesh_base::future::BoxFuture;
 use parking_lot::Mutex;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::{Client, RETRY_IF_BUSY};
 use crate::leaders::rights::error_of;
@@ -23,6 +25,7 @@ use crate::leaders::validation::check_request;
 use crate::leaders::verifier::Cache;
 use crate::protocol::tasks::{PART_BYTES, TaskOutcome, TaskRequest};
 use crate::protocol::{Answer, ClaimError, Outcome, PAGE, Query, Typed, typed};
+use attachments::AttachmentState;
 use versions::Versions;
 use workers::Workers;
 
@@ -31,6 +34,7 @@ use workers::Workers;
 pub(crate) struct TaskRequests {
     versions: Versions,
     workers: Workers,
+    attachments: AttachmentState,
     /// Held from reading to replacing a throttle or the budget, while the mesh lacks version 5.
     pub(crate) changing_limits: tokio::sync::Mutex<()>,
     /// For each recent take from several queues, the position of the one that was asked last.
@@ -45,6 +49,17 @@ impl Client {
     ) -> BoxFuture<'_, Result<Outcome, ClaimError>> {
         Box::pin(async move {
             check_request(&request)?;
+
+            let permit = self.attachment_permit(std::slice::from_ref(&request));
+            let _permit = if request.op.may_be_declined() {
+                // Behind so many others, a file is faster.
+                match timeout(self.context.settings.failover, permit).await {
+                    Ok(permit) => permit,
+                    Err(_) => return Ok(Outcome::Task(TaskOutcome::NotAttached)),
+                }
+            } else {
+                permit.await
+            };
 
             let region = &request.name.region;
             let Typed { body, read_reply } = typed::task_request(request.clone());
@@ -82,6 +97,7 @@ impl Client {
         let mut outcomes = Vec::with_capacity(requests.len());
         while outcomes.len() < requests.len() {
             let (batch, bytes) = first_batch(&requests[outcomes.len()..]);
+            let _permit = self.attachment_permit(batch).await;
             let region = &batch[0].name.region;
             let version = batch.iter().map(|request| request.op.version()).max().unwrap_or(2);
 

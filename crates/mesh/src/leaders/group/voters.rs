@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use knhk_mesh_base::background::Failure;
 use knhk_mesh_base::future::{BoxFuture, boxed};
 use knhk_mesh_core::identity::Scope;
-use knhk_mesh_table::{Encoded, Frozen, Table};
+use knhk_mesh_table::{Encoded, Frozen, Table, Tasks};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
@@ -377,6 +377,20 @@ impl Voters {
         self.set_aside(log).await?;
         self.set_log_fault(scope, None);
         self.context.folder.as_ref().map_or(Ok(()), |folder| log::remove(folder, scope))
+    }
+
+    /// Asks each table on this node until one answers: those of its voters, and then the copies
+    /// that are not merged yet.
+    pub(crate) fn find_in_tables<R>(&self, mut ask: impl FnMut(&Tasks) -> Option<R>) -> Option<R> {
+        for scope in Scope::ALL {
+            let Some(voter) = self.voter(scope) else { continue };
+            if let Some(found) = ask(&voter.log.state().table.tasks) {
+                return Some(found);
+            }
+        }
+
+        let mut copies = Scope::ALL.into_iter().flat_map(|scope| self.superseded.copies(scope));
+        copies.find_map(|copy| ask(&copy.table.tasks))
     }
 
     /// Whether a copy of the tasks on this node may need `content`. The leader does not know it if

@@ -206,7 +206,13 @@ pub(crate) async fn merge_leaving(
         }
         let outcomes = merge_items(client, name, &items, terms).await?;
         let items = items.into_iter().zip(outcomes).filter(|(_, outcome)| outcome.is_left());
-        left.extend(items.map(|(item, _)| (name.clone(), item)));
+        for (mut item, _) in items {
+            // The copy still has the contents, which would fill the memory here.
+            for payload in item.task_mut().into_iter().flat_map(Task::payloads_mut) {
+                payload.detach();
+            }
+            left.push((name.clone(), item));
+        }
     }
 }
 
@@ -238,7 +244,13 @@ pub(crate) async fn merge_table(
         let difference = difference(client, &name, copy).await?;
         // An id that was cleared there is free for the task that has it now.
         merge_leaving(client, &name, difference.cleared_items(), terms).await?;
-        left.extend(merge_leaving(client, &name, difference.numbered_task_items(), terms).await?);
+        let tasks = difference.numbered_task_items().map(|mut item| {
+            if let Some(task) = item.task_mut() {
+                copy.tasks.contents().attach_to(region, task);
+            }
+            item
+        });
+        left.extend(merge_leaving(client, &name, tasks, terms).await?);
     }
     // A queue has a count of forgotten tasks only once it has tasks.
     left.extend(merge_leaving(client, &claims, settings, terms).await?);

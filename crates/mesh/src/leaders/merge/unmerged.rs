@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use data_encoding::{BASE64, HEXLOWER};
 use knhk_mesh_core::identity::MeshId;
-use knhk_mesh_table::Table;
+use knhk_mesh_table::{Contents, Table};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
@@ -91,17 +91,19 @@ impl Unmerged {
     }
 
     /// Adds `items` with their queues to the list, in their order, after their long contents.
+    /// `in_table` has those that are no files.
     pub(crate) async fn add(
         &self,
         context: &Context,
         items: Items,
+        in_table: Contents,
         terms: MergeTerms,
     ) -> io::Result<()> {
         if items.is_empty() {
             return Ok(());
         }
         let all = move |add: AddItem<'_>| items.into_iter().try_for_each(|it| add(it.0, it.1));
-        self.write(context, Box::new(all), terms).await
+        self.write(context, Box::new(all), in_table, terms).await
     }
 
     /// Adds all that `copy` has of `regions`, one item at a time.
@@ -120,11 +122,12 @@ impl Unmerged {
         if !regions.iter().any(has_any) {
             return Ok(());
         }
+        let in_table = copy.table.tasks.contents().clone();
         let copy = Arc::clone(copy);
         let all = move |add: AddItem<'_>| {
             regions.iter().try_for_each(|region| add_items(&copy.table, region, add))
         };
-        self.write(context, Box::new(all), terms).await
+        self.write(context, Box::new(all), in_table, terms).await
     }
 
     /// Replaces the file by one with its lines and the new ones.
@@ -132,6 +135,7 @@ impl Unmerged {
         &self,
         context: &Context,
         items: ItemSource,
+        in_table: Contents,
         terms: MergeTerms,
     ) -> io::Result<()> {
         let _alone = self.writing.lock().await;
@@ -153,11 +157,13 @@ impl Unmerged {
                 list.copy_from(&folder, &mut file)?;
                 items(&mut |queue, item| {
                     let record = Record { mesh, source, terms, queue, item };
-                    if let Some(store) = &store {
-                        for stored in record.stored() {
-                            let content =
-                                content_of(&stored, scope_of_region(&record.queue.region));
-                            export(store, &content, &folder.join(path_of(&stored)))?;
+                    let region = &record.queue.region;
+                    for stored in record.stored() {
+                        let path = folder.join(path_of(&stored));
+                        if let Some(bytes) = in_table.get(region, &stored) {
+                            export_bytes(&bytes, &path)?;
+                        } else if let Some(store) = &store {
+                            export(store, &content_of(&stored, scope_of_region(region)), &path)?;
                         }
                     }
                     list.add(&record, &mut file)
@@ -277,6 +283,16 @@ impl List {
 /// Where the bytes of a long body or result are, from the folder of the list.
 pub(crate) fn path_of(stored: &StoredName) -> PathBuf {
     Path::new(CONTENTS).join(HEXLOWER.encode(&stored.hash))
+}
+
+fn export_bytes(bytes: &[u8], path: &Path) -> io::Result<()> {
+    if path.exists() {
+        return Ok(());
+    }
+    std::fs::create_dir_all(path.parent().unwrap_or(path))?;
+    let (new, mut file) = NewFile::create(path)?;
+    file.write_all(bytes)?;
+    new.finish()
 }
 
 /// Copies a content out of the store, unless that lacks it.

@@ -50,7 +50,10 @@ pub(crate) async fn reclaim(voter: Arc<Voter>) {
         }
         let (size, needed) = {
             let state = voter.log.state();
-            (state.table.tasks.size(), state.table.tasks.blocks().len() + state.archived_blocks())
+            let tasks = &state.table.tasks;
+            let mut size = tasks.size();
+            size.bytes += tasks.content_bytes();
+            (size, tasks.blocks().len() + state.archived_blocks())
         };
         // In the file, a task takes up to twice its size.
         let task_bytes = size.bytes.min(CACHE_BYTES as u64 + BYTES_PER_STORED_TASK * size.tasks);

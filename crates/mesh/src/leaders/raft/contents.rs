@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use knhk_mesh_core::identity::{NodeId, Scope};
-
+use knhk_mesh_table::Contents;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -38,6 +38,7 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
 fn missing_in(
     tasks: impl Iterator<Item = (Arc<str>, Arc<Task>)>,
+    in_table: &Contents,
     own_region: &str,
     store: Option<&BlobStore>,
 ) -> BTreeMap<Content, NodeId> {
@@ -56,6 +57,10 @@ fn missing_in(
             (checkpoint.map(|it| &it.state), checkpoint.map(|it| it.by.node)),
         ] {
             let Some(stored) = payload.and_then(Payload::stored) else { continue };
+            if in_table.contains(&region, &stored.hash) {
+                continue;
+            }
+
             let content = content_of(&stored, scope);
             if store.is_none_or(|store| !store.is_whole(&content)) {
                 missing.insert(content, by.map_or(stored.node, NodeId));
@@ -76,15 +81,18 @@ pub(crate) async fn find_missing(voter: Arc<Voter>) {
         metrics.mark_unchanged();
         let (applied, tasks) = {
             let state = voter.log.state();
-            let digest = state.table.tasks.contents_digest();
+            let digest = state.table.tasks.files_digest();
             let has_changed = std::mem::replace(&mut scanned, digest) != digest;
-            (state.last_applied(), has_changed.then(|| state.table.tasks.with_contents()))
+            let tasks = &state.table.tasks;
+            let scan = || (tasks.with_contents(), tasks.contents().clone());
+            (state.last_applied(), has_changed.then(scan))
         };
         let mut found = None;
-        if let Some(tasks) = tasks {
+        if let Some((tasks, in_table)) = tasks {
             let region = context.node.region.clone();
             let store = context.store();
-            found = Some(blocking(move || missing_in(tasks, &region, store.as_deref())).await);
+            let scan = move || missing_in(tasks, &in_table, &region, store.as_deref());
+            found = Some(blocking(scan).await);
         }
         list.send_modify(|missing| {
             missing.applied = applied.map_or(0, |last| last.index);
@@ -109,7 +117,7 @@ pub(crate) async fn confirm_copies(voter: Arc<Voter>) {
         let learners = in_sync.borrow_and_update().clone().into_iter();
         others.extend(learners.filter_map(|id| Some((id, *members.membership().get_node(&id)?))));
         others.retain(|id, _| leads && *id != voter.log.owner.id);
-        let digest = voter.log.state().table.tasks.contents_digest();
+        let digest = voter.log.state().table.tasks.files_digest();
         let wanted = Some((digest, others.clone()));
         if confirmed != wanted {
             let asked = others.into_iter().map(|(id, node)| {

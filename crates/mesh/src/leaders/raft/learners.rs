@@ -77,7 +77,7 @@ fn copies(voter: &Voter) -> Learners {
     let seats = voter.seats();
     let has_contents = voter.learners.has_contents.lock().clone();
     let lagging = voter.learners.lagging_voters.lock().clone();
-    let uses_contents = voter.log.state().table.tasks.contents_digest().is_some();
+    let uses_contents = voter.log.state().table.tasks.files_digest().is_some();
     let known = voter.context.announcements.of_group(&voter.log.owner.group);
     // A voter gets its seat with the log alone, and fetches the long contents afterwards.
     let is_unconfirmed = |id: VoterId, node: NodeKey| {

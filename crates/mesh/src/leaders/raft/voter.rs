@@ -3,6 +3,7 @@
 //! a round trip is longer than a heartbeat (ADR 0046). They follow the round-trip times of the
 //! links (ADR 0092). Safety does not depend on them.
 
+mod attachment_window;
 mod elections;
 mod outages;
 mod proposals;
@@ -35,6 +36,7 @@ use crate::leaders::timeouts::Progress;
 use crate::protocol::raft_log_filter::RaftLogFilter;
 use crate::protocol::raft_runtime::RAFT_TASKS;
 use crate::protocol::{NodeKey, Types, VoterId};
+use attachment_window::AttachmentWindow;
 use proposals::Proposal;
 
 /// The most commands that wait for the log: about seven full commits of claims.
@@ -55,8 +57,9 @@ pub(crate) struct Voter {
     /// Its members, which the announcements of the group are checked against.
     own_log: Arc<OwnLog>,
     proposals: mpsc::Sender<Proposal>,
-    /// The encoded length of the proposals that wait.
+    /// The encoded length of the proposals that wait, without those that have attachments.
     proposed_bytes: AtomicUsize,
+    attachments: Mutex<AttachmentWindow>,
     timers: Mutex<Timers>,
     /// Notified when the election timer is reset, so that an idle follower wakes up only for
     /// heartbeats.
@@ -210,6 +213,7 @@ impl Voter {
             own_log,
             proposals,
             proposed_bytes: AtomicUsize::new(0),
+            attachments: Mutex::default(),
             timers,
             postponed: Notify::new(),
             learners: LearnerState::default(),

@@ -12,7 +12,7 @@ use std::fs::File;
 use std::io;
 
 use knhk_mesh_core::identity::Scope;
-use knhk_mesh_table::Table;
+use knhk_mesh_table::{Contents, Table};
 
 use crate::dropped::Dropped;
 use crate::fs::blocking;
@@ -38,11 +38,12 @@ pub(crate) enum SaveError {
 }
 
 /// The claims and tasks of the mesh and of the own region; `None` if some are not known here. The
-/// tasks go to the empty file `staging`.
+/// tasks go to the empty file `staging`. `pinned` gets their contents from this node's tables.
 pub(crate) async fn save_claims(
     voters: &Voters,
     client: &Client,
     staging: File,
+    pinned: &mut Contents,
 ) -> Result<Option<SavedClaims>, SaveError> {
     let taken = voters.context.clock.now().0;
     let mut saved = SavedClaims {
@@ -54,8 +55,9 @@ pub(crate) async fn save_claims(
     };
     for scope in Scope::ALL {
         let region = voters.context.region_of(scope);
-        let known = match ask_leader(client, region, taken, saved.tasks.clone()).await? {
-            None => known_here(voters, scope, saved.tasks.clone()).await?,
+        let tasks = saved.tasks.clone();
+        let known = match ask_leader(voters, client, region, taken, tasks, pinned).await? {
+            None => known_here(voters, scope, saved.tasks.clone(), pinned).await?,
             asked => asked,
         };
         // If the region's claims are unknown, still save those of the mesh.
@@ -73,25 +75,40 @@ pub(crate) async fn save_claims(
 
 /// The claims of `region` at its leader, with its tasks appended to `tasks`.
 async fn ask_leader(
+    voters: &Voters,
     client: &Client,
     region: &str,
     taken: u64,
     mut tasks: SavedTasks,
+    pinned: &mut Contents,
 ) -> io::Result<Option<SavedClaims>> {
     let Ok(leases) = client.leases(region, "").await else { return Ok(None) };
     let Ok((settings, mut pages)) = settings_and_pages(client, region).await else {
         return Ok(None);
     };
     loop {
-        match pages.next().await {
-            Ok(Some(part)) => tasks.push(&part)?,
+        // A task may be added or cleared while its page is on the way.
+        let before = contents_here(voters);
+        let part = match pages.next().await {
+            Ok(Some(part)) => part,
             Ok(None) => break,
             Err(_) => return Ok(None),
+        };
+
+        tasks.push(&part)?;
+        for contents in before.into_iter().chain(contents_here(voters)) {
+            pinned.pin_from(&contents, &part);
         }
     }
 
     let Ok(failures) = client.all_forgotten_failures(&settings).await else { return Ok(None) };
     Ok(Some(SavedClaims { taken, leases, tasks, settings, failures }))
+}
+
+/// The present contents of this node's tables.
+fn contents_here(voters: &Voters) -> Vec<Contents> {
+    let own = Scope::ALL.into_iter().filter_map(|scope| voters.voter(scope));
+    own.map(|voter| voter.log.state().table.tasks.contents().clone()).collect()
 }
 
 /// The settings of `region`, and its tasks in the fullest form that the leader gives this node.
@@ -126,21 +143,29 @@ async fn known_here(
     voters: &Voters,
     scope: Scope,
     mut tasks: SavedTasks,
+    pinned: &mut Contents,
 ) -> Result<Option<SavedClaims>, SaveError> {
     let region = voters.context.region_of(scope).to_owned();
     for of in [scope, Scope::Mesh] {
         let table = voters.last_table(of).await.map_err(SaveError::Source)?;
         if table.decides(&region) {
             let taken = table.changed_ms().unwrap_or(voters.context.clock.now().0);
+            let mut contents = pinned.clone();
             let save = move || {
-                table.tasks_of(&region).try_for_each(|part| tasks.push(&part))?;
+                for part in table.tasks_of(&region) {
+                    tasks.push(&part)?;
+                    contents.pin_from(table.tasks.contents(), &part);
+                }
                 table.tasks.check_store().map_err(SaveError::Source)?;
                 let settings = table.settings_of(&region);
                 let failures = table.tasks.forgotten_failures_in(&region);
                 let leases = table.leases_of(&region);
-                Ok(Some(SavedClaims { taken, leases, tasks, settings, failures }))
+                let saved = SavedClaims { taken, leases, tasks, settings, failures };
+                Ok::<_, SaveError>((saved, contents))
             };
-            return blocking(save).await;
+            let saved;
+            (saved, *pinned) = blocking(save).await?;
+            return Ok(Some(saved));
         }
     }
     let note = read_note(voters).await.or_warn("the restored claims cannot be read");

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use knhk_mesh_core::identity::Scope;
 use knhk_mesh_core::node::Phase;
+use knhk_mesh_table::Contents;
 use tokio::time::sleep;
 
 use crate::dropped::Dropped;
@@ -53,7 +54,8 @@ async fn restore_claims(
         }
         if let Some(saved) = saved {
             let (left, terms) = merge_backup(client, context.region_of(scope), saved).await?;
-            let listed = voters.superseded.unmerged.add(context, left, terms).await;
+            let listed =
+                voters.superseded.unmerged.add(context, left, Contents::default(), terms).await;
             if listed.or_warn("unmerged tasks cannot be listed").is_none() {
                 // The note stays, so the next start tries again.
                 return Ok(());

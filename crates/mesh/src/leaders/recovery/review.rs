@@ -135,8 +135,11 @@ async fn review_slot(voters: &Voters, client: &Client, scope: Scope, slot: usize
         else {
             return;
         };
-        let listed = superseded.unmerged.add(context, items, terms).await;
+        let in_table = copy.table.tasks.contents().clone();
+        let listed = superseded.unmerged.add(context, items, in_table, terms).await;
         let listed = listed.and(superseded.unmerged.add_copy(context, &copy, regions, terms).await);
+        // A content that could not be read is missing from the list.
+        let listed = listed.and(copy.table.tasks.check_store());
         if listed.or_warn("unmerged tasks cannot be listed").is_none() {
             return;
         }

@@ -129,7 +129,12 @@ pub(super) async fn screen_merge(
     {
         let table = &voter.log.state().table;
         for item in &mut *items {
-            if let Some(outcome) = table.outcome_without_change(queue, item, terms) {
+            // The table compares tasks that have only the names of their contents.
+            let mut plain = item.clone();
+            for payload in plain.task_mut().into_iter().flat_map(|task| task.payloads_mut()) {
+                payload.detach();
+            }
+            if let Some(outcome) = table.outcome_without_change(queue, &plain, terms) {
                 *item = MergeItem::Decided(outcome);
             }
         }

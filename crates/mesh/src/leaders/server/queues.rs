@@ -187,6 +187,7 @@ impl QueueService {
 
         let mut steps = Vec::with_capacity(batch.len());
         let mut requests = Vec::with_capacity(batch.len());
+        let mut attached_bytes = 0;
         for checked in batch {
             let mut request = match checked {
                 Ok(request) => request,
@@ -199,6 +200,11 @@ impl QueueService {
             let needed = request.op.version();
             if needed > version {
                 steps.push(Step::Answered(Err(RefusalCause::Outdated { needed })));
+                continue;
+            }
+
+            if needed >= 7 && !self.admit_attachments(table, &request, &mut attached_bytes) {
+                steps.push(Step::Answered(Ok(Outcome::Task(TaskOutcome::NotAttached))));
                 continue;
             }
 
@@ -230,6 +236,29 @@ impl QueueService {
         };
 
         Plan { steps, wall_clock, requests }
+    }
+
+    /// Whether the contents of `request` may enter the log, after `in_batch` bytes of others. Its
+    /// sender stores them as files otherwise.
+    fn admit_attachments(&self, table: &Table, request: &TaskRequest, in_batch: &mut u64) -> bool {
+        if !request.op.may_be_declined() {
+            return true;
+        }
+
+        // A leader without a data folder would keep them all in memory.
+        let has_disk = self.voter.log.blocks.as_ref().is_some_and(|it| it.has_room_for_tasks());
+        let own = request.op.attached_bytes() as u64;
+        let pending = self.voter.waiting_attachments() as u64 + *in_batch + own;
+
+        let TaskRequest { name, holder, op } = request;
+        let has_room = has_disk
+            && !self.voter.has_attachment_backlog()
+            && table.tasks.has_room_for_contents(pending)
+            && (!op.adds_tasks() || table.tasks.has_room_for_bodies(name, holder.node, own));
+        if has_room {
+            *in_batch += own;
+        }
+        has_room
     }
 
     /// Answers a query. A long poll is read again after each commit, for up to [`LONG_POLL`].

@@ -49,7 +49,18 @@ impl Blocks {
         self.1.swap(0, Ordering::Relaxed)
     }
 
-    fn in_use(&self) -> usize {
+    /// Flips a bit of the first occurrence of `bytes`.
+    pub(super) fn damage(&self, bytes: &[u8]) {
+        for (block, _) in self.0.lock().unwrap().iter_mut() {
+            if let Some(at) = block.windows(bytes.len()).position(|it| it == bytes) {
+                block[at] ^= 1;
+                return;
+            }
+        }
+        panic!("no block has these bytes");
+    }
+
+    pub(super) fn in_use(&self) -> usize {
         self.0.lock().unwrap().iter().filter(|(_, references)| *references > 0).count()
     }
 }
@@ -160,7 +171,8 @@ fn salvaged(later: impl IntoIterator<Item = TaskOp>) -> Bench {
         bytes[at + 2] ^= 1;
     }
 
-    let mut salvage = crate::Salvage::of_snapshot(snapshot.stored(), &store).unwrap();
+    let mut salvage =
+        crate::Salvage::of_snapshot(|| Ok(snapshot.clone().stored()), &store).unwrap();
     for op in later {
         let holder = Holder { node: [1; 32], agent: String::new(), nonce: 0 };
         let command = Command::TaskRequest(TaskRequest { name: name(), holder, op });

@@ -113,7 +113,7 @@ impl<'a> Collector<'a> {
     /// Reads the results of the batch as they come, until none of its tasks is unfinished.
     async fn follow(&mut self, progress: &mut Progress) -> Result<(), Failure> {
         let job = self.job;
-        let link = job.link.with_extra_timeout(DISPLAY_INTERVAL);
+        let link = job.link.with_extra_timeout(DISPLAY_INTERVAL).preferring_inline();
         let mut request = ListResults::new(&job.queue).batch(job.batch.clone()).as_finished(true);
         while self.finished < job.count {
             let added = job.added.get();
@@ -234,7 +234,8 @@ impl<'a> Collector<'a> {
                 continue;
             }
             // An older node does not compare bodies, so the result may be that of another line.
-            let body = self.job.tasks.get(index).and_then(|line| line.body.as_ref());
+            let tasks = self.job.tasks.borrow();
+            let body = tasks.get(index).and_then(|line| line.body.as_ref());
             if !task.is_lost()
                 && body.zip(task.body.as_ref()).is_some_and(|(line, known)| line != known)
             {

@@ -23,6 +23,7 @@ use tokio::sync::Notify;
 use tokio::time::sleep;
 
 use super::add::{Settings, Source};
+use super::new_batch::NewBatch;
 use super::outcome::{End, Outcome, Tally};
 use super::read::{NO_LIMIT, progress_bar};
 use super::records::Records;
@@ -87,8 +88,8 @@ struct Job {
     link: Link,
     queue: String,
     batch: String,
-    /// Empty if the run is resumed.
-    tasks: Vec<NewTask>,
+    /// Those whose bodies are uploaded. Empty if the run is resumed.
+    tasks: RefCell<Vec<NewTask>>,
     count: usize,
     json: bool,
     bar: ProgressBar,
@@ -111,16 +112,15 @@ pub(super) async fn run(run: Run, json: bool) -> Result<(), Failure> {
     let link = Link::in_scope(&run.at)?.persistent().reporting_outages(!json);
     // A node that is down now is an error. Later, it is taken to be restarting.
     link.call_retrying(GetQueue::new(&run.queue)).await?;
-    let (batch, tasks) = match &run.resume {
-        Some(batch) => (batch.clone(), Vec::new()),
+    let new_count = bodies.count();
+    let (batch, new) = match &run.resume {
+        Some(batch) => (batch.clone(), None),
         None => {
-            let mut batch =
-                run.settings.batch(&link, &run.queue, run.id.as_deref(), bodies).await?;
-            let tasks = batch.tasks()?.collect::<Result<Vec<_>, _>>()?;
-            (batch.name, tasks)
+            let new = run.settings.batch(&link, &run.queue, run.id.as_deref(), bodies).await?;
+            (new.name().to_owned(), Some(new))
         }
     };
-    let count = run.count.map_or(tasks.len(), |count| count as usize);
+    let count = run.count.map_or(new_count, |count| count as usize);
     let skipped = run.skip.unwrap_or(0);
     if skipped > count {
         let help = "--skip takes the number of tasks whose results were printed";
@@ -133,7 +133,7 @@ pub(super) async fn run(run: Run, json: bool) -> Result<(), Failure> {
     let job = Job {
         queue: run.queue.clone(),
         bar: if json { ProgressBar::hidden() } else { progress_bar(count as u64) },
-        added: Cell::new(count - tasks.len()),
+        added: Cell::new(count - new_count),
         has_added: Notify::new(),
         printed: Cell::new(skipped),
         is_full: Cell::default(),
@@ -144,20 +144,20 @@ pub(super) async fn run(run: Run, json: bool) -> Result<(), Failure> {
         tally: RefCell::default(),
         link,
         batch,
-        tasks,
+        tasks: RefCell::default(),
         count,
         json,
     };
-    let ended = job.until_signal(run.id.is_some()).await;
+    let ended = job.until_signal(new, run.id.is_some()).await;
     job.bar.finish_and_clear();
     run.conclude(&job, ended)
 }
 
 impl Job {
-    async fn until_signal(&self, is_named: bool) -> Result<Reader, Failure> {
+    async fn until_signal(&self, new: Option<NewBatch>, is_named: bool) -> Result<Reader, Failure> {
         let mut signals = StopSignals::listen()?;
         let fill = until_timeout(&self.link, async {
-            tokio::try_join!(self.add(is_named), Collector::new(self).run()).map(drop)
+            tokio::try_join!(self.add(new, is_named), Collector::new(self).run()).map(drop)
         });
         tokio::select! {
             biased;
@@ -167,9 +167,22 @@ impl Job {
         }
     }
 
-    async fn add(&self, is_named: bool) -> Result<(), Failure> {
+    async fn add(&self, mut new: Option<NewBatch>, is_named: bool) -> Result<(), Failure> {
         let (mut old, mut retry) = (0, Retry::forever());
-        while self.added.get() < self.count {
+        while let Some(new) = &mut new
+            && self.added.get() < self.count
+        {
+            if self.added.get() == self.tasks.borrow().len() {
+                match new.next_chunk(&self.link, &self.queue).await {
+                    Ok(tasks) => self.tasks.borrow_mut().extend(tasks),
+                    Err(why) if why.is_transient() => {
+                        self.bar.set_message(escaped(&why.message));
+                        retry.wait().await;
+                    }
+                    Err(why) => return Err(why),
+                }
+            }
+
             let told = |part: Vec<Added>| {
                 old += part.iter().filter(|added| !added.new).count();
                 self.added.set(self.added.get() + part.len());
@@ -177,7 +190,7 @@ impl Job {
                 self.is_full.set(false);
                 Ok(())
             };
-            let rest = self.tasks[self.added.get()..].iter().cloned();
+            let rest = self.tasks.borrow()[self.added.get()..].to_vec();
             match worker::add(&self.link, &self.queue, rest, told).await {
                 Ok(()) => {}
                 // The tasks of this run make room as they finish.
@@ -205,7 +218,7 @@ impl Job {
     fn forgotten(&self, index: usize) -> Outcome {
         let body = |task: &NewTask| table::payload(task.body.as_ref(), task.body_file.as_deref());
         let id = batch::id(&self.batch, index);
-        Outcome::forgotten(&id, self.tasks.get(index).and_then(body), self.json)
+        Outcome::forgotten(&id, self.tasks.borrow().get(index).and_then(body), self.json)
     }
 
     /// Takes the next outcomes up to one with a remark. Returns their number, output and remark.

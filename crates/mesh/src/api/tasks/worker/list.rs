@@ -8,9 +8,9 @@ use tokio::time::Instant;
 
 use crate::api::tasks::attempt::{ReleaseGuard, TTL};
 use crate::api::tasks::{
-    Attempt, BACKOFF, ListRequest, ListResult, MAX_INLINE, Payload, Queue, TaskAction, TaskError,
-    TaskInfo,
+    Attempt, BACKOFF, ListRequest, ListResult, Payload, Queue, TaskAction, TaskError, TaskInfo,
 };
+use crate::protocol::attachments::MAX_ATTACHED;
 
 /// How much work a list holds, by the measured time of the function.
 const WORK_AHEAD: Duration = Duration::from_millis(10);
@@ -45,8 +45,8 @@ impl List {
     }
 
     /// Whether a result may wait for the end of a list. Storing a long one needs a renewed lease.
-    pub(super) const fn accepts(task: &TaskInfo, result: &Payload) -> bool {
-        task.attempts == 1 && task.max_attempts > 1 && result.weight() <= MAX_INLINE
+    pub(super) fn accepts(task: &TaskInfo, result: &Payload) -> bool {
+        task.attempts == 1 && task.max_attempts > 1 && result.weight() <= MAX_ATTACHED
     }
 
     pub(super) fn deadline(&self) -> Instant {
@@ -125,7 +125,7 @@ impl List {
             let answer = Box::pin(self.queue.exchange(request)).await;
             match answer {
                 Ok(answer) => {
-                    accepted += self.note_outcomes(answer.finished);
+                    accepted += self.note_outcomes(answer.finished).await;
                     self.unused.clear();
                     self.adopt(nonces, answer.tasks);
                     if self.results.is_empty() {
@@ -167,18 +167,24 @@ impl List {
             let finish = TaskAction::Finish(sent.fence, sent.result.clone());
             outcomes.push(self.queue.act(&sent.id, finish).await);
         }
-        self.note_outcomes(outcomes)
+        self.note_outcomes(outcomes).await
     }
 
     /// Keeps the results that have to be repeated, and returns how many were accepted.
-    fn note_outcomes(&mut self, outcomes: Vec<Result<(), TaskError>>) -> u64 {
+    async fn note_outcomes(&mut self, outcomes: Vec<Result<(), TaskError>>) -> u64 {
         let mut accepted = 0;
+        let mut refused = Vec::new();
         for (sent, outcome) in std::mem::take(&mut self.results).into_iter().zip(outcomes) {
             match outcome {
                 Ok(()) => accepted += 1,
                 Err(error) if error.is_transient() => self.results.push(sent),
-                Err(error) => warn_of_refusal(&sent.id, &error),
+                Err(error) => refused.push((sent, error)),
             }
+        }
+
+        for (sent, error) in refused {
+            warn_of_refusal(&sent.id, &error);
+            self.queue.fail_if_not_stored(&sent.id, sent.fence, &error).await;
         }
         accepted
     }

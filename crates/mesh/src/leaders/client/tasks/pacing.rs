@@ -44,6 +44,9 @@ fn bytes_to_charge(answer: &Answer) -> Option<usize> {
         Answer::TaskReply(TaskReply::Results(page)) => {
             Some(page.tasks.iter().map(|(_, task)| task.weight()).sum())
         }
+        Answer::TaskReply(TaskReply::Contents(page)) => {
+            Some(page.iter().flatten().map(|bytes| bytes.0.len()).sum())
+        }
         Answer::TaskReply(TaskReply::Events(rows)) => {
             Some(rows.iter().map(|row| EVENT_BYTES + row.id.len()).sum())
         }

@@ -180,8 +180,9 @@ impl DamagedLog {
         if let (Some(start), Some(last)) = (&self.snapshot, self.state.purged) {
             let blocks = BlockFile::new(&self.folder, scope).as_store();
             let read = database::look(&path, FORMAT_KNOWN, |file| {
-                let rest = read_parts(file, last.index).map_err(|why| damaged(&path, &why))?;
-                Salvage::of_snapshot(start.chain(rest), &blocks).map_err(|why| damaged(&path, &why))
+                let open =
+                    || Ok(start.chain(read_parts(file, last.index).map_err(io::Error::other)?));
+                Salvage::of_snapshot(open, &blocks).map_err(|why| damaged(&path, &why))
             })?;
             salvage = read.ok_or_else(|| damaged(&path, &"it is missing"))?;
             next_index = last.index + 1;

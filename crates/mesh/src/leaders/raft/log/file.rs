@@ -178,7 +178,7 @@ impl Log {
             }
         })
         .await?;
-        log.prepare_blocks(inherited.tasks.blocks().collect()).await?;
+        log.prepare_for(&inherited.freeze()).await?;
         let rows = vec![(OWNER, encode(&log.owner)), (INHERITED, row)];
         log.store(|file| file.replace(rows)).await?;
         blocks.unpin_all();

@@ -7,7 +7,7 @@
 
 use std::io::{self, Read};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use knhk_mesh_base::simulation;
 use knhk_mesh_table::Frozen;
@@ -18,15 +18,19 @@ use crate::fs::blocking;
 use crate::protocol::encode;
 use crate::storage::block_file::Pin;
 use crate::storage::database::ChunkReader;
-use crate::storage::rows::{ROWS, RowFile};
+use crate::storage::rows::{Extension, ROWS};
 
 /// The chunks of a snapshot after the first one, by its last log index and the chunk number.
 const PARTS: TableDefinition<'_, (u64, u32), &[u8]> = TableDefinition::new("snapshot");
 /// With its key, this fills a page of redb whose size is a power of two.
 const PART_BYTES: usize = (512 << 10) - 1_024;
-/// How many entries or parts one commit removes.
+/// How many entries and parts one commit removes, and how many bytes of them. redb reads what it
+/// removes, and new entries wait meanwhile.
 const ENTRIES_PER_COMMIT: usize = 500;
-const PARTS_PER_COMMIT: usize = 16;
+const BYTES_PER_COMMIT: usize = 1 << 20;
+/// Between two such commits, the pause is this many times as long as the first one took.
+const PAUSE_FACTOR: u32 = 8;
+const MAX_PAUSE: Duration = Duration::from_millis(50);
 /// A snapshot is due after this many entries or bytes, unless it would be larger than they are.
 const MIN_ENTRIES: usize = 2_000;
 const MIN_BYTES: usize = 16 << 20;
@@ -44,7 +48,7 @@ pub(crate) struct LastSnapshot {
 }
 
 /// How much the log has grown since its last snapshot.
-#[derive(Default)]
+#[derive(Clone, Copy, Default)]
 pub(crate) struct Growth {
     entries: usize,
     bytes: usize,
@@ -95,24 +99,36 @@ pub(crate) async fn read_part<R: Read + Send + 'static>(
 fn remove_some(transaction: &WriteTransaction, index: Option<u64>) -> Result<bool, redb::Error> {
     let mut rows = transaction.open_table(ROWS)?;
     let mut parts = transaction.open_table(PARTS)?;
+    let mut bytes = 0;
+
     let mut entries = Vec::new();
     for row in rows.range(..index.map_or(0, |last| last + 1))?.take(ENTRIES_PER_COMMIT) {
-        entries.push(row?.0.value());
+        if bytes >= BYTES_PER_COMMIT {
+            break;
+        }
+        let (key, entry) = row?;
+        entries.push(key.value());
+        bytes += entry.value().len();
     }
+
     let mut others = Vec::new();
     let (before, behind) = index.map_or((0, 0), |index| (index, index + 1));
-    for part in
-        parts.range(..(before, 0))?.chain(parts.range((behind, 0)..)?).take(PARTS_PER_COMMIT)
-    {
-        others.push(part?.0.value());
+    for part in parts.range(..(before, 0))?.chain(parts.range((behind, 0)..)?) {
+        if bytes >= BYTES_PER_COMMIT {
+            break;
+        }
+        let (key, part) = part?;
+        others.push(key.value());
+        bytes += part.value().len();
     }
+
     for entry in &entries {
         rows.remove(entry)?;
     }
     for part in &others {
         parts.remove(part)?;
     }
-    Ok(entries.len() == ENTRIES_PER_COMMIT || others.len() == PARTS_PER_COMMIT)
+    Ok(entries.len() == ENTRIES_PER_COMMIT || bytes >= BYTES_PER_COMMIT)
 }
 
 impl Log {
@@ -150,21 +166,23 @@ impl Log {
         self.remove_replaced(Some(index)).await
     }
 
-    /// Makes it safe for a row to refer to these blocks.
-    pub(super) async fn prepare_blocks(&self, indexes: Vec<u32>) -> io::Result<()> {
+    /// Makes it safe for a row to hold `table`, and to refer to its blocks.
+    pub(super) async fn prepare_for(&self, table: &Frozen) -> io::Result<()> {
         let Some(blocks) = self.blocks.clone() else { return Ok(()) };
-        if indexes.is_empty() {
-            return Ok(());
+        if table.blocks().len() > 0 {
+            blocks.pin(Pin::NextSnapshot, table.blocks());
+            blocking(move || blocks.sync()).await?;
+            self.store(|file| file.allow(Extension::Blocks)).await?;
         }
-
-        blocks.pin(Pin::NextSnapshot, indexes);
-        blocking(move || blocks.sync()).await?;
-        self.store(RowFile::allow_blocks).await
+        if table.has_contents() {
+            self.store(|file| file.allow(Extension::Contents)).await?;
+        }
+        Ok(())
     }
 
     /// Writes all parts of a snapshot but the first. Returns that one, and the bytes of all.
     async fn write_parts(&self, index: u64, table: &Frozen) -> io::Result<(Vec<u8>, usize)> {
-        self.prepare_blocks(table.blocks().collect()).await?;
+        self.prepare_for(table).await?;
         let (mut rest, first) = read_part(table.clone().stored(), PART_BYTES).await?;
         let mut len = first.len();
         for number in 1.. {
@@ -184,7 +202,17 @@ impl Log {
     }
 
     async fn remove_replaced(&self, index: Option<u64>) -> io::Result<()> {
-        while self.store(move |file| file.commit(|it| remove_some(it, index))).await? {}
-        Ok(())
+        loop {
+            let began = tokio::time::Instant::now();
+            if !self.store(move |file| file.commit(|it| remove_some(it, index))).await? {
+                return Ok(());
+            }
+
+            // New entries get most of the time, unless the next snapshot would have to wait.
+            let Growth { entries, bytes } = self.state().growth;
+            if entries < MIN_ENTRIES / 2 && bytes < MIN_BYTES / 2 {
+                tokio::time::sleep((began.elapsed() * PAUSE_FACTOR).min(MAX_PAUSE)).await;
+            }
+        }
     }
 }

@@ -1,6 +1,7 @@
-//! How a leader commits commands: those that arrive during one commit share the next.
+//! How a leader commits commands: those that arrive during one commit share the next. Those with
+//! attached contents wait in a queue of their own, and get the room that the others leave.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -16,10 +17,14 @@ use super::Voter;
 use crate::dropped::Dropped;
 use crate::leaders::raft::log::BYTES_PER_APPEND;
 use crate::leaders::refusal::CommitError;
+use crate::protocol::tasks::{TaskOp, TaskOutcome};
 use crate::protocol::{Action, Batch, Command, Outcome, VoterId};
 
 /// A leader has a backlog if this many full commits wait. Each takes a round trip to a majority.
 const BACKLOG_COMMITS: usize = 4;
+/// The most bytes of bulk proposals that wait. Attachments are declined from half of that on, so
+/// only merges can reach it.
+const MAX_BULK_BYTES: usize = 32 << 20;
 
 /// A command that waits for the log.
 pub(crate) struct Proposal {
@@ -27,7 +32,20 @@ pub(crate) struct Proposal {
     bytes: usize,
     /// What it adds to the backlog: nothing if it will probably not enter the log.
     backlog_bytes: usize,
+    /// Whether it has attachments, or has to stay in order with a command that has.
+    is_bulk: bool,
+    proposed_at: Instant,
     reply: Reply,
+}
+
+/// The proposals that have left the channel, and are in no commit yet.
+#[derive(Default)]
+struct Waiting {
+    /// The first ordinary one that did not fit into the last commit.
+    next: Option<Proposal>,
+    bulk: VecDeque<Proposal>,
+    /// Whether ordinary proposals have left no room for `bulk` in the last commit.
+    is_bulk_starved: bool,
 }
 
 type Reply = oneshot::Sender<Result<Outcome, CommitError>>;
@@ -43,6 +61,30 @@ struct Commit {
     needless_releases: Vec<Reply>,
     /// How many batches the table had when it showed those releases to be needless.
     after: u64,
+    /// The encoded length of the commands, and the part of it that is bulk.
+    bytes: usize,
+    bulk_bytes: usize,
+}
+
+impl Commit {
+    /// An entry has to fit into a message.
+    const fn has_room_for(&self, proposal: &Proposal) -> bool {
+        self.bytes == 0 || self.bytes + proposal.bytes <= BYTES_PER_APPEND
+    }
+
+    /// Adds `proposal`, unless its caller has stopped waiting.
+    fn push(&mut self, proposal: Proposal) {
+        if proposal.reply.is_closed() {
+            return;
+        }
+
+        self.bytes += proposal.bytes;
+        if proposal.is_bulk {
+            self.bulk_bytes += proposal.bytes;
+        }
+        self.commands.push(proposal.command);
+        self.replies.push(proposal.reply);
+    }
 }
 
 impl Voter {
@@ -61,6 +103,14 @@ impl Voter {
         if !self.has_quorum() {
             return vec![Err(CommitError::NoQuorum); all.len()];
         }
+        let waiting_bytes = self.waiting_attachments();
+        let is_bulk =
+            all.iter().any(has_attachments) || (waiting_bytes > 0 && all.iter().any(ends_attempts));
+        if is_bulk && waiting_bytes >= MAX_BULK_BYTES {
+            return vec![Err(CommitError::QueueFull); all.len()];
+        }
+
+        let proposed_at = Instant::now();
         let enqueue = |command| {
             let (reply, outcome) = oneshot::channel();
             let place = self.proposals.try_reserve().map_err(|error| match error {
@@ -70,9 +120,12 @@ impl Voter {
             let bytes = serialized_size(&command).unwrap_or(BYTES_PER_APPEND);
             let is_needless =
                 is_release(&command) && self.log.state().table.is_needless_release(&command);
-            let backlog_bytes = if is_needless { 0 } else { bytes };
+            let backlog_bytes = if is_needless || is_bulk { 0 } else { bytes };
+            if is_bulk {
+                self.attachments.lock().waiting_bytes += bytes;
+            }
             self.proposed_bytes.fetch_add(backlog_bytes, Relaxed);
-            place.send(Proposal { command, bytes, backlog_bytes, reply });
+            place.send(Proposal { command, bytes, backlog_bytes, is_bulk, proposed_at, reply });
             Ok(outcome)
         };
         let enqueued: Vec<_> = all.into_iter().map(enqueue).collect();
@@ -96,20 +149,34 @@ impl Voter {
         self.proposed_bytes.load(Relaxed) >= BACKLOG_COMMITS * BYTES_PER_APPEND
     }
 
+    /// The bytes of the proposals with attachments that wait for a commit.
+    pub(crate) fn waiting_attachments(&self) -> usize {
+        self.attachments.lock().waiting_bytes
+    }
+
+    /// Whether further attachments should become files, because too many wait.
+    pub(crate) fn has_attachment_backlog(&self) -> bool {
+        self.waiting_attachments() >= MAX_BULK_BYTES / 2
+    }
+
     /// Writes one batch at a time, with all commands that arrived during the last one.
     pub(crate) async fn write_batches(self: Arc<Self>, mut proposed: mpsc::Receiver<Proposal>) {
-        let mut next = None;
+        let mut waiting = Waiting::default();
         loop {
-            if next.is_none() {
+            if waiting.next.is_none() && waiting.bulk.is_empty() {
                 let Some(first) = proposed.recv().await else { return };
-                next = Some(first);
+                waiting.next = Some(first);
             }
             // Other requests of the same packets have not run yet, and can share this commit.
             yield_now().await;
-            let commit = self.fill_commit(&mut next, &mut proposed);
+            let commit = self.fill_commit(&mut waiting, &mut proposed);
 
             // Even an empty batch is written, which shows that this voter still leads.
+            let began = Instant::now();
             let written = self.write(commit.commands).await;
+            if written.is_ok() {
+                self.attachments.lock().note_commit(commit.bulk_bytes, began.elapsed());
+            }
             // An entry that was committed late may have granted what those releases free.
             let was_next = self.log.state().table.batches == commit.after + 1;
             for reply in commit.needless_releases {
@@ -132,21 +199,77 @@ impl Voter {
         }
     }
 
-    /// Takes `next` and the proposals behind it, and leaves the first that does not fit in `next`.
+    /// Takes the ordinary proposals that fit into a commit, and then those with attachments.
     fn fill_commit(
         &self,
-        next: &mut Option<Proposal>,
+        waiting: &mut Waiting,
         proposed: &mut mpsc::Receiver<Proposal>,
     ) -> Commit {
+        self.decline_late_attachments(&mut waiting.bulk);
+
+        let mut commit = Commit::default();
+        if waiting.is_bulk_starved {
+            self.add_bulk(&mut commit, &mut waiting.bulk);
+        }
+        self.add_ordinary(&mut commit, waiting, proposed);
+        self.add_bulk(&mut commit, &mut waiting.bulk);
+
+        waiting.is_bulk_starved = commit.bulk_bytes == 0 && !waiting.bulk.is_empty();
+        commit
+    }
+
+    /// Tells the senders of attachments that have waited for a failover time to store files. Their
+    /// requests would time out otherwise.
+    fn decline_late_attachments(&self, bulk: &mut VecDeque<Proposal>) {
+        let limit = self.context.settings.failover;
+        let late = bulk.partition_point(|proposal| proposal.proposed_at.elapsed() > limit);
+
+        for proposal in Vec::from_iter(bulk.drain(..late)).into_iter().rev() {
+            if matches!(&proposal.command, Command::TaskRequest(it) if it.op.may_be_declined()) {
+                self.attachments.lock().waiting_bytes -= proposal.bytes;
+                // The caller may have stopped waiting.
+                let _ = proposal.reply.send(Ok(Outcome::Task(TaskOutcome::NotAttached)));
+            } else {
+                bulk.push_front(proposal);
+            }
+        }
+    }
+
+    fn add_bulk(&self, commit: &mut Commit, bulk: &mut VecDeque<Proposal>) {
+        let mut window = self.attachments.lock();
+        while let Some(proposal) = bulk.pop_front() {
+            let is_in_window = commit.bulk_bytes == 0
+                || commit.bulk_bytes + proposal.bytes <= window.bytes_per_commit;
+            if !is_in_window || !commit.has_room_for(&proposal) {
+                bulk.push_front(proposal);
+                break;
+            }
+
+            window.waiting_bytes -= proposal.bytes;
+            commit.push(proposal);
+        }
+    }
+
+    /// Leaves the first proposal that does not fit in `waiting`, like all that are bulk.
+    fn add_ordinary(
+        &self,
+        commit: &mut Commit,
+        waiting: &mut Waiting,
+        proposed: &mut mpsc::Receiver<Proposal>,
+    ) {
         // Before its first commit, a leader's table may lack entries of earlier terms.
         let committed = self.timers.lock().committed;
         let is_table_complete = committed.is_some() && committed == self.leads();
         let state = self.log.state();
 
-        let mut commit = Commit { after: state.table.batches, ..Commit::default() };
+        commit.after = state.table.batches;
         let mut taking_holders = BTreeSet::new();
-        let mut bytes = 0;
-        while let Some(proposal) = next.take().or_else(|| proposed.try_recv().ok()) {
+        while let Some(proposal) = waiting.next.take().or_else(|| proposed.try_recv().ok()) {
+            if proposal.is_bulk {
+                waiting.bulk.push_back(proposal);
+                continue;
+            }
+
             let mut is_needless = false;
             if let Command::Claim { holder, action, .. } = &proposal.command {
                 if matches!(action, Action::Take(_)) {
@@ -160,22 +283,18 @@ impl Voter {
                 taking_holders.insert(request.holder.nonce);
             }
 
-            // An entry has to fit into a message.
-            if !is_needless && bytes > 0 && bytes + proposal.bytes > BYTES_PER_APPEND {
-                *next = Some(proposal);
+            if !is_needless && !commit.has_room_for(&proposal) {
+                waiting.next = Some(proposal);
                 break;
             }
             self.proposed_bytes.fetch_sub(proposal.backlog_bytes, Relaxed);
 
             if is_needless {
                 commit.needless_releases.push(proposal.reply);
-            } else if !proposal.reply.is_closed() {
-                bytes += proposal.bytes;
-                commit.commands.push(proposal.command);
-                commit.replies.push(proposal.reply);
+            } else {
+                commit.push(proposal);
             }
         }
-        commit
     }
 
     async fn write(&self, mut commands: Vec<Command>) -> Result<Vec<Outcome>, CommitError> {
@@ -264,4 +383,17 @@ impl Voter {
 
 const fn is_release(command: &Command) -> bool {
     matches!(command, Command::Claim { action: Action::Release, .. })
+}
+
+fn has_attachments(command: &Command) -> bool {
+    matches!(command, Command::TaskRequest(request) if request.op.has_attachments())
+}
+
+/// Such a command must not overtake the results or the takes that its worker has sent before.
+const fn ends_attempts(command: &Command) -> bool {
+    let Command::TaskRequest(request) = command else { return false };
+    matches!(
+        request.op,
+        TaskOp::GiveBack | TaskOp::WorkerEnded { .. } | TaskOp::WorkerCrashed { .. }
+    )
 }

@@ -18,8 +18,11 @@ const OUTAGE_FAILOVERS: u32 = 10;
 
 /// Whether a new group may get `command` beside its claims and tasks.
 const fn carries_settings(command: &Command) -> bool {
-    use Command::{Begin, ForgottenFailures, Settings, Throttles};
-    matches!(command, Begin { .. } | Throttles(_) | Settings(_) | ForgottenFailures(_))
+    use Command::{Begin, Contents, ForgottenFailures, Settings, Throttles};
+    matches!(
+        command,
+        Begin { .. } | Throttles(_) | Settings(_) | ForgottenFailures(_) | Contents(_)
+    )
 }
 
 impl Voter {

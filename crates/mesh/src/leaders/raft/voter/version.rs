@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use super::Voter;
 use crate::leaders::members::reads_version;
+use crate::protocol::attachments::ContentChunk;
 use crate::protocol::{Command, VoterId};
 
 /// For how long it is cached that the table cannot rise. During an upgrade, every request and every
@@ -62,7 +63,7 @@ impl Voter {
         let current = self.table_version();
         let target = upgrade.unwrap_or(current).max(current);
 
-        const { assert!(Table::NEWEST_VERSION == 6, "a new version needs its command here") };
+        const { assert!(Table::NEWEST_VERSION == 7, "a new version needs its command here") };
         let mut commands = Vec::new();
         if target == 2 && current < 2 {
             commands.push(Command::Upgrade);
@@ -79,6 +80,9 @@ impl Voter {
         }
         if target >= 6 && current < 6 {
             commands.extend(self.first_time_commands().await);
+        }
+        if target >= 7 && current < 7 {
+            commands.push(Command::Contents(ContentChunk::default()));
         }
         commands
     }

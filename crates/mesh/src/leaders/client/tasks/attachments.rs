@@ -1,0 +1,186 @@
+//! Decides whether a request attaches its long payloads, and asks the leader for those that others
+//! have attached (ADR 0163).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{StreamExt as _, stream};
+use parking_lot::Mutex;
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::Instant;
+
+use crate::dropped::Dropped;
+use crate::leaders::client::Client;
+use crate::protocol::attachments::CONTENT_PAGE_BYTES;
+use crate::protocol::tasks::{TaskRequest, fingerprint};
+use crate::protocol::{Name, StoredName, typed};
+
+/// For how long the versions of the members are cached, and a leader's refusal.
+const RECHECK: Duration = Duration::from_secs(1);
+/// The most attached bytes that wait for a leader's answer. That fills two commits, and passes a
+/// line of 1 Mbit/s before a request times out.
+const MAX_IN_FLIGHT: usize = 512 << 10;
+/// A leader has one commit in flight, while files travel side by side. So from this round trip to
+/// a majority of the voters on, only payloads up to this length are attached.
+const FAR: Duration = Duration::from_millis(10);
+const MAX_ATTACHED_IF_FAR: usize = 8 << 10;
+/// How many pages of contents one reader asks for at a time.
+const PAGES_AT_ONCE: usize = 8;
+
+/// What this node has lately learned about attachments.
+pub(super) struct AttachmentState {
+    /// A permit for each attached byte that is on its way to a leader.
+    in_flight: Semaphore,
+    versions: Mutex<Option<(Support, Instant)>>,
+    /// By region: the round trip to a majority of its voters, and when that was measured.
+    distances: Mutex<BTreeMap<String, (Duration, Instant)>>,
+    /// By queue: when the leader has declined an attachment. Older entries are dropped.
+    declined: Mutex<BTreeMap<Name, Instant>>,
+}
+
+impl Default for AttachmentState {
+    fn default() -> Self {
+        AttachmentState {
+            in_flight: Semaphore::new(MAX_IN_FLIGHT),
+            versions: Mutex::default(),
+            distances: Mutex::default(),
+            declined: Mutex::default(),
+        }
+    }
+}
+
+#[derive(Clone, Copy, Default)]
+struct Support {
+    /// The mesh has protocol version 7, so its tables may have contents.
+    in_mesh: bool,
+    /// All members have it too. An older one would have to search the members for a voter.
+    at_all_members: bool,
+}
+
+impl Client {
+    async fn attachment_support(&self) -> Support {
+        let cache = &self.tasks.attachments.versions;
+        let cached = *cache.lock();
+        // A new mesh has its version in a moment, so only a raised one is worth caching.
+        if let Some((support, checked)) = cached
+            && support.in_mesh
+            && checked.elapsed() < RECHECK
+        {
+            return support;
+        }
+
+        let read = self.context.handle.read_versions(|view| {
+            let in_mesh = view.node.mesh_version() >= 7;
+            let mut members = view.node.announced_by_members();
+            Support { in_mesh, at_all_members: in_mesh && members.all(|(_, it)| it.protocol >= 7) }
+        });
+        let support = read.await.unwrap_or_default();
+        *cache.lock() = Some((support, Instant::now()));
+        support
+    }
+
+    /// Whether a payload of `len` bytes for `queue` is better attached, and the leader will probably
+    /// accept that.
+    pub(crate) async fn may_attach(&self, queue: &Name, len: usize) -> bool {
+        let declined = self.tasks.attachments.declined.lock().get(queue).copied();
+        if declined.is_some_and(|at| at.elapsed() < RECHECK) {
+            return false;
+        }
+        if len > MAX_ATTACHED_IF_FAR && self.are_voters_far(&queue.region).await {
+            return false;
+        }
+        self.attachment_support().await.at_all_members
+    }
+
+    async fn are_voters_far(&self, region: &str) -> bool {
+        let cache = &self.tasks.attachments.distances;
+        let cached = cache.lock().get(region).copied();
+        if let Some((rtt, checked)) = cached
+            && checked.elapsed() < RECHECK
+        {
+            return rtt >= FAR;
+        }
+
+        // The round trip is zero for this node, and for a voter without a link.
+        let mut rtts = Vec::new();
+        if let Some(group) = self.context.announcements.deciding(region) {
+            for voter in &group.voters {
+                rtts.push(self.context.handle.rtt(voter.node).await);
+            }
+        }
+        rtts.sort_unstable();
+
+        // Load lengthens a round trip for moments, so the estimate rises only slowly.
+        let highest = cached.map_or(Duration::MAX, |(rtt, _)| rtt + FAR / 10);
+        let rtt = rtts.get(rtts.len() / 2).copied().unwrap_or_default().min(highest);
+        cache.lock().insert(region.into(), (rtt, Instant::now()));
+        rtt >= FAR
+    }
+
+    /// Waits until the attachments of `requests` may be sent.
+    pub(super) async fn attachment_permit(
+        &self,
+        requests: &[TaskRequest],
+    ) -> Option<SemaphorePermit<'_>> {
+        let bytes: usize = requests.iter().map(|request| request.op.attached_bytes()).sum();
+        if bytes == 0 {
+            return None;
+        }
+        // The semaphore is never closed.
+        self.tasks.attachments.in_flight.acquire_many(bytes.min(MAX_IN_FLIGHT) as u32).await.ok()
+    }
+
+    /// Spares the next requests about `queue` an attempt that would fail.
+    pub(crate) fn note_declined_attachment(&self, queue: &Name) {
+        let mut declined = self.tasks.attachments.declined.lock();
+        declined.retain(|_, at| at.elapsed() < RECHECK);
+        declined.insert(queue.clone(), Instant::now());
+    }
+
+    /// The bytes of each of `wanted`, if the leader's table has them and the leader answers.
+    pub(crate) async fn contents_at_leader(
+        &self,
+        queue: &Name,
+        wanted: &[StoredName],
+    ) -> Vec<Option<Arc<[u8]>>> {
+        if wanted.is_empty() || !self.attachment_support().await.in_mesh {
+            return vec![None; wanted.len()];
+        }
+
+        let mut queries = Vec::new();
+        let mut rest = wanted;
+        while !rest.is_empty() {
+            let page;
+            (page, rest) = rest.split_at(page_len(rest));
+            queries.push(self.content_page(queue, page));
+        }
+        stream::iter(queries).buffered(PAGES_AT_ONCE).concat().await
+    }
+
+    async fn content_page(&self, queue: &Name, wanted: &[StoredName]) -> Vec<Option<Arc<[u8]>>> {
+        let query = typed::contents(wanted.iter().map(|name| fingerprint(&name.hash)).collect());
+        let answer = self.task_query(queue, query).await;
+        let page = answer.or_debug("the leader has not sent the contents of tasks");
+        let mut page = page.unwrap_or_default().into_iter();
+
+        let mut contents = Vec::with_capacity(wanted.len());
+        for name in wanted {
+            let bytes = page.next().flatten().map(|bytes| bytes.0);
+            contents.push(bytes.filter(|bytes| name.is_name_of(bytes)));
+        }
+        contents
+    }
+}
+
+/// How many of the first `contents` fit into one answer.
+fn page_len(contents: &[StoredName]) -> usize {
+    let mut bytes = 0;
+    for (count, content) in contents.iter().enumerate() {
+        bytes += content.size;
+        if count > 0 && bytes > CONTENT_PAGE_BYTES as u64 {
+            return count;
+        }
+    }
+    contents.len()
+}
