@@ -66,11 +66,16 @@ year: release-binary ## Ages a mesh by a year with 5,040 runners, and plots its 
 	@$(PYTHON) -B -m labs.year $(BENCH_BINARY) $(BENCH_ARGS)
 
 .PHONY: comparison-plot
-comparison-plot: ## Draws the README's chart from `-o json` of bench-jobs and bench-clients; JOBS_JSON, CLIENTS_JSON, MEASURED.
+comparison-plot: ## Draws the README's chart and the sweep from `-o json` of bench-jobs and bench-clients; JOBS_JSON, CLIENTS_JSON, MEASURED.
 	$(if $(and $(JOBS_JSON),$(CLIENTS_JSON),$(MEASURED)),,$(error set JOBS_JSON=FILE CLIENTS_JSON=FILE MEASURED="RELEASE on MACHINE"))
 	@$(PYTHON) -B -m labs.bench.chart docs/pictures/comparison.svg \
 		--report "$(JOBS_JSON)" "make bench-jobs: $(MEASURED)" \
 		--report "$(CLIENTS_JSON)" "make bench-clients: $(MEASURED)"
+	@$(PYTHON) -B -m labs.bench.sweep_plot docs/pictures/sweep.svg "$(JOBS_JSON)" "make bench-jobs: $(MEASURED)"
+
+.PHONY: bench-payloads
+bench-payloads: release-binary clients-python ## Measures tasks of 20 and 30 KB under a small budget, beside claims, and over distance; BINARY, BENCH_ARGS.
+	@$(BENCH_CLIENTS).payloads $(BENCH_BINARY) $(BENCH_ARGS)
 
 .PHONY: bench-stragglers
 bench-stragglers: release-binary clients-python ## Measures how much 20 slow tasks delay 10,000 short ones; BINARY, BENCH_ARGS.

@@ -66,6 +66,10 @@ class Knhk(System):
         results = self.mesh.results(QUEUE)
         return [str(results[id]) for id in handles]
 
+    def call(self, job: str) -> str:
+        """This is the counterpart of Ray's `get(function.remote(job))`."""
+        return str(self.mesh.submit(QUEUE, job).result())
+
     def map(self, jobs: list[str]) -> list[str]:
         return list(self.mesh.map(QUEUE, jobs))
 

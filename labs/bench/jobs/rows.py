@@ -7,18 +7,26 @@ import statistics
 import time
 from collections.abc import Callable
 from concurrent import futures
+from functools import partial
 from pathlib import Path
 
 from labs.bench.comparison import Figure, Row
 
 from . import processes
+from .prose import prose
 from .system import WORKERS, System, wait_until
+
+# The rows of tasks with prose in and out, and its bytes. From 1 KB on, the sweep doubles them.
+PROMPTS = {"6kb": 6_000, "30kb": 30_000}
+SWEEP = {f"size-{size}": size for size in [100, *(1_000 << step for step in range(11))]}
 
 ROWS = {
     "noop": Row("no-op tasks a second", is_rate=True),
     "map": Row("no-op tasks a second, through `map`", is_rate=True),
     "shell": Row("shell commands a second", is_rate=True),
     "fan": Row("200 tasks and one that joins them, a second", is_rate=True),
+    "6kb": Row("tasks with 6 KB in and out, a second", is_rate=True),
+    "30kb": Row("tasks with 30 KB in and out, a second", is_rate=True),
     "megabyte": Row("tasks with 1 MB in and out, a second", is_rate=True),
     "trip": Row("round trip of a no-op, ms"),
     "trip-p99": Row("round trip of a no-op, p99, ms"),
@@ -28,12 +36,15 @@ ROWS = {
     "kill": Row("from `kill -9` of a worker to the result, s"),
     "start": Row("from an empty folder to the first result, s"),
     "idle-memory": Row("idle memory, MB"),
+    **{row: Row(f"sweep: {size:,} bytes, a second", is_rate=True) for row, size in SWEEP.items()},
 }
 
 # How many seconds `kill` waits for the second attempt.
 FAILOVER_TIMEOUT = 35
 # The tasks whose memory is measured, and the most that are submitted: a queue holds a million.
 BACKLOG, MAX_BACKLOG = 100_000, 900_000
+# The most bytes of the bodies in one list of prose.
+MAX_LIST_BYTES = 200_000_000
 
 # Makes the job with this number, and its expected result.
 Case = Callable[[int], tuple[str, str]]
@@ -51,6 +62,11 @@ def command(number: int) -> tuple[str, str]:
 
 def megabyte(_: int) -> tuple[str, str]:
     text = os.urandom(500_000).hex()
+    return f"flip:{text}", text[::-1]
+
+
+def prompt(size: int, number: int) -> tuple[str, str]:
+    text = prose(number, size - len("flip:"))
     return f"flip:{text}", text[::-1]
 
 
@@ -86,6 +102,10 @@ class Measurement:
             figures["fan"] = self.rate(200, echo, lambda jobs: system.fan(jobs).split(","))
         if "megabyte" in rows:
             figures["megabyte"] = self.rate(200, megabyte, system.run_all)
+        for row, size in (PROMPTS | SWEEP).items():
+            if row in rows:
+                longest = min(5_000, MAX_LIST_BYTES // size)
+                figures[row] = self.rate(longest, partial(prompt, size), system.map)
         if "submit" in rows or "backlog-memory" in rows:
             figures |= self.backlog()
         if "kill" in rows:
@@ -144,9 +164,9 @@ class Measurement:
         end = time.perf_counter() + self.seconds
         while len(times) < 3 or time.perf_counter() < end:
             began = time.perf_counter()
-            results = self.system.run_all([f"{kind}:{began}"])
+            result = self.system.call(f"{kind}:{began}")
             times.append(1000 * (time.perf_counter() - began))
-            check(results, [str(began)])
+            check([result], [str(began)])
         return sorted(times)
 
     def backlog(self) -> dict[str, Figure]:

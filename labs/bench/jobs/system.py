@@ -55,6 +55,10 @@ class System:
     def run_all(self, jobs: list[str]) -> list[str]:
         return self.collect(self.submit(jobs))
 
+    def call(self, job: str) -> str:
+        """Runs a single job, with the client's own call for that, if it has one."""
+        return self.run_all([job])[0]
+
     def map(self, jobs: list[str]) -> list[str]:
         """Uses the client's own call for a whole job, if it has one."""
         return self.run_all(jobs)
