@@ -14,7 +14,7 @@ from pathlib import Path
 import httpx
 import pytest
 from conftest import PATIENCE
-from knhk_mesh import sync
+from knhk_mesh import NeedsInput, sync
 from page_tools import PHONE, check_looks, go, shows
 from playwright.sync_api import expect
 from test_python import eventually
@@ -140,6 +140,23 @@ def test_a_task_shows_its_tree_and_a_subtask_leads_to_its_parent(ada, page, axe)
     page.locator("#subtasks").get_by_role("link", name="sub.").first.click()
     page.locator("#about").get_by_role("link", name="q/root").click()
     shows(page, "h1", "root")
+
+
+def test_a_root_shows_the_question_of_its_subtask_and_a_task_its_key(ada, page, axe):
+    with sync.connect(data_dir=ada.data_dir) as mesh:
+        for id in ["root", "next"]:
+            mesh.add_task("q", "plan", id=id, key="<b>ada</b>")
+        with mesh.take("q") as task:
+            task.subtasks("tools", ["refund"])
+        with mesh.take("tools"):
+            raise NeedsInput("Refund <i>all</i>?")
+
+    page.goto(ada.json("page")["url"])
+    go(page, "/queues/q/next")
+    shows(page, "#about", "<b>ada</b>")
+    page.locator("#about").get_by_role("link", name="root").click()
+    shows(page, "#subtask-questions", "Refund <i>all</i>?")
+    check_looks(page, axe, "subtask-questions")
 
 
 def test_back_and_a_reload_return_to_the_scroll_position(ada, page):

@@ -127,6 +127,12 @@ def test_the_replacements_back_off_while_all_calls_fail(ada, mesh, start):
     assert output(start(ada, "--until-empty", module=MODULE)).count("imported") == 4
 
 
+def test_the_attempts_of_one_bad_input_replace_no_process(ada, mesh, start):
+    mesh.add_task("q", "raises", attempts=3)
+    mesh.add_task("q", "good", delay=5)
+    assert output(start(ada, "--until-empty", module=MODULE)).count("imported") == 1
+
+
 def test_failures_between_successes_replace_no_process(ada, mesh, start):
     mesh.add_tasks("q", ["raises", "raises", "good"] * 10, attempts=1)
     assert output(start(ada, "--until-empty", module=MODULE)).count("imported") == 1

@@ -3,13 +3,12 @@
 import asyncio
 import itertools
 import secrets
-import shutil
 import sys
 import threading
 from collections import Counter
 
 import pytest
-from conftest import PATIENCE, ROOT
+from conftest import PATIENCE
 from knhk_mesh import TaskFailed, current_task
 from test_python_functions import mesh as mesh
 from test_python_processes import start as start
@@ -288,14 +287,3 @@ def test_a_map_that_waits_for_its_own_slot_names_subtasks(mesh):
     root = mesh.submit("q", "parent", attempts=1)
     mesh.work("q", run, until_empty=True)
     assert root.result() == "warned"
-
-
-def test_the_example_pays_for_each_call_once(ada, start):
-    shutil.copy(ROOT / "clients/python/examples/orchestrator.py", ada.home)
-    worker = start(ada, "--capture", queue="research,questions", target="orchestrator:AGENTS")
-    (ada.home / "questions").write_text("tides and moons\n")
-    answer = ada.run("task", "run", "questions", "--from", "questions").stdout
-    assert answer.strip() == "notes on tides; notes on moons"
-
-    worker.terminate()
-    assert worker.communicate(timeout=PATIENCE)[0].count("paid:") == 4

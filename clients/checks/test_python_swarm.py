@@ -73,6 +73,36 @@ def test_updates_from_threads_at_two_nodes_lose_no_edit(ada, bob):
     assert sorted(entries) == [f"{agent}-{number}" for agent in range(4) for number in range(10)]
 
 
+def test_an_update_of_json_gets_what_the_last_one_has_returned(ada, caplog):
+    with connect(data_dir=ada.data_dir) as mesh:
+        for step in "ab":
+            plan = mesh.update("plan", lambda plan, step=step: [*(plan or []), step], json=True)
+        assert plan == ["a", "b"]
+        for value in ["12", 0, False, {"a": None}]:
+            mesh.update("any", lambda _, value=value: value, json=True)
+            assert mesh.update("any", lambda it: [it], json=True) == [value]
+        assert "json=True" not in caplog.text
+
+        mesh.set("prose", "no JSON")
+        with pytest.raises(ValueError, match="'prose' is not JSON"):
+            mesh.update("prose", lambda _: 1, json=True)
+        assert mesh.update("prose", lambda _: ["text"], wait=5) == '["text"]'
+        assert "json=True" in caplog.text
+
+
+def test_more_updates_than_a_node_serves_at_a_time_wait_in_the_client(ada):
+    async def update_all():
+        async with knhk_mesh.connect(data_dir=ada.data_dir) as mesh:
+
+            def edit(key):
+                return lambda _: mesh.update(f"inner/{key}", lambda _: 1, json=True)
+
+            updates = [mesh.update(f"key/{it}", edit(it), json=True) for it in range(900)]
+            return await asyncio.gather(*updates)
+
+    assert asyncio.run(update_all()) == [1] * 900
+
+
 def test_an_update_that_fails_writes_nothing_and_frees_its_lock(ada):
     with connect(data_dir=ada.data_dir) as mesh:
         with pytest.raises(ZeroDivisionError):
@@ -222,6 +252,51 @@ with connect("parser").inbox(max_deliveries=3) as letters:
             cause = "which did not finish it in 3 deliveries"
             assert next(letters).message == f"Not delivered to parser@ada, {cause}: prose"
         assert "redelivered" not in problems_of(ada)
+
+
+def test_a_bad_message_returns_without_those_that_were_read_beside_it(ada):
+    async def read(mesh, done):
+        async with mesh.inbox(max_deliveries=5) as letters:
+            async for letter in letters:
+                await asyncio.sleep(0.2)
+                number = int(letter.message)
+                # The program ends at the bad message before it has finished any other one.
+                await asyncio.sleep(0.5)
+                done.add(number)
+
+    async def run_program(done, is_over):
+        async with knhk_mesh.connect("parser", data_dir=ada.data_dir) as mesh:
+            readers = [asyncio.create_task(read(mesh, done)) for _ in range(4)]
+            while not is_over() and not any(it.done() for it in readers):
+                await asyncio.sleep(0.02)
+            for reader in readers:
+                reader.cancel()
+            await asyncio.gather(*readers, return_exceptions=True)
+
+    with connect("lead", data_dir=ada.data_dir) as lead:
+        for text in ["1", "2", "prose", "3"]:
+            lead.send("parser@ada", text)
+
+        done, returned = set(), []
+
+        def is_over():
+            return len(done) + len(returned) >= 4
+
+        async def serve():
+            async with knhk_mesh.connect("lead", data_dir=ada.data_dir) as mesh:
+
+                async def collect():
+                    async with mesh.inbox() as letters:
+                        async for letter in letters:
+                            returned.append(letter.message.split(": ")[-1])
+
+                collecting = asyncio.create_task(collect())
+                while not is_over():
+                    await run_program(done, is_over)
+                collecting.cancel()
+
+        asyncio.run(asyncio.wait_for(serve(), PATIENCE))
+    assert (done, returned) == ({1, 2, 3}, ["prose"])
 
 
 def test_messages_that_a_program_has_not_seen_count_no_delivery(ada):

@@ -25,7 +25,7 @@ def send_heartbeats(mesh: Mesh, key: str) -> None:
 
 def add_to_plan(mesh: Mesh, job: str, step: str) -> None:
     # `update` loses no edit of another agent. `get` and `set` could.
-    mesh.update(f"{job}/plan", lambda plan: [*json.loads(plan or "[]"), step], ttl="1h")
+    mesh.update(f"{job}/plan", lambda plan: [*(plan or []), step], json=True, ttl="1h")
 
 
 def review(job: str, name: str) -> None:

@@ -36,9 +36,19 @@ export interface TaskOptions {
     delay?: Duration;
     /** How many tokens of a throttle each attempt takes. The default is 1. */
     weight?: number;
+    /** The tasks of a queue with the same key run one at a time, in the order of adding. */
+    key?: string;
 }
 
-export const TASK_OPTIONS = ["after", "attempts", "limit", "priority", "delay", "weight"] as const;
+export const TASK_OPTIONS = [
+    "after",
+    "attempts",
+    "limit",
+    "priority",
+    "delay",
+    "weight",
+    "key",
+] as const;
 const OWN_OPTIONS = ["id", ...TASK_OPTIONS];
 
 /** A task for `addTasks` with an id or options of its own. */
@@ -81,6 +91,8 @@ export function abbreviate(ids: string[]): string {
 /** All fields but the body. */
 function optionFields(task: Prepared): object {
     requireList("after", task.after);
+    if (task.key !== undefined && typeof task.key !== "string")
+        throw new TypeError("a key is a text: pass String(key)");
     return {
         // With an id, a repetition adds nothing twice.
         id: task.id ?? randomBytes(8).toString("hex"),
@@ -91,6 +103,7 @@ function optionFields(task: Prepared): object {
         delay_ms: ms(task.delay) || undefined,
         weight: task.weight && Math.ceil(task.weight),
         body_type: task.type,
+        key: task.key,
     };
 }
 
@@ -100,6 +113,7 @@ async function toFields(
     task: Prepared,
     signal?: AbortSignal,
 ): Promise<object> {
+    if (task.key !== undefined) await client.requireProtocol(7, "keys", signal);
     return { ...optionFields(task), ...(await store(client, queue, "body", task.body, signal)) };
 }
 

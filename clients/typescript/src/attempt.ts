@@ -21,6 +21,7 @@ import { Output, taskPath } from "./logs.js";
 import type { Reply } from "./models.js";
 import { load, MAX_INLINE, store } from "./payloads.js";
 import type { Session } from "./session.js";
+import { ignore } from "./time.js";
 import { Subtasks, type SubtaskOptions } from "./subtasks.js";
 import { moment, ms, now, RETRY, sleep, TIMEOUT, type Abortable, type Duration } from "./time.js";
 import { inTraceOfTask } from "./trace.js";
@@ -69,6 +70,12 @@ export interface Attempt extends Claim {
         items: Iterable<I> | AsyncIterable<I>,
         options?: SubtaskOptions<I>,
     ) => Promise<R[]>;
+    /** The priority of the task, which subtasks get only if it is passed on. */
+    readonly priority: number;
+    /** The key by which the task is ordered, or null. */
+    readonly key: string | null;
+    /** For a subtask: the queue of the task that has added it, a `/`, and its id. Or else null. */
+    readonly parent: string | null;
     /** 1 for the first attempt. */
     readonly number: number;
     /** Who has signed the task: the name of a node, or `agent@node`. Null if it is unsigned. */
@@ -108,7 +115,8 @@ export class AttemptLease extends Lease implements Attempt {
     queue: string;
     id = "";
     body: Data = "";
-    checkpoint: unknown;
+    #checkpoint: unknown;
+    #hasReadCheckpoint = false;
     replies: readonly Reply[] = [];
     number = 0;
     author: string | null = null;
@@ -220,6 +228,7 @@ export class AttemptLease extends Lease implements Attempt {
 
             const error = this.#subtasks ? this.#subtasks.asFinal(thrown) : thrown;
             if (!(error instanceof Ending)) throw error;
+            await this.#subtasks?.warnIfStale(error);
             if (error.checkpoint !== undefined) await this.saveCheckpoint(error.checkpoint);
             if (error instanceof GiveUp)
                 this.stderr.write(`${inspect(error.cause ?? error.message)}\n`);
@@ -294,6 +303,27 @@ export class AttemptLease extends Lease implements Attempt {
         return Math.max(0, this.#ends - now());
     }
 
+    get checkpoint(): unknown {
+        this.#hasReadCheckpoint = true;
+        return this.#checkpoint;
+    }
+
+    set checkpoint(value: unknown) {
+        this.#checkpoint = value;
+    }
+
+    get priority(): number {
+        return this.#task?.priority ?? 0;
+    }
+
+    get key(): string | null {
+        return this.#task?.key ?? null;
+    }
+
+    get parent(): string | null {
+        return this.#task?.parent ?? null;
+    }
+
     get value(): unknown {
         return decodeValue(this.body, this.#task?.body_type);
     }
@@ -307,7 +337,7 @@ export class AttemptLease extends Lease implements Attempt {
             ...(await store(client, queue, "checkpoint", data, signal)),
         };
         await client.askRetrying("PUT", taskPath("checkpoints", queue, this.id), { json, signal });
-        this.checkpoint = value;
+        this.#checkpoint = value;
     };
 
     readonly subtasks = <R, I extends Input | bigint>(
@@ -316,8 +346,18 @@ export class AttemptLease extends Lease implements Attempt {
         options: SubtaskOptions<I> = {},
     ): Promise<R[]> => {
         if (!this.#task) throw new Error("this attempt has no task yet");
-        this.#subtasks ??= new Subtasks(this.client, this.queue, this.#task, this.signal);
-        return this.#subtasks.run(queue, items, options) as Promise<R[]>;
+        this.#subtasks ??= new Subtasks(
+            this.client,
+            this.queue,
+            this.#task,
+            this.#began,
+            this.signal,
+            () => this.#hasReadCheckpoint,
+        );
+        // A handler that awaits two calls in turn never gets to the second one. The rejection is
+        // handled only at the end, because a second reaction hides the async frames of a stack.
+        const running = this.#subtasks.run(queue, items, options, () => void running.catch(ignore));
+        return running as Promise<R[]>;
     };
 
     get stdout(): Writable {
@@ -450,7 +490,7 @@ export class AttemptLease extends Lease implements Attempt {
             try {
                 this.body = (await load(this.client, task, "body", this.signal)) ?? "";
                 const saved = await load(this.client, task, "checkpoint", this.signal);
-                if (saved !== null) this.checkpoint = decodeValue(saved, task.checkpoint_type);
+                if (saved !== null) this.#checkpoint = decodeValue(saved, task.checkpoint_type);
                 return;
             } catch (error) {
                 if (!hasCode(error, "unavailable", "unreachable")) throw error;

@@ -104,6 +104,10 @@ export class Client {
     onDisconnect: () => void = ignore;
     /** How many requests have failed and may still take effect, also if a retry succeeded. */
     uncertainRequests = 0;
+    /** Further calls of `update` wait here, because a node limits its streams. */
+    readonly updates = new Semaphore();
+    /** How many functions of `update` are running. */
+    runningEdits = 0;
     readonly #closing = new AbortController();
     readonly #query: string;
     readonly #short = new Semaphore();

@@ -120,3 +120,10 @@ export function parseError(body: string): MeshError {
     const Kind = code === "done" ? Done : code === "lost" ? Lost : MeshError;
     return new Kind(code, message, code === "no_such_path" ? UPGRADE : help, details);
 }
+
+/** Escapes the control characters of a text from others, which a terminal would obey. */
+export function printable(text: string): string {
+    const escape = (char: string): string =>
+        `\\x${char.charCodeAt(0).toString(16).padStart(2, "0")}`;
+    return text.replace(/[^\P{Cc}\t\n]/gu, escape);
+}

@@ -105,7 +105,7 @@ export class Future<T = unknown> {
 
     #finished(options: WaitOptions): Promise<Wire["Task"]> {
         const [client, { queue, id }] = [this.#client, this];
-        return within(client, queue, options, (it) => finished(client, queue, id, it));
+        return within(client, queue, options, (it) => finished(client, queue, id, it), id);
     }
 
     /** @internal Waits until `done` is true, and leaves the errors of the task to `result`. */

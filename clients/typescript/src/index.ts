@@ -33,5 +33,5 @@ export type { Stream, StreamOptions } from "./streams.js";
 export type { SubtaskOptions } from "./subtasks.js";
 export type { Abortable, Duration } from "./time.js";
 export { trace } from "./trace.js";
-export type { Edit, UpdateOptions } from "./update.js";
+export type { Edit, JsonEdit, UpdateOptions } from "./update.js";
 export type { WorkOptions } from "./worker.js";

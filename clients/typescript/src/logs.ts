@@ -32,7 +32,7 @@ export interface LogChunk extends LogPart {
 }
 
 export function taskPath(
-    route: "tasks" | "logs" | "checkpoints" | "replies",
+    route: "tasks" | "logs" | "checkpoints" | "replies" | "starts",
     queue: string,
     id: string,
 ): string {

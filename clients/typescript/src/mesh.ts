@@ -9,7 +9,7 @@ import {
     toParts,
     withStoredBodies,
 } from "./adding.js";
-import type { AddTasksOptions, NewTask, TaskOptions } from "./adding.js";
+import { NewTask, type AddTasksOptions, type TaskOptions } from "./adding.js";
 import { AttemptLease, TAKE_OPTIONS, type Handler, type TakeOptions } from "./attempt.js";
 import { writeMany } from "./batches.js";
 import { ClaimLease, type ClaimOptions, type HoldOptions } from "./claim.js";
@@ -34,7 +34,8 @@ import type { Session } from "./session.js";
 import { within, type WaitOptions } from "./stalls.js";
 import { Events, type Stream, type StreamOptions } from "./streams.js";
 import { abortable, ms, type Abortable, type Duration } from "./time.js";
-import { update, type Edit, type UpdateOptions } from "./update.js";
+import { KeyOrder } from "./key-order.js";
+import { update, type JsonEdit, type Edit, type UpdateOptions } from "./update.js";
 import { encodeValue } from "./values.js";
 import { work, type WorkOptions } from "./worker.js";
 
@@ -115,6 +116,7 @@ export class Mesh implements AsyncDisposable {
     /** Where others send messages for this agent or node. */
     address = "";
     readonly #session: Session;
+    readonly #keyOrder = new KeyOrder();
     readonly #client: Client;
     #lastWarning = "";
 
@@ -196,8 +198,16 @@ export class Mesh implements AsyncDisposable {
      * `unavailable` if the last edit is only on a node that is offline. After `no_majority`, `timeout`
      * or `unreachable`, the value may have been written.
      */
-    async update(key: Name, edit: Edit, options: UpdateOptions = {}): Promise<Data> {
-        return update(this.#client, key, edit, checkOptions(options, "ttl", "wait"));
+    update(key: Name, edit: Edit, options?: UpdateOptions & { json?: false }): Promise<Data>;
+    /** The same for a value in JSON: `edit` gets it decoded, and its result is encoded. */
+    update<T>(key: Name, edit: JsonEdit<T>, options: UpdateOptions & { json: true }): Promise<T>;
+    async update(
+        key: Name,
+        edit: Edit | JsonEdit<unknown>,
+        options: UpdateOptions & { json?: boolean } = {},
+    ): Promise<unknown> {
+        checkOptions(options, "ttl", "wait", "json");
+        return update(this.#client, key, edit as JsonEdit<unknown>, options);
     }
 
     /**
@@ -516,7 +526,8 @@ export class Mesh implements AsyncDisposable {
         options: With<TaskOptions & { id?: string }> = {},
     ): Promise<string> {
         checkOptions(options, "id", ...TASK_OPTIONS);
-        return addOne(this.#session, queue, body, options);
+        const add = (): Promise<string> => addOne(this.#session, queue, body, options);
+        return this.#keyOrder.inTurn(queue, [options.key], options.signal, add);
     }
 
     /**
@@ -531,7 +542,11 @@ export class Mesh implements AsyncDisposable {
         options: AddTasksOptions = {},
     ): Promise<string[]> {
         checkOptions(options, "batch", ...TASK_OPTIONS);
-        return addMany(this.#client, queue, tasks, options);
+        // An iterator can be read only once, so the keys of its own tasks are not known yet.
+        const known: unknown[] = Array.isArray(tasks) ? tasks : [];
+        const keys = known.map((it) => (it instanceof NewTask ? it.options.key : undefined));
+        const add = (): Promise<string[]> => addMany(this.#client, queue, tasks, options);
+        return this.#keyOrder.inTurn(queue, [options.key, ...keys], options.signal, add);
     }
 
     /**
@@ -598,13 +613,16 @@ export class Mesh implements AsyncDisposable {
         const { signal } = checkOptions(options, "id", ...TASK_OPTIONS);
         if (item instanceof Error) throw new TypeError("an error is no input", { cause: item });
         const [client, { data: body, type }] = [this.#client, encodeValue(item)];
-        await client.requireProtocol(4, "functions as tasks", signal);
-        const tasks = await withStoredBodies(client, queue, [{ ...options, body, type }], signal);
-        const parts = await toParts(client, queue, tasks, signal);
-        const [fields] = parts.flat() as [object];
-        const added = await addWithOthers(this.#session, queue, fields, signal);
-        refuseDiffering(queue, [added]);
-        return new Future(client, queue, added.id);
+        return this.#keyOrder.inTurn(queue, [options.key], signal, async () => {
+            await client.requireProtocol(4, "functions as tasks", signal);
+            const task = { ...options, body, type };
+            const tasks = await withStoredBodies(client, queue, [task], signal);
+            const parts = await toParts(client, queue, tasks, signal);
+            const [fields] = parts.flat() as [object];
+            const added = await addWithOthers(this.#session, queue, fields, signal);
+            refuseDiffering(queue, [added]);
+            return new Future<T>(client, queue, added.id);
+        });
     }
 
     /** Answers the question of a task, which then runs again. */

@@ -184,6 +184,35 @@ export interface components {
             /** @description Its round-trip times, if any was measured. */
             rtt: components["schemas"]["Rtt"] | null;
         };
+        /** @description What the earlier starts of a task have left for the running one. */
+        EarlierStarts: {
+            /**
+             * Format: uint32
+             * @description The `call` for which the last start has waited.
+             */
+            last_call: number | null;
+            /**
+             * Format: uint64
+             * @description How long the longest start took that has waited for subtasks.
+             */
+            longest_ms: number;
+            /** @description Whether a start has stopped in place of replacing subtasks, and the task was retried. */
+            may_replace: boolean;
+            /**
+             * Format: uint64
+             * @description The fence of the last start that has asked a question or postponed the task; or 0.
+             */
+            paused_fence: number;
+            /**
+             * Format: uint64
+             * @description How many of those an earlier start has skipped already.
+             */
+            skipped: number;
+            /** @description By queue: how many subtasks they have added, from the start with the fence `since` on. */
+            subtasks: {
+                [key: string]: number;
+            };
+        };
         /** @description A file, without its bytes. */
         File: {
             /** @description The agent of the author that put it. */
@@ -531,6 +560,11 @@ export interface components {
              * @description Its number, from 1. After an attempt that does not count, the next one has the same.
              */
             number: number;
+            /**
+             * Format: uint64
+             * @description In place of how many finished subtasks it has added others, as after a deploy.
+             */
+            replaced_subtasks?: number | null;
             /**
              * Format: uint64
              * @description When it began, in milliseconds since 1970.
@@ -1063,6 +1097,29 @@ export interface components {
             /** @description Its name, for `body_file` or `result_file`. */
             file: string;
         };
+        /** @description A subtask that waits for a reply. */
+        SubtaskQuestion: {
+            /** @description The id of its ancestor in the queue that was asked about. */
+            ancestor: string;
+            /**
+             * Format: uint64
+             * @description The fence of the attempt that has asked.
+             */
+            fence: number | bigint;
+            /** @description Its id. */
+            id: string;
+            /** @description What that has asked. */
+            question: string;
+            /** @description Its own queue. */
+            queue: string;
+        };
+        /** @description The open questions of the descendants of the tasks of a queue. */
+        SubtaskQuestions: {
+            /** @description The `after` of the next request. */
+            next: string;
+            /** @description About 1,000 at most. */
+            questions: components["schemas"]["SubtaskQuestion"][];
+        };
         /** @description What all agents report under a key. */
         Summary: {
             /**
@@ -1169,8 +1226,18 @@ export interface components {
             body_hash?: string | null;
             /** @description The media type of the body, if it has one. */
             body_type?: string | null;
+            /**
+             * Format: uint32
+             * @description For a subtask: the `call` with which it was added.
+             */
+            call?: number | null;
             /** @description The last state that an attempt has saved, until the task is done. */
             checkpoint?: components["schemas"]["Data"] | null;
+            /**
+             * Format: uint64
+             * @description The fence of the attempt that has saved the checkpoint.
+             */
+            checkpoint_fence?: number | null;
             /** @description Its name in `/v1/files` instead, if it is longer than 4,096 bytes. */
             checkpoint_file?: string | null;
             /** @description Its media type. */
@@ -1188,6 +1255,10 @@ export interface components {
             holder: string | null;
             /** @description Its id in its queue. */
             id: string;
+            /** @description Tasks of one queue with the same key run one at a time, the oldest first. */
+            key?: string | null;
+            /** @description If it waits for its key: the id of the task that has that, or gets it next. */
+            key_holder?: string | null;
             /**
              * Format: uint64
              * @description What is left of its pause, of its lease, or of the time for which it is kept.
@@ -1212,6 +1283,11 @@ export interface components {
             number: number;
             /** @description For a subtask: the queue of the task that has added it, a `/`, and its id. */
             parent?: string | null;
+            /**
+             * Format: uint64
+             * @description For a subtask: the fence of the parent's attempt that has added it.
+             */
+            parent_fence?: number | null;
             /**
              * Format: int32
              * @description Of the tasks that are ready, those with a higher one are taken first.
@@ -1241,6 +1317,8 @@ export interface components {
             signed_by: string | null;
             /** @description `waiting`, `held`, `done`, `failed` or `cancelled`. */
             state: string;
+            /** @description The open questions of its descendants. Only the request for one task has them. */
+            subtask_questions?: components["schemas"]["SubtaskQuestion"][];
             /** @description Present if it belongs to a trace. For its worker, this is the parent of the work. */
             traceparent?: string | null;
             /**
@@ -1251,7 +1329,7 @@ export interface components {
             tree?: components["schemas"]["TreeTask"][];
             /**
              * @description Why it waits: `delay`, `retry`, `input`, `throttle` or `subtasks`. It is left out if the
-             *     task waits for a worker or a dependency.
+             *     task waits for a worker, a dependency or its key.
              */
             waits_for?: string | null;
             /**

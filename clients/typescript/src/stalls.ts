@@ -2,7 +2,7 @@
 
 import type { Client } from "./client.js";
 import { escape, type Wire } from "./data.js";
-import { MeshError } from "./errors.js";
+import { MeshError, printable } from "./errors.js";
 import { ignore, MAX_TIMER, ms, now, onAbort, type Abortable, type Duration } from "./time.js";
 
 /** A wait looks for a cause after the first of these times, and then at the second as an interval. */
@@ -21,8 +21,29 @@ export interface WaitOptions extends Abortable {
 /** For each queue: when a wait has last looked for a cause, and that cause. */
 const checks = new Map<string, { at: number; cause?: string }>();
 
-/** What a person has to do before the tasks of the queue can finish. */
-async function causeOf(client: Client, queue: string): Promise<string | undefined> {
+/** The first question of a descendant of the task `id`, or of any task of the queue. */
+async function questionBelow(
+    client: Client,
+    queue: string,
+    id?: string,
+): Promise<string | undefined> {
+    const request = { once: true, query: { id }, signal: AbortSignal.timeout(EXPLAIN_WITHIN) };
+    const path = `waits/questions/${escape(queue)}`;
+    const answer = await client.ask<Wire["SubtaskQuestions"]>("GET", path, request).catch(ignore);
+    const [first, ...others] = answer?.questions ?? [];
+    if (!first) return undefined;
+
+    const reply = `\`knhk-mesh task reply ${first.queue} ${first.id} TEXT\``;
+    const asks = `asks ${printable(JSON.stringify(first.question))}`;
+    const text = `a subtask of ${first.ancestor} in ${queue} ${asks}: use ${reply}`;
+    return others.length > 0 ? `${text}; ${others.length} more subtasks need a reply` : text;
+}
+
+/** What a person has to do before the task `id`, or those of the queue, can finish. */
+async function causeOf(client: Client, queue: string, id?: string): Promise<string | undefined> {
+    const question = await questionBelow(client, queue, id);
+    if (question) return question;
+
     const request = { once: true, signal: AbortSignal.timeout(EXPLAIN_WITHIN) };
     try {
         const counts = await client.ask<Wire["Queue"]>("GET", `queues/${escape(queue)}`, request);
@@ -53,12 +74,12 @@ async function outageOf(client: Client): Promise<string | undefined> {
 }
 
 /** All waits for one queue share their checks. */
-async function check(client: Client, queue: string): Promise<void> {
+async function check(client: Client, queue: string, id?: string): Promise<void> {
     const last = checks.get(queue);
     if (last && now() - last.at < CHECK_INTERVAL / 2) return;
     if (checks.size >= MAX_REMEMBERED) checks.clear();
     checks.set(queue, { ...last, at: now() });
-    const cause = await causeOf(client, queue);
+    const cause = await causeOf(client, queue, id);
     checks.set(queue, { at: now(), cause });
     if (cause && cause !== last?.cause) client.warn(`waiting: ${cause}`);
 }
@@ -69,13 +90,14 @@ export async function within<T>(
     queue: string,
     { timeout, signal }: WaitOptions,
     wait: (signal: AbortSignal) => Promise<T>,
+    id?: string,
 ): Promise<T> {
     const [limit, stop] = [ms(timeout ?? Infinity), new AbortController()];
     signal?.throwIfAborted();
     const stopListening = onAbort(signal, () => stop.abort(signal?.reason));
     let checker = setTimeout(function again() {
         checker = setTimeout(again, CHECK_INTERVAL).unref();
-        void check(client, queue);
+        void check(client, queue, id);
     }, FIRST_CHECK).unref();
     const timer =
         limit <= MAX_TIMER
@@ -90,7 +112,7 @@ export async function within<T>(
         clearTimeout(timer);
         stopListening();
     }
-    const cause = (await causeOf(client, queue)) ?? (await outageOf(client));
+    const cause = (await causeOf(client, queue, id)) ?? (await outageOf(client));
     const summary = `the wait for ${queue} has timed out after ${limit / 1000} s${cause ? `: ${cause}` : ""}`;
     throw new MeshError(
         "timeout",

@@ -1,95 +1,142 @@
 // The tasks that an attempt adds, and for which its own task waits without a slot (ADR 0159).
 
-import { createHash } from "node:crypto";
-
-import { toParts, type Prepared, type TaskOptions } from "./adding.js";
+import { toParts } from "./adding.js";
 import type { Client } from "./client.js";
 import { escape, requireList, type Input, type Wire } from "./data.js";
-import { GiveUp, WaitingForSubtasks } from "./endings.js";
+import { GiveUp, NeedsInput, RetryLater, WaitingForSubtasks, type Ending } from "./endings.js";
 import { hasCode, TaskFailed } from "./errors.js";
 import { outcomeOf } from "./futures.js";
+import { taskPath } from "./logs.js";
 import { MAX_BATCH_TASKS } from "./merging.js";
 import { isLost, isOpen } from "./models.js";
 import { requireOptions } from "./options.js";
 import { PARALLEL_LOADS } from "./payloads.js";
-import { ignore } from "./time.js";
-import { encodeValue } from "./values.js";
+import { Replay } from "./replay.js";
+import { hash, prepare, type Subtask, type SubtaskOptions } from "./subtask-ids.js";
+import { ignore, now, sleep } from "./time.js";
 
-/** The node has the same bound. Checking it here keeps a longer list from being paid in part. */
-const MAX_SUBTASKS = 500_000;
+export type { SubtaskOptions } from "./subtask-ids.js";
+
 /** How many of the calls that have returned the node wants to know. */
 const MAX_READ_CALLS = 256;
+/**
+ * Other branches get twice the time of the longest earlier start to ask for their subtasks again, and
+ * this much more.
+ */
+const BRANCH_MARGIN = 2000;
+/**
+ * A start with branches ends when none has made a call for as long as it has run, within these times.
+ * Its subtasks run meanwhile. A branch that is cut off makes its call in the next start.
+ */
+const [MIN_QUIET, MAX_QUIET] = [200, 2000];
 const REPEATED =
     "this call of `subtasks` has the same items as one before the last checkpoint, so the next " +
     "start could not tell them apart: pass the round as `batch`";
+/** The voters look for this in the error of an attempt, so it must not change. */
+const STOPPED = "this start would add subtasks in place of finished ones";
 
-export interface SubtaskOptions<I = Input> extends Pick<
-    TaskOptions,
-    "attempts" | "limit" | "priority"
-> {
-    /** An item that another call had gives the same result, unless this name differs. */
-    batch?: string;
-    /**
-     * Gives a `TaskFailed` in the place of a result, instead of throwing it. The same goes for an
-     * item that is an error, or that cannot be sent.
-     */
-    returnErrors?: boolean;
-    /** How many tokens of a throttle the task of an item takes. The default is 1. */
-    weight?: number | ((item: I) => number);
+const OPTIONS = [
+    "batch",
+    "returnErrors",
+    "stopIfChanged",
+    "weight",
+    "attempts",
+    "limit",
+    "priority",
+];
+
+/** The queues for which this process has warned of shared results. */
+const warnedOfSharing = new Set<string>();
+
+function callOf(ids: string[]): number {
+    return parseInt(hash(ids.join()).slice(0, 8), 16);
 }
 
-const OPTIONS = ["batch", "returnErrors", "weight", "attempts", "limit", "priority"];
+/**
+ * Whether a function that `Promise.all` or its like awaits is awaiting `run`. Only the async frames of
+ * a stack trace tell that. If they do not, the branches need more starts.
+ */
+function isInBranch(): boolean {
+    const limit = Error.stackTraceLimit;
+    Error.stackTraceLimit = 32;
+    const { stack } = new Error();
+    Error.stackTraceLimit = limit;
 
-type Subtask = Prepared & { id: string };
-
-function hash(...parts: (string | Buffer)[]): string {
-    const hasher = createHash("sha256");
-    for (const part of parts) hasher.update(part);
-    return hasher.digest("hex").slice(0, 24);
+    const frames = String(stack).split("\n");
+    const own = frames.findIndex((frame) => frame.includes("Subtasks.run"));
+    // The calls that are passed to `Promise.all` themselves all begin at once.
+    return own >= 0 && frames.slice(own + 2).some((frame) => frame.includes("at async Promise."));
 }
 
 /** The calls of `subtasks` in one attempt. */
 export class Subtasks {
     /** Once it is set, the attempt ends with it, whatever its handler goes on to do. */
-    ending: WaitingForSubtasks | undefined;
-    /** The calls that have begun, and have not found unfinished subtasks. */
-    readonly #calls = new Set<number>();
-    readonly #running = new Set<Promise<unknown>>();
+    #ending: Ending | undefined;
+    /** Whether the handler was told to leave. What it does afterwards lacks the results. */
+    #hasLeft = false;
+    readonly #replay: Replay;
+    #earlier: Promise<Wire["EarlierStarts"] | undefined> | undefined;
+    /** The `since` for which that was asked. */
+    #earlierSince = 0;
+    /** The calls that have found all their subtasks finished. */
+    readonly #readCalls = new Set<number>();
     /** How often each list was asked for, and how many checkpoints were saved before the first. */
     readonly #asked = new Map<string, { times: number; checkpoints: number }>();
     readonly #failures = new WeakSet<Error>();
     #checkpoints = 0;
-    #begun = 0;
-    /** The position of the call that `ending` names. */
-    #awaitedPosition = 0;
+    #running = 0;
+    #hasBranches = false;
+    #lastCallAt = now();
+    /** Those who wait for the progress of other calls. */
+    readonly #waiters = new Set<() => void>();
 
     constructor(
         private readonly client: Client,
         private readonly parentQueue: string,
         private readonly parent: Wire["Task"],
+        private readonly began: number,
         private readonly signal: AbortSignal,
-    ) {}
+        private readonly hasReadCheckpoint: () => boolean,
+    ) {
+        this.#replay = new Replay(parent.checkpoint_fence ?? 0);
+    }
 
-    run<I extends Input | bigint>(
+    /** Calls `onLeave` just before it rejects. */
+    async run<I extends Input | bigint>(
         queue: string,
         items: Iterable<I> | AsyncIterable<I>,
         options: SubtaskOptions<I>,
+        onLeave: () => void,
     ): Promise<unknown[]> {
-        // The handler has caught the wait, and would ask with what it has made of that.
-        const running = this.ending
-            ? Promise.reject(this.ending)
-            : this.#run(queue, items, options);
-        // A handler that awaits two calls in turn never gets to the second one.
-        const settled = running.then(ignore, ignore);
-        this.#running.add(settled);
-        void settled.then(() => this.#running.delete(settled));
-        return running;
+        this.#running++;
+        try {
+            // A handler that has caught the wait would ask with what it has made of that.
+            const reading = this.#hasLeft ? undefined : this.#readOrAdd(queue, items, options);
+            const results = await reading;
+            this.#hasBranches ||= isInBranch();
+            // A call with results returns them also while others wait, so that its branch goes on.
+            if (results) return results;
+        } catch (error) {
+            onLeave();
+            throw error;
+        } finally {
+            this.#running--;
+            this.#lastCallAt = now();
+            this.#noteProgress();
+        }
+
+        await this.#untilOthersHaveAdded();
+        this.#hasLeft = true;
+        onLeave();
+        throw this.#ending instanceof WaitingForSubtasks ? this.#ending : new WaitingForSubtasks();
     }
 
     /** A handler that has caught the wait must not save what it has made of that. */
     noteCheckpoint(): void {
-        if (this.ending) throw this.ending;
+        if (this.#hasLeft) throw new WaitingForSubtasks();
         this.#checkpoints++;
+        // A checkpoint beside a running call is that of one branch.
+        if (this.#running === 0) this.#replay.noteEndOfRound();
     }
 
     /** A further attempt would meet the failure of a subtask again, so that one is final. */
@@ -99,43 +146,107 @@ export class Subtasks {
     }
 
     /** Lets concurrent calls add their subtasks too, and returns how the attempt has to end. */
-    async settle(): Promise<WaitingForSubtasks | undefined> {
-        await Promise.all(this.#running);
-        if (this.ending) this.ending.fields.read_calls = [...this.#calls].slice(-MAX_READ_CALLS);
-        return this.ending;
+    async settle(): Promise<Ending | undefined> {
+        while (this.#running > 0) await this.#progress();
+        if (!(this.#ending instanceof WaitingForSubtasks)) return this.#ending;
+
+        const calls = [...this.#readCalls];
+        // A wait names only the last calls, and the voters look for this one.
+        const earlier = await this.#earlier?.catch(ignore);
+        const last = earlier?.last_call;
+        if (last != null && this.#readCalls.has(last)) calls.push(last);
+
+        const { fields } = this.#ending;
+        const skipped = earlier ? this.#replay.skipped(earlier) : 0;
+        fields.read_calls = calls.slice(-MAX_READ_CALLS);
+        if (skipped > 0) Object.assign(fields, { skipped, replaced: this.#replay.replaced });
+        return this.#ending;
     }
 
-    async #run<I extends Input | bigint>(
+    /** Warns if the task pauses again, and has only read results of the last time. */
+    async warnIfStale(ending: Ending): Promise<void> {
+        const lastQuestion = this.parent.replies?.at(-1)?.question;
+        const asksAgain = ending instanceof NeedsInput && ending.message === lastQuestion;
+        if (!(asksAgain || ending instanceof RetryLater) || this.#replay.newest === 0) return;
+
+        const earlier = await this.#earlierStarts().catch(ignore);
+        if (!earlier || this.#replay.newest >= earlier.paused_fence) return;
+        this.#warn(
+            "pauses again, and its subtasks have not run since the last time. If they should, " +
+                "pass the round as `batch`",
+        );
+    }
+
+    #warn(text: string): void {
+        this.client.warn(`the task ${this.parent.id} of ${this.parentQueue} ${text}`);
+    }
+
+    #noteProgress(): void {
+        for (const wake of this.#waiters) wake();
+    }
+
+    /** Resolves when another call has read its subtasks or has ended, or after `timeout`. */
+    #progress(timeout?: number): Promise<void> {
+        return new Promise((resolve) => {
+            const wake = (): void => {
+                clearTimeout(timer);
+                this.#waiters.delete(wake);
+                resolve();
+            };
+            const timer = timeout === undefined ? undefined : setTimeout(wake, timeout);
+            this.#waiters.add(wake);
+        });
+    }
+
+    /** Lets the subtasks of all branches run side by side. */
+    async #untilOthersHaveAdded(): Promise<void> {
+        for (;;) {
+            const quiet = Math.min(Math.max(this.#lastCallAt - this.began, MIN_QUIET), MAX_QUIET);
+            const left = this.#lastCallAt + quiet - now();
+            const goesOn = !this.#hasLeft && this.#ending instanceof WaitingForSubtasks;
+            if (this.#running > 0) await this.#progress();
+            else if (this.#hasBranches && goesOn && left > 0) await sleep(left);
+            else return;
+        }
+    }
+
+    /** Returns undefined if the handler has to leave. */
+    async #readOrAdd<I extends Input | bigint>(
         queue: string,
         items: Iterable<I> | AsyncIterable<I>,
         options: SubtaskOptions<I>,
-    ): Promise<unknown[]> {
+    ): Promise<unknown[] | undefined> {
         requireList("items", items);
         requireOptions(options, OPTIONS);
-        const entries = await this.#prepare(queue, items, options);
+        const { id, added_ms } = this.parent;
+        const family = JSON.stringify([this.parentQueue, id, added_ms, queue, options.batch]);
+        const entries = await prepare(family, items, options);
         const tasks = entries.filter((it): it is Subtask => !(it instanceof Error));
-        if (tasks.length > MAX_SUBTASKS) throw new GiveUp("a task can have 500,000 subtasks");
 
         this.#numberRepetition(tasks);
-        const position = ++this.#begun;
-        const call = parseInt(hash(tasks.map((it) => it.id).join()).slice(0, 8), 16);
-        this.#calls.add(call);
         await this.client.requireProtocol(6, "subtasks", this.signal);
+        await this.#keepFormerIds(queue, tasks);
+
+        const ids = tasks.map((it) => it.id);
+        const call = callOf([...ids].sort());
         const finished = await this.#readFinished(queue, tasks);
-        if (finished.length < tasks.length) {
-            await this.#add(queue, tasks.slice(finished.length));
-            this.#calls.delete(call);
-            this.ending ??= new WaitingForSubtasks();
-            // The next start tells the node only of its last calls.
-            if (position > this.#awaitedPosition) {
-                this.#awaitedPosition = position;
-                this.ending.fields.call = call;
-            }
-            throw this.ending;
+        this.#noteRead(queue, call, options.batch !== undefined, finished);
+        if (finished.length === tasks.length) {
+            // Release 0.1.5 has named its waits by the ids in their order.
+            this.#readCalls.add(call).add(callOf(ids));
+            const outcomes = (await this.#outcomes(queue, finished, options)).values();
+            return entries.map((it) => (it instanceof Error ? it : outcomes.next().value));
         }
 
-        const outcomes = (await this.#outcomes(queue, finished, options)).values();
-        return entries.map((it) => (it instanceof Error ? it : outcomes.next().value));
+        const missing = tasks.slice(finished.length);
+        await this.#checkForChanges(queue, missing, options.stopIfChanged ?? false);
+        if (this.#ending instanceof GiveUp) return undefined;
+
+        await this.#add(queue, call, missing);
+        this.#ending ??= new WaitingForSubtasks();
+        // The next start names only its last calls, so the wait names the last one too.
+        if (this.#ending instanceof WaitingForSubtasks) this.#ending.fields.call = call;
+        return undefined;
     }
 
     /** Gives a repeated list other ids, so that it runs again. */
@@ -147,42 +258,98 @@ export class Subtasks {
 
         asked.times++;
         if (asked.times === 1) return;
-        for (const task of tasks) task.id += `.${asked.times}`;
+        for (const task of tasks) {
+            task.id += `.${asked.times}`;
+            task.formerId &&= `${task.formerId}.${asked.times}`;
+        }
     }
 
-    /** The task of each item, with the id that it has at every start, or why it gets none. */
-    async #prepare<I extends Input | bigint>(
-        queue: string,
-        items: Iterable<I> | AsyncIterable<I>,
-        { attempts, limit, priority, weight, batch, returnErrors }: SubtaskOptions<I>,
-    ): Promise<(Subtask | Error)[]> {
-        const { id, added_ms } = this.parent;
-        const family = JSON.stringify([this.parentQueue, id, added_ms, queue, batch]);
-        const occurrences = new Map<string, number>();
-        const entries: (Subtask | Error)[] = [];
-
-        for await (const item of items) {
-            let encoded;
-            try {
-                if (item instanceof Error) throw item;
-                encoded = encodeValue(item);
-            } catch (error) {
-                if (!returnErrors || !(error instanceof Error)) throw error;
-                entries.push(error);
-                continue;
-            }
-
-            const { data: body, type } = encoded;
-            const key = hash(family, `${type} `, body);
-            const occurrence = (occurrences.get(key) ?? 0) + 1;
-            occurrences.set(key, occurrence);
-            const own = {
-                id: `sub.${hash(`${key} ${occurrence}`)}`,
-                weight: typeof weight === "function" ? weight(item) : weight,
-            };
-            entries.push({ attempts, limit, priority, body, type, ...own });
+    /** A subtask that release 0.1.5 has added keeps its id. */
+    async #keepFormerIds(queue: string, tasks: Subtask[]): Promise<void> {
+        const existing = await this.#existing(
+            queue,
+            tasks.flatMap((it) => it.formerId ?? []),
+        );
+        for (const task of tasks) {
+            if (task.formerId && existing.has(task.formerId)) task.id = task.formerId;
         }
-        return entries;
+    }
+
+    #noteRead(queue: string, call: number, hasName: boolean, finished: Wire["Task"][]): void {
+        if (this.hasReadCheckpoint()) this.#replay.noteCheckpointRead();
+        const reuse = this.#replay.noteRead(queue, call, hasName, finished);
+        this.#noteProgress();
+
+        // The checkpoint of one branch ends no round of another.
+        if (reuse === "earlier round" && !this.#hasBranches) throw new GiveUp(REPEATED);
+        if (reuse === "none" || warnedOfSharing.has(this.parentQueue)) return;
+
+        warnedOfSharing.add(this.parentQueue);
+        this.#warn(
+            "gets a result that an earlier call of `subtasks` has had. If that subtask should " +
+                "run again, pass the round as `batch`. This is logged once for each queue",
+        );
+    }
+
+    /** Resolves with undefined at a node before release 0.1.6. */
+    #earlierStarts(): Promise<Wire["EarlierStarts"] | undefined> {
+        if (this.hasReadCheckpoint()) this.#replay.noteCheckpointRead();
+        if (this.#earlierSince !== this.#replay.since) this.#earlier = undefined;
+        this.#earlierSince = this.#replay.since;
+
+        const { client, signal } = this;
+        const path = taskPath("starts", this.parentQueue, this.parent.id);
+        const request = { query: { since: this.#replay.since }, signal };
+        const ask = async (): Promise<Wire["EarlierStarts"] | undefined> =>
+            (await client.protocol(signal)) >= 7 ? client.ask("GET", path, request) : undefined;
+        return (this.#earlier ??= client.untilAnswered(ask, signal));
+    }
+
+    /** Warns or stops if the `missing` tasks would replace finished ones. */
+    async #checkForChanges(queue: string, missing: Subtask[], stops: boolean): Promise<void> {
+        const replay = this.#replay;
+        let earlier = await this.#earlierStarts();
+        if (!earlier || replay.unread(earlier) === 0) return;
+
+        const existing = await this.#existing(
+            queue,
+            missing.map((it) => it.id),
+        );
+        for (const id of existing) replay.noteAsked(queue, id);
+        this.#noteProgress();
+
+        // Other branches may not have reached their calls yet.
+        const patience = 2 * earlier.longest_ms + BRANCH_MARGIN;
+        const deadline = this.began + Math.min(patience, this.parent.limit_ms / 2);
+        while (replay.unread(earlier) > 0 && now() < deadline) {
+            await this.#progress(deadline - now());
+            earlier = (await this.#earlierStarts()) ?? earlier;
+        }
+
+        const isFirst = replay.replaced === 0;
+        const count = existing.size < missing.length ? replay.noteAdding(queue, earlier) : 0;
+        const why =
+            `(${count} in ${queue}) that it has not asked for again, ` +
+            "as after a deploy that changes their items";
+        if (count > 0 && stops && !earlier.may_replace) {
+            const retry = `knhk-mesh task retry ${this.parentQueue} ${this.parent.id}`;
+            this.#ending = new GiveUp(`${STOPPED} ${why}. \`${retry}\` lets it go on`);
+        } else if (count > 0 && isFirst) {
+            const remedy = "`stopIfChanged` stops such a task";
+            this.#warn(`adds subtasks in place of finished ones ${why}. ${remedy}`);
+        }
+    }
+
+    async #existing(queue: string, ids: string[]): Promise<Set<string>> {
+        const existing = new Set<string>();
+        for (let at = 0; at < ids.length; at += MAX_BATCH_TASKS) {
+            const tasks = ids.slice(at, at + MAX_BATCH_TASKS).map((id) => ({ id }));
+            const json = { tasks, check: true };
+            for (const it of await this.#post<Wire["Added"][]>(`queues/${escape(queue)}`, json)) {
+                if (!it.new) existing.add(it.id);
+            }
+        }
+        return existing;
     }
 
     /** Reads the tasks up to the first one that is unfinished or missing. */
@@ -207,13 +374,23 @@ export class Subtasks {
         return finished;
     }
 
-    async #add(queue: string, all: Subtask[]): Promise<void> {
-        const parent = { queue: this.parentQueue, id: this.parent.id, fence: this.parent.fence };
+    async #add(queue: string, call: number, all: Subtask[]): Promise<void> {
+        const { id, fence } = this.parent;
+        const knowsCalls = (await this.client.protocol(this.signal)) >= 7;
+        const parent = { queue: this.parentQueue, id, fence, call: knowsCalls ? call : undefined };
+        const path = `queues/${escape(queue)}`;
+
         for (let at = 0; at < all.length; at += MAX_BATCH_TASKS) {
             const group = all.slice(at, at + MAX_BATCH_TASKS);
             for (const tasks of await toParts(this.client, queue, group, this.signal)) {
                 try {
-                    await this.#post(`queues/${escape(queue)}`, { tasks, parent });
+                    const answers = await this.#post<Wire["Added"][]>(path, { tasks, parent });
+                    // An item from a checkpoint has the id of a task whose body may differ. The node
+                    // refuses the whole part then.
+                    if (answers.some((it) => it.differs)) {
+                        const added = tasks.filter((_, index) => answers[index]?.new);
+                        await this.#post(path, { tasks: added, parent });
+                    }
                 } catch (cause) {
                     // The next attempt would meet the same bound.
                     if (hasCode(cause, "too_large")) throw new GiveUp(cause.message, { cause });

@@ -4,8 +4,19 @@ import type { Client } from "./client.js";
 import type { Call } from "./connection.js";
 import { decode, escape, fromBytes, parseJson, serialize } from "./data.js";
 import type { Data, Input, Name, Wire } from "./data.js";
-import { hasCode } from "./errors.js";
-import { abortable, ms, now, YEAR, type Abortable, type Duration } from "./time.js";
+import { hasCode, MeshError } from "./errors.js";
+import { parseExactly } from "./numbers.js";
+import { encodeValue } from "./values.js";
+import {
+    abortable,
+    MAX_TIMER,
+    ms,
+    now,
+    onAbort,
+    YEAR,
+    type Abortable,
+    type Duration,
+} from "./time.js";
 
 /** The node retries a commit through an election, for so long beyond the usual timeout. */
 const COMMIT_TIMEOUT = 20_000;
@@ -19,6 +30,37 @@ export interface UpdateOptions extends Abortable {
 
 /** Makes the new value of the current one, which is undefined if there is none. */
 export type Edit = (value: Data | undefined) => Input | Promise<Input>;
+
+/** The same for decoded JSON. */
+export type JsonEdit<T> = (value: T | undefined) => T | Promise<T>;
+
+let hasWarned = false;
+
+function decodeJson(key: Name, data: Data): unknown {
+    try {
+        return parseExactly(data.toString());
+    } catch (cause) {
+        const why = (cause as Error).message;
+        throw new SyntaxError(`the value of ${String(key)} is not JSON: ${why}`, { cause });
+    }
+}
+
+function encode(client: Client, value: unknown, isJson: boolean): Data {
+    const isBytes = ArrayBuffer.isView(value) || value instanceof ArrayBuffer;
+    if (isJson) {
+        if (isBytes) throw new TypeError("the function of `update` has returned bytes, not JSON");
+        return typeof value === "string" ? JSON.stringify(value) : encodeValue(value).data;
+    }
+
+    if (typeof value !== "string" && !isBytes && !hasWarned) {
+        hasWarned = true;
+        client.warn(
+            "the function of `update` has returned a value that is stored as JSON, but its next " +
+                "call gets that as text. Pass `json: true` to get it decoded. This is logged once",
+        );
+    }
+    return serialize(value as Input);
+}
 
 /** Waits for the lock. Returns its stream, and the first event of that unless the node stops. */
 async function lock(
@@ -41,13 +83,64 @@ async function lock(
 export async function update(
     client: Client,
     key: Name,
-    edit: Edit,
-    { ttl, wait = 300_000, signal }: UpdateOptions,
-): Promise<Data> {
+    edit: JsonEdit<unknown>,
+    options: UpdateOptions & { json?: boolean },
+): Promise<unknown> {
     if (typeof edit !== "function") throw new TypeError("the second argument is a function");
+    const { wait = 300_000, signal } = options;
+    const deadline = now() + Math.min(ms(wait), YEAR);
+
+    // This may be a call of an `edit`, and all permits may be held by those who wait for that.
+    if (client.runningEdits > 0) return updateUnderLock(client, key, edit, deadline, options);
+
+    await acquirePermit(client, deadline, signal);
+    try {
+        return await updateUnderLock(client, key, edit, deadline, options);
+    } finally {
+        client.updates.release();
+    }
+}
+
+async function acquirePermit(
+    client: Client,
+    deadline: number,
+    signal?: AbortSignal,
+): Promise<void> {
+    const stop = new AbortController();
+    const turn = client.updates.acquire(stop.signal);
+    if (!turn) return;
+
+    const summary = "other updates of this connection have taken the whole wait";
+    const giveUp = (): void =>
+        stop.abort(new MeshError("busy", summary, "make fewer at a time, or wait longer"));
+    const timer = setTimeout(giveUp, Math.min(deadline - now(), MAX_TIMER));
+    const stopListening = onAbort(signal, () => stop.abort(signal?.reason));
+    try {
+        await turn;
+    } finally {
+        clearTimeout(timer);
+        stopListening();
+    }
+}
+
+async function runEdit(client: Client, edit: JsonEdit<unknown>, value: unknown): Promise<unknown> {
+    client.runningEdits++;
+    try {
+        return await edit(value);
+    } finally {
+        client.runningEdits--;
+    }
+}
+
+async function updateUnderLock(
+    client: Client,
+    key: Name,
+    edit: JsonEdit<unknown>,
+    deadline: number,
+    { ttl, signal, json: isJson = false }: UpdateOptions & { json?: boolean },
+): Promise<unknown> {
     const path = `updates/${escape(key)}`;
     const ttlMs = ms(ttl);
-    const deadline = now() + Math.min(ms(wait), YEAR);
 
     for (;;) {
         const [call, event] = await lock(client, path, deadline, signal);
@@ -56,16 +149,18 @@ export async function update(
             if (json === undefined) continue;
 
             const { id, value } = parseJson<Wire["BegunUpdate"]>(json);
-            const editing = Promise.resolve(edit(value == null ? undefined : decode(value)));
-            const edited = await abortable(editing, signal);
+            const old = value == null ? undefined : decode(value);
+            const argument = isJson && old !== undefined ? decodeJson(key, old) : old;
+            const edited = await abortable(runEdit(client, edit, argument), signal);
             if (edited === undefined)
                 throw new TypeError("the function of `update` has to return the new value");
 
-            const body = serialize(edited);
+            const body = encode(client, edited, isJson);
             const query = { id, ttl_ms: ttlMs };
             try {
                 const request = { body, query, waiting: COMMIT_TIMEOUT, signal };
                 await client.send("PUT", path, { ...request, repeat: "never" });
+                if (isJson) return decodeJson(key, body);
                 return typeof body === "string" ? body : fromBytes(body);
             } catch (error) {
                 if (!hasCode(error, "lost") || now() >= deadline) throw error;

@@ -4,7 +4,7 @@ import { AttemptLease, type Attempt, type Handler, type TakeOptions } from "./at
 import { CallerContext } from "./context.js";
 import type { Wire } from "./data.js";
 import { GiveUp } from "./endings.js";
-import { Empty, hasCode, MeshError, STOPPING } from "./errors.js";
+import { Empty, hasCode, MeshError, printable, STOPPING } from "./errors.js";
 import { describeQuestion } from "./futures.js";
 import { Hangs } from "./hangs.js";
 import { TaskList } from "./lists.js";
@@ -77,7 +77,7 @@ export async function work(
     const report =
         options.onError ??
         ((error, { id, queue }) =>
-            client.warn(`the task ${id} of ${queue} has failed: ${String(error)}`));
+            client.warn(`the task ${id} of ${queue} has failed: ${printable(String(error))}`));
     const context = new CallerContext();
     const taking = new AbortController();
     const hangs = new Hangs(client, concurrency);

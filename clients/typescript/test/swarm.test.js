@@ -6,7 +6,10 @@ scenario("updates at two nodes lose no edit", 2, async ({ ada, bob }) => {
     const meshes = [await ada.connect(), await bob.connect()];
     const append = async (agent) => {
         for (const number of range(10))
-            await meshes[agent % 2].update("plan", async (plan = "") => `${plan} ${agent}-${number}`);
+            await meshes[agent % 2].update(
+                "plan",
+                async (plan = "") => `${plan} ${agent}-${number}`,
+            );
     };
     await Promise.all(range(4).map(append));
 
@@ -15,17 +18,46 @@ scenario("updates at two nodes lose no edit", 2, async ({ ada, bob }) => {
     assert.deepEqual(entries.sort(), wanted);
 });
 
-scenario("an update that fails frees its lock, and a plain write repeats one", 1, async ({ ada }) => {
-    const mesh = await ada.connect();
-    await assert.rejects(mesh.update("plan", () => undefined), TypeError);
-    await assert.rejects(mesh.update("plan", () => Promise.reject(new RangeError())), RangeError);
+scenario("an update of JSON gets what the last one has returned", 1, async ({ ada }) => {
+    const warnings = [];
+    const mesh = await ada.connect("lead", { onWarning: (text) => warnings.push(text) });
+    const json = { json: true };
+    for (const count of [1, 2, 3])
+        assert.equal(await mesh.update("n", (n = 0) => n + 1, json), count);
+    await mesh.update("text", () => "12", json);
+    assert.deepEqual(await mesh.update("text", (it) => [it], json), ["12"]);
+    assert.deepEqual(warnings, []);
 
-    const edit = async (plan) => {
-        if (plan === undefined) await mesh.set("plan", "plain");
-        return { was: plan };
-    };
-    assert.equal(await mesh.update("plan", edit), '{"was":"plain"}');
+    await mesh.set("prose", "no JSON");
+    await assert.rejects(
+        mesh.update("prose", () => 1, json),
+        /prose is not JSON/,
+    );
+    assert.equal(await mesh.update("prose", () => [1], { wait: "5s" }), "[1]");
+    assert.match(warnings.join(), /json: true/);
 });
+
+scenario(
+    "an update that fails frees its lock, and a plain write repeats one",
+    1,
+    async ({ ada }) => {
+        const mesh = await ada.connect();
+        await assert.rejects(
+            mesh.update("plan", () => undefined),
+            TypeError,
+        );
+        await assert.rejects(
+            mesh.update("plan", () => Promise.reject(new RangeError())),
+            RangeError,
+        );
+
+        const edit = async (plan) => {
+            if (plan === undefined) await mesh.set("plan", "plain");
+            return { was: plan };
+        };
+        assert.equal(await mesh.update("plan", edit), '{"was":"plain"}');
+    },
+);
 
 scenario("a conditional write needs the current version", 1, async ({ ada }) => {
     const mesh = await ada.connect();
@@ -43,7 +75,10 @@ scenario("a conditional write needs the current version", 1, async ({ ada }) => 
 });
 
 scenario("an agent keeps its number through a restart of its node", 2, async ({ ada, bob }) => {
-    const [lead, coder] = [await ada.connect(), await bob.connect("coder", { reconnect: PATIENCE })];
+    const [lead, coder] = [
+        await ada.connect(),
+        await bob.connect("coder", { reconnect: PATIENCE }),
+    ];
     await coder.report("tokens", 700);
     await bob.run("down");
     await bob.start("up");

@@ -78,6 +78,8 @@ pub(crate) enum Work {
     Swarm,
     /// Trees of subtasks.
     Subtasks,
+    /// Tasks that share keys.
+    Keys,
 }
 
 /// A fault or an act of the operator after which nothing may be lost.
@@ -211,6 +213,8 @@ pub enum Focus {
     Swarm,
     /// Trees of subtasks
     Subtasks,
+    /// Tasks that share keys
+    Keys,
 }
 
 impl Focus {
@@ -247,6 +251,7 @@ impl Focus {
             Focus::Files => work.contains(&Work::Files),
             Focus::Updates => work.contains(&Work::Updates),
             Focus::Subtasks => work.contains(&Work::Subtasks),
+            Focus::Keys => work.contains(&Work::Keys),
             Focus::Swarm => work.contains(&Work::Swarm),
             Focus::Expiry => layout.retention.is_some(),
             Focus::Upgrade => layout.protocol < PROTOCOL_VERSION,
@@ -399,6 +404,9 @@ impl Plan {
         // A root has to be kept until the end of the run.
         if self.layout.protocol >= 6 && self.layout.retention.is_none() && chance(0.5) {
             self.add_work(Work::Subtasks);
+            if chance(0.5) {
+                self.add_work(Work::Keys);
+            }
         }
     }
 

@@ -98,6 +98,20 @@ rules! {
         "rises when all members read a higher one";
     UPDATES_ARE_KEPT: "docs/reference/values.md", "loses no edit of another `update`";
     SUBTASKS_RUN_ONCE: "docs/reference/subtasks.md", "A subtask that is done never runs again";
+    PARENTS_WAIT: "docs/reference/subtasks.md",
+        "When the last subtask has ended, the parent is ready again, for any worker";
+    WAITS_ARE_FREE: "docs/reference/subtasks.md", "The attempt ends, and does not count";
+    CANCELS_REACH_ALL: "docs/reference/subtasks.md", "are cancelled, with all their descendants";
+    RETRIES_REACH_ALL: "docs/reference/subtasks.md",
+        "run again if they have failed or were cancelled";
+    SUBTASKS_ARE_KEPT: "docs/reference/subtasks.md",
+        "keep their results, also through `task clear`";
+    ROUNDS_RUN_AGAIN: "docs/reference/subtasks.md", "A call that repeats a whole list runs again";
+    QUESTIONS_SHOW_AT_ROOTS: "docs/reference/subtasks.md",
+        "The question of any subtask shows at its root";
+    KEYS_ARE_HELD: "docs/reference/tasks.md",
+        "A task holds its key from its first start until it ends";
+    KEYS_GO_IN_ORDER: "docs/reference/tasks.md", "Then the oldest task with that key goes next";
     EXPIRIES_ARE_SEEN: "docs/reference/values.md", "reports each expiry within a second";
     NAMES_FOLLOW_AGENTS: "docs/reference/agents.md", "A name leads to the agent that runs";
     TOTALS_ARE_EXACT: "docs/reference/agents.md", "Only agents that are attached and awake count";

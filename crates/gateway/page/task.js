@@ -218,6 +218,22 @@ function treeCard(queue, tree) {
     return card("subtasks", "Subtasks", remark, treeTable(queue, tree));
 }
 
+function subtaskQuestionCard({ scope }, questions) {
+    const row = (asked) => {
+        const queue = { name: asked.queue, scope };
+        return {
+            key: `${asked.queue}/${asked.id}`,
+            cells: [
+                link(taskHref(queue, asked.id), asked.id),
+                html("span", { class: "text" }, plain(asked.question)),
+                replyButton(queue, asked),
+            ],
+        };
+    };
+    const rows = table(["Subtask", "Question", "Reply"], questions.map(row));
+    return card("subtask-questions", "Questions of subtasks", null, rows);
+}
+
 function parentLink({ scope }, parent) {
     const [name, ...id] = parent.split("/");
     return link(taskHref({ name, scope }, id.join("/")), parent);
@@ -254,7 +270,10 @@ function details(queue, task, path, fence) {
                 "Time limit": duration(task.limit_ms),
                 Priority: task.priority || null,
                 Weight: task.weight,
-                "Waits for": WAITS_FOR[task.waits_for],
+                Key: task.key && mono(plain(task.key)),
+                "Waits for": task.key_holder
+                    ? ["the key of ", link(taskHref(queue, task.key_holder), task.key_holder)]
+                    : WAITS_FOR[task.waits_for],
                 "Ready in":
                     task.state === "waiting" && task.left_ms ? duration(task.left_ms) : null,
                 "Based on": git && mono(textOf(git.base).slice(0, 12)),
@@ -272,6 +291,7 @@ function details(queue, task, path, fence) {
                     html("p", { class: "text" }, plain(task.question)),
                 ),
             ),
+        task.subtask_questions && subtaskQuestionCard(queue, task.subtask_questions),
         task.tree && treeCard(queue, task.tree),
         task.replies && card("replies", "Replies", null, replyTable(task.replies)),
         task.error &&

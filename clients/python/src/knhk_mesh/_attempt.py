@@ -13,7 +13,7 @@ from collections.abc import AsyncIterable, Awaitable, Callable, Coroutine, Seque
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, suppress
 from contextvars import ContextVar
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from pydantic_core import to_json
 
@@ -39,7 +39,8 @@ from ._keeper import wait_for_thread
 from ._logs import LogWriter, Output
 from ._queues import Fields, NewTask
 from ._session import Session
-from ._subtasks import Items, Options, Subtasks
+from ._subtask_ids import Items, Options
+from ._subtasks import Subtasks
 from ._time import Duration
 from .models import Data, Reply, as_bytes
 
@@ -100,6 +101,13 @@ def _cancel_function() -> None:
         function.cancel()
 
 
+def _is_in_branch(call: object) -> bool:
+    """Whether the coroutine `call` is awaited by a task that the function has started."""
+    function, current = function_task.get(), asyncio.current_task()
+    # The calls that are passed to `gather` themselves all begin at once.
+    return bool(function and current and current is not function and current.get_coro() is not call)
+
+
 def set_current(attempt: Callable[[], "Attempt"], traceparent: str | None) -> None:
     """Sets the current task for the rest of this context."""
     _current.set(attempt)
@@ -140,11 +148,11 @@ class Attempt(Claim):
     """Set this. It becomes the result of the task at the end of the block."""
     media_type: str | None
     """That of the body, if `map` or `submit` has added the task."""
-    checkpoint: Any
-    """The last value that an attempt has saved, or None."""
     replies: list[Reply]
     """The questions of earlier attempts with their answers, the oldest first."""
 
+    _checkpoint: Any = None
+    _has_read_checkpoint = False
     _promises_exclusion = False
     _endings = (Ending, WaitingForSubtasks)
 
@@ -200,6 +208,31 @@ class Attempt(Claim):
         return self._queue
 
     @property
+    def checkpoint(self) -> Any:  # noqa: ANN401
+        """The last value that an attempt has saved, or None."""
+        self._has_read_checkpoint = True
+        return self._checkpoint
+
+    @checkpoint.setter
+    def checkpoint(self, value: object) -> None:
+        self._checkpoint = value
+
+    @property
+    def priority(self) -> int:
+        """The priority of the task, which subtasks get only if it is passed on."""
+        return int(self._task.get("priority", 0))
+
+    @property
+    def key(self) -> str | None:
+        """The key by which the task is ordered, if it has one."""
+        return cast(str | None, self._task.get("key"))
+
+    @property
+    def parent(self) -> str | None:
+        """For a subtask: the queue of the task that has added it, a `/`, and its id."""
+        return cast(str | None, self._task.get("parent"))
+
+    @property
     def value(self) -> Any:  # noqa: ANN401
         """The body as it was given to `map` or `submit`: a text, bytes or a JSON value."""
         return _values.decode(self.body, self.media_type)
@@ -231,6 +264,7 @@ class Attempt(Claim):
         limit: Duration = 1800,
         priority: int = 0,
         weight: int | Callable[[Any], int] = 1,
+        stop_if_changed: bool = False,
         progress: bool = False,
         window: None = None,
         timeout: None = None,
@@ -241,9 +275,13 @@ class Attempt(Claim):
         attempt. **The function then starts again**, and has to ask for the same items. Keep a
         model's plan in the checkpoint for that. A call that repeats an earlier one runs again.
         Otherwise an item that an earlier call had gives the same result, unless `batch` differs.
+        So a loop passes its round as `batch`.
 
-        The options are those of `Mesh.map`. Nobody waits here, so `progress` shows nothing, and
-        `window` and `timeout` are refused.
+        If a start has other items in place of finished ones, as after a deploy, it warns. With
+        `stop_if_changed`, the task fails before they are added, and retrying it lets it go on.
+
+        The other options are those of `Mesh.map`. Nobody waits here, so `progress` shows nothing,
+        and `window` and `timeout` are refused.
         """
         if window is not None or timeout is not None:
             raise TypeError(
@@ -252,15 +290,23 @@ class Attempt(Claim):
             )
 
         task = NewTask("", None, (), attempts, limit, priority)
-        options = Options(task, weight, batch, returns, return_exceptions)
+        options = Options(task, weight, batch, returns, return_exceptions, stop_if_changed)
         with _creating_subtasks:
-            self._subtasks = self._subtasks or Subtasks(self._client, self._queue, self._task)
+            if self._subtasks is None:
+                self._subtasks = Subtasks(
+                    self._client,
+                    self._queue,
+                    self._task,
+                    self._began,
+                    lambda: self._has_read_checkpoint,
+                )
         subtasks, preparer = self._subtasks, self._subtasks.preparer(queue, items, options)
 
         async def in_async_code() -> list[Any]:
             subtasks.not_awaited -= 1
+            subtasks.has_branches |= _is_in_branch(call)
             await preparer.add_all(items)
-            results = await self._on_own_loop(subtasks.run(queue, preparer.entries, options))
+            results = await self._on_own_loop(subtasks.run(queue, preparer, options))
             if results is None:
                 _cancel_function()
                 raise subtasks.leave()
@@ -268,13 +314,14 @@ class Attempt(Claim):
 
         if is_in_async_code():
             subtasks.not_awaited += 1
-            return in_async_code()
+            call = in_async_code()
+            return call
         if isinstance(items, AsyncIterable):
             raise TypeError("only an async function can pass an async iterable")
         for item in items:
             preparer.add(item)
 
-        results = self._block_on(subtasks.run(queue, preparer.entries, options))
+        results = self._block_on(subtasks.run(queue, preparer, options))
         if results is None:
             raise subtasks.leave()
         return results
@@ -595,7 +642,8 @@ class Attempt(Claim):
             self._log_traceback(ending)
 
     async def _save(self, client: Client, value: object) -> None:
-        raw, media_type = _values.encode(value)
+        # Sets are sorted as in the items of subtasks, so that those keep their ids.
+        raw, media_type, _ = _values.encode_body(value, has_id=True)
         body = await _payloads.store(client, self._queue, "checkpoint", raw)
         body |= {"fence": self.fence, "checkpoint_type": media_type}
         await insist(client, "PUT", self._path.replace("tasks", "checkpoints", 1), to_json(body))
@@ -609,6 +657,8 @@ class Attempt(Claim):
             self._awaited or self._ending_raised or self._ending_instead_of_result()
         )
         if ending := self._ending_raised:
+            if self._subtasks:
+                await self._subtasks.warn_if_stale(client, ending)
             if ending.checkpoint is not None:
                 await self._save(client, ending.checkpoint)
             if isinstance(ending, Misfit) and await client.has_protocol(5):

@@ -17,6 +17,7 @@ from pydantic_core import from_json, to_json
 from . import _trace
 from ._connection import LATE, LOST, Address, Call, Connection, OnEvent
 from ._errors import MeshError, parse_error
+from ._key_order import KeyOrder
 from ._legacy import PlainHttp
 from ._merger import Merger
 from ._time import Duration, seconds
@@ -39,6 +40,8 @@ MAX_HEAD, MAX_BODY = 8_000, 512 << 10
 MAX_SHORT_REQUESTS, MAX_LONG_POLLS = 384, 384
 # Waits for tasks must not hold up takes, so they have a share too. Beyond it, they poll.
 MAX_WAITS = 128
+# Further calls of `update` wait in the client, because a node limits its streams.
+MAX_UPDATES = 256
 # The errors of a node that is stopping.
 STOPPING = {"unreachable", "left"}
 # The errors of a node that has just started. The request has had no effect.
@@ -118,6 +121,8 @@ class Client:
         self._waiting = Waiting()
         self.merger = Merger(loop)
         self.idle_transfers = IdleConnections()
+        self.key_order = KeyOrder()
+        self.update_permits = asyncio.Semaphore(MAX_UPDATES)
         self.lacks_lists_until = -math.inf
         self.shares_until = -math.inf
         self.fastest_commit: float | None = None

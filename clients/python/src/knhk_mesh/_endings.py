@@ -1,5 +1,7 @@
 """The exceptions with which a worker says why an attempt has no result."""
 
+from collections.abc import Callable
+
 from ._client import ms
 from ._time import Duration
 
@@ -81,25 +83,25 @@ class NeedsInput(Ending):
 class AwaitSubtasks(Ending):
     """Frees the worker, and lets the task wait until its subtasks have ended."""
 
-    def __init__(self, call: int) -> None:
-        super().__init__(call)
-        self.call = call
-        self.read_calls: list[int] = []
+    def __init__(self, wait_fields: Callable[[], dict[str, object]]) -> None:
+        """Other calls may still change what `wait_fields` returns."""
+        super().__init__()
+        self._wait_fields = wait_fields
 
     def fields(self) -> dict[str, object]:
-        return {"action": "await_subtasks", "call": self.call, "read_calls": self.read_calls}
+        return {"action": "await_subtasks", **self._wait_fields()}
 
 
 class WaitingForSubtasks(BaseException):
     """Leaves a function whose subtasks are unfinished. `except Exception` does not catch it."""
 
-    def __init__(self, ending: AwaitSubtasks) -> None:
+    def __init__(self, ending: Ending) -> None:
         super().__init__("the task waits for its subtasks, and starts again after them")
         self.ending = ending
 
 
 class SubtaskFailed(GiveUp):
-    """A function has let the failure of its subtask pass. A further attempt would meet it again."""
+    """A function cannot go on because of its subtasks. A further attempt would meet the same."""
 
     def fields(self) -> dict[str, object]:
         return {"action": "give_up", "error": tail(self)}

@@ -1,7 +1,10 @@
 """The errors of the node and of the client, which have the same form."""
 
 import json
+import re
 from typing import Any
+
+CONTROL = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 
 
 class MeshError(Exception):
@@ -82,3 +85,8 @@ def parse_error(body: bytes) -> MeshError:
     except (ValueError, LookupError, TypeError):
         message = f"the answer is not that of a node: {body[:200]!r}"
         return MeshError("failed", message, "check the node with `knhk-mesh status`")
+
+
+def printable(text: str) -> str:
+    """Escapes the control characters of a text from others, which a terminal would obey."""
+    return CONTROL.sub(lambda found: ascii(found[0])[1:-1], text)

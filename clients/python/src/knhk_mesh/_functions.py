@@ -168,15 +168,19 @@ class Functions:
         priority: int = 0,
         delay: Duration = 0,
         weight: int = 1,
+        key: str | None = None,
     ) -> Future:
         """Adds one task as `map` does, with the options of `add_task`, and returns its future."""
         _queues.check_name(queue)
         body, media_type, former = _values.encode_body(item, has_id=id is not None)
-        await _futures.require_functions(self._client)
         task = ValueTask(body, id, after, attempts, limit, priority, delay, weight, media_type)
-        task.former_body = former
-        (fields,) = await _futures.repeatable_fields(self._client, queue, [task])
-        id = await _queues.add_or_refuse(self._client, queue, fields)
+        task.former_body, task.key = former, key
+
+        if key is None:
+            id = await _futures.add(self._client, queue, task)
+        else:
+            async with self._client.key_order.turn(queue, [_queues.check_key(key)]):
+                id = await _futures.add(self._client, queue, task)
         return Future(self._client, queue, id, _values.Decoder(returns))
 
     async def save_checkpoint(self, value: object, task: Attempt | None = None) -> None:

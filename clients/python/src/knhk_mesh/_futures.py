@@ -43,6 +43,12 @@ async def repeatable_fields(client: Client, queue: str, tasks: Sequence[ValueTas
     return [stored.get(it["id"], it) for it in fields]
 
 
+async def add(client: Client, queue: str, task: ValueTask) -> str:
+    await require_functions(client)
+    (fields,) = await repeatable_fields(client, queue, [task])
+    return await _queues.add_or_refuse(client, queue, fields)
+
+
 async def failure_of(client: Client, queue: str, task: Json) -> TaskFailed:
     id, state = task["id"], task["state"]
     if state == "cancelled":
@@ -102,7 +108,7 @@ class Future:
         task, self._prefetched = self._prefetched, None
         if task is None:
             waiting = _completions.finished(client, queue, self.id)
-            task = await _stalls.within(client, queue, timeout, waiting)
+            task = await _stalls.within(client, queue, timeout, waiting, self.id)
         if task["state"] != "done":
             raise await failure_of(client, queue, task)
         data = await _payloads.load(client, task, "result")
@@ -116,7 +122,7 @@ class Future:
         """Waits until `done` is true, and leaves the errors of the task itself to `result`."""
         self._client.check_caller()
         try:
-            with _stalls.watching(self._client, self.queue):
+            with _stalls.watching(self._client, self.queue, self.id):
                 task = await _completions.finished(self._client, self.queue, self.id)
         except MeshError as error:
             if error.code != "not_found":
@@ -131,7 +137,7 @@ class Future:
 
 async def timed_out(client: Client, queue: str, id: str, timeout: float) -> WaitTimeout:
     """The error of a wait for several tasks, of which `id` is the first unfinished one."""
-    error = await _stalls.timed_out(client, queue, timeout)
+    error = await _stalls.timed_out(client, queue, timeout, id)
     return WaitTimeout(error.code, f"{error.message}; {id} is unfinished", error.help, id=id)
 
 

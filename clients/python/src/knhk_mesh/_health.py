@@ -9,8 +9,8 @@ from ._attempt import Attempt
 from ._endings import GiveUp, Misfit, RetryLater, SubtaskFailed
 from ._faults import Failure
 
-# So many failures in a row replace a process. The number doubles with each replacement that no
-# success follows, so that the outage of an API does not keep reloading a model.
+# So many tasks that fail in a row replace a process. The number doubles with each replacement that
+# no success follows, so that the outage of an API does not keep reloading a model.
 MAX_FAILURES = 3
 # After so many such replacements, the cause is taken to lie outside the process.
 MAX_PRECAUTIONS = 3
@@ -36,12 +36,12 @@ class Health:
         """`replacements` counts those since the last success. `report` passes that number on."""
         self._replacements = replacements
         self._report, self._retire = report, retire
-        self._failures = 0
-        self._last_failed = ("", "")
+        # The tasks that have failed since the last success. One bad input fails each attempt.
+        self._failed: set[tuple[str, str]] = set()
         self.is_broken = False
 
     def note_success(self) -> None:
-        self._failures = 0
+        self._failed.clear()
         if self._replacements:
             self._replacements = 0
             self._report(0)
@@ -53,16 +53,15 @@ class Health:
             self._note_failure(attempt)
 
     def _note_failure(self, attempt: Attempt) -> None:
-        self._failures += 1
-        self._last_failed = (attempt.queue, attempt.id)
-        if self._failures >= MAX_FAILURES << self._replacements:
-            self._replace(f"{self._failures} calls have failed in a row")
+        self._failed.add((attempt.queue, attempt.id))
+        if len(self._failed) >= MAX_FAILURES << self._replacements:
+            self._replace(f"the calls of {len(self._failed)} tasks have failed in a row")
 
     def admits(self, attempt: Attempt) -> bool:
         """Whether a call may begin in this process. If not, its task has to be given back."""
         # Retries keep their order, so the same tasks follow a harmful input each time.
         is_last_retry = 1 < attempt.number == attempt._task["max_attempts"]
-        follows_failure = self._failures and self._last_failed != (attempt.queue, attempt.id)
+        follows_failure = bool(self._failed - {(attempt.queue, attempt.id)})
         if is_last_retry and follows_failure and self._replacements < MAX_PRECAUTIONS:
             self._replace(f"a call has failed, and the task {attempt.id} has one attempt left")
         return not self.is_broken

@@ -22,7 +22,7 @@ from contextlib import (
     suppress,
 )
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, NoReturn
+from typing import TYPE_CHECKING, Any, Literal, NoReturn, overload
 
 from . import _files, _logs, _node, _process, _queues, _results, _stalls
 from ._attempt import Attempt
@@ -40,7 +40,7 @@ from ._queues import NewTask
 from ._session import Session
 from ._streams import events
 from ._time import Duration, seconds
-from ._update import Edit, Update
+from ._update import Edit, JsonEdit, Update
 from ._values import encode_plain
 from .models import (
     Changes,
@@ -232,20 +232,45 @@ class Mesh(Functions):
             raise TypeError("if_version is the `version` of `item`, and excludes if_absent")
         return f'if-match: "{if_version}"'
 
+    @overload
     async def update(
         self, key: Data, function: Edit, *, ttl: Duration | None = None, wait: Duration = 300
-    ) -> Data:
+    ) -> Data: ...
+
+    @overload
+    async def update(
+        self,
+        key: Data,
+        function: JsonEdit,
+        *,
+        json: bool,
+        ttl: Duration | None = None,
+        wait: Duration = 300,
+    ) -> Any: ...  # noqa: ANN401
+
+    async def update(
+        self,
+        key: Data,
+        function: JsonEdit,
+        *,
+        json: bool = False,
+        ttl: Duration | None = None,
+        wait: Duration = 300,
+    ) -> Any:
         """Replaces the value of a key by `function(value)`, and returns the new value.
 
         No edit of another `update` is lost, from whichever node. The function gets None if there is
         no value, and may be async. It runs under a lock, which needs the voters. It is called again
         if the lock is lost or a plain write arrives meanwhile.
 
+        With `json=True`, the function gets the decoded value, and its result is encoded. Without
+        it, the function gets text or bytes.
+
         Raises `Taken` if others hold the lock for `wait` seconds, and the code `unavailable` if the
         last edit is only on a node that is offline. After `no_majority`, `timeout` or
         `unreachable`, the value may have been written.
         """
-        return await Update(self._client, key, ttl, wait).run(function)
+        return await Update(self._client, key, ttl, wait, json).run(function)
 
     async def set_many(
         self,
@@ -500,16 +525,18 @@ class Mesh(Functions):
         priority: int = 0,
         delay: Duration = 0,
         weight: int = 1,
+        key: str | None = None,
     ) -> str:
         """Adds a task, and returns its id.
 
         The task waits for `delay` seconds, and until the earlier tasks or batches in `after` are
         done. A higher `priority` is taken first. Each of its `attempts` may take `limit` seconds,
-        and takes `weight` tokens of a `throttle`.
+        and takes `weight` tokens of a `throttle`. The tasks of a queue with the same `key` run one
+        at a time, in the order of adding.
 
         Adding an id again changes nothing. If the body differs, the logger `knhk_mesh` warns.
         """
-        task = NewTask(body, id, after, attempts, limit, priority, delay, weight)
+        task = NewTask(body, id, after, attempts, limit, priority, delay, weight, key=key)
         return await _queues.add_one(self._client, queue, task)
 
     async def add_tasks(
@@ -524,6 +551,7 @@ class Mesh(Functions):
         priority: int = 0,
         delay: Duration = 0,
         weight: int = 1,
+        key: str | None = None,
     ) -> list[str]:
         """Adds many tasks in their order, much faster than one by one, and returns their ids.
 
@@ -538,7 +566,7 @@ class Mesh(Functions):
         if isinstance(tasks, Mapping):
             raise TypeError("tasks is a mapping: pass its .values(), or NewTask(body, id) for each")
         options = (None, after, attempts, limit, priority, delay, weight)
-        each = (it if isinstance(it, NewTask) else NewTask(it, *options) for it in tasks)
+        each = (it if isinstance(it, NewTask) else NewTask(it, *options, key=key) for it in tasks)
         is_lazy = isinstance(tasks, Iterator) and batch is None
         named = each if batch is None else _queues.numbered(each, batch)
         return await _queues.add_many(self._client, queue, named, is_lazy)

@@ -8,7 +8,7 @@ import secrets
 import time
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
 
 from pydantic_core import to_json
@@ -60,6 +60,7 @@ class NewTask:
     weight: int = 1
     media_type: str | None = None
     """Tells a worker how to decode the body, as in `application/json`."""
+    key: str | None = field(default=None, kw_only=True)
 
 
 @lru_cache(maxsize=64, typed=True)
@@ -93,7 +94,20 @@ def _fields(task: NewTask, random_id: str) -> Fields:
         fields["weight"] = math.ceil(task.weight)
     if task.media_type:
         fields["body_type"] = task.media_type
+    if task.key is not None:
+        fields["key"] = check_key(task.key)
     return fields
+
+
+def check_key(key: object) -> str:
+    if not isinstance(key, str):
+        raise TypeError(f"a key is a text, and not {type(key).__name__}: pass str(key)")
+    return key
+
+
+async def _require_keys(client: Client) -> None:
+    if not await client.has_protocol(7):
+        raise MeshError("usage", "this node knows no keys", NEWER)
 
 
 async def _require_priorities(client: Client) -> None:
@@ -110,6 +124,8 @@ async def all_fields(client: Client, queue: str, tasks: Sequence[NewTask]) -> li
         fields, body = _fields(task, random_id), task.body
         if task.priority or task.delay:
             await _require_priorities(client)
+        if task.key is not None:
+            await _require_keys(client)
 
         is_long = isinstance(body, str) and len(body) > _payloads.MAX_INLINE
         if is_long or len(raw := _payloads.to_bytes(body)) > _payloads.MAX_INLINE:
@@ -194,6 +210,14 @@ async def withdraw(client: Client, queue: str, ids: list[str], *, forget: bool) 
 
 
 async def add_one(client: Client, queue: str, task: NewTask) -> str:
+    if task.key is None:
+        return await _add_one(client, queue, task)
+    async with client.key_order.turn(queue, [check_key(task.key)]):
+        await _require_keys(client)
+        return await _add_one(client, queue, task)
+
+
+async def _add_one(client: Client, queue: str, task: NewTask) -> str:
     fields = _fields(task, os.urandom(8).hex())
     if task.priority or task.delay:
         await _require_priorities(client)
@@ -261,18 +285,24 @@ async def add_many(
     ids: list[str] = []
     try:
         for group in _groups(tasks, is_lazy):
-            # Ids have to be compared before any task is added, which needs all bodies.
-            has_ids = any(task.id is not None for task in group)
-            for chunk in [group] if has_ids else _upload_chunks(group):
-                split = list(parts(await all_fields(client, queue, chunk)))
-                if has_ids:
-                    await _refuse_conflicts(client, queue, chunk, split)
-                for part in split:
-                    ids += await add_part(client, queue, part)
+            keys = {check_key(task.key) for task in group if task.key is not None}
+            async with client.key_order.turn(queue, keys):
+                await _add_group(client, queue, group, ids)
     except MeshError as error:
         error.details["added"] = ids
         raise
     return ids
+
+
+async def _add_group(client: Client, queue: str, group: list[NewTask], added: list[str]) -> None:
+    # Ids have to be compared before any task is added, which needs all bodies.
+    has_ids = any(task.id is not None for task in group)
+    for chunk in [group] if has_ids else _upload_chunks(group):
+        split = list(parts(await all_fields(client, queue, chunk)))
+        if has_ids:
+            await _refuse_conflicts(client, queue, chunk, split)
+        for part in split:
+            added += await add_part(client, queue, part)
 
 
 async def _refuse_conflicts(

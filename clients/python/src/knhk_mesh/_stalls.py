@@ -35,8 +35,29 @@ async def _queues_of_subtasks(client: Client, queue: str) -> list[str]:
     return sorted({it["queue"] for it in tree if it["state"] == "waiting" and not it["unfinished"]})
 
 
-async def _cause(client: Client, queue: str, looks_at_subtasks: bool = True) -> str | None:
-    """What a person has to do before the tasks of the queue can finish."""
+async def _question_below(client: Client, queue: str, id: str | None) -> str | None:
+    """The first question of a descendant of the task `id`, or of any task of the queue."""
+    try:
+        path = f"waits/questions/{escape(queue)}"
+        questions = (await client.ask("GET", path, patient=False, id=id))["questions"]
+    except MeshError:
+        # The mesh is older, and the counts of the subtasks' queues tell less.
+        return None
+    if not questions:
+        return None
+
+    first, others = questions[0], len(questions) - 1
+    reply = f"`knhk-mesh task reply {first['queue']} {first['id']} TEXT`"
+    text = f"a subtask of {first['ancestor']} in {queue} asks {first['question']!r}: use {reply}"
+    return f"{text}; {others} more subtasks need a reply" if others else text
+
+
+async def _cause(
+    client: Client, queue: str, id: str | None = None, looks_at_subtasks: bool = True
+) -> str | None:
+    """What a person has to do before the task `id`, or those of the queue, can finish."""
+    if looks_at_subtasks and (question := await _question_below(client, queue, id)):
+        return question
     try:
         counts = await client.ask("GET", f"queues/{escape(queue)}", patient=False)
         if (counts.get("throttle") or {}).get("concurrency") == 0:
@@ -65,15 +86,15 @@ async def _cause(client: Client, queue: str, looks_at_subtasks: bool = True) -> 
     return None
 
 
-async def _check(client: Client, queue: str, told: str | None) -> None:
-    cause = await _cause(client, queue)
+async def _check(client: Client, queue: str, id: str | None, told: str | None) -> None:
+    cause = await _cause(client, queue, id)
     client.stalls[queue] = (time.monotonic(), cause, None)
     if cause and cause != told:
         logger.warning("waiting: %s", cause)
 
 
 @contextmanager
-def watching(client: Client, queue: str) -> Iterator[None]:
+def watching(client: Client, queue: str, id: str | None = None) -> Iterator[None]:
     """Logs the cause if the block takes long. All waits for one queue share their checks."""
 
     timer: asyncio.TimerHandle
@@ -85,7 +106,7 @@ def watching(client: Client, queue: str) -> Iterator[None]:
         if not client.is_stopping and (at is None or time.monotonic() - at > CHECK_INTERVAL / 2):
             if len(client.stalls) >= MAX_REMEMBERED:
                 client.stalls.clear()
-            checking = client.loop.create_task(_check(client, queue, told))
+            checking = client.loop.create_task(_check(client, queue, id, told))
             client.stalls[queue] = (time.monotonic(), told, checking)
 
     timer = client.loop.call_later(FIRST_CHECK, check)
@@ -95,7 +116,7 @@ def watching(client: Client, queue: str) -> Iterator[None]:
         timer.cancel()
 
 
-async def _outage(client: Client, _queue: str) -> str | None:
+async def _outage(client: Client, _queue: str, _id: str | None) -> str | None:
     """Why no voter answers. The node knows that without asking one."""
     with suppress(MeshError):
         problems = (await client.ask("GET", "status", patient=False))["problems"]
@@ -103,18 +124,22 @@ async def _outage(client: Client, _queue: str) -> str | None:
     return None
 
 
-async def timed_out(client: Client, queue: str, timeout: float) -> WaitTimeout:
+async def timed_out(
+    client: Client, queue: str, timeout: float, id: str | None = None
+) -> WaitTimeout:
     cause: str | None = None
     for find in (_cause, _outage):
         with suppress(asyncio.TimeoutError):
-            cause = cause or await asyncio.wait_for(find(client, queue), EXPLAIN_WITHIN)
+            cause = cause or await asyncio.wait_for(find(client, queue, id), EXPLAIN_WITHIN)
     message = f"the wait for {queue} has timed out after {timeout:g} s"
     help = f"wait longer, or see `knhk-mesh task workers {queue}`"
     return WaitTimeout("timeout", f"{message}: {cause}" if cause else message, help)
 
 
-async def within(client: Client, queue: str, timeout: Duration | None, wait: Awaitable[T]) -> T:
-    with watching(client, queue):
+async def within(
+    client: Client, queue: str, timeout: Duration | None, wait: Awaitable[T], id: str | None = None
+) -> T:
+    with watching(client, queue, id):
         if timeout is None:
             return await wait
         waiting = asyncio.ensure_future(wait)
@@ -124,4 +149,4 @@ async def within(client: Client, queue: str, timeout: Duration | None, wait: Awa
                 return waiting.result()
         finally:
             waiting.cancel()
-    raise await timed_out(client, queue, seconds(timeout))
+    raise await timed_out(client, queue, seconds(timeout), id)

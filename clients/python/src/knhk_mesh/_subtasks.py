@@ -1,50 +1,70 @@
 """The tasks that an attempt adds, and for which its own task waits without a slot (ADR 0159)."""
 
 import asyncio
-import hashlib
-from collections import Counter
-from collections.abc import AsyncIterable, Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass, is_dataclass, replace
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
 from pydantic_core import to_json
 
 from . import _futures, _payloads, _queues
-from ._client import NEWER, Client, Json, escape, insist, outlast
-from ._endings import AwaitSubtasks, GiveUp, WaitingForSubtasks
+from ._client import NEWER, Client, Json, escape, insist, logger, outlast
+from ._endings import (
+    AwaitSubtasks,
+    Ending,
+    GiveUp,
+    NeedsInput,
+    RetryLater,
+    SubtaskFailed,
+    WaitingForSubtasks,
+)
 from ._errors import MeshError
 from ._queues import MAX_BATCH_TASKS, MAX_GROUP_BYTES, OPEN_STATES, PARALLEL_TRANSFERS, NewTask
-from ._values import Decoder, encode_body
+from ._replay import Replay, Reuse
+from ._subtask_ids import ITEMS_PER_TURN, Options, Preparer, short_hash
+from ._values import Decoder
 
-# The node has the same bound. Checking it here keeps a longer list from being paid in part.
-MAX_SUBTASKS = 500_000
 # How many of the calls that have returned the node wants to know.
 MAX_READ_CALLS = 256
+# Other branches get twice the time of the longest earlier start to ask for their subtasks again,
+# and so many seconds more.
+BRANCH_MARGIN = 2.0
+# A start with branches ends when none has made a call for as long as it has run, within these
+# seconds. Its subtasks run meanwhile. A branch that is cut off makes its call in the next start.
+MIN_QUIET, MAX_QUIET = 0.2, 2.0
+
 REPEATED = (
     "this call of `subtasks` has the same items as one before the last checkpoint, so the next "
     "start could not tell them apart: pass the round as `batch`"
 )
-# The event loop gets a turn after so many items.
-ITEMS_PER_TURN = 1_000
+SHARED = (
+    "the task %s of %s gets a result that an earlier call of `subtasks` has had. If that subtask "
+    "should run again, pass the round as `batch`. This is logged once for each queue"
+)
+STALE = (
+    "the task %s of %s pauses again, and its subtasks have not run since the last time. If they "
+    "should, pass the round as `batch`"
+)
+REPLACES = (
+    "the task %s of %s adds subtasks in place of finished ones (%d in %s) that it has not "
+    "asked for again, as after a deploy that changes their items. `stop_if_changed=True` stops such a task"
+)
+# The voters look for the first line in the error of an attempt, so it must not change.
+STOPPED = (
+    "this start would add subtasks in place of finished ones"
+    " ({count} in {queue}) that it has not asked for again, as after a deploy that changes their "
+    "items. `knhk-mesh task retry {task}` lets it go on"
+)
 
-Items = Iterable[Any] | AsyncIterable[Any]
-# The task of an item, or why it gets none.
-Entry = NewTask | Exception
+# The queues for which this process has logged `SHARED`.
+_warned_of_sharing: set[str] = set()
 
 
-@dataclass
-class Options:
-    task: NewTask
-    """Has the attempts, the limit and the priority."""
-    weight: int | Callable[[Any], int]
-    batch: str | None
-    returns: object
-    return_exceptions: bool
-
-
-def _hash(data: bytes) -> str:
-    return hashlib.sha256(data).hexdigest()[:24]
+def _call_of(ids: list[Any]) -> int:
+    return int(short_hash(to_json(ids))[:8], 16)
 
 
 def _groups(tasks: list[NewTask]) -> Iterator[list[NewTask]]:
@@ -61,75 +81,51 @@ def _groups(tasks: list[NewTask]) -> Iterator[list[NewTask]]:
         yield group
 
 
-class Preparer:
-    """Makes the tasks of one call. Each has the same id at every start of the function."""
-
-    def __init__(self, family: bytes, options: Options) -> None:
-        self._family, self._options = family, options
-        self._occurrences: Counter[str] = Counter()
-        self.entries: list[Entry] = []
-
-    def add(self, item: object) -> None:
-        if len(self.entries) == MAX_SUBTASKS:
-            raise GiveUp("a task can have 500,000 subtasks; let subtasks add the items in groups")
-
-        # An exception that is a dataclass has JSON, and is never a failure of an earlier call.
-        if isinstance(item, Exception) and not is_dataclass(type(item)):
-            return self._add_error(item)
-        try:
-            body, media_type, _ = encode_body(item, has_id=True)
-        except (TypeError, ValueError) as error:
-            return self._add_error(error)
-
-        key = _hash(b"%b %b %b" % (self._family, media_type.encode(), body))
-        self._occurrences[key] += 1
-        id = "sub." + _hash(f"{key} {self._occurrences[key]}".encode())
-        weight = self._options.weight
-        weight = weight(item) if callable(weight) else weight
-        task = replace(self._options.task, body=body, id=id, weight=weight, media_type=media_type)
-        self.entries.append(task)
-
-    def _add_error(self, error: Exception) -> None:
-        if not self._options.return_exceptions:
-            raise error
-        self.entries.append(error)
-
-    async def add_all(self, items: Items) -> None:
-        if isinstance(items, AsyncIterable):
-            async for item in items:
-                self.add(item)
-            return
-
-        for item in items:
-            self.add(item)
-            if len(self.entries) % ITEMS_PER_TURN == 0:
-                await asyncio.sleep(0)
-
-
 class Subtasks:
     """The calls of `subtasks` in one attempt. Its coroutines run on the client's event loop."""
 
-    def __init__(self, client: Client, parent_queue: str, parent: Json) -> None:
+    def __init__(
+        self,
+        client: Client,
+        parent_queue: str,
+        parent: Json,
+        began: float,
+        has_read_checkpoint: Callable[[], bool],
+    ) -> None:
         self._client, self._parent_queue, self._parent = client, parent_queue, parent
-        self.ending: AwaitSubtasks | None = None
+        self.ending: Ending | None = None
         """Once it is set, the attempt ends with it, whatever its function goes on to do."""
-        # The calls that have begun, and have not found unfinished subtasks.
-        self._calls: list[int] = []
-        # The position of the call that `ending` names.
-        self._awaited_position = 0
-        self._begun = 0
-        self._running: set[asyncio.Future[None]] = set()
-        # How often each list was asked for, and how many checkpoints were saved before the first.
-        self._asked: dict[str, tuple[int, int]] = {}
-        self._checkpoints = 0
         self.has_left = False
         """Whether the function was told to leave. What it does afterwards lacks the results."""
         self.not_awaited = 0
         """How many calls async code has made, and not awaited."""
+        self.has_branches = False
+        """Whether a call was made by an asyncio task that may have siblings."""
+
+        self._replay = Replay(parent.get("checkpoint_fence", 0))
+        self._has_read_checkpoint = has_read_checkpoint
+        # The answer of `/v1/starts`, and the `since` for which it was asked.
+        self._earlier: Json = None
+        self._earlier_since: int | None = None
+        self._asking_for_earlier = asyncio.Lock()
+        # The calls that have found all their subtasks finished.
+        self._read_calls: list[int] = []
+        self._awaited_call = 0
+        # How often each list was asked for, and how many checkpoints were saved before the first.
+        self._asked: dict[str, tuple[int, int]] = {}
+        self._checkpoints = 0
+
+        self._running = 0
+        self._began = self._last_call_at = min(began, time.monotonic())
+        # Those who wait for the progress of other calls.
+        self._progress = asyncio.Event()
 
     def note_checkpoint(self) -> None:
         self.leave_again()
         self._checkpoints += 1
+        # A checkpoint beside a running call is that of one branch.
+        if not self._running:
+            self._replay.note_end_of_round()
 
     def leave_again(self) -> None:
         if self.has_left:
@@ -151,51 +147,169 @@ class Subtasks:
         parent = [self._parent_queue, self._parent["id"], self._parent.get("added_ms")]
         return Preparer(to_json([*parent, queue, options.batch]), options)
 
-    async def run(self, queue: str, entries: list[Entry], options: Options) -> list[Any] | None:
-        """Returns None if the task has to wait."""
-        ended = asyncio.get_running_loop().create_future()
-        self._running.add(ended)
+    async def run(self, queue: str, preparer: Preparer, options: Options) -> list[Any] | None:
+        """Returns None if the function has to leave."""
+        self._running += 1
         try:
-            finished = await self._read_or_add(queue, entries)
+            finished = await self._read_or_add(queue, preparer, options)
+            # A call with results returns them also while others wait, so that its branch goes on.
+            if finished is not None:
+                outcomes = iter(await self._outcomes(queue, finished, options))
+                entries = preparer.entries
+                return [it if isinstance(it, Exception) else next(outcomes) for it in entries]
         finally:
-            self._running.discard(ended)
-            ended.set_result(None)
+            self._running -= 1
+            self._last_call_at = time.monotonic()
+            self._note_progress()
 
-        # Concurrent calls add their subtasks first, so that all of them run side by side.
-        while self._running:
-            await asyncio.wait(self._running)
-        if self.ending:
-            self.ending.read_calls = self._calls[-MAX_READ_CALLS:]
-            return None
+        await self._until_others_have_added()
+        return None
 
-        assert finished is not None
-        outcomes = iter(await self._outcomes(queue, finished, options))
-        return [it if isinstance(it, Exception) else next(outcomes) for it in entries]
+    def _note_progress(self) -> None:
+        self._progress.set()
+        self._progress = asyncio.Event()
 
-    async def _read_or_add(self, queue: str, entries: list[Entry]) -> list[Json] | None:
-        tasks = self._number_repetition([it for it in entries if isinstance(it, NewTask)])
-        call = int(_hash(to_json([it.id for it in tasks]))[:8], 16)
-        self._calls.append(call)
-        self._begun += 1
-        position = self._begun
+    async def _wait_for_progress(self, timeout: float | None) -> None:
+        with suppress(asyncio.TimeoutError):
+            await asyncio.wait_for(self._progress.wait(), timeout)
+
+    async def _until_others_have_added(self) -> None:
+        """Lets the subtasks of all branches run side by side."""
+        while True:
+            quiet = min(max(self._last_call_at - self._began, MIN_QUIET), MAX_QUIET)
+            left = self._last_call_at + quiet - time.monotonic()
+            if self._running:
+                await self._progress.wait()
+            elif self.has_branches and left > 0 and isinstance(self.ending, AwaitSubtasks):
+                await asyncio.sleep(left)
+            else:
+                return
+
+    async def _read_or_add(
+        self, queue: str, preparer: Preparer, options: Options
+    ) -> list[Json] | None:
+        tasks = self._number_repetition([it for it in preparer.entries if isinstance(it, NewTask)])
         if not await self._client.has_protocol(6):
             raise MeshError("usage", "this node knows no subtasks", NEWER)
+        if preparer.former_ids:
+            tasks = await self._with_former_ids(queue, tasks, preparer)
 
+        # The items of a set come in another order in each process.
+        ids = [str(it.id) for it in tasks]
+        call = _call_of(sorted(ids))
         finished = await self._read_finished(queue, tasks)
+        self._note_read(queue, call, options, finished)
         if len(finished) == len(tasks):
+            # Release 0.1.5 has named its waits by the ids in their order.
+            self._read_calls += {call, _call_of(ids)}
             return finished
 
-        await self._add(queue, tasks[len(finished) :])
-        self._calls.remove(call)
-        self.ending = self.ending or AwaitSubtasks(call)
-        # The next start tells the node only of its last calls.
-        if position > self._awaited_position:
-            self._awaited_position, self.ending.call = position, call
+        missing = tasks[len(finished) :]
+        if await self._may_add(queue, missing, options):
+            await self._add(queue, call, missing)
+            # The next start names only its last calls, so the wait names the last one too.
+            if not isinstance(self.ending, GiveUp):
+                self.ending = self.ending or AwaitSubtasks(self._wait_fields)
+                self._awaited_call = call
         return None
+
+    async def _with_former_ids(
+        self, queue: str, tasks: list[NewTask], preparer: Preparer
+    ) -> list[NewTask]:
+        """A subtask that release 0.1.5 has added keeps its id."""
+        positions = [at for at, it in enumerate(preparer.entries) if isinstance(it, NewTask)]
+        former: list[str | None] = []
+        for position, task in zip(positions, tasks, strict=True):
+            id = preparer.former_ids.get(position)
+            # The number of a repetition follows the id.
+            former.append(id and id + str(task.id)[len(id) :])
+
+        existing = await self._existing(queue, [id for id in former if id])
+        pairs = zip(tasks, former, strict=True)
+        return [replace(task, id=id) if id in existing else task for task, id in pairs]
+
+    def _note_read(self, queue: str, call: int, options: Options, finished: list[Json]) -> None:
+        if self._has_read_checkpoint():
+            self._replay.note_checkpoint_read()
+        reuse = self._replay.note_read(queue, call, options.batch is not None, finished)
+        self._note_progress()
+
+        # The checkpoint of one branch ends no round of another.
+        if reuse == Reuse.EARLIER_ROUND and not self.has_branches:
+            raise GiveUp(REPEATED)
+        if reuse != Reuse.NONE and self._parent_queue not in _warned_of_sharing:
+            _warned_of_sharing.add(self._parent_queue)
+            logger.warning(SHARED, self._parent["id"], self._parent_queue)
+
+    async def _earlier_starts(self) -> Json:
+        """None at a node before release 0.1.6."""
+        async with self._asking_for_earlier:
+            if self._has_read_checkpoint():
+                self._replay.note_checkpoint_read()
+
+            since = self._replay.since
+            if since != self._earlier_since and await self._client.has_protocol(7):
+                path = f"starts/{escape(self._parent_queue)}/{escape(self._parent['id'])}"
+                ask = partial(insist, self._client, "GET", path, since=since)
+                self._earlier, self._earlier_since = await outlast(ask), since
+        return self._earlier
+
+    async def _may_add(self, queue: str, missing: list[NewTask], options: Options) -> bool:
+        """Warns or stops if the `missing` tasks would replace finished ones."""
+        replay, earlier = self._replay, await self._earlier_starts()
+        if not earlier or not replay.unread(earlier):
+            return True
+
+        existing = await self._existing(queue, [it.id for it in missing])
+        for id in existing:
+            replay.note_asked(queue, id)
+        self._note_progress()
+
+        # Other branches may not have reached their calls yet.
+        patience = 2 * earlier["longest_ms"] / 1000 + BRANCH_MARGIN
+        deadline = self._began + min(patience, self._parent["limit_ms"] / 2000)
+        while replay.unread(earlier) and time.monotonic() < deadline:
+            await self._wait_for_progress(deadline - time.monotonic())
+            earlier = await self._earlier_starts()
+
+        is_first, id = not replay.replaced, self._parent["id"]
+        count = replay.note_adding(queue, earlier) if len(existing) < len(missing) else 0
+        if count and options.stop_if_changed and not earlier["may_replace"]:
+            task = f"{self._parent_queue} {id}"
+            self.ending = SubtaskFailed(STOPPED.format(count=count, queue=queue, task=task))
+        elif count and is_first:
+            logger.warning(REPLACES, id, self._parent_queue, count, queue)
+        return not isinstance(self.ending, GiveUp)
+
+    def _wait_fields(self) -> dict[str, object]:
+        calls = self._read_calls
+        # A wait names only the last calls, and the voters look for this one.
+        if self._earlier and self._earlier["last_call"] in calls:
+            calls = [*calls, self._earlier["last_call"]]
+
+        fields: dict[str, object] = {"call": self._awaited_call}
+        fields["read_calls"] = calls[-MAX_READ_CALLS:]
+        if self._earlier and (skipped := self._replay.skipped(self._earlier)):
+            fields |= {"skipped": skipped, "replaced": self._replay.replaced}
+        return fields
+
+    async def warn_if_stale(self, client: Client, ending: Ending) -> None:
+        """Warns if the task pauses again, and has only read results of the last time."""
+        asked = [it["question"] for it in self._parent.get("replies", ())]
+        asks_again = isinstance(ending, NeedsInput) and asked[-1:] == [ending.question]
+        may_repeat_itself = asks_again or isinstance(ending, RetryLater)
+        if not may_repeat_itself or not self._replay.newest:
+            return
+
+        path = f"starts/{escape(self._parent_queue)}/{escape(self._parent['id'])}"
+        with suppress(MeshError):
+            earlier = await client.ask("GET", path, patient=False, since=0)
+            if self._replay.newest < earlier["paused_fence"]:
+                logger.warning(STALE, self._parent["id"], self._parent_queue)
 
     def _number_repetition(self, tasks: list[NewTask]) -> list[NewTask]:
         """Gives a repeated list other ids, so that it runs again."""
-        name = _hash(to_json([it.id for it in tasks]))
+        name = short_hash(to_json([it.id for it in tasks]))
         times, checkpoints = self._asked.get(name, (0, self._checkpoints))
         self._asked[name] = (times + 1, checkpoints)
         if tasks and checkpoints != self._checkpoints:
@@ -220,19 +334,36 @@ class Subtasks:
                 finished.append(task)
         return finished
 
-    async def _add(self, queue: str, tasks: list[NewTask]) -> None:
+    async def _add(self, queue: str, call: int, tasks: list[NewTask]) -> None:
         attempt = self._parent
         parent = {"queue": self._parent_queue, "id": attempt["id"], "fence": attempt["fence"]}
+        if await self._client.has_protocol(7):
+            parent["call"] = call
+
+        path = f"queues/{escape(queue)}"
         for group in _groups(tasks):
             fields = await _queues.all_fields(self._client, queue, group)
             for part in _queues.parts(fields):
                 try:
-                    await self._post(f"queues/{escape(queue)}", {"tasks": part, "parent": parent})
+                    answers = await self._post(path, {"tasks": part, "parent": parent})
+                    # An item from a checkpoint has the id of a task whose body may differ. The
+                    # node refuses the whole part then.
+                    if any(it.get("differs") for it in answers):
+                        new = [it for it, said in zip(part, answers, strict=True) if said["new"]]
+                        await self._post(path, {"tasks": new, "parent": parent})
                 except MeshError as error:
                     # The next attempt would meet the same bound.
                     if error.code == "too_large":
                         raise GiveUp(f"{error.message}; {error.help}") from None
                     raise
+
+    async def _existing(self, queue: str, ids: list[str | None]) -> set[str]:
+        existing: set[str] = set()
+        for at in range(0, len(ids), MAX_BATCH_TASKS):
+            tasks = [{"id": id} for id in ids[at : at + MAX_BATCH_TASKS]]
+            answers = await self._post(f"queues/{escape(queue)}", {"tasks": tasks, "check": True})
+            existing.update(it["id"] for it in answers if not it["new"])
+        return existing
 
     async def _post(self, path: str, body: Json) -> Json:
         """An election must not cost an attempt."""

@@ -50,6 +50,12 @@ def _shorten(cause: str) -> str:
     return text if len(text) <= MAX_CAUSE else text[:MAX_CAUSE].rsplit("\n", 1)[0]
 
 
+def _environment(settings: Settings) -> dict[str, str]:
+    """Lets a function's own `connect()` find the node of its worker."""
+    folder = settings.connect["data_dir"]
+    return os.environ | ({"KNHK_MESH_DATA_DIR": os.path.abspath(folder)} if folder else {})
+
+
 class Child:
     """A process with a process group of its own, which also has its subprocesses."""
 
@@ -80,7 +86,7 @@ class Child:
         flags = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]
         self.process = subprocess.Popen(
             [sys.executable, *flags, "-c", CHILD, settings.target],
-            env=os.environ | {ARGUMENTS: arguments, "KNHK_PROCESS": str(number)},
+            env=_environment(settings) | {ARGUMENTS: arguments, "KNHK_PROCESS": str(number)},
             stdin=subprocess.DEVNULL,
             pass_fds=(reports, link.errors, alive),
             start_new_session=True,

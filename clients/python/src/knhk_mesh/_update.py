@@ -4,16 +4,19 @@ import asyncio
 import inspect
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any
 
-from pydantic_core import from_json
+from pydantic_core import from_json, to_json
 
-from ._client import YEAR, Client, escape, ms
+from ._client import YEAR, Client, escape, logger, ms
 from ._connection import Call
 from ._errors import MeshError
 from ._payloads import decode, to_bytes, to_data
 from ._time import Duration, seconds
-from ._values import encode_plain
+from ._values import BINARY, encode, encode_plain
 from .models import Data
 
 # The node retries a commit through an election, for so many seconds beyond the usual timeout.
@@ -21,21 +24,64 @@ COMMIT_TIMEOUT = 20
 
 Edit = Callable[[Data | None], object]
 """Makes the new value of the current one, which is None if there is none."""
+JsonEdit = Callable[[Any], object]
+"""The same for decoded JSON."""
+
+NOT_TEXT = (
+    "the function of `update` has returned a %s, which is stored as JSON, but its next call gets "
+    "that as text. Pass `json=True` to get it decoded. This is logged once"
+)
+_has_warned = False
+_is_editing = ContextVar("is_editing", default=False)
+
+
+@contextmanager
+def editing() -> Iterator[None]:
+    """The updates in this block need no permit, because all may be held by their callers."""
+    token = _is_editing.set(True)
+    try:
+        yield
+    finally:
+        _is_editing.reset(token)
+
+
+def _warn_of_json(value: object) -> None:
+    global _has_warned  # noqa: PLW0603
+    if not _has_warned and not isinstance(value, (str, *BINARY)):
+        _has_warned = True
+        logger.warning(NOT_TEXT, type(value).__name__)
 
 
 class Update:
     """One call of `Mesh.update`. It alternates `begin` and `commit` until that has written."""
 
-    def __init__(self, client: Client, key: Data, ttl: Duration | None, wait: Duration) -> None:
-        self._client = client
+    def __init__(
+        self, client: Client, key: Data, ttl: Duration | None, wait: Duration, is_json: bool
+    ) -> None:
+        self._client, self._key, self._is_json = client, key, is_json
+        self._needs_permit, self._has_permit = not _is_editing.get(), False
         self._path = f"updates/{escape(key)}"
         self._ttl_ms = ms(ttl)
         self._deadline = time.monotonic() + min(seconds(wait), YEAR)
         self._call: Call | None = None
         self._id = ""
 
-    async def begin(self) -> Data | None:
+    async def _acquire_permit(self) -> None:
+        permits = self._client.update_permits
+        try:
+            if permits.locked():
+                await asyncio.wait_for(permits.acquire(), self._deadline - time.monotonic())
+            else:
+                await permits.acquire()
+        except asyncio.TimeoutError:
+            message = "other updates of this connection have taken the whole wait"
+            raise MeshError("busy", message, "make fewer at a time, or wait longer") from None
+        self._has_permit = True
+
+    async def begin(self) -> object:
         """Waits for the lock, and returns the value."""
+        if self._needs_permit:
+            await self._acquire_permit()
         events: asyncio.Queue[bytes | None] = asyncio.Queue()
         event = None
         # The stream ends without an event if the node stops.
@@ -49,14 +95,32 @@ class Update:
 
         begun = from_json(event)
         self._id = begun["id"]
-        return decode(begun["value"])
+        value = decode(begun["value"])
+        if value is None or not self._is_json:
+            return value
+        try:
+            return from_json(value)
+        except ValueError as error:
+            raise ValueError(f"the value of {self._key!r} is not JSON: {error}") from None
 
-    async def commit(self, value: object) -> Data | None:
-        """Writes `value`, and returns it as `get` would. After None, the update begins again."""
+    def _encode(self, value: object) -> bytes:
+        if not self._is_json:
+            _warn_of_json(value)
+            return to_bytes(encode_plain(value))
+        if isinstance(value, BINARY):
+            raise TypeError("the function of `update` has returned bytes, which have no JSON")
+
+        raw = to_json(value) if isinstance(value, str) else encode(value, with_trailer=False)[0]
+        if raw == b"null":
+            raise TypeError(f"the function of `update` has returned {value!r}, which has no JSON")
+        return raw
+
+    async def commit(self, value: object) -> object:
+        """Writes `value`, and returns it as `begin` would. After None, the update begins again."""
         if value is None:
             raise TypeError("the function of `update` has returned None: return the new value")
 
-        raw = to_bytes(encode_plain(value))
+        raw = self._encode(value)
         try:
             await self._client.ask(
                 "PUT",
@@ -71,20 +135,25 @@ class Update:
             if error.code != "lost" or time.monotonic() >= self._deadline:
                 raise
             return None
-        return to_data(raw)
+        return from_json(raw) if self._is_json else to_data(raw)
 
     async def release(self) -> None:
         """Frees the lock, unless a commit has done that."""
         if self._call and not self._client.is_inherited:
             self._call.connection.cancel(self._call)
         self._call = None
+        if self._has_permit:
+            self._has_permit = False
+            self._client.update_permits.release()
 
-    async def run(self, function: Edit) -> Data:
+    async def run(self, function: JsonEdit) -> object:
         while True:
             try:
-                value = function(await self.begin())
-                if inspect.isawaitable(value):
-                    value = await value
+                current = await self.begin()
+                with editing():
+                    value = function(current)
+                    if inspect.isawaitable(value):
+                        value = await value
                 if (written := await self.commit(value)) is not None:
                     return written
             finally:

@@ -21,7 +21,7 @@ from ._calls import Function as Function
 from ._chunks import Chunker
 from ._client import escape, logger
 from ._endings import Ending, GiveUp, Misfit
-from ._errors import Empty, Lost, MeshError
+from ._errors import Empty, Lost, MeshError, printable
 from ._futures import warn_of_question
 from ._lists import Lists
 from ._runner import Runner
@@ -265,7 +265,7 @@ class Worker:
         if isinstance(error, Lost) and attempt.lost:
             logger.warning("%s", error.message)
             return
-        what = (attempt.id, attempt.queue, attempt.number, _faults.describe(error))
+        what = (attempt.id, attempt.queue, attempt.number, printable(_faults.describe(error)))
         logger.warning("the task %s of %s has failed in attempt %d: %s", *what)
 
     def _argument(self, attempt: Attempt) -> object:

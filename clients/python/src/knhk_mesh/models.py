@@ -146,6 +146,14 @@ class Reply(BaseModel):
     by: str
 
 
+class SubtaskQuestion(BaseModel):
+    """A subtask that waits for `Mesh.reply_to_task`."""
+
+    queue: str
+    id: str
+    question: str
+
+
 class Task(BaseModel):
     """A task. In a list, a long body is None, and `body_file` names the file that has it."""
 
@@ -194,6 +202,11 @@ class Task(BaseModel):
     checkpoint_type: str | None = None
     parent: str | None = None
     """For a subtask: the queue of the task that has added it, a `/`, and its id."""
+    key: str | None = None
+    key_holder: str | None = None
+    """If it waits for its key: the id of the task that has that, or gets it next."""
+    subtask_questions: list[SubtaskQuestion] = []
+    """The open questions of its descendants. Only `Mesh.task` returns them."""
 
     @property
     def body_bytes(self) -> bytes | None:

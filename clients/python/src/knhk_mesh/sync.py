@@ -15,7 +15,7 @@ from contextlib import AbstractContextManager as Context
 from contextlib import ExitStack, contextmanager
 from functools import partial, wraps
 from queue import Empty, SimpleQueue
-from typing import Any, Concatenate, NoReturn, ParamSpec, TypeVar
+from typing import Any, Concatenate, NoReturn, ParamSpec, TypeVar, overload
 
 from . import _futures, _map, _mesh, _otel, _process
 from ._attempt import Attempt, Running
@@ -24,7 +24,7 @@ from ._client import FORKED, UNPICKLABLE, YEAR
 from ._errors import MeshError
 from ._mesh import Mesh as _Async
 from ._time import Duration, seconds
-from ._update import Edit, Update
+from ._update import Edit, JsonEdit, Update, editing
 from .models import Data, Letter
 
 __all__ = ["Future", "Mesh", "as_completed", "connect"]
@@ -334,20 +334,44 @@ class Mesh:
         """Gives back all that this connection holds, and ends it. The end of its block does too."""
         self.__exit__(None, None, None)
 
+    @overload
     def update(
         self, key: Data, function: Edit, *, ttl: Duration | None = None, wait: Duration = 300
-    ) -> Data:
+    ) -> Data: ...
+
+    @overload
+    def update(
+        self,
+        key: Data,
+        function: JsonEdit,
+        *,
+        json: bool,
+        ttl: Duration | None = None,
+        wait: Duration = 300,
+    ) -> Any: ...  # noqa: ANN401
+
+    def update(
+        self,
+        key: Data,
+        function: JsonEdit,
+        *,
+        json: bool = False,
+        ttl: Duration | None = None,
+        wait: Duration = 300,
+    ) -> Any:
         # The function runs on the calling thread, so that it may block, and use this mesh.
-        update = Update(self._mesh._client, key, ttl, wait)
+        update = Update(self._mesh._client, key, ttl, wait, json)
         while True:
             try:
-                value = function(self._loop.call(update.begin))
+                current = self._loop.call(update.begin)
+                with editing():
+                    value = function(current)
                 if (written := self._loop.call(partial(update.commit, value))) is not None:
                     return written
             finally:
                 self._loop.finish(update.release)
 
-    update.__doc__ = _Async.update.__doc__
+    update.__doc__ = (_Async.update.__doc__ or "").replace("and may be async", "and may block")
 
     get = _call(_Async.get)
     get_bytes = _call(_Async.get_bytes)

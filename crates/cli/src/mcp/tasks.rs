@@ -89,6 +89,9 @@ struct Wanted {
     priority: i32,
     /// Its cost in a throttle.
     weight: Option<u32>,
+    /// Tasks with the same key run one at a time, in order.
+    #[serde(default)]
+    key: String,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -197,12 +200,13 @@ struct Attempt {
 
 async fn task_add(Call { session, .. }: Call, Add { queue, tasks, limit_minutes }: Add) -> Answer {
     let mut all = Vec::new();
-    for Wanted { text, id, after, priority, weight } in tasks {
+    for Wanted { text, id, after, priority, weight, key } in tasks {
         let mut task = NewTask::default();
         let stored = payloads::store(&session.link, &queue, Purpose::Body, text.into_bytes());
         (task.body, task.body_file) = stored.await?;
         task.id = Some(id).filter(|id| !id.is_empty());
         task.after = after;
+        task.key = Some(key).filter(|key| !key.is_empty());
         // Some clients fill each optional number with 0.
         task.limit_ms =
             limit_minutes.filter(|it| *it > 0).map(|minutes| u64::from(minutes) * 60_000);
@@ -437,7 +441,14 @@ async fn task_list(Call { session, .. }: Call, List { queue, id, state, after }:
         if let Some(what) = &task.waits_for {
             shown["waits_for"] = json!(what);
         }
+        if let Some(holder) = &task.key_holder {
+            shown["key_holder"] = json!(holder);
+        }
         shown["untrusted"] = untrusted;
+        if !task.subtask_questions.is_empty() {
+            let questions = task.subtask_questions.iter().take(MAX_ITEMS);
+            shown["untrusted"]["subtask_questions"] = json!(Vec::from_iter(questions));
+        }
         shown
     };
     if !id.is_empty() {

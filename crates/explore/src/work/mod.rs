@@ -6,6 +6,7 @@ mod agent;
 mod claims;
 mod files;
 mod health;
+mod keys;
 mod messages;
 mod rights;
 mod subtasks;
@@ -104,6 +105,7 @@ impl Workload {
                 Work::Updates => boxed(updates::run(agent)),
                 Work::Swarm => boxed(swarm::run(agent)),
                 Work::Subtasks => boxed(subtasks::run(agent)),
+                Work::Keys => boxed(keys::run(agent)),
             });
         }
         tokio::spawn(boxed(health::run(agent)));
@@ -197,6 +199,9 @@ impl Workload {
                 Work::Swarm => self.check_swarm().await,
                 Work::Subtasks => {
                     self.at_one(rules::SUBTASKS_RUN_ONCE, |it| boxed(subtasks::check(it))).await;
+                }
+                Work::Keys => {
+                    self.at_one(rules::KEYS_GO_IN_ORDER, |it| boxed(keys::check(it))).await;
                 }
                 Work::Rights => {
                     self.at_each(rules::FREEZES_HIDE, |it| boxed(rights::check(it))).await;

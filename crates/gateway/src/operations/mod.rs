@@ -89,6 +89,7 @@ table! {
     logs: GetLog, AppendLog;
     results: ListResults, WaitInOrder, WithdrawTasks, CancelTasks;
     waits: WaitForQueue, WaitForTask, WaitForLog;
+    subtasks: GetEarlierStarts, WaitForQuestions;
     budget: GetBudget, SetBudget;
     workers: ListWorkers;
     status: GetStatus, GetDigest;

@@ -201,6 +201,11 @@ pub struct NewTask {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(pattern(MEDIA_TYPE))]
     pub body_type: Option<String>,
+    /// Tasks of one queue with the same key run one at a time, the oldest first. It is one line of
+    /// up to 256 bytes, and needs protocol version 7.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(length(min = 1, max = 256))]
+    pub key: Option<String>,
 }
 
 /// Tasks to add, in their order.
@@ -275,12 +280,16 @@ async fn add_tasks(AddTasks { name, added }: AddTasks, call: Call) -> Result<Vec
         delay_ms,
         weight,
         body_type,
+        key,
     } in added.tasks
     {
         let mut task =
             tasks::NewTask::new(payload(body, body_file)?.with_type(body_type.as_deref()));
         task.weight = weight.unwrap_or(task.weight);
-        (task.id, task.after) = (id, after);
+        (task.id, task.after, task.key) = (id, after, key);
+        if let Some(call) = added.parent.as_ref().and_then(|parent| parent.call) {
+            task = task.call(call);
+        }
         task.attempts = attempts.unwrap_or(task.attempts);
         task.limit = limit_ms.map_or(task.limit, Duration::from_millis);
         (task.priority, task.delay) = (priority, Duration::from_millis(delay_ms.unwrap_or(0)));
@@ -289,7 +298,7 @@ async fn add_tasks(AddTasks { name, added }: AddTasks, call: Call) -> Result<Vec
     let queue = call.node.queue(&name);
     let added = match added.parent {
         _ if added.check => queue.compare(all).await,
-        Some(ParentAttempt { queue: of, id, fence }) => {
+        Some(ParentAttempt { queue: of, id, fence, .. }) => {
             queue.add_subtasks(&call.node.queue(&of), &id, fence, all).await
         }
         None => queue.add_all(all).await,

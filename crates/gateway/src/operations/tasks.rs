@@ -19,8 +19,10 @@ pub use super::attempts::{GiveBackTask, Paused, Rejected, TakeTask, Taken, Takin
 use super::claims::explained_for_tasks;
 use super::inline::{Wanted, describe_inline};
 use super::progress::Reply;
-use super::subtasks::tree_of;
-pub use super::subtasks::{ParentAttempt, TreeTask};
+pub use super::subtasks::{
+    EarlierStarts, ParentAttempt, SubtaskQuestion, SubtaskQuestions, TreeTask,
+};
+use super::subtasks::{questions_below, tree_of};
 use crate::error::{Code, Error};
 use crate::operation::{Authority, Call, JsonBody, Needs, operation};
 use crate::types::{Data, NAME};
@@ -109,7 +111,7 @@ pub struct Task {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub weight: Option<u32>,
     /// Why it waits: `delay`, `retry`, `input`, `throttle` or `subtasks`. It is left out if the
-    /// task waits for a worker or a dependency.
+    /// task waits for a worker, a dependency or its key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub waits_for: Option<String>,
     /// What its last attempt has asked, until that has a reply.
@@ -138,6 +140,24 @@ pub struct Task {
     /// True if it is only the placeholder for a task that a damaged disk has lost.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lost: Option<bool>,
+    /// Tasks of one queue with the same key run one at a time, the oldest first.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key: Option<String>,
+    /// If it waits for its key: the id of the task that has that, or gets it next.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key_holder: Option<String>,
+    /// The fence of the attempt that has saved the checkpoint.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub checkpoint_fence: Option<u64>,
+    /// For a subtask: the fence of the parent's attempt that has added it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub parent_fence: Option<u64>,
+    /// For a subtask: the `call` with which it was added.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub call: Option<u32>,
+    /// The open questions of its descendants. Only the request for one task has them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub subtask_questions: Vec<SubtaskQuestion>,
 }
 
 impl Task {
@@ -171,6 +191,9 @@ pub struct PastAttempt {
     pub end: Option<String>,
     /// What went wrong.
     pub error: Option<String>,
+    /// In place of how many finished subtasks it has added others, as after a deploy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replaced_subtasks: Option<u64>,
 }
 
 fn data_or_file(payload: Option<Payload>) -> (Option<Data>, Option<String>) {
@@ -216,6 +239,7 @@ impl Names {
             duration_ms: attempt.duration.as_millis() as u64,
             end: attempt.end.map(|end| end.name().into()),
             error: attempt.error,
+            replaced_subtasks: Some(attempt.replaced_subtasks).filter(|count| *count > 0),
         }
     }
 
@@ -235,63 +259,70 @@ pub(super) async fn describe(call: &Call, all: Vec<TaskInfo>) -> Result<Vec<Task
     });
     let nodes: BTreeSet<_> = nodes.collect();
     let names = Names::of(call, nodes).await?;
-    let describe = |task: TaskInfo| {
-        let rejected = task.rejected.map(|it| if it.of_result { "result" } else { "task" });
-        let body = if rejected == Some("task") { None } else { Some(task.body) };
-        let (body, body_file) = data_or_file(body);
-        let hex = |hash: [u8; 32]| HEXLOWER.encode(&hash);
-        let (result, result_file) = data_or_file(task.result);
-        let (checkpoint, checkpoint_file) = data_or_file(task.checkpoint);
-        let reply = |it: knhk_mesh::tasks::Reply| Reply {
-            by: names.address(it.node, &it.agent),
-            number: it.number,
-            question: it.question,
-            text: it.text,
-        };
-        Task {
-            body_type: task.body_type,
-            result_type: task.result_type,
-            weight: Some(task.weight).filter(|it| *it != 1),
-            waits_for: task.waits_for.map(|it| it.name().into()),
-            question: task.question,
-            replies: task.replies.into_iter().map(reply).collect(),
-            checkpoint,
-            checkpoint_file,
-            checkpoint_type: task.checkpoint_type,
-            parent: task.parent.map(|(queue, id)| format!("{queue}/{id}")),
-            tree: Vec::new(),
-            lost: task.is_lost.then_some(true),
-            signed_by: task.author.as_ref().map(|(node, _)| node.to_string()),
-            result_signed_by: match task.node {
-                Some(node) if task.is_result_signed => Some(node.to_string()),
-                _ => None,
-            },
-            body_hash: task.body_hash.map(hex),
-            result_hash: task.result_hash.map(hex),
-            rejected: rejected.map(String::from),
-            holder: task.node.map(|node| names.address(node, &task.agent)),
-            id: task.id,
-            number: task.number,
-            state: task.state.name().into(),
-            body,
-            body_file,
-            after: task.after,
-            attempts: task.attempts,
-            max_attempts: task.max_attempts,
-            limit_ms: task.limit.as_millis() as u64,
-            fence: task.fence,
-            left_ms: task.left.map(|left| left.as_millis() as u64),
-            result,
-            result_file,
-            error: task.error,
-            traceparent: task.trace.map(|context| context.to_string()),
-            priority: task.priority,
-            author: task.author.map(|(node, agent)| names.address(node, &agent)),
-            added_ms: task.added.map(|at| at.0),
-            history: task.history.into_iter().map(|it| names.attempt(it)).collect(),
-        }
+    Ok(all.into_iter().map(|task| describe_one(&names, task)).collect())
+}
+
+fn describe_one(names: &Names, task: TaskInfo) -> Task {
+    let rejected = task.rejected.map(|it| if it.of_result { "result" } else { "task" });
+    let body = if rejected == Some("task") { None } else { Some(task.body) };
+    let (body, body_file) = data_or_file(body);
+    let hex = |hash: [u8; 32]| HEXLOWER.encode(&hash);
+    let (result, result_file) = data_or_file(task.result);
+    let (checkpoint, checkpoint_file) = data_or_file(task.checkpoint);
+    let reply = |it: knhk_mesh::tasks::Reply| Reply {
+        by: names.address(it.node, &it.agent),
+        number: it.number,
+        question: it.question,
+        text: it.text,
     };
-    Ok(all.into_iter().map(describe).collect())
+    Task {
+        body_type: task.body_type,
+        result_type: task.result_type,
+        weight: Some(task.weight).filter(|it| *it != 1),
+        waits_for: task.waits_for.map(|it| it.name().into()),
+        question: task.question,
+        replies: task.replies.into_iter().map(reply).collect(),
+        checkpoint,
+        checkpoint_file,
+        checkpoint_type: task.checkpoint_type,
+        parent: task.parent.map(|(queue, id)| format!("{queue}/{id}")),
+        tree: Vec::new(),
+        lost: task.is_lost.then_some(true),
+        key: task.key,
+        key_holder: task.key_holder,
+        checkpoint_fence: Some(task.checkpoint_fence).filter(|fence| *fence > 0),
+        parent_fence: Some(task.parent_fence).filter(|fence| *fence > 0),
+        call: task.call,
+        subtask_questions: Vec::new(),
+        signed_by: task.author.as_ref().map(|(node, _)| node.to_string()),
+        result_signed_by: match task.node {
+            Some(node) if task.is_result_signed => Some(node.to_string()),
+            _ => None,
+        },
+        body_hash: task.body_hash.map(hex),
+        result_hash: task.result_hash.map(hex),
+        rejected: rejected.map(String::from),
+        holder: task.node.map(|node| names.address(node, &task.agent)),
+        id: task.id,
+        number: task.number,
+        state: task.state.name().into(),
+        body,
+        body_file,
+        after: task.after,
+        attempts: task.attempts,
+        max_attempts: task.max_attempts,
+        limit_ms: task.limit.as_millis() as u64,
+        fence: task.fence,
+        left_ms: task.left.map(|left| left.as_millis() as u64),
+        result,
+        result_file,
+        error: task.error,
+        traceparent: task.trace.map(|context| context.to_string()),
+        priority: task.priority,
+        author: task.author.map(|(node, agent)| names.address(node, &agent)),
+        added_ms: task.added.map(|at| at.0),
+        history: task.history.into_iter().map(|it| names.attempt(it)).collect(),
+    }
 }
 
 /// Converts a [`TaskError`] to an [`Error`] with a remedy.
@@ -447,10 +478,11 @@ async fn get_task(GetTask { task }: GetTask, call: Call) -> Result<Task, Error> 
     let queue = call.node.queue(queue);
     let found = with_advice(&call, queue.get(id).await).await?;
     let tree = with_advice(&call, tree_of(&queue, &found).await).await?;
+    let subtask_questions = with_advice(&call, questions_below(&queue, &found).await).await?;
 
     let task = describe_inline(&call, &queue, vec![found], Wanted::All).await?.pop();
     let task = task.ok_or(ClaimError::Unavailable)?;
-    Ok(Task { tree, ..task })
+    Ok(Task { tree, subtask_questions, ..task })
 }
 
 /// What to do with a task.
@@ -526,6 +558,13 @@ pub struct TaskAct {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(inner(range(max = u32::MAX)))]
     pub read_calls: Vec<u32>,
+    /// For `await_subtasks`: how many subtasks that `/v1/starts` counts it has not asked for. Later
+    /// starts are not expected to. It needs protocol version 7.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub skipped: u64,
+    /// In place of how many of those it has added others.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub replaced: u64,
 }
 
 impl TaskAct {
@@ -545,6 +584,8 @@ impl TaskAct {
             question: None,
             call: 0,
             read_calls: Vec::new(),
+            skipped: 0,
+            replaced: 0,
         }
     }
 }
@@ -615,6 +656,8 @@ async fn act_on_task(ActOnTask { task, act }: ActOnTask, call: Call) -> Result<(
         question,
         call: awaited,
         read_calls,
+        skipped,
+        replaced,
     } = act;
     let result = payload(result, result_file)?.with_type(result_type.as_deref());
     if matches!(action, TaskVerb::Retry | TaskVerb::Cancel) {
@@ -637,7 +680,10 @@ async fn act_on_task(ActOnTask { task, act }: ActOnTask, call: Call) -> Result<(
         TaskVerb::GiveUp => TaskAction::GiveUp(fence, error.unwrap_or_default()),
         TaskVerb::NeedsInput => TaskAction::NeedsInput(fence, question.unwrap_or_default()),
         TaskVerb::AwaitSubtasks => {
-            TaskAction::AwaitSubtasks(fence, SubtaskWait::new(awaited, &read_calls))
+            let mut wait = SubtaskWait::new(awaited, &read_calls);
+            wait.skipped =
+                (skipped > 0).then_some(knhk_mesh::tasks::Skipped { total: skipped, replaced });
+            TaskAction::await_subtasks(fence, wait)
         }
         TaskVerb::RetryLater => {
             let mut retry = RetryLater::default();

@@ -17,6 +17,8 @@ use knhk_mesh_core::frame::header::MAX_AHEAD;
 use knhk_mesh_core::identity::{Incarnation, NodeId, Seq};
 use knhk_mesh_core::messages::Receipt;
 use knhk_mesh_core::time::Hlc;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -72,6 +74,9 @@ pub enum LockedUpdateError {
     /// be replaced, so read the value before you repeat it.
     #[error("the value was written, but the voters have not confirmed it, so it may be replaced")]
     Unconfirmed,
+    /// [`Mesh::update_json`] cannot decode the value, or encode the new one. Nothing was written.
+    #[error("the value is not the expected JSON: {0}")]
+    Json(String),
     /// The write has failed, or the key has another type.
     #[error(transparent)]
     Update(#[from] UpdateError),
@@ -122,6 +127,31 @@ impl Mesh {
             let wait = end.saturating_duration_since(Instant::now());
             let update = self.begin_update(&key, wait).await?;
             let value = function(update.value().map(|entry| entry.value.clone())).await.into();
+            match update.commit(value, None).await {
+                Err(LockedUpdateError::Interrupted) if Instant::now() < end => {}
+                result => return result,
+            }
+        }
+    }
+
+    /// Like [`Mesh::update_with`], for a value in JSON. The function gets it decoded.
+    ///
+    /// # Errors
+    /// Each [`LockedUpdateError`] says whether something was written.
+    pub async fn update_json<T: Serialize + DeserializeOwned, F: Future<Output = T>>(
+        &self,
+        key: impl AsRef<[u8]>,
+        mut function: impl FnMut(Option<T>) -> F,
+    ) -> Result<Receipt, LockedUpdateError> {
+        let invalid = |error: serde_json::Error| LockedUpdateError::Json(error.to_string());
+        let end = Instant::now() + DEFAULT_WAIT;
+        loop {
+            let wait = end.saturating_duration_since(Instant::now());
+            let update = self.begin_update(&key, wait).await?;
+            let old = update.value().map(|entry| serde_json::from_slice(&entry.value));
+            let new = function(old.transpose().map_err(invalid)?).await;
+
+            let value = serde_json::to_vec(&new).map_err(invalid)?;
             match update.commit(value, None).await {
                 Err(LockedUpdateError::Interrupted) if Instant::now() < end => {}
                 result => return result,

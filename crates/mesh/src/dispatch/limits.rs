@@ -87,7 +87,7 @@ impl Class {
 
     fn of_task_query(query: &TaskQuery) -> Self {
         match query {
-            TaskQuery::Wait { .. } => Class::Waiting,
+            TaskQuery::Wait { .. } | TaskQuery::QuestionDigest { known: Some(_) } => Class::Waiting,
             TaskQuery::Finished { after: Some(_) } => Class::Subscription,
             TaskQuery::Attempt { .. } => Class::LogFollower,
             _ if query.is_scan() => Class::Scan,

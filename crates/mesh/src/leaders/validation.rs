@@ -12,7 +12,7 @@ use crate::protocol::attempts::{
 use crate::protocol::forgotten::MAX_FAILED_IDS;
 use crate::protocol::lists::MAX_LIST;
 use crate::protocol::merge::MergeItem;
-use crate::protocol::options::{PARENT, WEIGHT};
+use crate::protocol::options::{KEY, PARENT, WEIGHT};
 use crate::protocol::progress::{Checkpoint, MAX_QUESTION, Reply};
 use crate::protocol::quotas::Size;
 use crate::protocol::renewals::Renewals;
@@ -162,6 +162,10 @@ pub(crate) fn check_spec(
     // It could depend on its own parent, and both would wait for ever.
     let is_subtask = options.get::<Parent>(PARENT).is_some();
     require(!is_subtask || after.is_empty(), "a subtask has no dependencies")?;
+    if let Some(key) = options.get::<String>(KEY) {
+        require(TaskSpec::is_key(&key), "a key has 1 to 256 bytes, and no control characters")?;
+        require(!is_subtask, "a subtask has no key, because it could wait for its own parent")?;
+    }
     require((1..=100).contains(max_attempts), "a task has 1 to 100 attempts")?;
     require(
         TIME_LIMIT_RANGE.contains(limit),
@@ -327,7 +331,10 @@ fn check_contents(request: &TaskRequest) -> Checked {
         TaskOp::TakeList(_) | TaskOp::RenewList { .. } => check_nonces(op.listed_nonces()),
         TaskOp::Withdraw { ids, .. } => check_ids(ids),
         TaskOp::CancelAll { batch, .. } => batch.as_deref().map_or(Ok(()), check_id),
-        TaskOp::Act { id, action: TaskAction::AwaitSubtasks(_, wait) } => check_id(id)
+        TaskOp::Act {
+            id,
+            action: TaskAction::AwaitSubtasks(_, wait) | TaskAction::AwaitOtherSubtasks(_, wait, _),
+        } => check_id(id)
             .and(require(wait.read.len() <= MAX_READ_CALLS, "a wait names up to 256 calls")),
         TaskOp::Act {
             id,

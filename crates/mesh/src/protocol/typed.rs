@@ -22,7 +22,7 @@ use super::quotas::{BudgetChange, GroupQuotas, Size, Use};
 use super::renewals::Renewals;
 use super::results::{FinishedIds, LogTime, ResultPage, ResultQuery};
 use super::settings::Settings;
-use super::subtasks::TreeRow;
+use super::subtasks::{EarlierStarts, QuestionPage, TreeRow};
 use super::survey::Report;
 use super::tasks::{ContentUse, Counts, Task, TaskQuery, TaskReply, TaskRequest};
 use super::throttle::Obstacles;
@@ -334,6 +334,24 @@ pub(crate) fn forgotten_failures(from: Option<String>) -> Typed<Vec<ForgottenFai
 
 pub(crate) fn tree(id: String) -> Typed<Vec<TreeRow>, TaskQuery> {
     typed!(TaskQuery::Tree { id }, Answer::TaskReply(TaskReply::Tree(rows)) => rows)
+}
+
+pub(crate) fn earlier_starts(id: String, since: u64) -> Typed<Box<EarlierStarts>, TaskQuery> {
+    let query = TaskQuery::EarlierStarts { id, since };
+    typed!(query, Answer::TaskReply(TaskReply::EarlierStarts(starts)) => starts)
+}
+
+pub(crate) fn subtask_questions(
+    id: Option<String>,
+    after: Option<(Name, u64)>,
+) -> Typed<Box<QuestionPage>, TaskQuery> {
+    let query = TaskQuery::SubtaskQuestions { id, after };
+    typed!(query, Answer::TaskReply(TaskReply::SubtaskQuestions(page)) => page)
+}
+
+pub(crate) fn question_digest(known: Option<u64>) -> Typed<u64, TaskQuery> {
+    let query = TaskQuery::QuestionDigest { known };
+    typed!(query, Answer::TaskReply(TaskReply::QuestionDigest(digest)) => digest)
 }
 
 pub(crate) fn obstacles(after: String) -> Typed<Vec<Obstacles>, TaskQuery> {

@@ -12,8 +12,12 @@ const MAX_OPTION_BYTES: usize = 4_096;
 pub const WEIGHT: Tag = 4;
 /// A [`Parent`](super::subtasks::Parent). Since protocol version 6.
 pub const PARENT: Tag = 6;
+/// A `String`: tasks of one queue with the same key run one at a time. Since protocol version 7.
+pub const KEY: Tag = 8;
+/// A `u32`: the [call](super::subtasks::SubtaskWait) that has added a subtask.
+pub const CALL: Tag = 10;
 /// The tags that this release knows.
-const KNOWN: &[Tag] = &[WEIGHT, PARENT];
+const KNOWN: &[Tag] = &[WEIGHT, PARENT, KEY, CALL];
 
 /// Names an option. An odd one is critical: a worker that does not know it must not run the task.
 pub type Tag = u16;

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::Name;
 use super::attachments::SharedBytes;
 use super::attempts::{Fingerprint, Novelty, WorkerRow};
 use super::changes::{ChangePage, ChangesQuery};
@@ -10,7 +11,7 @@ use super::inspection::{BatchQuery, FailureGroup, LastHour, Search, SearchStep};
 use super::merge::EventRow;
 use super::results::{FinishedIds, LogTime, ResultPage, ResultQuery};
 use super::settings::Settings;
-use super::subtasks::TreeRow;
+use super::subtasks::{EarlierStarts, QuestionPage, TreeRow};
 use super::tasks::{Counts, Task, TaskState};
 use super::throttle::Obstacles;
 
@@ -143,6 +144,26 @@ pub enum TaskQuery {
     },
     /// The bytes of those contents of the region that the table stores itself. Since version 7.
     Contents(Vec<Fingerprint>),
+    /// What the earlier starts of a task have left for the running one. Since version 7, like the
+    /// next two.
+    EarlierStarts {
+        /// Its id.
+        id: String,
+        /// The fence of the checkpoint with which the running start has begun, or 0.
+        since: u64,
+    },
+    /// The questions of the descendants of the queue's tasks.
+    SubtaskQuestions {
+        /// Only those of this task.
+        id: Option<String>,
+        /// The `next` of the last page.
+        after: Option<(Name, u64)>,
+    },
+    /// A number that changes with the open questions of all subtasks.
+    QuestionDigest {
+        /// The leader waits while it is this one.
+        known: Option<u64>,
+    },
 }
 
 impl TaskQuery {
@@ -156,7 +177,8 @@ impl TaskQuery {
             Self::Finished { .. } | Self::Results(_) | Self::Attempt { .. } => 4,
             Self::Settings { .. } | Self::Export { .. } | Self::Batch(_) => 5,
             Self::ForgottenFailures { .. } | Self::Tree { .. } => 6,
-            Self::Contents(_) => 7,
+            Self::Contents(_) | Self::EarlierStarts { .. } => 7,
+            Self::SubtaskQuestions { .. } | Self::QuestionDigest { .. } => 7,
             _ => 3,
         }
     }
@@ -231,6 +253,12 @@ pub enum TaskReply {
     Tree(Vec<TreeRow>),
     /// One for each content of the query, as far as they fit into a page.
     Contents(Vec<Option<SharedBytes>>),
+    /// Empty if the task is unknown.
+    EarlierStarts(Box<EarlierStarts>),
+    /// A page of them.
+    SubtaskQuestions(Box<QuestionPage>),
+    /// The present one.
+    QuestionDigest(u64),
 }
 
 /// The reply to a [`TaskQuery::InUse`].

@@ -6,12 +6,18 @@
 //! module reads them, and the rules get typed values.
 
 use super::attempts::{AttemptEnd, AttemptRecord};
-use super::subtasks::WAITS_FOR_SUBTASKS;
+use super::subtasks::{STOPPED_BEFORE_REPLACING, Skipped, WAITS_FOR_SUBTASKS};
 
 /// Comes before the call in the reason of a wait. The call has eight hexadecimal digits.
 const CALL: &str = " (call ";
 /// Ends the reason of a wait if [`RecordedWait::has_not_read`] is set.
 const NOT_READ: &str = ", and has not read those of its last start";
+/// Since version 7, these come before the two numbers of [`RecordedWait::skipped`].
+const SKIPPED: &str = ", skips ";
+const REPLACED: &str = " of earlier starts, and adds others in place of ";
+/// These begin the reasons of a postponement and of a question.
+pub(crate) const RETRY_LATER: &str = "retry later";
+pub(crate) const NEEDS_INPUT: &str = "needs input";
 /// Begins the error of an attempt whose worker is known to be dead.
 const PROCESS_ENDED: &str = "the process of the worker has ended";
 /// A part of the error that the workers of all releases send at the time limit of an attempt.
@@ -26,19 +32,35 @@ pub(crate) struct RecordedWait {
     pub(crate) call: Option<u32>,
     /// Whether it has not read the results for which the attempt before it had waited.
     pub(crate) has_not_read: bool,
+    pub(crate) skipped: Option<Skipped>,
 }
 
 impl RecordedWait {
     /// The error that stores such a wait.
-    pub(crate) fn encode(call: u32, has_not_read: bool) -> String {
+    pub(crate) fn encode(call: u32, has_not_read: bool, skipped: Option<Skipped>) -> String {
+        let middle = match skipped {
+            None => String::new(),
+            Some(Skipped { total, replaced: 0 }) => format!("{SKIPPED}{total}"),
+            Some(Skipped { total, replaced }) => format!("{SKIPPED}{total}{REPLACED}{replaced}"),
+        };
         let end = if has_not_read { NOT_READ } else { "" };
-        format!("{WAITS_FOR_SUBTASKS}{CALL}{call:08x}){end}")
+        format!("{WAITS_FOR_SUBTASKS}{CALL}{call:08x}){middle}{end}")
     }
 
     fn decode(error: &str) -> Option<Self> {
         let rest = error.strip_prefix(WAITS_FOR_SUBTASKS)?;
-        Some(RecordedWait { call: decode_call(rest), has_not_read: rest.ends_with(NOT_READ) })
+        let replaced = number_after(rest, REPLACED).unwrap_or(0);
+        Some(RecordedWait {
+            call: decode_call(rest),
+            has_not_read: rest.ends_with(NOT_READ),
+            skipped: number_after(rest, SKIPPED).map(|total| Skipped { total, replaced }),
+        })
     }
+}
+
+fn number_after(text: &str, words: &str) -> Option<u64> {
+    let (_, rest) = text.split_once(words)?;
+    rest.split([' ', ',']).next()?.parse().ok()
 }
 
 fn decode_call(text: &str) -> Option<u32> {
@@ -58,6 +80,24 @@ impl AttemptRecord {
     /// Whether it has ended to wait for subtasks.
     pub fn has_awaited_subtasks(&self) -> bool {
         self.subtask_wait().is_some()
+    }
+
+    /// In place of how many finished subtasks it has added others.
+    pub fn replaced_subtasks(&self) -> u64 {
+        self.subtask_wait().and_then(|wait| wait.skipped).map_or(0, |skipped| skipped.replaced)
+    }
+
+    /// Whether it has failed its task in place of doing that.
+    pub(crate) fn has_stopped_before_replacing(&self) -> bool {
+        // The error of a parent may quote that of its subtask, so only the beginning counts.
+        let error = self.error.trim_start_matches("GiveUp: ");
+        self.end == Some(AttemptEnd::Failed) && error.starts_with(STOPPED_BEFORE_REPLACING)
+    }
+
+    /// Whether it has ended with a question or a postponement.
+    pub(crate) fn has_paused(&self) -> bool {
+        let has_reason = self.error.starts_with(RETRY_LATER) || self.error.starts_with(NEEDS_INPUT);
+        self.end == Some(AttemptEnd::Released) && has_reason
     }
 
     /// Whether it was lost because its lease has expired, while its worker may still run.
@@ -88,13 +128,13 @@ mod tests {
         let first = "waits for subtasks (call 00c0ffee)";
         let again = "waits for subtasks (call 00c0ffee), and has not read those of its last start";
         for (stored, has_not_read) in [(first, false), (again, true)] {
-            assert_eq!(RecordedWait::encode(0xc0_ffee, has_not_read), stored);
+            assert_eq!(RecordedWait::encode(0xc0_ffee, has_not_read, None), stored);
 
-            let wait = RecordedWait { call: Some(0xc0_ffee), has_not_read };
+            let wait = RecordedWait { call: Some(0xc0_ffee), has_not_read, skipped: None };
             assert_eq!(RecordedWait::decode(stored), Some(wait));
         }
 
-        let without_call = RecordedWait { call: None, has_not_read: false };
+        let without_call = RecordedWait { call: None, has_not_read: false, skipped: None };
         assert_eq!(RecordedWait::decode("waits for subtasks (call é)"), Some(without_call));
         assert_eq!(RecordedWait::decode("waits for a reply"), None);
     }

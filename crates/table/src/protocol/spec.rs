@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::TraceContext;
-use super::options::{Options, WEIGHT};
+use super::options::{KEY, Options, WEIGHT};
 use super::tasks::Payload;
 
 /// The immutable part of a task, as it was added.
@@ -40,6 +40,16 @@ impl TaskSpec {
     /// How many tokens of a throttle each attempt takes.
     pub fn tokens(&self) -> u32 {
         self.options.get(WEIGHT).unwrap_or(1)
+    }
+
+    /// The key by which it is ordered with other tasks of its queue (ADR 0164).
+    pub fn key(&self) -> Option<String> {
+        self.options.get(KEY)
+    }
+
+    /// Whether `key` is short enough, and is one line of text.
+    pub fn is_key(key: &str) -> bool {
+        (1..=256).contains(&key.len()) && !key.contains(char::is_control)
     }
 
     /// Whether a node of version 3 could not read it.

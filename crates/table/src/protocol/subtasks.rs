@@ -2,7 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::options::PARENT;
+use super::Name;
+use super::options::{CALL, PARENT};
 use super::tasks::{Task, TaskSpec, TaskState};
 
 /// The most levels of subtasks below a task that has no parent.
@@ -14,6 +15,11 @@ pub const MAX_READ_CALLS: usize = 256;
 /// How the history words an attempt that has ended to wait for subtasks. The table stores it, so
 /// it never changes.
 pub const WAITS_FOR_SUBTASKS: &str = "waits for subtasks";
+/// Begins the error with which the workers stop a start in place of replacing subtasks.
+pub const STOPPED_BEFORE_REPLACING: &str =
+    "this start would add subtasks in place of finished ones";
+/// Begins the mark of a reader's copy that waits for its key. The id of a task follows.
+const KEY_HELD_BY: &str = "waits for the key of ";
 
 /// The option of a subtask that names its parent, which is in the same scope.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -36,6 +42,11 @@ impl TaskSpec {
         self.options.get(PARENT)
     }
 
+    /// The call of its parent that has added it; `None` if that was before release 0.1.6.
+    pub fn call(&self) -> Option<u32> {
+        self.options.get(CALL)
+    }
+
     /// How many ancestors it has.
     pub fn depth(&self) -> u8 {
         self.parent().map_or(0, |parent| parent.depth)
@@ -54,6 +65,27 @@ impl Task {
         self.state() == TaskState::Waiting
             && self.details.blocked_by.as_deref() == Some(WAITS_FOR_SUBTASKS)
     }
+
+    /// Marks a reader's copy of a task whose key the task `id` has, in the same way.
+    pub(crate) fn mark_as_waiting_for_key(&mut self, id: &str) {
+        self.details.blocked_by = Some(format!("{KEY_HELD_BY}{id}"));
+    }
+
+    /// The id in that mark.
+    pub fn key_holder(&self) -> Option<&str> {
+        if self.state() != TaskState::Waiting {
+            return None;
+        }
+        self.details.blocked_by.as_deref()?.strip_prefix(KEY_HELD_BY)
+    }
+
+    /// Removes all marks of a reader's copy, so that it can be stored.
+    pub fn remove_marks_of_waits(&mut self) {
+        if self.state() == TaskState::Waiting {
+            self.details.blocked_by = None;
+        }
+        self.details.change_progress(|progress| progress.is_throttled = false);
+    }
 }
 
 /// What an attempt waits for. A *call* is one list of subtasks, and is named by a hash of their
@@ -65,13 +97,69 @@ pub struct SubtaskWait {
     pub call: u32,
     /// The last 256 calls whose results this attempt has read.
     pub read: Vec<u32>,
+    /// It travels beside the wait, whose encoding is that of version 6.
+    #[doc(hidden)]
+    #[serde(skip)]
+    pub skipped: Option<Skipped>,
+}
+
+/// The subtasks of earlier starts that a start has not asked for (ADR 0165). Since version 7.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Skipped {
+    /// All of them since the checkpoint. The next start is not expected to ask for them.
+    pub total: u64,
+    /// Those in whose place this start has added others.
+    pub replaced: u64,
+}
+
+/// What the earlier starts of a task have left for the running one. Since version 7.
+#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct EarlierStarts {
+    /// By queue: how many subtasks they have added, from the one that has saved the checkpoint on.
+    pub subtasks: Vec<(String, u64)>,
+    /// How many of those the last start has skipped.
+    pub skipped: u64,
+    /// The call for which the last one has waited.
+    pub last_call: Option<u32>,
+    /// How long the longest one took.
+    pub longest_ms: u64,
+    /// Whether one has stopped in place of replacing subtasks, and a person has retried the task.
+    pub may_replace: bool,
+    /// The fence of the last one that has asked a question or postponed the task; or 0.
+    pub paused_fence: u64,
+}
+
+/// A subtask that waits for a reply, with one of its ancestors. Since version 7.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct SubtaskQuestion {
+    /// The id of the ancestor, in the queue that was asked about.
+    pub ancestor: String,
+    /// The queue of the subtask.
+    pub queue: String,
+    /// Its id.
+    pub id: String,
+    /// The fence of the attempt that has asked.
+    pub fence: u64,
+    /// What it has asked.
+    pub question: String,
+}
+
+/// One step of the search for such questions.
+#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct QuestionPage {
+    /// It may be empty although more follow.
+    pub questions: Vec<SubtaskQuestion>,
+    /// The queue and the number of the last subtask that it has looked at, if more are left.
+    pub next: Option<(Name, u64)>,
 }
 
 impl SubtaskWait {
     /// Keeps only the end of a longer list of calls.
     #[must_use]
     pub fn new(call: u32, read: &[u32]) -> Self {
-        SubtaskWait { call, read: read[read.len().saturating_sub(MAX_READ_CALLS)..].into() }
+        let read = read[read.len().saturating_sub(MAX_READ_CALLS)..].into();
+        SubtaskWait { call, read, skipped: None }
     }
 }
 

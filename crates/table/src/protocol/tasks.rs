@@ -15,7 +15,7 @@ use super::progress::{Checkpoint, Reply, RetryLater};
 pub use super::queries::{ContentUse, TaskQuery, TaskReply};
 use super::signatures::Signature;
 pub use super::spec::TaskSpec;
-use super::subtasks::{SubtaskLimit, SubtaskWait};
+use super::subtasks::{Skipped, SubtaskLimit, SubtaskWait};
 pub use super::task::{Status, Task};
 use super::throttle::{Throttle, ThrottleChange};
 use super::{Action, Holder, Name};
@@ -238,7 +238,8 @@ impl TaskOp {
     pub fn version(&self) -> u8 {
         use TaskOp::{Act, Add, Clear, DoneFor, GiveBack, Paths, Reopen, Take};
         match self {
-            _ if self.has_attachments() => 7,
+            _ if self.has_attachments() || self.has_keys() => 7,
+            Act { action: TaskAction::AwaitOtherSubtasks(..), .. } => 7,
             TaskOp::MergeCopy(merge) if merge.items.iter().any(MergeItem::needs_version_6) => 6,
             TaskOp::Submit(tasks) if tasks.iter().any(|task| task.spec.parent().is_some()) => 6,
             Add(specs) if specs.iter().any(|spec| spec.parent().is_some()) => 6,
@@ -264,6 +265,20 @@ impl TaskOp {
             TaskOp::Throttle(_) | TaskOp::LiftHold => 4,
             TaskOp::Withdraw { .. } | TaskOp::WorkerEnded { .. } => 4,
             _ => 3,
+        }
+    }
+
+    /// Whether it has a task with a key, which an older table would run out of order.
+    fn has_keys(&self) -> bool {
+        let has_key = |spec: &TaskSpec| spec.key().is_some();
+        match self {
+            TaskOp::Add(specs) => specs.iter().any(has_key),
+            TaskOp::Submit(tasks) => tasks.iter().any(|task| has_key(&task.spec)),
+            TaskOp::Merge(tasks) => tasks.iter().any(|task| has_key(&task.spec)),
+            TaskOp::MergeCopy(merge) => {
+                merge.items.iter().filter_map(MergeItem::task).any(|task| has_key(&task.spec))
+            }
+            _ => false,
         }
     }
 
@@ -339,6 +354,9 @@ pub enum TaskAction {
     /// Ends the attempt with this fence so that it does not count. The task is ready again when all
     /// its subtasks have ended. Since protocol version 6.
     AwaitSubtasks(u64, SubtaskWait),
+    /// The same, if the attempt has skipped subtasks of earlier ones. Since protocol version 7.
+    #[doc(hidden)]
+    AwaitOtherSubtasks(u64, SubtaskWait, Skipped),
 }
 
 /// What a [`TaskAction`] does to its attempt if it is applied.
@@ -355,6 +373,16 @@ pub enum AttemptChange {
 }
 
 impl TaskAction {
+    /// The action with which the attempt with this fence begins `wait`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn await_subtasks(fence: u64, wait: SubtaskWait) -> Self {
+        match wait.skipped {
+            Some(skipped) => TaskAction::AwaitOtherSubtasks(fence, wait, skipped),
+            None => TaskAction::AwaitSubtasks(fence, wait),
+        }
+    }
+
     /// The fence of the attempt that it names, and its change. Other crates match on this, because
     /// they cannot match exhaustively on the action.
     #[doc(hidden)]
@@ -368,6 +396,7 @@ impl TaskAction {
             TaskAction::Release(fence)
             | TaskAction::RetryLater(fence, _)
             | TaskAction::AwaitSubtasks(fence, _)
+            | TaskAction::AwaitOtherSubtasks(fence, ..)
             | TaskAction::NeedsInput(fence, _) => Some((*fence, AttemptChange::Released)),
             TaskAction::Retry | TaskAction::Cancel => None,
         }
@@ -392,9 +421,11 @@ impl TaskRequest {
             TaskOp::Act { id, action: TaskAction::RetryLater(_, retry) } => {
                 id.len() + retry.reason.len()
             }
-            TaskOp::Act { id, action: TaskAction::AwaitSubtasks(_, wait) } => {
-                id.len() + 5 * wait.read.len()
-            }
+            TaskOp::Act {
+                id,
+                action:
+                    TaskAction::AwaitSubtasks(_, wait) | TaskAction::AwaitOtherSubtasks(_, wait, _),
+            } => id.len() + 5 * wait.read.len(),
             TaskOp::CancelAll { batch, .. } => batch.as_ref().map_or(0, String::len),
             TaskOp::Checkpoint { id, checkpoint } => id.len() + checkpoint.weight(),
             TaskOp::Reply { id, reply } => id.len() + reply.weight(),

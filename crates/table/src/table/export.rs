@@ -161,8 +161,9 @@ impl Table {
                 commands.push(Command::ForgottenFailures(page.into()));
             }
         }
-        if self.tasks.contents().regions().any(|candidate| self.exports(region, candidate)) {
-            // The contents follow later, and need a `Begin` like this mark.
+        let has_contents = self.tasks.contents().regions().any(|it| self.exports(region, it));
+        if has_contents || self.tasks.has_keys() {
+            // This marks the table as one of version 7. The contents follow later.
             commands.push(Command::Contents(ContentChunk::default()));
         }
         if commands.is_empty() && self.tasks.lost() > 0 {

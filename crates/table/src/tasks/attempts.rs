@@ -11,8 +11,8 @@ use super::queue_mut::QueueMut;
 use crate::protocol::attempts::{AttemptEnd, AttemptRecord, Logs, TakeRequest, worker_key};
 use crate::protocol::reasons::{TIMED_OUT, reports_time_limit};
 use crate::protocol::tasks::TaskAction::{
-    AwaitSubtasks, Cancel, Decline, Fail, Finish, GiveUp, NeedsInput, Release, Renew, Retry,
-    RetryLater,
+    AwaitOtherSubtasks, AwaitSubtasks, Cancel, Decline, Fail, Finish, GiveUp, NeedsInput, Release,
+    Renew, Retry, RetryLater,
 };
 use crate::protocol::tasks::TaskState::{Cancelled, Done, Failed, Held, Waiting};
 use crate::protocol::tasks::{Status, Task, TaskAction, TaskOutcome};
@@ -128,6 +128,7 @@ impl QueueMut<'_> {
     }
 
     pub(super) fn give_back(&mut self, holder: &Holder) -> Outcome {
+        self.note_stopped_holder(holder);
         let Some(number) = self.queue.holders.get(holder).copied() else { return Outcome::Applied };
         let Some(task) = self.queue.tasks.get(number) else { return Outcome::Applied };
 
@@ -155,12 +156,10 @@ impl QueueMut<'_> {
         {
             return Outcome::Lost;
         }
-        // A repeated `Finish` is a duplicate only if it has the same result.
-        if self.totals.has_version_3()
-            && let Finish(_, new) = &action
-            && let Some(kept) = &task.result
-            && new.fingerprint() != kept.fingerprint()
-        {
+        if self.queue.keys.contains(number) && state == Cancelled && ends_attempt(&action) {
+            self.note_stopped(number);
+        }
+        if self.totals.has_version_3() && brings_other_result(&action, &task) {
             return Outcome::Lost;
         }
         if matches!((&action, state), (Retry, Failed | Cancelled)) {
@@ -177,7 +176,6 @@ impl QueueMut<'_> {
             state = Held;
         }
 
-        let last_end = task.details.history.last().and_then(|last| last.end);
         match (action, state) {
             (Renew(_, ttl), Held) => {
                 self.change(number, |task| renew(task, clock.saturating_add(ttl)));
@@ -194,7 +192,10 @@ impl QueueMut<'_> {
             (GiveUp(_, error), Held) => self.give_up(number, error),
             (Decline(_, error), Held) => self.decline(&task, error),
             (NeedsInput(_, question), Held) => self.ask(number, question),
-            (AwaitSubtasks(_, wait), Held) => self.await_subtasks(&task, &wait),
+            (AwaitSubtasks(_, wait), Held) => self.await_subtasks(&task, &wait, None),
+            (AwaitOtherSubtasks(_, wait, skipped), Held) => {
+                self.await_subtasks(&task, &wait, Some(skipped));
+            }
             (Cancel, Waiting | Held) => {
                 self.note_managed(number, by.node);
                 self.cancel(number);
@@ -207,10 +208,7 @@ impl QueueMut<'_> {
             | (Release(_), Waiting | Failed)
             | (Cancel, Cancelled)
             | (Retry, Waiting | Held) => {}
-            (
-                RetryLater(..) | GiveUp(..) | NeedsInput(..) | Decline(..) | AwaitSubtasks(..),
-                Waiting | Failed,
-            ) if matches!(last_end, Some(AttemptEnd::Released | AttemptEnd::Failed)) => {}
+            (action, Waiting | Failed) if repeats_end(&action, &task) => {}
             (Cancel | Retry, _) => return Outcome::Task(TaskOutcome::State(state)),
             _ => return Outcome::Lost,
         }
@@ -287,6 +285,10 @@ impl QueueMut<'_> {
             self.remove(number);
             return;
         }
+        if task.is_stopping() {
+            self.note_stopped(number);
+            return;
+        }
         if is_prefetched(&task) {
             if task.state() == Held {
                 self.record(&task, TransitionKind::LeaseExpired);
@@ -348,6 +350,31 @@ impl QueueMut<'_> {
 
         self.fail_if_blocked(number);
     }
+}
+
+/// A repeated `Finish` is a duplicate only if it has the same result.
+fn brings_other_result(action: &TaskAction, task: &Task) -> bool {
+    let (Finish(_, new), Some(kept)) = (action, &task.result) else { return false };
+    new.fingerprint() != kept.fingerprint()
+}
+
+/// Whether `action` gives a reason for the end of an attempt that has ended with one.
+fn repeats_end(action: &TaskAction, task: &Task) -> bool {
+    let has_reason = matches!(
+        action,
+        RetryLater(..)
+            | GiveUp(..)
+            | NeedsInput(..)
+            | Decline(..)
+            | AwaitSubtasks(..)
+            | AwaitOtherSubtasks(..)
+    );
+    let last_end = task.details.history.last().and_then(|last| last.end);
+    has_reason && matches!(last_end, Some(AttemptEnd::Released | AttemptEnd::Failed))
+}
+
+const fn ends_attempt(action: &TaskAction) -> bool {
+    !matches!(action, Renew(..) | Cancel | Retry)
 }
 
 pub(super) fn backoff(times: usize) -> Duration {

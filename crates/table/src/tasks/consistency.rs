@@ -28,6 +28,7 @@ impl Tasks {
     pub fn check_indexes(&self) -> Result<(), String> {
         let mut rebuilt = Tasks::default();
         rebuilt.totals.origins = self.totals.origins;
+        rebuilt.totals.is_version_7 = self.totals.is_version_7;
         rebuilt.totals.families.cascades = self.totals.families.cascades.clone();
         for (name, queue) in &self.queues {
             for (number, slot) in queue.tasks.slots.iter() {
@@ -53,7 +54,7 @@ impl Tasks {
                 Queue, kept, rebuilt,
                 [
                     by_id, by_state, ready, by_author, holders, dependents, with_dependencies,
-                    by_batch, unmet, with_batch_dependencies, without_id, expiry, relatives,
+                    by_batch, unmet, with_batch_dependencies, without_id, expiry, relatives, keys,
                     timers, open, open_batches, with_contents, shares, batches, by_worker,
                     prefetched, retried, attempts, asking, delayed, of_version_4, lost
                 ],
@@ -68,7 +69,7 @@ impl Tasks {
             Totals, &self.totals, rebuilt.totals,
             [
                 timers, finished, with_expired, open, finished_size, shares, in_use, in_use_digest,
-                open_bodies, families
+                open_bodies, families, question_digest
             ],
             except [
                 budget, origin_ms, events, paging, removals, buckets, change_times, is_version_5,

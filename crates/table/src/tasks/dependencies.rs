@@ -92,6 +92,7 @@ impl Queue {
         matches!(task.status, Status::Waiting { not_before: None })
             && task.details.question().is_none()
             && !self.relatives.waiting.contains(&task.number)
+            && self.keys.holder_for(task.number).is_none()
             && self.first_dependency(task, |state| state != Done).is_none()
     }
 

@@ -78,10 +78,12 @@ impl Queue {
         tags
     }
 
-    /// Whether an unfinished task names this one as a dependency, or is its parent.
+    /// Whether an unfinished task names this one as a dependency, or is its parent; or whether it
+    /// is cancelled and still has its key.
     fn is_awaited(&self, number: u64) -> bool {
         let pairs = self.dependents.keys_in((number, 0)..=(number, u64::MAX));
         self.relatives.is_kept(number)
+            || self.keys.contains(number)
             || pairs.rev().any(|(_, dependent)| self.is_unfinished(dependent))
     }
 }

@@ -248,6 +248,7 @@ impl Tasks {
                 }
             };
 
+            edit.queue_behind_holder(number);
             edit.adopt_events(number, events, creation);
             Merged
         })

@@ -142,6 +142,7 @@ impl QueueMut<'_> {
         if is_held_there {
             self.release(number);
         }
+        self.queue_behind_holder(number);
 
         // Those who wait for the task look again, and find its question.
         self.queue.removals.note_time(clock);

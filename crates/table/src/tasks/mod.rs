@@ -9,6 +9,7 @@ mod consistency;
 pub(crate) mod contents;
 mod dependencies;
 pub(crate) mod difference;
+mod earlier_starts;
 pub(crate) mod events;
 mod eviction;
 mod exclusion;
@@ -18,6 +19,7 @@ mod forgotten;
 mod ids;
 mod inspection;
 pub(crate) mod journal;
+mod keys;
 mod lists;
 pub(crate) mod lost;
 mod members;
@@ -36,6 +38,7 @@ pub(crate) mod retention;
 mod select;
 pub(crate) mod settings;
 mod shares;
+mod subtask_questions;
 mod subtasks;
 pub(crate) mod task_map;
 #[cfg(test)]
@@ -73,6 +76,7 @@ use crate::protocol::forgotten::FAILURES_PER_PAGE;
 use crate::protocol::inspection::{BatchQuery, Search};
 use crate::protocol::merge::Events;
 use crate::protocol::quotas::Size;
+use crate::protocol::results::ResultQuery;
 use crate::protocol::tasks::{
     ContentUse, Counts, PART_BYTES, Part, Task, TaskAction, TaskOp, TaskOutcome, TaskQuery,
     TaskReply, TaskRequest, TaskState,
@@ -138,6 +142,8 @@ struct Totals {
     /// The bytes of the bodies of unfinished tasks that have the size of an attachment.
     open_bodies: u64,
     families: Families,
+    /// The sum of the fences of the subtasks that wait for a reply.
+    question_digest: u64,
     events: EventSet,
     paging: Paging,
     /// Those of the queues that are gone.
@@ -341,7 +347,9 @@ impl Tasks {
     /// Raises a table of version 4 or later to version 7.
     pub(crate) fn enable_version_7(&mut self) {
         self.enable_version_6();
-        self.totals.is_version_7 = true;
+        if !std::mem::replace(&mut self.totals.is_version_7, true) {
+            self.index_all_keys();
+        }
     }
 
     pub(crate) fn set_wall_clock(&mut self, unix_ms: u64, clock: Duration) {
@@ -493,12 +501,7 @@ impl Tasks {
                 return TaskReply::Tasks(page.unwrap_or_default());
             }
             TaskQuery::Queues => return TaskReply::Queues(self.queues_after(name)),
-            TaskQuery::AllCounts => {
-                // The voter fills in the epoch.
-                let forgotten = queue.map_or(0, |queue| queue.forgotten);
-                let counts = self.counts_at(name, clock);
-                return TaskReply::AllCounts { counts, forgotten, epoch: 0 };
-            }
+            TaskQuery::AllCounts => return self.counts_with_forgotten(name, clock),
             TaskQuery::Compare(tasks) => return TaskReply::Compared(self.novelties(name, tasks)),
             TaskQuery::InUse(contents) => return self.content_use(&name.region, contents),
             TaskQuery::Contents(wanted) => {
@@ -510,10 +513,7 @@ impl Tasks {
             TaskQuery::ChangesBy(_) | TaskQuery::DoneEvents { .. } => None,
             // The table answers, because a position is a time of its last batch.
             TaskQuery::Finished { .. } => None,
-            TaskQuery::Results(query) => {
-                let page = queue.unwrap_or(&Queue::default()).results(query, clock);
-                return TaskReply::Results(Box::new(page));
-            }
+            TaskQuery::Results(query) => return self.results_page(name, query, clock),
             TaskQuery::TaskEvents { after } => {
                 return TaskReply::Events(self.event_rows(name, *after));
             }
@@ -524,6 +524,11 @@ impl Tasks {
             }
             TaskQuery::ForgottenFailures { from } => return self.failures_page(name, from.clone()),
             TaskQuery::Tree { id } => return TaskReply::Tree(self.tree(name, id)),
+            TaskQuery::EarlierStarts { id, since } => return self.starts_reply(name, id, *since),
+            TaskQuery::SubtaskQuestions { id, after } => {
+                return self.questions_reply(name, id.as_deref(), after.as_ref());
+            }
+            TaskQuery::QuestionDigest { .. } => return self.question_digest(),
             TaskQuery::LastHour => return self.last_hour(name, clock),
             TaskQuery::Tasks { state, after } => {
                 queue.map(|queue| queue.page(*state, *after, Detail::Version2, clock))
@@ -545,6 +550,34 @@ impl Tasks {
             self.mark_waits(name, &mut tasks, clock);
         }
         TaskReply::Tasks(tasks)
+    }
+
+    fn counts_with_forgotten(&self, name: &Name, clock: Duration) -> TaskReply {
+        let forgotten = self.queues.get(name).map_or(0, |queue| queue.forgotten);
+        // The voter fills in the epoch.
+        TaskReply::AllCounts { counts: self.counts_at(name, clock), forgotten, epoch: 0 }
+    }
+
+    fn results_page(&self, name: &Name, query: &ResultQuery, clock: Duration) -> TaskReply {
+        let page = self.queues.get(name).unwrap_or(&Queue::default()).results(query, clock);
+        TaskReply::Results(Box::new(page))
+    }
+
+    fn starts_reply(&self, name: &Name, id: &str, since: u64) -> TaskReply {
+        TaskReply::EarlierStarts(Box::new(self.earlier_starts(name, id, since)))
+    }
+
+    fn questions_reply(
+        &self,
+        name: &Name,
+        id: Option<&str>,
+        after: Option<&(Name, u64)>,
+    ) -> TaskReply {
+        TaskReply::SubtaskQuestions(Box::new(self.subtask_questions(name, id, after)))
+    }
+
+    const fn question_digest(&self) -> TaskReply {
+        TaskReply::QuestionDigest(self.totals.question_digest)
     }
 
     fn search(&self, name: &Name, search: &Search, limit: u16, clock: Duration) -> TaskReply {

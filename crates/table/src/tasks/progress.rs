@@ -13,7 +13,7 @@ use crate::protocol::attempts::{AttemptEnd, Author, worker_key};
 use crate::protocol::progress::{
     Checkpoint, MAX_POSTPONEMENTS, MAX_REPLY_BYTES, Reply, RetryLater,
 };
-use crate::protocol::reasons::process_ended;
+use crate::protocol::reasons::{NEEDS_INPUT, RETRY_LATER, process_ended};
 use crate::protocol::tasks::TaskState::{Done, Failed, Held, Waiting};
 use crate::protocol::tasks::{Status, Task, TaskAction, TaskOutcome};
 use crate::protocol::throttle::Hold;
@@ -83,7 +83,7 @@ impl QueueMut<'_> {
         }
 
         let not_before = Some(self.clock.saturating_add(delay));
-        self.suspend(task.number, &format!("retry later{reason}"), not_before);
+        self.suspend(task.number, &format!("{RETRY_LATER}{reason}"), not_before);
         self.change(task.number, |task| {
             task.details.change_progress(|progress| progress.postponements += 1);
         });
@@ -124,7 +124,7 @@ impl QueueMut<'_> {
 
     pub(super) fn ask(&mut self, number: u64, question: String) {
         let start: String = question.chars().take(QUESTION_IN_HISTORY).collect();
-        self.suspend(number, &format!("needs input: {start}"), None);
+        self.suspend(number, &format!("{NEEDS_INPUT}: {start}"), None);
         self.change(number, |task| {
             task.details.change_progress(|progress| progress.question = Some(question));
         });
@@ -210,7 +210,8 @@ impl QueueMut<'_> {
             if !task.state().is_finished() {
                 self.cancel(task.number);
             }
-            if forgets {
+            // One whose attempt may still run has to keep its key.
+            if forgets && !self.queue.keys.contains(task.number) {
                 self.remove(task.number);
             }
         }
@@ -220,6 +221,7 @@ impl QueueMut<'_> {
     /// Ends the attempts of a dead worker. After its first loss, a task is ready at once.
     pub(super) fn lose_attempts(&mut self, by: &Holder, worker: u64, cause: &str) -> Outcome {
         let error = process_ended(cause);
+        self.note_stopped_worker(by, worker_key(by, worker));
 
         let held: Vec<_> = self.queue.held_by(worker_key(by, worker)).collect();
         for task in held {

@@ -14,6 +14,7 @@ use super::expiry::Expiry;
 use super::families::Relatives;
 use super::ids::{IdKey, NameHash};
 use super::inspection::AttemptIndex;
+use super::keys::Keys;
 use super::members::Members;
 use super::outages::Origin;
 use super::progress::RecentQuestions;
@@ -108,7 +109,8 @@ pub struct Queue {
     pub(super) by_batch: Members,
     /// The tasks that are not hidden.
     pub(super) by_state: [SortedSet<u64>; TaskState::ALL.len()],
-    /// The waiting tasks that have no pause, no unfinished subtask and no unmet dependency.
+    /// The waiting tasks that have no pause, no unfinished subtask, no unmet dependency, and no
+    /// key that another task has.
     pub(super) ready: SortedSet<ReadyKey>,
     pub(super) by_author: BTreeMap<NodeKey, OpenTasks>,
     /// The task that each holder has.
@@ -144,6 +146,7 @@ pub struct Queue {
     pub(super) forgotten_failures: BTreeMap<Option<String>, FailureCount>,
     pub(super) expiry: Expiry,
     pub(super) relatives: Relatives,
+    pub(super) keys: Keys,
     pub(super) removals: Removals,
     /// The tasks that wait for a reply.
     pub(super) asking: SortedSet<u64>,

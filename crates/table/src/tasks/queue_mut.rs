@@ -112,6 +112,7 @@ impl QueueMut<'_> {
         let batch = batch_name(&task.spec.id).map(hash_of);
         self.index_share(task, batch, is_in);
         self.index_in_family(task, is_in);
+        self.index_key(task, is_in);
         let QueueMut { name, queue, totals, .. } = self;
 
         let is_ready = is_in && queue.is_ready(task);
@@ -121,6 +122,10 @@ impl QueueMut<'_> {
         queue.attempts.index(task, is_in);
         if task.details.question().is_some() {
             queue.asking.set(task.number, is_in);
+            if queue.relatives.family_of(task.number).is_some() {
+                let fence = if is_in { task.fence } else { task.fence.wrapping_neg() };
+                totals.question_digest = totals.question_digest.wrapping_add(fence);
+            }
         }
         queue.update_counters(task, is_in);
         queue.by_state[task.state() as usize].set(task.number, is_in && !task.is_hidden());
@@ -160,8 +165,12 @@ impl QueueMut<'_> {
 
         let before = task.state();
         let status_before = task.status;
+        let was_stopping = task.is_stopping();
         let changed = Arc::make_mut(&mut task);
         change(changed);
+        if self.totals.is_version_7 && changed.spec.key().is_some() {
+            changed.note_key_change(status_before, was_stopping, self.clock);
+        }
         // Only a waiting task can get a reply.
         if changed.state() != Waiting && changed.details.question().is_some() {
             changed.details.change_progress(|progress| progress.question = None);
@@ -175,7 +184,8 @@ impl QueueMut<'_> {
         self.queue.update_unmet(&task, before);
         self.note_change_of_parent(&task, before);
         self.record_state(&task, Some(before));
-        self.queue.tasks.put(number, Place::Memory(task), &mut self.totals.paging);
+        self.queue.tasks.put(number, Place::Memory(Arc::clone(&task)), &mut self.totals.paging);
+        self.pass_key(&task);
     }
 
     pub(super) fn insert(&mut self, mut task: Task) {
@@ -211,6 +221,7 @@ impl QueueMut<'_> {
         self.index(task, true);
         self.queue.index_id(&task.spec.id, task.number, true);
         self.queue.tasks.put(task.number, place, &mut self.totals.paging);
+        self.pass_key(task);
     }
 
     pub(super) fn import(&mut self, mut task: Task) {
@@ -242,6 +253,7 @@ impl QueueMut<'_> {
         self.remove_relative(number);
         self.queue.delay_origins.remove(&number);
         self.queue.prune_forgotten_failures(&task.spec.id);
+        self.pass_key(&task);
         Some(task)
     }
 
@@ -390,9 +402,12 @@ impl QueueMut<'_> {
         }
     }
 
-    /// Forgets the finished tasks, of all authors or of one, except those that a parent will read.
+    /// Forgets the finished tasks, of all authors or of one, except those that a parent will read
+    /// and those that still have their keys.
     pub(super) fn clear(&mut self, author: Option<NodeKey>) -> Outcome {
-        let unneeded = self.queue.finished(author).filter(|it| !self.queue.relatives.is_kept(*it));
+        let Queue { relatives, keys, .. } = &*self.queue;
+        let is_needed = |number: u64| relatives.is_kept(number) || keys.contains(number);
+        let unneeded = self.queue.finished(author).filter(|number| !is_needed(*number));
         let finished: Vec<_> = unneeded.take(FORGOTTEN_AT_ONCE).collect();
         for &number in &finished {
             self.remove(number);

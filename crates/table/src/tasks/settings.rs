@@ -119,6 +119,7 @@ impl Queue {
             lost: _,
             without_id: _,
             relatives: _,
+            keys: _,
         } = self;
         (*forgotten, hold.as_ref())
     }
@@ -183,6 +184,7 @@ impl Tasks {
             open_bodies: _,
             // A backup has these as files, and a merge attaches them to their tasks.
             content_store: _,
+            question_digest: _,
         } = totals;
 
         let mut settings = Settings::new(name);

@@ -12,7 +12,7 @@ use super::{FORGOTTEN_AT_ONCE, Tasks};
 use crate::protocol::attempts::AttemptRecord;
 use crate::protocol::reasons::RecordedWait;
 use crate::protocol::subtasks::{
-    MAX_DEPTH, MAX_SUBTASKS, SubtaskCounts, SubtaskLimit, SubtaskWait, TreeRow,
+    MAX_DEPTH, MAX_SUBTASKS, Skipped, SubtaskCounts, SubtaskLimit, SubtaskWait, TreeRow,
 };
 use crate::protocol::tasks::TaskState::{Cancelled, Failed, Held, Waiting};
 use crate::protocol::tasks::{Task, TaskOp, TaskOutcome, TaskSpec, TaskState};
@@ -39,7 +39,7 @@ pub(crate) struct Cascade {
 /// The call for which the attempt before the running one has waited, and how many starts in a row
 /// have not read the results of the one before. An attempt that has ended in another way may have
 /// read them, so it begins the count anew.
-fn last_wait(history: &[AttemptRecord]) -> Option<(u32, usize)> {
+pub(super) fn last_wait(history: &[AttemptRecord]) -> Option<(u32, usize)> {
     let ended = history.iter().rev().skip(1);
     let mut waits = ended.map_while(AttemptRecord::subtask_wait).peekable();
 
@@ -48,7 +48,12 @@ fn last_wait(history: &[AttemptRecord]) -> Option<(u32, usize)> {
 }
 
 impl QueueMut<'_> {
-    pub(super) fn await_subtasks(&mut self, task: &Task, wait: &SubtaskWait) {
+    pub(super) fn await_subtasks(
+        &mut self,
+        task: &Task,
+        wait: &SubtaskWait,
+        skipped: Option<Skipped>,
+    ) {
         let mut has_not_read = false;
         if let Some((call, unread_starts)) = last_wait(&task.details.history)
             && !wait.read.contains(&call)
@@ -60,7 +65,7 @@ impl QueueMut<'_> {
             has_not_read = true;
         }
 
-        let reason = RecordedWait::encode(wait.call, has_not_read);
+        let reason = RecordedWait::encode(wait.call, has_not_read, skipped);
         self.suspend(task.number, &reason, None);
         self.fail_if_blocked(task.number);
     }

@@ -8,6 +8,7 @@ mod exclusion;
 mod expiry;
 mod fairness;
 mod inspection;
+mod keys;
 mod merge;
 mod outages;
 mod paging;

@@ -224,9 +224,11 @@ impl Tasks {
         Some(start.saturating_sub(self.totals.clock))
     }
 
-    /// Marks a reader's copies of the tasks that wait for subtasks, or only for a throttle or hold.
+    /// Marks a reader's copies of the tasks that wait for subtasks or a key, or only for a throttle
+    /// or hold.
     pub(super) fn mark_waits(&self, name: &Name, tasks: &mut [Task], clock: Duration) {
         self.mark_waiting_parents(name, tasks);
+        self.mark_waits_for_keys(name, tasks);
 
         let Some(queue) = self.queues.get(name) else { return };
         let counts = queue.counts();

@@ -87,6 +87,9 @@ pub(super) struct Settings {
     /// How much of the rate of `task throttle` each attempt takes, such as tokens [default: 1]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     weight: Option<u32>,
+    /// Tasks of the queue with the same key run one at a time, the oldest first
+    #[arg(long, value_name = "TEXT")]
+    key: Option<String>,
 }
 
 impl Source {
@@ -167,6 +170,7 @@ impl Settings {
         common.after = batch::dependencies(link, queue, self.after.clone()).await?;
         (common.attempts, common.limit_ms) = (Some(self.attempts), Some(millis(self.limit)));
         common.weight = self.weight;
+        common.key.clone_from(&self.key);
         (common.priority, common.delay_ms) = (self.priority, self.delay.map(millis));
         Ok(common)
     }

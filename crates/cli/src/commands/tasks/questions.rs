@@ -6,7 +6,7 @@ use std::io::{self, Read};
 
 use clap::Args;
 use indicatif::ProgressBar;
-use knhk_mesh_gateway::operations::{GetTask, ListTasks, WaitForQueue};
+use knhk_mesh_gateway::operations::{GetTask, ListTasks, WaitForQuestions, WaitForQueue};
 use serde_json::json;
 use tokio::time::sleep;
 
@@ -72,8 +72,56 @@ pub(super) async fn reply(
     }
 }
 
-/// Prints each question of the tasks that are wanted once. It fails at an older node.
+/// Prints each question of the tasks that are wanted, and of their descendants, once. `only`
+/// names the wanted task if there is just one.
 pub(super) async fn announce(
+    link: &Link,
+    bar: &ProgressBar,
+    queue: &str,
+    only: Option<&str>,
+    is_wanted: impl Fn(&str) -> bool,
+    json: bool,
+) -> Infallible {
+    // An older node or mesh lacks one or both.
+    let _ = tokio::join!(
+        announce_own(link, bar, queue, &is_wanted, json),
+        announce_those_of_subtasks(link, bar, queue, only, &is_wanted, json),
+    );
+    std::future::pending().await
+}
+
+async fn announce_those_of_subtasks(
+    link: &Link,
+    bar: &ProgressBar,
+    queue: &str,
+    only: Option<&str>,
+    is_wanted: impl Fn(&str) -> bool,
+    json: bool,
+) -> Result<Infallible, Failure> {
+    let link = link.with_extra_timeout(LONG_POLL).reporting_outages(false);
+    let mut request = WaitForQuestions::new(queue);
+    request.id = only.map(String::from);
+    let mut shown = HashSet::new();
+    loop {
+        let answer = link.call_until_answered(&ProgressBar::hidden(), request.clone()).await?;
+        for asked in &answer.questions {
+            // `announce_own` shows a subtask that is wanted itself.
+            let is_own = asked.queue == queue && is_wanted(&asked.id);
+            if is_wanted(&asked.ancestor) && !is_own && !shown.contains(&asked.fence) {
+                let lines = question_lines(&asked.queue, &asked.id, &asked.question, json);
+                bar.suspend(|| eprint(&lines));
+            }
+        }
+
+        shown = answer.questions.iter().map(|asked| asked.fence).collect();
+        // Each question of any subtask ends the wait, and the answer lists all others again.
+        if request.after.replace(answer.next).is_some() {
+            sleep(DISPLAY_INTERVAL).await;
+        }
+    }
+}
+
+async fn announce_own(
     link: &Link,
     bar: &ProgressBar,
     queue: &str,

@@ -152,10 +152,12 @@ pub(super) async fn wait(wait: Wait, json: bool) -> Result<(), Failure> {
             }
         };
         let is_wanted = |id: &str| ids.is_empty() || ids.iter().any(|wanted| wanted == id);
+        let only = if let [id] = &ids[..] { Some(id.as_str()) } else { None };
+        let announcing = questions::announce(&link, &bar, &queue, only, is_wanted, json);
         let (counts, missing_branch) = tokio::select! {
             biased;
             waited = waiting => waited?,
-            Ok(never) = questions::announce(&link, &bar, &queue, is_wanted, json) => match never {},
+            never = announcing => match never {},
         };
         bar.finish_and_clear();
         stdout::print_line(&if json { json!(counts).to_string() } else { in_words(&counts) })?;

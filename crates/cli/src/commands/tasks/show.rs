@@ -21,7 +21,7 @@ use crate::git::task::has_unfinished_work;
 use crate::output::formatting::{age, counted, task_state};
 use crate::output::table::aligned;
 use crate::output::terminal::{escaped, escaped_json};
-use crate::output::{eprint, stdout, warn};
+use crate::output::{eprint, question_lines, stdout, warn};
 
 /// How much of a long body or result is shown.
 const PREVIEW_BYTES: usize = 1_000;
@@ -55,6 +55,9 @@ fn facts(task: &Task) -> Vec<[String; 2]> {
         ("waiting", ..) if task.waits_for.as_deref() == Some("subtasks") => {
             "waiting for subtasks".into()
         }
+        ("waiting", ..) if task.key_holder.is_some() => {
+            format!("waiting for {}, which has its key", task.key_holder.as_deref().unwrap_or(""))
+        }
         ("waiting", Some(left), _) => format!("waiting, for at least {}", length(left)),
         ("waiting", ..) if task.question.is_some() => "waiting for input".into(),
         ("waiting", ..) if task.waits_for.is_some() => "waiting for the throttle".into(),
@@ -72,6 +75,7 @@ fn facts(task: &Task) -> Vec<[String; 2]> {
         ("added", added),
         ("priority", (task.priority != 0).then(|| task.priority.to_string())),
         ("weight", task.weight.map(|weight| weight.to_string())),
+        ("key", task.key.clone()),
         ("after", (!task.after.is_empty()).then(|| task.after.join(", "))),
         ("attempts", Some(attempts)),
         ("body", payload(task.body.as_ref(), task.body_file.as_deref())),
@@ -79,6 +83,7 @@ fn facts(task: &Task) -> Vec<[String; 2]> {
         ("checkpoint", payload(task.checkpoint.as_ref(), task.checkpoint_file.as_deref())),
         ("worker", (task.state == "done").then(|| worker(task))),
         ("error", if task.state == "done" { None } else { task.error.clone() }),
+        ("warning", replaced_subtasks(task)),
     ];
     let row = |(name, text): (&str, Option<String>)| Some([name.into(), escaped(text?.trim_end())]);
     let replies = task.replies.iter().flat_map(|it| {
@@ -93,6 +98,12 @@ fn facts(task: &Task) -> Vec<[String; 2]> {
         .chain([("question", task.question.clone())])
         .filter_map(row)
         .collect()
+}
+
+fn replaced_subtasks(task: &Task) -> Option<String> {
+    let count = task.history.iter().filter_map(|attempt| attempt.replaced_subtasks).max()?;
+    let finished = counted(count as usize, "finished subtask");
+    Some(format!("a start has added others in place of {finished}, as after a deploy"))
 }
 
 fn attempts(history: &[PastAttempt]) -> String {
@@ -175,6 +186,9 @@ pub(super) async fn task(OneTask { queue, id, at }: OneTask, json: bool) -> Resu
     }
     if !task.tree.is_empty() {
         text += &format!("\n{}", tree(&task.tree));
+    }
+    for asked in &task.subtask_questions {
+        text += &format!("\n{}", question_lines(&asked.queue, &asked.id, &asked.question, false));
     }
     stdout::print(&text)
 }

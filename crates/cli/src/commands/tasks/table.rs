@@ -45,6 +45,9 @@ pub(super) fn worker(task: &Task) -> String {
 
 /// Only the waits that need more than time or a worker are named.
 fn state(task: &Task) -> String {
+    if let Some(holder) = &task.key_holder {
+        return format!("waiting for {holder}");
+    }
     match task.waits_for.as_deref() {
         Some(what @ ("input" | "throttle" | "subtasks")) => format!("waiting for {what}"),
         _ => task_state(&task.state).into(),

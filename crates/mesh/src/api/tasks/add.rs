@@ -7,7 +7,7 @@ use crate::leaders::validation::{check_delay, check_queue, check_spec};
 use crate::node_task::observer::{Deed, Step};
 use crate::protocol::attachments::MAX_ATTACHED;
 use crate::protocol::attempts::{Fingerprint, Novelty, Schedule, Submission};
-use crate::protocol::options::WEIGHT;
+use crate::protocol::options::{KEY, WEIGHT};
 use crate::protocol::tasks::{
     MAX_INLINE, PART_BYTES, Payload, PayloadRef, TaskOp, TaskOutcome, TaskSpec,
 };
@@ -101,7 +101,8 @@ impl Queue {
         Ok(added.id)
     }
 
-    /// Adds tasks in their order, much faster than one by one.
+    /// Adds tasks in their order, much faster than one by one. Concurrent calls that share a key
+    /// add their tasks in the order in which they were first polled.
     ///
     /// # Errors
     /// Fails like [`Queue::add`]. If one of several tasks has a known id and another body, none is
@@ -116,6 +117,10 @@ impl Queue {
 
         let is_list = tasks.len() > 1;
         let has_ids = tasks.iter().any(|task| task.id.is_some());
+        let keys = tasks.iter().filter_map(|task| task.key.clone());
+        let turn = self.mesh.inner.leaders.client.tasks.key_order.enqueue(&self.name, keys);
+        turn.until_first().await;
+
         let mut specs = self.specs(tasks)?;
         for task in &mut specs {
             task.spec.trace = span.context.map(Box::new);
@@ -163,10 +168,14 @@ impl Queue {
 
     /// Validates a task, and gives it a random id if it has none.
     fn submission(&self, task: NewTask) -> Result<Submission, TaskError> {
-        let NewTask { body, id, after, attempts, limit, priority, delay, weight, mut options } =
+        let NewTask { body, id, after, attempts, limit, priority, delay, weight, key, options } =
             task;
+        let mut options = options;
         if weight != 1 {
             options.set(WEIGHT, &weight);
+        }
+        if let Some(key) = key {
+            options.set(KEY, &key);
         }
         let id = match id {
             Some(id) => id,

@@ -643,7 +643,7 @@ impl Attempt {
             Stop::Fail(error) => TaskAction::Fail(fence, error),
             Stop::RetryLater(retry) => TaskAction::RetryLater(fence, retry),
             Stop::GiveUp(error) => TaskAction::GiveUp(fence, error),
-            Stop::AwaitSubtasks(wait) => TaskAction::AwaitSubtasks(fence, wait),
+            Stop::AwaitSubtasks(wait) => TaskAction::await_subtasks(fence, wait),
             Stop::NeedsInput(question) => TaskAction::NeedsInput(fence, question),
         };
         self.end(action, None).await.map(drop)

@@ -11,6 +11,7 @@ use crate::leaders::validation::{check_id, is_media_type};
 use crate::protocol::attempts::{AttemptEnd, AttemptRecord, Details, Logs, WorkerRow};
 use crate::protocol::options::Options;
 use crate::protocol::progress::{self, Progress};
+use crate::protocol::tasks::TaskSpec;
 use crate::protocol::tasks::{Payload, Status, Task, TaskState};
 use crate::protocol::{ClaimError, TraceContext};
 
@@ -35,6 +36,9 @@ pub struct NewTask {
     pub delay: Duration,
     /// How many tokens of a [throttle](super::Queue::set_throttle) each attempt takes (default 1).
     pub weight: u32,
+    /// Tasks of one queue with the same key run one at a time, the oldest first. A key has 1 to 256
+    /// bytes, and needs protocol version 7.
+    pub key: Option<String>,
     pub(super) options: Options,
 }
 
@@ -51,6 +55,7 @@ impl NewTask {
             priority: 0,
             delay: Duration::ZERO,
             weight: 1,
+            key: None,
             options: Options::default(),
         }
     }
@@ -67,6 +72,12 @@ impl NewTask {
         NewTask { weight, ..self }
     }
 
+    /// Sets the key.
+    #[must_use]
+    pub fn key(self, key: impl Into<String>) -> Self {
+        NewTask { key: Some(key.into()), ..self }
+    }
+
     /// Sets the delay.
     #[must_use]
     pub fn delay(self, delay: Duration) -> Self {
@@ -79,6 +90,13 @@ impl NewTask {
     pub fn option(mut self, tag: u16, value: &impl serde::Serialize) -> Self {
         self.options.set(tag, value);
         self
+    }
+
+    /// Notes the [call](super::SubtaskWait) that adds it as a subtask.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn call(self, call: u32) -> Self {
+        self.option(crate::protocol::options::CALL, &call)
     }
 
     /// Sets the id.
@@ -179,7 +197,7 @@ pub struct TaskInfo {
     pub result_type: Option<String>,
     /// How many tokens of a throttle each attempt takes.
     pub weight: u32,
-    /// Why it waits, unless that is for a worker or a dependency.
+    /// Why it waits, unless that is for a worker, a dependency or its key.
     pub waits_for: Option<WaitsFor>,
     /// What its last attempt has asked, until that has a [reply](super::Queue::reply).
     pub question: Option<String>,
@@ -194,6 +212,17 @@ pub struct TaskInfo {
     /// Whether it is only the placeholder for a task that a damaged disk has lost. It has failed,
     /// and has to be added again.
     pub is_lost: bool,
+    /// Its [key](NewTask::key).
+    pub key: Option<String>,
+    /// If it waits for its key: the id of the task that has that, or gets it next.
+    pub key_holder: Option<String>,
+    /// The fence of the attempt that has saved the checkpoint, or 0.
+    pub checkpoint_fence: u64,
+    /// For a subtask: the fence of the parent's attempt that has added it, or else 0.
+    pub parent_fence: u64,
+    /// The [call](super::SubtaskWait) that has added it, if that is known.
+    #[doc(hidden)]
+    pub call: Option<u32>,
 }
 
 impl TaskInfo {
@@ -253,6 +282,8 @@ pub struct AttemptInfo {
     pub error: Option<String>,
     /// Whether it has ended to wait for subtasks.
     pub has_awaited_subtasks: bool,
+    /// In place of how many finished subtasks it has added others, as after a deploy.
+    pub replaced_subtasks: u64,
     pub(super) logs: Option<Box<Logs>>,
 }
 
@@ -261,6 +292,7 @@ impl From<AttemptRecord> for AttemptInfo {
     fn from(record: AttemptRecord) -> Self {
         AttemptInfo {
             has_awaited_subtasks: record.has_awaited_subtasks(),
+            replaced_subtasks: record.replaced_subtasks(),
             number: record.number,
             fence: record.fence,
             node: NodeId(record.node),
@@ -336,12 +368,14 @@ impl From<Task> for TaskInfo {
         let waits_for_subtasks = task.waits_for_subtasks();
         let parent = parent_of(&task);
         let is_lost = task.is_lost();
+        let key_holder = task.key_holder().filter(|id| check_id(id).is_ok()).map(String::from);
         let Task { number, spec, status, attempts, holder, fence, result, error, .. } = task;
         let Details { author, added_ms, priority, after_batches, history, progress, .. } =
             task.details;
         let Progress { checkpoint, question, replies, is_throttled, .. } =
             progress.map(|boxed| *boxed).unwrap_or_default();
 
+        let checkpoint_fence = checkpoint.as_ref().map_or(0, |checkpoint| checkpoint.fence);
         let checkpoint = checkpoint.map(|checkpoint| checkpoint.state);
         let waits_for = match status {
             Status::Waiting { .. } if question.is_some() => Some(WaitsFor::Input),
@@ -361,6 +395,11 @@ impl From<Task> for TaskInfo {
             question,
             parent,
             is_lost,
+            key: spec.key().filter(|key| TaskSpec::is_key(key)),
+            key_holder,
+            checkpoint_fence,
+            parent_fence: spec.parent().map_or(0, |parent| parent.fence),
+            call: spec.call(),
             checkpoint_type: type_of(checkpoint.as_ref()),
             checkpoint: checkpoint.map(|state| state.with_type(None)),
             replies: replies.into_iter().map(public_reply).collect(),

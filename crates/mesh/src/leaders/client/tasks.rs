@@ -9,6 +9,7 @@
 //! and `attachments` the contents that travel in the log.
 
 mod attachments;
+mod key_order;
 mod leases;
 mod pacing;
 mod queries;
@@ -26,6 +27,7 @@ use crate::leaders::verifier::Cache;
 use crate::protocol::tasks::{PART_BYTES, TaskOutcome, TaskRequest};
 use crate::protocol::{Answer, ClaimError, Outcome, PAGE, Query, Typed, typed};
 use attachments::AttachmentState;
+use key_order::KeyOrder;
 use versions::Versions;
 use workers::Workers;
 
@@ -35,6 +37,7 @@ pub(crate) struct TaskRequests {
     versions: Versions,
     workers: Workers,
     attachments: AttachmentState,
+    pub(crate) key_order: KeyOrder,
     /// Held from reading to replacing a throttle or the budget, while the mesh lacks version 5.
     pub(crate) changing_limits: tokio::sync::Mutex<()>,
     /// For each recent take from several queues, the position of the one that was asked last.

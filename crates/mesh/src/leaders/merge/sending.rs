@@ -345,7 +345,7 @@ impl<'a> TaskPages<'a> {
                 self.client.page(name, None, self.after, true).await?
             };
             for task in &mut page {
-                task.details.change_progress(|progress| progress.is_throttled = false);
+                task.remove_marks_of_waits();
             }
             if let Some(last) = page.last().filter(|last| last.number > self.after) {
                 self.after = last.number;

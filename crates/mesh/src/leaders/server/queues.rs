@@ -393,6 +393,9 @@ fn keeps_waiting(query: &TaskQuery, reply: &TaskReply) -> bool {
         (TaskQuery::Attempt { fence, state, .. }, TaskReply::Tasks(found)) => {
             found.iter().any(|task| task.fence == *fence && task.state() == *state)
         }
+        (TaskQuery::QuestionDigest { known }, TaskReply::QuestionDigest(digest)) => {
+            *known == Some(*digest)
+        }
         (_, TaskReply::Finished(finished)) => finished.ids.as_ref().is_some_and(Vec::is_empty),
         _ => false,
     }

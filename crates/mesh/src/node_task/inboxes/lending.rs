@@ -15,6 +15,9 @@ const PAGE_BYTES: usize = 256 * 1_024;
 /// Added to the size of each message in a page, so that empty messages fill a page too.
 const MESSAGE_OVERHEAD: usize = 256;
 
+/// After so many failures, a consumer with `max_deliveries` gets a message alone.
+const SHARED_DELIVERIES: u32 = 2;
+
 /// The state behind a [`crate::Consumer`].
 pub(super) struct Consumer {
     /// The most messages that it holds at a time.
@@ -41,6 +44,17 @@ impl Consumer {
         self.freed.notify_waiters();
     }
 
+    const fn has_max_deliveries(&self) -> bool {
+        self.max_deliveries < u32::MAX
+    }
+
+    /// Whether it may get a message with so many failures only while no other one is lent. A
+    /// program that ends fails all its messages, and only a delivery alone shows the cause.
+    fn isolates(&self, failures: u32) -> bool {
+        let shared = SHARED_DELIVERIES.min(self.max_deliveries.saturating_sub(1)).max(1);
+        self.has_max_deliveries() && (shared..self.max_deliveries).contains(&failures)
+    }
+
     /// The messages at which its reader works. It has not begun with prefetched ones.
     fn current(&self) -> impl Iterator<Item = MailId> {
         let is_fetched = |id: &MailId| self.ready.iter().all(|ready| ready.id != *id);
@@ -55,7 +69,7 @@ pub(crate) enum Next {
     Fetch,
     /// There is no free message.
     WaitForTurn,
-    /// The consumer is at its limit.
+    /// The consumer is at its limit, or waits for an isolated message.
     WaitForCapacity,
 }
 
@@ -96,10 +110,51 @@ impl AgentInbox {
         if let Some(consumer) = self.lent.remove(&id).and_then(|to| self.consumers.get_mut(&to)) {
             consumer.give_up(id);
         }
+        self.wake_held_back();
+    }
+
+    /// Lets the consumers that wait for an isolated message look again.
+    fn wake_held_back(&mut self) {
+        if std::mem::take(&mut self.has_held_back) {
+            for consumer in self.consumers.values() {
+                consumer.freed.notify_waiters();
+            }
+        }
+    }
+
+    fn may_have_more(&self) -> bool {
+        !self.has_no_more || !self.free.is_empty()
     }
 }
 
 impl InboxTable {
+    /// Whether a consumer has to wait, because a message is lent alone or is about to be.
+    fn is_held_back(&self, agent: &str, number: u64) -> bool {
+        let Some(entry) = self.by_agent.get(agent) else { return false };
+        let Some(consumer) = entry.consumers.get(&number) else { return false };
+        if !consumer.has_max_deliveries() {
+            return false;
+        }
+        if entry.lent_alone.is_some_and(|id| entry.lent.contains_key(&id)) {
+            return true;
+        }
+
+        let is_busy = |other: &Consumer| other.has_max_deliveries() && !other.lent.is_empty();
+        let next = entry.free.first();
+        next.is_some_and(|id| consumer.isolates(self.failures_of(*id)))
+            && entry.consumers.values().any(is_busy)
+    }
+
+    /// Lends `message`, and notes whether it has to stay alone.
+    fn lend_to(&mut self, agent: &str, number: u64, message: DirectMessage) {
+        let failures = self.failures_of(message.id);
+        let Some(entry) = self.by_agent.get_mut(agent) else { return };
+        if entry.consumers.get(&number).is_some_and(|consumer| consumer.isolates(failures)) {
+            entry.lent_alone = Some(message.id);
+        }
+        entry.lend(number, message, &mut self.open);
+    }
+
     /// Adds a consumer that holds up to `limit` messages at a time. Returns its number, the
     /// notifier for new messages, and the notifier for the removal of one of its own.
     pub(crate) fn add_consumer(
@@ -180,6 +235,7 @@ impl InboxTable {
                 self.open.set_shown(id, false);
             }
         }
+        entry.wake_held_back();
 
         for id in failed {
             self.note_failure(agent, id);
@@ -190,8 +246,9 @@ impl InboxTable {
 
     /// Wakes the next consumer if there may be something for it.
     pub(crate) fn pass_turn(&self, agent: &str) {
-        let may_have_more = |entry: &&AgentInbox| !entry.has_no_more || !entry.free.is_empty();
-        self.by_agent.get(agent).filter(may_have_more).inspect(|entry| entry.turn.notify_one());
+        if let Some(entry) = self.by_agent.get(agent).filter(|entry| entry.may_have_more()) {
+            entry.turn.notify_one();
+        }
     }
 
     /// How many messages a consumer holds.
@@ -201,6 +258,7 @@ impl InboxTable {
     }
 
     pub(crate) fn next(&mut self, agent: &str, number: u64) -> Next {
+        let is_held_back = self.is_held_back(agent, number);
         let Some(entry) = self.by_agent.get_mut(agent) else { return Next::WaitForCapacity };
         let Some(consumer) = entry.consumers.get_mut(&number) else { return Next::WaitForCapacity };
         if let Some(message) = consumer.ready.pop_front() {
@@ -213,6 +271,7 @@ impl InboxTable {
             // The node task returns it in the turn of that fetch.
             consumer.give_up(id);
             entry.lent.remove(&id);
+            entry.wake_held_back();
             entry.refused.insert(id);
             self.refused.push((id, failures));
             return Next::Fetch;
@@ -220,12 +279,18 @@ impl InboxTable {
         if !entry.has_capacity(number) {
             return Next::WaitForCapacity;
         }
+        if is_held_back && entry.may_have_more() {
+            // This is no idle time. A consumer without `max_deliveries` may take the turn.
+            entry.has_held_back = true;
+            entry.turn.notify_one();
+            return Next::WaitForCapacity;
+        }
         if !entry.has_no_more {
             return Next::Fetch;
         }
         let Some(first) = entry.free.first() else { return Next::WaitForTurn };
         let Some(question) = self.open.message(*first).cloned() else { return Next::Fetch };
-        entry.lend(number, question, &mut self.open);
+        self.lend_to(agent, number, question);
         self.next(agent, number)
     }
 
@@ -244,6 +309,9 @@ impl InboxTable {
 
     /// Returns the length of the message that was lent.
     fn lend_one(&mut self, agent: &str, number: u64, inbox: &Inbox) -> Option<usize> {
+        if self.is_held_back(agent, number) {
+            return None;
+        }
         let entry = self.by_agent.get_mut(agent).filter(|entry| entry.has_capacity(number))?;
         let mut free = None;
         while free.is_none()
@@ -263,7 +331,7 @@ impl InboxTable {
         entry.lent_up_to = older.map(|(id, _)| id).or(entry.lent_up_to);
         let message = older.map(|(id, received)| DirectMessage::copy(id, received)).or(free)?;
         let len = message.payload.len();
-        entry.lend(number, message, &mut self.open);
+        self.lend_to(agent, number, message);
         Some(len)
     }
 

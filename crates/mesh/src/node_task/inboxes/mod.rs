@@ -111,6 +111,10 @@ struct AgentInbox {
     /// The messages that a consumer has refused. Those that cannot be returned stay here until the
     /// next consumer begins.
     refused: BTreeSet<MailId>,
+    /// The message that was last lent alone, because its readers keep failing.
+    lent_alone: Option<MailId>,
+    /// Whether a consumer waits because of such a message.
+    has_held_back: bool,
     /// Each stored message up to here is lent, free, refused or removed.
     lent_up_to: Option<MailId>,
     /// Whether the node is known to have no stored message after `lent_up_to`.

@@ -55,6 +55,7 @@ pub(crate) async fn add(
     new.body = Some(add::body(link, &prompt, &tip, git.may_ask).await?[..].into());
     (new.attempts, new.limit_ms) = (Some(task.max_attempts), Some(task.limit_ms));
     (new.priority, new.weight) = (task.priority, task.weight);
+    new.key.clone_from(&task.key);
     let mut number = 2;
     loop {
         let id = format!("{}.{number}", task.id);

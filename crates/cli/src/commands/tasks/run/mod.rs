@@ -25,6 +25,7 @@ use tokio::time::sleep;
 use super::add::{Settings, Source};
 use super::new_batch::NewBatch;
 use super::outcome::{End, Outcome, Tally};
+use super::questions::announce;
 use super::read::{NO_LIMIT, progress_bar};
 use super::records::Records;
 use super::{budget, table};
@@ -156,6 +157,7 @@ pub(super) async fn run(run: Run, json: bool) -> Result<(), Failure> {
 impl Job {
     async fn until_signal(&self, new: Option<NewBatch>, is_named: bool) -> Result<Reader, Failure> {
         let mut signals = StopSignals::listen()?;
+        let is_own = |id: &str| batch::index(&self.batch, id).is_some();
         let fill = until_timeout(&self.link, async {
             tokio::try_join!(self.add(new, is_named), Collector::new(self).run()).map(drop)
         });
@@ -164,6 +166,9 @@ impl Job {
             _ = signals.next() => Err(Failure::interrupted()),
             printed = self.print() => printed,
             Err(why) = fill => Err(why),
+            never = announce(&self.link, &self.bar, &self.queue, None, is_own, self.json) => {
+                match never {}
+            }
         }
     }
 

@@ -11,7 +11,6 @@ use futures_util::FutureExt;
 use futures_util::future::try_join_all;
 use knhk_mesh_base::background::panic_text;
 use knhk_mesh_base::future::boxed;
-use parking_lot::Mutex;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{sleep, timeout_at};
 
@@ -93,7 +92,7 @@ pub struct Work {
     pub task: TaskInfo,
     /// The bytes of its body.
     pub body: Vec<u8>,
-    pub(super) calls: Arc<Mutex<Calls>>,
+    pub(super) calls: Arc<Calls>,
 }
 
 impl Work {
@@ -102,7 +101,7 @@ impl Work {
     /// # Errors
     /// Fails like [`Queue::save_checkpoint`].
     pub async fn save_checkpoint(&self, state: impl Into<Payload>) -> Result<(), TaskError> {
-        self.calls.lock().checkpoints += 1;
+        self.calls.note_checkpoint();
         self.queue.save_checkpoint(&self.task.id, self.task.fence, state).await
     }
 }
@@ -288,7 +287,21 @@ where
     let context = crate::otel::context(task.trace);
     let running = async move {
         let work = load(queue, task).await?;
-        function(work).await.map(R::into)
+        let Work { queue, task, calls, .. } = &work;
+        let (queue, calls) = (queue.clone(), Arc::clone(calls));
+        let (id, since) = (task.id.clone(), task.checkpoint_fence);
+        let last_question = task.replies.last().map(|reply| reply.question.clone());
+
+        let outcome = function(work).await.map(R::into);
+        let may_repeat_itself = match &outcome {
+            Err(Stop::RetryLater(_)) => true,
+            Err(Stop::NeedsInput(question)) => last_question.as_ref() == Some(question),
+            _ => false,
+        };
+        if may_repeat_itself {
+            calls.warn_if_stale(&queue, &id, since).await;
+        }
+        outcome
     };
     #[cfg(feature = "opentelemetry")]
     let running = opentelemetry::context::FutureExt::with_context(running, context);
@@ -305,7 +318,10 @@ async fn load(mut queue: Queue, task: TaskInfo) -> Result<Work, Stop> {
 
     loop {
         match queue.read(&task.body).await {
-            Ok(body) => return Ok(Work { queue, task, body, calls: Arc::default() }),
+            Ok(body) => {
+                let calls = Arc::new(Calls::new(&task));
+                return Ok(Work { queue, task, body, calls });
+            }
             // Its holders may come back. The limit of the attempt ends this loop.
             Err(TaskError::File(FileError::Unavailable(_))) => sleep(READ_RETRY).await,
             Err(error) => return Err(Stop::Fail(format!("the body cannot be read: {error}"))),

@@ -80,8 +80,8 @@ impl Client {
         support
     }
 
-    /// Whether a payload of `len` bytes for `queue` is better attached, and the leader will probably
-    /// accept that.
+    /// Whether a payload of `len` bytes for `queue` is better attached, and the leader will
+    /// probably accept that.
     pub(crate) async fn may_attach(&self, queue: &Name, len: usize) -> bool {
         let declined = self.tasks.attachments.declined.lock().get(queue).copied();
         if declined.is_some_and(|at| at.elapsed() < RECHECK) {

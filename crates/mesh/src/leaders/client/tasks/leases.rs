@@ -100,6 +100,7 @@ fn ended_attempt(action: &TaskAction) -> Option<u64> {
         | TaskAction::GiveUp(fence, _)
         | TaskAction::Decline(fence, _)
         | TaskAction::AwaitSubtasks(fence, _)
+        | TaskAction::AwaitOtherSubtasks(fence, ..)
         | TaskAction::NeedsInput(fence, _) => Some(*fence),
         _ => None,
     }
