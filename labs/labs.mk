@@ -139,7 +139,7 @@ unit-check: $(LAB_BUILD) ## Rates the systemd unit, and runs a node within its l
 
 ##@ Labs: agents and models
 
-agents: $(LAB_BUILD) ## Runs git tasks with Claude Code and Codex against a scripted model; BINARY, SCRIPTS.
+agents: $(LAB_BUILD) ## Runs Claude Code, Codex and Gemini CLI against a scripted model; BINARY, SCRIPTS.
 	@.ci/install git ip jq npm python tmux
 	labs/agents/run $(LAB_BINARY) $(SCRIPTS)
 

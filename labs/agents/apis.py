@@ -1,4 +1,4 @@
-"""The requests and responses of the providers: Anthropic's Messages, and OpenAI's Responses."""
+"""The requests and responses of the providers: Anthropic, OpenAI and Google."""
 
 from __future__ import annotations
 
@@ -25,10 +25,21 @@ def tools_of(request: Json) -> list[Json]:
     return request.get("tools") or in_input
 
 
+def history_of_gemini(content: Json) -> Iterator[Entry]:
+    for part in content["parts"]:
+        if "functionResponse" in part:
+            response = part["functionResponse"]["response"]
+            yield "result", response.get("output") or response.get("error", "")
+        elif "text" in part and content["role"] == "user":
+            yield "prompt", part["text"]
+
+
 def history(request: Json) -> Iterator[Entry]:
     """The prompts and the results of tools in a request, in their order."""
-    for item in request.get("messages") or request["input"]:
-        if item.get("type", "").endswith("call_output"):
+    for item in request.get("messages") or request.get("contents") or request["input"]:
+        if "parts" in item:
+            yield from history_of_gemini(item)
+        elif item.get("type", "").endswith("call_output"):
             yield "result", text_of(item["output"])
         elif item.get("type") == "agent_message":
             # Codex passes the task of a subagent in this form.
@@ -110,4 +121,21 @@ def responses(request: Json, said: str | Call) -> list[Json]:
         {"type": "response.created", "response": response},
         {"type": "response.output_item.done", "item": item},
         {"type": "response.completed", "response": {**response, "usage": usage}},
+    ]
+
+
+def generate_content(request: Json, said: str | Call) -> list[Json]:
+    """The events of a response to Gemini CLI."""
+    if isinstance(said, str):
+        part: Json = {"text": said}
+    else:
+        name, arguments = said
+        if name == "sh":
+            name, arguments = "run_shell_command", {"command": arguments}
+        else:
+            name = f"mcp_mesh_{name}"
+        # Its system prompt demands this argument for a call that depends on an earlier one.
+        part = {"functionCall": {"name": name, "args": arguments | {"wait_for_previous": True}}}
+    return [
+        {"candidates": [{"content": {"role": "model", "parts": [part]}, "finishReason": "STOP"}]}
     ]

@@ -19,7 +19,11 @@ from pathlib import Path
 from . import apis
 from .plays import PLAYS, Call, Json, Play, Refusal, mail
 
-APIS = {"messages": apis.messages, "responses": apis.responses}
+APIS = {
+    "messages": apis.messages,
+    "responses": apis.responses,
+    "streamGenerateContent": apis.generate_content,
+}
 
 
 def play_of(prompt: str) -> Play | None:
@@ -72,7 +76,7 @@ class Handler(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         request = json.loads(self.rfile.read(int(self.headers["content-length"])))
-        _, machine, *_, api = self.path.partition("?")[0].split("/")
+        _, machine, *_, api = re.split("[/:]", self.path.partition("?")[0])
         if api not in APIS:
             return self.respond(404, "{}", {})
         said = refusal_of(machine) or next_step(request)
@@ -82,7 +86,11 @@ class Handler(BaseHTTPRequestHandler):
         if isinstance(said, Refusal):
             return self.respond(said.status, json.dumps(said.body), said.headers)
         events = APIS[api](request, said)
-        stream = "".join(f"event: {it['type']}\ndata: {json.dumps(it)}\n\n" for it in events)
+        stream = ""
+        for event in events:
+            if "type" in event:
+                stream += f"event: {event['type']}\n"
+            stream += f"data: {json.dumps(event)}\n\n"
         self.respond(200, stream, {"content-type": "text/event-stream"})
 
     def log_message(self, format: str, *args: object) -> None:

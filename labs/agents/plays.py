@@ -7,6 +7,7 @@ turn. The tools of the mesh have no prefix, and `sh` is the shell of the client.
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Generator
 from dataclasses import dataclass, field
 from typing import Any
@@ -63,9 +64,12 @@ def mail(_: None) -> Play:
 
 def worker(queue: str) -> Play:
     """`PLAY worker "shop"` takes and finishes tasks until the queue is empty."""
+    advised: Json = {}
     while True:
-        result = yield "task_take", {"queue": queue}
+        result = yield "task_take", {"queue": queue, **advised}
         answer = object_in(result)
+        if seconds := re.search(r"wait_seconds (\d+)", answer.get("help", "")):
+            advised = {"wait_seconds": int(seconds[1])}
         if task := answer.get("task"):
             yield "reserve", {"paths": [f"src/{task['id']}.rs"]}
             yield "task_finish", {"queue": queue, "id": task["id"], "result": "fixed"}

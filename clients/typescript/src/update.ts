@@ -59,7 +59,7 @@ function encode(client: Client, value: unknown, isJson: boolean): Data {
                 "call gets that as text. Pass `json: true` to get it decoded. This is logged once",
         );
     }
-    return serialize(value as Input);
+    return serialize(value);
 }
 
 /** Waits for the lock. Returns its stream, and the first event of that unless the node stops. */

@@ -6,7 +6,7 @@ use knhk_mesh_gateway::exposed::{Exposed, Load, Server};
 use knhk_mesh_gateway::operations::{Expose, ListExposed};
 use knhk_mesh_gateway::{Code, EventStream, Forwarder, PoolOptions};
 use knhk_mesh_testkit::{InTime, agree, eventually, invited, on_loopback, started};
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -25,11 +25,12 @@ async fn serve(number: usize, listener: TcpListener, calls: mpsc::UnboundedSende
     while let Ok((socket, _)) = listener.accept().await {
         let calls = calls.clone();
         connections.spawn(async move {
-            let (mut socket, mut head) = (BufReader::new(socket), String::new());
+            // The body stays in the socket.
+            let (mut socket, mut head) = (BufReader::with_capacity(1, socket), String::new());
             while !head.ends_with("\r\n\r\n") && socket.read_line(&mut head).await.unwrap_or(0) > 0
             {
             }
-            if head.starts_with("POST") {
+            if head.starts_with("POST") || head.starts_with("GET /mcp") {
                 drop(calls.send((number, socket.into_inner())));
             } else {
                 drop(socket.write_all(OK.replace("200", "404").as_bytes()).await);
@@ -142,6 +143,39 @@ async fn all_slots_are_used_and_no_more_for_callers_at_two_nodes() {
         assert!(rest(client).await.starts_with("HTTP/1.1 200"));
     }
     site.until_load(2, |load| load.calls >= 4 && (load.open, load.failures) == (0, 0)).await;
+}
+
+#[tokio::test]
+async fn a_subscription_holds_no_slot_and_the_stream_of_a_call_does() {
+    const EVENTS: &str = "HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\n\r\n";
+    let mut site = Site::start(&[1]).await;
+    let (host, base) = &reach(site.pool(0, |_| ())).await;
+
+    let mut open = Vec::new();
+    for (start, method) in [
+        ("GET mcp", ""),
+        ("POST tasks/1:subscribe", ""),
+        ("POST a2a", "SubscribeToTask"),
+        ("POST mcp", "subscriptions/listen"),
+        ("POST a2a", "SendStreamingMessage"),
+    ] {
+        let body =
+            if method.is_empty() { String::new() } else { format!(r#"{{"method":"{method}"}}"#) };
+        let start = start.replace(' ', &format!(" {base}/"));
+        let mut client = send(host, &start, &format!("content-length: {}\r\n", body.len())).await;
+        write(&mut client, &body).await;
+
+        // Each call arrives although all earlier ones are still open.
+        let (_, mut server) = site.arrival().await;
+        server.read_exact(&mut vec![0; body.len()]).in_time().await.unwrap();
+        write(&mut server, EVENTS).await;
+        client.read_u8().in_time().await.unwrap();
+        open.push((client, server));
+    }
+
+    site.until_load(0, |load| (load.open, load.calls) == (1, 5)).await;
+    drop(open);
+    site.until_load(0, |load| load.open == 0).await;
 }
 
 #[tokio::test]

@@ -50,7 +50,8 @@ STALE = (
 )
 REPLACES = (
     "the task %s of %s adds subtasks in place of finished ones (%d in %s) that it has not "
-    "asked for again, as after a deploy that changes their items. `stop_if_changed=True` stops such a task"
+    "asked for again, as after a deploy that changes their items. `stop_if_changed=True` stops "
+    "such a task"
 )
 # The voters look for the first line in the error of an attempt, so it must not change.
 STOPPED = (

@@ -13,8 +13,8 @@ pub(crate) struct Project {
     /// Without git, the current folder is the root.
     pub(crate) has_git: bool,
     here: PathBuf,
-    /// See [`location_of`].
-    location: String,
+    /// See [`location_of`]. Without git, it is the root.
+    pub(crate) location: String,
 }
 
 fn git(folder: &Path, arguments: &[&str]) -> Option<String> {
@@ -94,6 +94,11 @@ impl Project {
         let location = location.unwrap_or_else(|| root.display().to_string());
         let name = name.unwrap_or_else(|| name_in(&location));
         Ok(Project { name, root, has_git: top.is_some(), here, location })
+    }
+
+    /// Whether the repository with the root `folder` is no worktree or clone of this project.
+    pub(crate) fn is_other_repository(&self, folder: &Path) -> bool {
+        self.root_of(folder) != Some(folder)
     }
 
     /// The root of the nearest worktree or clone of this project that contains `path`.

@@ -18,6 +18,7 @@ use knhk_mesh::storage::text_file;
 use serde::{Deserialize, Serialize};
 
 use super::client_process;
+use super::project::Project;
 use crate::control::claimant::random_nonce;
 use crate::control::link::Link;
 
@@ -37,13 +38,28 @@ pub(crate) struct Started {
     /// The client's id of the conversation, if it has several on one `mcp`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) conversation: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) project: Option<NotedProject>,
+}
+
+/// The fields of a session's [`Project`] that tell it from others.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct NotedProject {
+    pub(crate) root: PathBuf,
+    pub(crate) location: String,
 }
 
 impl Started {
     /// Describes this process, whose client has the name `client`.
     pub(crate) fn here(client: &str, conversation: Option<String>) -> Started {
         let folder = std::env::current_dir().unwrap_or_default();
-        Started { client: client_process::of_server(client), folder, conversation }
+        Started { client: client_process::of_server(client), folder, conversation, project: None }
+    }
+
+    pub(crate) fn in_project(self, project: Option<&Project>) -> Started {
+        let note =
+            |it: &Project| NotedProject { root: it.root.clone(), location: it.location.clone() };
+        Started { project: project.map(note), ..self }
     }
 
     pub(crate) fn write(&self, file: &File) -> io::Result<()> {
@@ -134,6 +150,17 @@ fn agents(sessions: &Path) -> impl Iterator<Item = (String, PathBuf)> + use<> {
         let name = file.file_name()?.to_str().filter(|name| !name.starts_with('.'))?;
         Some((name.replace('+', ""), file))
     })
+}
+
+/// How the last session of `agent` was started.
+pub(crate) fn last_start(sessions: &Path, agent: &str) -> Option<Started> {
+    Started::read(&lock_file(sessions, agent))
+}
+
+/// The agents that have no session now, each with the start of its last one.
+pub(crate) fn ended(sessions: &Path) -> Vec<(String, Started)> {
+    let ended = agents(sessions).filter(|(_, file)| !is_locked(file));
+    ended.filter_map(|(agent, file)| Some((agent, Started::read(&file)?))).collect()
 }
 
 fn modified(file: &Path) -> Option<SystemTime> {
@@ -256,6 +283,7 @@ pub(crate) fn take_ended_in(sessions: &Path, folder: &Path) -> Vec<String> {
         for what in ["restarts", "subagents"] {
             let _ = fs::remove_file(state_file(sessions, &agent, what));
         }
+        let _ = fs::remove_dir_all(state_file(sessions, &agent, "answers"));
         fs::remove_file(file).ok().map(|()| agent)
     });
     ended.collect()

@@ -6,7 +6,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::answer::{Answer, WARNING};
+use super::answer::{Answer, MAX_ITEMS, WARNING};
 use super::session::Session;
 use super::tool::{Call, Tool};
 use crate::failure::Failure;
@@ -51,6 +51,19 @@ async fn whoami(Call { session, owner, .. }: Call, Whoami {}: Whoami) -> Answer 
     if !owner.is_subagent() && claims.len() + tasks.len() + paths.len() > 0 {
         answer["subagents"] = json!({ "claims": claims, "tasks": tasks, "paths": paths });
     }
+
+    // An agent with limited rights may read no other inbox.
+    if !owner.is_subagent() && session.access.own.is_all() {
+        let mut others = Vec::new();
+        for (name, unread) in session.names.unread_of_others().await?.into_iter().take(MAX_ITEMS) {
+            let help = format!("`knhk-mesh inbox --as {name}` reads them");
+            others.push(json!({ "name": name, "unread": unread, "help": help }));
+        }
+        if !others.is_empty() {
+            answer["unread_under_other_names"] = others.into();
+        }
+    }
+
     for (field, rights) in [("rights", &session.access.own), ("node_rights", &session.access.node)]
     {
         if let Some(texts) = rights.texts() {

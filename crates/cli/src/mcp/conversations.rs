@@ -11,6 +11,7 @@ use tokio::time::{sleep, timeout};
 
 use super::caller::{Caller, Owner};
 use super::session::Session;
+use super::workspace::Roots;
 use super::{Mcp, SHUTDOWN_TIMEOUT};
 use crate::coding_agent::sessions::{EVENT_INTERVAL, Event, Events};
 use crate::coding_agent::waking;
@@ -27,6 +28,7 @@ pub(super) struct Conversations {
     pub(super) rights: Rights,
     /// The name of the client.
     pub(super) client: OnceLock<String>,
+    pub(super) roots: Roots,
     input: watch::Receiver<()>,
     sessions: Mutex<Vec<Arc<Session>>>,
     /// The lock is held while a session opens or closes.
@@ -47,6 +49,7 @@ impl Conversations {
             options,
             rights,
             client: Default::default(),
+            roots: Roots::default(),
             input,
             sessions: Default::default(),
             hooks: Default::default(),
@@ -84,9 +87,9 @@ impl Conversations {
             None => {
                 let client = self.client.get().map_or("agent", String::as_str);
                 let taken: Vec<_> = all.iter().map(|session| session.name.clone()).collect();
-                let options = &self.options;
-                let input = self.input.clone();
-                let session = Session::open(options, &self.rights, client, input, &taken).await?;
+                let Conversations { options, rights, .. } = self;
+                let (input, roots) = (self.input.clone(), self.roots.clone());
+                let session = Session::open(options, rights, client, input, roots, &taken).await?;
                 if hooks.events.is_none() {
                     // If this fails, it is as if the client had no hooks.
                     hooks.events = Events::open(&session.registry, client).ok();
@@ -141,6 +144,7 @@ impl Conversations {
             ended.close(SHUTDOWN_TIMEOUT).await;
         } else if let Some(session) = all.iter().find(|one| one.conversation().is_none()) {
             // Claude Code goes on with a new conversation, under the same name.
+            session.cursors.lock().clear();
             let _ = timeout(SHUTDOWN_TIMEOUT, session.release_holdings()).await;
         }
     }

@@ -19,6 +19,7 @@ use super::access::Needs;
 use super::answer::{Answer, MAX_ITEMS, Page};
 use super::secrets;
 use super::tool::{Call, Tool};
+use super::workspace::{START_IN_PROJECT, Workspace, expand};
 use crate::coding_agent::project::resolve;
 use crate::control::claimant::random_nonce;
 use crate::control::link::Link;
@@ -105,20 +106,26 @@ async fn without_secrets(link: &Link, path: &str, file: fs::File) -> Result<fs::
 /// Opens the parent folder of `path`, and returns it with the file name. Symbolic links are
 /// resolved first and never followed afterwards, so one that is created meanwhile cannot lead
 /// outside.
-fn locate(path: &str, may_create: bool) -> Result<(OwnedFd, OsString), Failure> {
+fn locate(
+    workspace: &Workspace,
+    path: &str,
+    may_create: bool,
+) -> Result<(OwnedFd, OsString), Failure> {
     let refused = |why: &str| {
         let help =
             "use a file inside your working folder whose path has no name with a leading dot";
         Failure::new(Code::Usage, &format!("{path:?} {why}"), help)
     };
-    let here = fs::canonicalize(".").map_err(|error| unusable(".", error))?;
-    let whole = resolve(&here, Path::new(path));
-    // An MCP client without a project may start its servers in `/`. That would allow every path, so
-    // none is allowed then.
-    let mut parts = match whole.strip_prefix(&here) {
-        Ok(inside) if here.parent().is_some() => inside.iter(),
-        _ => return Err(refused("is outside your working folder")),
-    };
+    if workspace.is_unknown() {
+        let here = workspace.folder.display();
+        let message = format!("your project is not known, because this server runs in {here}");
+        return Err(Failure::new(Code::Usage, &message, START_IN_PROJECT));
+    }
+
+    let whole = resolve(&workspace.folder, &expand(path));
+    let root = workspace.folder_around(&whole);
+    let root = root.ok_or_else(|| refused("is outside your working folder"))?;
+    let mut parts = whole.iter().skip(root.iter().count()).collect::<Vec<_>>().into_iter();
     if parts.clone().any(|part| part.as_encoded_bytes().starts_with(b".")) {
         return Err(refused("is hidden"));
     }
@@ -129,7 +136,7 @@ fn locate(path: &str, may_create: bool) -> Result<(OwnedFd, OsString), Failure> 
     let name = parts.next_back().ok_or_else(|| refused("is a folder"))?;
     let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let mut folder =
-        openat(CWD, ".", flags, Mode::empty()).map_err(|error| unusable(path, error))?;
+        openat(CWD, root, flags, Mode::empty()).map_err(|error| unusable(path, error))?;
     for part in parts {
         if may_create {
             // If the folder is missing after this, opening it says so.
@@ -147,7 +154,7 @@ fn locate(path: &str, may_create: bool) -> Result<(OwnedFd, OsString), Failure> 
 }
 
 async fn file_put(Call { session, .. }: Call, Put { name, path, days }: Put) -> Answer {
-    let (folder, last) = locate(&path, false)?;
+    let (folder, last) = locate(&Workspace::find(&session.roots).await?, &path, false)?;
     let file = open(&folder, &last).map_err(|error| unusable(&path, error))?;
     let file = without_secrets(&session.link, &path, file).await?;
     let source = Source::new(file).map_err(|error| unusable(&path, error))?;
@@ -205,7 +212,7 @@ async fn file_get(Call { session, .. }: Call, Get { name, path }: Get) -> Answer
         return Err(Failure::new(Code::Denied, &message, "leave out `path` to list them"));
     }
     let file = transfer::find_as_typed(link, &name).await?;
-    let (folder, last) = locate(&path, true)?;
+    let (folder, last) = locate(&Workspace::find(&session.roots).await?, &path, true)?;
     let exists = rustix::fs::statat(&folder, &last, AtFlags::SYMLINK_NOFOLLOW).is_ok();
     if exists && !session.access.own.is_all() {
         let message = format!("{path:?} exists, and an agent with limited rights replaces no file");

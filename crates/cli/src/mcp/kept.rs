@@ -36,10 +36,26 @@ pub(super) struct Grant {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Holding {
-    Claim { name: String, grant: Grant },
-    Task { queue: String, id: String, grant: Grant },
-    Paths { project: String, paths: Vec<String>, grant: Grant },
-    Cursor { topic: String, cursor: Cursor },
+    Claim {
+        name: String,
+        grant: Grant,
+    },
+    Task {
+        queue: String,
+        id: String,
+        grant: Grant,
+    },
+    Paths {
+        project: String,
+        paths: Vec<String>,
+        grant: Grant,
+    },
+    Cursor {
+        topic: String,
+        cursor: Cursor,
+        #[serde(default)]
+        owner: Owner,
+    },
 }
 
 /// Whether a renewal shows that a lease still holds. Fails if that is not known.
@@ -153,8 +169,9 @@ fn forget(session: &Session, holding: &Holding) {
         Holding::Task { grant, .. } => session.tasks.forget(grant.nonce),
         Holding::Paths { paths, grant, .. } => session.paths.forget(paths, grant),
         // The newer position is adopted.
-        Holding::Cursor { topic, cursor } => {
-            session.cursors.lock().retain(|other, own| other != topic || own != cursor);
+        Holding::Cursor { topic, cursor, owner } => {
+            let key = (owner.clone(), topic.clone());
+            session.cursors.lock().retain(|other, own| *other != key || own != cursor);
         }
     }
 }
@@ -166,8 +183,8 @@ async fn adopt(session: &Arc<Session>, holding: Holding) -> Result<(), Failure> 
         Holding::Paths { project, paths, grant } => {
             paths::adopt(session, project, paths, grant).await
         }
-        Holding::Cursor { topic, cursor } => {
-            session.cursors.lock().insert(topic, cursor);
+        Holding::Cursor { topic, cursor, owner } => {
+            session.cursors.lock().insert((owner, topic), cursor);
             Ok(())
         }
     }

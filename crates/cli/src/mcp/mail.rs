@@ -179,7 +179,7 @@ fn with_tools(mut why: Failure) -> Failure {
     why
 }
 
-async fn ask(Call { session, id, .. }: Call, Ask { to, text, wait_seconds }: Ask) -> Answer {
+async fn ask(Call { session, id, owner, .. }: Call, Ask { to, text, wait_seconds }: Ask) -> Answer {
     let to = session.receiver(to).await?.address;
     let mut within = Duration::from_secs_f64(wait_seconds.clamp(1.0, longest_wait()));
     if session.kept.is_some() {
@@ -196,14 +196,16 @@ async fn ask(Call { session, id, .. }: Call, Ask { to, text, wait_seconds }: Ask
     let Some(answer) = answer else {
         tokio::spawn(boxed(async move {
             let failed = |why: Failure| json!({ "to": to, "error": why.to_json() });
-            session.undo.add_late_answer(asking.await.unwrap_or_else(failed));
+            session.undo.add_late_answer(owner, asking.await.unwrap_or_else(failed));
         }));
         let help = "The question stays open. Do not ask again: a later result, such as that of \
                     inbox, brings the answer.";
         return Ok(json!({ "answered": false, "help": help }));
     };
     let dropped = answer.clone();
-    session.undo.on_cancel(id, |session| async move { session.undo.add_late_answer(dropped) });
+    session
+        .undo
+        .on_cancel(id, |session| async move { session.undo.add_late_answer(owner, dropped) });
     Ok(answer)
 }
 

@@ -10,12 +10,15 @@
 mod access;
 mod agents;
 mod answer;
+mod arguments;
 mod caller;
 mod claims;
 mod conversations;
 mod files;
 mod kept;
+mod long_answers;
 mod mail;
+mod names;
 mod node;
 mod notes;
 mod paths;
@@ -28,6 +31,7 @@ mod tasks;
 mod tool;
 mod topics;
 mod undo;
+mod workspace;
 
 use std::io::{self, IsTerminal};
 use std::sync::Arc;
@@ -43,7 +47,7 @@ use rmcp::model::{
     ServerCapabilities, ServerConfig,
 };
 use rmcp::service::{NotificationContext, RequestContext, ServerInitializeError};
-use rmcp::{ErrorData, RoleServer, ServerHandler, ServiceExt};
+use rmcp::{ErrorData, Peer, RoleServer, ServerHandler, ServiceExt};
 use serde_json::json;
 use tokio::signal::unix::SignalKind;
 use tokio::time::timeout;
@@ -180,7 +184,8 @@ struct Server {
 }
 
 impl Server {
-    fn set_client(&self, client: Option<Implementation>) {
+    fn set_client(&self, client: Option<Implementation>, peer: &Peer<RoleServer>) {
+        self.conversations.roots.note_client(peer);
         if let Some(client) = client {
             self.conversations.client.get_or_init(|| client.name);
         }
@@ -198,13 +203,14 @@ impl Server {
 
     /// Opens a session early, so that others find the agent before its first tool call. If that
     /// fails, each call tries again and returns the error, as clients hide what a server prints.
-    async fn open_early(&self, client: Option<Implementation>) {
-        self.set_client(client);
+    async fn open_early(&self, client: Option<Implementation>, peer: &Peer<RoleServer>) {
+        self.set_client(client, peer);
         let _ = self.conversations.find(&mut Caller::default()).await;
     }
 
     async fn begin(&self, context: &RequestContext<RoleServer>) {
-        let _ = timeout(STARTUP_TIMEOUT, self.open_early(context.client_info())).await;
+        let opening = self.open_early(context.client_info(), &context.peer);
+        let _ = timeout(STARTUP_TIMEOUT, opening).await;
     }
 
     async fn answer(
@@ -214,9 +220,9 @@ impl Server {
         context: &RequestContext<RoleServer>,
     ) -> Answer {
         let wrong = |why| Failure::new(Code::Usage, &why, "correct the call, and repeat it");
-        let arguments = request.arguments.unwrap_or_default().into();
-        let handler = (tool.prepare)(arguments).map_err(wrong)?;
-        self.set_client(context.client_info());
+        let arguments = request.arguments.unwrap_or_default();
+        let handler = (tool.prepare)(&tool.declaration.input_schema, arguments).map_err(wrong)?;
+        self.set_client(context.client_info(), &context.peer);
         let mut caller = Caller::of(&context.meta);
         let (session, is_announced) = self.conversations.find(&mut caller).await?;
         let advice = session.restarts.as_ref().and_then(|restarts| restarts.record_call());
@@ -277,7 +283,8 @@ impl Server {
             answer["advice"] = advice.into();
         }
         session.add_notices(&caller.owner, &mut answer).await;
-        session.undo.restore_notices_on_cancel(context.id.clone(), &answer);
+        session.undo.restore_notices_on_cancel(context.id.clone(), &caller.owner, &answer);
+        long_answers::add_copy(&session.registry, &session.name, &mut answer);
         Ok(answer)
     }
 }
@@ -300,7 +307,8 @@ impl ServerHandler for Server {
     }
 
     async fn on_initialized(&self, context: NotificationContext<RoleServer>) {
-        self.open_early(context.peer.peer_info().map(|info| info.client_info.clone())).await;
+        let client = context.peer.peer_info().map(|info| info.client_info.clone());
+        self.open_early(client, &context.peer).await;
     }
 
     /// Newer versions of the protocol begin with this request, or with none.

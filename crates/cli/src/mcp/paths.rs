@@ -11,7 +11,6 @@ use parking_lot::Mutex;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
-use tokio::sync::OnceCell;
 
 use super::access::Needs;
 use super::answer::{Answer, WARNING};
@@ -19,7 +18,7 @@ use super::caller::Owner;
 use super::kept::{Grant, Holding, still_holds};
 use super::session::Session;
 use super::tool::{Call, Tool};
-use crate::coding_agent::project::Project;
+use super::workspace::{Located, Workspace};
 use crate::coding_agent::sessions::{self, SubagentPaths};
 use crate::control::claimant::{Claimant, random_nonce};
 use crate::control::lease::{Held, OnExpiry};
@@ -51,7 +50,6 @@ struct Reserve {
 #[derive(Default)]
 pub(super) struct Paths {
     owners: Mutex<BTreeMap<Owner, Slot>>,
-    project: OnceCell<Project>,
     /// The lock is held while a set changes.
     changing: tokio::sync::Mutex<()>,
 }
@@ -81,20 +79,29 @@ impl Reservation {
 
 async fn reserve(call: Call, Reserve { paths }: Reserve) -> Answer {
     let Call { session, id, owner, may_be_subagent } = call;
-    let project = session.paths.project().await?;
+    let workspace = Workspace::find(&session.roots).await?;
+    let Located { project, paths, warning } = workspace.locate(&paths)?;
+
     let own = || session.paths.held(|other| *other == owner);
-    let paths = project.inside(&paths)?;
     let before = own();
-    let freed = without(&project.name, before.clone(), &paths);
+    let project_before = session.paths.project_of(&owner).unwrap_or_else(|| project.clone());
+    let mut freed = before.clone();
+    if project_before == project {
+        freed = without(&project, freed, &paths);
+    }
+
     // After a cancellation, the agent believes that it still has its old paths, so they are
     // reserved again.
     let unaware = owner.clone();
     session.undo.on_cancel(id, |session| async move {
-        drop(replace(&session, &unaware, before).await);
+        drop(replace(&session, &unaware, project_before, before).await);
     });
-    match replace(&session, &owner, paths.clone()).await {
+    match replace(&session, &owner, project.clone(), paths.clone()).await {
         Ok(()) => {
-            let mut answer = json!({ "reserved": true, "project": project.name, "paths": paths });
+            let mut answer = json!({ "reserved": true, "project": project, "paths": paths });
+            if let Some(warning) = warning {
+                answer["warning"] = warning.into();
+            }
             if may_be_subagent && !freed.is_empty() {
                 answer["freed"] = freed.into();
                 answer["help"] = "If you are a subagent, `freed` may be your parent's: reserve \
@@ -142,9 +149,13 @@ fn without(project: &str, mut paths: Vec<String>, others: &[String]) -> Vec<Stri
     paths
 }
 
-async fn replace(session: &Session, owner: &Owner, paths: Vec<String>) -> Result<(), Failure> {
+async fn replace(
+    session: &Session,
+    owner: &Owner,
+    project: String,
+    paths: Vec<String>,
+) -> Result<(), Failure> {
     let _guard = session.paths.changing.lock().await;
-    let project = session.paths.project().await?.name.clone();
     let nonce = session.paths.nonce(owner)?;
     let claimant = Claimant::new(session.link.clone(), project.clone(), nonce, session.ttl);
     let claimant = Claimant { paths: paths.clone(), ..claimant };
@@ -196,8 +207,8 @@ pub(super) async fn adopt(
 }
 
 impl Paths {
-    async fn project(&self) -> Result<&Project, Failure> {
-        self.project.get_or_try_init(|| async { Project::here(None) }).await
+    fn project_of(&self, owner: &Owner) -> Option<String> {
+        Some(self.owners.lock().get(owner)?.held.as_ref()?.claimant.name.clone())
     }
 
     fn nonce(&self, owner: &Owner) -> Result<u64, Failure> {

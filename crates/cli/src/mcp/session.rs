@@ -1,8 +1,7 @@
 //! The session of one conversation: the name of its agent, its state at the node, and its shutdown.
 
-use std::fs::{self, File, TryLockError};
-use std::io;
-use std::path::{Path, PathBuf};
+use std::fs::File;
+use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -12,7 +11,7 @@ use knhk_mesh_gateway::operations::AttachAgent;
 use serde_json::{Value as Json, json};
 use tokio::sync::{Mutex, OnceCell, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 use super::Mcp;
 use super::access::Access;
@@ -20,17 +19,19 @@ use super::caller::Owner;
 use super::claims::Claims;
 use super::kept::Kept;
 use super::mail::Inbox;
-use super::node::{self, POLL_INTERVAL};
+use super::names::{LockedName, Names};
+use super::node;
 use super::notes::SeenNotes;
 use super::paths::Paths;
 use super::restarts::Restarts;
 use super::tasks::Tasks;
 use super::topics::Cursors;
 use super::undo::Undo;
+use super::workspace::Roots;
 use crate::coding_agent::sessions::{self, Started};
 use crate::coding_agent::waking;
 use crate::control::link::Link;
-use crate::failure::{Code, Failure, Local};
+use crate::failure::Failure;
 use crate::process::boxed;
 
 /// How often a session renews its agent at the node.
@@ -41,8 +42,6 @@ const AGENT_TTL_MS: u64 = 10_000;
 const DEFAULT_TTL: Duration = Duration::from_secs(30);
 /// With `--keep-holdings`, a lease also has to last while the model thinks.
 const DEFAULT_KEPT_TTL: Duration = Duration::from_secs(60);
-/// How long to wait for the agent's name, which a session that is ending may still have locked.
-const NAME_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) struct Session {
     pub(super) link: Link,
@@ -59,6 +58,8 @@ pub(super) struct Session {
     pub(super) name: String,
     /// The name that the agent would have if no other session had it.
     pub(super) wanted: String,
+    pub(super) names: Names,
+    pub(super) roots: Roots,
     pub(super) skills: Vec<String>,
     /// The only nodes whose tasks the agent takes; all if this is empty.
     pub(super) authors: Vec<String>,
@@ -88,24 +89,19 @@ impl Session {
         rights: &Rights,
         client: &str,
         input: watch::Receiver<()>,
+        roots: Roots,
         taken: &[String],
     ) -> Result<Arc<Session>, Failure> {
         let socket = node::find_or_start(&options.connection).await?;
-        let folder = std::env::current_dir().unwrap_or_default();
-        let wanted = options.name.clone().unwrap_or_else(|| default_name(client, &folder));
         let owner = Link::at(socket, &options.connection);
         let registry = sessions::folder(&owner);
         let keeps = options.keep_holdings;
-        let locked = free_name(&registry, &wanted, taken, keeps).await.map_err(|error| {
-            let message = format!("{}: {error}", registry.display());
-            Failure::new(Local::DataDir, &message, "run the command as the user that runs the node")
-        })?;
-        let (name, lock) = locked.ok_or_else(|| {
-            let message = format!("an `mcp` without --keep-holdings has the name {wanted}");
-            Failure::new(Code::Conflict, &message, "end it, or choose another --name")
-        })?;
+
+        let names = Names::new(owner.clone(), &roots).await;
+        let LockedName { name, wanted, lock } = names.lock(options, client, taken).await?;
         // If this fails, the only effect is that the hook does not find the agent.
-        let _ = Started::here(client, None).write(&lock);
+        let _ = Started::here(client, None).in_project(names.project()).write(&lock);
+
         let (access, link) = Access::open(owner, &name, rights.clone()).await?;
         let session = Arc::new(Session {
             link,
@@ -122,6 +118,8 @@ impl Session {
             restarts: (!keeps).then(|| Restarts::read(&registry, &name)),
             name,
             wanted,
+            names,
+            roots,
             skills: options.skills.clone(),
             authors: options.authors.clone(),
             author_ids: OnceCell::new(),
@@ -149,8 +147,8 @@ impl Session {
     pub(super) fn bind(&self, conversation: &str) {
         if self.conversation.set(conversation.into()).is_ok() {
             // If this fails, the only effect is that the hook does not find the agent.
-            let _ =
-                Started::here(&self.client, Some(conversation.into())).write(&self.lock_of_name);
+            let started = Started::here(&self.client, Some(conversation.into()));
+            let _ = started.in_project(self.names.project()).write(&self.lock_of_name);
         }
     }
 
@@ -176,6 +174,8 @@ impl Session {
     pub(super) async fn end_subagent(&self, subagent: &Owner) {
         self.claims.pass_to_parent(subagent);
         self.tasks.pass_to_parent(subagent);
+        self.undo.pass_to_parent(subagent);
+        self.cursors.lock().retain(|(owner, _), _| owner != subagent);
         self.paths.take_from(subagent).await;
     }
 
@@ -259,7 +259,10 @@ impl Session {
         if self.access.is_read_only() {
             return;
         }
-        if let Ok(Ok(unread @ 1..)) = timeout(HEARTBEAT_INTERVAL, self.count_unread()).await {
+        // A subagent that is told of messages would read them, and its parent would miss them.
+        if !owner.is_subagent()
+            && let Ok(Ok(unread @ 1..)) = timeout(HEARTBEAT_INTERVAL, self.count_unread()).await
+        {
             answer["unread"] = unread.into();
         }
         let lost = self.claims.report_lost(owner);
@@ -269,7 +272,7 @@ impl Session {
         }
         self.tasks.add_notices(owner, answer);
         self.paths.add_notices(owner, answer);
-        self.undo.add_notices(answer);
+        self.undo.add_notices(owner, answer);
         let losses = ["lost_claims", "lost_tasks", "lost_paths"];
         let has_lost = losses.into_iter().any(|field| answer.get(field).is_some());
         if self.kept.is_some() && has_lost {
@@ -279,51 +282,6 @@ impl Session {
                  `knhk-mesh mcp --ttl`."
             );
             answer["advice"] = advice.into();
-        }
-    }
-}
-
-fn default_name(client: &str, folder: &Path) -> String {
-    let client = client.trim_end_matches("-mcp-client");
-    let both = format!("{client} {}", folder.file_name().unwrap_or_default().display());
-    let words = both.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
-    let name = words.collect::<Vec<_>>().join("-").to_ascii_lowercase();
-    if name.is_empty() { "agent".into() } else { format!("{name:.64}") }
-}
-
-/// Locks the first of `wanted`, `wanted-2` and so on that is free, because two sessions with one
-/// name would take each other's messages. The system releases the lock however the process ends.
-///
-/// With `shares`, the processes of one agent share the lock. They never move on to another name,
-/// under which the agent would not find its holdings, but return `None`.
-async fn free_name(
-    registry: &Path,
-    wanted: &str,
-    taken: &[String],
-    shares: bool,
-) -> io::Result<Option<(String, File)>> {
-    fs::create_dir_all(registry)?;
-    let began = Instant::now();
-    let mut number = 1;
-    loop {
-        let name = if number == 1 { wanted.into() } else { format!("{wanted:.58}-{number}") };
-        if taken.contains(&name) {
-            number += 1;
-            continue;
-        }
-        // The file of another session has to stay as it is.
-        let path = sessions::lock_file(registry, &name);
-        let file =
-            File::options().read(true).write(true).create(true).truncate(false).open(path)?;
-        let locked = if shares { file.try_lock_shared() } else { file.try_lock() };
-        match locked {
-            Ok(()) => return Ok(Some((name, file))),
-            Err(TryLockError::WouldBlock) if began.elapsed() < NAME_LOCK_TIMEOUT => {
-                sleep(POLL_INTERVAL).await;
-            }
-            Err(TryLockError::WouldBlock) if shares => return Ok(None),
-            Err(TryLockError::WouldBlock) => number += 1,
-            Err(TryLockError::Error(error)) => return Err(error),
         }
     }
 }

@@ -148,6 +148,19 @@ impl Finish {
         }
     }
 
+    /// Models write `"error": "none"` beside a good result, which must not be lost. Returns whether
+    /// there is such a result.
+    fn keep_result_of_failure(&mut self) -> bool {
+        if self.error.is_empty() || self.result.is_empty() {
+            return false;
+        }
+        if !self.checkpoint.is_empty() {
+            self.checkpoint += "\n\n";
+        }
+        self.checkpoint += &std::mem::take(&mut self.result);
+        true
+    }
+
     /// How the attempt ends, and the word for that in the answer; `None` if it goes on.
     fn verb(&self) -> Result<Option<(TaskVerb, &'static str)>, Failure> {
         let (asks, has_error) = (!self.question.is_empty(), !self.error.is_empty());
@@ -294,7 +307,7 @@ async fn task_take(Call { session, id, owner, .. }: Call, take: Take) -> Answer 
         }
     };
     let Some(task) = &taken.task else {
-        return Ok(without_task(&session, &owner, &taken));
+        return Ok(without_task(&session, &owner, &taken, wait_seconds));
     };
     if GitTask::of(task).is_some() {
         worker.give_back().await;
@@ -309,7 +322,14 @@ async fn task_take(Call { session, id, owner, .. }: Call, take: Take) -> Answer 
     Ok(json!({ "task": shown, "warning": WARNING }))
 }
 
-fn without_task(session: &Session, owner: &Owner, taken: &Taken) -> Json {
+/// The `wait_seconds` of the call after one with `last`. Gemini CLI takes five equal calls, or five
+/// rounds of up to five calls, for a loop, and ends.
+fn next_wait(last: f64) -> u32 {
+    if (36.0..=50.0).contains(&last) { last as u32 - 1 } else { 50 }
+}
+
+fn without_task(session: &Session, owner: &Owner, taken: &Taken, wait_seconds: f64) -> Json {
+    let again = format!("again with wait_seconds {}.", next_wait(wait_seconds));
     let mut answer = json!({ "task": null, "empty": taken.empty });
     if let Some(rejected) = &taken.rejected {
         answer["rejected"] = json!(rejected);
@@ -324,9 +344,10 @@ fn without_task(session: &Session, owner: &Owner, taken: &Taken) -> Json {
         answer["warning"] = WARNING.into();
         answer["help"] = "The other tasks wait for replies. Tell your user the questions.".into();
     } else if !taken.empty && !session.tasks.held(|other| other == owner).is_empty() {
-        answer["help"] = "No task is ready for you. Finish yours, and call again.".into();
+        answer["help"] = format!("No task is ready for you. Finish yours, and call {again}").into();
     } else if !taken.empty {
-        answer["help"] = "The other tasks are running or not ready yet. Call again.".into();
+        answer["help"] =
+            format!("The other tasks are running or not ready yet. Call {again}").into();
     }
     answer
 }
@@ -339,6 +360,7 @@ fn author(task: &Task) -> &str {
 async fn task_finish(Call { session, .. }: Call, mut finish: Finish) -> Answer {
     finish.ignore_zero_delay();
     let verb = finish.verb()?;
+    let has_kept_result = finish.keep_result_of_failure();
     let Finish {
         queue, id, result, error, retry_seconds, hold_queue, question, checkpoint, ..
     } = finish;
@@ -375,7 +397,16 @@ async fn task_finish(Call { session, .. }: Call, mut finish: Finish) -> Answer {
     if ended.as_ref().err().is_none_or(|why| why.is_any(&[Code::Lost, Code::NotFound])) {
         session.tasks.0.lock().retain(|_, held| held.fence != fence);
     }
-    ended.map(|()| json!({ word: true }))
+    ended?;
+
+    let mut answer = json!({ word: true });
+    if has_kept_result {
+        answer["help"] =
+            "You gave an `error`, so your result does not count. The next attempt gets \
+                          it as its checkpoint. After a success, leave `error` out."
+                .into();
+    }
+    Ok(answer)
 }
 
 /// The texts of a task. A file that is too long for an answer is only named.

@@ -15,6 +15,7 @@ use tokio::time::Instant;
 
 use super::access::Needs;
 use super::answer::Answer;
+use super::arguments;
 use super::caller::Owner;
 use super::session::Session;
 use crate::process::BoxFuture;
@@ -35,8 +36,8 @@ pub(super) struct Call {
 /// A handler with its arguments, which is ready to be called.
 pub(super) type Prepared = Box<dyn FnOnce(Call) -> BoxFuture<'static, Answer> + Send>;
 
-/// Parses the arguments of a call.
-type Prepare = Box<dyn Fn(Json) -> serde_json::Result<Prepared> + Send + Sync>;
+/// Parses the arguments of a call by the schema of its tool.
+type Prepare = Box<dyn Fn(&JsonObject, JsonObject) -> Result<Prepared, String> + Send + Sync>;
 
 pub(super) struct Tool {
     pub(super) declaration: model::Tool,
@@ -56,8 +57,8 @@ impl Tool {
         A: DeserializeOwned + JsonSchema + Send + 'static,
         F: Future<Output = Answer> + Send + 'static,
     {
-        let prepare = move |arguments| -> serde_json::Result<Prepared> {
-            let arguments = serde_json::from_value(arguments)?;
+        let prepare = move |schema: &JsonObject, given| -> Result<Prepared, String> {
+            let arguments = arguments::parse(schema, given)?;
             Ok(Box::new(move |call| Box::pin(handler(call, arguments))))
         };
         // The schema of a struct is always valid.

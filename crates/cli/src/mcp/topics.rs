@@ -13,6 +13,7 @@ use tokio::time::{Instant, timeout};
 
 use super::access::Needs;
 use super::answer::{Answer, Page};
+use super::caller::Owner;
 use super::kept::Holding;
 use super::session::Session;
 use super::tool::{Call, Tool, seconds, wait_deadline};
@@ -25,7 +26,7 @@ use crate::output::formatting::{address, age};
 const HISTORY: Duration = Duration::from_secs(3_600);
 /// A subscription that is silent for this long has delivered its whole backlog.
 const QUIET_TIME: Duration = Duration::from_millis(150);
-/// For how many topics a session remembers what it has read.
+/// For how many topics a session remembers what was read. Those of subagents are forgotten first.
 const MAX_TOPICS: usize = 256;
 
 pub(super) fn tools() -> Vec<Tool> {
@@ -58,8 +59,8 @@ struct Read {
     wait_seconds: f64,
 }
 
-/// How far a session has read each topic.
-pub(super) type Cursors = Mutex<BTreeMap<String, Cursor>>;
+/// How far a conversation and each of its subagents have read each topic.
+pub(super) type Cursors = Mutex<BTreeMap<(Owner, String), Cursor>>;
 
 /// How far a topic was read. It outlasts a restart of the node, which a subscription would not.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -72,7 +73,7 @@ pub(super) struct Cursor {
 
 pub(super) fn kept(cursors: &Cursors) -> Vec<Holding> {
     let all = cursors.lock().clone().into_iter();
-    all.map(|(topic, cursor)| Holding::Cursor { topic, cursor }).collect()
+    all.map(|((owner, topic), cursor)| Holding::Cursor { topic, cursor, owner }).collect()
 }
 
 async fn publish(Call { session, .. }: Call, Publish { topic, text }: Publish) -> Answer {
@@ -80,12 +81,13 @@ async fn publish(Call { session, .. }: Call, Publish { topic, text }: Publish) -
     Ok(json!({ "published": true }))
 }
 
-async fn read(Call { session, id, .. }: Call, Read { topic, wait_seconds }: Read) -> Answer {
+async fn read(Call { session, id, owner, .. }: Call, Read { topic, wait_seconds }: Read) -> Answer {
+    let key = (owner, topic.clone());
     let end = wait_deadline(&session, wait_seconds);
-    let known = session.cursors.lock().get(&topic).cloned();
+    let known = session.cursors.lock().get(&key).cloned();
     let new = Cursor { current: SystemTime::now(), last: BTreeMap::new() };
     let cursor = known.unwrap_or(new);
-    let unread = topic.clone();
+    let unread = key.clone();
     let before = cursor.clone();
     session.undo.on_cancel(id, |session| async move {
         session.cursors.lock().entry(unread).and_modify(|cursor| *cursor = before);
@@ -98,10 +100,14 @@ async fn read(Call { session, id, .. }: Call, Read { topic, wait_seconds }: Read
         }
     };
     let mut cursors = session.cursors.lock();
-    cursors.insert(topic, cursor);
+    cursors.insert(key.clone(), cursor);
     if cursors.len() > MAX_TOPICS {
-        let oldest = cursors.values().map(|cursor| cursor.current).min();
-        cursors.retain(|_, cursor| Some(cursor.current) != oldest);
+        let others = cursors.iter().filter(|(other, _)| **other != key);
+        let first =
+            others.min_by_key(|((owner, _), cursor)| (!owner.is_subagent(), cursor.current));
+        if let Some(forgotten) = first.map(|(other, _)| other.clone()) {
+            cursors.remove(&forgotten);
+        }
     }
     Ok(answer)
 }

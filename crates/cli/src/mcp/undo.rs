@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use rmcp::model::RequestId;
 use serde_json::Value as Json;
 
+use super::caller::Owner;
 use super::session::Session;
 use crate::process::BoxFuture;
 
@@ -22,7 +23,8 @@ type Step = Box<dyn FnOnce(Arc<Session>) -> BoxFuture<'static, ()> + Send>;
 #[derive(Default)]
 pub(super) struct Undo {
     steps: Mutex<VecDeque<(RequestId, Step)>>,
-    late: Mutex<Vec<Json>>,
+    /// The answers to cancelled questions, each with its asker.
+    late: Mutex<Vec<(Owner, Json)>>,
 }
 
 impl Undo {
@@ -51,26 +53,39 @@ impl Undo {
         steps.remove(at).map(|(_, step)| step)
     }
 
-    /// Keeps the answer to a cancelled question for the next tool result.
-    pub(super) fn add_late_answer(&self, answer: Json) {
+    /// Keeps the answer to a cancelled question for the next tool result of `owner`.
+    pub(super) fn add_late_answer(&self, owner: Owner, answer: Json) {
         let mut late = self.late.lock();
-        late.push(answer);
+        late.push((owner, answer));
         let dropped = late.len().saturating_sub(MAX_LATE_ANSWERS);
         late.drain(..dropped);
     }
 
-    pub(super) fn add_notices(&self, answer: &mut Json) {
-        let late = std::mem::take(&mut *self.late.lock());
+    pub(super) fn pass_to_parent(&self, subagent: &Owner) {
+        for (owner, _) in &mut *self.late.lock() {
+            if owner == subagent {
+                *owner = Owner::default();
+            }
+        }
+    }
+
+    pub(super) fn add_notices(&self, owner: &Owner, answer: &mut Json) {
+        let mut all = self.late.lock();
+        let own = all.extract_if(.., |(asker, _)| asker == owner);
+        let late = Vec::from_iter(own.map(|(_, late)| late));
         if !late.is_empty() {
             answer[LATE_ANSWERS_FIELD] = late.into();
         }
     }
 
     /// If the call that carries such answers is cancelled too, they are kept for the one after it.
-    pub(super) fn restore_notices_on_cancel(&self, call: RequestId, answer: &Json) {
+    pub(super) fn restore_notices_on_cancel(&self, call: RequestId, owner: &Owner, answer: &Json) {
         if let Some(late) = answer[LATE_ANSWERS_FIELD].as_array().cloned() {
+            let owner = owner.clone();
             self.on_cancel(call, |session| async move {
-                late.into_iter().for_each(|answer| session.undo.add_late_answer(answer));
+                for answer in late {
+                    session.undo.add_late_answer(owner.clone(), answer);
+                }
             });
         }
     }

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::{Client, texts};
 
-fn leader(folder: &Folder) -> Node {
+pub(super) fn leader(folder: &Folder) -> Node {
     let ada = Node::start(&folder.path("ada"), &["--name", "ada"]);
     ada.tell(&["leaders", "init"]);
     ada
@@ -96,6 +96,38 @@ fn a_subagent_has_the_name_of_its_parent_and_holdings_of_its_own() {
     assert_eq!(call_as(mcp, &child, "whoami", json!({}))["lost_paths"]["paths"], json!(["b"]));
     let freed = call_as(mcp, &parent, "release", json!({ "name": "b", "done": false }));
     assert!(freed["released"] == true && reserve(mcp, &parent, &["a", "b"]), "{freed}");
+}
+
+#[test]
+fn each_reader_has_its_own_cursor_and_only_the_parent_is_told_of_messages() {
+    let folder = Folder::new();
+    let ada = leader(&folder);
+    let mcp = &mut Client::start(&ada.data, &["--name", "coder"]);
+    let [parent, child, other] = ["1", "child", "other"].map(|id| thread("1", id));
+    let news = json!({ "topic": "news", "wait_seconds": 50 });
+    call_as(mcp, &parent, "publish", json!({ "topic": "news", "text": "changed" }));
+    ada.tell(&["send", "coder@ada", "for the parent"]);
+    until("the message", || call_as(mcp, &parent, "whoami", json!({})).get("unread").cloned());
+
+    for reader in [&child, &other, &parent] {
+        let answer = call_as(mcp, reader, "read", news.clone());
+        assert_eq!(texts(&answer), ["changed"]);
+        assert_eq!(answer.get("unread").is_some(), reader == &parent);
+        assert!(texts(&call_as(mcp, reader, "read", json!({ "topic": "news" }))).is_empty());
+    }
+}
+
+#[test]
+fn a_new_conversation_of_claude_code_reads_a_topic_from_its_beginning() {
+    let folder = Folder::new();
+    let ada = leader(&folder);
+    let mcp = &mut Client::start(&ada.data, &["--name", "coder"]);
+    mcp.call("publish", json!({ "topic": "news", "text": "changed" }));
+    for conversation in ["1", "2"] {
+        let news = json!({ "topic": "news", "wait_seconds": 50 });
+        assert_eq!(texts(&mcp.call("read", news)), ["changed"]);
+        tell(&ada.data, &json!({ "ended": { "conversation": conversation } }));
+    }
 }
 
 #[test]

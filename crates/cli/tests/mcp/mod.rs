@@ -1,6 +1,7 @@
 //! `mcp` as a client sees it, and waking an agent that sleeps.
 
 mod conversations;
+mod editors;
 
 use std::io::{Read, Write};
 use std::net::TcpListener;
@@ -18,6 +19,8 @@ pub(crate) struct Client {
     server: Process,
     lines: Lines,
     id: u64,
+    /// The URIs that it offers as its roots.
+    roots: Vec<String>,
 }
 
 impl Client {
@@ -31,14 +34,20 @@ impl Client {
         Client::named("My Editor", mcp)
     }
 
-    pub(crate) fn named(name: &str, mut mcp: Command) -> Client {
+    pub(crate) fn named(name: &str, mcp: Command) -> Client {
+        Client::with_roots(name, mcp, Vec::new())
+    }
+
+    fn with_roots(name: &str, mut mcp: Command, roots: Vec<String>) -> Client {
         bind_to_loopback(&mut mcp);
         let mut server = mcp.stdin(Stdio::piped()).stdout(Stdio::piped()).start();
         let lines = server.take_stdout().in_background();
-        let mut client = Client { server, lines, id: 0 };
+        let capabilities = if roots.is_empty() { json!({}) } else { json!({ "roots": {} }) };
+        let mut client = Client { server, lines, id: 0, roots };
         let info = json!({ "name": name, "version": "1" });
-        let hello =
-            json!({ "protocolVersion": "2025-06-18", "capabilities": {}, "clientInfo": info });
+        let hello = json!({
+            "protocolVersion": "2025-06-18", "capabilities": capabilities, "clientInfo": info,
+        });
         client.request("initialize", &hello).result();
         client.write(json!({ "method": "notifications/initialized" }));
         client
@@ -56,11 +65,14 @@ impl Client {
     }
 
     /// The result of the last request. Every line has to belong to the protocol.
-    fn result(&self) -> Value {
+    fn result(&mut self) -> Value {
         loop {
             let line: Value = self.lines.line().parse().unwrap();
             assert_eq!(line["jsonrpc"], "2.0");
-            if line["id"] == self.id {
+            if line["method"] == "roots/list" {
+                let roots = Vec::from_iter(self.roots.iter().map(|uri| json!({ "uri": uri })));
+                self.write(json!({ "id": line["id"], "result": { "roots": roots } }));
+            } else if line["id"] == self.id {
                 return line["result"].clone();
             }
         }
@@ -71,7 +83,7 @@ impl Client {
         self.request("tools/call", &params)
     }
 
-    pub(crate) fn answer(&self) -> Value {
+    pub(crate) fn answer(&mut self) -> Value {
         let result = self.result();
         let text = result["content"][0]["text"].as_str().unwrap();
         assert!(!text.contains(['\n', '\u{2028}']) && !text.contains("</"), "{text}");

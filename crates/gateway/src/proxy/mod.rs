@@ -22,6 +22,7 @@ pub(crate) mod pool;
 mod reach;
 mod read_ahead;
 pub(crate) mod slots;
+mod subscription;
 pub(crate) mod upstream;
 
 use std::io;

@@ -86,7 +86,9 @@ pub(super) struct Slot {
     kind: Kind,
     stage: Stage,
     is_trial: bool,
-    _permit: Option<OwnedSemaphorePermit>,
+    permit: Option<OwnedSemaphorePermit>,
+    /// Whether it counts among the open calls.
+    is_open: bool,
 }
 
 impl Slot {
@@ -144,6 +146,14 @@ impl Slot {
         }
     }
 
+    /// Lets the next call begin. This one is still judged by how it ends.
+    pub(super) fn free_early(&mut self) {
+        if std::mem::take(&mut self.is_open) {
+            self.slots.load.send_modify(|load| load.open -= 1);
+        }
+        self.permit = None;
+    }
+
     fn note_good_start(&mut self) {
         self.stage = Stage::Succeeding;
         self.slots.change_health(|health, _| health.note_success(self.kind, false));
@@ -184,10 +194,7 @@ impl Drop for Slot {
                 slots.change_health(|health, _| health.note_success(self.kind, true));
             }
         }
-
-        if self.kind != Kind::Metadata {
-            slots.load.send_modify(|load| load.open -= 1);
-        }
+        self.free_early();
     }
 }
 
@@ -229,12 +236,13 @@ impl Slots {
         let free = if kind == Kind::Metadata { &self.free_for_metadata } else { &self.free };
         // The semaphores are never closed.
         let permit = Arc::clone(free).acquire_owned().await.ok();
-        if kind != Kind::Metadata {
+        let is_open = kind != Kind::Metadata;
+        if is_open {
             self.load.send_modify(|load| load.open += 1);
         }
 
         let slots = Arc::clone(self);
-        Slot { slots, kind, stage: Stage::Reserved, is_trial: false, _permit: permit }
+        Slot { slots, kind, stage: Stage::Reserved, is_trial: false, permit, is_open }
     }
 
     /// Waits for a slot for a pool. That is the trial call, if one is due.

@@ -28,6 +28,7 @@ use super::cards::read_card;
 use super::first_event::{FirstEvent, is_stream};
 use super::health::{Fault, Kind};
 use super::slots::{Slot, Slots};
+use super::subscription::Subscription;
 use super::{
     CALLER, CALLER_ID, Connection, METADATA, OWN_PREFIX, PROBE, PROBE_LOAD, PROBE_SLOT, SERVER,
     SLOT, STREAM_PATH, ServerUrl, close_after, failure, has_version_5, remove_headers, retarget,
@@ -232,13 +233,17 @@ impl Upstream {
             (slot, self.connect_for_call().await?)
         };
 
+        let (request, subscription) = Subscription::watch(request);
         // A server that ends may still accept the connection of the next call.
         let response = slot.call(kind, self.send(socket, request)).await;
         let response = response.inspect_err(|_| slot.note_failure(Fault::NoAnswer))?;
 
-        // The stream of a GET is a subscription, which may rightly have no event for hours.
-        let is_stream = kind == Kind::Write && is_stream(response.headers());
+        let is_subscription = subscription.has_begun(response.headers());
+        let is_stream = kind == Kind::Write && !is_subscription && is_stream(response.headers());
         slot.note_status(response.status(), is_stream);
+        if is_subscription {
+            slot.free_early();
+        }
 
         let slots = Arc::clone(&self.slots);
         let first_event = if is_stream { Some(FirstEvent::default()) } else { None };

@@ -1,0 +1,194 @@
+//! `mcp` from any folder, and with arguments as real clients send them.
+
+use std::fs;
+
+use knhk_mesh_testkit::{Folder, Node, command};
+use serde_json::{Value, json};
+
+use super::conversations::leader;
+use super::{Client, texts};
+
+/// A node, and a home folder with repositories.
+struct Machine {
+    ada: Node,
+    folder: Folder,
+}
+
+impl Machine {
+    /// A folder `.git` is enough for `mcp`, so these tests need no git.
+    fn with(repositories: &[&str]) -> Machine {
+        let folder = Folder::new();
+        for repository in repositories {
+            for part in [".git", "src"] {
+                fs::create_dir_all(folder.path(&format!("home/{repository}/{part}"))).unwrap();
+            }
+        }
+        Machine { ada: leader(&folder), folder }
+    }
+
+    fn at(&self, path: &str) -> String {
+        self.folder.path("home").join(path).display().to_string()
+    }
+
+    fn editor(&self, start: &str, roots: &[&str]) -> Client {
+        let mut mcp = command();
+        mcp.arg("mcp").arg("--data-dir").arg(&self.ada.data);
+        mcp.env("HOME", self.at("")).current_dir(self.at(start));
+        let uri = |root: &&str| format!("file://{}", self.at(root).replace(' ', "%20"));
+        Client::with_roots("editor", mcp, roots.iter().map(uri).collect())
+    }
+}
+
+fn reserve(client: &mut Client, paths: &[&str]) -> Value {
+    client.call("reserve", json!({ "paths": paths }))
+}
+
+#[test]
+fn a_path_means_the_same_file_wherever_the_server_starts() {
+    let machine = Machine::with(&["work/my shop", "work/api"]);
+    let mut holder = machine.editor("work/my shop", &[]);
+    let held = json!({ "reserved": true, "project": "my-shop", "paths": ["src/a.rs"] });
+    assert_eq!(reserve(&mut holder, &["src/a.rs"]), held);
+
+    let absolute = machine.at("work/my shop/src/a.rs");
+    let uri = format!("file://{}", absolute.replace(' ', "%20"));
+    for (start, roots, relative) in [
+        ("work", &[][..], "my shop/src/a.rs"),
+        ("", &[], "work/my shop/src/a.rs"),
+        ("", &["work/my shop"], "src/a.rs"),
+        ("/", &["work/my shop", "work/api"], "src"),
+    ] {
+        let mut other = machine.editor(start, roots);
+        for path in [relative, &absolute, &uri, "~/work/my shop/src/a.rs"] {
+            assert_eq!(reserve(&mut other, &[path])["reserved"], false, "{path} from {start:?}");
+        }
+    }
+
+    // An agent moves from one project to another, and frees the first.
+    reserve(&mut holder, &[]);
+    let mut above = machine.editor("work", &[]);
+    assert_eq!(reserve(&mut above, &["my shop/src/a.rs"]), held);
+    let both = reserve(&mut above, &["my shop/src/b.rs", "api/src/a.rs"]);
+    assert!(both["error"]["message"].as_str().unwrap().contains("two projects"), "{both}");
+    assert_eq!(reserve(&mut holder, &["src/a.rs"])["reserved"], false);
+    assert_eq!(reserve(&mut above, &["api/src/a.rs"])["project"], "api");
+    assert_eq!(reserve(&mut holder, &["src/a.rs"]), held);
+}
+
+#[test]
+fn an_answer_says_if_the_project_is_not_known() {
+    let machine = Machine::with(&["work/shop"]);
+    let warning = |answer: Value| answer["warning"].as_str().unwrap().to_owned();
+    for start in ["", "/"] {
+        let mut editor = machine.editor(start, &[]);
+        assert!(warning(reserve(&mut editor, &["src/a.rs"])).contains("project is not known"));
+        assert_eq!(reserve(&mut editor, &[&machine.at("notes/a")])["error"]["code"], "usage");
+    }
+    let mut above = machine.editor("work", &[]);
+    assert!(warning(reserve(&mut above, &["."])).contains("shop is a repository of its own"));
+}
+
+#[test]
+fn the_file_tools_stay_in_the_roots_and_never_take_the_home_folder() {
+    let machine = Machine::with(&["shop"]);
+    fs::write(machine.at("tax.txt"), "private").unwrap();
+    fs::write(machine.at("shop/src/a.rs"), "shared").unwrap();
+    let file = |path: &str| json!({ "name": "f", "path": path });
+
+    let mut editor = machine.editor("", &["shop"]);
+    assert_eq!(editor.call("file_put", file("src/a.rs"))["bytes"], 6);
+    assert_eq!(editor.call("file_get", file("src/new.rs"))["saved"], true);
+    assert_eq!(fs::read_to_string(machine.at("shop/src/new.rs")).unwrap(), "shared");
+
+    let without_project =
+        [machine.editor("", &[]), machine.editor("/", &[""]), machine.editor("..", &[])];
+    for mut editor in without_project.into_iter().chain([editor]) {
+        for path in [&machine.at("tax.txt"), "~/tax.txt", "../tax.txt"] {
+            for tool in ["file_put", "file_get"] {
+                assert_eq!(editor.call(tool, file(path))["error"]["code"], "usage", "{path}");
+            }
+        }
+    }
+    assert_eq!(fs::read_to_string(machine.at("tax.txt")).unwrap(), "private");
+}
+
+#[test]
+fn messages_stay_with_their_project() {
+    let machine = Machine::with(&["one/api", "two/api"]);
+    let address_in = |start: &str, roots: &[&str]| {
+        let mut editor = machine.editor(start, roots);
+        let address = editor.address();
+        editor.end();
+        address
+    };
+    for _ in 0..2 {
+        assert_eq!(address_in("one/api", &[]), "editor-api@ada");
+        assert_eq!(address_in("two/api", &[]), "editor-api-2@ada");
+        assert_eq!(address_in("", &["one/api"]), "editor-home@ada");
+        assert_eq!(address_in("", &["two/api"]), "editor-home-2@ada");
+    }
+
+    for name in ["editor-api", "editor-api-2", "editor-home"] {
+        machine.ada.tell(&["send", &format!("{name}@ada"), name]);
+    }
+    let mut editor = machine.editor("one/api", &[]);
+    let me = editor.call("whoami", json!({}));
+    let [other] = &me["unread_under_other_names"].as_array().unwrap()[..] else { panic!("{me}") };
+    assert_eq!((&other["name"], &other["unread"]), (&json!("editor-home"), &json!(1)));
+    assert_eq!(texts(&editor.call("inbox", json!({}))), ["editor-api"]);
+}
+
+#[test]
+fn arguments_are_taken_as_clients_send_them_and_an_error_names_its_argument() {
+    let machine = Machine::with(&["shop"]);
+    let mut editor = machine.editor("shop", &[]);
+    let tasks =
+        json!([{ "text": "[1]", "id": "a", "after": null, "priority": 5.0, "weight": "2" }]);
+    let added = json!({
+        "queue": "q", "tasks": tasks.to_string(), "limit_minutes": null, "wait_for_previous": true,
+    });
+    assert_eq!(editor.call("task_add", added).get("error"), None);
+
+    let take = json!({ "queue": "q", "wait_seconds": null, "authors": "[]" });
+    assert_eq!(editor.call("task_take", take)["task"]["untrusted"]["text"], "[1]");
+    let finish =
+        json!({ "queue": "q", "id": "a", "result": "true", "give_up": "false", "error": null });
+    assert_eq!(editor.call("task_finish", finish), json!({ "done": true }));
+
+    for (wrong, name) in [
+        (json!({ "queue": "q", "tasks": [], "limit": null }), "`limit`"),
+        (json!({ "queue": null, "tasks": [] }), "`queue`"),
+        (json!({ "queue": "q" }), "`tasks`"),
+        (json!({ "queue": "q", "tasks": "a task" }), "`tasks`"),
+        (json!({ "queue": "q", "tasks": [{ "text": "", "priority": 1.5 }] }), "tasks[0].priority"),
+    ] {
+        let answer = editor.call("task_add", wrong);
+        assert!(answer["error"]["message"].as_str().unwrap().contains(name), "{answer}");
+    }
+}
+
+#[test]
+fn a_result_beside_an_error_becomes_the_checkpoint() {
+    let machine = Machine::with(&["shop"]);
+    let mut editor = machine.editor("shop", &[]);
+    editor.call("task_add", json!({ "queue": "q", "tasks": [{ "text": "fix", "id": "a" }] }));
+    editor.call("task_take", json!({ "queue": "q" }));
+
+    let finish = json!({ "queue": "q", "id": "a", "result": "all fixed", "error": "none" });
+    assert_eq!(editor.call("task_finish", finish)["attempt_failed"], true);
+    let next = editor.call("task_take", json!({ "queue": "q" }));
+    assert_eq!(next["task"]["untrusted"]["checkpoint"], "all fixed", "{next}");
+}
+
+#[test]
+fn an_answer_that_a_client_may_cut_names_a_copy() {
+    let machine = Machine::with(&["shop"]);
+    let mut editor = machine.editor("shop", &[]);
+    let (address, long) = (editor.address(), "a line\n".repeat(9_000));
+    editor.call("send", json!({ "to": address, "text": long }));
+
+    let answer = editor.call("inbox", json!({}));
+    let copy = fs::read_to_string(answer["copy"]["file"].as_str().unwrap()).unwrap();
+    assert_eq!(texts(&copy.parse().unwrap()), [&long]);
+    assert_eq!(editor.call("whoami", json!({})).get("copy"), None);
+}
