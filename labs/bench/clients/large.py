@@ -3,6 +3,7 @@
 backlog  A million tasks of 100 bytes wait, while a learner joins. They are backed up and restored.
 results  200,000 tasks of 2 KB get results of 3 KB on three nodes, whose leader is killed once.
 mapping  `map` gives 300,000 items to `work` on three nodes. Memory and disks have to stay level.
+keys     Tasks with 10,000 and 100,000 keys, and other keys beside one that has 100,000 tasks.
 """
 
 import argparse
@@ -192,15 +193,41 @@ def mapping(nodes: list[LoopbackNode], count: int) -> None:
         worker.join()
 
 
+def add_with_own_keys(mesh: sync.Mesh, queue: str, count: int) -> None:
+    tasks = (knhk_mesh.NewTask(body, key=body) for body in bodies(range(count), 100))
+    mesh.add_tasks(queue, tasks)
+
+
+def keys(nodes: list[LoopbackNode], count: int) -> None:
+    node = nodes[0]
+    node.start("up", *node.options)
+    with sync.connect("author", data_dir=node.folder) as mesh:
+        for size in (count // 10, count):
+            queue = f"keys-{size}"
+            began = time.monotonic()
+            add_with_own_keys(mesh, queue, size)
+            mesh.work(queue, result_of, until_empty=True)
+            report(f"{size} keys", [node], job_seconds=round(time.monotonic() - began, 2))
+
+        add_with_own_keys(mesh, QUEUE, 500)
+        alone = cycle_ms(mesh)
+        mesh.add_tasks(QUEUE, bodies(range(count), 100), key="busy")
+        add_with_own_keys(mesh, QUEUE, 500)
+        # The first task holds its key, so the cycles get only tasks of the other keys.
+        with mesh.take(QUEUE):
+            report("busy key", [node], cycle_ms_alone=alone, cycle_ms=cycle_ms(mesh))
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("binary", help="a release build of knhk-mesh")
-    parser.add_argument("--only", choices=["backlog", "results", "mapping"])
+    parser.add_argument("--only", choices=["backlog", "results", "mapping", "keys"])
     parser.add_argument("--scale", type=float, default=1, help="a factor for the numbers of tasks")
     args = parser.parse_args()
-    for job, count in (backlog, 1_000_000), (results, 200_000), (mapping, 300_000):
+    jobs = (backlog, 1_000_000), (results, 200_000), (mapping, 300_000), (keys, 100_000)
+    for job, count in jobs:
         if args.only in (None, job.__name__):
             with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
                 nodes = [LoopbackNode(stack, args.binary, Path(name) / f"n{n}") for n in range(3)]
