@@ -180,6 +180,12 @@ fn a_path_conflicts_however_it_is_spelt() {
         assert!(text(&refused.stderr).contains("src is reserved by coder@ada"), "{path}");
     }
     assert_eq!([attempt("src2"), attempt("..")].map(|it| it.status.code()), [Some(0), Some(2)]);
+
+    // From above a repository, a path counts in that repository.
+    std::fs::create_dir(folder.path("shop/.git")).unwrap();
+    let mut above = reserve(&["shop/src/a", "--", "true"]);
+    assert_eq!(above.current_dir(folder.root()).finish().status.code(), Some(9));
+
     holder.signal(Signal::TERM);
     holder.wait();
     assert_eq!(ada.tell(&["claims"]), "");

@@ -148,22 +148,21 @@ async fn all_slots_are_used_and_no_more_for_callers_at_two_nodes() {
 #[tokio::test]
 async fn a_subscription_holds_no_slot_and_the_stream_of_a_call_does() {
     const EVENTS: &str = "HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\n\r\n";
-    let mut site = Site::start(&[1]).await;
+    let mut site = Site::start(&[2]).await;
     let (host, base) = &reach(site.pool(0, |_| ())).await;
 
     let mut open = Vec::new();
-    for (start, method) in [
+    for (start, body) in [
+        ("POST a2a", r#"{"method":"SendStreamingMessage"}"#),
         ("GET mcp", ""),
         ("POST tasks/1:subscribe", ""),
-        ("POST a2a", "SubscribeToTask"),
-        ("POST mcp", "subscriptions/listen"),
-        ("POST a2a", "SendStreamingMessage"),
+        ("POST a2a", r#"{"jsonrpc":"2.0","id":1,"method":"SubscribeToTask","params":{}}"#),
+        ("POST mcp", r#"{"method":"subscriptions/listen"}"#),
+        ("POST v1/chat/completions", r#"{"messages":[],"method":"SubscribeToTask"}"#),
     ] {
-        let body =
-            if method.is_empty() { String::new() } else { format!(r#"{{"method":"{method}"}}"#) };
         let start = start.replace(' ', &format!(" {base}/"));
         let mut client = send(host, &start, &format!("content-length: {}\r\n", body.len())).await;
-        write(&mut client, &body).await;
+        write(&mut client, body).await;
 
         // Each call arrives although all earlier ones are still open.
         let (_, mut server) = site.arrival().await;
@@ -173,7 +172,7 @@ async fn a_subscription_holds_no_slot_and_the_stream_of_a_call_does() {
         open.push((client, server));
     }
 
-    site.until_load(0, |load| (load.open, load.calls) == (1, 5)).await;
+    site.until_load(0, |load| (load.open, load.calls) == (2, 6)).await;
     drop(open);
     site.until_load(0, |load| load.open == 0).await;
 }

@@ -70,6 +70,18 @@ pub(crate) fn resolve(folder: &Path, path: &Path) -> PathBuf {
     whole
 }
 
+/// Whether `folder` is the home folder or one above it, which is never a project.
+pub(crate) fn is_too_wide(folder: &Path) -> bool {
+    let home = std::env::home_dir().and_then(|home| home.canonicalize().ok());
+    folder.parent().is_none() || home.is_some_and(|home| home.starts_with(folder))
+}
+
+/// The roots of the repositories around `path`, the nearest first. One with the user's dotfiles
+/// does not count.
+pub(crate) fn repositories_of(path: &Path) -> impl Iterator<Item = &Path> {
+    path.ancestors().filter(|folder| folder.join(".git").exists() && !is_too_wide(folder))
+}
+
 impl Project {
     /// The project of the current folder. Its name is `name`, or that of the repository at
     /// `origin`, or that of its folder.
@@ -94,6 +106,18 @@ impl Project {
         let location = location.unwrap_or_else(|| root.display().to_string());
         let name = name.unwrap_or_else(|| name_in(&location));
         Ok(Project { name, root, has_git: top.is_some(), here, location })
+    }
+
+    /// This project, unless it has no git, and all `paths` lie in one repository below it.
+    pub(crate) fn narrowed_to(self, paths: &[PathBuf]) -> Result<Project, Failure> {
+        let whole = Vec::from_iter(paths.iter().map(|path| resolve(&self.here, path)));
+        let repository = whole.first().and_then(|path| repositories_of(path).last());
+        match repository {
+            Some(root) if !self.has_git && whole.iter().all(|path| path.starts_with(root)) => {
+                Ok(Project { here: self.here, ..Project::at(root, None)? })
+            }
+            _ => Ok(self),
+        }
     }
 
     /// Whether the repository with the root `folder` is no worktree or clone of this project.

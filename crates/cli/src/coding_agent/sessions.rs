@@ -43,10 +43,18 @@ pub(crate) struct Started {
 }
 
 /// The fields of a session's [`Project`] that tell it from others.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct NotedProject {
     pub(crate) root: PathBuf,
+    /// A hash, because the URL of an origin can contain a token.
     pub(crate) location: String,
+}
+
+impl NotedProject {
+    pub(crate) fn of(project: &Project) -> NotedProject {
+        let location = blake3::hash(project.location.as_bytes()).to_string();
+        NotedProject { root: project.root.clone(), location }
+    }
 }
 
 impl Started {
@@ -57,9 +65,7 @@ impl Started {
     }
 
     pub(crate) fn in_project(self, project: Option<&Project>) -> Started {
-        let note =
-            |it: &Project| NotedProject { root: it.root.clone(), location: it.location.clone() };
-        Started { project: project.map(note), ..self }
+        Started { project: project.map(NotedProject::of), ..self }
     }
 
     pub(crate) fn write(&self, file: &File) -> io::Result<()> {

@@ -56,7 +56,7 @@ async fn whoami(Call { session, owner, .. }: Call, Whoami {}: Whoami) -> Answer 
     if !owner.is_subagent() && session.access.own.is_all() {
         let mut others = Vec::new();
         for (name, unread) in session.names.unread_of_others().await?.into_iter().take(MAX_ITEMS) {
-            let help = format!("`knhk-mesh inbox --as {name}` reads them");
+            let help = format!("`knhk-mesh inbox --as {name} --keep` shows them");
             others.push(json!({ "name": name, "unread": unread, "help": help }));
         }
         if !others.is_empty() {

@@ -14,6 +14,8 @@ use crate::coding_agent::sessions;
 const MAX_UNCUT_BYTES: usize = 32_000;
 /// How many copies of one agent are kept. A further one replaces the oldest.
 const MAX_COPIES: usize = 64;
+/// The tools with which agents read files cut a line at 2,000 characters, some of them escapes.
+const MAX_LINE_BYTES: usize = 1_000;
 
 /// Names a file with the whole `answer` in that answer, if it is long.
 pub(super) fn add_copy(registry: &Path, agent: &str, answer: &mut Json) {
@@ -25,7 +27,8 @@ pub(super) fn add_copy(registry: &Path, agent: &str, answer: &mut Json) {
     answer["copy"] = match save(&sessions::state_file(registry, agent, "answers"), answer) {
         Ok(file) => json!({
             "file": file.display().to_string(),
-            "help": "If this answer was cut, read that file in parts before you act on it.",
+            "help": "If this answer was cut, read that file in parts before you act on it. There, \
+                     each long text is a list of its pieces.",
         }),
         Err(error) => json!({
             "error": format!("no copy could be saved: {error}"),
@@ -45,6 +48,33 @@ fn save(folder: &Path, answer: &Json) -> io::Result<PathBuf> {
 
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_micros();
     let file = folder.join(format!("{now:020}.json"));
-    fs::write(&file, serde_json::to_vec_pretty(answer)?)?;
+    fs::write(&file, serde_json::to_vec_pretty(&with_short_lines(answer))?)?;
     Ok(file)
+}
+
+/// Replaces each long text by the list of its pieces, which get a line each.
+fn with_short_lines(value: &Json) -> Json {
+    match value {
+        Json::String(text) if text.len() > MAX_LINE_BYTES => pieces(text).into(),
+        Json::Array(items) => items.iter().map(with_short_lines).collect(),
+        Json::Object(fields) => {
+            fields.iter().map(|(name, value)| (name.clone(), with_short_lines(value))).collect()
+        }
+        other => other.clone(),
+    }
+}
+
+fn pieces(mut text: &str) -> Vec<&str> {
+    let mut pieces = Vec::new();
+    while !text.is_empty() {
+        let mut end = MAX_LINE_BYTES.min(text.len());
+        while !text.is_char_boundary(end) {
+            end -= 1;
+        }
+
+        let (piece, rest) = text.split_at(end);
+        pieces.push(piece);
+        text = rest;
+    }
+    pieces
 }

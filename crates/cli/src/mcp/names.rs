@@ -13,8 +13,8 @@ use tokio::time::{Instant, sleep};
 use super::Mcp;
 use super::node::POLL_INTERVAL;
 use super::workspace::{Roots, Workspace};
-use crate::coding_agent::project::Project;
-use crate::coding_agent::sessions::{self, Started};
+use crate::coding_agent::project::{Project, is_too_wide};
+use crate::coding_agent::sessions::{self, NotedProject, Started};
 use crate::control::link::Link;
 use crate::failure::{Code, Failure, Local};
 
@@ -63,12 +63,20 @@ impl Names {
         let first = options.name.clone().unwrap_or_else(|| default_name(client, &folder));
         let deadline = Instant::now() + NAME_LOCK_TIMEOUT;
 
+        let numbered = |number: usize| match number {
+            1 => first.clone(),
+            _ => format!("{first:.58}-{number}"),
+        };
+        let has_own_name = (1..)
+            .map_while(|number| sessions::last_start(&self.registry, &numbered(number)))
+            .any(|started| self.is_own_project(&started) == Some(true));
+
         let mut wanted = None;
         let mut number = 0;
         loop {
             number += 1;
-            let name = if number == 1 { first.clone() } else { format!("{first:.58}-{number}") };
-            if options.name.is_none() && self.is_of_other_project(&name).await {
+            let name = numbered(number);
+            if options.name.is_none() && self.is_of_other_project(&name, has_own_name).await {
                 continue;
             }
 
@@ -115,25 +123,35 @@ impl Names {
     /// Whether the session of `started` has run in this project; `None` if that is not known. A
     /// project may move, or get another origin, so one of the two has to be the same.
     fn is_own_project(&self, started: &Started) -> Option<bool> {
-        let own = self.project.as_ref()?;
-        let Some(other) = &started.project else {
+        let own = NotedProject::of(self.project.as_ref()?);
+        let other = match &started.project {
+            Some(other) => other.clone(),
             // Release 0.1.5 has noted only the folder.
-            let exists = started.folder.is_dir();
-            let other = exists.then(|| Project::at(&started.folder, None).ok()).flatten()?;
-            return Some(other.root == own.root || other.location == own.location);
+            None if !started.folder.is_dir() => return None,
+            None => NotedProject::of(&Project::at(&started.folder, None).ok()?),
         };
-        Some(other.root == own.root || other.location == own.location)
+        if other.root == own.root || other.location == own.location {
+            return Some(true);
+        }
+
+        // That session did not know its project, or had no roots to tell it.
+        let began_here = std::env::current_dir().is_ok_and(|here| here == started.folder);
+        if is_too_wide(&other.root) || (started.project.is_none() && began_here) {
+            return None;
+        }
+        Some(false)
     }
 
-    /// A project that is gone keeps its name only while messages wait for it.
-    async fn is_of_other_project(&self, name: &str) -> bool {
+    /// A project that is gone gives up its name once no messages wait for it, but not to a project
+    /// that has a name already, whose inbox would stay behind.
+    async fn is_of_other_project(&self, name: &str, has_own_name: bool) -> bool {
         let Some(started) = sessions::last_start(&self.registry, name) else { return false };
         if self.is_own_project(&started) != Some(false) {
             return false;
         }
 
         let root = started.project.map_or(started.folder, |project| project.root);
-        root.is_dir() || self.count_unread(name).await.is_ok_and(|count| count > 0)
+        has_own_name || root.is_dir() || self.count_unread(name).await.is_ok_and(|count| count > 0)
     }
 
     async fn count_unread(&self, name: &str) -> Result<usize, Failure> {

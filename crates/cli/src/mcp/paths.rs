@@ -79,8 +79,11 @@ impl Reservation {
 
 async fn reserve(call: Call, Reserve { paths }: Reserve) -> Answer {
     let Call { session, id, owner, may_be_subagent } = call;
-    let workspace = Workspace::find(&session.roots).await?;
-    let Located { project, paths, warning } = workspace.locate(&paths)?;
+    let Located { project, paths, root, warning } = match session.paths.project_of(&owner) {
+        // Freeing needs no working folder, which may have been removed.
+        Some(project) if paths.is_empty() => Located { project, paths, root: None, warning: None },
+        _ => Workspace::find(&session.roots).await?.locate(&paths)?,
+    };
 
     let own = || session.paths.held(|other| *other == owner);
     let before = own();
@@ -99,7 +102,10 @@ async fn reserve(call: Call, Reserve { paths }: Reserve) -> Answer {
     match replace(&session, &owner, project.clone(), paths.clone()).await {
         Ok(()) => {
             let mut answer = json!({ "reserved": true, "project": project, "paths": paths });
-            if let Some(warning) = warning {
+            if let Some(root) = root {
+                answer["paths_are_in"] = root.display().to_string().into();
+            }
+            if let Some(warning) = warning.filter(|_| !paths.is_empty()) {
                 answer["warning"] = warning.into();
             }
             if may_be_subagent && !freed.is_empty() {

@@ -333,7 +333,7 @@ fn without_task(session: &Session, owner: &Owner, taken: &Taken, wait_seconds: f
     let mut answer = json!({ "task": null, "empty": taken.empty });
     if let Some(rejected) = &taken.rejected {
         answer["rejected"] = json!(rejected);
-        answer["help"] = "A task is not genuine. Tell your user, and call again.".into();
+        answer["help"] = format!("A task is not genuine. Tell your user, and call {again}").into();
     } else if let Some(paused) = taken.paused {
         answer["paused"] = json!(paused);
         answer["help"] = "You are paused, because your last tasks failed and those of other \

@@ -15,6 +15,8 @@ use crate::process::BoxFuture;
 /// How many undo steps are kept, and how many answers to cancelled questions.
 const MAX_STEPS: usize = 128;
 const MAX_LATE_ANSWERS: usize = 8;
+/// How many ended subagents are remembered for the answers that are still on their way.
+const MAX_ENDED: usize = 1_024;
 /// The field of a later result that carries the answers to cancelled questions.
 const LATE_ANSWERS_FIELD: &str = "answers_to_cancelled_questions";
 
@@ -25,6 +27,8 @@ pub(super) struct Undo {
     steps: Mutex<VecDeque<(RequestId, Step)>>,
     /// The answers to cancelled questions, each with its asker.
     late: Mutex<Vec<(Owner, Json)>>,
+    /// The subagents that have ended, the oldest first. Their parent gets their late answers.
+    ended: Mutex<VecDeque<Owner>>,
 }
 
 impl Undo {
@@ -62,16 +66,22 @@ impl Undo {
     }
 
     pub(super) fn pass_to_parent(&self, subagent: &Owner) {
-        for (owner, _) in &mut *self.late.lock() {
-            if owner == subagent {
-                *owner = Owner::default();
-            }
+        let mut ended = self.ended.lock();
+        if ended.len() == MAX_ENDED {
+            ended.pop_front();
         }
+        ended.push_back(subagent.clone());
     }
 
     pub(super) fn add_notices(&self, owner: &Owner, answer: &mut Json) {
+        // A subagent that calls again has been resumed.
+        let mut ended = self.ended.lock();
+        ended.retain(|other| other != owner);
+
         let mut all = self.late.lock();
-        let own = all.extract_if(.., |(asker, _)| asker == owner);
+        let own = all.extract_if(.., |(asker, _)| {
+            asker == owner || (!owner.is_subagent() && ended.contains(asker))
+        });
         let late = Vec::from_iter(own.map(|(_, late)| late));
         if !late.is_empty() {
             answer[LATE_ANSWERS_FIELD] = late.into();
@@ -88,5 +98,29 @@ impl Undo {
                 }
             });
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_parent_gets_an_answer_that_arrives_after_its_subagent_has_ended() {
+        let undo = Undo::default();
+        let [running, ended] = ["running", "ended"].map(|id| Owner(Some(id.into())));
+        let notices = |owner: &Owner| {
+            let mut answer = json!({});
+            undo.add_notices(owner, &mut answer);
+            answer[LATE_ANSWERS_FIELD].clone()
+        };
+
+        undo.pass_to_parent(&ended);
+        undo.add_late_answer(running.clone(), json!(1));
+        undo.add_late_answer(ended, json!(2));
+        assert_eq!(notices(&Owner::default()), json!([2]));
+        assert_eq!(notices(&running), json!([1]));
     }
 }

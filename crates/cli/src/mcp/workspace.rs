@@ -11,13 +11,14 @@ use percent_encoding::percent_decode_str;
 use rmcp::{Peer, RoleServer};
 use tokio::time::timeout;
 
-use crate::coding_agent::project::{Project, resolve};
+use crate::coding_agent::project::{Project, is_too_wide, repositories_of, resolve};
 use crate::failure::{Code, Failure};
 
 /// A client that takes longer to list its roots is taken to have none.
 const ROOTS_TIMEOUT: Duration = Duration::from_secs(2);
-/// How many entries of a folder are searched for a repository, which only decides on a warning.
-const MAX_SEARCHED: usize = 1_000;
+/// How far below a folder a repository is searched for, which only decides on a warning.
+const MAX_SEARCHED_ENTRIES: usize = 1_000;
+const MAX_SEARCHED_DEPTH: usize = 3;
 
 pub(super) const START_IN_PROJECT: &str =
     "your user has to start `knhk-mesh mcp` in the folder of the project, or open that folder";
@@ -62,16 +63,9 @@ fn path_in_uri(uri: &str) -> Option<PathBuf> {
     path.starts_with('/').then(|| OsStr::from_bytes(&bytes).into())
 }
 
-/// Whether `folder` is the home folder or one above it, which is never a project.
-fn is_too_wide(folder: &Path) -> bool {
-    let home = std::env::home_dir().and_then(|home| home.canonicalize().ok());
-    folder.parent().is_none() || home.is_some_and(|home| home.starts_with(folder))
-}
-
-/// The root of the nearest repository around `path`. One with the user's dotfiles does not count.
+/// The root of the nearest repository around `path`.
 fn repository_of(path: &Path) -> Option<&Path> {
-    let root = path.ancestors().find(|folder| folder.join(".git").exists())?;
-    if is_too_wide(root) { None } else { Some(root) }
+    repositories_of(path).next()
 }
 
 /// Expands `~/` and `file://`, which models write too.
@@ -88,6 +82,8 @@ pub(super) fn expand(path: &str) -> PathBuf {
 pub(super) struct Located {
     pub(super) project: String,
     pub(super) paths: Vec<String>,
+    /// Where `paths` begin, if the working folder lies outside that.
+    pub(super) root: Option<PathBuf>,
     /// Why other agents may have other names for the same files.
     pub(super) warning: Option<String>,
 }
@@ -100,18 +96,21 @@ pub(super) struct Workspace {
 }
 
 impl Workspace {
-    /// That is the current folder, unless it lies neither in a repository nor in one of `roots`.
+    /// That is the current folder, unless the client has only other folders open. An editor keeps
+    /// the folder from which it was launched, also for the windows of other projects.
     pub(super) async fn find(roots: &Roots) -> Result<Workspace, Failure> {
         let here = std::fs::canonicalize(".").map_err(|error| {
             let message = format!("the current folder cannot be used: {error}");
             Failure::new(Code::Usage, &message, START_IN_PROJECT)
         })?;
 
-        if repository_of(&here).is_none() {
-            let mut roots = roots.list().await;
-            if !roots.is_empty() && !roots.iter().any(|root| here.starts_with(root)) {
-                return Ok(Workspace { folder: roots.remove(0), further: roots });
-            }
+        let mut roots = roots.list().await;
+        let repository = repository_of(&here);
+        let is_open = roots.iter().any(|root| {
+            here.starts_with(root) || repository.is_some_and(|around| root.starts_with(around))
+        });
+        if !roots.is_empty() && !is_open {
+            return Ok(Workspace { folder: roots.remove(0), further: roots });
         }
         Ok(Workspace { folder: here, further: Vec::new() })
     }
@@ -151,25 +150,24 @@ impl Workspace {
         }
 
         let inside = project.inside(&whole)?;
-        let mut warning = None;
-        if !paths.is_empty() {
-            warning = self.warning(&project, &whole, given.iter().any(|path| path.is_relative()));
-        }
-        Ok(Located { project: project.name, paths: inside, warning })
+        let warning = self.warning(&project, &whole, given.iter().any(|path| path.is_relative()));
+        let root = Some(project.root).filter(|root| !self.folder.starts_with(root));
+        Ok(Located { project: project.name, paths: inside, root, warning })
     }
 
     /// A folder of the project that the path belongs to.
     fn project_folder_of<'a>(&'a self, given: &Path, whole: &'a Path) -> Result<&'a Path, Failure> {
-        // A submodule belongs to the repository of the workspace.
+        // A submodule belongs to the repository of the workspace, or else to the outermost one.
         let around = self.folder_around(whole).unwrap_or(&self.folder);
         if repository_of(around).is_some() {
             return Ok(around);
         }
-        if let Some(repository) = repository_of(whole) {
+        if let Some(repository) = repositories_of(whole).last() {
             return Ok(repository);
         }
 
-        if self.is_unknown() && given.is_absolute() {
+        // In a container, the home folder may be the checkout.
+        if self.is_unknown() && given.is_absolute() && !self.folder.join(".git").exists() {
             let message = format!("the project of {} is not known", given.display());
             return Err(Failure::new(Code::Usage, &message, START_IN_PROJECT));
         }
@@ -178,7 +176,7 @@ impl Workspace {
 
     fn warning(&self, project: &Project, paths: &[PathBuf], is_relative: bool) -> Option<String> {
         let root = project.root.display();
-        if is_too_wide(&project.root) {
+        if self.is_unknown() && is_too_wide(&project.root) {
             return Some(format!(
                 "Your project is not known, because this server runs in {root}. Agents in the \
                  project do not see this reservation, and may hold these files. \
@@ -211,8 +209,15 @@ impl Workspace {
     }
 }
 
-/// A repository directly in `folder`.
+/// One of the nearest repositories below `folder`.
 fn repository_below(folder: &Path) -> Option<PathBuf> {
-    let entries = std::fs::read_dir(folder).ok()?.flatten().take(MAX_SEARCHED);
-    entries.map(|entry| entry.path()).find(|path| path.join(".git").exists())
+    let mut level = vec![folder.to_owned()];
+    for _ in 0..MAX_SEARCHED_DEPTH {
+        let entries = level.iter().flat_map(std::fs::read_dir).flatten().flatten();
+        level = entries.take(MAX_SEARCHED_ENTRIES).map(|entry| entry.path()).collect();
+        if let Some(repository) = level.iter().find(|path| path.join(".git").exists()) {
+            return Some(repository.clone());
+        }
+    }
+    None
 }

@@ -57,6 +57,7 @@ fn a_path_means_the_same_file_wherever_the_server_starts() {
         ("", &[], "work/my shop/src/a.rs"),
         ("", &["work/my shop"], "src/a.rs"),
         ("/", &["work/my shop", "work/api"], "src"),
+        ("work/api", &["work/my shop"], "src/a.rs"),
     ] {
         let mut other = machine.editor(start, roots);
         for path in [relative, &absolute, &uri, "~/work/my shop/src/a.rs"] {
@@ -67,7 +68,9 @@ fn a_path_means_the_same_file_wherever_the_server_starts() {
     // An agent moves from one project to another, and frees the first.
     reserve(&mut holder, &[]);
     let mut above = machine.editor("work", &[]);
-    assert_eq!(reserve(&mut above, &["my shop/src/a.rs"]), held);
+    let answer = reserve(&mut above, &["my shop/src/a.rs"]);
+    assert_eq!(answer["paths"], held["paths"]);
+    assert_eq!(answer["paths_are_in"], machine.at("work/my shop"));
     let both = reserve(&mut above, &["my shop/src/b.rs", "api/src/a.rs"]);
     assert!(both["error"]["message"].as_str().unwrap().contains("two projects"), "{both}");
     assert_eq!(reserve(&mut holder, &["src/a.rs"])["reserved"], false);
@@ -76,8 +79,29 @@ fn a_path_means_the_same_file_wherever_the_server_starts() {
 }
 
 #[test]
+fn from_above_a_file_of_a_submodule_belongs_to_the_outer_repository() {
+    let machine = Machine::with(&["work/shop", "work/shop/vendor/lib"]);
+    let mut holder = machine.editor("work/shop", &[]);
+    assert_eq!(reserve(&mut holder, &["vendor"])["reserved"], true);
+
+    let mut above = machine.editor("work", &[]);
+    assert_eq!(reserve(&mut above, &["shop/vendor/lib/a.c"])["reserved"], false);
+}
+
+#[test]
+fn paths_are_freed_after_the_working_folder_was_removed() {
+    let machine = Machine::with(&["one/shop", "two/shop"]);
+    let [mut first, mut second] = ["one/shop", "two/shop"].map(|at| machine.editor(at, &[]));
+    assert_eq!(reserve(&mut first, &["src"])["reserved"], true);
+
+    fs::remove_dir_all(machine.at("one")).unwrap();
+    assert_eq!(reserve(&mut first, &[])["reserved"], true);
+    assert_eq!(reserve(&mut second, &["src"])["reserved"], true);
+}
+
+#[test]
 fn an_answer_says_if_the_project_is_not_known() {
-    let machine = Machine::with(&["work/shop"]);
+    let machine = Machine::with(&["work/org/shop"]);
     let warning = |answer: Value| answer["warning"].as_str().unwrap().to_owned();
     for start in ["", "/"] {
         let mut editor = machine.editor(start, &[]);
@@ -121,6 +145,8 @@ fn messages_stay_with_their_project() {
         editor.end();
         address
     };
+    // A session that does not know its project leaves its name to the first that does.
+    assert_eq!(address_in("", &[]), "editor-home@ada");
     for _ in 0..2 {
         assert_eq!(address_in("one/api", &[]), "editor-api@ada");
         assert_eq!(address_in("two/api", &[]), "editor-api-2@ada");
@@ -136,6 +162,10 @@ fn messages_stay_with_their_project() {
     let [other] = &me["unread_under_other_names"].as_array().unwrap()[..] else { panic!("{me}") };
     assert_eq!((&other["name"], &other["unread"]), (&json!("editor-home"), &json!(1)));
     assert_eq!(texts(&editor.call("inbox", json!({}))), ["editor-api"]);
+    editor.end();
+
+    fs::remove_dir_all(machine.at("one")).unwrap();
+    assert_eq!(address_in("two/api", &[]), "editor-api-2@ada");
 }
 
 #[test]
@@ -184,11 +214,14 @@ fn a_result_beside_an_error_becomes_the_checkpoint() {
 fn an_answer_that_a_client_may_cut_names_a_copy() {
     let machine = Machine::with(&["shop"]);
     let mut editor = machine.editor("shop", &[]);
-    let (address, long) = (editor.address(), "a line\n".repeat(9_000));
+    let (address, long) = (editor.address(), "a liné\n".repeat(7_000));
     editor.call("send", json!({ "to": address, "text": long }));
 
     let answer = editor.call("inbox", json!({}));
     let copy = fs::read_to_string(answer["copy"]["file"].as_str().unwrap()).unwrap();
-    assert_eq!(texts(&copy.parse().unwrap()), [&long]);
+    assert!(copy.lines().all(|line| line.len() < 2_000));
+    let copy: Value = copy.parse().unwrap();
+    let pieces = copy["messages"][0]["untrusted"]["text"].as_array().unwrap();
+    assert_eq!(String::from_iter(pieces.iter().filter_map(Value::as_str)), long);
     assert_eq!(editor.call("whoami", json!({})).get("copy"), None);
 }

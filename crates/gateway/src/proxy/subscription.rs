@@ -9,6 +9,7 @@ use hyper::header::CONTENT_TYPE;
 use hyper::{HeaderMap, Method, Request};
 use parking_lot::Mutex;
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 
 /// The JSON-RPC methods of A2A 1.0, A2A 0.3 and MCP that subscribe.
 const METHODS: [&str; 3] = ["SubscribeToTask", "tasks/resubscribe", "subscriptions/listen"];
@@ -43,9 +44,17 @@ impl Subscription {
 
     /// Whether the response with these headers is the stream of a subscription.
     pub(super) fn has_begun(&self, response: &HeaderMap) -> bool {
+        /// With other fields, it could be a call of a model whose server ignores `method`.
         #[derive(Deserialize)]
+        #[serde(deny_unknown_fields)]
         struct Call {
             method: String,
+            #[serde(rename = "jsonrpc")]
+            _version: Option<IgnoredAny>,
+            #[serde(rename = "id")]
+            _id: Option<IgnoredAny>,
+            #[serde(rename = "params")]
+            _params: Option<IgnoredAny>,
         }
 
         let media_type = response.get(CONTENT_TYPE).and_then(|value| value.to_str().ok());

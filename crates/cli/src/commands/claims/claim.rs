@@ -98,7 +98,10 @@ struct Holder {
 pub(super) async fn reserve(reserve: Reserve, json: bool) -> Result<(), Failure> {
     let Reserve { paths, project, ttl, wait, as_agent, at, command } = reserve;
     let is_named = project.is_some();
-    let project = Project::here(project)?;
+    let mut project = Project::here(project)?;
+    if !is_named {
+        project = project.narrowed_to(&paths)?;
+    }
     let paths = project.inside(&paths)?;
     let Project { name, has_git, .. } = project;
     let remark = format!("(without git, this folder is the root of the project {name})\n");

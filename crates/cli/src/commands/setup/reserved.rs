@@ -88,7 +88,7 @@ fn edited_files(arguments: &Json) -> Vec<Option<PathBuf>> {
     named.map(|file| Some(PathBuf::from(file))).chain(patched).collect()
 }
 
-/// A file counts in the project of the session, and in the repository that holds it. These differ
+/// A file counts in the project of the session, and in each repository around it. These differ
 /// in a submodule, and after the agent has changed its folder.
 fn claims_of(input: &Input, files: &[Option<PathBuf>]) -> Wanted {
     let (mut wanted, mut projects) = (Wanted::new(), BTreeMap::new());
@@ -101,8 +101,8 @@ fn claims_of(input: &Input, files: &[Option<PathBuf>]) -> Wanted {
         if worktree.as_ref().is_some_and(|own| own.is_absolute() && file.starts_with(own)) {
             continue;
         }
-        let repository = file.ancestors().find(|folder| folder.join(".git").exists());
-        for folder in [started_in.as_deref(), Some(cwd), repository].into_iter().flatten() {
+        let repositories = file.ancestors().filter(|folder| folder.join(".git").exists());
+        for folder in started_in.as_deref().into_iter().chain([cwd]).chain(repositories) {
             let project = projects.entry(folder.to_owned());
             let Ok(project) = project.or_insert_with(|| Project::at(folder, None)) else {
                 continue;
