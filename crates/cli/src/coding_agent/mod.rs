@@ -4,5 +4,6 @@
 pub(crate) mod client;
 pub(crate) mod client_process;
 pub(crate) mod project;
+pub(crate) mod reservations;
 pub(crate) mod sessions;
 pub(crate) mod waking;

@@ -17,10 +17,13 @@ use serde_json::json;
 
 use super::access::Needs;
 use super::answer::{Answer, MAX_ITEMS, Page};
+use super::caller::Owner;
 use super::secrets;
+use super::session::Session;
 use super::tool::{Call, Tool};
-use super::workspace::{START_IN_PROJECT, Workspace, expand};
+use super::workspace::{Located, START_IN_PROJECT, Workspace, expand};
 use crate::coding_agent::project::resolve;
+use crate::coding_agent::reservations::{Wanted, add_claims, conflicts};
 use crate::control::claimant::random_nonce;
 use crate::control::link::Link;
 use crate::control::source::Source;
@@ -190,7 +193,30 @@ impl Drop for PartialFile {
     }
 }
 
-async fn file_get(Call { session, .. }: Call, Get { name, path }: Get) -> Answer {
+/// Fails if another agent has reserved `path`. As with the edit hook, a mesh that cannot tell stops
+/// no work.
+async fn check_not_reserved(
+    session: &Session,
+    owner: &Owner,
+    workspace: &Workspace,
+    path: &str,
+) -> Result<(), Failure> {
+    let Located { project, paths, .. } = workspace.locate(&[path.to_owned()])?;
+    let mut wanted = Wanted::new();
+    for path in &paths {
+        add_claims(&mut wanted, &project, path);
+    }
+
+    let found = conflicts(&session.link, Some(&session.name), owner.0.as_ref(), &wanted).await;
+    match found.unwrap_or_default().first() {
+        Some(conflict) => {
+            Err(Failure::new(Code::Conflict, conflict, "choose another path, or ask the holder"))
+        }
+        None => Ok(()),
+    }
+}
+
+async fn file_get(Call { session, owner, .. }: Call, Get { name, path }: Get) -> Answer {
     let link = &session.link;
     if path.is_empty() {
         let mut page = Page::default();
@@ -212,7 +238,8 @@ async fn file_get(Call { session, .. }: Call, Get { name, path }: Get) -> Answer
         return Err(Failure::new(Code::Denied, &message, "leave out `path` to list them"));
     }
     let file = transfer::find_as_typed(link, &name).await?;
-    let (folder, last) = locate(&Workspace::find(&session.roots).await?, &path, true)?;
+    let workspace = Workspace::find(&session.roots).await?;
+    let (folder, last) = locate(&workspace, &path, true)?;
     let exists = rustix::fs::statat(&folder, &last, AtFlags::SYMLINK_NOFOLLOW).is_ok();
     if exists && !session.access.own.is_all() {
         let message = format!("{path:?} exists, and an agent with limited rights replaces no file");
@@ -220,6 +247,7 @@ async fn file_get(Call { session, .. }: Call, Get { name, path }: Get) -> Answer
     }
     if let Ok(old) = open(&folder, &last) {
         without_secrets(link, &path, old).await?;
+        check_not_reserved(&session, &owner, &workspace, &path).await?;
     }
     let part = PartialFile { folder, name: format!(".knhk-mesh-{:016x}.part", random_nonce()) };
     let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;

@@ -27,8 +27,8 @@ pub(super) fn add_copy(registry: &Path, agent: &str, answer: &mut Json) {
     answer["copy"] = match save(&sessions::state_file(registry, agent, "answers"), answer) {
         Ok(file) => json!({
             "file": file.display().to_string(),
-            "help": "If this answer was cut, read that file in parts before you act on it. There, \
-                     each long text is a list of its pieces.",
+            "help": "If this answer was cut, read that file in parts with your shell before you \
+                     act on it. There, each long text is a list of its pieces.",
         }),
         Err(error) => json!({
             "error": format!("no copy could be saved: {error}"),

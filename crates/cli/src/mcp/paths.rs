@@ -123,8 +123,12 @@ async fn reserve(call: Call, Reserve { paths }: Reserve) -> Answer {
                 "untrusted": { "path": error["path"] },
                 "warning": WARNING, "you_still_have": own(),
             });
-            let relative = session.paths.owner_of(error["path"].as_str().unwrap_or_default());
-            if let Some(relative) = relative {
+            if let Some(other) = session.paths.project_of(&owner).filter(|it| *it != project) {
+                answer["in_project"] = other.into();
+            }
+
+            let path = error["path"].as_str().unwrap_or_default();
+            if let Some(relative) = session.paths.owner_of(Some(&project), path) {
                 answer["help"] = advice(&owner, &relative).into();
             }
             Ok(answer)
@@ -261,11 +265,13 @@ impl Paths {
         each.into_iter().flatten().collect()
     }
 
-    fn owner_of(&self, path: &str) -> Option<Owner> {
+    /// The owner of `path` in `project`, or in any project.
+    fn owner_of(&self, project: Option<&str>, path: &str) -> Option<Owner> {
         let mut owners = self.select(|owner, held| {
             let Claimant { name, paths, .. } = &held.claimant;
             let has_path = paths.iter().any(|other| is_same(name, other, path));
-            (has_path && !held.is_lost()).then(|| owner.clone())
+            let is_in_project = project.is_none_or(|project| project == name);
+            (has_path && is_in_project && !held.is_lost()).then(|| owner.clone())
         });
         owners.pop()
     }
@@ -310,7 +316,9 @@ impl Paths {
 
     /// Frees the paths of the subagent that has `path`. Returns whether there is one.
     pub(super) async fn take_from_subagents(&self, path: &str) -> bool {
-        let Some(subagent) = self.owner_of(path).filter(Owner::is_subagent) else { return false };
+        let Some(subagent) = self.owner_of(None, path).filter(Owner::is_subagent) else {
+            return false;
+        };
         self.take_from(&subagent).await;
         true
     }

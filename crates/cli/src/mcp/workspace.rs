@@ -189,6 +189,16 @@ impl Workspace {
             ));
         }
 
+        if let Some(outer) = repositories_of(&project.root).last()
+            && project.is_other_repository(outer)
+        {
+            return Some(format!(
+                "{root} lies within the repository {}. Agents that start there do not see this \
+                 reservation, and may hold these files.",
+                outer.display()
+            ));
+        }
+
         for path in paths {
             // A repository within the project is the whole project for an agent that starts there.
             let around = repository_of(path).filter(|it| it.starts_with(&project.root));

@@ -76,6 +76,10 @@ fn a_path_means_the_same_file_wherever_the_server_starts() {
     assert_eq!(reserve(&mut holder, &["src/a.rs"])["reserved"], false);
     assert_eq!(reserve(&mut above, &["api/src/a.rs"])["project"], "api");
     assert_eq!(reserve(&mut holder, &["src/a.rs"]), held);
+
+    // The same path in the other project is not the one that it is refused.
+    let refused = reserve(&mut above, &["my shop/src/a.rs"]);
+    assert_eq!((&refused["in_project"], refused.get("help")), (&json!("api"), None));
 }
 
 #[test]
@@ -86,6 +90,24 @@ fn from_above_a_file_of_a_submodule_belongs_to_the_outer_repository() {
 
     let mut above = machine.editor("work", &[]);
     assert_eq!(reserve(&mut above, &["shop/vendor/lib/a.c"])["reserved"], false);
+
+    let answer = reserve(&mut machine.editor("work/shop/vendor/lib", &[]), &["a.c"]);
+    assert!(answer["warning"].as_str().unwrap().contains("lies within"), "{answer}");
+}
+
+#[test]
+fn file_get_replaces_no_file_that_another_agent_has_reserved() {
+    let machine = Machine::with(&["shop"]);
+    let [mut holder, mut other] = ["shop", "shop"].map(|at| machine.editor(at, &[]));
+    let file = json!({ "name": "f", "path": "src/a.rs" });
+    fs::write(machine.at("shop/src/a.rs"), "shared").unwrap();
+    holder.call("file_put", file.clone());
+    assert_eq!(reserve(&mut holder, &["src"])["reserved"], true);
+    fs::write(machine.at("shop/src/a.rs"), "edited").unwrap();
+
+    assert_eq!(other.call("file_get", file.clone())["error"]["code"], "conflict");
+    assert_eq!(fs::read_to_string(machine.at("shop/src/a.rs")).unwrap(), "edited");
+    assert_eq!(holder.call("file_get", file)["saved"], true);
 }
 
 #[test]

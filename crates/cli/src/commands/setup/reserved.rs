@@ -1,19 +1,17 @@
 //! Refuses an edit of a path that another agent has reserved. If the reservations cannot be read,
 //! the edit goes through with a notice, because a node that is down must not stop all work.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use knhk_mesh::Mesh;
-use knhk_mesh_gateway::claims::Claim;
-use knhk_mesh_gateway::operations::{GetStatus, ListClaims};
 use serde_json::{Value as Json, json};
 use tokio::time::timeout;
 
 use super::hook::Input;
 use super::patch;
 use crate::coding_agent::project::{self, Project};
+use crate::coding_agent::reservations::{Wanted, add_claims, conflicts};
 use crate::coding_agent::sessions;
 use crate::control::link::Link;
 use crate::failure::{Failure, Local};
@@ -25,9 +23,6 @@ use crate::process::block_on_current_thread;
 /// How long an edit waits for the node. The clients give the hook longer.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(4);
 const UNCHECKED: &str = "knhk-mesh could not check whether another agent has reserved this file";
-
-/// For each project, the names of the claims that would reserve the edited files, and these files.
-type Wanted = BTreeMap<String, BTreeMap<String, String>>;
 
 /// Prints the decision about the tool call in `input`, unless there is nothing to say. `agent`
 /// finds the editing agent in a folder of sessions.
@@ -108,51 +103,9 @@ fn claims_of(input: &Input, files: &[Option<PathBuf>]) -> Wanted {
                 continue;
             };
             for path in project.inside(&[&file]).unwrap_or_default() {
-                for name in Mesh::claims_of_paths(&project.name, &[&path]).unwrap_or_default() {
-                    let root = name.split('/').next().unwrap_or_default().to_owned();
-                    wanted.entry(root).or_default().insert(name, path.clone());
-                }
+                add_claims(&mut wanted, &project.name, &path);
             }
         }
     }
     wanted
-}
-
-/// Describes each wanted file that somebody other than `agent` or its editing `subagent` has
-/// reserved. A subagent may edit the paths of its parent, which reserves them and then delegates.
-async fn conflicts(
-    link: &Link,
-    agent: Option<&str>,
-    subagent: Option<&String>,
-    wanted: &Wanted,
-) -> Result<BTreeSet<String>, Failure> {
-    let node = link.call(GetStatus::new()).await?.status.node;
-    // The client, or the `work` that runs it, may be the command of `knhk-mesh reserve`.
-    let fences = ["KNHK_FENCE", "KNHK_OUTER_FENCE"]
-        .map(|name| std::env::var(name).ok()?.parse::<u64>().ok());
-    let registry = sessions::folder(link);
-    let subagents = agent.map(|it| sessions::subagent_paths(&registry, it)).unwrap_or_default();
-    let other_holder = |claim: &Claim| {
-        let holder = escaped(&claim.holder);
-        let is_agent = claim.holder.split_once('@').is_some_and(|(name, _)| Some(name) == agent);
-        if claim.node != node || !(is_agent || fences.contains(&Some(claim.fence))) {
-            return Some(holder);
-        }
-        subagents.get(&claim.name).filter(|owner| is_agent && Some(*owner) != subagent)?;
-        Some(match subagent {
-            Some(_) => format!("another subagent of {holder}"),
-            None => "a subagent of yours (the tool `release` frees its path)".into(),
-        })
-    };
-    let mut conflicts = BTreeSet::new();
-    for (root, files) in wanted {
-        let claims = link.call(ListClaims::new().prefix(root.clone())).await?;
-        for claim in claims.iter().filter(|claim| claim.state == "held") {
-            let Some(holder) = other_holder(claim) else { continue };
-            // The reserved path was chosen by another member, and is not shown to the model.
-            let covered = files.iter().filter(|(name, _)| Path::new(name).starts_with(&claim.name));
-            conflicts.extend(covered.map(|(_, file)| format!("{file} is reserved by {holder}")));
-        }
-    }
-    Ok(conflicts)
 }

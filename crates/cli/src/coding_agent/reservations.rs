@@ -1,0 +1,63 @@
+//! Finds out whether other agents have reserved the files that an agent is about to change.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use knhk_mesh::Mesh;
+use knhk_mesh_gateway::claims::Claim;
+use knhk_mesh_gateway::operations::{GetStatus, ListClaims};
+
+use super::sessions;
+use crate::control::link::Link;
+use crate::failure::Failure;
+use crate::output::terminal::escaped;
+
+/// For each project, the names of the claims that would reserve the edited files, and these files.
+pub(crate) type Wanted = BTreeMap<String, BTreeMap<String, String>>;
+
+/// Adds the claims of the file that has `path` within `project`.
+pub(crate) fn add_claims(wanted: &mut Wanted, project: &str, path: &str) {
+    for name in Mesh::claims_of_paths(project, &[path]).unwrap_or_default() {
+        let root = name.split('/').next().unwrap_or_default().to_owned();
+        wanted.entry(root).or_default().insert(name, path.to_owned());
+    }
+}
+
+/// Describes each wanted file that somebody other than `agent` or its editing `subagent` has
+/// reserved. A subagent may edit the paths of its parent, which reserves them and then delegates.
+pub(crate) async fn conflicts(
+    link: &Link,
+    agent: Option<&str>,
+    subagent: Option<&String>,
+    wanted: &Wanted,
+) -> Result<BTreeSet<String>, Failure> {
+    let node = link.call(GetStatus::new()).await?.status.node;
+    // The client, or the `work` that runs it, may be the command of `knhk-mesh reserve`.
+    let fences = ["KNHK_FENCE", "KNHK_OUTER_FENCE"]
+        .map(|name| std::env::var(name).ok()?.parse::<u64>().ok());
+    let registry = sessions::folder(link);
+    let subagents = agent.map(|it| sessions::subagent_paths(&registry, it)).unwrap_or_default();
+    let other_holder = |claim: &Claim| {
+        let holder = escaped(&claim.holder);
+        let is_agent = claim.holder.split_once('@').is_some_and(|(name, _)| Some(name) == agent);
+        if claim.node != node || !(is_agent || fences.contains(&Some(claim.fence))) {
+            return Some(holder);
+        }
+        subagents.get(&claim.name).filter(|owner| is_agent && Some(*owner) != subagent)?;
+        Some(match subagent {
+            Some(_) => format!("another subagent of {holder}"),
+            None => "a subagent of yours (the tool `release` frees its path)".into(),
+        })
+    };
+    let mut conflicts = BTreeSet::new();
+    for (root, files) in wanted {
+        let claims = link.call(ListClaims::new().prefix(root.clone())).await?;
+        for claim in claims.iter().filter(|claim| claim.state == "held") {
+            let Some(holder) = other_holder(claim) else { continue };
+            // The reserved path was chosen by another member, and is not shown to the model.
+            let covered = files.iter().filter(|(name, _)| Path::new(name).starts_with(&claim.name));
+            conflicts.extend(covered.map(|(_, file)| format!("{file} is reserved by {holder}")));
+        }
+    }
+    Ok(conflicts)
+}
