@@ -57,12 +57,29 @@ def test_a_turn_runs_its_tools_asks_before_a_refund_and_pays_once(ada, start):
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
     turn = ada.spawn("task", "run", "turns", "--key", "ada", "--from", "text", **pipes)
     command = next(line for line in turn.stderr if "task reply" in line)
+    with sync.connect(data_dir=ada.data_dir) as mesh:
+        (root,) = mesh.tasks("turns")
+    at_root = ada.spawn("task", "reply", "turns", root.id, "yes", **pipes)
+    assert command.split("help: ")[1] in at_root.communicate(timeout=PATIENCE)[1]
+
     ada.run("task", "reply", "tools", re.search(r"sub\.\w+", command)[0], "yes")
     assert turn.communicate(timeout=PATIENCE)[0] == "it is sunny in Oslo; order 7 is refunded"
 
     worker.terminate()
     paid = re.findall("paid: (.*)", worker.communicate(timeout=PATIENCE)[0])
     assert paid == ["model", "refund 7", "model"]
+
+
+def test_the_history_keeps_the_last_turns_that_fit(ada, start):
+    shutil.copy(EXAMPLE, ada.home)
+    start(ada, queue=QUEUES, target="orchestrator:AGENTS")
+
+    with sync.connect(data_dir=ada.data_dir) as mesh:
+        texts = [f"weather {'x' * size}" for size in [12_000, 12_001, 12_002, 100_000]]
+        turns = [mesh.submit("turns", text, key="ada") for text in texts]
+        assert all(turn.result(PATIENCE).startswith("it is sunny") for turn in turns)
+        history = mesh.update("chat/ada", lambda it: it, json=True)
+        assert [it["id"] for it in history] == [turns[1].id, turns[2].id]
 
 
 def test_the_test_in_the_guide_passes(machine):

@@ -28,6 +28,12 @@ def test_a_turn_keeps_its_key_through_subtasks_and_frees_it_by_failing(mesh):
     assert events == {key: [0, 0, 1, 1, 2, 2, 3, 3] for key in "abc"}
 
 
+def test_a_timeout_names_the_task_that_has_the_key(mesh):
+    first, second = [mesh.submit("q", number, key="k") for number in range(2)]
+    with pytest.raises(TimeoutError, match=f"waits for {first.id}, which has its key"):
+        second.result(timeout=0)
+
+
 def test_lists_of_short_tasks_keep_the_order_of_each_key(mesh):
     seen = defaultdict(list)
     tasks = [knhk_mesh.NewTask(str(it), key=f"k{it % 50}") for it in range(1_000)]

@@ -6,6 +6,7 @@
 docs/MODELS.md explains it. Replace `ask_model` and `run_tool` with your own.
 """
 
+import json
 from functools import cache
 from typing import Any
 
@@ -14,6 +15,8 @@ from knhk_mesh.sync import Mesh, connect
 
 Message = dict[str, Any]
 MAX_ROUNDS = 10
+# The history is one value, which has at most 64,000 bytes.
+MAX_HISTORY_BYTES = 60_000
 
 
 @cache
@@ -44,10 +47,22 @@ def take_turn(text: str) -> str:
     else:
         raise GiveUp(f"the model has no answer after {MAX_ROUNDS} rounds")
 
-    # A worker can die after this write, so a second one must not add the turn again.
     own = {"id": task.id, "messages": [{"role": "user", "content": text}, answer]}
-    node().update(name, lambda old: [it for it in old if it["id"] != task.id] + [own], json=True)
+    node().update(name, lambda turns: with_turn(turns, own), json=True)
     return answer["content"]
+
+
+def with_turn(turns: list[Message], turn: Message) -> list[Message]:
+    """Adds `turn` to the history, and keeps the last turns that fit. A summary could stay too."""
+    if len(json.dumps(turn)) > MAX_HISTORY_BYTES:
+        print("this turn is too long for the history")
+        return turns
+
+    # A worker can die after its write, so a second one must not add the turn again.
+    turns = [it for it in turns if it["id"] != turn["id"]] + [turn]
+    while len(turns) > 1 and len(json.dumps(turns)) > MAX_HISTORY_BYTES:
+        del turns[0]
+    return turns
 
 
 def run_tool(call: dict[str, str]) -> str:

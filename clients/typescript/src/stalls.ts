@@ -45,6 +45,16 @@ async function causeOf(client: Client, queue: string, id?: string): Promise<stri
     if (question) return question;
 
     const request = { once: true, signal: AbortSignal.timeout(EXPLAIN_WITHIN) };
+    if (id !== undefined) {
+        const path = `tasks/${escape(queue)}/${escape(id)}`;
+        const task = await client.ask<Wire["Task"]>("GET", path, request).catch(ignore);
+        if (task?.key_holder) {
+            const cause = await causeOf(client, queue, task.key_holder);
+            const text = `${id} in ${queue} waits for ${task.key_holder}, which has its key`;
+            return cause ? `${text}, and ${cause}` : text;
+        }
+    }
+
     try {
         const counts = await client.ask<Wire["Queue"]>("GET", `queues/${escape(queue)}`, request);
         if (counts.throttle?.concurrency === 0)

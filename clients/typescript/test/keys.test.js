@@ -20,6 +20,12 @@ scenario("a turn keeps its key through subtasks, and frees it by failing", 1, as
     assert.deepEqual(events, { a: inOrder, b: inOrder });
 });
 
+scenario("a timeout names the task that has the key", 1, async ({ mesh }) => {
+    await mesh.submit("q", 1, { key: "k", id: "first" });
+    const second = await mesh.submit("q", 2, { key: "k" });
+    await assert.rejects(second.result({ timeout: 0 }), /waits for first, which has its key/);
+});
+
 scenario("a short call does not overtake an upload", 1, async ({ mesh }) => {
     await Promise.all([
         mesh.submit("q", "x".repeat(2_000_000), { key: "k", id: "0" }),

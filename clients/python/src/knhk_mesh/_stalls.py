@@ -52,12 +52,25 @@ async def _question_below(client: Client, queue: str, id: str | None) -> str | N
     return f"{text}; {others} more subtasks need a reply" if others else text
 
 
+async def _key_holder(client: Client, queue: str, id: str) -> str | None:
+    try:
+        task = await client.ask("GET", f"tasks/{escape(queue)}/{escape(id)}", patient=False)
+    except MeshError:
+        return None
+    holder: str | None = task.get("key_holder")
+    return holder
+
+
 async def _cause(
     client: Client, queue: str, id: str | None = None, looks_at_subtasks: bool = True
 ) -> str | None:
     """What a person has to do before the task `id`, or those of the queue, can finish."""
     if looks_at_subtasks and (question := await _question_below(client, queue, id)):
         return question
+    if id is not None and (holder := await _key_holder(client, queue, id)):
+        cause = await _cause(client, queue, holder)
+        text = f"{id} in {queue} waits for {holder}, which has its key"
+        return f"{text}, and {cause}" if cause else text
     try:
         counts = await client.ask("GET", f"queues/{escape(queue)}", patient=False)
         if (counts.get("throttle") or {}).get("concurrency") == 0:

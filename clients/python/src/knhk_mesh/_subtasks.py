@@ -57,7 +57,7 @@ REPLACES = (
 STOPPED = (
     "this start would add subtasks in place of finished ones"
     " ({count} in {queue}) that it has not asked for again, as after a deploy that changes their "
-    "items. `knhk-mesh task retry {task}` lets it go on"
+    "items. `knhk-mesh task retry {task}` lets it go on, and later subtasks can then run again too"
 )
 
 # The queues for which this process has logged `SHARED`.

@@ -15,7 +15,7 @@ use super::waiting::{DISPLAY_INTERVAL, LONG_POLL};
 use crate::control::link::Link;
 use crate::control::queues::PAGE_SIZE;
 use crate::control::worker;
-use crate::failure::{Failure, Local};
+use crate::failure::{Code, Failure, Local};
 use crate::flags::{InScope, QUEUE_SCOPE};
 use crate::git::task::{GitTask, branch};
 use crate::output::terminal::{escaped, escaped_lines};
@@ -65,6 +65,14 @@ pub(super) async fn reply(
         )));
         return stdout::print_line(&escaped(&new));
     }
+
+    // A reply is not passed on, because the subtask that asks may be another one by then.
+    if let (None, Some(asked)) = (&task.question, task.subtask_questions.first()) {
+        let message = format!("{id} has no question of its own, but its subtask has one");
+        let help = format!("knhk-mesh task reply {} {} TEXT", asked.queue, asked.id);
+        return Err(Failure::new(Code::Conflict, &message, &help));
+    }
+
     worker::reply(&link, &path, text).await?;
     match json {
         true => stdout::print_line(&json!({ "replied": id }).to_string()),

@@ -280,7 +280,8 @@ impl Work {
         if replaced > 0 && state.stops_if_changed && !earlier.may_replace {
             return Err(Stop::GiveUp(format!(
                 "{STOPPED_BEFORE_REPLACING} ({replaced} in {}) that it has not asked for again, \
-                 as after a deploy that changes their bodies. `knhk-mesh task retry` lets it go on",
+                 as after a deploy that changes their bodies. `knhk-mesh task retry` lets it go \
+                 on, and later subtasks can then run again too",
                 queue.name()
             )));
         }

@@ -93,7 +93,7 @@ impl Progress {
         } else if job.is_full.get() {
             Some("the queue is full, so the rest is added later".into())
         } else if is_idle && queue.waiting > 0 {
-            let causes = "a retry, a delay, a dependency or subtasks";
+            let causes = "a key, a retry, a delay, a dependency or subtasks";
             Some(format!("waiting for {causes}: see `knhk-mesh task list {name}`"))
         } else {
             None
