@@ -24,7 +24,7 @@ impl Default for AttachmentWindow {
     fn default() -> Self {
         AttachmentWindow {
             waiting_bytes: 0,
-            bytes_per_commit: BYTES_PER_APPEND,
+            bytes_per_commit: MAX_ATTACHED,
             fastest_commit: Duration::MAX,
         }
     }
@@ -39,10 +39,13 @@ impl AttachmentWindow {
             return;
         }
 
-        let bytes = if took > 2 * self.fastest_commit + MAX_QUEUE_DELAY {
-            self.bytes_per_commit * 3 / 4
+        // The window grows only beyond what a commit has carried in time. Otherwise the first
+        // commits of a burst would hold up claims for as long as a slow link needs for them.
+        let limit = 2 * self.fastest_commit + MAX_QUEUE_DELAY;
+        let bytes = if took > limit {
+            (self.bytes_per_commit as f64 * limit.div_duration_f64(took).min(0.75)) as usize
         } else {
-            self.bytes_per_commit + MAX_ATTACHED
+            self.bytes_per_commit.max(attached_bytes + MAX_ATTACHED)
         };
         self.bytes_per_commit = bytes.clamp(MAX_ATTACHED, BYTES_PER_APPEND);
     }
@@ -77,5 +80,14 @@ mod tests {
         let mut window = AttachmentWindow::default();
         let took = settle(&mut window, Duration::from_millis(10), 500);
         assert!(took < Duration::from_millis(100), "{took:?}");
+    }
+
+    #[test]
+    fn single_attachments_do_not_open_the_window_for_a_burst() {
+        let mut window = AttachmentWindow::default();
+        for _ in 0..100 {
+            window.note_commit(6_000, Duration::from_millis(40));
+        }
+        assert_eq!(window.bytes_per_commit, 6_000 + MAX_ATTACHED);
     }
 }
