@@ -202,9 +202,9 @@ pub struct NewTask {
     #[schemars(pattern(MEDIA_TYPE))]
     pub body_type: Option<String>,
     /// Tasks of one queue with the same key run one at a time, the oldest first. It is one line of
-    /// up to 256 bytes, and needs protocol version 7.
+    /// up to 256 characters, and needs protocol version 7.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(length(min = 1, max = 256))]
+    #[schemars(length(min = 1, max = 256), pattern(r"^[^\x00-\x1f\x7f-\x9f]+$"))]
     pub key: Option<String>,
 }
 

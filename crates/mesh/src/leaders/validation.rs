@@ -163,7 +163,7 @@ pub(crate) fn check_spec(
     let is_subtask = options.get::<Parent>(PARENT).is_some();
     require(!is_subtask || after.is_empty(), "a subtask has no dependencies")?;
     if let Some(key) = options.get::<String>(KEY) {
-        require(TaskSpec::is_key(&key), "a key has 1 to 256 bytes, and no control characters")?;
+        require(TaskSpec::is_key(&key), "a key is one line of 1 to 256 printable characters")?;
         require(!is_subtask, "a subtask has no key, because it could wait for its own parent")?;
     }
     require((1..=100).contains(max_attempts), "a task has 1 to 100 attempts")?;

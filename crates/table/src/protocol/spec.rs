@@ -49,7 +49,7 @@ impl TaskSpec {
 
     /// Whether `key` is short enough, and is one line of text.
     pub fn is_key(key: &str) -> bool {
-        (1..=256).contains(&key.len()) && !key.contains(char::is_control)
+        (1..=256).contains(&key.chars().count()) && !key.contains(char::is_control)
     }
 
     /// Whether a node of version 3 could not read it.

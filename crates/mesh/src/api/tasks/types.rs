@@ -37,7 +37,7 @@ pub struct NewTask {
     /// How many tokens of a [throttle](super::Queue::set_throttle) each attempt takes (default 1).
     pub weight: u32,
     /// Tasks of one queue with the same key run one at a time, the oldest first. A key has 1 to 256
-    /// bytes, and needs protocol version 7.
+    /// characters, and needs protocol version 7.
     pub key: Option<String>,
     pub(super) options: Options,
 }
