@@ -84,7 +84,13 @@ def select(released: Path, pattern: str, today: Path) -> list[Path]:
 
 def run_python(source: Path, tree: Path) -> int:
     shutil.copytree(source / CHECKS, tree / CHECKS, ignore=shutil.ignore_patterns("__pycache__"))
-    (tree / PYTHON).symlink_to(ROOT / PYTHON)
+
+    # The released examples are such programs too.
+    (tree / PYTHON).mkdir()
+    for entry in (ROOT / PYTHON).iterdir():
+        checkout = source if entry.name == "examples" else ROOT
+        (tree / PYTHON / entry.name).symlink_to((checkout / PYTHON / entry.name).resolve())
+
     tests = select(tree / CHECKS, "test_python*.py", ROOT / CHECKS)
     if not tests:
         return 0

@@ -14,9 +14,11 @@ from conftest import PATIENCE, ROOT
 from mcp import Client, StdioServerParameters
 
 
-def connect(machine, *args, mode="auto"):
+def connect(machine, *args, mode="auto", folder="."):
     script = ["-c", 'echo $$ >mcp.pid; exec "$@"', "sh", machine.binary, "mcp", *args]
-    server = StdioServerParameters(command="sh", args=script, env=machine.env, cwd=machine.home)
+    cwd = machine.home / folder
+    cwd.mkdir(exist_ok=True)
+    server = StdioServerParameters(command="sh", args=script, env=machine.env, cwd=cwd)
     return Client(server, mode=mode)
 
 
@@ -128,7 +130,8 @@ def test_the_guide_shows_what_happens(machines):
             return result.content[0].text, result.is_error or tool == "task_list"
         if " mcp add " in line:
             args = line.split("knhk-mesh mcp")[1].split()
-            agents[args[1]] = await stack.enter_async_context(connect(hosts[who], *args))
+            client = connect(hosts[who], *args, folder="shop")
+            agents[args[1]] = await stack.enter_async_context(client)
             return "", False
         args = shlex.split(line)[1:]
         return hosts[who].run(*args).stdout, args[0] in ("agents", "task")

@@ -183,7 +183,8 @@ fn a_path_conflicts_however_it_is_spelt() {
 
     // From above a repository, a path counts in that repository.
     std::fs::create_dir(folder.path("shop/.git")).unwrap();
-    let mut above = reserve(&["shop/src/a", "--", "true"]);
+    let mut above = reserve(&["shop/src/a"]);
+    above.args(["--", "true"]);
     assert_eq!(above.current_dir(folder.root()).finish().status.code(), Some(9));
 
     holder.signal(Signal::TERM);

@@ -105,7 +105,9 @@ async fn reserve(call: Call, Reserve { paths }: Reserve) -> Answer {
             if let Some(root) = root {
                 answer["paths_are_in"] = root.display().to_string().into();
             }
-            if let Some(warning) = warning.filter(|_| !paths.is_empty()) {
+            if let Some(warning) = warning
+                && !paths.is_empty()
+            {
                 answer["warning"] = warning.into();
             }
             if may_be_subagent && !freed.is_empty() {

@@ -295,7 +295,8 @@ fn a_newer_file_is_called_newer_and_no_file_of_its_folder_is_changed() {
             "state.redb" | "leaders.redb" | "leaders-region.redb" => {
                 let database = Database::open(path).unwrap();
                 let transaction = database.begin_write().unwrap();
-                let format = 5_u64.to_le_bytes();
+                let next: u64 = if file == "state.redb" { 5 } else { 7 };
+                let format = next.to_le_bytes();
                 transaction.open_table(META).unwrap().insert("format", &format[..]).unwrap();
                 transaction.commit().unwrap();
             }
