@@ -5,7 +5,6 @@ import math
 from pathlib import Path
 
 from labs.bench.chart import STYLE, SYSTEMS, Report, read, text
-from labs.bench.jobs.rows import SWEEP
 
 WIDTH, HEIGHT = 820, 420
 LEFT, RIGHT, TOP, BOTTOM = 70, 660, 50, 340
@@ -21,10 +20,15 @@ TITLE = "Tasks a second by the size of their body and result, on logarithmic axe
 
 def rates_of(report: Report, system: str) -> dict[int, float]:
     rates = {}
-    for row, size in SWEEP.items():
-        if row not in report.get(system, {}) or not (rate := report[system][row]["median"]):
+    for row, figure in report.get(system, {}).items():
+        if not row.startswith("size-"):
+            continue
+        if not (rate := figure["median"]):
             raise ValueError(f"the report has no figure of {system} in the row `{row}`")
-        rates[size] = rate
+        rates[int(row.removeprefix("size-"))] = rate
+
+    if len(rates) < 2:
+        raise ValueError(f"the report has no sweep of {system}")
     return rates
 
 
@@ -34,11 +38,12 @@ def scale(value: float, low: float, high: float, start: float, end: float) -> fl
 
 def draw(report: Report, caption: str) -> str:
     rates = {system: rates_of(report, system) for system in LINES}
+    sizes = [size for line in rates.values() for size in line]
     values = [rate for line in rates.values() for rate in line.values()]
     powers = range(math.floor(math.log10(min(values))), math.ceil(math.log10(max(values))) + 1)
 
     def x_of(size: float) -> float:
-        return scale(size, min(SWEEP.values()), max(SWEEP.values()), LEFT, RIGHT)
+        return scale(size, min(sizes), max(sizes), LEFT, RIGHT)
 
     def y_of(rate: float) -> float:
         return scale(rate, 10 ** powers[0], 10 ** powers[-1], BOTTOM, TOP)
@@ -53,7 +58,7 @@ def draw(report: Report, caption: str) -> str:
 
     # The labels follow the order of the ends of their lines, and keep a distance.
     label_y = 0.0
-    for system in sorted(LINES, key=lambda it: -rates[it][max(SWEEP.values())]):
+    for system in sorted(LINES, key=lambda it: -rates[it][max(rates[it])]):
         points = [(x_of(size), y_of(rate)) for size, rate in rates[system].items()]
         path = "L".join(f"{x:.1f} {y:.1f}" for x, y in points)
         parts.append(f'<path d="M{path}" style="fill: none; stroke-width: 2.5; {LINES[system]}"/>')
