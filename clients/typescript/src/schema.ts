@@ -205,7 +205,7 @@ export interface components {
             paused_fence: number;
             /**
              * Format: uint64
-             * @description How many of those an earlier start has skipped already.
+             * @description How many of those the last start has skipped.
              */
             skipped: number;
             /** @description By queue: how many subtasks they have added, from the start with the fence `since` on. */
