@@ -16,8 +16,10 @@ use super::problems::RECOVERY_GRACE;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The result of one seed is logged at most this often.
 pub(super) const SEED_LOG_INTERVAL: Duration = Duration::from_secs(10);
-/// How often the same state is sent, because some changes are logged with a delay.
-const MAX_SENDS: u64 = 2 * RECOVERY_GRACE.as_secs() / POLL_INTERVAL.as_secs();
+/// How often the same state is sent, because some changes are logged with a delay. Problems have
+/// the longest one.
+const MAX_SENDS: u64 = 2 * SEED_LOG_INTERVAL.as_secs() / POLL_INTERVAL.as_secs();
+const MAX_SENDS_WITH_PROBLEMS: u64 = 2 * RECOVERY_GRACE.as_secs() / POLL_INTERVAL.as_secs();
 
 #[derive(Clone, PartialEq)]
 pub(super) struct State {
@@ -49,7 +51,8 @@ pub(super) async fn follow(mesh: Mesh, with_names: bool, states: mpsc::Sender<St
             sends = 0;
         }
 
-        if sends < MAX_SENDS {
+        let max_sends = if state.problems.is_empty() { MAX_SENDS } else { MAX_SENDS_WITH_PROBLEMS };
+        if sends < max_sends {
             sends += 1;
             if states.send(state).await.is_err() {
                 return;
