@@ -3,8 +3,8 @@
 use std::hash::{DefaultHasher, Hasher};
 use std::time::Duration;
 
-use knhk_mesh::ClaimError;
 use knhk_mesh::tasks::{Attempt, NewTask, Payload, Queue, TaskAction, TaskError, TaskState};
+use knhk_mesh::{ClaimError, Mesh};
 use knhk_mesh_explore::cluster::Cluster;
 use knhk_mesh_explore::network::LineFault;
 use knhk_mesh_explore::node::Node;
@@ -66,6 +66,46 @@ async fn learner_left() {
     let began = Instant::now();
     voter.call(|mesh| async move { mesh.claim("job", 30 * SECOND).await.map(drop) }).await.unwrap();
     assert!(began.elapsed() < 2 * SECOND, "{:?}", began.elapsed());
+}
+
+simulated!(a_leader_commits_again_after_a_snapshot_has_replaced_its_last_entry, 2, leads_again);
+async fn leads_again() {
+    let cluster = Cluster::start(Layout { size_divisor: 64, ..Layout::of(3) }).await;
+    sleep(10 * SECOND).await;
+    let first = cluster.leader().await.unwrap();
+    let claim = |mesh: Mesh| async move { mesh.claim("job", 30 * SECOND).await?.release().await };
+
+    // Its last entry is never committed, and the others compact their logs meanwhile.
+    let cut = cluster.lines.impair(&[first.number], LineFault::Cut);
+    first.call(claim).await.unwrap_err();
+    let [second, third] = [1, 2].map(|step| cluster.node((first.number + step) % 3));
+    add_tasks(second, "q", 1, 1).await;
+    let saved = second.call(|mesh| async move {
+        let attempt = mesh.queue("q").take().await?;
+        for number in 0..500 {
+            attempt.save_checkpoint(noise(number, 3_000)).await?;
+        }
+        Ok::<_, TaskError>(())
+    });
+    saved.await.unwrap();
+
+    // The appends that are on their way to it time out, so it gets only a snapshot.
+    sleep(10 * SECOND).await;
+    drop(cut);
+    sleep(5 * SECOND).await;
+
+    // Only the first leader has the newest entry, so only it can win the next election.
+    let leader = cluster.leader().await.unwrap();
+    let lagging = if leader.number == second.number { third } else { second };
+    let cut = cluster.lines.impair(&[lagging.number], LineFault::Cut);
+    add_tasks(leader, "last", 1, 1).await;
+    let _down = leader.keep_down();
+    leader.kill();
+    drop(cut);
+
+    let began = Instant::now();
+    first.call(claim).await.unwrap();
+    assert!(began.elapsed() < 5 * SECOND, "{:?}", began.elapsed());
 }
 
 /// Starts three voters with one task. Returns the leader and a follower.

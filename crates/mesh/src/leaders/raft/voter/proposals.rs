@@ -322,7 +322,11 @@ impl Voter {
         commands.splice(..0, prefix);
 
         let written = self.raft.client_write(Batch { after, elapsed, commands: commands.into() });
-        let written = timeout(self.context.settings.longest_wait(), written).await;
+        let written = tokio::select! {
+            biased;
+            written = timeout(self.context.settings.longest_wait(), written) => written,
+            () = self.until_leading_after(vote) => return Err(CommitError::Overdue),
+        };
         let what = "a batch of claims was not committed";
         let written = written.or_debug(what).ok_or(CommitError::Overdue)?;
         let written = written.or_debug(what).ok_or(CommitError::Rejected)?;
@@ -339,6 +343,17 @@ impl Voter {
             state.last_batch = Some(now);
         }
         Ok(written.data.into_iter().skip(prefix_len).collect())
+    }
+
+    /// Waits until this voter leads in a later term than that of `vote`. openraft never answers a
+    /// write whose entry a snapshot has replaced, which would hold up all commits of that term.
+    async fn until_leading_after(&self, vote: Vote<VoterId>) {
+        let mut changes = self.raft.server_metrics();
+        let leads = changes.wait_for(|now| now.state.is_leader() && now.vote > vote).await.is_ok();
+        if !leads {
+            // openraft has stopped, so the write fails by itself.
+            std::future::pending::<()>().await;
+        }
     }
 
     async fn until_applied(&self, vote: Vote<VoterId>) -> Result<(), CommitError> {
