@@ -95,6 +95,6 @@ def test_a_cancelled_turn_keeps_its_key_until_its_function_has_returned(mesh):
 def test_a_bad_key_is_refused(mesh, key):
     with pytest.raises(MeshError, match="key"):
         mesh.submit("q", "", key=key)
-    with pytest.raises(TypeError, match="a key is a text"):
+    with pytest.raises(TypeError, match="a key must be a string"):
         mesh.submit("q", "", key=7)
     assert mesh.queues() == []

@@ -159,7 +159,7 @@ export class AttemptLease extends Lease implements Attempt {
         if (first === undefined || others.some((it) => /^$|[,\n]/.test(it))) {
             throw new MeshError(
                 "usage",
-                `${inspect(queues)} is no list of queues`,
+                `${inspect(queues)} is not a list of queues`,
                 "pass 1 to 16 names",
             );
         }
@@ -177,7 +177,7 @@ export class AttemptLease extends Lease implements Attempt {
     /** Rejects with `ending` once the node has it. */
     async run<T extends Input | void>(handler: Handler<T>, context: CallerContext): Promise<T> {
         if (typeof handler !== "function")
-            throw new TypeError("the second argument is the work to do");
+            throw new TypeError("the second argument must be a function");
         const callInContext = (task: Attempt): T | Promise<T> =>
             context.runInCopy(() => inTraceOfTask(task.traceparent, () => handler(task)));
         const result = await this.hold(
@@ -443,7 +443,7 @@ export class AttemptLease extends Lease implements Attempt {
                 });
             }
             if ((taken.empty && untilEmpty) || now() >= end) {
-                const why = taken.empty ? "waits or is held" : "is ready";
+                const why = taken.empty ? "is waiting or running" : "is ready";
                 const whom = taken.paused ? " for this worker, which is paused" : "";
                 throw new Empty(
                     "empty",
@@ -551,7 +551,7 @@ export class AttemptLease extends Lease implements Attempt {
             const summary = `the task ${this.id} was given up, because the event loop was blocked`;
             return new Lost("lost", summary, "avoid long synchronous calls, or raise the `limit`");
         }
-        const summary = `the task ${this.id} was cancelled, took too long, or could not be kept`;
+        const summary = `the task ${this.id} was cancelled, took too long, or lost its lease`;
         return new Lost("lost", summary, "take the next task");
     }
 
@@ -563,7 +563,7 @@ export class AttemptLease extends Lease implements Attempt {
             this.lose();
         } else if (!this.#hasWarned) {
             this.#hasWarned = true;
-            this.client.warn(`the task ${this.id} goes on without its lease: ${message}`);
+            this.client.warn(`the task ${this.id} continues without its lease: ${message}`);
         }
     }
 

@@ -41,7 +41,7 @@ export class ClaimLease extends Lease {
 
     run<T>(work: (claim: Claim) => T | Promise<T>): Promise<T> {
         if (typeof work !== "function")
-            throw new TypeError("the second argument is the work to do");
+            throw new TypeError("the second argument must be a function");
         const complete = (): Action | undefined =>
             this.options.lock ? undefined : this.#action("done");
         return this.hold(() => work(this), complete);
@@ -100,6 +100,6 @@ export class ClaimLease extends Lease {
 
     protected lostError(): Lost {
         const help = "somebody else may do the work now, and `knhk-mesh claims` shows who";
-        return new Lost("lost", `the claim ${this.name} could not be kept`, help);
+        return new Lost("lost", `the claim ${this.name} could not be renewed`, help);
     }
 }

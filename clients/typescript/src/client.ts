@@ -179,7 +179,8 @@ export class Client {
 
     async requireProtocol(version: number, feature: string, signal?: AbortSignal): Promise<void> {
         if ((await this.protocol(signal)) >= version) return;
-        throw new MeshError("usage", `this node knows no ${feature}`, "upgrade it, and restart it");
+        const summary = `this node does not support ${feature}`;
+        throw new MeshError("usage", summary, "upgrade it, and restart it");
     }
 
     target(path: string, query?: Query): string {

@@ -22,7 +22,7 @@ const EMPTY_BATCH = "knhk-mesh.no-tasks";
 
 function vanished(queue: string, id: string | undefined): MeshError {
     const summary = `the task ${id} has vanished from ${queue} before its result was read`;
-    const help = "it was cleared, forgotten, or lost with the former leaders; add it again";
+    const help = "it was cleared, forgotten, or lost with the former voters; add it again";
     return new MeshError("not_found", summary, help);
 }
 

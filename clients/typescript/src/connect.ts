@@ -72,7 +72,7 @@ export async function connect(
         await abortable(client.connect(), signal);
         const { name, release, protocol = 1 } = await mesh.status({ signal });
         if (protocol < 3)
-            throw new MeshError("usage", `the node is of release ${release}`, UPGRADE);
+            throw new MeshError("usage", `the node runs release ${release}`, UPGRADE);
         const isAgentToken = token?.trim().startsWith(AGENT_TOKEN_PREFIX);
         const own = isAgentToken ? (await mesh.rights({ signal })).token : null;
         session.agent = own?.agent ?? agent;

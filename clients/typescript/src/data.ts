@@ -30,7 +30,7 @@ export function fromBytes(bytes: Buffer): Data {
 export function refuseLossy(_key: string, value: unknown): unknown {
     const kinds = [Map, Set, Promise, Blob];
     const kind = kinds.find((it) => value instanceof it);
-    if (kind) throw new TypeError(`a ${kind.name} has no JSON: convert it, or await it`);
+    if (kind) throw new TypeError(`a ${kind.name} is not serialisable: convert it, or await it`);
     return value;
 }
 
@@ -94,6 +94,6 @@ export function nonce(): number {
 /** A text is iterable too, and would be taken apart. */
 export function requireList(name: string, value: unknown): void {
     if (typeof value === "string" || ArrayBuffer.isView(value)) {
-        throw new TypeError(`${name} is a list: put a single one into [ ]`);
+        throw new TypeError(`${name} must be a list: put a single one into [ ]`);
     }
 }

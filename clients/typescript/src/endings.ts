@@ -61,7 +61,7 @@ export class NeedsInput extends Ending {
         super(question);
         const bytes = Buffer.from(question);
         if (bytes.length === 0 || bytes.length > MAX_QUESTION)
-            throw new RangeError("a question has 1 to 4,096 bytes");
+            throw new RangeError("a question must have 1 to 4,096 bytes");
         this.checkpoint = options.checkpoint;
         this.fields = { action: "needs_input", question: bytes.toString() };
     }
@@ -73,7 +73,7 @@ export class WaitingForSubtasks extends Ending {
 
     /** @internal */
     constructor() {
-        super("the task waits for its subtasks, and starts again after them: let this error pass");
+        super("the task waits for its subtasks, and starts again after them: rethrow this error");
         this.fields = { action: "await_subtasks" };
     }
 }

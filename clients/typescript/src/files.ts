@@ -28,7 +28,7 @@ function unreadable(path: string | URL, cause: unknown): unknown {
 function unwritable(path: string, cause: unknown): unknown {
     if (!isOfSystem(cause)) return cause;
     const [code, help] = ["ENOSPC", "EDQUOT"].includes(errno(cause))
-        ? ["disk_full", "make room on that disk, or choose another one"]
+        ? ["disk_full", "free space on that disk, or choose another one"]
         : ["output", "name a file in a folder that exists, and that you can write to"];
     const summary = `cannot write ${path}: ${cause.message}`;
     return Object.assign(new MeshError(code, summary, help), { cause });

@@ -77,7 +77,7 @@ export class InboxReader extends Reader<Letter> implements Inbox {
 
     override async next(options?: Abortable): Promise<IteratorResult<Letter, undefined>> {
         if (this.#isWaiting)
-            throw new TypeError("one reader has one letter at a time: open another inbox");
+            throw new TypeError("a reader holds one message at a time: open another inbox");
         if (!this.isClosed) this.#finish(false);
         this.#isWaiting = true;
         const result = await super.next(options).finally(() => (this.#isWaiting = false));

@@ -38,7 +38,7 @@ export class Pings {
 
         const text =
             `the event loop is blocked, so ${consequence}; look for a synchronous call or an ` +
-            "endless loop, and restart the worker if it does not go on";
+            "endless loop, and restart the worker if it does not resume";
         try {
             // `onWarning` and `console` would wait for the blocked thread.
             writeSync(2, `MeshWarning: ${text}\n`);

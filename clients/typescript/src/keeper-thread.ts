@@ -135,7 +135,7 @@ async function end({ session, first, rest, last, ended }: EndRequest): Promise<v
             Atomics.notify(ended, 0);
             tell({ kind: "ending", id: session });
         });
-        map.giveUp("the node or its leaders did not answer in time");
+        map.giveUp("the node or its voters did not answer in time");
     }
 
     adders.get(session)?.close();

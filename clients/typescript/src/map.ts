@@ -110,7 +110,7 @@ export class Mapper<I extends Input | bigint> implements Held {
         private readonly options: MapOptions<I>,
     ) {
         requireList("items", items);
-        if (!((options.window ?? 1) >= 1)) throw new RangeError("the window is at least 1");
+        if (!((options.window ?? 1) >= 1)) throw new RangeError("the window must be at least 1");
         this.#client = session.client;
         this.#stragglers = new Stragglers(session.client, queue, this.#unread);
         this.#prefix = options.batch ?? `map-${randomBytes(6).toString("hex")}`;

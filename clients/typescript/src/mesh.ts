@@ -93,7 +93,7 @@ type With<T> = T & Abortable;
 function precondition({ ifVersion, ifAbsent }: SetOptions): string | undefined {
     if (ifVersion === undefined) return ifAbsent ? "if-none-match: *" : undefined;
     if (ifAbsent || typeof ifVersion !== "string" || !/^\w+$/.test(ifVersion))
-        throw new TypeError("ifVersion is the `version` of `item`, and excludes ifAbsent");
+        throw new TypeError("ifVersion (the `version` of `item`) cannot be used with ifAbsent");
     return `if-match: "${ifVersion}"`;
 }
 
@@ -164,7 +164,7 @@ export class Mesh implements AsyncDisposable {
     #warnOfStar(prefix: string): void {
         if (typeof prefix !== "string" || !prefix.endsWith("*")) return;
         const help = `use ${JSON.stringify(prefix.replace(/\*+$/, ""))}`;
-        this.#client.warn(`a prefix is no pattern, and matches only keys with that star: ${help}`);
+        this.#client.warn(`a prefix is not a pattern, so its star is taken literally: ${help}`);
     }
 
     /** Returns the keys that begin with `prefix`, with their values and authors. */
@@ -445,7 +445,7 @@ export class Mesh implements AsyncDisposable {
     inbox(options: InboxOptions = {}): Inbox {
         const { maxDeliveries = 1 } = checkOptions(options, "wait", "maxDeliveries");
         if (!Number.isSafeInteger(maxDeliveries) || maxDeliveries < 1)
-            throw new TypeError("maxDeliveries is a whole number of at least 1");
+            throw new TypeError("maxDeliveries must be a whole number of at least 1");
         return this.#inbox(options);
     }
 
@@ -611,7 +611,7 @@ export class Mesh implements AsyncDisposable {
         options: With<TaskOptions & { id?: string }> = {},
     ): Promise<Future<T>> {
         const { signal } = checkOptions(options, "id", ...TASK_OPTIONS);
-        if (item instanceof Error) throw new TypeError("an error is no input", { cause: item });
+        if (item instanceof Error) throw new TypeError("an error is not an item", { cause: item });
         const [client, { data: body, type }] = [this.#client, encodeValue(item)];
         return this.#keyOrder.inTurn(queue, [options.key], signal, async () => {
             await client.requireProtocol(4, "functions as tasks", signal);

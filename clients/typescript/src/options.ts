@@ -11,7 +11,7 @@ export function requireOptions(options: unknown, names: readonly string[]): void
         const usual = names.filter((name) => !PRECONDITIONS.includes(name));
         const rest = names.filter((name) => PRECONDITIONS.includes(name));
         const more = rest.length > 0 ? `, perhaps with the precondition ${rest.join(" or ")}` : "";
-        throw new TypeError(`the options are an object: { ${usual.join(", ")} }${more}`);
+        throw new TypeError(`the options must be an object: { ${usual.join(", ")} }${more}`);
     }
     const unknown = Object.keys(options).find((name) => !names.includes(name));
     if (unknown !== undefined)

@@ -155,7 +155,7 @@ export class QueueReader {
 
     #vanished(count: number): MeshError {
         const summary = `${count} of the tasks of ${this.queue} vanished, and may not have run`;
-        const help = "they were cleared, or lost with the former leaders; add them again";
+        const help = "they were cleared, or lost with the former voters; add them again";
         return new MeshError("not_found", summary, help);
     }
 

@@ -185,7 +185,7 @@ export class Session implements Holder {
                 await abortable(this.removals.confirm(), AbortSignal.timeout(STOP_TIMEOUT)).catch(
                     () =>
                         this.client.warn(
-                            "the node has not confirmed that letters were read: they may come again",
+                            "the node has not confirmed that messages were read: they may repeat",
                         ),
                 );
             }

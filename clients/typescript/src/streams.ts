@@ -194,7 +194,7 @@ export class Events<W, T> extends Reader<T> {
     #report(count: number): void {
         if (this.options.onMissed) return this.options.onMissed(count);
         const what = count ? `has skipped ${count} items` : "may have skipped items";
-        const help = "read on or pass `onMissed`, and after a watch list the keys again";
+        const help = "keep reading or pass `onMissed`, and after a watch list the keys again";
         throw new Missed("missed", `the stream ${what}`, help, { count });
     }
 

@@ -333,7 +333,7 @@ export class Subtasks {
             "as after a deploy that changes their items";
         if (count > 0 && stops && !earlier.may_replace) {
             const retry = `knhk-mesh task retry ${this.parentQueue} ${this.parent.id}`;
-            const remedy = `\`${retry}\` lets it go on, and later subtasks can then run again too`;
+            const remedy = `\`${retry}\` lets it continue, and later subtasks can then run again`;
             this.#ending = new GiveUp(`${STOPPED} ${why}. ${remedy}`);
         } else if (count > 0 && isFirst) {
             const remedy = "`stopIfChanged` stops such a task";

@@ -86,7 +86,7 @@ export async function update(
     edit: JsonEdit<unknown>,
     options: UpdateOptions & { json?: boolean },
 ): Promise<unknown> {
-    if (typeof edit !== "function") throw new TypeError("the second argument is a function");
+    if (typeof edit !== "function") throw new TypeError("the second argument must be a function");
     const { wait = 300_000, signal } = options;
     const deadline = now() + Math.min(ms(wait), YEAR);
 
@@ -110,7 +110,7 @@ async function acquirePermit(
     const turn = client.updates.acquire(stop.signal);
     if (!turn) return;
 
-    const summary = "other updates of this connection have taken the whole wait";
+    const summary = "other updates of this connection have used up the timeout";
     const giveUp = (): void =>
         stop.abort(new MeshError("busy", summary, "make fewer at a time, or wait longer"));
     const timer = setTimeout(giveUp, Math.min(deadline - now(), MAX_TIMER));

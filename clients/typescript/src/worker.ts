@@ -67,12 +67,12 @@ export async function work(
     if (!Number.isInteger(concurrency) || concurrency < 1) {
         throw new MeshError(
             "usage",
-            `${concurrency} is no concurrency`,
+            `${concurrency} is not a valid concurrency`,
             "pass a whole number from 1",
         );
     }
-    if (typeof handler !== "function") throw new TypeError("the second argument is the work to do");
-    if (typeof lists !== "boolean") throw new TypeError("the option lists is true or false");
+    if (typeof handler !== "function") throw new TypeError("the handler must be a function");
+    if (typeof lists !== "boolean") throw new TypeError("the option lists must be true or false");
     const { client } = session;
     const report =
         options.onError ??

@@ -20,7 +20,7 @@ CONNECT_OPTIONS = ("agent", "data_dir", "url", "token", "scope", "reconnect")
 
 def _count(text: str) -> int:
     if not text.isdecimal() or int(text) < 1:
-        raise argparse.ArgumentTypeError(f"{text!r} is no whole number from 1")
+        raise argparse.ArgumentTypeError(f"{text!r} is not a whole number of at least 1")
     return int(text)
 
 
@@ -72,14 +72,14 @@ def _parser() -> argparse.ArgumentParser:
         type=_target,
         help="is called with each body; or a mapping from queues to functions",
     )
-    add("--processes", **count, default=1, help="how many run (default 1)")
-    add("--max-tasks", **count, help="replaces a process after so many attempts")
+    add("--processes", **count, default=1, help="number of processes (default 1)")
+    add("--max-tasks", **count, help="replaces a process after this many attempts")
     add("--concurrency", **count, default=1, help="calls at a time in each process (default 1)")
-    add("--chunk-size", **count, help="calls the function with lists of up to so many bodies")
-    add("--no-lists", dest="lists", action="store_false", help="takes short tasks one by one too")
+    add("--chunk-size", **count, help="calls the function with lists of up to this many bodies")
+    add("--no-lists", dest="lists", action="store_false", help="takes even short tasks singly")
     add("--capture", action="store_true", help="copies print and logging to the log of the task")
     add("--until-empty", action="store_true", help="ends when no task waits or is running")
-    add("--drain", **time, default=30, help="for running calls after SIGTERM (default 30s)")
+    add("--drain", **time, default=30, help="grace period after SIGTERM (default 30s)")
     add("--ttl", **time, default=30, help="the lease of a task (default 30s)")
     add(
         "--author",
@@ -92,9 +92,9 @@ def _parser() -> argparse.ArgumentParser:
     add("--agent", metavar="NAME", help="the name of the worker (default: that of the node)")
     add("--data-dir", metavar="DIR", help="the data folder of the node")
     add("--url", help="the URL of the node, instead of its socket")
-    add("--token-file", dest="token", metavar="FILE", type=_token, help="has the token")
-    add("--scope", choices=("mesh", "region"), default="mesh", help="that of the queue")
-    add("--reconnect", **time, help="ends if the node is away for so long (default: never)")
+    add("--token-file", dest="token", metavar="FILE", type=_token, help="the file with the token")
+    add("--scope", choices=("mesh", "region"), default="mesh", help="the scope of the queue")
+    add("--reconnect", **time, help="exits if the node is offline this long (default: never)")
     return parser
 
 

@@ -57,7 +57,7 @@ def build(kind: object, items: object, layouts: Layouts) -> object:
     if dtype is not None and not DTYPE.fullmatch(dtype):
         raise ValueError(f"JSON does not keep the dtype {dtype!r}: convert it with `astype`")
     if dtype is None and isinstance(items, str | bytes):
-        raise ValueError("a text is no array")
+        raise ValueError("a string is not an array")
 
     array = numpy.array(items, dtype=dtype)
     # Complex numbers and dates come as texts.

@@ -170,7 +170,7 @@ class Attempt(Claim):
         else:
             self._queues = list(queue)
             if not self._queues or any("," in name for name in self._queues[1:]):
-                raise MeshError("usage", f"{queue!r} is no list of queues", "pass 1 to 16 names")
+                raise MeshError("usage", f"{queue!r} is not a list of queues", "pass 1 to 16 names")
         queue = self._queues[0]
         self._is_loop = is_loop
         self._worker = session.process.loop_worker if is_loop else session.process.worker
@@ -178,7 +178,7 @@ class Attempt(Claim):
         self._subtasks: Subtasks | None = None
         self._saving: asyncio.Future[None] | None = None
         if isinstance(authors, str):
-            raise TypeError(f"authors is a list, such as [{authors!r}]")
+            raise TypeError(f"authors must be a list, such as [{authors!r}]")
         if authors is not None and not (authors and all(authors)):
             raise MeshError("usage", "the list of authors is empty", "pass None to take any task")
         super().__init__(session, queue, ttl)
@@ -439,7 +439,7 @@ class Attempt(Claim):
     def check(self) -> None:
         """Raises `Lost` if the work has to stop."""
         if self.lost:
-            message = f"the task {self.id} was cancelled, took too long, or could not be kept"
+            message = f"the task {self.id} was cancelled, took too long, or lost its lease"
             raise Lost("lost", message, "take the next task") from None
 
     async def _request_task(self, client: Client, wait: float) -> Json:
@@ -568,7 +568,7 @@ class Attempt(Claim):
         elif self._task is None:
             if self._was_blocked:
                 await self._end()
-            why = "waits or is held" if taken["empty"] else "is ready"
+            why = "is waiting or running" if taken["empty"] else "is ready"
             why += " for this worker, which is paused" if taken.get("paused") else ""
             if questions := taken.get("questions"):
                 message = f"the tasks that are left in {questions[0]['queue']} need replies"
@@ -726,7 +726,7 @@ class Attempt(Claim):
             logger.warning("the task %s is given up: %s", self.id, error)
         elif not self._has_warned:
             self._has_warned = True
-            logger.warning("the task %s goes on without its lease: %s", self.id, error)
+            logger.warning("the task %s continues without its lease: %s", self.id, error)
 
     def _fail(self, error: BaseException, text: str | None = None) -> None:
         self._error = self._error or text or _faults.describe(error)
@@ -788,5 +788,5 @@ class Attempt(Claim):
             while time.monotonic() < end and not self._client.is_stopping:
                 await asyncio.sleep(GENERATOR_GRACE / 10)
             if not self._client.is_stopping and self._is_cancelled_again():
-                self._error = "GeneratorExit: the worker has left the task repeatedly"
+                self._error = "GeneratorExit: the worker has abandoned the task repeatedly"
         await super()._settle()

@@ -210,7 +210,7 @@ class Chunker:
 def _as_list(results: Any, count: int) -> Outcome:  # noqa: ANN401
     try:
         if isinstance(results, str | bytes | Mapping | Set):
-            raise TypeError(f"the function gave a {type(results).__name__}, and no list")
+            raise TypeError(f"the function gave a {type(results).__name__}, and not a list")
         results = list(results)
         if len(results) != count:
             raise ValueError(f"the function gave {len(results)} results for {count}")

@@ -73,7 +73,7 @@ class Claim:
         """Raises `Lost` if the work has to stop."""
         if self.lost:
             help = "somebody else may do the work now, and `knhk-mesh claims` shows who"
-            raise Lost("lost", f"the claim {self.name} could not be kept", help) from None
+            raise Lost("lost", f"the claim {self.name} could not be renewed", help) from None
 
     def _left(self) -> float:
         """The time of the claim that is left, with a margin of 1 % for the drift of clocks."""

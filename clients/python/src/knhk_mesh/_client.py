@@ -494,7 +494,7 @@ def _check_size(head: str, body: bytes) -> None:
 
 
 def _closed() -> MeshError:
-    return MeshError("usage", "the mesh is used after its block", "connect again")
+    return MeshError("usage", "the mesh is used after its `with` block has ended", "connect again")
 
 
 def timed_out() -> MeshError:
@@ -512,5 +512,5 @@ def _error_of(status: bytes, answer: bytes, connection: Connection) -> MeshError
     if connection.is_current and error.code == "no_such_path":
         error.help = NEWER
     if not connection.is_current and (error.code == "no_such_path" or status == b"405"):
-        return MeshError("no_such_path", "the node is of release 0.1.0", NEWER)
+        return MeshError("no_such_path", "the node runs release 0.1.0", NEWER)
     return error

@@ -30,7 +30,7 @@ EMPTY_BATCH = "knhk-mesh.no-tasks"
 
 def _vanished(queue: str, id: str) -> MeshError:
     message = f"the task {id} has vanished from {queue} before its result was read"
-    help = "it was cleared, forgotten, or lost with the former leaders; add it again"
+    help = "it was cleared, forgotten, or lost with the former voters; add it again"
     return MeshError("not_found", message, help)
 
 

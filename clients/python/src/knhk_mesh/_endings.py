@@ -72,7 +72,7 @@ class NeedsInput(Ending):
 
     def __init__(self, question: str, *, checkpoint: object = None) -> None:
         if not 1 <= len(question.encode()) <= MAX_QUESTION:
-            raise ValueError("a question has 1 to 4,096 bytes")
+            raise ValueError("a question must have 1 to 4,096 bytes")
         super().__init__(question)
         self.question, self.checkpoint = question, checkpoint
 

@@ -304,7 +304,7 @@ async def get(client: Client, name: str, target: Place) -> File:
     except OSError as error:
         if error.errno not in (errno.ENOSPC, errno.EDQUOT):
             raise
-        help = "make room on that disk, or choose another one"
+        help = "free space on that disk, or choose another one"
         raise MeshError("disk_full", f"cannot write {target}: {error.strerror}", help) from None
     return file
 

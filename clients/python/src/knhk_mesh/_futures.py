@@ -20,7 +20,7 @@ MIN_TIMEOUT = 0.1
 
 async def require_functions(client: Client) -> None:
     if not await client.has_protocol(4):
-        raise MeshError("usage", "this node knows no functions as tasks", NEWER)
+        raise MeshError("usage", "this node does not support functions as tasks", NEWER)
 
 
 @dataclass

@@ -101,11 +101,11 @@ class Mapper:
     def __init__(self, session: Session, queue: str, items: object, options: Options) -> None:
         _queues.check_name(queue)
         if isinstance(items, str | bytes):
-            raise TypeError("items is a list; `submit` takes a single one")
+            raise TypeError("items must be a list; `submit` takes a single one")
         if isinstance(items, Mapping):
             raise TypeError("items is a mapping: pass its .values(), .keys() or .items()")
         if options.window < 1:
-            raise ValueError("the window is at least 1")
+            raise ValueError("the window must be at least 1")
         self._session, self._client, self._queue = session, session.client, queue
         self._options, self._decode = options, Decoder(options.returns)
         self.timeout = math.inf if options.timeout is None else seconds(options.timeout)
@@ -418,7 +418,9 @@ class Mapper:
     def _abort(self) -> None:
         for one in self._running:
             one.cancel()
-        self.error = MeshError("usage", "the mesh is used after its block", "connect again")
+        self.error = MeshError(
+            "usage", "the mesh is used after its `with` block has ended", "connect again"
+        )
         self._notify()
 
     def _note_stop(self, cause: BaseException | None, is_exit: bool) -> None:
@@ -435,7 +437,7 @@ class Mapper:
         except MeshError as error:
             self._warn_of_rest(error.message)
         except asyncio.CancelledError:
-            self._warn_of_rest("the node or its leaders did not answer in time")
+            self._warn_of_rest("the node or its voters did not answer in time")
             raise
         finally:
             self._session.leases.discard(self)

@@ -124,7 +124,7 @@ def connect(
     and counts once.
     """
     if isinstance(skills, str):
-        raise TypeError(f"skills is a list, such as [{skills!r}]")
+        raise TypeError(f"skills must be a list, such as [{skills!r}]")
 
     async def open() -> Mesh:
         path = None if url else await in_thread(lambda: _node.find(data_dir, start))
@@ -225,11 +225,11 @@ class Mesh(Functions):
         if if_version is None and not if_absent:
             return ""
         if not self._client.is_current:
-            raise MeshError("usage", "the node is of release 0.1.0, which has no versions", NEWER)
+            raise MeshError("usage", "the node runs release 0.1.0, which has no versions", NEWER)
         if if_version is None:
             return "if-none-match: *"
         if if_absent or not (isinstance(if_version, str) and if_version.isalnum()):
-            raise TypeError("if_version is the `version` of `item`, and excludes if_absent")
+            raise TypeError("if_version (the `version` of `item`) cannot be used with if_absent")
         return f'if-match: "{if_version}"'
 
     @overload
@@ -377,7 +377,7 @@ class Mesh(Functions):
         After a failure, `details["written"]` has the positions of those that are known to be out.
         """
         if isinstance(messages, (str, bytes)):
-            raise TypeError("messages is a list; `publish` takes a single one")
+            raise TypeError("messages must be a list; `publish` takes a single one")
         await self._session.publisher.drain()
         await self._write_many("topics", ((topic, it) for it in messages), "never")
 
@@ -462,7 +462,7 @@ class Mesh(Functions):
         With OpenTelemetry, the spans that the reader starts continue the trace of its message.
         """
         if max_deliveries is not None and (type(max_deliveries) is not int or max_deliveries < 1):
-            raise ValueError("max_deliveries is a whole number of at least 1, or None")
+            raise ValueError("max_deliveries must be a whole number of at least 1, or None")
         with closing(Inbox(self._client, self._removals, seconds(wait), max_deliveries)) as letters:
             try:
                 yield letters
@@ -562,7 +562,7 @@ class Mesh(Functions):
         added. After a failure, `details["added"]` has the ids of those that are known to be added.
         """
         if isinstance(tasks, (str, bytes)):
-            raise TypeError("tasks is a list; `add_task` takes a single one")
+            raise TypeError("tasks must be a list; `add_task` takes a single one")
         if isinstance(tasks, Mapping):
             raise TypeError("tasks is a mapping: pass its .values(), or NewTask(body, id) for each")
         options = (None, after, attempts, limit, priority, delay, weight)
@@ -753,7 +753,7 @@ class Mesh(Functions):
         any, it can only look. Whoever can open the socket has all rights without a token.
         """
         if isinstance(allow, str) or isinstance(roles, str):
-            raise TypeError("allow and roles are lists, such as ['write:notes/*']")
+            raise TypeError("allow and roles must be lists, such as ['write:notes/*']")
         wanted = {"agent": agent, "allow": list(allow), "roles": list(roles), "ttl_ms": ms(ttl)}
         created = await self._client.ask("POST", "tokens", wanted, repeat="never")
         return CreatedToken.model_validate(created)
@@ -851,7 +851,7 @@ def _batches(entries: Iterable[tuple[Data, Data]]) -> Iterator[list[list[object]
 
 def _warn_of_star(prefix: str) -> None:
     if isinstance(prefix, str) and prefix.endswith("*"):
-        warning = "the prefix %r is no pattern, and matches only keys with that star: use %r"
+        warning = "the prefix %r is not a pattern, so its star is taken literally: use %r"
         logging.getLogger("knhk_mesh").warning(warning, prefix, prefix.rstrip("*"))
 
 

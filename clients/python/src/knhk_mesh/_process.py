@@ -150,7 +150,7 @@ class Process:
     def _expire_drain(self, drain: object) -> None:
         if self._drain is drain:
             if self._drains:
-                logger.warning("the time to drain is over, so the running tasks are given back")
+                logger.warning("the drain timeout has expired, so the running tasks are given back")
             self._is_drain_over = True
             signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
 

@@ -83,7 +83,7 @@ def _options(attempts: int, limit: Duration, priority: int, delay: Duration) -> 
 def _fields(task: NewTask, random_id: str) -> Fields:
     """All but the body."""
     if isinstance(task.after, str):
-        raise TypeError(f"after is a list, such as [{task.after!r}]")
+        raise TypeError(f"after must be a list, such as [{task.after!r}]")
 
     fields = _options(task.attempts, task.limit, task.priority, task.delay).copy()
     # With an id, a repetition adds nothing twice.
@@ -101,18 +101,18 @@ def _fields(task: NewTask, random_id: str) -> Fields:
 
 def check_key(key: object) -> str:
     if not isinstance(key, str):
-        raise TypeError(f"a key is a text, and not {type(key).__name__}: pass str(key)")
+        raise TypeError(f"a key must be a string, and not {type(key).__name__}: pass str(key)")
     return key
 
 
 async def _require_keys(client: Client) -> None:
     if not await client.has_protocol(7):
-        raise MeshError("usage", "this node knows no keys", NEWER)
+        raise MeshError("usage", "this node does not support keys", NEWER)
 
 
 async def _require_priorities(client: Client) -> None:
     if not await client.has_protocol(3):
-        raise MeshError("usage", "this node knows no priorities and delays", NEWER)
+        raise MeshError("usage", "this node does not support priorities and delays", NEWER)
 
 
 async def all_fields(client: Client, queue: str, tasks: Sequence[NewTask]) -> list[Fields]:
@@ -339,7 +339,7 @@ def _refuse(queue: str, ids: list[str]) -> None:
 
 def check_name(queue: object) -> None:
     if not isinstance(queue, str):
-        raise TypeError(f"the first argument is the name of a queue, and not {queue!r:.60}")
+        raise TypeError(f"the first argument must be the name of a queue, and not {queue!r:.60}")
 
 
 def _abbreviate(ids: Sequence[str]) -> str:
@@ -499,7 +499,7 @@ def _total(counts: Queue) -> int:
 
 def _vanished(queue: str, count: int) -> MeshError:
     message = f"{count} of the tasks of {queue} vanished, and may not have run"
-    help = "they were cleared, or lost with the former leaders; add them again"
+    help = "they were cleared, or lost with the former voters; add them again"
     return MeshError("not_found", message, help)
 
 

@@ -31,12 +31,14 @@ async def events(
 
 
 def stream_ended() -> MeshError:
-    return MeshError("unreachable", "the stream has ended with its block", "open it again")
+    return MeshError(
+        "unreachable", "the stream was closed at the end of its `with` block", "open it again"
+    )
 
 
 def _missed(count: int) -> Missed:
     what = f"has skipped {count} items" if count else "may have skipped items"
-    help = "read on, and after a watch list the keys again"
+    help = "keep reading, and after a watch list the keys again"
     return Missed("missed", f"the stream {what}", help, count=count)
 
 

@@ -57,7 +57,7 @@ REPLACES = (
 STOPPED = (
     "this start would add subtasks in place of finished ones"
     " ({count} in {queue}) that it has not asked for again, as after a deploy that changes their "
-    "items. `knhk-mesh task retry {task}` lets it go on, and later subtasks can then run again too"
+    "items. `knhk-mesh task retry {task}` lets it continue, and later subtasks can then run again"
 )
 
 # The queues for which this process has logged `SHARED`.
@@ -191,7 +191,7 @@ class Subtasks:
     ) -> list[Json] | None:
         tasks = self._number_repetition([it for it in preparer.entries if isinstance(it, NewTask)])
         if not await self._client.has_protocol(6):
-            raise MeshError("usage", "this node knows no subtasks", NEWER)
+            raise MeshError("usage", "this node does not support subtasks", NEWER)
         if preparer.former_ids:
             tasks = await self._with_former_ids(queue, tasks, preparer)
 
@@ -394,7 +394,7 @@ class Subtasks:
     ) -> tuple[object, Exception | None]:
         if task["state"] != "done":
             failure = await _futures.failure_of(self._client, queue, task)
-            failure.help = "mend the cause, and retry the root of its tree"
+            failure.help = "fix the cause, and retry the root of its tree"
             failure.details["is_subtask"] = True
             return None, failure
 

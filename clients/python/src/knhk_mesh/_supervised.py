@@ -244,7 +244,9 @@ def _check_function(target: str, function: object) -> None:
     """A function that cannot be called would use up the attempts of every task in the queue."""
     help = "name a function with one parameter, or a callable instance"
     if not callable(function):
-        raise MeshError("usage", f"{target} is a {type(function).__name__}, and no function", help)
+        raise MeshError(
+            "usage", f"{target} is a {type(function).__name__}: there is no function to call", help
+        )
 
     # Proxies and decorators may supply arguments that the declared signature requires.
     kind: type = type(function)

@@ -255,5 +255,5 @@ class TaskList:
         await attempt._settle()
         if attempt._ending != "done":
             self.failures += 1
-            cause = attempt._error or "it was cancelled, took too long, or could not be kept"
+            cause = attempt._error or "it was cancelled, took too long, or lost its lease"
             logger.warning("the task %s of %s has no result: %s", attempt.id, self._queue, cause)

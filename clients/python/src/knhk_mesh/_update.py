@@ -74,7 +74,7 @@ class Update:
             else:
                 await permits.acquire()
         except asyncio.TimeoutError:
-            message = "other updates of this connection have taken the whole wait"
+            message = "other updates of this connection have used up the timeout"
             raise MeshError("busy", message, "make fewer at a time, or wait longer") from None
         self._has_permit = True
 
@@ -108,11 +108,15 @@ class Update:
             _warn_of_json(value)
             return to_bytes(encode_plain(value))
         if isinstance(value, BINARY):
-            raise TypeError("the function of `update` has returned bytes, which have no JSON")
+            raise TypeError(
+                "the function of `update` has returned bytes, which are not JSON-serialisable"
+            )
 
         raw = to_json(value) if isinstance(value, str) else encode(value, with_trailer=False)[0]
         if raw == b"null":
-            raise TypeError(f"the function of `update` has returned {value!r}, which has no JSON")
+            raise TypeError(
+                f"the function of `update` has returned {value!r}, which is not JSON-serialisable"
+            )
         return raw
 
     async def commit(self, value: object) -> object:

@@ -87,9 +87,9 @@ class Worker:
     ) -> None:
         functions = _by_queue(queues, function)
         if concurrency < 1 or (chunk_size is not None and chunk_size < 1):
-            raise ValueError("concurrency and chunk_size are at least 1")
+            raise ValueError("concurrency and chunk_size must be at least 1")
         if drain is not None and (isinstance(drain, bool) or not drain >= 0):
-            raise ValueError('drain is a time, such as 30 or "5m"')
+            raise ValueError('drain must be a duration, such as 30 or "5m"')
 
         kinds = {it: argument_type(f, chunk_size is not None) for it, f in functions.items()}
         self._decoders = {name: Decoder(kind) for name, kind in kinds.items()}
