@@ -46,8 +46,8 @@ fn short_list(names: &[String]) -> String {
 pub enum UpgradeError {
     /// The folder belongs to another mesh than the settings describe.
     #[error(
-        "{path} was written by release 5034089 for another mesh than this configuration \
-         describes: start it once with the section `mesh:` that it ran with, including \
+        "{path} was written by the prototype (before 0.1.0) for another mesh, not the one in this \
+         configuration: start it once with the section `mesh:` that it ran with, including \
          `max_slots`, `max_payload`, `max_authors` and `committee`"
     )]
     OtherMesh {
@@ -56,10 +56,10 @@ pub enum UpgradeError {
     },
     /// The folder holds more than one node can keep.
     #[error(
-        "{path} holds {held} {what}, and this node has room for {room}: start it with release \
-         5034089, copy some to other keys at another node, and delete the old keys here. Wait an \
-         hour, restart it, let it run for two hours so that it drops the deletions, and upgrade \
-         again"
+        "{path} holds {held} {what}, and this node has capacity for {room}: start it with the \
+         prototype (before 0.1.0), copy some to other keys at another node, and delete the old \
+         keys here. Wait an hour, restart it, let it run for two hours so that it drops the \
+         deletions, and upgrade again"
     )]
     NoRoom {
         /// The file.
@@ -102,9 +102,9 @@ pub enum UpgradeError {
     },
     /// The folder was upgraded for its own mesh, and would have to change to another one.
     #[error(
-        "{folder} comes from release 5034089 and belongs to its mesh: start it with `knhk-mesh \
-         run` and its configuration. If that mesh has an admission key, it can change to \
-         invitations: put the key into the data folder of one node as `operator.key`, run \
+        "{folder} comes from the prototype (before 0.1.0) and belongs to its mesh: start it with \
+         `knhk-mesh run` and its configuration. If that mesh has an admission key, it can change \
+         to invitations: put the key into the data folder of one node as `operator.key`, run \
          `knhk-mesh up` there, and join with its invitation"
     )]
     KeepsItsMesh {

@@ -39,7 +39,7 @@ fn a_name_is_advertised_with_the_own_port_is_remembered_and_follows_the_invitati
     home.tell("down --data-dir ada");
     home.tell("up --detach --data-dir ada");
     let said = home.tell("invite --data-dir ada").1;
-    assert!(said.contains(&format!("leads to {named}, 127.0.0.1:")), "{said}");
+    assert!(said.contains(&format!("points to {named}, 127.0.0.1:")), "{said}");
     let join = format!("join {} --bind 127.0.0.1:0", invitation(&home));
     let second = start(&home, "bob", &join);
     assert!(home.read("bob/node.yaml").contains(&named));

@@ -116,7 +116,7 @@ fn with_a_port_the_url_stays_until_its_secret_is_replaced() {
     fails(&ada, &reach, 1, "--new-secret replaces it");
     let (_third, new) = start(&ada, &[&reach[..], &["--new-secret"]].concat());
     assert!(get(&url).contains(" 404 ") && get(&new).contains(" 200 "));
-    fails(&ada, &["reach", "web@ada", "--pool"], 2, "a name without a node");
+    fails(&ada, &["reach", "web@ada", "--pool"], 2, "cannot include a node");
 }
 
 #[test]

@@ -178,7 +178,7 @@ fn unusable_secrets_are_named_and_found_no_mesh() {
     let invitation =
         folder.write("invitation", &printed(&format!("fleet invite {}", folder.at("f"))));
     for (options, told) in [
-        (format!("--secret-file {cut}"), "not the whole secret"),
+        (format!("--secret-file {cut}"), "not the complete secret"),
         (format!("--secret-file {}", folder.at("f/nodes")), "is a folder"),
         (format!("--invitation-file {}", folder.at("none")), "none"),
         (format!("--invitation-file {invitation}"), "holds no address"),

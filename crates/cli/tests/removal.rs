@@ -128,7 +128,7 @@ fn a_stolen_laptop_reads_nothing_new_and_cannot_join() {
     await_here(&ada, 3);
 
     let said = follow(&ada, "### A laptop is stolen");
-    assert!(said.contains("of cloud, which has ended"), "{said}");
+    assert!(said.contains("of cloud, which is now revoked"), "{said}");
     assert_eq!(ids(&kim.json(&["invite", "--list"])), [""; 0]);
     ada.tell(&["set", "plan", "secret"]);
     kim.await_value("plan", "secret");

@@ -196,7 +196,7 @@ fn a_mistyped_variable_is_logged() {
     let folder = Folder::new();
     let mut asked = command();
     let node = Node::start_with(&folder.path("a"), &[], asked.env("KNHK_MESH_REGIN", "eu"));
-    let warning = node.logged("environment variables set no key");
+    let warning = node.logged("environment variables match no configuration key");
     assert_eq!(warning["names"], serde_json::json!(["KNHK_MESH_REGIN"]));
     assert_eq!(warning["level"], "warn");
 }

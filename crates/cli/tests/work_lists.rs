@@ -113,6 +113,6 @@ fn long_bodies_of_several_chunks_keep_their_order_and_one_that_is_too_long_adds_
 
     std::fs::write(file, lines + &"x".repeat((64 << 20) + 1)).unwrap();
     let refused = ada.command(&["task", "add", "other", "--from", &folder.at("lines")]).finish();
-    assert!(text(&refused.stderr).contains("up to 64 MiB"), "{}", text(&refused.stderr));
+    assert!(text(&refused.stderr).contains("at most 64 MiB"), "{}", text(&refused.stderr));
     assert_eq!(ada.json(&["task", "list", "other"]), json!([]));
 }

@@ -117,10 +117,10 @@ impl Refused {
 #[non_exhaustive]
 pub enum WriteError {
     /// The name of the agent is not valid.
-    #[error("the name of an agent has 1-64 letters, digits, '-', '_' and '.'")]
+    #[error("the name of an agent must have 1-64 letters, digits, '-', '_' and '.'")]
     AgentName,
     /// The key is empty or longer than 255 bytes.
-    #[error("a key or topic has 1 to {max} bytes, this one has {len}")]
+    #[error("a key or topic must have 1 to {max} bytes, this one has {len}")]
     KeyLength {
         /// The length of the key in bytes.
         len: usize,
@@ -128,7 +128,9 @@ pub enum WriteError {
         max: usize,
     },
     /// The value of a register or the member of a set is too long.
-    #[error("{len} bytes, but a value has at most {max}: store it as a file, and share its name")]
+    #[error(
+        "{len} bytes, but a value can have at most {max}: store it as a file, and share its name"
+    )]
     TooLarge {
         /// The length of the value in bytes.
         len: usize,
@@ -207,7 +209,7 @@ pub enum WriteError {
     Left,
     /// The key of the node signed three forks, which others can prove. Peers refuse all its
     /// records.
-    #[error("the node's key signed forks: it needs a new key")]
+    #[error("the node's key has signed contradicting records: it needs a new key")]
     Convicted,
     /// The operator denied the node, or it was retired.
     #[error("this node was denied or retired, or its inviter was denied")]

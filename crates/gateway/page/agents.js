@@ -82,7 +82,7 @@ function agentTable(agents) {
 function suspicion({ frozen, status }) {
     if (frozen) return "it answers nothing, not even for its card";
     if (status) return `its calls fail with the status ${status}`;
-    return "its calls get no whole answer, or a stream with an error";
+    return "its calls get an incomplete answer, or a stream with an error";
 }
 
 function serverState(load) {

@@ -170,7 +170,7 @@ export function obstaclesOf(queue, workers) {
     const { rate, concurrency } = queue.throttle ?? {};
     if (concurrency === 0) {
         all.push(
-            `It is paused. \`knhk-mesh task throttle ${queue.name} --concurrency off\` lets it go on.`,
+            `It is paused. \`knhk-mesh task throttle ${queue.name} --concurrency off\` resumes it.`,
         );
     } else if (queue.throttle && queue.waiting > 0) {
         const limits = [rate, concurrency && `${count(concurrency, "task")} at a time`];

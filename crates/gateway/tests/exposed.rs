@@ -329,7 +329,7 @@ async fn the_hop_that_refuses_a_call_logs_it_without_its_path() {
 
     rest(pair.send("GET", "/s3cret/../x?s3cret", "").await).await;
     let caller = format!("node {}", pair.bob.mesh.node_id());
-    let line = logged_once(&[&caller, "the path could lead out"]);
+    let line = logged_once(&[&caller, "the path could escape"]);
     assert!(!line.contains(&pair.base), "{line}");
 
     let address = pair.server.local_addr().unwrap();

@@ -31,7 +31,7 @@ fn refused_requests() -> Vec<[String; 4]> {
     let all = [
         ["PUT /v1/keys/k", "s3cret", "PUT /v1/keys/{", "denied: the right `write:k` is missing"],
         ["GET /v1/keys/s3cret?agent=coder&node=0", "", " as coder at node 0 ", "not_found: this"],
-        ["GET /v1/keys?limit=s3cret", "", "GET /v1/keys from", "is no value for limit"],
+        ["GET /v1/keys?limit=s3cret", "", "GET /v1/keys from", "is not a valid value for limit"],
         ["GET /v1/keys?s3cret=1", "", "GET /v1/keys from", "has no parameter"],
         ["PUT /v1/agents/coder", r#"{"skills":"s3cret"}"#, "/v1/agents/{", "expected a sequence"],
         ["PUT /v1/agents/coder", r#"{"state":"`s3cret"}"#, "/v1/agents/{", "the expected JSON"],

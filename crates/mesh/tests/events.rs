@@ -164,7 +164,10 @@ async fn an_idle_mesh_logs_nothing_and_an_orderly_stop_no_warning() {
         sleep(MINUTE).await;
     }
     lines.extend(take_lines());
-    assert_has_line(&lines, &["INFO | this node stops with the last copy | 1 | 0 | 0 | 0"]);
+    assert_has_line(
+        &lines,
+        &["INFO | this node is shutting down with the last copy | 1 | 0 | 0 | 0"],
+    );
     assert!(lines.iter().all(|line| line.starts_with("INFO")), "{lines:#?}");
     assert!(lines.len() < 60, "the events of openraft are left out: {lines:#?}");
 }

@@ -34,9 +34,9 @@ pub fn for_lost_log(stem: &str) -> String {
 pub fn for_damaged_log(stem: &str) -> String {
     let scope = if stem == "leaders" { "" } else { " --scope region" };
     format!(
-        "The node takes a sound copy by itself, from most voters or from a learner. If tasks stay \
-         stopped although all members run, run `knhk-mesh leaders recover --yes{scope}`, which \
-         keeps all that is readable"
+        "The node takes an intact copy by itself, from most voters or from a learner. If tasks \
+         stay stopped although all members run, run `knhk-mesh leaders recover --yes{scope}`, \
+         which keeps all that is readable"
     )
 }
 

@@ -96,7 +96,7 @@ impl Project {
     /// Like [`Project::here`], for the absolute path of a folder.
     pub(crate) fn at(folder: &Path, name: Option<String>) -> Result<Project, Failure> {
         if !folder.is_absolute() {
-            let message = format!("{} is no absolute path", folder.display());
+            let message = format!("{} is not an absolute path", folder.display());
             return Err(Failure::new(Code::Usage, &message, "name the folder of the project"));
         }
         let here = resolve(folder, ".".as_ref());

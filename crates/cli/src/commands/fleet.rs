@@ -209,7 +209,7 @@ fn open(dir: &Path) -> Result<Authority, Failure> {
     };
     let operator = key::load(&path)?;
     if genesis.admission_key != Some(operator.node_id()) {
-        let message = format!("{} is the key of another mesh than its folder", path.display());
+        let message = format!("{} and its folder belong to different meshes", path.display());
         return Err(Failure::new(Code::Conflict, &message, help));
     }
     Ok(Authority::Operator(operator, genesis))
@@ -234,7 +234,11 @@ fn invite(options: Invite, json: bool) -> Result<(), Failure> {
     };
     let invitation = signed.map_err(|why| match why {
         InviteError::Randomness(why) => keygen::unusable(&why),
-        _ => Failure::new(Code::Usage, &"a region has a name of 1 to 64 bytes", "check --region"),
+        _ => Failure::new(
+            Code::Usage,
+            &"the name of a region must have 1 to 64 bytes",
+            "check --region",
+        ),
     })?;
     if !options.ephemeral {
         let warning = "warning: without --ephemeral, a machine that is gone counts for the quorum \
@@ -273,7 +277,7 @@ async fn revoke(Revoke { file, connection }: &Revoke, json: bool) -> Result<(), 
     })?;
     let link = Link::to(connection)?;
     if link.call(GetStatus::new()).await?.status.mesh != invitation.mesh_id().to_string() {
-        let message = "the invitation is for another mesh than this node";
+        let message = "the invitation is not for this node's mesh";
         return Err(Failure::new(Code::Conflict, &message, "run this at a member of that mesh"));
     }
     let denied = link.call(operations::Deny::new(invitation.revocation().encode())).await?;
@@ -281,6 +285,6 @@ async fn revoke(Revoke { file, connection }: &Revoke, json: bool) -> Result<(), 
     if json {
         return stdout::print_line(&json!({ "id": id, "new": new, "invitations_ended": ended }));
     }
-    let more = if ended { " The invitations of this node have ended too." } else { "" };
+    let more = if ended { " The invitations of this node are revoked too." } else { "" };
     stdout::print_line(&format!("{id} is revoked.\nNodes that have joined with it stay.{more}"))
 }

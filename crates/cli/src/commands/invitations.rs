@@ -192,7 +192,7 @@ async fn revoke(link: &Link, which: &str, json: bool) -> Result<(), Failure> {
     if not_reached.is_empty() {
         return Ok(());
     }
-    let message = format!("some invitations may still admit. {}", no_answer_from(&not_reached));
+    let message = format!("some invitations may still be valid. {}", no_answer_from(&not_reached));
     let help = "start or upgrade them, and run this command again";
     Err(Failure::new(Code::Unreachable, &message, help))
 }
@@ -204,7 +204,7 @@ fn revoke_line(one: &InvitationInfo) -> String {
 /// Says with which invitations a machine could return after `retire`, or after it `is_denied`.
 pub(super) fn rejoin_advice(used: &Invitations, is_denied: bool) -> String {
     let line = |one: &InvitationInfo| match is_denied && one.made_by.is_some() {
-        true => format!("It could have returned with {}, which has ended.\n", named(one)),
+        true => format!("It could have rejoined with {}, which is now revoked.\n", named(one)),
         false => format!(
             "It can join again with {}. To stop that:\n  {}\n",
             named(one),

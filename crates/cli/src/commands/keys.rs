@@ -178,7 +178,7 @@ pub(crate) struct Watch {
 fn checked_prefix(prefix: Option<String>) -> String {
     let prefix = prefix.unwrap_or_default();
     if prefix.ends_with('*') {
-        eprint("warning: a prefix is no pattern, and matches only keys with that star\n");
+        eprint("warning: a prefix is not a pattern, so it matches only keys with a literal star\n");
     }
     prefix
 }

@@ -232,7 +232,7 @@ async fn retire(options: &Retire, json: bool) -> Result<(), Failure> {
 
 fn retired(retired: Retired) -> String {
     let Retired { author: Author { name, records, .. }, new, majority_lost, .. } = retired;
-    let state = if new { "is retired" } else { "was no member any more" };
+    let state = if new { "is retired" } else { "was no longer a member" };
     let kept = counted(records, "record");
     let mut text = format!("{name} {state}. The mesh keeps what it wrote: {kept}.\n");
     if new {
@@ -253,7 +253,7 @@ fn retired(retired: Retired) -> String {
     }
     text += &rejoin_advice(&retired.joined_with, false);
     if retired.was_admin {
-        text += "It was an admin. Revoke each fleet's invitation that it has made or could read: \
+        text += "It was an admin. Revoke each fleet invitation that it has made or could read: \
                  `knhk-mesh invite --list`.\n";
     }
     if !retired.still_serving.is_empty() {
@@ -285,7 +285,7 @@ fn frozen_in_words(answer: Frozen) -> String {
     if frozen {
         text += &format!(
             "  knhk-mesh changes --by {node}   lists what it did\n  \
-             knhk-mesh unfreeze {node}       takes the freeze back\n  \
+             knhk-mesh unfreeze {node}       undoes the freeze\n  \
              knhk-mesh deny {node}           makes it final\n"
         );
     }
@@ -305,7 +305,7 @@ async fn deny(options: &Deny, for_ever: bool, json: bool) -> Result<(), Failure>
         let help = "run the command on an admin or on the machine that founded the mesh, or name a \
                     copy of its operator.key: --key FILE";
         let message =
-            "only an admin or the operator's key removes nodes, and this node has neither";
+            "only an admin or the operator's key can remove nodes, and this node has neither";
         return Err(Failure::new(Code::Denied, &message, help));
     }
     let Status { mesh, node: own, .. } = whole.status;
@@ -378,8 +378,8 @@ fn side_effects(denied: &Denied) -> String {
     }
     text += &rejoin_advice(&denied.joined_with, true);
     if denied.invitations_ended {
-        text += "The invitations made on this machine ended, because the removed node could come \
-                 back with them.\n`knhk-mesh invite` makes a new one.\n";
+        text += "The invitations made on this machine were revoked, because the removed node could \
+                 come back with them.\n`knhk-mesh invite` makes a new one.\n";
     }
     text
 }

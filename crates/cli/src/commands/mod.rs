@@ -74,7 +74,7 @@ async fn run_until_timeout(
     let limit = link.connection.timeout.unwrap_or(Duration::MAX);
     tokio::time::timeout(limit, command).await.unwrap_or_else(|_| {
         let message = format!("the command ended after {limit:?}");
-        let help = "use a longer --timeout, or none to go on until Ctrl-C";
+        let help = "use a longer --timeout, or none to run until Ctrl-C";
         Err(Failure::new(Local::Timeout, &message, help))
     })
 }

@@ -70,7 +70,7 @@ fn round_trip(PeerRow { peer, path, mesh_version, .. }: &PeerRow) -> Result<Stri
     if peer.state == "asleep" || (peer.link.is_some() && has_lost_its_relay) {
         let message = format!("{} does not answer", peer.name);
         let help =
-            "start it, or the member that relays for it; `knhk-mesh status` shows who is here";
+            "start it, or the member that relays for it; `knhk-mesh status` shows who is online";
         return Err(Failure::new(Code::Unreachable, &message, help));
     }
     if peer.link.is_none() {

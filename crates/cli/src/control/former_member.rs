@@ -18,7 +18,7 @@ const LEFT_MARKER: &str = "left";
 const LEFT_TEXT: &str = "This node has left its mesh, or was retired.\n";
 /// File with the reason why an ephemeral node stopped without handing over its data.
 const HANDOVER_FAILURE: &str = "not-handed-over";
-const START_AGAIN: &str = "start it again within ten minutes, while another member is here";
+const START_AGAIN: &str = "start it again within ten minutes, while another member is online";
 const JOIN_AGAIN: &str = "its pass has expired, so `knhk-mesh join INVITATION` makes it a new \
                           member, without those records";
 /// The file with the hashes of agent tokens.

@@ -84,7 +84,7 @@ fn how_to_start(socket: &Path, flag: &str) -> String {
     let folder = socket.parent().unwrap_or(socket);
     if former_member::is_marked(folder) {
         return format!(
-            "this machine is no member any more: join again with `knhk-mesh join INVITATION{flag}`"
+            "this machine is no longer a member: join again with `knhk-mesh join INVITATION{flag}`"
         );
     }
     let has = |name| folder.join(name).exists();
@@ -108,6 +108,6 @@ pub(crate) fn check_name(name: &str) -> Result<(), Failure> {
     if knhk_mesh::config::is_name(name) {
         return Ok(());
     }
-    let help = "a name has up to 64 letters, digits, dots, hyphens and underscores";
+    let help = "a name must have at most 64 letters, digits, dots, hyphens and underscores";
     Err(Failure::new(Code::Usage, &format!("{name:?} is not a valid name"), help))
 }

@@ -36,7 +36,7 @@ const NAME_TIMEOUT: Duration = Duration::from_secs(10);
 const HASH_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn too_large() -> Failure {
-    let message = "a body or a result has up to 64 MiB";
+    let message = "a body or a result can have at most 64 MiB";
     Failure::new(Code::TooLarge, &message, "use `knhk-mesh file`, and pass the name of the file")
 }
 

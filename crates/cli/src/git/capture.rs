@@ -158,8 +158,7 @@ impl Worktree<'_> {
         let checkout = &self.checkout;
         if ["rebase-merge", "rebase-apply"].iter().any(|it| checkout.pair.command.join(it).exists())
         {
-            found
-                .refuse(refused("the command has ended within a rebase", "finish it, or abort it"));
+            found.refuse(refused("the command ended during a rebase", "finish it, or abort it"));
         }
         let has_markers = |path: &PathBuf| {
             let text =
@@ -204,8 +203,8 @@ impl Worktree<'_> {
         doubtful.extend(changed.into_iter().filter(|it| !edited.contains(it)));
         if !doubtful.is_empty() {
             let message = format!(
-                "the command has left the commit of the task, and its change cannot be told from \
-                 the difference between the commits in {}",
+                "the command has moved off the task's commit, and its change cannot be separated \
+                 from the difference between the commits in {}",
                 listed(&doubtful)
             );
             let help = "edit those files, which may have conflict markers, and stay on this commit";
@@ -261,7 +260,7 @@ impl Worktree<'_> {
                 "the command has left its change to {} in a stash or on another branch",
                 listed(&paths)
             );
-            found.refuse(refused(&message, "end with the change in the worktree"));
+            found.refuse(refused(&message, "leave the change in the worktree"));
         }
         found.conflicts.extend(conflicts.into_iter().filter(|path| paths.contains(path)));
         checkout.patched(&tree, &changes).await
@@ -309,7 +308,7 @@ impl Worktree<'_> {
                 _ => {}
             }
         }
-        found.note("warning: it may have changes of the setup in", &kept);
+        found.note("warning: it may include changes made by --setup in", &kept);
         checkout.patched(&tree, &undone).await
     }
 

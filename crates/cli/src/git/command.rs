@@ -138,7 +138,7 @@ impl<'a> Git<'a> {
         };
         let error = refused(
             &format!("`{}` failed: {cause}", self.name),
-            "mend what git names, and try again",
+            "fix the problem that git reports, and try again",
         );
         let is_cut = bytes.len() > limit;
         bytes.truncate(limit);

@@ -30,7 +30,7 @@ impl Included {
             return None;
         }
         Some(format!(
-            "not copied, because it leads out of the clone, or the task has that path: {}",
+            "not copied, because it points outside the clone, or the task has that path: {}",
             listed(&self.skipped)
         ))
     }

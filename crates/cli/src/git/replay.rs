@@ -72,7 +72,7 @@ impl Checkout<'_> {
             }
             if bases.len() > MAX_BASES {
                 return Err(refused(
-                    "the command has moved HEAD too often to tell its change",
+                    "the command has moved HEAD too often to determine its change",
                     "let it stay on the commit of the task",
                 ));
             }

@@ -79,7 +79,7 @@ impl Access {
             Err(why) if !why.is(Code::NoSuchPath) => return Err(why),
             Err(_) if own.is_all() => Rights::all(),
             Err(_) => {
-                let message = "the node is of a release that cannot limit the rights of an agent";
+                let message = "the node runs a release that cannot limit the rights of an agent";
                 return Err(Failure::new(Code::Conflict, &message, "upgrade it, and restart it"));
             }
         };

@@ -27,8 +27,8 @@ use crate::process::boxed;
 const MAX_CLAIMS: usize = 64;
 
 pub(super) fn tools() -> Vec<Tool> {
-    let takes = "Takes a name for you alone, until you release it or exit. Use it for shared work \
-                 that is in no queue. If `claimed` is false, do something else.";
+    let takes = "Locks a name for you, until you release it or exit. Use it for shared work that \
+                 is in no queue. If `claimed` is false, do something else.";
     let ends = "Ends your claim. Use it when you have finished a task or give it up.";
     vec![
         Tool::new("claim", takes, claim)

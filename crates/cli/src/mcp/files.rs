@@ -150,7 +150,7 @@ fn locate(
     }
     match rustix::fs::statat(&folder, name, AtFlags::SYMLINK_NOFOLLOW) {
         Ok(there) if FileType::from_raw_mode(there.st_mode) != FileType::RegularFile => {
-            Err(refused("is no plain file"))
+            Err(refused("is not a regular file"))
         }
         _ => Ok((folder, name.to_owned())),
     }
@@ -234,7 +234,7 @@ async fn file_get(Call { session, owner, .. }: Call, Get { name, path }: Get) ->
         return Ok(page.into_answer("files"));
     }
     if session.access.is_read_only() {
-        let message = "this agent can only look, so it cannot save files";
+        let message = "this agent is read-only, so it cannot save files";
         return Err(Failure::new(Code::Denied, &message, "leave out `path` to list them"));
     }
     let file = transfer::find_as_typed(link, &name).await?;

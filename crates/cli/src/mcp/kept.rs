@@ -123,7 +123,7 @@ impl Kept {
 
         for holding in Vec::from_iter(all.difference(&own).cloned()) {
             timeout_at(end, adopt(session, holding.clone())).await.unwrap_or_else(|_| {
-                let message = "the voters have not confirmed what you hold";
+                let message = "the voters have not confirmed your claims, tasks and paths";
                 let help = "repeat the call; `whoami` shows the problems of the node";
                 Err(Failure::new(Local::Timeout, &message, help))
             })?;

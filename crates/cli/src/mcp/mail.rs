@@ -26,7 +26,7 @@ use crate::process::boxed;
 
 pub(super) fn tools() -> Vec<Tool> {
     let sends = "Sends a message to one agent, also one that is asleep.";
-    let asks = "Asks an agent that is there now, and waits for its answer.";
+    let asks = "Asks an agent that is online, and waits for its answer.";
     let replies = "Answers a message of your inbox that has a `question_id`.";
     let reads =
         "Returns your new messages, or waits for one. Use it for replies and between tasks.";
@@ -231,7 +231,7 @@ async fn send(Call { session, .. }: Call, SendTo { to, text }: SendTo) -> Answer
     let to = sent.address.unwrap_or(to);
     let mut answer = json!({ "id": sent.queued.id, "sent_to": to, "state_of_receiver": state });
     if !to.contains('@') {
-        answer["help"] = "This is a node: its user reads the message, and no agent.".into();
+        answer["help"] = "This is a node: its user reads the message, not an agent.".into();
     } else if is_missing {
         answer["help"] = "The message waits, but `agents` does not list this address.".into();
     }

@@ -78,7 +78,7 @@ async fn start(folder: &Path) -> Result<(), Failure> {
             // Warnings may come before the error.
             let last = output.stderr.trim_ascii_end().rsplit(|byte| *byte == b'\n').next();
             let said: Json = serde_json::from_slice(last.unwrap_or_default()).unwrap_or_default();
-            said["error"]["message"].as_str().unwrap_or("it stopped again").to_owned()
+            said["error"]["message"].as_str().unwrap_or("it exited after its start").to_owned()
         }
         Err(error) => error.to_string(),
     };

@@ -34,11 +34,11 @@ const MAX_TRIES: usize = 8;
 /// The node asks the voters for 10 s, and waits 15 s for the last write of another node.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(20);
 const UNCHECKED: &str = "The voters do not answer, so the version was checked at this node only. \
-                         Read the note again later, to see whether your text has stayed.";
+                         Read the note again later, to check that your text was kept.";
 
 pub(super) fn tools() -> Vec<Tool> {
     let get = "Returns a shared note and its version. Use it to read a plan in full.";
-    let set = "Writes a lasting note for all agents. Use it for plans and findings. To edit \
+    let set = "Writes a persistent note for all agents. Use it for plans and findings. To edit \
                one, pass its version.";
     let list = "Lists shared notes with the start of each. If there are `more`, use a \
                 longer prefix.";
@@ -174,7 +174,8 @@ async fn note_set(Call { session, owner, .. }: Call, wanted: NoteSet) -> Answer 
     if !old.is_null() && old != value.as_str() && !session.notes.has(&owner, &key, &old) {
         answer["replaced"] = replaced.describe(&session).await;
         answer["warning"] = WARNING.into();
-        answer["help"] = "You had not read this text. Write again what should stay of it.".into();
+        answer["help"] =
+            "You had not read this text. Write back the parts that should be kept.".into();
     }
 
     if demanded.is_some() && !was_locked {
@@ -277,7 +278,7 @@ async fn note_list(Call { session, owner, .. }: Call, NoteList { prefix }: NoteL
 
     let mut answer = page.into_answer("notes");
     if items.is_empty() && prefix.ends_with('*') {
-        answer["help"] = "A prefix is no pattern: leave out the final *.".into();
+        answer["help"] = "A prefix is not a pattern: leave out the final *.".into();
     }
     Ok(answer)
 }

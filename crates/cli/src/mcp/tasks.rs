@@ -167,7 +167,7 @@ impl Finish {
         let postpones = self.retry_seconds.is_some() || self.hold_queue;
         let ends = [asks, postpones, self.give_up].into_iter().filter(|it| *it).count();
         if ends > 1 || (ends == 1 && !self.result.is_empty()) {
-            let message = "result, give_up, retry_seconds and question exclude each other";
+            let message = "result, give_up, retry_seconds and question are mutually exclusive";
             return Err(Failure::new(Code::Usage, &message, "give one of them"));
         }
         Ok(Some(match () {
@@ -333,11 +333,12 @@ fn without_task(session: &Session, owner: &Owner, taken: &Taken, wait_seconds: f
     let mut answer = json!({ "task": null, "empty": taken.empty });
     if let Some(rejected) = &taken.rejected {
         answer["rejected"] = json!(rejected);
-        answer["help"] = format!("A task is not genuine. Tell your user, and call {again}").into();
+        answer["help"] =
+            format!("A task failed verification. Tell your user, and call {again}").into();
     } else if let Some(paused) = taken.paused {
         answer["paused"] = json!(paused);
         answer["help"] = "You are paused, because your last tasks failed and those of other \
-                          workers did not. Tell your user, or mend the cause and call again later."
+                          workers did not. Tell your user, or fix the cause and call again later."
             .into();
     } else if !taken.questions.is_empty() {
         answer["untrusted"] = json!({ "questions": taken.questions });

@@ -31,7 +31,8 @@ const MAX_TOPICS: usize = 256;
 
 pub(super) fn tools() -> Vec<Tool> {
     let publishes = "Publishes a message on a topic. Use it for news that concerns several agents.";
-    let reads = "Returns what is new on a topic, at first from the last hour. Use it to catch up.";
+    let reads =
+        "Returns new messages on a topic; the first call covers the last hour. Use it to catch up.";
     vec![
         Tool::new("publish", publishes, publish)
             .needs(Needs::Right(knhk_mesh::Verb::Pub))

@@ -143,7 +143,7 @@ impl Workspace {
             let other = Project::at(home, None)?;
             if other.name != project.name {
                 let (first, second) = (project.root.display(), other.root.display());
-                let message = format!("the paths lie in two projects, {first} and {second}");
+                let message = format!("the paths are in two projects, {first} and {second}");
                 let help = "reserve the paths of one project at a time";
                 return Err(Failure::new(Code::Usage, &message, help));
             }
@@ -185,7 +185,8 @@ impl Workspace {
         }
         if is_relative && !self.further.is_empty() {
             return Some(format!(
-                "Several folders are open, and these paths count in {root}. {USE_ABSOLUTE_PATHS}"
+                "Several folders are open, and these paths are relative to {root}. \
+                 {USE_ABSOLUTE_PATHS}"
             ));
         }
 
@@ -193,7 +194,7 @@ impl Workspace {
             && project.is_other_repository(outer)
         {
             return Some(format!(
-                "{root} lies within the repository {}. Agents that start there do not see this \
+                "{root} is inside the repository {}. Agents that start there do not see this \
                  reservation, and may hold these files.",
                 outer.display()
             ));

@@ -41,7 +41,7 @@ pub(crate) async fn stop(socket: &Path, timeout: Option<Duration>) -> Result<i32
     let socket = std::fs::read_link(socket).unwrap_or_else(|_| socket.to_owned());
     let process = process.and_then(Pid::from_raw).ok_or_else(|| {
         let help = "send SIGTERM to the process of the node";
-        Failure::new(Local::Process, &"the system does not tell which process the node is", help)
+        Failure::new(Local::Process, &"the process id of the node is not available", help)
     })?;
     let number = process.as_raw_nonzero();
     kill_process(process, Signal::TERM).map_err(|error| {

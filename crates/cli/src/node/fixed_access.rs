@@ -58,7 +58,7 @@ pub(crate) fn warn_if_public(log: Log, config: &NodeConfig) {
     let Some(file) = &config.http.token_file else { return };
     if fs::metadata(file).is_ok_and(|file| file.permissions().mode() & 0o004 != 0) {
         let fields = [("file", text(&file.display())), ("help", "use `chmod 600` on it".into())];
-        log.warn("the mode of the token's file lets all users read it", &fields);
+        log.warn("the token file is readable by all users", &fields);
     }
 }
 
@@ -91,7 +91,7 @@ fn token_in(file: &Path) -> Result<Token, Failure> {
         failed(&error, "name a file that this user can read or create").caused_by(&error)
     })?;
     str::from_utf8(bytes.trim_ascii()).ok().and_then(Token::new).ok_or_else(|| {
-        let why = "a token has 16 to 256 characters of ASCII, and no spaces";
+        let why = "a token must have 16 to 256 ASCII characters, and no spaces";
         failed(&why, "name a file that does not exist, and the node makes a token")
     })
 }

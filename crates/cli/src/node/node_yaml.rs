@@ -26,8 +26,9 @@ const HEADING: &str = "# The configuration of this node. `knhk-mesh up` and `joi
 const FORMER_HEADING: &str = "# The options of `knhk-mesh up` or `join`. New ones replace them.\n";
 
 /// What to do about a change that may be damage.
-pub(crate) const IF_CHANGED: &str = "if you did that, all is well. Otherwise the file is damaged: \
-    correct it, or give the options to `knhk-mesh up` again";
+pub(crate) const IF_CHANGED: &str = "if you changed it, ignore this. Otherwise the file is \
+                                     damaged: correct it, or give the options to `knhk-mesh up` \
+                                     again";
 
 const IF_DAMAGED: &str = "move it away, and give --name, --bind and --region and its other options \
     to `knhk-mesh up` as at the first start. If you made this change yourself, remove the lines \
@@ -66,7 +67,7 @@ pub(crate) fn check(file: &Path) -> Result<Option<String>, Failure> {
             // A line break that has become another character lets a comment swallow a key.
             Some((at, was)) if was != b'\n' && is_in_comment(&bytes, at) => return Ok(None),
             Some((at, was)) if bytes[at].is_ascii_alphanumeric() && was.is_ascii_alphanumeric() => {
-                return warning("one letter differs");
+                return warning("one character differs");
             }
             _ => damage("one bit differs"),
         },

@@ -201,8 +201,8 @@ impl Endpoints {
                     }
                 }
             }
-            ("/startupz" | "/readyz", Stage::Joining, _) => not("the node starts or joins"),
-            ("/readyz", Stage::Stopping, _) => not("the node stops"),
+            ("/startupz" | "/readyz", Stage::Joining, _) => not("the node is starting or joining"),
+            ("/readyz", Stage::Stopping, _) => not("the node is stopping"),
             ("/livez" | "/startupz", ..) => ok,
             _ => (StatusCode::NOT_FOUND, "not found\n".into()),
         }

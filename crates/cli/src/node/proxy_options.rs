@@ -72,7 +72,11 @@ impl Reach {
         check_name(agent)?;
         if node.is_some() && self.pool {
             let help = format!("use `reach {agent} --pool`, or leave out --pool");
-            return Err(Failure::new(Code::Usage, &"a pool has a name without a node", &help));
+            return Err(Failure::new(
+                Code::Usage,
+                &"the name of a pool cannot include a node",
+                &help,
+            ));
         }
         Ok(agent)
     }

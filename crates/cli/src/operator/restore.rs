@@ -116,7 +116,7 @@ fn where_from(origin: &Value) -> String {
     let name = |url: &Value| url.as_str().map(escaped);
     let skipped = origin["skipped"].as_array().into_iter().flatten().filter_map(name);
     let skipped =
-        skipped.map(|url| format!("warning: {url} is damaged or forged, and was passed over\n"));
+        skipped.map(|url| format!("warning: {url} is damaged or forged, and was skipped\n"));
     let from = name(&origin["from"]).map(|url| format!("Restoring {url}\n"));
     let complete = name(&origin["last_complete"]).map(|url| {
         format!("warning: it may lack files, claims or records. The last complete one is {url}\n")
@@ -232,7 +232,10 @@ fn queues_from_file(
     };
     let key = config.key_file().unwrap_or_else(|| folder.join(key_file::KEY_FILE));
     if key_file::load(&key).map_err(|error| no_key(&error, file))?.node_id() != node {
-        return conflict("the backup is of another node", "restore it at the node that made it");
+        return conflict(
+            "the backup belongs to another node",
+            "restore it at the node that made it",
+        );
     }
 
     backup::restore_queues(file, &folder).map_err(|error| refused(&error))?;
@@ -246,8 +249,8 @@ fn queues_from_file(
         return stdout::print_line(&result);
     }
     stdout::print_line(&format!(
-        "The queues and claims of the backup are restored, and count unless a member has a newer \
-         copy. Start the node, and if tasks are stopped, run:\n\n  {recover}"
+        "The queues and claims of the backup are restored, and are used unless a member has a \
+         newer copy. Start the node, and if tasks are stopped, run:\n\n  {recover}"
     ))
 }
 
@@ -335,8 +338,8 @@ fn refused(error: &RestoreError) -> Failure {
             Failure::new(Code::NotFound, error, help)
         }
         RestoreError::Copy(StoreError::Foreign { .. }) => {
-            let help = "the backup is of another node or mesh: give the key (--identity) and the \
-                        configuration (-c) of that node";
+            let help = "the backup belongs to another node or mesh: give the key (--identity) and \
+                        the configuration (-c) of that node";
             Failure::new(Code::Conflict, error, help)
         }
         RestoreError::Copy(StoreError::Damaged { reason, .. }) => {

@@ -39,7 +39,7 @@ impl Secret {
             return Err(Failure::new(Code::Usage, &message, help));
         };
         let failed = |why: &dyn std::fmt::Display| {
-            let message = format!("{} is no usable secret: {why}", file.display());
+            let message = format!("{} is not a usable secret: {why}", file.display());
             Failure::new(Local::Key, &message, help)
         };
         let mut bytes = Vec::new();
@@ -186,7 +186,7 @@ impl Decryptor {
         use DecryptError::Damaged;
         let head = head.get(..HEADER_LEN).ok_or(Damaged("its end is missing"))?;
         if !head.starts_with(MAGIC) {
-            return Err(Damaged("it does not begin as an encrypted backup does"));
+            return Err(Damaged("it lacks the header of an encrypted backup"));
         }
         let (signed, tag, check) = (&head[..92], &head[92..108], &head[108..]);
         if digest(&SHA256, &head[..108]).as_ref()[..8] != *check {
@@ -206,7 +206,7 @@ impl Decryptor {
         }
         match size.cmp(&encrypted_size(left)) {
             std::cmp::Ordering::Less => Err(Damaged("its end is missing")),
-            std::cmp::Ordering::Greater => Err(Damaged("bytes follow its end")),
+            std::cmp::Ordering::Greater => Err(Damaged("it has trailing bytes")),
             std::cmp::Ordering::Equal => {
                 Ok(Decryptor { key, number: 0, left, waiting: Vec::new() })
             }

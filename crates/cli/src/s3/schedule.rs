@@ -176,7 +176,7 @@ impl Scheduler {
         let to = url.as_str();
         match is_complete {
             true => tracing::info!(to, bytes, "backed up"),
-            false => tracing::warn!(to, bytes, files_missing, has_claims, "backed up in part"),
+            false => tracing::warn!(to, bytes, files_missing, has_claims, "backed up partially"),
         }
         Ok(())
     }

@@ -125,7 +125,11 @@ impl Bucket {
     ) -> Result<u64, Failure> {
         let mut salt = [0; 32];
         SystemRandom::new().fill(&mut salt).map_err(|_| {
-            Failure::new(Local::Backup, &"the system gives no random numbers", "try again")
+            Failure::new(
+                Local::Backup,
+                &"the operating system returned no random numbers",
+                "try again",
+            )
         })?;
         let name = path.filename().unwrap_or_default();
         let encryptor = Encryptor::new((file, length), &self.secret, salt, name);

@@ -89,7 +89,7 @@ impl Leftovers {
             }
             if !is_idle {
                 return Verdict::Incomplete(format!(
-                    "the output is not whole: a background process{job} was still active {} s \
+                    "the output is incomplete: a background process{job} was still active {} s \
                      after the command had ended; {REMEDY}",
                     BACKGROUND_TIMEOUT.as_secs()
                 ));

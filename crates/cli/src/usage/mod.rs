@@ -59,7 +59,7 @@ fn replacement(error: &clap::Error) -> Option<Failure> {
         }
         _ => return None,
     };
-    let message = format!("`{command}` was a command of release 5034089");
+    let message = format!("`{command}` was a command of the prototype (before 0.1.0)");
     Some(Failure::new(Code::Usage, &message, help))
 }
 

@@ -414,7 +414,7 @@ impl<'a> Attempt<'a> {
                     }
                     Err(why) => {
                         format!(
-                            "{error}; the attempt fails, since the mesh refuses that end: {why}"
+                            "{error}; the attempt fails, since the mesh refuses that outcome: {why}"
                         )
                     }
                 }

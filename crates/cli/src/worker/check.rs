@@ -105,7 +105,7 @@ impl Attempt<'_> {
         {
             let what =
                 format!("the setup `{script}` fails, also in a worktree of this clone's HEAD");
-            return Err(self.unready(&what, &fresh, "mend the command of --setup"));
+            return Err(self.unready(&what, &fresh, "fix the command of --setup"));
         }
         Ok(Some(failed))
     }

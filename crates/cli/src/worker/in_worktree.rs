@@ -46,7 +46,7 @@ impl Attempt<'_> {
     ) -> Result<Outcome, Failure> {
         let Some(task) = GitTask::parse(body) else {
             return Ok(Outcome::Failed(match GitTask::is_marked(body) {
-                true => "this git task is malformed, or of a newer release".into(),
+                true => "this git task is malformed, or from a newer release".into(),
                 false => "it has no commit for a worktree: add it with `task add --git`".into(),
             }));
         };
@@ -321,7 +321,7 @@ fn no_change(words: &str, denied: &[String]) -> String {
         error += &format!("; the agent had no permission for {tools} (allow that after --)");
     }
     if !words.is_empty() {
-        error += &format!("; its last words: {}", end_of(words, MAX_ERROR_WORDS));
+        error += &format!("; its last output: {}", end_of(words, MAX_ERROR_WORDS));
     }
     error
 }

@@ -174,7 +174,7 @@ impl WorkOptions {
             return Err(Failure::new(Code::Usage, &"there is no command", "name it after --"));
         } else if self.client().is_some() && self.replace.is_some() {
             let help = "leave out -I: the agent gets the prompt on standard input";
-            return Err(Failure::new(Code::Usage, &"-I and --agent exclude each other", help));
+            return Err(Failure::new(Code::Usage, &"-I and --agent cannot be combined", help));
         }
         let (Some(text), [program, arguments @ ..]) = (&self.replace, command) else {
             let has_braces =

@@ -37,7 +37,8 @@ impl Attempt<'_> {
                     ]) =>
             {
                 self.warn(&format!(
-                    "warning: {} starts anew, because its earlier work cannot be read: {why}",
+                    "warning: {} starts from scratch, because its earlier work cannot be read: \
+                     {why}",
                     self.task.id
                 ))
                 .await;

@@ -209,7 +209,7 @@ fn what_gives_no_whole_branch_fails_with_its_cause() {
             "--after p",
             "p-2 conflicts with the base or an earlier dependency, in a",
         ),
-        ("idle", "echo all is well", "", "changed no file; its last words: all is well"),
+        ("idle", "echo all is well", "", "changed no file; its last output: all is well"),
         ("bad", "touch broken", "", "the check has failed"),
         ("lfs", "echo 1 >c.psd", "", "c.psd is a file of Git LFS"),
         ("sub", "touch c lib/c", "", "lib is a submodule"),

@@ -31,7 +31,7 @@ fn an_edit_on_another_commit_is_applied_to_the_base_unless_it_conflicts() {
     assert_eq!(changes, ["A\tx\n", "M\tf1\n", "M\tf0\n"]);
     assert_eq!(site.file("merged", "f1"), site.sh("ada", "cat f1; echo end"));
     has(site.show("idle")["error"].as_str().unwrap(), "changed no file");
-    has(site.show("conflict")["error"].as_str().unwrap(), "cannot be told");
+    has(site.show("conflict")["error"].as_str().unwrap(), "cannot be separated");
 }
 
 /// The steps of a random command. Each line that it writes has `edit-` and a unique number.
@@ -95,7 +95,7 @@ fn a_result_has_each_edit_of_a_random_command_and_no_other_change() {
         let case = format!("seed {seed}: {script}\n{log}{}", task["error"]);
         left += usize::from(has_left);
         if task["state"] != "done" {
-            assert!(has_left && case.contains("cannot be told"), "{case}");
+            assert!(has_left && case.contains("cannot be separated"), "{case}");
             println!("refused: {script}: {}", task["error"]);
             refused += 1;
             continue;

@@ -118,7 +118,7 @@ fn no_damage_gives_a_wrong_answer(killed: bool, stride: usize) {
                 let is_lost = name == "others.log" && found.is_some() && theirs.is_empty();
                 assert!(theirs == "of bob" || is_lost, "{case}: {theirs}");
                 // An empty file is what the first format has without invitations.
-                let why = if files["invitations"].is_empty() { "has ended" } else { "was used" };
+                let why = if files["invitations"].is_empty() { "has expired" } else { "was used" };
                 assert!(site.refusal(&started).contains(why), "{case}");
             }
         }
@@ -153,7 +153,7 @@ fn the_advice_for_each_small_file_and_for_the_records_works() {
     site.assert_whole(&site.up().unwrap(), "membership");
 
     damage_and_move_away(&site, "invitations", "admit nobody");
-    assert!(site.refusal(&site.up().unwrap()).contains("has ended"));
+    assert!(site.refusal(&site.up().unwrap()).contains("has expired"));
 
     damage_and_move_away(&site, "node.yaml", "--name, --bind and --region");
     let options = ["up", "--name", "ada", "--region", "eu", BIND[0], BIND[1], "-o", "json"];
@@ -207,7 +207,8 @@ fn the_only_voter_grants_nothing_after_damage_until_it_is_told_to_and_a_copy_kee
         let _started = site.up().unwrap();
         until("the recovery", || {
             let recovered = site.ask(&["leaders", "recover", "--yes", "--scope", scope]);
-            (recovered.status.success() || text(&recovered.stderr).contains("work")).then_some(())
+            (recovered.status.success() || text(&recovered.stderr).contains("are healthy"))
+                .then_some(())
         });
         site.finish("new", scope);
         let listed = text(&site.ask(&["claims", "--scope", scope]).stdout);

@@ -139,7 +139,7 @@ fn doctor_accepts_a_folder_and_does_not_upgrade_it() {
     let old = Released::unpack(&["bob"]);
     let original = old.read("bob/state.redb");
     let report = text(&old.run("doctor -c open.yaml --data-dir bob --bind 127.0.0.1:0").stdout);
-    assert!(!report.contains("FAIL") && report.contains("5034089"), "{report}");
+    assert!(!report.contains("FAIL") && report.contains("prototype"), "{report}");
     assert_eq!(old.read("bob/state.redb"), original);
 }
 

@@ -92,7 +92,7 @@ fn from_above_a_file_of_a_submodule_belongs_to_the_outer_repository() {
     assert_eq!(reserve(&mut above, &["shop/vendor/lib/a.c"])["reserved"], false);
 
     let answer = reserve(&mut machine.editor("work/shop/vendor/lib", &[]), &["a.c"]);
-    assert!(answer["warning"].as_str().unwrap().contains("lies within"), "{answer}");
+    assert!(answer["warning"].as_str().unwrap().contains("is inside"), "{answer}");
 }
 
 #[test]

@@ -127,7 +127,7 @@ fn a_schedule_shows_its_failure_goes_on_by_itself_and_keeps_the_newest() {
     let keys = format!("to: 's3://safe/mesh', secret_file: '{secret}', interval_sec: 1s, keep: 2");
     site.home.folder.write("mesh.yaml", &format!("backup: {{{keys}}}\n"));
     assert!(site.run(&format!("{UP} -c mesh.yaml"))["code"].is_null());
-    assert!(until("the problem", || site.problem()).contains("no usable secret"));
+    assert!(until("the problem", || site.problem()).contains("not a usable secret"));
     site.home.folder.write("secret", SECRET);
     let first = until("a backup", || site.storage.objects().keys().next().cloned());
     // The command takes the secret from the configuration of the node.

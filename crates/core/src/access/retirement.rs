@@ -35,7 +35,7 @@ pub(crate) const MAX_RETIRED: usize = 500;
 #[non_exhaustive]
 pub enum NotRetired {
     /// This node is no inviter for the region of the member, and the operator's key was not given.
-    #[error("only an inviter or the operator's key of this mesh retires a member")]
+    #[error("only an inviter or the operator's key of this mesh can retire a member")]
     NotAllowed,
     /// This node has retired as many members as its list holds.
     #[error("this node has retired {MAX_RETIRED} members, which is as many as one node can")]

@@ -54,7 +54,7 @@ pub struct Invitation {
 /// The text is not an [`Invitation`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
-    "this is not a whole invitation: copy the line again, from `{PREFIX}` to its last character"
+    "this is not a complete invitation: copy the line again, from `{PREFIX}` to its last character"
 )]
 pub struct NotAnInvitation;
 

@@ -47,7 +47,7 @@ pub enum NotAdmitted {
     #[error("it is for another node")]
     OtherNode,
     /// The pass has expired.
-    #[error("it has ended")]
+    #[error("it has expired")]
     Expired,
     /// The pass is for another region.
     #[error("it is for another region")]

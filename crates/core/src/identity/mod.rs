@@ -24,7 +24,7 @@ pub struct NodeId(pub [u8; 32]);
 
 /// The text is not a [`NodeId`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("a node id has 52 characters of lower-case base32 (a-z, 2-7)")]
+#[error("a node id must have 52 characters of lower-case base32 (a-z, 2-7)")]
 pub struct NotANodeId;
 
 impl NodeId {
@@ -170,7 +170,7 @@ impl fmt::Display for MeshId {
 
 /// The text is not a [`MeshId`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("a mesh id has 52 characters of lower-case base32 (a-z, 2-7)")]
+#[error("a mesh id must have 52 characters of lower-case base32 (a-z, 2-7)")]
 pub struct NotAMeshId;
 
 impl FromStr for MeshId {

@@ -65,7 +65,7 @@ pub(crate) fn authorization(token: &str) -> io::Result<HeaderValue> {
     }
 
     let help = "use one of `knhk-mesh token create`";
-    Err(io::Error::other(Error::with_code(Code::Unauthorized, "this is no agent token", help)))
+    Err(io::Error::other(Error::with_code(Code::Unauthorized, "this is not an agent token", help)))
 }
 
 impl Client {

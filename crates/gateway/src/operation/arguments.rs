@@ -51,7 +51,8 @@ impl Arguments {
         if given.next().is_some() {
             return Err(Error::usage(format!("the parameter {name} is given twice")));
         }
-        let wrong = |why: String| Error::usage(format!("{text:?} is no value for {name}: {why}"));
+        let wrong =
+            |why: String| Error::usage(format!("{text:?} is not a valid value for {name}: {why}"));
         if name.ends_with("_ms") && text.parse::<u64>().is_err() {
             let time = in_milliseconds(&text).map_err(|why| wrong(why.to_string()))?;
             return T::parse(&time.to_string()).map_err(wrong);
@@ -211,7 +212,7 @@ impl<T: JsonBody> Body for T {
 fn with_durations(mut fields: Map<String, Value>) -> serde_json::Result<Map<String, Value>> {
     for (name, value) in fields.iter_mut().filter(|(name, _)| name.ends_with("_ms")) {
         if let Some(text) = value.as_str() {
-            let wrong = |why| de::Error::custom(format!("{name} is no whole number; or {why}"));
+            let wrong = |why| de::Error::custom(format!("{name} is not a whole number; or {why}"));
             *value = in_milliseconds(text).map_err::<serde_json::Error, _>(wrong)?.into();
         }
     }

@@ -28,9 +28,11 @@ const VOLATILE_KEY_DOC: &str = "A random text. A repetition of the request under
 const TRACEPARENT_DOC: &str = "The request continues this trace (W3C Trace Context). A value that \
     is not valid is ignored.";
 const IF_MATCH_DOC: &str = "The value has to have one of these ETags, or with `*` to exist. This \
-    is checked at this node only: a write at another node can cross this one.";
+                            is checked at this node only: a write at another node can race with \
+                            this one.";
 const IF_NONE_MATCH_DOC: &str = "The value has to have none of these ETags, or with `*` to be \
-    absent. This is checked at this node only: a write at another node can cross this one.";
+                                 absent. This is checked at this node only: a write at another \
+                                 node can race with this one.";
 
 /// The parsed request headers.
 #[derive(Clone, Debug, Default)]
@@ -88,12 +90,12 @@ impl Headers {
             self.traceparent = None;
         }
         if self.idempotency_key.as_ref().is_some_and(|key| !is_key(key)) {
-            let message = "an Idempotency-Key has 1 to 255 characters of ASCII, and no spaces";
+            let message = "an Idempotency-Key must have 1 to 255 ASCII characters, and no spaces";
             return Err(Error::usage(message));
         }
         let reads = route.method == "GET";
         let unmet = |header| {
-            let message = format!("the node cannot tell that {header} is true of this request");
+            let message = format!("the node cannot evaluate {header} for this request");
             let help = "leave it out: only the values of keys have an ETag, and nothing has a date";
             Err(Error::with_code(Code::PreconditionFailed, message, help))
         };

@@ -137,7 +137,7 @@ impl<T: Serialize + JsonSchema + 'static> Answer for Streamed<T> {
             "contentMediaType": "application/json",
             "contentSchema": schemas.subschema_for::<T>(),
         });
-        let about = "What `Last-Event-ID` takes. An event without `data` only tells this.";
+        let about = "What `Last-Event-ID` takes. An event without `data` carries only this id.";
         let id = json!({ "type": "string", "description": about });
         let event = json!({ "type": "object", "properties": { "data": data, "id": id } });
         json!({ "text/event-stream": { "schema": event } })

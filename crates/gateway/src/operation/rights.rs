@@ -134,7 +134,7 @@ impl Authority {
         let Some(token) = self.token().filter(|token| token.rights.iter().next().is_none()) else {
             return Ok(());
         };
-        let message = format!("the token of {} has no rights, so it can only look", token.agent);
+        let message = format!("the token of {} has no rights, so it is read-only", token.agent);
         Err(Error::with_code(Code::Denied, message, "use a token with at least one right"))
     }
 

@@ -289,7 +289,7 @@ async fn apply(denial: Denial, call: &Call) -> Result<Denied, Error> {
     if denial.node == call.node.node_id() {
         let help = "run the command on another admin, or on another machine with a copy of the \
                     operator's key: --key FILE";
-        let message = "a node does not remove itself: everything that it wrote would be deleted";
+        let message = "a node cannot remove itself: everything that it wrote would be deleted";
         return Err(Error::with_code(Code::Conflict, message, help));
     }
     let denied = denial.node.to_string();

@@ -136,13 +136,13 @@ pub(super) fn processes(text: Option<&str>) -> Result<Vec<i32>, Error> {
         .map(|id| id.parse().ok().filter(|id| *id > 0))
         .collect();
     all.filter(|all| all.len() <= 8)
-        .ok_or_else(|| Error::usage("ends_with has 1 to 8 ids of processes"))
+        .ok_or_else(|| Error::usage("ends_with must have 1 to 8 process ids"))
 }
 
 async fn only_from(call: &Call, queue: &Queue, authors: &str) -> Result<Queue, Error> {
     let (authors, mut nodes) = (Vec::from_iter(authors.split(',')), Vec::new());
     if authors.len() > MAX_AUTHORS || authors.contains(&"") {
-        return Err(Error::usage("the authors are the ids or names of 1 to 32 nodes"));
+        return Err(Error::usage("the authors must be the ids or names of 1 to 32 nodes"));
     }
     for author in authors {
         nodes.push(super::life::find(&call.node, author).await?);

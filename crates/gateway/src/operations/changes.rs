@@ -75,7 +75,7 @@ async fn list_changes(wanted: ListChanges, call: Call) -> Result<MadeChanges, Er
     let ListChanges { name, since_ms, limit } = wanted;
     let limit = limit.map_or(DEFAULT_LIMIT, |limit| usize::try_from(limit).unwrap_or(usize::MAX));
     if !(1..=MAX_CHANGES).contains(&limit) {
-        return Err(Error::usage("the limit is from 1 to 100,000"));
+        return Err(Error::usage("the limit must be from 1 to 100,000"));
     }
     let node = match super::life::find(&call.node, &name).await {
         Ok(node) => node,

@@ -237,7 +237,7 @@ fn name_of_claim(name: Vec<u8>) -> Result<String, Error> {
     let name = String::from_utf8(name).map_err(Error::usage)?;
     // The library refuses this too, but with an error that has another code.
     if name.len() > 255 {
-        let message = "the name of a claim has 1 to 255 bytes";
+        let message = "the name of a claim must have 1 to 255 bytes";
         return Err(Error::with_code(Code::KeyLength, message, "choose a shorter name"));
     }
     Ok(name)
@@ -257,7 +257,7 @@ async fn act_on_claim(wanted: ActOnClaim, call: Call) -> Result<Acted, Error> {
     let Act { action, nonce, ttl_ms } = wanted.act;
     let done_for = wanted.done_for_ms.map(Duration::from_millis);
     if wanted.done_for_ms.is_some_and(|ms| !(1_000..=31_536_000_000).contains(&ms)) {
-        return Err(Error::usage("a claim stays done from one second to 365 days"));
+        return Err(Error::usage("a claim can stay done from one second to 365 days"));
     }
     if ttl_ms == 0 && matches!(action, Verb::Take | Verb::Renew) {
         let message = "taking or renewing a claim needs ttl_ms, from one second to one day";

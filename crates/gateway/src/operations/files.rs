@@ -188,7 +188,9 @@ async fn put_file(put: PutFile, call: Call) -> Result<File, Error> {
 
 async fn create(node: &Mesh, name: Vec<u8>, ttl_ms: Option<u64>) -> Result<FileWriter, Error> {
     if ttl_ms == Some(0) {
-        return Err(Error::usage("ttl_ms is at least 1; without it, the file does not expire"));
+        return Err(Error::usage(
+            "ttl_ms must be at least 1; without it, the file does not expire",
+        ));
     }
     let (name, ttl) = (text_of(name)?, ttl_ms.map(Duration::from_millis));
     node.create_file(&name, ttl).await.map_err(failed)
@@ -208,7 +210,8 @@ pub(super) async fn receive(
 async fn write_all(mut writer: FileWriter, body: &mut Body) -> Result<FileWriter, Error> {
     writer.reserve(body.size_hint().lower()).await.map_err(failed)?;
     while let Some(frame) = body.frame().await {
-        let frame = frame.map_err(|why| Error::usage(format!("the file broke off: {why}")))?;
+        let frame =
+            frame.map_err(|why| Error::usage(format!("the upload was interrupted: {why}")))?;
         writer.write(&frame.into_data().unwrap_or_default()).await.map_err(failed)?;
     }
     Ok(writer)
@@ -237,7 +240,11 @@ async fn get_file(GetFile { name, offset, hash }: GetFile, call: Call) -> Result
     let (size, actual) = (reader.info().size, HEXLOWER.encode(&reader.info().hash));
     if hash.is_some_and(|hash| !hash.eq_ignore_ascii_case(&actual)) {
         let message = "the file has another hash, so it has been replaced";
-        return Err(Error::with_code(Code::PreconditionFailed, message, "get it from its start"));
+        return Err(Error::with_code(
+            Code::PreconditionFailed,
+            message,
+            "fetch it again from the start",
+        ));
     }
     let length = size.checked_sub(offset).ok_or_else(|| {
         let message = format!("the file has only {size} bytes");

@@ -64,14 +64,14 @@ operation! {
 async fn borrow_letters(wanted: BorrowLetters, call: Call) -> Result<Streamed<Lent>, Error> {
     let limit = wanted.limit.unwrap_or(1);
     if !(1..=MAX_LIMIT).contains(&limit) {
-        return Err(Error::usage(format!("limit is from 1 to {MAX_LIMIT}")));
+        return Err(Error::usage(format!("limit must be from 1 to {MAX_LIMIT}")));
     }
     let prefetch = wanted.prefetch.unwrap_or(0);
     if prefetch > MAX_LIMIT {
-        return Err(Error::usage(format!("prefetch is at most {MAX_LIMIT}")));
+        return Err(Error::usage(format!("prefetch must be at most {MAX_LIMIT}")));
     }
     if wanted.max_deliveries == Some(0) {
-        return Err(Error::usage("max_deliveries is at least 1"));
+        return Err(Error::usage("max_deliveries must be at least 1"));
     }
     let taken_over = wanted.take_over.as_deref().map(parse_id).transpose()?;
     let permit = call.served.stream_permit()?;

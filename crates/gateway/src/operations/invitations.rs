@@ -93,7 +93,7 @@ async fn all_open(node: &Mesh) -> Result<InvitationList, Error> {
         return Err(Error::with_code(Code::Denied, message, help));
     }
     if !node.recent_health().await?.is_member {
-        let message = "this node is no member, so it cannot ask the inviters";
+        let message = "this node is not a member, so it cannot ask the inviters";
         return Err(Error::with_code(Code::Denied, message, "`knhk-mesh status` says why"));
     }
     Ok(node.invitations(None).await?)

@@ -113,7 +113,7 @@ async fn get_key(GetKey { key, kind }: GetKey, call: Call) -> Result<Item, Error
     let found = match kind {
         None => call.node.shown(&key).await?,
         Some(wanted) => {
-            let unknown = || Error::usage("type is one of lww, counter, set, multi, max, min");
+            let unknown = || Error::usage("type must be one of lww, counter, set, multi, max, min");
             let (kind, _) = TYPES.iter().find(|(_, name)| *name == wanted).ok_or_else(unknown)?;
             call.node.read(&key, &[*kind]).await?
         }

@@ -155,8 +155,8 @@ async fn leave(Leave { departure }: Leave, call: Call) -> Result<Left, Error> {
     match departed.unwrap_or(Err(Stopped.into())) {
         Ok(handover) => Ok(Left::new(&call.node, handover)),
         Err(error @ LeaveError::WouldLose(_)) => {
-            let help = "run it again when another member is here, or leave all the same: \
-                        `knhk-mesh leave --force`";
+            let help = "run it again when another member is online, or leave anyway: `knhk-mesh \
+                        leave --force`";
             Err(Error::with_code(Code::Conflict, error, help))
         }
         Err(_) => Err(Stopped.into()),

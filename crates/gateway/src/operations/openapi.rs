@@ -51,7 +51,7 @@ async fn get_openapi(_: GetOpenApi, served: Served) -> Result<Value, Error> {
         let description = format!("{means} Codes: {codes}.");
         errors[status.as_str()] = json!({ "description": description, "content": failed });
         if matches!(status.as_u16(), 409 | 429 | 500) {
-            let about = "If present, the same request may succeed after so many seconds.";
+            let about = "If present, the same request may succeed after this many seconds.";
             errors[status.as_str()]["headers"]["Retry-After"] = header("integer", about);
         }
     }

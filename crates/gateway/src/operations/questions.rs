@@ -71,9 +71,7 @@ fn advice(address: &str, cause: Unanswerable) -> String {
     match cause {
         Unanswerable::NodeOutdated => format!("upgrade knhk-mesh on {node}; {send}"),
         Unanswerable::NotAllowed => "`knhk-mesh status` shows the rights of this node".into(),
-        Unanswerable::Failed => {
-            "it would fail again: change the question, or mend the agent".into()
-        }
+        Unanswerable::Failed => "it would fail again: change the question, or fix the agent".into(),
         Unanswerable::NodeLeft => "`knhk-mesh agents` lists the agents".into(),
         Unanswerable::Full | Unanswerable::NodeStarting => format!("ask again later; {send}"),
         Unanswerable::NodeAbsent => format!("`knhk-mesh peers` shows when {node} is back; {send}"),
@@ -97,11 +95,11 @@ operation! {
 
 async fn answer(Answer { id, content }: Answer, call: Call) -> Result<(), Error> {
     call.node.reply(parse_id(&id)?, content).await.map_err(|error| {
-        let send = "to reach the asker all the same, send it a message";
+        let send = "to reach the asker anyway, send it a message";
         let (code, help) = match error {
             ReplyError::Unknown(_) => (
                 Code::NotFound,
-                "answer in the name of the agent that was asked (`--as`); if the message is no \
+                "answer in the name of the agent that was asked (`--as`); if the message is not a \
                  question, or the node has restarted since, send a message instead",
             ),
             ReplyError::Answered => (Code::Conflict, send),

@@ -344,7 +344,7 @@ async fn put_payload(put: PutPayload, call: Call) -> Result<StoredPayload, Error
         let purpose = match purpose.as_deref() {
             None | Some("body") => Purpose::Body,
             Some("result") => Purpose::Result,
-            Some(_) => return Err(Error::usage("a purpose is body or result")),
+            Some(_) => return Err(Error::usage("the purpose must be body or result")),
         };
         with_advice(&call, call.node.queue(&queue).create_payload(purpose).await).await
     };

@@ -149,7 +149,8 @@ async fn wait_for_questions(
 ) -> Result<SubtaskQuestions, Error> {
     let WaitForQuestions { name, id, after, wait_ms } = wanted;
     let known = after.map(|text| text.parse()).transpose();
-    let known = known.map_err(|_| Error::usage("`after` is the `next` of an earlier answer"))?;
+    let known =
+        known.map_err(|_| Error::usage("`after` must be the `next` of an earlier answer"))?;
     let queue = call.node.queue(&name);
 
     let digest = match timeout(time_to_wait(&call, wait_ms), queue.question_digest(known)).await {

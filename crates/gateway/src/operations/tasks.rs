@@ -211,7 +211,7 @@ pub(super) fn payload(data: Option<Data>, file: Option<String>) -> Result<Payloa
     match file {
         Some(name) if (1..=240).contains(&name.len()) => Ok(Payload::File(name)),
         Some(_) => {
-            let help = "the name of a file has 1 to 240 bytes";
+            let help = "the name of a file must have 1 to 240 bytes";
             Err(Error::with_code(Code::NotFound, "no file can have this name", help))
         }
         None => Ok(Payload::Bytes(bytes)),
@@ -395,7 +395,7 @@ pub(super) fn state_schema() -> Value {
 
 pub(super) fn state_named(name: &str) -> Result<TaskState, Error> {
     let found = TaskState::ALL.iter().copied().find(|state| state.name() == name);
-    found.ok_or_else(|| Error::usage("a state is waiting, held, done, failed or cancelled"))
+    found.ok_or_else(|| Error::usage("the state must be waiting, held, done, failed or cancelled"))
 }
 
 pub(super) fn queue_and_id(task: &str) -> Result<(&str, &str), Error> {
@@ -434,7 +434,7 @@ async fn list_tasks(wanted: ListTasks, call: Call) -> Result<Vec<Task>, Error> {
     let Some(queue) = queue else { return Ok(Vec::new()) };
     // A filter that no task can match gives an empty list before the library checks the name.
     if !is_name(&queue) {
-        let message = "the name of a queue has 1 to 64 letters, digits, - _ and .";
+        let message = "the name of a queue must have 1 to 64 letters, digits, - _ and .";
         return Err(Error::with_code(Code::Usage, message, "correct the name of the queue"));
     }
 

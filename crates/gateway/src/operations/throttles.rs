@@ -58,7 +58,7 @@ pub enum Off {
 
 /// How many attempts run at a time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
-#[serde(untagged, expecting = "a concurrency is a number from 0, or \"off\"")]
+#[serde(untagged, expecting = "the concurrency must be a number from 0, or \"off\"")]
 pub enum Concurrency {
     /// So many. 0 pauses the queue.
     Limit(#[schemars(range(max = u32::MAX))] u32),
@@ -106,7 +106,7 @@ fn parse_rate(text: &str) -> Result<Option<Rate>, Error> {
         Some(Rate::new(tokens.trim().parse().ok()?, period))
     };
     let malformed = || {
-        let message = "a rate is a whole number for a time, or `off`";
+        let message = "a rate must be a whole number per period, or `off`";
         Error::with_code(crate::Code::Usage, message, "write it like 60/m, 5/s or 1/10s")
     };
     if text.trim().eq_ignore_ascii_case("off") {

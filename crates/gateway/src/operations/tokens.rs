@@ -114,7 +114,9 @@ async fn create_token(create: CreateToken, call: Call) -> Result<CreatedToken, E
         return Err(Error::usage(SendError::AgentName(agent)));
     }
     if ttl_ms.is_some_and(|ttl| !(1..=MAX_TTL_MS).contains(&ttl)) {
-        return Err(Error::usage("a token ends within 1 ms to ten years, or without a TTL never"));
+        return Err(Error::usage(
+            "the TTL of a token must be from 1 ms to ten years; without one, it never expires",
+        ));
     }
     let rights = Rights::parse(&allow, &roles)
         .map_err(|why| Error::with_code(Code::Usage, why, "no token was made"))?;

@@ -53,7 +53,7 @@ pub enum Heard {
 /// cannot enforce this, since its earlier releases accept such topics.
 pub(super) fn check_topic(topic: &[u8]) -> Result<(), Error> {
     if topic.contains(&b'*') {
-        let message = "the name of a topic has no `*`, which stands for any text in `sub`";
+        let message = "the name of a topic cannot contain `*`, which stands for any text in `sub`";
         return Err(Error::with_code(Code::TopicName, message, "choose another name"));
     }
     Ok(())

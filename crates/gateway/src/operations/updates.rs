@@ -112,7 +112,7 @@ async fn failed(call: &Call, error: LockedUpdateError) -> Error {
             let message =
                 format!("the last update of the key was made at {name}, and has not arrived");
             let help = format!(
-                "nothing was written: start or reconnect {name}. To give its edit up, write the \
+                "nothing was written: start or reconnect {name}. To discard its edit, write the \
                  key with `set`"
             );
             Error::with_code(Code::Unavailable, message, &help)

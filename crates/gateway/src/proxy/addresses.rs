@@ -157,7 +157,7 @@ impl ServerUrl {
     /// The path at the server for `rest`, which follows the caller's base URL.
     pub(super) fn path_for(&self, rest: &str) -> Result<String, Error> {
         if !(rest.is_empty() || rest.starts_with('/')) || !stays_below(rest) {
-            let message = "the path could lead out of the URL that is exposed";
+            let message = "the path could escape the URL that is exposed";
             let help = "use a path in UTF-8, without control characters and without `.` or `..`";
             return Err(Error::with_code(Code::Usage, message, help));
         }

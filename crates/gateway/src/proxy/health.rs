@@ -73,7 +73,7 @@ impl fmt::Display for Suspicion {
             (true, _) => f.write_str("it answers nothing, not even for its card"),
             (false, Some(status)) => write!(f, "its calls fail with the status {status}"),
             (false, None) => {
-                f.write_str("its calls get no whole answer, or a stream with an error")
+                f.write_str("its calls get an incomplete answer, or a stream with an error")
             }
         }
     }

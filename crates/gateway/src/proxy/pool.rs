@@ -79,7 +79,7 @@ impl PoolOptions {
         let options: Self = serde_json::from_slice(json)
             .map_err(|why| Error::usage(format!("the header {POOL} is malformed: {why}")))?;
         let message = if address.contains('@') {
-            "a pool has a name without a node"
+            "the name of a pool cannot include a node"
         } else if options.with.len() > MAX_NAMED {
             "a pool names at most 32 limited members"
         } else if !(1..=MAX_WAITING).contains(&options.max_waiting) {
@@ -172,7 +172,7 @@ impl Pools {
             let cause = match self.subscriptions.last(node, server.node, &server.agent.name) {
                 Some(load) => load.down.then_some("is down")?,
                 None if server.agent.state == AgentState::Asleep => "is offline",
-                None => "is out of reach, or its node runs an older release",
+                None => "is unreachable, or its node runs an older release",
             };
             Some(format!("{} {cause}", server.address))
         };

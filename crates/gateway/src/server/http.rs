@@ -158,7 +158,7 @@ fn events_until(
                 Some((Ok(both), Some(events)))
             }
             _ => {
-                let why = "the time is over; the header `Prefer: wait=SECONDS` asks for more";
+                let why = "the request timed out; the header `Prefer: wait=SECONDS` asks for more";
                 Some((Ok(Event::default().comment(why)), None))
             }
         }

@@ -248,7 +248,7 @@ impl Tokens {
         let replaced = kept.iter().position(is_left_behind).map(|at| kept.remove(at));
         if kept.len() >= MAX_TOKENS {
             let message = format!("this node has reached its limit of {MAX_TOKENS} agent tokens");
-            let help = "end some with `knhk-mesh token revoke`, and give new ones a --ttl";
+            let help = "revoke some with `knhk-mesh token revoke`, and give new ones a --ttl";
             return Err(Error::with_code(Code::QuotaExceeded, message, help));
         }
         let secret = new_secret(AGENT_TOKEN_PREFIX)?;
@@ -286,8 +286,8 @@ impl Tokens {
         for token in &found {
             token.is_revoked.send_replace(true);
         }
-        let help = "the token has ended, but would count again after a restart: check the disk of \
-                    the node, and revoke it again";
+        let help = "the token is revoked, but would be valid again after a restart: check the disk \
+                    of the node, and revoke it again";
         self.store(file.as_deref(), self.list()?, help).map(|()| found)
     }
 
@@ -327,7 +327,7 @@ fn read(file: &Path) -> Result<ByHash, String> {
     let damaged = || "is damaged, or was edited".to_owned();
     match text_file::condition(text.as_bytes()) {
         Condition::Intact => {}
-        Condition::Newer(_) => return Err("is of a later release".into()),
+        Condition::Newer(_) => return Err("is from a later release".into()),
         _ => return Err(damaged()),
     }
     let entry = |line| AgentToken::from_line(line).map(|it| (it.hash.clone(), Arc::new(it)));

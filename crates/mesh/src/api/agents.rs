@@ -20,7 +20,7 @@ use crate::protocol::{Agent, AgentState, Filter};
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum AggregateError {
     /// The mesh has no [leaders](Mesh::init_leaders), or this node has not heard of them yet.
-    #[error("leaders compute the totals, and this node knows none")]
+    #[error("voters compute the totals, and this node knows none")]
     NoLeaders,
     /// Most coordinators are gone, or this node is cut off from them.
     #[error("too few of the voters that compute the totals have answered")]

@@ -191,13 +191,15 @@ impl Mesh {
         paths: &[impl AsRef<str>],
     ) -> Result<Vec<String>, ClaimError> {
         if !is_name(project) {
-            return Err(ClaimError::Invalid("a project has 1 to 64 letters, digits, - _ and ."));
+            return Err(ClaimError::Invalid(
+                "the name of a project must have 1 to 64 letters, digits, - _ and .",
+            ));
         }
         let root = format!("path:{}", project.to_lowercase());
         let names = paths.iter().map(|path| name_of_path(&root, path.as_ref()));
         let names: BTreeSet<String> = names.take(MAX_PATHS + 1).collect::<Result<_, _>>()?;
         if paths.len() > MAX_PATHS {
-            return Err(ClaimError::Invalid("a reservation has 1 to 64 paths"));
+            return Err(ClaimError::Invalid("a reservation must have 1 to 64 paths"));
         }
         let composed: BTreeSet<String> = names.iter().map(|name| name.nfc().collect()).collect();
         let both = &composed | &names;

@@ -15,7 +15,7 @@ pub struct Version([u8; 16]);
 
 /// The text is not that of a [`Version`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("a version has 32 hexadecimal digits")]
+#[error("a version must have 32 hexadecimal digits")]
 #[non_exhaustive]
 pub struct NotAVersion;
 

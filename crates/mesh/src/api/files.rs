@@ -358,7 +358,7 @@ impl FileWriter {
         blobs.begin_upload(content);
         let copies = self.mesh.inner.leaders.context.copies_in_sync(content.scope);
         let has_copy = blobs.ensure_task_content_copy(content, copies).await?;
-        let shortfall = (!has_copy).then(|| "no other lasting member has taken a copy".into());
+        let shortfall = (!has_copy).then(|| "no other permanent member has taken a copy".into());
         let file = FileInfo::of_task(&name).ok_or(FileError::NotFound(name))?;
         Ok(StoredFile { file, shortfall })
     }

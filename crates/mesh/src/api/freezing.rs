@@ -21,19 +21,19 @@ pub enum FreezeError {
     #[error("this mesh has no operator's key, so nobody can freeze a member")]
     NoKey,
     /// This node is no admin, and the key is missing or is not the operator's.
-    #[error("only an admin or the operator's key of this mesh freezes and unfreezes a member")]
+    #[error("only an admin or the operator's key of this mesh can freeze or unfreeze a member")]
     NotAllowed,
     /// The member is this node.
-    #[error("a node does not freeze or unfreeze itself")]
+    #[error("a node cannot freeze or unfreeze itself")]
     Itself,
     /// This node is frozen or denied, so nobody would hear it.
-    #[error("this node is excluded itself, so no member would hear it")]
+    #[error("this node is excluded itself, so no member would accept that")]
     Excluded,
     /// Nothing is known of the node.
     #[error("this node knows no member with the id {0}")]
     Unknown(NodeId),
     /// The node was denied, which an unfreeze does not take back.
-    #[error("the node {0} is denied, so it is neither frozen nor unfrozen")]
+    #[error("the node {0} is denied, so it cannot be frozen or unfrozen")]
     Denied(NodeId),
     /// A member would go on showing what the node wrote.
     #[error(transparent)]

@@ -33,7 +33,9 @@ pub struct InvitationList {
 #[non_exhaustive]
 pub enum RevokeError {
     /// The invitation is a standing one, or that of another inviter.
-    #[error("only an admin or the node with the operator's key revokes the invitations of others")]
+    #[error(
+        "only an admin or the node with the operator's key can revoke the invitations of others"
+    )]
     NotAnAdmin,
     /// The denial that revokes a standing invitation has failed.
     #[error(transparent)]

@@ -169,7 +169,8 @@ impl Mesh {
             tracing::warn!(
                 target: "knhk_mesh",
                 help = format!("remove it with `knhk-mesh retire {}`", self.node_id().short()),
-                "this node cannot tell any member that it ends, so it stays listed as offline"
+                "this node cannot tell any member that it is shutting down, so it stays listed as \
+                 offline"
             );
             return;
         }
@@ -239,7 +240,7 @@ impl Mesh {
     #[doc(hidden)]
     pub async fn close_as_member(&self) {
         for seat in give_up_seats(&self.inner.leaders.voters, false).await {
-            tracing::info!(target: "knhk_mesh", why = %seat, "this node stops as a voter");
+            tracing::info!(target: "knhk_mesh", why = %seat, "this node shuts down as a voter");
         }
         // A stalled node has to stop all the same.
         let _ = timeout(LAST_COPY_TIMEOUT, boxed(self.inner.monitor.log_last_copies())).await;

@@ -56,7 +56,7 @@ pub enum LockedUpdateError {
     #[error(transparent)]
     Lock(#[from] ClaimError),
     /// Other updates of the key have taken the whole time. Nothing was written.
-    #[error("other updates of the key have held its lock for the whole wait")]
+    #[error("other updates of the key have held its lock until the timeout")]
     Timeout,
     /// The write of the last update has not reached this node. Nothing was written. Start the node
     /// `author`, or give that edit up and write the key with [`Mesh::set`].

@@ -27,7 +27,7 @@ pub enum AskError {
     #[error(transparent)]
     Address(SendError),
     /// The question is too long.
-    #[error("a question has at most {max} bytes, and this one has {len}")]
+    #[error("a question can have at most {max} bytes, and this one has {len}")]
     TooLarge {
         /// Its length.
         len: usize,

@@ -22,7 +22,7 @@ const MAX_ASKED: usize = 8;
 #[non_exhaustive]
 pub enum RetireError {
     /// The member answers, or it is this node.
-    #[error("{0} is here, and only a member that is gone can be retired")]
+    #[error("{0} is online, and only a member that is offline can be retired")]
     Here(String),
     /// Nothing is known of the node.
     #[error("this node knows no member with the id {0}")]

@@ -102,13 +102,13 @@ impl Peer {
 /// Why a peer did not send a range.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub(super) enum FetchError {
-    #[error("is not here")]
+    #[error("is offline")]
     Absent,
     #[error("does not answer")]
     Silent,
     #[error("does not have it")]
     Missing,
-    #[error("sends wrong bytes")]
+    #[error("sends corrupt data")]
     Wrong,
 }
 

@@ -30,7 +30,7 @@ impl NodeConfig {
             "regions[].agents" => "it is checked against `agent_count`",
             "regions[].zones" => "it lists what `node.zone` may be",
             "hierarchy.level1_global.coordinators" => {
-                "`dev` and `sim` start so many; with `run`, each needs --level coordinator"
+                "`dev` and `sim` start this many; with `run`, each needs --level coordinator"
             }
             "hierarchy.level2_regional.agents_per_aggregator"
             | "hierarchy.level3_edge.edge_nodes_per_aggregator" => SIZES_DEV,

@@ -29,8 +29,8 @@ const TOKEN_FILE: &str = "node.token_file";
 const BY_INVITATION: &str = "still in force, and replaced by invitations: `mesh.admission: pass`, \
                              `knhk-mesh invite` and `knhk-mesh join` (docs/UPGRADING-OLDER.md)";
 const FIXED_CAPACITY: &str = "replaced by a fixed quota for each node: 16,384 values of up to 1 \
-                              KiB and 256 of up to 64,000 bytes. It is read to recognise the \
-                              data, tokens and certificates of release 5034089";
+                              KiB and 256 of up to 64,000 bytes. It is read to recognise the data, \
+                              tokens and certificates of the prototype (before 0.1.0)";
 /// The removed keys, and what replaces them.
 const REMOVED: [(&str, &str); 6] = [
     (ALLOWLIST, BY_INVITATION),
@@ -45,7 +45,7 @@ const REMOVED: [(&str, &str); 6] = [
     (
         "mesh.max_authors",
         "replaced by admission, which limits who writes: `knhk-mesh invite`. It is read to \
-         recognise the data, tokens and certificates of release 5034089",
+         recognise the data, tokens and certificates of the prototype (before 0.1.0)",
     ),
 ];
 
@@ -169,7 +169,7 @@ impl LegacyKeys {
     fn drop_what_had_no_effect(&mut self, config: &mut NodeConfig) {
         let mut ignore = |config: &mut NodeConfig, path: &str, why: &str| {
             if let Some(origin) = config.origins.remove(path) {
-                let message = format!("ignored, as in release 5034089: {why}");
+                let message = format!("ignored, as in the prototype: {why}");
                 self.ignored.push(Note { path: Some(path.into()), origin, message });
             }
         };
@@ -180,8 +180,8 @@ impl LegacyKeys {
         if config.observability.collectors().any(|url| url.starts_with("https://")) {
             config.observability.otel_endpoint = None;
             config.observability.otel_endpoints.clear();
-            let why = "beside the keys of that release, OTEL_EXPORTER_OTLP_ENDPOINT has to name a \
-                       collector with TLS";
+            let why = "if the file has keys of the prototype, OTEL_EXPORTER_OTLP_ENDPOINT has to \
+                       name a collector with TLS";
             ignore(config, "observability.otel_endpoint", why);
             ignore(config, "observability.otel_endpoints", why);
         }
@@ -241,7 +241,7 @@ impl LegacyKeys {
         }
         let problem = |(path, message): (&str, String)| {
             let origin = self.written.get(path).map_or(Origin::Default, |(_, at)| at.clone());
-            let help = format!("it belongs to release 5034089, {}", replacement(path));
+            let help = format!("it belongs to the prototype (before 0.1.0), {}", replacement(path));
             Diagnostic { code: "wrong_value", origin, message, help }
         };
         wrong.into_iter().map(problem).collect()

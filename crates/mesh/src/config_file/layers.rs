@@ -49,7 +49,7 @@ impl Files {
             files.name = base.display().to_string();
             let text = match files.layers.len() < MAX_LAYERS {
                 true => text_file::read(&base).map_err(|error| error.to_string()),
-                false => Err(format!("a circle, or more than {MAX_LAYERS} files extend it")),
+                false => Err(format!("a cycle, or more than {MAX_LAYERS} files extend it")),
             };
             files.text = text.map_err(|why| layer.unreadable_base(&files.name, &why))?;
             files.layers.push(layer);

@@ -129,7 +129,7 @@ impl Reader {
     pub(super) fn flags(&mut self, flags: &[FlagValue]) {
         for flag in flags {
             let key = keys::find(flag.key);
-            assert!(key.is_some(), "the flag {} sets no key", flag.flag);
+            assert!(key.is_some(), "the flag {} matches no configuration key", flag.flag);
             if let Some(key) = key {
                 self.set(key, &flag.text, Origin::Flag(flag.flag.clone()));
             }

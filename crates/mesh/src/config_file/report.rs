@@ -177,7 +177,7 @@ impl NodeConfig {
         }
         for name in &self.unused_variables {
             let origin = Origin::Environment(name.clone());
-            let message = format!("the environment variable {name} sets no key");
+            let message = format!("the environment variable {name} matches no configuration key");
             notes.push(Note { path: None, origin, message });
         }
         notes

@@ -121,7 +121,7 @@ impl Rules<'_> {
             ("invitation_file", has_invitation, "mesh.admission: ca", certified),
         ] {
             if is_given && excludes {
-                self.conflict(&[path], format!("`{path}` has no effect beside `{other}`"));
+                self.conflict(&[path], format!("`{path}` has no effect together with `{other}`"));
             }
         }
     }
@@ -260,7 +260,7 @@ impl Rules<'_> {
         }
         for (path, file) in [("node.data_dir", &node.data_dir), ("node.identity", &node.identity)] {
             if file.as_ref().is_some_and(|file| file.starts_with("~")) {
-                self.conflict(&[path], "no shell reads this: write out what `~` stands for");
+                self.conflict(&[path], "`~` is not expanded here: write the full path");
             }
         }
     }

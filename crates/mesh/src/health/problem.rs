@@ -36,8 +36,8 @@ pub enum Problem {
     Removed,
     /// The key signed contradicting records.
     #[error(
-        "two copies of this node's key wrote at once, so that the others refuse it. Move its \
-         data folder away, and join again with an invitation"
+        "two copies of this node's key wrote at once, so the others refuse it. Move its data \
+         folder away, and join again with an invitation"
     )]
     Convicted,
     /// Another process uses the key.
@@ -93,13 +93,13 @@ pub enum Problem {
     /// The disk failed.
     #[error(
         "the disk of this node failed ({0}), so it refuses writes. Free space on the disk or \
-         repair it; the node then goes on by itself"
+         repair it; the node then resumes automatically"
     )]
     Disk(StoreFault),
     /// No seed answers, and the node knows no other member.
     #[error(
         "{seed} does not answer: {why}. Check that the node there runs, and that the firewalls let \
-         its UDP port through. If it is gone, join again with an invitation of another member"
+         its UDP port through. If it is gone, join again with an invitation from another member"
     )]
     Unreached {
         /// The seed.
@@ -143,7 +143,7 @@ pub enum Problem {
     /// The disk does not answer.
     #[error(
         "writes wait, because the disk of this node has not answered for {}. Find out what blocks \
-         the disk; the node then goes on by itself",
+         the disk; the node then resumes automatically",
         in_words(*.0)
     )]
     DiskStalled(Duration),
@@ -167,12 +167,12 @@ pub enum Problem {
     Voters(Obstacle),
     /// Direct messages do not arrive at a member that is here.
     #[error(
-        "messages for {to} have not been delivered for {}, although {to} is here. {}",
+        "messages for {to} have not been delivered for {}, although {to} is online. {}",
         in_words(*since),
         if *is_linked {
             format!("It is slow, or its disk fails: follow what `knhk-mesh status` says on {to}")
         } else {
-            format!("This node gets no link with it: let UDP through between this machine and {to}")
+            format!("This node cannot connect to it: allow UDP between this machine and {to}")
         }
     )]
     #[non_exhaustive]
@@ -210,8 +210,8 @@ pub enum Problem {
     Ends(Credential),
     /// An inviter or the operator has retired this node.
     #[error(
-        "this node was retired, and is no member. To come back, stop it with `knhk-mesh down`, and \
-         run `knhk-mesh join` with a new invitation"
+        "this node was retired, and is not a member. To come back, stop it with `knhk-mesh down`, \
+         and run `knhk-mesh join` with a new invitation"
     )]
     Retired,
     /// The node had stopped gracefully, and reaches too few of the members that went on without it.
@@ -247,13 +247,13 @@ pub enum Problem {
     /// The clock of another member is wrong.
     #[error(
         "the clock of {who} is {}{} this machine's, so {}. Set the clock on {who}; its node then \
-         goes on by itself",
+         resumes automatically",
         if *is_exact { "" } else { "at least " },
         difference(*ahead_ms),
         if !*is_exact {
             "there is no link with it"
         } else if *stops_writes {
-            "this node refuses writes, which it would not accept"
+            "this node refuses writes, which that member would not accept"
         } else {
             "it cannot take part"
         }
@@ -271,7 +271,7 @@ pub enum Problem {
     },
     /// The pass of this node has ended.
     #[error(
-        "the pass of this node ended on {}, so the others refuse it. Get an invitation from a \
+        "the pass of this node expired on {}, so the others refuse it. Get an invitation from a \
          member (`knhk-mesh invite`), and run `knhk-mesh down` and `knhk-mesh join INVITATION` \
          with the same data folder{}. If it is not {} now, set the clock instead",
         in_utc(*at),
@@ -292,13 +292,13 @@ pub enum Problem {
         "{}",
         if *has_pass {
             format!(
-                "the pass of {who} has ended, so it is refused. Make an invitation (`knhk-mesh \
+                "the pass of {who} has expired, so it is refused. Make an invitation (`knhk-mesh \
                  invite`), with which {who} joins again and keeps its data"
             )
         } else {
             format!(
-                "the certificate of {who} is outside its dates, so it is refused. Renew it on \
-                 {who} with `knhk-mesh cert rotate`"
+                "the certificate of {who} has expired or is not valid yet, so it is refused. Renew \
+                 it on {who} with `knhk-mesh cert rotate`"
             )
         }
     )]
@@ -311,9 +311,9 @@ pub enum Problem {
     },
     /// The node was restored from a backup, and no leader has answered since.
     #[error(
-        "this node was restored from a backup, and {}. Start the other members, if they are off. \
-         If it was the only voter, or most of the voters were lost too, run `knhk-mesh leaders \
-         recover --yes{}` once, on the node that has operator.key",
+        "this node was restored from a backup, and {}. Start the other members, if they are \
+         offline. If it was the only voter, or most of the voters were lost too, run `knhk-mesh \
+         leaders recover --yes{}` once, on the node that has operator.key",
         if *writes_wait { "writes and claims wait for others" } else { "no leader answers it" },
         if *is_of_region { " --scope region" } else { "" }
     )]
@@ -326,8 +326,8 @@ pub enum Problem {
     },
     /// Members differ in the setting `small_room`.
     #[error(
-        "`small_room` is {is_small} here and not on {others}. So members do not grow beyond \
-         the small room, and the nodes that have it lack the values of those that already did. \
+        "`small_room` is {is_small} here and not on {others}. So members cannot exceed the smaller \
+         key capacity, and nodes with that setting lack the values of members that already have. \
          Give all nodes the same value, and restart those that you have changed"
     )]
     #[non_exhaustive]
@@ -360,7 +360,7 @@ pub enum Problem {
     },
     /// A member that is here has no copy of the claims and tasks, and neither has any other.
     #[error(
-        "tasks and claims are stored only on {only}, although {other} is here and could keep a \
+        "tasks and claims are stored only on {only}, although {other} is online and could keep a \
          copy. If {other} does not catch up, check its disk and its link with {only}"
     )]
     #[non_exhaustive]
@@ -428,7 +428,7 @@ pub enum Problem {
     /// The operator or an admin froze this node.
     #[error(
         "this node is frozen: the others refuse it and ignore what it wrote. `knhk-mesh unfreeze` \
-         on an admin, or with the operator's key, takes that back"
+         on an admin, or with the operator's key, undoes that"
     )]
     Frozen,
     /// A background task of the node has ended with a panic or a fatal error.
@@ -494,9 +494,9 @@ pub enum Problem {
     },
     /// This node has dropped visible records of a member, because their slots held two newer ones.
     #[error(
-        "the data folder of {who} has gone back in time more than once, or several machines have \
-         used its key. {lost} of its writes are lost, under these keys: {keys}. Check those \
-         values; this notice ends after an hour"
+        "the data folder of {who} was rolled back more than once, or several machines have used \
+         its key. {lost} of its writes are lost, under these keys: {keys}. Check those values; \
+         this notice ends after an hour"
     )]
     #[non_exhaustive]
     RecordsDropped {
@@ -543,7 +543,7 @@ pub enum Problem {
     /// The inviter that renewed the pass of this node was denied, and none has replaced it yet.
     #[error(
         "members refuse this node, because the machine that renewed its pass was denied. Start \
-         another inviter, which replaces the pass. If this lasts, run `knhk-mesh down`, and \
+         another inviter, which replaces the pass. If this persists, run `knhk-mesh down`, and \
          `knhk-mesh join` with a new invitation. It keeps its data"
     )]
     RenewerDenied,
@@ -566,8 +566,8 @@ fn redelivered(agent: &str, id: MailId, deliveries: u32) -> String {
         _ => (agent, format!(" --as {agent}")),
     };
     format!(
-        "the message {id} for {reader} was handed out {deliveries} times and never finished, so \
-         its reader may fail at it. `knhk-mesh inbox{flag} --keep` shows it, and a reader with \
+        "the message {id} for {reader} was handed out {deliveries} times and never finished, so it \
+         may be making its reader fail. `knhk-mesh inbox{flag} --keep` shows it, and a reader with \
          `max_deliveries` returns it to its sender"
     )
 }

@@ -226,7 +226,7 @@ impl Quota {
             QuotaKind::Queues(_) => ("queues", clear),
             QuotaKind::FinishedTasks(_) => ("bytes", keep),
             QuotaKind::FinishedTaskCount(_) => ("tasks", keep),
-            QuotaKind::Tokens => ("agent tokens", "End some with `knhk-mesh token revoke`"),
+            QuotaKind::Tokens => ("agent tokens", "Revoke some with `knhk-mesh token revoke`"),
             QuotaKind::Retirements => {
                 ("retired members", "Retire further ones at another node that can invite")
             }

@@ -10,8 +10,8 @@ pub enum Warning {
     /// This permanent node began with an empty disk, and lacks data that existed when it joined. It
     /// is not ready meanwhile.
     #[error(
-        "this node began with an empty disk, and is not ready, because it lacks {lacks}. Take no \
-         other permanent machine away until it is"
+        "this node began with an empty disk, and is not ready, because it lacks {lacks}. Do not \
+         remove another permanent machine until it is ready"
     )]
     #[non_exhaustive]
     InitialSync {
@@ -70,9 +70,9 @@ pub enum Warning {
     /// This node is a single voter, and has not compared its log with some copies since its start.
     #[error(
         "the log of {} was not compared with that of {names} since this node started. If this disk \
-         went back in time, finished work may run again until they are back{}",
+         was rolled back, finished work may run again until they are back{}",
         tasks_of(region.as_deref()),
-        if *is_outdated { "; upgrade knhk-mesh there if that lasts" } else { "" }
+        if *is_outdated { "; upgrade knhk-mesh there if that persists" } else { "" }
     )]
     #[non_exhaustive]
     LogNotCompared {

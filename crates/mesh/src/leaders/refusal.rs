@@ -42,7 +42,7 @@ pub(crate) enum RefusalCause {
     #[error("the caller may not list or end the invitations of this node")]
     NoRightToInvitations,
 
-    #[error("this node is no voter or learner of the group")]
+    #[error("this node is not a voter or learner of the group")]
     NoVoter,
     #[error("the voter has stopped")]
     VoterStopped,
@@ -59,9 +59,9 @@ pub(crate) enum RefusalCause {
 
     #[error(transparent)]
     Invalid(ClaimError),
-    #[error("the request names another node than the caller as its holder")]
+    #[error("the request names a node other than the caller as its holder")]
     OtherHolder,
-    #[error("the name belongs to another region than the caller")]
+    #[error("the name does not belong to the caller's region")]
     CallerOutsideRegion,
     #[error("another group decides for the region")]
     OtherGroup,
@@ -74,7 +74,7 @@ pub(crate) enum RefusalCause {
     NotRevocable,
     #[error("only a voter or an admin merges a backup, except for a day after a recovery")]
     NotMergeable,
-    #[error("only an admin or a voter sets the budget of tasks")]
+    #[error("only an admin or a voter can set the budget of tasks")]
     NotAdmin,
     /// A caller before protocol version 4 is told that the table is full.
     #[error("the disk of this leader is nearly full, so it adds no tasks")]
@@ -89,7 +89,7 @@ pub(crate) enum RefusalCause {
     #[error("the search is too long")]
     SearchTooLong,
 
-    #[error("the caller is no voter of the group")]
+    #[error("the caller is not a voter of the group")]
     UnknownSender,
     #[error("the caller is not the leader of the group")]
     SenderNotLeader,
@@ -97,13 +97,13 @@ pub(crate) enum RefusalCause {
     MayNotFound,
     #[error("this single voter has just started, and still compares its log with the copies")]
     Comparing,
-    #[error("the caller has another history than this voter")]
+    #[error("the caller's log has diverged from this voter's")]
     WouldOverwrite,
     #[error("the leader has not said whether its snapshot has the commits of this voter")]
     NotCompared,
     #[error("this voter is transferring its leadership")]
     Resigned,
-    #[error("this voter hears a leader")]
+    #[error("this voter is in contact with a leader")]
     HearsLeader,
     #[error("this voter is not much nearer to a majority than the leader")]
     NotNearer,

@@ -52,11 +52,13 @@ fn require(holds: bool, rule: &'static str) -> Checked {
 /// Checks a request about a claim.
 pub(super) fn check_claim(name: &Name, holder: &Holder, action: Action) -> Result<(), ClaimError> {
     if !(1..=255).contains(&name.text.len()) {
-        Err(ClaimError::Invalid("the name of a claim has 1 to 255 bytes"))
+        Err(ClaimError::Invalid("the name of a claim must have 1 to 255 bytes"))
     } else if !holder.agent.is_empty() && !is_name(&holder.agent) {
-        Err(ClaimError::Invalid("the name of an agent has up to 64 letters, digits, - _ and ."))
+        Err(ClaimError::Invalid(
+            "the name of an agent must have at most 64 letters, digits, - _ and .",
+        ))
     } else if matches!(action, Action::Take(ttl) | Action::Renew(ttl) if !TTLS.contains(&ttl)) {
-        Err(ClaimError::Invalid("a claim lasts from one second to one day"))
+        Err(ClaimError::Invalid("a claim must last from one second to one day"))
     } else {
         Ok(())
     }
@@ -68,19 +70,20 @@ pub(super) fn check_renewals(renewals: &Renewals) -> Checked {
         && renewals.region.len() <= 64;
     require(fits, "too many leases are renewed at once")?;
     renewals.groups.iter().try_for_each(|group| {
-        require(TTLS.contains(&group.ttl), "a lease lasts from one second to one day")?;
+        require(TTLS.contains(&group.ttl), "a lease must last from one second to one day")?;
         group.queue.as_deref().map_or(Ok(()), check_queue)
     })
 }
 
 pub(crate) fn check_queue(name: &str) -> Checked {
-    require(is_name(name), "the name of a queue has 1 to 64 letters, digits, - _ and .")
+    require(is_name(name), "the name of a queue must have 1 to 64 letters, digits, - _ and .")
 }
 
 pub(crate) fn check_id(id: &str) -> Checked {
     require(
         TaskSpec::is_id(id),
-        "the id of a task has 1 to 128 letters, digits, - _ . / and :, first a letter or a digit",
+        "the id of a task must have 1 to 128 letters, digits, - _ . / and :, first a letter or a \
+         digit",
     )
 }
 
@@ -95,7 +98,7 @@ pub(crate) fn is_media_type(text: &str) -> bool {
 }
 
 pub(crate) fn check_ids(ids: &[String]) -> Checked {
-    require((1..=MAX_IDS).contains(&ids.len()), "a request names 1 to 256 tasks")?;
+    require((1..=MAX_IDS).contains(&ids.len()), "a request must name 1 to 256 tasks")?;
     ids.iter().try_for_each(|id| check_id(id))
 }
 
@@ -103,9 +106,9 @@ fn check_throttle(throttle: Throttle) -> Checked {
     let Some(rate) = throttle.rate else { return Ok(()) };
     require(
         rate.tokens > 0 && rate.burst > 0,
-        "a rate and a burst are at least 1; a concurrency of 0 pauses a queue",
+        "a rate and a burst must be at least 1; a concurrency of 0 pauses a queue",
     )?;
-    require(TTLS.contains(&rate.period), "the period of a rate is from one second to one day")
+    require(TTLS.contains(&rate.period), "the period of a rate must be from one second to one day")
 }
 
 fn check_throttle_change(change: ThrottleChange) -> Checked {
@@ -115,28 +118,32 @@ fn check_throttle_change(change: ThrottleChange) -> Checked {
 }
 
 fn check_question(text: &str) -> Checked {
-    require((1..=MAX_QUESTION).contains(&text.len()), "a question has 1 to 4,096 bytes")
+    require((1..=MAX_QUESTION).contains(&text.len()), "a question must have 1 to 4,096 bytes")
 }
 
 fn check_checkpoint(Checkpoint { state, signature, .. }: &Checkpoint) -> Checked {
     let is_own = matches!(state.borrowed(), PayloadRef::Bytes(_)) || state.stored().is_some();
-    require(is_own, "a checkpoint is inline or an uploaded payload, and no ordinary file")?;
+    require(
+        is_own,
+        "a checkpoint must be inline or an uploaded payload, and not an ordinary file",
+    )?;
     check_payload(state).and(check_signature(signature))
 }
 
 fn check_reply(Reply { question, text, signature, .. }: &Reply) -> Checked {
-    require(text.len() <= MAX_QUESTION, "a reply has up to 4,096 bytes")?;
+    require(text.len() <= MAX_QUESTION, "a reply can have at most 4,096 bytes")?;
     check_question(question).and(check_signature(signature))
 }
 
 fn check_signer(by: &Author, holder: &Holder) -> Checked {
-    require(by.node == holder.node && by.agent == holder.agent, "a node signs only for itself")
+    require(by.node == holder.node && by.agent == holder.agent, "a node can sign only for itself")
 }
 
 fn check_payload(payload: &Payload) -> Checked {
     require(
         payload.media_type().is_none_or(is_media_type),
-        "a media type is like application/json, without parameters, and has up to 64 bytes",
+        "a media type must look like application/json, without parameters, and have at most 64 \
+         bytes",
     )?;
     if let Some(bytes) = payload.attachment() {
         let is_named = payload.stored().is_some_and(|it| it.fits_log() && it.is_name_of(bytes));
@@ -145,10 +152,10 @@ fn check_payload(payload: &Payload) -> Checked {
 
     match payload.borrowed() {
         PayloadRef::Bytes(bytes) => {
-            require(bytes.len() <= MAX_INLINE, "a body or a result has up to 4,096 bytes")
+            require(bytes.len() <= MAX_INLINE, "a body or a result can have at most 4,096 bytes")
         }
         PayloadRef::File(name) => {
-            require((1..=255).contains(&name.len()), "the name of a file has 1 to 255 bytes")
+            require((1..=255).contains(&name.len()), "the name of a file must have 1 to 255 bytes")
         }
     }
 }
@@ -157,23 +164,30 @@ fn check_payload(payload: &Payload) -> Checked {
 pub(crate) fn check_spec(
     TaskSpec { id, after, max_attempts, limit, options, .. }: &TaskSpec,
 ) -> Checked {
-    require(options.is_valid(), "the options of a task have up to 4,096 bytes, and no tag twice")?;
-    require(options.get::<u32>(WEIGHT) != Some(0), "the weight of a task is at least 1")?;
+    require(
+        options.is_valid(),
+        "the options of a task can have at most 4,096 bytes, and no tag twice",
+    )?;
+    require(options.get::<u32>(WEIGHT) != Some(0), "the weight of a task must be at least 1")?;
     // It could depend on its own parent, and both would wait for ever.
     let is_subtask = options.get::<Parent>(PARENT).is_some();
-    require(!is_subtask || after.is_empty(), "a subtask has no dependencies")?;
+    require(!is_subtask || after.is_empty(), "a subtask cannot have dependencies")?;
     if let Some(key) = options.get::<String>(KEY) {
-        require(TaskSpec::is_key(&key), "a key is one line of 1 to 256 printable characters")?;
-        require(!is_subtask, "a subtask has no key, because it could wait for its own parent")?;
+        require(TaskSpec::is_key(&key), "a key must be one line of 1 to 256 printable characters")?;
+        require(
+            !is_subtask,
+            "a subtask cannot have a key, because it could wait for its own parent",
+        )?;
     }
-    require((1..=100).contains(max_attempts), "a task has 1 to 100 attempts")?;
+    require((1..=100).contains(max_attempts), "a task must have 1 to 100 attempts")?;
     require(
         TIME_LIMIT_RANGE.contains(limit),
-        "the limit of an attempt is from one second to seven days",
+        "the time limit of an attempt must be from one second to seven days",
     )?;
     require(
         after.len() <= 256,
-        "a task names up to 256 dependencies; the batch `part` stands for part-1, part-2 and so on",
+        "a task can name at most 256 dependencies; the batch `part` stands for part-1, part-2 and \
+         so on",
     )?;
     after.iter().chain([id]).try_for_each(|id| check_id(id))
 }
@@ -181,7 +195,7 @@ pub(crate) fn check_spec(
 pub(crate) fn check_budget(budget: Size) -> Checked {
     require(
         Size::MIN_BUDGET.fits(budget) && budget.fits(Size::MAX_BUDGET),
-        "a budget has 1 MiB to 4 TiB, and 600 to 1,073,741,824 tasks",
+        "a budget must be 1 MiB to 4 TiB, and 600 to 1,073,741,824 tasks",
     )
 }
 
@@ -195,7 +209,7 @@ fn check_signature(signature: &Signature) -> Checked {
 }
 
 fn check_take(take: &TakeRequest) -> Checked {
-    require(take.authors.len() <= MAX_AUTHORS, "a worker names up to 32 authors")?;
+    require(take.authors.len() <= MAX_AUTHORS, "a worker can name at most 32 authors")?;
     require(take.others.len() <= MAX_OTHERS, "too many workers")
 }
 
@@ -237,7 +251,10 @@ fn check_merge_item(queue: &Name, item: &MergeItem) -> Checked {
         }
         MergeItem::Done { lease, .. } => {
             let is_done = lease.state == ClaimState::Done && lease.left <= *DONE_FOR.end();
-            require(is_done && lease.name.region == queue.region, "only a done claim is merged")?;
+            require(
+                is_done && lease.name.region == queue.region,
+                "only a done claim can be merged",
+            )?;
             check_claim(&lease.name, &lease.holder, Action::Done)
         }
         _ => item.task().map_or(Ok(()), check_merged_task),
@@ -257,13 +274,16 @@ pub(crate) fn check_request(request: &TaskRequest) -> Checked {
     };
     match op {
         TaskOp::Paths { paths, .. } => {
-            require(action != Action::Done, "a path is released, and never done")?;
-            require((1..=MAX_PATHS).contains(&paths.len()), "a reservation has 1 to 64 paths")?;
+            require(action != Action::Done, "a path can be released, but not marked as done")?;
+            require(
+                (1..=MAX_PATHS).contains(&paths.len()),
+                "a reservation must have 1 to 64 paths",
+            )?;
             let fits = |path: &String| path.len() <= MAX_PATH && path.starts_with(&name.text);
             require(paths.iter().all(fits), ClaimError::PATH_IS_SHORT)?;
         }
         TaskOp::DoneFor(time) => {
-            require(DONE_FOR.contains(time), "a claim stays done from one second to 365 days")?;
+            require(DONE_FOR.contains(time), "a claim can stay done from one second to 365 days")?;
         }
         TaskOp::Reopen => {}
         TaskOp::Revoke { signature, .. } => {
@@ -278,7 +298,7 @@ pub(crate) fn check_request(request: &TaskRequest) -> Checked {
 
 /// The table puts a prefix before it, and the whole has to fit into [`MAX_ERROR`].
 fn check_cause(cause: &str) -> Checked {
-    require(cause.len() <= 960, "a cause has up to 960 bytes")
+    require(cause.len() <= 960, "a cause can have at most 960 bytes")
 }
 
 /// Whether `request` has up to `limit` bytes without its attachments, and fits an entry with them.
@@ -311,10 +331,12 @@ fn check_contents(request: &TaskRequest) -> Checked {
         TaskOp::Act { id, action: TaskAction::RetryLater(_, retry) } => {
             require(
                 retry.delay.is_none_or(|delay| delay <= *TIME_LIMIT_RANGE.end()),
-                "a task is postponed for up to seven days",
+                "a task can be postponed for at most seven days",
             )?;
-            check_id(id)
-                .and(require(retry.reason.len() <= MAX_ERROR, "a reason has up to 1,024 bytes"))
+            check_id(id).and(require(
+                retry.reason.len() <= MAX_ERROR,
+                "a reason can have at most 1,024 bytes",
+            ))
         }
         TaskOp::Act { id, action: TaskAction::NeedsInput(_, question) } => {
             check_id(id).and(check_question(question))
@@ -335,14 +357,15 @@ fn check_contents(request: &TaskRequest) -> Checked {
             id,
             action: TaskAction::AwaitSubtasks(_, wait) | TaskAction::AwaitOtherSubtasks(_, wait, _),
         } => check_id(id)
-            .and(require(wait.read.len() <= MAX_READ_CALLS, "a wait names up to 256 calls")),
+            .and(require(wait.read.len() <= MAX_READ_CALLS, "a wait can name at most 256 calls")),
         TaskOp::Act {
             id,
             action:
                 TaskAction::Fail(_, error)
                 | TaskAction::GiveUp(_, error)
                 | TaskAction::Decline(_, error),
-        } => check_id(id).and(require(error.len() <= MAX_ERROR, "an error has up to 1,024 bytes")),
+        } => check_id(id)
+            .and(require(error.len() <= MAX_ERROR, "an error can have at most 1,024 bytes")),
         TaskOp::Act { id, .. } | TaskOp::Confirm { id, .. } => check_id(id),
         TaskOp::Submit(tasks) => {
             require(fits(request, MAX_SUBMIT_BYTES), "too many tasks are added at once")?;

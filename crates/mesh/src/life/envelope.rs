@@ -28,7 +28,7 @@ fn key(shared: &[u8; 32], mesh: &MeshId, from: &NodeId, to: &NodeId) -> Option<L
 fn seal(own: &Keypair, mesh: &MeshId, to: &NodeId, mails: &[Mail]) -> Option<Vec<u8>> {
     let key = key(&own.agree(to)?, mesh, &own.node_id(), to)?;
     let mut nonce = [0; NONCE_LEN];
-    getrandom::fill(&mut nonce).or_warn("direct messages cannot be sealed")?;
+    getrandom::fill(&mut nonce).or_warn("direct messages cannot be encrypted for forwarding")?;
     let mut sealed = Message::Mail(mails.to_vec()).encode().to_vec();
     let unique = Nonce::assume_unique_for_key(nonce);
     key.seal_in_place_append_tag(unique, Aad::empty(), &mut sealed).ok()?;
@@ -73,7 +73,7 @@ pub(super) fn open(
     let mut sealed = sealed.to_vec();
     let nonce = Nonce::assume_unique_for_key(*nonce);
     let plain = key.open_in_place(nonce, Aad::empty(), &mut sealed);
-    let plain = plain.or_debug("a parcel cannot be opened")?;
+    let plain = plain.or_debug("a forwarded message cannot be decrypted")?;
     match Message::decode(&Bytes::copy_from_slice(plain)).ok()? {
         Message::Mail(mails) => Some(mails),
         _ => None,

@@ -68,7 +68,8 @@ impl Undelivered {
             topic_messages,
             direct_messages,
             files,
-            "this node stops before a peer has confirmed all that it has written; {outcome}"
+            "this node is shutting down before a peer has confirmed all that it has written; \
+             {outcome}"
         );
     }
 }

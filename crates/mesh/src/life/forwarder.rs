@@ -118,7 +118,7 @@ async fn forward(handle: &NodeHandle, envelope: Envelope) -> Option<Outcome> {
         Ok(_) | Err(WriteError::NoReceiver | WriteError::MissingRight(_)) => Some(Outcome::Done),
         Err(WriteError::Stopped) => None,
         Err(error) => {
-            tracing::debug!(%error, "a parcel cannot be forwarded yet");
+            tracing::debug!(%error, "a message cannot be forwarded yet");
             Some(Outcome::Retry)
         }
     }

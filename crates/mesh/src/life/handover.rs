@@ -73,7 +73,7 @@ impl Handover {
     pub fn losses(&self) -> Vec<String> {
         let mut losses = Vec::new();
         if self.is_unheard {
-            losses.push("no other member is here to learn that it leaves".into());
+            losses.push("no other member is online to learn that it is leaving".into());
         }
         if let count @ 1.. = self.records_unconfirmed {
             let records = if count == 1 { "1 record".into() } else { format!("{count} records") };

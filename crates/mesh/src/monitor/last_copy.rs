@@ -7,7 +7,7 @@ use knhk_mesh_table::ClaimCounts;
 
 use super::Monitor;
 
-const MESSAGE: &str = "this node stops with the last copy";
+const MESSAGE: &str = "this node is shutting down with the last copy";
 const HELP: &str = "keep its data folder, and start it again";
 
 impl Monitor {

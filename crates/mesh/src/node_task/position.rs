@@ -31,7 +31,7 @@ pub(super) fn new_log_id() -> LogId {
 
 /// The text is not that of a [`Position`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("this is not a position that a watch or a subscription has told")]
+#[error("this is not a position that a watch or a subscription has returned")]
 #[non_exhaustive]
 pub struct NotAPosition;
 

@@ -125,10 +125,12 @@ pub enum ClaimError {
     #[error(transparent)]
     MissingRight(#[from] MissingRight),
     /// See [`Mesh::revoke_claim`].
-    #[error("only an admin or the operator's key revokes a claim, and only of an excluded node")]
+    #[error(
+        "only an admin or the operator's key can revoke a claim, and only that of an excluded node"
+    )]
     NotRevocable,
     /// A task of a region was not added, because the voters would store it in another one.
-    #[error("no member of this region that may lead is here, and its tasks may not leave it")]
+    #[error("no member of this region that may lead is online, and its tasks may not leave it")]
     NoRegionLeaders,
     /// More requests arrive than the leader can commit. Nothing has changed.
     #[error("more requests arrive than the leader can commit; this one had no effect")]
@@ -139,8 +141,8 @@ impl ClaimError {
     /// The rules for a reserved path. [`ClaimError::Invalid`] has no other field than its rule, so
     /// these constants are the codes of such errors.
     pub(crate) const PATH_IS_INSIDE: &str =
-        "a path is relative to its project, and stays inside it";
-    pub(crate) const PATH_IS_SHORT: &str = "a path has up to 440 bytes";
+        "a path must be relative to its project, and stay inside it";
+    pub(crate) const PATH_IS_SHORT: &str = "a path can have at most 440 bytes";
 
     /// Whether a path cannot be reserved, because it is outside its project or too long.
     #[must_use]

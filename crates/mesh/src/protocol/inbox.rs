@@ -76,7 +76,7 @@ pub enum Unanswerable {
     #[error("its node has left the mesh")]
     NodeLeft,
     /// The agent's node runs a release without questions.
-    #[error("its node runs a release of knhk-mesh that has no questions")]
+    #[error("its node runs a release of knhk-mesh that does not support questions")]
     NodeOutdated,
     /// The agent's node has not finished its start.
     #[error("its node is still starting")]
@@ -85,7 +85,7 @@ pub enum Unanswerable {
     #[error("its node refuses the question, because this node lacks the right `send` for it")]
     NotAllowed,
     /// The agent has got the question as often as it allows. Since protocol version 6.
-    #[error("it has failed at this question too often")]
+    #[error("it has failed on this question too often")]
     Failed,
 }
 

@@ -186,7 +186,12 @@ impl Examined {
         if let Some(Age::Older(format)) = all.keep(age) {
             let path = folder.join("state.redb");
             let problem = format!("{} has the older format {format}", path.display());
-            all.notes.push(Finding::new(&path, Verdict::Older, problem, "a start migrates it"));
+            all.notes.push(Finding::new(
+                &path,
+                Verdict::Older,
+                problem,
+                "starting the node migrates it",
+            ));
         }
         for scope in Scope::ALL {
             all.log(folder, scope);

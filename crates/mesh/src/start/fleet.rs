@@ -219,7 +219,7 @@ async fn ask_all(
             Ok(Answer::Membership(_)) => "its pass for this node is not valid".into(),
             Ok(Answer::Addresses(found)) => {
                 found.into_iter().for_each(|addr| ask(&mut asking, addr));
-                "it is no inviter for this invitation".into()
+                "it is not an inviter for this invitation".into()
             }
             Ok(Answer::Refused(InvitationRefused::Busy)) => {
                 *retry_for = STARTING_TIMEOUT.max(*retry_for);

@@ -133,7 +133,7 @@ fn a_file_overrides_the_one_that_it_extends_and_problems_name_their_file() {
         ("", "gossip: {fanout: 0}", "own.yaml:2:"),
         ("topology: flat_mesh", "node: {level: edge}", "own.yaml:2:"),
         ("extends: absent.yaml", "", "base.yaml:1:"),
-        ("extends: own.yaml", "", "a circle"),
+        ("extends: own.yaml", "", "a cycle"),
     ] {
         let refused = load(base, own).unwrap_err().to_string();
         assert!(refused.contains(place), "{refused}");

@@ -192,7 +192,7 @@ async fn a_file_without_an_intact_copy_ends_with_an_error_before_the_damage() {
     damage(&site.held("ada")[0], 2 * RANGE + 5);
     let mut got = Vec::new();
     let error = eve.get_file("f", &mut got).await.unwrap_err();
-    assert_eq!(error.to_string(), "no node sends the file: ada sends wrong bytes");
+    assert_eq!(error.to_string(), "no node sends the file: ada sends corrupt data");
     assert!(got == content[..2 * RANGE]);
     // The holder withdraws its copy, and the right ranges are still found.
     eventually(|| async { eve.files("").await.unwrap()[0].holders.is_empty() }).await;

@@ -38,7 +38,7 @@ pub enum CertificateError {
         path: PathBuf,
     },
     /// The certificate belongs to another key.
-    #[error("the certificate belongs to another key than {node}")]
+    #[error("the certificate belongs to a different key from {node}")]
     OtherKey {
         /// The node id of the expected key.
         node: NodeId,

@@ -121,8 +121,8 @@ pub enum AdmissionError {
     Left,
     /// The data folder belongs to another mesh than the invitation.
     #[error(
-        "the invitation is for another mesh than the data folder, which belongs to {0}: use \
-         another folder"
+        "the invitation is not for the mesh of the data folder, which belongs to {0}: use another \
+         folder"
     )]
     OtherMesh(MeshId),
     /// The file is damaged. It was not changed.
@@ -173,7 +173,7 @@ pub enum AdmissionError {
         known: u64,
     },
     /// The pass of this node is not that of an admin, or is void.
-    #[error("only an admin or the operator's key removes nodes, and this node is no admin")]
+    #[error("only an admin or the operator's key can remove nodes, and this node is not an admin")]
     NotAnAdmin,
     /// The node to deny has appointed this admin.
     #[error("the pass of this node depends on that admin, so this node would be excluded too")]
@@ -183,8 +183,8 @@ pub enum AdmissionError {
     Version(#[from] VersionError),
     /// The node is a member already, and has rights that the invitation does not give.
     #[error(
-        "this node is a member already, with more rights than the invitation gives, and a pass \
-         cannot be taken back. Run `knhk-mesh leave` here, and then join again"
+        "this node is a member already, with more rights than the invitation gives, and the rights \
+         of a pass cannot be withdrawn. Run `knhk-mesh leave` here, and then join again"
     )]
     WiderRights,
 }
@@ -205,7 +205,7 @@ impl AdmissionError {
 #[non_exhaustive]
 pub enum InvitationRefused {
     /// It has expired, or the node that made it does not know it.
-    #[error("the invitation has ended or was revoked: ask for a new one")]
+    #[error("the invitation has expired, was revoked or is unknown: ask for a new one")]
     Ended,
     /// As many nodes have used it as it allows.
     #[error("the invitation was used by as many nodes as it allows: ask for a new one")]
@@ -224,7 +224,7 @@ pub enum InvitationRefused {
     /// Members answered, but not the node that made it.
     #[error(
         "the node that made the invitation cannot be reached: start it, or ask for an invitation \
-         of another node"
+         from another node"
     )]
     Away,
     /// No address answered.
@@ -259,7 +259,7 @@ pub enum InvitationRefused {
     /// The invitation has a list of rights, and a member does not read protocol version 3.
     #[error(
         "the invitation limits the rights of this node, and a member runs an older release, which \
-         knows no rights: upgrade the machines that `knhk-mesh status` names at a member"
+         does not support rights: upgrade the machines that `knhk-mesh status` names at a member"
     )]
     Outdated,
 }
@@ -282,8 +282,8 @@ pub enum InviteError {
     Denied,
     /// Only the operator's key and admins make inviters and admins.
     #[error(
-        "only an admin or the node with the operator's key makes inviters and admins: use one \
-         that `knhk-mesh status` lists, or the one that founded the mesh"
+        "only an admin or the node with the operator's key can appoint inviters and admins: use \
+         one that `knhk-mesh status` lists, or the one that founded the mesh"
     )]
     NoOperatorKey,
     /// This node may invite to its own region only.

@@ -52,7 +52,7 @@ pub struct NodeSecret {
 #[non_exhaustive]
 pub enum NodeSecretError {
     /// The text is not the secret of a node.
-    #[error("this is not the whole secret of a node, which begins with `{PREFIX}`")]
+    #[error("this is not the complete secret of a node, which begins with `{PREFIX}`")]
     Malformed,
     /// The name is not valid.
     #[error("{0:?} is not a name: use up to 64 letters, digits, `-`, `_` and `.`")]

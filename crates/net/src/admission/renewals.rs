@@ -53,7 +53,7 @@ impl Renewals {
     /// Reads the file in `folder`. Without a readable one, the node knows what a new inviter does.
     pub(super) fn open(folder: &Path) -> Self {
         let read = new_file::read(&folder.join(FILE), MAX_BYTES);
-        let what = "the file `renewals` cannot be read, and is made anew";
+        let what = "the file `renewals` cannot be read, and is recreated";
         let Some(Some(bytes)) = read.or_warn(what) else { return Self::default() };
         Self::decode(&bytes).ok_or("it is damaged or newer").or_warn(what).unwrap_or_default()
     }

@@ -315,7 +315,7 @@ impl StandingInvitation {
 
 /// The text is not a [`StandingInvitation`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("this is not one whole standing invitation, which begins with `knhks1`")]
+#[error("this is not one complete standing invitation, which begins with `knhks1`")]
 #[non_exhaustive]
 pub struct NotAStandingInvitation;
 

@@ -258,7 +258,7 @@ pub enum Down {
     #[error("the peer broke the protocol: {0}")]
     Protocol(batch::BatchError),
     /// The peer was silent for the idle timeout.
-    #[error("silent for too long")]
+    #[error("idle timeout")]
     Silent,
     /// The peer read nothing for 10 s.
     #[error("the peer reads nothing")]
@@ -329,10 +329,12 @@ pub enum DialError {
     #[error("address cannot be reached: {0}")]
     Unreachable(String),
     /// One end refused the other's certificates as expired or not valid yet.
-    #[error("the clocks of the two machines are more than an hour apart, or a certificate ended")]
+    #[error(
+        "the clocks of the two machines are more than an hour apart, or a certificate has expired"
+    )]
     Dates,
     /// The pass of the target has expired.
-    #[error("its pass has ended")]
+    #[error("its pass has expired")]
     PassEnded,
 }
 

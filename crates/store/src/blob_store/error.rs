@@ -13,7 +13,7 @@ use crate::protocol::files::MAX_FILE_NAME;
 #[non_exhaustive]
 pub enum FileError {
     /// The name is empty or too long.
-    #[error("the name of a file has 1 to {MAX_FILE_NAME} bytes, and this one has {0}")]
+    #[error("the name of a file must have 1 to {MAX_FILE_NAME} bytes, and this one has {0}")]
     NameLength(usize),
     /// This node knows no file of that name.
     #[error("this node knows no file {0:?}")]

@@ -35,7 +35,7 @@ pub(super) async fn run(
     if report.left == report.other_results {
         return Ok(());
     }
-    let help = "keep the file. Mend what the lines say, and run the command again";
+    let help = "keep the file. Fix the problems listed above, and run the command again";
     Err(Failure::new(Code::Conflict, &"some lines were not merged", help))
 }
 

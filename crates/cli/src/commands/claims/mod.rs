@@ -23,10 +23,11 @@ use crate::output::table::{Column, in_columns};
 use crate::process::block_on;
 
 const RISKS: &str = "recovering replaces the voters by this node, and risks that work is done \
-    twice:\n  - It keeps the newest copy of the claims and tasks that this node reaches. What \
-    only others have is missing until they return, so wake them first.\n  - If the old majority \
-    still runs somewhere, it grants claims until it meets this node. If this node reaches no other \
-    member, it may only be offline: check its network first.";
+                     twice:\n  - It keeps the newest copy of the claims and tasks that this node \
+                     reaches. What only others have is missing until they return, so start them \
+                     first.\n  - If the old majority still runs somewhere, it grants claims until \
+                     it meets this node. If this node reaches no other member, it may only be \
+                     offline: check its network first.";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {

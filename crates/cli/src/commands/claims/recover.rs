@@ -21,8 +21,9 @@ use crate::output::{eprint, stdout};
 const TIMEOUT: Duration = Duration::from_secs(600);
 
 const ALONE: &str = "warning: this node reached no other copy, so its own may be old. If it is \
-    only offline, the others go on, and both sides may run the same tasks and claims until they \
-    meet. Finished work is merged then, but unfinished tasks of the others have to be added back\n";
+                     only offline, the others continue, and both sides may run the same tasks and \
+                     claims until they meet. Finished work is merged then, but unfinished tasks of \
+                     the others have to be added back\n";
 
 pub(super) async fn run(key: Option<PathBuf>, mut at: InScope, json: bool) -> Result<(), Failure> {
     at.connection.timeout.get_or_insert(TIMEOUT);
@@ -73,7 +74,7 @@ fn kept(recovery: &Recovery) -> String {
         "copy" => format!("kept {tasks} and {claims}, from the copy on {from}\n"),
         "backup" => format!("kept {tasks} and {claims}, from the backup\n"),
         "other_recovery" => format!("{from} has recovered the voters at the same time\n"),
-        _ => "kept NO tasks and claims, because no member within reach has a copy\n".into(),
+        _ => "kept NO tasks and claims, because no reachable member has a copy\n".into(),
     };
     if recovery.lost_tasks > 0 {
         first = format!(

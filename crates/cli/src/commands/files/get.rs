@@ -156,7 +156,7 @@ async fn to_path(link: &Link, file: &File, path: &Path, target: &Path) -> Result
     completed.map_err(|mut failure| {
         let has_bytes = open.metadata().is_ok_and(|part| part.len() > 0);
         if has_bytes && failure.is_any(&[Code::Unreachable, Code::Unavailable]) {
-            failure.help += &format!("; the same command goes on with {}", part.display());
+            failure.help += &format!("; the same command resumes with {}", part.display());
         } else {
             // Nothing more can be done about a part that stays.
             let _ = fs::remove_file(&part);
@@ -185,7 +185,8 @@ fn open_part(part: &Path) -> io::Result<fs::File> {
     let file = options.open(part)?;
     let about = file.metadata()?;
     let is_own = about.uid() == rustix::process::geteuid().as_raw() && about.nlink() == 1;
-    let in_the_way = || io::Error::other(format!("{} is in the way", part.display()));
+    let in_the_way =
+        || io::Error::other(format!("{} already exists, and cannot be replaced", part.display()));
     (is_own && about.is_file()).then_some(file).ok_or_else(in_the_way)
 }
 

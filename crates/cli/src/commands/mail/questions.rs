@@ -17,7 +17,7 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Args)]
 #[command(mut_arg("timeout", |arg| {
-    arg.help("Wait so long for the answer, such as 500ms or 2m [default: 30s]")
+    arg.help("How long to wait for the answer, such as 500ms or 2m [default: 30s]")
 }))]
 pub(crate) struct Ask {
     /// Name of an agent or a node, or agent@node

@@ -156,16 +156,16 @@ impl Settings {
 }
 
 fn unusable(path: &Path, target: &Path, why: &dyn Display) -> Failure {
-    let link = (path != target).then(|| format!(", which leads to {}", target.display()));
+    let link = (path != target).then(|| format!(", a link to {}", target.display()));
     let message = format!("{}{}: {why}", path.display(), link.unwrap_or_default());
-    Failure::new(Local::File, &message, "the file is unchanged: mend it, and run the command again")
+    Failure::new(Local::File, &message, "the file is unchanged: fix it, and run the command again")
 }
 
 impl Setup {
     /// The server as the settings have it, and the command line of the hooks.
     fn entries(&self) -> Result<(Json, String), Failure> {
         let program = std::env::current_exe().map_err(|error| {
-            Failure::new(Local::Process, &error, "run the command by its whole path")
+            Failure::new(Local::Process, &error, "run the command by its full path")
         })?;
         let program = absolute_path(&program)?.display().to_string();
         let folder = self.data_dir.as_deref().map(absolute_path).transpose()?;
@@ -215,9 +215,9 @@ impl Setup {
         };
         let name = client.program();
         let question = format!(
-            "An agent that a message wakes stops at each question for permission. With the tools \
-             of the mesh,\nit can send messages and files of its project to other members.\nLet \
-             {name} use these tools without asking?"
+            "An agent that a message wakes stops at each permission prompt. With the tools of the \
+             mesh,\nit can send messages and files of its project to other members.\nLet {name} \
+             use these tools without asking?"
         );
         if undo || approve || is_approved {
             settings.change(|edit| match client {
@@ -229,8 +229,9 @@ impl Setup {
             return self.plan(ask(&question) == Some(true), false);
         } else {
             settings.edit.notes.push(format!(
-                "the tools are not approved, so a woken agent stops at a question, and one \
-                 without a terminal is refused; `knhk-mesh setup {name} --approve` approves them"
+                "the tools are not approved, so a woken agent stops at a permission prompt, and \
+                 one without a terminal is refused; `knhk-mesh setup {name} --approve` approves \
+                 them"
             ));
         }
         Ok([servers, hooks])

@@ -205,7 +205,7 @@ pub(super) fn waking(edit: &mut Edit, is_wanted: bool, has_own_home: bool) -> Re
         None => set_marked(edit, (ROOT, UNLOAD_DELAY), Some(&json!(0)))?,
         Some(delay) if *delay == 0 => {}
         Some(delay) => edit.notes.push(format!(
-            "{UNLOAD_DELAY} stays {delay}: for so many seconds, messages can start turns in a \
+            "{UNLOAD_DELAY} stays {delay}: for that many seconds, messages can start turns in a \
              window that you have closed, unless you set it to 0"
         )),
     }

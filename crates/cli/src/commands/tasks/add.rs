@@ -224,7 +224,7 @@ impl Add {
         }
         if source.from.is_some() {
             let help = "leave out the text: each line of the file is the body of a task";
-            return Err(Failure::new(Code::Usage, &"a text and --from exclude each other", help));
+            return Err(Failure::new(Code::Usage, &"a text and --from cannot be combined", help));
         }
 
         // `--lines "$(ls)"` may name one file too, so this cannot be refused.

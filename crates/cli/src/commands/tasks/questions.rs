@@ -60,7 +60,7 @@ pub(super) async fn reply(
             return stdout::print_line(&json!({ "replied": id, "added": new }).to_string());
         }
         eprint(&escaped_lines(&format!(
-            "{id} is finished, so a new task goes on from {}\n",
+            "{id} is finished, so a new task continues from {}\n",
             branch(&queue, &id)
         )));
         return stdout::print_line(&escaped(&new));

@@ -103,7 +103,9 @@ fn facts(task: &Task) -> Vec<[String; 2]> {
 fn replaced_subtasks(task: &Task) -> Option<String> {
     let count = task.history.iter().filter_map(|attempt| attempt.replaced_subtasks).max()?;
     let finished = counted(count as usize, "finished subtask");
-    Some(format!("a start has added others in place of {finished}, as after a deploy"))
+    Some(format!(
+        "a later run of the task has added other subtasks in place of {finished}, as after a deploy"
+    ))
 }
 
 fn attempts(history: &[PastAttempt]) -> String {

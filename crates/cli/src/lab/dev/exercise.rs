@@ -42,7 +42,7 @@ pub(super) async fn run(
         }
     };
     let result = timeout_at(end, telemetry::exercise(&nodes, &guest, network(plan)?, done)).await;
-    let message = "the time is over: the exercise has not ended";
+    let message = "timed out: the exercise has not finished";
     let result =
         result.map_err(|_| Failure::new(Local::Time, &message, "allow more time with --for"))?;
     result.map_err(|error| Failure::new(Local::Exercise, &error, ""))

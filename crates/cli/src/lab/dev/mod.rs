@@ -178,7 +178,7 @@ impl Session<'_> {
     ) -> Result<(&'a mut Swarm, Duration), Failure> {
         let Session { args, plan, deadline, .. } = self;
         let too_late = |what: &str| {
-            let message = format!("the time is over: {what}");
+            let message = format!("timed out: {what}");
             let help = if args.load.is_some() { "start fewer nodes" } else { MORE_TIME };
             Failure::new(Local::Time, &message, help)
         };

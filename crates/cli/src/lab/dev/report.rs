@@ -135,9 +135,9 @@ impl Report {
         } else if self.lost > 0 {
             format!("{} of {} updates did not arrive everywhere", self.lost, self.updates)
         } else if self.updates < wanted {
-            format!("the time is over: {} of {wanted} updates were made", self.updates)
+            format!("timed out: {} of {wanted} updates were made", self.updates)
         } else {
-            "the time is over: the nodes do not hold the same records yet".into()
+            "timed out: the nodes do not hold the same records yet".into()
         }
     }
 
@@ -306,7 +306,7 @@ mod tests {
     #[test]
     fn updates_that_time_did_not_allow_are_not_called_lost() {
         let late = Report { converged: false, ..report() };
-        assert_eq!(late.missing(60), "the time is over: 50 of 60 updates were made");
+        assert_eq!(late.missing(60), "timed out: 50 of 60 updates were made");
         assert!(late.missing(50).contains("the same records"));
         let lost = Report { lost: 2, ..late };
         assert_eq!(lost.missing(60), "2 of 50 updates did not arrive everywhere");

@@ -181,7 +181,9 @@ pub(super) fn data_folder(config: &NodeConfig, keypair: Option<&Keypair>) -> Fol
 /// Checks whether files of release 5034089 can be upgraded. A damaged store is reported elsewhere.
 fn upgrade(config: &NodeConfig, node: Option<NodeId>) -> Option<Check> {
     match config.check_upgrade(node) {
-        Ok(true) => Some(Check::ok(FOLDER, "the next start upgrades it from release 5034089")),
+        Ok(true) => {
+            Some(Check::ok(FOLDER, "the next start upgrades it from the prototype's format"))
+        }
         Err(JoinError::Upgrade(why)) => {
             Some(Check::fail(FOLDER, why.to_string(), "see docs/UPGRADING-OLDER.md"))
         }

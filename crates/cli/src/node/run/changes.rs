@@ -66,7 +66,7 @@ impl Service<'_> {
             self.log.say(&format!("{name} is connected"));
         }
         for (_, name) in before.iter().filter(|(node, _)| !self.here.contains_key(node)) {
-            self.log.say(&format!("{name} is not connected any more"));
+            self.log.say(&format!("{name} is no longer connected"));
         }
     }
 

@@ -43,7 +43,7 @@ pub(super) async fn confirm(mesh: &Mesh, folder: Option<&Path>) -> Result<bool, 
             "it was denied. Move its data folder away, and join with a new invitation"
         }
         Some(_) => {
-            "it was denied or frozen, or its inviter is no member any more. Ask a member for a new \
+            "it was denied or frozen, or its inviter is no longer a member. Ask a member for a new \
              invitation. If `knhk-mesh denied` lists this node there, move its data folder away"
         }
     };

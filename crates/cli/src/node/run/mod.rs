@@ -274,13 +274,16 @@ fn warn_of_variables(log: Log, config: &NodeConfig, export: &Export) {
     };
     let names: Vec<String> = config.notes().into_iter().filter_map(stray).collect();
     if !names.is_empty() {
-        log.warn("environment variables set no key", &[("names", names.into())]);
+        log.warn("environment variables match no configuration key", &[("names", names.into())]);
     }
 }
 
 fn warn_of_former_keys(log: Log, config: &NodeConfig) {
     for Note { path, message, .. } in config.replaced() {
-        log.warn("a key of release 5034089", &[("key", path.into()), ("help", message.into())]);
+        log.warn(
+            "a configuration key of the prototype",
+            &[("key", path.into()), ("help", message.into())],
+        );
     }
 }
 

@@ -78,7 +78,7 @@ impl Companion<'_> {
         let of_node = of_node.file_stem().unwrap_or_default().display();
         let stem = format!("{of_node}-{}-{}", self.role.command, self.role.name.replace(',', "-"));
         let file = init.companions(folder).remove(&self.role).or_else(|| init.free_file(&stem));
-        file.ok_or_else(|| failed(&"there is no place for the unit"))
+        file.ok_or_else(|| failed(&"no file name is available for the unit"))
     }
 
     /// `url` is that of `reach`.

@@ -103,7 +103,9 @@ impl Launchd {
         let ready = tokio::time::timeout(START_TIMEOUT, async {
             while answers().await.is_none() {
                 if let Some(end) = self.print(file).as_deref().and_then(last_end) {
-                    return Err(io::Error::other(format!("the node has ended again: {end}")));
+                    return Err(io::Error::other(format!(
+                        "the node exited after its start: {end}"
+                    )));
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
             }

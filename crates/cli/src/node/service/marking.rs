@@ -56,7 +56,7 @@ pub(crate) fn note_run(run: &Run, config: &NodeConfig) -> Result<(), Failure> {
 pub(crate) fn warn_of_up(mark: &ServiceMark, log: Log) {
     let what = match mark.run {
         Some(_) => "this node ran as a service, and `up` does not use the options of `run`",
-        None => "this node is a service, and now runs without its manager",
+        None => "this node is a service, and now runs outside its service manager",
     };
     let help =
         format!("to run it as before, stop it with `knhk-mesh down`, and run `{}`", mark.start);

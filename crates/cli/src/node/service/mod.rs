@@ -297,11 +297,11 @@ impl Node {
         let for_system = format!("run `sudo knhk-mesh service {verb} --system {}`", self.flag());
         let (message, help) = match self.init {
             InitSystem::System if !user.is_root() => {
-                ("only root changes units of the system", for_system)
+                ("only root can change system units", for_system)
             }
             InitSystem::User if !is_own => ("the folder belongs to another user", for_system),
             InitSystem::User if InitSystem::System.find(&self.folder).is_some() => {
-                ("this node has a unit of the system", for_system)
+                ("this node has a system unit", for_system)
             }
             _ => return self.init.check(),
         };
@@ -317,7 +317,7 @@ impl Node {
         };
         if self.init == InitSystem::System && before.as_ref().is_some_and(has_other) {
             let help = format!("let that user run `knhk-mesh service uninstall {}`", self.flag());
-            return Err(Failure::new(Code::Conflict, &"this node has a unit of its user", &help));
+            return Err(Failure::new(Code::Conflict, &"this node has a user unit", &help));
         }
         let file = self.file()?;
         let name = init_system::name(&file);
@@ -355,8 +355,8 @@ impl Node {
             said += &format!("\nThe unit lacks HTTPS_PROXY. If the node needs it, add it {how}.");
         }
         if launchd::is_used() && self.init == InitSystem::User {
-            said +=
-                "\nmacOS may keep it from the local network; `knhk-mesh doctor` checks its links.";
+            said += "\nmacOS may block its access to the local network; `knhk-mesh doctor` checks \
+                     its links.";
         }
         stdout::print_line(&escaped_lines(&said))
     }
@@ -366,7 +366,7 @@ impl Node {
         let is_default =
             socket::default_data_dir().is_some_and(|default| canonical(&default) == self.folder);
         let file = self.init.file_for(&self.folder, is_default);
-        file.ok_or_else(|| failed(&"there is no place for the unit"))
+        file.ok_or_else(|| failed(&"no file name is available for the unit"))
     }
 
     /// Lets the units start at boot if that is possible. A user's units need lingering for it.

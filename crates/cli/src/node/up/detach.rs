@@ -21,7 +21,7 @@ use crate::node::run::Entry;
 use crate::node::{disk, log};
 
 /// The message if the process has left no error in its log.
-const NO_CAUSE: &str = "the node stopped again";
+const NO_CAUSE: &str = "the node exited after its start";
 
 /// Starts the node in the background, and prints its greeting.
 pub(super) fn start(

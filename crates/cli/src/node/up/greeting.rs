@@ -218,7 +218,7 @@ async fn region_if_first(mesh: &Mesh) -> Option<String> {
 
 /// The lines that tell a person about the addresses of an invitation.
 pub(crate) fn describe_addresses(addresses: &[String], advice: Option<&str>) -> String {
-    let leads = format!("The invitation leads to {}.", addresses.join(", "));
+    let leads = format!("The invitation points to {}.", addresses.join(", "));
     // A node of an earlier release does not tell them.
     let lines = (!addresses.is_empty()).then_some(&*leads).into_iter().chain(advice);
     lines.map(|line| format!("{line}\n")).collect()
@@ -230,7 +230,7 @@ impl Greeting {
         let flag = running::selecting_flag(&socket::in_folder(folder));
         if self.retired {
             return format!(
-                "{name} was retired, and is no member. To come back, run\n\n  knhk-mesh \
+                "{name} was retired, and is not a member. To come back, run\n\n  knhk-mesh \
                  down{flag}\n  knhk-mesh join INVITATION{flag}\n"
             );
         }

@@ -32,9 +32,9 @@ pub(super) fn read(argument: Option<&str>, json: bool) -> Result<Given, Failure>
     let invitation = parse(&text)?;
     let options = options_in(&text);
     if !options.is_empty() {
-        let help = ("help", "to use them, write them behind `knhk-mesh join` itself".into());
+        let help = ("help", "to use them, pass them as options of `knhk-mesh join`".into());
         let fields = [("options", options.into()), help];
-        Log::of_up(None, json)?.warn("the options beside the invitation are not used", &fields);
+        Log::of_up(None, json)?.warn("the options pasted with the invitation are ignored", &fields);
     }
     Ok(invitation)
 }

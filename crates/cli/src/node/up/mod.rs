@@ -135,8 +135,8 @@ fn start_in(
     let entry = of_files.as_ref().unwrap_or(entry);
     let is_new = is_new(folder, entry)?;
     if is_new && config.is_from_5034089() && !folder.join("genesis-5034089").exists() {
-        let leaves = "this folder comes from release 5034089, and takes its records into a mesh \
-                      with invitations";
+        let leaves = "this folder comes from the prototype (before 0.1.0), and moves its records \
+                      into a mesh with invitations";
         let help = "the other nodes have to `join` it too. docs/UPGRADING-OLDER.md says how to \
                     go back, and how to stay in the old mesh with `knhk-mesh run`";
         log.warn(leaves, &[("help", help.into())]);

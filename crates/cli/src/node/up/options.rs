@@ -125,7 +125,10 @@ impl Options {
         let own = own.display();
         let (what, help) = match self.is_new_file(text) {
             true => (format!("{file} replaces values of {own}"), "they stay there as comments"),
-            false => (format!("{own} overrides values of {file}"), "remove them there to end that"),
+            false => (
+                format!("{own} overrides values of {file}"),
+                "remove them there to stop overriding",
+            ),
         };
         log.warn(&what, &[("keys", paths.into()), ("help", help.into())]);
     }
@@ -141,14 +144,14 @@ impl Options {
         if keys.contains(&"reach.via")
             && let Err(why) = write()
         {
-            log.warn("--via counts only until the node stops", &[("why", why.to_string().into())]);
+            log.warn("--via applies only until the node stops", &[("why", why.to_string().into())]);
         }
         let others = keys.into_iter().filter(|key| !["reach.via", "node.data_dir"].contains(key));
         let others: Vec<_> = others.collect();
         if !others.is_empty() {
             let help = "run `knhk-mesh down`, and give them to `knhk-mesh up`";
             let fields = [("keys", others.into()), ("help", help.into())];
-            log.warn("a node that runs takes no other options", &fields);
+            log.warn("the options of a running node cannot be changed", &fields);
         }
     }
 

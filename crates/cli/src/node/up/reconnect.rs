@@ -60,7 +60,11 @@ pub(super) async fn running_node(
     }
     if before.problems.iter().any(|problem| problem.code == "pass_ended") {
         let help = "run `knhk-mesh down`, and then this command again";
-        return Err(Failure::new(Code::Conflict, &"the pass of the running node has ended", help));
+        return Err(Failure::new(
+            Code::Conflict,
+            &"the pass of the running node has expired",
+            help,
+        ));
     }
     let addresses = invitation.addresses.iter().map(ToString::to_string);
     let contacts = Contacts::new(via.iter().map(ToString::to_string).chain(addresses));

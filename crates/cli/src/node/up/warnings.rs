@@ -54,8 +54,8 @@ pub(crate) async fn about_reach(mesh: &Mesh) -> Vec<String> {
             ));
         } else if is_exposed && tcp.listening.is_empty() {
             warnings.push(format!(
-                "the node cannot listen on TCP port {port} ({why}), so only UDP leads to it. If \
-                 some members have no UDP, give it another port with --tcp-port"
+                "the node cannot listen on TCP port {port} ({why}), so it is reachable only over \
+                 UDP. If some members have no UDP, give it another port with --tcp-port"
             ));
         }
     }
@@ -85,7 +85,7 @@ pub(super) fn about_port(config: &NodeConfig, port: u16, folder: &Path) -> Optio
 fn unknown_names(mesh: &Mesh) -> Vec<String> {
     let warning = |(host, why)| {
         format!(
-            "this machine does not find the advertised name {host} ({why}). The node keeps \
+            "this machine cannot resolve the advertised name {host} ({why}). The node keeps \
              trying; if the name is wrong, start it with another --advertise"
         )
     };

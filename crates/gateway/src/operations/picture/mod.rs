@@ -65,7 +65,7 @@ async fn get_page_as(GetPageAs { rights }: GetPageAs, served: Served) -> Result<
     let token = match &*rights {
         "read-only" => served.tokens.read_only.get(AGENT_TOKEN_PREFIX)?,
         "freeze" => served.freeze_token.get("")?,
-        _ => return Err(Error::usage("the rights of a page are read-only or freeze")),
+        _ => return Err(Error::usage("the rights of a page must be read-only or freeze")),
     };
     let Access { url, address, .. } = get_page(GetPage::new(), served).await?;
     let page = url.split('#').next().unwrap_or_default();

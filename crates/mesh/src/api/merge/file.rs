@@ -79,7 +79,7 @@ pub(super) fn read(path: &Path) -> Result<Vec<Line>, MergeError> {
     // Opening a pipe could block for ever.
     let metadata = path.metadata().map_err(|error| read_error(path, error))?;
     if !metadata.is_file() {
-        return Err(read_error(path, io::Error::other("it is no regular file")));
+        return Err(read_error(path, io::Error::other("it is not a regular file")));
     }
 
     let mut file = BufReader::new(File::open(path).map_err(|error| read_error(path, error))?);
@@ -109,13 +109,13 @@ pub(super) fn read_error(path: &Path, source: io::Error) -> MergeError {
 
 fn parse(number: u64, text: &[u8]) -> Result<Line, &'static str> {
     let Ok(mut fields) = serde_json::from_slice::<Fields>(text) else {
-        return Err("it is no JSON object, or the file is cut short");
+        return Err("it is not a JSON object, or the file is truncated");
     };
     let subject = Subject::of(number, &fields);
 
     let Some(encoded) = fields.remove("record") else {
         if !is_plain_entry(&fields) {
-            return Err("it is no task, result or claim of an unmerged.jsonl");
+            return Err("it is not a task, result or claim of an unmerged.jsonl");
         }
         return Ok(Line { subject, entry: Entry::Plain(fields) });
     };

@@ -44,9 +44,7 @@ impl Mesh {
 
     async fn merge_plain_task(&self, fields: &Fields) -> Result<Verdict, MergeError> {
         if !matches!(string_field(fields, "state"), Some("waiting" | "held")) {
-            return Ok(Verdict::Left(
-                "it has no record, and only its worker can sign how it ended",
-            ));
+            return Ok(Verdict::Left("it has no record, and only its worker can sign its outcome"));
         }
         let Some(body) = self.plain_body(fields).await else {
             return Ok(Verdict::Left("it has no body, or its long body is gone"));

@@ -55,7 +55,7 @@ impl Queue {
     /// Fails if a text is too long, or if no leader with a majority answers in time.
     pub async fn search(&self, search: Search, limit: usize) -> Result<Matches, TaskError> {
         if !search.is_bounded() {
-            return Err(ClaimError::Invalid("a search has up to 200 characters").into());
+            return Err(ClaimError::Invalid("a search can have at most 200 characters").into());
         }
 
         let limit = u16::try_from(limit.max(1)).unwrap_or(u16::MAX);

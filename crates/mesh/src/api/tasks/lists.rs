@@ -87,7 +87,7 @@ impl Queue {
     pub async fn exchange(&self, request: ListRequest) -> Result<ListAnswer, TaskError> {
         check_queue(&self.name.text)?;
         if request.finish.len().max(request.give_back.len()).max(request.take.len()) > MAX_LIST {
-            return Err(ClaimError::Invalid("a list has up to 256 items").into());
+            return Err(ClaimError::Invalid("a list can have at most 256 items").into());
         }
 
         let prefetcher = &self.mesh.inner.leaders.prefetcher;

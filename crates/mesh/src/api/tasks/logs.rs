@@ -159,7 +159,9 @@ impl Queue {
     ) -> Result<Option<Logs>, TaskError> {
         let version = self.mesh.handle().protocol_of(NodeId(node)).await;
         if version.ok_or(ClaimError::from(Stopped))?.is_some_and(|version| version < 3) {
-            return Err(TaskError::NoLog("the node of the worker runs a release that keeps none"));
+            return Err(TaskError::NoLog(
+                "the node of the worker runs a release that keeps no logs",
+            ));
         }
 
         let request = typed::live_log(self.name.clone(), fence, offsets);
@@ -266,7 +268,7 @@ impl Queue {
                 continue;
             }
 
-            let stored = self.store_tail(bytes).await.or_warn("the log of an attempt is cut");
+            let stored = self.store_tail(bytes).await.or_warn("the log of an attempt is truncated");
             if let Some(stored) = stored {
                 *tail = stored;
             } else {

@@ -232,7 +232,7 @@ impl Queue {
         authors.dedup();
 
         if !(1..=MAX_AUTHORS).contains(&authors.len()) {
-            return Err(ClaimError::Invalid("a worker names 1 to 32 authors").into());
+            return Err(ClaimError::Invalid("a worker must name 1 to 32 authors").into());
         }
         Ok(Queue { authors: authors.into(), ..self.clone() })
     }

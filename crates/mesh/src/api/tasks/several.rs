@@ -25,7 +25,7 @@ pub async fn take_from_any(
     let first = match queues {
         [only] => return Ok((0, only.take_with(options).await?)),
         [first, ..] if queues.len() <= MAX_QUEUES_OF_WORKER => first,
-        _ => return Err(ClaimError::Invalid("a worker serves 1 to 16 queues").into()),
+        _ => return Err(ClaimError::Invalid("a worker must serve 1 to 16 queues").into()),
     };
     let client = &first.mesh.inner.leaders.client;
     let last_asked = &client.tasks.last_asked;
@@ -87,7 +87,7 @@ pub(super) async fn attempt_from(
 ) -> Result<Option<Attempt>, TaskError> {
     let first = match queues {
         [only] => return only.attempt(until_empty).await,
-        _ => queues.first().ok_or(ClaimError::Invalid("a worker serves 1 to 16 queues"))?,
+        _ => queues.first().ok_or(ClaimError::Invalid("a worker must serve 1 to 16 queues"))?,
     };
     let client = &first.mesh.inner.leaders.client;
     let nonce = client.context.random();

@@ -279,9 +279,9 @@ impl Work {
         let replaced = if adds { state.replay.note_adding(queue.name(), earlier) } else { 0 };
         if replaced > 0 && state.stops_if_changed && !earlier.may_replace {
             return Err(Stop::GiveUp(format!(
-                "{STOPPED_BEFORE_REPLACING} ({replaced} in {}) that it has not asked for again, \
-                 as after a deploy that changes their bodies. `knhk-mesh task retry` lets it go \
-                 on, and later subtasks can then run again too",
+                "{STOPPED_BEFORE_REPLACING} ({replaced} in {}) that it has not asked for again, as \
+                 after a deploy that changes their bodies. `knhk-mesh task retry` lets it \
+                 continue, and later subtasks can then run again",
                 queue.name()
             )));
         }

@@ -112,7 +112,7 @@ impl Queue {
         match outcome {
             Err(TaskError::Lost) => Err(TaskError::NoRate),
             Err(TaskError::Full) => {
-                Err(ClaimError::Invalid("up to 16,384 queues have a throttle").into())
+                Err(ClaimError::Invalid("at most 16,384 queues can have a throttle").into())
             }
             outcome => outcome.map(drop),
         }

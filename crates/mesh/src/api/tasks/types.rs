@@ -476,7 +476,7 @@ pub enum TaskError {
     #[error("the disk of the leader is nearly full, so it takes no new tasks")]
     DiskFull,
     /// This node may not change the budget.
-    #[error("only an admin or a voter changes the budget of tasks")]
+    #[error("only an admin or a voter can change the budget of tasks")]
     NotAdmin,
     /// The task has asked nothing, or its question has a reply already.
     #[error("the task does not wait for a reply, or somebody else has replied")]
@@ -499,7 +499,7 @@ pub enum TaskError {
     /// The leader has no room for an attached content. The node stores that as a file instead, so
     /// no call returns this.
     #[doc(hidden)]
-    #[error("the leader has no room for a long body or result in its log")]
+    #[error("the leader has no capacity for a long body or result in its log")]
     NotAttached,
 }
 

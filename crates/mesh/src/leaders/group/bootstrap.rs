@@ -61,7 +61,7 @@ pub(crate) async fn start_first(voters: Arc<Voters>, first: FirstGroup, until: W
         }
     }
     if voters.context.clock.now() >= until {
-        let help = "if all disks were lost, restore a backup. To go on without the claims and \
+        let help = "if all disks were lost, restore a backup. To continue without the claims and \
                     tasks, run `knhk-mesh leaders recover --key operator.key --yes`";
         tracing::warn!(target: "knhk_mesh", help, "it is too late to start the first voters");
         return;

@@ -57,9 +57,9 @@ impl fmt::Display for KeptSeat {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let group = self.region.as_ref().map_or("the mesh".into(), |name| format!("region {name}"));
         let why = match self.why {
-            WhyKept::NoSpare => "there is no spare; the other voters go on",
-            WhyKept::NoSuccessor => "no member that could take over is here; claims stop with it",
-            WhyKept::NoMajority => "too few voters are here to change that; claims are stopped",
+            WhyKept::NoSpare => "there is no spare voter; the other voters continue",
+            WhyKept::NoSuccessor => "no member that could take over is online; claims stop with it",
+            WhyKept::NoMajority => "too few voters are online to change that; claims are stopped",
             WhyKept::OutdatedLeader => "its leader runs an older release, which replaces it later",
             WhyKept::TimedOut => "the other voters did not take over in time",
         };

@@ -39,7 +39,7 @@ async fn rebuild_in(voters: &Voters, scope: Scope) {
             let mut pause = FIRST_RETRY;
             while let Some(known) = waiting_group(voters, &damaged.owner) {
                 let rebuilt = rebuild(voters, folder, &damaged, &known).await;
-                rebuilt.or_warn("a sound copy of the claims and tasks has not arrived");
+                rebuilt.or_warn("an intact copy of the claims and tasks has not arrived");
                 sleep(pause).await;
                 pause = LAST_RETRY.min(2 * pause);
             }
@@ -95,6 +95,6 @@ async fn rebuild(
         voters.resume(log, is_original, &mut tasks).await;
     }
     let from = context.name_of(node).await.unwrap_or_default();
-    tracing::warn!(target: "knhk_mesh", %from, "the damaged log was rebuilt from a sound copy");
+    tracing::warn!(target: "knhk_mesh", %from, "the damaged log was rebuilt from an intact copy");
     Ok(())
 }

@@ -40,9 +40,8 @@ async fn repair(voters: &Voters, scope: Scope) {
     let mut tasks = voters.tasks[scope as usize].lock().await;
     if let Some(voter) = voters.voter(scope) {
         if voter.comparison.is_outdated.load(Relaxed) {
-            let why =
-                "the group has gone on with another history, because a disk went back in time";
-            tracing::warn!(target: "knhk_mesh", why, "this node gives up its log of claims");
+            let why = "the group's log has diverged, because a disk was rolled back";
+            tracing::warn!(target: "knhk_mesh", why, "this node discards its log of claims");
             if let Err(why) = voters.discard(&voter.log, &mut tasks).await {
                 let group = voter.log.owner.group.clone();
                 voters.set_log_fault(scope, Some(LogFault::Disk { group, why: why.to_string() }));

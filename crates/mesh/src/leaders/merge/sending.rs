@@ -45,7 +45,7 @@ pub struct Merged {
 #[non_exhaustive]
 pub enum MergeError {
     /// This node is no admin and lacks the operator's key, or its pass does not allow it to lead.
-    #[error("only an admin or the operator's key merges a file, on a member that may vote")]
+    #[error("only an admin or the operator's key can merge a file, on a member that may vote")]
     NotAllowed,
     /// The file, or a long content beside it, cannot be read.
     #[error("cannot read {}: {source}", path.display())]

@@ -285,7 +285,7 @@ async fn continue_from(voter: &Voter, node: NodeKey, newer: &LogReport) -> io::R
     let from = voter.context.name_of(node).await.map_err(io::Error::other)?;
     tracing::warn!(
         target: "knhk_mesh", %from,
-        "the log of claims and tasks had lost its end, and continues from a newer copy"
+        "the log of claims and tasks had lost its last entries, and continues from a newer copy"
     );
     Ok(())
 }

@@ -9,13 +9,13 @@ use crate::error::{Stopped, VersionError};
 #[non_exhaustive]
 pub enum FoundError {
     /// The mesh has had leaders before.
-    #[error("the mesh has leaders already")]
+    #[error("the mesh already has voters")]
     Exists,
     /// A majority of the voters works.
-    #[error("the voters work, so there is nothing to recover")]
+    #[error("the voters are healthy, so there is nothing to recover")]
     Works,
     /// The mesh has an operator's key, it was not given, and this node is no admin.
-    #[error("only an admin or the operator's key of this mesh starts a group of voters")]
+    #[error("only an admin or the operator's key of this mesh can start a group of voters")]
     NoOperatorKey,
     /// The pass of this node does not allow it to lead.
     #[error("the pass of this node does not allow it to lead")]
@@ -27,7 +27,7 @@ pub enum FoundError {
     #[error(transparent)]
     Stopped(#[from] Stopped),
     /// Another member reaches a leader with a majority.
-    #[error("the voters work for {member}, although this node does not reach them")]
+    #[error("the voters are healthy for {member}, although this node does not reach them")]
     #[non_exhaustive]
     WorksElsewhere {
         /// The name of that member.
@@ -51,6 +51,6 @@ pub enum FoundError {
     #[error("older releases do not accept what an admin signs: {0}")]
     Version(#[from] VersionError),
     /// This node was retired. Its group would compete with that of the members.
-    #[error("this node was retired, and is no member of the mesh")]
+    #[error("this node was retired, and is not a member of the mesh")]
     Retired,
 }

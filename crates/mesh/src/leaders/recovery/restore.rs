@@ -92,7 +92,7 @@ async fn merge_backup(
     };
     if known.trailer.origin.is_none() && saved.tasks.parts_of(region).next().is_some() {
         // Tasks that were cleared could return.
-        let why = "the voters do not tell what they began with";
+        let why = "the voters do not report their initial state";
         tracing::warn!(target: "knhk_mesh", why, "the tasks of the backup are not merged");
     }
     if let Some(origin) = known.trailer.origin {

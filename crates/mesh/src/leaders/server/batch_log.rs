@@ -55,7 +55,7 @@ fn refusal_by_table(outcome: &Outcome) -> Option<&'static str> {
     Some(match outcome {
         Outcome::Taken(lease) if lease.state == ClaimState::Done => "the claim is done",
         Outcome::Taken(_) => "another holder has the claim",
-        Outcome::Lost => "the caller does not hold it any more",
+        Outcome::Lost => "the caller no longer holds it",
         Outcome::Full => "a quota of the caller or of the table is used up",
         Outcome::Elsewhere => "another group decides for the region",
         Outcome::Outdated => "the table has not moved to the protocol version of the request",
@@ -82,7 +82,7 @@ pub(crate) fn describe_query(query: &Query) -> String {
         Query::Renew(renewals) => format!("renew {} leases", renewals.count()),
         Query::List { prefix, .. } => describe("list claims", prefix),
         Query::Changes { prefix, .. } => describe("watch claims", prefix),
-        Query::Silent => "list silent voters".into(),
+        Query::Silent => "list offline voters".into(),
         Query::Quota { .. } | Query::GroupQuotas { .. } => "read quotas".into(),
         Query::SetBudget { .. } | Query::ChangeBudget { .. } => "set the budget of tasks".into(),
         Query::ReadQueue { name, .. } => describe("read queue", name),

@@ -69,8 +69,8 @@ fn obstacle(
         if !absent.is_empty() {
             cause = format!("{cause}; it gets no answer from {}", names(&absent));
         }
-        let remedy = "try again. If that lasts, check the network between this node and the \
-            voters, and the load of their machines";
+        let remedy = "try again. If that persists, check the network between this node and the \
+                      voters, and the load of their machines";
         Obstacle::of_claims(ObstacleKind::NoLeader, cause, remedy.into())
     } else if disk.len() >= missing {
         let cause =
@@ -107,8 +107,8 @@ fn obstacle(
         )
     } else if copy.is_empty() {
         let cause = format!(
-            "claims are stopped, because too many voters have lost their logs or are no members \
-             any more: {}",
+            "claims are stopped, because too many voters have lost their logs or are no longer \
+             members: {}",
             names(&lost)
         );
         let first = "Connect the members that are offline first, since they may have newer tasks";
@@ -124,7 +124,8 @@ fn obstacle(
     }
 }
 
-const DISK_REMEDY: &str = "free space on that disk, or repair it; the voter then goes on by itself";
+const DISK_REMEDY: &str =
+    "free space on that disk, or repair it; the voter then resumes automatically";
 
 /// A voter or learner cannot store the table, of which `mib` had arrived.
 fn no_room(mib: u64, has_folder: bool) -> Obstacle {
@@ -169,7 +170,7 @@ impl Diagnostics {
         if view.node.is_retired(&view.node.id()) {
             return Obstacle::new(
                 ObstacleKind::VotersLost,
-                "this node was retired, and is no member of the mesh".into(),
+                "this node was retired, and is not a member of the mesh".into(),
                 "run the command on a member, or join again with a new invitation".into(),
             );
         }
@@ -238,7 +239,8 @@ impl Diagnostics {
             }
             let time = in_words(voter.stalled_for()?);
             let cause = format!("the disk of this node has stalled for {time}, so it cannot vote");
-            let remedy = "find out what blocks the disk; the voter then goes on by itself".into();
+            let remedy =
+                "find out what blocks the disk; the voter then resumes automatically".into();
             return Some(Obstacle::new(ObstacleKind::Disk, cause, remedy));
         };
         let cause = format!("this node cannot write the log of claims to its disk ({why})");

@@ -240,9 +240,9 @@ fn why_only_one(view: &NodeView<'_>, known: &Announcement, only: NodeKey) -> Opt
     Some(if is_outdated(node, known.leader, 3) {
         "upgrade knhk-mesh there, so that other members keep copies".into()
     } else if is_old {
-        format!("upgrade knhk-mesh on {name}, so that it keeps a second")
+        format!("upgrade knhk-mesh on {name}, so that it keeps a second copy")
     } else if is_asleep {
-        format!("{name} gets a second when it is back")
+        format!("{name} gets a second copy when it is back")
     } else {
         format!("{name} has not caught up yet")
     })

@@ -37,7 +37,7 @@ pub enum ReplyError {
     #[error("the question was answered already")]
     Answered,
     /// The time for the answer is over.
-    #[error("the answer is too late: the asker does not wait any more")]
+    #[error("the answer is too late: the asker is no longer waiting")]
     Late,
     /// The asker was told that nobody can answer.
     #[error("the answer is too late: the question failed when its agent was gone")]
@@ -46,7 +46,7 @@ pub enum ReplyError {
     #[error("the answer is too late: the link with the asker's node was lost")]
     LinkLost,
     /// The answer is too long. The question still waits.
-    #[error("an answer has at most {max} bytes, and this one has {len}")]
+    #[error("an answer can have at most {max} bytes, and this one has {len}")]
     TooLarge {
         /// Its length.
         len: usize,

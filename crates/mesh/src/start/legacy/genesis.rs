@@ -122,7 +122,7 @@ impl OldGenesis {
             Ok(_) | Err(Unreadable::Damaged) => None,
         };
         let remedy = "copy it from another node of the mesh, or delete it and start with the \
-                      section `mesh:` that the node had in release 5034089";
+                      section `mesh:` that the node had in the prototype (before 0.1.0)";
         decoded.map(Some).ok_or(UpgradeError::Damaged { path, remedy }.into())
     }
 

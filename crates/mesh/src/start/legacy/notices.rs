@@ -37,7 +37,8 @@ pub(super) fn read(folder: &Path, genesis: &OldGenesis) -> Result<Vec<Void>, Joi
     let path = folder.join(FILE);
     let bytes = new_file::read(&path, MAX_BYTES).map_err(|reason| unusable(&path, reason))?;
     let remedy = "it lists the denied nodes. Check that the section `mesh:` is the one that the \
-                  node had in release 5034089, or copy the file from another node of the mesh";
+                  node had in the prototype (before 0.1.0), or copy the file from another node of \
+                  the mesh";
     let voids = decode(&bytes.unwrap_or_default(), genesis).ok();
     let whole = voids.filter(|voids| voids.len() >= genesis.denial_count as usize);
     whole.ok_or(UpgradeError::Damaged { path, remedy }.into())

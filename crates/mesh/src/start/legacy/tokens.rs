@@ -68,7 +68,7 @@ pub(super) fn open(
     let valid = passes.filter_map(|pass| Some((tokens.end_of(&pass, node)?, pass)));
     let own = match valid.max() {
         Some((until, pass)) if now < until => pass,
-        Some(_) => return Err(no_pass("the pass of this node has ended").into()),
+        Some(_) => return Err(no_pass("the pass of this node has expired").into()),
         None => {
             let why = "this node has neither an intact file `node.pass` nor a token that \
                        was made for its id and this mesh";

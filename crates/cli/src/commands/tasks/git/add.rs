@@ -48,7 +48,7 @@ impl GitOptions {
         let head = head.ok_or_else(|| usage("the repository has no commit", "commit first"))?;
         let since = match &self.since {
             Some(name) => Some(repository.resolve(name).await.ok_or_else(|| {
-                usage(&format!("{name} is no commit of this repository"), "see `git log`")
+                usage(&format!("{name} is not a commit of this repository"), "see `git log`")
             })?),
             None => None,
         };

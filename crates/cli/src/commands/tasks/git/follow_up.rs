@@ -27,7 +27,7 @@ pub(crate) async fn add(
         let help = format!("run `knhk-mesh task retry {queue} {}`, or add a new task", task.id);
         return Err(Failure::new(
             Code::Conflict,
-            &format!("{} has left no work to go on from", task.id),
+            &format!("{} has left no work to continue from", task.id),
             &help,
         ));
     }

@@ -304,15 +304,15 @@ impl Run {
     fn how_to_resume(&self, job: &Job) -> String {
         let (added, printed, count) = (job.added.get(), job.printed.get(), job.count);
         let mut text = if added == count {
-            "the tasks stay in the queue. To go on, and print all results from the first:".into()
+            "the tasks stay in the queue. To resume, and print all results from the first:".into()
         } else {
             let input = if self.source.file().is_some() { "" } else { " on standard input" };
-            format!("{added} of {count} tasks were added. To go on, with the same list{input}:")
+            format!("{added} of {count} tasks were added. To resume, with the same list{input}:")
         };
         text += &format!("\n    {}", self.resume_command(job));
         // Nobody knows how much of an interrupted write has arrived.
         if added == count && printed > 0 && !job.is_writing.get() {
-            text += &format!("\n  With --skip {printed}, it leaves out what was printed.");
+            text += &format!("\n  With --skip {printed}, it skips what was printed.");
         }
         let cancel = self.command("cancel", &["--batch", &job.batch]);
         format!("{text}\n  To cancel the rest:\n    {cancel}")

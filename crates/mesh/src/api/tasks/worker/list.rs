@@ -202,5 +202,5 @@ impl Drop for List {
 }
 
 pub(super) fn warn_of_refusal(id: &str, error: &TaskError) {
-    tracing::warn!(target: "knhk_mesh", id, %error, "the end of an attempt was not accepted");
+    tracing::warn!(target: "knhk_mesh", id, %error, "the outcome of an attempt was not accepted");
 }

@@ -24,7 +24,8 @@ pub(super) async fn upgrade(
     stream: TcpStream,
     host: &Host,
 ) -> Result<Socket, String> {
-    let name = ServerName::try_from(host.name().to_owned()).map_err(|_| "is no name for TLS")?;
+    let name = ServerName::try_from(host.name().to_owned())
+        .map_err(|_| "is not a valid TLS server name")?;
     let stream = tls.connect(name, stream).await.map_err(|error| of_tls(&error))?;
     let authority = match host.port() {
         Some(HTTPS_PORT) if host.ip().is_none() => host.name().to_owned(),
