@@ -68,7 +68,7 @@ pub(crate) struct Agents {
 pub(crate) struct Attach {
     /// Name of the agent
     name: String,
-    /// Something that it can do; repeat the option for more
+    /// A skill of the agent; can be repeated
     #[arg(long = "skill", value_name = "SKILL")]
     skills: Option<Vec<String>>,
     /// Its state [default: idle, or the one that it has]

@@ -29,7 +29,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Copy what a running node holds into a new file or a bucket
+    /// Back up a running node to a new file or a bucket
     ///
     /// The file has the records of all members, the node's messages, the claims and the files. With
     /// --with-keys, `knhk-mesh restore` needs no other file of the data folder. The command

@@ -34,9 +34,9 @@ pub(crate) enum Command {
     /// Writes DIR/operator.key, which no node needs, and DIR/nodes/NAME for each node, which starts
     /// with `knhk-mesh run --secret-file FILE`. The voters begin when all these nodes run.
     Found(Found),
-    /// Write the secrets of further permanent nodes
+    /// Write the secrets of additional permanent nodes
     Add(Nodes),
-    /// Print a standing invitation, which any inviter redeems
+    /// Print a long-lived (standing) invitation, which any inviter accepts
     ///
     /// It is a secret. Nodes use it with `knhk-mesh run --invitation-file FILE` or with `knhk-mesh
     /// join`, and need --seeds or --via.
@@ -60,7 +60,8 @@ pub(crate) struct Nodes {
 pub(crate) struct Found {
     #[command(flatten)]
     nodes: Nodes,
-    /// How soon the nodes have to start. Later, nodes with empty disks start no voters
+    /// How soon the nodes have to start. After that, nodes with empty disks do not form a new group
+    /// of voters
     #[arg(long, value_name = "D", value_parser = knhk_mesh::parse_duration, default_value = "7d")]
     within: Duration,
 }

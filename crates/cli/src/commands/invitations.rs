@@ -60,10 +60,10 @@ pub(crate) struct Invite {
     /// For short-lived machines: they never count for a quorum, and are gone when they stop
     #[arg(long, conflicts_with = "inviter")]
     ephemeral: bool,
-    /// Make none, and list the ids and terms of those that still admit, of all inviters
+    /// List the ids and terms of the valid invitations of all inviters
     #[arg(long, conflicts_with_all = TERMS)]
     list: bool,
-    /// Make none, and end the one with this id, or `all` that are not a fleet's. Members stay
+    /// Revoke the invitation with this id, or `all` except a fleet's. Members stay
     #[arg(long, value_name = "ID|all", conflicts_with_all = TERMS, conflicts_with = "list")]
     revoke: Option<String>,
     #[command(flatten)]

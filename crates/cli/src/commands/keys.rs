@@ -105,7 +105,7 @@ pub(crate) struct Set {
     /// The value; - reads standard input to its end
     #[arg(allow_hyphen_values = true)]
     value: String,
-    /// Stop showing the value after this time, such as 30s
+    /// Expire the value after this time, such as 30s
     #[arg(long, value_name = "D", value_parser = duration)]
     ttl: Option<Duration>,
     #[command(flatten)]
@@ -127,7 +127,7 @@ pub(crate) struct Incr {
     /// What to add; may be negative
     #[arg(default_value_t = 1, allow_negative_numbers = true, value_parser = whole_number)]
     by: i64,
-    /// Stop counting all that this node has added after this time, such as 30s
+    /// Expire all of this node's increments after this time, such as 30s
     #[arg(long, value_name = "D", value_parser = duration)]
     ttl: Option<Duration>,
     #[command(flatten)]
@@ -140,7 +140,7 @@ fn whole_number(text: &str) -> Result<i64, &'static str> {
 
 #[derive(Debug, Args)]
 pub(crate) struct Add {
-    /// Stop showing the member after this time, such as 30s
+    /// Expire the member after this time, such as 30s
     #[arg(long, value_name = "D", value_parser = duration)]
     ttl: Option<Duration>,
     #[command(flatten)]

@@ -40,22 +40,22 @@ pub(crate) enum Command {
     ///
     /// It is a secret. This node has to run when it is used.
     Invite(Invite),
-    /// Take this machine out of the mesh for good; what it wrote stays
+    /// Remove this machine from the mesh for good; its data stays
     ///
     /// The node first hands its records, its queued messages and its vote to other members, and
     /// then stops. To come back, the machine joins with an invitation, as a new member.
     Leave(Leave),
-    /// Take a machine that is gone out of the mesh; what it wrote stays
+    /// Remove a lost machine from the mesh; its data stays
     ///
-    /// It receives nothing more, and no longer counts for the quorum, votes or holds its name. Run
-    /// this on a machine that can invite, or give the operator's key.
+    /// It no longer receives data, counts for the quorum, votes or holds its name. Run this on a
+    /// machine that can invite, or give the operator's key.
     Retire(Retire),
     /// Cut a node off and hide what it did, until `unfreeze`
     ///
     /// Run this on an admin, or with the operator's key. What the node overwrote or deleted in the
     /// last seven days shows again, and its unread messages are held back. Nothing is deleted.
     Freeze(Freeze),
-    /// Take back `freeze`
+    /// Undo `freeze`
     ///
     /// The node is a member again, and what it wrote counts again.
     Unfreeze(Freeze),
@@ -76,7 +76,7 @@ pub(crate) enum Command {
 
 #[derive(Debug, Args)]
 pub(crate) struct Leave {
-    /// Leave also if records or messages are lost by that
+    /// Leave even if that loses records or messages
     #[arg(long)]
     force: bool,
     /// Do not ask on a terminal

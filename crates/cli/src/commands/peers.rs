@@ -20,7 +20,7 @@ pub(crate) enum Command {
     /// List the peers that a node knows
     ///
     /// With --explain, also list the failed, denied, barred and convicted ones, and show how the
-    /// reputation of each was made.
+    /// reputation of each was computed.
     Peers(Peers),
     /// Print the last round-trip time to a linked peer, and its path
     Ping(Ping),
@@ -28,7 +28,7 @@ pub(crate) enum Command {
 
 #[derive(Debug, Args)]
 pub(crate) struct Peers {
-    /// Show how the reputation of each peer was made
+    /// Show how the reputation of each peer was computed
     #[arg(long)]
     explain: bool,
     #[command(flatten)]

@@ -27,14 +27,14 @@ pub(crate) enum Command {
     /// For example: `knhk-mesh token create linter --role worker:lint --allow 'pub:lint/*'`
     ///
     /// With the token, a program uses HTTP or Python under this name and with these rights. Without
-    /// --allow and --role, it can only look. The node cannot show the token again.
+    /// --allow and --role, it is read-only. The node cannot show the token again.
     ///
     /// Whoever can open the socket of the node has all rights, so run the program as another user
     /// or in a container.
     Create(Create),
     /// List the tokens, without their secrets
     List(ConnectionFlags),
-    /// End a token, and the connections that use it
+    /// Revoke a token, and close its connections
     Revoke(Revoke),
 }
 
@@ -45,7 +45,7 @@ pub(crate) struct Create {
     name: String,
     #[command(flatten)]
     rights: AgentRights,
-    /// End it after this time, such as 8h or 90d [default: never]
+    /// Expire it after this time, such as 8h or 90d [default: never]
     #[arg(long, value_name = "D", value_parser = parse_duration)]
     ttl: Option<Duration>,
     /// Revoke the other tokens of this agent

@@ -38,7 +38,7 @@ pub(crate) struct Pub {
 pub(crate) struct Sub {
     /// The topic; a final * stands for any text: 'build/*'
     topic: String,
-    /// Begin with the messages of this time that the node keeps, such as 10m
+    /// Begin with the stored messages of this past period, such as 10m
     #[arg(long, value_name = "D", value_parser = duration)]
     since: Option<Duration>,
     /// Exit after this many messages

@@ -87,7 +87,7 @@ pub(crate) struct Mcp {
     /// Name of the agent [default: the client and the current folder, such as claude-code-shop]
     #[arg(long, value_name = "NAME", value_parser = name)]
     name: Option<String>,
-    /// Something that the agent can do, by which others find it; can be repeated
+    /// A skill of the agent, by which others find it; can be repeated
     #[arg(long = "skill", value_name = "SKILL", value_parser = name)]
     skills: Vec<String>,
     /// Take only tasks that this node has signed: its id or its name; can be repeated
@@ -97,8 +97,8 @@ pub(crate) struct Mcp {
     /// --name; for clients that start one for each call
     #[arg(long, requires = "name")]
     keep_holdings: bool,
-    /// How long claims, tasks and paths stay held while no `mcp` renews them, from 1s to 24h
-    /// [default: 30s, or 1min with --keep-holdings]
+    /// How long claims, tasks and paths last while no `mcp` renews them, from 1s to 24h [default:
+    /// 30s, or 1min with --keep-holdings]
     #[arg(long, value_name = "D", value_parser = ttl)]
     ttl: Option<Duration>,
     /// The longest time that a tool waits, up to 50s; 3s suits a client that gives up after 5s

@@ -34,7 +34,7 @@ pub(crate) struct Cert {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Make an authority: its secret key DIR/ca.key, and DIR/ca.crt, which every node needs
+    /// Create a CA: its secret key DIR/ca.key, and DIR/ca.crt, which every node needs
     ///
     /// Prints the id of the key. Set mesh.admission_key to it, so that the same key can sign
     /// denials.

@@ -25,7 +25,7 @@ pub(crate) struct Keygen {
     /// Configuration that names the key file [default: $KNHK_MESH_CONFIG, else none]
     #[arg(short, long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Print the node id of the existing key, and make none
+    /// Print the node id of the existing key, without creating one
     #[arg(long)]
     show: bool,
 }

@@ -51,7 +51,7 @@ pub(crate) struct S3Flags {
     /// With s3://, the file with the secret that encrypts the backup [default: backup.secret_file]
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
-    /// Address of a storage other than Amazon's [default: backup.endpoint, else $AWS_ENDPOINT_URL]
+    /// Endpoint of an S3-compatible storage [default: backup.endpoint, else $AWS_ENDPOINT_URL]
     #[arg(long, value_name = "URL")]
     s3_endpoint: Option<String>,
     /// Region of the bucket [default: backup.region, else $AWS_REGION, else us-east-1]

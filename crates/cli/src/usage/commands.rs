@@ -59,7 +59,7 @@ enum Command {
     /// `knhk-mesh up` starts it again with the same options, which are kept in the file node.yaml
     /// of the data folder. You may edit that file.
     Up(Box<up::Up>),
-    /// Join a mesh by an invitation, and start the node of this machine
+    /// Join a mesh with an invitation, and start this machine's node
     ///
     /// `knhk-mesh invite` prints an invitation. Afterwards, `knhk-mesh up` starts the node.
     Join(Box<up::Join>),
@@ -135,7 +135,7 @@ enum Command {
     /// For example: `knhk-mesh changes --by ci --since 2h`
     ///
     /// `deny` deletes the values, files and tasks of a node, so list them before, while it is only
-    /// frozen. A node that lies chooses the times of its values and files.
+    /// frozen. A malicious node can forge the timestamps of its values and files.
     Changes(changes::Changes),
     /// Found a mesh for machines that start unattended, and admit them
     ///
@@ -175,7 +175,7 @@ enum Command {
     ///
     /// Nodes can connect only if their mesh ids are equal.
     Genesis(genesis::Genesis),
-    /// Find what would keep a node from running on this machine
+    /// Check whether a node can run on this machine
     ///
     /// Checks the configuration, key, data folder, port, limits, clock and seeds of a node with the
     /// same options, without joining the mesh or changing anything.

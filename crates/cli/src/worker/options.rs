@@ -45,7 +45,7 @@ pub(crate) struct WorkOptions {
     /// The exit codes with which a task is done, such as 0,1
     #[arg(long, value_name = "CODES", value_delimiter = ',', default_value = "0")]
     pub(crate) ok_exit: Vec<u8>,
-    /// The exit codes with which a task runs again later, at no cost of an attempt, such as 75.
+    /// The exit codes with which a task runs again later, without using up an attempt, such as 75.
     /// With a line `Retry-After: SECONDS` on standard error, the whole queue waits that long
     #[arg(long, value_name = "CODES", value_delimiter = ',')]
     pub(crate) retry_exit: Vec<u8>,
@@ -76,10 +76,11 @@ pub(crate) struct WorkOptions {
     /// A shell command that prepares each worktree before the command, such as 'npm ci'
     #[arg(long, value_name = "COMMAND", value_parser = NonEmptyStringValueParser::new())]
     pub(crate) setup: Option<String>,
-    /// With --worktree, go on from the unfinished work of an earlier attempt, as --agent does
+    /// With --worktree, continue from the unfinished work of an earlier attempt, as --agent does
     #[arg(long)]
     resume: bool,
-    /// Take short tasks one by one too, so that a crash repeats at most one command of each job
+    /// Take every task singly, even short ones, so that a crash repeats at most one command of each
+    /// job
     #[arg(long)]
     no_lists: bool,
 }
@@ -249,7 +250,7 @@ pub(crate) struct Work {
     pub(super) queues: Vec<String>,
     #[command(flatten)]
     pub(super) options: WorkOptions,
-    /// End when no task waits or is running, or only those that depend on a reply
+    /// Exit when no task is waiting or running, except those that depend on a reply
     #[arg(long)]
     pub(super) until_empty: bool,
     #[command(flatten)]

@@ -39,7 +39,7 @@ pub struct File {
     pub at_ms: u64,
     /// When it expires, if it does.
     pub expires_ms: Option<u64>,
-    /// The names of the lasting members that have a copy. Some may not be here.
+    /// The names of the permanent members that have a copy. Some may be offline.
     pub holders: Vec<String>,
     /// While the node waits for another one to make a copy: the bytes that it has.
     #[serde(default, skip_serializing_if = "Option::is_none")]

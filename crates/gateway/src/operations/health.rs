@@ -14,7 +14,7 @@ use crate::types::Problem;
 pub struct Health {
     /// Whether the node is a member, is not behind its peers, and neither writes nor claims fail.
     pub ready: bool,
-    /// Whether writes are acknowledged, as far as there is room for them.
+    /// Whether writes are acknowledged, as far as there is capacity for them.
     pub can_write: bool,
     /// `work`, `fail`, or `off` in a mesh without voters.
     pub claims: String,

@@ -18,7 +18,7 @@ use crate::state::Host;
 /// The largest `limit`, which is the number of letters that a stream holds at a time.
 const MAX_LIMIT: usize = 1_024;
 
-/// An event of a stream of letters.
+/// An event of a stream of messages.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(untagged)]
 #[non_exhaustive]

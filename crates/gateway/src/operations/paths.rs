@@ -36,7 +36,7 @@ impl Path {
 pub struct Reach {
     /// The addresses that the node announces.
     pub addresses: Vec<String>,
-    /// Where peers see it, if that is no address of its machine.
+    /// Where peers see it, if that is not an address of its machine.
     pub seen_at: Vec<String>,
     /// The advertised names that it cannot look up, and why.
     pub unknown_names: BTreeMap<String, String>,

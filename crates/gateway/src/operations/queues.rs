@@ -33,7 +33,7 @@ pub struct Queue {
     pub waiting: u64,
     /// Those among them that a worker can take now; 0 while a throttle or a hold prevents that.
     pub ready: u64,
-    /// Those that are held.
+    /// Those that are running.
     pub held: u64,
     /// Those that are done.
     pub done: u64,
@@ -41,7 +41,7 @@ pub struct Queue {
     pub failed: u64,
     /// Those that were cancelled.
     pub cancelled: u64,
-    /// The finished tasks that were dropped for their age or for room since the queue was last
+    /// The finished tasks that were dropped for their age or for capacity since the queue was last
     /// cleared. Only the request for one queue has this, and only if there are any.
     #[serde(default, skip_serializing_if = "is_default")]
     pub forgotten: u64,

@@ -213,7 +213,7 @@ pub struct Member {
     pub name: String,
     /// `here` or `asleep`.
     pub state: String,
-    /// The time since it was heard, if it is asleep and this process heard it.
+    /// The time since its last contact, if it is offline and this process had contact with it.
     pub asleep_s: Option<u64>,
     /// Its address.
     pub address: Option<String>,

@@ -18,7 +18,7 @@ const RIGHT: &str =
     r"^(write|pub|send|claim|report|add|work|manage|call):([^*\x00-\x1f\x7f]+\*?|\*)$";
 const ROLE: &str = r"^(reader|worker:([^*\x00-\x1f\x7f]+\*?|\*))$";
 
-/// The token to make. Without rights and roles, it can only look.
+/// The token to make. Without rights and roles, it is read-only.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
@@ -58,11 +58,11 @@ impl JsonBody for NewToken {}
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[non_exhaustive]
 pub struct TokenInfo {
-    /// The name by which it is revoked. It is no secret.
+    /// The name by which it is revoked. It is not a secret.
     pub id: String,
     /// The agent in whose name all its requests are made.
     pub agent: String,
-    /// Its rights. Without any, it can only look.
+    /// Its rights. Without any, it is read-only.
     pub rights: Vec<String>,
     /// When it was made, in milliseconds since 1970.
     pub created_ms: u64,

@@ -71,7 +71,7 @@ pub enum Order {
 pub struct InForce {
     /// The process id of the `dev`.
     pub pid: u32,
-    /// What carries the links.
+    /// The transport of the links.
     pub transport: String,
     /// The number of nodes, killed ones included.
     pub agents: usize,

@@ -148,7 +148,7 @@ pub struct Region {
     /// The expected number of agents in the region.
     #[schemars(extend("x-reloads" = true))]
     pub agents: Option<NumberRange>,
-    /// How many leaders vote.
+    /// The number of voters.
     #[schemars(extend("enum" = [1, 3, 5]))]
     pub leader_count: Option<u64>,
 }
@@ -247,7 +247,7 @@ pub struct Intervals {
 #[derive(Clone, Debug, SmartDefault, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Network {
-    /// What carries the links.
+    /// The transport of the links.
     pub transport: Transport,
     /// Whether links are encrypted. QUIC always is, TCP never.
     pub tls: Option<bool>,
@@ -467,7 +467,7 @@ pub struct Node {
     #[schemars(extend("enum" = ["edge", "aggregator", "coordinator"]))]
     #[schemars(extend("x-only-in" = HIERARCHICAL))]
     pub level: Option<String>,
-    /// A first contact at the level above.
+    /// A seed node at the level above.
     #[schemars(extend("x-only-in" = HIERARCHICAL))]
     pub parent: Option<HostPort>,
     /// The address to listen on.

@@ -40,7 +40,7 @@ pub enum Strategy {
     Geographic,
 }
 
-/// What carries the links.
+/// The transport of the links.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "UPPERCASE")]
 pub enum Transport {

@@ -40,7 +40,7 @@ pub(crate) struct Claim {
     /// Wait until the claim is free
     #[arg(long)]
     wait: bool,
-    /// Free the claim also if the command succeeds
+    /// Free the claim even if the command succeeds
     #[arg(long)]
     lock: bool,
     /// How long nobody gets the claim after the command has succeeded, up to 365d [default: 30d]

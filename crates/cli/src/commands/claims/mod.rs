@@ -31,7 +31,7 @@ const RISKS: &str = "recovering replaces the voters by this node, and risks that
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Run a command unless somebody else does or did
+    /// Run a command under a lock, unless it is taken or already done
     ///
     /// For example: `knhk-mesh claim issue-42 -- ./fix-it`
     ///
@@ -42,13 +42,13 @@ pub(crate) enum Command {
     /// The exit code is that of the command, or 9 (held by somebody else), 10 (done), 11 (lost) or
     /// 7 (too few voters answer).
     Claim(claim::Claim),
-    /// Keep others from the files or folders that a command changes
+    /// Lock paths while a command runs
     ///
     /// For example: `knhk-mesh reserve src/parser tests/parser.rs -- ./fix-it`
     ///
     /// It takes all paths or none, and frees them when the command ends. A folder includes all that
-    /// is below it. Clones and worktrees of one git repository are one project. Nothing keeps
-    /// somebody who does not ask from writing a file.
+    /// is below it. Clones and worktrees of one git repository are one project. The lock is
+    /// advisory: it does not stop a program that writes without reserving.
     ///
     /// The exit code is that of the command, or 9 (reserved by somebody else), 11 (lost) or 7 (too
     /// few voters answer).
@@ -60,7 +60,7 @@ pub(crate) enum Command {
     Reopen(Reopen),
     /// List the claims that are held or done
     Claims(Claims),
-    /// Show the voters, replace lost ones, or merge what they had
+    /// Show the voters, replace lost ones, or merge their data
     Leaders(Leaders),
 }
 

@@ -31,7 +31,7 @@ pub(crate) enum Command {
     /// Fetch a file from any node that holds it
     ///
     /// Every byte is verified, and PATH is replaced only when the file is complete. After an
-    /// interruption, the same command goes on where it was. Without --timeout, it takes as long as
+    /// interruption, the same command resumes the download. Without --timeout, it takes as long as
     /// it needs.
     Get(Get),
     /// List the files whose names begin with a prefix

@@ -38,12 +38,12 @@ const BATCH_AGE: Duration = Duration::from_millis(100);
 pub(crate) enum Command {
     /// Send a message to one node, or to one agent there
     ///
-    /// It arrives once, as soon as the node is there, within seven days. `knhk-mesh sent` shows
-    /// what became of it.
+    /// It arrives once, as soon as the node is online, within seven days. `knhk-mesh sent` shows
+    /// its delivery state.
     Send(Outgoing),
     /// Ask an agent or a node a question, and print the answer
     ///
-    /// The question arrives in the inbox of the receiver. If nobody is there to answer, the command
+    /// The question arrives in the inbox of the receiver. If no receiver is online, the command
     /// fails at once (exit code 12).
     Ask(questions::Ask),
     /// Answer a question that `inbox` has printed
@@ -55,7 +55,7 @@ pub(crate) enum Command {
     /// If several commands read one inbox, each message goes to one of them. Those that the reader
     /// of a pipe does not take, as with `| head -n 1`, stay in the inbox.
     Inbox(Inbox),
-    /// List the last messages of this node, and what became of them
+    /// List the last messages of this node, and their delivery states
     Sent(ConnectionFlags),
 }
 

@@ -36,14 +36,14 @@ type Trigger = (&'static str, Option<&'static str>, u64);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Connect Claude Code or Codex, so that it also hears of messages
+    /// Connect Claude Code or Codex, and notify it of new messages
     ///
     /// Adds the MCP server `mesh` and hooks to the settings of this user, for all projects. It
     /// prints what it changes, and keeps all other settings. An agent that waits at its prompt is
     /// then told how many messages it has, and never what they say. Its tools for editing refuse a
     /// path that another agent has reserved.
     Setup(Setup),
-    /// Tell a coding agent of new messages; `setup` makes it run this
+    /// Notify a coding agent of new messages; `setup` installs this
     ///
     /// It reads the event from standard input. Before an edit, it checks the reservations. Around
     /// a turn, it waits for messages to the agent of the `mcp` that the same client has started.
@@ -109,8 +109,8 @@ pub(crate) struct Setup {
     /// The coding agent
     #[arg(value_enum)]
     client: Client,
-    /// Let the agent use the tools of the mesh without a question for permission [default: ask in
-    /// a terminal]
+    /// Let the agent use the tools of the mesh without a permission prompt [default: ask in a
+    /// terminal]
     #[arg(long, conflicts_with = "undo")]
     approve: bool,
     /// Remove the server, the hooks and the approval

@@ -40,7 +40,8 @@ pub(crate) enum Command {
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// Also show the quotas, when the pass ends, how far the peers are, and which gossip prefers
+    /// Also show the quotas, when the pass expires, the latency of each peer, and which peers
+    /// gossip prefers
     #[arg(long)]
     explain: bool,
     /// Exit with code 1 if there is a problem
@@ -52,7 +53,7 @@ pub(crate) struct Options {
 
 #[derive(Debug, Args)]
 pub(crate) struct PageOptions {
-    /// Print an address that can only look
+    /// Print a read-only address
     #[arg(long)]
     read_only: bool,
     /// Print an address that can also freeze and unfreeze members, if this node may

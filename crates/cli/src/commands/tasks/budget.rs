@@ -27,7 +27,7 @@ pub(crate) struct Options {
     /// Set their number; each takes up to 200 bytes of memory at each voter and learner
     #[arg(long, value_name = "N")]
     tasks: Option<u64>,
-    /// Also if more than that is in use, so that finished tasks are forgotten at once
+    /// Apply it even if more than that is in use, so that finished tasks are forgotten at once
     #[arg(long)]
     force: bool,
     #[command(flatten)]

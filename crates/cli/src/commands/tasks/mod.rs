@@ -42,13 +42,13 @@ const MAX_CONCURRENT: usize = 64;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Add tasks to a queue, and follow what becomes of them
+    /// Add tasks to a queue, and follow their progress
     ///
     /// A task runs at least once, and exactly one result is accepted. `knhk-mesh work` does the
     /// tasks, and so can agents. docs/TASKS.md is a guide.
     #[command(subcommand)]
     Task(Task),
-    /// Do the tasks of a queue with a command
+    /// Run a command for each task of a queue
     ///
     /// For example: `knhk-mesh work lint -j 4 -I{} --ok-exit 0,1 -- pyflakes {}`
     ///
@@ -60,7 +60,7 @@ pub(crate) enum Command {
     /// With -I, the body is an argument instead, byte for byte and without a shell. If a body may
     /// begin with a hyphen, end the options of the command first: `-- wc -l -- {}`.
     ///
-    /// All that the command has started ends with it, and both are ended when the task is
+    /// Processes that the command has started end with it, and all are terminated when the task is
     /// cancelled, lost or over its limit. Ctrl-C and SIGTERM end them too and give the tasks back,
     /// unless --drain lets them finish.
     ///
@@ -78,10 +78,10 @@ pub(crate) enum Task {
     /// For example: `ls *.py | knhk-mesh task run lint`, while `knhk-mesh work lint ...` runs on
     /// any machines.
     ///
-    /// A result is printed as soon as all earlier ones are there, with nothing between them, but
+    /// A result is printed as soon as all earlier ones have arrived, with nothing between them, but
     /// the JSON that a function returns is a line. Standard error shows the progress, and the lines
     /// that failed. The exit code is 1 unless all are done. After Ctrl-C, the tasks stay in the
-    /// queue, and the command says how to go on.
+    /// queue, and the command says how to resume.
     Run(run::Run),
     /// List the tasks of a queue, or the queues
     List(read::List),
@@ -95,7 +95,7 @@ pub(crate) enum Task {
     ///
     /// Nothing is printed between them. The exit code is 1 if a task is unfinished, has failed, was
     /// cancelled, or was forgotten since the last `task clear`. With --follow, it prints each
-    /// result when it is there, and goes on through restarts and elections.
+    /// result as it arrives, and continues through restarts and elections.
     Results(results::Results),
     /// Make the local branch mesh/QUEUE/ID for each result of `task add --git`
     ///
@@ -103,20 +103,20 @@ pub(crate) enum Task {
     /// know. No branch with your commits is moved.
     /// The exit code is 1 if a task is done and gets no branch.
     Fetch(git::fetch::Fetch),
-    /// Show a task with its author, and each attempt with its worker, times and end
+    /// Show a task with its author, and each attempt with its worker, times and outcome
     Show(read::OneTask),
     /// Print what the command of a task has written to standard output and standard error
     ///
     /// Each goes to the same stream of this command. The last 64 KiB of each are kept, however the
     /// attempt ends.
     Logs(logs::Logs),
-    /// List the workers, with the tasks that they hold and their pauses
+    /// List the workers, with their running tasks and their pauses
     Workers(show::Workers),
     /// Give failed or cancelled tasks all their attempts again
     ///
     /// Tasks that failed because of them wait again too. With --all, it takes the failed ones.
     Retry(Chosen),
-    /// Cancel tasks that wait or are running
+    /// Cancel waiting or running tasks
     ///
     /// Tasks that depend on them fail. A worker notices it within a third of its lease.
     Cancel(Chosen),
@@ -134,11 +134,11 @@ pub(crate) enum Task {
     Throttle(throttle::Options),
     /// Forget the finished tasks of a queue, with their results
     Clear(Clear),
-    /// Show or change how much all tasks may take
+    /// Show or change the storage budget for tasks
     ///
     /// Unfinished tasks get two thirds of the budget, and those of one node in one queue a sixth.
     /// Finished tasks get the rest; beyond it, they are forgotten before their seven days. Bodies
-    /// and results of 4 to 32 KiB get half as much again, beside the budget. Longer ones, and those
+    /// and results of 4 to 32 KiB get a separate quota of half the budget. Longer ones, and those
     /// beyond that, count against the file quota. An admin or a voter can change the budget.
     Budget(budget::Options),
 }
@@ -166,7 +166,7 @@ pub(crate) struct Chosen {
 pub(crate) struct Clear {
     /// The name of the queue
     queue: String,
-    /// Also if that drops branches which `task fetch` has not fetched on this machine
+    /// Clear it even if that drops branches which `task fetch` has not fetched on this machine
     #[arg(long)]
     force: bool,
     #[command(flatten)]

@@ -22,13 +22,13 @@ pub(crate) struct Options {
     /// How fast tasks begin, such as 60/m, 5/s or 1/10s, or off. A task counts with its --weight
     #[arg(long, value_name = "N/TIME")]
     rate: Option<String>,
-    /// How many may begin at once after a quiet time [default with each --rate: 1, evenly spaced]
+    /// How many may begin at once after an idle period [default with each --rate: 1, evenly spaced]
     #[arg(long, value_name = "N")]
     burst: Option<u32>,
     /// How many run at a time, or off; 0 pauses the queue
     #[arg(long, value_name = "N", value_parser = concurrency)]
     concurrency: Option<Concurrency>,
-    /// End the wait that a worker has asked of the whole queue, and forgive any debt of tokens
+    /// End a pause of the queue that a worker has requested, and reset any token debt
     #[arg(long)]
     lift_hold: bool,
     /// Remove all limits, and lift the hold

@@ -26,7 +26,7 @@ pub(crate) struct Chaos {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Stop nodes without a goodbye, as kill -9 would
+    /// Stop nodes abruptly, as kill -9 would
     Kill(Kill),
     /// Drop everything between some nodes and all others
     ///
@@ -43,7 +43,7 @@ enum Action {
     ///
     /// If `dev` has no --data-dir, restarted nodes take their records back from the others.
     Heal(TargetOnly),
-    /// Print the faults in force
+    /// Print the active faults
     Show(TargetOnly),
 }
 

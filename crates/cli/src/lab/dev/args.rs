@@ -25,7 +25,7 @@ pub(crate) struct Dev {
     /// to start at most 100 nodes]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=16_384))]
     pub(crate) per_node: Option<u16>,
-    /// What carries the links [default: quic]
+    /// The transport of the links [default: quic]
     #[arg(long, value_enum)]
     pub(crate) transport: Option<Wire>,
     #[command(flatten)]
@@ -71,8 +71,8 @@ pub(crate) struct Dev {
     pub(crate) control_socket: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) telemetry: TelemetryFlags,
-    /// Cause every signal of the telemetry in three regions: a claim, a summary, a partition, an
-    /// election, a liar and more. This takes about 20 s
+    /// Trigger every telemetry signal in three regions: a claim, a summary, a partition, an
+    /// election, a malicious node and more. This takes about 20 s
     #[arg(long, conflicts_with_all = ["updates", "idle", "transport"])]
     pub(crate) exercise: bool,
     /// Seed of the random choices, to repeat those of an earlier run
@@ -87,7 +87,7 @@ impl Dev {
     }
 }
 
-/// What carries the links.
+/// The transport of the links.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub(crate) enum Wire {
     /// UDP with TLS 1.3

@@ -79,7 +79,7 @@ pub(crate) struct ByzantineDrill {
     /// suspect, tamper, eclipse, cold-boot
     #[arg(verbatim_doc_comment, long, value_name = "KIND", value_parser = kind)]
     pub(crate) kind: Vec<Kind>,
-    /// Writes a second of all honest nodes together, 10-10000
+    /// Writes per second of all honest nodes together, 10-10000
     #[arg(long, value_name = "N", default_value_t = 10)]
     #[arg(value_parser = clap::value_parser!(u32).range(10..=10_000))]
     pub(crate) writes_per_s: u32,

@@ -20,7 +20,7 @@ pub(crate) struct NodeFlags {
     /// Level of this node: edge, aggregator or coordinator
     #[arg(long, value_name = "LEVEL")]
     level: Option<String>,
-    /// A first contact at the level above
+    /// A seed node at the level above
     #[arg(long, value_name = "HOST:PORT")]
     parent: Option<String>,
     /// Address to listen on [default for a member: all interfaces with IPv4 and IPv6, and port
@@ -33,7 +33,7 @@ pub(crate) struct NodeFlags {
     /// Where to look for the mesh besides the addresses in the invitation; separated by commas
     #[arg(long, value_name = "HOST[:PORT]")]
     pub(crate) via: Option<String>,
-    /// A further TCP port for members without UDP, such as 443; 0 takes that back
+    /// A further TCP port for members without UDP, such as 443; 0 turns it off
     #[arg(long, value_name = "PORT")]
     tcp_port: Option<String>,
     /// File of this node's key
@@ -43,7 +43,7 @@ pub(crate) struct NodeFlags {
     /// ~/.local/share/knhk-mesh]
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<String>,
-    /// This node runs day and night, so it should vote on claims; --always-on=false takes that back
+    /// This node is always online, so prefer it as a voter; --always-on=false undoes that
     #[arg(long, value_name = "BOOL", value_parser = BoolishValueParser::new())]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     always_on: Option<bool>,

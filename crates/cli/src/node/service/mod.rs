@@ -112,10 +112,10 @@ struct Target {
     /// Data folder of the node [default: $KNHK_MESH_DATA_DIR, else ~/.local/share/knhk-mesh]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// A unit of this user (the default)
+    /// A user unit (the default)
     #[arg(long, conflicts_with = "system")]
     user: bool,
-    /// A unit of the system, which needs root and runs the node as the owner of its folder
+    /// A system unit, which needs root and runs the node as the owner of its folder
     #[arg(long)]
     system: bool,
 }

@@ -19,7 +19,7 @@ use crate::output::{eprint, warn};
 
 #[derive(Debug, Args)]
 pub(crate) struct GitOptions {
-    /// Start from the current commit, and give a branch; for `work --worktree` and `task fetch`
+    /// Start from the current commit, and return a branch; for `work --worktree` and `task fetch`
     #[arg(long)]
     pub(crate) git: bool,
     /// The workers have this commit, so send the later ones [default: those that origin lacks]

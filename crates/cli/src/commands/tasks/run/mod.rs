@@ -69,7 +69,7 @@ pub(crate) struct Run {
     source: Source,
     #[command(flatten)]
     settings: Settings,
-    /// Read no list, and go on with this batch of an earlier run
+    /// Resume this batch of an earlier run, without reading a list
     #[arg(long, value_name = "ID", requires = "count")]
     #[arg(conflicts_with_all = ["id", "Source", "Settings"])]
     resume: Option<String>,
@@ -77,7 +77,7 @@ pub(crate) struct Run {
     #[arg(long, value_name = "N", requires = "resume")]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=MAX_COUNT))]
     count: Option<u32>,
-    /// Leave out its first N tasks, whose results were printed before
+    /// Skip its first N tasks, whose results were printed before
     #[arg(long, value_name = "N", requires = "resume")]
     skip: Option<usize>,
     #[command(flatten)]
