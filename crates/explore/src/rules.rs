@@ -113,7 +113,7 @@ rules! {
         "A task holds its key from its first start until it ends";
     KEYS_GO_IN_ORDER: "docs/reference/tasks.md", "Then the oldest task with that key goes next";
     EXPIRIES_ARE_SEEN: "docs/reference/values.md", "reports each expiry within a second";
-    NAMES_FOLLOW_AGENTS: "docs/reference/agents.md", "A name leads to the agent that runs";
+    NAMES_FOLLOW_AGENTS: "docs/reference/agents.md", "A name resolves to a running agent";
     TOTALS_ARE_EXACT: "docs/reference/agents.md", "Only agents that are attached and awake count";
     ROLLOUTS_LOSE_NOTHING: "docs/FLEETS.md", "until it has its tasks, long results and files";
     NO_PANIC: "docs/internals/explore.md", "No thread panics, spins or hangs";
