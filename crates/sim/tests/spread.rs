@@ -49,6 +49,15 @@ fn repair_alone_meets_the_bounds_with_a_third_silent_and_loss() {
     }
 }
 
+/// A node that the tree has missed depends on the rounds of peers that may have seen no gap.
+#[test]
+fn the_tree_with_rounds_meets_the_bounds_with_a_third_silent_and_loss() {
+    for seed in sized(vec![36, 119, 141], (0..150).collect()) {
+        let report = report(&Spread { delivery: Delivery::TreeAndRounds, ..hard(1_000, seed) });
+        assert_eq!(report.verdict, Verdict::Pass, "{}", report.reproduce);
+    }
+}
+
 #[test]
 fn a_pruned_tree_brings_one_copy() {
     let report = report(&Spread { agents: 1_000, ..Spread::default() });

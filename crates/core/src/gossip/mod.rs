@@ -40,6 +40,7 @@ use crate::frame::FrameRef;
 use crate::identity::{NodeId, PeerIx, Scope};
 use crate::links::{Link, Links};
 use crate::messages::{Digest, Lane, MAX_REFS, Message, Sink};
+use crate::partition::LARGE_MESH;
 use crate::peer_registry::PeerRegistry;
 use crate::rng::Rng;
 use crate::security::{Debts, Request, price_of};
@@ -385,6 +386,10 @@ impl Gossip {
             let excess = self.recent.len() - keep;
             self.recent.drain(..excess);
             self.dropped += excess;
+        }
+        // The more nodes there are, the more likely the tree misses one whose peers notice nothing.
+        if context.registry.members() > LARGE_MESH {
+            self.quiet_rounds = 0;
         }
         self.compare_soon(context);
     }

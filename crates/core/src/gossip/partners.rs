@@ -49,6 +49,11 @@ impl Gossip {
             // An overloaded node differs from its peers only because updates are still queued.
             return !self.differed || self.late_steps > 0;
         }
+        // Equal roots of a few peers say little about the many others of a large mesh.
+        let is_large = context.registry.members() > LARGE_MESH;
+        if is_large && self.quiet_rounds < QUIET_ROUNDS && self.late_steps == 0 {
+            return false;
+        }
         let mine = context.store.root().tag();
         let roots = context.links.carrying(self.scope).filter_map(|(_, link)| link.last_root);
         let is_confirmed = roots.filter(|(root, _)| *root == mine).count() >= fanout;
