@@ -22,6 +22,7 @@ mod freezing;
 mod ghosts;
 mod hierarchy;
 mod hostile;
+mod idle;
 mod leaders;
 mod lives;
 mod load;

@@ -62,6 +62,7 @@ impl Gossip {
         let recent = 2 * self.effective_interval(settings);
         // Peers that agree send their roots rarely.
         let longest = settings.interval * (2 << MAX_QUIET_DOUBLINGS);
+        let longest = longest.max(self.heartbeat_window(links, settings));
         let window = move |root: u64| if Some(root) == mine { longest } else { recent };
         let members = links.carrying(self.scope).filter(|(link, _)| !link.is_retired());
         let heard = members.filter_map(|(_, in_scope)| in_scope.last_root);

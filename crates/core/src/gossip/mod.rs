@@ -14,13 +14,14 @@
 //! The tree is fast and cheap. Rounds send digests before payloads (Mercier et al., arXiv
 //! 1709.00198). They alone deliver everything within the promised time, even if a third of the
 //! links is silent and the tree is broken. Their interval backs off while all roots agree, and a
-//! change resets it.
+//! change resets it. In an idle scope, heartbeats carry them (idle.rs).
 
 mod active;
 mod backlog;
 mod convergence;
 mod filter;
 mod gaps;
+mod idle;
 mod load;
 mod partners;
 pub mod reconcile;
@@ -54,6 +55,7 @@ use sessions::Sessions;
 
 pub use backlog::Behind;
 pub(crate) use filter::{FILTER_VERSION, Filter};
+pub(crate) use idle::IDLE_VERSION;
 pub(crate) use load::MAX_INTERVAL as MAX_BATCH_INTERVAL;
 pub(crate) use regional::CROSS_REGION_DELAY;
 pub(crate) use tree::MAX_BROADCAST;
@@ -523,6 +525,7 @@ impl Gossip {
             self.truncated_steps = 0;
             return;
         }
+        self.resume_rounds(now, context.settings);
         if let Some(lacking) = self.changes_since(&theirs.root, grace, now) {
             // Offers overtake records, so they could keep a congested link from ever sending those.
             if context.debts.allows(from, Request::Frames, now) && !context.sink.is_congested(from)

@@ -128,7 +128,7 @@ impl Gossip {
         to
     }
 
-    fn is_idle(&self) -> bool {
+    pub(super) fn is_idle(&self) -> bool {
         self.quiet_rounds == QUIET_ROUNDS + MAX_QUIET_DOUBLINGS
     }
 }

@@ -307,6 +307,10 @@ impl State {
 }
 
 impl Dials {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Registers a dial. Returns false if its kind is at its limit, or the node is already being
     /// dialled for the same purpose. A node that has just answered is dialled only if it is urgent.
     fn start(&mut self, node: NodeId, state: State, now: Time) -> bool {

@@ -192,7 +192,30 @@ impl Membership {
 
     /// Schedules a check within 5 ms, because links or members changed.
     pub fn check_soon(&mut self, now: Time) {
+        self.resume_checks(now);
         self.next_check = self.next_check.min(now + Duration::from_millis(5));
+    }
+
+    /// Skips the next checks, unless a dial, a probe, a suspicion or a late peer needs them.
+    pub(crate) fn skip_checks(&mut self) {
+        let has_work = self.is_busy
+            || !self.dials.is_empty()
+            || !self.probes.is_empty()
+            || !self.suspicions.is_empty();
+        let Some(detector) = &mut self.detector else { return };
+
+        // The two times differ after `check_soon`.
+        if !has_work && self.next_check == detector.check_after(CHECK_INTERVAL) {
+            detector.skip_checks();
+            self.next_check = detector.check_after(CHECK_INTERVAL);
+        }
+    }
+
+    /// Takes back [`Membership::skip_checks`], because something has happened.
+    pub(crate) fn resume_checks(&mut self, now: Time) {
+        if let Some(skipped) = self.detector.as_mut().and_then(|it| it.resume_checks(now)) {
+            self.next_check = self.next_check.min(skipped);
+        }
     }
 
     /// Runs the timers that are due. Returns what the node itself has to do.
@@ -253,6 +276,10 @@ impl Membership {
         from: PeerIx,
         message: &Message,
     ) {
+        if matches!(message, Message::Heartbeat { heard: false, .. } | Message::RollCall) {
+            self.resume_checks(context.now);
+        }
+
         match message {
             Message::Heartbeat { heard, answer } => {
                 self.on_heartbeat(context, from, *heard, *answer);

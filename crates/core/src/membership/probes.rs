@@ -107,6 +107,11 @@ impl Probe {
 }
 
 impl Probes {
+    /// Whether no member is probed, and no failed one is dialled.
+    pub(super) fn is_empty(&self) -> bool {
+        self.all.is_empty() && self.last_failed.is_none()
+    }
+
     pub(super) fn iter(&self) -> impl Iterator<Item = &Probe> {
         self.all.iter()
     }
@@ -164,6 +169,7 @@ impl Probes {
 impl Membership {
     /// A dial failed.
     pub fn dial_failed<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>, node: &NodeId) {
+        self.resume_checks(context.now);
         self.dials.failed(node);
         let delay = context.rng.part_of(DIAL_INTERVAL);
         if self.detector.is_none() || context.is_linked(node) {

@@ -153,6 +153,11 @@ impl Suspect {
 }
 
 impl Suspicions {
+    /// Whether nobody is suspected, and there is nothing to count.
+    pub(super) fn is_empty(&self) -> bool {
+        self.are_counted && self.suspects.is_empty() && self.own.is_empty()
+    }
+
     /// Delays all confirmations, because this process was paused for `pause`.
     pub(super) fn postpone(&mut self, pause: Duration, now: Time) {
         for since in self.suspects.iter_mut().filter_map(|suspect| suspect.confirmed.as_mut()) {

@@ -223,6 +223,15 @@ impl Membership {
         has_ended
     }
 
+    /// Sends the [early questions](Detector::early_questions), and returns their receivers.
+    pub(crate) fn ask_early(&self, now: Time, sink: &mut dyn Sink) -> Vec<PeerIx> {
+        let Some(detector) = &self.detector else { return Vec::new() };
+        let questions = detector.early_questions(now);
+        let to = questions.iter().map(|question| question.to).collect();
+        send_heartbeats(sink, questions);
+        to
+    }
+
     /// Dials all witnesses that are not heard, because the network of this machine changed or the
     /// machine slept.
     pub fn dial_again<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) {

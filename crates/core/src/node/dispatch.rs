@@ -130,6 +130,13 @@ impl Node {
             | Message::Reachable(_) => {
                 let (membership, mut context) = self.membership_context(now, sink);
                 membership.on_message(&mut context, via, message);
+                if matches!(message, Message::Heartbeat { answer: true, .. }) {
+                    self.send_idle_roots(now, &[via], sink);
+                }
+                // This may be the last answer that the next check would have waited for.
+                if self.is_idle(now) {
+                    self.membership.skip_checks();
+                }
             }
             Message::Call(call) if mailbox::is_progress(call) => {
                 self.on_mail(now, via, message, sink);

@@ -3,9 +3,10 @@
 
 use super::{Node, Now, Scope};
 use crate::error::Refused;
-use crate::gossip::{FILTER_VERSION, Filter};
+use crate::gossip::{FILTER_VERSION, Filter, IDLE_VERSION};
 use crate::identity::{PeerIx, ScopeId};
 use crate::messages::{Call, Lane, Message, Sink};
+use crate::partition::THRIFTY_INTERVAL;
 
 impl Node {
     /// Handles a message about one scope. A peer may learn earlier than this node that both are in
@@ -75,6 +76,46 @@ impl Node {
         self.compare_topics(now, scope, &compared, sink);
 
         self.filter_timeout(now, scope, sink);
+    }
+
+    /// Whether heartbeats have replaced the rounds of the mesh.
+    pub(super) fn is_idle(&self, now: Now) -> bool {
+        self.replicas[Scope::Mesh as usize].gossip.is_postponed(now.mono, &self.settings)
+    }
+
+    /// Adds the roots of idle scopes to the heartbeats that are about to be sent.
+    pub(super) fn send_idle_rounds(&mut self, now: Now, sink: &mut dyn Sink) {
+        let Some(detector) = self.membership.detector() else { return };
+        if self.mesh_version() < IDLE_VERSION {
+            return;
+        }
+        let (to, are_regular) =
+            (detector.receivers(now.mono), detector.are_heartbeats_due(now.mono));
+        if to.is_empty() {
+            return;
+        }
+
+        self.send_idle_roots(now, &to, sink);
+        for scope in Scope::ALL {
+            // Links do not record the digests of topics, so a new message gets some usual rounds.
+            if are_regular && self.topics(scope).quiet_for(now.mono) >= THRIFTY_INTERVAL {
+                let (gossip, mut context) = self.gossip_context(scope, now, sink);
+                gossip.postpone_round(&mut context);
+            }
+        }
+    }
+
+    /// Sends the roots of idle scopes to the `receivers` of a heartbeat.
+    pub(super) fn send_idle_roots(&mut self, now: Now, receivers: &[PeerIx], sink: &mut dyn Sink) {
+        if receivers.is_empty() || self.mesh_version() < IDLE_VERSION {
+            return;
+        }
+
+        for scope in Scope::ALL {
+            let (gossip, mut context) = self.gossip_context(scope, now, sink);
+            let compared = gossip.send_root_with_heartbeats(&mut context, receivers);
+            self.compare_topics(now, scope, &compared, sink);
+        }
     }
 
     fn filter_timeout(&mut self, now: Now, scope: Scope, sink: &mut dyn Sink) {

@@ -118,9 +118,20 @@ impl Node {
     }
 
     fn membership_timeout(&mut self, now: Now, sink: &mut dyn Sink) {
+        self.send_idle_rounds(now, sink);
+        if self.is_idle(now) {
+            let asked = self.membership.ask_early(now.mono, sink);
+            self.send_idle_roots(now, &asked, sink);
+        } else {
+            self.membership.resume_checks(now.mono);
+        }
+
         let held_writes = self.holds_writes();
         let (membership, mut context) = self.membership_context(now, sink);
         let due = membership.on_timeout(&mut context);
+        if self.is_idle(now) {
+            self.membership.skip_checks();
+        }
 
         // The check may have found that the node is not cut off.
         if held_writes && !self.holds_writes() {

@@ -27,6 +27,7 @@
 //! cut off, so a partition is reported only if writes depend on it. Safety never depends on this
 //! detector; it only lets writes fail early that would otherwise merge late.
 
+mod idle;
 mod pace;
 mod quorum;
 mod sample;
@@ -37,6 +38,7 @@ use core::time::Duration;
 use crate::config::{Mode, Settings};
 use crate::identity::PeerIx;
 use crate::time::Time;
+pub(crate) use pace::THRIFTY_INTERVAL;
 pub use pace::{LARGE_MESH, Pace, WATCH_ALL_UP_TO};
 use quorum::Counting;
 pub(crate) use quorum::{OwnVote, is_one_of_enough_zones, may_count_again};
@@ -153,6 +155,8 @@ pub struct Detector {
     last_recovery: Option<Duration>,
     paused: Option<Duration>,
     allowance_ms: u16,
+    /// The number of checks before `next_check` that are skipped.
+    skipped_checks: u8,
 }
 
 /// A peer that is a witness, has a link, or both.
@@ -242,6 +246,7 @@ impl Detector {
             last_recovery: None,
             paused: None,
             allowance_ms: 0,
+            skipped_checks: 0,
         }
     }
 
@@ -560,6 +565,7 @@ impl Detector {
     pub fn check(&mut self, now: Time, census: Census, converged: bool) -> Option<Change> {
         self.discount_pause(now);
         self.next_check = now + self.check_interval();
+        self.skipped_checks = 0;
         let since = now - self.allowance();
         for contact in &mut self.contacts {
             if !contact.is_distant || !contact.is_linked {

@@ -23,6 +23,8 @@ pub const LARGE_MESH: usize = 128;
 const WITNESSES: usize = 128;
 /// Witnesses of a thrifty detector. If a third of the members is silent, one node in 40 is wrong.
 const FEW_WITNESSES: usize = 24;
+/// The time between two heartbeats of a thrifty detector.
+pub(crate) const THRIFTY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The number of watched members, and the intervals of heartbeats and checks. Between `interval`
 /// and `silence`, each check asks a late peer for an answer, so that a single lost heartbeat causes
@@ -69,7 +71,7 @@ impl Pace {
         let witnesses = limit.min(others);
         let watches_all = is_small && witnesses == others;
 
-        let interval = Duration::from_millis(if is_fast { 500 } else { 5_000 });
+        let interval = if is_fast { Duration::from_millis(500) } else { THRIFTY_INTERVAL };
         let silence = Duration::from_millis(if is_fast { 750 } else { 7_500 });
         let check = Duration::from_millis(if is_fast { 50 } else { 500 });
         Pace { witnesses, watches_all, interval, silence, check }

@@ -301,7 +301,7 @@ impl NodeTask {
         }
     }
 
-    /// The node has a timer at least once a second, so links and addresses need none of their own.
+    /// The node has a timer at least every 2 s, so links and addresses need none of their own.
     fn next_timer(&self) -> Instant {
         let dial = self.effects.dialler.next_due();
         let node = self.clock.instant(self.node.next_timeout());

@@ -48,7 +48,7 @@ pub trait Observer: Send + Sync {
     fn connected(&mut self, took: Duration);
     /// A request about a claim has ended, as in [`Mesh::act_on_claim`].
     fn claimed(&mut self, result: &Result<Option<u64>, ClaimError>, took: Duration);
-    /// The task has handled what was ready. Timers cause this about once a second at least.
+    /// The task has handled what was ready. Timers cause this about every 2 s at least.
     fn turn(&mut self, node: &mut Node, now: Now, shell: &Shell<'_>);
     /// The health of the node, once a second.
     fn health(&mut self, _health: &crate::health::Health) {}

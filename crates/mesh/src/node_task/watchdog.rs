@@ -24,7 +24,7 @@ const HOLD_EVERY: Duration = Duration::from_secs(60);
 const SETTLED: Duration = Duration::from_millis(500);
 /// If the wall clock moves this much more or less than time does, somebody has set it.
 const CLOCK_STEP_MS: u64 = 5_000;
-/// The task has a turn at least every second, so a gap this long means the process was suspended.
+/// The task has a turn at least every 2 s, so a gap this long means the process was suspended.
 const STOPPED_AFTER: Duration = Duration::from_secs(4);
 /// The time allowed after a suspension for reading what has queued up in the socket.
 const BACKLOG: Duration = Duration::from_millis(300);
