@@ -5,7 +5,7 @@ SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
 .NOTPARALLEL:
 .PHONY: help help-all demo test test-large test-times test-build tools-test chart-test binary verify lint lint-rust fmt-check clippy docs features \
-	deny advisories fix coverage fuzz fuzz-keep fuzz-unpack bench sim-check sim-accept sim-nightly \
+	peers-check deny advisories fix coverage fuzz fuzz-keep fuzz-unpack bench sim-check sim-accept sim-nightly \
 	help-accept kill-loop lives deleting-load scale machines hostile attacker chaos leaders clients clients-python \
 	frameworks clients-typescript eslint typescript-build typescript-types typescript-test \
 	clients-test mypy ruff wheel dist dist-check arm-check explore explore-planted book book-test mdbook \
@@ -83,7 +83,7 @@ book: mdbook ## Builds and checks the manual in target/book; needs Python.
 	@MDBOOK=$(MDBOOK) $(PYTHON) -B -m release.book
 
 book-test: mdbook
-	MDBOOK=$(MDBOOK) $(PYTHON) -B -m unittest -q release.book.test_book labs.bench.test_chart
+	MDBOOK=$(MDBOOK) $(PYTHON) -B -m unittest -q release.book.test_book labs.bench.test_chart labs.bench.test_comparison
 
 help-accept: ## Accepts changed help texts of the command line.
 	UPDATE_EXPECTED=1 .ci/test --only --crate cli every_help_text
@@ -151,6 +151,9 @@ docs: lint-rust
 features: lint-rust ## Checks the builds without default features; part of release-check.
 	$(LINT_CARGO) check $(LOCKED) -p knhk-mesh --lib
 	$(LINT_CARGO) check $(LOCKED) $(SAME_FEATURES) --bin knhk-mesh --no-default-features --features object_store/ring
+
+peers-check: lint-rust ## Checks that bench-peers builds with its lock file; part of release-check.
+	$(LINT_CARGO) check $(LOCKED) --manifest-path labs/bench/peers/Cargo.toml
 
 outside: ## Runs the library in a new crate, with the newest dependencies; part of release-check.
 	$(PYTHON) -B -m release.outside

@@ -108,7 +108,7 @@ class Gate(unittest.TestCase):
 
     def test_a_release_check_has_a_new_seed_and_resumes_with_a_given_one(self):
         first = self.gate("--release")
-        self.assertLess({"test-large", "http-long", "features"}, first)
+        self.assertLess({"test-large", "http-long", "features", "peers"}, first)
         self.assertEqual(self.gate("--release"), first)
         seed = re.search(r"SEED=(\d+)", self.output)[1]
         # The newest dependencies change without a commit, so `outside` is never cached.

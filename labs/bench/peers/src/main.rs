@@ -21,6 +21,9 @@ use clap::Parser;
 use run::Figures;
 use systems::System;
 
+/// How often a run of the peer is tried. A failure of the mesh is a result, and is not repeated.
+const PEER_ATTEMPTS: usize = 3;
+
 /// Measures the mesh beside iroh-gossip.
 #[derive(Parser, Clone)]
 struct Args {
@@ -37,7 +40,7 @@ struct Args {
     #[arg(long, default_value_t = 50_000)]
     flood: usize,
     /// The systems to measure.
-    #[arg(long, value_delimiter = ',', default_value = "knhk,knhk-read-only,iroh-gossip")]
+    #[arg(long, value_delimiter = ',', default_value = "knhk,iroh-gossip")]
     systems: Vec<System>,
     /// Prints the figures of each run as JSON instead of a table.
     #[arg(long)]
@@ -54,18 +57,22 @@ fn main() -> Result<()> {
         let runtime = tokio::runtime::Runtime::new()?;
         let figures = runtime.block_on(run::run(args.systems[0], args.nodes[0], &args))?;
         println!("{}", serde_json::to_string(&figures)?);
-        // Neither system has to stop in good order, because nothing is left to measure.
+        // Neither system has to shut down cleanly, because nothing is left to measure.
         std::process::exit(0);
     }
     let mut all = Vec::new();
+    let mut failures = 0;
     for &nodes in &args.nodes {
         for run in 1..=args.runs {
             for &system in &args.systems {
                 eprintln!("{nodes} nodes, run {run} of {}: {}", args.runs, system.name());
-                match measure(system, nodes, &args) {
+                match attempt(system, nodes, &args) {
                     Ok(figures) if args.json => println!("{}", serde_json::to_string(&figures)?),
                     Ok(figures) => all.push(figures),
-                    Err(error) => eprintln!("  failed: {error:#}"),
+                    Err(error) => {
+                        eprintln!("  failed: {error:#}");
+                        failures += 1;
+                    }
                 }
             }
         }
@@ -73,7 +80,20 @@ fn main() -> Result<()> {
     if !args.json {
         print!("{}", table::render(&all));
     }
+    ensure!(failures == 0, "the figures lack the runs that have failed: {failures}");
     Ok(())
+}
+
+fn attempt(system: System, nodes: usize, args: &Args) -> Result<Figures> {
+    if system == System::IrohGossip {
+        for _ in 1..PEER_ATTEMPTS {
+            match measure(system, nodes, args) {
+                Ok(figures) => return Ok(figures),
+                Err(error) => eprintln!("  failed: {error:#}; starting it again"),
+            }
+        }
+    }
+    measure(system, nodes, args)
 }
 
 /// Measures once in a new process.
