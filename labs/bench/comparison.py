@@ -7,8 +7,13 @@ import statistics
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple, TypedDict
+
+from labs.harness.waiting import Failed
+
+# How often a run of another system is tried. The cluster of NATS sometimes does not form.
+PEER_ATTEMPTS = 3
 
 
 class Row(NamedTuple):
@@ -74,6 +79,16 @@ def alternating(systems: Sequence[str], rounds: int) -> Iterator[tuple[int, str]
             yield number, system
             took = time.monotonic() - began
             print(f"round {number + 1} of {rounds}, {system}: {took:.0f} s", file=sys.stderr)
+
+
+def attempt(run: Callable[[], dict[str, Figure]], *, is_peer: bool) -> dict[str, Figure]:
+    """Repeats the failed run of a peer with new servers. A failure of knhk-mesh is a result."""
+    for _ in range(PEER_ATTEMPTS - 1 if is_peer else 0):
+        try:
+            return run()
+        except Failed as failure:
+            print(f"{failure}; starting it again", file=sys.stderr)
+    return run()
 
 
 def machine_facts() -> dict[str, float]:

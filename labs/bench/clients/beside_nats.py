@@ -14,10 +14,13 @@ from contextlib import AbstractAsyncContextManager, ExitStack
 from functools import partial
 from pathlib import Path
 
+import nats.errors
+
 from labs.bench import comparison
 from labs.bench.comparison import Comparison, Figure, Row
 from labs.faults.machines import Machine
 from labs.harness.namespaces import UNSHARE, obstacle
+from labs.harness.waiting import Failed
 
 from . import clusters, servers, sides
 from .sides import Side, Step
@@ -147,10 +150,14 @@ def run(args: argparse.Namespace, system: str, machines: list[Machine]) -> dict[
         if system == "knhk":
             nodes = clusters.start_mesh(stack, args.binary, machines)
             side, pids = sides.of_mesh(nodes), [node.pid for node in nodes]
-        else:
-            cluster = clusters.start_nats(stack, args.nats_server, machines, system == "nats-sync")
-            side, pids = sides.of_nats(cluster), [server.pid for server in cluster]
-        return asyncio.run(measure(side, pids, args.rows, args.seconds))
+            return asyncio.run(measure(side, pids, args.rows, args.seconds))
+
+        cluster = clusters.start_nats(stack, args.nats_server, machines, system == "nats-sync")
+        side, pids = sides.of_nats(cluster), [server.pid for server in cluster]
+        try:
+            return asyncio.run(measure(side, pids, args.rows, args.seconds))
+        except (nats.errors.Error, OSError) as error:
+            raise Failed(f"{system} has failed: {error!r}") from error
 
 
 def geometric_means(results: Comparison) -> dict[str, float]:
@@ -198,18 +205,26 @@ def main() -> None:
     facts |= comparison.machine_facts()
     machines = clusters.add_machines(*CONDITIONS[args.condition]) if args.inside else []
     results = Comparison(ROWS, [("knhk", "nats"), ("knhk", "nats-sync")])
+    failures = []
     for number, system in comparison.alternating(args.systems, args.rounds):
-        results.add(number, system, run(args, system, machines))
+        try:
+            once = partial(run, args, system, machines)
+            results.add(number, system, comparison.attempt(once, is_peer=system != "knhk"))
+        except Failed as failure:
+            print(failure, file=sys.stderr)
+            failures.append(str(failure))
 
     means = geometric_means(results)
     if args.output == "json":
-        print(json.dumps(facts | results.as_json() | {"geometric_mean": means}))
-        return
-    print(results.as_markdown())
-    print(", ".join(f"{name} {value}" for name, value in facts.items()))
-    for pair, mean in means.items():
-        print(f"Geometric mean of {pair}: {mean:.2f}")
-    print(f"\n{PROMISES}")
+        print(json.dumps(facts | results.as_json() | {"geometric_mean": means, "failed": failures}))
+    else:
+        print(results.as_markdown())
+        print(", ".join(f"{name} {value}" for name, value in facts.items()))
+        for pair, mean in means.items():
+            print(f"Geometric mean of {pair}: {mean:.2f}")
+        print(f"\n{PROMISES}")
+    if failures:
+        sys.exit(f"the figures lack the runs that have failed: {len(failures)}")
 
 
 if __name__ == "__main__":

@@ -111,8 +111,8 @@ async def _connect(server: NatsServer) -> Client:
 
 async def _await_jetstream(client: Client) -> None:
     """A new cluster refuses three replicas until it has a leader that knows all servers."""
-    # Now and then, that takes a new cluster more than 30 s.
-    deadline = time.monotonic() + 4 * TIMEOUT
+    # A cluster that takes longer may never form, so the comparison starts a new one.
+    deadline = time.monotonic() + TIMEOUT
     while True:
         try:
             await client.jetstream(timeout=1).add_stream(name="ready", num_replicas=3)

@@ -8,6 +8,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -120,7 +121,9 @@ def main() -> None:
     for number, system in comparison.alternating(args.systems, args.rounds):
         for rows in groups(args.rows, system, results):
             try:
-                results.add(number, system, run(args, system, rows))
+                measure = partial(run, args, system, rows)
+                is_peer = system not in [*BASELINES, *BASELINES.values()]
+                results.add(number, system, comparison.attempt(measure, is_peer=is_peer))
             except Failed as failure:
                 print(failure, file=sys.stderr)
                 failures.append(str(failure))
