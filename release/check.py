@@ -77,7 +77,8 @@ class Trial:
         return environment_in(self.work, programs) | of_qemu | {"KNHK_MESH_BIND": "127.0.0.1:0"}
 
     def shell_example(self, programs: Path) -> None:
-        section = README.split("\n## Two nodes on one machine\n")[1].split("\n## ")[0]
+        guide = (ROOT / "docs/MACHINES.md").read_text()
+        section = guide.split("\n## Two nodes on one machine\n")[1].split("\n## ")[0]
         session, end = re.findall(r"```sh\n(.*?)```", section, re.S)
         variables = self.for_a_user(programs)
 

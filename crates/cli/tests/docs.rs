@@ -108,9 +108,9 @@ impl Drop for Detached {
 #[test]
 fn the_two_nodes_of_the_readme_exchange_a_key_and_the_examples_work_against_them() {
     let folder = Detached::new();
-    let blocks_of_readme = blocks(&read("README.md"), "Two nodes on one machine");
-    let [session, end] = blocks_of_readme.as_slice() else {
-        panic!("{} blocks", blocks_of_readme.len())
+    let blocks_of_guide = blocks(&read("docs/MACHINES.md"), "Two nodes on one machine");
+    let [session, end] = blocks_of_guide.as_slice() else {
+        panic!("{} blocks", blocks_of_guide.len())
     };
     follow(folder.root(), session);
     for block in blocks(&read("docs/reference/cli.md"), "Examples") {
@@ -127,7 +127,7 @@ fn the_two_nodes_of_the_readme_exchange_a_key_and_the_examples_work_against_them
 #[ignore = "needs curl: make tools-test"]
 fn the_examples_of_http_work_with_curl() {
     let nodes = Detached::new();
-    follow(nodes.root(), &blocks(&read("README.md"), "Two nodes on one machine")[0]);
+    follow(nodes.root(), &blocks(&read("docs/MACHINES.md"), "Two nodes on one machine")[0]);
     for section in ["On the socket", "On loopback"] {
         follow(nodes.root(), &blocks(&read("docs/reference/http.md"), section)[0]);
     }
@@ -180,7 +180,7 @@ fn the_examples_of_admission_work() {
 fn a_node_is_restored_from_its_backup() {
     let nodes = Detached::new();
     let folder = nodes.root();
-    follow(folder, &blocks(&read("README.md"), "Two nodes on one machine")[0]);
+    follow(folder, &blocks(&read("docs/MACHINES.md"), "Two nodes on one machine")[0]);
     let [backup, restore] =
         blocks(&read("docs/BACKUPS.md"), "Back up to a file").try_into().unwrap();
     follow(folder, &backup);
