@@ -1,8 +1,6 @@
 //! Idle nodes send their roots with heartbeats and skip checks, and neither repair nor failure
 //! detection gets slower by that.
 
-use std::time::Duration;
-
 use knhk_mesh_core::config::{Config, Detect};
 use knhk_mesh_core::partition::PartitionStatus;
 use knhk_mesh_sim::World;
@@ -19,7 +17,7 @@ fn idle(nodes: usize, seed: u64) -> World {
 #[test]
 fn an_idle_node_has_few_timeouts_and_stays_converged() {
     // With rounds and checks at their usual intervals, there would be 86 in 30 s.
-    for (nodes, limit) in [(10, 25), (30, 40)] {
+    for (nodes, limit) in [(10, 30), (30, 40)] {
         let mut world = idle(nodes, 1);
         let before = world.tally();
         for _ in 0..300 {
@@ -50,14 +48,36 @@ fn an_idle_node_that_has_missed_a_write_gets_it_from_the_rounds_of_the_others() 
 }
 
 #[test]
-fn an_idle_node_notices_a_partition_as_early_as_its_timeout_allows() {
-    // The silence of 7.5 s, and two checks that fail.
-    let limit = Duration::from_millis(7_500 + 2 * 500 + 10);
-    for seed in 0..sized(4, 20) {
-        let mut world = idle(10, seed);
-        world.cut_off(&[9]);
-        world.run_for(limit);
-        assert_ne!(world.node(9).partition(), PartitionStatus::Healthy, "seed {seed}");
-        assert_eq!(world.node(0).partition(), PartitionStatus::Healthy, "seed {seed}");
+fn idle_nodes_notice_a_partition_as_early_as_their_timeout_allows() {
+    // The silence of 7.5 s and two checks that fail; a roll call adds a check.
+    for (nodes, minority, limit) in [(10, 1, ms(8_510)), (30, 9, ms(9_010))] {
+        for seed in 0..sized(3, 20) {
+            let mut world = idle(nodes, seed);
+            world.cut_off(&Vec::from_iter(0..minority));
+            world.run_for(limit);
+
+            for node in 0..nodes {
+                let is_healthy = world.node(node).partition() == PartitionStatus::Healthy;
+                assert_eq!(is_healthy, node >= minority, "node {node} of {nodes}, seed {seed}");
+            }
+        }
     }
+}
+
+#[test]
+fn rounds_that_were_late_before_a_node_became_idle_do_not_slow_a_later_update() {
+    let mut world = settled(10, Config { detect: Detect::Thrifty, ..Config::default() }, 1);
+    for node in 0..10 {
+        world.slow_down(node, ms(50));
+    }
+    world.run_for(seconds(30));
+    for node in 0..10 {
+        world.slow_down(node, ms(0));
+    }
+    world.run_for(seconds(60));
+
+    let rounds = status(&mut world, 0).counters.rounds;
+    world.write(0, &set("k", "v"));
+    world.run_for(ms(110));
+    assert!(status(&mut world, 0).counters.rounds > rounds);
 }

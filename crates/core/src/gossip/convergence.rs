@@ -2,6 +2,7 @@
 
 use core::time::Duration;
 
+use super::idle::HEARTBEAT_WINDOW;
 use super::{Context, Gossip, MAX_QUIET_DOUBLINGS};
 use crate::config::Settings;
 use crate::crdt::store::EntryIx;
@@ -61,8 +62,10 @@ impl Gossip {
         let mine = self.roots.last().map(|past| past.tag);
         let recent = 2 * self.effective_interval(settings);
         // Peers that agree send their roots rarely.
-        let longest = settings.interval * (2 << MAX_QUIET_DOUBLINGS);
-        let longest = longest.max(self.heartbeat_window(links, settings));
+        let mut longest = settings.interval * (2 << MAX_QUIET_DOUBLINGS);
+        if self.expects_idle_peers {
+            longest = longest.max(HEARTBEAT_WINDOW);
+        }
         let window = move |root: u64| if Some(root) == mine { longest } else { recent };
         let members = links.carrying(self.scope).filter(|(link, _)| !link.is_retired());
         let heard = members.filter_map(|(_, in_scope)| in_scope.last_root);

@@ -6,43 +6,44 @@
 
 use core::time::Duration;
 
+use super::partners::SUFFICIENT_FANOUT;
 use super::{Context, Gossip};
 use crate::config::{Delivery, Detect, Mode, Settings};
 use crate::identity::PeerIx;
-use crate::links::Links;
 use crate::messages::{Lane, Message, Sink};
 use crate::partition::THRIFTY_INTERVAL;
 use crate::time::Time;
 
-/// The mesh version from which nodes expect that an idle peer sends its root only with heartbeats.
+/// The protocol version from which a node expects that a peer sends its root only with heartbeats.
 pub(crate) const IDLE_VERSION: u8 = 7;
+/// How long such a peer may take to send its root again.
+pub(super) const HEARTBEAT_WINDOW: Duration = Duration::from_secs(6);
+
+const _: () = assert!(HEARTBEAT_WINDOW.as_secs() > THRIFTY_INTERVAL.as_secs());
 
 impl Gossip {
-    /// Whether the heartbeats of this node can carry its rounds. With few links they would compare
-    /// much less often than rounds do. Fast heartbeats are more frequent than idle rounds.
-    pub(super) fn can_use_heartbeats(&self, links: &Links, settings: &Settings) -> bool {
-        let is_thrifty = settings.mode == Mode::Available
-            && matches!(settings.detect, Detect::Auto | Detect::Thrifty);
-        is_thrifty
-            && settings.delivery == Delivery::TreeAndRounds
-            && links.carrying(self.scope).nth(2 * settings.fanout).is_some()
-    }
-
-    /// How long a peer that agrees may take to send its root again, if that is with a heartbeat.
-    pub(super) fn heartbeat_window(&self, links: &Links, settings: &Settings) -> Duration {
-        if self.can_use_heartbeats(links, settings) {
-            THRIFTY_INTERVAL + THRIFTY_INTERVAL / 5
-        } else {
-            Duration::ZERO
-        }
+    /// Whether the mesh is large enough for peers to send their roots only with heartbeats. A fast
+    /// detector asks such peers twice a second, and gets a root with each answer.
+    pub(super) fn may_have_idle_peers<S: Sink + ?Sized>(context: &Context<'_, S>) -> bool {
+        let Context { settings, registry, .. } = context;
+        let is_thrifty = match settings.detect {
+            Detect::Thrifty => true,
+            Detect::Auto => settings.mode == Mode::Available,
+            Detect::Fast | Detect::Off => false,
+        };
+        is_thrifty && registry.count() > 2 * settings.fanout.min(SUFFICIENT_FANOUT)
     }
 
     fn sends_root_with_heartbeats<S: Sink + ?Sized>(&self, context: &Context<'_, S>) -> bool {
-        self.is_idle()
-            && !self.changed
-            && !self.differed
-            && self.effective_interval(context.settings) < THRIFTY_INTERVAL
-            && self.can_use_heartbeats(context.links, context.settings)
+        let Context { settings, links, .. } = context;
+        let is_quiet = self.is_idle() && !self.changed && !self.differed;
+        // With few links, heartbeats would compare much less often than rounds do.
+        is_quiet
+            && self.expects_idle_peers
+            && settings.mode == Mode::Available
+            && settings.delivery == Delivery::TreeAndRounds
+            && self.effective_interval(settings) < THRIFTY_INTERVAL
+            && links.carrying(self.scope).nth(2 * settings.fanout).is_some()
     }
 
     /// Sends the root to the `receivers` of a heartbeat, if the scope is idle. Returns those that
@@ -76,7 +77,11 @@ impl Gossip {
     /// heartbeats, if every link has sent this node's root.
     pub(crate) fn postpone_round<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) {
         let now = context.now.mono;
-        if !self.sends_root_with_heartbeats(context) || !self.do_all_links_agree(context) {
+        // Only punctual rounds undo the backoff of late ones, which would delay the next update.
+        if self.late_steps > 0
+            || !self.sends_root_with_heartbeats(context)
+            || !self.do_all_links_agree(context)
+        {
             return self.resume_rounds(now, context.settings);
         }
 

@@ -138,6 +138,8 @@ pub struct Gossip {
     has_lost_branch: bool,
     /// The number of truncated answers in sessions without a backlog, since the last equal root.
     truncated_steps: u8,
+    /// [`Gossip::may_have_idle_peers`] at the last round.
+    expects_idle_peers: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -258,6 +260,7 @@ impl Gossip {
             next_session: Time::ZERO,
             last_answered: 0,
             has_lost_branch: false,
+            expects_idle_peers: false,
         }
     }
 
@@ -315,6 +318,7 @@ impl Gossip {
     /// Sends the root to some links.
     fn round<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) -> Vec<PeerIx> {
         context.sink.begin(Operation::Round);
+        self.expects_idle_peers = Self::may_have_idle_peers(context);
         if !self.backs_off(context.now.mono) {
             self.end_backoff();
         }

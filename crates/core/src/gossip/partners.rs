@@ -8,7 +8,7 @@ use crate::messages::Sink;
 use crate::partition::LARGE_MESH;
 
 /// The smallest fanout at which rounds meet their time bound while a third of the nodes is silent.
-const SUFFICIENT_FANOUT: usize = 3;
+pub(super) const SUFFICIENT_FANOUT: usize = 3;
 
 /// The share of the links that peers have dialled which is considered in a round; `None` for all.
 /// Malicious members could otherwise crowd out the links that this node has chosen, by dialling it.

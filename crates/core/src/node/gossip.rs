@@ -86,28 +86,36 @@ impl Node {
     /// Adds the roots of idle scopes to the heartbeats that are about to be sent.
     pub(super) fn send_idle_rounds(&mut self, now: Now, sink: &mut dyn Sink) {
         let Some(detector) = self.membership.detector() else { return };
-        if self.mesh_version() < IDLE_VERSION {
-            return;
-        }
-        let (to, are_regular) =
-            (detector.receivers(now.mono), detector.are_heartbeats_due(now.mono));
-        if to.is_empty() {
-            return;
-        }
-
+        let to = detector.receivers(now.mono);
+        let are_regular = detector.are_heartbeats_due(now.mono);
         self.send_idle_roots(now, &to, sink);
+
+        if !are_regular || self.has_older_peer() {
+            return;
+        }
         for scope in Scope::ALL {
             // Links do not record the digests of topics, so a new message gets some usual rounds.
-            if are_regular && self.topics(scope).quiet_for(now.mono) >= THRIFTY_INTERVAL {
+            if self.topics(scope).quiet_for(now.mono) >= THRIFTY_INTERVAL {
                 let (gossip, mut context) = self.gossip_context(scope, now, sink);
                 gossip.postpone_round(&mut context);
             }
         }
     }
 
+    /// Whether a linked peer would take an idle node's rare roots for a lack of convergence.
+    fn has_older_peer(&self) -> bool {
+        for link in self.links.iter() {
+            let announced = self.registry.get(link.peer).and_then(|it| self.announced_by(&it.id));
+            if announced.is_none_or(|it| it.protocol < IDLE_VERSION) {
+                return true;
+            }
+        }
+        false
+    }
+
     /// Sends the roots of idle scopes to the `receivers` of a heartbeat.
     pub(super) fn send_idle_roots(&mut self, now: Now, receivers: &[PeerIx], sink: &mut dyn Sink) {
-        if receivers.is_empty() || self.mesh_version() < IDLE_VERSION {
+        if receivers.is_empty() {
             return;
         }
 

@@ -312,6 +312,7 @@ impl NodeTask {
             self.effects.throttle.next_deadline(),
             self.effects.catch_up.as_ref().and_then(|catch_up| catch_up.deadline),
             self.effects.watchers.next_check,
+            self.effects.reachability.deadline().map(|time| self.clock.instant(time)),
         ];
         others.into_iter().flatten().fold(node, Instant::min)
     }

@@ -49,9 +49,14 @@ pub(super) struct Reachability {
 }
 
 impl Reachability {
-    /// Whether it is time for a round. The timers of the node wake its task often enough.
+    /// Whether it is time for a round.
     pub(super) fn is_due(&self, now: Time) -> bool {
         now >= self.next_round
+    }
+
+    /// When the task has to wake up for a round. Without suspects, the timers of the node do.
+    pub(super) fn deadline(&self) -> Option<Time> {
+        (!self.suspects.is_empty()).then(|| self.next_round + ROUND / 4)
     }
 
     pub(super) fn is_offline(&self, id: &NodeId) -> bool {
@@ -150,8 +155,10 @@ impl TaskContext<'_> {
     /// Runs a round.
     pub(super) fn check_reachability(&mut self) {
         let state = &mut self.effects.reachability;
-        // A round that is a little late does not delay the next ones.
-        state.next_round = (state.next_round + ROUND).max(self.now.mono + ROUND / 2);
+        // A round that is a little late does not delay the next ones. An idle node may sleep
+        // through most of a round, whereas probes need time between two.
+        let pause = if state.suspects.is_empty() { ROUND / 8 } else { ROUND / 2 };
+        state.next_round = (state.next_round + ROUND).max(self.now.mono + pause);
         let Some(detector) = self.node.detector() else { return };
         // The timeouts count rounds, so all of them grow while this node is behind.
         state.next_round = state.next_round + detector.allowance();

@@ -164,6 +164,10 @@ impl Suspects {
         self.heard.iter().filter(|(_, at)| self.round < **at + OFFLINE_AFTER).map(|(id, _)| id)
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.all.is_empty()
+    }
+
     pub(super) fn contains(&self, id: &NodeId) -> bool {
         self.all.contains_key(id)
     }
