@@ -14,6 +14,8 @@ use crate::{Args, process};
 /// Messages before the measurements, in which the nodes find their ways.
 const WARM_UP: usize = 5;
 const FORMING: Duration = Duration::from_secs(300);
+/// The timeout of all calls of a flood. Now and then, a call of iroh-gossip blocks for ever.
+const FLOODING: Duration = Duration::from_secs(120);
 /// After this pause, the nodes have the links that they keep.
 const REST: Duration = Duration::from_secs(15);
 const IDLE: Duration = Duration::from_secs(10);
@@ -118,9 +120,13 @@ async fn flood_with(
     let wanted = count * (nodes - 1);
     let (cpu, bytes) = (process::cpu(), process::bytes());
     let began = Instant::now();
-    for number in first..first + count {
-        mesh.publish(0, message(number as u64)).await?;
-    }
+    let publish_all = async {
+        for number in first..first + count {
+            mesh.publish(0, message(number as u64)).await?;
+        }
+        anyhow::Ok(())
+    };
+    timeout(FLOODING, publish_all).await.context("a call to publish did not return")??;
     receipts.wait_for(before + wanted, PATIENCE).await;
     let delivered = receipts.total() - before;
     let span = receipts.last_of(first..first + count, began);
