@@ -132,9 +132,9 @@ export interface components {
              * @description When it was made, in milliseconds since 1970.
              */
             created_ms: number;
-            /** @description The name by which it is revoked. It is no secret. */
+            /** @description The name by which it is revoked. It is not a secret. */
             id: string;
-            /** @description Its rights. Without any, it can only look. */
+            /** @description Its rights. Without any, it is read-only. */
             rights: string[];
             /** @description Whether it is only for one run of a program, such as `knhk-mesh mcp`. */
             session: boolean;
@@ -243,7 +243,7 @@ export interface components {
             expires_ms: number | null;
             /** @description Its BLAKE3 hash in hexadecimal, as `b3sum` prints it. */
             hash: string;
-            /** @description The names of the lasting members that have a copy. Some may not be here. */
+            /** @description The names of the permanent members that have a copy. Some may be offline. */
             holders: string[];
             /** @description Its name. */
             name: string;
@@ -307,7 +307,7 @@ export interface components {
         };
         /** @description What works at a node. A node of release 0.1.0 does not send it. */
         Health: {
-            /** @description Whether writes are acknowledged, as far as there is room for them. */
+            /** @description Whether writes are acknowledged, as far as there is capacity for them. */
             can_write: boolean;
             /** @description `work`, `fail`, or `off` in a mesh without voters. */
             claims: string;
@@ -383,7 +383,7 @@ export interface components {
             /** @description The value; null after a deletion. */
             value: components["schemas"]["Content"] | null;
         };
-        /** @description An event of a stream of letters. */
+        /** @description An event of a stream of messages. */
         Lent: components["schemas"]["Letter"] | {
             /** @description Always true. */
             idle: boolean;
@@ -493,7 +493,7 @@ export interface components {
             address: string | null;
             /**
              * Format: uint64
-             * @description The time since it was heard, if it is asleep and this process heard it.
+             * @description The time since its last contact, if it is offline and this process had contact with it.
              */
             asleep_s: number | null;
             /** @description Its name, with the start of its id if another member has the same one. */
@@ -636,7 +636,7 @@ export interface components {
             failed: number;
             /**
              * Format: uint64
-             * @description The finished tasks that were dropped for their age or for room since the queue was last
+             * @description The finished tasks that were dropped for their age or for capacity since the queue was last
              *     cleared. Only the request for one queue has this, and only if there are any.
              */
             forgotten?: number;
@@ -649,7 +649,7 @@ export interface components {
             forgotten_failed?: number;
             /**
              * Format: uint64
-             * @description Those that are held.
+             * @description Those that are running.
              */
             held: number;
             /** @description Present while a worker holds it back. */
@@ -724,7 +724,7 @@ export interface components {
              * @description The bytes that it has relayed since its start.
              */
             relayed_bytes: number;
-            /** @description Where peers see it, if that is no address of its machine. */
+            /** @description Where peers see it, if that is not an address of its machine. */
             seen_at: string[];
             /** @description The addresses on which it listens for members without UDP. */
             tcp_addresses: string[];
@@ -1362,9 +1362,9 @@ export interface components {
              * @description When it was made, in milliseconds since 1970.
              */
             created_ms: number;
-            /** @description The name by which it is revoked. It is no secret. */
+            /** @description The name by which it is revoked. It is not a secret. */
             id: string;
-            /** @description Its rights. Without any, it can only look. */
+            /** @description Its rights. Without any, it is read-only. */
             rights: string[];
             /** @description Whether it is only for one run of a program, such as `knhk-mesh mcp`. */
             session: boolean;
