@@ -62,7 +62,7 @@ fn via_reaches_an_inviter_whose_addresses_are_of_no_use() {
     start(&home, "ada", "up --bind 127.0.0.1:0 --advertise 127.0.0.9");
     let (line, told) = home.tell("invite --data-dir ada");
     let port = port(&home, "ada");
-    assert!(told.contains(&format!("leads to 127.0.0.9:{port}.")), "{told}");
+    assert!(told.contains(&format!("points to 127.0.0.9:{port}.")), "{told}");
     assert_eq!(line.lines().count(), 1);
     start(&home, "bob", &format!("join {line} --bind 127.0.0.1:0 --via 127.0.0.1"));
     await_value(&home, "bob", "hello");
