@@ -7,7 +7,7 @@ import signal
 import knhk_mesh
 import pytest
 from conftest import PATIENCE
-from knhk_mesh import MeshError, NewTask, _answers, _payloads, _queues
+from knhk_mesh import MeshError, NewTask, _answers, _client, _payloads, _queues
 from test_python import signal_node
 from test_python_waiting import pause
 
@@ -86,6 +86,29 @@ def test_a_node_that_confirms_nothing_holds_up_the_caller(ada, caplog):
 
     run(main())
     assert caplog.text.count("an answer was not sent") == _answers.MAX_ANSWERS
+
+
+def test_each_answer_that_times_out_is_logged(ada, caplog, monkeypatch):
+    async def main():
+        async with knhk_mesh.connect("a", data_dir=ada.data_dir) as mesh:
+            async with mesh.inbox() as letters:
+                question, asking = await a_question(mesh, letters)
+                await mesh.reply(question, "first")
+                await asking
+
+            pause(ada)
+            with monkeypatch.context() as patch:
+                patch.setattr(_client, "TIMEOUT", 0)
+                for _ in range(3):
+                    await mesh.reply(question, "again", wait=False)
+            await mesh.flush()
+
+            signal_node(ada, signal.SIGCONT)
+            await mesh.set("key", "value")
+            assert await mesh.get("key") == "value"
+
+    run(main())
+    assert caplog.text.count("an answer was not sent: the node did not answer in time") == 3
 
 
 @pytest.fixture

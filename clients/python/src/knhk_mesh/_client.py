@@ -8,7 +8,7 @@ import re
 import secrets
 import time
 from collections.abc import Awaitable, Callable, Coroutine
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, Literal, NoReturn, TypeAlias, TypeVar
 from urllib.parse import quote
 
@@ -63,6 +63,9 @@ T = TypeVar("T")
 
 Json: TypeAlias = Any
 """What a node answered. Its shape depends on the request."""
+
+OnEnd = Callable[[MeshError | None], None]
+"""Gets the error of a request, or None after a success."""
 
 Repeat = Literal["always", "keyed", "never"]
 """Whether a request is repeated if the connection ends before its answer. With `keyed`, it has an
@@ -302,7 +305,7 @@ class Client:
         permits = (self._long_poll_permits if waiting else self._permits) if patient else None
         return self._call(head, body, parse, None, repeat, waiting, patient, permits)
 
-    def try_post(self, path: str, body: bytes, on_end: Callable[[MeshError | None], None]) -> bool:
+    def try_post(self, path: str, body: bytes, on_end: OnEnd) -> bool:
         """Sends a request once, and calls `on_end` with its error. This needs no asyncio task.
 
         Returns False, and sends nothing, if that would have to wait for a connection or a permit.
@@ -316,18 +319,16 @@ class Client:
             return False
 
         call = connection.begin(head, body, None, len(deadlines) < 2)
+        call.on_answer = partial(self._end_post, on_end)
         self._waiting.add(call, TIMEOUT)
-
-        def end(answered: asyncio.Future[tuple[bytes, bytes]]) -> None:
-            status, answer = answered.result()
-            del deadlines[call]
-            self._permits.release()
-            if status == LATE:
-                connection.cancel(call)
-            on_end(None if status == b"200" else _error_of(status, answer, connection))
-
-        call.answered.add_done_callback(end)
         return True
+
+    def _end_post(self, on_end: OnEnd, call: Call, status: bytes, answer: bytes) -> None:
+        del self._waiting.deadlines[call]
+        self._permits.release()
+        if status == LATE:
+            call.connection.cancel(call)
+        on_end(None if status == b"200" else _error_of(status, answer, call.connection))
 
     async def wait(
         self, path: str, body: dict[str, object] | None = None, /, **query: Json

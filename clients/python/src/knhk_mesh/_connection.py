@@ -89,19 +89,23 @@ class Address:
 class Call:
     """A request whose answer or stream has not ended."""
 
-    __slots__ = ("answered", "connection", "headers", "id", "on_event", "unreported")
+    __slots__ = ("answered", "connection", "headers", "id", "on_answer", "on_event", "unreported")
 
     def __init__(self, connection: "Connection", id: int, on_event: OnEvent | None) -> None:
         self.connection = connection
         self.id = id
         self.on_event = on_event
         self.answered: asyncio.Future[tuple[bytes, bytes]] = asyncio.Future(loop=connection.loop)
+        self.on_answer: Callable[[Call, bytes, bytes], None] | None = None
+        """Gets the status and body at once. A callback of `answered` costs a turn of the loop."""
         self.unreported = 0
         self.headers = b""
 
     def answer(self, status: bytes, body: bytes = b"") -> None:
         if not self.answered.done():
             self.answered.set_result((status, body))
+            if self.on_answer:
+                self.on_answer(self, status, body)
 
     def end(self) -> None:
         if not self.answered.done():

@@ -76,7 +76,8 @@ class Waiting:
             # A request may be unsent, or its answer unread.
             self.deadlines |= {call: max(at, now + GRACE) for call, at in self.deadlines.items()}
         self._timer_at = math.inf
-        for call, deadline in self.deadlines.items():
+        # An answer can remove its call at once.
+        for call, deadline in list(self.deadlines.items()):
             if deadline <= now:
                 call.answer(LATE)
         if later := [deadline for deadline in self.deadlines.values() if deadline > now]:
