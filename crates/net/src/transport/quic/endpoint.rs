@@ -2,14 +2,14 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use knhk_mesh_core::identity::{Keypair, Signer};
 use quinn::crypto::rustls::{NoInitialCipherSuite, QuicClientConfig, QuicServerConfig};
 use quinn::{
     AckFrequencyConfig, AsyncUdpSocket, ClientConfig, Connection, Endpoint, EndpointConfig,
-    IdleTimeout, MtuDiscoveryConfig, Runtime, ServerConfig, TokioRuntime, TransportConfig,
-    ValidationTokenConfig, VarInt,
+    IdleTimeout, MtuDiscoveryConfig, Runtime, ServerConfig, TimeSource, TokioRuntime,
+    TransportConfig, ValidationTokenConfig, VarInt,
 };
 use quinn_proto::{HashedConnectionIdGenerator, NoneTokenLog, NoneTokenStore};
 use ring::digest::{SHA256, digest};
@@ -25,6 +25,7 @@ use super::carrier::Carriers;
 use super::closable::ClosableSocket;
 use super::faults::Network;
 use super::paused_clock::PausedClockRuntime;
+use crate::clock::WallClock;
 use crate::dropped::Dropped;
 
 /// The domain separator for the signature from which the reset key is derived.
@@ -47,6 +48,16 @@ pub(super) struct Opened {
     pub(super) transport: Arc<TransportConfig>,
 }
 
+/// The clock by which Retry tokens expire. It is the node's own, because with the system's clock a
+/// slow run in virtual time would refuse tokens that are only one round trip old.
+struct TokenClock(WallClock);
+
+impl TimeSource for TokenClock {
+    fn now(&self) -> SystemTime {
+        UNIX_EPOCH + Duration::from_millis(self.0.now().0)
+    }
+}
+
 pub(super) fn open(settings: &Settings, tls: &Tls) -> Result<Opened, BindError> {
     let initial = initial_suite()?;
     let transport = Arc::new(transport_config(settings));
@@ -64,6 +75,7 @@ pub(super) fn open(settings: &Settings, tls: &Tls) -> Result<Opened, BindError> 
     server
         .transport_config(Arc::new(accepting))
         .validation_token_config(tokens)
+        .time_source(Arc::new(TokenClock(settings.clock.clone())))
         .max_incoming(MAX_INCOMING)
         .incoming_buffer_size(INCOMING_BYTES)
         .incoming_buffer_size_total(INCOMING_BYTES_TOTAL)

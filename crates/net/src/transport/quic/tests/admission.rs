@@ -312,6 +312,27 @@ async fn a_peer_whose_address_has_to_be_proved_still_gets_its_link() {
 
 const ROUND_TRIP: Duration = Duration::from_millis(100);
 
+#[tokio::test(start_paused = true)]
+async fn a_retry_token_expires_by_the_clock_of_the_node() {
+    let net = Network::in_memory(1);
+    net.set_one_way(|_, _, _| ROUND_TRIP / 2);
+    let clock = WallClock::manual(NOW);
+    let handshakes = HandshakeLimits { retry_above: 0, ..HandshakeLimits::default() };
+    let [mut a, mut b] = [1_u8, 2].map(|secret| {
+        let network = Some(net.of_node(secret.into()));
+        bound_with(Settings { network, handshakes, ..settings_at(secret, &clock) })
+    });
+
+    // After one round trip, the token is on its way back.
+    b.0.dial(target(&a.0));
+    tokio::time::sleep(ROUND_TRIP).await;
+    clock.set(WallMs(NOW.0 + 20_000));
+    let refusal = refused(&mut b.1).await.to_string();
+    assert!(refusal.contains("invalid Retry Token"), "{refusal}");
+
+    linked(&mut b, &mut a).await;
+}
+
 /// Two members that a cut separates. The first one has dialled the second as a seed before.
 async fn members_across_a_cut() -> (Network, Node, Node) {
     let net = Network::in_memory(1);
