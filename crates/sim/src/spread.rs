@@ -41,6 +41,10 @@ const MAX_ROUNDS_WITH_COPIES: u64 = 10;
 const PROGRESS_EVERY: u64 = 100_000;
 /// How many nodes write the further updates in turn.
 const FURTHER_WRITERS: usize = 8;
+/// Every node keeps state for each writer, so above [`LARGE`] nodes fewer of them write. With eight,
+/// a million nodes would need over 23 GiB.
+const FURTHER_WRITERS_IF_LARGE: usize = 3;
+const LARGE: u32 = 100_000;
 /// How many violations a report lists.
 const MAX_VIOLATIONS: usize = 10;
 
@@ -139,6 +143,10 @@ impl Spread {
         (self.interval.as_millis() as u64).max((3.0 * self.latency.mean_ms()).ceil() as u64)
     }
 
+    fn further_writers(&self) -> usize {
+        if self.agents > LARGE { FURTHER_WRITERS_IF_LARGE } else { FURTHER_WRITERS }
+    }
+
     fn parts(&self) -> Result<Vec<Part>, SpreadError> {
         if !(2..=MAX_AGENTS).contains(&self.agents) {
             return Err(SpreadError::Agents(self.agents));
@@ -187,7 +195,7 @@ pub fn run_with(
     let settings =
         spread.settings(Config { detect: Detect::Off, mode: Mode::Available, ..config })?;
     let further = (spread.updates as usize).saturating_sub(1);
-    let writers = spread.warm_up() as usize + 1 + further.min(FURTHER_WRITERS);
+    let writers = spread.warm_up() as usize + 1 + further.min(spread.further_writers());
     // In the scope of a region all writers are in the region of the first one.
     let regions = spread.latency.regions().len();
     let drawn = if spread.scope == Scope::Region { writers * 4 * regions } else { writers };
@@ -396,7 +404,8 @@ impl Run<'_> {
             crowd.run_until(crowd.engine.now + 1 + pause, |_| false);
             crowd.watch(b"update");
             let wrote = crowd.engine.now;
-            let writer = (first + n as usize % FURTHER_WRITERS).min(self.plan.writers.len() - 1);
+            let turn = n as usize % self.spread.further_writers();
+            let writer = (first + turn).min(self.plan.writers.len() - 1);
             let update = set("update", &format!("further {n}"));
             crowd.write(self.plan.writers[writer], self.spread.scope, &update);
             let last = wrote + MAX_ROUNDS * self.interval();
