@@ -18,6 +18,17 @@ fn restart(home: &Home, more: &str) -> String {
 }
 
 #[test]
+fn the_log_of_a_detached_node_shows_each_start() {
+    let home = Home::new();
+    home.tell(UP);
+    restart(&home, "");
+    home.tell("down");
+
+    let log = home.read("share/knhk-mesh/log");
+    assert_eq!(log.lines().filter(|line| line.contains(" ready node=")).count(), 2, "{log}");
+}
+
+#[test]
 fn flags_and_the_file_are_remembered_and_later_changes_of_the_file_apply() {
     let home = Home::new();
     home.tell("keygen --identity key");

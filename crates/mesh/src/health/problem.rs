@@ -525,9 +525,9 @@ pub enum Problem {
     },
     /// The node gets more work than it has CPU time for, or did so a few seconds ago.
     #[error(
-        "this node is overloaded and {} behind, so reads may show old values.{}{} Give it more CPU \
-         time, or lower the rate of writes and messages in the mesh; it then catches up by itself",
-        in_words(*behind),
+        "this node is overloaded{}.{}{} Give it more CPU time, or lower the rate of writes and \
+         messages in the mesh; it then catches up by itself",
+        lag_in_words(*behind),
         if *limits_writes { " Its writes wait, or fail with `busy`." } else { "" },
         if *delays_claims { " Its claims and tasks time out." } else { "" }
     )]
@@ -570,6 +570,14 @@ fn redelivered(agent: &str, id: MailId, deliveries: u32) -> String {
          may be making its reader fail. `knhk-mesh inbox{flag} --keep` shows it, and a reader with \
          `max_deliveries` returns it to its sender"
     )
+}
+
+/// The end of the first sentence of [`Problem::Overloaded`].
+fn lag_in_words(behind: Duration) -> String {
+    if behind.as_millis() == 0 {
+        return ", or was a few seconds ago".into();
+    }
+    format!(" and {} behind, so reads may show old values", in_words(behind))
 }
 
 fn capitalised(text: &str) -> String {

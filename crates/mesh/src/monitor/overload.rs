@@ -113,6 +113,15 @@ mod tests {
     }
 
     #[test]
+    fn an_overload_that_has_just_ended_names_no_lag() {
+        let text = |behind| {
+            Problem::Overloaded { behind, limits_writes: false, delays_claims: false }.to_string()
+        };
+        assert!(text(Duration::from_secs(3)).contains("overloaded and 3 s behind"));
+        assert!(text(Duration::ZERO).contains("overloaded, or was a few seconds ago. Give"));
+    }
+
+    #[test]
     fn overload_replaces_its_symptoms_and_hides_no_second_fault() {
         let slow = Evidence { lag: Duration::from_secs(4), hears_voters: true, is_repairing: true };
         assert_eq!(reported(slow), ["wrong_clock", "overloaded"]);

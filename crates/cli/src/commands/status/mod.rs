@@ -129,6 +129,7 @@ fn status(whole: &WholeStatus) -> String {
     }
     out.push_str(&present(whole));
     out.push_str(&absent(status));
+    out.push_str(&partition(status));
     if !admins.is_empty() {
         let _ = writeln!(out, "admins: {}", admins.join(", "));
     }
@@ -227,6 +228,17 @@ fn absent(status: &Status) -> String {
         Some(more @ 1..) => format!("offline: {named} and {more} more, see `knhk-mesh peers`\n"),
         _ => format!("offline: {named}\n"),
     }
+}
+
+/// The line about a partition in which everything works; empty otherwise. If something fails, a
+/// problem says so.
+fn partition(status: &Status) -> String {
+    let works = status.state == "ready" && status.problems.is_empty();
+    if status.partition != "partitioned" || !works {
+        return String::new();
+    }
+    "partitioned: too few members answer. Writes are accepted, and merge when the others are back\n"
+        .into()
 }
 
 /// Fails if the node has a problem.
@@ -334,7 +346,12 @@ mod tests {
         assert!(status(&from_value(calm).unwrap()).ends_with("no problems\n"), "cat is a learner");
         let mut cut_off = whole.clone();
         (cut_off["zone"], cut_off["partition"]) = ("a".into(), "partitioned".into());
-        assert!(status(&from_value(cut_off).unwrap()).contains("because bob has an older release"));
+        let shown = status(&from_value(cut_off.clone()).unwrap());
+        assert!(shown.contains("because bob has an older release"), "{shown}");
+        assert!(!shown.contains("Writes are accepted"), "{shown}");
+        cut_off["problems"] = json!([]);
+        let shown = status(&from_value(cut_off).unwrap());
+        assert!(shown.contains("\npartitioned: too few members answer. Writes are"), "{shown}");
         let mut older = whole.clone();
         let newer = ["release", "protocol", "mesh_version", "upgrade", "releases"];
         older.as_object_mut().unwrap().retain(|name, _| !newer.contains(&name.as_str()));

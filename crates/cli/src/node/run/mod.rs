@@ -200,7 +200,11 @@ pub(crate) async fn serve(
     // Before the node is ready: afterwards, a stalled disk must not block the signal handlers.
     former_member::set_handover_failure(config.node.data_dir.as_deref(), None).await;
     match greeter {
-        Some(greeter) => greeter.greet(&mesh, &config, serving.page()).await?,
+        Some(greeter) => {
+            greeter.greet(&mesh, &config, serving.page()).await?;
+            // The greeting is not in the log, which has to show each start.
+            log_ready(log, &mesh, &config, &serving);
+        }
         None => {
             let marked = marking::note_run(run, &config);
             log_ready(log, &mesh, &config, &serving);
