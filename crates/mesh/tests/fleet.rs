@@ -205,6 +205,24 @@ async fn a_worker_waits_for_an_inviter_that_is_starting_but_not_for_ever() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_worker_that_waits_for_an_inviter_outlasts_attempts_that_time_out() {
+    let mut fleet = Fleet::found(NEVER);
+    let invitation = fleet.invite(|terms| terms.ephemeral = true);
+    let _first = fleet.start(0).await;
+    let worker = over(&fleet.net, 99).seed(address(0)).standing_invitation(invitation);
+    let joining = tokio::spawn(worker.join());
+    sleep(Duration::from_secs(12)).await;
+
+    fleet.net.cut([address(0)], false);
+    sleep(Duration::from_secs(20)).await;
+    fleet.net.heal();
+
+    let _others = [fleet.start(1).await, fleet.start(2).await];
+    let worker = joining.await.unwrap().unwrap();
+    assert!(worker.is_ephemeral().await.unwrap());
+}
+
+#[tokio::test(start_paused = true)]
 async fn each_inviter_admits_only_as_many_nodes_as_a_standing_invitation_allows() {
     let mut fleet = Fleet::found(NEVER);
     let [once, other] = [(); 2].map(|()| fleet.invite(|terms| terms.uses = Some(1)));

@@ -46,6 +46,9 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a node retries at an inviter that is starting. The founders of a fleet alone need 5 to
 /// 10 s after they have met. It is short, because an outdated mesh gives the same answer for ever.
 const STARTING_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a node retries after the last answer of an inviter that is busy or starting. One attempt
+/// and the pauses around it can take 16 s, and with packet loss some attempts time out.
+const UNANSWERED_TIMEOUT: Duration = Duration::from_secs(60);
 /// How many inviters a member names.
 const NAMED_INVITERS: usize = 4;
 
@@ -156,7 +159,7 @@ pub(super) async fn redeem(
         let seeds = look_up(options).await;
         let asked = ask_all(&asker, &application, seeds, &is_valid, &mut retry_for).await;
         // The deadline moves in steps, so that the wait ends soon if the inviter goes away.
-        let extended = (Instant::now() + JOIN_TIMEOUT).min(began + retry_for);
+        let extended = (Instant::now() + UNANSWERED_TIMEOUT).min(began + retry_for);
         deadline = deadline.max(extended);
         match asked {
             Err(InvitationRefused::NoInviter(_)) if Instant::now() + pause < deadline => {}
