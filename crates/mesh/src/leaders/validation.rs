@@ -317,6 +317,11 @@ fn check_log(tail: &Tail) -> Checked {
     check_not_attached(tail)
 }
 
+fn check_submission(Submission { spec, schedule, signature }: &Submission) -> Checked {
+    signature.as_deref().map_or(Ok(()), check_signature)?;
+    check_spec(spec).and(check_payload(&spec.body)).and(check_delay(schedule.delay))
+}
+
 /// Checks what a request carries beside its name and its holder.
 fn check_contents(request: &TaskRequest) -> Checked {
     let TaskRequest { name, holder, op } = request;
@@ -369,10 +374,7 @@ fn check_contents(request: &TaskRequest) -> Checked {
         TaskOp::Act { id, .. } | TaskOp::Confirm { id, .. } => check_id(id),
         TaskOp::Submit(tasks) => {
             require(fits(request, MAX_SUBMIT_BYTES), "too many tasks are added at once")?;
-            tasks.iter().try_for_each(|Submission { spec, schedule, signature }| {
-                signature.as_deref().map_or(Ok(()), check_signature)?;
-                check_spec(spec).and(check_payload(&spec.body)).and(check_delay(schedule.delay))
-            })
+            tasks.iter().try_for_each(check_submission)
         }
         TaskOp::Merge(tasks) => {
             require(request.weight() <= 3 * PART_BYTES, "too many tasks are merged at once")?;
