@@ -41,8 +41,8 @@ const MAX_ROUNDS_WITH_COPIES: u64 = 10;
 const PROGRESS_EVERY: u64 = 100_000;
 /// How many nodes write the further updates in turn.
 const FURTHER_WRITERS: usize = 8;
-/// Every node keeps state for each writer, so above [`LARGE`] nodes fewer of them write. With eight,
-/// a million nodes would need over 23 GiB.
+/// Every node keeps state for each writer, so above [`LARGE`] nodes fewer of them write. With
+/// eight, a million nodes would need over 23 GiB for ten updates.
 const FURTHER_WRITERS_IF_LARGE: usize = 3;
 const LARGE: u32 = 100_000;
 /// How many violations a report lists.

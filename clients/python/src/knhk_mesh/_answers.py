@@ -37,9 +37,10 @@ class Answers:
     def _end(self, size: int, error: MeshError | None) -> None:
         self.pending -= 1
         self._bytes -= size
-        self._progress.set()
         if error:
-            _warn(error)
+            # This runs inside the connection, which a failing log handler must not interrupt.
+            self._client.loop.call_soon(_warn, error)
+        self._progress.set()
 
     async def _wait_for_progress(self) -> None:
         self._progress.clear()

@@ -46,8 +46,8 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a node retries at an inviter that is starting. The founders of a fleet alone need 5 to
 /// 10 s after they have met. It is short, because an outdated mesh gives the same answer for ever.
 const STARTING_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a node retries after the last answer of an inviter that is busy or starting. One attempt
-/// and the pauses around it can take 16 s, and with packet loss some attempts time out.
+/// How long a node retries after the last answer of an inviter that is busy or starting. It covers
+/// several attempts and their backoff, because with packet loss some attempts time out.
 const UNANSWERED_TIMEOUT: Duration = Duration::from_secs(60);
 /// How many inviters a member names.
 const NAMED_INVITERS: usize = 4;

@@ -129,7 +129,7 @@ fn status(whole: &WholeStatus) -> String {
     }
     out.push_str(&present(whole));
     out.push_str(&absent(status));
-    out.push_str(&partition(status));
+    out.push_str(partition(status));
     if !admins.is_empty() {
         let _ = writeln!(out, "admins: {}", admins.join(", "));
     }
@@ -230,15 +230,13 @@ fn absent(status: &Status) -> String {
     }
 }
 
-/// The line about a partition in which everything works; empty otherwise. If something fails, a
-/// problem says so.
-fn partition(status: &Status) -> String {
-    let works = status.state == "ready" && status.problems.is_empty();
-    if status.partition != "partitioned" || !works {
-        return String::new();
+/// The line about a partition that no problem reports, because the node goes on working in it.
+fn partition(status: &Status) -> &'static str {
+    let is_reported = status.problems.iter().any(|problem| problem.code == "partitioned");
+    if status.partition != "partitioned" || status.state != "ready" || is_reported {
+        return "";
     }
-    "partitioned: too few members answer. Writes are accepted, and merge when the others are back\n"
-        .into()
+    "partitioned: too few members answer. Their writes and this node's merge when they are back\n"
 }
 
 /// Fails if the node has a problem.
@@ -348,10 +346,10 @@ mod tests {
         (cut_off["zone"], cut_off["partition"]) = ("a".into(), "partitioned".into());
         let shown = status(&from_value(cut_off.clone()).unwrap());
         assert!(shown.contains("because bob has an older release"), "{shown}");
-        assert!(!shown.contains("Writes are accepted"), "{shown}");
-        cut_off["problems"] = json!([]);
+        assert!(shown.contains("\npartitioned: too few members answer."), "{shown}");
+        cut_off["problems"] = json!([{ "code": "partitioned", "message": "writes are refused" }]);
         let shown = status(&from_value(cut_off).unwrap());
-        assert!(shown.contains("\npartitioned: too few members answer. Writes are"), "{shown}");
+        assert!(!shown.contains("too few members answer"), "{shown}");
         let mut older = whole.clone();
         let newer = ["release", "protocol", "mesh_version", "upgrade", "releases"];
         older.as_object_mut().unwrap().retain(|name, _| !newer.contains(&name.as_str()));
