@@ -152,8 +152,9 @@ features: lint-rust ## Checks the builds without default features; part of relea
 	$(LINT_CARGO) check $(LOCKED) -p knhk-mesh --lib
 	$(LINT_CARGO) check $(LOCKED) $(SAME_FEATURES) --bin knhk-mesh --no-default-features --features object_store/ring
 
-peers-check: lint-rust ## Checks that bench-peers builds with its lock file; part of release-check.
-	$(LINT_CARGO) check $(LOCKED) --manifest-path labs/bench/peers/Cargo.toml
+# iroh needs a newer Rust than the oldest one that the lints use.
+peers-check: ## Checks that bench-peers builds with its lock file; part of release-check.
+	cd labs/bench/peers && $(CARGO) check $(LOCKED)
 
 outside: ## Runs the library in a new crate, with the newest dependencies; part of release-check.
 	$(PYTHON) -B -m release.outside
