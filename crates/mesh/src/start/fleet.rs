@@ -158,7 +158,7 @@ pub(super) async fn redeem(
         let mut retry_for = JOIN_TIMEOUT;
         let seeds = look_up(options).await;
         let asked = ask_all(&asker, &application, seeds, &is_valid, &mut retry_for).await;
-        // The deadline moves in steps, so that the wait ends soon if the inviter goes away.
+        // Only a busy or starting inviter extends the deadline, so the wait ends if it goes away.
         let extended = (Instant::now() + UNANSWERED_TIMEOUT).min(began + retry_for);
         deadline = deadline.max(extended);
         match asked {
