@@ -21,7 +21,7 @@ mod upgrade;
 
 mod faults;
 mod operator;
-mod raft;
+pub mod raft;
 mod residency;
 mod work;
 

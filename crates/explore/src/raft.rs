@@ -44,7 +44,7 @@ static COMMITS: Mutex<Vec<Commit>> = Mutex::new(Vec::new());
 static SNAPSHOTS: Mutex<BTreeMap<(GroupId, usize), u64>> = Mutex::new(BTreeMap::new());
 
 /// The replicas of regions are compared only without disasters, because nobody merges them.
-pub(crate) fn observe(cluster: &'static Cluster, has_disasters: bool) {
+pub fn observe(cluster: &'static Cluster, has_disasters: bool) {
     set_observer(Box::new(move |group, id, step| {
         let Some(machine) = Machine::current() else { return };
         let replica = Replica { cluster, group, id, node: cluster.node(machine.number()) };
@@ -135,6 +135,7 @@ impl Replica<'_> {
                 });
                 copies.appended_by.insert(node.number);
             }
+            Step::Reported(_) => {}
             Step::Acknowledged(entry) => {
                 if !self.has_synced(node, entry) {
                     SYNCED_FIRST.broken(format!("{node} acknowledges entry {}", entry.index));
@@ -208,10 +209,15 @@ impl Replica<'_> {
                     RAFT_IS_SAFE.broken(format!("{node} votes for {term:?} after {before:?}"));
                 }
             }
-            Step::Appended(Entry { index, term, bytes, .. }) => {
-                if is_new && agreed.applied.range(index..).any(|(_, it)| it.term <= term) {
+            // A leader may lose a new entry before it has reported it, and use its id again.
+            // Nobody else has seen the first one then.
+            Step::Appended(Entry { index, term, .. }) if is_new => {
+                if agreed.applied.range(index..).any(|(_, it)| it.term <= term) {
                     RAFT_IS_SAFE.broken(format!("{node} leads without committed entry {index}"));
                 }
+            }
+            Step::Appended(entry) | Step::Reported(entry) => {
+                let Entry { index, term, bytes, .. } = entry;
                 let first = agreed.appended.entry((index, term)).or_insert_with(|| bytes.clone());
                 if *first != bytes {
                     let origin = describe_origin(first);

@@ -315,3 +315,59 @@ async fn half_founded() {
     });
     recovered.await.unwrap();
 }
+
+// Such a leader resumes its term, and gives the id of the entry that it has lost to another one.
+// That is safe only because it sends no entry before its sync.
+simulated!(a_removed_leader_sends_no_entry_that_it_can_lose, 12, removed_leader_loses_power);
+async fn removed_leader_loses_power() {
+    let cluster = Cluster::new(Layout::of(4));
+    knhk_mesh_explore::raft::observe(cluster, false);
+    for _ in 0..4 {
+        cluster.add(false).until_running().await;
+    }
+    sleep(10 * SECOND).await;
+    let leader = cluster.leader().await.unwrap();
+    let other = cluster.node((leader.number + 1) % 4);
+    add_tasks(other, "before", 1, 1).await;
+
+    // Nobody waits for the answers, so the leader has a new entry at all times.
+    let add_in_background = |mesh: Mesh| async move {
+        tokio::spawn(async move { mesh.queue("load").add(NewTask::new("x")).await });
+        Ok::<_, String>(())
+    };
+    let load = async {
+        loop {
+            other.call(add_in_background).await.unwrap();
+            sleep(SECOND / 100).await;
+        }
+    };
+    let removal = async {
+        // With slow followers, it leads for a while after its removal.
+        for node in cluster.members() {
+            node.machine.set_sync_time(SECOND / 10);
+        }
+        let id = *leader.id.get().unwrap();
+        let removed = leader.call(|mesh| async move {
+            while mesh.leaders()[0].voters.contains(&id) {
+                sleep(SECOND / 1_000).await;
+            }
+            Ok::<_, String>(())
+        });
+        removed.await.unwrap();
+        leader.machine.set_sync_time(10 * SECOND);
+        sleep(SECOND / 5).await;
+    };
+    tokio::select! {
+        _ = async { tokio::join!(load, leader.stop()) } => {}
+        () = removal => {}
+    }
+
+    for node in cluster.members() {
+        node.cut_power();
+        node.machine.set_sync_time(Duration::ZERO);
+    }
+    sleep(15 * SECOND).await;
+    add_tasks(other, "after", 1, 1).await;
+    let task = other.call(|mesh| async move { mesh.queue("before").take().await.map(drop) });
+    task.await.unwrap();
+}

@@ -52,6 +52,8 @@ pub struct Applied {
 pub enum Step {
     /// It adds an entry to its log.
     Appended(Entry),
+    /// It tells Raft that an entry is stored. Only from then on does a leader send that entry.
+    Reported(Entry),
     /// It tells the leader that it has an entry.
     Acknowledged(Entry),
     /// It tells a peer of its vote, which is stored as these bytes.

@@ -387,7 +387,13 @@ impl RaftLogStorage<Types> for Log {
     {
         let entries = Vec::from_iter(entries);
         self.observe_append(&entries);
-        flushed.log_io_completed(self.write_entries(entries).await);
+        let first = entries.first().map(|entry| entry.log_id.index);
+
+        let written = self.write_entries(entries).await;
+        if written.is_ok() {
+            self.observe_report(first);
+        }
+        flushed.log_io_completed(written);
         Ok(())
     }
 
