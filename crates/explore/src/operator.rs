@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::PathBuf;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ use crate::disks;
 use crate::node::Node;
 use crate::random::{any_of, chance, next_number};
 use crate::report::RECOVERIES;
-use crate::rules::{REPAIRS_WORK, text};
+use crate::rules::{REPAIRS_WORK, on_host, text};
 use crate::timeline::note;
 
 /// For how long claims have to fail before the operator recovers the voters.
@@ -57,13 +58,17 @@ pub(crate) async fn back_up(node: &Node, cluster: &Cluster) -> (PathBuf, Duratio
         if let Err(error) = fs::copy(on_disk, &path) {
             REPAIRS_WORK.broken(format!("the backup of {node} is gone: {error}"));
         }
+        if contents.unmerged > 0 {
+            note!("the list of {node} is kept with its backup");
+            on_host(copy_list(&node.folder, &path.with_extension("list")));
+        }
         Ok((path, began))
     };
     REPAIRS_WORK.eventually(attempt).await
 }
 
 /// The caller keeps the node down.
-pub(crate) async fn restore(node: &'static Node, backup: &std::path::Path) {
+pub(crate) async fn restore(node: &'static Node, backup: &Path) {
     let attempt = || async {
         let backup = backup.to_owned();
         node.start_process();
@@ -87,6 +92,25 @@ pub(crate) async fn restore(node: &'static Node, backup: &std::path::Path) {
     };
     REPAIRS_WORK.eventually(attempt).await;
     node.end_process();
+
+    let kept_list = backup.with_extension("list");
+    if kept_list.exists() {
+        on_host(copy_list(&kept_list, &node.folder));
+        node.machine.sync();
+    }
+}
+
+/// Copies `unmerged.jsonl` and its long contents from one folder to another.
+fn copy_list(from: &Path, to: &Path) -> io::Result<()> {
+    fs::create_dir_all(to.join("unmerged"))?;
+    fs::copy(from.join("unmerged.jsonl"), to.join("unmerged.jsonl"))?;
+
+    let Ok(contents) = fs::read_dir(from.join("unmerged")) else { return Ok(()) };
+    for entry in contents {
+        let entry = entry?;
+        fs::copy(entry.path(), to.join("unmerged").join(entry.file_name()))?;
+    }
+    Ok(())
 }
 
 pub(crate) async fn retire(cluster: &Cluster, lost: &Node) {

@@ -585,3 +585,37 @@ async fn recover_with_hole() {
         assert!(!has(node, "deleted").await, "{node}");
     }
 }
+
+simulated!(a_backup_reports_the_list_that_it_lacks, 1, list_beside_backup);
+async fn list_beside_backup() {
+    let cluster = Cluster::start(Layout::of(2)).await;
+    cluster.until_copied().await;
+    let [voter, learner] = [0, 1].map(|number| cluster.node(number));
+    let cut = cluster.lines.impair(&[0], LineFault::Cut);
+    learner.call(|mesh| async move { mesh.recover_leaders(None).await }).await.unwrap();
+
+    // The merge lists this pause, as it does with every one in a mesh of protocol version 4.
+    let paused = Throttle::default().concurrency(0);
+    voter.machine.set_clock_offset(7_200_000);
+    voter.call(|mesh| async move { mesh.queue("q").set_throttle(paused).await }).await.unwrap();
+    voter.machine.set_clock_offset(0);
+    drop(cut);
+    sleep(30 * SECOND).await;
+
+    for (node, lines) in [(voter, 1), (learner, 0)] {
+        let file = node.folder.with_extension("backup");
+        let written =
+            node.call(|mesh| async move { mesh.back_up_with(file, Keys::Included).await });
+        assert_eq!(written.await.unwrap().unmerged, lines);
+    }
+    let kept = voter.folder.with_extension("list");
+    std::fs::copy(voter.folder.join("unmerged.jsonl"), &kept).unwrap();
+
+    restore_all(cluster).await;
+    voter.call(|mesh| async move { mesh.recover_leaders(None).await }).await.unwrap();
+    let throttle = || voter.call(|mesh| async move { mesh.queue("q").obstacles().await });
+    assert_eq!(throttle().await.unwrap().throttle, Throttle::default());
+
+    voter.call(|mesh| async move { mesh.merge_unmerged(&kept, None).await }).await.unwrap();
+    assert_eq!(throttle().await.unwrap().throttle, paused);
+}

@@ -64,6 +64,9 @@ pub struct Contents {
     pub files_missing: u64,
     /// The number of tasks that a damaged disk has lost. Only the node that writes it counts them.
     pub lost_tasks: u64,
+    /// The number of lines in the node's `unmerged.jsonl`, which no backup includes. Only the node
+    /// that writes it counts them.
+    pub unmerged: u64,
 }
 
 impl Contents {
@@ -79,6 +82,7 @@ impl Contents {
             files: 0,
             files_missing: 0,
             lost_tasks: 0,
+            unmerged: 0,
         }
     }
 

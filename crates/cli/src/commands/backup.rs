@@ -116,6 +116,7 @@ fn to_bucket(backup: &Backup, url: &str, json: bool) -> Result<(), Failure> {
             counted(answer["files_missing"].as_u64().unwrap_or_default() as usize, "file")
         ));
     }
+    warn_of_unmerged(answer["unmerged"].as_u64().unwrap_or_default());
     if s3::has_operator_key(&folder) {
         eprint(&format!(
             "The backup contains the operator's key, so whoever has it and the secret controls the \
@@ -160,7 +161,19 @@ async fn to_file(backup: &Backup, file: &Path, json: bool) -> Result<(), Failure
             counted(missing as usize, "file")
         ));
     }
+    warn_of_unmerged(answer.parse()?.unmerged);
     Ok(())
+}
+
+fn warn_of_unmerged(lines: u64) {
+    if lines > 0 {
+        eprint(&format!(
+            "warning: the backup lacks the {} of unmerged.jsonl in the data folder. Run \
+             `knhk-mesh leaders merge` with that file and back up again, or keep a copy of it and \
+             of the folder `unmerged` with the backup.\n",
+            counted(lines as usize, "line")
+        ));
+    }
 }
 
 /// Shows how much the node has written beside `file`. Returns only if that stands still and the

@@ -221,6 +221,19 @@ fn the_list_of_unmerged_work_stays_a_problem() {
 }
 
 #[test]
+fn a_backup_warns_that_it_lacks_the_list_of_unmerged_work() {
+    for old in all() {
+        let lines = unmerged(&old).as_array().unwrap().len();
+        let ray = old.up("ray", None);
+        await_unmerged_problem(&ray);
+
+        let warning = text(&ray.ask(&["backup", &old.folder.at("first")]).stderr).to_owned();
+        assert!(warning.contains("of unmerged.jsonl"), "{warning}");
+        assert_eq!(ray.json(&["backup", &old.folder.at("second")])["unmerged"], lines);
+    }
+}
+
+#[test]
 fn all_work_in_a_superseded_log_is_merged_or_listed() {
     for old in all() {
         fs::remove_file(old.folder.path("ray/unmerged.jsonl")).unwrap();

@@ -195,7 +195,7 @@ const ROWS: &[Row] = &[
     row(
         "backup",
         "backup DIR/copy-N --data-dir A",
-        "file records incarnation claims with_keys files files_missing lost_tasks",
+        "file records incarnation claims with_keys files files_missing lost_tasks unmerged",
         "backup DIR/copy-1 --data-dir A",
         6,
         "conflict",

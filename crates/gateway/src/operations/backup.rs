@@ -57,6 +57,9 @@ pub struct BackedUp {
     /// The number of tasks that it lacks, because a damaged disk has lost them.
     #[serde(default)]
     pub lost_tasks: u64,
+    /// The number of lines in the node's `unmerged.jsonl`, which no backup includes.
+    #[serde(default)]
+    pub unmerged: u64,
 }
 
 operation! {
@@ -78,10 +81,17 @@ async fn back_up(BackUp { backup }: BackUp, call: Call) -> Result<BackedUp, Erro
     }
     let keys = if with_keys { Keys::Included } else { Keys::LeftOut };
     let done = call.node.back_up_with(&file, keys).await.map_err(|error| failed(&error))?;
-    let (records, incarnation) = (done.own.records, done.own.incarnation.0);
-    let (claims, files, files_missing) = (done.claims, done.files, done.files_missing);
-    let lost_tasks = done.lost_tasks;
-    Ok(BackedUp { file, records, incarnation, claims, with_keys, files, files_missing, lost_tasks })
+    Ok(BackedUp {
+        file,
+        records: done.own.records,
+        incarnation: done.own.incarnation.0,
+        claims: done.claims,
+        with_keys,
+        files: done.files,
+        files_missing: done.files_missing,
+        lost_tasks: done.lost_tasks,
+        unmerged: done.unmerged,
+    })
 }
 
 fn failed(error: &BackupError) -> Error {

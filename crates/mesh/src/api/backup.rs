@@ -94,6 +94,7 @@ impl Mesh {
             let mut contents =
                 Contents::new(node, mesh, summary, &note.head(), keys == Keys::Included);
             contents.lost_tasks = note.claims.as_ref().map_or(0, |saved| saved.tasks.lost);
+            contents.unmerged = self.report_unmerged();
             let pack = move || {
                 let files = PackedFiles::gather(&folder, &trust.keypair, mesh, &messages, keys)?;
                 files.add_to(new.temporary(), note.content()).map_err(io::Error::other)?;
@@ -118,6 +119,16 @@ impl Mesh {
                 Err(error) => Err(failed(error.to_string())),
             }
         })
+    }
+
+    /// Returns the number of lines in `unmerged.jsonl`, and warns that a backup lacks them.
+    fn report_unmerged(&self) -> u64 {
+        let lines = self.inner.leaders.voters.superseded.unmerged.lines();
+        if lines > 0 {
+            let help = "merge it, or copy it and the folder `unmerged` to another machine";
+            tracing::warn!(target: "knhk_mesh", lines, help, "the backup lacks unmerged.jsonl");
+        }
+        lines
     }
 
     /// Exports all records of other nodes as messages. Also returns whether this node is the only

@@ -90,6 +90,16 @@ impl Unmerged {
         self.problem.lock().clone()
     }
 
+    /// The number of lines in the list.
+    pub(crate) fn lines(&self) -> u64 {
+        match self.problem() {
+            Some(Problem::Unmerged { tasks, results, claims, settings, .. }) => {
+                (tasks + results + claims + settings) as u64
+            }
+            _ => 0,
+        }
+    }
+
     /// Adds `items` with their queues to the list, in their order, after their long contents.
     /// `in_table` has those that are no files.
     pub(crate) async fn add(
