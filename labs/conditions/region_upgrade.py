@@ -17,6 +17,7 @@ from labs.faults.workers import Workload
 from labs.harness.waiting import Failed, require
 
 from .lab import FORM_TIMEOUT, Lab, nonces, repeating, succeed
+from .payloads import PayloadJob
 from .region_loss import SLOWDOWN, Agents, check_readable, judge
 from .sites import Sites
 
@@ -44,14 +45,20 @@ def region_upgrade(lab: Lab, seconds: int) -> None:
     duration = (len(mesh.members) + EXTRA_STEPS) * seconds
     job = Workload(mesh, TASKS_A_SECOND * duration, duration)
     commands = Commands(mesh, duration // 3, duration)
+    payloads = PayloadJob(lab)
     job.start()
     commands.start()
+    payloads.start_workers()
     for node in mesh.members:
         mesh.use(node, SLOWDOWN)
 
     agents, began = Agents(lab), now()
     order = lab.rng.sample(mesh.members, len(mesh.members))
-    with repeating(agents.work, mesh.members, 6), repeating(agents.answer, mesh.members, 1):
+    with (
+        repeating(agents.work, mesh.members, 6),
+        repeating(agents.answer, mesh.members, 1),
+        repeating(payloads.add, mesh.members, 6),
+    ):
         for step, node in enumerate(order, 1):
             time.sleep(max(0, began + step * seconds - now()))
             if (versions := _versions(lab)) != {old_version}:
@@ -66,6 +73,7 @@ def region_upgrade(lab: Lab, seconds: int) -> None:
     if not any(call.ok and call.began > upgraded for call in lab.history.of("task_finish")):
         lab.outcome.violate("job_spans_upgrade", "the job ended first; raise DURATION")
 
+    payloads.finish()
     settle(mesh)
     check_readable(lab, agents.files)
     for node in mesh.members:
