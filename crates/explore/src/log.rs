@@ -9,6 +9,9 @@ use tracing::{Event, Level, Metadata, Subscriber};
 
 use crate::timeline;
 
+/// A node does further work for the events of this target, which changes the run.
+const TASKS_TARGET: &str = "knhk_mesh::tasks";
+
 struct TimelineLog {
     verbose_target: Option<String>,
 }
@@ -23,6 +26,7 @@ impl Subscriber for TimelineLog {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         let target = metadata.target();
         let level = match &self.verbose_target {
+            Some(verbose) if target == TASKS_TARGET && verbose != TASKS_TARGET => return false,
             Some(verbose) if target.starts_with(verbose) => Level::DEBUG,
             _ if target == "knhk_mesh" => Level::INFO,
             _ => return false,
