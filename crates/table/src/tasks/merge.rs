@@ -17,6 +17,7 @@ use super::Tasks;
 use super::queue::Queue;
 use super::queue_mut::{QueueMut, size_of_task};
 use super::retention::retention;
+use crate::protocol::attempts::AttemptEnd;
 use crate::protocol::merge::MergeOutcome::{Known, Merged, Unmerged};
 use crate::protocol::merge::{EventId, Events, MergeOutcome, MergeTerms};
 use crate::protocol::tasks::TaskState::{Cancelled, Done, Failed, Held, Waiting};
@@ -74,6 +75,23 @@ pub(super) fn has_same_body(a: &Task, b: &Task) -> bool {
 /// Whether the time at which `task` was added shows that both copies had it before they parted.
 fn was_shared(task: &Task, terms: &MergeTerms) -> bool {
     (1..=terms.shared_until_ms).contains(&task.details.added_ms)
+}
+
+/// Whether `theirs` went on after the attempt with which `own` has failed or was cancelled. A
+/// backup has no events, so only this shows a retry in it.
+fn history_shows_retry(own: &Task, theirs: &Task) -> bool {
+    let Some(last) = own.details.history.last() else { return false };
+    // A retry sets the attempts to 0, so such a task has ended again without one.
+    let has_ended_with_it = own.attempts > 0
+        && match own.state() {
+            Failed => own.details.blocked_by.is_none(),
+            Cancelled => last.end == Some(AttemptEnd::Cancelled),
+            _ => false,
+        };
+
+    has_ended_with_it
+        && theirs.details.history.iter().any(|it| it.fence == last.fence && it.end == last.end)
+        && (!theirs.state().is_finished() || theirs.fence > last.fence)
 }
 
 impl Tasks {
@@ -167,7 +185,11 @@ impl Tasks {
         events: Events,
         may_retry: bool,
     ) -> Step {
-        let is_retried_there = events.reset != 0 && !self.events().contains(events.reset);
+        let is_retried_there = if events.last == 0 {
+            self.has_version_7() && history_shows_retry(own, theirs)
+        } else {
+            events.reset != 0 && !self.events().contains(events.reset)
+        };
         let is_retried_here = if events.last == 0 {
             // Their task has no events, so the fences tell the order.
             own_events.reset != 0 && own.fence >= theirs.fence

@@ -295,3 +295,39 @@ fn a_merged_attempt_leaves_its_holder_the_task_that_it_has_here() {
     assert_eq!(here.0.tasks.check_indexes(), Ok(()));
     assert_eq!(here.take(7), held, "a repeated take gets the same task");
 }
+
+/// Merges the only task of `copy` as a backup does, which has no events.
+fn merge_backup(into: &mut Bench, copy: &Bench) {
+    let task = tasks_in(&copy.0).remove(0).into();
+    let items = vec![MergeItem::Task { task, events: Events::default(), seen: 0 }];
+    let terms = MergeTerms { adds_unfinished: true, ..MergeTerms::default() };
+    into.request(0, TaskOp::MergeCopy(Merge { items, terms }.into()));
+}
+
+#[test]
+fn a_backup_brings_a_retry_only_if_it_is_later_than_the_end_of_the_task() {
+    for is_cancelled in [false, true] {
+        let mut bench = Bench::of_version_4();
+        bench.0.tasks.enable_version_7();
+        bench.request(0, TaskOp::Add(vec![TaskSpec { max_attempts: 1, ..spec("a", &[]) }]));
+        let waiting = Bench(bench.0.clone());
+        let (_, fence) = bench.take(1).unwrap();
+        let held = Bench(bench.0.clone());
+        bench.act("a", if is_cancelled { Cancel } else { Fail(fence, "e".into()) });
+        let mut ended = Bench(bench.0.clone());
+        let state = ended.states();
+
+        merge_backup(&mut ended, &waiting);
+        merge_backup(&mut ended, &held);
+        assert_eq!(ended.states(), state);
+
+        bench.act("a", Retry);
+        merge_backup(&mut ended, &bench);
+        assert_eq!(ended.states(), [Waiting]);
+
+        // The node of the backup restarts, and merges it again.
+        ended.act("a", Cancel);
+        merge_backup(&mut ended, &bench);
+        assert_eq!(ended.states(), [Cancelled]);
+    }
+}
