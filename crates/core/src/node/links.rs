@@ -230,6 +230,7 @@ impl Node {
         if let Some(recovery) = &mut self.records.repair.recovery {
             recovery.link_down(peer);
         }
+        self.records.repair.early_requests.retain(|(asker, _)| *asker != peer);
     }
 
     /// Removes a node from the directory and closes its link.

@@ -38,15 +38,33 @@ impl Node {
     pub(super) fn on_recover(&mut self, now: Now, from: PeerIx, page: Page, sink: &mut dyn Sink) {
         let Some(node) = self.registry.get(from).map(|peer| peer.id) else { return };
         let Some(link) = self.links.get(from) else { return };
-        if !recovery::may_answer(now.mono.since(self.records.writer.process.started))
-            || self.recovers_silently()
-            || !self.debts.allows(from, Request::Recovery, now.mono)
-        {
+        if now.mono < recovery::first_answer(self.records.writer.process.started) {
+            // The peer would repeat its request late if it takes other traffic for the answer.
+            let early = &mut self.records.repair.early_requests;
+            early.retain(|(peer, _)| *peer != from);
+            early.push((from, page));
+            return;
+        }
+        if self.recovers_silently() || !self.debts.allows(from, Request::Recovery, now.mono) {
             return;
         }
 
         self.debts.charge(from, Request::Recovery, RECOVERY_PAGE_COST, now.mono);
         recovery::send_page(stores!(self), link, &node, page, sink);
+    }
+
+    /// When the requests are due that came too soon after the start.
+    pub(super) fn early_requests_due(&self) -> Option<Time> {
+        let has_any = !self.records.repair.early_requests.is_empty();
+        has_any.then(|| recovery::first_answer(self.records.writer.process.started))
+    }
+
+    pub(super) fn answer_early_requests(&mut self, now: Now, sink: &mut dyn Sink) {
+        if self.early_requests_due().is_some_and(|due| due <= now.mono) {
+            for (peer, page) in core::mem::take(&mut self.records.repair.early_requests) {
+                self.on_recover(now, peer, page, sink);
+            }
+        }
     }
 
     /// Handles the end of a page, which a recovery or the exchange with a twin has requested.

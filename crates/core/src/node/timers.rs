@@ -19,6 +19,8 @@ enum Timer {
     DelayedFrame,
     /// A peer has not returned the node's own records in time.
     Recovery,
+    /// The node has run for long enough to return the records of a peer that has asked for them.
+    EarlyRequests,
     /// The incarnation has to be written to disk.
     Incarnation,
     /// The node yields to a newer process with its key.
@@ -58,12 +60,13 @@ impl Node {
     /// The deadline of each timer; [`Time::NEVER`] if it is not set. The table is read from the
     /// parts and not stored, so it cannot be outdated, and takes no memory in a node.
     #[inline]
-    fn timers(&self) -> [(Timer, Time); 16] {
+    fn timers(&self) -> [(Timer, Time); 17] {
         let [mesh, region] = &self.replicas;
         let recovery = self.records.repair.recovery.as_deref();
         [
             (Timer::DelayedFrame, or_never(self.delayed.next_timeout())),
             (Timer::Recovery, or_never(recovery.and_then(Recovery::next_timeout))),
+            (Timer::EarlyRequests, or_never(self.early_requests_due())),
             (Timer::Incarnation, or_never(self.incarnation_due())),
             (Timer::Twin, or_never(self.records.repair.twin.next_timeout())),
             (Timer::Signing, self.next_signing()),
@@ -93,6 +96,7 @@ impl Node {
         self.merge_delayed(now, sink);
         self.clock_timeout(now, sink);
         self.continue_recovery(now, sink);
+        self.answer_early_requests(now, sink);
         self.presence_timeout(now, sink);
         self.retirement_timeout(now, sink);
         self.write_timeout(now, sink);

@@ -27,11 +27,16 @@ use rollback::Gaps;
 pub use rollback::Rollback;
 use twin::Twin;
 
+use crate::identity::PeerIx;
+use crate::messages::Page;
+
 /// The state of all kinds of repair. Most of it is allocated on first use.
 #[derive(Default)]
 pub(crate) struct Repair {
     /// `None` unless the node is waiting for its own records.
     pub(crate) recovery: Option<Box<Recovery>>,
+    /// The recovery requests that came too soon after this node's start, at most one for each link.
+    pub(crate) early_requests: Vec<(PeerIx, Page)>,
     /// `None` at the first start of a key, and during a recovery.
     pub(crate) gaps: Option<Box<Gaps>>,
     pub(crate) twin: Twin,

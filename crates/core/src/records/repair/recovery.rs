@@ -11,7 +11,7 @@
 //! hold. With fewer, one complete answer from any peer is enough after 5 s, or after a minute if
 //! others are still sending. Peers that dial this node cannot end it earlier, because liars could
 //! be the first to claim that there is nothing. Incomplete answers are requested again every 5 s.
-//! Peers that started less than 5 s ago do not answer.
+//! A peer answers 5 s after its own start at the earliest.
 //!
 //! The records are written to disk together with the new incarnation, because a start that finds an
 //! incarnation on disk does not recover. Other repair waits until the end, because only answers to
@@ -192,8 +192,13 @@ impl Recovery {
             let Some(answer) = asked.answer.filter(|answer| asked.received >= answer.sent) else {
                 continue;
             };
-            // Pages must advance, or a peer could keep the recovery going for ever.
-            match answer.next.filter(|next| *next > asked.page) {
+            match answer.next {
+                // An earlier page was sent twice, because a repeated request crossed its answer.
+                // That is no progress, or a peer could keep the recovery going for ever.
+                Some(next) if next <= asked.page => {
+                    asked.received -= answer.sent;
+                    asked.answer = None;
+                }
                 Some(next) => {
                     asked.request(now, next);
                     asked.is_sending = true;
@@ -250,10 +255,10 @@ impl Recovery {
     }
 }
 
-/// Whether a process that has run for `uptime` answers recovery requests. One that has just started
-/// may not hold the records yet, and three empty answers would end the peer's recovery.
-pub(crate) fn may_answer(uptime: Duration) -> bool {
-    uptime >= ANSWER_TIMEOUT
+/// When a process that has `started` then begins to answer recovery requests. At first it may not
+/// hold the records yet, and three empty answers would end the peer's recovery.
+pub(crate) fn first_answer(started: Time) -> Time {
+    started + ANSWER_TIMEOUT
 }
 
 /// Sends `node` one page of its own records over `link`. `stores` are by scope.
@@ -289,21 +294,41 @@ pub(crate) fn send_page(
 mod tests {
     use super::*;
 
+    fn first_request() -> Asked {
+        Asked {
+            peer: PeerIx::new(0, 0),
+            node: NodeId([1; 32]),
+            at: Time::ZERO,
+            page: FIRST_PAGE,
+            received: 0,
+            answer: None,
+            is_sending: false,
+            arrived: 0,
+            extensions: 0,
+        }
+    }
+
+    #[test]
+    fn a_second_copy_of_a_page_does_not_end_the_recovery() {
+        let (peer, region) = (PeerIx::new(0, 0), ScopeId(0));
+        let mut recovery = Recovery { asked: vec![first_request()], ..Recovery::default() };
+        let second_page = (Scope::Mesh, Slot(100));
+        for expected in [&[(peer, second_page)][..], &[]] {
+            recovery.count_received(peer);
+            recovery.on_answer(peer, &Recovered { sent: 1, region, next: Some(second_page) });
+            assert_eq!(recovery.complete_pages(Time::ZERO, region), expected);
+            assert!(recovery.done.is_empty());
+        }
+
+        recovery.on_answer(peer, &Recovered { sent: 0, region, next: None });
+        recovery.complete_pages(Time::ZERO, region);
+        assert_eq!(recovery.done.len(), 1);
+    }
+
     #[test]
     fn a_page_is_requested_again_only_when_it_has_stopped_arriving_or_takes_too_long() {
         for (arrives_for, repeated_after) in [(0, 5), (12, 20), (99, 45)] {
-            let asked = Asked {
-                peer: PeerIx::new(0, 0),
-                node: NodeId([1; 32]),
-                at: Time::ZERO,
-                page: FIRST_PAGE,
-                received: 0,
-                answer: None,
-                is_sending: false,
-                arrived: 0,
-                extensions: 0,
-            };
-            let mut recovery = Recovery { asked: vec![asked], ..Recovery::default() };
+            let mut recovery = Recovery { asked: vec![first_request()], ..Recovery::default() };
             let second = (1..99_u64).find(|&second| {
                 let now = Time::from_ms(1_000 * second);
                 recovery.extend_if_arriving(now, |_| 16_000 * second.min(arrives_for));
