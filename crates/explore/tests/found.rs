@@ -619,3 +619,44 @@ async fn list_beside_backup() {
     voter.call(|mesh| async move { mesh.merge_unmerged(&kept, None).await }).await.unwrap();
     assert_eq!(throttle().await.unwrap().throttle, paused);
 }
+
+simulated!(other_traffic_does_not_delay_a_recovery_from_a_new_process, 2, recovery_beside_traffic);
+async fn recovery_beside_traffic() {
+    let cluster = Cluster::start(Layout::of(2)).await;
+    let [peer, damaged] = [0, 1].map(|number| cluster.node(number));
+    set(damaged, "old").await;
+    sleep(10 * SECOND).await;
+
+    // The peer is too young to answer the first request.
+    peer.kill();
+    peer.until_running().await;
+    damaged.kill();
+    damaged.machine.sync();
+    std::fs::remove_file(damaged.folder.join("state.redb")).unwrap();
+    damaged.until_running().await;
+
+    for number in 0..8 {
+        let value = crate::voters::noise(number, 20_000);
+        peer.call(|mesh| async move { mesh.set("large", value).await }).await.unwrap();
+        sleep(SECOND).await;
+    }
+    timeout(SECOND, set(damaged, "new")).await.unwrap();
+    assert!(has(damaged, "old").await);
+}
+
+simulated!(the_file_of_a_log_whose_creation_was_interrupted_is_deleted, 1, empty_log_file);
+async fn empty_log_file() {
+    let cluster = Cluster::start(Layout { has_one_voter: true, ..Layout::of(3) }).await;
+    sleep(10 * SECOND).await;
+    // The voter has its two learners already.
+    let spare = cluster.add(false);
+    spare.until_running().await;
+
+    let file = spare.folder.join("leaders.redb");
+    spare.kill();
+    spare.machine.sync();
+    knhk_mesh_store::database::create(&file).unwrap();
+    spare.until_running().await;
+    sleep(SECOND).await;
+    assert!(!file.exists());
+}

@@ -10,8 +10,9 @@ use tokio::time::{sleep, timeout};
 use super::exclusion::exclusion_changes;
 use super::voters::Voters;
 use crate::dropped::Dropped;
+use crate::fs::blocking;
 use crate::leaders::raft::learners::COPIES;
-use crate::leaders::raft::log;
+use crate::leaders::raft::log::{self, Log};
 use crate::protocol::copies::Learners;
 
 /// The shortest time between two scans of the records for announcements.
@@ -54,7 +55,7 @@ pub(crate) async fn follow_announcements(voters: &Voters, announced: &Notify) {
 /// replaced this voter.
 async fn retire(voters: &Voters, scope: Scope) {
     let mut tasks = voters.tasks[scope as usize].lock().await;
-    let Some(voter) = voters.voter(scope) else { return };
+    let Some(voter) = voters.voter(scope) else { return remove_empty_file(voters, scope).await };
     let owner = &voter.log.owner;
     let Some(known) = voters.context.announced(&owner.group.region) else { return };
     // A learner may become a voter with an entry that it has not received.
@@ -101,4 +102,21 @@ async fn retire(voters: &Voters, scope: Scope) {
     } else if let Some(folder) = &voters.context.folder {
         log::remove(folder, scope).or_warn("the log of a former voter cannot be deleted");
     }
+}
+
+/// A crash, or a leader that gives up its request, can interrupt the creation of a log. Its file
+/// would look like a copy of the claims and tasks. The caller holds the lock of the scope's tasks.
+async fn remove_empty_file(voters: &Voters, scope: Scope) {
+    let Some(folder) = voters.context.folder.clone() else { return };
+    if voters.log_fault(scope).is_some() || !folder.path.join(log::FILES[scope as usize]).exists() {
+        return;
+    }
+
+    blocking(move || {
+        if matches!(Log::read_only(&folder, scope), Ok(None)) {
+            tracing::debug!(target: "knhk_mesh", "an empty log file is deleted");
+            log::remove(&folder, scope).or_warn("an empty log file cannot be deleted");
+        }
+    })
+    .await;
 }
