@@ -169,6 +169,55 @@ async fn missed() {
     assert!(list.contains(r#""checkpoint":"half done""#), "{list}");
 }
 
+// This pins a limit: an `add` that is sent again after a recovery makes a task in both groups, and
+// the new one cannot know the other's. The merge only lists it, so it takes a person to add it.
+simulated!(a_cleared_task_that_both_groups_had_added_is_only_listed, 1, added_twice);
+async fn added_twice() {
+    let cluster = start_with_one_voter().await;
+    let [voter, recovered, learner] = [0, 1, 2].map(|number| cluster.node(number));
+    let cut = cluster.lines.impair(&[recovered.number], LineFault::Cut);
+    recover(recovered).await;
+
+    let _far = cluster.lines.impair(&[recovered.number], LineFault::DelayMs(200));
+    let cleared = voter.call(move |mesh| async move {
+        // Each answer waits for this disk, so some tasks are always committed and unanswered.
+        learner.machine.set_sync_time(SECOND / 2);
+        drop(cut);
+        let mut calls = JoinSet::new();
+        for number in 0..RESULTS {
+            calls.spawn(add_and_clear(mesh.queue(&format!("q{number}"))));
+            sleep(SECOND / 10).await;
+        }
+        Ok::<_, String>(Vec::from_iter(calls.join_all().await.into_iter().flatten()))
+    });
+    let cleared = cleared.await.unwrap();
+    sleep(300 * SECOND).await;
+
+    let count_waiting = || {
+        let cleared = cleared.clone();
+        recovered.call(|mesh| async move {
+            let mut waiting = 0;
+            for name in cleared {
+                waiting += mesh.queue(&name).counts().await?.waiting;
+            }
+            Ok::<_, TaskError>(waiting)
+        })
+    };
+    assert_eq!(count_waiting().await, Ok(0));
+
+    let list = voter.folder.join("unmerged.jsonl");
+    voter.call(|mesh| async move { mesh.merge_unmerged(&list, None).await }).await.unwrap();
+    assert!(count_waiting().await.unwrap() > 0);
+}
+
+/// Returns the name of the queue.
+async fn add_and_clear(queue: Queue) -> Result<String, TaskError> {
+    queue.add(NewTask::new("").id("task")).await?;
+    queue.act("task", TaskAction::Cancel).await?;
+    queue.clear().await?;
+    Ok(queue.name().into())
+}
+
 /// So many results are sent, one in each tenth of a second.
 const RESULTS: usize = 100;
 

@@ -41,6 +41,8 @@ struct Authors {
     clock: Clock,
     tuning: Tuning,
     now: Now,
+    /// All that they have signed, the oldest first.
+    frames: Vec<Verified>,
 }
 
 fn keypair(author: usize) -> Keypair {
@@ -69,6 +71,7 @@ impl Authors {
             clock: Clock::default(),
             tuning: Tuning::default(),
             now: Now { mono: Time::ZERO, wall: WallMs(1_000_000) },
+            frames: Vec::new(),
         }
     }
 
@@ -96,6 +99,7 @@ impl Authors {
         if !writer.own.next.is_empty() {
             let (frame, _): (Verified, _) = writer.own.next.sign(&self.settings, &keypair(author));
             self.store.merge(&frame, &mut Vec::new(), &mut |_, _| ()).unwrap();
+            self.frames.push(frame);
         }
         result
     }
@@ -250,6 +254,29 @@ fn a_reset_keeps_an_earlier_one_that_subtracts_a_share_which_is_erased_since() {
     let records = authors.store.live_records(ValueKind::Counter, b"counter");
     let lengths = records.iter().filter(|live| live.clears()).map(|live| live.record.payload.len());
     assert_eq!(lengths.max(), Some(1 + "counter".len() + 32));
+}
+
+// This pins a limit of monotonic reads, which docs/GUARANTEES.md states. An erasure has to count by
+// itself, because the record that has caused it may be freed.
+#[test]
+fn a_replica_that_gets_an_erasure_before_its_cause_shows_an_older_value_until_then() {
+    let mut authors = Authors::new();
+    let value = |text: &'static str| Op::Set { key: key("k"), value: text.into(), ttl: None };
+    authors.write(0, value("old")).unwrap();
+    let slot = authors.write(1, value("of a former member")).unwrap();
+    authors.write(0, value("new")).unwrap();
+
+    let mut to_erase = ToErase::default();
+    to_erase.add(keypair(1).node_id(), slot, (Incarnation(1), Seq(0)));
+    authors.wait(SECOND);
+    let hlc = Hlc::at(authors.now.wall);
+    authors.with(0, |writer, ctx| writer.write_erasures(ctx, hlc, to_erase));
+
+    let mut replica = Store::new(Arc::clone(&authors.settings), ScopeId::MESH, 1);
+    for (frame, shown) in [(0, "old"), (1, "of a former member"), (3, "old"), (2, "new")] {
+        replica.merge(&authors.frames[frame], &mut Vec::new(), &mut |_, _| ()).unwrap();
+        assert_eq!(replica.get(&key("k"), authors.now.wall).unwrap().value, shown);
+    }
 }
 
 #[test]
