@@ -9,6 +9,7 @@ use knhk_mesh_explore::cluster::Cluster;
 use knhk_mesh_explore::network::LineFault;
 use knhk_mesh_explore::node::Node;
 use knhk_mesh_explore::plan::Layout;
+use knhk_mesh_machine::DiskFault;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
@@ -167,6 +168,37 @@ async fn missed() {
     sleep(30 * SECOND).await;
     let list = std::fs::read_to_string(leader.folder.join("unmerged.jsonl")).unwrap();
     assert!(list.contains(r#""checkpoint":"half done""#), "{list}");
+}
+
+simulated!(a_superseded_log_is_merged_when_its_disk_works_again, 2, superseded_on_bad_disk);
+async fn superseded_on_bad_disk() {
+    let cluster = start_with_one_voter().await;
+    for _ in 0..2 {
+        cluster.add(false).until_running().await;
+    }
+    let [voter, learner, recovered] = [0, 1, 2].map(|number| cluster.node(number));
+    sleep(10 * SECOND).await;
+
+    // Only the learner has the result, and the new group needs no log of it.
+    let cut = cluster.lines.impair(&[0, 1], LineFault::Cut);
+    add_tasks(voter, "q", 1, 1).await;
+    let take_and_finish =
+        |mesh: Mesh| async move { mesh.queue("q").take().await?.finish("").await };
+    voter.call(take_and_finish).await.unwrap();
+    voter.kill_for_good();
+    recover(recovered).await;
+    let lost = *voter.id.get().unwrap();
+    recovered.call(|mesh| async move { mesh.retire(lost, None).await }).await.unwrap();
+    sleep(60 * SECOND).await;
+
+    learner.machine.set_disk_fault(Some(DiskFault::Failing));
+    drop(cut);
+    sleep(30 * SECOND).await;
+    learner.machine.set_disk_fault(None);
+    sleep(20 * SECOND).await;
+
+    let counts = recovered.call(|mesh| async move { mesh.queue("q").counts().await });
+    assert_eq!(counts.await.unwrap().done, 1);
 }
 
 // This pins a limit: an `add` that is sent again after a recovery makes a task in both groups, and

@@ -8,7 +8,7 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use super::exclusion::exclusion_changes;
-use super::voters::Voters;
+use super::voters::{LogFault, Voters};
 use crate::dropped::Dropped;
 use crate::fs::blocking;
 use crate::leaders::raft::learners::COPIES;
@@ -42,7 +42,9 @@ pub(crate) async fn follow_announcements(voters: &Voters, announced: &Notify) {
         }
         sleep(READ_EVERY).await;
         // Retiring a voter also depends on time, so this wakes up without an announcement too.
-        let limit = if has_unvouched { context.settings.failover } else { RETIRE_AFTER };
+        let waits_for_disk = |scope| matches!(voters.log_fault(scope), Some(LogFault::Disk { .. }));
+        let is_urgent = has_unvouched || Scope::ALL.into_iter().any(waits_for_disk);
+        let limit = if is_urgent { context.settings.failover } else { RETIRE_AFTER };
         tokio::select! {
             biased;
             _ = timeout(limit, announced.notified()) => {}
@@ -99,6 +101,10 @@ async fn retire(voters: &Voters, scope: Scope) {
     voters.stop_voter(scope, &mut tasks).await;
     if has_to_be_kept && let Err(error) = voters.set_aside(&voter.log).await {
         tracing::warn!(target: "knhk_mesh", %error, "a superseded log cannot be saved");
+        // `repair.rs` opens the log again when the disk works, and it is then retired anew.
+        let fault = LogFault::Disk { group: owner.group.clone(), why: error.to_string() };
+        voters.set_log_fault(scope, Some(fault));
+        voters.context.voter_failed.notify_one();
     } else if let Some(folder) = &voters.context.folder {
         log::remove(folder, scope).or_warn("the log of a former voter cannot be deleted");
     }
