@@ -48,6 +48,10 @@ pub(crate) enum Step {
     Retry {
         number: u64,
     },
+    /// The task is unfinished here, and has ended and was retried there.
+    AdoptRetry {
+        number: u64,
+    },
 }
 
 /// Stands in for the id of an event before version 4, so that it too is merged only once.
@@ -92,6 +96,14 @@ fn history_shows_retry(own: &Task, theirs: &Task) -> bool {
     has_ended_with_it
         && theirs.details.history.iter().any(|it| it.fence == last.fence && it.end == last.end)
         && (!theirs.state().is_finished() || theirs.fence > last.fence)
+}
+
+/// Whether `theirs` was retried after an attempt whose end the unfinished `own` has not seen.
+fn has_missed_retry(own: &Task, theirs: &Task) -> bool {
+    let has_ended_later =
+        theirs.fence > own.fence || (theirs.fence == own.fence && own.state() == Held);
+    let last_end = theirs.details.history.last().and_then(|last| last.end);
+    has_ended_later && theirs.attempts == 0 && last_end.is_some_and(|it| it != AttemptEnd::Released)
 }
 
 impl Tasks {
@@ -185,14 +197,13 @@ impl Tasks {
         events: Events,
         may_retry: bool,
     ) -> Step {
-        let is_retried_there = if events.last == 0 {
-            self.has_version_7() && history_shows_retry(own, theirs)
-        } else {
-            events.reset != 0 && !self.events().contains(events.reset)
-        };
+        let uses_history = events.last == 0 && self.has_version_7();
+        let is_retried_there = (events.reset != 0 && !self.events().contains(events.reset))
+            || (uses_history && history_shows_retry(own, theirs));
         let is_retried_here = if events.last == 0 {
             // Their task has no events, so the fences tell the order.
-            own_events.reset != 0 && own.fence >= theirs.fence
+            (own_events.reset != 0 && own.fence >= theirs.fence)
+                || (uses_history && history_shows_retry(theirs, own))
         } else {
             own_events.reset != events.reset && !is_retried_there
         };
@@ -222,6 +233,10 @@ impl Tasks {
                 } else {
                     Step::Nothing(Unmerged)
                 }
+            }
+            // Otherwise a backup from between the two could end the task again.
+            (Waiting, Waiting | Held) if uses_history && has_missed_retry(own, theirs) => {
+                Step::AdoptRetry { number: own.number }
             }
             _ => Step::Nothing(Known),
         }
@@ -254,6 +269,10 @@ impl Tasks {
                     if edit.retry(number) != Outcome::Applied {
                         return Unmerged;
                     }
+                    number
+                }
+                Step::AdoptRetry { number } => {
+                    edit.adopt_retry(number, task);
                     number
                 }
                 Step::TakeOver { number } => {
@@ -403,6 +422,18 @@ impl QueueMut<'_> {
             task.details.history = other.details.history;
             task.details.progress = other.details.progress;
             task.details.result_signature = other.details.result_signature;
+        });
+    }
+
+    /// Gives the unfinished task `number` the attempts that it has had in the other copy.
+    fn adopt_retry(&mut self, number: u64, other: Task) {
+        if self.queue.tasks.get(number).is_some_and(|own| own.state() == Held) {
+            self.release(number);
+        }
+        self.change(number, |task| {
+            task.attempts = other.attempts;
+            task.fence = other.fence;
+            task.details.history = other.details.history;
         });
     }
 

@@ -304,24 +304,47 @@ fn merge_backup(into: &mut Bench, copy: &Bench) {
     into.request(0, TaskOp::MergeCopy(Merge { items, terms }.into()));
 }
 
+/// The states of a task that is taken, fails or is cancelled, and is retried.
+fn backups_around_a_retry(is_cancelled: bool) -> [Bench; 4] {
+    let mut bench = Bench::of_version_4();
+    bench.0.tasks.enable_version_7();
+    bench.request(0, TaskOp::Add(vec![TaskSpec { max_attempts: 1, ..spec("a", &[]) }]));
+    let waiting = Bench(bench.0.clone());
+    let (_, fence) = bench.take(1).unwrap();
+    let held = Bench(bench.0.clone());
+    bench.act("a", if is_cancelled { Cancel } else { Fail(fence, "e".into()) });
+    let ended = Bench(bench.0.clone());
+    bench.act("a", Retry);
+    [waiting, held, ended, bench]
+}
+
+#[test]
+fn a_retry_holds_in_whatever_order_the_backups_are_merged() {
+    for is_cancelled in [false, true] {
+        let backups = backups_around_a_retry(is_cancelled);
+        for [first, later @ ..] in
+            [[0, 2, 3], [0, 3, 2], [1, 2, 3], [1, 3, 2], [2, 3, 2], [0, 3, 1]]
+        {
+            let mut group = Bench(backups[first].0.clone());
+            for next in later {
+                merge_backup(&mut group, &backups[next]);
+            }
+            assert_eq!(group.states(), [Waiting], "{is_cancelled} {first} {later:?}");
+            assert_eq!(group.0.tasks.check_indexes(), Ok(()));
+            assert!(group.take(2).is_some());
+        }
+    }
+}
+
 #[test]
 fn a_backup_brings_a_retry_only_if_it_is_later_than_the_end_of_the_task() {
     for is_cancelled in [false, true] {
-        let mut bench = Bench::of_version_4();
-        bench.0.tasks.enable_version_7();
-        bench.request(0, TaskOp::Add(vec![TaskSpec { max_attempts: 1, ..spec("a", &[]) }]));
-        let waiting = Bench(bench.0.clone());
-        let (_, fence) = bench.take(1).unwrap();
-        let held = Bench(bench.0.clone());
-        bench.act("a", if is_cancelled { Cancel } else { Fail(fence, "e".into()) });
-        let mut ended = Bench(bench.0.clone());
+        let [waiting, held, mut ended, bench] = backups_around_a_retry(is_cancelled);
         let state = ended.states();
-
         merge_backup(&mut ended, &waiting);
         merge_backup(&mut ended, &held);
         assert_eq!(ended.states(), state);
 
-        bench.act("a", Retry);
         merge_backup(&mut ended, &bench);
         assert_eq!(ended.states(), [Waiting]);
 
