@@ -48,8 +48,8 @@ pub(crate) enum Step {
     Retry {
         number: u64,
     },
-    /// The task is unfinished here, and has ended and was retried there.
-    AdoptRetry {
+    /// The task waits again, with the attempts that it has had in a backup.
+    AdoptAttempts {
         number: u64,
     },
 }
@@ -81,29 +81,42 @@ fn was_shared(task: &Task, terms: &MergeTerms) -> bool {
     (1..=terms.shared_until_ms).contains(&task.details.added_ms)
 }
 
-/// Whether `theirs` went on after the attempt with which `own` has failed or was cancelled. A
-/// backup has no events, so only this shows a retry in it.
-fn history_shows_retry(own: &Task, theirs: &Task) -> bool {
-    let Some(last) = own.details.history.last() else { return false };
-    // A retry sets the attempts to 0, so such a task has ended again without one.
-    let has_ended_with_it = own.attempts > 0
-        && match own.state() {
-            Failed => own.details.blocked_by.is_none(),
-            Cancelled => last.end == Some(AttemptEnd::Cancelled),
-            _ => false,
-        };
-
-    has_ended_with_it
-        && theirs.details.history.iter().any(|it| it.fence == last.fence && it.end == last.end)
-        && (!theirs.state().is_finished() || theirs.fence > last.fence)
+fn last_end(task: &Task) -> Option<AttemptEnd> {
+    task.details.history.last()?.end
 }
 
-/// Whether `theirs` was retried after an attempt whose end the unfinished `own` has not seen.
-fn has_missed_retry(own: &Task, theirs: &Task) -> bool {
-    let has_ended_later =
-        theirs.fence > own.fence || (theirs.fence == own.fence && own.state() == Held);
-    let last_end = theirs.details.history.last().and_then(|last| last.end);
-    has_ended_later && theirs.attempts == 0 && last_end.is_some_and(|it| it != AttemptEnd::Released)
+/// Whether `other` went on after the attempt with which `ended` has failed or was cancelled. A
+/// backup has no events, so only this shows a retry in it.
+fn history_shows_retry(ended: &Task, other: &Task) -> bool {
+    // A retry sets the attempts to 0, so such a task has ended again without one.
+    if ended.attempts == 0 || ended.details.blocked_by.is_some() {
+        return false;
+    }
+
+    // After a restore, the lease of an attempt expires although its worker had reported an end.
+    let has_same_end = match last_end(ended) {
+        Some(AttemptEnd::Lost | AttemptEnd::Timeout) => {
+            last_end(other).is_some_and(|end| end != AttemptEnd::Released)
+        }
+        end => end.is_some() && last_end(other) == end,
+    };
+    let is_later = other.fence > ended.fence
+        || (other.fence == ended.fence && other.attempts == 0 && has_same_end);
+
+    // A user may have cancelled it after the restore, which no backup can undo.
+    let knows_cancellation = (other.details.history.iter())
+        .any(|it| it.fence == ended.fence && it.end == Some(AttemptEnd::Cancelled));
+    match ended.state() {
+        Failed => is_later,
+        Cancelled => is_later && knows_cancellation,
+        _ => false,
+    }
+}
+
+/// Whether the unfinished `theirs` has a later attempt than `own`, or the end of its attempt.
+fn has_later_history(own: &Task, theirs: &Task) -> bool {
+    theirs.fence > own.fence
+        || (theirs.fence == own.fence && (theirs.state(), own.state()) == (Waiting, Held))
 }
 
 impl Tasks {
@@ -228,15 +241,20 @@ impl Tasks {
                 Step::TakeOver { number: own.number }
             }
             (Waiting | Held, Failed | Cancelled) if is_retried_there => {
-                if may_retry {
-                    Step::Retry { number: own.number }
-                } else {
+                if !may_retry {
                     Step::Nothing(Unmerged)
+                } else if uses_history {
+                    Step::AdoptAttempts { number: own.number }
+                } else {
+                    Step::Retry { number: own.number }
                 }
             }
-            // Otherwise a backup from between the two could end the task again.
-            (Waiting, Waiting | Held) if uses_history && has_missed_retry(own, theirs) => {
-                Step::AdoptRetry { number: own.number }
+            // Without these two, a backup from between the copies could end or retry the task.
+            (Failed | Cancelled, Failed | Cancelled) if uses_history && is_retried_there => {
+                Step::TakeOver { number: own.number }
+            }
+            (Waiting | Held, Waiting | Held) if uses_history && has_later_history(own, theirs) => {
+                Step::AdoptAttempts { number: own.number }
             }
             _ => Step::Nothing(Known),
         }
@@ -271,8 +289,10 @@ impl Tasks {
                     }
                     number
                 }
-                Step::AdoptRetry { number } => {
-                    edit.adopt_retry(number, task);
+                Step::AdoptAttempts { number } => {
+                    if edit.adopt_attempts(number, task) != Outcome::Applied {
+                        return Unmerged;
+                    }
                     number
                 }
                 Step::TakeOver { number } => {
@@ -425,16 +445,28 @@ impl QueueMut<'_> {
         });
     }
 
-    /// Gives the unfinished task `number` the attempts that it has had in the other copy.
-    fn adopt_retry(&mut self, number: u64, other: Task) {
-        if self.queue.tasks.get(number).is_some_and(|own| own.state() == Held) {
-            self.release(number);
+    /// Lets the task `number` wait, with the attempts of the unfinished `other`. Fails if it would
+    /// need a retry that a dependency prevents.
+    fn adopt_attempts(&mut self, number: u64, other: Task) -> Outcome {
+        match self.queue.tasks.get(number).map(|own| own.state()) {
+            Some(Held) => self.release(number),
+            Some(Failed | Cancelled) => match self.retry(number) {
+                Outcome::Applied => {}
+                blocked => return blocked,
+            },
+            _ => {}
         }
+
+        let is_held = other.state() == Held;
         self.change(number, |task| {
             task.attempts = other.attempts;
             task.fence = other.fence;
             task.details.history = other.details.history;
         });
+        if is_held {
+            self.release(number);
+        }
+        Outcome::Applied
     }
 
     /// From now on, this table knows the events of a merged task, also after it is cleared.

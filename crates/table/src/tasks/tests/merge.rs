@@ -304,53 +304,78 @@ fn merge_backup(into: &mut Bench, copy: &Bench) {
     into.request(0, TaskOp::MergeCopy(Merge { items, terms }.into()));
 }
 
-/// The states of a task that is taken, fails or is cancelled, and is retried.
-fn backups_around_a_retry(is_cancelled: bool) -> [Bench; 4] {
+/// The backups of one task: at first, and after each step. `t` takes it, `f` fails it, `c` cancels
+/// it, and `r` retries it.
+fn backups_of(steps: &str) -> Vec<Bench> {
     let mut bench = Bench::of_version_4();
     bench.0.tasks.enable_version_7();
     bench.request(0, TaskOp::Add(vec![TaskSpec { max_attempts: 1, ..spec("a", &[]) }]));
-    let waiting = Bench(bench.0.clone());
-    let (_, fence) = bench.take(1).unwrap();
-    let held = Bench(bench.0.clone());
-    bench.act("a", if is_cancelled { Cancel } else { Fail(fence, "e".into()) });
-    let ended = Bench(bench.0.clone());
-    bench.act("a", Retry);
-    [waiting, held, ended, bench]
+
+    let mut backups = vec![Bench(bench.0.clone())];
+    for step in steps.chars() {
+        let fence = tasks_in(&bench.0)[0].fence;
+        match step {
+            't' => drop(bench.take(backups.len() as u64).unwrap()),
+            'f' => drop(bench.act("a", Fail(fence, "e".into()))),
+            'c' => drop(bench.act("a", Cancel)),
+            _ => drop(bench.act("a", Retry)),
+        }
+        backups.push(Bench(bench.0.clone()));
+    }
+    backups
+}
+
+/// A group that has begun with `backup`, whose tasks have no events.
+fn restored_from(backup: &Bench) -> Bench {
+    let mut group = Bench(backup.0.clone());
+    group.0.tasks.import_events(&name(), vec![(tasks_in(&backup.0)[0].number, Events::default())]);
+    group
 }
 
 #[test]
-fn a_retry_holds_in_whatever_order_the_backups_are_merged() {
-    for is_cancelled in [false, true] {
-        let backups = backups_around_a_retry(is_cancelled);
-        for [first, later @ ..] in
-            [[0, 2, 3], [0, 3, 2], [1, 2, 3], [1, 3, 2], [2, 3, 2], [0, 3, 1]]
-        {
-            let mut group = Bench(backups[first].0.clone());
-            for next in later {
-                merge_backup(&mut group, &backups[next]);
+fn the_newest_backup_decides_whether_a_task_has_ended_in_whatever_order_they_are_merged() {
+    for steps in ["tfr", "tcr", "tfrc", "tcrc", "tfrt", "tfrtf", "tfrtc", "tfrtfr", "tcrtcrt"] {
+        let backups = backups_of(steps);
+        let newest = backups.last().unwrap();
+        let has_ended = |bench: &Bench| bench.states()[0].is_finished();
+
+        for (oldest, first) in backups.iter().enumerate() {
+            for (middle, between) in backups.iter().enumerate().skip(oldest) {
+                for order in [[between, newest], [newest, between]] {
+                    let mut group = restored_from(first);
+                    order.iter().for_each(|backup| merge_backup(&mut group, backup));
+
+                    assert_eq!(has_ended(&group), has_ended(newest), "{steps} {oldest} {middle}");
+                    assert_eq!(group.0.tasks.check_indexes(), Ok(()));
+                }
             }
-            assert_eq!(group.states(), [Waiting], "{is_cancelled} {first} {later:?}");
-            assert_eq!(group.0.tasks.check_indexes(), Ok(()));
-            assert!(group.take(2).is_some());
         }
     }
 }
 
 #[test]
-fn a_backup_brings_a_retry_only_if_it_is_later_than_the_end_of_the_task() {
-    for is_cancelled in [false, true] {
-        let [waiting, held, mut ended, bench] = backups_around_a_retry(is_cancelled);
-        let state = ended.states();
-        merge_backup(&mut ended, &waiting);
-        merge_backup(&mut ended, &held);
-        assert_eq!(ended.states(), state);
-
-        merge_backup(&mut ended, &bench);
-        assert_eq!(ended.states(), [Waiting]);
-
-        // The node of the backup restarts, and merges it again.
-        ended.act("a", Cancel);
-        merge_backup(&mut ended, &bench);
-        assert_eq!(ended.states(), [Cancelled]);
+fn no_backup_revives_a_task_that_was_cancelled_after_the_restore() {
+    let backups = backups_of("tfrtfrt");
+    for (oldest, first) in backups.iter().enumerate() {
+        let mut group = restored_from(first);
+        group.act("a", Retry);
+        group.act("a", Cancel);
+        for backup in &backups[oldest..] {
+            merge_backup(&mut group, backup);
+            assert_eq!(group.states(), [Cancelled], "{oldest}");
+        }
     }
+}
+
+#[test]
+fn a_backup_brings_a_retry_after_the_restored_lease_has_expired() {
+    let backups = backups_of("tfr");
+    let mut group = restored_from(&backups[1]);
+    for _ in 0..10 {
+        group.pass(TTL);
+    }
+    assert_eq!(group.states(), [Failed]);
+
+    merge_backup(&mut group, &backups[3]);
+    assert_eq!(group.states(), [Waiting]);
 }
