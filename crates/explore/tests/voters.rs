@@ -195,7 +195,7 @@ async fn superseded_on_bad_disk() {
     drop(cut);
     sleep(30 * SECOND).await;
     learner.machine.set_disk_fault(None);
-    sleep(20 * SECOND).await;
+    sleep(70 * SECOND).await;
 
     let counts = recovered.call(|mesh| async move { mesh.queue("q").counts().await });
     assert_eq!(counts.await.unwrap().done, 1);

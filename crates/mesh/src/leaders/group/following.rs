@@ -1,5 +1,6 @@
 //! Follows the announcements of the groups, and deletes a voter that they have made unnecessary.
 
+use std::io;
 use std::time::Duration;
 
 use knhk_mesh_core::identity::Scope;
@@ -8,7 +9,7 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use super::exclusion::exclusion_changes;
-use super::voters::{LogFault, Voters};
+use super::voters::Voters;
 use crate::dropped::Dropped;
 use crate::fs::blocking;
 use crate::leaders::raft::learners::COPIES;
@@ -42,9 +43,7 @@ pub(crate) async fn follow_announcements(voters: &Voters, announced: &Notify) {
         }
         sleep(READ_EVERY).await;
         // Retiring a voter also depends on time, so this wakes up without an announcement too.
-        let waits_for_disk = |scope| matches!(voters.log_fault(scope), Some(LogFault::Disk { .. }));
-        let is_urgent = has_unvouched || Scope::ALL.into_iter().any(waits_for_disk);
-        let limit = if is_urgent { context.settings.failover } else { RETIRE_AFTER };
+        let limit = if has_unvouched { context.settings.failover } else { RETIRE_AFTER };
         tokio::select! {
             biased;
             _ = timeout(limit, announced.notified()) => {}
@@ -57,7 +56,7 @@ pub(crate) async fn follow_announcements(voters: &Voters, announced: &Notify) {
 /// replaced this voter.
 async fn retire(voters: &Voters, scope: Scope) {
     let mut tasks = voters.tasks[scope as usize].lock().await;
-    let Some(voter) = voters.voter(scope) else { return remove_empty_file(voters, scope).await };
+    let Some(voter) = voters.voter(scope) else { return remove_unused_file(voters, scope).await };
     let owner = &voter.log.owner;
     let Some(known) = voters.context.announced(&owner.group.region) else { return };
     // A learner may become a voter with an entry that it has not received.
@@ -101,28 +100,36 @@ async fn retire(voters: &Voters, scope: Scope) {
     voters.stop_voter(scope, &mut tasks).await;
     if has_to_be_kept && let Err(error) = voters.set_aside(&voter.log).await {
         tracing::warn!(target: "knhk_mesh", %error, "a superseded log cannot be saved");
-        // `repair.rs` opens the log again when the disk works, and it is then retired anew.
-        let fault = LogFault::Disk { group: owner.group.clone(), why: error.to_string() };
-        voters.set_log_fault(scope, Some(fault));
-        voters.context.voter_failed.notify_one();
     } else if let Some(folder) = &voters.context.folder {
         log::remove(folder, scope).or_warn("the log of a former voter cannot be deleted");
     }
 }
 
-/// A crash, or a leader that gives up its request, can interrupt the creation of a log. Its file
-/// would look like a copy of the claims and tasks. The caller holds the lock of the scope's tasks.
-async fn remove_empty_file(voters: &Voters, scope: Scope) {
-    let Some(folder) = voters.context.folder.clone() else { return };
+/// Deletes a file without a voter, which would look like a current copy of the claims and tasks.
+/// Either its creation was interrupted, or it has a superseded log that could not be saved. The
+/// caller holds the lock of the scope's tasks.
+async fn remove_unused_file(voters: &Voters, scope: Scope) {
+    let Some(folder) = &voters.context.folder else { return };
     if voters.log_fault(scope).is_some() || !folder.path.join(log::FILES[scope as usize]).exists() {
         return;
     }
 
-    blocking(move || {
-        if matches!(Log::read_only(&folder, scope), Ok(None)) {
-            tracing::debug!(target: "knhk_mesh", "an empty log file is deleted");
-            log::remove(&folder, scope).or_warn("an empty log file cannot be deleted");
+    let of_reader = folder.clone();
+    let Ok(found) = blocking(move || Log::read_only(&of_reader, scope)).await else { return };
+    if let Some(group) = found.map(|log| log.owner.group.clone()) {
+        let known = voters.context.announced(&group.region);
+        if known.is_none_or(|known| known.group <= group) {
+            return;
         }
-    })
-    .await;
+        if save_unused_log(voters, scope).await.or_debug("a superseded log stays").is_none() {
+            return;
+        }
+    }
+    log::remove(folder, scope).or_warn("an unused log file cannot be deleted");
+}
+
+async fn save_unused_log(voters: &Voters, scope: Scope) -> io::Result<()> {
+    let log = voters.own_log(scope).await?.ok_or(io::ErrorKind::NotFound)?;
+    log.close().await;
+    voters.set_aside(&log).await
 }
