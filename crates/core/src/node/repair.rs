@@ -62,7 +62,12 @@ impl Node {
     pub(super) fn answer_early_requests(&mut self, now: Now, sink: &mut dyn Sink) {
         if self.early_requests_due().is_some_and(|due| due <= now.mono) {
             for (peer, page) in core::mem::take(&mut self.records.repair.early_requests) {
-                self.on_recover(now, peer, page, sink);
+                // The answer may cross a repeated request. Before version 7, the second copy of a
+                // page ends the peer's recovery.
+                let announced = self.registry.get(peer).and_then(|it| self.announced_by(&it.id));
+                if announced.is_some_and(|announced| announced.protocol >= 7) {
+                    self.on_recover(now, peer, page, sink);
+                }
             }
         }
     }
