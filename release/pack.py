@@ -58,8 +58,8 @@ def licences_of_dependencies(target: str) -> str:
 def shared_files(native: Path, top: Path) -> None:
     """Writes what all archives have. `native` is the command for this machine."""
     share, manual = top / "share", top / "share/doc/knhk-mesh"
-    for folder in ["docs", "deploy"]:
-        shutil.copytree(ROOT / folder, manual / folder)
+    for folder in ["docs", "deploy", "clients/python/examples"]:
+        shutil.copytree(ROOT / folder, manual / folder, ignore=shutil.ignore_patterns("*.pyc"))
     for document in DOCUMENTS:
         shutil.copy(ROOT / document, manual)
     for shell, path in COMPLETIONS.items():

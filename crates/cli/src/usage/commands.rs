@@ -99,8 +99,9 @@ enum Command {
     Chaos(chaos::Chaos),
     /// Run one node as a service, with a configuration file
     ///
-    /// It starts only as a member, with an invitation in KNHK_MESH_INVITATION or
-    /// --invitation-file, or with --secret-file.
+    /// With a file, it starts only as a member, with an invitation in KNHK_MESH_INVITATION or
+    /// --invitation-file, or with --secret-file. Without a file, a node that is no member starts an
+    /// open mesh on loopback.
     ///
     /// Flags override KNHK_MESH_* variables, which override the file, which overrides the defaults.
     /// SIGTERM and Ctrl-C stop it. SIGHUP reads the configuration again.

@@ -312,8 +312,8 @@ pub enum Problem {
     /// The node was restored from a backup, and no leader has answered since.
     #[error(
         "this node was restored from a backup, and {}. Start the other members, if they are \
-         offline. If it was the only voter, or most of the voters were lost too, run `knhk-mesh \
-         leaders recover --yes{}` once, on the node that has operator.key",
+         offline. Only if claims still fail once they run, run `knhk-mesh leaders recover \
+         --yes{}` once, on the node that has operator.key",
         if *writes_wait { "writes and claims wait for others" } else { "no leader answers it" },
         if *is_of_region { " --scope region" } else { "" }
     )]

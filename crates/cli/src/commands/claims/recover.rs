@@ -89,8 +89,8 @@ fn kept(recovery: &Recovery) -> String {
     }
     format!(
         "{first}not reached: {}. When they return, the work that they have finished is merged, \
-         and each lists its unfinished tasks. One that was retired lists both, for \
-         `leaders merge`\n",
+         and each writes its unfinished tasks to unmerged.jsonl, for `leaders merge`. One that \
+         was retired writes all its work there\n",
         unreached.join(", ")
     )
 }
