@@ -90,8 +90,8 @@ pub fn decode(kind: &str, bytes: &[u8]) -> Option<Vec<u8>> {
         "table" => {
             let table = Table::decode(bytes).ok()?;
             let encoded = table.freeze().encode();
-            let again = Table::decode(&encoded).ok().map(|again| again.freeze().encode());
-            assert_eq!(again.as_ref(), Some(&encoded));
+            let again = Table::decode(&encoded).map(|again| again.freeze().encode());
+            assert_eq!(again.map_err(|error| error.to_string()), Ok(encoded.clone()));
             exercise(table);
             Some(encoded)
         }

@@ -539,6 +539,10 @@ impl Table {
             return Ok(());
         }
 
+        // Without the section of version 4, the next snapshot could not be read.
+        if !self.tasks.has_version_4() {
+            return Err(damaged());
+        }
         self.tasks.enable_version_7();
         for _ in 0..from.value::<usize>()? {
             let (region, content, place): ContentRow = from.value()?;
