@@ -132,6 +132,11 @@ fn a_peer_that_always_claims_to_lack_everything_gets_a_limited_number_of_offers(
 fn links_that_are_replaced_do_not_cut_the_tree_of_a_region() {
     let mut world = settled(72, Config { detect: Detect::Auto, ..Config::default() }, 1);
     let mut writers = Writers::new(Scope::Region, sized(2, 15));
+    // The region has just stopped growing, so all nodes close their surplus links at once. That can
+    // take a link of the tree, and a write then needs a repair.
+    let slowest = writers.run(&mut world, seconds(1));
+    assert!(slowest <= BOUND, "{slowest:?}");
+
     let slowest = writers.run(&mut world, seconds(60));
     assert!(slowest < ms(40), "{slowest:?}");
 }
