@@ -24,7 +24,7 @@ use crate::random::{any_of, below, chance, one_of, up_to_ms};
 use crate::rules::on_host;
 use crate::timeline::note;
 use crate::work::Workload;
-use crate::{healing, operator, records, report};
+use crate::{healing, operator, raft, records, report};
 
 /// A member that is offline until this is dropped.
 struct Stale {
@@ -59,6 +59,10 @@ pub(crate) async fn inject(
         let began = knhk_mesh_machine::now();
         cluster.until_copied().await;
         cluster.losses.note_outdated_copy(began);
+        // A former voter keeps its log for a while, and a current copy may lag by seconds.
+        for node in cluster.permanent().into_iter().filter(|node| node.has_log()) {
+            cluster.losses.note_outdated_copy(raft::first_missing_at(node).unwrap_or(began));
+        }
         let victim = cluster.leader_or_any().await;
         let mut run =
             DisasterRun { cluster, victim, pause: Some(pause), stale: None, ended_processes: 0 };

@@ -71,6 +71,12 @@ pub(crate) fn last_commit() -> Option<Commit> {
     COMMITS.lock().last().cloned()
 }
 
+/// When the first entry was committed that follows those in the log of `node`.
+pub(crate) fn first_missing_at(node: &Node) -> Option<Duration> {
+    let is_missing = |commit: &&Commit| !commit.was_applied_by(node) && !commit.survives_at(node);
+    commits().iter().rev().take_while(is_missing).last().map(|commit| commit.time)
+}
+
 impl Commit {
     /// Whether a log with this entry shows that the `previous` one is committed.
     pub(crate) fn confirms(&self, previous: &Commit) -> bool {

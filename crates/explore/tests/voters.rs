@@ -237,9 +237,62 @@ async fn added_twice() {
     };
     assert_eq!(count_waiting().await, Ok(0));
 
-    let list = voter.folder.join("unmerged.jsonl");
-    voter.call(|mesh| async move { mesh.merge_unmerged(&list, None).await }).await.unwrap();
+    merge_list(voter).await;
     assert!(count_waiting().await.unwrap() > 0);
+}
+
+// This pins a limit: a group does not learn what a losing copy has cleared, unless it has the task.
+simulated!(a_cleared_task_that_a_stale_copy_has_is_only_listed, 1, cleared_beside_stale_copy);
+async fn cleared_beside_stale_copy() {
+    let [_, stale, recovered] = recover_beside_stale_copy(async |voter| {
+        let cleared = voter.call(|mesh| async move {
+            mesh.queue("q").act("task", TaskAction::Cancel).await?;
+            mesh.queue("q").clear().await
+        });
+        cleared.await.unwrap();
+    })
+    .await;
+
+    let counts = || recovered.call(|mesh| async move { mesh.queue("q").counts().await });
+    assert_eq!(counts().await.unwrap().waiting, 0);
+    merge_list(stale).await;
+    assert_eq!(counts().await.unwrap().waiting, 1);
+}
+
+// This pins the limit of `missed` for a task that a person has merged from a stale copy.
+simulated!(a_checkpoint_that_a_stale_copy_lacks_stays_listed, 1, checkpoint_beside_stale_copy);
+async fn checkpoint_beside_stale_copy() {
+    let [voter, stale, recovered] = recover_beside_stale_copy(save_checkpoint).await;
+
+    merge_list(stale).await;
+    assert_eq!(checkpoint_of_next_attempt(recovered).await, None);
+    let list = std::fs::read_to_string(voter.folder.join("unmerged.jsonl")).unwrap();
+    assert!(list.contains(r#""checkpoint":"half done""#), "{list}");
+}
+
+/// A learner gets a task, and misses what `change` does with it. A member without a log recovers
+/// the voters, and then all meet. Returns the old voter, that learner and that member.
+async fn recover_beside_stale_copy(change: impl AsyncFnOnce(&'static Node)) -> [&'static Node; 3] {
+    let cluster = start_with_one_voter().await;
+    let recovered = cluster.add(false);
+    recovered.until_running().await;
+    let [voter, stale] = [0, 1].map(|number| cluster.node(number));
+    let task = NewTask::new("").id("task");
+    voter.call(|mesh| async move { mesh.queue("q").add(task).await }).await.unwrap();
+    sleep(SECOND).await;
+
+    let cuts = [stale, recovered].map(|it| cluster.lines.impair(&[it.number], LineFault::Cut));
+    sleep(10 * SECOND).await;
+    change(voter).await;
+    recover(recovered).await;
+    drop(cuts);
+    sleep(60 * SECOND).await;
+    [voter, stale, recovered]
+}
+
+async fn merge_list(node: &Node) {
+    let list = node.folder.join("unmerged.jsonl");
+    node.call(|mesh| async move { mesh.merge_unmerged(&list, None).await }).await.unwrap();
 }
 
 /// Returns the name of the queue.
