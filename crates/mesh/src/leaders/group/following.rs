@@ -115,8 +115,12 @@ async fn remove_unused_file(voters: &Voters, scope: Scope) {
     }
 
     let of_reader = folder.clone();
-    let Ok(found) = blocking(move || Log::read_only(&of_reader, scope)).await else { return };
-    if let Some(group) = found.map(|log| log.owner.group.clone()) {
+    let read_group = move || {
+        let log = Log::read_only(&of_reader, scope).ok()?;
+        Some(log.as_ref().map(|log| log.owner.group.clone()))
+    };
+    let Some(found) = blocking(read_group).await else { return };
+    if let Some(group) = found {
         let known = voters.context.announced(&group.region);
         if known.is_none_or(|known| known.group <= group) {
             return;
