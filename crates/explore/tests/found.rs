@@ -646,16 +646,23 @@ async fn recovery_beside_traffic() {
 
 simulated!(the_file_of_a_log_whose_creation_was_interrupted_is_deleted, 1, empty_log_file);
 async fn empty_log_file() {
-    let cluster = Cluster::start(Layout { has_one_voter: true, ..Layout::of(3) }).await;
-    sleep(10 * SECOND).await;
-    // The voter has its two learners already.
+    let cluster = Cluster::start(Layout { has_one_voter: true, ..Layout::of(2) }).await;
+    let learner = cluster.add(false);
+    learner.machine.set_sync_time(SECOND / 10);
+    while !learner.folder.join("leaders.redb").exists() {
+        sleep(SECOND / 1_000).await;
+    }
+    learner.kill();
+    let empty = std::fs::read(learner.folder.join("leaders.redb")).unwrap();
+    sleep(30 * SECOND).await;
+
+    // The voter has its two learners already, so it asks for no log that would replace the file.
     let spare = cluster.add(false);
     spare.until_running().await;
-
     let file = spare.folder.join("leaders.redb");
     spare.kill();
     spare.machine.sync();
-    knhk_mesh_store::database::create(&file).unwrap();
+    std::fs::write(&file, empty).unwrap();
     spare.until_running().await;
     sleep(SECOND).await;
     assert!(!file.exists());

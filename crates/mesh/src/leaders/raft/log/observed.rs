@@ -46,7 +46,11 @@ impl Log {
 
     /// The entries from the index `first` on are about to be reported as stored.
     pub(super) fn observe_report(&self, first: Option<u64>) {
-        let Some(first) = first.filter(|_| observer().is_some()) else { return };
+        let Some(first) = first else { return };
+        if observer().is_none() {
+            return;
+        }
+
         let entries = Vec::from_iter(self.state().entries.range(first..).map(|it| describe(it.1)));
         for entry in entries {
             self.observe(|| Some(Step::Reported(entry)));
