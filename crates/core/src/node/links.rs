@@ -230,7 +230,9 @@ impl Node {
         if let Some(recovery) = &mut self.records.repair.recovery {
             recovery.link_down(peer);
         }
-        self.records.repair.early_requests.retain(|(asker, _)| *asker != peer);
+        if let Some(early) = &mut self.records.repair.early_requests {
+            early.remove(peer);
+        }
     }
 
     /// Removes a node from the directory and closes its link.

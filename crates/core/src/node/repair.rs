@@ -40,9 +40,9 @@ impl Node {
         let Some(link) = self.links.get(from) else { return };
         if now.mono < recovery::first_answer(self.records.writer.process.started) {
             // The peer would repeat its request late if it takes other traffic for the answer.
-            let early = &mut self.records.repair.early_requests;
-            early.retain(|(peer, _)| *peer != from);
-            early.push((from, page));
+            let early = self.records.repair.early_requests.get_or_insert_default();
+            early.remove(from);
+            early.0.push((from, page));
             return;
         }
         if self.recovers_silently() || !self.debts.allows(from, Request::Recovery, now.mono) {
@@ -55,13 +55,15 @@ impl Node {
 
     /// When the requests are due that came too soon after the start.
     pub(super) fn early_requests_due(&self) -> Option<Time> {
-        let has_any = !self.records.repair.early_requests.is_empty();
+        let has_any = self.records.repair.early_requests.is_some();
         has_any.then(|| recovery::first_answer(self.records.writer.process.started))
     }
 
     pub(super) fn answer_early_requests(&mut self, now: Now, sink: &mut dyn Sink) {
-        if self.early_requests_due().is_some_and(|due| due <= now.mono) {
-            for (peer, page) in core::mem::take(&mut self.records.repair.early_requests) {
+        if self.early_requests_due().is_some_and(|due| due <= now.mono)
+            && let Some(early) = self.records.repair.early_requests.take()
+        {
+            for (peer, page) in early.0 {
                 // The answer may cross a repeated request. Before version 7, the second copy of a
                 // page ends the peer's recovery.
                 let announced = self.registry.get(peer).and_then(|it| self.announced_by(&it.id));

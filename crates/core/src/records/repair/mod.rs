@@ -20,23 +20,19 @@ pub(crate) mod twin;
 
 use displaced::Unreturned;
 pub use dropped::DroppedRecords;
-use recovery::Recovery;
+use recovery::{EarlyRequests, Recovery};
 use refetch::Refetch;
 pub(crate) use restamping::Lowering;
 use rollback::Gaps;
 pub use rollback::Rollback;
 use twin::Twin;
 
-use crate::identity::PeerIx;
-use crate::messages::Page;
-
 /// The state of all kinds of repair. Most of it is allocated on first use.
 #[derive(Default)]
 pub(crate) struct Repair {
     /// `None` unless the node is waiting for its own records.
     pub(crate) recovery: Option<Box<Recovery>>,
-    /// The recovery requests that came too soon after this node's start, at most one for each link.
-    pub(crate) early_requests: Vec<(PeerIx, Page)>,
+    pub(crate) early_requests: Option<Box<EarlyRequests>>,
     /// `None` at the first start of a key, and during a recovery.
     pub(crate) gaps: Option<Box<Gaps>>,
     pub(crate) twin: Twin,

@@ -261,6 +261,16 @@ pub(crate) fn first_answer(started: Time) -> Time {
     started + ANSWER_TIMEOUT
 }
 
+/// The recovery requests that came before [`first_answer`], at most one for each link.
+#[derive(Default)]
+pub(crate) struct EarlyRequests(pub(crate) Vec<(PeerIx, Page)>);
+
+impl EarlyRequests {
+    pub(crate) fn remove(&mut self, peer: PeerIx) {
+        self.0.retain(|(asker, _)| *asker != peer);
+    }
+}
+
 /// Sends `node` one page of its own records over `link`. `stores` are by scope.
 pub(crate) fn send_page(
     stores: [&Store; 2],
