@@ -169,8 +169,9 @@ fn warn_of_unmerged(lines: u64) {
     if lines > 0 {
         eprint(&format!(
             "warning: the backup lacks the {} of unmerged.jsonl in the data folder. Run \
-             `knhk-mesh leaders merge` with that file, delete it, and back up again. Or keep a \
-             copy of it and of the folder `unmerged` with the backup.\n",
+             `knhk-mesh leaders merge` with that file, delete it once all its lines are merged, \
+             and back up again. Until then, keep a copy of it and of the folder `unmerged` with \
+             the backup.\n",
             counted(lines as usize, "line")
         ));
     }

@@ -125,7 +125,7 @@ impl Mesh {
     fn report_unmerged(&self) -> u64 {
         let lines = self.inner.leaders.voters.superseded.unmerged.lines();
         if lines > 0 {
-            let help = "merge and delete it, or copy it and the folder `unmerged` elsewhere";
+            let help = "until all its lines are merged, keep a copy of it and of `unmerged/`";
             tracing::warn!(target: "knhk_mesh", lines, help, "the backup lacks unmerged.jsonl");
         }
         lines
