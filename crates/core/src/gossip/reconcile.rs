@@ -27,9 +27,11 @@
 //! The cost of a step depends on the length of its answer and not on the size of the state.
 
 use core::time::Duration;
+use std::collections::BTreeSet;
 
 use super::active::second_of;
 use super::backlog::LARGE_REPAIR;
+use super::replacements::Replacements;
 use super::sessions::Session;
 pub use super::sessions::{MAX_AGE, MAX_SESSIONS};
 use super::{CatchingUp, Context, Gossip, PROBE_EVERY};
@@ -67,6 +69,8 @@ struct Reply {
     ranges: Vec<Range>,
     bytes: usize,
     send: Vec<EntryIx>,
+    /// Those of `send` in whose slot the peer has listed another record.
+    in_used_slots: BTreeSet<EntryIx>,
     /// The remaining budget for records, in bytes.
     budget_left: usize,
     /// Whether a range did not fit into the message.
@@ -313,18 +317,24 @@ impl Gossip {
             None => self.without_recent(context, reply.send),
         };
         let peer = self.sessions.running[at].peer;
-        let send = self.without_crossing(context, peer, send);
+        let mut send = self.without_crossing(context, peer, send);
+        let is_slot_used = |entry| reply.in_used_slots.contains(&entry);
+        let replacements =
+            Replacements::among(context.store, &send, context.now.wall, is_slot_used);
+        replacements.add_values(&mut send);
+
         let session = &mut self.sessions.running[at];
         session.progress = context.now.mono;
         // What the peer lacks is probably in the queue of a congested link already.
         let most = if context.sink.is_congested(peer) { LARGE_REPAIR } else { MAX_RECORD_BYTES };
         let budget = most.min(MAX_RECORD_BYTES - session.record_bytes);
         let proofs = context.send_proofs(peer, &send);
-        let repair = context.store.export(&send, budget);
+        let repair = replacements.export(context.store, &send, budget);
         let records = send.len() - repair.left_out;
         charge_records(context, peer, repair.len, repair.messages.len(), records);
         session.record_bytes = (session.record_bytes + repair.len).min(MAX_RECORD_BYTES);
         session.sent += context.send_signed(peer, Lane::Bulk, repair.messages);
+
         let step = theirs.step + 1;
         let ends = step >= MAX_STEPS || session.digest_bytes + reply.bytes > MAX_DIGEST_BYTES;
         let ranges = if ends { Vec::new() } else { reply.ranges };
@@ -510,9 +520,13 @@ fn send_missing<S: Sink + ?Sized>(
         }
         if theirs.binary_search(&item.listed).is_ok() {
             held += 1;
-        } else {
-            reply.send.push(item.entry);
-            reply.budget_left = reply.budget_left.saturating_sub(item.len);
+            continue;
+        }
+
+        reply.send.push(item.entry);
+        reply.budget_left = reply.budget_left.saturating_sub(item.len);
+        if theirs.binary_search_by_key(&item.listed.0, |(position, _)| *position).is_ok() {
+            reply.in_used_slots.insert(item.entry);
         }
     }
     held == theirs.len()

@@ -27,6 +27,7 @@ use crate::time::{Hlc, WallMs};
 mod backlog;
 pub(super) mod costs;
 mod regional;
+mod replacements;
 mod rounds;
 
 #[derive(Default)]

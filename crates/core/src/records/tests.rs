@@ -57,6 +57,11 @@ fn set(name: &str) -> Op {
     Op::Set { key: key(name), value: "value".into(), ttl: None }
 }
 
+/// A value that does not fit into a small slot.
+fn set_long(name: &str) -> Op {
+    Op::Set { key: key(name), value: vec![7; 2_000].into(), ttl: None }
+}
+
 fn delete(name: &str) -> Op {
     Op::Delete { key: key(name) }
 }
@@ -96,7 +101,7 @@ impl Authors {
         let writer = &mut self.writers[author];
         let result = action(writer, ctx);
 
-        if !writer.own.next.is_empty() {
+        while !writer.own.next.is_empty() {
             let (frame, _): (Verified, _) = writer.own.next.sign(&self.settings, &keypair(author));
             self.store.merge(&frame, &mut Vec::new(), &mut |_, _| ()).unwrap();
             self.frames.push(frame);
@@ -254,6 +259,34 @@ fn a_reset_keeps_an_earlier_one_that_subtracts_a_share_which_is_erased_since() {
     let records = authors.store.live_records(ValueKind::Counter, b"counter");
     let lengths = records.iter().filter(|live| live.clears()).map(|live| live.record.payload.len());
     assert_eq!(lengths.max(), Some(1 + "counter".len() + 32));
+}
+
+#[test]
+fn a_key_is_never_missing_if_a_frame_ends_where_its_value_moves_to_a_larger_slot() {
+    let mut authors = Authors::new();
+    authors.settings = Settings::new(Config { batch_size: 1, ..Config::default() }).unwrap();
+    authors.write(0, set("k")).unwrap();
+    authors.write(0, set_long("k")).unwrap();
+
+    let mut replica = Store::new(Arc::clone(&authors.settings), ScopeId::MESH, 1);
+    let mut lengths = Vec::new();
+    for frame in &authors.frames {
+        replica.merge(frame, &mut Vec::new(), &mut |_, _| ()).unwrap();
+        lengths.push(replica.get(&key("k"), authors.now.wall).map(|entry| entry.value.len()));
+    }
+    assert_eq!(lengths, [Some(5), Some(2_000), Some(2_000)]);
+}
+
+#[test]
+fn the_slot_that_a_value_has_left_is_reused_only_when_all_members_have_seen_the_move() {
+    let mut authors = Authors::new();
+    let slot = authors.write(0, set("k")).unwrap();
+    authors.settle(0);
+    authors.write(0, set_long("k")).unwrap();
+    assert_ne!(authors.write(0, set("a")), Ok(slot));
+
+    authors.settle(0);
+    assert_eq!(authors.write(0, set("b")), Ok(slot));
 }
 
 // This pins a limit of monotonic reads, which docs/GUARANTEES.md states. An erasure has to count by

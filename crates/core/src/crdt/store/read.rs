@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::author::{Author, NEWEST};
-use super::entry::KIND_OFFSET;
+use super::entry::{Content, KIND_OFFSET, is_deletion};
 use super::{Entry, EntryIx, Hash, Kind, NONE, NodeId, SignedHeader, Slot, Store, ValueKind};
 use crate::admission::Denial;
 use crate::codec::Writer;
@@ -154,6 +154,12 @@ impl Store {
         let (incarnation, seq) = self.age(entry);
         let author = *self.authors[entry.author as usize].id();
         Some(LiveRecord { author, incarnation, seq, id: entry.id, record })
+    }
+
+    /// Whether an entry is a record that deletes something, without decoding it.
+    pub(crate) fn is_deletion(&self, ix: EntryIx) -> bool {
+        let content = self.entries.get(ix as usize).map(|entry| &entry.content);
+        matches!(content, Some(Content::Record(bytes)) if is_deletion(bytes))
     }
 
     /// The kind of an entry's record, without decoding it.
@@ -315,6 +321,12 @@ impl Exported {
     fn push(&mut self, message: Bytes) {
         self.len += message.len();
         self.messages.push(message);
+    }
+
+    pub(crate) fn append(&mut self, later: Exported) {
+        self.len += later.len;
+        self.left_out += later.left_out;
+        self.messages.extend(later.messages);
     }
 }
 

@@ -17,7 +17,7 @@ use crate::messages::sink::WriteId;
 use crate::messages::{Receipt, Sink};
 use crate::records::context::Context;
 use crate::records::gc::fold_shares;
-use crate::records::slots::{Pool, is_spare};
+use crate::records::slots::{Pool, SlotState, is_spare};
 use crate::time::{Hlc, WallMs};
 
 /// The write of an application.
@@ -336,11 +336,6 @@ impl ScopeWriter {
                 Some(slot) => (slot, self.lineage_in(ctx, slot)),
                 None => self.place(ctx, draft, previous, is_limited.then_some(agent))?,
             };
-            if let Some(Previous { slot, emptied: Some((head, payload)), .. }) = previous
-                && *slot != place.0
-            {
-                self.own.push(*slot, head, agent, payload, None, ctx.now);
-            }
 
             let is_last = number == drafted.drafts.len();
             if !is_last {
@@ -350,6 +345,18 @@ impl ScopeWriter {
             let trace = sink.trace_write(id, scope, draft.payload.len());
             let waits = (waits_for_disk && is_last).then(|| (id, edit.key().clone()));
             seq = Some(self.push_draft(ctx, draft, place, (agent, trace), waits));
+
+            // The frame may end here, so the old slot is emptied only after the new record.
+            if let Some(Previous { slot, emptied: Some((head, payload)), .. }) = previous
+                && *slot != place.0
+            {
+                self.own.push(*slot, head, agent, payload, None, ctx.now);
+
+                // The emptied record has the old timestamp. If its slot were reused at once, an
+                // offline member could lose the old value before it gets the new one.
+                let state = self.own.slots.state(*slot).max(SlotState::EndsAt(ctx.now.wall));
+                self.own.slots.set_state(*slot, state);
+            }
         }
         Ok(seq)
     }

@@ -1,0 +1,122 @@
+//! The order in which a repair sends deletions.
+//!
+//! An author empties the slot of a value that has moved to a larger slot, or that a newer write has
+//! hidden for the retention time. The emptied record is a deletion. A peer that got it before the
+//! newer value would show the key as missing, although nobody has deleted it. So a repair sends
+//! that value first, even if the peer may have it already.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::crdt::store::{EntryIx, Exported};
+use crate::crdt::value::Subject;
+use crate::crdt::{Store, ValueKind};
+use crate::time::{Hlc, WallMs};
+
+/// The deletions of a repair that a newer value has to precede, each with that value.
+pub(super) struct Replacements {
+    value_by_deletion: BTreeMap<EntryIx, EntryIx>,
+}
+
+/// The values that a store holds of one subject, hidden ones too.
+#[derive(Clone, Copy)]
+struct Values {
+    oldest: Hlc,
+    newest: (Hlc, EntryIx),
+}
+
+impl Replacements {
+    /// Finds them among `entries`. `is_slot_used` tells whether the peer may have an older record in
+    /// the slot of an entry.
+    pub(super) fn among(
+        store: &Store,
+        entries: &[EntryIx],
+        now: WallMs,
+        is_slot_used: impl Fn(EntryIx) -> bool,
+    ) -> Self {
+        // Each subject is read once, because a key can have a deletion of each member.
+        let mut by_subject = BTreeMap::new();
+        let mut value_by_deletion = BTreeMap::new();
+
+        for &entry in entries {
+            let Some((subject, deleted_at)) = deletion_in(store, entry) else { continue };
+            let values = by_subject
+                .entry((subject.kind, subject.key, subject.member))
+                .or_insert_with(|| values_of(store, subject, now));
+            let Some(Values { oldest, newest: (written_at, value) }) = *values else { continue };
+
+            // A new member has nothing that the deletion could take away, and would get a value
+            // again with each of its deletions.
+            let may_hide_a_value = is_slot_used(entry) || oldest <= deleted_at;
+            if written_at > deleted_at && may_hide_a_value {
+                value_by_deletion.insert(entry, value);
+            }
+        }
+        Replacements { value_by_deletion }
+    }
+
+    /// Adds the values to the `entries` of the repair, unless they are among them.
+    pub(super) fn add_values(&self, entries: &mut Vec<EntryIx>) {
+        let mut missing = BTreeSet::from_iter(self.value_by_deletion.values().copied());
+        for entry in entries.iter() {
+            missing.remove(entry);
+        }
+        entries.extend(missing);
+    }
+
+    /// Like [`Store::export`], with each value before its deletions.
+    pub(super) fn export(&self, store: &Store, entries: &[EntryIx], budget: usize) -> Exported {
+        let mut exported = Exported::default();
+        let mut sent = BTreeSet::new();
+
+        // The budget never ends between a value and its deletion. Otherwise values that the peer
+        // has already could use up the budget of every repair.
+        for (&deletion, &value) in &self.value_by_deletion {
+            if exported.len >= budget {
+                break;
+            }
+            for entry in [value, deletion] {
+                if sent.insert(entry) {
+                    exported.append(store.export(&[entry], usize::MAX));
+                }
+            }
+        }
+
+        let mut rest = entries.to_vec();
+        rest.retain(|entry| !sent.contains(entry));
+        exported.append(store.export(&rest, budget.saturating_sub(exported.len)));
+        exported
+    }
+}
+
+/// The subject and time of `entry`, if it deletes one value. A counter is a sum of many records,
+/// and so is a whole set.
+fn deletion_in(store: &Store, entry: EntryIx) -> Option<(Subject<'_>, Hlc)> {
+    if !store.is_deletion(entry) {
+        return None;
+    }
+    let deletion = store.live_record(entry)?;
+    let subject = deletion.subject()?;
+
+    let is_one_value = match subject.kind {
+        ValueKind::Counter => false,
+        ValueKind::Set => subject.member.is_some(),
+        _ => true,
+    };
+    is_one_value.then_some((subject, deletion.record.head.hlc))
+}
+
+fn values_of(store: &Store, subject: Subject<'_>, now: WallMs) -> Option<Values> {
+    let mut values: Option<Values> = None;
+    for entry in store.entries_about(subject) {
+        let Some(live) = store.live_record(entry) else { continue };
+        if !live.shows(now) {
+            continue;
+        }
+
+        let time = live.record.head.hlc;
+        let found = values.get_or_insert(Values { oldest: time, newest: (time, entry) });
+        found.oldest = found.oldest.min(time);
+        found.newest = found.newest.max((time, entry));
+    }
+    values
+}
