@@ -103,20 +103,44 @@ fn history_shows_retry(ended: &Task, other: &Task) -> bool {
     let is_later = other.fence > ended.fence
         || (other.fence == ended.fence && other.attempts == 0 && has_same_end);
 
-    // A user may have cancelled it after the restore, which no backup can undo.
-    let knows_cancellation = (other.details.history.iter())
-        .any(|it| it.fence == ended.fence && it.end == Some(AttemptEnd::Cancelled));
     match ended.state() {
         Failed => is_later,
-        Cancelled => is_later && knows_cancellation,
+        Cancelled => is_later && knows_cancellation(ended, other),
         _ => false,
+    }
+}
+
+/// Whether `other` has the cancellation that has ended the last attempt of `cancelled`. A user may
+/// have cancelled the same attempt after the restore, which no backup can undo.
+fn knows_cancellation(cancelled: &Task, other: &Task) -> bool {
+    let Some(last) = cancelled.details.history.last() else { return false };
+    let cancellation = (cancelled.fence, Some(AttemptEnd::Cancelled), last.duration_ms);
+    other.details.history.iter().any(|it| (it.fence, it.end, it.duration_ms) == cancellation)
+}
+
+/// What a copy knows about the end of a task's last attempt, the least first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum KnownEnd {
+    Running,
+    /// A merge releases an attempt that still ran in the backup.
+    Released,
+    /// After a restore, a lease expires although its worker may have reported an end.
+    Expired,
+    Reported,
+}
+
+fn known_end(task: &Task) -> KnownEnd {
+    match last_end(task) {
+        _ if task.state() == Held => KnownEnd::Running,
+        Some(AttemptEnd::Released) => KnownEnd::Released,
+        Some(AttemptEnd::Lost | AttemptEnd::Timeout) => KnownEnd::Expired,
+        _ => KnownEnd::Reported,
     }
 }
 
 /// Whether the unfinished `theirs` has a later attempt than `own`, or the end of its attempt.
 fn has_later_history(own: &Task, theirs: &Task) -> bool {
-    theirs.fence > own.fence
-        || (theirs.fence == own.fence && (theirs.state(), own.state()) == (Waiting, Held))
+    (theirs.fence, known_end(theirs)) > (own.fence, known_end(own))
 }
 
 impl Tasks {
@@ -214,8 +238,11 @@ impl Tasks {
         let is_retried_there = (events.reset != 0 && !self.events().contains(events.reset))
             || (uses_history && history_shows_retry(own, theirs));
         let is_retried_here = if events.last == 0 {
-            // Their task has no events, so the fences tell the order.
-            (own_events.reset != 0 && own.fence >= theirs.fence)
+            // Their task has no events, so the fences tell the order. A retry follows the end of an
+            // attempt, so one that has not ended here began after the retry.
+            let began_after_retry =
+                uses_history && own.fence == theirs.fence && known_end(own) <= KnownEnd::Released;
+            (own_events.reset != 0 && own.fence >= theirs.fence && !began_after_retry)
                 || (uses_history && history_shows_retry(theirs, own))
         } else {
             own_events.reset != events.reset && !is_retried_there

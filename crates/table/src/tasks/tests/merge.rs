@@ -336,19 +336,63 @@ fn restored_from(backup: &Bench) -> Bench {
 fn the_newest_backup_decides_whether_a_task_has_ended_in_whatever_order_they_are_merged() {
     for steps in ["tfr", "tcr", "tfrc", "tcrc", "tfrt", "tfrtf", "tfrtc", "tfrtfr", "tcrtcrt"] {
         let backups = backups_of(steps);
-        let newest = backups.last().unwrap();
-        let has_ended = |bench: &Bench| bench.states()[0].is_finished();
+        let newest = backups.len() - 1;
 
-        for (oldest, first) in backups.iter().enumerate() {
-            for (middle, between) in backups.iter().enumerate().skip(oldest) {
-                for order in [[between, newest], [newest, between]] {
-                    let mut group = restored_from(first);
-                    order.iter().for_each(|backup| merge_backup(&mut group, backup));
-
-                    assert_eq!(has_ended(&group), has_ended(newest), "{steps} {oldest} {middle}");
-                    assert_eq!(group.0.tasks.check_indexes(), Ok(()));
+        for oldest in 0..=newest {
+            for one in oldest..=newest {
+                for another in oldest..=newest {
+                    for position in 0..3 {
+                        let mut order = vec![one, another];
+                        order.insert(position, newest);
+                        check_order(steps, &backups, oldest, &order);
+                    }
                 }
             }
+        }
+    }
+}
+
+/// The group begins with the backup `oldest`, or with a copy of the log, which has events.
+fn check_order(steps: &str, backups: &[Bench], oldest: usize, order: &[usize]) {
+    let has_ended = |bench: &Bench| bench.states()[0].is_finished();
+
+    let from_log = Bench(backups[oldest].0.clone());
+    for (source, mut group) in [("backup", restored_from(&backups[oldest])), ("log", from_log)] {
+        for &number in order {
+            merge_backup(&mut group, &backups[number]);
+        }
+
+        // A backup does not tell whether a waiting task was cancelled before or after the retry
+        // that the group knows of. docs/reference/backups.md states that the retry stays.
+        let keeps_retry =
+            source == "log" && steps[..oldest].ends_with('r') && &steps[oldest..] == "c";
+        let expected = has_ended(backups.last().unwrap()) && !keeps_retry;
+        assert_eq!(has_ended(&group), expected, "{steps}: {source} {oldest}, then {order:?}");
+        assert_eq!(group.0.tasks.check_indexes(), Ok(()));
+    }
+}
+
+#[test]
+fn a_retry_in_a_backup_does_not_undo_another_cancellation_of_the_same_attempt() {
+    let backups = backups_of("tcr");
+    let mut group = restored_from(&backups[1]);
+    group.pass(TTL / 2);
+    group.act("a", Cancel);
+
+    merge_backup(&mut group, &backups[3]);
+    assert_eq!(group.states(), [Cancelled]);
+}
+
+#[test]
+fn no_older_backup_undoes_a_retry_after_the_restore() {
+    for steps in ["c", "tf", "tc", "tfrtf"] {
+        let backups = backups_of(steps);
+        let mut group = restored_from(backups.last().unwrap());
+        group.act("a", Retry);
+
+        for backup in &backups {
+            merge_backup(&mut group, backup);
+            assert_eq!(group.states(), [Waiting], "{steps}");
         }
     }
 }
