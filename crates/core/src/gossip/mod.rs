@@ -52,7 +52,7 @@ use crate::topology::{Distance, Topology};
 use active::{ACTIVE_GRACE, Unsent};
 use gaps::RecentFrames;
 use load::ScopeLoad;
-use replacements::Replacements;
+use replacements::export_frames;
 use sessions::Sessions;
 
 pub use backlog::Behind;
@@ -658,8 +658,7 @@ impl Gossip {
         refs.sort_unstable_by_key(|r| (r.author, r.incarnation, r.seq_lo, r.tag));
         refs.dedup();
         let entries: Vec<_> = refs.iter().flat_map(|r| context.store.entries_of_frame(r)).collect();
-        let replacements = Replacements::among(context.store, &entries, context.now.wall, |_| true);
-        let repair = replacements.export(context.store, &entries, MAX_REPAIR);
+        let repair = export_frames(context.store, &entries, context.now.wall, MAX_REPAIR);
         context.debts.charge(from, Request::Frames, price_of(repair.len), context.now.mono);
         context.send_signed(from, Lane::Delta, repair.messages);
     }

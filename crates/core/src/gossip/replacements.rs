@@ -4,6 +4,9 @@
 //! hidden for the retention time. The emptied record is a deletion. A peer that got it before the
 //! newer value would show the key as missing, although nobody has deleted it. So a repair sends
 //! that value first, even if the peer may have it already.
+//!
+//! That always covers a value that has moved. After the retention time, a deletion can also hide an
+//! older value of the peer, of which this node cannot know.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -88,8 +91,33 @@ impl Replacements {
     }
 }
 
-/// The subject and time of `entry`, if it deletes one value. A counter is a sum of many records,
-/// and so is a whole set.
+/// Exports the `entries` of frames that a peer has asked for, and keeps the frames whole. One with
+/// a deletion comes last if another one has the newer value.
+pub(super) fn export_frames(
+    store: &Store,
+    entries: &[EntryIx],
+    now: WallMs,
+    budget: usize,
+) -> Exported {
+    let frame_of = |entry| store.frame_ref(entry).map(|it| (it.author, it.incarnation, it.seq_lo));
+    let frames = BTreeSet::from_iter(entries.iter().copied().map(frame_of));
+
+    let mut late_frames = BTreeSet::new();
+    for (deletion, value) in Replacements::among(store, entries, now, |_| true).value_by_deletion {
+        if frame_of(deletion) != frame_of(value) && frames.contains(&frame_of(value)) {
+            late_frames.insert(frame_of(deletion));
+        }
+    }
+
+    let (late, early): (Vec<_>, Vec<_>) =
+        entries.iter().partition(|&&entry| late_frames.contains(&frame_of(entry)));
+    let mut exported = store.export(&early, budget);
+    exported.append(store.export(&late, budget.saturating_sub(exported.len)));
+    exported
+}
+
+/// The subject and time of `entry`, if it deletes a register or a member of a set. Of the other
+/// values, the newest record is not the one that readers see.
 fn deletion_in(store: &Store, entry: EntryIx) -> Option<(Subject<'_>, Hlc)> {
     if !store.is_deletion(entry) {
         return None;
@@ -98,9 +126,9 @@ fn deletion_in(store: &Store, entry: EntryIx) -> Option<(Subject<'_>, Hlc)> {
     let subject = deletion.subject()?;
 
     let is_one_value = match subject.kind {
-        ValueKind::Counter => false,
+        ValueKind::Lww | ValueKind::Multi => true,
         ValueKind::Set => subject.member.is_some(),
-        _ => true,
+        _ => false,
     };
     is_one_value.then_some((subject, deletion.record.head.hlc))
 }
