@@ -176,8 +176,14 @@ impl StateFile {
         // The pages that the last commit has freed still count as allocated.
         let used = stats.stored_bytes() + stats.metadata_bytes();
         if used <= MAX_COMPACTED_BYTES && len >= (4 * used).max(used + MIN_FREE_BYTES) {
-            self.database.compact()?;
+            self.compact()?;
         }
+        Ok(())
+    }
+
+    /// Returns the free space to the file system.
+    pub(super) fn compact(&mut self) -> Result<(), redb::Error> {
+        self.database.compact()?;
         Ok(())
     }
 

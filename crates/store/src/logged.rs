@@ -12,6 +12,7 @@
 
 use std::io;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use knhk_mesh_base::simulation::{self, Rare};
@@ -27,6 +28,11 @@ use crate::fs::{StoreError, aside};
 pub(super) const FILE_NAME: &str = "state.wal";
 /// Writes wait for a checkpoint, so a larger log would mean fewer but longer pauses.
 const LOG_BYTES: usize = 2 << 20;
+/// The checkpoint of a full log copies nearly all pages of a database up to this size, and so
+/// doubles it. A compaction undoes that, but writes wait for it. So only a log that has taken this
+/// long to fill is followed by one.
+const SMALL_DATABASE_BYTES: u64 = 2 * LOG_BYTES as u64;
+const MIN_COMPACTION_INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// The log of the database in `folder`.
 pub(super) fn log_in(folder: &Path) -> WalFile {
@@ -64,6 +70,8 @@ pub(super) struct LoggedState {
     pending: Records,
     /// The incarnation that was committed since the store was opened.
     incarnation: Option<Incarnation>,
+    /// A checkpoint from this time on also compacts a small database.
+    compacts_from: Instant,
 }
 
 impl WalFile {
@@ -93,7 +101,8 @@ impl LoggedState {
                 (log.create_or_warn(warning), Records::new())
             }
         };
-        let mut state = LoggedState { file, log, wal, pending, incarnation: None };
+        let compacts_from = Instant::now() + MIN_COMPACTION_INTERVAL;
+        let mut state = LoggedState { file, log, wal, pending, incarnation: None, compacts_from };
         state.checkpoint(None).map_err(|error| failure(state.file.path(), error))?;
         Ok(state)
     }
@@ -118,7 +127,14 @@ impl LoggedState {
                     wal.sync()?;
                 }
             }
-            _ => self.checkpoint(new_incarnation)?,
+            _ => {
+                self.checkpoint(new_incarnation)?;
+                let now = Instant::now();
+                if now >= self.compacts_from && self.file.len() <= SMALL_DATABASE_BYTES {
+                    self.file.compact()?;
+                }
+                self.compacts_from = now + MIN_COMPACTION_INTERVAL;
+            }
         }
         Ok(freed)
     }
@@ -192,7 +208,42 @@ fn take_field(entry: &mut Bytes) -> Option<Bytes> {
 
 #[cfg(test)]
 mod tests {
+    use knhk_mesh_core::identity::{MeshId, NodeId};
+
     use super::*;
+    use crate::file::open_in;
+
+    #[test]
+    fn the_checkpoints_of_a_quiet_node_do_not_double_its_database() {
+        let size_after_checkpoints = |is_quiet: bool| {
+            let folder = tempfile::TempDir::new().unwrap();
+            let (node, mesh) = (NodeId([1; 32]), MeshId([2; 32]));
+            let database = open_in(folder.path(), node, mesh).unwrap();
+            let path = folder.path().join(crate::file::FILE_NAME);
+            let file = StateFile::check(database, &path, node, mesh).unwrap();
+            let mut state = LoggedState::open(file, log_in(folder.path())).unwrap();
+
+            let mut changes = Changes::default();
+            for round in 0..12 {
+                for key in 0..1_000 {
+                    changes.records.insert(format!("{key:04}").into(), vec![round; 500].into());
+                }
+                if is_quiet {
+                    state.compacts_from = Instant::now();
+                }
+                state.commit(&changes).unwrap();
+            }
+            let size = state.file.len();
+
+            state.close().unwrap();
+            let stored = crate::file::read(&open_in(folder.path(), node, mesh).unwrap()).unwrap();
+            assert_eq!(stored.records, Vec::from_iter(changes.records.into_values()));
+            size
+        };
+
+        let (quiet, busy) = (size_after_checkpoints(true), size_after_checkpoints(false));
+        assert!(3 * quiet < 2 * busy, "{quiet} and {busy} bytes");
+    }
 
     #[test]
     fn the_bytes_of_records_never_change_and_a_cut_one_is_refused() {
