@@ -21,6 +21,10 @@ MAX_HEAD = 16 << 10
 SEND_BUFFER = 1 << 20
 # The transport copies what the socket does not take at once, so an upload goes in such pieces.
 PIECE = 256 << 10
+# How many copies of its payload a task is expected to make, and the most free memory that the
+# allocator is asked to keep for them in each arena.
+PAYLOAD_COPIES = 8
+MAX_KEPT_MEMORY = 32 << 20
 
 
 def lost(why: object) -> MeshError:
@@ -148,6 +152,7 @@ class IdleConnections:
     def __init__(self) -> None:
         self._idle: list[Transfer] = []
         self._is_closed = False
+        self._kept_memory = 0
 
     async def request(self, address: Address, head: str, body: bytes = b"") -> bytearray:
         """Sends an idempotent request, whose `head` is its method and its target."""
@@ -182,6 +187,7 @@ class IdleConnections:
         except BaseException:
             transfer.close()
             raise
+        self._keep_freed_memory(max(len(body), len(answer)))
 
         if transfer.is_reusable and len(self._idle) < MAX_KEPT and not self._is_closed:
             transfer.idle_since = time.monotonic()
@@ -189,6 +195,18 @@ class IdleConnections:
         else:
             transfer.close()
         return answer
+
+    def _keep_freed_memory(self, payload_size: int) -> None:
+        """Saves each task the page faults for the copies of its payload.
+
+        glibc returns the free memory of an arena to the system when it exceeds twice the largest
+        mapped block that the process has freed (`M_MMAP_THRESHOLD` in mallopt(3)). So this frees
+        such a block without touching it, which raises that threshold for the whole process.
+        """
+        wanted = min(PAYLOAD_COPIES * payload_size, MAX_KEPT_MEMORY)
+        if wanted > self._kept_memory:
+            self._kept_memory = wanted
+            bytes(wanted // 2)
 
     def close(self) -> None:
         self._is_closed = True
