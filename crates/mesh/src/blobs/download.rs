@@ -17,12 +17,16 @@ use super::{Blobs, catalogue};
 use crate::error::Stopped;
 use crate::fs::blocking;
 use crate::protocol::files::Content;
-use crate::storage::blob_store::FileError;
 use crate::storage::blob_store::ranges::{self, Range};
+use crate::storage::blob_store::{BlobStore, FileError};
 use crate::transport::Link;
 
-/// Limit on the ranges that are in flight or buffered.
+/// Limit on the ranges that are in flight or buffered. Batches that have begun before a local copy
+/// was found damaged count as one range each.
 const MAX_READ_AHEAD: usize = 12;
+/// A complete local copy is read in batches of so many ranges, because opening its files and waking
+/// a thread take as long as reading one range.
+const LOCAL_BATCH: usize = 4;
 /// A range that takes this long, besides two round trips, halves the read-ahead, so that other
 /// downloads get through a slow link, and moves its holder to the back.
 const SLOW_RANGE: Duration = Duration::from_secs(1);
@@ -38,13 +42,16 @@ const MAX_HOLDERS_ASKED: usize = 16;
 const LINK_CACHE_TTL: Duration = Duration::from_secs(1);
 
 type Indexes = Box<dyn Iterator<Item = u32> + Send + Sync>;
-type Fetched = (Result<Range, FileError>, Duration);
+/// The ranges of a batch up to the first error, and how long they have taken.
+type Fetched = (Vec<Result<Range, FileError>>, Duration);
 
 /// A download of some ranges of a content. Dropping it cancels its requests.
 pub(crate) struct Download {
     source: Arc<Source>,
     indexes: Indexes,
     running: VecDeque<JoinHandle<Fetched>>,
+    /// What is left of the last batch that has ended.
+    ready: std::vec::IntoIter<Result<Range, FileError>>,
     read_ahead: usize,
 }
 
@@ -101,28 +108,44 @@ impl Download {
     ) -> Self {
         let state = Mutex::new(State { holders: Vec::new(), link: None, timeout: INITIAL_TIMEOUT });
         let source = Arc::new(Source { blobs, content, hint, is_missing, state });
-        Download { source, indexes, running: VecDeque::new(), read_ahead: 2 }
+        let ready = Vec::new().into_iter();
+        Download { source, indexes, running: VecDeque::new(), ready, read_ahead: 2 }
     }
 
     /// Returns the next range, or `None` after the last. Must not be called after an error. If the
     /// future is dropped, no range is lost.
     pub(crate) async fn next(&mut self) -> Result<Option<Range>, FileError> {
-        while self.running.len() < self.read_ahead
-            && let Some(index) = self.indexes.next()
-        {
-            let source = Arc::clone(&self.source);
-            let begun = Instant::now();
-            let fetch = async move { (source.range(index).await, begun.elapsed()) };
-            self.running.push_back(tokio::spawn(boxed(fetch)));
+        if let Some(range) = self.ready.next() {
+            return range.map(Some);
         }
+
+        self.start_batches();
         let Some(first) = self.running.front_mut() else { return Ok(None) };
         let fetched = first.await;
         self.running.pop_front();
-        let (range, took) = fetched.map_err(|_| Stopped)?;
+        let (ranges, took) = fetched.map_err(|_| Stopped)?;
+
         let is_slow = self.source.state.lock().is_slow(took);
         self.read_ahead = if is_slow { self.read_ahead / 2 } else { self.read_ahead + 1 }
             .clamp(1, MAX_READ_AHEAD);
-        range.map(Some)
+        self.ready = ranges.into_iter();
+        self.ready.next().transpose()
+    }
+
+    fn start_batches(&mut self) {
+        let batch_len = if self.source.complete_copy().is_some() { LOCAL_BATCH } else { 1 };
+
+        while self.running.len() < self.read_ahead.min(MAX_READ_AHEAD / batch_len) {
+            let batch = Vec::from_iter(self.indexes.by_ref().take(batch_len));
+            if batch.is_empty() {
+                return;
+            }
+
+            let source = Arc::clone(&self.source);
+            let begun = Instant::now();
+            let fetch = async move { (source.ranges(batch).await, begun.elapsed()) };
+            self.running.push_back(tokio::spawn(boxed(fetch)));
+        }
     }
 }
 
@@ -133,6 +156,33 @@ impl Drop for Download {
 }
 
 impl Source {
+    /// The local store, if it has the whole content.
+    fn complete_copy(&self) -> Option<&Arc<BlobStore>> {
+        let store = self.blobs.store.as_ref()?;
+        let is_complete = !self.is_missing && store.item(&self.content)?.is_whole;
+        is_complete.then_some(store)
+    }
+
+    async fn ranges(&self, indexes: Vec<u32>) -> Vec<Result<Range, FileError>> {
+        let mut ranges = Vec::new();
+        if indexes.len() > 1
+            && let Some(store) = self.complete_copy()
+        {
+            let (store, content, batch) = (Arc::clone(store), self.content, indexes.clone());
+            let intact = blocking(move || store.read_while_intact(&content, &batch)).await;
+            ranges.extend(intact.into_iter().map(Ok));
+        }
+
+        // This also finds out what is wrong with a range that the batch has not got.
+        for &index in &indexes[ranges.len()..] {
+            ranges.push(self.range(index).await);
+            if ranges.last().is_some_and(Result::is_err) {
+                break;
+            }
+        }
+        ranges
+    }
+
     async fn range(&self, index: u32) -> Result<Range, FileError> {
         let deadline = Instant::now() + GIVE_UP_AFTER;
         let mut round = 0;

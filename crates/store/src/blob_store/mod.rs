@@ -343,6 +343,13 @@ impl BlobStore {
         None
     }
 
+    /// Reads and verifies these ranges, and stops at the first that fails. [`BlobStore::read`] has
+    /// to find out whether that one is damaged. Blocks.
+    pub fn read_while_intact(&self, content: &Content, indexes: &[u32]) -> Vec<Range> {
+        let Ok(files) = self.open_files(content) else { return Vec::new() };
+        indexes.iter().map_while(|&index| files.read(index).ok()?).collect()
+    }
+
     /// Marks blobs as incomplete whose files were deleted from the disk. Blocks.
     pub fn look_for_losses(&self) {
         let is_lost = |content: &Content| !self.has(content, WHOLE) || !self.has(content, TREE);

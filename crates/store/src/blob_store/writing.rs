@@ -3,7 +3,9 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Seek, Write};
+use std::panic::resume_unwind;
 use std::sync::Arc;
+use std::thread;
 
 use super::ranges::{self, BlobFiles, Range};
 use super::{
@@ -18,6 +20,8 @@ use crate::protocol::files::{Content, MAX_FILE_SIZE};
 /// The interval between syncs of a blob, in bytes. Commits of records and claims share the disk,
 /// and could otherwise wait behind a gigabyte of dirty pages.
 const FLUSH_BYTES: u64 = 16 << 20;
+/// A smaller blob is hashed in less time than a thread takes to start.
+const MIN_CONCURRENT_SYNC_BYTES: u64 = 128 << 10;
 /// The disk space that blobs leave free for records; on a small disk, a twentieth of it.
 const MIN_FREE_BYTES: u64 = 256 << 20;
 
@@ -140,12 +144,10 @@ impl BlobWriter {
     fn commit(&mut self) -> io::Result<Pin> {
         let store = &self.store;
         let (new_tree, mut tree) = NewFile::create(&store.folder_of(self.area).join("tree"))?;
-        self.file.rewind()?;
-        let hash = ranges::write_tree(&self.file, self.size, &mut tree)?;
+        let hash = self.hash_and_sync(&mut tree)?;
         let (scope, of_task) = self.area;
         let content = Content { of_task, scope, hash, size: self.size };
-        self.file.sync_all()?;
-        tree.sync_all()?;
+
         let renaming = store.renaming.lock();
         fs::rename(new_tree.temporary(), store.path(&content, TREE))?;
         fs::rename(self.new.temporary(), store.path(&content, WHOLE))?;
@@ -154,6 +156,30 @@ impl BlobWriter {
         drop(renaming);
         sync_folder_of(&store.path(&content, WHOLE))?;
         Ok(pin)
+    }
+
+    /// Writes the hash tree into `tree`, syncs both files, and returns the hash.
+    fn hash_and_sync(&self, tree: &mut File) -> io::Result<[u8; 32]> {
+        let mut data = &self.file;
+        data.rewind()?;
+
+        thread::scope(|scope| {
+            // The disk writes the data while this thread hashes it. A process at its limit of
+            // threads does one after the other.
+            let mut syncing = None;
+            if self.size >= MIN_CONCURRENT_SYNC_BYTES {
+                let builder = thread::Builder::new().name("knhk-mesh-sync".into());
+                syncing = builder.spawn_scoped(scope, || self.file.sync_all()).ok();
+            }
+
+            let hash = ranges::write_tree(data, self.size, tree)?;
+            tree.sync_all()?;
+            match syncing {
+                Some(thread) => thread.join().unwrap_or_else(|panic| resume_unwind(panic))?,
+                None => self.file.sync_all()?,
+            }
+            Ok(hash)
+        })
     }
 }
 
