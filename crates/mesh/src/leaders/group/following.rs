@@ -129,7 +129,10 @@ async fn remove_unused_file(voters: &Voters, scope: Scope) {
             return;
         }
     }
-    log::remove(folder, scope).or_warn("an unused log file cannot be deleted");
+
+    if log::remove(folder, scope).or_warn("an unused log file cannot be deleted").is_some() {
+        tracing::debug!(file = log::FILES[scope as usize], "an unused log file was deleted");
+    }
 }
 
 async fn save_unused_log(voters: &Voters, scope: Scope) -> io::Result<()> {
