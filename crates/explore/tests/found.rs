@@ -159,6 +159,22 @@ async fn leave_beside_slow_disk() {
 
 simulated!(a_person_can_merge_a_throttle_that_a_wrong_clock_has_dated, 1, throttle_of_the_future);
 async fn throttle_of_the_future() {
+    let (cluster, paused) = start_with_unmerged_pause().await;
+    let [voter, learner] = [0, 1].map(|number| cluster.node(number));
+
+    for expected in [1, 0] {
+        let list = voter.folder.join("unmerged.jsonl");
+        let done = voter.call(|mesh| async move { mesh.merge_unmerged(&list, None).await });
+        let done = done.await.unwrap();
+        assert_eq!((done.merged, done.left), (expected, 0));
+    }
+    let obstacles = learner.call(|mesh| async move { mesh.queue("q").obstacles().await });
+    assert_eq!(obstacles.await.unwrap().throttle, paused);
+}
+
+/// Node 0 pauses a queue with a clock that is ahead, while node 1 has recovered the voters. The
+/// merge only lists that pause, as it does with every one in a mesh of protocol version 4.
+async fn start_with_unmerged_pause() -> (&'static Cluster, Throttle) {
     let cluster = Cluster::start(Layout::of(2)).await;
     cluster.until_copied().await;
     let [voter, learner] = [0, 1].map(|number| cluster.node(number));
@@ -171,15 +187,7 @@ async fn throttle_of_the_future() {
     voter.machine.set_clock_offset(0);
     drop(cut);
     sleep(30 * SECOND).await;
-
-    for expected in [1, 0] {
-        let list = voter.folder.join("unmerged.jsonl");
-        let done = voter.call(|mesh| async move { mesh.merge_unmerged(&list, None).await });
-        let done = done.await.unwrap();
-        assert_eq!((done.merged, done.left), (expected, 0));
-    }
-    let obstacles = learner.call(|mesh| async move { mesh.queue("q").obstacles().await });
-    assert_eq!(obstacles.await.unwrap().throttle, paused);
+    (cluster, paused)
 }
 
 simulated!(each_message_to_a_member_that_is_leaving_returns, 2, messages_during_leave);
@@ -588,19 +596,8 @@ async fn recover_with_hole() {
 
 simulated!(a_backup_reports_the_list_that_it_lacks, 1, list_beside_backup);
 async fn list_beside_backup() {
-    let cluster = Cluster::start(Layout::of(2)).await;
-    cluster.until_copied().await;
+    let (cluster, paused) = start_with_unmerged_pause().await;
     let [voter, learner] = [0, 1].map(|number| cluster.node(number));
-    let cut = cluster.lines.impair(&[0], LineFault::Cut);
-    learner.call(|mesh| async move { mesh.recover_leaders(None).await }).await.unwrap();
-
-    // The merge lists this pause, as it does with every one in a mesh of protocol version 4.
-    let paused = Throttle::default().concurrency(0);
-    voter.machine.set_clock_offset(7_200_000);
-    voter.call(|mesh| async move { mesh.queue("q").set_throttle(paused).await }).await.unwrap();
-    voter.machine.set_clock_offset(0);
-    drop(cut);
-    sleep(30 * SECOND).await;
 
     for (node, lines) in [(voter, 1), (learner, 0)] {
         let file = node.folder.with_extension("backup");
