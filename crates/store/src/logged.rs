@@ -128,9 +128,11 @@ impl LoggedState {
                 }
             }
             _ => {
+                let was_small = self.file.len() <= SMALL_DATABASE_BYTES;
                 self.checkpoint(new_incarnation)?;
+
                 let now = Instant::now();
-                if now >= self.compacts_from && self.file.len() <= SMALL_DATABASE_BYTES {
+                if was_small && now >= self.compacts_from {
                     self.file.compact()?;
                 }
                 self.compacts_from = now + MIN_COMPACTION_INTERVAL;
@@ -225,7 +227,7 @@ mod tests {
 
             let mut changes = Changes::default();
             for round in 0..12 {
-                for key in 0..1_000 {
+                for key in 0..1_800 {
                     changes.records.insert(format!("{key:04}").into(), vec![round; 500].into());
                 }
                 if is_quiet {
