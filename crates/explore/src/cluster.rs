@@ -300,9 +300,17 @@ impl Cluster {
 
 /// Checks that `nodes` hold the same records of the mesh.
 pub async fn check_equal_roots(nodes: Vec<&'static Node>) -> Result<(), String> {
+    check_equal_roots_in(nodes, Mesh::clone).await
+}
+
+/// The same for the scope of the handle that `in_scope` returns.
+pub(crate) async fn check_equal_roots_in(
+    nodes: Vec<&'static Node>,
+    in_scope: fn(&Mesh) -> Mesh,
+) -> Result<(), String> {
     let mut roots = Vec::new();
     for node in nodes {
-        let root = node.call(|mesh| async move { mesh.digest().await }).await?;
+        let root = node.call(move |mesh| async move { in_scope(&mesh).digest().await }).await?;
         roots.push((node.number, root));
     }
 

@@ -28,7 +28,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use self::agent::Agent;
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, check_equal_roots_in};
 use crate::node::Node;
 use crate::plan::{Kind, Plan, Work};
 use crate::random::one_of;
@@ -166,7 +166,7 @@ impl Workload {
             match work {
                 Work::Values => {
                     // Equal roots mean equal values, so this check is not repeated.
-                    self.cluster.until_converged().await;
+                    self.until_converged().await;
                     for node in self.nodes_in_scope() {
                         if let Err(why) =
                             node.call(|mesh| values::check(self.agent(node, &mesh))).await
@@ -246,6 +246,15 @@ impl Workload {
 
     fn nodes_in_scope(&self) -> Vec<&'static Node> {
         self.cluster.members().into_iter().filter(|node| self.is_in_scope(node)).collect()
+    }
+
+    /// Waits until the nodes have the same records, also in the region in which they work.
+    async fn until_converged(&'static self) {
+        self.cluster.until_converged().await;
+        if self.plan.kind == Kind::Region {
+            let check = || check_equal_roots_in(self.nodes_in_scope(), Mesh::region);
+            rules::NODES_CONVERGE.eventually(check).await;
+        }
     }
 
     async fn at_each(&'static self, rule: Rule, check: Check) {
