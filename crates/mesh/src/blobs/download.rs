@@ -208,12 +208,23 @@ impl Source {
             }
             round += 1;
             if round >= 2 && Instant::now() >= deadline {
-                let none = "no other member has a copy, and this node has no intact one";
-                let why = if errors.is_empty() { none.into() } else { errors.join(", ") };
-                return Err(FileError::Unavailable(why));
+                return Err(self.unavailable(errors));
             }
             sleep(ROUND_DELAY).await;
         }
+    }
+
+    /// The error after the holders have failed for these `reasons`.
+    fn unavailable(&self, mut reasons: Vec<String>) -> FileError {
+        if reasons.is_empty() {
+            reasons.push("no other member is known to have an intact copy".into());
+        }
+
+        let own = self.blobs.store.as_ref().and_then(|store| store.item(&self.content));
+        if own.is_some_and(|own| own.was_whole && !own.is_whole) {
+            reasons.push("the copy of this node is damaged".into());
+        }
+        FileError::Unavailable(reasons.join(", "))
     }
 
     /// Asks the members that are not known as holders. A holder withdraws a damaged copy, which

@@ -86,7 +86,8 @@ pub enum Warning {
     /// No running member is known to hold some files.
     #[error(
         "no running member holds {}, such as {example:?}. `knhk-mesh file list` names the holders: \
-         start those that are offline. A file that has none is lost, so put it again or delete it",
+         start those that are offline. It omits damaged copies, and two of those can repair each \
+         other. If a file has no holder while all members run, put it again or delete it",
         if *count == 1 { "1 file".into() } else { format!("{count} files") }
     )]
     #[non_exhaustive]

@@ -198,6 +198,11 @@ async fn a_file_without_an_intact_copy_ends_with_an_error_before_the_damage() {
     eventually(|| async { eve.files("").await.unwrap()[0].holders.is_empty() }).await;
     got.clear();
     assert!(eve.get_file("f", &mut got).await.is_err() && got == content[..2 * RANGE]);
+
+    got.clear();
+    let error = ada.get_file("f", &mut got).await.unwrap_err().to_string();
+    assert!(error.ends_with("the copy of this node is damaged"), "{error}");
+    assert!(got == content[..2 * RANGE]);
 }
 
 #[tokio::test]

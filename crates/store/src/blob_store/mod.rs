@@ -370,7 +370,11 @@ impl BlobStore {
         item.was_whole = true;
         drop(state);
         let path = self.path(content, WHOLE);
-        tracing::warn!(target: "knhk_mesh", path = %path.display(), "a file is damaged or lost");
+        tracing::warn!(
+            target: "knhk_mesh",
+            path = %path.display(),
+            "a file is damaged or lost, so it is fetched from other members; check this disk"
+        );
         fs::rename(&path, self.path(content, PART)).or_debug("a damaged file keeps its name");
     }
 }
