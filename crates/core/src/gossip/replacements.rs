@@ -28,8 +28,8 @@ struct Values {
 }
 
 impl Replacements {
-    /// Finds them among `entries`. `is_slot_used` tells whether the peer may have an older record in
-    /// the slot of an entry.
+    /// Finds them among `entries`. `is_slot_used` tells whether the peer may have an older record
+    /// in the slot of an entry.
     pub(super) fn among(
         store: &Store,
         entries: &[EntryIx],
