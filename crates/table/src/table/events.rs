@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use super::Table;
 use crate::protocol::merge::{EventChunk, EventId, EventRow, Events, Reopening};
-use crate::protocol::{ClaimState, Name, PAGE};
+use crate::protocol::{Batch, ClaimState, Command, Name, PAGE};
 
 /// The most reopened claims that are remembered. A merge may mark an older one as done again.
 const MAX_REOPENED: usize = 16_384;
@@ -63,6 +63,22 @@ impl Table {
         self.tasks.events().cursor.head
     }
 
+    /// The ids that `batches` get if they are applied next. It executes none of their commands.
+    pub fn ids_of<'a>(
+        &self,
+        batches: impl Iterator<Item = &'a Batch>,
+    ) -> impl Iterator<Item = EventId> {
+        let mut cursor = self.tasks.events().cursor;
+        batches.map(move |batch| {
+            for command in batch.commands.iter() {
+                if let Command::Begin { random } = command {
+                    cursor.begin(*random);
+                }
+            }
+            cursor.end_batch()
+        })
+    }
+
     /// Whether `event` has happened in this table, or was merged into it.
     pub fn knows(&self, event: EventId) -> bool {
         self.tasks.events().contains(event)
@@ -112,5 +128,41 @@ impl Table {
             }
         }
         rows
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::protocol::{Action, Holder};
+
+    #[test]
+    fn the_ids_of_batches_are_known_before_they_are_applied() {
+        let begin = |random| Command::Begin { random };
+        let claim = || Command::Claim {
+            name: Name { region: String::new(), text: "job".into() },
+            holder: Holder { node: [1; 32], agent: String::new(), nonce: 0 },
+            action: Action::Take(Duration::from_secs(1)),
+        };
+        let commands = [
+            vec![claim()],
+            vec![begin(1 << 20), claim()],
+            vec![],
+            vec![claim(), begin(0), begin(1 << 30)],
+            vec![claim()],
+        ];
+        let batches =
+            commands.map(|it| Batch { after: 0, elapsed: Duration::ZERO, commands: it.into() });
+
+        let mut table = Table { is_open: true, ..Table::default() };
+        let ids = Vec::from_iter(table.ids_of(batches.iter()));
+        for (position, batch) in batches.iter().enumerate() {
+            assert!(table.ids_of(batches[position..].iter()).eq(ids[position..].iter().copied()));
+            table.apply(batch);
+            assert_eq!(table.head(), ids[position]);
+        }
+        assert_eq!((ids[0], ids[2]), (0, ids[1] + 1));
     }
 }

@@ -91,7 +91,7 @@ impl Salvage {
         if self.table.tasks.has_version_4() {
             let events = self.table.tasks.events_mut();
             events.forget_batches();
-            events.begin(derived_id(&events.cursor));
+            events.cursor.begin(derived_id(&events.cursor));
         }
     }
 

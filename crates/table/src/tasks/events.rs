@@ -39,16 +39,26 @@ pub(crate) struct EventSet {
     ranges: BTreeMap<EventId, EventId>,
 }
 
+impl Cursor {
+    /// Batches and other events get sequences of their own, so that merged tasks form ranges.
+    pub(crate) const fn begin(&mut self, random: u64) {
+        self.last = 1 << 62 | random >> 3;
+        self.head = 1 << 63 | random >> 3;
+    }
+
+    /// The id of a batch that ends now; 0 before version 4.
+    pub(crate) const fn end_batch(&mut self) -> EventId {
+        if self.last != 0 {
+            self.head = self.head.wrapping_add(1);
+        }
+        self.head
+    }
+}
+
 impl EventSet {
     /// Whether events get ids, which is the mark of protocol version 4.
     pub(crate) const fn is_on(&self) -> bool {
         self.cursor.last != 0
-    }
-
-    /// Batches and other events get sequences of their own, so that merged tasks form ranges.
-    pub(crate) const fn begin(&mut self, random: u64) {
-        self.cursor.last = 1 << 62 | random >> 3;
-        self.cursor.head = 1 << 63 | random >> 3;
     }
 
     /// The id of a new event; 0 before version 4.
@@ -61,10 +71,8 @@ impl EventSet {
     }
 
     pub(crate) fn end_batch(&mut self) {
-        if self.is_on() {
-            self.cursor.head = self.cursor.head.wrapping_add(1);
-            self.insert(self.cursor.head);
-        }
+        let id = self.cursor.end_batch();
+        self.insert(id);
     }
 
     pub(crate) fn contains(&self, id: EventId) -> bool {
@@ -167,7 +175,7 @@ impl Tasks {
             self.set_budget(Some(with_headroom.zip(Size::DEFAULT_BUDGET, u64::max)));
         }
 
-        self.totals.events.begin(random);
+        self.totals.events.cursor.begin(random);
     }
 
     /// The known ranges.

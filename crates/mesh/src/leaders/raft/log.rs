@@ -188,15 +188,9 @@ impl State {
 
     /// The table after all entries, also those that are not known to be committed.
     pub(super) fn with_unapplied(&self) -> Table {
-        self.table_after(self.last_log_id())
-    }
-
-    fn table_after(&self, last: Option<LogId<VoterId>>) -> Table {
         let mut table = self.table.clone();
         table.tasks.suspend_paging();
-        for entry in
-            self.unapplied().take_while(|entry| Some(entry.log_id.index) <= last.map(|id| id.index))
-        {
+        for entry in self.unapplied() {
             if let EntryPayload::Normal(batch) = &entry.payload {
                 table.apply(batch);
             }

@@ -1,16 +1,15 @@
 //! What a log says about its own past, for the comparison with another copy (ADR 0114).
 
-use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::io;
 
 use knhk_mesh_core::identity::Scope;
-use knhk_mesh_table::Table;
 use openraft::{EntryPayload, LogId, StoredMembership, Vote};
 
 use super::{FILES, Log, OWNER, State};
 use crate::leaders::folder::LogFolder;
 use crate::protocol::copies::LogEnd;
+use crate::protocol::merge::EventId;
 use crate::protocol::{NodeKey, VoterId, encode};
 
 impl State {
@@ -72,21 +71,28 @@ impl State {
             })
     }
 
-    fn table_after_all_entries(&self) -> Cow<'_, Table> {
-        match self.unapplied().any(|entry| matches!(entry.payload, EntryPayload::Normal(_))) {
-            true => Cow::Owned(self.with_unapplied()),
-            false => Cow::Borrowed(&self.table),
-        }
+    /// The ids of the batches up to the entry `last` that are not applied yet. After a restart,
+    /// those are thousands, and applying them to a copy of the table would block the voter.
+    fn unapplied_ids(&self, last: Option<LogId<VoterId>>) -> impl Iterator<Item = EventId> {
+        let last_index = last.map(|id| id.index);
+        let entries = self.unapplied().take_while(move |it| Some(it.log_id.index) <= last_index);
+        self.table.ids_of(entries.filter_map(|entry| match &entry.payload {
+            EntryPayload::Normal(batch) => Some(batch),
+            _ => None,
+        }))
+    }
+
+    fn end_at(&self, last: Option<LogId<VoterId>>) -> LogEnd {
+        LogEnd { last, head: self.unapplied_ids(last).last().unwrap_or(self.table.head()) }
     }
 
     pub(crate) fn end(&self) -> LogEnd {
-        LogEnd { last: self.last_log_id(), head: self.table_after_all_entries().head() }
+        self.end_at(self.last_log_id())
     }
 
     /// The end of the part that is known to be committed.
     pub(crate) fn committed_end(&self) -> LogEnd {
-        let last = self.last_committed();
-        LogEnd { last, head: self.table_after(last).head() }
+        self.end_at(self.last_committed())
     }
 
     /// Whether the log that ends at `other` is a part of this one.
@@ -98,8 +104,8 @@ impl State {
             (None, Some(purged)) => purged == last || (last.index < purged.index && last < purged),
             (None, None) => false,
         };
-        has_entry
-            && (head == 0 || self.table.knows(head) || self.table_after_all_entries().knows(head))
+        let mut unapplied = self.unapplied_ids(self.last_log_id());
+        has_entry && (head == 0 || self.table.knows(head) || unapplied.any(|id| id == head))
     }
 }
 
