@@ -38,6 +38,7 @@ mod initial_sync;
 mod keys;
 mod machines;
 mod overload;
+mod repeated_terms;
 mod replay;
 mod search;
 mod swarm;

@@ -99,7 +99,7 @@ pub(crate) enum RefusalCause {
     Comparing,
     #[error("the caller's log has diverged from this voter's")]
     WouldOverwrite,
-    #[error("the leader has not said whether its snapshot has the commits of this voter")]
+    #[error("the leader has not said whether it has the commits of this voter")]
     NotCompared,
     #[error("this voter is transferring its leadership")]
     Resigned,

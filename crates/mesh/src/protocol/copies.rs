@@ -89,7 +89,7 @@ pub(crate) struct LogEnd {
     pub(crate) head: EventId,
 }
 
-/// What a member tells the only voter about its log of their group.
+/// What a member tells a voter about its log of their group.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct LogReport {
     /// `None` if the member lacks version 4.

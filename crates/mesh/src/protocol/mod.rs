@@ -130,13 +130,13 @@ pub(crate) enum Request {
     CopyPart { region: String, copy: copies::LogPosition, offset: u64 },
     /// From any member to any other: its quotas, and the unread messages of its agents.
     Usage,
-    /// From the only voter of a group to any member that may lead: how that member's log relates to
+    /// From a voter of a group to any member that may lead: how that member's log relates to
     /// one with this end. Since version 4, like all that follow.
     CompareLog { group: GroupId, end: copies::LogEnd },
-    /// From the same voter: the log with this id has diverged, and has to be merged and replaced.
+    /// From the only voter: the log with this id has diverged, and has to be merged and replaced.
     DiscardLog { group: GroupId, voter: VoterId },
-    /// From a leader to a voter or learner: whether it has the long bodies and results of the
-    /// entries up to this index.
+    /// From a leader or a new member to a voter or learner: whether it has the long bodies and
+    /// results of the entries that it has applied, and at least of those up to this index.
     HasContents { voter: VoterId, applied: u64 },
     /// From any member to the node of a worker: a long poll that returns when [`Request::LiveLog`]
     /// would have output, or after ten seconds.

@@ -93,7 +93,7 @@ impl Voters {
             || self.context.announcements.is_announced_in(group, from).unwrap_or(own.is_none())
     }
 
-    /// A leader asks whether the log `id` has the contents that it needs up to the entry `applied`.
+    /// Answers whether the log `id` has the contents that it needs up to the entry `applied`.
     pub(crate) async fn on_has_contents(
         &self,
         id: VoterId,
@@ -103,7 +103,7 @@ impl Voters {
         Ok(Answer::Yes)
     }
 
-    /// A single voter asks how this node's log of `group` relates to one that ends at `other`.
+    /// A voter asks how this node's log of `group` relates to one that ends at `other`.
     pub(crate) async fn on_compare_log(
         &self,
         group: &GroupId,

@@ -111,6 +111,8 @@ struct Timers {
     committed: Option<Vote<VoterId>>,
     /// The vote under which it last began sequences of event ids.
     begun: Option<Vote<VoterId>>,
+    /// The vote of the leader that is known to have the commits of this log. A silence clears it.
+    compared: Option<Vote<VoterId>>,
     resigned: Option<Resignation>,
     rng: Rng,
 }
@@ -198,6 +200,7 @@ impl Voter {
             deposed: None,
             committed: None,
             begun: None,
+            compared: None,
             resigned: None,
             rng: Rng::new(context.random()),
         });
@@ -395,6 +398,12 @@ impl Voter {
         self.context.settings.failover + MIN_OUTAGE
     }
 
+    /// Whether a leader could have been restarted and elected again during such a `silence`. A new
+    /// process waits this long before it campaigns.
+    fn could_restart_within(&self, silence: Duration) -> bool {
+        silence >= self.context.settings.silence()
+    }
+
     /// Notes that the group has a working leader. Nobody could renew a lease during an outage, so
     /// that time is taken off the table's clock.
     pub(crate) fn hear_leader(&self) {
@@ -405,6 +414,9 @@ impl Voter {
             state.last_batch = state.last_batch.map(|at| now.min(at + silence));
         }
         drop(state);
+        if self.could_restart_within(silence) {
+            self.timers.lock().compared = None;
+        }
         self.postpone_campaign(self.context.settings.silence());
     }
 }

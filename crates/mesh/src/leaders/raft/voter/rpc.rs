@@ -11,6 +11,7 @@ use super::Voter;
 use crate::dropped::Dropped;
 use crate::leaders::refusal::RefusalCause;
 use crate::leaders::timeouts::own_lag;
+use crate::protocol::copies::LogReport;
 use crate::protocol::{Answer, Command, NodeKey, RequestError, Rpc, VoterId, typed};
 
 /// After so many failover times without a leader, a voter hears candidates that it does not know.
@@ -53,19 +54,71 @@ impl Voter {
         }
     }
 
-    /// Whether `rpc` begins a snapshot of another history. Its last entry cannot show that if it is
-    /// beyond the end of this log, so the leader is asked.
+    /// Whether the sender of `rpc` lacks commits of this log. The ids of entries cannot always show
+    /// that, so this asks the leader.
     async fn would_lose_commits(&self, from: NodeKey, rpc: &Rpc) -> Result<bool, RefusalCause> {
-        let Rpc::Snapshot(request) = rpc else { return Ok(false) };
-        let last = self.log.state().last_log_id();
-        let is_new_leader = last.is_some_and(|last| last.leader_id < request.vote.leader_id);
-        if request.offset > 0 || !is_new_leader {
+        match rpc {
+            Rpc::Append(request) => self.compare_if_needed(from, request.vote).await,
+            // The last entry of a snapshot may be beyond the end of this log.
+            Rpc::Snapshot(request) if request.offset == 0 => {
+                let last = self.log.state().last_log_id();
+                let is_new_leader = last.is_some_and(|it| it.leader_id < request.vote.leader_id);
+                if !is_new_leader {
+                    return self.compare_if_needed(from, request.vote).await;
+                }
+
+                // The leader may have no majority without this voter. It retries after a refusal.
+                let compared = boxed(self.compare_commits(from, false)).await;
+                let compared = compared.or_debug("a snapshot waits for a comparison");
+                compared.ok_or(RefusalCause::NotCompared)
+            }
+            _ => Ok(false),
+        }
+    }
+
+    /// Whether the leader with this `vote` lacks commits of this log. It is asked once, and again
+    /// after each silence: a leader whose disk has gone back in time can win a term for the second
+    /// time, and then gives the ids of committed entries to new ones.
+    async fn compare_if_needed(
+        &self,
+        leader: NodeKey,
+        vote: Vote<VoterId>,
+    ) -> Result<bool, RefusalCause> {
+        if !self.needs_comparison(vote) {
             return Ok(false);
         }
 
-        // The leader may have no majority without this voter. After a refusal, it tries again.
-        let compared = boxed(self.compare_commits(from, false)).await;
-        compared.or_debug("a snapshot waits for a comparison").ok_or(RefusalCause::NotCompared)
+        // The leader would not answer, and may need this voter for the change that replaces it.
+        if !self.context.may_lead().await.map_err(|_| RefusalCause::Stopped)? {
+            return Ok(false);
+        }
+
+        let report = boxed(self.ask_about_commits(leader)).await;
+        match report.or_debug("entries wait for a comparison").ok_or(RefusalCause::NotCompared)? {
+            Some(log) if !log.contains_other => {
+                // A deposed leader lacks the commits of its successors, also without a rollback.
+                let is_current = log.leads && log.term >= self.log.state().term();
+                if is_current { Ok(true) } else { Err(RefusalCause::NotCompared) }
+            }
+            _ => {
+                self.timers.lock().compared = Some(vote);
+                Ok(false)
+            }
+        }
+    }
+
+    fn needs_comparison(&self, vote: Vote<VoterId>) -> bool {
+        let (compared, silence) = {
+            let timers = self.timers.lock();
+            (timers.compared, timers.leader_heard.elapsed())
+        };
+        if compared == Some(vote) && !self.could_restart_within(silence) {
+            return false;
+        }
+
+        // Raft refuses a deposed leader, and a single voter compares the logs of its learners.
+        let is_current = vote >= self.raft.metrics().borrow().vote;
+        is_current && self.is_voter() && self.members().voter_ids().count() > 1
     }
 
     /// Whether this log has committed entries that `leader` lacks. Raft rules that out, unless the
@@ -79,18 +132,24 @@ impl Voter {
         leader: NodeKey,
         needs_majority: bool,
     ) -> Result<bool, RequestError> {
+        match self.ask_about_commits(leader).await? {
+            Some(log) if needs_majority && !log.leads => Err(RequestError::Refused),
+            report => Ok(report.is_some_and(|log| !log.contains_other)),
+        }
+    }
+
+    /// Asks `leader` whether its log has the commits of this one. `None` before protocol version 4,
+    /// in which a table cannot be compared or merged.
+    async fn ask_about_commits(&self, leader: NodeKey) -> Result<Option<LogReport>, RequestError> {
         let own = self.log.state().committed_end();
-        // Before protocol version 4, a table cannot be compared or merged.
         if own.head == 0 {
-            return Ok(false);
+            return Ok(None);
         }
 
         let request = typed::compare_log(self.log.owner.group.clone(), own);
         let limit = 2 * self.context.settings.failover;
         let answer = self.context.handle.ask(leader, request, limit).await?;
-        let log =
-            answer.log.filter(|log| log.leads || !needs_majority).ok_or(RequestError::Refused)?;
-        Ok(!log.contains_other)
+        answer.log.ok_or(RequestError::Refused).map(Some)
     }
 
     /// Has `group/repair.rs` stop this voter, and set its log aside for a merge.
