@@ -7,7 +7,7 @@ use knhk_mesh::admission::{NEVER, NodeSecret};
 use knhk_mesh::health::Health;
 use knhk_mesh::identity::Keypair;
 use knhk_mesh::storage::backup::{Keys, Trust, restore_with_keys};
-use knhk_mesh::tasks::NewTask;
+use knhk_mesh::tasks::{NewTask, Payload, Purpose, TaskError};
 use knhk_mesh_explore::cluster::Cluster;
 use knhk_mesh_explore::network::LineFault;
 use knhk_mesh_explore::node::Node;
@@ -237,4 +237,58 @@ async fn lost_log() {
     let _line = cluster.lines.impair(&[new.number], NARROW);
     drop(down);
     until(new, Health::is_ready).await;
+}
+
+simulated!(a_new_disk_waits_until_the_voters_have_the_latest_long_results, 2, latest_results);
+async fn latest_results() {
+    const TASKS: usize = 16;
+    const RESULT_BYTES: usize = 100_000;
+
+    let cluster = start_fleet_of(&["n0", "n1", "n2", "n3", "n4"]).await;
+    cluster.until_copied().await;
+    sleep(10 * SECOND).await;
+    let group = cluster.node(0).call(|mesh| async move { mesh.leaders().pop().ok_or("none") });
+    let ids = group.await.unwrap().voters;
+    let (voters, others): (Vec<_>, Vec<_>) =
+        cluster.members().into_iter().partition(|node| ids.contains(node.id.get().unwrap()));
+    let [worker, new] = others[..] else { panic!("there are {} voters", voters.len()) };
+
+    // The hashes put the second copies of some results on the other member without a vote.
+    let stored = worker.call(|mesh| async move {
+        let queue = mesh.queue("q");
+        let mut stored = Vec::new();
+        for number in 0..TASKS {
+            queue.add(NewTask::new("x").id(number.to_string())).await.unwrap();
+            let attempt = queue.take().await.unwrap();
+            let mut result = queue.create_payload(Purpose::Result).await.unwrap();
+            result.write(&noise(number, RESULT_BYTES)).await.unwrap();
+            stored.push((attempt, result.finish().await.unwrap().file.name));
+        }
+        Ok::<_, String>(stored)
+    });
+    let stored = stored.await.unwrap();
+
+    let finished = worker.call(|_| async move {
+        for (attempt, name) in stored {
+            attempt.finish(Payload::File(name)).await?;
+        }
+        Ok::<_, TaskError>(())
+    });
+    finished.await.unwrap();
+
+    // The voters have not begun to fetch, and the leader has not found out that they lag.
+    let lines = Vec::from_iter(voters.iter().map(|it| cluster.lines.impair(&[it.number], NARROW)));
+    replace_disk(new).await;
+    ROLLOUTS_LOSE_NOTHING.within(400 * SECOND, || check(new, Health::is_ready)).await;
+
+    let _down = worker.keep_down();
+    worker.kill();
+    drop(lines);
+    for number in 0..TASKS {
+        let result = new.call(move |mesh| async move {
+            let queue = mesh.queue("q");
+            queue.read(&queue.get(&number.to_string()).await?.result.unwrap()).await
+        });
+        assert!(result.await.unwrap() == noise(number, RESULT_BYTES));
+    }
 }

@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::voter::Voter;
 use crate::fs::blocking;
+use crate::leaders::context::Context;
 use crate::leaders::members::is_outdated;
 use crate::leaders::refusal::RefusalCause;
 use crate::protocol::files::Content;
@@ -122,7 +123,10 @@ pub(crate) async fn confirm_copies(voter: Arc<Voter>) {
         if confirmed != wanted {
             let asked = others.into_iter().map(|(id, node)| {
                 let voter = Arc::clone(&voter);
-                async move { (id, digest.is_none() || has_contents(&voter, id, node).await) }
+                let applied = voter.log.state().last_applied().map_or(0, |last| last.index);
+                async move {
+                    (id, digest.is_none() || has_contents(&voter.context, id, node, applied).await)
+                }
             });
             let answers = JoinSet::from_iter(asked).join_all().await;
             let are_whole = answers.iter().all(|(_, is_whole)| *is_whole);
@@ -143,20 +147,26 @@ pub(crate) async fn confirm_copies(voter: Arc<Voter>) {
     }
 }
 
-/// Whether the copy `id` confirms that it has all contents.
-async fn has_contents(voter: &Voter, id: VoterId, node: NodeKey) -> bool {
-    let context = &voter.context;
+/// Whether the copy `id` confirms that it has all contents that it knows of, and those up to the
+/// entry `applied`.
+pub(crate) async fn has_contents(
+    context: &Context,
+    id: VoterId,
+    node: NodeKey,
+    applied: u64,
+) -> bool {
     // An older release cannot be asked. It gets the contents when they are stored.
     if context.handle.read(move |view| is_outdated(view.node, node, 4)).await == Some(true) {
         return true;
     }
-    let applied = voter.log.state().last_applied().map_or(0, |last| last.index);
     let limit = ANSWER_WITHIN + 3 * context.settings.failover;
     context.handle.ask(node, typed::has_contents(id, applied), limit).await.is_ok()
 }
 
-/// Waits a moment for the contents that the log of `voter` needs up to the entry `applied`.
+/// Waits a moment for the contents that the log of `voter` needs: those of the entries that it has
+/// applied, and of all up to the entry `applied`.
 pub(crate) async fn until_fetched(voter: &Voter, applied: u64) -> Result<(), RefusalCause> {
+    let applied = applied.max(voter.log.state().last_applied().map_or(0, |last| last.index));
     let mut list = voter.context.missing[voter.log.owner.group.scope() as usize].subscribe();
     let fetched = async {
         let scanned = list.wait_for(|missing| missing.applied >= applied).await;

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use futures_util::future::join_all;
 use knhk_mesh_core::identity::{NodeId, Scope};
 
 use super::{Verdict, cause_of_delay, megabytes};
@@ -11,13 +12,15 @@ use crate::blobs::Blobs;
 use crate::error::Stopped;
 use crate::health::warning::tasks_of;
 use crate::leaders::Leaders;
+use crate::leaders::context::Context;
 use crate::leaders::members::{has_stopped, is_gone, is_outdated, label};
+use crate::leaders::raft::contents::has_contents;
 use crate::leaders::raft::learners::COPIES;
 use crate::leaders::raft::voter::Voter;
 use crate::members::{Presence, presence};
 use crate::node_task::NodeView;
 use crate::protocol::files::Content;
-use crate::protocol::{Announcement, NodeKey, VoterId};
+use crate::protocol::{Announcement, NodeKey, VoterAddress, VoterId};
 
 /// The protocol version from which a member tells which contents it has.
 const HOLDS_BLOBS_SINCE: u8 = 4;
@@ -27,6 +30,8 @@ pub(super) struct TaskCopy {
     scope: Scope,
     /// Set once the own log is a member of the group.
     contents: Option<Contents>,
+    /// Whether the voters have confirmed their long contents to this node, which has no copy.
+    are_voters_confirmed: bool,
 }
 
 /// The contents that a log needs.
@@ -40,7 +45,7 @@ struct Contents {
 
 impl TaskCopy {
     pub(super) const fn new(scope: Scope) -> Self {
-        TaskCopy { scope, contents: None }
+        TaskCopy { scope, contents: None, are_voters_confirmed: false }
     }
 
     /// While the node `is_settling`, the announcement may be older than the loss of a voter.
@@ -72,6 +77,9 @@ impl TaskCopy {
         });
         let (is_needed, of_others) = found.await.ok_or(Stopped)?;
         if !is_needed {
+            if is_settling && matches!(of_others, Verdict::Complete) {
+                return self.ask_voters(context, &known).await;
+            }
             return Ok(of_others);
         }
 
@@ -80,6 +88,48 @@ impl TaskCopy {
         let progress = progress(voter.as_deref(), &leader);
         Ok(Verdict::Lacks(format!("its copy of {}: {progress}", tasks_of(region))))
     }
+
+    /// The leader needs some seconds to announce that a voter lacks long contents. The second copy
+    /// of the latest ones may have been on the machine that this node replaces.
+    async fn ask_voters(
+        &mut self,
+        context: &Context,
+        known: &Arc<Announcement>,
+    ) -> Result<Verdict, Stopped> {
+        if self.are_voters_confirmed {
+            return Ok(Verdict::Complete);
+        }
+
+        let group = Arc::clone(known);
+        let voters = context.handle.read(move |view| voters_to_ask(view, &group));
+        let voters = voters.await.ok_or(Stopped)?;
+        let asked = voters.iter().map(|it| has_contents(context, it.id, it.node, known.index));
+        let answers = join_all(asked).await;
+
+        for (voter, has_all) in voters.iter().zip(answers) {
+            if !has_all {
+                return Ok(Verdict::Lacks(format!(
+                    "a second copy of {}: {} has not confirmed the long bodies and results",
+                    tasks_of(region_of(known)),
+                    context.name_of(voter.node).await?
+                )));
+            }
+        }
+        self.are_voters_confirmed = true;
+        Ok(Verdict::Complete)
+    }
+}
+
+/// The voters that are announced as current, and may run. They answer only a node that may lead.
+fn voters_to_ask(view: &NodeView<'_>, known: &Announcement) -> Vec<VoterAddress> {
+    if !view.node.may_lead(&view.node.id()) {
+        return Vec::new();
+    }
+
+    let mut voters = known.voters.clone();
+    voters.retain(|it| !has_stopped(view.node, it.node) && !is_gone(view.node, it.node));
+    voters.retain(|it| !known.trailer.learners.behind.contains(&it.node));
+    voters
 }
 
 /// The last applied index, if the log is a full member of its group: a voter, or a learner of a
