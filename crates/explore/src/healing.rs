@@ -73,6 +73,9 @@ async fn check_merged(cluster: &Cluster) -> Result<(), String> {
 }
 
 fn check_nothing_waits(cluster: &Cluster) -> Result<(), String> {
+    if operator::is_recovering() {
+        return Err("a recovery is running".into());
+    }
     for node in cluster.permanent() {
         for path in node.machine.files().map_err(text)? {
             let name = path.to_string_lossy();

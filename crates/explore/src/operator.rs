@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
@@ -11,6 +12,7 @@ use knhk_mesh::Mesh;
 use knhk_mesh::identity::Scope;
 use knhk_mesh::storage::RESTORING;
 use knhk_mesh::storage::backup::{Keys, RestoreError, Trust, restore_with_keys};
+use knhk_mesh::storage::new_file::sync_folder_of;
 use knhk_mesh_machine::now;
 use parking_lot::Mutex;
 use tokio::time::sleep;
@@ -78,8 +80,10 @@ pub(crate) async fn restore(node: &'static Node, backup: &Path) {
                 let _ = fs::remove_file(node.folder.join("state.redb"));
             }
             match restore_with_keys(&backup, &node.folder, Trust::AskPeers) {
-                // It was interrupted after its last step.
-                Ok(_) | Err(RestoreError::Exists { .. }) => Ok(()),
+                Ok(_) => Ok(()),
+                // An interrupted restore has done all but its last sync. The node's start would do
+                // that, but the search cuts the power before, and expects the node to start.
+                Err(RestoreError::Exists { path }) => sync_folder_of(&path).map_err(text),
                 Err(error) => Err(error.to_string()),
             }
         });
@@ -143,6 +147,14 @@ pub(crate) async fn recover(node: &Node, scope: Scope) -> bool {
     recovered.is_ok()
 }
 
+static IS_RECOVERING: AtomicBool = AtomicBool::new(false);
+
+/// Whether [`recover_when_needed`] has begun a recovery that has not ended. A recovery starts a new
+/// copy of the log, also if the old voters have returned meanwhile.
+pub(crate) fn is_recovering() -> bool {
+    IS_RECOVERING.load(Relaxed)
+}
+
 /// After a log was destroyed: recovers the voters whenever claims stay stopped although all
 /// members run. Beside other faults, the old voters may only be out of reach.
 pub(crate) async fn recover_when_needed(cluster: &'static Cluster, is_calm: bool) {
@@ -176,7 +188,10 @@ pub(crate) async fn recover_when_needed(cluster: &'static Cluster, is_calm: bool
                 if scope == Scope::Mesh && !is_calm {
                     cluster.losses.allow_divergence();
                 }
-                if recover(node, scope).await {
+                IS_RECOVERING.store(true, Relaxed);
+                let has_recovered = recover(node, scope).await;
+                IS_RECOVERING.store(false, Relaxed);
+                if has_recovered {
                     *since = now();
                 }
             }
