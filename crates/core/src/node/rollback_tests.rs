@@ -8,6 +8,8 @@ use bytes::Bytes;
 
 use super::*;
 use crate::config::Config;
+use crate::crdt::store::EntryIx;
+use crate::crdt::value::Subject;
 use crate::crdt::{Edit, Key, Op, Value, ValueKind};
 use crate::error::WriteError;
 use crate::frame::{Job, Unverified, Verified, verify};
@@ -67,8 +69,12 @@ fn replica() -> Store {
 }
 
 fn messages_of(store: &Store) -> Vec<Verified> {
+    messages_with(store, &Vec::from_iter(store.all_entries()))
+}
+
+fn messages_with(store: &Store, entries: &[EntryIx]) -> Vec<Verified> {
     let mut all = Vec::new();
-    for bytes in store.export(&Vec::from_iter(store.all_entries()), usize::MAX).messages {
+    for bytes in store.export(entries, usize::MAX).messages {
         let message = Unverified::read(&bytes).unwrap();
         let header = Arc::clone(message.header());
         all.push(verify(Job::new(message, settings().mesh).with_known_header(&header)).unwrap());
@@ -513,6 +519,37 @@ fn counting_after_the_restore_of_an_old_backup_keeps_every_increment() {
     author.incr("counter", 10_000);
     author.meet(&mut holder);
     assert_eq!(holder.counter(&key("counter"), author.now.wall), Some(11_111));
+}
+
+// This pins a limit that docs/reference/values.md states. The slot of a folded share is reused, so
+// the record that ends the share need not be in the frame of the sum.
+#[test]
+fn a_replica_that_gets_a_sum_first_counts_a_folded_share_twice_until_it_has_caught_up() {
+    let mut author = Author::new(6, 2);
+    let mut holder = replica();
+    author.incr("counter", 1);
+    author.restart();
+    author.incr("counter", 10);
+    author.meet(&mut holder);
+
+    for number in 0..100 {
+        if author.shares("counter") > 1 {
+            author.set(&format!("key-{number}")).unwrap();
+        }
+    }
+    author.incr("counter", 100);
+    assert_eq!((author.shares("counter"), author.counter("counter")), (1, Some(111)));
+
+    let subject = Subject { kind: ValueKind::Counter, key: b"counter", member: None };
+    let mut sum = Vec::from_iter(author.store().entries_about(subject));
+    sum.retain(|entry| !author.store().is_deletion(*entry));
+    for message in messages_with(author.store(), &sum) {
+        holder.merge(&message, &mut Vec::new(), &mut |_, _| ()).unwrap();
+    }
+    assert_eq!(holder.counter(&key("counter"), author.now.wall), Some(121));
+
+    author.meet(&mut holder);
+    assert_eq!(holder.counter(&key("counter"), author.now.wall), Some(111));
 }
 
 /// Each increment has its own two bits of the sum, so the sum shows how often each one counts.
