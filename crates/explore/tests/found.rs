@@ -4,7 +4,6 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use knhk_mesh::WriteError;
-use knhk_mesh::storage::RESTORING;
 use knhk_mesh::storage::backup::{Keys, Trust, restore_with_keys};
 use knhk_mesh::tasks::{NewTask, Throttle};
 use knhk_mesh_explore::cluster::Cluster;
@@ -16,20 +15,20 @@ use tokio::time::{sleep, timeout};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-async fn set(node: &Node, key: &'static str) {
+pub(crate) async fn set(node: &Node, key: &'static str) {
     node.call(|mesh| async move { mesh.set(key, key.repeat(50)).await }).await.unwrap();
 }
 
-async fn has(node: &Node, key: &'static str) -> bool {
+pub(crate) async fn has(node: &Node, key: &'static str) -> bool {
     node.call(|mesh| async move { mesh.get(key).await }).await.unwrap().is_some()
 }
 
-async fn power_cycle(node: &Node) {
+pub(crate) async fn power_cycle(node: &Node) {
     node.cut_power();
     node.until_running().await;
 }
 
-async fn back_up(node: &Node) {
+pub(crate) async fn back_up(node: &Node) {
     let file = node.folder.with_extension("backup");
     node.call(|mesh| async move { mesh.back_up_with(file, Keys::Included).await }).await.unwrap();
 }
@@ -664,44 +663,4 @@ async fn empty_log_file() {
     spare.until_running().await;
     sleep(SECOND).await;
     assert!(!file.exists());
-}
-
-simulated!(a_restore_that_is_killed_at_any_step_loses_no_later_write, 1, killed_restore);
-async fn killed_restore() {
-    let cluster = Cluster::start(Layout::of(2)).await;
-    let node = cluster.node(1);
-    back_up(node).await;
-    let backup = node.folder.with_extension("backup");
-    let marker = node.folder.join(RESTORING);
-    let mut unsynced_ends = 0;
-
-    for steps in 0.. {
-        let down = node.keep_down();
-        node.kill();
-        node.machine.erase_disk().unwrap();
-        let backup = backup.clone();
-        let restore = move || {
-            restore_with_keys(&backup, &node.folder, Trust::AskPeers).unwrap();
-        };
-        node.machine.halt_after(steps);
-        node.machine.spawn(restore).unwrap();
-        sleep(SECOND).await;
-        if !node.machine.is_halted() {
-            break;
-        }
-        node.kill();
-        if marker.exists() || !node.folder.join("state.redb").exists() {
-            continue;
-        }
-
-        // Only the sync of the marker's deletion is missing. If the marker came back after a start,
-        // the repeated restore would replace the writes of that start.
-        unsynced_ends += 1;
-        drop(down);
-        node.until_running().await;
-        set(node, "later").await;
-        power_cycle(node).await;
-        assert!(has(node, "later").await);
-    }
-    assert!(unsynced_ends > 0);
 }

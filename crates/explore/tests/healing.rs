@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use knhk_mesh::storage::RESTORING;
 use knhk_mesh::storage::backup::{Keys, Trust, restore_with_keys};
 use knhk_mesh_explore::cluster::Cluster;
 use knhk_mesh_explore::network::LineFault;
@@ -9,6 +10,8 @@ use knhk_mesh_explore::node::Node;
 use knhk_mesh_explore::plan::Layout;
 use knhk_mesh_explore::rules::COMMITS_RESUME;
 use tokio::time::{sleep, timeout};
+
+use crate::found::{back_up, has, power_cycle, set};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -160,4 +163,44 @@ async fn early_backup() {
     drop(cut);
     cluster.until_converged().await;
     assert!(node.call(|mesh| async move { mesh.get("key").await }).await.unwrap().is_some());
+}
+
+simulated!(a_restore_that_is_killed_at_any_step_loses_no_later_write, 1, killed_restore);
+async fn killed_restore() {
+    let cluster = Cluster::start(Layout::of(2)).await;
+    let node = cluster.node(1);
+    back_up(node).await;
+    let backup = node.folder.with_extension("backup");
+    let marker = node.folder.join(RESTORING);
+    let mut unsynced_ends = 0;
+
+    for steps in 0.. {
+        let down = node.keep_down();
+        node.kill();
+        node.machine.erase_disk().unwrap();
+        let backup = backup.clone();
+        let restore = move || {
+            restore_with_keys(&backup, &node.folder, Trust::AskPeers).unwrap();
+        };
+        node.machine.halt_after(steps);
+        node.machine.spawn(restore).unwrap();
+        sleep(SECOND).await;
+        if !node.machine.is_halted() {
+            break;
+        }
+        node.kill();
+        if marker.exists() || !node.folder.join("state.redb").exists() {
+            continue;
+        }
+
+        // Only the sync of the marker's deletion is missing. If the marker came back after a start,
+        // the repeated restore would replace the writes of that start.
+        unsynced_ends += 1;
+        drop(down);
+        node.until_running().await;
+        set(node, "later").await;
+        power_cycle(node).await;
+        assert!(has(node, "later").await);
+    }
+    assert!(unsynced_ends > 0);
 }
