@@ -27,7 +27,7 @@ def test_the_packed_client_compiles_and_runs_its_example(ada):
     run("npm", "install", "--prefer-offline", "--no-audit", archive, cwd=project)
     example = (PACKAGE / "README.md").read_text().split("```js\n")[1].split("```")[0]
     (project / "example.ts").write_text(example)
-    options = ["--strict", "--module", "nodenext", "--target", "es2022"]
+    options = ["--strict", "--module", "nodenext", "--target", "es2025"]
     run(PACKAGE / "node_modules/.bin/tsc", *options, "example.ts", cwd=project)
     printed = run("node", "example.js", cwd=project, env=os.environ | ada.env)
     assert printed == "please look at issue-7\nthe bug was in parser.rs\n"

@@ -34,8 +34,7 @@ export async function storeResult(client: Client, action: Action): Promise<void>
     const field = await store(client, queue, "result", data);
     // `task run` prints JSON as a line, and a result without a type as it is.
     if (isUntypedJson && (await client.hasMediaTypes())) field.result_type = "application/json";
-    // In Node.js 20, a spread that adds fields is many times slower.
-    action.json = Object.assign(action.json ?? {}, field);
+    action.json = { ...action.json, ...field };
     action.result = undefined;
 }
 

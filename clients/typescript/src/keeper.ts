@@ -39,7 +39,7 @@ function start(): MessagePort {
         execArgv: [],
         env,
     });
-    thread.on("error", (error) => {
+    thread.on("error", (error: Error) => {
         const cause = cannotRun(error.message);
         failure.abort(cause);
         process.emitWarning(cause);

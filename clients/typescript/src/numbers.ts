@@ -3,21 +3,25 @@
 // JavaScript prints 2^60 as 1152921504606847000, and release 0.1.3 sends that. So such digits stand
 // for the nearest number, unless whitespace after the JSON says that every digit counts.
 
-import { randomUUID } from "node:crypto";
 import { refuseLossy } from "./data.js";
+
+type Reviver = (key: string, value: unknown, context: { source?: string }) => unknown;
+
+/** `JSON` with access to the source text. The TypeScript of ESLint lacks these declarations. */
+const SourceJson = JSON as unknown as {
+    parse(text: string, reviver: Reviver): unknown;
+    rawJSON(text: string): unknown;
+};
 
 /** A quick test, which also matches in strings. */
 const MAY_BE_LONG = /(?<![\d.])\d{16}/;
 const TOKEN = /\\.|"|-?\d[\d.eE+-]*|NaN|-?Infinity/g;
-/** Begins a string that stands for a number. Node.js 20 has no access to the text of a number. */
-const PLACEHOLDER = randomUUID();
-const PLACEHOLDERS = new RegExp(`"${PLACEHOLDER}([^"]*)"`, "g");
 
-function* numbersIn(json: string): Generator<{ text: string; at: number }> {
+function* numbersIn(json: string): Generator<string> {
     let isInString = false;
-    for (const { 0: text, index: at } of json.matchAll(TOKEN)) {
+    for (const [text] of json.matchAll(TOKEN)) {
         if (text === '"') isInString = !isInString;
-        else if (!isInString) yield { text, at };
+        else if (!isInString) yield text;
     }
 }
 
@@ -37,17 +41,9 @@ function needsBigint(text: string, isEveryDigitExact: boolean): boolean {
 }
 
 function parseWithBigints(json: string): unknown {
-    let marked = "";
-    let end = 0;
-    for (const { text, at } of numbersIn(json)) {
-        if (!needsBigint(text, hasExactDigits(json))) continue;
-        marked += `${json.slice(end, at)}"${PLACEHOLDER}${text}"`;
-        end = at + text.length;
-    }
-
-    return JSON.parse(marked + json.slice(end), (_, value: unknown) => {
-        if (typeof value !== "string" || !value.startsWith(PLACEHOLDER)) return value;
-        return BigInt(value.slice(PLACEHOLDER.length));
+    const isEveryDigitExact = hasExactDigits(json);
+    return SourceJson.parse(json, (_, value, { source = "" }) => {
+        return needsBigint(source, isEveryDigitExact) ? BigInt(source) : value;
     });
 }
 
@@ -56,7 +52,7 @@ export function parseExactly(json: string): unknown {
     try {
         return MAY_BE_LONG.test(json) ? parseWithBigints(json) : JSON.parse(json);
     } catch (cause) {
-        for (const { text } of numbersIn(json)) {
+        for (const text of numbersIn(json)) {
             if (!/NaN|Infinity/.test(text)) continue;
             const help = "let its sender replace it, as with null";
             throw new SyntaxError(`the value has ${text}, which JSON lacks: ${help}`, { cause });
@@ -65,11 +61,12 @@ export function parseExactly(json: string): unknown {
     }
 }
 
-function markLong(key: string, value: unknown): unknown {
-    if (typeof value === "bigint") return `${PLACEHOLDER}n${value}`;
-    if (typeof value === "number" && Math.abs(value) > 2 ** 53 && Math.abs(value) < 1e21)
-        return `${PLACEHOLDER}${value}`;
-    return refuseLossy(key, value);
+/** The text for a number beyond 2^53. `received` has the numbers that an older client has sent. */
+function textOfLong(value: number, received: Set<string>): string {
+    const text = String(value);
+    const digits = String(BigInt(value));
+    if (digits === text || received.has(text)) return text;
+    return received.has(digits) ? digits : value.toExponential();
 }
 
 /**
@@ -77,22 +74,23 @@ function markLong(key: string, value: unknown): unknown {
  * integer gets an exponent, unless a result repeats it from the `body` of an older client.
  */
 export function stringifyExactly(value: unknown, body = ""): string {
-    const marked = JSON.stringify(value, markLong) as string | undefined;
-    if (marked === undefined) throw new TypeError(`${typeof value} cannot be stored`);
-    if (!marked.includes(PLACEHOLDER)) return marked;
+    let hasBigint = false;
+    let received: Set<string> | undefined;
 
-    const hasBigint = marked.includes(`${PLACEHOLDER}n`);
-    const received = new Set(Array.from(numbersIn(body), (it) => it.text));
-    const json = marked.replace(PLACEHOLDERS, (_, text: string) => {
-        if (text.startsWith("n")) return text.slice(1);
-        const digits = String(BigInt(Number(text)));
-        if (digits === text) return text;
-        if (!hasExactDigits(body)) {
-            if (received.has(text)) return text;
-            if (received.has(digits)) return digits;
+    function replace(key: string, item: unknown): unknown {
+        if (typeof item === "bigint") {
+            hasBigint = true;
+            return SourceJson.rawJSON(String(item));
         }
-        return Number(text).toExponential();
-    });
+        if (typeof item === "number" && Math.abs(item) > 2 ** 53 && Math.abs(item) < 1e21) {
+            received ??= new Set(hasExactDigits(body) ? [] : numbersIn(body));
+            return SourceJson.rawJSON(textOfLong(item, received));
+        }
+        return refuseLossy(key, item);
+    }
+
+    const json = JSON.stringify(value, replace) as string | undefined;
+    if (json === undefined) throw new TypeError(`${typeof value} cannot be stored`);
     return hasBigint ? `${json}\n` : json;
 }
 

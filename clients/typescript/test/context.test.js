@@ -4,7 +4,7 @@ import { assert, range, scenario } from "./fixtures.js";
 
 const PAUSES = { "at once": "", "after an await": "await sleep(1);" };
 
-// Each case has its own process, because Node.js 20 tracks promises only after the first use.
+// Each case has its own process, so that no earlier use of a store affects it.
 for (const [when, pause] of Object.entries(PAUSES)) {
     for (const outer of [undefined, "caller"]) {
         const name = `a store that a task enters ${when} stays its own, with ${outer ?? "none"} outside`;
