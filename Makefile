@@ -152,7 +152,6 @@ features: lint-rust ## Checks the builds without default features; part of relea
 	$(LINT_CARGO) check $(LOCKED) -p knhk-mesh --lib
 	$(LINT_CARGO) check $(LOCKED) $(SAME_FEATURES) --bin knhk-mesh --no-default-features --features object_store/ring
 
-# iroh needs a newer Rust than the oldest one that the lints use.
 peers-check: ## Checks that bench-peers builds with its lock file; part of release-check.
 	cd labs/bench/peers && $(CARGO) check $(LOCKED)
 

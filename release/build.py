@@ -11,8 +11,6 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 TOOLS = ROOT / "target/tools"
-# The newest version for which conda-forge has the standard libraries of all targets.
-RUST = "1.94.0"
 GLIBC = "2.17"
 TARGETS = ["x86_64-unknown-linux-gnu", "aarch64-unknown-linux-gnu", "aarch64-apple-darwin"]
 # Apple's frameworks that the command uses, and the crates that declare their symbols.
@@ -25,14 +23,14 @@ UNOPTIMISED = [
 ]
 
 
-def environment() -> dict[str, str]:
-    """Installs the toolchain, and returns the variables that select it."""
-    if subprocess.run([ROOT / ".ci/install", f"cross-{RUST}", "zig"]).returncode:
-        sys.exit("dist: to pack a program that is built already, run `make dist BINARY=FILE`")
+def environment(target: str) -> dict[str, str]:
+    """Installs the tools for `target`, and returns the variables that select them."""
+    if subprocess.run([ROOT / ".ci/install", f"std-{target}", "zig"]).returncode:
+        sys.exit("dist: choose other targets with TARGETS, or pack a built program with BINARY")
     # cargo-zigbuild would silently use such a linker, which links to this machine's glibc.
     linker = re.compile(r"CARGO_TARGET_\w+_LINKER")
     kept = {name: text for name, text in os.environ.items() if not linker.fullmatch(name)}
-    path = [TOOLS / f"cross-{RUST}/bin", TOOLS / "zig/bin", os.environ["PATH"]]
+    path = [TOOLS / "zig/bin", os.environ["PATH"]]
     return kept | {"PATH": ":".join(map(str, path)), "CARGO": "cargo", "CARGO_INCREMENTAL": "0"}
 
 
@@ -60,7 +58,7 @@ def framework_stubs(variables: dict[str, str]) -> Path:
 def build(target: str, profile: str) -> Path:
     """Builds the command, with cargo's progress on standard error, and returns its path."""
     print(f"dist: the command for {target}", flush=True)
-    variables = environment()
+    variables = environment(target)
     is_mac = target.endswith("darwin")
     command = ["cargo-zigbuild", "rustc", "--locked", "--profile", profile]
     command += ["--target", target if is_mac else f"{target}.{GLIBC}"]

@@ -48,7 +48,7 @@ class Trial:
     def for_a_build(self) -> dict[str, str]:
         """Variables with which cargo takes the dependencies from `target`, but none of our crates:
         it would take those of another folder for fresh if their sources here are older."""
-        for folder in self.target.glob("*/.fingerprint/knhk-mesh*"):
+        for folder in self.target.glob("*/build/knhk-mesh*"):
             shutil.rmtree(folder)
         kept = {name: text for name, text in os.environ.items() if not name.startswith("KNHK_")}
         return kept | {"CARGO_TARGET_DIR": str(self.target), "KNHK_MESH_PROFILE": self.profile}

@@ -36,9 +36,8 @@ $(COMPAT)/knhk-mesh: | binary $(COMPAT)/source
 	git show $(RELEASE):Cargo.toml | sed -e '/^\[profile/,$$d' \
 		-e 's/^shlex = \(".*"\)/shlex = { version = \1, default-features = false }/' > $(COMPAT)/source/Cargo.toml
 	sed -n '/^\[profile/,$$p' Cargo.toml >> $(COMPAT)/source/Cargo.toml
-	mkdir -p $(COMPAT)/target/debug target/debug/{.fingerprint,build,deps}
-	tar -c -C target/debug --format=posix --exclude='*knhk*' --exclude='*_tests-*' .fingerprint build deps \
-		| tar -x -C $(COMPAT)/target/debug
+	mkdir -p $(COMPAT)/target/debug target/debug/build
+	tar -c -C target/debug --format=posix --exclude='knhk-*' build | tar -x -C $(COMPAT)/target/debug
 	CARGO_INCREMENTAL=0 $(CARGO) build $(LOCKED) $(SAME_FEATURES) --bin knhk-mesh \
 		--manifest-path $(COMPAT)/source/Cargo.toml --target-dir $(COMPAT)/target \
 		$(foreach crate,$(RELEASED_CRATES),--config=profile.dev.package.$(crate).opt-level=0)

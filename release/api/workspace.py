@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 Json = dict[str, Any]
-# The versions of rustdoc's JSON that this package can read: those of Rust 1.90 to 1.96.
-FORMATS = range(55, 58)
+# The versions of rustdoc's JSON that this package can read: that of Rust 1.100.
+FORMATS = [61]
 
 
 class Unreadable(Exception):

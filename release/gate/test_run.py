@@ -122,12 +122,11 @@ class Gate(unittest.TestCase):
         self.assertEqual(self.gate("faults", "explore-long", RELEASE_SEED="7"), {"faults"})
 
     def test_a_fresh_checkout_gets_the_dependencies_and_no_crate_of_the_workspace(self):
-        for name in ("libtokio-1.rlib", "libknhk_mesh-1.rlib", "cli_tests-1"):
-            for folder in ("deps", "build", ".fingerprint"):
-                self.checkout.write(f"target/debug/{folder}/{name}", "")
+        for package in ("tokio", "knhk-mesh", "knhk-mesh-cli"):
+            self.checkout.write(f"target/debug/build/{package}/1/out/library.rlib", "")
         self.gate("test-build")
 
         shutil.rmtree(self.checkout.root / "target")
         self.gate("book")
-        restored = (self.checkout.root / "target/debug/deps").iterdir()
-        self.assertEqual([file.name for file in restored], ["libtokio-1.rlib"])
+        restored = (self.checkout.root / "target/debug/build").iterdir()
+        self.assertEqual([file.name for file in restored], ["tokio"])

@@ -184,7 +184,7 @@ async fn bounded_wait() {
     for writer in [0, 1] {
         let start_writing = cluster.node(writer).call(|mesh| async move {
             tokio::spawn(async move {
-                for number in 0_u32.. {
+                for number in 0..u32::MAX {
                     let _ = mesh.set(format!("busy/{}", number % 50), number.to_string()).await;
                     sleep(SECOND / 100).await;
                 }

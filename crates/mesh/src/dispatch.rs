@@ -93,7 +93,7 @@ impl Dispatcher {
         let request = match postcard::from_bytes(body) {
             Ok(request) => request,
             Err(error) => {
-                let cause = RefusalCause::Malformed(error);
+                let cause = RefusalCause::Malformed(error.into());
                 self.refusals().record(from.node, "unknown", &cause);
                 return Err(cause);
             }

@@ -34,7 +34,7 @@ fn equal_options_lead_to_equal_reports_on_any_number_of_threads() {
             other.setup.threads = first.setup.threads;
             assert_eq!(other, first);
         }
-        let other = report(&Spread { seed: spread.seed + 1, ..spread.clone() });
+        let other = report(&Spread { seed: spread.seed + 1, ..spread });
         assert_ne!(other.trace_hash, first.trace_hash);
     }
 }

@@ -18,8 +18,8 @@ use std::path::Path;
 
 use redb::backends::FileBackend;
 use redb::{
-    Database, DatabaseError, ReadableDatabase, StorageBackend, StorageError, TableDefinition,
-    TableError, WriteTransaction,
+    Database, DatabaseError, ReadableDatabase, ReadableTable, StorageBackend, StorageError,
+    TableDefinition, TableError, WriteTransaction,
 };
 
 use super::file::{create_folder, damaged};
@@ -102,7 +102,7 @@ pub fn create(path: &Path) -> Result<(), StoreError> {
         return Ok(());
     }
     let (new, file) = NewFile::create(path).map_err(|reason| unusable(path, reason))?;
-    let backend = FileBackend::new(file).map_err(|error| refused(path, error))?;
+    let backend = FileBackend::new(file);
     drop(Database::builder().create_with_backend(backend).map_err(|error| refused(path, error))?);
     match new.finish() {
         // Another node created it at the same moment. One of the two gets the lock.
@@ -214,7 +214,7 @@ fn verify_commit(
 
 fn header_of(file: Section<'_>, path: &Path) -> Result<Header, StoreError> {
     let mut header = [0; HEADER_BYTES];
-    match Overlay::over(file).and_then(|view| view.read(0, &mut header)) {
+    match Overlay::over(file).and_then(|view| Ok(view.read(0, &mut header)?)) {
         Ok(()) if header.starts_with(MAGIC) => Ok(header),
         Err(reason) if reason.kind() != io::ErrorKind::UnexpectedEof => Err(unusable(path, reason)),
         _ => Err(damaged(path, &"it is cut off, or is not a database")),
@@ -223,7 +223,7 @@ fn header_of(file: Section<'_>, path: &Path) -> Result<Header, StoreError> {
 
 fn overlaid(file: Section<'_>, header: &Header, path: &Path) -> Result<Database, StoreError> {
     let copy = Overlay::over(file).map_err(|reason| unusable(path, reason))?;
-    copy.write(0, header).map_err(|reason| unusable(path, reason))?;
+    copy.write(0, header).map_err(|reason| unusable(path, reason.into()))?;
     let opened = Database::builder().set_cache_size(CACHE_BYTES).create_with_backend(copy);
     opened.map_err(|error| damaged(path, &error))
 }
@@ -252,7 +252,7 @@ impl Lock {
     /// Takes the lock without waiting; fails with [`StoreError::InUse`] if it is held.
     pub fn take(file: &File, path: &Path, exclusive: bool) -> Result<Lock, StoreError> {
         let file = file.try_clone().map_err(|reason| unusable(path, reason))?;
-        let lock = Lock(FileBackend::new(file).map_err(|error| refused(path, error))?);
+        let lock = Lock(FileBackend::new(file));
         let taken = if exclusive {
             lock.0.try_lock_range(Bound::Unbounded, Bound::Unbounded)
         } else {
@@ -271,6 +271,14 @@ impl Drop for Lock {
         // Closing the file would release it too, but a child process may share it for a moment.
         let _ = self.0.close();
     }
+}
+
+/// Whether a process has the database at `path` open for writing. redb locks byte ranges, which
+/// [`File::try_lock`] does not see.
+#[must_use]
+pub fn is_locked(path: &Path) -> bool {
+    File::open(path)
+        .is_ok_and(|file| matches!(Lock::take(&file, path, false), Err(StoreError::InUse { .. })))
 }
 
 /// Runs `read` and returns a panic as [`StoreError::Damaged`], because redb panics on some damaged
@@ -350,6 +358,19 @@ mod tests {
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(bytes).unwrap();
         examine(Section::whole(&file), path, 1, count)
+    }
+
+    #[test]
+    fn a_database_is_locked_while_it_is_open() {
+        let folder = TempDir::new().unwrap();
+        let path = &folder.path().join("state.redb");
+        assert!(!is_locked(path));
+
+        create(path).unwrap();
+        let (database, ()) = open(path, path, 1, |_| Ok(())).unwrap();
+        assert!(is_locked(path));
+        drop(database);
+        assert!(!is_locked(path));
     }
 
     /// The bytes of a database with three commits, as left by a kill and by a clean stop.

@@ -183,7 +183,7 @@ impl StateFile {
 
     /// Returns the free space to the file system.
     pub(super) fn compact(&mut self) -> Result<(), redb::Error> {
-        self.database.compact()?;
+        self.database.compact(redb::CompactionMode::Balanced)?;
         Ok(())
     }
 
@@ -203,7 +203,7 @@ impl StateFile {
         to: File,
         trust: Trust,
     ) -> Result<u64, redb::Error> {
-        let backend = FileBackend::new(to)?;
+        let backend = FileBackend::new(to);
         let copy = Database::builder().set_cache_size(CACHE_BYTES).create_with_backend(backend)?;
         let source = self.database.begin_read()?;
         let mut transaction = copy.begin_write()?;

@@ -7,7 +7,7 @@ use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::ops::Range;
 
 use parking_lot::Mutex;
-use redb::StorageBackend;
+use redb::{BackendError, StorageBackend};
 
 const PAGE: u64 = 4_096;
 
@@ -80,11 +80,11 @@ fn overlap(page: u64, offset: u64, len: usize) -> (Range<usize>, Range<usize>) {
 }
 
 impl StorageBackend for Overlay {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.0.lock().len)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let content = self.0.lock();
         let pages = content.pages(offset, out.len())?;
         content.read_file(offset, out)?;
@@ -95,7 +95,7 @@ impl StorageBackend for Overlay {
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         let mut content = self.0.lock();
         content.len = len;
         content.visible = content.visible.min(len);
@@ -106,11 +106,11 @@ impl StorageBackend for Overlay {
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         let mut content = self.0.lock();
         for page in content.pages(offset, data.len())? {
             let mut bytes = content.written.remove(&page).unwrap_or_default();

@@ -13,7 +13,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use knhk_mesh_core::identity::{Keypair, MeshId};
-use redb::{Database, ReadableDatabase, TableDefinition};
+use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
 
 use super::backup::Keys;
 use super::database::{self, CACHE_BYTES, ChunkReader};

@@ -130,9 +130,9 @@ impl Changes {
 
 fn encode(remove: &Range<u64>, insert: &[(u64, Vec<u8>)]) -> io::Result<Vec<u8>> {
     let head = (remove.start, remove.end, insert.len());
-    let mut entry = postcard::to_allocvec(&head).map_err(io::Error::other)?;
+    let mut entry = postcard::to_vec(&head).map_err(io::Error::other)?;
     for (key, value) in insert {
-        entry = postcard::to_extend(&(key, value.len()), entry).map_err(io::Error::other)?;
+        postcard::to_extend(&(key, value.len()), &mut entry).map_err(io::Error::other)?;
         // serde would visit each byte.
         entry.extend_from_slice(value);
     }
@@ -255,7 +255,7 @@ impl RowFile {
     /// Moves the pages in use to the front of the database, and cuts off the rest. A crash
     /// meanwhile loses nothing.
     pub fn compact(&mut self) -> Result<(), redb::Error> {
-        Ok(self.database.compact().map(drop)?)
+        Ok(self.database.compact(redb::CompactionMode::Balanced).map(drop)?)
     }
 
     /// Leaves only the database, in the format that older releases read.

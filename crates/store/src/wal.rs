@@ -22,7 +22,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use redb::backends::FileBackend;
-use redb::{Database, ReadableDatabase as _, StorageBackend, Table};
+use redb::{Database, ReadableDatabase as _, ReadableTable as _, StorageBackend, Table};
 use ring::rand::{SecureRandom as _, SystemRandom};
 
 use super::database::{META, format_of, unusable};
@@ -96,7 +96,8 @@ pub(super) fn generation_in(
     if format_of(database)? != Some(logged) {
         return Ok(None);
     }
-    let held = database.begin_read()?.open_table(META)?.get(WAL)?;
+    let meta = database.begin_read()?.open_table(META)?;
+    let held = meta.get(WAL)?;
     let generation = held.and_then(|held| Generation::from_bytes(held.value()));
     generation.map(Some).ok_or_else(|| redb::Error::Corrupted("it does not name its log".into()))
 }
@@ -120,7 +121,7 @@ impl WalFile {
         #[cfg(unix)]
         std::os::unix::fs::OpenOptionsExt::mode(options, 0o600);
         let file = options.read(true).open(&self.path)?;
-        Ok(Arc::new(FileBackend::new(file).map_err(io::Error::other)?))
+        Ok(Arc::new(FileBackend::new(file)))
     }
 
     /// Returns the entries of `generation`. Changes nothing.
@@ -156,12 +157,12 @@ impl WalFile {
             _ => unusable(&self.path, reason),
         };
         let file = self.open(File::options().write(write)).map_err(failed)?;
-        let size = file.len().map_err(failed)?;
+        let size = file.len().map_err(|error| failed(error.into()))?;
         let mut header = vec![0; size.min(SEALED_BYTES as u64) as usize];
-        file.read(0, &mut header).map_err(failed)?;
+        file.read(0, &mut header).map_err(|error| failed(error.into()))?;
         check_header(&header, generation, size, &self.path)?;
         let mut bytes = vec![0; size as usize];
-        file.read(0, &mut bytes).map_err(failed)?;
+        file.read(0, &mut bytes).map_err(|error| failed(error.into()))?;
         let entries =
             entries(&bytes.into(), generation).map_err(|why| damaged(&self.path, &why))?;
         Ok((Wal { file, generation, size: size as usize, end: size as usize }, entries))
@@ -189,7 +190,7 @@ impl WalFile {
     /// Deletes the log.
     pub fn remove(&self) -> io::Result<()> {
         match &self.backend {
-            Some(backend) => backend.set_len(0),
+            Some(backend) => Ok(backend.set_len(0)?),
             None => fs::remove_file(&self.path),
         }
     }
@@ -237,7 +238,7 @@ impl Wal {
         }
         self.file.sync_data()?;
         let offset = self.end - MARKER_BYTES;
-        self.file.write(offset as u64, &self.generation.marker(offset))
+        Ok(self.file.write(offset as u64, &self.generation.marker(offset))?)
     }
 }
 

@@ -13,13 +13,13 @@ const SETTINGS: [&str; 6] =
 
 /// The path of the `knhk-mesh` binary, which cargo builds for the tests of the command line.
 pub fn binary() -> PathBuf {
-    // Older versions of cargo set the variable only at compile time. They put the tests into
-    // `deps`, which is beside the binary.
-    let beside_deps = || {
+    // Only cargo sets the variable. It puts the tests below `build`, which is beside the binary.
+    let beside_build = || {
         let tests = std::env::current_exe().unwrap();
-        tests.parent().unwrap().with_file_name("knhk-mesh")
+        let build = tests.ancestors().find(|folder| folder.ends_with("build")).unwrap();
+        build.with_file_name("knhk-mesh")
     };
-    std::env::var_os("CARGO_BIN_EXE_knhk-mesh").map_or_else(beside_deps, PathBuf::from)
+    std::env::var_os("CARGO_BIN_EXE_knhk-mesh").map_or_else(beside_build, PathBuf::from)
 }
 
 /// The `knhk-mesh` binary, [`isolated`] from the nodes of this machine.

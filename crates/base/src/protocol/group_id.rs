@@ -47,7 +47,7 @@ impl GroupId {
     fn signed_bytes(&self, mesh: &MeshId, region: &str) -> Vec<u8> {
         let fields = (mesh.0, self.epoch, self.random, region);
         // Encoding fails only for sequences of unknown length, and there are none.
-        [DOMAIN, &postcard::to_allocvec(&fields).unwrap_or_default()].concat()
+        [DOMAIN, &postcard::to_vec(&fields).unwrap_or_default()].concat()
     }
 
     /// Signs the id with the operator's key.

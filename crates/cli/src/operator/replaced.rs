@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use knhk_mesh::key_file::KEY_FILE;
-use knhk_mesh::storage::{RESTORING, aside, new_file};
+use knhk_mesh::storage::{RESTORING, aside, is_locked, new_file};
 
 use super::key;
 use crate::control::former_member::{AGENT_TOKENS_FILE, IDENTITY_FILES};
@@ -119,8 +119,5 @@ impl Drop for Replaced {
 
 /// A node locks its database, and may have its socket elsewhere.
 fn is_in_use(folder: &Path) -> bool {
-    let is_locked =
-        |file: fs::File| matches!(file.try_lock_shared(), Err(fs::TryLockError::WouldBlock));
-    !socket::is_free(&socket::in_folder(folder))
-        || fs::File::open(folder.join("state.redb")).is_ok_and(is_locked)
+    !socket::is_free(&socket::in_folder(folder)) || is_locked(&folder.join("state.redb"))
 }

@@ -227,7 +227,7 @@ fn a_backup_warns_that_it_lacks_the_list_of_unmerged_work() {
         let ray = old.up("ray", None);
         await_unmerged_problem(&ray);
 
-        let warning = text(&ray.ask(&["backup", &old.folder.at("first")]).stderr).to_owned();
+        let warning = text(&ray.ask(&["backup", &old.folder.at("first")]).stderr);
         assert!(warning.contains("of unmerged.jsonl"), "{warning}");
         assert_eq!(ray.json(&["backup", &old.folder.at("second")])["unmerged"], lines);
     }

@@ -7,7 +7,7 @@ use std::process::Stdio;
 
 use knhk_mesh_gateway::{Method, Request};
 use knhk_mesh_testkit::{Node, Run, json, program, until};
-use redb::{Database, ReadableDatabase, TableDefinition};
+use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
 use serde_json::{Value, json};
 
 use super::accidents::{ask, find, long, read};

@@ -57,7 +57,7 @@ impl Lineage {
 
         let mut field = [0; 24];
         let ages = [self.floor, self.rank.unwrap_or_default()];
-        for (bytes, (incarnation, seq)) in field.chunks_exact_mut(AGE_LEN).zip(ages) {
+        for (bytes, (incarnation, seq)) in field.as_chunks_mut::<AGE_LEN>().0.iter_mut().zip(ages) {
             bytes[..8].copy_from_slice(&incarnation.0.to_le_bytes());
             bytes[8..].copy_from_slice(&u32::try_from(seq.0).unwrap_or(u32::MAX).to_le_bytes());
         }

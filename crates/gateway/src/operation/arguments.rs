@@ -108,6 +108,7 @@ pub(crate) trait Parameter: Default + PartialEq {
 macro_rules! plain_parameters {
     ($($plain:ty),+) => {$(
         impl Parameter for $plain {
+            #[allow(unreachable_code, reason = "parsing a `String` cannot fail")]
             fn parse(text: &str) -> Result<Self, String> {
                 text.parse::<Self>().map_err(|why| why.to_string())
             }

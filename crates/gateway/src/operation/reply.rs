@@ -1,5 +1,4 @@
 //! What an operation answers: one JSON value, or a stream of them.
-#![allow(unreachable_pub, reason = "`Operation` names these, which Rust 1.90 overlooks")]
 
 use std::pin::Pin;
 use std::time::Duration;

@@ -1,6 +1,5 @@
 //! The right that an operation needs, and its check against the client's token and the node's pass
 //! (ADR 0096).
-#![allow(unreachable_pub, reason = "`Operation` names these, which Rust 1.90 overlooks")]
 
 use std::sync::Arc;
 

@@ -301,7 +301,7 @@ impl Table {
         if self.agents.len() <= MAX_LISTED {
             let all: Vec<Agent> =
                 self.agents.iter().map(|(name, entry)| entry.describe(name)).collect();
-            let all = postcard::to_allocvec(&all).unwrap_or_default();
+            let all = postcard::to_vec(&all).unwrap_or_default();
             if w.len() + all.len() <= Slot::AGENTS.max_payload() {
                 w.bytes(&all);
             }

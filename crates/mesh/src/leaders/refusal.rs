@@ -6,7 +6,7 @@ use knhk_mesh_core::admission::Verb;
 
 use crate::error::Stopped;
 use crate::protocol::tasks::TaskOutcome;
-use crate::protocol::{Answer, ClaimError, Outcome, Refusal};
+use crate::protocol::{Answer, ClaimError, DecodeError, Outcome, Refusal};
 
 /// Why a command was not committed, or why that is not known.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -29,7 +29,7 @@ pub(crate) enum RefusalCause {
     #[error("this node is stopping")]
     Stopped,
     #[error("the request is malformed or of a later version: {0}")]
-    Malformed(postcard::Error),
+    Malformed(DecodeError),
     #[error("this node is leaving the mesh")]
     Leaving,
     #[error("the caller has too many open requests")]

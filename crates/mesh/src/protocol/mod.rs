@@ -32,10 +32,10 @@ pub(crate) use knhk_mesh_base::protocol::files;
 use knhk_mesh_core::identity::Scope;
 pub use knhk_mesh_table::protocol::{Action, ClaimState, NotATraceparent, TraceContext};
 pub(crate) use knhk_mesh_table::protocol::{
-    Batch, Command, Holder, Import, Lease, Name, Outcome, PAGE, Refusal, StoredName, VoterAddress,
-    VoterId, attachments, attempts, changes, encode, forgotten, inspection, lists, merge, options,
-    progress, quotas, renewals, results, settings, signatures, subtasks, tasks, throttle,
-    transitions,
+    Batch, Command, DecodeError, Holder, Import, Lease, Name, Outcome, PAGE, Refusal, StoredName,
+    VoterAddress, VoterId, attachments, attempts, changes, encode, forgotten, inspection, lists,
+    merge, options, progress, quotas, renewals, results, settings, signatures, subtasks, tasks,
+    throttle, transitions,
 };
 use openraft::error::InstallSnapshotError;
 use openraft::raft::{AppendEntriesResponse, InstallSnapshotResponse, VoteResponse};

@@ -7,9 +7,9 @@ pub(crate) mod restored;
 
 #[doc(hidden)]
 pub use knhk_mesh_base::fs::{advice::RESTORING, aside, new_file, space::Space, text_file};
-#[doc(hidden)]
-pub use knhk_mesh_store::CHECK_THREAD;
 pub(crate) use knhk_mesh_store::*;
+#[doc(hidden)]
+pub use knhk_mesh_store::{CHECK_THREAD, database::is_locked};
 pub use knhk_mesh_store::{Health, OthersFile, StoreError, inspect};
 
 #[cfg(test)]

@@ -222,8 +222,8 @@ fn reordered_datagrams_delay_convergence_but_do_not_prevent_it() {
 async fn everything(seed: u64) -> Trace {
     let mut swarm = Swarm::gather(12, seed, Delivery::TreeAndRounds).await;
     swarm.net.set_conditions(Conditions { jitter: Duration::from_millis(40), ..LOSSY });
-    for write in 0..10 {
-        swarm.nodes[write].set("contested", format!("{write}")).await.unwrap();
+    for (write, node) in swarm.nodes.iter().enumerate().take(10) {
+        node.set("contested", format!("{write}")).await.unwrap();
     }
     swarm.cut(|at| at < 5);
     sleep(Duration::from_secs(3)).await;

@@ -39,7 +39,7 @@ fn every_key_has_a_variable_and_each_variable_its_key() {
         let refused = config_file::load(None, &[], variables(&[(&name, "\u{1}")]));
         // Text may be anything; everything else says which variable is wrong.
         let Err(refused) = refused else { continue };
-        assert_eq!(refused.list[0].origin, Origin::Environment(name.clone()), "{refused}");
+        assert_eq!(refused.list[0].origin, Origin::Environment(name), "{refused}");
         assert!(refused.list[0].message.contains(&key.path), "{refused}");
     }
 }

@@ -386,7 +386,7 @@ async fn a_backup_has_the_bytes_of_a_file_that_is_replaced_all_the_time() {
     put(&ada, "busy", b"first").await;
     let writer = ada.clone();
     let writer = tokio::spawn(async move {
-        for version in 0_u64.. {
+        for version in 0..u64::MAX {
             put(&writer, "busy", &version.to_le_bytes()).await;
         }
     });

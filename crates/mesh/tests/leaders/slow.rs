@@ -117,7 +117,7 @@ async fn a_failed_election_does_not_wait_for_a_leader_that_has_become_slow() {
         let _held = claim(&cluster.nodes[leader], "before").await.unwrap();
         sleep(seconds(5)).await;
         let busy = async {
-            for n in 0.. {
+            for n in 0..u32::MAX {
                 let (node, name) = (&cluster.nodes[leader], format!("load-{n}"));
                 let _ = timeout(Duration::from_millis(10), node.claim(&name, TTL)).await;
                 sleep(Duration::from_millis(10)).await;

@@ -93,7 +93,7 @@ async fn restart_all(regions: &'static str, seed: u64, downtime: Duration) -> Du
     let claims = Arc::new(Mutex::new(JoinSet::new()));
     let (nodes, started) = (Arc::clone(&running), Arc::clone(&claims));
     let load = tokio::spawn(async move {
-        for task in 0.. {
+        for task in 0..usize::MAX {
             sleep(Duration::from_millis(20)).await;
             let Some(node) = nodes.lock().unwrap()[task % count].clone() else { continue };
             let nodes = Arc::clone(&nodes);

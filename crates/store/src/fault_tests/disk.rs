@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::{Arc, Mutex};
 
-use redb::StorageBackend;
+use redb::{BackendError, StorageBackend};
 
 use crate::wal::WalFile;
 
@@ -105,25 +105,25 @@ impl FakeDisk {
 }
 
 impl StorageBackend for FakeDisk {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.with(|disk| Ok(disk.files[self.file].now.len() as u64))
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.with(|disk| {
             disk.operate()?;
             let at = offset as usize;
             let held = disk.files[self.file].now.get(at..at + out.len());
-            out.copy_from_slice(held.ok_or(io::ErrorKind::UnexpectedEof)?);
+            out.copy_from_slice(held.ok_or(io::Error::from(io::ErrorKind::UnexpectedEof))?);
             Ok(())
         })
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         self.with(|disk| {
             disk.operate()?;
             if disk.capacity.is_some_and(|capacity| len > capacity) {
-                return Err(io::ErrorKind::StorageFull.into());
+                return Err(io::Error::from(io::ErrorKind::StorageFull).into());
             }
             let file = &mut disk.files[self.file];
             file.now.resize(len as usize, 0);
@@ -132,7 +132,7 @@ impl StorageBackend for FakeDisk {
         })
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.with(|disk| {
             disk.operate()?;
             if let Some(copies) = &mut disk.before_syncs {
@@ -144,7 +144,7 @@ impl StorageBackend for FakeDisk {
         })
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.with(|disk| {
             disk.operate()?;
             let (file, at) = (&mut disk.files[self.file], offset as usize);

@@ -92,7 +92,8 @@ fn has_format_2(copy: &Database) -> bool {
 }
 
 fn meta<const N: usize>(database: &Database, name: &str) -> Result<Option<[u8; N]>, redb::Error> {
-    let held = database.begin_read()?.open_table(META)?.get(name)?;
+    let table = database.begin_read()?.open_table(META)?;
+    let held = table.get(name)?;
     let wrong = |_| redb::Error::Corrupted(format!("{name} does not have {N} bytes"));
     held.map(|held| held.value().try_into().map_err(wrong)).transpose()
 }
@@ -215,7 +216,7 @@ impl Locked {
         options.read(true).write(true).create(true).truncate(true);
         #[cfg(unix)]
         std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-        let backend = FileBackend::new(options.open(path)?)?;
+        let backend = FileBackend::new(options.open(path)?);
         let database = Database::builder().create_with_backend(backend)?;
         let transaction = database::begin_write(&database)?;
         {

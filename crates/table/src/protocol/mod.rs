@@ -7,6 +7,7 @@ pub mod attachments;
 pub mod attempts;
 pub mod changes;
 mod claims;
+mod decode_error;
 pub mod forgotten;
 pub mod inspection;
 pub mod lists;
@@ -34,6 +35,7 @@ pub(crate) use claims::StoredLease;
 pub use claims::{
     Action, Batch, ClaimState, Command, Holder, Import, Lease, Name, Outcome, PAGE, Refusal,
 };
+pub use decode_error::DecodeError;
 use serde::{Deserialize, Serialize};
 pub use stored_name::StoredName;
 pub use trace::{NotATraceparent, TraceContext};
@@ -61,5 +63,5 @@ pub(crate) fn hash_prefix<const N: usize>(hash: &[u8; N]) -> u64 {
 /// Encodes `value` with postcard.
 pub fn encode(value: &impl Serialize) -> Vec<u8> {
     // Encoding fails only for sequences of unknown length, and these types have none.
-    postcard::to_extend(value, Vec::with_capacity(256)).unwrap_or_default()
+    postcard::serialize_with_flavor(value, Vec::with_capacity(256)).unwrap_or_default()
 }

@@ -26,7 +26,7 @@ use crate::protocol::attempts::Fingerprint;
 use crate::protocol::merge::{EventChunk, Events};
 use crate::protocol::quotas::Size;
 use crate::protocol::tasks::{Part, Task, fingerprint};
-use crate::protocol::{ClaimState, Name, encode};
+use crate::protocol::{ClaimState, DecodeError, Name, encode};
 use crate::tasks::contents::{ContentPlace, Contents};
 use crate::tasks::events::{Cursor, task_chunks};
 use crate::tasks::lost::Unreadable;
@@ -305,11 +305,11 @@ impl<R: Read> Decoder<R> {
                     self.used = self.buffer.len() - rest.len();
                     return Ok(value);
                 }
-                Err(error) => error,
+                Err(error) => DecodeError::from(error),
             };
 
             // A value has no length prefix, so it is decoded again with more bytes.
-            let is_incomplete = error == postcard::Error::DeserializeUnexpectedEnd;
+            let is_incomplete = error == DecodeError::Incomplete;
             let may_grow = self.buffer.len() - self.used < MAX_VALUE_BYTES;
             if !is_incomplete || !may_grow || !self.fill()? {
                 return Err(io::Error::new(io::ErrorKind::InvalidData, error));

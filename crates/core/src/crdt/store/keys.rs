@@ -124,7 +124,7 @@ impl Store {
 
         // One of the two sources is empty. Chaining them gives both cases one iterator type.
         let indexed = self.index.iter().flat_map(move |index| {
-            let ranges = [WHOLE..=WHOLE].into_iter().chain(member_range.clone());
+            let ranges = core::iter::once(WHOLE..=WHOLE).chain(member_range.clone());
             ranges.flat_map(move |members| index.keys.range(key, members))
         });
         let unindexed = if self.index.is_none() { Some(self.all_entries()) } else { None };

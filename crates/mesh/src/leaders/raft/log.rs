@@ -29,7 +29,7 @@ use openraft::{
     SnapshotMeta, StorageError, StorageIOError, StoredMembership, Vote,
 };
 use parking_lot::{Mutex, MutexGuard};
-use postcard::experimental::serialized_size;
+use postcard::serialized_size;
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
@@ -40,7 +40,7 @@ use crate::fs::blocking;
 use crate::leaders::folder::read_table;
 use crate::protocol::copies::{LogPosition, Origin};
 use crate::protocol::snapshot::SnapshotData;
-use crate::protocol::{Command, GroupId, NodeKey, Outcome, Types, VoterId};
+use crate::protocol::{Command, DecodeError, GroupId, NodeKey, Outcome, Types, VoterId};
 use crate::storage::block_file::BlockFile;
 use crate::storage::rows::{RowFile, Rows};
 use archive::Archive;
@@ -275,7 +275,7 @@ impl State {
 }
 
 fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> io::Result<T> {
-    postcard::from_bytes(bytes).map_err(io::Error::other)
+    postcard::from_bytes(bytes).map_err(|error| io::Error::other(DecodeError::from(error)))
 }
 
 fn failed(error: &io::Error) -> StorageError<VoterId> {

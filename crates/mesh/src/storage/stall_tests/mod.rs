@@ -2,7 +2,6 @@
 
 mod inbox;
 
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +13,7 @@ use knhk_mesh_core::node::{Phase, Restored};
 use knhk_mesh_store::wal::WalFile;
 use parking_lot::{Condvar, Mutex};
 use redb::backends::InMemoryBackend;
-use redb::{Database, StorageBackend};
+use redb::{BackendError, Database, StorageBackend};
 use tempfile::TempDir;
 
 use super::{Store, StoreError, database};
@@ -46,26 +45,26 @@ impl FakeDisk {
 }
 
 impl StorageBackend for FakeDisk {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.bytes.len()
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.bytes.read(offset, out)
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         self.bytes.set_len(len)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         let mut state = self.state.lock();
         self.changed.wait_while(&mut state, |disk| disk.stalled);
         state.syncs += 1;
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.bytes.write(offset, data)
     }
 }

@@ -260,8 +260,8 @@ impl Network {
     pub(super) fn quic_seed(&self) -> Option<[u8; 32]> {
         let mut rng = Rng::new(self.switch.lock().seed ^ mix(self.node as u64));
         let mut seed = [0; 32];
-        for part in seed.chunks_exact_mut(8) {
-            part.copy_from_slice(&rng.next_u64().to_le_bytes());
+        for part in seed.as_chunks_mut().0 {
+            *part = rng.next_u64().to_le_bytes();
         }
         (!self.udp).then_some(seed)
     }

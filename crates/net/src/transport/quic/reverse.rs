@@ -50,7 +50,9 @@ impl Joining {
                     Answer::Refused(why) => Some(Err(why)),
                 };
             // Only the first result counts.
-            drop(result.map(|result| self.results.try_send(result)));
+            if let Some(result) = result {
+                let _ = self.results.try_send(result);
+            }
         }
         connection.close(code(Close::Leaving), b"");
         Ok(())

@@ -11,7 +11,7 @@ use knhk_mesh_table::{BLOCK_BYTES, BlockStore};
 use openraft::Entry;
 
 use super::{Log, State};
-use crate::protocol::{Types, encode};
+use crate::protocol::{DecodeError, Types, encode};
 use crate::storage::block_file::BlockFile;
 
 /// Consecutive entries in one block.
@@ -39,7 +39,8 @@ impl Archived {
         let mut rest = &bytes[..];
         let next = |_| {
             let entry;
-            (entry, rest) = postcard::take_from_bytes(rest).map_err(io::Error::other)?;
+            let decoded = postcard::take_from_bytes(rest).map_err(DecodeError::from);
+            (entry, rest) = decoded.map_err(io::Error::other)?;
             Ok(entry)
         };
         self.indexes.clone().map(next).collect()

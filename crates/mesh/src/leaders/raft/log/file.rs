@@ -14,7 +14,7 @@ use super::snapshots::{LastSnapshot, read_parts};
 use super::{INHERITED, Log, Meta, OWNER, Owner, SNAPSHOT, Source, State, VOTE, decode};
 use crate::fs::{StoreError, blocking};
 use crate::leaders::folder::{LogFolder, move_to};
-use crate::protocol::{GroupId, VoterId, encode};
+use crate::protocol::{DecodeError, GroupId, VoterId, encode};
 use crate::storage::block_file::{BlockFile, Pin};
 use crate::storage::rows::{self, FORMAT_KNOWN, RowFile, Rows};
 use crate::storage::{damaged, database};
@@ -47,7 +47,7 @@ impl TableReader<'_> {
             }
             Err(error) => Err(match error.kind() {
                 // The decoder and the database name their own errors.
-                _ if error.get_ref().is_some_and(|it| it.is::<postcard::Error>()) => {
+                _ if error.get_ref().is_some_and(|it| it.is::<DecodeError>()) => {
                     damaged(self.path, &error)
                 }
                 io::ErrorKind::Other => damaged(self.path, &error),
