@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use knhk_mesh::status::Phase;
 use knhk_mesh::storage::backup::{Keys, Trust, restore_with_keys};
 use knhk_mesh::{Condition, Update, Value, ValueKind};
 use knhk_mesh_explore::cluster::Cluster;
@@ -10,6 +11,8 @@ use knhk_mesh_explore::node::Node;
 use knhk_mesh_explore::plan::Layout;
 use knhk_mesh_machine::skip;
 use tokio::time::sleep;
+
+use crate::found::power_cycle;
 
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
@@ -383,4 +386,45 @@ async fn clock_set_back() {
     assert_eq!(get(laptop, "key").await, None);
     laptop.machine.set_clock_offset(0);
     assert_eq!(get(laptop, "key").await.as_deref(), Some("valid"));
+}
+
+simulated!(a_power_cut_revives_no_value_whose_deletion_has_lost_its_slot, 8, reused_deletion);
+async fn reused_deletion() {
+    let cluster = Cluster::start(Layout::of(2)).await;
+    let [author, node] = [0, 1].map(|number| cluster.node(number));
+    set(author, "key", "old").await;
+    cluster.until_converged().await;
+    node.call(|mesh| async move { mesh.delete("key").await }).await.unwrap();
+
+    // The new value replaces the old one, so that the deletion hides nothing. It arrives when the
+    // node has caught up, but has not looked at its slots yet. Syncs take a random time.
+    node.machine.set_sync_time(2 * SECOND);
+    while !restarts_slowly(node, author).await {}
+    set(author, "key", "new").await;
+    node.machine.set_sync_time(SECOND / 1_000);
+
+    // The regular sync of the records of others comes after 5 s.
+    sleep(4 * SECOND).await;
+    let before = records(node).await;
+    set(node, "other", "value").await;
+    assert_eq!(records(node).await, before, "the slot of the deletion is reused");
+
+    let _cut = cluster.lines.impair(&[node.number], LineFault::Cut);
+    power_cycle(node).await;
+    assert_eq!(get(node, "key").await.as_deref(), Some("new"));
+}
+
+/// Restarts `node`, and returns whether it still waits for its disk when it has caught up.
+async fn restarts_slowly(node: &Node, peer: &Node) -> bool {
+    node.stop().await;
+    let phase = || node.call(|mesh| async move { mesh.status().await.map(|it| it.phase) });
+    while phase().await.is_err() {
+        sleep(SECOND / 1_000).await;
+    }
+
+    // This causes a round, which ends the catching up and syncs what has arrived until then.
+    sleep(SECOND / 10).await;
+    set(peer, "round", "").await;
+    sleep(SECOND / 4).await;
+    phase().await == Ok(Phase::Starting)
 }

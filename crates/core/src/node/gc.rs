@@ -22,6 +22,8 @@ impl Node {
     /// Does the garbage collection of `scope` that is due.
     pub(super) fn gc_timeout(&mut self, now: Now, scope: Scope, sink: &mut dyn Sink) {
         self.keep_retention_notes(scope, sink);
+        // The start, a write or a status request may have searched too.
+        self.sync_if_released(scope, sink);
         self.resume_gc_if_settled(now, scope);
         let is_time_confirmed = self.may_drop_expired(now, scope);
         if is_time_confirmed {
@@ -136,6 +138,16 @@ impl Node {
 
         let (writer, ctx) = self.writer_and_context(now, scope);
         writer.search(ctx);
+        self.sync_if_released(scope, sink);
+    }
+
+    /// A search releases a deletion if the value that it hid has been replaced. The replacement has
+    /// to be on disk before the deletion's slot is reused, or a power cut would bring the value
+    /// back. The sync has [`Tuning::reuse_delay`] for that.
+    fn sync_if_released(&mut self, scope: Scope, sink: &mut dyn Sink) {
+        if self.records.writer.scope_mut(scope).take_released() {
+            sink.sync_kept();
+        }
     }
 
     fn write_erasures(&mut self, now: Now, scope: Scope, to_erase: ToErase, sink: &mut dyn Sink) {

@@ -81,6 +81,10 @@ struct Freeing {
     freed_early: FreedEarly,
     /// The earliest time of a retained slot that is not on disk yet.
     unsaved: Option<WallMs>,
+    /// See [`Slots::take_released`].
+    has_released: bool,
+    /// See [`Slots::pause_reuse`].
+    paused_until: Time,
 }
 
 impl Slots {
@@ -218,7 +222,27 @@ impl Slots {
     pub(crate) fn release_hiding(&mut self, now: WallMs) {
         for slot in self.all_in_states(&(SlotState::Hiding..=SlotState::Hiding)) {
             self.set_state(slot, SlotState::EndsAt(now));
+            self.freeing.get_or_insert_default().has_released = true;
         }
+    }
+
+    /// Keeps the slots of ended records unused until `time`, if there are others. At a start, any
+    /// of them may have been released by a record that has just arrived.
+    pub(crate) fn pause_reuse(&mut self, time: Time) {
+        if self.has_non_live_slots() {
+            let freeing = self.freeing.get_or_insert_default();
+            freeing.paused_until = time;
+            freeing.has_released = true;
+        }
+    }
+
+    pub(crate) fn is_reuse_paused(&self, now: Time) -> bool {
+        self.freeing.as_ref().is_some_and(|freeing| now < freeing.paused_until)
+    }
+
+    /// Whether a record may have stopped hiding another one since the last call.
+    pub(crate) fn take_released(&mut self) -> bool {
+        self.freeing.as_mut().is_some_and(|freeing| core::mem::take(&mut freeing.has_released))
     }
 
     /// Marks the value in `slot` as retained, unless it is already. Returns for how long it has

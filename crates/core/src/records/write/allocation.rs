@@ -157,6 +157,7 @@ impl ScopeWriter {
         for pool in Pool::usable(pools, ctx) {
             // Even the slot of a hidden record may hold a newer one at another member.
             if !self.own.slots.may_lack_records(ctx)
+                && !self.own.slots.is_reuse_paused(ctx.now.mono)
                 && let Some((_, slot)) = self.first_unneeded(ctx, &[pool], safe)
             {
                 return Some(slot);

@@ -35,6 +35,7 @@ impl ScopeWriter {
     pub(crate) fn open(&mut self, ctx: Context<'_>) {
         self.own.slots.load(ctx);
         self.search(ctx);
+        self.own.slots.pause_reuse(ctx.now.mono + ctx.tuning.reuse_delay);
 
         if ctx.restart.is_some() {
             self.gc.begin_key_scan();
@@ -132,6 +133,11 @@ impl ScopeWriter {
     /// See [`Gc::drop_erased_values`].
     pub(crate) fn drop_erased_values(&mut self, ctx: Context<'_>) {
         self.gc.drop_erased_values(&mut self.own, ctx);
+    }
+
+    /// See [`Slots::take_released`].
+    pub(crate) fn take_released(&mut self) -> bool {
+        self.own.slots.take_released()
     }
 
     /// The notes for the disk about the values that have become retained since the last call.
