@@ -31,7 +31,7 @@ $(COMPAT)/source:
 
 # The release gets copies of today's built dependencies, and today's profiles and features of shlex
 # so that cargo accepts them. Its own crates are built without optimisation. In today's target folder,
-# its binary would replace today's.
+# its binary would replace today's. What a later compiler warns of cannot be mended there.
 $(COMPAT)/knhk-mesh: | binary $(COMPAT)/source
 	git show $(RELEASE):Cargo.toml | sed -e '/^\[profile/,$$d' \
 		-e 's/^shlex = \(".*"\)/shlex = { version = \1, default-features = false }/' > $(COMPAT)/source/Cargo.toml
@@ -39,7 +39,7 @@ $(COMPAT)/knhk-mesh: | binary $(COMPAT)/source
 	mkdir -p $(COMPAT)/target/debug target/debug/build
 	tar -c -C target/debug --format=posix --exclude='knhk-*' build | tar -x -C $(COMPAT)/target/debug
 	CARGO_INCREMENTAL=0 $(CARGO) build $(LOCKED) $(SAME_FEATURES) --bin knhk-mesh \
-		--manifest-path $(COMPAT)/source/Cargo.toml --target-dir $(COMPAT)/target \
+		--manifest-path $(COMPAT)/source/Cargo.toml --target-dir $(COMPAT)/target --config='build.warnings="allow"' \
 		$(foreach crate,$(RELEASED_CRATES),--config=profile.dev.package.$(crate).opt-level=0)
 	cp $(COMPAT)/target/debug/knhk-mesh $@
 
