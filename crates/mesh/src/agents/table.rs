@@ -17,7 +17,7 @@ use super::AgentError;
 use super::past_names::{MAX_NAMES, NameHash, hash};
 use crate::dropped::Dropped;
 use crate::health::{Quota, QuotaKind};
-use crate::protocol::{Agent, AgentState, Filter};
+use crate::protocol::{Agent, AgentState, Filter, decode};
 
 pub(super) const MAX_AGENTS: usize = 16_384;
 /// The most different skills at a node, so that their counts fit into the index.
@@ -333,7 +333,6 @@ pub(crate) fn read_index<'a>(index: &'a [u8], skill: &str) -> Option<(Counts, &'
 
 /// Decodes the list of agents that [`read_index`] returns as bytes.
 pub(super) fn listed_in(bytes: &[u8]) -> Option<impl Iterator<Item = Agent>> {
-    let agents =
-        postcard::from_bytes::<Vec<Agent>>(bytes).or_debug("the index of a peer is not valid")?;
+    let agents = decode::<Vec<Agent>>(bytes).or_debug("the index of a peer is not valid")?;
     Some(agents.into_iter().take(MAX_LISTED))
 }

@@ -24,7 +24,9 @@ use super::members::{is_gone, reaches, reads_version_2};
 use crate::dropped::Dropped;
 use crate::node_task::{NodeHandle, NodeView};
 use crate::protocol::copies::ShortGroupId;
-use crate::protocol::{Announcement, Group, GroupId, NodeKey, SeatState, VoterAddress, VoterId};
+use crate::protocol::{
+    self, Announcement, Group, GroupId, NodeKey, SeatState, VoterAddress, VoterId,
+};
 
 /// The most groups that a node knows.
 const MAX_GROUPS: usize = 1_024;
@@ -68,7 +70,7 @@ impl Anchor {
 fn records(node: &Node) -> Vec<Announcement> {
     let read = |(author, bytes): (&NodeId, &[u8])| {
         let read: Announcement =
-            postcard::from_bytes(bytes).or_debug("an announcement is not valid")?;
+            protocol::decode(bytes).or_debug("an announcement is not valid")?;
         let region = &read.group.region;
         let is_there =
             region.is_empty() || node.member(author).is_none_or(|it| it.region == *region);

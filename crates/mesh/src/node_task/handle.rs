@@ -34,7 +34,7 @@ use super::{NodeView, TaskContext};
 use crate::admission::{AdmissionError, Denial};
 use crate::dropped::Dropped;
 use crate::events::{EventHub, HubOwner};
-use crate::protocol::{Answer, NodeKey, Request, RequestError, Typed, encode};
+use crate::protocol::{Answer, NodeKey, Request, RequestError, Typed, decode, encode};
 use crate::transport::Link;
 
 pub(crate) use mail::Forwarded;
@@ -348,7 +348,7 @@ impl NodeHandle {
                 answer = asked => answer.ok_or(RequestError::Stopped)?,
                 () = overdue => return Err(RequestError::Timeout),
             };
-            match postcard::from_bytes(&answer).or_debug("the answer of a peer cannot be read") {
+            match decode(&answer).or_debug("the answer of a peer cannot be read") {
                 Some(Answer::No) => Err(RequestError::Refused),
                 Some(answer) => Ok(answer),
                 None => Err(RequestError::Unreadable),

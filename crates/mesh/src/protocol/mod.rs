@@ -33,9 +33,9 @@ use knhk_mesh_core::identity::Scope;
 pub use knhk_mesh_table::protocol::{Action, ClaimState, NotATraceparent, TraceContext};
 pub(crate) use knhk_mesh_table::protocol::{
     Batch, Command, DecodeError, Holder, Import, Lease, Name, Outcome, PAGE, Refusal, StoredName,
-    VoterAddress, VoterId, attachments, attempts, changes, encode, forgotten, inspection, lists,
-    merge, options, progress, quotas, renewals, results, settings, signatures, subtasks, tasks,
-    throttle, transitions,
+    VoterAddress, VoterId, attachments, attempts, changes, decode, encode, forgotten, inspection,
+    lists, merge, options, progress, quotas, renewals, results, settings, signatures, subtasks,
+    tasks, throttle, transitions,
 };
 use openraft::error::InstallSnapshotError;
 use openraft::raft::{AppendEntriesResponse, InstallSnapshotResponse, VoteResponse};
@@ -230,9 +230,9 @@ impl Inbound {
 
     pub(crate) fn decode(request: &[u8]) -> Self {
         match request.split_first() {
-            Some((&Self::INBOX, rest)) => Inbound::Inbox(
-                postcard::from_bytes(rest).or_debug("the request of a peer is unknown"),
-            ),
+            Some((&Self::INBOX, rest)) => {
+                Inbound::Inbox(decode(rest).or_debug("the request of a peer is unknown"))
+            }
             _ => Inbound::Other,
         }
     }

@@ -12,6 +12,9 @@ pub enum DecodeError {
     /// The bytes end before the value does.
     #[error("a value is cut off")]
     Incomplete,
+    /// The encoding is valid, but the type refuses the value, such as a variant of a later version.
+    #[error("a value is of an unknown kind, or out of range")]
+    Unknown,
     /// No further bytes would make it valid.
     #[error("a value has an invalid encoding ({0})")]
     Invalid(PostcardError),
@@ -21,6 +24,7 @@ impl From<PostcardError> for DecodeError {
     fn from(error: PostcardError) -> Self {
         match error {
             DeserializerError::Decode(postcard::DecodeError::Pop(_)) => DecodeError::Incomplete,
+            DeserializerError::Custom(_) => DecodeError::Unknown,
             other => DecodeError::Invalid(other),
         }
     }
@@ -47,5 +51,11 @@ mod tests {
 
         bytes[0] = 2;
         assert!(matches!(error_of(&bytes), DecodeError::Invalid(_)));
+    }
+
+    #[test]
+    fn a_variant_of_a_later_version_is_unknown() {
+        let error = postcard::from_bytes::<Result<u8, u8>>(&[2, 0]).unwrap_err();
+        assert_eq!(DecodeError::from(error), DecodeError::Unknown);
     }
 }

@@ -60,6 +60,11 @@ pub(crate) fn hash_prefix<const N: usize>(hash: &[u8; N]) -> u64 {
     u64::from_le_bytes(std::array::from_fn(|at| hash[at]))
 }
 
+/// Decodes the value at the start of `bytes` with postcard.
+pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, DecodeError> {
+    Ok(postcard::from_bytes(bytes)?)
+}
+
 /// Encodes `value` with postcard.
 pub fn encode(value: &impl Serialize) -> Vec<u8> {
     // Encoding fails only for sequences of unknown length, and these types have none.

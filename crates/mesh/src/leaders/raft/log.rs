@@ -40,7 +40,7 @@ use crate::fs::blocking;
 use crate::leaders::folder::read_table;
 use crate::protocol::copies::{LogPosition, Origin};
 use crate::protocol::snapshot::SnapshotData;
-use crate::protocol::{Command, DecodeError, GroupId, NodeKey, Outcome, Types, VoterId};
+use crate::protocol::{self, Command, GroupId, NodeKey, Outcome, Types, VoterId};
 use crate::storage::block_file::BlockFile;
 use crate::storage::rows::{RowFile, Rows};
 use archive::Archive;
@@ -275,7 +275,7 @@ impl State {
 }
 
 fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> io::Result<T> {
-    postcard::from_bytes(bytes).map_err(|error| io::Error::other(DecodeError::from(error)))
+    protocol::decode(bytes).map_err(io::Error::other)
 }
 
 fn failed(error: &io::Error) -> StorageError<VoterId> {
