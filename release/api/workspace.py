@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 Json = dict[str, Any]
-# The versions of rustdoc's JSON that this package can read: that of Rust 1.100.
+# The versions of rustdoc's JSON that this package can read. Rust 1.100 writes 61.
 FORMATS = [61]
 
 

@@ -26,7 +26,8 @@ pub struct Tuning {
     /// The shortest time between two regular passes of garbage collection, and between two
     /// fingerprints.
     pub gc_interval: Duration,
-    /// How long the slot of an ended record is left unused, if there are other slots.
+    /// How long the slot of an ended record is left unused, if there are other slots. It also
+    /// counts from a start, and is the time in which the records of others have to be synced.
     pub reuse_delay: Duration,
     /// An expired value is dropped after this time, when it has expired by every member's clock. A
     /// node that keeps writing has reused most slots by then.
