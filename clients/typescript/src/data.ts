@@ -3,6 +3,7 @@
 import { isUtf8 } from "node:buffer";
 import { randomInt } from "node:crypto";
 import { isAnyArrayBuffer } from "node:util/types";
+import { refuseLossy, stringifyExactly } from "./numbers.js";
 import type { components } from "./schema.js";
 
 /** The answers of a node, as its OpenAPI document describes them. */
@@ -13,7 +14,7 @@ export type Data = string | Buffer;
 /** A key or a member of a set. */
 export type Name = string | Uint8Array;
 /** Texts and bytes are stored as they are, and anything else as the text of its JSON. */
-export type Input = string | Uint8Array | number | boolean | object | null;
+export type Input = string | Uint8Array | number | bigint | boolean | object | null;
 
 /** Returns the bytes that were stored, also if they came back as a text. */
 export function asBytes(data: unknown): Buffer {
@@ -26,21 +27,33 @@ export function fromBytes(bytes: Buffer): Data {
     return isUtf8(bytes) ? bytes.toString() : bytes;
 }
 
-/** JSON would silently turn these into `{}`. */
-export function refuseLossy(_key: string, value: unknown): unknown {
-    const kinds = [Map, Set, Promise, Blob];
-    const kind = kinds.find((it) => value instanceof it);
-    if (kind) throw new TypeError(`a ${kind.name} is not serialisable: convert it, or await it`);
-    return value;
+let hasWarnedOfNull = false;
+
+/** Refusing such a number would break programs, and lose a result because of one field. */
+function warnOfNull(key: string, value: number): void {
+    if (hasWarnedOfNull) return;
+    hasWarnedOfNull = true;
+    const where = key ? ` in the field ${JSON.stringify(key)}` : "";
+    const text = `${value}${where} is stored as null, because JSON lacks it; this warns only once`;
+    process.emitWarning(text, "MeshWarning");
 }
 
 export function serialize(value: unknown): Data {
     if (typeof value === "string") return value;
     if (ArrayBuffer.isView(value)) return asBytes(value);
     if (isAnyArrayBuffer(value)) return Buffer.from(value);
-    const text = JSON.stringify(value, refuseLossy) as string | undefined;
+
+    let hasBigint = false;
+    const text = JSON.stringify(value, (key, item: unknown) => {
+        if (typeof item === "number" && !Number.isFinite(item)) warnOfNull(key, item);
+        if (typeof item !== "bigint") return refuseLossy(key, item);
+        hasBigint = true;
+        return null;
+    }) as string | undefined;
     if (text === undefined) throw new TypeError(`${typeof value} cannot be stored`);
-    return text;
+
+    // Other values keep the bytes that earlier releases write, because a task's id may be reused.
+    return hasBigint ? stringifyExactly(value) : text;
 }
 
 export function encode(data: Name): Wire["Data"] {

@@ -3,8 +3,6 @@
 // JavaScript prints 2^60 as 1152921504606847000, and release 0.1.3 sends that. So such digits stand
 // for the nearest number, unless whitespace after the JSON says that every digit counts.
 
-import { refuseLossy } from "./data.js";
-
 type Reviver = (key: string, value: unknown, context: { source?: string }) => unknown;
 
 /** `JSON` with access to the source text. The TypeScript of ESLint lacks these declarations. */
@@ -59,6 +57,14 @@ export function parseExactly(json: string): unknown {
         }
         throw cause;
     }
+}
+
+/** JSON would silently turn these into `{}`. */
+export function refuseLossy(_key: string, value: unknown): unknown {
+    const kinds = [Map, Set, Promise, Blob];
+    const kind = kinds.find((it) => value instanceof it);
+    if (kind) throw new TypeError(`a ${kind.name} is not serialisable: convert it, or await it`);
+    return value;
 }
 
 /** The text for a number beyond 2^53. `received` has the numbers that an older client has sent. */

@@ -235,3 +235,21 @@ scenario(
         );
     },
 );
+
+scenario("a bigint keeps its digits in a value, a body and a result", 1, async ({ mesh }) => {
+    const n = 2n ** 63n - 1n;
+    await mesh.set("key", { n });
+    assert.equal((await mesh.get("key")).trim(), `{"n":${n}}`);
+
+    await mesh.addTask("q", [n]);
+    await mesh.take("q", (task) => BigInt(task.body.trim().slice(1, -1)) + 1n);
+    const [result] = (await mesh.results("q")).values();
+    assert.equal(BigInt(result), n + 1n);
+});
+
+scenario("a number that JSON lacks is stored as null, with a warning", 1, async ({ mesh }) => {
+    const warned = once(process, "warning");
+    await mesh.set("key", { score: NaN });
+    assert.equal(await mesh.get("key"), '{"score":null}');
+    assert.match((await warned)[0].message, /NaN in the field "score" is stored as null/);
+});
