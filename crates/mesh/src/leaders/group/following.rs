@@ -131,7 +131,9 @@ async fn remove_unused_file(voters: &Voters, scope: Scope) {
     }
 
     if log::remove(folder, scope).or_warn("an unused log file cannot be deleted").is_some() {
-        tracing::debug!(file = log::FILES[scope as usize], "an unused log file was deleted");
+        // With the feature `log` of tracing, the name `log` means that crate inside its macros.
+        let file = log::FILES[scope as usize];
+        tracing::debug!(file, "an unused log file was deleted");
     }
 }
 
