@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use knhk_mesh_core::identity::{Incarnation, NodeId, Scope};
 use openraft::RaftMetrics;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -138,6 +139,7 @@ pub(crate) async fn track(voter: Arc<Voter>) {
     let mut metrics = voter.raft.metrics();
     let mut tracker = Tracker::default();
     let mut starved = Starved::default();
+    let mut starts = Starts::default();
     loop {
         let learners: BTreeMap<VoterId, NodeKey> = {
             let now = server.borrow_and_update();
@@ -155,6 +157,7 @@ pub(crate) async fn track(voter: Arc<Voter>) {
             continue;
         }
         let Some(here) = present(&voter, learners.clone()).await else { return };
+        let here = starts.without_restarted(&voter, &learners, here);
         let (applied, reports) = {
             let now = metrics.borrow_and_update();
             let report = |id: &VoterId| Report {
@@ -283,15 +286,63 @@ async fn is_starved(voter: &Voter, id: VoterId, node: NodeKey) -> bool {
     true
 }
 
-/// The learners that answer, according to the failure detector.
-async fn present(voter: &Voter, mut all: BTreeMap<VoterId, NodeKey>) -> Option<BTreeSet<VoterId>> {
+/// The incarnation in which each learner has last been seen. A learner can restart with an older
+/// disk before the failure detector misses it, and an idle group sends no append that shows that.
+#[derive(Default)]
+struct Starts {
+    known: BTreeMap<VoterId, Option<Incarnation>>,
+    probes: JoinSet<Option<(VoterId, Option<Incarnation>)>>,
+}
+
+impl Starts {
+    /// Leaves out a learner that has restarted, until its log answers. It is then newly in sync, so
+    /// [`publish`] sends it an append.
+    fn without_restarted(
+        &mut self,
+        voter: &Voter,
+        learners: &BTreeMap<VoterId, NodeKey>,
+        here: BTreeMap<VoterId, Option<Incarnation>>,
+    ) -> BTreeSet<VoterId> {
+        self.known.retain(|id, _| learners.contains_key(id));
+        while let Some(probed) = self.probes.try_join_next() {
+            self.known.extend(probed.ok().flatten());
+        }
+
+        let may_probe = self.probes.is_empty();
+        let mut unchanged = BTreeSet::new();
+        for (id, incarnation) in here {
+            if *self.known.entry(id).or_insert(incarnation) == incarnation {
+                unchanged.insert(id);
+            } else if may_probe
+                && let Some(node) = learners.get(&id)
+                && let Some(vote) = voter.leads()
+            {
+                let learner = Remote::new(&voter.context.handle, id, *node);
+                let limit = max_lag(voter);
+                self.probes.spawn(async move {
+                    let answer = learner.ask(typed::heartbeat(vote, true), limit).await;
+                    answer.is_ok().then_some((id, incarnation))
+                });
+            }
+        }
+        unchanged
+    }
+}
+
+/// The learners that answer, according to the failure detector, each with its incarnation.
+async fn present(
+    voter: &Voter,
+    mut all: BTreeMap<VoterId, NodeKey>,
+) -> Option<BTreeMap<VoterId, Option<Incarnation>>> {
     let here = voter.context.handle.read(move |view| {
         all.retain(|_, node| {
             reaches(view, *node) == Some(true)
                 && !has_stopped(view.node, *node)
                 && !is_gone(view.node, *node)
         });
-        all.into_keys().collect()
+        let store = view.node.store(Scope::Mesh);
+        let incarnation = |node| store.head(&NodeId(node)).map(|head| head.fields.incarnation);
+        all.into_iter().map(|(id, node)| (id, incarnation(node))).collect()
     });
     here.await
 }
