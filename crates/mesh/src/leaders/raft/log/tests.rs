@@ -1,5 +1,7 @@
 //! The storage of a voter, without Raft.
 
+mod replay;
+
 use openraft::testing::{StoreBuilder, Suite};
 
 use super::*;
