@@ -140,11 +140,9 @@ fmt-check:
 clippy: lint-rust
 	$(LINT_CARGO) check $(LOCKED) --workspace --all-targets --keep-going
 
-# rustdoc checks links and markup for JSON as it does for pages, and compat-api reads the JSON.
+# rustdoc checks links and markup.
 docs: lint-rust
-	rm -rf target/lint/doc
-	RUSTDOC="$(CURDIR)/.ci/rustdoc" RUSTDOCFLAGS=-Dwarnings \
-		$(LINT_CARGO) doc $(LOCKED) $(SAME_FEATURES) --lib --no-deps --keep-going
+	RUSTDOCFLAGS=-Dwarnings $(LINT_CARGO) doc $(LOCKED) $(SAME_FEATURES) --lib --no-deps --keep-going
 
 # The library without features, as most applications use it, and the command without its default
 # ones. object_store stays in that build, because 35 crates would be checked again without it.

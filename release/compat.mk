@@ -1,22 +1,19 @@
 # The tests against the last release. The Makefile includes this file, so run them from the
 # repository's root.
 
-.PHONY: compat compat-api compat-python compat-typescript compat-upgrade compat-older api-accept \
-	compat-new-python compat-new-typescript compat-nodes compat-old-node released-source released-binary
+.PHONY: compat compat-breaks compat-rust compat-excerpts compat-guides compat-python compat-typescript \
+	compat-new-python compat-new-typescript compat-upgrade released-source released-binary
 
 # The commit of the last release; docs/TESTING.md says how the next one is added.
-RELEASE := 7597a79f
+RELEASE := 1758f2cb
 COMPAT := target/compat/$(RELEASE)
 # A binary of the last release. If one is named, none is built.
 RELEASED_BIN ?= $(COMPAT)/knhk-mesh
 RELEASED_CRATES := knhk-mesh $(addprefix knhk-mesh-,base cli core gateway net sim store table telemetry)
-# The crates whose API is promised. Of the others, only what these re-export is.
-STABLE_LIBRARIES := knhk_mesh knhk_mesh_core knhk_mesh_gateway knhk_mesh_sim knhk_mesh_telemetry
-API := $(PYTHON) -B -m release.api target/lint/doc/knhk_mesh*.json
 
-##@ Compatibility with earlier releases
+##@ Compatibility with the last release
 
-compat: compat-api compat-python compat-typescript compat-new-python compat-new-typescript compat-upgrade ## Tests against the last release; needs git history, Python and npm.
+compat: compat-breaks compat-rust compat-excerpts compat-guides compat-python compat-typescript compat-new-python compat-new-typescript compat-upgrade ## Tests against the last release; needs git history, Python 3.11 or newer, and npm.
 	@echo "make compat: all passed"
 
 released-source: $(COMPAT)/source
@@ -29,12 +26,11 @@ $(COMPAT)/source:
 	git archive $(RELEASE) | tar -x -C $@.new
 	mv $@.new $@
 
-# The release gets copies of today's built dependencies, and today's profiles and features of shlex
-# so that cargo accepts them. Its own crates are built without optimisation. In today's target folder,
-# its binary would replace today's. What a later compiler warns of cannot be mended there.
+# The release gets copies of today's built dependencies, and today's profiles so that cargo accepts
+# them. Its own crates are built without optimisation. In today's target folder, its binary would
+# replace today's. What a later compiler warns of cannot be mended there.
 $(COMPAT)/knhk-mesh: | binary $(COMPAT)/source
-	git show $(RELEASE):Cargo.toml | sed -e '/^\[profile/,$$d' \
-		-e 's/^shlex = \(".*"\)/shlex = { version = \1, default-features = false }/' > $(COMPAT)/source/Cargo.toml
+	git show $(RELEASE):Cargo.toml | sed '/^\[profile/,$$d' > $(COMPAT)/source/Cargo.toml
 	sed -n '/^\[profile/,$$p' Cargo.toml >> $(COMPAT)/source/Cargo.toml
 	mkdir -p $(COMPAT)/target/debug target/debug/build
 	tar -c -C target/debug --format=posix --exclude='knhk-*' build | tar -x -C $(COMPAT)/target/debug
@@ -43,65 +39,38 @@ $(COMPAT)/knhk-mesh: | binary $(COMPAT)/source
 		$(foreach crate,$(RELEASED_CRATES),--config=profile.dev.package.$(crate).opt-level=0)
 	cp $(COMPAT)/target/debug/knhk-mesh $@
 
-compat-upgrade: compat-nodes compat-old-node ## Replaces three processes of the last release one by one; RELEASED_BIN.
+compat-upgrade: $(RELEASED_BIN) ## Replaces three processes of the last release one by one; RELEASED_BIN.
+	RELEASED_BIN=$(abspath $(RELEASED_BIN)) $(CARGO) test $(LOCKED) --workspace --test cli_tests -- --ignored compat::
 
-# The gate runs these two apart, so that a change of the Python client repeats no Rust test.
-compat-nodes: $(RELEASED_BIN)
-	RELEASED_BIN=$(abspath $(RELEASED_BIN)) $(CARGO) test $(LOCKED) --workspace --test cli_tests -- --ignored compat:: \
-		--skip compat::older:: $(UPGRADE_ARGS)
+compat-breaks: ## Checks that the changelog has the step of each intended break in release/breaks.toml.
+	$(PYTHON) -B -m unittest -q release.compat.test_breaks release.compat.test_programs
+	$(PYTHON) -B -m release.compat.breaks
 
-compat-old-node: $(RELEASED_BIN) binary clients-python
-	RELEASED_BIN=$(abspath $(RELEASED_BIN)) target/clients/bin/pytest clients/checks/test_python_talk.py -k last_release
+# After `make clippy`, cargo has nothing to do.
+compat-rust: lint-rust | $(COMPAT)/source ## Compiles the released Rust programs with today's crates.
+	$(LINT_CARGO) check $(LOCKED) $(SAME_FEATURES) --lib --message-format=json-render-diagnostics | \
+		$(LINT_PATH) $(PYTHON) -B -m release.compat.rust $(COMPAT)/source
 
-# It is no part of the gate, which has no time to build further releases. 0.1.2 takes the place of
-# the last release, so that a running mesh moves from protocol version 3. 0.1.1 has its own tests.
-PREVIOUS_RELEASE := 2a32d8d6
-PREVIOUS_BIN ?= target/compat/$(PREVIOUS_RELEASE)/knhk-mesh
-OLDER_RELEASE := a472501b
-OLDER_BIN ?= target/compat/$(OLDER_RELEASE)/knhk-mesh
-compat-older: clients-python ## Runs today's node and Python client beside releases 0.1.2 and 0.1.1; PREVIOUS_BIN, OLDER_BIN.
-	$(MAKE) compat-upgrade RELEASE=$(PREVIOUS_RELEASE) RELEASED_BIN=$(PREVIOUS_BIN) \
-		UPGRADE_ARGS="--skip compat::interface::"
-	$(MAKE) released-binary RELEASE=$(OLDER_RELEASE) RELEASED_BIN=$(OLDER_BIN)
-	OLDER_BIN=$(abspath $(OLDER_BIN)) $(CARGO) test $(LOCKED) --workspace --test cli_tests -- --ignored compat::older::
-	RELEASED_BIN=$(abspath $(OLDER_BIN)) target/clients/bin/pytest clients/checks/test_python_talk.py -k last_release
+compat-excerpts: clients-python clients-typescript | $(COMPAT)/source ## Checks the types of the Python and JavaScript in the released manual with today's clients.
+	$(PYTHON) -B -m release.compat.excerpts $(COMPAT)/source
 
-# The tests of the released clients, without those that mostly concern the client's own process.
-RELEASED_PYTHON_TESTS := batches busy discovery files forgotten functions futures jobs lists node paths restart \
-	subtasks swarm talk tasks tokens trees
-RELEASED_TYPESCRIPT_TESTS := busy files functions futures leases lists node paths queues restart subtasks swarm \
-	talk values
+compat-guides: | $(COMPAT)/source ## Runs the shell commands of the released manual with today's binary.
+	@.ci/install curl prometheus
+	$(PYTHON) -B -m release.compat.guides $(COMPAT)/source
+
+RELEASED_TESTS = KNHK_MESH_BIN=$(abspath $(or $(KNHK_MESH_BIN),target/debug/knhk-mesh)) \
+	$(PYTHON) -B -m release.compat.clients $(COMPAT)/source $@
 compat-python: binary clients-python | $(COMPAT)/source ## Runs today's node with the released Python client.
-	KNHK_MESH_BIN=$${KNHK_MESH_BIN:-target/debug/knhk-mesh} target/clients/bin/pytest --timeout 600 \
-		-o pythonpath=$(abspath $(COMPAT))/source/clients/python/src -k 'not last_release' \
-		$(COMPAT)/source/clients/checks/test_python.py \
-		$(RELEASED_PYTHON_TESTS:%=$(COMPAT)/source/clients/checks/test_python_%.py)
+	$(RELEASED_TESTS)
 
-RELEASED_TYPESCRIPT := $(COMPAT)/source/$(TYPESCRIPT)
 compat-typescript: binary clients-typescript | $(COMPAT)/source ## Runs today's node with the released TypeScript client.
-	ln -sfn $(abspath $(TYPESCRIPT))/node_modules $(RELEASED_TYPESCRIPT)/node_modules
-	$(TYPESCRIPT)/node_modules/.bin/tsc --noCheck --declaration false -p $(RELEASED_TYPESCRIPT)
-	KNHK_MESH_BIN=$(abspath $(or $(KNHK_MESH_BIN),target/debug/knhk-mesh)) \
-		node --test --test-concurrency=4 --test-reporter=spec \
-		$(RELEASED_TYPESCRIPT_TESTS:%=$(RELEASED_TYPESCRIPT)/test/%.test.js)
+	$(RELEASED_TESTS)
 
-# release/clients.py lists the released tests that are left out, each with its reason.
-NEW_CLIENT = KNHK_MESH_BIN=$(abspath $(or $(KNHK_MESH_BIN),target/debug/knhk-mesh)) \
-	$(PYTHON) -B -m release.clients $(COMPAT)/source
 BETWEEN_CLIENTS = RELEASED_SOURCE=$(abspath $(COMPAT))/source target/clients/bin/pytest -k last_release
-compat-new-python: binary clients-python | $(COMPAT)/source ## Runs the released Python tests with today's client and node.
-	$(PYTHON) -B -m unittest -q release.test_clients
-	$(NEW_CLIENT) python
+compat-new-python: binary clients-python | $(COMPAT)/source ## Runs the released Python tests and programs with today's client and node.
+	$(RELEASED_TESTS)
 	$(BETWEEN_CLIENTS) clients/checks/test_python_random_values.py
 
-compat-new-typescript: binary clients-python clients-typescript | $(COMPAT)/source ## Runs the released TypeScript tests with today's client and node.
-	$(NEW_CLIENT) typescript
+compat-new-typescript: binary clients-python clients-typescript | $(COMPAT)/source ## Runs the released TypeScript tests and programs with today's client and node.
+	$(RELEASED_TESTS)
 	$(BETWEEN_CLIENTS) clients/checks/test_typescript_values.py
-
-compat-api: docs ## Compares the Rust API with that of the last release, which release/api/released.txt lists.
-	$(LINT_PATH) $(PYTHON) -B -m unittest -q release.api.test_breaks
-	$(API) --check release/api/released.txt
-
-api-accept: compat-api ## Lists the current Rust API as the released one; run it in the commit of a release.
-	$(API) --since release/api/released.txt --list $(STABLE_LIBRARIES) > target/released.txt
-	mv target/released.txt release/api/released.txt

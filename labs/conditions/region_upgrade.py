@@ -36,7 +36,7 @@ def region_upgrade(lab: Lab, seconds: int) -> None:
     old, new = _released_binary(), mesh.setting.binary
     old_version, new_version = _protocol_of(old), _protocol_of(new)
     mesh.setting.binary = old
-    sites = Sites(lab, PER_REGION, is_released=True)
+    sites = Sites(lab, PER_REGION)
     _await_version(lab, old_version)
     for node in mesh.members:
         _store_regional_work(node)

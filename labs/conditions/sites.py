@@ -26,14 +26,10 @@ PROGRAMS, SHARED_FILE = Path("/run/bin"), "/run/mesh.yaml"
 
 
 class Sites:
-    """A running mesh with `size` nodes in each region. `eu-b4` is in the zone b of eu.
+    """A running mesh with `size` nodes in each region. `eu-b4` is in the zone b of eu."""
 
-    `is_released` says that the binary is that of the last release.
-    """
-
-    def __init__(self, lab: Lab, size: int, *, is_released: bool = False) -> None:
+    def __init__(self, lab: Lab, size: int) -> None:
         self.lab = lab
-        self.is_released = is_released
         # The region and the zone, by the name of the node.
         self.places: dict[str, tuple[str, str]] = {}
         self.lines: list[Line] = []
@@ -63,12 +59,7 @@ class Sites:
 
     def start(self, node: Node) -> None:
         """Starts an installed node with the command of the unit."""
-        arguments = _unit_arguments()
-        if self.is_released:
-            # 0.1.3 does not take its place from the data folder.
-            region, zone = self.places[node.name]
-            arguments += ["--name", node.name, "--region", region, "--zone", zone]
-        node.launch(*arguments)
+        node.launch(*_unit_arguments())
         node.await_start()
 
     def _connect(self, region: str, prefix: str) -> Box:
@@ -86,9 +77,6 @@ class Sites:
         script = _guide().replace(FOLDER, str(node.folder))
         if node is first:
             script = script.replace("knhk-mesh join", "knhk-mesh up")
-        if self.is_released:
-            # The `doctor` of 0.1.3 reaches no seed on another machine.
-            script = re.sub(r"(?m)^knhk-mesh doctor .*", "", script)
 
         variables = {"REGION": region, "ZONE": zone, "FIRST": first.machine.address}
         # The machines share one host name.

@@ -9,7 +9,7 @@ import unittest
 from .checkout import Checkout
 
 PREPARATIONS = {"install", "binary", "test-build", "released-binary"}
-RUST_TESTS = {"test", "explore", "tools", "namespaces", "compat-upgrade"}
+RUST_TESTS = {"test", "explore", "tools", "namespaces", "compat-guides", "compat-upgrade"}
 CORE = "crates/core/src/lib.rs"
 PYTHON_TEST = "clients/checks/test_python_talk.py"
 CHECK = """
@@ -38,7 +38,7 @@ class Gate(unittest.TestCase):
         self.assertEqual(done.returncode, status, done.stdout + done.stderr)
         return set(self.checkout.calls()) - PREPARATIONS
 
-    def test_a_python_test_repeats_no_rust_test_and_core_repeats_all(self):
+    def test_a_python_test_repeats_no_rust_test_and_core_repeats_all_that_use_it(self):
         everything = self.gate()
         self.assertLess(RUST_TESTS, everything)
         order = self.checkout.calls()
@@ -47,12 +47,20 @@ class Gate(unittest.TestCase):
 
         self.checkout.write(PYTHON_TEST, "second")
         repeated = self.gate()
-        self.assertLess({"python", "python-lint", "compat-old-node"}, repeated)
-        self.assertEqual(repeated & (RUST_TESTS | {"lint", "compat-api"}), set())
+        self.assertLess({"python", "python-lint", "compat-new-python"}, repeated)
+        self.assertEqual(repeated & (RUST_TESTS | {"lint", "compat-rust"}), set())
         self.assertRegex(self.output, r"cached +test +has passed")
 
         self.checkout.write(CORE, "second")
-        self.assertEqual(self.gate(), everything)
+        self.assertEqual(self.gate(), everything - {"compat-breaks", "compat-excerpts"})
+
+    def test_the_list_of_breaks_repeats_all_its_readers_and_the_changelog_only_one(self):
+        readers = {"test", "compat-breaks", "compat-rust", "compat-guides", "compat-new-python"}
+        self.gate(*readers)
+        self.checkout.write("release/breaks.toml", "")
+        self.assertEqual(self.gate(*readers), readers)
+        self.checkout.write("CHANGELOG.md", "")
+        self.assertEqual(self.gate(*readers), {"compat-breaks"})
 
     def test_only_ci_and_the_option_again_repeat_a_check_with_the_same_inputs(self):
         self.gate("test")

@@ -26,9 +26,12 @@ pub(crate) fn printed(line: &str) -> String {
     command().args(line.split_whitespace()).succeed().trim().to_owned()
 }
 
-/// The root of this repository.
+/// The root of this repository. `make compat-guides` names the pages of the last release instead.
 pub(crate) fn repository() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
+    match std::env::var_os("KNHK_TEST_REPOSITORY") {
+        Some(folder) => folder.into(),
+        None => Path::new(env!("CARGO_MANIFEST_DIR")).join("../.."),
+    }
 }
 
 /// Makes `up` and `join` listen on loopback. By default, a member listens on all interfaces.

@@ -1,7 +1,8 @@
 //! Compares two descriptions of an interface, and finds what is more than an addition.
 //!
 //! The descriptions are JSON with the words of JSON Schema. What a program sends may be accepted
-//! more widely than before, and what it receives may only be promised more narrowly.
+//! more widely than before, and what it receives may only be promised more narrowly. The exception
+//! is an enumeration, which may grow on both sides: clients accept values that they do not know.
 
 use serde_json::{Value, json};
 
@@ -39,6 +40,13 @@ struct Pair<'a> {
 
 impl<'a> Pair<'a> {
     fn compare(&mut self, at: &str, old: &'a Value, new: &'a Value, side: Side) -> Vec<String> {
+        if side == Side::Output
+            && let Some(old) = without_null(old)
+            && new.get("anyOf").is_none()
+        {
+            return self.compare(at, old, new, side);
+        }
+
         match (old, new) {
             (Value::Object(_), Value::Object(_)) => self.objects(at, old, new, side),
             (Value::Array(old), Value::Array(new)) => self.lists(at, old, new, side),
@@ -82,18 +90,16 @@ impl<'a> Pair<'a> {
             if is_shared || was.is_string() && PROSE.contains(&key.as_str()) {
                 continue;
             }
-            if side == Side::Input && is_no_stricter(key, was, is) {
+            let is_kept = match side {
+                Side::Input => is_no_stricter(key, was, is),
+                Side::Output => is_no_less_certain(key, was, new),
+            };
+            if is_kept {
                 continue;
             }
             match is {
                 None => found.push(format!("{at} was removed")),
                 Some(is) if key == "$ref" && was == is => found.extend(self.follow(was, side)),
-                // A released client refuses a value that it does not know.
-                Some(is) if key == "enum" && side == Side::Output && was.is_array() => {
-                    let is_same =
-                        breaks(was, is, side).is_empty() && breaks(is, was, side).is_empty();
-                    found.extend((!is_same).then(|| format!("{at}: {was} became {is}")));
-                }
                 Some(is) => found.extend(self.compare(&at, was, is, side)),
             }
         }
@@ -128,6 +134,25 @@ fn is_no_stricter(key: &str, was: &Value, is: Option<&Value>) -> bool {
     }
 }
 
+/// Whether a rule for output only allowed a field to be absent or null, which `new` rules out.
+fn is_no_less_certain(key: &str, was: &Value, new: &Value) -> bool {
+    match (key, was) {
+        ("required", Value::Bool(false)) => true,
+        // An object under this word is a property of that name.
+        ("default", _) if was.get("type").is_none() => new.get(key).is_none(),
+        ("type", Value::Array(types)) => *types == [new["type"].clone(), json!("null")],
+        _ => false,
+    }
+}
+
+/// The first alternative of a schema whose only other one is null.
+fn without_null(schema: &Value) -> Option<&Value> {
+    match schema["anyOf"].as_array()?.as_slice() {
+        [value, null] if null["type"] == "null" => Some(value),
+        _ => None,
+    }
+}
+
 /// What `new` demands of input and `old` did not.
 fn new_demands<'a>(old: &'a Value, new: &'a Value) -> impl Iterator<Item = String> + 'a {
     let required = |schema: &Value| match &schema["required"] {
@@ -147,6 +172,7 @@ fn new_demands<'a>(old: &'a Value, new: &'a Value) -> impl Iterator<Item = Strin
 
 #[test]
 fn additions_are_told_from_breaks() {
+    let nullable = json!({ "anyOf": [{ "const": 1 }, { "type": "null" }] });
     // The old description, the new one, and whether that breaks input and output.
     let cases = [
         (json!({ "a": 1 }), json!({ "a": 1, "b": 2 }), false, false),
@@ -154,11 +180,19 @@ fn additions_are_told_from_breaks() {
         (json!({ "default": 1 }), json!({ "default": 2 }), true, true),
         (json!({ "description": "a" }), json!({ "description": "b" }), false, false),
         (json!({ "description": { "type": "string" } }), json!({}), true, true),
-        (json!({ "enum": ["a"] }), json!({ "enum": ["b", "a"] }), false, true),
+        (json!({ "enum": ["a"] }), json!({ "enum": ["b", "a"] }), false, false),
         (json!({ "enum": ["a", "b"] }), json!({ "enum": ["b"] }), true, true),
         (json!({ "required": ["a"] }), json!({ "required": ["a", "b"] }), true, false),
         (json!({ "required": ["a"] }), json!({}), false, true),
-        (json!({ "required": false }), json!({ "required": true }), true, true),
+        (json!({ "required": false }), json!({ "required": true }), true, false),
+        (json!({ "required": true }), json!({ "required": false }), false, true),
+        (json!({ "type": ["string", "null"] }), json!({ "type": "string" }), true, false),
+        (json!({ "type": ["string", "null"] }), json!({ "type": "integer" }), true, true),
+        (json!({ "default": 0 }), json!({}), true, false),
+        (json!({ "default": { "type": "string" } }), json!({}), true, true),
+        (nullable.clone(), json!({ "const": 1 }), true, false),
+        (nullable.clone(), json!({ "const": 2 }), true, true),
+        (json!({ "const": 1 }), nullable, true, true),
         (json!({ "type": "string" }), json!({ "type": ["string", "null"] }), false, true),
         (json!({ "maximum": 5 }), json!({ "maximum": 6 }), false, true),
         (json!({ "minimum": 5 }), json!({ "minimum": 6 }), true, true),

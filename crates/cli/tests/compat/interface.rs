@@ -1,20 +1,26 @@
 //! Today's flags, exit codes, routes, tools, configuration keys and wire vectors contain the
-//! released ones. The same code describes both binaries, from outside.
+//! released ones, except for the intended breaks in release/breaks.toml. The same code describes
+//! both binaries, from outside. Hidden flags are not promised, so they are not described.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Write};
-use std::os::unix::net::UnixListener;
+use std::os::unix::net::{UnixListener, UnixStream};
 use std::process::Stdio;
 
+use knhk_mesh::RELEASE;
 use knhk_mesh_gateway::{Method, Request};
 use knhk_mesh_testkit::{Folder, Node, Run, TIMEOUT, command, json, text};
 use rustix::process::Signal;
+use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::additions::{Side, breaks};
 use super::{Binary, RELEASES, last_release, released};
 use crate::common::Connection;
 use crate::docs::read;
+
+/// Only the interface of this release is stored.
+const LAST_RELEASE: &str = RELEASES[RELEASES.len() - 1];
 
 /// Describes one part of the interface of a binary.
 type Part = fn(Binary) -> Value;
@@ -32,7 +38,6 @@ const COMMANDS: &str = "--version
     no-such-command
     set k v --data-dir a
     get k --data-dir a
-    get k --agent 0 --data-dir a
     get absent --data-dir a
     incr k --data-dir a
     list --data-dir a
@@ -125,17 +130,31 @@ fn options(help: &str) -> Value {
     all
 }
 
-/// Answers each request for a key with the error of that name.
-fn answer_with_errors(listener: &UnixListener, requests: usize) {
-    for stream in listener.incoming().take(requests) {
+/// Answers the first request for a key on each connection with the error of that name.
+fn answer_with_errors(listener: &UnixListener, connections: usize) {
+    for stream in listener.incoming().take(connections) {
         let stream = stream.unwrap();
-        let lines = BufReader::new(&stream).lines().map(Result::unwrap);
-        let head = Vec::from_iter(lines.take_while(|line| !line.is_empty()));
-        let code = head[0].split(['/', '?', ' ']).nth(4).unwrap();
-        let body = json!({ "error": { "code": code, "message": "", "help": "" } }).to_string();
-        let head = format!("HTTP/1.1 409 Conflict\r\ncontent-length: {}\r\n\r\n", body.len());
-        (&stream).write_all((head + &body).as_bytes()).unwrap();
+        let mut lines = BufReader::new(&stream).lines().map(Result::unwrap);
+        loop {
+            let head = Vec::from_iter(lines.by_ref().take_while(|line| !line.is_empty()));
+            let Some(rest) = head[0].strip_prefix("GET /v1/keys/") else {
+                // The command asks for the release first, and reads only the header.
+                answer(&stream, "200 OK", &json!({}));
+                continue;
+            };
+
+            let code = rest.split(['?', ' ']).next().unwrap();
+            let error = json!({ "error": { "code": code, "message": "", "help": "" } });
+            answer(&stream, "409 Conflict", &error);
+            break;
+        }
     }
+}
+
+fn answer(mut stream: &UnixStream, status: &str, body: &Value) {
+    let body = body.to_string();
+    let headers = format!("knhk-mesh-release: {RELEASE}\r\ncontent-length: {}\r\n", body.len());
+    stream.write_all(format!("HTTP/1.1 {status}\r\n{headers}\r\n{body}").as_bytes()).unwrap();
 }
 
 /// The exit codes of commands, the codes of their errors, and the names in their JSON.
@@ -199,19 +218,40 @@ fn configuration(binary: Binary) -> Value {
     json(stdout(binary, &["config", "schema"]).as_bytes())
 }
 
+/// What this test needs of release/breaks.toml. `make compat-breaks` checks the rest.
+#[derive(Deserialize)]
+struct BreakList {
+    #[serde(default, rename = "break")]
+    entries: Vec<IntendedBreak>,
+}
+
+#[derive(Deserialize)]
+struct IntendedBreak {
+    /// The differences that are accepted, by the name of their file.
+    #[serde(default)]
+    interface: BTreeMap<String, Vec<String>>,
+}
+
+fn intended_breaks(file: &str) -> BTreeSet<String> {
+    let list: BreakList = toml::from_str(&read("release/breaks.toml")).unwrap();
+    let entries = list.entries.into_iter();
+    entries.filter_map(|mut entry| entry.interface.remove(file)).flatten().collect()
+}
+
 fn assert_only_additions(file: &str, today: &Value, side: Side) {
-    for release in RELEASES {
-        let old = json(&std::fs::read(released(release, file)).unwrap());
-        let mut found = breaks(&old, today, side);
-        found.sort_unstable();
-        found.dedup();
-        assert!(
-            found.is_empty(),
-            "this breaks programs that were written against {release} ({file}):\n  {}\n\
-             Keep what was released, and add beside it: docs/UPGRADING.md",
-            found.join("\n  ")
-        );
-    }
+    let old = json(&std::fs::read(released(LAST_RELEASE, file)).unwrap());
+    let found = BTreeSet::from_iter(breaks(&old, today, side));
+    let intended = intended_breaks(file);
+
+    let unlisted = Vec::from_iter(found.difference(&intended));
+    assert!(
+        unlisted.is_empty(),
+        "this breaks programs of the last release ({file}): {unlisted:#?}\n\
+         Undo the change. Only if users gain by it, list it in release/breaks.toml"
+    );
+
+    let unneeded = Vec::from_iter(intended.difference(&found));
+    assert!(unneeded.is_empty(), "remove these from release/breaks.toml ({file}): {unneeded:#?}");
 }
 
 #[test]
@@ -266,7 +306,7 @@ fn every_released_wire_vector_is_kept() {
 #[ignore = "make compat"]
 fn the_files_of_the_last_release_describe_its_binary() {
     for (file, describe) in PARTS {
-        let path = released(RELEASES[RELEASES.len() - 1], file);
+        let path = released(LAST_RELEASE, file);
         let described = describe(last_release);
         if !path.exists() {
             let entries = described.as_object().unwrap().iter();

@@ -1,0 +1,1 @@
+"""The checks that the programs of the last release still work. release/compat.mk runs them."""
