@@ -7,7 +7,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use knhk_mesh_testkit::{Folder, Node, Run, command, json, program, text, until};
 use serde_json::Value;
 
-use super::{RELEASES, released};
+use super::{Binary, RELEASES, released};
 use crate::common::preload_library;
 
 /// An hour after the folders were made, in seconds since 1970.
@@ -16,6 +16,7 @@ pub(super) const DONE: Option<i32> = Some(10);
 
 /// The unpacked folders of one release.
 pub(super) struct Unpacked {
+    pub(super) release: &'static str,
     pub(super) folder: Folder,
     pub(super) clock_shift: i64,
     /// The time at which the files seem to be created. The originals have 1.
@@ -37,7 +38,7 @@ impl Unpacked {
             tar.arg("-xzf").arg(released(release, file)).arg("-C").arg(folder.root());
             tar.succeed();
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
-            Unpacked { folder, clock_shift: THEN - now.cast_signed(), birth_time: 1 }
+            Unpacked { release, folder, clock_shift: THEN - now.cast_signed(), birth_time: 1 }
         })
     }
 
@@ -52,7 +53,12 @@ impl Unpacked {
 
     /// The binary, at the time of the folders.
     pub(super) fn command(&self) -> Command {
-        let mut command = command();
+        self.command_of(command)
+    }
+
+    /// The same as [`Unpacked::command`], for the binary of any release.
+    pub(super) fn command_of(&self, binary: Binary) -> Command {
+        let mut command = binary();
         command.current_dir(self.folder.root()).env("LD_PRELOAD", preload_library("compat/then.c"));
         command.env("CLOCK_SHIFT", self.clock_shift.to_string());
         command.env("BIRTH_TIME", self.birth_time.to_string());
@@ -81,7 +87,7 @@ impl Unpacked {
     }
 }
 
-fn assert_holds_all_values(node: &Node) {
+pub(super) fn assert_holds_all_values(node: &Node) {
     assert_eq!(node.get("note/ada").as_deref(), Some("from ada"));
     assert_eq!(node.get("note/bob").as_deref(), Some("from bob"));
     assert_eq!(node.get("visits").as_deref(), Some("42"));
@@ -189,7 +195,7 @@ fn numbers(last: u32) -> String {
 }
 
 /// The node has all files, and the tasks in their states. Those that wait can be done.
-fn assert_holds_files_and_tasks(node: &Node) {
+pub(super) fn assert_holds_files_and_tasks(node: &Node) {
     assert!(node.tell(&["file", "get", "docs/long", "-"]) == "0".repeat(199_999) + "7");
     assert_eq!(node.tell(&["file", "get", "near", "-", "--scope", "region"]), "here\n");
     assert_eq!(node.ask(&["file", "get", "deleted", "-"]).status.code(), Some(5));

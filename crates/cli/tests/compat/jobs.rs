@@ -22,7 +22,7 @@ fn all() -> impl Iterator<Item = Unpacked> {
 }
 
 /// The format of a node's `leaders.redb`. Opening a file changes it, so this reads a copy.
-fn stored_format(old: &Unpacked, name: &str) -> u64 {
+pub(super) fn stored_format(old: &Unpacked, name: &str) -> u64 {
     let copy = old.folder.path("copy.redb");
     fs::copy(old.folder.path(name).join("leaders.redb"), &copy).unwrap();
     let database = Database::open(copy).unwrap();
@@ -30,6 +30,12 @@ fn stored_format(old: &Unpacked, name: &str) -> u64 {
     let meta = transaction.open_table(TableDefinition::<&str, &[u8]>::new("meta")).unwrap();
     let format = meta.get("format").unwrap().unwrap();
     u64::from_le_bytes(format.value().try_into().unwrap())
+}
+
+/// The formats of a cleanly closed and of a killed `leaders.redb`. From 0.1.6 on, the long
+/// checkpoint is attached, and so in the snapshot.
+fn expected_formats(old: &Unpacked) -> [u64; 2] {
+    if ["ee0a84f4", "bcd54e0e", "7597a79f"].contains(&old.release) { [3, 4] } else { [5, 6] }
 }
 
 /// A task, once a leader answers.
@@ -49,7 +55,7 @@ pub(super) fn take(node: &Node, queue: &str, nonce: u64) -> Value {
 }
 
 /// The content of the file that a field of a task names.
-fn stored(node: &Node, name: &Value) -> String {
+pub(super) fn stored(node: &Node, name: &Value) -> String {
     node.tell(&["file", "get", name.as_str().unwrap(), "-", "--timeout", "2m"])
 }
 
@@ -117,7 +123,7 @@ fn assert_reader_resumes_at_its_cursor(old: &Unpacked, node: &Node) {
 #[test]
 fn a_killed_voter_has_the_tasks_of_its_blocks_and_of_its_log() {
     for old in all() {
-        assert_eq!(stored_format(&old, "una"), 4);
+        assert_eq!(stored_format(&old, "una"), expected_formats(&old)[1]);
         // The second start reads what the first one has migrated.
         let una = old.up("una", None);
         assert_holds_tasks(&una);
@@ -135,7 +141,7 @@ fn a_killed_voter_has_the_tasks_of_its_blocks_and_of_its_log() {
 #[test]
 fn a_learner_that_shut_down_cleanly_has_the_same_after_a_recovery() {
     for old in all() {
-        assert_eq!(stored_format(&old, "val"), 3);
+        assert_eq!(stored_format(&old, "val"), expected_formats(&old)[0]);
         let val = old.up("val", None);
         val.tell(&["leaders", "recover", "--yes", "--timeout", "2m"]);
         assert_holds_tasks(&val);

@@ -7,16 +7,12 @@ use knhk_mesh_gateway::{Method, Request};
 use knhk_mesh_testkit::{Folder, Node, Run, TIMEOUT, command, text, until};
 use serde_json::{Value, json};
 
+use super::member::Member;
 use super::{Binary, last_release, protocol_of};
 use crate::common::Connection;
-use crate::tasks::work;
 
 /// More than one repair carries.
 const KEYS: usize = 20_000;
-
-pub(super) fn start(folder: &Folder, name: &str, args: &[&str], binary: Binary) -> (Node, Value) {
-    Node::named(&folder.path(name), name, args, &mut binary())
-}
 
 fn write_keys(node: &Node) {
     let mut connection = Connection::open(&node.data).unwrap();
@@ -29,11 +25,10 @@ fn write_keys(node: &Node) {
 }
 
 /// Returns the founder ada and the joiner bob, when the command `status` shows all keys at bob.
-fn catch_up(folder: &Folder, founder: Binary, joiner: Binary, status: &[&str]) -> [Node; 2] {
-    let (ada, greeting) = start(folder, "ada", &["up"], founder);
-    write_keys(&ada);
-    let (bob, _) =
-        start(folder, "bob", &["join", greeting["invitation"].as_str().unwrap()], joiner);
+fn catch_up(folder: &Folder, founder: Binary, joiner: Binary, status: &[&str]) -> [Member; 2] {
+    let ada = Member::start(folder, "ada", &["up"], founder);
+    write_keys(&ada.node);
+    let bob = ada.admit(folder, "bob", &[], joiner);
 
     // An unoptimised release needs seconds of CPU time, so the timeout is for a stall.
     let mut records = 0;
@@ -45,18 +40,18 @@ fn catch_up(folder: &Folder, founder: Binary, joiner: Binary, status: &[&str]) -
     [ada, bob]
 }
 
-pub(super) fn assert_joiner_catches_up(release: Binary, founder_is_old: bool) {
-    let version = protocol_of(release);
+fn assert_joiner_catches_up(founder_is_old: bool) {
+    let version = protocol_of(last_release);
     let folder = Folder::new();
     let ([old, new], outdated) = if founder_is_old {
-        (catch_up(&folder, release, command, &["status"]), "ada")
+        (catch_up(&folder, last_release, command, &["status"]), "ada")
     } else {
         // While it catches up, the unoptimised release computes for a second before it answers,
         // with any founder. The default timeout would measure its share of the processor.
-        let [new, old] = catch_up(&folder, command, release, &["status", "--timeout", "30s"]);
+        let [new, old] = catch_up(&folder, command, last_release, &["status", "--timeout", "30s"]);
         ([old, new], "bob")
     };
-    new.await_members(2);
+    new.await_links(1);
     until("its version", || (old.json(&["status"])["mesh_version"] == version).then_some(()));
     let status = new.json(&["status"]);
     assert_eq!(status["mesh_version"], if founder_is_old { version } else { protocol_of(command) });
@@ -72,18 +67,17 @@ pub(super) fn assert_joiner_catches_up(release: Binary, founder_is_old: bool) {
     }
 }
 
-/// Starts a node with an invitation of `inviter`, which is made with these options.
-fn join(folder: &Folder, name: &str, inviter: &Node, options: &[&str], binary: Binary) -> Node {
-    let line = inviter.tell(&[&["invite"], options].concat());
-    start(folder, name, &["join", line.trim()], binary).0
-}
-
-fn start_with_aes_256(folder: &Folder, name: &str, args: &[&str], binary: Binary) -> (Node, Value) {
+fn start_with_aes_256(folder: &Folder, name: &str, args: &[&str], binary: Binary) -> Member {
     let config = folder.write("aes.yaml", "security:\n  encryption: AES-256-GCM\n");
-    start(folder, name, &[args, &["-c", &config]].concat(), binary)
+    Member::start(folder, name, &[args, &["-c", &config]].concat(), binary)
 }
 
-fn await_success(node: &Node, args: &[&str]) {
+/// Does all tasks of the queue `q` with `cat`.
+fn work(member: &Member, options: &[&str]) {
+    member.tell(&[&["work", "q", "--until-empty"], options, &["--", "cat"]].concat());
+}
+
+fn await_success(node: &Member, args: &[&str]) {
     until(&args.join(" "), || node.ask(args).status.success().then_some(()));
 }
 
@@ -91,7 +85,44 @@ fn await_success(node: &Node, args: &[&str]) {
 #[ignore = "make compat"]
 fn a_joiner_catches_up_and_files_pass_between_the_releases() {
     for founder_is_old in [true, false] {
-        assert_joiner_catches_up(last_release, founder_is_old);
+        assert_joiner_catches_up(founder_is_old);
+    }
+}
+
+#[test]
+#[ignore = "make compat"]
+fn the_new_command_refuses_an_old_node_except_for_the_steps_of_its_upgrade() {
+    let folder = Folder::new();
+    let old = Member::start(&folder, "ada", &["up"], last_release);
+    old.tell(&["set", "note", "kept"]);
+    old.tell(&["task", "add", "q", "kept", "--id", "t", "--timeout", "2m"]);
+
+    for line in ["get note", "set note changed", "task list q", "task add q more", "peers"] {
+        let refused = old.command_of(command, &Vec::from_iter(line.split(' '))).finish();
+        assert_eq!(refused.status.code(), Some(1), "{line}");
+        assert!(text(&refused.stderr).contains("restart it"), "{line}: {}", text(&refused.stderr));
+    }
+
+    let tell = |args: &[&str]| old.command_of(command, args).succeed();
+    let release = old.json(&["status"])["release"].take();
+    assert!(tell(&["status"]).contains(release.as_str().unwrap()));
+    let status: Value = tell(&["status", "-o", "json"]).parse().unwrap();
+    assert_eq!(status["mesh_version"], protocol_of(last_release));
+    tell(&["status", "--check"]);
+    tell(&["backup", &folder.at("backup"), "--with-keys", "--timeout", "2m"]);
+    tell(&["down"]);
+    assert_eq!(old.node.exit_code(), Some(0));
+
+    // The backup serves a downgrade as well.
+    for (name, binary) in [("ada-new", command as Binary), ("ada-old", last_release)] {
+        let restore = ["restore", &folder.at("backup"), "--newest", "--data-dir", &folder.at(name)];
+        binary().args(restore).succeed();
+        let up = ["up", "--bind", "127.0.0.1:0"];
+        let ada = Member { node: Node::member(&folder.path(name), &up, &mut binary()).0, binary };
+        ada.tell(&["leaders", "recover", "--yes", "--timeout", "2m"]);
+        assert_eq!(ada.get("note").as_deref(), Some("kept"));
+        let tasks = ada.json(&["task", "list", "q", "--timeout", "2m"]);
+        assert_eq!(Vec::from_iter(tasks.as_array().unwrap().iter().map(|it| &it["id"])), ["t"]);
     }
 }
 
@@ -101,9 +132,9 @@ fn nodes_that_allow_only_aes_256_link_whichever_release_dials() {
     let pairs: [[Binary; 2]; 2] = [[last_release, command], [command, last_release]];
     for [of_founder, of_joiner] in pairs {
         let folder = Folder::new();
-        let (ada, greeting) = start_with_aes_256(&folder, "ada", &["up"], of_founder);
-        let invitation = greeting["invitation"].as_str().unwrap();
-        let (bob, _) = start_with_aes_256(&folder, "bob", &["join", invitation], of_joiner);
+        let ada = start_with_aes_256(&folder, "ada", &["up"], of_founder);
+        let invitation = ada.tell(&["invite"]);
+        let bob = start_with_aes_256(&folder, "bob", &["join", invitation.trim()], of_joiner);
 
         for (name, from, to) in [("of-ada", &ada, &bob), ("of-bob", &bob, &ada)] {
             from.tell(&["set", name, "encrypted"]);
@@ -115,16 +146,17 @@ fn nodes_that_allow_only_aes_256_link_whichever_release_dials() {
 
 #[test]
 #[ignore = "make compat"]
-fn an_old_node_that_joins_late_reads_the_records_of_version_6_and_has_the_same_root() {
+fn an_old_node_that_joins_late_reads_reused_slots_and_the_shares_of_counters_and_has_the_same_root()
+{
     let folder = Folder::new();
-    let mut ada = start(&folder, "ada", &["up"], command).0;
+    let mut ada = Member::start(&folder, "ada", &["up"], command);
     for value in ["1", "2", "3"] {
         ada.tell(&["incr", "count"]);
         ada.tell(&["set", &format!("gone-{value}"), value]);
         ada.tell(&["del", &format!("gone-{value}")]);
         ada.tell(&["set", "kept", value]);
-        ada.stop();
-        ada = start(&folder, "ada", &["up"], command).0;
+        ada.node.stop();
+        ada = Member::start(&folder, "ada", &["up"], command);
     }
     // With no other member, it reuses the slot of a deletion after a second.
     let records = || ada.json(&["status"])["records"].take();
@@ -136,7 +168,7 @@ fn an_old_node_that_joins_late_reads_the_records_of_version_6_and_has_the_same_r
         (records() == before).then_some(())
     });
 
-    let old = join(&folder, "old", &ada, &[], last_release);
+    let old = ada.admit(&folder, "old", &[], last_release);
     until("equal roots", || (old.tell(&["digest"]) == ada.tell(&["digest"])).then_some(()));
     // The table of `list` has ages, which may change between the two calls. Its JSON has times.
     assert_eq!(old.json(&["list"]), ada.json(&["list"]));
@@ -147,15 +179,15 @@ fn an_old_node_that_joins_late_reads_the_records_of_version_6_and_has_the_same_r
 #[ignore = "make compat"]
 fn a_recovery_keeps_the_log_of_an_old_voter_that_runs() {
     let folder = Folder::new();
-    let (ada, _) = start(&folder, "ada", &["up"], last_release);
-    let lost = ["bob", "cat"].map(|name| join(&folder, name, &ada, &[], last_release));
-    let has_three_voters =
-        |node: &Node| (node.json(&["leaders"])[0]["voters"].as_array()?.len() == 3).then_some(());
-    until("three voters", || has_three_voters(&ada));
-    let new = join(&folder, "new", &ada, &["--admin"], command);
-    until("three voters", || has_three_voters(&new));
+    let ada = Member::start(&folder, "ada", &["up"], last_release);
+    let lost = ["bob", "cat"].map(|name| ada.admit(&folder, name, &[], last_release));
+    until("three voters", || ada.has_three_voters().then_some(()));
+    let new = ada.admit(&folder, "new", &["--admin"], command);
+    until("three voters", || new.has_three_voters().then_some(()));
     await_success(&new, &["task", "add", "jobs", "kept", "--id", "t"]);
-    lost.into_iter().for_each(Node::kill);
+    for member in lost {
+        member.node.kill();
+    }
     await_success(&new, &["leaders", "recover", "--yes", "--timeout", "1m"]);
     for node in [&new, &ada] {
         let tasks = node.json(&["task", "list", "jobs", "--timeout", "2m"]);
@@ -170,9 +202,9 @@ fn a_learner_follows_a_voter_of_the_other_release_through_its_restart_and_replac
     for [of_voter, of_learner] in pairs {
         let folder = Folder::new();
         // An old node cannot follow a log of the new version, so the mesh begins at the old one.
-        let (cloud, _) = start(&folder, "cloud", &["up", "--always-on"], last_release);
-        let ada = join(&folder, "ada", &cloud, &["--admin"], of_learner);
-        let add = |cloud: &Node, id| {
+        let cloud = Member::start(&folder, "cloud", &["up", "--always-on"], last_release);
+        let ada = cloud.admit(&folder, "ada", &["--admin"], of_learner);
+        let add = |cloud: &Member, id| {
             await_success(cloud, &["task", "add", "q", id, "--id", id]);
             until("two copies", || {
                 let copies = cloud.json(&["status"])["copies"].take();
@@ -180,14 +212,15 @@ fn a_learner_follows_a_voter_of_the_other_release_through_its_restart_and_replac
             });
         };
         add(&cloud, "before");
-        let address = cloud.address.clone();
-        cloud.kill();
+        let address = cloud.node.address.clone();
+        cloud.node.kill();
         let up = ["up", "--bind", &address];
-        let (cloud, _) = Node::member(&folder.path("cloud"), &up, &mut of_voter());
+        let (node, _) = Node::member(&folder.path("cloud"), &up, &mut of_voter());
+        let cloud = Member { node, binary: of_voter };
         add(&cloud, "after");
-        work(&ada, &["--until-empty"], "cat").succeed();
+        work(&ada, &[]);
         add(&cloud, "last");
-        cloud.kill();
+        cloud.node.kill();
 
         await_success(&ada, &["leaders", "recover", "--yes", "--timeout", "1m"]);
         for id in ["before", "after"] {
@@ -200,30 +233,30 @@ fn a_learner_follows_a_voter_of_the_other_release_through_its_restart_and_replac
 #[ignore = "make compat"]
 fn admins_of_both_releases_act_and_old_nodes_join_afterwards() {
     let folder = Folder::new();
-    let (cloud, _) = start(&folder, "cloud", &["up"], command);
-    let old = join(&folder, "old", &cloud, &["--admin"], last_release);
-    let ada = join(&folder, "ada", &old, &["--admin"], command);
+    let cloud = Member::start(&folder, "cloud", &["up"], command);
+    let old = cloud.admit(&folder, "old", &["--admin"], last_release);
+    let ada = old.admit(&folder, "ada", &["--admin"], command);
     for (name, admin, other) in [("eve", &ada, &old), ("mal", &old, &ada)] {
-        let member = join(&folder, name, admin, &["--no-lead"], last_release);
+        let member = admin.admit(&folder, name, &["--no-lead"], last_release);
         member.tell(&["set", "by", name]);
         [admin, other].iter().for_each(|node| node.await_value("by", name));
         admin.tell(&["deny", name]);
         until("the denial", || other.get("by").is_none().then_some(()));
     }
     ada.tell(&["set", "by", "admin"]);
-    join(&folder, "late", &ada, &[], last_release).await_value("by", "admin");
+    ada.admit(&folder, "late", &[], last_release).await_value("by", "admin");
 }
 
 #[test]
 #[ignore = "make compat"]
 fn members_with_limited_rights_join_through_the_other_release() {
     let folder = Folder::new();
-    let (ada, _) = start(&folder, "ada", &["up"], command);
-    let old = join(&folder, "old", &ada, &["--admin"], last_release);
+    let ada = Member::start(&folder, "ada", &["up"], command);
+    let old = ada.admit(&folder, "old", &["--admin"], last_release);
     let cases: [(_, _, Binary); 2] = [("bob", &ada, last_release), ("cat", &old, command)];
     for (name, inviter, binary) in cases {
         let options = ["--no-lead", "--allow", &format!("write:{name}")];
-        let member = join(&folder, name, inviter, &options, binary);
+        let member = inviter.admit(&folder, name, &options, binary);
         member.tell(&["set", name, "allowed"]);
         [&ada, &old].iter().for_each(|node| node.await_value(name, "allowed"));
         let refusal = text(&member.ask(&["set", "other", "refused"]).stderr);
@@ -235,18 +268,18 @@ fn members_with_limited_rights_join_through_the_other_release() {
 #[ignore = "make compat"]
 fn the_signed_work_of_an_old_member_of_a_new_mesh_counts_also_after_its_upgrade() {
     let folder = Folder::new();
-    let (ada, _) = start(&folder, "ada", &["up"], command);
+    let ada = Member::start(&folder, "ada", &["up"], command);
     ada.tell(&["task", "add", "q", "of ada", "--id", "new"]);
-    let old = join(&folder, "old", &ada, &[], last_release);
+    let old = ada.admit(&folder, "old", &[], last_release);
     await_success(&old, &["task", "list"]);
-    work(&old, &["--author", "ada", "--until-empty"], "cat").succeed();
+    work(&old, &["--author", "ada"]);
     old.tell(&["task", "add", "q", "of old", "--id", "old"]);
-    old.stop();
-    let (_upgraded, _) = start(&folder, "old", &["up"], command);
+    old.node.stop();
+    let _upgraded = Member::start(&folder, "old", &["up"], command);
     until("the upgrade", || ada.json(&["status"])["upgrade"].is_null().then_some(()));
 
     assert_eq!(ada.tell(&["task", "result", "q", "new"]), "of ada");
     assert!(!ada.tell(&["task", "show", "q", "new"]).contains("(unsigned)"));
-    work(&ada, &["--author", "old", "--until-empty"], "cat").succeed();
+    work(&ada, &["--author", "old"]);
     assert_eq!(ada.tell(&["task", "result", "q", "old"]), "of old");
 }

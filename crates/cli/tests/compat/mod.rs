@@ -5,6 +5,8 @@
 mod accidents;
 mod additions;
 #[cfg(target_os = "linux")]
+mod alone;
+#[cfg(target_os = "linux")]
 mod folders;
 #[cfg(target_os = "linux")]
 mod history;
@@ -12,10 +14,16 @@ mod interface;
 #[cfg(target_os = "linux")]
 mod jobs;
 mod joining;
-mod older;
+mod member;
+#[cfg(target_os = "linux")]
+mod payloads;
 #[cfg(target_os = "linux")]
 mod repairs;
 mod rolling_upgrade;
+#[cfg(target_os = "linux")]
+mod version_2;
+#[cfg(target_os = "linux")]
+mod voters;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -23,8 +31,8 @@ use std::process::Command;
 use knhk_mesh_testkit::{Run, isolated, json};
 
 /// The releases whose interface and data are kept, the oldest first.
-const RELEASES: [&str; 6] =
-    ["dbad84a2", "a472501b", "2a32d8d6", "ee0a84f4", "bcd54e0e", "7597a79f"];
+const RELEASES: [&str; 7] =
+    ["dbad84a2", "a472501b", "2a32d8d6", "ee0a84f4", "bcd54e0e", "7597a79f", "1758f2cb"];
 
 /// A file in the folder of a release.
 fn released(release: &str, file: &str) -> PathBuf {
@@ -40,8 +48,7 @@ fn protocol_of(binary: Binary) -> u64 {
     json(version.as_bytes())["protocol"].as_u64().unwrap()
 }
 
-/// The binary of the last release, in the same environment as that of today. `make compat-older`
-/// repeats these tests with 0.1.2 in its place.
+/// The binary of the last release, in the same environment as that of today.
 fn last_release() -> Command {
     isolated(std::env::var_os("RELEASED_BIN").expect("`make compat` sets RELEASED_BIN"))
 }

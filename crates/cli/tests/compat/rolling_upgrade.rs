@@ -14,10 +14,11 @@ use knhk_mesh_testkit::{
 };
 use serde_json::{Value, json};
 
+use super::member::Member;
 use super::{Binary, last_release, protocol_of};
 use crate::common::{Connection, set};
 
-const NAMES: [&str; 3] = ["ada", "bob", "eve"];
+const NAMES: [&str; 3] = ["ada", "cat", "eve"];
 /// Each state of the mesh lasts until each running node has acknowledged this many rounds of work.
 const ROUNDS: usize = 40;
 /// The pause between two rounds, which leaves time for the timers of the nodes to act.
@@ -92,9 +93,9 @@ fn work(data: &Path, i: usize, ledger: &Mutex<Ledger>, stop: &AtomicBool) {
 }
 
 struct Mesh {
-    nodes: BTreeMap<usize, Node>,
+    nodes: BTreeMap<usize, Member>,
     id: Value,
-    /// The protocol version before the upgrade.
+    /// The protocol version of the last release, which an upgraded node has until all are.
     old_version: u64,
     upgraded: BTreeSet<usize>,
     /// The queue, the id and the body of each task.
@@ -105,13 +106,13 @@ struct Mesh {
 impl Mesh {
     /// Checks what has to hold at every moment.
     fn examine(&self) {
-        for (i, node) in &self.nodes {
+        for (i, Member { node, .. }) in &self.nodes {
             let status = ask(&node.data, Request::new(Method::GET, "/v1/status")).unwrap();
             assert_eq!(status["mesh"], self.id);
             if self.upgraded.contains(i) && self.upgraded.len() < NAMES.len() {
                 assert_eq!(
                     status["mesh_version"], self.old_version,
-                    "it moved too early: {status}"
+                    "before the last upgrade: {status}"
                 );
             }
             let peers = Request::new(Method::GET, "/v1/nodes").with("explain", true);
@@ -135,21 +136,19 @@ impl Mesh {
     }
 
     /// Each node does the tasks that its neighbour has added in an earlier step, and adds new ones.
-    /// The commands of the two releases take turns, so each meets nodes of both.
+    /// At an upgraded node, the commands of the two releases take turns.
     fn pass_tasks(&mut self) {
         self.steps += 1;
-        for (i, node) in &self.nodes {
-            let binary: Binary =
-                if (self.steps + i).is_multiple_of(2) { last_release } else { command };
-            do_tasks(binary, node, NAMES[(i + 2) % 3]);
+        for (i, member) in &self.nodes {
+            let binary = command_in_turn(member, self.steps + i);
+            do_tasks(binary, member, NAMES[(i + 2) % 3]);
         }
-        for (i, node) in &self.nodes {
-            let binary: Binary =
-                if (self.steps / 2 + i).is_multiple_of(2) { last_release } else { command };
+        for (i, member) in &self.nodes {
+            let binary = command_in_turn(member, self.steps / 2 + i);
             for repeats in [1, 2_000] {
                 let (queue, id) = (NAMES[*i], format!("t{}", self.tasks.len()));
                 let body = format!("{id} of {queue};").repeat(repeats);
-                tell(binary, node, &["task", "add", queue, &body, "--id", &id]);
+                tell(binary, member, &["task", "add", queue, &body, "--id", &id]);
                 self.tasks.push([queue.into(), id, body]);
             }
         }
@@ -168,33 +167,52 @@ impl Mesh {
     }
 }
 
-/// Runs a command of `binary` at `node`, and returns what it printed.
-fn tell(binary: Binary, node: &Node, args: &[&str]) -> String {
-    let output = binary().env("KNHK_MESH_DATA_DIR", &node.data).args(args).finish();
+/// A command may be older than its node, but not newer.
+fn command_in_turn(member: &Member, turn: usize) -> Binary {
+    if turn.is_multiple_of(2) { last_release } else { member.binary }
+}
+
+/// Runs a command of `binary` at `member`, and returns what it printed.
+fn tell(binary: Binary, member: &Member, args: &[&str]) -> String {
+    let output = member.command_of(binary, args).finish();
     assert!(output.status.success(), "{:?}: {}", &args[..3], text(&output.stderr));
     text(&output.stdout)
 }
 
-fn do_tasks(binary: Binary, node: &Node, queue: &str) {
-    tell(binary, node, &["work", queue, "--until-empty", "--", "sh", "-c", "seq 9000; cat"]);
+fn do_tasks(binary: Binary, member: &Member, queue: &str) {
+    tell(binary, member, &["work", queue, "--until-empty", "--", "sh", "-c", "seq 9000; cat"]);
 }
 
-/// Replaces the nodes in this order. `start` starts a node again, at its address.
-fn upgrade(nodes: [Node; 3], order: [usize; 3], start: impl Fn(usize, &str, Binary) -> Node) {
-    // The new command has to work with the old nodes: it is installed while they run.
-    await_that("three voters", || {
-        nodes[0].json(&["leaders"])[0]["voters"].as_array().is_some_and(|all| all.len() == 3)
-    });
-    for node in &nodes {
-        node.await_members(3);
-        assert!(NAMES.iter().all(|name| node.tell(&["status"]).contains(name)));
-        node.tell(&["peers"]);
+/// Waits until the mesh of `node` has today's version, and knows that all its members read it.
+fn await_new_version(node: &Node) {
+    let new_version = protocol_of(command);
+    await_that("the new version", || node.json(&["status"])["mesh_version"] == new_version);
+    let peers = node.json(&["peers"]);
+    assert!(peers.as_array().unwrap().iter().all(|it| it["protocol"] == new_version), "{peers}");
+}
+
+/// Replaces the nodes in this order, and returns the new ones. `start` starts a node again with
+/// today's binary, at its address. `at_end` gets each node after the last replacement, under load.
+fn upgrade(
+    nodes: [Node; 3],
+    order: [usize; 3],
+    start: impl Fn(usize, &str) -> Node,
+    at_end: fn(&Node),
+) -> Vec<Node> {
+    let members = nodes.map(|node| Member { node, binary: last_release });
+    await_that("three voters", || members[0].has_three_voters());
+    for member in &members {
+        member.await_links(2);
+        // The new command is installed while the old nodes run.
+        let status = member.command_of(command, &["status"]).succeed();
+        assert!(NAMES.iter().all(|name| status.contains(name)), "{status}");
     }
-    let folders: [PathBuf; 3] = nodes.each_ref().map(|node| node.data.clone());
-    let id = nodes[0].json(&["status"])["mesh"].clone();
+
+    let folders: [PathBuf; 3] = members.each_ref().map(|member| member.node.data.clone());
+    let id = members[0].json(&["status"])["mesh"].clone();
     let (upgraded, tasks, steps) = Default::default();
-    let (old_version, new_version) = (protocol_of(last_release), protocol_of(command));
-    let nodes = (0..).zip(nodes).collect();
+    let old_version = protocol_of(last_release);
+    let nodes = (0..).zip(members).collect();
     let mut mesh = Mesh { nodes, id, old_version, upgraded, tasks, steps };
     let ledgers: [Mutex<Ledger>; 3] = Default::default();
     let stop = AtomicBool::new(false);
@@ -206,7 +224,7 @@ fn upgrade(nodes: [Node; 3], order: [usize; 3], start: impl Fn(usize, &str, Bina
         }
         mesh.let_work(&ledgers);
         for i in order {
-            let old = mesh.nodes.remove(&i).unwrap();
+            let old = mesh.nodes.remove(&i).unwrap().node;
             let address = old.address.clone();
             if i == order[1] {
                 old.kill();
@@ -215,15 +233,11 @@ fn upgrade(nodes: [Node; 3], order: [usize; 3], start: impl Fn(usize, &str, Bina
                 assert_eq!(old.exit_code(), Some(0));
             }
             mesh.let_work(&ledgers);
-            mesh.nodes.insert(i, start(i, &address, command));
+            mesh.nodes.insert(i, Member { node: start(i, &address), binary: command });
             mesh.upgraded.insert(i);
             mesh.let_work(&ledgers);
         }
-        for node in mesh.nodes.values() {
-            await_that("the new version", || node.json(&["status"])["mesh_version"] == new_version);
-            let peers = node.json(&["peers"]);
-            assert!((0..2).all(|at| peers[at]["protocol"] == new_version), "{peers}");
-        }
+        mesh.nodes.values().for_each(|member| at_end(&member.node));
         mesh.let_work(&ledgers);
     });
     let ledgers = ledgers.map(|ledger| ledger.into_inner().unwrap());
@@ -231,12 +245,13 @@ fn upgrade(nodes: [Node; 3], order: [usize; 3], start: impl Fn(usize, &str, Bina
         BTreeSet::from_iter(mesh.nodes.values().map(|node| node.tell(&["digest"]))).len() == 1
     });
     for (i, ledger) in ledgers.iter().enumerate() {
-        mesh.nodes.values().for_each(|node| assert_has_writes(node, i, ledger));
-        assert_has_mail(&mesh.nodes[&((i + 1) % 3)], ledger);
+        mesh.nodes.values().for_each(|member| assert_has_writes(&member.node, i, ledger));
+        assert_has_mail(&mesh.nodes[&((i + 1) % 3)].node, ledger);
     }
     assert_done_tasks_stay_done(&folders[order[0]], &ledgers);
     mesh.assert_has_results();
     mesh.examine();
+    mesh.nodes.into_values().map(|member| member.node).collect()
 }
 
 fn assert_has_writes(node: &Node, writer: usize, ledger: &Ledger) {
@@ -297,10 +312,10 @@ fn a_mesh_with_invitations_loses_nothing() {
         member(i, &[args, &["--name", NAMES[i], "--bind", "127.0.0.1:0"]].concat(), last_release)
     };
     let (ada, greeting) = first(0, &["up"]);
-    let [bob, eve] =
+    let [cat, eve] =
         [1, 2].map(|i| first(i, &["join", greeting["invitation"].as_str().unwrap()]).0);
     // The folder keeps the address.
-    upgrade([ada, bob, eve], [0, 1, 2], |i, _, binary| member(i, &["up"], binary).0);
+    upgrade([ada, cat, eve], [0, 1, 2], |i, _| member(i, &["up"], command).0, await_new_version);
 }
 
 #[test]
@@ -325,8 +340,48 @@ fn a_mesh_with_certificates_loses_nothing() {
     };
     let ada = start(0, &["--bind", "127.0.0.1:0"], last_release);
     let seeded = ["--bind", "127.0.0.1:0", "--seeds", &ada.address];
-    let [bob, eve] = [1, 2].map(|i| start(i, &seeded, last_release));
+    let [cat, eve] = [1, 2].map(|i| start(i, &seeded, last_release));
     run("leaders init --key ca/ca.key --data-dir ada");
     // The first leader is the last to be replaced.
-    upgrade([ada, bob, eve], [2, 1, 0], |i, at, binary| start(i, &["--bind", at], binary));
+    upgrade(
+        [ada, cat, eve],
+        [2, 1, 0],
+        |i, at| start(i, &["--bind", at], command),
+        await_new_version,
+    );
+}
+
+/// The folders of 0.1.5 have the member bob. While he is offline, 0.1.6 stays at version 6.
+#[test]
+#[ignore = "make compat"]
+#[cfg(target_os = "linux")]
+fn a_mesh_that_an_offline_member_keeps_at_version_6_loses_nothing() {
+    use super::folders::{Unpacked, assert_holds_all_values, assert_holds_files_and_tasks};
+
+    let old = Unpacked::since("7597a79f").next().unwrap();
+    let start = |name: &str, args: &[&str], binary: Binary| {
+        Node::named(&old.folder.path(name), name, args, &mut old.command_of(binary)).0
+    };
+    let ada = Member { node: start("ada", &["up"], last_release), binary: last_release };
+    let invitation = ada.tell(&["invite"]);
+    let [cat, eve] = [1, 2].map(|i| start(NAMES[i], &["join", invitation.trim()], last_release));
+    await_that("three voters", || ada.has_three_voters());
+    for node in [&ada.node, &cat, &eve] {
+        assert_eq!(node.json(&["status"])["mesh_version"], 6);
+    }
+
+    let restart = |i: usize, address: &str| {
+        Node::member(&old.folder.path(NAMES[i]), &["up", "--bind", address], &mut old.command()).0
+    };
+    // The first leader is the last to be replaced, so upgraded nodes meet a table of version 6.
+    let nodes = upgrade([ada.node, cat, eve], [2, 1, 0], restart, |node| {
+        node.tell(&["task", "add", "turns", "hello", "--key", "chat", "--timeout", "2m"]);
+    });
+    assert_holds_all_values(&nodes[0]);
+    assert_holds_files_and_tasks(&nodes[0]);
+
+    let bob = old.up("bob", Some(&nodes[0]));
+    knhk_mesh_testkit::await_agreement(&[&bob, &nodes[0]]);
+    assert_holds_all_values(&bob);
+    nodes.iter().chain([&bob]).for_each(await_new_version);
 }

@@ -84,7 +84,7 @@ post una 'claims/filler/[1-2000]' '{"action":"take","nonce":1,"ttl_ms":2000}' >/
 fill late
 await prints '"current":["una","val"]' una status -o json
 at una backup una.backup --with-keys --timeout 2m
-# A kill leaves leaders.redb in format 4, and a clean shutdown in format 3.
+# A kill and a clean shutdown leave leaders.redb in different formats.
 stop xia
 crash una
 stop val

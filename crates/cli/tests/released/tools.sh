@@ -25,7 +25,7 @@ start() {
 }
 stop() { at "$1" down && wait "${pid[$1]}"; }
 crash() { for node; do kill -9 "${pid[$node]}"; done; for node; do wait "${pid[$node]}" || true; done; }
-# Above 4 KiB, a body or result is stored beside the leaders' log.
+# Above 4 KiB, a body or result has a name, and is stored apart from its task.
 long() { printf '%05000d' "$1"; }
 
 # usage: pack FILE...    No later start reads the logs, tokens and locks.
