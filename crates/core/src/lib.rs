@@ -50,7 +50,10 @@ pub mod topology;
 pub const WIRE_VERSION: u8 = 1;
 
 /// The highest protocol version that this release reads. A node announces it in its member record.
-pub const PROTOCOL_VERSION: u8 = 7;
+pub const PROTOCOL_VERSION: u8 = 8;
+/// The protocol version of the last release. A node starts at this version, and links with no node
+/// that reads less.
+pub const OLDEST_PROTOCOL_VERSION: u8 = 7;
 
 /// The number of this release.
 pub const RELEASE: &str = env!("CARGO_PKG_VERSION");

@@ -413,7 +413,7 @@ pub use knhk_mesh_core::mail::{MailId, Sent, State as MailState};
 pub use knhk_mesh_core::messages::Receipt;
 pub use knhk_mesh_core::node::NotRetired;
 pub use knhk_mesh_core::summary::{Aggregate, Stats, Totals};
-pub use knhk_mesh_core::{PROTOCOL_VERSION, RELEASE};
+pub use knhk_mesh_core::{OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION, RELEASE};
 #[doc(inline)]
 pub use knhk_mesh_core::{config, identity};
 pub use knhk_mesh_store::blob_store::{FILE_QUOTA, FileError};
