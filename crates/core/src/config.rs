@@ -381,24 +381,6 @@ pub enum Admission {
     Proofs(Arc<dyn CheckProof>),
 }
 
-impl Admission {
-    /// Admits only these nodes. `Mesh::join` reads it, and `Mesh::builder` does not.
-    #[deprecated(note = "found a mesh with `MeshBuilder::found`, and invite its members")]
-    #[must_use]
-    pub fn allowlist(nodes: Vec<NodeId>) -> Self {
-        Admission::Proofs(Arc::new(Allowlist(nodes.into_iter().collect())))
-    }
-}
-
-#[derive(Debug)]
-struct Allowlist(BTreeSet<NodeId>);
-
-impl CheckProof for Allowlist {
-    fn check(&self, node: &NodeId, _proof: &[u8], _at: WallMs) -> bool {
-        self.0.contains(node)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

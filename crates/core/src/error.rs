@@ -230,9 +230,6 @@ pub enum WriteError {
     /// The idempotency key of the write belongs to another request.
     #[error("this idempotency key was used for another request: nothing was written")]
     KeyReused,
-    /// The write needs protocol version 2, to which the mesh has not moved.
-    #[error("this write needs protocol version 2, which not all members read: nothing was written")]
-    Outdated,
     /// The key begins with the bytes under which the mesh keeps its list of files.
     #[error("this key or topic begins with bytes that are reserved for files: choose another one")]
     ReservedKey,

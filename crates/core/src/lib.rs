@@ -2,6 +2,8 @@
 //! random source: the caller passes time and seed, and implements a [`messages::Sink`] for the
 //! effects. Both the real node (`knhk-mesh`, called the shell) and the simulator (`knhk-mesh-sim`)
 //! run this code.
+//!
+//! This crate is internal, and may change in any release. Programs use what `knhk-mesh` re-exports.
 #![forbid(unsafe_code)]
 
 mod access;

@@ -20,8 +20,6 @@ use crate::token_bucket::TokenBucket;
 pub const MAX_MESSAGE: usize = 300 * 1024;
 /// The number of bytes for one token.
 const BYTES_PER_TOKEN: u64 = 4 * 1024;
-/// The protocol version from which a node gives the bulk discount.
-pub(crate) const BULK_DISCOUNT_VERSION: u8 = 5;
 /// With the bulk discount, a token buys this many times the bytes.
 const BULK_DISCOUNT: usize = 8;
 /// With the bulk discount, a token buys the merge of this many records.
@@ -56,7 +54,7 @@ pub(crate) fn tokens_for(len: usize, rate: u32) -> Duration {
 }
 
 /// The length that counts for a signed message with the bulk discount: a token for its signature,
-/// plus its bytes and its records. It never exceeds `len`, by which older nodes pace their links.
+/// plus its bytes and its records. It never exceeds `len`.
 pub(crate) fn discounted_len(len: usize, records: usize) -> usize {
     let token = BYTES_PER_TOKEN as usize;
     len.min(token + len / BULK_DISCOUNT + records * token / RECORDS_PER_TOKEN)

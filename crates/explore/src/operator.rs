@@ -222,11 +222,6 @@ pub(crate) fn list_to_merge(node: &Node) -> Option<Vec<u8>> {
     if MERGED_LISTS.lock().contains(&list) { None } else { Some(list) }
 }
 
-/// An upgrade lets the mesh take the lines that it has left before.
-pub(crate) fn merge_lists_again() {
-    MERGED_LISTS.lock().clear();
-}
-
 /// Merges each `unmerged.jsonl` that appears or grows.
 pub(crate) async fn merge_when_needed(cluster: &Cluster) {
     loop {

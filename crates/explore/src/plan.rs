@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use knhk_mesh::PROTOCOL_VERSION;
+use knhk_mesh::{OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION};
 
 use crate::random::{below, chance, one_of, percentile, set_seed};
 
@@ -49,10 +49,10 @@ impl Layout {
         }
     }
 
-    /// Whether a node whose disk went back may replace records that it has forgotten: before
-    /// protocol version 6, and if it has no unused slot.
+    /// Whether a node whose disk went back may replace records that it has forgotten, because it
+    /// has no unused slot.
     pub(crate) const fn may_displace_records(&self) -> bool {
-        self.protocol < 6 || self.slots_per_pool < u32::MAX
+        self.slots_per_pool < u32::MAX
     }
 
     /// The failure domain of a node: its region, or its zone if there is only one region.
@@ -305,14 +305,14 @@ impl Layout {
         }
     }
 
-    /// Perhaps shortens the retention, takes slots away, or begins with an older version.
+    /// Perhaps shortens the retention, takes slots away, or begins with the version of the last release.
     fn add_age(&mut self) {
         if chance(0.25) {
             self.retention = Some(Duration::from_secs(one_of(&[4, 10])));
             self.slots_per_pool = one_of(&[4, 12, u32::MAX]);
         }
         if self.nodes > 1 && chance(0.15) {
-            self.protocol = one_of(&[4, 5]);
+            self.protocol = OLDEST_PROTOCOL_VERSION;
         }
     }
 }
@@ -402,7 +402,7 @@ impl Plan {
         }
 
         // A root has to be kept until the end of the run.
-        if self.layout.protocol >= 6 && self.layout.retention.is_none() && chance(0.5) {
+        if self.layout.retention.is_none() && chance(0.5) {
             self.add_work(Work::Subtasks);
             if chance(0.5) {
                 self.add_work(Work::Keys);
@@ -463,7 +463,7 @@ impl Plan {
         self.layout = Layout {
             regions: one_of(&[1, 1, 2]),
             has_one_voter: true,
-            protocol: one_of(&[6, PROTOCOL_VERSION, PROTOCOL_VERSION]),
+            protocol: one_of(&[OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION, PROTOCOL_VERSION]),
             listed_authors: one_of(&[1, 1, 2, 32]),
             ..Layout::of(one_of(&[2, 3, 3, 3, 4]))
         };

@@ -59,10 +59,6 @@ pub async fn random_run() {
 
     note!("==== the final checks begin");
     upgrade::check(cluster).await;
-    if plan.kind == Kind::Disasters && plan.layout.protocol < PROTOCOL_VERSION {
-        operator::merge_lists_again();
-        healing::until_merged(cluster).await;
-    }
     workload.check().await;
     if plan.kind == Kind::Region {
         residency::check(cluster);

@@ -111,14 +111,6 @@ async fn small_budget() {
     assert!((3 * 174..3 * 200).contains(&files(cluster)), "{} files", files(cluster));
 }
 
-simulated!(a_mesh_of_version_6_stores_files, 1, older_mesh);
-async fn older_mesh() {
-    let cluster = start(Layout { protocol: 6, ..Layout::of(3) }).await;
-    run_job(cluster, 10, 6_000).await;
-    check_results(cluster.node(0), 10, 6_000).await;
-    assert!(files(cluster) >= 2 * 20);
-}
-
 simulated!(a_name_that_was_passed_on_outlasts_its_first_task, 1, passed_on);
 async fn passed_on() {
     let cluster = start(Layout::of(3)).await;
@@ -141,8 +133,8 @@ async fn passed_on() {
 }
 
 /// The time for each of 48 bodies that a far node adds in one list, and that of a single one.
-async fn time_to_add(layout: Layout, len: usize) -> (Duration, Duration) {
-    let cluster = start(layout).await;
+async fn time_to_add(len: usize) -> (Duration, Duration) {
+    let cluster = start(Layout::of(3)).await;
     let _distance = cluster.lines.impair(&[1], LineFault::DelayMs(20));
 
     let took = cluster.node(1).call(|mesh| async move {
@@ -165,13 +157,13 @@ async fn time_to_add(layout: Layout, len: usize) -> (Duration, Duration) {
 
 simulated!(the_files_of_a_list_are_stored_several_at_a_time, 1, distant_files);
 async fn distant_files() {
-    let (in_list, alone) = time_to_add(Layout { protocol: 6, ..Layout::of(3) }, 6_000).await;
+    let (in_list, alone) = time_to_add(33_000).await;
     assert!(3 * in_list < alone, "{alone:?} alone, and {in_list:?} in a list");
 }
 
 simulated!(an_attached_body_takes_one_round_trip, 1, distant_attachments);
 async fn distant_attachments() {
-    let (in_list, alone) = time_to_add(Layout::of(3), 6_000).await;
+    let (in_list, alone) = time_to_add(6_000).await;
     assert!(alone < Duration::from_millis(80), "{alone:?}");
     assert!(in_list < alone / 2, "{alone:?} alone, and {in_list:?} in a list");
 }

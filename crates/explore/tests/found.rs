@@ -173,7 +173,7 @@ async fn throttle_of_the_future() {
 }
 
 /// Node 0 pauses a queue with a clock that is ahead, while node 1 has recovered the voters. The
-/// merge only lists that pause, as it does with every one in a mesh of protocol version 4.
+/// merge only lists that pause.
 async fn start_with_unmerged_pause() -> (&'static Cluster, Throttle) {
     let cluster = Cluster::start(Layout::of(2)).await;
     cluster.until_copied().await;

@@ -2,24 +2,12 @@
 
 use std::time::Duration;
 
-use knhk_mesh::ClaimError;
 use knhk_mesh::tasks::{NewTask, TaskAction, TaskError, TaskState, Work, Worker};
 use knhk_mesh_explore::cluster::Cluster;
 use knhk_mesh_explore::plan::Layout;
 use tokio::time::{Instant, sleep};
 
 use crate::voters::noise;
-
-simulated!(a_mesh_of_version_6_refuses_a_key, 1, older_mesh);
-async fn older_mesh() {
-    let cluster = Cluster::start(Layout { protocol: 6, ..Layout::of(2) }).await;
-    let checked = cluster.node(1).call(|mesh| async move {
-        let refused = mesh.queue("q").add(NewTask::new("x").key("k")).await.unwrap_err();
-        assert!(matches!(refused, TaskError::Leaders(ClaimError::Version(_))), "{refused}");
-        mesh.queue("q").list(None, 0, 10).await
-    });
-    assert!(checked.await.unwrap().is_empty());
-}
 
 simulated!(a_short_call_does_not_overtake_an_upload, 2, upload);
 async fn upload() {

@@ -2,6 +2,8 @@
 //! virtual time, with a network, clocks and disks that can fail. Equal seeds lead to equal runs on
 //! every machine and with any number of threads, so that a failure can be repeated.
 //!
+//! This crate is internal, and may change in any release. Its interface is `knhk-mesh sim`.
+//!
 //! ```text
 //!   spread, load, scenario, drill   what is simulated      report   the results
 //!          |

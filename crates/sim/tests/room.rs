@@ -259,7 +259,7 @@ fn a_deletion_holds_after_thirty_days_apart_and_fifty_thousand_other_writes() {
 }
 
 #[test]
-fn the_slots_of_version_2_come_back_from_the_disk_and_from_peers() {
+fn the_wide_slots_come_back_from_the_disk_and_from_peers() {
     let mut world = settled(3, Config::default(), 9);
     let sizes = [(17_000, 10), (300, 2_000), (40, 64_000)];
     for (count, len) in sizes {

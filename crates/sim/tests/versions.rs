@@ -1,7 +1,6 @@
 //! The protocol version of a mesh with outdated and lying members, and messages of later versions.
 
 use bytes::Bytes;
-use knhk_mesh_core::PROTOCOL_VERSION;
 use knhk_mesh_core::config::Config;
 use knhk_mesh_core::error::Refused;
 use knhk_mesh_core::frame::{Kind, RecordHead, Slot};
@@ -9,6 +8,7 @@ use knhk_mesh_core::identity::{Incarnation, Signer};
 use knhk_mesh_core::membership::{Announced, Member};
 use knhk_mesh_core::messages::Lane;
 use knhk_mesh_core::time::Hlc;
+use knhk_mesh_core::{OLDEST_PROTOCOL_VERSION as OLDEST, PROTOCOL_VERSION};
 use knhk_mesh_sim::{Network, World};
 
 use crate::common::{Author, incr, ms, neighbour, seconds, settled};
@@ -45,18 +45,18 @@ fn a_mesh_moves_when_its_last_member_is_upgraded_also_if_that_one_failed_long_ag
     for seed in 0..4 {
         let mut outdated = [1, 2].map(|secret| Author::new(&[secret; 32], 1));
         let mut world = mixed(&mut outdated, seed);
-        assert_eq!(versions(&world), [1; 4]);
-        announce(&mut world, &mut outdated[0], Some(Announced::new(1)));
+        assert_eq!(versions(&world), [OLDEST; 4]);
+        announce(&mut world, &mut outdated[0], Some(Announced::new(OLDEST)));
         world.run_for(seconds(900));
-        assert_eq!(versions(&world), [1; 4], "seed {seed}");
-        announce(&mut world, &mut outdated[1], Some(Announced::new(1)));
+        assert_eq!(versions(&world), [OLDEST; 4], "seed {seed}");
+        announce(&mut world, &mut outdated[1], Some(Announced::new(OLDEST)));
         world.run_for(seconds(10));
         assert_eq!(versions(&world), [PROTOCOL_VERSION; 4], "seed {seed}");
     }
 }
 
 #[test]
-fn a_mesh_stays_at_each_version_until_its_last_member_reads_the_next() {
+fn a_mesh_stays_at_the_oldest_version_until_its_last_member_reads_the_next() {
     let mut outdated = [Author::new(&[1; 32], 1)];
     let mut world = mixed(&mut outdated, 3);
     for version in 2..=PROTOCOL_VERSION {
@@ -64,9 +64,9 @@ fn a_mesh_stays_at_each_version_until_its_last_member_reads_the_next() {
         announced.protocol = version;
         announce(&mut world, &mut outdated[0], Some(announced));
         world.run_for(seconds(10));
-        assert_eq!(versions(&world), [version; 4]);
+        assert_eq!(versions(&world), [version.max(OLDEST); 4]);
         world.run_for(seconds(50));
-        assert_eq!(versions(&world), [version; 4]);
+        assert_eq!(versions(&world), [version.max(OLDEST); 4]);
     }
 }
 
@@ -89,8 +89,8 @@ fn a_mesh_of_restarted_nodes_moves_under_steady_writes() {
         world.restart(i, true, &[(i + 1) % 8, (i + 2) % 8]);
         write_for_a_second(&mut world);
     }
-    assert_eq!(versions(&world), [1; 8]);
-    announce(&mut world, &mut outdated, Some(Announced::new(1)));
+    assert_eq!(versions(&world), [OLDEST; 8]);
+    announce(&mut world, &mut outdated, Some(Announced::new(OLDEST)));
     (0..15).for_each(|_| write_for_a_second(&mut world));
     assert_eq!(versions(&world), [PROTOCOL_VERSION; 8]);
 }
@@ -108,11 +108,15 @@ fn a_mesh_moves_when_its_last_outdated_member_is_forgotten() {
 fn members_that_lie_about_the_version_of_the_mesh_do_not_move_it() {
     let mut world = mixed(&mut [Author::new(&[1; 32], 1)], 6);
     for liar in 2..7 {
-        announce(&mut world, &mut Author::new(&[liar; 32], 1), Some(Announced::new(2)));
+        announce(
+            &mut world,
+            &mut Author::new(&[liar; 32], 1),
+            Some(Announced::new(PROTOCOL_VERSION)),
+        );
     }
     world.run_for(seconds(30));
     assert!((0..4).all(|i| world.node(i).announced_by_members().count() == 9));
-    assert_eq!(versions(&world), [1; 4], "half of the members are not enough");
+    assert_eq!(versions(&world), [OLDEST; 4], "half of the members are not enough");
 }
 
 #[test]
@@ -138,7 +142,7 @@ fn a_node_that_has_not_seen_its_mesh_does_not_move() {
     world.run_for(seconds(30));
     world.dial(new, 0);
     world.run_for(seconds(30));
-    assert_eq!(versions(&world), [1; 5]);
+    assert_eq!(versions(&world), [OLDEST; 5]);
 }
 
 #[test]

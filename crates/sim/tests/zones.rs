@@ -192,11 +192,11 @@ fn the_node_that_stopped_last_breaks_a_tie_and_restarts_do_not_make_another_one_
 }
 
 #[test]
-fn two_thirds_are_required_until_the_last_member_of_the_region_is_upgraded() {
+fn an_old_member_record_does_not_keep_a_region_from_outliving_a_zone() {
     let mut world = region([1, 2, 1]);
     world.kill(0);
     let mut fifth = Author::new(&[1; 32], 1);
-    for (protocol, expected) in [(4, 0), (5, 3)] {
+    for protocol in [4, 5] {
         let mut versions = Announced::new(4);
         versions.protocol = protocol;
         let member = Member { name: "fifth".into(), ..world.node(1).member(&world.id(0)).unwrap() };
@@ -204,6 +204,6 @@ fn two_thirds_are_required_until_the_last_member_of_the_region_is_upgraded() {
         let frame = fifth.frame(&world, &[head.encode(&versions.encode_with(member))]);
         world.inject(1, 2, Lane::Bulk, frame.bytes());
         world.run_for(seconds(20));
-        assert_eq!(writers(&mut world).len(), expected, "protocol {protocol}");
+        assert_eq!(writers(&mut world).len(), 3, "protocol {protocol}");
     }
 }

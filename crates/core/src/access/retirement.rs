@@ -5,9 +5,8 @@
 //! record. The list is valid if its author is an inviter, or if the operator's key signed it. So
 //! denying an inviter also revokes its retirements.
 //!
-//! After a rollback of its disk, a node would replace that list by one that lacks members. So from
-//! protocol version 6 on, it also writes a list of one member for each retirement, in a slot for
-//! applications (ADR 0152).
+//! After a rollback of its disk, a node would replace that list by one that lacks members. So it
+//! also writes a list of one member for each retirement, in a slot for applications (ADR 0152).
 //!
 //! A retired node that starts is sent its retirement, who votes, and digests, while it hands over
 //! its records ([`super::handover`]).

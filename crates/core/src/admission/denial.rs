@@ -54,7 +54,7 @@ impl Denial {
     pub const MAX_LEN: usize = 32 + 8 + 8 + 64 + Pass::MAX_LEN;
     /// The first byte of a message that contains a denial.
     pub const TAG: u8 = 5;
-    /// The same for a freeze or an unfreeze. Nodes of protocol version 2 skip such a message.
+    /// The same for a freeze or an unfreeze.
     pub const FREEZE_TAG: u8 = 7;
     /// The value of `up_to` that makes a denial permanent.
     pub const FOR_EVER: Incarnation = Incarnation(u64::MAX);
@@ -84,7 +84,7 @@ impl Denial {
 
     /// Signs that `node` is `frozen`, or no longer, with the operator's key or with the key of an
     /// admin whose pass is `own`. `serial` is the current time, and has to be above the date of the
-    /// statement that this one replaces. Only nodes of protocol version 3 accept it.
+    /// statement that this one replaces.
     #[must_use]
     pub fn freeze(
         key: &impl Signer,
@@ -103,7 +103,7 @@ impl Denial {
     }
 
     /// Signs a denial of the incarnations up to `up_to` with the `key` of an admin, whose pass is
-    /// `own`. Only nodes of protocol version 3 accept it.
+    /// `own`.
     #[must_use]
     pub fn by_admin(
         key: &impl Signer,

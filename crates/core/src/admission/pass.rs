@@ -22,13 +22,10 @@ const RENEWED: u8 = 8;
 const NO_LEAD: u8 = 16;
 /// The node has only the rights that follow the region. It may neither invite nor lead.
 const LIMITED: u8 = 32;
-/// Marks an ephemeral member in the two highest bits of the expiry time. It is no flag, because
-/// nodes of protocol version 1 refuse unknown flags. They read these bits as a very late expiry,
-/// and so agree with newer nodes on whose records count.
+/// Marks an ephemeral member in the two highest bits of the expiry time.
 const EPHEMERAL: u64 = 0b10 << 62;
 const HIGHEST_BITS: u64 = 0b11 << 62;
-/// The expiry time that marks an admin. Older nodes read its pass as that of an inviter, and so
-/// accept the admin and the members that it invites.
+/// The expiry time that marks an admin.
 const ADMIN: u64 = NEVER.0 - 1;
 /// The length of one signed link of the chain, without a region.
 const LINK_LEN: usize = 32 + 8 + 1 + 64;

@@ -1,4 +1,4 @@
-//! The writes of applications: [`Op`], and [`Edit`] for those that protocol version 2 adds.
+//! The writes of applications: [`Op`], and [`Edit`] for those that expire or delete a whole value.
 
 use core::fmt;
 use core::time::Duration;

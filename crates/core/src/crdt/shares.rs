@@ -46,8 +46,8 @@ pub(crate) struct Rewrite {
 /// The node whose shares are folded.
 pub(crate) struct Owner<'a> {
     pub(crate) id: NodeId,
-    /// Its incarnation, or `None` if it writes no lineages.
-    pub(crate) start: Option<Incarnation>,
+    /// Its incarnation.
+    pub(crate) start: Incarnation,
     /// Whether the record at a position of the input is the only one in its slot.
     pub(crate) is_alone_in_slot: &'a dyn Fn(usize) -> bool,
 }
@@ -136,7 +136,7 @@ pub(crate) fn plan_rewrites(
 }
 
 /// The record that ends a folded share, with all that its start may have added to it.
-fn deletion_of(share: &LiveRecord<'_>, start: Option<Incarnation>) -> (RecordHead, Vec<u8>) {
+fn deletion_of(share: &LiveRecord<'_>, start: Incarnation) -> (RecordHead, Vec<u8>) {
     let (head, payload) = share.emptied();
     let head = share.rewritten(head, start);
 

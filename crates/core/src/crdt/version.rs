@@ -116,11 +116,10 @@ impl LiveRecord<'_> {
         self.version().rank.0
     }
 
-    /// The lineage of the next write to this record's subject. `start` is the author's incarnation,
-    /// or `None` if it writes no lineages.
-    pub(crate) fn lineage_of_update(&self, start: Option<Incarnation>) -> Option<Lineage> {
+    /// The lineage of the next write to this record's subject.
+    pub(crate) fn lineage_of_update(&self) -> Option<Lineage> {
         // No floor can name an unsigned record, because its seq may still change.
-        if start.is_none() || (self.id == Self::UNSIGNED && !self.record.head.has_lineage()) {
+        if self.id == Self::UNSIGNED && !self.record.head.has_lineage() {
             return None;
         }
         Some(self.version().lineage_of_update())
@@ -128,8 +127,9 @@ impl LiveRecord<'_> {
 
     /// Gives `head` the lineage of a record that only rewrites this one, as in garbage collection.
     /// It inherits the rank, so that it loses to a later write which the author has lost.
-    pub(crate) fn rewritten(&self, head: RecordHead, start: Option<Incarnation>) -> RecordHead {
-        let rank = Some(self.version().rank).filter(|rank| Some(rank.0) != start);
-        head.with_lineage(self.lineage_of_update(start).map(|lineage| Lineage { rank, ..lineage }))
+    /// `start` is the author's incarnation.
+    pub(crate) fn rewritten(&self, head: RecordHead, start: Incarnation) -> RecordHead {
+        let rank = Some(self.version().rank).filter(|rank| rank.0 != start);
+        head.with_lineage(self.lineage_of_update().map(|lineage| Lineage { rank, ..lineage }))
     }
 }

@@ -1,6 +1,5 @@
-//! The lineage of a record: what its author had seen of the slot, from protocol version 6 on
-//! (ADR 0152). It reuses two fields that older releases accept in any record, so that those can
-//! still join a mesh and read its values:
+//! The lineage of a record: what its author had seen of the slot (ADR 0152). Stored records from
+//! before protocol version 6 have none. It reuses two fields of the record:
 //!
 //! ```text
 //!   flag EPHEMERAL   in a slot for applications: the record has a lineage
@@ -81,8 +80,8 @@ impl RecordHead {
         self.ephemeral && self.slot.0 >= Slot::FIRST_SPARE.start
     }
 
-    /// The trace context of a sampled record. From protocol version 6 on, [`RecordHead::trace`] of
-    /// a value holds other data, and its context is in a record of [`Slot::TRACE`].
+    /// The trace context of a sampled record. [`RecordHead::trace`] of a value with a lineage holds
+    /// other data, and its context is in a record of [`Slot::TRACE`].
     #[must_use]
     pub const fn trace_context(&self) -> Option<[u8; 24]> {
         if self.has_lineage() { None } else { self.trace }

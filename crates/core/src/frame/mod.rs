@@ -197,7 +197,7 @@ impl Unverified {
         self.is_traced
     }
 
-    /// Whether a record is in a slot that protocol version 1 does not have.
+    /// Whether a record is in a wide slot.
     pub(crate) fn has_wide_slots(&self) -> bool {
         self.slots().any(|(_, slot)| slot.is_wide())
     }

@@ -23,14 +23,14 @@ impl Kind {
     pub const GROUP: Kind = Kind(3);
     /// An index of agents, in [`Slot::AGENTS`].
     pub const AGENTS: Kind = Kind(4);
-    /// A list of retired members, in [`Slot::RETIRED`]. From protocol version 6 on, each of them
-    /// also has a list of its own in a slot for applications.
+    /// A list of retired members, in [`Slot::RETIRED`]. Each of them also has a list of its own in
+    /// a slot for applications.
     pub const RETIRED: Kind = Kind(5);
     /// Hashes of agent names, in [`Slot::AGENT_NAMES`].
     pub const AGENT_NAMES: Kind = Kind(6);
     /// A record that only has a trace context, in [`Slot::TRACE`].
     pub const TRACE: Kind = Kind(7);
-    /// A hash over records that the author holds, in [`Slot::TRACE`]. From protocol version 7 on.
+    /// A hash over records that the author holds, in [`Slot::TRACE`].
     pub const FINGERPRINT: Kind = Kind(8);
     /// A last-writer-wins register.
     pub const LWW: Kind = Kind(16);
@@ -48,8 +48,7 @@ impl Kind {
     pub const MIN: Kind = Kind(22);
     /// A message on a topic, in the log of its author.
     pub const MESSAGE: Kind = Kind(32);
-    /// The deletion of a whole multi-value register. This kind and all that follow need protocol
-    /// version 2.
+    /// The deletion of a whole multi-value register.
     pub const CLEAR_MULTI: Kind = Kind(40);
     /// The deletion of a counter.
     pub const CLEAR_COUNTER: Kind = Kind(41);
@@ -63,7 +62,7 @@ impl Kind {
     pub const COUNTER_SINCE: Kind = Kind(45);
     /// A list of records of an author that is gone, which replicas drop.
     pub const ERASURE: Kind = Kind(46);
-    /// A list of former ephemeral members of which replicas keep nothing. Needs protocol version 6.
+    /// A list of former ephemeral members of which replicas keep nothing.
     pub const FORGOTTEN: Kind = Kind(47);
 }
 
@@ -80,7 +79,7 @@ pub struct RecordHead {
     /// or expires, it still hides their values.
     pub shared: bool,
     /// In the slots of the node itself: replicas may drop the record when its author has left. In
-    /// those for applications: the record follows the rule for merging of protocol version 6.
+    /// those for applications: the record follows the rule for merging by lineage.
     pub ephemeral: bool,
     /// The time of the write, by the hybrid logical clock of the author.
     pub hlc: Hlc,

@@ -1,7 +1,6 @@
 //! Slots: the numbered cells in which an author keeps its records. Their numbers and sizes are the
-//! same in every mesh, and bound the memory per author: 36 MiB under protocol version 1, and 380
-//! MiB under version 2 (ADR 0040). From version 6 on, a slot may hold two records, which doubles
-//! that (ADR 0152).
+//! same in every mesh, and bound the memory per author: 380 MiB, or 36 MiB without the wide slots
+//! (ADR 0040). A slot may hold two records, which doubles that (ADR 0152).
 
 use core::ops::Range;
 
@@ -25,15 +24,14 @@ impl Slot {
     pub const RETIRED: Slot = Slot(5);
     /// Hashes of the names that the author's agents have had.
     pub const AGENT_NAMES: Slot = Slot(6);
-    /// The trace context of the author's last sampled write, from protocol version 6 on, or its
-    /// fingerprint.
+    /// The trace context of the author's last sampled write, or its fingerprint.
     pub const TRACE: Slot = Slot(7);
     /// The 16,384 slots of applications for values of up to 1 KiB. The slots below are reserved.
     pub const SMALL: Range<u16> = 16..16_400;
     /// The 256 slots of applications for larger values.
     pub const LARGE: Range<u16> = 16_400..16_656;
     /// The numbers of 131,072 further slots for values of up to 1 KiB. From here on, each number
-    /// stands for 16 slots ([`SlotId`]), which need protocol version 2.
+    /// stands for 16 slots ([`SlotId`]), the *wide* slots.
     pub const MORE_SMALL: Range<u16> = 16_656..24_848;
     /// The numbers of 16,384 slots for deletions by a node whose other slots are all in use.
     pub const SPARE: Range<u16> = 24_848..25_872;
@@ -43,7 +41,7 @@ impl Slot {
     pub const MORE_LARGE: Range<u16> = 26_896..26_992;
     /// The first number that no record may have.
     pub const END: u16 = Self::MORE_LARGE.end;
-    /// Reserved slots for such deletions under protocol version 1.
+    /// Reserved slots for such deletions that are not wide.
     pub(crate) const FIRST_SPARE: Range<u16> = 8..16;
     /// The slot field of topic messages. Messages are not stored in slots; this gives them the size
     /// limit of a large value.
@@ -70,7 +68,7 @@ impl Slot {
         }
     }
 
-    /// Whether this number stands for 16 slots, and so needs protocol version 2.
+    /// Whether this number stands for 16 slots.
     #[must_use]
     pub const fn is_wide(self) -> bool {
         self.0 >= Self::LARGE.end && self.0 < Self::END

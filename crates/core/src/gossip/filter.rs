@@ -8,12 +8,9 @@ use crate::identity::Scope;
 use crate::messages::Call;
 use crate::rng::mix;
 
-/// The protocol version from which a node reads filters.
-pub(crate) const FILTER_VERSION: u8 = 6;
 /// The most frames in a filter. Each takes a byte, and the message has to fit into a datagram.
 pub(super) const MAX_FRAMES: usize = 1_024;
-/// A filter travels as an answer with this id, which no request has. `Message` is a released
-/// enumeration, and so cannot get a variant for it.
+/// A filter travels as an answer with this id, which no request has.
 const CALL_ID: u64 = u64::MAX - 1;
 /// With a byte for each frame, a filter then hides 2 % of the missing ones.
 const HASHES: u32 = 5;

@@ -14,8 +14,6 @@ use crate::messages::{Lane, Message, Sink};
 use crate::partition::THRIFTY_INTERVAL;
 use crate::time::Time;
 
-/// The protocol version from which a node expects that a peer sends its root only with heartbeats.
-pub(crate) const IDLE_VERSION: u8 = 7;
 /// How long such a peer may take to send its root again.
 pub(super) const HEARTBEAT_WINDOW: Duration = Duration::from_secs(6);
 

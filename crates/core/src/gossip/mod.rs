@@ -56,8 +56,7 @@ use replacements::export_frames;
 use sessions::Sessions;
 
 pub use backlog::Behind;
-pub(crate) use filter::{FILTER_VERSION, Filter};
-pub(crate) use idle::IDLE_VERSION;
+pub(crate) use filter::Filter;
 pub(crate) use load::MAX_INTERVAL as MAX_BATCH_INTERVAL;
 pub(crate) use regional::CROSS_REGION_DELAY;
 pub(crate) use tree::MAX_BROADCAST;

@@ -122,12 +122,8 @@ impl Gossip {
         let high_bits = if sessions.backlog.is_some() { BACKLOG_ID_BITS } else { 0 };
         let id = context.rng.next_u64() as u32 | high_bits;
         let mut reply = Reply::default();
-        if let Some(prefix) = self.missing_member_record(context, peer) {
-            reply.add(prefix, RangeContent::Items { answer: false, items: Vec::new() });
-        } else {
-            let children = context.store.children(Prefix::ROOT);
-            reply.add(Prefix::ROOT, RangeContent::Branches(Box::new(children)));
-        }
+        let children = context.store.children(Prefix::ROOT);
+        reply.add(Prefix::ROOT, RangeContent::Branches(Box::new(children)));
         let session = Session::new(peer, id, true, context.now.mono);
         self.sessions.add(Session { digest_bytes: reply.bytes, ..session });
         context.debts.charge(peer, Request::Session, SESSION_COST, context.now.mono);
@@ -135,24 +131,6 @@ impl Gossip {
         self.count_session(context);
         self.send_step(context, peer, (id, 0), reply.ranges);
         true
-    }
-
-    /// The position of `peer`'s member record, if this session should request only that. Nodes of
-    /// protocol version 2 send no proof of their own admission, so their records are refused until
-    /// that record arrives, and it may never be among the first [`MAX_RECORD_BYTES`]. Half of the
-    /// sessions still cover everything, because the peer may not have written the record yet.
-    fn missing_member_record<S: Sink + ?Sized>(
-        &self,
-        context: &mut Context<'_, S>,
-        peer: PeerIx,
-    ) -> Option<Prefix> {
-        let node = context.registry.get(peer)?.id;
-        let is_missing = self.scope == Scope::Mesh
-            && context.counters.refused_for(Refused::NotAdmitted) > 0
-            && !context.admitted.contains(&node)
-            && context.rng.below(2) == 0;
-        let position = || Position::of(author_salt(&node.0), Slot::MEMBER.0);
-        is_missing.then(|| Prefix::of(position(), Prefix::MAX_DEPTH))
     }
 
     /// Whether an active session makes a digest for `peer` unnecessary. A peer so slow that its
@@ -414,10 +392,7 @@ fn charge_records<S: Sink + ?Sized>(
     let discounted = discounted_price(len, messages, records, context.settings.rate_limit_per_peer);
 
     let mut price = price_of(len);
-    if len >= LARGE_REPAIR
-        && context.sink.has_bulk_discount(peer)
-        && context.debts.take_discount(discounted, now)
-    {
+    if len >= LARGE_REPAIR && context.debts.take_discount(discounted, now) {
         context.debts.refund_session(peer, refund_for(len), now);
         price = discounted;
     }

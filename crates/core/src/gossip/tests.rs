@@ -35,7 +35,6 @@ pub(super) struct Wire {
     sent: VecDeque<(PeerIx, Message)>,
     steps: Vec<u32>,
     is_congested: bool,
-    has_bulk_discount: bool,
     large_batch_bytes: u64,
 }
 
@@ -50,9 +49,6 @@ impl Sink for Wire {
     }
     fn is_congested(&self, _: PeerIx) -> bool {
         self.is_congested
-    }
-    fn has_bulk_discount(&self, _: PeerIx) -> bool {
-        self.has_bulk_discount
     }
     fn large_batch_bytes(&self, _: PeerIx) -> u64 {
         self.large_batch_bytes
@@ -590,7 +586,6 @@ fn answered(side: &mut Side, from: usize, step: u8, starts: u32) -> usize {
 #[test]
 fn each_peer_gets_four_sessions_a_second() {
     let [mut a, ..] = sides(&vec![(0, 16, true, false)]);
-    a.wire.has_bulk_discount = true;
     a.later(Duration::from_secs(1));
     assert_eq!(answered(&mut a, 0, 0, 100), 4);
     assert_eq!(a.wire.sent.len(), 4 + 100, "the others get an empty answer");

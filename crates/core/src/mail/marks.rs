@@ -109,8 +109,7 @@ impl Marks {
     }
 }
 
-/// The acknowledgement for a sender of protocol version 2 while an agent is behind or full, or
-/// there are holes.
+/// The acknowledgement while an agent is behind or full, or there are holes.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Progress {
     /// Its `is_full` is set only if the inbox is full for all agents.
@@ -118,7 +117,7 @@ pub(crate) struct Progress {
     pub(super) marks: Marks,
     /// The agents whose next message does not fit.
     pub(super) full: BTreeSet<AgentTag>,
-    /// Since protocol version 6, until the sender is known to have seen them.
+    /// Until the sender is known to have seen them.
     pub(super) holes: Holes,
 }
 
@@ -131,11 +130,6 @@ impl Progress {
     /// Whether a plain [`Status`] carries the same information.
     pub(crate) fn is_plain(&self) -> bool {
         self.marks.behind.is_empty() && self.full.is_empty() && self.holes.is_empty()
-    }
-
-    /// For a sender before protocol version 6.
-    pub(crate) fn without_holes(self) -> Self {
-        Progress { holes: Holes::default(), ..self }
     }
 
     pub(crate) fn encode(&self) -> Bytes {

@@ -362,8 +362,7 @@ impl Outbox {
         })
     }
 
-    /// The agents at `to` for which messages wait because their inboxes are full. A receiver of
-    /// protocol version 1 does not say which they are.
+    /// The agents at `to` for which messages wait because their inboxes are full.
     pub fn full_agents(&self, to: &NodeId) -> impl Iterator<Item = &str> + use<'_> {
         self.queues.get(to).into_iter().flat_map(|queue| {
             let firsts = queue

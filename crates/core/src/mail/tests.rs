@@ -332,7 +332,7 @@ fn an_agent_that_reads_nothing_leaves_room_for_others_at_both_ends() {
     };
     assert!(states("away").ends_with(&[State::InboxFull]));
     assert!(!states("eve").contains(&State::InboxFull));
-    // A sender of protocol version 1 is never told that a message is stored when it is not.
+    // A plain status never says that a message is stored when it is not.
     let plain = pair.inbox.status(&SENDER);
     assert!(plain.is_full && pair.outbox.queued().all(|(_, mail)| mail.id > plain.last));
 }

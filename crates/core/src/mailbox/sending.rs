@@ -10,7 +10,7 @@ use crate::identity::{NodeId, PeerIx};
 use crate::mail::{Draft, MAX_BATCH, MAX_MAILS, Mail, OnDisk, Reach};
 use crate::messages::sink::WriteId;
 use crate::messages::{Lane, Message, Receipt};
-use crate::pacer::{DISCOUNT_VERSION, MAIL_DISCOUNT};
+use crate::pacer::MAIL_DISCOUNT;
 use crate::phase::Phase;
 use crate::presence::Roster;
 use crate::time::Time;
@@ -111,7 +111,7 @@ impl Mailbox {
         let len: usize = batch.iter().map(Mail::wire_len).sum();
         let is_small = len < MAX_BATCH / 2 && batch.len() < MAX_MAILS / 2;
 
-        context.spend(len / discount_of(&context.roster, to) as usize);
+        context.spend(len / MAIL_DISCOUNT as usize);
         context.sink.send(&[peer], Lane::Bulk, &Message::Mail(batch));
 
         if context.sink.is_overloaded() && is_small {
@@ -164,11 +164,6 @@ impl Mailbox {
         });
         idle
     }
-}
-
-/// The number by which `to` divides the bytes of a batch when it charges the rate limit.
-fn discount_of(roster: &Roster<'_>, to: &NodeId) -> u32 {
-    if roster.reads_version(to, DISCOUNT_VERSION) { MAIL_DISCOUNT } else { 1 }
 }
 
 fn reach_of(roster: &Roster<'_>, to: &NodeId) -> Reach {

@@ -21,13 +21,8 @@ const LONE_STATUS_DELAY: Duration = Duration::from_millis(2);
 /// A message is lone if its sender has sent none for this long. Others wait for the status.
 const LONE_AFTER: Duration = Duration::from_millis(100);
 
-/// A [`Progress`] is sent as a [`Call`] answer with this id. It cannot be a new variant of
-/// [`Message`], because released programs match on that enum exhaustively.
+/// A [`Progress`] is sent as a [`Call`] answer with this id.
 const PROGRESS: u64 = u64::MAX;
-/// The first protocol version that reads a [`Progress`].
-const PROGRESS_VERSION: u8 = 2;
-/// The first protocol version that reads the holes in it.
-const HOLES_VERSION: u8 = 6;
 
 pub(crate) const fn is_progress(call: &Call) -> bool {
     call.is_answer && call.id == PROGRESS
@@ -101,27 +96,16 @@ impl Mailbox {
 
     /// Tells a sender which of its messages are stored, and which were read.
     pub(super) fn send_status(&mut self, context: &mut Context<'_>, sender: &NodeId) {
-        let mut progress = self.inbox.progress(sender);
+        let progress = self.inbox.progress(sender);
         if *sender == context.me() {
             return self.apply_progress(context, sender, &progress);
         }
         let Some(peer) = context.roster.linked_peer(sender) else { return };
 
-        // Every version reads a plain status, so the member record need not be decoded for one.
-        let mut protocol = 1;
-        if !progress.is_plain()
-            && let Some(announced) = context.roster.announced_by(sender)
-        {
-            protocol = announced.protocol;
-        }
-        if protocol < HOLES_VERSION {
-            progress = progress.without_holes();
-        }
-
-        let message = if !progress.is_plain() && protocol >= PROGRESS_VERSION {
-            Message::Call(Call { id: PROGRESS, is_answer: true, body: progress.encode() })
-        } else {
+        let message = if progress.is_plain() {
             Message::MailStatus(self.inbox.status(sender))
+        } else {
+            Message::Call(Call { id: PROGRESS, is_answer: true, body: progress.encode() })
         };
         context.spend(0);
         context.sink.send(&[peer], Lane::Control, &message);

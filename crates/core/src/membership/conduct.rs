@@ -21,11 +21,11 @@ pub(crate) struct Conduct {
     pub(crate) stopped: bool,
     /// It has restarted after that, and refuses writes until it counts for the quorum again.
     pub(crate) returning: bool,
-    /// It refuses the slots that protocol version 2 adds.
+    /// It refuses the wide slots.
     pub(crate) small_room: bool,
     /// An earlier process with its key ran a release below protocol version 3.
     pub(crate) was_below_3: bool,
-    /// It keeps nothing on disk. Members announce this from protocol version 7 on.
+    /// It keeps nothing on disk.
     pub(crate) diskless: bool,
 }
 

@@ -1,6 +1,5 @@
-//! The versions and the [`Conduct`] flags in a member record. Under protocol version 1 it has only
-//! the highest version that the member reads. The rest follows the fields of [`Member`], where
-//! older nodes ignore it.
+//! The versions and the [`Conduct`] flags in a member record. They follow the fields of
+//! [`Member`]. A stored record of protocol version 1 has only the highest version that it reads.
 
 use super::{Conduct, Member, Reliance};
 use crate::codec::{Reader, Writer};
@@ -27,8 +26,7 @@ pub struct Announced {
     pub(crate) founded: Option<Founded>,
     pub(crate) conduct: Conduct,
     pub(crate) reliance: Reliance,
-    /// Its `rate_limit_per_peer`. The record has it from protocol version 4 on, unless it is the
-    /// default.
+    /// Its `rate_limit_per_peer`. The record leaves out the default.
     pub(crate) rate_limit: u32,
 }
 
@@ -80,11 +78,6 @@ impl Announced {
             reliance,
             rate_limit,
         }
-    }
-
-    /// The messages a second that the member takes from one peer, if its version announces that.
-    pub(crate) fn rate_limit(&self) -> Option<u32> {
-        (self.protocol >= 4).then_some(self.rate_limit)
     }
 
     /// Whether the member runs or ran a release below protocol version 3, which signs no tasks.
@@ -202,9 +195,8 @@ mod tests {
     fn a_rate_limit_other_than_the_default_follows_the_relays() {
         let bytes = Announced { rate_limit: 100, ..Announced::new(4) }.encode_with(member());
         assert!(bytes.ends_with(&[0, 0, 0, 0, 100, 0, 0, 0]));
-        assert_eq!(read(&bytes).rate_limit(), Some(100));
-        assert_eq!(read(&Announced::new(4).encode_with(member())).rate_limit(), Some(1_000));
-        assert_eq!(read(&Announced::of("0.1.2", 3, 3).encode_with(member())).rate_limit(), None);
+        assert_eq!(read(&bytes).rate_limit, 100);
+        assert_eq!(read(&Announced::new(4).encode_with(member())).rate_limit, 1_000);
     }
 
     #[test]

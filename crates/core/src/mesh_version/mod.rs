@@ -1,16 +1,18 @@
 //! The protocol version of the mesh. It decides what may be replicated, and it never falls
 //! (ADR 0054).
 //!
-//! Each node decides for itself, from the member records. It moves to a version when it has seen
-//! its mesh and all members read that version. It also follows more than half of the members, or
-//! the operator's statement of the version at which the mesh began, because an outdated node may
-//! have joined since. A node keeps the version in its own member record.
+//! A node starts at [`OLDEST_PROTOCOL_VERSION`], whatever its disk says: it links with no node that
+//! reads less. From there, each node decides for itself, from the member records. It moves to a
+//! version when it has seen its mesh and all members read that version. It also follows more than
+//! half of the members, or the operator's statement of the version at which the mesh began, because
+//! an outdated node may have joined since. A node keeps the version in its own member record.
 
 #[cfg(test)]
 mod tests;
 
 use core::time::Duration;
 
+use crate::OLDEST_PROTOCOL_VERSION;
 use crate::config::Settings;
 use crate::identity::Signer;
 use crate::membership::{Announced, Founded};
@@ -41,8 +43,8 @@ pub(crate) struct MeshVersion {
     reached: u8,
     /// The version in the node's own member record.
     announced: u8,
-    /// The operator's statement of the initial version. From version 3 on, every node that has
-    /// verified it repeats it, so that its founder cannot take it back.
+    /// The operator's statement of the initial version. Every node that has verified it repeats it,
+    /// so that its founder cannot take it back. A mesh without one may have unsigned tasks.
     founded: Option<Box<Founded>>,
     contacts: Contacts,
     /// A node that was alone assumes the newest version. Each outdated member that it meets lowers
@@ -75,11 +77,11 @@ pub(crate) struct Context<'a> {
 impl MeshVersion {
     pub(crate) fn new() -> Self {
         MeshVersion {
-            reached: 1,
-            announced: 1,
+            reached: OLDEST_PROTOCOL_VERSION,
+            announced: OLDEST_PROTOCOL_VERSION,
             founded: None,
             contacts: Contacts::default(),
-            assumed: 1,
+            assumed: OLDEST_PROTOCOL_VERSION,
             knew_members: false,
             check_at: Time::ZERO,
         }
@@ -113,12 +115,9 @@ impl MeshVersion {
         self.reached = version;
     }
 
-    /// Lets the mesh begin at version 3, if the operator's `signature` says so.
+    /// Notes that the mesh began with signed tasks, if the operator's `signature` says so.
     pub(crate) fn begin_with_version_3(&mut self, settings: &Settings, signature: [u8; 64]) {
         self.adopt_founding(settings, &Founded::with_signature(3, signature));
-        if self.began_with_version_3() {
-            self.reached = self.reached.max(3);
-        }
     }
 
     /// Keeps the first valid statement that the mesh began at version 3 or later.
@@ -182,13 +181,19 @@ impl MeshVersion {
         self.contacts == Contacts::None
     }
 
-    /// Whether the node knows its mesh well enough to tell that no member is outdated.
+    /// Whether the node has the member records of its whole mesh, as far as it can tell.
     pub(crate) fn has_seen_mesh(&self, roster: &Roster<'_>, joining: Joining) -> bool {
-        self.has_seen_mesh_for(roster, joining, 2)
+        // A node starts below the newest version that it reads, and moves only with its mesh.
+        self.has_seen_mesh_if(roster, joining, |other| other.mesh == other.protocol)
     }
 
-    /// Whether the node knows its mesh well enough to tell that all members read `version`.
-    fn has_seen_mesh_for(&self, roster: &Roster<'_>, joining: Joining, version: u8) -> bool {
+    /// Like [`MeshVersion::has_seen_mesh`]. `has_moved` says whether a member has seen the mesh.
+    fn has_seen_mesh_if(
+        &self,
+        roster: &Roster<'_>,
+        joining: Joining,
+        has_moved: impl Fn(&Announced) -> bool,
+    ) -> bool {
         if !joining.was_confirmed || !joining.is_healthy {
             return false;
         }
@@ -202,7 +207,7 @@ impl MeshVersion {
         // enough if the known members are more than a few new nodes that have only met each other.
         (joining.has_joined && self.contacts != Contacts::Unanswered)
             || self.knew_members
-            || roster.announced_by_members().any(|(_, other)| other.mesh >= version)
+            || roster.announced_by_members().any(|(_, other)| has_moved(&other))
     }
 
     /// Whether it is time for the regular call of [`MeshVersion::check`].
@@ -225,11 +230,11 @@ impl MeshVersion {
         }
 
         let others: Vec<Announced> = roster.announced_by_members().map(|(_, one)| one).collect();
-        let read_by_all = others.iter().map(|other| other.protocol).min().unwrap_or(1);
+        let read_by_all = others.iter().map(|other| other.protocol).min().unwrap_or(self.reached);
         // A member that has moved to an earlier version says nothing about who reads a later one.
-        let read_by_all = (2..=read_by_all.min(*newest))
-            .rfind(|version| self.has_seen_mesh_for(roster, *joining, *version))
-            .unwrap_or(1);
+        let read_by_all = (self.reached + 1..=read_by_all.min(*newest))
+            .rfind(|version| self.has_seen_mesh_if(roster, *joining, |it| it.mesh >= *version))
+            .unwrap_or(self.reached);
 
         let mut reached: Vec<u8> = others.iter().map(|other| other.mesh).collect();
         reached.push(self.reached);

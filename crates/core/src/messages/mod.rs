@@ -551,8 +551,8 @@ pub enum Close {
     Expired,
     /// Nothing arrived for a long time.
     Silent,
-    /// The nodes speak different versions. The close reason is one byte: the version of the node
-    /// that closes.
+    /// One node is too old for the other. The close reason is one byte: the oldest protocol version
+    /// with which the node that closes links.
     Version,
 }
 

@@ -190,6 +190,9 @@ pub trait Sink {
     fn call(&mut self, _from: Caller, _call: &Call) {}
     /// [`Node::announced_groups`](crate::node::Node::announced_groups) has changed.
     fn group_announced(&mut self) {}
+    /// A member record of `node` has arrived from a release with which this node does not link.
+    /// Only the caller can tell from a link whether `node` has been upgraded since.
+    fn outdated_member(&mut self, _node: &NodeId) {}
     /// Backpressure: whether so many frames are queued on a link that the node should sign no more
     /// for now.
     fn is_busy(&self) -> bool {
@@ -213,11 +216,6 @@ pub trait Sink {
     }
     /// Whether frames wait for the rate limit of a peer, so that the node should batch its writes.
     fn is_rate_limited(&self) -> bool {
-        false
-    }
-    /// Whether the peer takes large frames and repairs at the bulk discount (ADR 0144). A node
-    /// knows this from the member records, so its caller need not implement it.
-    fn has_bulk_discount(&self, _peer: PeerIx) -> bool {
         false
     }
     /// A counter of the bytes of large batches from `peer`, also of those that are still arriving.

@@ -59,7 +59,7 @@ impl Node {
         let mut announced = self.version.announce();
         announced.protocol = self.tuning.protocol;
         announced.conduct = self.presences.own;
-        announced.conduct.diskless = !config.has_disk && self.tuning.protocol >= 7;
+        announced.conduct.diskless = !config.has_disk;
         announced.rate_limit = self.settings.rate_limit_per_peer;
         announced.reliance = self.presences.reliance.clone();
         let payload = announced.encode_with(member);

@@ -67,7 +67,6 @@ macro_rules! mesh_context {
             stores: stores!($node),
             settings: &$node.settings,
             tuning: $node.tuning,
-            version: $node.mesh_version(),
             roster: roster!($node),
             membership: &$node.membership,
             knows_all_members: $node.knows_all_members(),

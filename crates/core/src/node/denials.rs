@@ -345,7 +345,7 @@ impl Node {
             return Err(NotRetired::Full);
         }
 
-        if is_new && self.lineage_start().is_some() {
+        if is_new {
             self.write_single(now, &self.policy().retirement_payload(&[node].into(), operator));
         }
         let head = RecordHead::new(Slot::RETIRED, Kind::RETIRED, Hlc::default());

@@ -38,7 +38,7 @@ impl Node {
 
         match input {
             Input::Verified(via, lane, message) => {
-                self.spend(now, self.work_in_mesh(message.bytes()));
+                self.spend(now, self.work_of(message.bytes()));
                 self.on_verified(now, via, lane, message, sink);
             }
             Input::Duplicate(via, lane, message) => {

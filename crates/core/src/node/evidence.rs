@@ -70,8 +70,7 @@ impl Node {
         let gossip = &self.replicas[scope as usize].gossip;
         let (_, agreeing) = gossip.count_agreeing(&self.links, now.mono, &self.settings);
         let do_all_agree = agreeing as usize + 1 >= self.registry.members();
-        let is_read = self.mesh_version() >= fingerprint::VERSION;
-        if do_all_agree || !is_read || self.check_clock(now).is_err() || self.is_refetching() {
+        if do_all_agree || self.check_clock(now).is_err() || self.is_refetching() {
             return;
         }
 

@@ -24,7 +24,6 @@ impl Node {
         self.keep_retention_notes(scope, sink);
         // The start, a write or a status request may have searched too.
         self.sync_if_released(scope, sink);
-        self.resume_gc_if_settled(now, scope);
         let is_time_confirmed = self.may_drop_expired(now, scope);
         if is_time_confirmed {
             let until = self.verified_time(now).before(self.tuning.drop_delay);
@@ -73,19 +72,6 @@ impl Node {
         }
     }
 
-    /// Before protocol version 6, the records of an earlier start wait until all members agree.
-    fn resume_gc_if_settled(&mut self, now: Now, scope: Scope) {
-        let writer = &self.records.writer;
-        let is_waiting = self.lineage_start().is_none()
-            && writer.process.has_past
-            && !writer.scope(scope).gc.have_all_agreed();
-
-        if is_waiting {
-            self.update_settled(now, scope);
-            self.records.writer.scope_mut(scope).resume_if_settled(now.mono);
-        }
-    }
-
     fn may_drop_expired(&self, now: Now, scope: Scope) -> bool {
         if !self.records.writer.scope(scope).slots().has_non_live_slots() {
             return false;
@@ -120,21 +106,13 @@ impl Node {
 
     /// Erases the records of others that own ones hide, and then updates the states of the slots.
     fn search_hidden(&mut self, now: Now, scope: Scope, sink: &mut dyn Sink) {
-        if self.mesh_version() < 3 {
-            let (writer, ctx) = self.writer_and_context(now, scope);
-            writer.drop_erased_values(ctx);
-        }
-
-        if self.all_read_version_2() {
-            // Erasures that still wait for their frame would be replaced instead of extended.
-            self.sign_pending(now, sink);
-            let (writer, ctx) = self.writer_and_context(now, scope);
-            let (is_scarce, settled) =
-                (writer.slots().are_scarce(ctx), writer.slots().settled().time);
-            let (mesh, times) = (self.mesh_context(), self.times(now));
-            let hidden = erasures::erasable(mesh, scope, times, settled, is_scarce);
-            self.write_erasures(now, scope, hidden, sink);
-        }
+        // Erasures that still wait for their frame would be replaced instead of extended.
+        self.sign_pending(now, sink);
+        let (writer, ctx) = self.writer_and_context(now, scope);
+        let (is_scarce, settled) = (writer.slots().are_scarce(ctx), writer.slots().settled().time);
+        let (mesh, times) = (self.mesh_context(), self.times(now));
+        let hidden = erasures::erasable(mesh, scope, times, settled, is_scarce);
+        self.write_erasures(now, scope, hidden, sink);
 
         let (writer, ctx) = self.writer_and_context(now, scope);
         writer.search(ctx);
@@ -225,9 +203,7 @@ impl Node {
 
     /// Whether this node can write, and sees all records of its scopes.
     fn may_collect(&self, now: Now) -> bool {
-        self.mesh_version() >= 6
-            && self.all_read_version_2()
-            && self.may_write().is_ok()
+        self.may_write().is_ok()
             && self.check_clock(now).is_ok()
             && !self.is_refetching()
             // With a smaller quota than the others, this node would lack some of their records.
@@ -258,7 +234,7 @@ impl Node {
             return;
         }
 
-        let (settled, start) = (self.settled(scope).time, self.lineage_start());
+        let (settled, start) = (self.settled(scope).time, self.writer_incarnation());
         let mut releases =
             forgetting::releasable_erasures(self.mesh_context(), scope, settled, start);
         let mut unlisted = BTreeSet::from_iter(releases.iter().map(|it| it.member));

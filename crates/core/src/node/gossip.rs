@@ -3,7 +3,7 @@
 
 use super::{Node, Now, Scope};
 use crate::error::Refused;
-use crate::gossip::{FILTER_VERSION, Filter, IDLE_VERSION};
+use crate::gossip::Filter;
 use crate::identity::{PeerIx, ScopeId};
 use crate::messages::{Call, Lane, Message, Sink};
 use crate::partition::THRIFTY_INTERVAL;
@@ -90,7 +90,7 @@ impl Node {
         let are_regular = detector.are_heartbeats_due(now.mono);
         self.send_idle_roots(now, &to, sink);
 
-        if !are_regular || self.has_older_peer() {
+        if !are_regular {
             return;
         }
         for scope in Scope::ALL {
@@ -100,17 +100,6 @@ impl Node {
                 gossip.postpone_round(&mut context);
             }
         }
-    }
-
-    /// Whether a linked peer would take an idle node's rare roots for a lack of convergence.
-    fn has_older_peer(&self) -> bool {
-        for link in self.links.iter() {
-            let announced = self.registry.get(link.peer).and_then(|it| self.announced_by(&it.id));
-            if announced.is_none_or(|it| it.protocol < IDLE_VERSION) {
-                return true;
-            }
-        }
-        false
     }
 
     /// Sends the roots of idle scopes to the `receivers` of a heartbeat.
@@ -129,7 +118,7 @@ impl Node {
     fn filter_timeout(&mut self, now: Now, scope: Scope, sink: &mut dyn Sink) {
         let (gossip, mut context) = self.gossip_context(scope, now, sink);
         if let Some((filter, to)) = gossip.next_filter(&mut context) {
-            self.send_filter(&filter, to, sink);
+            self.send_filter(&filter, &to, sink);
         }
     }
 
@@ -145,22 +134,18 @@ impl Node {
 
         let (gossip, mut context) = self.gossip_context(filter.scope, now, sink);
         if let Some(reply) = gossip.on_filter(&mut context, via, &filter) {
-            self.send_filter(&reply, vec![via], sink);
+            self.send_filter(&reply, &[via], sink);
         }
     }
 
-    fn send_filter(&self, filter: &Filter, mut to: Vec<PeerIx>, sink: &mut dyn Sink) {
+    fn send_filter(&self, filter: &Filter, to: &[PeerIx], sink: &mut dyn Sink) {
         // A node that recovers its own records ignores offers.
         if self.records.repair.recovery.is_some() {
             return;
         }
 
-        to.retain(|peer| {
-            let announced = self.registry.get(*peer).and_then(|it| self.announced_by(&it.id));
-            announced.is_some_and(|it| it.protocol >= FILTER_VERSION)
-        });
         if !to.is_empty() {
-            sink.send(&to, Lane::Digest, &Message::Call(filter.encode()));
+            sink.send(to, Lane::Digest, &Message::Call(filter.encode()));
         }
     }
 }

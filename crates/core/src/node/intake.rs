@@ -26,7 +26,7 @@ use crate::frame::{Header, Job, Kind, Slot, Tag, Unverified, Verified};
 use crate::identity::{Incarnation, PeerIx};
 use crate::membership::Member;
 use crate::messages::{Close, Input, Lane, Message, Sink};
-use crate::pacer::{approximate_len, topic_scopes, work_of};
+use crate::pacer::approximate_len;
 use crate::peer_registry::PeerInfo;
 use crate::security::MAX_MESSAGE;
 use crate::telemetry::{Event, Operation};
@@ -510,20 +510,14 @@ impl Node {
                 return true;
             }
             Input::Control(_, message) => approximate_len(message),
-            Input::Verified(_, _, message) => self.work_here(message.bytes()),
-            Input::Duplicate(_, _, message) => self.work_here(message.bytes()),
+            Input::Verified(_, _, message) => self.work_of(message.bytes()),
+            Input::Duplicate(_, _, message) => self.work_of(message.bytes()),
             Input::Refused(_, Refused::Rate) => return true,
             _ => 0,
         };
 
         self.accounts.charge(via, len, self.settings.rate_limit_per_peer, arrived.mono);
         true
-    }
-
-    /// The bytes that this node charges for a signed message. Every sender gets the bulk discount,
-    /// because it may know the version of this node before this node knows that of the sender.
-    fn work_here(&self, signed: &[u8]) -> usize {
-        work_of(signed, topic_scopes(&self.settings), true)
     }
 
     /// Counts a refused message, and lowers the reputation of the sender if the sender is at fault.

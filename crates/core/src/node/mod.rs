@@ -105,6 +105,7 @@ use crate::topology::Topology;
 
 pub use crate::access::NotRetired;
 pub use crate::mesh_version::Contacts;
+pub use crate::pacer::CALL_DISCOUNT;
 pub use crate::phase::Phase;
 pub use crate::presence::EPHEMERAL_SILENCE;
 #[doc(hidden)]

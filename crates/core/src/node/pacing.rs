@@ -2,10 +2,8 @@
 
 use super::Node;
 use crate::identity::PeerIx;
-use crate::membership::Announced;
 use crate::messages::Sink;
-use crate::pacer::{DISCOUNT_VERSION, PacedSink, Pacer, RateLimit, topic_scopes, work_of};
-use crate::security::BULK_DISCOUNT_VERSION;
+use crate::pacer::{PacedSink, Pacer, RateLimit, topic_scopes, work_of};
 use crate::time::{Now, Time};
 
 impl Node {
@@ -32,26 +30,17 @@ impl Node {
         self.pacer = Some(pacer);
     }
 
-    /// A release before protocol version 4 does not announce its limit, and is assumed to have that
-    /// of this node.
+    /// Until its member record has arrived, a peer is assumed to have the limit of this node.
     fn update_limit(&self, pacer: &mut Pacer, peer: PeerIx, now: Time) {
         let announced = self.registry.get(peer).and_then(|it| self.announced_by(&it.id));
-        let per_second = announced.as_ref().and_then(Announced::rate_limit);
-        let protocol = announced.map(|it| it.protocol);
-        let limit = RateLimit {
-            per_second: per_second.unwrap_or(self.settings.rate_limit_per_peer),
-            has_discounts: protocol.is_none_or(|it| it >= DISCOUNT_VERSION),
-            is_retired: self.has_retired_link(peer),
-        };
+        let per_second = announced.map_or(self.settings.rate_limit_per_peer, |it| it.rate_limit);
+        let limit = RateLimit { per_second, is_retired: self.has_retired_link(peer) };
         pacer.set_limit(peer, limit, now);
-        pacer.set_bulk_discount(peer, protocol.is_some_and(|it| it >= BULK_DISCOUNT_VERSION));
     }
 
-    /// The bytes that the members charge for a signed message. It is forwarded to all of them, so
-    /// the bulk discount counts only when the mesh has moved to its version.
-    pub(super) fn work_in_mesh(&self, signed: &[u8]) -> usize {
-        let has_bulk_discount = self.mesh_version() >= BULK_DISCOUNT_VERSION;
-        work_of(signed, topic_scopes(&self.settings), has_bulk_discount)
+    /// The bytes that a signed message counts against the rate limit, at both ends of a link.
+    pub(super) fn work_of(&self, signed: &[u8]) -> usize {
+        work_of(signed, topic_scopes(&self.settings))
     }
 
     /// Charges the send budget for a message of `len` bytes, as a peer will.

@@ -1,6 +1,7 @@
 //! Connects [`crate::presence`] and [`crate::mesh_version`], which both follow the member records.
 
 use super::Node;
+use crate::OLDEST_PROTOCOL_VERSION;
 use crate::frame::Slot;
 use crate::identity::{MeshId, NodeId, PeerIx, Scope, Signer};
 use crate::membership::{Announced, Founded, Presence};
@@ -25,7 +26,7 @@ impl Node {
         self.roster().is_always_on(node)
     }
 
-    /// Whether `node` says that it keeps nothing on disk. Before protocol version 7, no peer does.
+    /// Whether `node` says that it keeps nothing on disk.
     #[doc(hidden)]
     #[must_use]
     pub fn is_diskless(&self, node: &NodeId) -> bool {
@@ -69,6 +70,13 @@ impl Node {
     #[must_use]
     pub fn announced_by(&self, node: &NodeId) -> Option<Announced> {
         self.roster().announced_by(node)
+    }
+
+    /// The protocol version in the member record of `node`, if it is too old for a link.
+    #[must_use]
+    pub fn outdated_version(&self, node: &NodeId) -> Option<u8> {
+        let protocol = self.announced_by(node)?.protocol;
+        (protocol < OLDEST_PROTOCOL_VERSION).then_some(protocol)
     }
 
     /// The other members and what they announce. Members that failed are included, because they may
@@ -203,8 +211,8 @@ impl Node {
         self.version.found(&self.settings, operator, self.tuning.protocol);
     }
 
-    /// Signs that `mesh` begins with signed tasks, for [`Node::begin_with_version_3`]. It names
-    /// version 3, so that nodes of that version can be among the first.
+    /// Signs that `mesh` begins with signed tasks, for [`Node::begin_with_version_3`]. The secrets
+    /// of a fleet contain this signature.
     #[must_use]
     pub fn sign_version_3(operator: &impl Signer, mesh: &MeshId) -> [u8; 64] {
         Founded::sign(operator, mesh, 3).signature()
@@ -221,7 +229,7 @@ impl Node {
         version.set_contacts(&context, contacts);
     }
 
-    /// Whether the node knows its mesh well enough to tell that no member is outdated.
+    /// Whether the node has the member records of its whole mesh, as far as it can tell.
     #[must_use]
     pub fn has_seen_mesh(&self) -> bool {
         self.version.has_seen_mesh(&self.roster(), self.joining())
@@ -264,10 +272,13 @@ impl Node {
     /// Handles a new member record of `author`.
     pub(super) fn version_announced(&mut self, now: Now, author: &NodeId, sink: &mut dyn Sink) {
         let is_own = *author == self.id();
+        let Some(announced) = self.announced_by(author) else { return };
+        if !is_own && announced.protocol < OLDEST_PROTOCOL_VERSION {
+            sink.outdated_member(author);
+        }
         if !is_own && !self.roster().is_listed_or_stopped(author) {
             return;
         }
-        let Some(announced) = self.announced_by(author) else { return };
 
         if is_own {
             self.presences.own.was_below_3 |= announced.was_below_version_3();

@@ -64,12 +64,7 @@ impl Node {
             && let Some(early) = self.records.repair.early_requests.take()
         {
             for (peer, page) in early.0 {
-                // The answer may cross a repeated request. Before version 7, the second copy of a
-                // page ends the peer's recovery.
-                let announced = self.registry.get(peer).and_then(|it| self.announced_by(&it.id));
-                if announced.is_some_and(|announced| announced.protocol >= 7) {
-                    self.on_recover(now, peer, page, sink);
-                }
+                self.on_recover(now, peer, page, sink);
             }
         }
     }
@@ -110,8 +105,7 @@ impl Node {
         }
     }
 
-    /// Ends the recovery with those of its own records that the node has so far. Before
-    /// protocol version 6, later writes may displace newer ones that peers hold (ADR 0131).
+    /// Ends the recovery with those of its own records that the node has so far.
     pub fn end_recovery(&mut self, sink: &mut impl Sink) {
         self.complete_recovery(sink);
     }
@@ -345,7 +339,7 @@ impl Node {
     ) -> (Clock, bool) {
         self.sign_pending(now, sink);
 
-        let (me, start) = (self.id(), self.lineage_start());
+        let (me, start) = (self.id(), self.writer_incarnation());
         let mut latest = Hlc::at(accepted.time);
         let mut is_blocked = false;
         for (scope, store) in Scope::ALL.into_iter().zip(stores!(self)) {

@@ -8,7 +8,7 @@ use crate::frame::{Kind, RecordHead, Slot};
 use crate::identity::PeerIx;
 use crate::messages::sink::Caller;
 use crate::messages::{Call, Lane, Message, Sink};
-use crate::pacer::{CALL_DISCOUNT, CALLS_PER_TOKEN, DISCOUNT_VERSION, price_of_call};
+use crate::pacer::{CALL_DISCOUNT, CALLS_PER_TOKEN, price_of_call};
 use crate::time::Hlc;
 
 /// A link is not replaced for this long after this node sent a request over it. Answers do not
@@ -37,7 +37,7 @@ impl Node {
             // A short request can cause a long answer.
             self.charge_call(now, peer, &call);
         }
-        self.count_call_to(now, to, call.body.len());
+        self.count_call(now, call.body.len());
         let lane = if is_long { Lane::Bulk } else { Lane::Control };
         let message = Message::Call(call);
         self.paced(now, sink, |_, sink| sink.send(&[peer], lane, &message));
@@ -50,28 +50,17 @@ impl Node {
         }
     }
 
-    /// The number by which `peer` divides [`Node::price_of_call`].
-    #[must_use]
-    pub fn call_discount(&self, peer: &NodeId) -> u32 {
-        if self.roster().reads_version(peer, DISCOUNT_VERSION) { CALL_DISCOUNT } else { 1 }
-    }
-
     /// The cost of a request or answer of `len` bytes, as time of the rate limit that a peer with
-    /// the same settings and no [discount](Node::call_discount) grants this node.
+    /// the same settings grants this node.
     #[must_use]
     pub fn price_of_call(&self, len: usize) -> Duration {
         price_of_call(len, self.settings.rate_limit_per_peer)
     }
 
     /// Charges a sent request or answer of `len` bytes to the send budget, which frames and direct
-    /// messages share.
-    pub fn count_call(&mut self, now: Now, len: usize) {
-        self.send_budget.spend_time(now.mono, self.price_of_call(len));
-    }
-
-    /// Like [`Node::count_call`], with the discount of the peer `to`. Returns the cost.
-    pub fn count_call_to(&mut self, now: Now, to: &NodeId, len: usize) -> Duration {
-        let cost = self.price_of_call(len) / self.call_discount(to);
+    /// messages share. Returns the cost.
+    pub fn count_call(&mut self, now: Now, len: usize) -> Duration {
+        let cost = self.price_of_call(len);
         self.send_budget.spend_time(now.mono, cost);
         cost
     }

@@ -12,7 +12,7 @@ use crate::crdt::store::EntryIx;
 use crate::crdt::value::Subject;
 use crate::crdt::{Edit, Key, Op, Value, ValueKind};
 use crate::error::WriteError;
-use crate::frame::{Job, Unverified, Verified, verify};
+use crate::frame::{Chain, Job, Record, Unverified, Verified, sign_frame, verify};
 use crate::identity::Keypair;
 use crate::identity::ScopeId;
 use crate::messages::sink::{PersistId, WriteId};
@@ -83,8 +83,8 @@ fn messages_with(store: &Store, entries: &[EntryIx]) -> Vec<Verified> {
 }
 
 impl Author {
-    fn new(protocol: u8, slots_per_pool: u32) -> Self {
-        let tuning = Tuning { protocol, slots_per_pool, ..Tuning::default() };
+    fn new(slots_per_pool: u32) -> Self {
+        let tuning = Tuning { slots_per_pool, ..Tuning::default() };
         Self::start(Disk::default(), tuning, Now { mono: Time::ZERO, wall: WallMs(1 << 40) })
     }
 
@@ -120,6 +120,30 @@ impl Author {
 
     fn restart(&mut self) {
         self.roll_back(&self.disk.clone());
+    }
+
+    /// Ends the first start, and leaves its records on the disk as releases before protocol
+    /// version 6 wrote them.
+    fn restart_without_lineages(&mut self) {
+        self.wait(10);
+        let store = self.store();
+        let mut own =
+            Vec::from_iter(store.all_entries().filter_map(|it| store.slot_and_record(it)));
+        own.sort_by_key(|(_, live)| live.seq);
+
+        let signer = Keypair::from_secret(&[1; 32]);
+        let mut chain = Chain::start(ScopeId::MESH, own[0].1.incarnation, Default::default());
+        let mut rows = BTreeMap::new();
+        for (number, (slot, live)) in own.iter().enumerate() {
+            let Record { head, agent, payload } = live.record;
+            let record = head.with_lineage(None).encode_in(*slot, agent, payload);
+            let frame = sign_frame(&mut chain, &[record], &settings().mesh, &signer);
+            rows.insert(format!("old {number:04}").into(), frame.bytes().clone());
+        }
+
+        let records = rows.len();
+        self.roll_back(&Disk { rows, ..self.disk.clone() });
+        assert!(self.store().all_entries().count() >= records);
     }
 
     fn roll_back(&mut self, disk: &Disk) {
@@ -261,10 +285,10 @@ fn shown(store: &Store, now: WallMs) -> BTreeMap<Key, String> {
 }
 
 /// Plays one history with one rollback. Returns whether the holders show all that either has got.
-fn keeps_everything(seed: u64, protocol: u8) -> bool {
+fn keeps_everything(seed: u64) -> bool {
     let mut rng = Rng::new(seed);
     // In so few slots, the writes before and after the rollback meet.
-    let mut author = Author::new(protocol, 31);
+    let mut author = Author::new(31);
     let mut writes = Writes::new();
     let mut holders = [(replica(), Writes::new()), (replica(), Writes::new())];
     let mut snapshots = vec![(author.disk.clone(), Writes::new())];
@@ -320,13 +344,13 @@ fn keeps_everything(seed: u64, protocol: u8) -> bool {
 #[test]
 fn one_rollback_destroys_nothing_that_another_replica_holds() {
     for seed in 0..sized(60, 10_000) {
-        assert!(keeps_everything(seed, 6), "seed {seed}");
+        assert!(keeps_everything(seed), "seed {seed}");
     }
 }
 
 #[test]
 fn writing_to_both_records_of_a_slot_pushes_out_no_forgotten_one() {
-    let mut author = Author::new(6, 2);
+    let mut author = Author::new(2);
     let snapshot = author.disk.clone();
     let [mut stale, mut current] = [replica(), replica()];
     author.set("old").unwrap();
@@ -350,7 +374,7 @@ fn writing_to_both_records_of_a_slot_pushes_out_no_forgotten_one() {
 
 #[test]
 fn a_forgotten_value_that_another_node_hides_keeps_its_slot() {
-    let mut author = Author::new(6, 2);
+    let mut author = Author::new(2);
     let mut count = 0;
     while author.set(&format!("old-{count}")).is_ok() {
         count += 1;
@@ -377,7 +401,7 @@ fn a_forgotten_value_that_another_node_hides_keeps_its_slot() {
 fn an_index_of_agents_that_the_disk_has_lost_does_not_outlast_the_current_one() {
     // The empty index is that of a node without agents.
     for current in [&b"idle"[..], b""] {
-        let mut author = Author::new(6, u32::MAX);
+        let mut author = Author::new(u32::MAX);
         let mut holder = replica();
         author.node.announce_agents(author.now, current);
         author.wait(1_000);
@@ -398,18 +422,16 @@ fn an_index_of_agents_that_the_disk_has_lost_does_not_outlast_the_current_one() 
 }
 
 #[test]
-fn such_histories_lose_writes_before_version_6() {
-    assert!((0..20).any(|seed| !keeps_everything(seed, 5)));
-}
-
-#[test]
-fn tidying_an_old_disk_does_not_replace_a_later_write_also_before_version_6() {
-    for protocol in [5, 6] {
-        let mut author = Author::new(protocol, u32::MAX);
+fn tidying_an_old_disk_does_not_replace_a_later_write_also_without_a_lineage() {
+    for has_lineage in [false, true] {
+        let mut author = Author::new(u32::MAX);
         let ttl = Some(Duration::from_secs(1));
         author
             .edit(Edit::Lasting(Op::Set { key: key("plan"), value: vec![0; 500].into(), ttl }))
             .unwrap();
+        if !has_lineage {
+            author.restart_without_lineages();
+        }
         let snapshot = author.disk.clone();
         author.set("plan").unwrap();
         let mut holder = replica();
@@ -420,19 +442,20 @@ fn tidying_an_old_disk_does_not_replace_a_later_write_also_before_version_6() {
             author.wait(20_000);
         }
         author.meet(&mut holder);
-        assert!(holder.get(&key("plan"), author.now.wall).is_some(), "{protocol}");
+        assert!(holder.get(&key("plan"), author.now.wall).is_some(), "{has_lineage}");
     }
 }
 
 #[test]
 fn without_a_rollback_no_slot_has_a_second_record() {
-    let mut author = Author::new(5, 16);
+    let mut author = Author::new(16);
     let mut holder = replica();
     let mut rng = Rng::new(1);
     for step in 0..600 {
-        if step % 50 == 49 {
-            // The records of version 5 are followed by those of version 6.
-            author.tuning.protocol = if step < 100 { 5 } else { 6 };
+        if step == 99 {
+            author.restart_without_lineages();
+            holder = replica();
+        } else if step > 99 && step % 50 == 49 {
             author.restart();
         }
         author.edit(any_edit(&mut rng)).unwrap();
@@ -442,14 +465,13 @@ fn without_a_rollback_no_slot_has_a_second_record() {
         }
     }
 
-    // So a member of version 5, which keeps the newest record of each slot, has the same root.
     assert!(!holder.has_seconds(&author.node.id()));
     assert!(!author.store().has_seconds(&author.node.id()));
 }
 
 #[test]
 fn the_shares_of_a_counter_are_bounded_and_old_ones_are_folded() {
-    let mut author = Author::new(6, u32::MAX);
+    let mut author = Author::new(u32::MAX);
     for start in 1..=50 {
         author.incr("counter", 3);
         author.incr("counter", -1);
@@ -474,7 +496,7 @@ fn the_shares_of_a_counter_are_bounded_and_old_ones_are_folded() {
 /// shares it includes, because a rollback may have hidden some from its author.
 #[test]
 fn a_member_that_has_a_part_of_a_fold_is_off_until_it_has_the_rest() {
-    let mut author = Author::new(6, u32::MAX);
+    let mut author = Author::new(u32::MAX);
     for _ in 0..33 {
         author.incr("counter", 1);
         author.restart();
@@ -504,7 +526,7 @@ fn a_member_that_has_a_part_of_a_fold_is_off_until_it_has_the_rest() {
 
 #[test]
 fn counting_after_the_restore_of_an_old_backup_keeps_every_increment() {
-    let mut author = Author::new(6, u32::MAX);
+    let mut author = Author::new(u32::MAX);
     for by in [1, 10, 100] {
         author.restart();
         author.incr("counter", by);
@@ -525,7 +547,7 @@ fn counting_after_the_restore_of_an_old_backup_keeps_every_increment() {
 // the record that ends the share need not be in the frame of the sum.
 #[test]
 fn a_replica_that_gets_a_sum_first_counts_a_folded_share_twice_until_it_has_caught_up() {
-    let mut author = Author::new(6, 2);
+    let mut author = Author::new(2);
     let mut holder = replica();
     author.incr("counter", 1);
     author.restart();
@@ -557,7 +579,7 @@ fn a_replica_that_gets_a_sum_first_counts_a_folded_share_twice_until_it_has_caug
 fn folding_on_both_sides_of_a_rollback_counts_no_increment_twice() {
     for seed in 0..sized(300, 10_000) {
         let mut rng = Rng::new(seed);
-        let mut author = Author::new(6, 2 + rng.below(3));
+        let mut author = Author::new(2 + rng.below(3));
         let mut holder = replica();
         let mut snapshots = vec![(author.disk.clone(), 0)];
         let (mut increments, mut on_disk) = (0, 0);
@@ -608,7 +630,7 @@ fn folding_on_both_sides_of_a_rollback_counts_no_increment_twice() {
 
 #[test]
 fn a_counter_expires_as_a_whole_with_its_last_increment() {
-    let mut author = Author::new(6, u32::MAX);
+    let mut author = Author::new(u32::MAX);
     let for_a_minute =
         Edit::Expiring(Op::Incr { key: key("hits"), by: 1 }, Duration::from_secs(60));
     author.incr("hits", 10);
@@ -636,7 +658,7 @@ fn a_counter_expires_as_a_whole_with_its_last_increment() {
 #[test]
 fn the_shares_of_earlier_starts_cost_no_key() {
     const SLOTS: usize = 2 * 8;
-    let mut author = Author::new(6, 8);
+    let mut author = Author::new(8);
     for _ in 0..5 {
         for name in ["a", "b", "c", "d", "e", "f"] {
             author.incr(name, 1);
@@ -657,7 +679,7 @@ fn the_shares_of_earlier_starts_cost_no_key() {
 
 #[test]
 fn a_full_node_deletes_its_counter_and_another_node_s_value_of_the_same_key() {
-    let mut author = Author::new(6, 2);
+    let mut author = Author::new(2);
     author.incr("key", 1);
     author.restart();
     author.incr("key", 1);
@@ -677,7 +699,7 @@ fn a_full_node_deletes_its_counter_and_another_node_s_value_of_the_same_key() {
 
 #[test]
 fn a_value_that_a_third_one_pushes_out_of_its_slot_is_reported() {
-    let mut author = Author::new(6, 1);
+    let mut author = Author::new(1);
     let snapshot = author.disk.clone();
     let mut holders = [replica(), replica(), replica()];
     for (name, holder) in ["first", "second", "third"].into_iter().zip(&mut holders) {

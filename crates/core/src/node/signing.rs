@@ -253,7 +253,7 @@ impl Node {
         let (gossip, context) = self.gossip_context(scope, now, sink);
         gossip.count_frame(&context, frame);
 
-        let price = tokens_for(self.work_in_mesh(frame.bytes()), self.settings.rate_limit_per_peer);
+        let price = tokens_for(self.work_of(frame.bytes()), self.settings.rate_limit_per_peer);
         self.send_budget.spend_time(now.mono, price);
         self.records.writer.note_sent(now.mono, scope, price, !self.links.is_empty());
     }

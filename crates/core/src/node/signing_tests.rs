@@ -388,19 +388,9 @@ fn a_node_without_links_does_not_pace_its_writes() {
 }
 
 #[test]
-fn an_author_pays_the_full_price_until_its_mesh_has_moved() {
+fn large_frames_get_the_bulk_discount() {
     let mut author = Author::new(false);
     write_bulk(&mut author);
-    // Half of the burst is 15 MB.
-    assert!((240..300).contains(&author.driver.receipts), "{}", author.driver.receipts);
-}
-
-#[test]
-fn a_peer_of_an_unknown_version_gets_no_bulk_discount_in_a_new_mesh() {
-    let mut author = Author::new(false);
-    author.node.found_mesh(&Keypair::from_secret(&[9; 32]));
-    write_bulk(&mut author);
-    // The pacer allows 6 s of the burst, and up to half a second has passed.
-    let sent: usize = author.driver.sent.iter().map(Bytes::len).sum();
-    assert!((24_000_000..27_000_000).contains(&sent), "{sent}");
+    // At the full price, half of the burst would be 15 MB.
+    assert_eq!(author.driver.receipts, 500);
 }

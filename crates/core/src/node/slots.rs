@@ -8,14 +8,14 @@ use crate::rng::mix;
 use crate::time::Now;
 
 impl Node {
-    /// Makes this node refuse the slots that protocol version 2 adds, so that an author costs it at
+    /// Makes this node refuse the wide slots, so that an author costs it at
     /// most 36 MiB in each scope. Other nodes do not start to use those slots while it is a member.
     pub const fn set_small_room(&mut self, is_small: bool) {
         self.presences.own.small_room = is_small;
     }
 
     /// The other members whose setting of [`Node::set_small_room`] differs from this node's.
-    /// Members of protocol version 1 have no such setting.
+    /// A stored member record of protocol version 1 does not tell.
     #[must_use]
     pub fn members_with_other_room(&self) -> Vec<NodeId> {
         if !self.has_small_room() {
@@ -32,17 +32,10 @@ impl Node {
         members
     }
 
-    /// Whether this node refuses the slots of protocol version 2: see [`Node::set_small_room`].
+    /// Whether this node refuses the wide slots: see [`Node::set_small_room`].
     #[must_use]
     pub const fn has_small_room(&self) -> bool {
         self.presences.own.small_room
-    }
-
-    /// Whether the mesh has moved to protocol version 2, and no older member has joined since.
-    #[must_use]
-    pub fn all_read_version_2(&self) -> bool {
-        self.mesh_version() >= 2
-            && !self.records.slot_limits.has_outdated_member(self.mesh_context())
     }
 
     /// How many slots for small, medium and large values this node uses in `scope`. A class that
@@ -69,7 +62,7 @@ impl Node {
         self.records.slot_limits.update(author, announced.as_ref());
     }
 
-    /// Whether the node writes into the slots of protocol version 2.
+    /// Whether the node writes into the wide slots.
     fn may_use_wide_slots(&self, scope: Scope) -> bool {
         if self.has_small_room() {
             return false;
@@ -81,16 +74,7 @@ impl Node {
             return true;
         }
 
-        let limits = &self.records.slot_limits;
-        if limits.is_empty() {
-            return self.mesh_version() >= 2;
-        }
-        self.all_read_version_2() && limits.with_small_quota(self.mesh_context()).next().is_none()
-    }
-
-    /// See [`Context::start`]. Before version 6, replicas would disagree after a rollback.
-    pub(super) const fn lineage_start(&self) -> Option<Incarnation> {
-        if self.mesh_version() >= 6 { Some(self.writer_incarnation()) } else { None }
+        self.records.slot_limits.with_small_quota(self.mesh_context()).next().is_none()
     }
 
     pub(super) fn records_context(
@@ -106,8 +90,7 @@ impl Node {
             now: Now { wall: times.stamping, ..now },
             verified: times.verified,
             is_wide: self.may_use_wide_slots(scope),
-            retains: self.mesh_version() >= 3,
-            start: self.lineage_start(),
+            start: self.writer_incarnation(),
             restart: has_past.then(|| mix(self.writer_incarnation().0)),
             tuning: self.tuning,
         };

@@ -34,7 +34,7 @@ impl Node {
     /// Whether `node` has a link that carries `scope`, and answers [`Node::confirm_messages`].
     #[must_use]
     pub fn can_confirm_messages(&self, scope: Scope, node: &NodeId) -> bool {
-        self.peer(node).is_some_and(|peer| pubsub::can_confirm(&self.roster(), peer, scope))
+        self.peer(node).is_some_and(|peer| pubsub::carries(&self.roster(), peer, scope))
     }
 
     /// Asks `node` how many of this node's messages it has, and makes it fetch the rest.

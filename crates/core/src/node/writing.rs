@@ -20,8 +20,8 @@ const RETRY_PARTITIONED_MS: u32 = 2_000;
 const RETRY_RECOVERING_MS: u32 = 500;
 
 impl Node {
-    /// Like [`Input::Write`](crate::messages::Input::Write), but also takes the writes that
-    /// protocol version 2 adds.
+    /// Like [`Input::Write`](crate::messages::Input::Write), but also takes the writes that expire
+    /// or delete a whole value.
     pub fn edit(
         &mut self,
         now: Now,
@@ -163,9 +163,6 @@ impl Node {
         let verified = ctx.verified;
         let drafted = writer.draft(ctx, edit, &mut clock)?;
         drafted.check_stamps(last, ctx.now.wall, lead)?;
-        if drafted.needs_version_2(edit) && !self.all_read_version_2() {
-            return Err(WriteError::Outdated);
-        }
         self.records.writer.clock = clock;
 
         if drafted.leaves_garbage(|author| self.mesh_context().has_ended(author, verified)) {

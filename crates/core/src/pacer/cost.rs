@@ -12,18 +12,16 @@ use crate::messages::{Message, Ranges};
 use crate::security::{discounted_len, tokens_for};
 use crate::topics::Span;
 
-/// From this protocol version on, a node gives the two discounts below (ADR 0101).
-pub(crate) const DISCOUNT_VERSION: u8 = 3;
-/// A node divides the bytes of a batch of direct messages by this.
+/// A node divides the bytes of a batch of direct messages by this (ADR 0101).
 pub(crate) const MAIL_DISCOUNT: u32 = 8;
 /// A node divides the cost of requests and answers by this.
-pub(crate) const CALL_DISCOUNT: u32 = 16;
+pub const CALL_DISCOUNT: u32 = 16;
 /// This many short requests or answers cost one token, because they have no signature to verify.
 pub(crate) const CALLS_PER_TOKEN: u32 = 5;
 
-/// The cost of a request or answer of `len` bytes at a peer with this rate limit and no discount.
+/// The cost of a request or answer of `len` bytes at a peer with this rate limit.
 pub(crate) fn price_of_call(len: usize, rate_limit: u32) -> Duration {
-    tokens_for(len * CALLS_PER_TOKEN as usize, rate_limit * CALLS_PER_TOKEN)
+    tokens_for(len * CALLS_PER_TOKEN as usize, rate_limit * CALLS_PER_TOKEN) / CALL_DISCOUNT
 }
 
 /// The scopes whose frames carry topic messages.
@@ -32,7 +30,7 @@ pub(crate) fn topic_scopes(settings: &Settings) -> [ScopeId; 2] {
 }
 
 /// The bytes that a signed message counts against the rate limit, at both ends of a link.
-pub(crate) fn work_of(signed: &[u8], topic_scopes: [ScopeId; 2], has_bulk_discount: bool) -> usize {
+pub(crate) fn work_of(signed: &[u8], topic_scopes: [ScopeId; 2]) -> usize {
     let len = signed.len();
     // Up to 4 KiB, all messages cost the same.
     if len <= 4_096 {
@@ -44,9 +42,6 @@ pub(crate) fn work_of(signed: &[u8], topic_scopes: [ScopeId; 2], has_bulk_discou
     // Appending to a log takes less time than a merge.
     if topic_scopes.contains(&header.fields.scope) {
         return len / 4;
-    }
-    if !has_bulk_discount {
-        return len;
     }
 
     let records = match Tag::of(signed) {

@@ -28,9 +28,9 @@ use crate::time::Time;
 use crate::token_bucket::TokenBucket;
 
 pub(crate) use budget::SendBudget;
+pub use cost::CALL_DISCOUNT;
 pub(crate) use cost::{
-    CALL_DISCOUNT, CALLS_PER_TOKEN, DISCOUNT_VERSION, MAIL_DISCOUNT, approximate_len,
-    price_of_call, topic_scopes, work_of,
+    CALLS_PER_TOKEN, MAIL_DISCOUNT, approximate_len, price_of_call, topic_scopes, work_of,
 };
 pub(crate) use sink::PacedSink;
 
@@ -58,8 +58,6 @@ const EARLY_MESSAGES: u32 = 64;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RateLimit {
     pub(crate) per_second: u32,
-    /// Whether requests, answers and direct messages cost less (ADR 0101).
-    pub(crate) has_discounts: bool,
     /// Whether the peer was retired, and so gets no content at any rate.
     pub(crate) is_retired: bool,
 }
@@ -210,9 +208,6 @@ pub(crate) struct Pacer {
     /// What is assumed of a peer that is not in `limits`.
     usual: RateLimit,
     limits: BTreeMap<PeerIx, RateLimit>,
-    /// The peers that are known to give the bulk discount, sorted. They are not in `limits`, which
-    /// would then have an entry for every link.
-    bulk_peers: Vec<PeerIx>,
     topic_scopes: [ScopeId; 2],
     buckets: Buckets,
     /// When the full buckets are dropped next.
@@ -225,13 +220,8 @@ pub(crate) struct Pacer {
 impl Pacer {
     pub(crate) fn new(settings: &Settings) -> Self {
         Pacer {
-            usual: RateLimit {
-                per_second: settings.rate_limit_per_peer,
-                has_discounts: true,
-                is_retired: false,
-            },
+            usual: RateLimit { per_second: settings.rate_limit_per_peer, is_retired: false },
             limits: BTreeMap::new(),
-            bulk_peers: Vec::new(),
             topic_scopes: topic_scopes(settings),
             buckets: Buckets::default(),
             next_sweep: Time::ZERO,
@@ -260,40 +250,17 @@ impl Pacer {
         }
     }
 
-    pub(crate) fn set_bulk_discount(&mut self, peer: PeerIx, has_discount: bool) {
-        match self.bulk_peers.binary_search(&peer) {
-            Err(at) if has_discount => self.bulk_peers.insert(at, peer),
-            Ok(at) if !has_discount => _ = self.bulk_peers.remove(at),
-            _ => {}
-        }
-    }
-
-    pub(crate) fn has_bulk_discount(&self, peer: PeerIx) -> bool {
-        self.bulk_peers.binary_search(&peer).is_ok()
-    }
-
     /// Drops what waits for a link that has ended. Its bucket stays, as the peer's account does.
     pub(crate) fn remove_link(&mut self, peer: PeerIx) {
         self.limits.remove(&peer);
-        self.set_bulk_discount(peer, false);
         self.backlogs.remove(&peer);
     }
 
     fn cost(&self, peer: PeerIx, message: &Message) -> Duration {
-        let RateLimit { per_second, has_discounts, .. } =
-            *self.limits.get(&peer).unwrap_or(&self.usual);
+        let per_second = self.limits.get(&peer).unwrap_or(&self.usual).per_second;
         let cost = match message {
-            Message::Call(call) => {
-                let discount = if has_discounts { CALL_DISCOUNT } else { 1 };
-                price_of_call(call.body.len(), per_second) / discount
-            }
-            Message::Signed(bytes) => {
-                let len = work_of(bytes, self.topic_scopes, self.has_bulk_discount(peer));
-                tokens_for(len, per_second)
-            }
-            Message::Mail(_) if !has_discounts => {
-                tokens_for(approximate_len(message) * MAIL_DISCOUNT as usize, per_second)
-            }
+            Message::Call(call) => price_of_call(call.body.len(), per_second),
+            Message::Signed(bytes) => tokens_for(work_of(bytes, self.topic_scopes), per_second),
             _ => tokens_for(approximate_len(message), per_second),
         };
 

@@ -57,9 +57,6 @@ impl Sink for PacedSink<'_> {
     fn is_rate_limited(&self) -> bool {
         self.pacer.frame_delay().is_some() || self.inner.is_rate_limited()
     }
-    fn has_bulk_discount(&self, peer: PeerIx) -> bool {
-        self.pacer.has_bulk_discount(peer)
-    }
     fn persist(&mut self, batch: Persist) {
         self.inner.persist(batch);
     }
@@ -101,6 +98,9 @@ impl Sink for PacedSink<'_> {
     }
     fn group_announced(&mut self) {
         self.inner.group_announced();
+    }
+    fn outdated_member(&mut self, node: &NodeId) {
+        self.inner.outdated_member(node);
     }
     fn large_batch_bytes(&self, peer: PeerIx) -> u64 {
         self.inner.large_batch_bytes(peer)

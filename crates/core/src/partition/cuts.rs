@@ -22,23 +22,18 @@ fn has_quorum(reachable: usize, missing: usize, lacks_one_zone: bool) -> bool {
 
 /// Whether `side` can ever write while its `stopped` nodes return. Those with higher bits stopped
 /// later. Whatever zones a side believes in, they can at best let a majority suffice.
-fn can_write(side: Nodes, other: Nodes, stopped: Nodes, outdated: Nodes) -> bool {
+fn can_write(side: Nodes, other: Nodes, stopped: Nodes) -> bool {
     let unmet = count(other & !stopped);
     let rivals = other & stopped;
     let mut counted = side & !stopped;
     loop {
         let met = count(counted);
-        if has_quorum(met, unmet, outdated == 0) {
+        if has_quorum(met, unmet, true) {
             return true;
         }
 
         let mut waiting = (0..8).map(|bit| 1u32 << bit).filter(|node| side & !counted & node != 0);
-        let admitted = waiting.find(|node| {
-            if outdated & node != 0 {
-                return unmet < quorum(met + unmet);
-            }
-            may_count_again(met, unmet, *node > rivals && rivals & outdated == 0)
-        });
+        let admitted = waiting.find(|node| may_count_again(met, unmet, *node > rivals));
         let Some(node) = admitted else { return false };
         counted |= node;
     }
@@ -51,31 +46,8 @@ fn at_most_one_side_writes_whoever_returns_and_whatever_the_zones_are() {
         for left in 1..all {
             let right = all & !left;
             for stopped in 0..all {
-                let both = can_write(left, right, stopped, 0) && can_write(right, left, stopped, 0);
+                let both = can_write(left, right, stopped) && can_write(right, left, stopped);
                 assert!(!both, "{n} nodes: side {left:b}, stopped {stopped:b}");
-            }
-        }
-    }
-}
-
-#[test]
-fn two_sides_write_only_if_outdated_nodes_return_on_both_sides_of_a_tie() {
-    for n in [5, 7, 8] {
-        let all: Nodes = (1 << n) - 1;
-        for left in 1..=all / 2 {
-            let right = all & !left;
-            for stopped in 0..all {
-                let is_tie = count(left & !stopped) == count(right & !stopped);
-                // One outdated node that keeps running has the same effect as several.
-                let running: Nodes = 1 << stopped.trailing_ones();
-                for outdated in (1..=all).filter(|nodes| nodes & !(stopped | running) == 0) {
-                    if is_tie && outdated & stopped & left != 0 && outdated & stopped & right != 0 {
-                        continue;
-                    }
-                    let both = can_write(left, right, stopped, outdated)
-                        && can_write(right, left, stopped, outdated);
-                    assert!(!both, "side {left:b}, stopped {stopped:b}, outdated {outdated:b}");
-                }
             }
         }
     }

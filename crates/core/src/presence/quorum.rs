@@ -14,8 +14,6 @@ use crate::membership::Presence;
 use crate::partition::{Detector, WATCH_ALL_UP_TO, is_one_of_enough_zones, may_count_again};
 use crate::time::{Time, WallMs};
 
-/// Below this protocol version, a returning node counts again once it has met more than a third.
-const MAJORITY_VERSION: u8 = 5;
 /// How long a returning node waits for newer member records of its linked peers: if it has already
 /// agreed with some peer, and if it has not because many nodes are writing.
 const RECORD_WAIT: Duration = Duration::from_millis(250);
@@ -166,10 +164,7 @@ impl Roster<'_> {
                 continue;
             }
 
-            // An outdated node takes every tie as won.
-            let is_outdated =
-                self.announced_by(&node).is_none_or(|said| said.protocol < MAJORITY_VERSION);
-            if is_outdated || own_stop.is_none_or(|own| own < (at, node)) {
+            if own_stop.is_none_or(|own| own < (at, node)) {
                 rivals.push(node);
             }
         }
@@ -177,7 +172,7 @@ impl Roster<'_> {
     }
 
     /// Whether at least a third of the other counted members are missing, all in one of enough
-    /// zones, and no outdated member could return on their side.
+    /// zones.
     pub(crate) fn lacks_one_zone(&self, detector: &Detector, now: Time) -> bool {
         if !detector.watches_all() {
             return false;
@@ -204,9 +199,6 @@ impl Roster<'_> {
         let mut missing_zones = Vec::new();
         for (node, is_missing) in nodes {
             let Some(member) = self.policy.member(&node) else { return false };
-            if member.wire_version < MAJORITY_VERSION {
-                return false;
-            }
             if is_missing {
                 missing_zones.push(member.zone.clone());
             }

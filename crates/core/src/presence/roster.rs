@@ -136,17 +136,12 @@ impl Roster<'_> {
     }
 
     /// Only version 3 reads a list of rights. So a limited member that announces an older version
-    /// lies, and must not hold up the others.
+    /// lies, and must not get its unsigned tasks accepted.
     fn corrected(&self, node: &NodeId, mut announced: Announced) -> Announced {
         if announced.protocol < 3 && self.policy.is_limited(node) {
             announced.protocol = 3;
         }
         announced
-    }
-
-    /// Whether `node` is known to read this protocol version.
-    pub(crate) fn reads_version(&self, node: &NodeId, version: u8) -> bool {
-        self.announced_by(node).is_some_and(|announced| announced.protocol >= version)
     }
 
     /// What `node`, which may be this one, says about its conduct.

@@ -29,7 +29,7 @@ use crate::time::{Hlc, Now, Time};
 use crate::topics::{Delivery, Topics};
 
 pub(crate) use authors::Authors;
-pub(crate) use repair::can_confirm;
+pub(crate) use repair::carries;
 pub(crate) use saved::SavedEnds;
 
 /// The messages on topics in one scope.

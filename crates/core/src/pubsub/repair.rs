@@ -35,21 +35,9 @@ const MAX_LOGS_IN_TRANSIT: usize = 2;
 const LONG_LAG: Duration = Duration::from_millis(500);
 const _: () = assert!(MAX_SPANS <= MAX_REFS);
 
-/// From this protocol version on, a node replies to requests for messages, and keeps those of
-/// members that have left.
-const REPLY_VERSION: u8 = 5;
-
-fn reads_replies(roster: &Roster<'_>, peer: PeerIx) -> bool {
-    roster.registry.get(peer).is_some_and(|view| roster.reads_version(&view.id, REPLY_VERSION))
-}
-
-fn carries(roster: &Roster<'_>, peer: PeerIx, scope: Scope) -> bool {
+/// Whether `peer` has a link that carries `scope`.
+pub(crate) fn carries(roster: &Roster<'_>, peer: PeerIx, scope: Scope) -> bool {
     roster.links.get(peer).is_some_and(|link| link.in_scope(scope).is_some())
-}
-
-/// Whether `peer` has a link that carries `scope`, and answers [`PubSub::ask_for_position`].
-pub(crate) fn can_confirm(roster: &Roster<'_>, peer: PeerIx, scope: Scope) -> bool {
-    carries(roster, peer, scope) && reads_replies(roster, peer)
 }
 
 impl Context<'_> {
@@ -88,28 +76,20 @@ impl PubSub {
         Ok(())
     }
 
-    /// Whether digests and headers for `peer` cover all logs, also those of members that have left.
-    fn shares_all_logs(&self, context: &Context<'_>, peer: PeerIx) -> bool {
-        !self.logs.has_had_departed() || reads_replies(&context.authors.roster, peer)
-    }
-
     /// Sends the digest of the messages to some peers; as a `reply` if they have sent theirs.
     pub(crate) fn send_digest(&self, context: &mut Context<'_>, to: &[PeerIx], reply: bool) {
-        let (current, older): (Vec<PeerIx>, Vec<PeerIx>) =
-            to.iter().partition(|peer| self.shares_all_logs(context, **peer));
-        let (scope, count) = (context.scope_id(), self.logs.len() as u32);
-
-        for (to, with_departed) in [(current, true), (older, false)] {
-            if !to.is_empty() {
-                let root = self.logs.digest_with(with_departed);
-                let digest = Digest { scope, reply, root, count, wall: context.now.wall };
-                context.sink.send(&to, Lane::Digest, &Message::Digest(digest));
-            }
+        if to.is_empty() {
+            return;
         }
+
+        let (scope, count) = (context.scope_id(), self.logs.len() as u32);
+        let digest =
+            Digest { scope, reply, root: self.logs.digest(), count, wall: context.now.wall };
+        context.sink.send(to, Lane::Digest, &Message::Digest(digest));
     }
 
     fn on_digest(&mut self, context: &mut Context<'_>, via: PeerIx, theirs: &Digest) {
-        if self.logs.digest_with(self.shares_all_logs(context, via)) == theirs.root {
+        if self.logs.digest() == theirs.root {
             return;
         }
 
@@ -149,8 +129,7 @@ impl PubSub {
             return;
         }
 
-        let with_departed = self.shares_all_logs(context, to);
-        for head in self.logs.heads_with(with_departed, context.rng) {
+        for head in self.logs.heads(context.rng) {
             context.sink.send(&[to], Lane::Bulk, &Message::Signed(head));
         }
         // Charged like a session, because all logs were searched.
@@ -160,11 +139,8 @@ impl PubSub {
     /// Sends frames that a peer lacks until the link is congested, and tells it how many they are.
     fn send_missing(&self, context: &mut Context<'_>, to: PeerIx, spans: &[Span]) {
         let now = context.now.mono;
-        let reads_reply = reads_replies(&context.authors.roster, to);
-        // An older peer repeats its request every 100 ms. Any other waits for the answer, and so
-        // gets one frame even on a link that is always congested.
-        let mut may_send = context.debts.allows(to, Request::Frames, now)
-            && (reads_reply || !context.sink.is_congested(to));
+        // The peer waits for the answer, and so gets one frame even on a link that is congested.
+        let mut may_send = context.debts.allows(to, Request::Frames, now);
 
         let mut len = 0;
         let mut reply = Vec::new();
@@ -184,9 +160,7 @@ impl PubSub {
             reply.push(FrameRef { author, incarnation, seq_lo: from, tag });
         }
 
-        if reads_reply {
-            context.sink.send(&[to], Lane::Control, &Message::Have(context.scope_id(), reply));
-        }
+        context.sink.send(&[to], Lane::Control, &Message::Have(context.scope_id(), reply));
         context.debts.charge(to, Request::Frames, price_of(len), now);
     }
 
@@ -233,7 +207,6 @@ impl PubSub {
                 peer,
                 node: view.id,
                 distance: context.distance(peer),
-                replies: reads_replies(roster, peer),
                 arrived: context.sink.large_batch_bytes(peer),
             });
         }
@@ -252,7 +225,7 @@ impl PubSub {
         peer: PeerIx,
         sink: &mut dyn Sink,
     ) {
-        if !can_confirm(roster, peer, scope) {
+        if !carries(roster, peer, scope) {
             return;
         }
         let author = roster.policy.me;

@@ -22,13 +22,10 @@ pub(crate) struct Context<'a> {
     /// A time that has been reached even if the node's clock is ahead. Whatever cannot be undone
     /// goes by it.
     pub(crate) verified: WallMs,
-    /// Whether all members accept the slots of protocol version 2.
+    /// Whether all members accept the wide slots.
     pub(crate) is_wide: bool,
-    /// Whether values that others hide are retained. Before protocol version 3, the others could
-    /// not free the slots of their deletions meanwhile.
-    pub(crate) retains: bool,
-    /// The node's incarnation, if its records get a lineage: from protocol version 6 on.
-    pub(crate) start: Option<Incarnation>,
+    /// The node's incarnation, for the lineages of its records.
+    pub(crate) start: Incarnation,
     /// A random number for this start, unless it is the first one of the node's key.
     pub(crate) restart: Option<u64>,
     pub(crate) tuning: &'a Tuning,
@@ -42,8 +39,6 @@ pub(crate) struct MeshContext<'a> {
     pub(crate) stores: [&'a Store; 2],
     pub(crate) settings: &'a Settings,
     pub(crate) tuning: &'a Tuning,
-    /// The protocol version of the mesh.
-    pub(crate) version: u8,
     /// The members, with their presence, passes and rights.
     pub(crate) roster: Roster<'a>,
     /// The failure detector.
@@ -128,10 +123,5 @@ impl<'a> MeshContext<'a> {
             && !links.is_empty();
         let is_linked = links.get(peer).is_some();
         self.roster.presence(node) == Some(Presence::Running) && (is_linked || is_listed)
-    }
-
-    /// Whether all other members announce at least this protocol version, offline ones too.
-    pub(crate) fn all_announce(&self, version: u8) -> bool {
-        self.roster.announced_by_members().all(|(_, announced)| announced.protocol >= version)
     }
 }

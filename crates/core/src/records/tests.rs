@@ -93,8 +93,7 @@ impl Authors {
             now: self.now,
             verified: self.now.wall,
             is_wide: false,
-            retains: true,
-            start: Some(Incarnation(1)),
+            start: Incarnation(1),
             restart: None,
             tuning: &self.tuning,
         };

@@ -1,5 +1,5 @@
 //! The constants that decide when a record is freed. Tests change them, so that a run of a minute
-//! reaches what otherwise takes days, many authors, a full node or an older release. No
+//! reaches what otherwise takes days, many authors, a full node or the last release. No
 //! configuration sets them.
 
 use core::time::Duration;

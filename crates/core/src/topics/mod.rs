@@ -15,7 +15,6 @@
 //! messages for which others would search.
 
 mod confirmation;
-mod departed;
 mod log;
 mod message;
 pub(crate) mod repair;
@@ -94,8 +93,6 @@ pub struct Topics {
     ask_at: Time,
     /// The hash over the ends of all logs. It takes 2 KiB, and many scopes never have a message.
     ends: Option<Box<LtHash>>,
-    /// The same without authors that have left; `None` until one has.
-    ends_of_members: Option<Box<LtHash>>,
     /// `None` while nothing is missing.
     repair: Option<Box<Repair>>,
     /// When the last frame or header was added.
@@ -109,7 +106,6 @@ impl Default for Topics {
             size: 0,
             ask_at: Time::NEVER,
             ends: None,
-            ends_of_members: None,
             repair: None,
             changed: Time::ZERO,
         }
@@ -163,13 +159,11 @@ impl Topics {
         let frame = (message.tag() == Tag::Frame).then(|| message.bytes());
         log.add(now, header, frame, out);
 
-        let of_members = if log.is_departed { None } else { self.ends_of_members.as_mut() };
-        for ends in [self.ends.get_or_insert_default()].into_iter().chain(of_members) {
-            if let Some(old_id) = &old_id {
-                ends.remove(old_id);
-            }
-            ends.add(&log.id());
+        let ends = self.ends.get_or_insert_default();
+        if let Some(old_id) = &old_id {
+            ends.remove(old_id);
         }
+        ends.add(&log.id());
 
         self.changed = now;
         self.ask_at = self.ask_at.min(log.ask_at);
@@ -230,11 +224,6 @@ impl Topics {
         if let Some(log) = key.and_then(|key| self.logs.remove(&key)) {
             self.size -= log.size;
             self.ends.iter_mut().for_each(|ends| ends.remove(&log.id()));
-            if !log.is_departed
-                && let Some(ends) = &mut self.ends_of_members
-            {
-                ends.remove(&log.id());
-            }
         }
     }
 
@@ -399,17 +388,24 @@ impl Topics {
         now.since(self.changed)
     }
 
+    /// Sets whether `author` has left, for its present logs.
+    pub(crate) fn set_departed(&mut self, author: &NodeId, is_departed: bool) {
+        let all = (*author, Incarnation(0))..=(*author, Incarnation(u64::MAX));
+        for (_, log) in self.logs.range_mut(all) {
+            log.is_departed = is_departed;
+        }
+    }
+
+    /// The authors that have left, once for each of their logs.
+    pub(crate) fn departed(&self) -> impl Iterator<Item = NodeId> {
+        self.logs.iter().filter(|(_, log)| log.is_departed).map(|((author, _), _)| *author)
+    }
+
     /// The newest headers of some logs, for a peer with another digest: those that changed last,
     /// and a random sample of the rest, so that the peer gets all of them eventually.
     #[must_use]
     pub fn heads(&self, rng: &mut Rng) -> Vec<Bytes> {
-        self.heads_with(true, rng)
-    }
-
-    /// [`Topics::heads`], with or without the logs of authors that have left.
-    pub(crate) fn heads_with(&self, departed: bool, rng: &mut Rng) -> Vec<Bytes> {
-        let mut logs: Vec<&Log> =
-            self.logs.values().filter(|log| departed || !log.is_departed).collect();
+        let mut logs: Vec<&Log> = self.logs.values().collect();
         logs.sort_by_key(|log| Reverse(log.advanced));
         let rest = logs.split_off(logs.len().min(MAX_HEADS / 2));
         let indexes: Vec<usize> = (0..rest.len()).collect();

@@ -38,7 +38,7 @@ const MAX_WAIT: Duration = Duration::from_secs(45);
 /// The pause after a pass that has brought nothing, and the part of a timeout that does not depend
 /// on the link.
 const BACKOFF: Backoff = Backoff::new(REQUEST_INTERVAL, Duration::from_secs(1));
-/// A peer of an older protocol version ends its answer with the frame that reaches this size.
+/// A peer ends its answer with the frame that reaches this size.
 pub(crate) const MAX_ANSWER: usize = 256 * 1_024;
 /// One pass in so many does not begin with the last source, which may be slow on purpose.
 const NEW_SOURCE_EVERY: u32 = 8;
@@ -49,8 +49,6 @@ pub(crate) struct Candidate {
     pub(crate) peer: PeerIx,
     pub(crate) node: NodeId,
     pub(crate) distance: Distance,
-    /// Whether it replies to each request. Before protocol version 5, a peer only sends frames.
-    pub(crate) replies: bool,
     /// Its [`Sink::large_batch_bytes`](crate::messages::Sink::large_batch_bytes).
     pub(crate) arrived: u64,
 }
@@ -177,12 +175,6 @@ impl Search {
             && let Some(source) = left.iter().find(|it| it.peer == peer)
         {
             return Some(**source);
-        }
-
-        // An older peer takes a whole timeout to show that it has nothing.
-        let is_after_crash = self.attempt.gap.is_some_and(|(gap, _)| is_open_ended(&gap));
-        if is_after_crash && asked.len() >= NEAR_PEERS {
-            left.retain(|it| it.replies || self.expects(author, it));
         }
 
         let nearest = all.iter().map(|it| it.distance).min()?;
@@ -330,7 +322,7 @@ impl Repair {
             // On a slow line, a single frame can take longer than the timeout.
             if let Some(linked) = linked
                 && linked.arrived != request.to.arrived
-                && (request.reply.is_some() || !request.to.replies)
+                && request.reply.is_some()
             {
                 request.to.arrived = linked.arrived;
                 request.extend(now);
@@ -357,9 +349,7 @@ impl Repair {
             let is_after_crash = is_open_ended(span);
             let may_send = match &request.reply {
                 Some(reply) => reply[at] > 0,
-                None if request.to.replies => is_expected || is_first_pass,
-                // An older peer says nothing if it lacks them, or if its answer was full.
-                None => request.frames > 0 || (is_expected && is_first_pass && !is_after_crash),
+                None => is_expected || is_first_pass,
             };
             if is_expected || !is_after_crash || search.attempt.passes < PASSES_AFTER_CRASH {
                 search.attempt.is_inconclusive |= may_send;
@@ -367,7 +357,7 @@ impl Repair {
             // A peer that waits for the same link replies `ASK_LATER`, and sends nothing.
             let is_deferred = request.reply.as_ref().is_some_and(|reply| reply[at] == ASK_LATER);
             search.attempt.has_pending_answer |= may_send && !is_deferred;
-            if request.to.node == span.author && request.to.replies {
+            if request.to.node == span.author {
                 author_may_send |= may_send;
                 search.awaited_author = author_may_send.then_some(request.to.peer);
             }

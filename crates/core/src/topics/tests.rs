@@ -264,33 +264,15 @@ fn after_a_crash_subscribers_hear_that_messages_may_be_missing() {
     assert_eq!(seen(&out), [Ok(0), Err(0), Ok(0)]);
 }
 
-#[test]
-fn an_older_peer_gets_the_digest_and_headers_without_authors_that_have_left() {
-    let (mut ada, mut bob) = (Author::new(1, 1), Author::new(2, 1));
-    let (mut topics, mut older, mut out) = (Topics::default(), Topics::default(), Vec::new());
-    for _ in 0..2 {
-        let frame = ada.frame(&[1]);
-        topics.add(START, &frame, &mut out);
-        older.add(START, &frame, &mut out);
-        topics.add(START, &bob.frame(&[1]), &mut out);
-        topics.set_departed(&bob.key.node_id(), true);
-        assert_eq!(topics.digest_with(false), older.digest());
-        assert_ne!(topics.digest(), older.digest());
-    }
-    assert_eq!(topics.heads_with(false, &mut Rng::new(1)), older.heads(&mut Rng::new(1)));
-    topics.forget(&bob.key.node_id(), Incarnation(1));
-    assert_eq!([topics.digest(), topics.digest_with(false)], [older.digest(); 2]);
-}
-
 /// Lets a node search for a message at peer 0, which is its author and 200 ms away, and at peer 1,
 /// which is near and lacks it. Returns the requests, and the millisecond of the skip.
-fn search(author_replies: bool, reply_of_author: Option<u64>) -> (Vec<(u64, usize)>, u64) {
+fn search(reply_of_author: Option<u64>) -> (Vec<(u64, usize)>, u64) {
     let mut ada = Author::new(1, 1);
     let author = ada.key.node_id();
-    let peers = [(0, author, 200, author_replies), (1, NodeId([9; 32]), 1, true)];
-    let peers = peers.map(|(index, node, ms, replies)| {
+    let peers = [(0, author, 200), (1, NodeId([9; 32]), 1)];
+    let peers = peers.map(|(index, node, ms)| {
         let distance = Distance { round_trip: Duration::from_millis(ms), ..Distance::UNKNOWN };
-        Candidate { peer: PeerIx::new(index, 0), node, distance, replies, arrived: 0 }
+        Candidate { peer: PeerIx::new(index, 0), node, distance, arrived: 0 }
     });
     let (mut topics, mut out, mut rng) = (Topics::default(), Vec::new(), Rng::new(1));
     ada.frame(&[1]);
@@ -317,24 +299,23 @@ fn search(author_replies: bool, reply_of_author: Option<u64>) -> (Vec<(u64, usiz
 
 #[test]
 fn the_near_peer_is_asked_first_and_nobody_else_while_a_request_is_open() {
-    assert_eq!(search(true, None).0[..3], [(100, 1), (200, 0), (1_000, 1)]);
-    assert_eq!(search(true, Some(1)).0[..3], [(100, 1), (200, 0), (2_400, 1)]);
+    assert_eq!(search(None).0[..3], [(100, 1), (200, 0), (1_000, 1)]);
+    assert_eq!(search(Some(1)).0[..3], [(100, 1), (200, 0), (2_400, 1)]);
 }
 
 #[test]
 fn a_gap_is_skipped_when_all_peers_lack_it_and_no_peer_can_prevent_that() {
-    assert_eq!(search(true, Some(0)).1, 2_000);
-    assert!(search(false, None).1 < 3_000, "an older peer never says that it lacks a message");
+    assert_eq!(search(Some(0)).1, 2_000);
     for reply in [None, Some(1), Some(repair::ASK_LATER)] {
-        assert!(search(true, reply).1 >= 45_000, "{reply:?}");
+        assert!(search(reply).1 >= 45_000, "{reply:?}");
     }
 }
 
 /// A peer that is 150 ms away, and is not the author.
-fn far_peer(index: u8, replies: bool) -> Candidate {
+fn far_peer(index: u8) -> Candidate {
     let distance = Distance { round_trip: Duration::from_millis(150), ..Distance::UNKNOWN };
     let peer = PeerIx::new(index.into(), 0);
-    Candidate { peer, node: NodeId([index; 32]), distance, replies, arrived: 0 }
+    Candidate { peer, node: NodeId([index; 32]), distance, arrived: 0 }
 }
 
 /// The messages of author 1 from position 1 to `to`.
@@ -343,7 +324,7 @@ fn gap_to(to: u64) -> Span {
     Span { author, incarnation: Incarnation(1), from: Seq(1), to: Seq(to) }
 }
 
-/// The seconds until the search for `gap` fails. Each peer that replies sends a duplicate frame,
+/// The seconds until the search for `gap` fails. Each peer sends a duplicate frame,
 /// and `tag` as its number of frames.
 fn search_time(mut repair: Repair, gap: Span, peers: &[Candidate], tag: u64) -> u64 {
     let Span { author, incarnation, from, .. } = gap;
@@ -352,10 +333,8 @@ fn search_time(mut repair: Repair, gap: Span, peers: &[Candidate], tag: u64) -> 
         let now = START + Duration::from_millis(ms);
         repair.set_due(author);
         for (peer, _) in repair.next_requests(peers, |_| vec![gap], &mut rng, now) {
-            if peers[peer.index()].replies {
-                repair.on_frame(peer, 100, now);
-                repair.on_reply(peer, &[FrameRef { author, incarnation, seq_lo: from, tag }], now);
-            }
+            repair.on_frame(peer, 100, now);
+            repair.on_reply(peer, &[FrameRef { author, incarnation, seq_lo: from, tag }], now);
         }
         if !repair.is_searching(&author) {
             return ms / 1_000;
@@ -366,37 +345,35 @@ fn search_time(mut repair: Repair, gap: Span, peers: &[Candidate], tag: u64) -> 
 
 #[test]
 fn duplicate_frames_do_not_prolong_a_search() {
-    let time = search_time(Repair::default(), gap_to(5), &[far_peer(0, true)], repair::ASK_LATER);
+    let time = search_time(Repair::default(), gap_to(5), &[far_peer(0)], repair::ASK_LATER);
     assert!((45..48).contains(&time), "{time} s");
 }
 
 #[test]
-fn neither_empty_promises_nor_older_peers_hold_back_an_author_that_has_crashed() {
+fn empty_promises_do_not_hold_back_an_author_that_has_crashed() {
     let gap = gap_to(u64::MAX);
-    assert!(search_time(Repair::default(), gap, &[far_peer(0, true)], repair::ASK_LATER) < 2);
-    let older: Vec<_> = (0..14).map(|index| far_peer(index, false)).collect();
-    assert!(search_time(Repair::default(), gap, &older, 0) < 3);
+    assert!(search_time(Repair::default(), gap, &[far_peer(0)], repair::ASK_LATER) < 2);
 }
 
 #[test]
 fn a_search_waits_for_the_link_to_the_peer_that_was_sending_the_messages() {
     let gap = gap_to(5);
-    assert_eq!(search_time(Repair::default(), gap, &[far_peer(0, true)], 0), 0);
+    assert_eq!(search_time(Repair::default(), gap, &[far_peer(0)], 0), 0);
     assert!(search_time(Repair::default(), gap, &[], 0) >= 45);
 
-    let holder = far_peer(1, true);
+    let holder = far_peer(1);
     let mut repair = Repair::default();
     repair.set_due(gap.author);
     repair.next_requests(&[holder], |_| vec![gap], &mut Rng::new(1), START);
     repair.note_news(gap.author, holder.peer, true, START);
-    assert!(search_time(repair, gap, &[far_peer(0, true)], 0) >= 45);
+    assert!(search_time(repair, gap, &[far_peer(0)], 0) >= 45);
 }
 
 #[test]
 fn a_search_waits_for_the_link_to_the_author_unless_that_lacks_the_messages() {
     let gap = gap_to(5);
     let Span { author, incarnation, from, .. } = gap;
-    let link = Candidate { node: author, ..far_peer(1, true) };
+    let link = Candidate { node: author, ..far_peer(1) };
     for (reply, seconds) in [(None, 45..48), (Some(1), 45..48), (Some(0), 0..1)] {
         let mut repair = Repair::default();
         repair.set_due(author);
@@ -406,7 +383,7 @@ fn a_search_waits_for_the_link_to_the_author_unless_that_lacks_the_messages() {
             repair.on_reply(link.peer, &[reply], START);
         }
 
-        let time = search_time(repair, gap, &[far_peer(0, true)], 0);
+        let time = search_time(repair, gap, &[far_peer(0)], 0);
         assert!(seconds.contains(&time), "{time} s after {reply:?}");
     }
 }
@@ -415,21 +392,21 @@ fn a_search_waits_for_the_link_to_the_author_unless_that_lacks_the_messages() {
 fn a_search_waits_for_an_author_that_has_only_one_of_two_gaps() {
     let gaps = [gap_to(5), Span { from: Seq(7), ..gap_to(9) }];
     let Span { author, incarnation, .. } = gaps[0];
-    let link = Candidate { node: author, ..far_peer(1, true) };
+    let link = Candidate { node: author, ..far_peer(1) };
     let mut repair = Repair::default();
     repair.set_due(author);
     repair.next_requests(&[link], |_| gaps.to_vec(), &mut Rng::new(1), START);
     let reply = |gap: Span, tag| FrameRef { author, incarnation, seq_lo: gap.from, tag };
     repair.on_reply(link.peer, &[reply(gaps[0], 1), reply(gaps[1], 0)], START);
 
-    assert!(search_time(repair, gaps[0], &[far_peer(0, true)], 0) >= 45);
+    assert!(search_time(repair, gaps[0], &[far_peer(0)], 0) >= 45);
 }
 
 #[test]
 fn overload_prolongs_the_wait_for_an_answer_but_not_for_a_link() {
     let gap = gap_to(5);
     let Span { author, incarnation, from, .. } = gap;
-    let (other, link) = (far_peer(0, true), Candidate { node: author, ..far_peer(1, true) });
+    let (other, link) = (far_peer(0), Candidate { node: author, ..far_peer(1) });
     // The other peer replies with `tag`. The author never replies, also when its link is back.
     let second_of_failure = |tag, link_returns_at| {
         let (mut repair, mut rng) = (Repair::default(), Rng::new(1));
@@ -457,7 +434,7 @@ fn overload_prolongs_the_wait_for_an_answer_but_not_for_a_link() {
 fn a_node_lets_its_peers_wait_for_an_announced_frame_but_not_for_a_mere_promise() {
     let gap = gap_to(5);
     let Span { author, incarnation, from, .. } = gap;
-    let source = far_peer(0, true);
+    let source = far_peer(0);
     for (tag, is_fetching) in [(1, true), (0, false), (repair::ASK_LATER, false)] {
         let mut repair = Repair::default();
         repair.set_due(author);
@@ -494,7 +471,7 @@ fn a_peer_does_not_confirm_messages_that_it_has_skipped() {
 #[test]
 fn a_node_that_is_behind_asks_less_often_and_does_not_give_up() {
     let gap = gap_to(2);
-    let peers = [Candidate { node: gap.author, ..far_peer(0, true) }];
+    let peers = [Candidate { node: gap.author, ..far_peer(0) }];
     let (mut repair, mut rng) = (Repair::default(), Rng::new(1));
     let mut requests = 0;
     for second in 0..120 {

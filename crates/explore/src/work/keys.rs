@@ -54,9 +54,6 @@ async fn add_turns(agent: &Agent) -> Result<(), TaskError> {
     });
 
     let added = tokio::join!(biased; first, second, third);
-    if matches!(added.0, Err(TaskError::Leaders(ClaimError::Version(_)))) {
-        return Ok(());
-    }
     let (first, last) = (added.0?, added.2?);
     added.1?;
     if queue.get(&first).await?.number > queue.get(&last).await?.number {

@@ -111,9 +111,7 @@ async fn check_sent(agent: &Agent, unread: &mut BTreeMap<MailId, u64>) {
             MailState::Read => {
                 unread.remove(&sent.id);
                 // A message that its receiver returns is shown as read.
-                message.has_arrived
-                    || receiver.has_tried_to_leave.load(Relaxed)
-                    || (message.may_be_lost && agent.plan.layout.protocol < 6)
+                message.has_arrived || receiver.has_tried_to_leave.load(Relaxed)
             }
             _ => true,
         };

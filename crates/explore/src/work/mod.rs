@@ -125,10 +125,7 @@ impl Workload {
     pub(crate) async fn check_after_repair(&'static self) {
         self.claim_at_once(one_of(&self.nodes_in_scope()), 1).await;
         self.at_one(rules::WORK_GOES_ON, |it| boxed(claims::check_done(it))).await;
-        // Before version 5, a merge only lists the checkpoints.
-        if self.plan.layout.protocol >= 5 {
-            self.at_one(rules::CHECKPOINTS_STAY, |it| boxed(tasks::check_parked(it))).await;
-        }
+        self.at_one(rules::CHECKPOINTS_STAY, |it| boxed(tasks::check_parked(it))).await;
     }
 
     /// Asks for `count` free names at once, and returns the errors.

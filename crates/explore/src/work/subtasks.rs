@@ -99,12 +99,10 @@ async fn answer_questions(agent: &Agent) -> Result<(), TaskError> {
         let path = String::from_utf8_lossy(&parts.read(&asking.body).await?).into_owned();
         let root = root_of(&path).unwrap_or(0).to_string();
 
-        // Only a table of version 7 answers this query, and it stays one.
-        let knows_questions = roots.question_digest(None).await.is_ok();
         let shown = roots.subtask_questions(Some(&root)).await?;
         let now = parts.get(&asking.id).await?;
         let is_open = now.question.is_some() && now.fence == asking.fence;
-        if knows_questions && is_open && shown.iter().all(|it| it.id != asking.id) {
+        if is_open && shown.iter().all(|it| it.id != asking.id) {
             QUESTIONS_SHOW_AT_ROOTS.broken(format!("the root {root} lacks that of {path}"));
         }
 

@@ -245,9 +245,7 @@ async fn concurrency(agent: &Agent, queue: &Queue) -> Result<(), End> {
     // The lease does not expire while no leader works.
     try_take(queue, LONG_LEASE).await?.ok_or(End::NoAnswer)?;
 
-    if agent.plan.layout.protocol >= 5 {
-        expect_refusal("a renewal beyond the limit", queue.act(ID, Renew(expired, SECOND)).await)?;
-    }
+    expect_refusal("a renewal beyond the limit", queue.act(ID, Renew(expired, SECOND)).await)?;
     sleep(up_to_ms(3_000)).await;
     expect_no_task(queue).await
 }

@@ -196,7 +196,6 @@ impl From<WriteError> for Error {
                 refused(Code::KeyLength, "choose one of 1 to 255 bytes")
             }
             WriteError::ReservedKey => refused(Code::KeyLength, "nothing was written"),
-            WriteError::Outdated => refused(Code::Conflict, "`knhk-mesh peers` shows the releases"),
             WriteError::TooLarge { .. } => refused(Code::TooLarge, USE_A_FILE),
             WriteError::QuotaExceeded { .. } | WriteError::AgentShare { .. } => {
                 refused(Code::QuotaExceeded, "nothing was written")

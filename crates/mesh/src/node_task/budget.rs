@@ -9,8 +9,8 @@
 //! ```
 //!
 //! Costs are times, as in [`TokenBucket`]: one second is all that the peer accepts in a second,
-//! assuming that it has the same `rate_limit_per_peer`. A peer that discounts requests (ADR 0101)
-//! accepts that many times more. Gossip has its own budget in core.
+//! assuming that it has the same `rate_limit_per_peer`. Requests and answers get a discount
+//! (ADR 0101). Gossip has its own budget in core.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -91,8 +91,6 @@ struct Budget {
     shares: [Bucket; 3],
     /// What was reserved in `total` and has not been sent yet, so that it is not charged twice.
     prepaid: Duration,
-    /// The number by which the peer divides the cost of requests and answers.
-    discount: u32,
 }
 
 impl Budget {
@@ -120,13 +118,13 @@ impl Budget {
 
 /// The budgets of all links. They outlast a link, as the peer's account of this node does.
 pub(crate) struct LinkBudgets {
-    rate_limit_per_peer: u32,
+    messages_per_second: u32,
     budgets: Mutex<BTreeMap<NodeId, Budget>>,
 }
 
 impl LinkBudgets {
-    pub(crate) const fn new(rate_limit_per_peer: u32) -> Self {
-        LinkBudgets { rate_limit_per_peer, budgets: Mutex::new(BTreeMap::new()) }
+    pub(crate) const fn new(messages_per_second: u32) -> Self {
+        LinkBudgets { messages_per_second, budgets: Mutex::new(BTreeMap::new()) }
     }
 
     fn with<R>(&self, peer: NodeId, change: impl FnOnce(&mut Budget, Instant) -> R) -> R {
@@ -136,27 +134,18 @@ impl LinkBudgets {
             budgets.retain(|_, budget| !budget.is_full(now));
         }
         let full = Bucket::new(now);
-        let new = Budget { total: full, shares: [full; 3], prepaid: Duration::ZERO, discount: 1 };
+        let new = Budget { total: full, shares: [full; 3], prepaid: Duration::ZERO };
         change(budgets.entry(peer).or_insert(new), now)
     }
 
     fn cost_of(&self, bytes: usize) -> Duration {
-        let per_second = u64::from(self.rate_limit_per_peer.max(1)) * BYTES_PER_MESSAGE;
+        let per_second = u64::from(self.messages_per_second.max(1)) * BYTES_PER_MESSAGE;
         Duration::from_nanos((bytes as u64).saturating_mul(1_000_000_000) / per_second)
-    }
-
-    fn cost_at(&self, peer: NodeId, bytes: usize) -> Duration {
-        self.cost_of(bytes) / self.with(peer, |budget, _| budget.discount)
-    }
-
-    /// Records the discount of `peer`, for the senders that run outside the node task.
-    pub(super) fn set_discount(&self, peer: NodeId, discount: u32) {
-        self.with(peer, |budget, _| budget.discount = discount);
     }
 
     /// Waits until `bytes` of `class` may be sent to `peer`.
     pub(crate) async fn admit(&self, peer: NodeId, class: Class, bytes: usize) {
-        let cost = self.cost_at(peer, bytes);
+        let cost = self.cost_of(bytes);
         if bytes <= MAX_URGENT {
             return self.with(peer, |budget, now| budget.charge_share(class, now, cost));
         }
@@ -199,7 +188,7 @@ impl LinkBudgets {
     /// Counts an answer from `peer` if it is so long that `peer` charges it to this node.
     pub(super) fn count_received_answer(&self, peer: NodeId, bytes: usize) {
         if bytes as u64 > BYTES_PER_MESSAGE {
-            self.count(peer, self.cost_at(peer, bytes));
+            self.count(peer, self.cost_of(bytes));
         }
     }
 
@@ -307,20 +296,6 @@ mod tests {
         budgets.admit(PEER, Class::Log, MAX_URGENT).await;
         budgets.admit(NodeId([2; 32]), Class::Log, PART).await;
         assert_eq!(Instant::now(), before);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_discount_applies_only_to_its_peer() {
-        let budgets = LinkBudgets::new(RATE);
-        let other = NodeId([2; 32]);
-        budgets.set_discount(PEER, 16);
-        for (peer, parts) in [(PEER, 16_000), (other, 1_000)] {
-            let began = Instant::now();
-            for _ in 0..parts {
-                budgets.admit(peer, Class::Log, PART).await;
-            }
-            assert_eq!(began.elapsed().as_secs(), 23);
-        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -169,8 +169,7 @@ impl TaskContext<'_> {
             Some(turn) => turn,
             None if to == self.node.id() => now,
             None => {
-                let cost =
-                    self.node.price_of_call(outgoing.body.len()) / self.node.call_discount(&to);
+                let cost = self.node.price_of_call(outgoing.body.len());
                 let turn =
                     self.effects.requests.budgets.reserve_question(to, now, cost, MOST_DELAY);
                 turn.ok_or(Unanswerable::Full)?
@@ -207,7 +206,7 @@ impl TaskContext<'_> {
             self.effects.call(Caller { node: to, region, may_lead: true }, &call);
             return true;
         }
-        let cost = self.node.count_call_to(self.now, &to, call.body.len());
+        let cost = self.node.count_call(self.now, call.body.len());
         let message = Message::Call(call);
         let send = |peer| self.effects.links.send(peer, lane, message.encode()).is_ok();
         let is_sent = self.node.peer(&to).is_some_and(send);
@@ -220,7 +219,7 @@ impl TaskContext<'_> {
 
     /// Sends a few bytes that cannot wait.
     fn tell(&mut self, (to, id): Asker, is_answer: bool, body: Vec<u8>) {
-        let cost = self.node.price_of_call(body.len()) / self.node.call_discount(&to);
+        let cost = self.node.price_of_call(body.len());
         self.effects.requests.budgets.charge_urgent(to, Class::Questions, cost);
         let call = Call { id, is_answer, body: body.into() };
         if !self.put(to, Lane::Bulk, call.clone()) {

@@ -324,7 +324,9 @@ async fn spawn_tasks(
     let local_addr = transport.local_addr();
     let node_id = node.id();
     let trust = transport.trust();
-    let budgets = Arc::new(LinkBudgets::new(node.settings().rate_limit_per_peer));
+    let budgets = Arc::new(LinkBudgets::new(
+        node.settings().rate_limit_per_peer * knhk_mesh_core::node::CALL_DISCOUNT,
+    ));
     let (owner, commands) = NodeOwner::new(Arc::clone(&budgets), transport.background().clone());
     let quota = options.file_quota;
     let handle = owner.handle();

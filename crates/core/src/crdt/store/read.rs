@@ -174,7 +174,7 @@ impl Store {
         self.live_record(self.entry_at(author, slot)?)
     }
 
-    /// The record in any slot, also in one that protocol version 2 adds.
+    /// The record in any slot, also in a wide one.
     #[must_use]
     pub fn record_in(&self, author: &NodeId, slot: SlotId) -> Option<LiveRecord<'_>> {
         self.live_record(self.entry_in(author, slot)?)

@@ -71,7 +71,6 @@ fn discounted_mebibytes(peers: usize) -> usize {
         let record = RecordHead::new(Slot(slot), Kind(99), Hlc::at(WallMs(1))).encode(&[7; 60_000]);
         side.merge(&sign_frame(&mut chain, &[record], &side.settings.mesh, &key));
     }
-    side.wire.has_bulk_discount = true;
 
     let nothing = RangeContent::Branches(Box::new([Summary::default(); 16]));
     let mut sent = 0;

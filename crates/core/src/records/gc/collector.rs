@@ -117,11 +117,7 @@ fn assigned_to_me(
     permanent: &Permanent,
 ) -> Vec<NodeId> {
     let mut candidates = Vec::from_iter(permanent);
-    candidates.retain(|(node, _)| {
-        mesh.is_online(node)
-            && !mesh.policy().is_limited(node)
-            && mesh.roster.announced_by(node).is_some_and(|it| it.protocol >= 6)
-    });
+    candidates.retain(|(node, _)| mesh.is_online(node) && !mesh.policy().is_limited(node));
     candidates.sort_by_cached_key(|(node, _)| {
         let has_small_quota =
             mesh.roster.announced_by(node).is_some_and(|it| it.conduct.small_room);

@@ -89,9 +89,6 @@ pub(crate) fn erasable(
     settled: WallMs,
     are_slots_scarce: bool,
 ) -> ToErase {
-    // A member of protocol version 2 would show the values of a live author again.
-    let erases_early = are_slots_scarce && mesh.version >= 3 && mesh.all_announce(3);
-
     let store = mesh.store(scope);
     let rule = Rule { store, me: mesh.me, settled, time: now.verified };
     // The node may run out of slots for erasures, so none of them may depend on another.
@@ -105,7 +102,7 @@ pub(crate) fn erasable(
         if !store.counts(entry) {
             continue;
         }
-        let frees_slot = erases_early && !own.shows(now.verified);
+        let frees_slot = are_slots_scarce && !own.shows(now.verified);
 
         for (slot, theirs) in rivals(store, &own, &mesh.me) {
             reads += 1;
@@ -205,31 +202,6 @@ pub(crate) fn apply_to_arrived(
         apply(store, archive, now, erasure, &mut |_, _| ());
     }
     changed.retain(|entry| store.frame_ref(*entry).is_some());
-}
-
-impl Gc {
-    /// Drops this node's values that were erased while the other nodes considered it gone. Only
-    /// replicas of protocol version 2 need that at once, because they show such values.
-    pub(crate) fn drop_erased_values(&mut self, own: &mut OwnRecords, ctx: Context<'_>) {
-        let mut count = 0;
-        for entry in BTreeSet::from_iter(erased_entries(ctx)) {
-            let Some((slot, erased)) = ctx.store.slot_and_record(entry) else { continue };
-            // A deletion takes no space, and may hide something.
-            if !erased.shows(ctx.now.wall) {
-                continue;
-            }
-
-            if count == BATCH_SIZE {
-                self.search_soon(own, ctx.now.mono);
-                return;
-            }
-            count += 1;
-
-            if own.record_in(ctx, slot).is_some_and(|newest| newest.is(&erased)) {
-                drop_value(own, ctx, slot, SlotState::Hidden);
-            }
-        }
-    }
 }
 
 /// Which erasures and lists of forgotten members this replica has applied. They may arrive before

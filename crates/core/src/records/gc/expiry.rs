@@ -45,7 +45,7 @@ impl Gc {
             let Some(end) = end_of(&old.record.head, ctx.now.wall) else { continue };
             let has_value = !old.record.head.tombstone
                 && matches!(old.record.head.kind, Kind::LWW | Kind::MULTI);
-            if !has_value || end > self.queued_until || !self.may_rewrite(own, ctx, &old) {
+            if !has_value || end > self.queued_until {
                 continue;
             }
 

@@ -16,8 +16,6 @@ use crate::records::context::MeshContext;
 use crate::time::WallMs;
 use crate::timekeeping::Times;
 
-/// The first protocol version with fingerprints.
-pub(crate) const VERSION: u8 = 7;
 /// The most fingerprints of a scope in one interval of garbage collection. A larger mesh signs them
 /// less often, so that each node gets one in ten seconds.
 const MAX_PER_INTERVAL: usize = 360;

@@ -121,9 +121,7 @@ pub(crate) fn forgettable(
     former: &[NodeId],
     settled: WallMs,
 ) -> BTreeSet<NodeId> {
-    // A member of an older release would keep them, and have another root.
-    let all_read_lists = mesh.version >= 6 && mesh.all_announce(6);
-    if !all_read_lists || !mesh.policy().invites_everywhere(&mesh.me) {
+    if !mesh.policy().invites_everywhere(&mesh.me) {
         return BTreeSet::new();
     }
 
@@ -215,12 +213,12 @@ pub(crate) struct Release {
 }
 
 /// The own erasures in `scope` that can be released. Each has to be `settled`: a member that lacks
-/// it would keep the records if their key joined again. `start` is the lineage of new records.
+/// it would keep the records if their key joined again. `start` is the node's incarnation.
 pub(crate) fn releasable_erasures(
     mesh: MeshContext<'_>,
     scope: Scope,
     settled: WallMs,
-    start: Option<Incarnation>,
+    start: Incarnation,
 ) -> Vec<Release> {
     let store = mesh.store(scope);
     let mut releases = Vec::new();

@@ -19,8 +19,7 @@
 //! A search runs once an hour, when slots are scarce, and soon after a write that hides a value.
 //!
 //! Dropping a value only rewrites an older record, and must not replace a later write that the node
-//! lacks after a rollback of its disk. From protocol version 6 on, the new record inherits the rank
-//! of what it rewrites. Before that, it waits until all members have agreed with the node.
+//! lacks after a rollback of its disk. So the new record inherits the rank of what it rewrites.
 
 mod archive;
 pub(crate) mod collector;
@@ -71,8 +70,6 @@ pub(crate) struct Gc {
     next_batch: Time,
     /// The end time up to which expired values were queued.
     queued_until: WallMs,
-    /// Whether all members have agreed since this start. Only kept before protocol version 6.
-    have_all_agreed: bool,
     /// Whether a record other than a fingerprint has changed since the node signed its last one.
     pub(crate) has_news: bool,
     /// Allocated on first use, because a simulation has many nodes.
@@ -161,27 +158,5 @@ impl Gc {
         // The store checks each key for which the visitor has seen no value.
         let last = store.scan_keys((&[], &after), now, &mut |_, _, _| Some(false));
         self.queues().scanned = last.map(|key| key.as_bytes().to_vec());
-    }
-
-    /// Whether all members have agreed with the node since this start.
-    pub(crate) const fn have_all_agreed(&self) -> bool {
-        self.have_all_agreed
-    }
-
-    /// Once all members have agreed, what was not rewritten until then gets its turn.
-    pub(crate) fn resume_if_settled(&mut self, own: &OwnRecords, now: Time) {
-        if own.slots.settled().have_all_agreed {
-            self.have_all_agreed = true;
-            self.queued_until = WallMs(0);
-            self.search_soon(own, now);
-        }
-    }
-
-    /// Whether rewriting `record` cannot replace a later write which the node lacks.
-    fn may_rewrite(&self, own: &OwnRecords, ctx: Context<'_>, record: &LiveRecord<'_>) -> bool {
-        ctx.start.is_some()
-            || record.incarnation == own.incarnation()
-            || ctx.restart.is_none()
-            || self.have_all_agreed
     }
 }

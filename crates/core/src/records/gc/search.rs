@@ -110,7 +110,7 @@ impl Gc {
 
             // The slot may have another record by now.
             let Some(record) = own.record_in(ctx, slot) else { continue };
-            if !record.shows(ctx.now.wall) || !self.may_rewrite(own, ctx, &record) {
+            if !record.shows(ctx.now.wall) {
                 continue;
             }
 
@@ -162,7 +162,7 @@ fn visibility(
     }
 
     rivals.retain(|rival| rival.author == ctx.me);
-    if ctx.retains && is_visible(record, &rivals, ctx.now.wall) {
+    if is_visible(record, &rivals, ctx.now.wall) {
         Visibility::HiddenByOthers
     } else {
         Visibility::Obsolete
@@ -172,12 +172,7 @@ fn visibility(
 /// Replaces the record in `slot` with one that has no value, and gives the slot this `state`.
 pub(super) fn drop_value(own: &mut OwnRecords, ctx: Context<'_>, slot: SlotId, state: SlotState) {
     let Some(old) = own.record_in(ctx, slot) else { return };
-    let blank = RecordHead { kind: Kind::LWW, tombstone: true, ttl_ds: 0, ..old.record.head };
-    let (head, payload) = match ctx.start {
-        Some(_) => old.emptied(),
-        None => old.without_value().unwrap_or((blank, Vec::new())),
-    };
-
+    let (head, payload) = old.emptied();
     let head = old.rewritten(RecordHead { shared: false, ..head }, ctx.start);
     own.push(slot, &head, "", &payload, None, ctx.now);
     own.slots.set_state(slot, state);

@@ -31,13 +31,13 @@ pub(crate) struct Lowered {
 
 impl Lowering {
     /// Writes the records of `me` again whose frames are in the future. All have to be signed.
-    /// `start` is the lineage of new records.
+    /// `start` is the node's incarnation.
     pub(crate) fn rewrite(
         self,
         writer: &mut ScopeWriter,
         store: &Store,
         me: &NodeId,
-        start: Option<Incarnation>,
+        start: Incarnation,
         now: Time,
     ) -> Lowered {
         let mut refused = Vec::new();
@@ -55,13 +55,19 @@ impl Lowering {
         let mut waiting = BTreeSet::new();
         for (slot, own) in refused {
             let record = own.record;
-            let start = if is_for_values(slot) { start } else { None };
+            let rewritten = |head: RecordHead| {
+                if is_for_values(slot) {
+                    own.rewritten(head, start)
+                } else {
+                    head.with_lineage(None)
+                }
+            };
 
             if !self.is_future(record.head.hlc) {
-                let head = own.rewritten(record.head, start);
+                let head = rewritten(record.head);
                 writer.own.push(slot, &head, record.agent, record.payload, None, now);
             } else if let Some((head, payload)) = self.lower(store, &own, &waiting, &mut clock) {
-                let head = own.rewritten(head, start);
+                let head = rewritten(head);
                 writer.own.push(slot, &head, record.agent, &payload, None, now);
             } else {
                 waiting.insert(slot);

@@ -1,6 +1,6 @@
 //! A disk that has gone back in time lacks the node's latest records, and takes their slots for
-//! free. Before protocol version 6, a write then displaces them at every peer (ADR 0131). From then
-//! on, that happens only if the node has to reuse a slot before all members have agreed with it.
+//! free. A write then displaces them at every peer (ADR 0131), if the node has to reuse a slot
+//! before all members have agreed with it.
 //!
 //! ```text
 //!   a peer: a new incarnation displaces a value ──> it returns that record to its author

@@ -6,7 +6,7 @@ use crate::crdt::op::MAX_VALUE;
 use crate::frame::{Slot, SlotId};
 use crate::records::context::Context;
 
-/// Slots of one size and purpose. The `First` pools are those of protocol version 1, and the spare
+/// Slots of one size and purpose. The `First` pools have no wide slots, and the spare
 /// ones are reserved for deletions.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Pool {

@@ -15,8 +15,7 @@
 //! is it freed early, and that is counted.
 //!
 //! The first two choices cannot destroy a record that the node lacks after a rollback of its disk
-//! (ADR 0152). The slots of protocol version 1 are used first, so that a small mesh needs nothing
-//! else.
+//! (ADR 0152). The wide slots are used last, so that a small mesh needs none of them.
 
 use super::ScopeWriter;
 use crate::crdt::LiveRecord;
@@ -125,8 +124,6 @@ impl ScopeWriter {
 
     /// The lineage of a record that takes `slot` for a new subject. It replaces what is there.
     pub(crate) fn lineage_in(&self, ctx: Context<'_>, slot: SlotId) -> Option<Lineage> {
-        ctx.start?;
-
         let mut lineage = Lineage::default();
         for own in self.own.records_in(ctx, slot) {
             // No floor can name an unsigned record, because its seq may still change.

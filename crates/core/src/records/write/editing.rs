@@ -63,17 +63,19 @@ impl Drafted {
         Ok(())
     }
 
-    /// Whether members of protocol version 1 would misread the records of `edit`.
-    pub(crate) fn needs_version_2(&self, edit: &Edit) -> bool {
-        // Version 1 would show an expired counter as zero.
-        matches!(edit, Edit::Expiring(Op::Incr { .. }, _)) || self.clears()
-    }
-
     /// Whether the write may hide values that garbage collection can drop: those of this node, or
     /// of an author that cannot return.
     pub(crate) fn leaves_garbage(&self, cannot_return: impl Fn(&NodeId) -> bool) -> bool {
         self.clears() || (!self.drafts.is_empty() && self.others.iter().any(cannot_return))
     }
+}
+
+/// Which share of a counter an increment adds to.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Shares {
+    OneForEachStart,
+    /// That of an earlier start, because the node has no slot for a further one.
+    Continued,
 }
 
 /// The node's record that a draft follows.
@@ -98,15 +100,13 @@ impl Previous {
         own: &LiveRecord<'_>,
         draft: &Draft,
     ) -> Self {
-        let lineage = own.lineage_of_update(ctx.start);
-        let is_replaced = ctx.start.is_none_or(|start| {
-            let head = head_of(draft, slot).with_lineage(lineage);
-            let record = Record { head, agent: "", payload: &draft.payload };
-            let version = Version::new((start, Seq(u64::MAX)), &LiveRecord::UNSIGNED, record);
-            version.replaces(&own.version())
-        });
+        let lineage = own.lineage_of_update();
+        let head = head_of(draft, slot).with_lineage(lineage);
+        let record = Record { head, agent: "", payload: &draft.payload };
+        let version = Version::new((ctx.start, Seq(u64::MAX)), &LiveRecord::UNSIGNED, record);
+        let is_replaced = version.replaces(&own.version());
 
-        let is_second = ctx.start.is_some_and(|start| own.start() != start)
+        let is_second = own.start() != ctx.start
             && writer
                 .own
                 .records_in(ctx, slot)
@@ -119,6 +119,14 @@ impl Previous {
         }
         let emptied = emptied.map(|(head, payload)| (own.rewritten(head, ctx.start), payload));
         Previous { slot, lineage, is_replaced, is_second, emptied }
+    }
+
+    /// For a draft that continues the share of an earlier start. Without a lineage, it replaces all
+    /// that is in `slot`.
+    fn overwritten(slot: SlotId, draft: &Draft) -> Self {
+        let emptied =
+            draft.outgrown.clone().map(|(head, payload)| (head.with_lineage(None), payload));
+        Previous { slot, lineage: None, is_replaced: true, is_second: false, emptied }
     }
 }
 
@@ -135,9 +143,19 @@ impl ScopeWriter {
         edit: &Edit,
         clock: &mut Clock,
     ) -> Result<Drafted, WriteError> {
+        self.draft_with(ctx, edit, clock, Shares::OneForEachStart)
+    }
+
+    fn draft_with(
+        &self,
+        ctx: Context<'_>,
+        edit: &Edit,
+        clock: &mut Clock,
+        shares: Shares,
+    ) -> Result<Drafted, WriteError> {
         let me = Author {
             id: ctx.me,
-            start: ctx.start,
+            start: (shares == Shares::OneForEachStart).then_some(ctx.start),
             verified: ctx.verified,
             listed: ctx.tuning.listed_authors,
             may_split: true,
@@ -166,7 +184,10 @@ impl ScopeWriter {
         let mut drafts = Vec::with_capacity(planned.len());
         for (draft, own) in planned {
             let at = own.and_then(|own| records.iter().position(|live| live.is(&own)));
-            let previous = at.map(|at| Previous::of(self, ctx, slots[at], &records[at], &draft));
+            let previous = at.map(|at| match shares {
+                Shares::OneForEachStart => Previous::of(self, ctx, slots[at], &records[at], &draft),
+                Shares::Continued => Previous::overwritten(slots[at], &draft),
+            });
             drafts.push((draft, previous));
         }
 
@@ -181,7 +202,7 @@ impl ScopeWriter {
             if live.author != ctx.me {
                 drafted.others.push(live.author);
             } else if increments && live.shows(wall) && live.start() != self.own.incarnation() {
-                drafted.has_earlier_shares = ctx.start.is_some();
+                drafted.has_earlier_shares = true;
                 drafted.do_shares_expire |= live.record.head.ttl_ds > 0;
             }
         }
@@ -213,7 +234,7 @@ impl ScopeWriter {
                 return Ok((slot, self.lineage_in(ctx, slot)));
             }
 
-            // A full node overwrites its record, as before protocol version 6.
+            // A full node overwrites its record.
             if previous.is_replaced {
                 return Ok((previous.slot, previous.lineage));
             }
@@ -283,7 +304,7 @@ impl ScopeWriter {
 
     /// The slot for the first share of this start, if the write increments a counter of which an
     /// earlier start has a share. A full node has none, and drafts the write again so that it
-    /// continues the earlier share, as before protocol version 6.
+    /// continues the earlier share.
     fn slot_for_share(
         &mut self,
         ctx: Context<'_>,
@@ -305,8 +326,7 @@ impl ScopeWriter {
             return Ok(Some(slot));
         }
 
-        let without_lineage = Context { start: None, ..ctx };
-        let continued = self.draft(without_lineage, edit, clock)?.drafts;
+        let continued = self.draft_with(ctx, edit, clock, Shares::Continued)?.drafts;
         // Continuing would also replace the other record, if the slot has two.
         if let [(_, Some(previous))] = &continued[..]
             && self.own.records_in(ctx, previous.slot).len() == 1

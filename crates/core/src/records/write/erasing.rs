@@ -35,7 +35,7 @@ impl ScopeWriter {
             }
 
             let (slot, lineage) = if let Some((slot, live)) = earlier {
-                (slot, live.lineage_of_update(ctx.start))
+                (slot, live.lineage_of_update())
             } else if let Ok(slot) = self.take_slot(ctx, Erasure::MAX_LEN, true) {
                 (slot, self.lineage_in(ctx, slot))
             } else {

@@ -99,11 +99,6 @@ impl ScopeWriter {
         self.own.slots.set_settled(self.evidence.scan(mesh, scope, now, started));
     }
 
-    /// See [`Gc::resume_if_settled`].
-    pub(crate) fn resume_if_settled(&mut self, now: Time) {
-        self.gc.resume_if_settled(&self.own, now);
-    }
-
     /// See [`Gc::search`].
     pub(crate) fn search(&mut self, ctx: Context<'_>) {
         self.gc.search(&mut self.own, ctx);
@@ -128,11 +123,6 @@ impl ScopeWriter {
     pub(crate) fn drop_values(&mut self, ctx: Context<'_>, may_end_retention: bool) {
         self.gc.drop_hidden_values(&mut self.own, ctx, may_end_retention);
         self.gc.drop_expired_values(&mut self.own, ctx);
-    }
-
-    /// See [`Gc::drop_erased_values`].
-    pub(crate) fn drop_erased_values(&mut self, ctx: Context<'_>) {
-        self.gc.drop_erased_values(&mut self.own, ctx);
     }
 
     /// See [`Slots::take_released`].

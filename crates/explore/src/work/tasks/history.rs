@@ -17,7 +17,7 @@ pub(super) const PARKED: &str = "parked";
 /// How many tasks of [`JOBS`] run at a time.
 pub(super) const CONCURRENCY: u32 = 3;
 /// A body, result or checkpoint is inline up to 4,096 bytes, attached up to 32 KiB, and a file
-/// above that. Before protocol version 7, it is a file in place of an attachment.
+/// above that.
 pub(super) const LONGEST: u32 = 45_000;
 
 #[derive(Clone, Default, Debug)]

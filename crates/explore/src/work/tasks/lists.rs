@@ -38,10 +38,6 @@ pub(super) async fn serve(agent: &Agent) {
     loop {
         if results.is_empty() && unused.is_empty() {
             let (number, task) = take(agent, &queue, worker).await;
-            if agent.mesh.versions().await.is_ok_and(|versions| versions.mesh < 5) {
-                finish(agent, &queue, number, task.fence).await;
-                continue;
-            }
             results.push(Unsent::new(number, task.fence));
         }
 

@@ -111,8 +111,6 @@ async fn manage(agent: &Agent) {
         sleep(Duration::from_millis(500)).await;
         if let Ok(counts) = queue.counts().await
             && counts.held > u64::from(CONCURRENCY)
-            // Before version 5, an expired attempt may go on beyond the limit.
-&& agent.plan.layout.protocol >= 5
         {
             THROTTLES_HOLD.broken(format!("{} tasks run at a time", counts.held));
         }
