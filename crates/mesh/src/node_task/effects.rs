@@ -434,6 +434,15 @@ impl Sink for Effects {
         self.announced.notify_one();
     }
 
+    fn outdated_member(&mut self, node: &NodeId) {
+        // Its next handshake is refused, which tells both ends why.
+        for (_, link) in self.links.by_peer.iter().flatten() {
+            if link.node() == *node && link.is_unversioned() {
+                link.close(Close::Version);
+            }
+        }
+    }
+
     fn is_busy(&self) -> bool {
         self.links.by_peer.iter().flatten().any(|(_, link)| link.is_busy())
     }

@@ -399,6 +399,10 @@ impl NodeTask {
                     self.effects.dialler.note_version(Some(node), addr, version, now);
                 }
             }
+            Event::Unversioned { node, reply } => {
+                // The handshake may have ended meanwhile.
+                let _ = reply.send(self.node.outdated_version(&node));
+            }
             Event::Find { member, reply } => {
                 // Strangers ask this in order to join, so they only need inviters.
                 let found = addresses_of_inviter(&self.node, &member);
@@ -517,10 +521,7 @@ impl NodeTask {
             let region = self.node.settings().region.clone();
             self.effects.call(Caller { node, region, may_lead: true }, &call);
         } else {
-            let (budgets, discount) =
-                (&self.effects.requests.budgets, self.node.call_discount(&node));
-            budgets.set_discount(node, discount);
-            budgets.count(node, self.node.price_of_call(call.body.len()) / discount);
+            self.effects.requests.budgets.count(node, self.node.price_of_call(call.body.len()));
             self.node.send_call(self.clock.now(), &node, call, &mut self.effects);
         }
     }

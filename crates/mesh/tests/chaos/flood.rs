@@ -106,7 +106,10 @@ async fn flood(transport: Transport, mut events: mpsc::Receiver<Event>, mut floo
                     link = None;
                     transport.dial(target);
                 }
-                Event::Batch { .. } | Event::Find { .. } | Event::OtherVersion { .. } => {}
+                Event::Batch { .. }
+                | Event::Find { .. }
+                | Event::OtherVersion { .. }
+                | Event::Unversioned { .. } => {}
             }
         }
         let (lane, message) = flood.message(number);

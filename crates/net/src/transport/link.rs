@@ -55,6 +55,10 @@ pub(crate) trait Connection: Send + Sync {
         None
     }
 
+    fn is_unversioned(&self) -> bool {
+        false
+    }
+
     fn path(&self) -> Path {
         Path::Direct
     }
@@ -159,6 +163,12 @@ impl Link {
     #[must_use]
     pub fn addr(&self) -> SocketAddr {
         self.0.connection.addr().unwrap_or(self.0.addr)
+    }
+
+    /// Whether the handshake has left open if the peer is of the last release or an earlier one.
+    #[doc(hidden)]
+    pub fn is_unversioned(&self) -> bool {
+        self.0.connection.is_unversioned()
     }
 
     /// How the peer is reached.

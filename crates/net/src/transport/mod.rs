@@ -236,6 +236,13 @@ pub enum Event {
         /// Its version.
         version: u8,
     },
+    /// A handshake does not show whether `node` is of the last release or of an earlier one.
+    Unversioned {
+        /// The peer.
+        node: NodeId,
+        /// Takes the protocol version in its member record, if that is too old for a link.
+        reply: oneshot::Sender<Option<u8>>,
+    },
     /// A node that wants to join asks for the addresses of a member.
     Find {
         /// The member.
@@ -340,7 +347,7 @@ pub enum DialError {
 
 /// Says which of two nodes to upgrade, if the other one speaks `theirs`.
 fn other_version(theirs: u8) -> String {
-    let ours = knhk_mesh_core::WIRE_VERSION;
+    let ours = knhk_mesh_core::PROTOCOL_VERSION;
     let older = if theirs < ours { "there" } else { "on this machine" };
     format!(
         "it speaks version {theirs} of the protocol and this node {ours}: upgrade knhk-mesh {older}"

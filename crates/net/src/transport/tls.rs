@@ -20,6 +20,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use data_encoding::BASE32_NOPAD;
+use knhk_mesh_core::PROTOCOL_VERSION;
 use knhk_mesh_core::identity::{Keypair, NodeId};
 use parking_lot::{Mutex, RwLock};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -49,10 +50,10 @@ use crate::dropped::Dropped;
 use certificate::IdentityCertificate;
 use tickets::Tickets;
 
-/// The ALPN prefix, with the version of the handshake and of batches. The mesh id follows.
-const PROTOCOL: &str = "knhk-mesh/1/";
-/// The suffix of the preferred ALPN name, which announces relay support. Older nodes pick the name
-/// without it.
+/// The ALPN prefix of all releases up to protocol version 7. The mesh id follows. Later ones have
+/// their protocol version in place of the 1.
+pub(super) const UNVERSIONED: &str = "knhk-mesh/1/";
+/// The suffix of an ALPN name that announces relay support.
 pub(super) const WITH_RELAYS: &str = "/relay";
 /// Follows the node id in the name of a dialled server.
 const NAME_SUFFIX: &str = ".mesh.invalid";
@@ -116,14 +117,7 @@ impl Tls {
         let verifier =
             Arc::new(Verifier { trust: trust.clone(), aes_256_only: settings.aes_256_only });
         let clock: Arc<dyn TimeProvider> = Arc::new(Clock(settings.clock.clone()));
-        let mesh = BASE32_NOPAD.encode(&settings.mesh.0);
-        let protocol = format!("{PROTOCOL}{}", mesh.to_ascii_lowercase());
-        let mut protocols = vec![protocol.clone().into_bytes()];
-        // The lean profile needs no relays: its nodes reach each other, or are partitioned on
-        // purpose.
-        if settings.profile == super::Profile::Normal {
-            protocols.insert(0, (protocol + WITH_RELAYS).into_bytes());
-        }
+        let protocols = alpn_names(settings);
 
         let mut client = ClientConfig::builder_with_details(provider.clone(), clock.clone())
             .with_protocol_versions(&[&TLS13])?
@@ -221,6 +215,21 @@ impl Tls {
             dialled.clear();
         }
     }
+}
+
+/// The ALPN names of a node, the preferred one first.
+fn alpn_names(settings: &Settings) -> Vec<Vec<u8>> {
+    let mesh = BASE32_NOPAD.encode(&settings.mesh.0).to_ascii_lowercase();
+    let mut names = Vec::new();
+    for name in [format!("knhk-mesh/{PROTOCOL_VERSION}/{mesh}"), format!("{UNVERSIONED}{mesh}")] {
+        // The lean profile needs no relays: its nodes reach each other, or are partitioned on
+        // purpose.
+        if settings.profile == super::Profile::Normal {
+            names.push(format!("{name}{WITH_RELAYS}").into_bytes());
+        }
+        names.push(name.into_bytes());
+    }
+    names
 }
 
 fn provider(aes_256_only: bool) -> CryptoProvider {

@@ -233,7 +233,7 @@ impl Attempts {
                 }
             }
             // Dropping the question answers it with no address.
-            Event::Find { .. } | Event::OtherVersion { .. } => {}
+            Event::Find { .. } | Event::OtherVersion { .. } | Event::Unversioned { .. } => {}
         }
     }
 

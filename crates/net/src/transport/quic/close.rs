@@ -9,7 +9,7 @@
 //! alone. A denied node that dials gets the denial at most every 10 s, and is refused by TLS in
 //! between.
 
-use knhk_mesh_core::WIRE_VERSION;
+use knhk_mesh_core::OLDEST_PROTOCOL_VERSION;
 use knhk_mesh_core::messages::Close;
 use quinn::{Connection, ConnectionError, TransportErrorCode, VarInt};
 use rustls::AlertDescription;
@@ -30,13 +30,14 @@ fn close_of(code: VarInt) -> Option<Close> {
     Close::ALL.into_iter().find(|close| u64::from(close.code()) == code.into_inner())
 }
 
-/// Closes a connection. The reason carries the peer's denial, or our protocol version.
+/// Closes a connection. The reason carries the peer's denial, or the oldest protocol version with
+/// which this node links.
 pub(super) fn close(connection: &Connection, why: Close, trust: &Trust) {
     // A denial has at most 533 bytes, so QUIC does not truncate it. Only a node's own departure
     // can be longer, which that node knows already.
     let denial = match why {
         Close::Denied => certificates_of(connection).map(|chain| trust.denial_of(&chain)),
-        Close::Version => Some(vec![WIRE_VERSION].into()),
+        Close::Version => Some(vec![OLDEST_PROTOCOL_VERSION].into()),
         _ => None,
     };
     connection.close(code(why), &denial.unwrap_or_default());

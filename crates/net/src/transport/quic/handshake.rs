@@ -37,7 +37,7 @@ use super::super::{DialError, Down, Event, Link, LinkId, Path, Target};
 use super::carrier::is_mapped;
 use super::close::{self, close_for, code, dial_error, malformed};
 use super::hello::Hello;
-use super::{QuicConnection, Shared, ask, endpoint, relay, streams};
+use super::{QuicConnection, Shared, ask, endpoint, relay, streams, version};
 use crate::admission::Proven;
 use crate::host::canonical;
 
@@ -149,6 +149,14 @@ async fn accept_hello(
 ) -> Result<Option<Admitted>, DialError> {
     let local = &shared.local;
     let mut stream = connection.accept_uni().await.map_err(|error| dial_error(&error))?;
+    if let Ok(peer) = shared.identify(connection)
+        && let Err(outdated) = version::check(local, connection, peer.node).await
+    {
+        // Before the end of the handshake, QUIC cannot tell the peer the reason.
+        established.await;
+        return Err(outdated);
+    }
+
     let early = stream.is_0rtt();
     let mut answered = false;
     let mut early_hello = None;
@@ -358,7 +366,10 @@ async fn connect_once(
     let admitted = exchange(shared, target, &connection, early, dial).await;
     if let Err(why) = &admitted {
         close::receive_denial(&connection, &shared.local.trust);
-        connection.close(code(close_for(why)), b"");
+        match close_for(why) {
+            Close::Version => close::close(&connection, Close::Version, &shared.local.trust),
+            other => connection.close(code(other), b""),
+        }
     }
 
     let admitted = admitted?;
@@ -427,6 +438,7 @@ async fn receive_early_answer(
 ) -> Result<Admitted, DialError> {
     let peer = shared.admitted(connection).map_err(|_| DialError::NotAdmitted)?;
     dial.set_node(peer.node)?;
+    version::check(&shared.local, connection, peer.node).await?;
     let hello = Hello::receive(connection).await?;
     Ok(Admitted { peer, hello, early: true, answered: true })
 }
@@ -438,6 +450,7 @@ async fn exchange_hellos(
     dial: &mut Dial<'_>,
 ) -> Result<Admitted, DialError> {
     let peer = shared.identify(connection).map_err(|_| DialError::NotAdmitted)?;
+    version::check(&shared.local, connection, peer.node).await?;
     dial.take_turn(peer.node).await?;
     let sent = hello_with_pass(&shared.local, false).send(connection).await;
     let hello = Hello::receive(connection).await;

@@ -24,6 +24,7 @@ pub mod reverse;
 mod streams;
 #[cfg(test)]
 mod tests;
+mod version;
 pub mod websocket;
 mod writer;
 
@@ -254,6 +255,10 @@ struct QuicConnection {
 impl LinkConnection for QuicConnection {
     fn close(&self, why: Close) {
         close::close(&self.connection, why, &self.trust);
+    }
+
+    fn is_unversioned(&self) -> bool {
+        version::is_unversioned(&self.connection)
     }
 
     fn check_admission(&self, _node: &NodeId, trust: &Trust) -> Result<WallMs, NotAdmitted> {

@@ -30,11 +30,11 @@ use bytes::Bytes;
 use knhk_mesh_core::identity::NodeId;
 use parking_lot::Mutex;
 use quinn::Connection;
-use quinn::crypto::rustls::HandshakeData;
 use tokio::sync::{Semaphore, mpsc};
 
 use super::Shared;
 use super::carrier::Carriers;
+use super::version::alpn_name;
 use crate::host::is_private;
 use crate::transport::limits::Handshakes;
 use crate::transport::tls::WITH_RELAYS;
@@ -229,8 +229,7 @@ impl Drop for Registration<'_> {
 
 /// Whether both ends of `connection` support relays.
 pub(super) fn is_offered(connection: &Connection) -> bool {
-    let data = connection.handshake_data().and_then(|data| data.downcast::<HandshakeData>().ok());
-    data.and_then(|data| data.protocol).is_some_and(|name| name.ends_with(WITH_RELAYS.as_bytes()))
+    alpn_name(connection).is_some_and(|name| name.ends_with(WITH_RELAYS.as_bytes()))
 }
 
 /// Whether `addr` is outside of loopback and of the ranges for private networks.

@@ -93,6 +93,50 @@ fn text_that_a_peer_sends_is_not_part_of_the_error_of_a_dial() {
     }
 }
 
+/// Dials `server` with the ALPN names of the releases up to protocol version 7.
+async fn unversioned_client(server: &Quic) -> (Endpoint, Connection) {
+    let settings = settings(66);
+    let mut tls = Tls::new(&settings, &settings.trust(Default::default()).unwrap()).unwrap();
+    let names = &mut Arc::make_mut(&mut tls.client).alpn_protocols;
+    names.retain(|name| name.starts_with(b"knhk-mesh/1/"));
+
+    let Opened { endpoint, client, .. } = endpoint::open(&settings, &tls).unwrap();
+    let connecting = endpoint.connect_with(client, server.local_addr(), &server_name(None));
+    let connection = within(connecting.unwrap()).await.unwrap();
+    stream_of(&connection, &hello::Hello::default().encode()).await;
+    (endpoint, connection)
+}
+
+async fn answer_version(events: &mut Receiver<Event>, outdated: Option<u8>) {
+    let event = next(events).await;
+    let Event::Unversioned { node: peer, reply } = event else { panic!("{event:?}") };
+    assert_eq!(peer, node(66));
+    reply.send(outdated).unwrap();
+}
+
+#[tokio::test]
+async fn a_peer_with_the_old_alpn_name_is_refused_if_its_member_record_is_too_old() {
+    let mut b = bound(2);
+    let (_endpoint, connection) = unversioned_client(&b.0).await;
+    answer_version(&mut b.1, Some(6)).await;
+
+    let told = super::super::close::dial_error(&within(connection.closed()).await);
+    assert_eq!(told, DialError::OtherVersion(7));
+    let event = next(&mut b.1).await;
+    assert!(matches!(event, Event::OtherVersion { version: 6, .. }), "{event:?}");
+}
+
+#[tokio::test]
+async fn the_last_release_links_and_a_current_peer_needs_no_member_record() {
+    let mut b = bound(2);
+    let _client = unversioned_client(&b.0).await;
+    answer_version(&mut b.1, None).await;
+    assert!(up(&mut b.1).await.is_unversioned());
+
+    let links = linked(&mut bound(1), &mut bound(3)).await;
+    assert!(links.iter().all(|link| !link.is_unversioned()));
+}
+
 #[tokio::test]
 async fn two_nodes_of_different_versions_tell_each_other_theirs() {
     let mut b = bound(2);
@@ -100,7 +144,7 @@ async fn two_nodes_of_different_versions_tell_each_other_theirs() {
     let theirs = knhk_mesh_core::WIRE_VERSION + 1;
     stream_of(&connection, &[theirs, 99, 99]).await;
     let told = super::super::close::dial_error(&within(connection.closed()).await);
-    assert_eq!(told, DialError::OtherVersion(knhk_mesh_core::WIRE_VERSION));
+    assert_eq!(told, DialError::OtherVersion(knhk_mesh_core::OLDEST_PROTOCOL_VERSION));
     let event = next(&mut b.1).await;
     let Event::OtherVersion { node: from, version, .. } = event else { panic!("{event:?}") };
     assert_eq!((from, version), (node(66), theirs));
