@@ -76,6 +76,10 @@ pub(crate) trait Connection: Send + Sync {
         None
     }
 
+    fn recent_min_rtt(&self) -> Option<Duration> {
+        self.rtt()
+    }
+
     /// The bytes that may be sent in a round trip.
     fn congestion_window(&self) -> Option<u64> {
         None
@@ -206,6 +210,12 @@ impl Link {
     #[must_use]
     pub fn rtt(&self) -> Option<Duration> {
         self.0.connection.rtt()
+    }
+
+    /// The shortest round trip of the last seconds, which load does not lengthen.
+    #[must_use]
+    pub fn recent_min_rtt(&self) -> Option<Duration> {
+        self.0.connection.recent_min_rtt()
     }
 
     /// The UDP datagrams that were sent for this link; `None` without UDP.

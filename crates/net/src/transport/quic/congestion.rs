@@ -12,6 +12,7 @@ use std::any::Any;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use quinn::Connection;
 use quinn::congestion::{Controller, ControllerFactory, Cubic};
 use quinn_proto::RttEstimator;
 
@@ -32,6 +33,39 @@ const MIN_PACKETS: f64 = 4.0;
 /// Twice the bulk data that a link has in flight at most.
 const MAX_WINDOW: f64 = 2_097_152.0;
 
+/// [`recent_min_rtt`] covers one to two such intervals.
+const MIN_RTT_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The shortest round trip of the last seconds. Queues and a lack of CPU time at either end only
+/// lengthen round trips, so unlike the smoothed one, this shows the distance. Unlike QUIC's own
+/// minimum, it follows a route that has become longer.
+pub(super) fn recent_min_rtt(connection: &Connection) -> Option<Duration> {
+    let controller = connection.congestion_state().into_any().downcast::<DelayBased>().ok()?;
+    controller.recent_rtts.min()
+}
+
+/// A windowed minimum: that of the current interval, and that of the one before.
+#[derive(Clone)]
+struct RecentRtts {
+    since: Instant,
+    current: Option<Duration>,
+    previous: Option<Duration>,
+}
+
+impl RecentRtts {
+    fn add(&mut self, now: Instant, rtt: Duration) {
+        if now.saturating_duration_since(self.since) >= MIN_RTT_INTERVAL {
+            self.since = now;
+            self.previous = self.current.take();
+        }
+        self.current = Some(self.current.map_or(rtt, |current| current.min(rtt)));
+    }
+
+    fn min(&self) -> Option<Duration> {
+        self.current.into_iter().chain(self.previous).min()
+    }
+}
+
 /// Builds the controller of each path.
 pub(super) struct Factory;
 
@@ -44,6 +78,7 @@ impl ControllerFactory for Factory {
             mtu: mtu.into(),
             base_rtt: Duration::MAX,
             rtt: Duration::ZERO,
+            recent_rtts: RecentRtts { since: now, current: None, previous: None },
             was_idle: false,
             is_local: true,
             last_backoff: None,
@@ -61,6 +96,7 @@ struct DelayBased {
     base_rtt: Duration,
     /// The smoothed round trip.
     rtt: Duration,
+    recent_rtts: RecentRtts,
     was_idle: bool,
     is_local: bool,
     last_backoff: Option<Instant>,
@@ -93,6 +129,8 @@ impl Controller for DelayBased {
         let was_idle = std::mem::take(&mut self.was_idle);
         self.base_rtt = if was_idle { sample } else { self.base_rtt.min(sample) };
         self.rtt = rtt.get();
+        // On a quiet link, each sample includes a delayed ACK, which the smoothed value does not.
+        self.recent_rtts.add(now, sample.min(self.rtt));
         let min_rtt = rtt.min().min(sample);
         self.is_local = min_rtt < LOCAL_RTT;
 

@@ -291,6 +291,10 @@ impl LinkConnection for QuicConnection {
         Some(self.connection.rtt())
     }
 
+    fn recent_min_rtt(&self) -> Option<Duration> {
+        congestion::recent_min_rtt(&self.connection)
+    }
+
     fn congestion_window(&self) -> Option<u64> {
         Some(self.connection.stats().path.cwnd)
     }
