@@ -5,16 +5,19 @@
 //! batch before it, so this clock is never faster than real time, whoever leads. It omits
 //! outages, which `outages.rs` takes off the waits that follow the wall time.
 
+mod done;
 mod events;
 mod exclusion;
 mod export;
 mod merge;
 mod outages;
+mod paths;
 mod regions;
 mod renewals;
+mod requests;
 mod salvage;
 mod snapshot;
-mod version_2;
+mod version;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -138,6 +141,17 @@ impl Table {
     /// protocol version 6.
     pub fn last_batch_ms(&self) -> Option<u64> {
         self.tasks.origins().leader.unix_ms(self.clock)
+    }
+
+    /// The time that the history of a task would get `elapsed` after the last batch.
+    pub fn unix_ms(&self, elapsed: Duration) -> Option<u64> {
+        self.tasks.unix_ms(self.clock.saturating_add(elapsed))
+    }
+
+    /// The time of the last batch, if a request about tasks has set the wall clock.
+    pub fn changed_ms(&self) -> Option<u64> {
+        // After an import, that clock starts in 1970.
+        self.unix_ms(Duration::ZERO).filter(|time| *time > 1_700_000_000_000)
     }
 
     fn record_expiry(&mut self, name: &Name) {
@@ -285,6 +299,17 @@ impl Table {
         self.note(lease.clone());
         self.insert(lease);
         Outcome::Granted { fence }
+    }
+
+    /// Whether the quota of `node` allows `count` more claims.
+    fn has_quota(&self, node: &NodeKey, count: usize) -> bool {
+        // The node's own claims count twice, so that it gets half of what the others leave.
+        let mut used = self.leases.len() + self.by_node.get(node).copied().unwrap_or(0);
+        if self.has_version_2() {
+            // Done claims have a limit of their own (ADR 0077).
+            used = used.saturating_sub(self.done_quota_used(node));
+        }
+        used + 2 * count <= MAX_CLAIMS + 1
     }
 
     /// The number of claims of `node`, and its limit. If held and done claims have separate limits,
