@@ -32,10 +32,6 @@ pub struct Failure {
 #[derive(Clone, Default, Debug)]
 pub struct Background(Arc<Shared>);
 
-// Released types that hold one are unwind safe, and parking_lot's locks are not.
-impl std::panic::UnwindSafe for Background {}
-impl std::panic::RefUnwindSafe for Background {}
-
 #[derive(Default, Debug)]
 struct Shared {
     /// The first failure under each name. Names are constants, so this is bounded.

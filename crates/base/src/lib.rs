@@ -1,7 +1,8 @@
 //! What the transport, the store and the node share: clocks, host names, atomic file writes, common
 //! errors and wire formats.
 //!
-//! This crate is a part of `knhk-mesh`, which re-exports what is stable. Depend on that one.
+//! **This crate is internal**, and any release may change its interface. Depend on `knhk-mesh`,
+//! which re-exports what programs need.
 #![forbid(unsafe_code)]
 
 pub mod background;

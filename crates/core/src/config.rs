@@ -3,7 +3,6 @@
 use core::fmt;
 use core::ops::Deref;
 use core::time::Duration;
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 

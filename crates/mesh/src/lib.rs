@@ -383,8 +383,6 @@ pub use api::life::LeaveError;
 pub use api::locked_update::{LockedUpdate, LockedUpdateError};
 pub use api::mail::SendError;
 pub use api::many::{BatchError, MAX_BATCH};
-#[allow(deprecated, reason = "it is deprecated for its users")]
-pub use api::options::Options;
 pub use api::peer_registry::Peer;
 pub use api::questions::AskError;
 pub use api::retire::RetireError;
@@ -436,23 +434,6 @@ pub use transport::{
     BindError, Datagrams, DialError, NotAProxy, Path, Profile, Proxy, Relaying, TcpStatus, Traffic,
     TransportKind, memory::MemoryHub,
 };
-
-// The paths at which release 5034089 had what still exists.
-#[doc(hidden)]
-pub use knhk_mesh_core::{
-    self as core, codec, digest, frame, messages, node, partition, rng, telemetry, time,
-};
-#[doc(hidden)]
-pub mod options {
-    #[allow(deprecated, reason = "it is deprecated for its users")]
-    pub use crate::{Identity, Options, TransportKind};
-}
-#[doc(hidden)]
-pub mod crdt {
-    pub use knhk_mesh_core::crdt::*;
-    #[deprecated(note = "use `knhk_mesh::ValueKind`")]
-    pub type Family = ValueKind;
-}
 
 /// The types in the status of a node.
 pub mod status {

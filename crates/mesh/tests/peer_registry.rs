@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use knhk_mesh::config::{Config, Detect};
+use knhk_mesh::config::Detect;
 use knhk_mesh::identity::NodeId;
 use knhk_mesh::transport::quic::faults::Network;
 use knhk_mesh::{Mesh, Peer, Presence};
-use knhk_mesh_testkit::refusals::{capture_warnings, logged_once, take_lines};
+use knhk_mesh_testkit::refusals::{capture_warnings, take_lines};
 use knhk_mesh_testkit::{DETECTION_TIMEOUT, eventually, invited, over, virtual_clock, within};
 use tokio::time::sleep;
 
@@ -107,8 +107,7 @@ async fn a_deregistered_peer_that_runs_returns_with_or_without_a_link() {
 }
 
 #[tokio::test(start_paused = true)]
-#[allow(deprecated, reason = "released programs call `config`")]
-async fn changing_a_setting_keeps_failure_detection_and_replacing_all_warns() {
+async fn changing_a_setting_keeps_failure_detection() {
     capture_warnings();
     let net = Network::in_memory(1);
     let changed = over(&net, 0).name("ada").configure(|config| config.fanout = 5);
@@ -119,7 +118,4 @@ async fn changing_a_setting_keeps_failure_detection_and_replacing_all_warns() {
     let asked = over(&net, 1).configure(|config| config.detect = Detect::Off);
     assert!(asked.join().await.unwrap().status().await.unwrap().reachable.is_none());
     assert_eq!(take_lines(), [""; 0]);
-
-    over(&net, 2).config(Config { fanout: 5, ..Config::default() }).join().await.unwrap();
-    logged_once(&["failure detection off", "`MeshBuilder::configure`"]);
 }

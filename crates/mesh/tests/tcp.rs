@@ -43,7 +43,7 @@ async fn await_path(from: &Mesh, to: &Mesh, path: Option<Path>) {
 async fn await_value(writer: &Mesh, reader: &Mesh, key: &str) {
     let mut watch = reader.watch(key).await.unwrap();
     // It does not compress, so it takes many packets.
-    let mut rng = knhk_mesh::rng::Rng::new(7);
+    let mut rng = knhk_mesh_core::rng::Rng::new(7);
     let value = Vec::from_iter((0..40_000).map(|_| rng.below(256) as u8));
     writer.set(key, value).await.unwrap();
     timeout(MINUTE, watch.next()).await.unwrap().unwrap().unwrap();

@@ -1,6 +1,7 @@
 //! The links between nodes, and the admission control that decides who gets one.
 //!
-//! This crate is a part of `knhk-mesh`, which re-exports what is stable. Depend on that one.
+//! **This crate is internal**, and any release may change its interface. Depend on `knhk-mesh`,
+//! which re-exports what programs need.
 #![forbid(unsafe_code)]
 
 pub mod transport;

@@ -12,7 +12,8 @@
 //!                             └─ at the stop: messages on topics ──> topics.log
 //! ```
 //!
-//! This crate is a part of `knhk-mesh`, which re-exports what is stable. Depend on that one.
+//! **This crate is internal**, and any release may change its interface. Depend on `knhk-mesh`,
+//! which re-exports what programs need.
 #![forbid(unsafe_code)]
 
 pub mod backup;

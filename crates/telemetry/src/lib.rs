@@ -62,10 +62,6 @@ pub struct Telemetry {
     notices: broadcast::Sender<Notice>,
 }
 
-// The released type is unwind safe, and parking_lot's locks are not.
-impl std::panic::UnwindSafe for Telemetry {}
-impl std::panic::RefUnwindSafe for Telemetry {}
-
 /// The address for `/metrics` is in use or not allowed.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot serve /metrics on {0}: {1}")]

@@ -1,58 +1,9 @@
-//! Commands, flags, keys and programs.
-#![allow(deprecated, reason = "these programs use the API of release 5034089")]
+//! Commands, flags and keys.
 
-use knhk_mesh::config::{Admission, Config};
-use knhk_mesh::identity::{Keypair, Signer};
-use knhk_mesh::{Identity, Mesh, Options};
-use knhk_mesh_testkit::{Run, TIMEOUT, json, text};
+use knhk_mesh_testkit::{Run, json, text};
 
 use super::Released;
 use crate::common::{printed, run};
-
-/// The program of that release's README, unchanged.
-#[allow(clippy::print_stdout, reason = "it is unchanged")]
-mod readme {
-    include!("../released/5034089/readme.rs.txt");
-
-    #[test]
-    fn runs() {
-        main().unwrap();
-    }
-}
-
-#[allow(dead_code, reason = "it has to compile, and would run for ever")]
-#[path = "../released/5034089/durable.rs.txt"]
-mod durable;
-#[allow(dead_code, reason = "it has to compile, and would run for ever")]
-#[path = "../released/5034089/watch.rs.txt"]
-mod watch;
-
-#[tokio::test]
-async fn options_open_a_folder_and_keep_a_list_of_members() {
-    let old = Released::unpack(&["ada"]);
-    let friend = Keypair::from_secret(&[1; 32]);
-    let admission = Admission::allowlist(vec![friend.node_id()]);
-    let config = Config { admission, ..Config::default() };
-    let data_dir = Some(old.folder.path("ada"));
-    let ada = Mesh::join(Options { config, data_dir, ..Options::default() }).await.unwrap();
-    assert_eq!(ada.counter("visits").await.unwrap(), Some(110));
-
-    let dialling = |identity| {
-        Mesh::join(Options { identity, seeds: vec![ada.local_addr()], ..Options::default() })
-    };
-    let friend = dialling(Identity::New(friend)).await.unwrap();
-    let stranger = dialling(Identity::Auto).await.unwrap();
-    let both = async {
-        while friend.links().await.unwrap().is_empty()
-            || stranger.network().await.unwrap().seeds.iter().all(|seed| seed.failure.is_none())
-        {
-            tokio::time::sleep(std::time::Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(TIMEOUT, both).await.unwrap();
-    let linked: Vec<_> = ada.links().await.unwrap().iter().map(|link| link.node).collect();
-    assert!(!linked.contains(&stranger.node_id()));
-}
 
 #[test]
 fn removed_commands_name_what_replaces_them() {

@@ -32,7 +32,6 @@ pub(crate) mod many;
 mod members;
 mod merge;
 mod network;
-pub(crate) mod options;
 pub mod peer_registry;
 pub(crate) mod questions;
 pub(crate) mod retire;

@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::LazyLock;
 
-use knhk_mesh_core::config;
 use knhk_mesh_core::identity::NodeId;
 use serde_json::{Value, json};
 
@@ -227,12 +226,7 @@ impl LegacyKeys {
         };
         if admission == Some("allowlist") {
             needs(value(ALLOWLIST).is_some(), "`mesh.allowlist`");
-            #[allow(deprecated, reason = "this is the configuration for which it is kept")]
-            if let config::Admission::Proofs(list) =
-                config::Admission::allowlist(allowlist.unwrap_or_default())
-            {
-                self.settings.listed = Some(list);
-            }
+            self.settings.listed = Some(allowlist.into_iter().flatten().collect());
         } else if admission == Some("token") {
             needs(config.mesh.admission_key.is_some(), "`mesh.admission_key`");
             needs(config.network.transport == Transport::Quic, "QUIC");

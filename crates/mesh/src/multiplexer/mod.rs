@@ -47,10 +47,6 @@ pub struct Status {
     is_opener: bool,
 }
 
-// The released type is unwind safe, and parking_lot's locks are not.
-impl std::panic::UnwindSafe for Status {}
-impl std::panic::RefUnwindSafe for Status {}
-
 impl Status {
     /// Why the stream has ended; `None` while it is open.
     #[must_use]

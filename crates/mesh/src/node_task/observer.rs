@@ -216,9 +216,3 @@ impl Shell<'_> {
         self.services.groups()
     }
 }
-
-// Release 0.1.0 lets observers share a shell between threads.
-const _: fn() = || {
-    fn is_shared<T: Send + Sync>() {}
-    is_shared::<Shell<'_>>();
-};

@@ -105,10 +105,6 @@ impl Message {
 /// Dropping the subscription ends it; it does not keep the node running.
 pub struct Subscription(Arc<Queue>);
 
-// The released type is unwind safe, and parking_lot's locks are not.
-impl std::panic::UnwindSafe for Subscription {}
-impl std::panic::RefUnwindSafe for Subscription {}
-
 impl Subscription {
     /// Subscribes to `topics`. With an `age`, the messages of that time come first.
     pub(super) fn begin(

@@ -74,8 +74,6 @@ pub struct MeshBuilder {
     pub(crate) bind: SocketAddr,
     /// The addresses to try in turn if `bind` is in use.
     pub(crate) fallback_binds: Vec<SocketAddr>,
-    /// Whether [`MeshBuilder::config`] has turned failure detection off, perhaps by mistake.
-    has_lost_detection: bool,
     pub(crate) seeds: Vec<String>,
     /// The advertised hosts besides the addresses in `config`.
     pub(crate) advertised: Vec<Host>,
@@ -117,7 +115,6 @@ impl MeshBuilder {
             transport: TransportKind::default(),
             bind: SocketAddr::from(([127, 0, 0, 1], 0)),
             fallback_binds: Vec::new(),
-            has_lost_detection: false,
             seeds: Vec::new(),
             advertised: Vec::new(),
             via: Vec::new(),
@@ -274,16 +271,6 @@ impl MeshBuilder {
     /// ```
     pub fn configure(mut self, change: impl FnOnce(&mut Config)) -> Self {
         change(&mut self.config);
-        self.has_lost_detection &= self.config.detect == Detect::Off;
-        self
-    }
-
-    /// Replaces every setting of the protocol, those of `name`, `advertise` and `region` included.
-    /// [`Config::default`] has no failure detection, and the node then logs a warning.
-    #[deprecated(note = "use `configure`, which keeps failure detection and the other settings")]
-    pub fn config(mut self, config: Config) -> Self {
-        self.has_lost_detection = config.detect == Detect::Off;
-        self.config = config;
         self
     }
 
@@ -434,18 +421,6 @@ impl MeshBuilder {
         let clear = matches!(self.transport, TransportKind::Tcp);
         check_exposure(self.bind, !self.is_member()?, clear, self.insecure)?;
         Ok(())
-    }
-
-    /// Warns of valid settings that the program has probably not meant.
-    pub(crate) fn warn_of_surprises(&self) {
-        if self.has_lost_detection {
-            tracing::warn!(
-                target: "knhk_mesh",
-                help = "change settings with `MeshBuilder::configure` in its place",
-                "`MeshBuilder::config` has turned failure detection off: this node notices no \
-                 partition, and a dead peer only after a minute"
-            );
-        }
     }
 
     /// Whether the node is a member of a mesh with passes or certificates, or becomes one.

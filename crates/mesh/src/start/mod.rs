@@ -142,7 +142,6 @@ pub(crate) fn node(
 ) -> BoxFuture<'static, Result<Running, JoinError>> {
     Box::pin(async move {
         options.check()?;
-        options.warn_of_surprises();
         let drawn = || getrandom::u64().map_err(|e| JoinError::Randomness(e.to_string()));
         let random = options.random_seed.map_or_else(drawn, Ok)?;
         let secret = options.secret.clone();

@@ -10,11 +10,10 @@ mod genesis;
 mod notices;
 mod tokens;
 
-use std::panic::{RefUnwindSafe, UnwindSafe};
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
-use knhk_mesh_core::config::CheckProof;
 use knhk_mesh_core::identity::{Genesis, Keypair, MeshId, NodeId, Signer};
 
 use super::cancellation::Cancellation;
@@ -35,14 +34,10 @@ pub(crate) struct Former {
     pub(crate) limits: Limits,
     pub(crate) committee: Vec<NodeId>,
     /// The only nodes that are admitted.
-    pub(crate) listed: Option<Arc<dyn CheckProof>>,
+    pub(crate) listed: Option<BTreeSet<NodeId>>,
     /// Where this node's token is, if admission is by token.
     pub(crate) token: Option<TokenSource>,
 }
-
-// The released API promises this of `NodeConfig`. The list is only asked, and never changed here.
-impl UnwindSafe for Former {}
-impl RefUnwindSafe for Former {}
 
 impl Former {
     /// Whether not every node is admitted.

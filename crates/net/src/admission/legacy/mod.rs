@@ -8,13 +8,11 @@
 mod tokens;
 
 use std::collections::BTreeSet;
-use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::path::Path;
 use std::sync::Arc;
 pub use tokens::{BY_TOKEN, Tokens};
 
 use data_encoding::BASE32_NOPAD;
-use knhk_mesh_core::config::CheckProof;
 use knhk_mesh_core::identity::{Keypair, MeshId, NodeId};
 use knhk_mesh_core::time::WallMs;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyUsagePurpose, SanType};
@@ -33,17 +31,12 @@ pub struct Gate {
     /// The deny list.
     pub denied: BTreeSet<NodeId>,
     /// The member list, if only listed nodes are admitted.
-    pub listed: Option<Arc<dyn CheckProof>>,
+    pub listed: Option<BTreeSet<NodeId>>,
     /// Present if admission is by token.
     pub tokens: Option<Tokens>,
     /// The id of the mesh in the certificates that were issued for release 5034089.
     pub certified_for: Option<MeshId>,
 }
-
-// The public transport types must stay unwind safe. That is sound, since `listed` is only read
-// here.
-impl UnwindSafe for Gate {}
-impl RefUnwindSafe for Gate {}
 
 impl Gate {
     /// Whether only certain nodes are admitted, although the node has no other credentials.
@@ -57,8 +50,7 @@ impl Gate {
 
     /// Whether `node` was denied, or is missing from the list of members.
     pub(crate) fn refuses(&self, node: &NodeId) -> bool {
-        self.denied.contains(node)
-            || self.listed.as_ref().is_some_and(|list| !list.check(node, &[], WallMs(0)))
+        self.denied.contains(node) || self.listed.as_ref().is_some_and(|list| !list.contains(node))
     }
 
     /// Verifies `chain` with `prove`, falling back to the old mesh id, and then the pass in it.
