@@ -84,7 +84,6 @@ async fn the_first_node_starts_the_leaders_once_and_returns_as_itself_without_it
     assert!(first.leaders().is_empty(), "the third node may know of a group");
     let third = fleet.start(2).await;
     eventually(|| async { third.leaders().iter().any(|group| group.voters.len() == 3) }).await;
-    eventually(|| async { second.versions().await.unwrap().require(2).is_ok() }).await;
     first.set("before", "kept").await.unwrap();
     first.claim("task", HOUR).await.unwrap().done().await.unwrap();
     eventually(|| async { third.get("before").await.unwrap().is_some() }).await;
@@ -228,7 +227,7 @@ async fn each_inviter_admits_only_as_many_nodes_as_a_standing_invitation_allows(
     let [once, other] = [(); 2].map(|()| fleet.invite(|terms| terms.uses = Some(1)));
     let inviters = fleet.start_all().await;
     // An inviter admits nobody until it knows its mesh.
-    eventually(|| async { inviters[1].versions().await.unwrap().mesh >= 2 }).await;
+    inviters[1].until_caught_up().await.unwrap();
     let mut joined = Vec::new();
     let refused = loop {
         match fleet.join(&once, address(1)).await {

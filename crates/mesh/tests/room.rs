@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use knhk_mesh_testkit::{agree, await_members, eventually, on, on_loopback, virtual_clock};
+use knhk_mesh_testkit::{agree, await_members, on, on_loopback, virtual_clock};
 use tempfile::TempDir;
 
 use knhk_mesh::transport::memory::MemoryHub;
@@ -73,10 +73,6 @@ async fn every_type_expires_and_is_deleted_at_all_nodes() {
     let bob = on(&hub, 2).clock(clock).seed(ada.local_addr()).join().await.unwrap();
     let nodes = [ada, bob];
     agree(&nodes).await;
-    eventually(|| async { nodes[0].versions().await.unwrap().mesh == knhk_mesh::PROTOCOL_VERSION })
-        .await;
-    eventually(|| async { nodes[1].versions().await.unwrap().mesh == knhk_mesh::PROTOCOL_VERSION })
-        .await;
     let (ada, bob, value) = (&nodes[0], &nodes[1], bytes::Bytes::from("v"));
     let updates = [
         Update::Set { value: value.clone(), ttl: None },

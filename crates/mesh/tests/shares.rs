@@ -25,7 +25,6 @@ async fn settle(nodes: &[Mesh]) {
         eventually(|| async {
             let members = node.member_states().await.unwrap();
             members.iter().filter(|it| it.presence.name() == "here").count() == nodes.len()
-                && node.versions().await.unwrap().mesh == knhk_mesh::PROTOCOL_VERSION
         })
         .await;
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use knhk_mesh::admission::Grant;
 use knhk_mesh::transport::quic::faults::Network;
-use knhk_mesh::{Mesh, PROTOCOL_VERSION, RELEASE, VersionError};
+use knhk_mesh::{Mesh, OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION, RELEASE, VersionError};
 use knhk_mesh_testkit::{eventually, over, started};
 use tempfile::TempDir;
 
@@ -63,8 +63,9 @@ async fn new_nodes_that_have_met_only_each_other_wait_for_their_other_seed() {
     tokio::time::sleep(Duration::from_secs(30)).await;
     for node in [&bob, &cat] {
         let versions = node.versions().await.unwrap();
-        assert_eq!((versions.mesh, versions.members.len()), (1, 2));
-        assert_eq!(versions.require(2), Err(VersionError::MeshNotSeen { needed: 2 }));
+        assert_eq!((versions.mesh, versions.members.len()), (OLDEST_PROTOCOL_VERSION, 2));
+        let needed = PROTOCOL_VERSION;
+        assert_eq!(versions.require(needed), Err(VersionError::MeshNotSeen { needed }));
     }
     let _back = over(&net, 1).bind(seed).join().await.unwrap();
     for node in [&bob, &cat] {

@@ -39,8 +39,7 @@ pub fn is_reply(message: &[u8]) -> bool {
 /// access to the bytes of another.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Content {
-    /// Whether it is the body, result or log of a task, not a file in the catalogue. Since protocol
-    /// version 3.
+    /// Whether it is the body, result or log of a task, not a file in the catalogue.
     pub of_task: bool,
     /// The scope whose nodes may read it.
     pub scope: Scope,
@@ -102,8 +101,7 @@ pub enum Ask {
     Check(u32),
     /// Replicate the file with this name. The name is empty for the blob of a task.
     Keep(String),
-    /// Prove that you have this range, by its [`possession_proof`] for this nonce. Since protocol
-    /// version 3.
+    /// Prove that you have this range, by its [`possession_proof`] for this nonce.
     Prove(u32, [u8; 32]),
 }
 

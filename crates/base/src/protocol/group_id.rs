@@ -55,7 +55,7 @@ impl GroupId {
         self.signature = operator.sign(&self.signed_bytes(mesh, &self.region)).to_vec();
     }
 
-    /// Signs the id with the `key` of an admin, whose pass is `own`. Since protocol version 3.
+    /// Signs the id with the `key` of an admin, whose pass is `own`.
     pub fn sign_as_admin(&mut self, mesh: &MeshId, key: &Keypair, own: &Pass) {
         let signature = own.sign_as_admin(key, &self.signed_bytes(mesh, &self.region));
         self.signature = [&signature[..], &own.encode()].concat();

@@ -55,15 +55,9 @@ pub(crate) async fn of_region(
     });
     let (aggregators, max_nodes) = known.await.ok_or(Stopped)?;
 
-    let mut outdated = Vec::new();
     let mut asked = JoinSet::new();
     for &aggregator in &aggregators {
-        let version = handle.protocol_of(aggregator).await.ok_or(Stopped)?;
-        if version.is_some_and(|version| version < 5) {
-            outdated.push(aggregator);
-        } else {
-            asked.spawn(all_pages(handle.clone(), aggregator, key.to_owned(), max_nodes));
-        }
+        asked.spawn(all_pages(handle.clone(), aggregator, key.to_owned(), max_nodes));
     }
     let answers = Vec::from_iter(asked.join_all().await.into_iter().flatten());
 
@@ -71,7 +65,7 @@ pub(crate) async fn of_region(
         let all = median.regions.into_iter();
         all.filter_map(|(id, totals)| Some((id.parse::<NodeId>().ok()?, totals))).collect()
     });
-    Ok(NodeTotals { nodes, outdated })
+    Ok(NodeTotals { nodes, outdated: Vec::new() })
 }
 
 /// Returns `None` if the aggregator does not answer, or has more pages than `max_nodes` fill.

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use super::table::{listed_in, read_index};
 use super::{Agents, REQUEST_TIMEOUT, past_names};
 use crate::node_task::{NodeHandle, NodeView};
-use crate::protocol::{AgentState, Filter, Standing, typed};
+use crate::protocol::{AgentState, Standing, typed};
 
 /// How long a result is cached, unless an index changes. An index that has only counts may stay the
 /// same when agents come and go.
@@ -95,10 +95,10 @@ pub(crate) struct Search {
     own: Option<Location>,
     limited: Limited,
     found: BTreeMap<NodeId, Standing>,
-    /// The nodes whose index has only counts, and whether each can be asked for one agent.
-    large: Vec<(NodeId, bool)>,
+    /// The nodes whose index has only counts.
+    large: Vec<NodeId>,
     /// Linked nodes whose index does not name the agent. They are asked last.
-    unlikely: Vec<(NodeId, bool)>,
+    unlikely: Vec<NodeId>,
 }
 
 /// The rank of an agent that is attached and awake.
@@ -187,15 +187,13 @@ impl Agents {
             let is_off = view.is_offline(&node);
             let is_listed = search.read(node, index(node).map(|record| record.payload), is_off);
             let is_linked = view.is_linked(&node);
-            let is_current =
-                || view.node.announced_by(&node).is_some_and(|told| told.protocol >= 2);
             if is_off {
                 continue;
             } else if !is_listed && (is_linked || dials < MAX_DIALS) {
                 dials += usize::from(!is_linked);
-                search.large.push((node, is_current()));
-            } else if is_linked && search.unlikely.len() < MAX_UNLIKELY && is_current() {
-                search.unlikely.push((node, true));
+                search.large.push(node);
+            } else if is_linked && search.unlikely.len() < MAX_UNLIKELY {
+                search.unlikely.push(node);
             }
         }
         if matches!(goal, Goal::Namesakes { is_thorough: false, .. }) {
@@ -255,31 +253,14 @@ impl Search {
         locations
     }
 
-    async fn ask(&mut self, handle: &NodeHandle, nodes: Vec<(NodeId, bool)>) {
-        let ask =
-            |(node, is_current)| standing_at(handle.clone(), node, self.name.clone(), is_current);
+    async fn ask(&mut self, handle: &NodeHandle, nodes: Vec<NodeId>) {
+        let ask = |node| standing_at(handle.clone(), node, self.name.clone());
         let answers = JoinSet::from_iter(nodes.into_iter().map(ask)).join_all().await;
         self.found.extend(answers.into_iter().flatten());
     }
 }
 
-async fn standing_at(
-    handle: NodeHandle,
-    node: NodeId,
-    name: String,
-    is_current: bool,
-) -> Option<Location> {
-    let standing = if is_current {
-        handle.ask(node.0, typed::standing(name), REQUEST_TIMEOUT).await.ok()?
-    } else {
-        // Protocol version 1 can only list the agents after a name, so ask for the first one after
-        // a text that sorts just before `name`.
-        let mut before = name.clone();
-        let last = before.pop()?;
-        before.extend([char::from(last as u8 - 1), '~']);
-        let request = typed::agents(Filter { limit: 1, ..Filter::default() }, before);
-        let page = handle.ask(node.0, request, REQUEST_TIMEOUT).await.ok()?;
-        page.first().filter(|agent| agent.name == name).map(|agent| Standing::Attached(agent.state))
-    };
+async fn standing_at(handle: NodeHandle, node: NodeId, name: String) -> Option<Location> {
+    let standing = handle.ask(node.0, typed::standing(name), REQUEST_TIMEOUT).await.ok()?;
     Some((node, standing?))
 }

@@ -7,7 +7,7 @@ use super::Mesh;
 use super::admission::Role;
 use crate::admission::{AdmissionError, Denial, Grant, Invitation, InviteError};
 use crate::error::Stopped;
-use crate::members::{members, require_version_of_all};
+use crate::members::members;
 
 /// No clock gives a higher incarnation, and the highest ones have special meanings in a denial.
 const MAX_VOID: Incarnation = Incarnation(u64::MAX / 2);
@@ -22,8 +22,8 @@ impl Mesh {
     /// that starts with it becomes an admin, and keeps its data.
     ///
     /// # Errors
-    /// Fails like [`Mesh::invite`]; also if this node is no admin and lacks the operator's key, if
-    /// `grant` limits the admin, or if a member does not read protocol version 3.
+    /// Fails like [`Mesh::invite`]; also if this node is no admin and lacks the operator's key, or
+    /// if `grant` limits the admin.
     pub async fn invite_admin(&self, grant: Grant) -> Result<Invitation, InviteError> {
         if grant.region.is_some() || !grant.may_lead {
             return Err(InviteError::LimitedAdmin);
@@ -85,18 +85,5 @@ impl Mesh {
             known.fold(by_clock, Incarnation::max)
         })
         .await
-    }
-
-    /// Fails if a member would refuse an admin's denial of `node`. An outdated node can always be
-    /// denied, or two of them could shield each other.
-    pub(super) async fn check_admins_are_accepted(
-        &self,
-        node: NodeId,
-    ) -> Result<(), AdmissionError> {
-        let checked = self.handle().read(move |view| {
-            let is_outdated = view.node.announced_by(&node).is_some_and(|told| told.protocol < 3);
-            if is_outdated { Ok(()) } else { require_version_of_all(view.node, 3) }
-        });
-        Ok(checked.await.ok_or(AdmissionError::Stopped)??)
     }
 }

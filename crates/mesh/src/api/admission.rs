@@ -15,7 +15,6 @@ use crate::admission::{
 use crate::error::Stopped;
 use crate::fs::key_file;
 use crate::host::Host;
-use crate::members::{require_version_of_all, require_version_of_others};
 use crate::transport::BindError;
 
 /// The kinds of members that a [`Grant`] cannot express.
@@ -66,8 +65,7 @@ impl Mesh {
     /// a sign of life. What it wrote stays.
     ///
     /// # Errors
-    /// Fails like [`Mesh::invite`], and also if `grant` makes an inviter or a member is too old to
-    /// know such members.
+    /// Fails like [`Mesh::invite`], and also if `grant` makes an inviter.
     pub async fn invite_ephemeral(&self, grant: Grant) -> Result<Invitation, InviteError> {
         self.invite_limited_ephemeral(grant, Rights::all()).await
     }
@@ -91,9 +89,9 @@ impl Mesh {
         }
         let own = self.handle().read(|view| {
             let is_gone = view.node.presence(&view.node.id()) == Some(Presence::Gone);
-            (view.trust(), is_gone, view.node.has_version_3_state())
+            (view.trust(), is_gone)
         });
-        let (trust, is_gone, has_version_3_state) = own.await.ok_or(AdmissionError::Stopped)?;
+        let (trust, is_gone) = own.await.ok_or(AdmissionError::Stopped)?;
         let addresses =
             self.handle().invitation_addresses().await.ok_or(AdmissionError::Stopped)?;
         if is_gone {
@@ -125,30 +123,17 @@ impl Mesh {
         {
             return Err(InviteError::OutOfRange);
         }
-        let needs_version_3 = as_admin || role == Role::Admin || !rights.is_all();
-        if needs_version_3 {
-            let checked = self.handle().read(|view| require_version_of_all(view.node, 3));
-            checked.await.ok_or(AdmissionError::Stopped)??;
-        }
-        if role != Role::Ordinary {
-            let needed = if role == Role::Admin { 3 } else { 2 };
-            self.versions().await.map_err(|_| AdmissionError::Stopped)?.require(needed)?;
-        }
+
         let secret = key_file::fresh_id().map_err(InviteError::Randomness)?;
         let until = expiry(trust.now(), grant.within);
         let for_many = grant.uses.is_none();
         let mesh = self.mesh_id();
         let inviter = self.node_id();
         let mut made = Invitation { mesh, inviter, secret, until, for_many, addresses };
-        let has_group_of_admin = self.inner.leaders.context.announcements.has_group_of_admin();
-        if !rights.is_all() {
-            made.mark_limited();
-        } else if needs_version_3
-            || has_version_3_state
-            || has_group_of_admin
-            || pass.needs_version_3()
-        {
+        if rights.is_all() {
             made.require_version_3(role == Role::Admin);
+        } else {
+            made.mark_limited();
         }
         role.add_to(&mut trust.state.lock().invitations, &made, grant, rights);
         trust.save_invitations().await?;
@@ -156,18 +141,18 @@ impl Mesh {
     }
 
     /// Adds host names to an invitation: those that this node advertises, or, for another node's
-    /// invitation, those via which this node has joined. Releases of protocol version 1 cannot read
-    /// them, so there are none until the mesh is at version 2.
+    /// invitation, those via which this node has joined.
     ///
     /// # Errors
     /// Fails only if the node has stopped.
     pub async fn invitation_line(&self, invitation: Invitation) -> Result<InvitationLine, Stopped> {
+        if self.handle().has_stopped() {
+            return Err(Stopped);
+        }
+
         let discovery = &self.inner.discovery;
-        let hosts = match self.handle().mesh_version().await.ok_or(Stopped)? {
-            ..2 => &[][..],
-            _ if invitation.inviter == self.node_id() => &discovery.names,
-            _ => &discovery.via.given,
-        };
+        let is_own = invitation.inviter == self.node_id();
+        let hosts = if is_own { &discovery.names } else { &discovery.via.given };
         Ok(InvitationLine::new(invitation, hosts))
     }
 
@@ -192,14 +177,6 @@ impl Mesh {
     /// # Errors
     /// [`AdmissionError`]; nobody was denied.
     pub async fn deny(&self, denial: Denial) -> Result<bool, AdmissionError> {
-        if denial.freezes() == Some(true) {
-            let frozen = denial.node;
-            self.query(move |view| require_version_of_others(view.node, 3, &frozen))
-                .await
-                .map_err(|_| AdmissionError::Stopped)??;
-        } else if denial.admin().is_some() {
-            self.check_admins_are_accepted(denial.node).await?;
-        }
         self.handle().deny(denial).await
     }
 

@@ -180,8 +180,7 @@ impl Mesh {
     /// The sorted names of the claims that reserve `paths`, such as `path:shop/src`. A right has to
     /// allow each of them.
     ///
-    /// Names are in Unicode form NFC. A path in another form also has a name in that form, the only
-    /// one that nodes of earlier releases use, unless that makes more than 64 names.
+    /// Names are in Unicode form NFC.
     ///
     /// # Errors
     /// [`ClaimError::Invalid`] if [`Mesh::act_on_paths`] would refuse the project or a path.
@@ -202,8 +201,7 @@ impl Mesh {
             return Err(ClaimError::Invalid("a reservation must have 1 to 64 paths"));
         }
         let composed: BTreeSet<String> = names.iter().map(|name| name.nfc().collect()).collect();
-        let both = &composed | &names;
-        Ok(if both.len() <= MAX_PATHS { both } else { composed }.into_iter().collect())
+        Ok(composed.into_iter().collect())
     }
 
     /// The claims under `prefix` that are held or done, sorted by name.
@@ -262,11 +260,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_spelling_has_the_composed_name_and_that_of_earlier_releases() {
+    fn each_spelling_has_the_composed_name() {
         let names = |path| Mesh::claims_of_paths("shop", &[path]).unwrap();
-        let (composed, decomposed) = ("path:shop/caf\u{e9}.md", "path:shop/cafe\u{301}.md");
+        let composed = "path:shop/caf\u{e9}.md";
         assert_eq!(names("CAF\u{c9}.md"), [composed]);
-        assert_eq!(names("CAFE\u{301}.md"), [decomposed, composed]);
+        assert_eq!(names("CAFE\u{301}.md"), [composed]);
         let many = Vec::from_iter((0..MAX_PATHS).map(|number| format!("e\u{301}{number}")));
         let names = Mesh::claims_of_paths("shop", &many).unwrap();
         assert!(names.len() == MAX_PATHS && names.iter().all(|name| name.contains('\u{e9}')));

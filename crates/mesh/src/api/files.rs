@@ -20,6 +20,7 @@ use crate::blobs::download::Download;
 use crate::blobs::replicate::COPIES;
 use crate::error::Stopped;
 use crate::fs::blocking;
+use crate::members::members;
 use crate::node_task::NodeView;
 use crate::node_task::observer::Deed;
 use crate::protocol::StoredName;
@@ -161,8 +162,7 @@ impl Mesh {
     /// [`FileWriter::finish`].
     ///
     /// # Errors
-    /// Fails if the name is not valid, if the node has no data folder, or if some members run a
-    /// release without files.
+    /// Fails if the name is not valid, or if the node has no data folder.
     pub async fn create_file(
         &self,
         name: &str,
@@ -176,9 +176,6 @@ impl Mesh {
     pub(crate) async fn create_writer(&self, target: Target) -> Result<FileWriter, FileError> {
         let store = self.inner.blobs.store.clone().ok_or(FileError::NoFolder)?;
         let area = (self.scope, matches!(target, Target::Task(_)));
-        if !area.1 {
-            self.await_version(2).await?.require(2)?;
-        }
         let intake = Some(blocking(move || BlobWriter::begin(store, area)).await?);
         Ok(FileWriter { mesh: self.clone(), target, executable: false, intake, buffer: Vec::new() })
     }
@@ -383,6 +380,12 @@ impl FileWriter {
             named?;
             mesh.inner.monitor.counters.add(Deed::FilePut, 1);
             let now = mesh.handle().mesh_time().await.ok_or(Stopped)?;
+
+            // A node that has just joined would find no member to take a copy.
+            if mesh.query(|view| members(view.node).len() == 1).await? {
+                mesh.until_caught_up().await?;
+            }
+
             let mut holders = Vec::from_iter((!mesh.is_ephemeral().await?).then_some(own));
             let replicated = blobs.replicate(content, name, COPIES - holders.len()).await?;
             holders.extend(replicated.holders);

@@ -9,7 +9,6 @@ use super::Mesh;
 use crate::admission::{AdmissionError, Denial};
 use crate::blobs::catalogue;
 use crate::error::{Stopped, VersionError};
-use crate::members::require_version_of_others;
 use crate::node_task::NodeView;
 use crate::protocol::files::is_reserved;
 
@@ -98,7 +97,7 @@ impl Mesh {
     /// Returns when that is on this node's disk, with false if the node was frozen already.
     ///
     /// # Errors
-    /// [`FreezeError`]; among others, if a member does not read protocol version 3.
+    /// [`FreezeError`].
     pub async fn freeze(
         &self,
         node: NodeId,
@@ -209,9 +208,7 @@ fn sign(
     {
         return Err(FreezeError::Unknown(node));
     }
-    if frozen {
-        require_version_of_others(view.node, 3, &node)?;
-    } else if held.is_none() {
+    if !frozen && held.is_none() {
         return Ok(None);
     }
     let next = WallMs(held.map_or(0, |held| held.at.0.saturating_add(1)));

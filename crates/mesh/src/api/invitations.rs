@@ -24,7 +24,7 @@ const DENIAL_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct InvitationList {
     /// Each with its inviter. A standing invitation is listed by each inviter that has redeemed it.
     pub invitations: Vec<(NodeId, OpenInvitation)>,
-    /// The inviters that are offline, run release 0.1.2 or older, or cannot use their disk.
+    /// The inviters that are offline, or cannot use their disk.
     pub not_reached: Vec<NodeId>,
 }
 

@@ -111,12 +111,8 @@ impl Mesh {
     }
 
     pub(crate) fn new(running: Running) -> Self {
-        let inner = Arc::new(running);
-        let export =
-            tasks::export::run(Arc::downgrade(&inner), inner.blobs.task_rounds.subscribe());
-        tokio::spawn(inner.handle.background.watch("export of task contents", export));
         Mesh {
-            inner,
+            inner: Arc::new(running),
             scope: Scope::Mesh,
             agent: Arc::default(),
             is_limited: false,

@@ -70,7 +70,6 @@ impl Mesh {
         if node == self.node_id() || self.answers(node).await? {
             return Err(RetireError::Here(self.names().await?.remove(&node).unwrap_or_default()));
         }
-        self.check_no_outdated_member_is_here().await?;
         self.handle().retire(node, operator).await.ok_or(Stopped)??;
         Ok(true)
     }
@@ -97,7 +96,7 @@ impl Mesh {
     async fn answers(&self, node: NodeId) -> Result<bool, Stopped> {
         let mut asking = JoinSet::new();
         let handle = self.inner.handle.clone();
-        // Nodes of every release answer this request.
+        // Any answer shows that the node runs.
         let request = typed::agents(Filter::default(), String::new());
         asking.spawn(async move { handle.ask(node.0, request, PROBE_TIMEOUT).await.is_ok() });
         for link in self.links().await?.into_iter().filter(|link| link.node != node).take(MAX_ASKED)
@@ -111,21 +110,6 @@ impl Mesh {
             }
         }
         Ok(false)
-    }
-
-    /// Fails if a member that is here does not read protocol version 2. Absent ones do not count.
-    /// Otherwise two outdated members that are gone could never be retired, and would keep the mesh
-    /// at their version.
-    async fn check_no_outdated_member_is_here(&self) -> Result<(), RetireError> {
-        let members = self.member_states().await?;
-        let mut versions = self.versions().await?;
-        let is_here =
-            |id: &NodeId| members.iter().any(|m| m.id == *id && m.presence == Presence::Here);
-        versions.members.retain(|id, _| is_here(id));
-        match versions.below(2) {
-            machines if machines.is_empty() => Ok(()),
-            machines => Err(VersionError::Outdated { needed: 2, machines }.into()),
-        }
     }
 
     /// The labels of the absent members that have this name, in any letter case, if several members

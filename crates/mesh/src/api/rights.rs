@@ -37,8 +37,7 @@ impl Mesh {
     /// ```
     ///
     /// # Errors
-    /// Fails like [`Mesh::invite`]; also if `grant` makes an inviter, or if a member does not read
-    /// protocol version 3.
+    /// Fails like [`Mesh::invite`]; also if `grant` makes an inviter.
     pub async fn invite_limited(
         &self,
         grant: Grant,

@@ -25,15 +25,11 @@ pub struct Usage {
 /// # Usage
 impl Mesh {
     /// Asks `node`, which may be this one, for its usage. Returns `None` if it does not answer
-    /// within three seconds, or runs a release before protocol version 3.
+    /// within three seconds.
     ///
     /// # Errors
     /// Fails only if this node has stopped.
     pub async fn usage_of(&self, node: NodeId) -> Result<Option<Usage>, Stopped> {
-        let protocol = self.handle().protocol_of(node).await.ok_or(Stopped)?;
-        if node != self.node_id() && protocol.is_none_or(|protocol| protocol < 3) {
-            return Ok(None);
-        }
         let protocol::Usage { quotas, mut unread } =
             match self.handle().ask(node.0, typed::usage(), TIMEOUT).await {
                 Ok(usage) => usage,

@@ -1,20 +1,14 @@
 //! The release of each member, and the protocol version of the mesh.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::membership::Announced;
 use knhk_mesh_core::node::Node;
-use tokio::time::timeout;
 
 use super::Mesh;
 use crate::error::{Stopped, VersionError};
 use crate::members::labels;
-
-/// How long a call waits for a new node to learn the version of its mesh. That takes a few round
-/// trips, and the node checks once a second.
-const VERSION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The versions in a mesh, as one node sees them: [`Mesh::versions`].
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -34,7 +28,7 @@ pub struct Versions {
 pub struct MemberVersion {
     /// Its unique label: see [`Mesh::names`].
     pub name: String,
-    /// Its release, such as `0.1.1`.
+    /// Its release, such as `0.1.7`.
     pub release: String,
     /// The highest protocol version that it reads.
     pub protocol: u8,
@@ -115,19 +109,6 @@ impl Mesh {
     pub async fn versions(&self) -> Result<Versions, Stopped> {
         self.handle().read_versions(|view| Versions::of(view.node)).await.ok_or(Stopped)
     }
-
-    /// Like [`Mesh::versions`]. If no member is known to be below `needed`, a node that has not
-    /// seen its mesh yet first waits a moment for that.
-    pub(crate) async fn await_version(&self, needed: u8) -> Result<Versions, Stopped> {
-        let versions = self.versions().await?;
-        if !matches!(versions.require(needed), Err(VersionError::MeshNotSeen { .. })) {
-            return Ok(versions);
-        }
-
-        let moved = self.handle().wait_until(move |view| view.node.mesh_version() >= needed);
-        let _ = timeout(VERSION_TIMEOUT, moved).await;
-        self.versions().await
-    }
 }
 
 #[cfg(test)]
@@ -145,19 +126,19 @@ mod tests {
 
     #[test]
     fn what_needs_a_later_version_is_refused_with_the_machines_to_upgrade() {
-        let mixed = versions(1, &[2, 1, 2, 1]);
-        assert_eq!(mixed.require(1), Ok(()));
-        let refusal = mixed.require(2).unwrap_err().to_string();
-        assert_eq!(refusal, "protocol version 2 needs an upgrade of knhk-mesh on n01, n03");
-        let many = versions(1, &[1; 25]).require(2).unwrap_err().to_string();
+        let mixed = versions(7, &[8, 7, 8, 7]);
+        assert_eq!(mixed.require(7), Ok(()));
+        let refusal = mixed.require(8).unwrap_err().to_string();
+        assert_eq!(refusal, "protocol version 8 needs an upgrade of knhk-mesh on n01, n03");
+        let many = versions(7, &[7; 25]).require(8).unwrap_err().to_string();
         assert!(many.ends_with("n09 and 15 more"), "{many}");
-        assert_eq!(versions(1, &[2, 2]).pending(), Some(VersionError::MeshNotSeen { needed: 2 }));
-        assert_eq!(versions(2, &[2, 2]).pending(), None);
+        assert_eq!(versions(7, &[8, 8]).pending(), Some(VersionError::MeshNotSeen { needed: 8 }));
+        assert_eq!(versions(8, &[8, 8]).pending(), None);
 
-        let joined_later = versions(2, &[2, 1]);
-        assert_eq!(joined_later.require(2), Ok(()));
+        let joined_later = versions(8, &[8, 7]);
+        assert_eq!(joined_later.require(8), Ok(()));
         let machines = vec!["n01".into()];
-        assert_eq!(joined_later.pending(), Some(VersionError::Outdated { needed: 2, machines }));
+        assert_eq!(joined_later.pending(), Some(VersionError::Outdated { needed: 8, machines }));
     }
 
     #[tokio::test]

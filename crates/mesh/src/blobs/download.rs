@@ -290,7 +290,6 @@ impl Source {
         let is_task_read = content.of_task && !self.is_missing;
         let with_tables = self.blobs.table_holders(&content);
         let found = self.blobs.handle.read(move |view| {
-            let with_tables = if view.node.mesh_version() >= 7 { with_tables } else { Vec::new() };
             let announcements = catalogue::holders(view, &content);
             let mut all = peers_for(view, &content);
             // Nobody announces the contents of tasks. If the author has placed a copy in this

@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use knhk_mesh_core::identity::NodeId;
 
 use super::Blobs;
-use super::peers::peers_in_version;
+use super::peers::peers;
 use crate::error::Stopped;
 use crate::protocol::files::Content;
 use crate::protocol::{scope_of_region, typed};
@@ -50,7 +50,7 @@ impl Blobs {
         likely: BTreeSet<NodeId>,
     ) -> Result<Vec<(NodeId, Vec<bool>)>, Stopped> {
         let Some(scope) = all.first().map(|content| content.scope) else { return Ok(Vec::new()) };
-        let peers = self.handle.read(move |view| peers_in_version(view, scope, 4));
+        let peers = self.handle.read(move |view| peers(view, scope));
         let mut peers = peers.await.ok_or(Stopped)?;
         peers.retain(|peer| peer.is_here && peer.is_lasting);
         peers.sort_by_key(|peer| (!likely.contains(&peer.id), !peer.is_always_on));

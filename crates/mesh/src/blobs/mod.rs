@@ -59,8 +59,6 @@ pub(crate) struct Blobs {
     pub(crate) changed: Arc<Notify>,
     /// Notified when the content of a task is added to the store.
     pub(crate) task_content_added: Notify,
-    /// Changes after each round of garbage collection of task contents.
-    pub(crate) task_rounds: watch::Sender<()>,
     /// Changes after each round of the repair task.
     pub(crate) repair_rounds: watch::Sender<()>,
     state: Mutex<State>,
@@ -121,7 +119,6 @@ impl Blobs {
                 voters,
                 changed,
                 task_content_added: Default::default(),
-                task_rounds: Default::default(),
                 repair_rounds: Default::default(),
                 state: Default::default(),
             });

@@ -63,7 +63,7 @@ fn distance_to(view: &NodeView<'_>, id: &NodeId) -> Distance {
     listed.map_or(Distance::UNKNOWN, |peer| Distance::to(&peer, view.node.settings()))
 }
 
-/// Another member whose protocol version supports files.
+/// Another member, which may hold or send a file.
 #[derive(Clone)]
 pub(super) struct Peer {
     pub(super) id: NodeId,
@@ -77,8 +77,6 @@ pub(super) struct Peer {
     /// Whether it is given copies: it is permanent, and has all rights.
     pub(super) takes_copies: bool,
     pub(super) is_always_on: bool,
-    /// Whether it answers [`Ask::Prove`].
-    pub(super) can_prove: bool,
 }
 
 impl Peer {
@@ -94,7 +92,6 @@ impl Peer {
             is_lasting: false,
             takes_copies: false,
             is_always_on: false,
-            can_prove: false,
         })
     }
 }
@@ -121,14 +118,10 @@ pub(super) fn is_in(view: &NodeView<'_>, node: &NodeId, scope: Scope) -> bool {
         && (scope == Scope::Mesh || is_in_region())
 }
 
-pub(super) fn peers(view: &NodeView<'_>, scope: Scope) -> Vec<Peer> {
-    peers_in_version(view, scope, 2)
-}
-
 /// The members that could hold `content`, in the order in which those of one failure domain are
 /// asked for a copy: the always-on ones, and then by rendezvous hashing.
 pub(super) fn peers_for(view: &NodeView<'_>, content: &Content) -> Vec<Peer> {
-    let mut all = peers_in_version(view, content.scope, if content.of_task { 3 } else { 2 });
+    let mut all = peers(view, content.scope);
     all.sort_by_cached_key(|peer| {
         let distance: [u8; 32] = std::array::from_fn(|at| peer.id.0[at] ^ content.hash[at]);
         (!peer.is_always_on, distance)
@@ -160,15 +153,12 @@ pub(super) fn likely_holders(view: &NodeView<'_>, content: &Content) -> Vec<Peer
     ranked.into_iter().map(|(_, peer)| peer).collect()
 }
 
-/// The other members in `scope` that read at least this protocol `version`.
-pub(super) fn peers_in_version(view: &NodeView<'_>, scope: Scope, version: u8) -> Vec<Peer> {
+/// The other members in `scope`.
+pub(super) fn peers(view: &NodeView<'_>, scope: Scope) -> Vec<Peer> {
     let node = view.node;
-    let reads = |id: &NodeId, version: u8| {
-        node.announced_by(id).is_some_and(|announced| announced.protocol >= version)
-    };
     let others = member_states(view).into_iter().filter(|member| !member.is_self);
     others
-        .filter(|member| reads(&member.id, version) && is_in(view, &member.id, scope))
+        .filter(|member| is_in(view, &member.id, scope))
         .map(|member| Peer {
             id: member.id,
             name: member.name,
@@ -179,7 +169,6 @@ pub(super) fn peers_in_version(view: &NodeView<'_>, scope: Scope, version: u8) -
             is_lasting: !node.is_ephemeral(&member.id),
             takes_copies: !node.is_ephemeral(&member.id) && !node.is_limited(&member.id),
             is_always_on: node.is_always_on(&member.id),
-            can_prove: reads(&member.id, 3),
         })
         .collect()
 }

@@ -159,7 +159,6 @@ mod tests {
             is_lasting: true,
             takes_copies: true,
             is_always_on: false,
-            can_prove: true,
         });
         all.collect()
     }

@@ -1,5 +1,5 @@
 //! Replicates a content to other members. A member's word is not trusted: it must also send the
-//! keyed hash of a randomly chosen range. One of protocol version 2 sends the range itself.
+//! keyed hash of a randomly chosen range.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -254,7 +254,7 @@ impl Blobs {
         let Some(index) = getrandom::u32().unwrap_or(0).checked_rem(content.ranges()) else {
             return Ok(());
         };
-        if peer.can_prove && self.proves(&link, content, index).await == Some(true) {
+        if self.proves(&link, content, index).await == Some(true) {
             return Ok(());
         }
         // The range itself also shows why a proof has failed.

@@ -125,7 +125,7 @@ impl Blobs {
                 (named.content == content).then_some(named.entry.author)
             };
             let named = key.map_or(Some(asker), author).map(|owner| share_of(view.node, owner));
-            // A node of release 0.1.2 asks limited members too.
+            // The asker may not know yet that this node has limited rights.
             let may_store = !view.node.is_limited(&view.node.id())
                 && (!content.of_task || may_store_for_tasks(view.node, &asker));
             (is_leaving, named, may_store)

@@ -22,7 +22,7 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(60);
 const RANGES_PER_SECOND: u32 = 512;
 
 /// The share of `owner`: half of what the others leave. A lasting member with all rights may take
-/// all of that, as in release 0.1.1. This node needs no share.
+/// all of that. This node needs no share.
 pub(super) fn share_of(node: &Node, owner: NodeId) -> Option<Share> {
     let quarters = if node.is_ephemeral(&owner) || node.is_limited(&owner) { 2 } else { 4 };
     (owner != node.id()).then_some(Share { owner, quarters })

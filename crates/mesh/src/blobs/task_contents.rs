@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::Blobs;
 use super::copying::MAX_COPIES_PER_ASKER;
-use super::peers::{Peer, Place, peers_for, peers_in_version};
+use super::peers::{Peer, Place, peers, peers_for};
 use super::placement::can_spread;
 use super::replicate::{COPIES, Purpose};
 use super::shares::share_of;
@@ -279,7 +279,7 @@ impl Blobs {
         let own = self.handle.read(Place::of_own_copies).await.ok_or(Stopped)?;
         let lasting = self.handle.read(|view| {
             Scope::ALL.map(|scope| {
-                let peers = peers_in_version(view, scope, 3).into_iter();
+                let peers = peers(view, scope).into_iter();
                 peers.filter(|peer| peer.takes_copies).collect::<Vec<_>>()
             })
         });

@@ -9,7 +9,7 @@ use knhk_mesh_base::future::BoxFuture;
 use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::mail::{Draft, Mail, MailId};
 use knhk_mesh_core::membership::Presence;
-use knhk_mesh_core::node::{Node, Phase, Status};
+use knhk_mesh_core::node::{Node, Phase};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -92,9 +92,7 @@ impl Handover {
             1 => format!("1 message for {name} was not delivered"),
             _ => format!("{count} messages for {name} were not delivered"),
         }));
-        let stops_claims = |seat: &&KeptSeat| {
-            !self.is_last && !matches!(seat.why, WhyKept::NoSpare | WhyKept::OutdatedLeader)
-        };
+        let stops_claims = |seat: &&KeptSeat| !self.is_last && seat.why != WhyKept::NoSpare;
         losses.extend(self.kept_seats.iter().filter(stops_claims).map(ToString::to_string));
         losses
     }
@@ -132,7 +130,7 @@ fn lacks_member_record(node: &Node) -> bool {
 }
 
 /// Whether a link still has many records or messages to deliver.
-pub(super) fn is_congested(view: &NodeView<'_>) -> bool {
+fn is_congested(view: &NodeView<'_>) -> bool {
     view.links().any(Link::is_congested)
 }
 
@@ -155,11 +153,6 @@ pub(crate) async fn await_members(handle: &NodeHandle) -> Option<()> {
         }
     }
     Some(())
-}
-
-/// Whether `other` reads protocol version 2, which a handover needs.
-fn reads_version_2(node: &Node, other: &NodeId) -> bool {
-    node.announced_by(other).is_some_and(|announced| announced.protocol >= 2)
 }
 
 /// The queued messages for other nodes, by receiver.
@@ -227,14 +220,10 @@ pub(super) async fn hand_records(
         own.hashes[scope as usize] = None;
     }
     for round in 0.. {
-        let plan =
-            handle.read_with_status(move |view, status| Round::plan(view.node, status, round));
-        let Round { asked, compare_with, has_lasting_peers, agree } = plan.await.ok_or(Stopped)?;
+        let plan = handle.read(move |view| Round::plan(view.node, round));
+        let Round { asked, compare_with, has_lasting_peers } = plan.await.ok_or(Stopped)?;
         if let Some(peer) = compare_with {
             handle.compare_with(peer).await.ok_or(Stopped)?;
-        }
-        if agree {
-            own.confirm_all();
         }
         let mut answers = JoinSet::new();
         if !own.is_confirmed() {
@@ -333,14 +322,11 @@ async fn forward_mail(handle: &NodeHandle) -> Option<BTreeSet<MailId>> {
         .read(|view| {
             let node = view.node;
             let mut waiting = queued(node);
-            waiting.retain(|to, _| reads_version_2(node, to));
+            // An envelope for an unknown node would hold up all others at the forwarder.
+            waiting.retain(|to, _| node.presence(to).is_some());
             // A member for which messages still wait does not answer, or its inbox is full.
             // One with limited rights may not send the envelopes on.
-            let takes = |peer: &NodeId| {
-                reads_version_2(node, peer)
-                    && !node.outbox().waits_for(peer)
-                    && !node.is_limited(peer)
-            };
+            let takes = |peer: &NodeId| !node.outbox().waits_for(peer) && !node.is_limited(peer);
             let mut forwarders: Vec<NodeId> =
                 lasting_peers(node).into_iter().filter(takes).collect();
             forwarders.sort_by_key(|peer| (node.is_diskless(peer), !node.is_always_on(peer)));
@@ -435,11 +421,6 @@ impl Unconfirmed {
         }
     }
 
-    const fn confirm_all(&mut self) {
-        self.hashes = [None; 2];
-        self.entries = [0; 2];
-    }
-
     fn is_confirmed(&self) -> bool {
         self.hashes == [None; 2] && self.entries == [0; 2]
     }
@@ -453,12 +434,10 @@ struct Round {
     compare_with: Option<NodeId>,
     /// Whether there is any lasting peer.
     has_lasting_peers: bool,
-    /// Whether the peers are known to hold the same records without being asked.
-    agree: bool,
 }
 
 impl Round {
-    fn plan(node: &Node, status: &Status, round: usize) -> Self {
+    fn plan(node: &Node, round: usize) -> Self {
         let mut lasting_peers = lasting_peers(node);
         let has_lasting_peers = !lasting_peers.is_empty();
         prefer_disks(node, &mut lasting_peers);
@@ -466,12 +445,8 @@ impl Round {
         lasting_peers.rotate_left(by);
         // A frame may have been lost, and the next round of gossip can be seconds away.
         let compare_with = if round % 5 == 1 { lasting_peers.first().copied() } else { None };
-        // A node of protocol version 1 cannot be asked.
-        let has_old = lasting_peers.iter().any(|peer| !reads_version_2(node, peer));
-        let agree = has_old && round > 0 && status.converged;
-        lasting_peers.retain(|peer| reads_version_2(node, peer));
         lasting_peers.truncate(MAX_ASKED);
-        Round { asked: lasting_peers, compare_with, has_lasting_peers, agree }
+        Round { asked: lasting_peers, compare_with, has_lasting_peers }
     }
 }
 

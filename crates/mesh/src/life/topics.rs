@@ -10,7 +10,7 @@ use knhk_mesh_core::membership::Presence;
 use knhk_mesh_core::node::{Node, Phase};
 use tokio::time::{Instant, timeout};
 
-use super::handover::{MAX_ASKED, MAX_STEP_TIME, await_members, is_congested, lasting_peers};
+use super::handover::{MAX_ASKED, MAX_STEP_TIME, await_members, lasting_peers};
 use crate::members::members;
 use crate::node_task::{NodeHandle, NodeView};
 
@@ -23,8 +23,6 @@ const PAUSES: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_m
 enum Holders {
     /// These peers confirm what they hold. There is at least one.
     Confirming(Vec<NodeId>),
-    /// Only peers before protocol version 5. They cannot confirm, so the queues have to drain.
-    Older { is_congested: bool },
     /// Only members without a link.
     Unlinked,
     /// No other member is there to miss them.
@@ -69,11 +67,10 @@ async fn hand_scope(handle: &NodeHandle, scope: Scope) -> Option<usize> {
                     handle.confirm_messages(scope, peer).await?;
                 }
             }
-            Holders::Older { is_congested: true } => progress = Instant::now(),
             // The caller has waited for a link already. One that ends during this wait may return.
             Holders::Unlinked if pauses.failures() == 0 => break,
             Holders::Unlinked => {}
-            Holders::Older { is_congested: false } | Holders::Nobody => return Some(0),
+            Holders::Nobody => return Some(0),
         }
 
         let all = handle.wait_until(move |view| view.node.unconfirmed_messages(scope).start >= end);
@@ -109,10 +106,6 @@ fn holders(view: &NodeView<'_>, scope: Scope) -> Holders {
         }
 
         let is_running = node.presence(&id) == Some(Presence::Running);
-        let is_older = node.announced_by(&id).is_none_or(|announced| announced.protocol < 5);
-        if is_running && is_older && view.has_link(&id) {
-            return Holders::Older { is_congested: is_congested(view) };
-        }
         // When a whole mesh shuts down, its last node has nobody to wait for.
         if is_running || view.is_leaving() {
             holders = Holders::Unlinked;

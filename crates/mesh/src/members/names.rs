@@ -65,23 +65,8 @@ pub enum FindError {
 /// Fails with the labels of the members that do not read the protocol version `needed`. They may
 /// have joined after the mesh has moved to it.
 pub(crate) fn require_version_of_all(node: &Node, needed: u8) -> Result<(), VersionError> {
-    require_version_of_others(node, needed, &node.id())
-}
-
-/// Like [`require_version_of_all`], whatever `except` announces. A member that is to be cut off
-/// must not prevent that by announcing an old version.
-pub(crate) fn require_version_of_others(
-    node: &Node,
-    needed: u8,
-    except: &NodeId,
-) -> Result<(), VersionError> {
     let labels = labels(&members(node));
-    // Two members that announce an old version in a newer mesh must not shield each other.
-    let is_behind = node.announced_by(except).is_some_and(|told| told.protocol < needed);
-    if is_behind && *except != node.id() && node.mesh_version() >= needed {
-        return Ok(());
-    }
-    let others = node.announced_by_members().filter(|(id, _)| id != except && !node.is_frozen(id));
+    let others = node.announced_by_members().filter(|(id, _)| !node.is_frozen(id));
     let outdated = others.filter(|(_, told)| told.protocol < needed);
     let label = |(id, _)| labels.get(&id).cloned().unwrap_or_else(|| NodeId::short(&id));
     let mut machines: Vec<String> = outdated.map(label).collect();

@@ -298,7 +298,7 @@ impl Monitor {
         let mut warnings = Vec::from_iter(self.initial_sync.warning());
         warnings.extend(self.leaders.diagnostics.warnings(view));
         warnings.extend(self.blobs.unheld_files());
-        warnings.extend(zones::warnings(view.node, &self.groups(), names));
+        warnings.extend(zones::warnings(view.node, &self.groups()));
         warnings.extend(quotas.iter().filter_map(Warning::of_budget));
         warnings
     }

@@ -28,12 +28,10 @@ pub(super) fn all(
     all.extend([outbox(view, undelivered), inbox(view)]);
     for (scope, _) in monitor.leaders.context.led_scopes() {
         let known = monitor.leaders.client.known(scope);
-        // A leader of protocol version 1 only reports when its table is full.
-        let room = known.room.or(known.is_full.then_some(Use::default()));
         let quota = |Use { used, limit }| {
             Quota::new(QuotaKind::Claims(scope), used as usize, limit as usize)
         };
-        all.extend(room.map(quota));
+        all.extend(known.room.map(quota));
         all.extend(known.quotas.iter().flat_map(|quotas| of_tasks(scope, quotas, names)));
     }
     all.extend(monitor.agents.quotas());

@@ -1,27 +1,14 @@
-//! Warns of voters and quorums that depend on one zone.
+//! Warns of voters that depend on one zone.
 
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::node::Node;
-use knhk_mesh_core::partition::PartitionStatus;
 
-use super::{Names, name_of};
 use crate::health::Warning;
 use crate::members::members;
 use crate::protocol::Group;
 
-/// The protocol version from which a majority is a quorum if only one zone is missing.
-const ZONE_QUORUM_SINCE: u8 = 5;
-
-pub(super) fn warnings(node: &Node, groups: &[Group], names: &Names<'_>) -> Vec<Warning> {
-    let mut warnings =
-        Vec::from_iter(groups.iter().filter_map(|it| majority_in_one_zone(node, it)));
-
-    let is_partitioned = matches!(node.partition(), PartitionStatus::Partitioned { .. });
-    if is_partitioned && !node.settings().zone.is_empty() {
-        let outdated = node.announced_by_members().find(|(_, it)| it.protocol < ZONE_QUORUM_SINCE);
-        warnings.extend(outdated.map(|(id, _)| Warning::ZoneQuorum { who: name_of(names, &id) }));
-    }
-    warnings
+pub(super) fn warnings(node: &Node, groups: &[Group]) -> Vec<Warning> {
+    groups.iter().filter_map(|group| majority_in_one_zone(node, group)).collect()
 }
 
 /// The region and the zone of a member, because zones of different regions may have one name.

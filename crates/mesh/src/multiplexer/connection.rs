@@ -360,8 +360,7 @@ fn check_peer(
     if !is_there || node.is_excluded(peer) {
         return Err(StreamError::NodeAbsent);
     }
-    let is_outdated = node.announced_by(peer).is_some_and(|announced| announced.protocol < 3);
-    if is_outdated && !is_established { Err(StreamError::NodeOutdated) } else { Ok(()) }
+    Ok(())
 }
 
 fn may_call(view: &NodeView<'_>, peer: &NodeId, agent: &str) -> Result<(), StreamError> {

@@ -35,13 +35,10 @@ pub(super) struct MailTraces {
 }
 
 impl MailTraces {
-    /// Remembers the context of `write`, a message for the node `to`, if that node can read
-    /// contexts.
+    /// Remembers the context of `write`, a message for the node `to`.
     pub(super) fn expect(&mut self, write: WriteId, context: TraceContext, to: NodeId, own: &Node) {
         let own_id = Some(to).filter(|to| *to == own.id());
-        if own_id.is_some() || own.announced_by(&to).is_some_and(|told| told.protocol >= 2) {
-            self.unqueued.insert(write.0, (context, own_id));
-        }
+        self.unqueued.insert(write.0, (context, own_id));
     }
 
     /// Files the contexts under the ids that the messages have just got, before any of them is

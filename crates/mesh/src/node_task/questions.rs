@@ -236,21 +236,13 @@ impl TaskContext<'_> {
         self.tell(asker, true, encode(&Answer::Reply(Err(why))));
     }
 
-    fn reads_version_6(&self, node: NodeId) -> bool {
-        node == self.node.id() || self.node.announced_by(&node).is_some_and(|it| it.protocol >= 6)
-    }
-
     /// Returns the messages and ends the questions at which their readers have failed too often.
     fn return_refused(&mut self) {
         let refused = self.effects.inboxes.lock().take_refused();
         for (id, failures) in refused {
             let asker = self.effects.inboxes.lock().end(id, Ending::Refused);
             match asker {
-                Some(asker) if self.reads_version_6(asker.0) => {
-                    self.refuse(asker, Unanswerable::Failed);
-                }
-                // Askers of earlier releases could not decode that cause.
-                Some(asker) => self.refuse(asker, Unanswerable::Detached),
+                Some(asker) => self.refuse(asker, Unanswerable::Failed),
                 None => self.node.return_failed(self.now, id, failures, self.effects),
             }
         }

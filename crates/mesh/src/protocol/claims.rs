@@ -26,23 +26,23 @@ pub(crate) enum Query {
     Changes { prefix: Name, since: Option<Position> },
     /// The voters that do not answer.
     Silent,
-    /// The claim quota of a node in the scope of a name. Since version 2.
+    /// The claim quota of a node in the scope of a name.
     Quota { name: Name, node: NodeKey },
-    /// Several of [`Query::Claim`], which are applied in order. Since version 2.
+    /// Several of [`Query::Claim`], which are applied in order.
     Claims(Vec<ClaimRequest>),
-    /// Task requests, which are applied in order. Since version 2.
+    /// Task requests, which are applied in order.
     TaskRequests(Vec<TaskRequest>),
-    /// Reads a queue. From version 2 on.
+    /// Reads a queue.
     ReadQueue { name: Name, query: TaskQuery },
-    /// The quotas of a node for claims and tasks, in the scope of a name. Since version 4.
+    /// The quotas of a node for claims and tasks, in the scope of a name.
     GroupQuotas { name: Name, node: NodeKey },
-    /// The worker with this id on a queue has lost its connection with its node. Since version 4.
+    /// The worker with this id on a queue has lost its connection with its node.
     WorkerDisconnected { name: Name, holder: Holder, worker: u64 },
-    /// Renews many leases of the sender. Since version 4.
+    /// Renews many leases of the sender.
     Renew(Renewals),
-    /// Sets the budget of the table in the scope of a name. Since version 4.
+    /// Sets the budget of the table in the scope of a name.
     SetBudget { name: Name, budget: Size },
-    /// Changes some limits of that budget. Since version 5.
+    /// Changes some limits of that budget.
     ChangeBudget { name: Name, change: BudgetChange },
 }
 

@@ -1,5 +1,5 @@
-//! What protocol version 3 adds to Raft groups: their learners, their origin, and the copies that
-//! members offer to a recovery. Version 4 adds the comparison of logs.
+//! The learners and the origin of a Raft group, the comparison of logs, and the copies that members
+//! offer to a recovery.
 
 use openraft::{LogId, StoredMembership};
 use serde::{Deserialize, Serialize};
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::merge::EventId;
 use super::{Announcement, GroupId, NodeKey, VoterId};
 
-/// The end of an [`Announcement`], which a node of version 2 neither writes nor reads.
+/// The end of an [`Announcement`]. Stored ones of protocol version 2 lack it.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub(crate) struct Trailer {
     pub(crate) learners: Learners,
@@ -85,14 +85,14 @@ pub(crate) struct Offer {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct LogEnd {
     pub(crate) last: Option<LogId<VoterId>>,
-    /// The id of the last batch; 0 before version 4.
+    /// The id of the last batch; 0 if that was written before protocol version 4.
     pub(crate) head: EventId,
 }
 
 /// What a member tells a voter about its log of their group.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct LogReport {
-    /// `None` if the member lacks version 4.
+    /// Always present; the `Option` is part of the encoding.
     pub(crate) id: Option<VoterId>,
     pub(crate) end: LogEnd,
     /// The term of its vote.

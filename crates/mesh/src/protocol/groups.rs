@@ -34,7 +34,7 @@ pub(crate) struct Announcement {
     pub(crate) index: u64,
     pub(crate) leader: NodeKey,
     pub(crate) voters: Vec<VoterAddress>,
-    /// Since version 3. Because of it, an announcement has to be the last field of its message.
+    /// Because of it, an announcement has to be the last field of its message.
     #[serde(with = "super::copies::trailer")]
     pub(crate) trailer: super::copies::Trailer,
 }
@@ -62,20 +62,20 @@ pub(crate) enum Rpc {
     /// Initial claims for the receiver, whom the mesh's group has appointed to found a region's
     /// group.
     FoundGroup(Import),
-    /// The leader with this vote has resigned. Since version 2.
+    /// The leader with this vote has resigned.
     Campaign(Vote<VoterId>),
-    /// The same as [`Rpc::FoundGroup`] for tasks, which come first. Since version 2.
+    /// The same as [`Rpc::FoundGroup`] for tasks, which come first.
     FoundWith(super::tasks::Part),
-    /// The same for the commands that carry the settings of queues. Since version 5.
+    /// The same for the commands that carry the settings of queues.
     FoundWithSettings(super::Command),
-    /// Asks whether a majority answers the receiver in this time. Since version 5.
+    /// Asks whether a majority answers the receiver in this time.
     ReachesMajority {
         within: std::time::Duration,
     },
-    /// Asks a learner whether its node is behind with its inputs and timers. Since version 5.
+    /// Asks a learner whether its node is behind with its inputs and timers.
     IsBehind,
     /// Like [`Rpc::Campaign`], but for the term after the next, so that the receiver wins whatever
-    /// its id is. Since version 6.
+    /// its id is.
     TakeOver(Vote<VoterId>),
 }
 

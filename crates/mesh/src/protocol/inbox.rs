@@ -1,4 +1,4 @@
-//! Questions to agents, and queries for the state of an agent. Since version 2.
+//! Questions to agents, and queries for the state of an agent.
 
 use serde::{Deserialize, Serialize};
 
@@ -75,8 +75,8 @@ pub enum Unanswerable {
     /// The agent's node is not a member any more.
     #[error("its node has left the mesh")]
     NodeLeft,
-    /// The agent's node runs a release without questions.
-    #[error("its node runs a release of knhk-mesh that does not support questions")]
+    /// The answer cannot be decoded.
+    #[error("its node has sent an answer that this release of knhk-mesh cannot read")]
     NodeOutdated,
     /// The agent's node has not finished its start.
     #[error("its node is still starting")]
@@ -84,7 +84,7 @@ pub enum Unanswerable {
     /// The agent's node has found that the asking node lacks the right `send` for it.
     #[error("its node refuses the question, because this node lacks the right `send` for it")]
     NotAllowed,
-    /// The agent has got the question as often as it allows. Since protocol version 6.
+    /// The agent has got the question as often as it allows.
     #[error("it has failed on this question too often")]
     Failed,
 }

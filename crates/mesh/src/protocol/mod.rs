@@ -105,8 +105,7 @@ pub(crate) enum Request {
     Totals,
     /// From any member to any other: its report, or that of the node at the end of this path.
     Survey { path: Vec<NodeKey> },
-    /// From any member to a voter of the group of a region: its state. Since version 2, like all
-    /// that follow.
+    /// From any member to a voter of the group of a region: its state.
     Seat { region: String, voter: VoterId },
     /// From any member to any other: whether it reaches a working leader of this group.
     HasLeader { region: String },
@@ -122,7 +121,7 @@ pub(crate) enum Request {
     /// of no group, past or present.
     KnowsNoGroup,
     /// From any member to the node of a worker: the output of the attempt with this fence in this
-    /// queue, from these positions on. Since version 3.
+    /// queue, from these positions on.
     LiveLog { queue: Name, fence: u64, offsets: [u64; 2] },
     /// From a node that wants to recover the group of a region to any member that may lead.
     Recover { region: String },
@@ -131,7 +130,7 @@ pub(crate) enum Request {
     /// From any member to any other: its quotas, and the unread messages of its agents.
     Usage,
     /// From a voter of a group to any member that may lead: how that member's log relates to
-    /// one with this end. Since version 4, like all that follow.
+    /// one with this end.
     CompareLog { group: GroupId, end: copies::LogEnd },
     /// From the only voter: the log with this id has diverged, and has to be merged and replaced.
     DiscardLog { group: GroupId, voter: VoterId },
@@ -150,10 +149,10 @@ pub(crate) enum Request {
     /// signature of the operator's key.
     EndInvitations { id: Option<[u8; 32]>, operator: Vec<u8> },
     /// From any member to any other: the members that do not answer its probes, and those of the
-    /// receiver's last report that it hears. Since version 5.
+    /// receiver's last report that it hears.
     Reachability { unanswered: Vec<NodeKey>, heard: Vec<NodeKey> },
     /// From any member to an aggregator: a page of what the nodes after this one report under a
-    /// key. Since version 5.
+    /// key.
     TotalsByNode { key: String, after: Option<NodeKey> },
 }
 

@@ -1,4 +1,4 @@
-//! The messages of byte streams between two nodes. Since version 3.
+//! The messages of byte streams between two nodes.
 //!
 //! ```text
 //!   0xf2, Header in postcard, and after `Kind::Data` the bytes of the segment
@@ -57,7 +57,7 @@ pub enum StreamError {
     /// The other node is off or out of reach, or is no member any more.
     #[error("its node is offline")]
     NodeAbsent,
-    /// The other node does not read protocol version 3.
+    /// Never occurs. It keeps its place, because the variants are encoded by their position.
     #[error("its node runs a release of knhk-mesh that cannot expose a server")]
     NodeOutdated,
     /// This node has stopped.

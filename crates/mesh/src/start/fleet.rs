@@ -44,7 +44,7 @@ const MAX_APPLICATIONS: usize = 64;
 /// How long a node retries at an inviter that is busy with others. It admits 30,000 in this time.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a node retries at an inviter that is starting. The founders of a fleet alone need 5 to
-/// 10 s after they have met. It is short, because an outdated mesh gives the same answer for ever.
+/// 10 s after they have met.
 const STARTING_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a node retries after the last answer of an inviter that is busy or starting. It covers
 /// several attempts and their backoff, because with packet loss some attempts time out.
@@ -226,7 +226,7 @@ async fn ask_all(
             }
             Ok(Answer::Refused(InvitationRefused::Busy)) => {
                 *retry_for = STARTING_TIMEOUT.max(*retry_for);
-                "it is starting, or its mesh is not at protocol version 2".into()
+                "it is starting".into()
             }
             // Anybody may answer at an address, so a pass from another one counts more.
             Ok(Answer::Refused(why)) => refusal.insert(why).to_string(),
@@ -264,11 +264,10 @@ pub(super) async fn receive_applications(handle: NodeHandle, is_of_fleet: bool) 
             others.sort_by_key(|(id, _)| !view.has_link(id));
             let others = others.iter().filter_map(|(_, addresses)| addresses.first().copied());
             let inviters = others.take(NAMED_INVITERS).collect();
-            let knows_rights = node.announced_by_members().all(|(_, told)| told.protocol >= 3);
-            let version = node.mesh_version();
-            // The invitations of an admin that went before the upgrade were not recorded.
-            let is_current = node.announced_by(&signer).is_none_or(|told| told.protocol >= 4);
-            let is_signer_gone = is_current && node.is_former_member(&signer);
+            // Before version 4, inviters did not store which standing invitations were in use. So
+            // all those of an admin that left by then go on.
+            let were_uses_stored = node.announced_by(&signer).is_none_or(|told| told.protocol >= 4);
+            let is_signer_gone = were_uses_stored && node.is_former_member(&signer);
             let pass = view.trust().pass_of_peer(&signer);
             let is_pass_refused = pass.is_some_and(|pass| node.is_invited_by_former_member(&pass));
             let member_until = match node.is_former_member(&signer) {
@@ -277,15 +276,7 @@ pub(super) async fn receive_applications(handle: NodeHandle, is_of_fleet: bool) 
             };
             (
                 has_seen,
-                Outlook {
-                    is_informed,
-                    version,
-                    knows_rights,
-                    inviters,
-                    is_signer_gone,
-                    is_pass_refused,
-                    member_until,
-                },
+                Outlook { is_informed, inviters, is_signer_gone, is_pass_refused, member_until },
             )
         });
         let (has_seen, outlook) = query.await?;

@@ -41,7 +41,6 @@ pub(crate) async fn run(blobs: Arc<Blobs>, leaders: Arc<Leaders>) {
         if blobs.replicate_task_contents().await.is_err() {
             return;
         }
-        blobs.task_rounds.send_replace(());
         sleep(COLLECT_EVERY).await;
     }
 }

@@ -78,7 +78,6 @@ async fn linked(nodes: &[Mesh]) {
         eventually(|| async {
             let members = node.member_states().await.unwrap();
             members.iter().filter(|it| it.presence.name() == "here").count() == nodes.len()
-                && node.versions().await.unwrap().require(2).is_ok()
         })
         .await;
     }

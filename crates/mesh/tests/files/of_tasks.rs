@@ -12,10 +12,7 @@ impl Site {
 }
 
 async fn queue_of(node: &Mesh) -> Queue {
-    eventually(|| async {
-        node.versions().await.unwrap().mesh >= 3 && node.workers().await.is_ok()
-    })
-    .await;
+    eventually(|| async { node.workers().await.is_ok() }).await;
     node.queue("q")
 }
 
@@ -95,7 +92,6 @@ async fn both_holders_of_a_body_can_leave_at_once() {
 async fn a_result_in_the_table_is_read_like_a_file_and_is_in_the_backup_of_any_member() {
     let site = Site::new();
     let [ada, bob] = mesh([site.node("ada").always_on(true), site.node("bob")]).await;
-    eventually(|| async { bob.versions().await.unwrap().mesh >= 7 }).await;
     let content = bytes(20_000, 1);
     let result = done(&queue_of(&bob).await, content.clone()).await.unwrap();
     assert!(site.task_contents("ada").is_empty() && site.task_contents("bob").is_empty());

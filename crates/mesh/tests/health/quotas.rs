@@ -58,8 +58,6 @@ async fn one_member_with_the_small_room_limits_all_and_both_say_so() {
     let [ada, bob] = pair_with_small_room([false, true]).await;
     assert!(shows(&ada, "other_room").await.contains("is false here and not on bob"));
     assert!(shows(&bob, "other_room").await.contains("is true here and not on ada"));
-    eventually(|| async { ada.versions().await.unwrap().mesh == knhk_mesh::PROTOCOL_VERSION })
-        .await;
     assert_eq!(quota(&ada, QuotaKind::LargeValues(Scope::Mesh)).await.limit, 256);
     bob.depart(true).await.unwrap();
     is_well(&ada).await;

@@ -103,8 +103,7 @@ impl Authority {
         self.issue_limited(mesh, node, &Rights::all(), now, valid)
     }
 
-    /// Like [`Authority::issue`], for a node with only these rights. Releases before protocol
-    /// version 3 refuse a certificate with a list of rights.
+    /// Like [`Authority::issue`], for a node with only these rights.
     ///
     /// # Errors
     /// Fails if the certificate cannot be made or signed.

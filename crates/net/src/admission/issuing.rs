@@ -25,16 +25,12 @@ impl Trust {
     ) -> Result<Membership, InvitationRefused> {
         self.check_node(&node).map_err(|_| InvitationRefused::Excluded)?;
         let outlook = self.ask_outlook(self.own).await;
-        let is_retired = outlook.as_ref().is_ok_and(|outlook| outlook.is_signer_gone);
+        let is_retired = outlook.is_ok_and(|outlook| outlook.is_signer_gone);
         let invitation = NodeId(invitations::id(secret));
         if is_retired || self.is_excluded(&self.own) || self.check_node(&invitation).is_err() {
             return Err(InvitationRefused::Ended);
         }
         let granted = self.state.lock().invitations.redeem(secret, node, self.now())?;
-        // An outdated member may have joined since the invitation was made.
-        if !granted.rights.is_all() && !outlook?.knows_rights {
-            return Err(InvitationRefused::Outdated);
-        }
         // If saving fails, the use stays reserved for the node, which can retry.
         let what = "the use of an invitation cannot be stored";
         if self.save_invitations().await.or_debug(what).is_none() && granted.counted {
@@ -73,13 +69,9 @@ impl Trust {
             return Err(InvitationRefused::Revoked);
         }
         self.check_node(&node).map_err(|_| InvitationRefused::Excluded)?;
-        if !rights.is_all() && !outlook.knows_rights {
-            return Err(InvitationRefused::Outdated);
-        }
         let granted = Granted { region, may_lead, ephemeral, rights, ..Granted::default() };
         let Ok(given) = self.admit(node, granted, None) else { return Ok(Err(outlook.inviters)) };
-        // Members of protocol version 1 would count an ephemeral one for the quorum.
-        if !self.may_admit() || !outlook.is_informed || (ephemeral && outlook.version < 2) {
+        if !self.may_admit() || !outlook.is_informed {
             return Err(InvitationRefused::Busy);
         }
         let terms = &application.voucher.terms;

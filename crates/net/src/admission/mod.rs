@@ -256,7 +256,8 @@ pub enum InvitationRefused {
     /// No inviter has redeemed the standing invitation, for these causes. One may do so later.
     #[error("no inviter has admitted this node: {0}. Check the seeds, and that an inviter runs")]
     NoInviter(String),
-    /// The invitation has a list of rights, and a member does not read protocol version 3.
+    /// An inviter of release 0.1.6 gives no limited rights while it knows a member of 0.1.1 or
+    /// older.
     #[error(
         "the invitation limits the rights of this node, and a member runs an older release, which \
          does not support rights: upgrade the machines that `knhk-mesh status` names at a member"

@@ -15,7 +15,7 @@ use crate::fs::key_file::{self, KeyFileError};
 use crate::protocol::group_id::GroupId;
 
 const PREFIX: &str = "knhkn1";
-/// The start of the line with [`NodeSecret::founded`]. It is a comment, which release 0.1.2 skips.
+/// The start of the line with [`NodeSecret::founded`]. It has the form of a comment.
 const FOUNDED: &str = "# founded ";
 
 /// The operator's permission for one node to start the first group of leaders.
@@ -80,8 +80,7 @@ impl NodeSecret {
         Self::new(name, |node| Membership::found(operator, genesis.clone(), node))
     }
 
-    /// Does the same as [`NodeSecret::sign`] with the `key` and the membership of an admin. Only
-    /// nodes of protocol version 3 accept the new node.
+    /// Does the same as [`NodeSecret::sign`] with the `key` and the membership of an admin.
     ///
     /// # Errors
     /// Fails like [`NodeSecret::sign`].

@@ -3,9 +3,6 @@
 //! ```text
 //!   knhk-mesh://MESH/NODE?allow=pub:build/*,write:ci/*      a reader has `?allow=`
 //! ```
-//!
-//! A release without rights compares the whole URI, and so refuses such a certificate instead of
-//! granting it everything.
 
 use knhk_mesh_core::admission::{Pass, Right, Rights};
 use knhk_mesh_core::identity::NodeId;

@@ -29,9 +29,9 @@ const NO_LEAD: u8 = 1;
 const EPHEMERAL: u8 = 2;
 /// An admin signed the voucher, and its pass follows the signature.
 const BY_ADMIN: u8 = 4;
-/// A list of rights follows the region. An older inviter refuses this flag.
+/// A list of rights follows the region.
 const LIMITED: u8 = 8;
-/// The number of uses follows the rights. An older inviter refuses this flag.
+/// The number of uses follows the rights.
 const COUNTED: u8 = 16;
 
 /// What a standing invitation grants. By default it never expires, and admits permanent members.
@@ -46,11 +46,9 @@ pub struct StandingTerms {
     pub may_lead: bool,
     /// Whether the nodes are ephemeral members.
     pub ephemeral: bool,
-    /// What the nodes may do. With a list of rights they never lead, and every member has to read
-    /// protocol version 3.
+    /// What the nodes may do. With a list of rights they never lead.
     pub rights: Rights,
-    /// How many nodes each inviter admits with it, 1-1,000; `None` sets no limit. Only inviters of
-    /// protocol version 3 redeem one that has a limit.
+    /// How many nodes each inviter admits with it, 1-1,000; `None` sets no limit.
     pub uses: Option<u32>,
 }
 
@@ -182,10 +180,6 @@ impl Application {
 pub struct Outlook {
     /// Whether it has caught up with its peers, and so knows what was revoked.
     pub is_informed: bool,
-    /// The protocol version of the mesh.
-    pub version: u8,
-    /// Whether every member reads protocol version 3, and so enforces rights.
-    pub knows_rights: bool,
     /// One address each of some other inviters.
     pub inviters: Vec<SocketAddr>,
     /// Whether the node that is asked about has left or was retired.
@@ -226,7 +220,7 @@ impl StandingInvitation {
     }
 
     /// Does the same as [`StandingInvitation::sign`] with the `key` of an admin, whose pass is
-    /// `own`. Only inviters of protocol version 3 redeem it, and only until that admin is denied.
+    /// `own`. Inviters redeem it until that admin is denied.
     ///
     /// # Errors
     /// Fails like [`StandingInvitation::sign`].

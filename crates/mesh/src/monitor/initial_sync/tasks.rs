@@ -13,7 +13,7 @@ use crate::error::Stopped;
 use crate::health::warning::tasks_of;
 use crate::leaders::Leaders;
 use crate::leaders::context::Context;
-use crate::leaders::members::{has_stopped, is_gone, is_outdated, label};
+use crate::leaders::members::{has_stopped, is_gone, label};
 use crate::leaders::raft::contents::has_contents;
 use crate::leaders::raft::learners::COPIES;
 use crate::leaders::raft::voter::Voter;
@@ -21,9 +21,6 @@ use crate::members::{Presence, presence};
 use crate::node_task::NodeView;
 use crate::protocol::files::Content;
 use crate::protocol::{Announcement, NodeKey, VoterAddress, VoterId};
-
-/// The protocol version from which a member tells which contents it has.
-const HOLDS_BLOBS_SINCE: u8 = 4;
 
 /// The progress of the copy of one scope.
 pub(super) struct TaskCopy {
@@ -279,7 +276,7 @@ async fn may_be_held(
     let mut holders = copy_holders(known);
     holders.remove(&leaders.context.me);
     let running = leaders.context.handle.read(move |view| {
-        holders.retain(|it| is_here(view, *it) && !is_outdated(view.node, *it, HOLDS_BLOBS_SINCE));
+        holders.retain(|it| is_here(view, *it));
         BTreeSet::from_iter(holders.into_iter().map(NodeId))
     });
     let mut unanswered = running.await.ok_or(Stopped)?;

@@ -112,9 +112,6 @@ fn send(task: &mut TaskContext<'_>, handle: NodeHandle, to: NodeId, question: Ou
             }
             _ => return Err(Unanswerable::NodeAbsent),
         }
-        if task.node.announced_by(&to).is_some_and(|announced| announced.protocol < 2) {
-            return Err(Unanswerable::NodeOutdated);
-        }
     }
     Ok(match task.send_question(to, question)? {
         // If the caller has gone meanwhile, this is dropped with the result.

@@ -35,8 +35,6 @@ const MAX_REPORTED: usize = 64;
 const FANOUT: usize = 8;
 /// From then on, one peer gets it once in so many rounds, for nodes that have started since.
 const REPEAT_EVERY: u64 = 2;
-/// The protocol version that has [`Request::Reachability`].
-const REPORTS_SINCE: u8 = 5;
 
 /// What this node has found out about members, regions and zones that do not answer.
 #[derive(Default)]
@@ -211,7 +209,7 @@ impl TaskContext<'_> {
         }
 
         if self.node.has_link(peer) {
-            // Every release answers this or refuses it, and either shows that the member runs.
+            // Any answer to this shows that the member runs.
             self.send_unawaited(&[peer], &Request::SeenAt);
         } else {
             self.effects.wanted.push((id, true));
@@ -235,9 +233,7 @@ impl TaskContext<'_> {
 
         let mut peers = Vec::new();
         for peer in self.node.linked().filter_map(|peer| registry.get(peer)) {
-            let announced = self.node.announced_by(&peer.id);
-            let reads_reports = announced.is_some_and(|it| it.protocol >= REPORTS_SINCE);
-            if reads_reports && !suspects.contains(&peer.id) {
+            if !suspects.contains(&peer.id) {
                 peers.push(peer.ix);
             }
         }
