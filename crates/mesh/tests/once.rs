@@ -16,8 +16,8 @@ async fn write_all(node: &Mesh) -> String {
         node.once("a").incr("n", 1).await.unwrap(),
         node.once("b").update("k", set("first")).await.unwrap(),
         node.once("c").update("team", Update::Remove("ada".into())).await.unwrap(),
-        node.once("d").clear("old").await.unwrap(),
-        node.once("e").clear("large").await.unwrap(),
+        node.once("d").delete_if("old", Condition::default()).await.unwrap(),
+        node.once("e").delete("large").await.unwrap(),
         node.once("f").set_many([("x", "1"), ("y", "2")], None).await.unwrap(),
         node.once("g").send(node.name(), "hello").await.unwrap(),
         node.once("h").update_if("new", set("v"), Condition::default().absent()).await.unwrap(),
@@ -73,7 +73,8 @@ async fn repetitions_wait_for_a_write_that_still_runs_although_its_caller_has_go
 async fn a_key_belongs_to_one_request_and_only_if_that_succeeded() {
     let node = on(&MemoryHub::new(), 1).join().await.unwrap();
     let once = node.once("key");
-    assert!(matches!(once.clear("n").await, Err(UpdateError::NoValue(_))));
+    let deleted = once.delete_if("n", Condition::default()).await;
+    assert!(matches!(deleted, Err(UpdateError::NoValue(_))));
     assert!(matches!(once.send("nobody", "hi").await, Err(SendError::Node(_))));
     assert!(matches!(once.set("n", [0; 70_000]).await, Err(WriteError::TooLarge { .. })));
     once.incr("n", 1).await.unwrap();

@@ -51,7 +51,7 @@ async fn a_node_refuses_what_its_rights_forbid_and_names_the_missing_one() {
     lacks(ci.set("release", "1").await, "write:release");
     lacks(ci.region().incr("n", 1).await, "write:n");
     lacks(ci.delete("ci").await, "write:ci");
-    lacks(ci.clear("plan").await, "write:plan");
+    lacks(ci.delete_if("plan", knhk_mesh::Condition::default()).await, "write:plan");
     lacks(ci.set_many([("ci/early", "1"), ("late", "2")], None).await, "write:late");
     lacks(ci.create_file("tasks/q/body", None).await, "write:tasks/q/body");
     lacks(ci.publish("builds", "").await, "pub:builds");

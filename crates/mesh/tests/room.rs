@@ -88,9 +88,11 @@ async fn every_type_expires_and_is_deleted_at_all_nodes() {
             node.update(&key, update.clone()).await.unwrap();
         }
         agree(&nodes).await;
-        bob.clear(&key).await.unwrap();
+        bob.delete(&key).await.unwrap();
         agree(&nodes).await;
-        assert!(matches!(ada.clear(&key).await, Err(UpdateError::NoValue(_))), "{update:?}");
+        assert_eq!(ada.shown(&key).await.unwrap(), None, "{update:?}");
+        let again = ada.delete_if(&key, Condition::default()).await;
+        assert!(matches!(again, Err(UpdateError::NoValue(_))), "{update:?}");
         let brief = Duration::from_secs(5);
         ada.update_for(&key, update, brief, Condition::default()).await.unwrap();
         agree(&nodes).await;
@@ -108,9 +110,9 @@ async fn a_node_that_counters_and_a_set_have_filled_has_room_when_they_are_delet
         node.add("set", n.to_string()).await.unwrap();
     }
     assert!(matches!(node.set("a", "v").await, Err(WriteError::QuotaExceeded { .. })));
-    node.clear("counter").await.unwrap();
+    node.delete("counter").await.unwrap();
     node.set("a", "v").await.unwrap();
-    node.clear("set").await.unwrap();
+    node.delete("set").await.unwrap();
     assert_eq!(node.members("set").await.unwrap().len(), 0);
     tokio::time::sleep(Duration::from_secs(12)).await;
     for n in 0..1_000 {

@@ -33,6 +33,33 @@ async fn a_value_is_set_replaced_and_deleted_everywhere() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn one_deletion_removes_the_values_of_all_types_of_a_key_everywhere() {
+    let nodes = swarm(&MemoryHub::new(), 3).await;
+    for node in &nodes[..2] {
+        node.set("key", "single").await.unwrap();
+        node.put("key", "multi").await.unwrap();
+        node.incr("key", 2).await.unwrap();
+        node.add("key", "member").await.unwrap();
+        node.offer_max("key", 9).await.unwrap();
+        node.offer_min("key", 1).await.unwrap();
+    }
+    agree(&nodes).await;
+    assert_eq!(nodes[2].list("").await.unwrap().len(), 6);
+
+    assert!(nodes[1].delete("key").await.unwrap().seq.is_some());
+    agree(&nodes).await;
+    for node in &nodes {
+        assert_eq!(node.list("").await.unwrap(), []);
+    }
+
+    // Deleting again is no error, and a counter begins anew.
+    assert_eq!(nodes[2].delete("key").await.unwrap().seq, None);
+    nodes[0].incr("key", 5).await.unwrap();
+    agree(&nodes).await;
+    assert_eq!(nodes[2].counter("key").await.unwrap(), Some(5));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_write_does_not_wait_for_its_frame_and_whoever_reads_it_does() {
     let nodes = swarm(&MemoryHub::new(), 2).await;
     let start = tokio::time::Instant::now();

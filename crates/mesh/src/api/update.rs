@@ -26,9 +26,6 @@ const PRECEDENCE: [ValueKind; 6] = [
     ValueKind::Max,
     ValueKind::Min,
 ];
-/// How many members of a set are removed at a time under protocol version 1. They share a signature
-/// and a commit.
-const REMOVALS_PER_BATCH: usize = 256;
 
 /// A write for [`Mesh::update`].
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -69,7 +66,7 @@ impl Update {
     }
 }
 
-/// Why [`Mesh::update`] or [`Mesh::clear`] failed.
+/// Why [`Mesh::update`] or [`Mesh::delete_if`] failed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum UpdateError {
@@ -183,9 +180,6 @@ impl Mesh {
         ttl: Duration,
         condition: Condition,
     ) -> Result<Receipt, UpdateError> {
-        if matches!(update, Update::Increment(_)) {
-            self.require_version_2().await?;
-        }
         self.write_update(key_of(&key)?, update, Some(ttl), condition).await
     }
 
@@ -218,104 +212,51 @@ impl Mesh {
         };
         let write =
             (idempotency.map(|idempotency| IdempotencyKey { completes, ..idempotency }), edit);
-        let receipt = single(self.write_if(&key, vec![write], Some(kind), condition).await?)?;
+        let receipt = self.write_if(&key, write, Some(kind), condition).await?;
         if is_removal && receipt.seq.is_none() {
             return Err(UpdateError::NoMember(key));
         }
         Ok(receipt)
     }
 
-    /// Deletes the value of `key`, whatever its type, with all earlier writes to it. That includes
-    /// those of nodes that are disconnected now.
-    ///
-    /// Under protocol version 1, counters, maxima and minima cannot be deleted, and a set loses the
-    /// members that this node knows one by one.
+    /// Deletes as [`Mesh::delete`] does, if `condition` is true and the key has a value.
     ///
     /// # Errors
-    /// Each [`UpdateError`] says whether something was written. Under protocol version 1, some
-    /// members may be left after [`UpdateError::Write`], or if the future is dropped.
-    pub async fn clear(&self, key: impl AsRef<[u8]>) -> Result<Receipt, UpdateError> {
-        self.clear_if(key, Condition::default()).await
-    }
-
-    /// Deletes as [`Mesh::clear`] does, if `condition` is true when the first write is made.
-    ///
-    /// # Errors
-    /// The errors are those of [`Mesh::clear`], and [`UpdateError::Unmet`].
-    pub async fn clear_if(
+    /// Each [`UpdateError`] says whether something was written.
+    pub async fn delete_if(
         &self,
         key: impl AsRef<[u8]>,
         condition: Condition,
     ) -> Result<Receipt, UpdateError> {
         let key = key_of(&key)?;
         self.until_comparable(&condition).await?;
+
         let idempotency = self.idempotency_key(|request| {
             condition.describe(request.part(key.as_bytes()).part("clear"))
         });
-        let with =
-            |completes| idempotency.map(|idempotency| IdempotencyKey { completes, ..idempotency });
-        let Err(outdated) = self.require_version_2().await else {
-            let write = (with(Completes::IfChanged), Edit::Clear(key.clone()));
-            let receipt = single(self.write_if(&key, vec![write], None, condition).await?)?;
-            return receipt.seq.map(|_| receipt).ok_or(UpdateError::NoValue(key));
-        };
-        let members = self.members(&key).await.map_err(|_| WriteError::Stopped)?;
-        let removals = members.into_iter().map(|member| Op::Remove { key: key.clone(), member });
-        let mut ops: Vec<Op> =
-            [Op::Delete { key: key.clone() }].into_iter().chain(removals).collect();
-        let mut last = None;
-        while !ops.is_empty() {
-            // The last write carries the idempotency key, so it waits until the others have
-            // succeeded.
-            let (count, completes) = match ops.len() {
-                1 if last.is_some() => (1, Completes::Always),
-                1 => (1, Completes::IfChanged),
-                all => (
-                    REMOVALS_PER_BATCH.min(all - usize::from(idempotency.is_some())),
-                    Completes::Never,
-                ),
-            };
-            let writes = ops.drain(..count).map(|op| (with(completes), op.into())).collect();
-            let condition = if last.is_none() { condition.clone() } else { Condition::default() };
-            for result in self.write_if(&key, writes, None, condition).await? {
-                // Somebody else may have removed this member in the meantime.
-                last = Some(result?).filter(|receipt| receipt.seq.is_some()).or(last);
-            }
+        let completes = Completes::IfChanged;
+        let idempotency =
+            idempotency.map(|idempotency| IdempotencyKey { completes, ..idempotency });
+        let write = (idempotency, Edit::Clear(key.clone()));
+        let receipt = self.write_if(&key, write, None, condition).await?;
+        if receipt.seq.is_none() {
+            return Err(UpdateError::NoValue(key));
         }
-        match last {
-            Some(receipt) => Ok(receipt),
-            None if self.shown(&key).await.is_ok_and(|shown| shown.is_some()) => Err(outdated),
-            None => Err(UpdateError::NoValue(key)),
-        }
+        Ok(receipt)
     }
 
-    /// Checks that every member reads what protocol version 2 adds to the shared state.
-    async fn require_version_2(&self) -> Result<(), UpdateError> {
-        let stopped = |_| WriteError::Stopped;
-        let all_read_it = self.handle().read(|view| view.node.all_read_version_2());
-        if all_read_it.await.ok_or(WriteError::Stopped)? {
-            return Ok(());
-        }
-        let versions = self.versions().await.map_err(stopped)?;
-        let machines = versions.below(2);
-        if machines.is_empty() {
-            return Ok(versions.require(2)?);
-        }
-        Err(VersionError::Outdated { needed: 2, machines }.into())
-    }
-
-    /// Makes writes to `key`, if it shows no other type than `wanted` and `condition` is true.
+    /// Makes a write to `key`, if it shows no other type than `wanted` and `condition` is true.
     async fn write_if(
         &self,
         key: &Key,
-        writes: Vec<(Option<IdempotencyKey>, Edit)>,
+        write: (Option<IdempotencyKey>, Edit),
         wanted: Option<ValueKind>,
         condition: Condition,
-    ) -> Result<Vec<Result<Receipt, WriteError>>, UpdateError> {
+    ) -> Result<Receipt, UpdateError> {
         let (scope, key) = (self.scope, key.clone());
-        let (mut guarded, answers) = batch(writes, |op, reply| self.edit(op, reply));
+        let (mut guarded, answers) = batch([write], |op, reply| self.edit(op, reply));
         guarded.settled = (!condition.is_always_true()).then(|| (scope, key.clone()));
-        self.submit_checked((guarded, answers), move |node, now| {
+        let results = self.submit_checked((guarded, answers), move |node, now| {
             let store = node.store(scope);
             if !condition.is_always_true() {
                 let shown =
@@ -327,8 +268,8 @@ impl Mesh {
             }
             let shown = other_type(store, &key, wanted?, now)?;
             Some(UpdateError::OtherType { key, shown })
-        })
-        .await
+        });
+        Ok(single(results.await?)?)
     }
 }
 

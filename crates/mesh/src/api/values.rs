@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use knhk_mesh_core::crdt::{Entry, Key, Op, Store, Value, ValueKind};
+use knhk_mesh_core::crdt::{Edit, Entry, Key, Op, Store, Value, ValueKind};
 use knhk_mesh_core::error::WriteError;
 use knhk_mesh_core::messages::Receipt;
 use knhk_mesh_core::time::WallMs;
@@ -54,13 +54,17 @@ impl Mesh {
         self.look_up(&key, Store::get).await
     }
 
-    /// Deletes the value that [`Mesh::set`] or [`Mesh::put`] gave `key`, at every node. A node that
-    /// was disconnected does not bring it back. [`Mesh::clear`] deletes values of all types.
+    /// Deletes the values of all types that `key` has, at every node, with all earlier writes to
+    /// them. That includes those of nodes that are disconnected now. If this node knows no value,
+    /// nothing is written, and the receipt has no sequence number.
     ///
     /// # Errors
     /// Nothing was written, unless the [`WriteError`] says otherwise.
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<Receipt, WriteError> {
-        self.write(Op::Delete { key: key_of(&key)? }).await
+        let key = key_of(&key)?;
+        let idempotency =
+            self.idempotency_key(|request| request.op(&Op::Delete { key: key.clone() }));
+        self.submit(idempotency, |reply| self.edit(Edit::Clear(key), reply)).await
     }
 
     /// Writes a value of a multi-value register. It replaces all values that this node holds.

@@ -34,8 +34,6 @@ pub(crate) enum Completes {
     Always,
     /// If it changes nothing, the request fails.
     IfChanged,
-    /// Further writes follow.
-    Never,
 }
 
 /// Whether the node has seen an idempotency key.
@@ -107,11 +105,9 @@ impl Dedup {
 
     /// Registers the write `id`, which the node is about to get.
     pub(super) fn begin(&mut self, id: WriteId, idempotency: IdempotencyKey) {
-        if idempotency.completes != Completes::Never {
-            self.keys.insert(id, idempotency.key);
-            let running = Running { idempotency, outcome: None, retries: Vec::new() };
-            self.running.insert(idempotency.key, running);
-        }
+        self.keys.insert(id, idempotency.key);
+        let running = Running { idempotency, outcome: None, retries: Vec::new() };
+        self.running.insert(idempotency.key, running);
     }
 
     /// Adds the keys of these writes to the batch that stores them.
