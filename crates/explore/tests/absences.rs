@@ -26,7 +26,7 @@ pub(crate) async fn set(node: &Node, key: &str, value: &str) {
 }
 
 pub(crate) async fn clear(node: &Node, key: &'static str) {
-    node.call(|mesh| async move { mesh.clear(key).await }).await.unwrap();
+    node.call(|mesh| async move { mesh.delete(key).await }).await.unwrap();
 }
 
 pub(crate) async fn get(node: &Node, key: &'static str) -> Option<String> {

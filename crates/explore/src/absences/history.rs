@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use knhk_mesh::{Mesh, Receipt, UpdateError};
+use knhk_mesh::{Mesh, Receipt};
 
 use super::model::{Action, Key, Known, MAX_INCREMENTS, Model, TTL, Type, Write};
 use crate::cluster::check_equal_roots;
@@ -59,7 +59,7 @@ impl History {
     }
 
     pub(super) async fn delete(&mut self, node: &'static Node, key: Key) {
-        let may_remove = matches!(key.of, Type::Set | Type::Multi);
+        let may_remove = key.of == Type::Set;
         let action = if may_remove && chance(0.6) { Action::Remove(0) } else { Action::Delete };
         self.act(node, key, action).await;
     }
@@ -115,16 +115,7 @@ async fn perform(
 ) -> Result<Option<Receipt>, String> {
     let name = key.name();
     let written = match (action, key.of) {
-        (Action::Delete, Type::Single) | (Action::Remove(_), Type::Multi) => {
-            mesh.delete(name).await
-        }
-        (Action::Delete, _) => {
-            return match mesh.clear(name).await {
-                Ok(receipt) => Ok(Some(receipt)),
-                Err(UpdateError::NoValue(_)) => Ok(None),
-                Err(error) => Err(text(error)),
-            };
-        }
+        (Action::Delete, _) => mesh.delete(name).await,
         (Action::Remove(member), _) => mesh.remove(name, member.to_string()).await,
         (Action::Expiring(value), _) => {
             mesh.set_with_ttl(name, format!("{value:width$}"), TTL).await

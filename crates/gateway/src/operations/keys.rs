@@ -325,7 +325,7 @@ operation! {
 }
 
 async fn delete_key(DeleteKey { key }: DeleteKey, call: Call) -> Result<Written, Error> {
-    Ok(written(&call.node, &call.node.clear_if(key, call.condition().await?).await?))
+    Ok(written(&call.node, &call.node.delete_if(key, call.condition().await?).await?))
 }
 
 impl From<UpdateError> for Error {
