@@ -3,7 +3,6 @@
 import asyncio
 import os
 import socket
-import subprocess
 import sys
 import threading
 from types import SimpleNamespace
@@ -168,27 +167,6 @@ def test_a_server_that_is_no_node_gives_an_error():
         url = f"http://127.0.0.1:{server.getsockname()[1]}"
         with pytest.raises(MeshError, match="not that of a node"), connect(url=url):
             pass
-
-
-@pytest.mark.skipif("RELEASED_BIN" not in os.environ, reason="make compat-upgrade runs it")
-def test_the_client_works_with_a_node_of_the_last_release_and_after_its_upgrade(machine):
-    up = ["up", "--detach", "--name", "ada", "--bind", "127.0.0.1:0"]
-    subprocess.run([os.environ["RELEASED_BIN"], *up], env=machine.env, check=True)
-    with connect("coder", data_dir=machine.data_dir) as mesh, mesh.subscribe("t") as messages:
-        mesh.incr("sum", 2)
-        for _ in range(20):
-            mesh.publish("t", b"\xff" * 30_000)
-        assert all(next(messages).message == b"\xff" * 30_000 for _ in range(20))
-        mesh.send("coder@ada", "one")
-        with mesh.inbox(wait=0) as letters, mesh.claim("task", wait=PATIENCE):
-            assert [letter.message for letter in letters] == ["one"]
-        mesh.set_many({"k": "old"})
-        machine.run("down")
-        machine.run("up", "--detach")
-        with pytest.raises(knhk_mesh.Missed):
-            next(messages)
-        mesh.set_many({"k": "v"})
-        assert eventually(lambda: mesh.get("sum")) == 2
 
 
 def test_an_agent_stays_until_the_last_program_with_its_name_ends(ada):

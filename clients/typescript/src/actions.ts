@@ -13,7 +13,7 @@ export interface Action {
     /** Requests that are sent first and may fail, such as the output of an attempt. */
     before?: Action[];
     /** A result, which goes into `json`, or into a file if it is long. */
-    result?: { queue: string; data: Name; isUntypedJson?: boolean };
+    result?: { queue: string; data: Name };
     /** Whether it ends all attempts of a worker, so that results and logs have to go first. */
     endsWorker?: boolean;
 }
@@ -30,10 +30,8 @@ export function crashReport(queue: string, worker: number, cause: string): Actio
 /** Moves the result of an action into its `json`. */
 export async function storeResult(client: Client, action: Action): Promise<void> {
     if (!action.result) return;
-    const { queue, data, isUntypedJson } = action.result;
+    const { queue, data } = action.result;
     const field = await store(client, queue, "result", data);
-    // `task run` prints JSON as a line, and a result without a type as it is.
-    if (isUntypedJson && (await client.hasMediaTypes())) field.result_type = "application/json";
     action.json = { ...action.json, ...field };
     action.result = undefined;
 }

@@ -113,7 +113,6 @@ async function toFields(
     task: Prepared,
     signal?: AbortSignal,
 ): Promise<object> {
-    if (task.key !== undefined) await client.requireProtocol(7, "keys", signal);
     return { ...optionFields(task), ...(await store(client, queue, "body", task.body, signal)) };
 }
 

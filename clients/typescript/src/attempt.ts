@@ -25,7 +25,7 @@ import { ignore } from "./time.js";
 import { Subtasks, type SubtaskOptions } from "./subtasks.js";
 import { moment, ms, now, RETRY, sleep, TIMEOUT, type Abortable, type Duration } from "./time.js";
 import { inTraceOfTask } from "./trace.js";
-import { decodeValue, encodeValue } from "./values.js";
+import { decodeValue, encodeValue, JSON_TYPE } from "./values.js";
 
 /**
  * An abort has no known cause. It costs an attempt only if the task has run for MIN_RUN, and this
@@ -240,12 +240,12 @@ export class AttemptLease extends Lease implements Attempt {
         const action = this.#action("finish");
         const json = action.json ?? {};
         if (this.ending) return { ...action, json: { ...json, ...this.ending.fields } };
-        // Only the mesh of a caller that sends a type is sure to know types.
         const typed = this.#task?.body_type ? encodeValue(result, this.body) : undefined;
-        json.result_type = typed?.type;
         const data = typed?.data ?? (result === undefined ? "" : serialize(result));
         const isJson = typeof data === "string" && typeof result !== "string" && data !== "";
-        action.result = { queue: this.queue, data, isUntypedJson: isJson && !typed };
+        // `task run` prints JSON as a line, and a result without a type as it is.
+        json.result_type = typed?.type ?? (isJson ? JSON_TYPE : undefined);
+        action.result = { queue: this.queue, data };
         return action;
     }
 
@@ -257,7 +257,7 @@ export class AttemptLease extends Lease implements Attempt {
             list,
             session: { exchanges },
         } = this;
-        const result = exchanges.isAvailable ? await this.#sharedResult(action) : undefined;
+        const result = await this.#sharedResult(action);
 
         const fitsList = this.number === 1 && this.#task?.max_attempts !== 1;
         // After an abort, the slot no longer waits for this result.
@@ -376,10 +376,8 @@ export class AttemptLease extends Lease implements Attempt {
     }
 
     protected async take(): Promise<void> {
-        const { client, ttl, taking: signal = this.caller } = this;
+        const { ttl, taking: signal = this.caller } = this;
         const also = this.#queues.slice(1).join(",");
-        if (also) await client.requireProtocol(4, "workers of several queues", signal);
-        const endsWithProcess = this.#isLoop && (await client.protocol(signal)) >= 4;
         const { untilEmpty = false, authors } = this.options;
         const path = `attempts/${escape(this.queue)}`;
         const listed = this.list?.pop();
@@ -393,7 +391,7 @@ export class AttemptLease extends Lease implements Attempt {
             path,
             nonce: this.nonce,
             worker: this.#worker,
-            endsWithProcess,
+            endsWithProcess: this.#isLoop,
             also,
             untilEmpty,
             authors: authors?.join(",") ?? "",
@@ -412,7 +410,7 @@ export class AttemptLease extends Lease implements Attempt {
     async #askForTask(duty: TakeDuty, signal: AbortSignal | undefined): Promise<void> {
         const { client, exchanges } = this.session;
         const { path, untilEmpty } = duty;
-        let mayShare = exchanges.isAvailable && !duty.also;
+        let mayShare = !duty.also;
         const end = now() + this.#wait;
         for (let failedAt; ;) {
             const wait_ms = Math.round(Math.max(0, Math.min(end - now(), TAKE_WAIT)));

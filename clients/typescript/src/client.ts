@@ -118,8 +118,6 @@ export class Client {
     #opening: Promise<Connection> | undefined;
     #reconnectedAt = -Infinity;
     #hasConnected = false;
-    #meshVersion: number | undefined;
-    #protocol: Promise<number> | undefined;
     #writes = 0;
     #openWaits = 0;
 
@@ -150,37 +148,10 @@ export class Client {
         this.closing.throwIfAborted();
         const connection = new Connection(this.settings.address, () => this.onDisconnect());
         this.#connection = connection;
-        this.#protocol = undefined;
         await connection.opened;
         if (this.#hasConnected) this.#reconnectedAt = now();
         this.#hasConnected = true;
         return connection;
-    }
-
-    /** The version of the node's interface. It is asked once for each connection. */
-    async protocol(signal?: AbortSignal): Promise<number> {
-        const asked = (this.#protocol ??= this.ask<{ protocol: number }>("GET", "status").then(
-            (it) => it.protocol,
-        ));
-        asked.catch(() => (this.#protocol = undefined));
-        return abortable(asked, signal);
-    }
-
-    /** Whether all members know them. It does not wait for a node that is down. */
-    async hasMediaTypes(): Promise<boolean> {
-        if (this.#meshVersion === undefined) {
-            const status = await this.ask<{ mesh_version?: number }>("GET", "status", {
-                once: true,
-            });
-            this.#meshVersion = status.mesh_version ?? 1;
-        }
-        return this.#meshVersion >= 4;
-    }
-
-    async requireProtocol(version: number, feature: string, signal?: AbortSignal): Promise<void> {
-        if ((await this.protocol(signal)) >= version) return;
-        const summary = `this node does not support ${feature}`;
-        throw new MeshError("usage", summary, "upgrade it, and restart it");
     }
 
     target(path: string, query?: Query): string {
@@ -297,18 +268,6 @@ export class Client {
                 this.#openWaits--;
             }
         }, signal);
-    }
-
-    /** Waits for a change at `path`. An older node is polled, with only the parameters `plain`. */
-    async longPoll<T>(path: string, plain: Query, query: Query, signal?: AbortSignal): Promise<T> {
-        try {
-            return await this.wait(`waits/${path}`, { ...plain, ...query }, signal);
-        } catch (error) {
-            if (!hasCode(error, "no_such_path")) throw error;
-        }
-        await sleep(RETRY, signal);
-        const read = (): Promise<T> => this.askRetrying("GET", path, { query: plain, signal });
-        return this.untilAnswered(read, signal);
     }
 
     /** Repeats a read for a caller that waits for tasks, for as long as the leaders are absent. */

@@ -4,7 +4,6 @@ import { makeAddress } from "./address.js";
 import { Client } from "./client.js";
 import { requireList } from "./data.js";
 import { findNode } from "./discovery.js";
-import { MeshError, UPGRADE } from "./errors.js";
 import { emitWarning } from "./exit.js";
 import { Mesh } from "./mesh.js";
 import { requireOptions } from "./options.js";
@@ -70,9 +69,7 @@ export async function connect(
     const mesh = new Mesh(session);
     try {
         await abortable(client.connect(), signal);
-        const { name, release, protocol = 1 } = await mesh.status({ signal });
-        if (protocol < 3)
-            throw new MeshError("usage", `the node runs release ${release}`, UPGRADE);
+        const { name } = await mesh.status({ signal });
         const isAgentToken = token?.trim().startsWith(AGENT_TOKEN_PREFIX);
         const own = isAgentToken ? (await mesh.rights({ signal })).token : null;
         session.agent = own?.agent ?? agent;

@@ -5,7 +5,7 @@ import type { Socket } from "node:net";
 import WebSocket from "ws";
 import { dial, type Address } from "./address.js";
 import type { Data } from "./data.js";
-import { MeshError, parseError, timedOut, unreachable, UPGRADE } from "./errors.js";
+import { parseError, timedOut, unreachable, type MeshError } from "./errors.js";
 import { Table } from "./table.js";
 import { now, onAbort, TIMEOUT } from "./time.js";
 import { Deadlines, type Timed } from "./timers.js";
@@ -73,11 +73,7 @@ export class Call implements Timed {
 function readRefusal(response: IncomingMessage): Promise<MeshError> {
     return new Promise((resolve) => {
         let body = "";
-        const end = (): void => {
-            const error = parseError(body);
-            const isOld = error.code === "no_such_path";
-            resolve(isOld ? new MeshError(error.code, "the node is too old", UPGRADE) : error);
-        };
+        const end = (): void => resolve(parseError(body));
         response.setEncoding("utf8").on("close", end).on("error", end);
         response.on("data", (piece: string) => (body += piece).length > MAX_REFUSAL && end());
     });

@@ -52,7 +52,7 @@ export function serialize(value: unknown): Data {
     }) as string | undefined;
     if (text === undefined) throw new TypeError(`${typeof value} cannot be stored`);
 
-    // Other values keep the bytes that earlier releases write, because a task's id may be reused.
+    // The bytes of other values must not change, because a stored task's id may be reused.
     return hasBigint ? stringifyExactly(value) : text;
 }
 

@@ -98,8 +98,6 @@ export function closed(): MeshError {
     return new MeshError("usage", "the mesh is closed", "connect again");
 }
 
-export const UPGRADE = "this client needs release 0.1.2 or later: upgrade the node, and restart it";
-
 export function parseError(body: string): MeshError {
     let fields: Record<string, unknown> | undefined;
     try {
@@ -118,7 +116,7 @@ export function parseError(body: string): MeshError {
         return new Taken(code, message, own, details);
     }
     const Kind = code === "done" ? Done : code === "lost" ? Lost : MeshError;
-    return new Kind(code, message, code === "no_such_path" ? UPGRADE : help, details);
+    return new Kind(code, message, help, details);
 }
 
 /** Escapes the control characters of a text from others, which a terminal would obey. */

@@ -4,13 +4,10 @@
 
 import type { Client } from "./client.js";
 import { escape, toJson, type Wire } from "./data.js";
-import { hasCode, STOPPING, TRANSIENT } from "./errors.js";
+import { hasCode, TRANSIENT } from "./errors.js";
 import { takeRequest, type TakeDuty } from "./keeper-messages.js";
 import { Merger } from "./merging.js";
-import { now } from "./time.js";
 
-/** After a node or its mesh has refused lists, tasks go singly for so long. It may be upgraded. */
-const RECHECK = 10_000;
 /** The most bytes of JSON for a result that shares a request. */
 export const MAX_SHARED_RESULT = 48 << 10;
 
@@ -36,7 +33,6 @@ export interface Exchanged {
 interface Answer {
     refused: { index: number }[];
     tasks: Exchanged["tasks"];
-    lists: boolean;
 }
 
 export const listPath = (queue: string): string => `lists/${escape(queue)}`;
@@ -44,13 +40,8 @@ export const listPath = (queue: string): string => `lists/${escape(queue)}`;
 export class Exchanges {
     readonly #results = new Merger<string, boolean>();
     readonly #takes = new Merger<number, Wire["Task"] | null>();
-    #refusedAt = -Infinity;
 
     constructor(private readonly client: Client) {}
-
-    get isAvailable(): boolean {
-        return now() - this.#refusedAt > RECHECK;
-    }
 
     /** Sends the request once. It never waits for a task. */
     async send(queue: string, exchange: Exchange, signal?: AbortSignal): Promise<Exchanged> {
@@ -66,20 +57,8 @@ export class Exchanges {
         });
         const body = `{"finish":[${finish.join(",")}],${rest.slice(1)}`;
 
-        let answer: Answer;
-        try {
-            answer = await this.client.ask("POST", listPath(queue), {
-                query,
-                body,
-                once: true,
-                signal,
-            });
-        } catch (error) {
-            if (!signal?.aborted && !hasCode(error, ...TRANSIENT, ...STOPPING))
-                this.#refusedAt = now();
-            throw error;
-        }
-        if (!answer.lists) this.#refusedAt = now();
+        const request = { query, body, once: true, signal };
+        const answer = await this.client.ask<Answer>("POST", listPath(queue), request);
 
         const accepted = finish.map(() => true);
         for (const { index } of answer.refused) accepted[index] = false;

@@ -9,8 +9,6 @@ import { ignore, type Abortable } from "./time.js";
 
 /** A reader waits for the node's disk when so many removals have no answer. */
 const MAX_REMOVALS = 128;
-/** The protocol version from which a node counts how often it has handed out a letter. */
-const COUNTS_DELIVERIES = 6;
 
 /** Unread letters. A letter is removed when the next one is asked for, or by `ack`. */
 export interface Inbox extends Stream<Letter> {
@@ -88,7 +86,7 @@ export class InboxReader extends Reader<Letter> implements Inbox {
 
     async ack(): Promise<void> {
         // The loop may end now. A letter that came meanwhile would count as handed out.
-        this.#finish(this.#last?.deliveries != null);
+        this.#finish(true);
         await this.removals.confirm();
     }
 
@@ -118,7 +116,6 @@ export class InboxReader extends Reader<Letter> implements Inbox {
                 // Otherwise a node that has restarted would send finished letters again.
                 await this.removals.confirm();
                 const [query, signal] = [this.query, this.#closing.signal];
-                if (query.max_deliveries !== undefined) await this.#checkProtocol();
                 const request = { query, signal, onEvent: this.#receive };
                 this.#call = await this.client.send("GET", "inbox/stream", request);
                 continue;
@@ -135,12 +132,6 @@ export class InboxReader extends Reader<Letter> implements Inbox {
             return "idle" in lent ? undefined : toLetter(lent);
         }
         this.#giveBack();
-    }
-
-    async #checkProtocol(): Promise<void> {
-        if ((await this.client.protocol(this.#closing.signal)) >= COUNTS_DELIVERIES) return;
-        this.client.warn("this node ignores maxDeliveries: upgrade it, and restart it");
-        this.query.max_deliveries = undefined;
     }
 
     /** Ends the stream, so that others get a letter that was not removed. */

@@ -144,10 +144,9 @@ export class TaskList implements Held {
         let answer: Exchanged | undefined;
         try {
             answer = await this.session.exchanges.send(this.queue, request);
-        } catch (error) {
+        } catch {
             // An answer that was lost may have had tasks.
-            if (hasCode(error, "no_such_path")) this.#forget([...giveBack, ...take]);
-            else void this.#giveBackLater([...giveBack, ...take], terms.ttl);
+            void this.#giveBackLater([...giveBack, ...take], terms.ttl);
         }
 
         if (wanted > 0) this.isGranted = true;

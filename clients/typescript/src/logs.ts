@@ -157,14 +157,14 @@ export class Follower extends Reader<LogChunk> {
             const { fence, hasEnded, offsets } = this.#attempt;
             if (fence && !hasEnded) {
                 const logs = taskPath("logs", this.queue, this.id);
-                this.#add(await client.longPoll(logs, { fence, ...offsets }, {}, signal));
+                this.#add(await client.wait(`waits/${logs}`, { fence, ...offsets }, signal));
                 continue;
             }
             const get = (): Promise<Wire["Task"]> => client.askRetrying("GET", path, { signal });
             const task = await client.untilAnswered(get, signal);
             const later = [...(task.history ?? []), task].find((it) => it.fence > fence);
             if (later) this.#attempt = begin(later.fence);
-            else if (isOpen(task.state)) await client.longPoll(path, {}, { fence }, signal);
+            else if (isOpen(task.state)) await client.wait(`waits/${path}`, { fence }, signal);
             else return undefined;
         }
         return this.#chunks.shift();

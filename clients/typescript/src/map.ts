@@ -119,7 +119,7 @@ export class Mapper<I extends Input | bigint> implements Held {
     /** An error of the items, or of adding one, comes after the results before it. */
     async *results(): AsyncGenerator<unknown, void> {
         const [id, { signal }] = [nextId(), this.options];
-        await this.#client.requireProtocol(4, "functions as tasks", signal);
+        signal?.throwIfAborted();
         this.session.useKeeper();
         this.session.leases.set(id, this);
         const feeding = this.#feed().finally(() => this.#change(() => (this.#isFed = true)));

@@ -614,7 +614,6 @@ export class Mesh implements AsyncDisposable {
         if (item instanceof Error) throw new TypeError("an error is not an item", { cause: item });
         const [client, { data: body, type }] = [this.#client, encodeValue(item)];
         return this.#keyOrder.inTurn(queue, [options.key], signal, async () => {
-            await client.requireProtocol(4, "functions as tasks", signal);
             const task = { ...options, body, type };
             const tasks = await withStoredBodies(client, queue, [task], signal);
             const parts = await toParts(client, queue, tasks, signal);

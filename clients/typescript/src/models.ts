@@ -75,13 +75,9 @@ export function isOpen(state: string | undefined): boolean {
     return state === "waiting" || state === "held";
 }
 
-/** How the error of a placeholder begins. A node up to release 0.1.5 sends no field `lost`. */
-const LOST_ERROR = "it was lost with a damaged disk";
-
 /** @internal Whether it is only the placeholder for a task that a damaged disk has lost. */
-export function isLost({ lost, error, fence }: Wire["Task"]): boolean {
-    // A placeholder has never run, so a worker cannot have written its error.
-    return lost ?? (!fence && (error ?? "").startsWith(LOST_ERROR));
+export function isLost(task: Wire["Task"]): boolean {
+    return task.lost ?? false;
 }
 
 /**

@@ -8,7 +8,7 @@ import { taskPath } from "./logs.js";
 import { hasLostId, isOpen, toTask, type Queue, type Task, type TaskState } from "./models.js";
 import { load, PARALLEL_LOADS } from "./payloads.js";
 import { resultPage } from "./results.js";
-import { now, RETRY, sleep, TIMEOUT } from "./time.js";
+import { now, TIMEOUT } from "./time.js";
 
 const PAGE = 500;
 const STATES = ["waiting", "held", "done", "failed", "cancelled"] as const;
@@ -24,22 +24,12 @@ export class QueueReader {
         private readonly signal: AbortSignal | undefined,
     ) {}
 
-    async #page(after: number, state?: TaskState, batch?: string): Promise<Wire["Task"][]> {
-        const query = { queue: this.queue, state, limit: PAGE, after, batch };
-        try {
-            return await this.client.askRetrying("GET", "tasks", { query, signal: this.signal });
-        } catch (error) {
-            if (batch === undefined || !hasCode(error, "usage", "conflict")) throw error;
-            // The node or its mesh is older.
-            return this.#page(after, state);
-        }
-    }
-
-    /** With `batch`, the leader skips other tasks if it can. The caller still checks the ids. */
     async list(state?: TaskState, batch?: string): Promise<Wire["Task"][]> {
+        const { client, queue, signal } = this;
         const found: Wire["Task"][] = [];
         for (;;) {
-            const page = await this.#page(found.at(-1)?.number ?? 0, state, batch);
+            const query = { queue, state, batch, limit: PAGE, after: found.at(-1)?.number ?? 0 };
+            const page = await client.askRetrying<typeof found>("GET", "tasks", { query, signal });
             found.push(...page);
             if (page.length < PAGE) return found;
         }
@@ -56,12 +46,9 @@ export class QueueReader {
     }
 
     /** The counts of the queue. With `batch`, `forgotten_failed` is that of the batch. */
-    async #counts(batch?: string): Promise<Queue> {
+    #counts(batch?: string): Promise<Queue> {
         const { client, signal } = this;
         const path = `queues/${escape(this.queue)}`;
-        const counts: Queue = await client.askRetrying("GET", path, { signal });
-        // An older node has no such count, and would refuse the parameter.
-        if (batch === undefined || !counts.forgotten_failed) return counts;
         return client.askRetrying("GET", path, { query: { forgotten_in: batch }, signal });
     }
 
@@ -172,8 +159,8 @@ export class QueueReader {
             );
         }
         for (let open; (open = counts.waiting + counts.held);) {
-            const [before, path] = [counts, `queues/${escape(this.queue)}`];
-            counts = await this.client.longPoll(path, {}, { unfinished: open }, this.signal);
+            const [before, path] = [counts, `waits/queues/${escape(this.queue)}`];
+            counts = await this.client.wait(path, { unfinished: open }, this.signal);
             // Without a recovery, only finished tasks can go, which matters if nothing else is left.
             let expected = counts.waiting + counts.held ? 0 : open;
             if (counts.epoch !== before.epoch) expected = total(before);
@@ -187,20 +174,19 @@ export class QueueReader {
         return counts;
     }
 
-    /** Waits for a batch, and removes from `ids` what has come. Returns false without a stream. */
-    async #followBatch(batch: string, ids: Set<string>): Promise<boolean> {
+    /** Waits for a batch, and removes from `ids` what has come. */
+    async #followBatch(batch: string, ids: Set<string>): Promise<void> {
         try {
             for (let after: string | undefined; ;) {
                 const query = { batch, as_finished: true, after };
                 const page = await resultPage(this.client, this.queue, query, this.signal);
                 for (const { task } of page.results) ids.delete(task.id);
-                if (page.last) return true;
+                if (page.last) return;
                 after = page.next;
             }
         } catch (error) {
-            // The node or the leaders are older, or a recovery has replaced the leaders.
-            if (hasCode(error, "no_such_path", "conflict")) return false;
-            throw error;
+            // A recovery of the voters has invalidated the cursor, so the caller lists again.
+            if (!hasCode(error, "conflict")) throw error;
         }
     }
 
@@ -212,24 +198,11 @@ export class QueueReader {
         for (;;) {
             members = await this.#untilAnswered(() => this.#batch(batch));
             for (const { id } of members) unseen.delete(id);
-            let open = members.filter((it) => isOpen(it.state));
+            const open = members.filter((it) => isOpen(it.state));
             if (open.length === 0) break;
             const absent = new Set(open.map((it) => it.id));
-            if (await this.#followBatch(batch, absent)) {
-                for (const id of absent) unseen.add(id);
-                continue;
-            }
-            // Only the page of the first open task is polled.
-            while (open[0]) {
-                const after = open[0].number - 1;
-                const page = await this.#untilAnswered(() => this.#page(after, undefined, batch));
-                const states = new Map(page.map((it) => [it.id, it.state]));
-                const last = page[PAGE - 1]?.number ?? Infinity;
-                for (const { id, number } of open)
-                    if (number <= last && !states.has(id)) unseen.add(id);
-                open = open.filter((it) => it.number > last || isOpen(states.get(it.id)));
-                if (open[0] && open[0].number <= last) await sleep(RETRY, this.signal);
-            }
+            await this.#followBatch(batch, absent);
+            for (const id of absent) unseen.add(id);
         }
         const counts = await this.#untilAnswered(() => this.#counts(batch));
         if (unseen.size > forgottenSince(first, counts)) throw this.#vanished(unseen.size);

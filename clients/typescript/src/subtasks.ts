@@ -75,7 +75,7 @@ export class Subtasks {
     /** Whether the handler was told to leave. What it does afterwards lacks the results. */
     #hasLeft = false;
     readonly #replay: Replay;
-    #earlier: Promise<Wire["EarlierStarts"] | undefined> | undefined;
+    #earlier: Promise<Wire["EarlierStarts"]> | undefined;
     /** The `since` for which that was asked. */
     #earlierSince = 0;
     /** The calls that have found all their subtasks finished. */
@@ -224,7 +224,6 @@ export class Subtasks {
         const tasks = entries.filter((it): it is Subtask => !(it instanceof Error));
 
         this.#numberRepetition(tasks);
-        await this.client.requireProtocol(6, "subtasks", this.signal);
         await this.#keepFormerIds(queue, tasks);
 
         const ids = tasks.map((it) => it.id);
@@ -291,8 +290,7 @@ export class Subtasks {
         );
     }
 
-    /** Resolves with undefined at a node before release 0.1.6. */
-    #earlierStarts(): Promise<Wire["EarlierStarts"] | undefined> {
+    #earlierStarts(): Promise<Wire["EarlierStarts"]> {
         if (this.hasReadCheckpoint()) this.#replay.noteCheckpointRead();
         if (this.#earlierSince !== this.#replay.since) this.#earlier = undefined;
         this.#earlierSince = this.#replay.since;
@@ -300,8 +298,7 @@ export class Subtasks {
         const { client, signal } = this;
         const path = taskPath("starts", this.parentQueue, this.parent.id);
         const request = { query: { since: this.#replay.since }, signal };
-        const ask = async (): Promise<Wire["EarlierStarts"] | undefined> =>
-            (await client.protocol(signal)) >= 7 ? client.ask("GET", path, request) : undefined;
+        const ask = (): Promise<Wire["EarlierStarts"]> => client.ask("GET", path, request);
         return (this.#earlier ??= client.untilAnswered(ask, signal));
     }
 
@@ -309,7 +306,7 @@ export class Subtasks {
     async #checkForChanges(queue: string, missing: Subtask[], stops: boolean): Promise<void> {
         const replay = this.#replay;
         let earlier = await this.#earlierStarts();
-        if (!earlier || replay.unread(earlier) === 0) return;
+        if (replay.unread(earlier) === 0) return;
 
         const existing = await this.#existing(
             queue,
@@ -323,7 +320,7 @@ export class Subtasks {
         const deadline = this.began + Math.min(patience, this.parent.limit_ms / 2);
         while (replay.unread(earlier) > 0 && now() < deadline) {
             await this.#progress(deadline - now());
-            earlier = (await this.#earlierStarts()) ?? earlier;
+            earlier = await this.#earlierStarts();
         }
 
         const isFirst = replay.replaced === 0;
@@ -377,8 +374,7 @@ export class Subtasks {
 
     async #add(queue: string, call: number, all: Subtask[]): Promise<void> {
         const { id, fence } = this.parent;
-        const knowsCalls = (await this.client.protocol(this.signal)) >= 7;
-        const parent = { queue: this.parentQueue, id, fence, call: knowsCalls ? call : undefined };
+        const parent = { queue: this.parentQueue, id, fence, call };
         const path = `queues/${escape(queue)}`;
 
         for (let at = 0; at < all.length; at += MAX_BATCH_TASKS) {

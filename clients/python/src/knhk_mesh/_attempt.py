@@ -21,7 +21,6 @@ from . import _exchange, _faults, _otel, _payloads, _trace, _values
 from ._calls import Call, is_in_async_code
 from ._claim import FINAL, Claim
 from ._client import (
-    NEWER,
     PASSING,
     RETRY,
     STOPPING,
@@ -383,12 +382,8 @@ class Attempt(Claim):
 
     async def _send_output(self) -> None:
         while self._output and self._ending is None:
-            try:
+            with suppress(MeshError):
                 await self._output.send(self._session.spare)
-            except MeshError as error:
-                if error.code == "no_such_path":
-                    logger.warning("the log of the task %s is not kept: %s", self.id, error.help)
-                    return
             await asyncio.sleep(LOG_INTERVAL)
 
     async def _keep(self) -> None:
@@ -446,29 +441,15 @@ class Attempt(Claim):
         first, *others = self._queues
         path = f"attempts/{escape(first)}"
         query: dict[str, Any] = {"authors": self._authors, "also": ",".join(others) or None}
-        if (others or self._is_loop) and await client.has_protocol(4):
-            query["ends_with"] = str(os.getpid()) if self._is_loop else None
-            if self._is_loop and await client.has_protocol(5):
-                query["keep"] = True
-                if supervisor := self._session.process.supervisor:
-                    # While that lives, it reports the end of this process, with the cause.
-                    query["ends_with"] += f",{supervisor}"
-        elif others:
-            raise MeshError("usage", "this node gives a worker only one queue", NEWER)
+        if self._is_loop:
+            query |= {"ends_with": str(os.getpid()), "keep": True}
+            if supervisor := self._session.process.supervisor:
+                # While that lives, it reports the end of this process, with the cause.
+                query["ends_with"] += f",{supervisor}"
         self._take_query = query
-        request = {"nonce": self._nonce, "ttl_ms": ms(self._ttl), "until_empty": self._until_empty}
-        request["wait_ms"] = ms(wait)
-        if not client.lacks_protocol_3:
-            try:
-                body = to_json({**request, "worker": self._worker})
-                waiting = max(wait, 1)
-                return await client.ask("POST", path, body, waiting=waiting, **query)
-            except MeshError as error:
-                if error.code != "usage" or client.is_closed or await client.has_protocol(3):
-                    raise
-        if self._authors is not None:
-            raise MeshError("usage", "this node cannot check the authors of tasks", NEWER)
-        return await client.ask("POST", path, to_json(request), waiting=max(wait, 1))
+
+        request = self._take_options() | {"nonce": self._nonce, "wait_ms": ms(wait)}
+        return await client.ask("POST", path, to_json(request), waiting=max(wait, 1), **query)
 
     def _take_options(self) -> Fields:
         return {"worker": self._worker, "ttl_ms": ms(self._ttl), "until_empty": self._until_empty}
@@ -477,7 +458,7 @@ class Attempt(Claim):
         """The slots of `work` have lists, or else the prefetch of single requests."""
         if self._is_loop or len(self._queues) > 1:
             return False
-        return self._client.is_busy and _exchange.is_available(self._client)
+        return self._client.is_busy and not self._client.is_stopping
 
     async def _take_together(self, attempts: list["Attempt"]) -> list[Json]:
         if not _exchange.decide_to_share(self._client, len(attempts)):
@@ -661,14 +642,14 @@ class Attempt(Claim):
                 await self._subtasks.warn_if_stale(client, ending)
             if ending.checkpoint is not None:
                 await self._save(client, ending.checkpoint)
-            if isinstance(ending, Misfit) and await client.has_protocol(5):
+            if isinstance(ending, Misfit):
                 return ending.fields() | {"action": "decline"}
             return ending.fields()
         fields: dict[str, object] = {"action": "finish"}
         result = self.result
         if not isinstance(result, _values.Encoded):
             result = _values.encode_result(result, self.media_type, self._is_loop)
-        if result.media_type and (self.media_type or await client.has_media_types()):
+        if result.media_type:
             fields["result_type"] = result.media_type
         return fields | await _payloads.store(client, self._queue, "result", result.raw)
 

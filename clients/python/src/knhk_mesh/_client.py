@@ -18,7 +18,6 @@ from . import _trace
 from ._connection import LATE, LOST, Address, Call, Connection, OnEvent
 from ._errors import MeshError, parse_error
 from ._key_order import KeyOrder
-from ._legacy import PlainHttp
 from ._merger import Merger
 from ._time import Duration, seconds
 from ._transfers import IdleConnections
@@ -55,7 +54,6 @@ ETAG = re.compile(b'^etag: "(.*)"$', re.MULTILINE)
 ENCODER = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"))
 FORKED = "the mesh is used after a fork: call `connect` in the child"
 UNPICKLABLE = "a mesh cannot be sent to another process: call `connect` in the child"
-NEWER = "this needs a later release of the node: upgrade it, and restart it"
 
 logger = logging.getLogger("knhk_mesh")
 
@@ -126,7 +124,6 @@ class Client:
         self.idle_transfers = IdleConnections()
         self.key_order = KeyOrder()
         self.update_permits = asyncio.Semaphore(MAX_UPDATES)
-        self.lacks_lists_until = -math.inf
         self.shares_until = -math.inf
         self.fastest_commit: float | None = None
         self._connected_at = -math.inf
@@ -137,7 +134,6 @@ class Client:
         self.is_inherited = False
         self._session = secrets.token_hex(12)
         self._writes = 0
-        self._mesh_version = 0
         self.uncertain_requests = 0
         """How many requests have failed and may still take effect, also if a retry succeeded."""
         self._trace = _trace.of_process()
@@ -197,8 +193,7 @@ class Client:
             # Before Python 3.12, `wait_for` can swallow a cancellation.
             if not (await asyncio.wait([opening], timeout=TIMEOUT))[0]:
                 raise timed_out()
-            if opening.result():
-                return connection
+            opening.result()
         except asyncio.CancelledError:
             if opening.done() and not opening.cancelled() and not opening.exception():
                 connection.close()
@@ -208,7 +203,12 @@ class Client:
             raise _unreachable(f"{error.strerror or error} at {place}") from None
         finally:
             opening.cancel()
-        return PlainHttp(self.lost.set, self._address)
+        return connection
+
+    async def wait_for_node(self) -> None:
+        """Waits for a node that is down as long as a request would."""
+        if not (self._connection and self._connection.is_open):
+            await self.ask("GET", "rights")
 
     def close(self) -> None:
         self.is_closed = self.is_stopping = True
@@ -231,28 +231,6 @@ class Client:
             self._connection.disown()
 
     @property
-    def lacks_protocol_3(self) -> bool:
-        """Whether `has_protocol(3)` has returned False for this connection."""
-        connection = self._connection
-        return connection is not None and connection.is_open and 0 < connection.protocol < 3
-
-    async def has_protocol(self, version: int) -> bool:
-        """Version 3 adds workers, logs and payloads to release 0.1.1, and 4 functions as tasks."""
-        if not (self._connection and self._connection.is_open and self._connection.protocol):
-            status = await self.ask("GET", "status")
-            assert self._connection is not None
-            self._connection.protocol = status.get("protocol", 1)
-            self._mesh_version = status.get("mesh_version", 1)
-        return self._connection.protocol >= version
-
-    async def has_media_types(self) -> bool:
-        """Whether all members know them. It does not wait for a node that is down."""
-        if not self._mesh_version:
-            status = await self.ask("GET", "status", patient=False)
-            self._mesh_version = status.get("mesh_version", 1)
-        return self._mesh_version >= 4
-
-    @property
     def address(self) -> Address:
         return self._address
 
@@ -260,11 +238,6 @@ class Client:
     def reconnect(self) -> float:
         """For how many seconds the client tries to reconnect to a node that is down."""
         return self._reconnect
-
-    @property
-    def is_current(self) -> bool:
-        """False if the node is of release 0.1.0."""
-        return self._connection is None or self._connection.is_current
 
     def head(self, method: str, path: str, query: dict[str, object]) -> str:
         return f"{method} /v1/{path}?{self._query}{_parameters(query) if query else ''}"
@@ -328,7 +301,7 @@ class Client:
         self._permits.release()
         if status == LATE:
             call.connection.cancel(call)
-        on_end(None if status == b"200" else _error_of(status, answer, call.connection))
+        on_end(None if status == b"200" else _error_of(status, answer))
 
     async def wait(
         self, path: str, body: dict[str, object] | None = None, /, **query: Json
@@ -408,14 +381,13 @@ class Client:
                             connection.cancel(call)
                     if status == b"200" or status == b"OPEN":
                         return parse(answer) if parse else call
-                    error = _error_of(status, answer, connection)
+                    error = _error_of(status, answer)
                     if error.code in UNCERTAIN:
                         self.uncertain_requests += 1
-                    is_safe = repeat == "always" or (repeat == "keyed" and connection.is_current)
-                    # A node that stops may have stored a write, or delivered a question. But it
-                    # answers so to a publish only if the message has not left.
-                    may_have_begun = repeat == "keyed" or waiting > 0
-                    may_have_run = status == LOST or (may_have_begun and error.code in STOPPING)
+                    is_safe = repeat != "never"
+                    # A node that stops may have delivered a question. But it answers so to a
+                    # publish only if the message has not left.
+                    may_have_run = status == LOST or (waiting > 0 and error.code in STOPPING)
                 except MeshError as not_connected:
                     error, is_safe, may_have_run = not_connected, True, False
                 failed_at = failed_at or time.monotonic()
@@ -474,15 +446,9 @@ async def outlast(request: Callable[[], Awaitable[T]]) -> T:
         await asyncio.sleep(RETRY)
 
 
-async def long_poll(client: Client, path: str, plain: dict[str, Json], **query: Json) -> Json:
-    """Waits for a change at `path`. An older node is polled, with only the parameters `plain`."""
-    try:
-        return await outlast(lambda: client.wait(f"waits/{path}", **plain, **query))
-    except MeshError as error:
-        if error.code != "no_such_path":
-            raise
-    await asyncio.sleep(RETRY)
-    return await outlast(lambda: insist(client, "GET", path, **plain))
+async def long_poll(client: Client, path: str, **query: Json) -> Json:
+    """Waits for a change at `path`, also while the leaders are absent."""
+    return await outlast(lambda: client.wait(f"waits/{path}", **query))
 
 
 def _check_size(head: str, body: bytes) -> None:
@@ -503,15 +469,10 @@ def timed_out() -> MeshError:
     return MeshError("timeout", "the node did not answer in time", help)
 
 
-def _error_of(status: bytes, answer: bytes, connection: Connection) -> MeshError:
+def _error_of(status: bytes, answer: bytes) -> MeshError:
     if status == LATE:
         return timed_out()
     if status == LOST:
         help = "check it with `knhk-mesh status`; the request may still have had its effect"
         return _unreachable("the connection has ended", help)
-    error = parse_error(answer)
-    if connection.is_current and error.code == "no_such_path":
-        error.help = NEWER
-    if not connection.is_current and (error.code == "no_such_path" or status == b"405"):
-        return MeshError("no_such_path", "the node runs release 0.1.0", NEWER)
-    return error
+    return parse_error(answer)

@@ -124,20 +124,14 @@ class Call:
 class Connection:
     """The long connection: one WebSocket that multiplexes calls and streams."""
 
-    is_current = True
-    """False if the node is of release 0.1.0, which has no long connection."""
-
     def __init__(self, on_close: Callable[[], None]) -> None:
         self.loop = asyncio.get_running_loop()
         self.is_open = True
         self._on_close = on_close
         self._calls: dict[int, Call] = {}
         self._last_id = 0
-        self.protocol = 0
-        """The highest protocol version of the node, or 0 until it has been asked."""
 
-    async def open(self, address: Address) -> bool:
-        """Returns False if the node does not know long connections."""
+    async def open(self, address: Address) -> None:
         request = handshake(address.path("/v1/connection"), address.headers())
         self._socket = WebSocket(self._receive, self._end)
         transport = await address.dial(self._socket)
@@ -150,19 +144,14 @@ class Connection:
                 transport.abort()
         if status == 0:
             raise ConnectionResetError("the connection was closed")
-        if status not in (101, 404):
+        if status != 101:
             raise parse_error(body)
-        return status == 101
 
     def begin(self, head: str, body: bytes, on_event: OnEvent | None, is_alone: bool) -> Call:
         """Sends a request. Its `head` has the method, the target and lines with headers."""
-        call = self._add(on_event)
-        self._socket.send(f"{call.id} {head}\n\n".encode() + body, at_once=is_alone)
-        return call
-
-    def _add(self, on_event: OnEvent | None) -> Call:
         self._last_id += 1
         call = self._calls[self._last_id] = Call(self, self._last_id, on_event)
+        self._socket.send(f"{call.id} {head}\n\n".encode() + body, at_once=is_alone)
         return call
 
     def cancel(self, call: Call) -> None:

@@ -6,20 +6,13 @@ from collections.abc import Mapping
 from pydantic_core import to_json
 
 from ._client import Client, Json, escape
-from ._errors import MeshError
 
-# After so many seconds, a client tries again whether its node and its mesh have lists.
-PROBE_INTERVAL = 10.0
 # Shared takes and results get no prefetch, so they wait for one more commit. That pays from so
 # many calls on, and only if a commit takes at most so many seconds for each of them.
 MIN_SHARED, COMMIT_TIME_PER_CALL = 8, 0.002
 # For so many seconds after such a group, smaller ones share too. They are part of the same load,
 # and would otherwise cause most of its requests.
 KEEP_SHARING = 0.1
-
-
-def is_available(client: Client) -> bool:
-    return time.monotonic() >= client.lacks_lists_until and not client.is_stopping
 
 
 def decide_to_share(client: Client, calls: int) -> bool:
@@ -38,13 +31,4 @@ def note_commit(client: Client, asked_at: float) -> None:
 async def send(client: Client, queue: str, request: Mapping[str, object], **query: Json) -> Json:
     """Tries once."""
     path = f"lists/{escape(queue)}"
-    try:
-        answer = await client.ask("POST", path, to_json(request), patient=False, **query)
-    except MeshError as error:
-        if error.code == "no_such_path":
-            client.lacks_lists_until = time.monotonic() + PROBE_INTERVAL
-        raise
-
-    if not answer["lists"]:
-        client.lacks_lists_until = time.monotonic() + PROBE_INTERVAL
-    return answer
+    return await client.ask("POST", path, to_json(request), patient=False, **query)

@@ -131,13 +131,6 @@ def _on_disk(source: BinaryIO) -> os.stat_result | None:
     return status if status and stat.S_ISREG(status.st_mode) else None
 
 
-async def _keeps_executable_bit(client: Client) -> bool:
-    if (await client.ask("GET", "status")).get("protocol", 1) >= 3:
-        return True
-    warnings.warn("the executable bit is lost: the node runs an older release", stacklevel=2)
-    return False
-
-
 async def put(client: Client, name: str, source: Place | bytes, ttl_ms: int | None) -> File:
     if isinstance(source, str | os.PathLike):
         with open(source, "rb") as file:
@@ -147,7 +140,7 @@ async def put(client: Client, name: str, source: Place | bytes, ttl_ms: int | No
     await find(client, name)
     query: dict[str, object] = {"ttl_ms": ttl_ms}
     status = _on_disk(source)
-    if status and status.st_mode & stat.S_IXUSR and await _keeps_executable_bit(client):
+    if status and status.st_mode & stat.S_IXUSR:
         query["executable"] = True
     checked = _Source(source, status) if status and status.st_size > PAGE else None
     head = client.head("PUT", f"files/{escape(name)}", query)

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from typing import Any, NoReturn
 
 from . import _completions, _logs, _payloads, _queues, _stalls
-from ._client import NEWER, Client, Json
+from ._client import Client, Json
 from ._completions import warn_of_question as warn_of_question
 from ._errors import MeshError, TaskFailed, WaitTimeout
 from ._queues import OPEN_STATES, Fields, NewTask
@@ -16,11 +16,6 @@ from ._values import Decoder
 
 # Even with no time, `as_completed` asks the node once.
 MIN_TIMEOUT = 0.1
-
-
-async def require_functions(client: Client) -> None:
-    if not await client.has_protocol(4):
-        raise MeshError("usage", "this node does not support functions as tasks", NEWER)
 
 
 @dataclass
@@ -44,7 +39,6 @@ async def repeatable_fields(client: Client, queue: str, tasks: Sequence[ValueTas
 
 
 async def add(client: Client, queue: str, task: ValueTask) -> str:
-    await require_functions(client)
     (fields,) = await repeatable_fields(client, queue, [task])
     return await _queues.add_or_refuse(client, queue, fields)
 

@@ -14,7 +14,7 @@ from ._faults import Failure
 MAX_FAILURES = 3
 # After so many such replacements, the cause is taken to lie outside the process.
 MAX_PRECAUTIONS = 3
-# Workers of all releases look for this in the error of a task, so it must not change.
+# The reason with which a process that is being replaced gives a task back.
 REPLACED = "its process was replaced after failures"
 
 

@@ -9,7 +9,7 @@ from contextlib import suppress
 from pydantic_core import ValidationError, from_json
 
 from . import _otel
-from ._client import NEWER, TIMEOUT, Client, logger, ms, timed_out
+from ._client import TIMEOUT, Client, ms, timed_out
 from ._connection import LOST, Call, Connection
 from ._errors import MeshError
 from ._streams import Event, stream_ended
@@ -20,8 +20,6 @@ from .models import Letter
 PREFETCH, FAST_LETTERS, FAST, SLOW = 64, 16, 0.002, 0.05
 # A reader waits for the node's disk when so many removals have no answer.
 MAX_REMOVALS = 128
-# The protocol version from which a node counts how often it has handed out a letter.
-COUNTS_DELIVERIES = 6
 
 Answered = asyncio.Future[tuple[bytes, bytes]]
 
@@ -151,33 +149,29 @@ class Inbox(AsyncIterator[Letter]):
         if self._read:
             pause = time.monotonic() - self._returned_at
             self._fast_letters = self._fast_letters + 1 if pause < FAST else 0
-            reopens = pause > SLOW if self._prefetches else await self._should_prefetch()
+            reopens = pause > SLOW if self._prefetches else self._should_prefetch()
             await self._finish(self._read, is_last=reopens)
             if reopens:
                 self._give_back()
         if self._removals.is_full:
             await self._removals.confirm()
-        found = await (self._take() if self._client.is_current else self._peek())
+        found = await self._take()
         if found is None:
             raise StopAsyncIteration
         self._read = found
         return found
 
-    async def _should_prefetch(self) -> bool:
+    def _should_prefetch(self) -> bool:
         # A stream with a timeout could end while this reader holds letters.
-        is_wanted = self._fast_letters >= FAST_LETTERS and self._wait == math.inf
-        return is_wanted and self._client.is_current and await self._client.has_protocol(3)
+        return self._fast_letters >= FAST_LETTERS and self._wait == math.inf
 
     async def _finish(self, letter: Letter, *, is_last: bool) -> None:
         if self._call is None:
-            only = self._client.is_current or None
-            await self._client.ask("DELETE", f"inbox/{letter.id}", only=only)
+            await self._client.ask("DELETE", f"inbox/{letter.id}", only=True)
         else:
             self._finished.append(letter.id)
             # The node has to know of a message before the program begins the next one, and may be
             # killed. Questions can share a request, because their answers remove them too.
-            # A node that does not count deliveries would refuse the parameter.
-            is_last = is_last and "deliveries" in letter.model_fields_set
             at_once = letter.answer_by_ms is None or is_last
             if at_once or not self._prefetches or len(self._finished) >= PREFETCH // 2:
                 self._send_finished(at_once=at_once, is_last=is_last)
@@ -271,11 +265,8 @@ class Inbox(AsyncIterator[Letter]):
         # Otherwise a node that has restarted would send finished letters again.
         await self._removals.confirm()
         await self._confirm_cancel()
-        if self._max_deliveries and not await self._client.has_protocol(COUNTS_DELIVERIES):
-            logger.warning("this node ignores max_deliveries: %s", NEWER)
-            self._max_deliveries = None
 
-        prefetches = await self._should_prefetch()
+        prefetches = self._should_prefetch()
         idle_ms = None if self._wait == math.inf else ms(max(self._wait, 0))
         query: dict[str, object] = {
             "idle_ms": idle_ms,
@@ -312,8 +303,3 @@ class Inbox(AsyncIterator[Letter]):
             return None
         self._give_back()
         raise stream_ended()
-
-    async def _peek(self) -> Letter | None:
-        """A node of release 0.1.0 shows each consumer the same letters."""
-        unread = await self._client.ask("GET", "inbox", waiting=self._wait, wait=self._wait > 0)
-        return next(map(Letter.model_validate, unread["messages"]), None)

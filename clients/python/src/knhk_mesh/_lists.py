@@ -88,7 +88,7 @@ class Lists:
     def _size(self, last_size: int) -> int:
         """How many tasks to take next; 0 to go on singly."""
         worker = self._worker
-        if worker.is_draining or not _exchange.is_available(self._client):
+        if worker.is_draining or self._client.is_stopping:
             return 0
 
         fitting = WORK_AHEAD / self._mean_time if self._mean_time else MAX_TASKS
@@ -113,11 +113,8 @@ class Lists:
                 self._client, self._queue, request | self._options, **self._query
             )
             taken.receive(answer["tasks"])
-        except MeshError as error:
-            if error.code == "no_such_path":
-                taken.forget()
-            else:
-                taken.abandon()
+        except MeshError:
+            taken.abandon()
             answer = None
 
         self._worker.takes_left += size - len(taken.tasks)

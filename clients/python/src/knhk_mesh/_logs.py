@@ -129,14 +129,14 @@ class Follower(AsyncIterator[LogChunk]):
         while not self._chunks:
             if self._fence and not self._has_ended:
                 position = {"fence": self._fence, **self._offsets}
-                self._add(await long_poll(self._client, self._log_path, position))
+                self._add(await long_poll(self._client, self._log_path, **position))
                 continue
             task = await outlast(lambda: insist(self._client, "GET", self._task_path))
             fences = [it["fence"] for it in task.get("history") or []] + [task["fence"]]
             if later := [fence for fence in fences if fence > self._fence]:
                 self._begin(min(later))
             elif task["state"] in OPEN_STATES:
-                await long_poll(self._client, self._task_path, {}, fence=self._fence)
+                await long_poll(self._client, self._task_path, fence=self._fence)
             else:
                 raise StopAsyncIteration
         return self._chunks.popleft()

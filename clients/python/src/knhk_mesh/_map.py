@@ -136,7 +136,6 @@ class Mapper:
         """`notify` is called when there is a result or an error."""
         self._never_read.detach()
         self._client.check_caller()
-        await _futures.require_functions(self._client)
         self._notify = notify
         if self._options.progress and _progress.is_terminal():
             self._progress = _progress.Progress(self._queue, self._total)

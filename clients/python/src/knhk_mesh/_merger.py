@@ -1,7 +1,7 @@
 """Lets the calls of one turn of the event loop share a request.
 
 A shared request only reports successes. Every other call then sends its own request, which is
-idempotent. So errors, retries and older nodes need no second implementation.
+idempotent. So errors and retries need no second implementation.
 """
 
 import asyncio

@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Any, Literal, NoReturn, overload
 from . import _files, _logs, _node, _process, _queues, _results, _stalls
 from ._attempt import Attempt
 from ._claim import Claim
-from ._client import MAX_BODY, NEWER, UNPICKLABLE, Client, Repeat, escape, insist, ms
+from ._client import MAX_BODY, UNPICKLABLE, Client, Repeat, escape, insist, ms
 from ._connection import Address
 from ._errors import MeshError
 from ._functions import Functions
@@ -224,8 +224,6 @@ class Mesh(Functions):
     def _precondition(self, if_version: str | None, if_absent: bool) -> str:
         if if_version is None and not if_absent:
             return ""
-        if not self._client.is_current:
-            raise MeshError("usage", "the node runs release 0.1.0, which has no versions", NEWER)
         if if_version is None:
             return "if-none-match: *"
         if if_absent or not (isinstance(if_version, str) and if_version.isalnum()):

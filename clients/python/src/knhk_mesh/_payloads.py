@@ -17,8 +17,6 @@ from .models import Data
 
 # A longer body or result is uploaded before its request.
 MAX_INLINE = 32 << 10
-# With a node of release 0.1.1, such an upload is an ordinary file, kept for so many days.
-DAYS = {"body": 30, "result": 8}
 # The names that have the BLAKE3 or SHA-256 hash of their bytes, or its first half.
 HASH_IN_NAME = re.compile("tasks/[^/]*/(?:body|result)-([0-9a-f]{32}|[0-9a-f]{64})(-.*)?")
 # The name of a payload that the node has stored, with its hash and its size.
@@ -56,16 +54,12 @@ async def store(client: Client, queue: str, field: str, raw: bytes) -> dict[str,
     """Returns the field of a request for a body or a result."""
     if len(raw) <= MAX_INLINE:
         return {field: encode(raw)}
-    if await client.has_protocol(3):
-        name = await _upload(client, queue, field, raw)
-    else:
-        # With this name, a late attempt cannot replace the result of another.
-        name = f"tasks/{queue}/{field}-{hashlib.sha256(raw).hexdigest()[:32]}"
-        await _files.put(client, name, raw, DAYS.get(field, DAYS["result"]) * 86_400_000)
-    return {f"{field}_file": name}
+    return {f"{field}_file": await _upload(client, queue, field, raw)}
 
 
 async def _upload(client: Client, queue: str, field: str, raw: bytes) -> str:
+    # The transfer has a connection of its own, which does not wait for a restart.
+    await client.wait_for_node()
     head = client.head(
         "PUT", f"payloads/{escape(queue)}", {"purpose": "body" if field == "body" else "result"}
     )
@@ -117,7 +111,7 @@ async def load(client: Client, task: Json, field: str, timeout: float = TIMEOUT)
 
 
 def _fits_name(name: str, blake3: str, raw: bytes) -> bool:
-    """A node of release 0.1.1 does not compare a file with the hash in its name."""
+    """A stored task may have an ordinary file, for which only its name tells the hash."""
     found = HASH_IN_NAME.fullmatch(name)
     if found is None or blake3.startswith(found[1]):
         return True

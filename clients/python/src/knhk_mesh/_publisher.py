@@ -18,7 +18,7 @@ MAX_MESSAGES, MAX_BYTES = 1_024, 1 << 20
 # In base64, so many bytes fit into one request.
 BATCH_BYTES = MAX_BODY // 2
 # The errors that a single message can cause. The node has then published only those in `written`.
-REFUSALS = {"too_large", "key_length", "topic_name", "denied", "usage", "no_such_path"}
+REFUSALS = {"too_large", "key_length", "topic_name", "denied", "usage"}
 ENTRY = b'[{"base64":"%b"},{"base64":"%b"}]'
 
 

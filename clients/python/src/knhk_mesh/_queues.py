@@ -15,8 +15,6 @@ from pydantic_core import to_json
 
 from . import _payloads
 from ._client import (
-    NEWER,
-    RETRY,
     TIMEOUT,
     Client,
     Json,
@@ -38,8 +36,6 @@ MAX_GROUP_BYTES = 8 << 20
 PAGE = 500
 # How many long bodies or results are transferred at a time.
 PARALLEL_TRANSFERS = 8
-# How the error of a placeholder begins. A node up to release 0.1.5 sends no field `lost`.
-LOST_ERROR = "it was lost with a damaged disk"
 OPEN_STATES = ("waiting", "held")
 STATES = (*OPEN_STATES, "done", "failed", "cancelled")
 
@@ -105,16 +101,6 @@ def check_key(key: object) -> str:
     return key
 
 
-async def _require_keys(client: Client) -> None:
-    if not await client.has_protocol(7):
-        raise MeshError("usage", "this node does not support keys", NEWER)
-
-
-async def _require_priorities(client: Client) -> None:
-    if not await client.has_protocol(3):
-        raise MeshError("usage", "this node does not support priorities and delays", NEWER)
-
-
 async def all_fields(client: Client, queue: str, tasks: Sequence[NewTask]) -> list[Fields]:
     """Uploads several long bodies at a time, because each waits for the disks."""
     found: list[Fields] = []
@@ -122,11 +108,6 @@ async def all_fields(client: Client, queue: str, tasks: Sequence[NewTask]) -> li
     random_ids = secrets.token_bytes(8 * len(tasks)).hex(" ", 8).split()
     for task, random_id in zip(tasks, random_ids, strict=True):
         fields, body = _fields(task, random_id), task.body
-        if task.priority or task.delay:
-            await _require_priorities(client)
-        if task.key is not None:
-            await _require_keys(client)
-
         is_long = isinstance(body, str) and len(body) > _payloads.MAX_INLINE
         if is_long or len(raw := _payloads.to_bytes(body)) > _payloads.MAX_INLINE:
             long.append((fields, body))
@@ -213,21 +194,15 @@ async def add_one(client: Client, queue: str, task: NewTask) -> str:
     if task.key is None:
         return await _add_one(client, queue, task)
     async with client.key_order.turn(queue, [check_key(task.key)]):
-        await _require_keys(client)
         return await _add_one(client, queue, task)
 
 
 async def _add_one(client: Client, queue: str, task: NewTask) -> str:
     fields = _fields(task, os.urandom(8).hex())
-    if task.priority or task.delay:
-        await _require_priorities(client)
     fields |= await _payloads.store(client, queue, "body", _payloads.to_bytes(task.body))
 
     added = await _post_one(client, queue, fields)
-    differs = added.get("differs")
-    if not added["new"] and not await client.has_protocol(3):
-        differs = await _has_other_body(client, await _get(client, queue, added["id"]), task)
-    if differs:
+    if added.get("differs"):
         logger.warning(
             "the task was not added, because %s has the id %s with another body; choose a new id, "
             "or clear the queue",
@@ -315,20 +290,9 @@ async def _refuse_conflicts(
             message = f"the list has the id {task.id} with two bodies, so nothing was added"
             raise MeshError("conflict", message, "give each task its own id", ids=[task.id])
     ids: list[str] = []
-    if await client.has_protocol(3):
-        for part in parts:
-            ids += await differing(client, queue, part)
-    else:
-        for known in await _list(client, queue):
-            if known["id"] in by_id and await _has_other_body(client, known, by_id[known["id"]]):
-                ids.append(known["id"])
+    for part in parts:
+        ids += await differing(client, queue, part)
     _refuse(queue, ids)
-
-
-async def _has_other_body(client: Client, known: Json, task: NewTask) -> bool:
-    """A node of release 0.1.1 does not compare bodies."""
-    body = await _payloads.load(client, known, "body")
-    return _payloads.to_bytes(body) != _payloads.to_bytes(task.body)
 
 
 def _refuse(queue: str, ids: list[str]) -> None:
@@ -359,16 +323,8 @@ async def have_failed(client: Client, queue: str, ids: list[str]) -> bool:
 async def page(
     client: Client, queue: str, state: str | None, after: int, batch: str | None = None
 ) -> Json:
-    """With `batch`, the leader skips other tasks if it can. The caller still checks the ids."""
-    ask = partial(insist, client, "GET", "tasks", queue=queue, state=state, limit=PAGE, after=after)
-    if batch is not None:
-        try:
-            return await ask(batch=batch)
-        except MeshError as error:
-            # The node or its mesh is older.
-            if error.code not in ("usage", "conflict"):
-                raise
-    return await ask()
+    query: Json = {"queue": queue, "state": state, "after": after, "batch": batch}
+    return await insist(client, "GET", "tasks", limit=PAGE, **query)
 
 
 async def _list(
@@ -384,9 +340,7 @@ async def _list(
 
 def is_lost(task: Json) -> bool:
     """Whether it is only the placeholder for a task that a damaged disk has lost."""
-    # A placeholder has never run, so a worker cannot have written its error.
-    has_run = bool(task.get("fence"))
-    return bool(task.get("lost") or (not has_run and (task["error"] or "").startswith(LOST_ERROR)))
+    return bool(task.get("lost"))
 
 
 def has_lost_id(task: Json) -> bool:
@@ -445,11 +399,7 @@ async def whole(client: Client, queue: str, id: str) -> Task:
 
 async def _counts(client: Client, queue: str, batch: str | None = None) -> Queue:
     """The counts of the queue. With `batch`, `forgotten_failed` is that of the batch."""
-    path = f"queues/{escape(queue)}"
-    counts = await insist(client, "GET", path)
-    # An older node has no such count, and would refuse the parameter.
-    if batch is not None and counts.get("forgotten_failed"):
-        counts = await insist(client, "GET", path, forgotten_in=batch)
+    counts = await insist(client, "GET", f"queues/{escape(queue)}", forgotten_in=batch)
     return Queue.model_validate(counts)
 
 
@@ -508,7 +458,7 @@ async def wait(client: Client, queue: str) -> Queue:
     if not _total(counts):
         logger.warning("the queue %s has no tasks, so there is nothing to wait for", queue)
     while open := counts.waiting + counts.held:
-        answer = await long_poll(client, f"queues/{escape(queue)}", {}, unfinished=open)
+        answer = await long_poll(client, f"queues/{escape(queue)}", unfinished=open)
         before, counts = counts, Queue.model_validate(answer)
         # Without a recovery, only finished tasks can go, which matters if nothing else is left.
         expected = 0 if counts.waiting + counts.held else open
@@ -528,8 +478,8 @@ async def result_page(client: Client, queue: str, **query: Json) -> Json:
     return await outlast(lambda: client.wait(path, **query))
 
 
-async def _follow_batch(client: Client, queue: str, batch: str, ids: set[str]) -> set[str] | None:
-    """Waits for a batch, and returns the `ids` that did not come; None if there is no stream."""
+async def _follow_batch(client: Client, queue: str, batch: str, ids: set[str]) -> set[str]:
+    """Waits for a batch, and returns the `ids` that did not come."""
     after = None
     try:
         while True:
@@ -539,10 +489,10 @@ async def _follow_batch(client: Client, queue: str, batch: str, ids: set[str]) -
                 return ids
             after = page["next"]
     except MeshError as error:
-        # The node or the leaders are older, or a recovery has replaced the leaders.
-        if error.code not in ("no_such_path", "conflict"):
+        # A recovery of the voters has invalidated the cursor, so the caller lists the batch again.
+        if error.code != "conflict":
             raise
-        return None
+        return ids
 
 
 async def wait_for_batch(client: Client, queue: str, batch: str) -> Queue:
@@ -552,20 +502,9 @@ async def wait_for_batch(client: Client, queue: str, batch: str) -> Queue:
     while True:
         members = await outlast(lambda: _batch(client, queue, batch))
         unseen -= {it["id"] for it in members}
-        if not (open := {it["number"]: it["id"] for it in members if it["state"] in OPEN_STATES}):
+        if not (open := {it["id"] for it in members if it["state"] in OPEN_STATES}):
             break
-        if (absent := await _follow_batch(client, queue, batch, set(open.values()))) is not None:
-            unseen |= absent
-            continue
-        # Only the page of the first open task is polled.
-        while open:
-            some = await outlast(partial(page, client, queue, None, min(open) - 1, batch))
-            states = {it["id"]: it["state"] for it in some}
-            last = some[-1]["number"] if len(some) == PAGE else max(open)
-            unseen |= {id for number, id in open.items() if number <= last and id not in states}
-            open = {n: id for n, id in open.items() if n > last or states.get(id) in OPEN_STATES}
-            if open and min(open) <= last:
-                await asyncio.sleep(RETRY)
+        unseen |= await _follow_batch(client, queue, batch, open)
     counts = await outlast(lambda: _counts(client, queue, batch))
     if len(unseen) > max(0, counts.forgotten - first.forgotten):
         raise _vanished(queue, len(unseen))

@@ -127,16 +127,9 @@ class Session:
 
     async def _put_agent(self, client: Client, description: object, patient: bool) -> str:
         path, asked = f"agents/{self.agent}", time.monotonic()
-        attached = await client.ask(
-            "PUT", path, description, patient=patient, program=self._program
-        )
+        attached = await client.ask("PUT", path, description, patient=patient, program=self._number)
         self._attached_at = asked
         return str(attached["address"])
-
-    @property
-    def _program(self) -> int | None:
-        """A node of release 0.1.0 refuses this parameter."""
-        return self._number if self.client.is_current else None
 
     async def _stay_attached(self) -> None:
         lost = self.client.lost
@@ -262,7 +255,7 @@ class Session:
     async def _detach(self) -> None:
         with suppress(MeshError):
             path = f"agents/{self.agent}"
-            await self.spare.ask("DELETE", path, patient=False, program=self._program)
+            await self.spare.ask("DELETE", path, patient=False, program=self._number)
 
     def disown(self) -> None:
         """Runs in a forked child, which must not touch what its parent holds."""

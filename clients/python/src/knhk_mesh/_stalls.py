@@ -41,7 +41,6 @@ async def _question_below(client: Client, queue: str, id: str | None) -> str | N
         path = f"waits/questions/{escape(queue)}"
         questions = (await client.ask("GET", path, patient=False, id=id))["questions"]
     except MeshError:
-        # The mesh is older, and the counts of the subtasks' queues tell less.
         return None
     if not questions:
         return None

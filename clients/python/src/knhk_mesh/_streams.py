@@ -82,14 +82,14 @@ class Events(AsyncIterator[M]):
             self._resuming = asyncio.create_task(self._resume())
 
     async def _resume(self) -> None:
-        gap_is_reported = bool(self._last_id) and self._client.is_current
+        gap_is_reported = bool(self._last_id)
         try:
             await self.open()
         except MeshError as error:
             self._has_failed = True
             self._queue.put_nowait(error)
         else:
-            if not (gap_is_reported and self._client.is_current):
+            if not gap_is_reported:
                 self._queue.put_nowait(_missed(0))
 
     async def __anext__(self) -> M:

@@ -11,7 +11,7 @@ from typing import Any
 from pydantic_core import to_json
 
 from . import _futures, _payloads, _queues
-from ._client import NEWER, Client, Json, escape, insist, logger, outlast
+from ._client import Client, Json, escape, insist, logger, outlast
 from ._endings import (
     AwaitSubtasks,
     Ending,
@@ -190,8 +190,6 @@ class Subtasks:
         self, queue: str, preparer: Preparer, options: Options
     ) -> list[Json] | None:
         tasks = self._number_repetition([it for it in preparer.entries if isinstance(it, NewTask)])
-        if not await self._client.has_protocol(6):
-            raise MeshError("usage", "this node does not support subtasks", NEWER)
         if preparer.former_ids:
             tasks = await self._with_former_ids(queue, tasks, preparer)
 
@@ -243,13 +241,12 @@ class Subtasks:
             logger.warning(SHARED, self._parent["id"], self._parent_queue)
 
     async def _earlier_starts(self) -> Json:
-        """None at a node before release 0.1.6."""
         async with self._asking_for_earlier:
             if self._has_read_checkpoint():
                 self._replay.note_checkpoint_read()
 
             since = self._replay.since
-            if since != self._earlier_since and await self._client.has_protocol(7):
+            if since != self._earlier_since:
                 path = f"starts/{escape(self._parent_queue)}/{escape(self._parent['id'])}"
                 ask = partial(insist, self._client, "GET", path, since=since)
                 self._earlier, self._earlier_since = await outlast(ask), since
@@ -258,7 +255,7 @@ class Subtasks:
     async def _may_add(self, queue: str, missing: list[NewTask], options: Options) -> bool:
         """Warns or stops if the `missing` tasks would replace finished ones."""
         replay, earlier = self._replay, await self._earlier_starts()
-        if not earlier or not replay.unread(earlier):
+        if not replay.unread(earlier):
             return True
 
         existing = await self._existing(queue, [it.id for it in missing])
@@ -336,10 +333,8 @@ class Subtasks:
         return finished
 
     async def _add(self, queue: str, call: int, tasks: list[NewTask]) -> None:
-        attempt = self._parent
-        parent = {"queue": self._parent_queue, "id": attempt["id"], "fence": attempt["fence"]}
-        if await self._client.has_protocol(7):
-            parent["call"] = call
+        id, fence = self._parent["id"], self._parent["fence"]
+        parent = {"queue": self._parent_queue, "id": id, "fence": fence, "call": call}
 
         path = f"queues/{escape(queue)}"
         for group in _groups(tasks):

@@ -305,13 +305,11 @@ class Supervisor:
             await self._report_end(child.worker, _shorten(cause))
 
     async def _report_end(self, worker: int, cause: str) -> None:
-        """Frees the tasks of a process. A node before protocol version 5 does that itself."""
+        """Frees the tasks of a process."""
         options = dict(self._settings.connect)
         options["reconnect"] = 0
         try:
             async with connect(**options) as mesh:
-                if not await mesh._client.has_protocol(5):
-                    return
                 for queue in self._settings.queues:
                     path = f"attempts/{escape(queue)}"
                     await insist(mesh._client, "DELETE", path, worker=worker, cause=cause)

@@ -1,7 +1,7 @@
 """What a sender knows about a value that its JSON does not show (ADR 0140).
 
 It follows the JSON as whitespace, with a space for each bit 0 and a tab for each bit 1. So every
-other reader, such as a released client or `jq`, gets the same value as without it.
+other reader, such as `jq`, gets the same value as without it.
 """
 
 from pydantic import BaseModel, Field, ValidationError
