@@ -7,6 +7,10 @@ import subprocess
 from conftest import PATIENCE, ROOT
 
 PACKAGE = ROOT / "clients/typescript"
+UNKNOWN_VALUES = """
+import type { Agent, ClaimInfo, Task } from "knhk-mesh";
+export const unknown: Agent["state"] & ClaimInfo["state"] & Task["state"] = "hibernating";
+"""
 
 
 def run(*command, cwd, env=None):
@@ -27,7 +31,8 @@ def test_the_packed_client_compiles_and_runs_its_example(ada):
     run("npm", "install", "--prefer-offline", "--no-audit", archive, cwd=project)
     example = (PACKAGE / "README.md").read_text().split("```js\n")[1].split("```")[0]
     (project / "example.ts").write_text(example)
+    (project / "unknown.ts").write_text(UNKNOWN_VALUES)
     options = ["--strict", "--module", "nodenext", "--target", "es2025"]
-    run(PACKAGE / "node_modules/.bin/tsc", *options, "example.ts", cwd=project)
+    run(PACKAGE / "node_modules/.bin/tsc", *options, "example.ts", "unknown.ts", cwd=project)
     printed = run("node", "example.js", cwd=project, env=os.environ | ada.env)
     assert printed == "please look at issue-7\nthe bug was in parser.rs\n"

@@ -16,6 +16,7 @@ TYPES = """
 from typing_extensions import assert_type
 from knhk_mesh import Claim, models, sync
 
+unknown_state: models.State = "hibernating"
 sync.connect(skill=[])  # type: ignore[call-arg]
 with sync.connect() as mesh, mesh.claim("a", ttl=1) as claim, mesh.inbox() as letters:
     assert_type(claim, Claim)

@@ -45,7 +45,15 @@ function transform(schema, { path }) {
     return ts.factory.createTypeReferenceNode(`number | bigint${nullable}`);
 }
 
+/** A later node may add values to an enumeration. With a plain `string`, editors would offer none. */
+function postTransform(type) {
+    if (!ts.isUnionTypeNode(type)) return undefined;
+    if (!type.types.some((it) => it.literal && ts.isStringLiteral(it.literal))) return undefined;
+    const anyText = ts.factory.createTypeReferenceNode("(string & {})");
+    return ts.factory.createUnionTypeNode([...type.types, anyText]);
+}
+
 const [binary, file] = process.argv.slice(2);
 const { openapi, info, components } = await fetchDocument(resolve(binary));
 const document = { openapi, info, components: { schemas: usedSchemas(components.schemas) } };
-writeFileSync(file, HEADER + astToString(await openapiTS(document, { transform })));
+writeFileSync(file, HEADER + astToString(await openapiTS(document, { transform, postTransform })));

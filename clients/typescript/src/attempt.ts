@@ -572,8 +572,9 @@ export class AttemptLease extends Lease implements Attempt {
             // `fail` lets the node store the log at once.
             text = "the attempt was lost";
         } else if (this.completion) {
-            // A node without storage is not the fault of the task, which is released.
-            if (hasCode(error, "lost", "quota_exceeded", "disk_full", "no_store")) return;
+            // An older node, or one without storage, is not the fault of the task.
+            if (hasCode(error, "lost", "quota_exceeded", "disk_full", "no_store", "older_node"))
+                return;
             text = `${this.ending?.name ?? "the result"} cannot be stored: ${error instanceof MeshError ? error.summary : text}`;
         } else if (this.caller?.aborted && error === this.caller.reason) {
             if (this.#began === Infinity) return;

@@ -26,6 +26,7 @@ export interface ClaimOptions extends HoldOptions {
 export class ClaimLease extends Lease {
     readonly #wait: number;
     readonly #doneFor: number | undefined;
+    #hasWarned = false;
 
     /** With `paths`, it is a reservation, and `name` is that of their project. */
     constructor(
@@ -96,6 +97,13 @@ export class ClaimLease extends Lease {
 
     protected hasExpired(): boolean {
         return this.timeLeft <= this.ttl / 5;
+    }
+
+    protected override noteFailure(code: string, message: string): void {
+        // Otherwise the program would learn only that its claim is lost.
+        if (code !== "older_node" || this.#hasWarned) return;
+        this.#hasWarned = true;
+        this.client.warn(`the claim ${this.name} cannot be renewed: ${message}`);
     }
 
     protected lostError(): Lost {

@@ -6,7 +6,9 @@ import { Connection, LATE, LOST, type Call, type OnEvent } from "./connection.js
 import { escape, parseJson, toJson, type Data } from "./data.js";
 import { closed, hasCode, MeshError, parseError, timedOut, unreachable } from "./errors.js";
 import { STOPPING, TRANSIENT } from "./errors.js";
-import { abortable, ignore, now, RETRY, sleep, TIMEOUT, YEAR, type Abortable } from "./time.js";
+import { requireCurrent } from "./release.js";
+import { abortable, ignore, now, onAbort, RETRY, sleep, TIMEOUT, YEAR } from "./time.js";
+import type { Abortable } from "./time.js";
 import { currentTrace, traceOfProcess } from "./trace.js";
 
 /** The limits of a message on the long connection, with space for its id. */
@@ -147,8 +149,19 @@ export class Client {
     async #open(): Promise<Connection> {
         this.closing.throwIfAborted();
         const connection = new Connection(this.settings.address, () => this.onDisconnect());
+        const stopListening = onAbort(this.closing, () => connection.close());
+        try {
+            requireCurrent(await connection.release());
+            this.closing.throwIfAborted();
+        } catch (error) {
+            connection.close();
+            throw error;
+        } finally {
+            stopListening();
+        }
+
+        // Requests can use it only from now on.
         this.#connection = connection;
-        await connection.opened;
         if (this.#hasConnected) this.#reconnectedAt = now();
         this.#hasConnected = true;
         return connection;

@@ -69,13 +69,14 @@ export async function connect(
     const mesh = new Mesh(session);
     try {
         await abortable(client.connect(), signal);
-        const { name } = await mesh.status({ signal });
         const isAgentToken = token?.trim().startsWith(AGENT_TOKEN_PREFIX);
         const own = isAgentToken ? (await mesh.rights({ signal })).token : null;
         session.agent = own?.agent ?? agent;
+
+        const nodeName = async (): Promise<string> => (await mesh.status({ signal })).name;
         // A token without rights can only look.
-        if (own?.rights.length === 0) mesh.address = `${own.agent}@${name}`;
-        else if (session.agent === undefined) mesh.address = name;
+        if (own?.rights.length === 0) mesh.address = `${own.agent}@${await nodeName()}`;
+        else if (session.agent === undefined) mesh.address = await nodeName();
         else await mesh.setState("idle", "", { signal });
     } catch (error) {
         await mesh.close();

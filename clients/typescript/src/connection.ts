@@ -4,8 +4,9 @@ import type { IncomingMessage } from "node:http";
 import type { Socket } from "node:net";
 import WebSocket from "ws";
 import { dial, type Address } from "./address.js";
-import type { Data } from "./data.js";
+import { parseJson, type Data } from "./data.js";
 import { parseError, timedOut, unreachable, type MeshError } from "./errors.js";
+import { olderNode, RELEASE_HEADER } from "./release.js";
 import { Table } from "./table.js";
 import { now, onAbort, TIMEOUT } from "./time.js";
 import { Deadlines, type Timed } from "./timers.js";
@@ -73,7 +74,12 @@ export class Call implements Timed {
 function readRefusal(response: IncomingMessage): Promise<MeshError> {
     return new Promise((resolve) => {
         let body = "";
-        const end = (): void => resolve(parseError(body));
+        const end = (): void => {
+            const error = parseError(body);
+            // Such a node has no long connection.
+            const isOld = error.code === "no_such_path" && !response.headers[RELEASE_HEADER];
+            resolve(isOld ? olderNode(null) : error);
+        };
         response.setEncoding("utf8").on("close", end).on("error", end);
         response.on("data", (piece: string) => (body += piece).length > MAX_REFUSAL && end());
     });
@@ -81,11 +87,12 @@ function readRefusal(response: IncomingMessage): Promise<MeshError> {
 
 export class Connection {
     isOpen = false;
-    readonly opened: Promise<void>;
+    readonly #opened: Promise<void>;
     readonly #socket: Socket;
     readonly #webSocket: WebSocket;
     readonly #calls = new Table<Call>();
     readonly #deadlines = new Deadlines(() => this.#calls.values());
+    #release: string | undefined;
     #lastId = 0;
     #unsent = 0;
 
@@ -101,9 +108,13 @@ export class Connection {
             ...(address.socket && { generateMask: (mask: Buffer) => void mask.fill(0) }),
         });
         this.#webSocket = webSocket;
+        webSocket.on(
+            "upgrade",
+            ({ headers }) => (this.#release = headers[RELEASE_HEADER]?.toString()),
+        );
         webSocket.on("message", (message: Buffer) => this.#receive(message));
         webSocket.on("close", () => this.#end() && onClose());
-        this.opened = new Promise((resolve, reject) => {
+        this.#opened = new Promise((resolve, reject) => {
             const fail = (error: MeshError): void => {
                 timeout.stop();
                 reject(error);
@@ -128,6 +139,18 @@ export class Connection {
                 resolve();
             });
         });
+    }
+
+    /** Waits for the handshake. Returns null if the node is too old to tell its release. */
+    async release(): Promise<string | null> {
+        await this.#opened;
+        if (this.#release !== undefined) return this.#release;
+
+        // The node is older than that header, or a proxy has removed it.
+        const call = this.isOpen ? await this.call("GET /v1/status", "", TIMEOUT) : undefined;
+        if (!call || call.status === LOST) throw unreachable("the connection has ended");
+        if (call.status === LATE) throw timedOut();
+        return parseJson<{ release?: string }>(call.body).release ?? null;
     }
 
     /** Sends a request, whose `head` has the method, the target and lines with headers. */

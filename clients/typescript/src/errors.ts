@@ -64,7 +64,7 @@ export const STOPPING = ["unreachable", "left"];
 /** After these errors it is of no use to repeat the end of a lease. */
 export const FINAL = [
     ...["usage", "conflict", "too_large", "denied", "unauthorized"],
-    ...["quota_exceeded", "no_store", "disk_full"],
+    ...["quota_exceeded", "no_store", "disk_full", "older_node"],
 ];
 
 export function hasCode(error: unknown, ...codes: string[]): error is MeshError {

@@ -47,7 +47,7 @@ export async function outcomeOf(
             (log) => toLog(log).stderr.text,
             () => "",
         );
-    const summary = `the task ${id} of ${queue} has failed: ${task.error?.trimEnd()}`;
+    const summary = `the task ${id} of ${queue} has failed: ${task.error?.trimEnd() ?? state}`;
     const error = new TaskFailed(state, summary, "fix the cause, and run it again", {
         id,
         queue,

@@ -37,6 +37,7 @@ from ._errors import Empty, Lost, MeshError
 from ._keeper import wait_for_thread
 from ._logs import LogWriter, Output
 from ._queues import Fields, NewTask
+from ._release import OLDER_NODE
 from ._session import Session
 from ._subtask_ids import Items, Options
 from ._subtasks import Subtasks
@@ -190,7 +191,7 @@ class Attempt(Claim):
         self._began = self._ends = math.inf
         self._error: str | None = None
         self._output: Output | None = None
-        self._is_taking = self._was_blocked = self._is_abandoned = self._has_warned = False
+        self._is_taking = self._was_blocked = self._is_abandoned = False
         # `work` sets this when it calls its function.
         self._call: Call | None = None
         # `work` sets this to learn of a task that is granted while its event loop is blocked.
@@ -672,8 +673,8 @@ class Attempt(Claim):
         except MeshError as error:
             if error.code == "not_found":
                 raise Lost("lost", error.message, "take the next task") from None
-            # A node without storage is not the fault of the task, which is released.
-            is_fault = error.code in FINAL - {"quota_exceeded", "disk_full", "no_store"}
+            # An older node, or one without storage, is not the fault of the task.
+            is_fault = error.code in FINAL - {"quota_exceeded", "disk_full", "no_store", OLDER_NODE}
             if action == "done" and is_fault and not client.is_closed:
                 what = type(self._ending_raised).__name__ if self._ending_raised else "the result"
                 self._error = f"{what} cannot be stored: {error.message}"

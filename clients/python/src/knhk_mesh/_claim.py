@@ -13,14 +13,15 @@ from collections.abc import AsyncIterator
 from contextlib import AbstractContextManager, asynccontextmanager, nullcontext, suppress
 from typing import TypeVar
 
-from ._client import PASSING, RETRY, TIMEOUT, Client, escape, ms
+from ._client import PASSING, RETRY, TIMEOUT, Client, escape, logger, ms
 from ._errors import Lost, MeshError
+from ._release import OLDER_NODE
 from ._session import Session
 
 # After these errors of a request to take, it is unknown whether it had its effect.
 DOUBTFUL = {"no_majority", "timeout", "unreachable", "left"}
 # After these errors it is of no use to ask again that the work be marked as done.
-FINAL = {"usage", "conflict", "quota_exceeded", "too_large", "no_store", "disk_full"}
+FINAL = {"usage", "conflict", "quota_exceeded", "too_large", "no_store", "disk_full", OLDER_NODE}
 
 # From this many leases on, all are renewed together.
 MANY_LEASES = 16
@@ -51,6 +52,7 @@ class Claim:
         self._renewed = (0.0, 0.0)
         self._lost = False
         self._cancelled = False
+        self._has_warned = False
         self._is_granted = False
         # The task that runs the block, while it does.
         self._owner: asyncio.Task[object] | None = None
@@ -138,6 +140,10 @@ class Claim:
 
     def _note_failure(self, error: MeshError) -> None:
         """Is called before a request is repeated."""
+        # Otherwise the program would learn only that its claim is lost.
+        if error.code == OLDER_NODE and not self._has_warned:
+            self._has_warned = True
+            logger.warning("the claim %s cannot be renewed: %s", self.name, error)
 
     async def _renew(self) -> None:
         while True:

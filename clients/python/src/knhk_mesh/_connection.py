@@ -8,6 +8,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from urllib.parse import urlsplit
 
+from pydantic_core import from_json
+
+from . import _release
 from ._errors import MeshError, parse_error
 from ._websocket import WebSocket, handshake
 
@@ -132,20 +135,45 @@ class Connection:
         self._last_id = 0
 
     async def open(self, address: Address) -> None:
+        """Fails unless the node runs the release of this client, or a later one."""
         request = handshake(address.path("/v1/connection"), address.headers())
         self._socket = WebSocket(self._receive, self._end)
         transport = await address.dial(self._socket)
-        status = 0
         try:
             transport.write(request)
-            status, body = await self._socket.opened
-        finally:
-            if status != 101:
-                transport.abort()
+            _release.require_current(await self._read_release())
+        except BaseException:
+            transport.abort()
+            raise
+
+    async def _read_release(self) -> str | None:
+        """Waits for the handshake. Returns None if the node is too old to tell its release."""
+        status, body = await self._socket.opened
         if status == 0:
             raise ConnectionResetError("the connection was closed")
+
+        release = self._socket.headers.get(_release.HEADER)
         if status != 101:
-            raise parse_error(body)
+            error = parse_error(body)
+            # Such a node has no long connection.
+            if release is None and error.code == "no_such_path":
+                return None
+            raise error
+        if release is not None:
+            return release.decode(errors="replace")
+
+        # The node is older than that header, or a proxy has removed it.
+        return await self._ask_release()
+
+    async def _ask_release(self) -> str | None:
+        status, body = LOST, b""
+        if self.is_open:
+            status, body = await self.begin("GET /v1/status", b"", None, is_alone=True).answered
+        if status == LOST:
+            raise ConnectionResetError("the connection was closed")
+
+        release: str | None = from_json(body).get("release")
+        return release
 
     def begin(self, head: str, body: bytes, on_event: OnEvent | None, is_alone: bool) -> Call:
         """Sends a request. Its `head` has the method, the target and lines with headers."""

@@ -53,7 +53,7 @@ async def failure_of(client: Client, queue: str, task: Json) -> TaskFailed:
         traceback = (await _logs.read(client, queue, id, 0)).stderr
     except MeshError:
         traceback = ""
-    message = f"the task {id} of {queue} has failed: {(task['error'] or '').rstrip()}"
+    message = f"the task {id} of {queue} has failed: {(task['error'] or state).rstrip()}"
     help = "fix the cause, and run it again"
     return TaskFailed(state, message, help, id=id, queue=queue, traceback=traceback)
 

@@ -50,6 +50,8 @@ class WebSocket(asyncio.BufferedProtocol):
         self._on_close = on_close
         self._loop = asyncio.get_running_loop()
         self.opened = self._loop.create_future()
+        self.headers: dict[bytes, bytes] = {}
+        """Those of the answer to the handshake, in lower case."""
         self._is_open = False
         self._buffer = memoryview(bytearray(64 << 10))
         self._received = bytearray()
@@ -97,8 +99,12 @@ class WebSocket(asyncio.BufferedProtocol):
         elif found:
             words = head.lower().split()
             status = int(words[1]) if words[1:] and words[1].isdigit() else 0
-            _, _, length = head.lower().partition(b"content-length:")
-            expected = next((int(word) for word in length.split()[:1] if word.isdigit()), 0)
+            for line in head.lower().split(b"\r\n")[1:]:
+                name, _, value = line.partition(b":")
+                self.headers[name] = value.strip()
+
+            length = self.headers.get(b"content-length", b"")
+            expected = int(length) if length.isdigit() else 0
             if len(rest) >= expected:
                 self._is_open = status == 101
                 self._received[:] = rest

@@ -1,4 +1,7 @@
-"""What a node returns. Its `/v1/openapi.json` describes each field."""
+"""What a node returns. Its `/v1/openapi.json` describes each field.
+
+A later release may add values to an enumeration, so each state, kind and reason can be any text.
+"""
 
 from base64 import b64decode
 from typing import Annotated, Literal, TypeAlias
@@ -16,7 +19,7 @@ Data: TypeAlias = Annotated[str | bytes, BeforeValidator(_decode)]
 Value: TypeAlias = Data | int | list[Data]
 """A single value, a counter, or the members of a set."""
 
-State: TypeAlias = Literal["starting", "idle", "working", "waiting", "asleep", "gone"]
+State: TypeAlias = Literal["starting", "idle", "working", "waiting", "asleep", "gone"] | str
 
 Stream: TypeAlias = Literal["stdout", "stderr"]
 
@@ -117,7 +120,7 @@ class ClaimInfo(BaseModel):
     """A claim that is held or done."""
 
     name: str
-    state: Literal["held", "done"]
+    state: Literal["held", "done"] | str
     holder: str
     node: str
     fence: int
