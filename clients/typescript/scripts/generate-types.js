@@ -48,7 +48,7 @@ function transform(schema, { path }) {
 /** A later node may add values to an enumeration. With a plain `string`, editors would offer none. */
 function postTransform(type) {
     if (!ts.isUnionTypeNode(type)) return undefined;
-    if (!type.types.some((it) => it.literal && ts.isStringLiteral(it.literal))) return undefined;
+    if (!type.types.some((it) => astToString(it).startsWith('"'))) return undefined;
     const anyText = ts.factory.createTypeReferenceNode("(string & {})");
     return ts.factory.createUnionTypeNode([...type.types, anyText]);
 }

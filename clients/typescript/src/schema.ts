@@ -37,7 +37,7 @@ export interface components {
             state: components["schemas"]["AgentState"];
         };
         /** @enum {string} */
-        AgentState: "starting" | "idle" | "working" | "waiting" | "asleep" | "gone";
+        AgentState: "starting" | "idle" | "working" | "waiting" | "asleep" | "gone" | (string & {});
         /** @description The only event of the stream of an update. */
         BegunUpdate: {
             /** @description What the request that writes the new value has to name. */

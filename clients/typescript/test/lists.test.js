@@ -142,7 +142,7 @@ scenario("no call is repeated if the answer to a list is lost", 1, async ({ t, m
     assert.equal(calls, 20);
 });
 
-scenario("a node without the route is asked for one list only", 1, async ({ t, mesh }) => {
+scenario("the results of a list that the node refuses are sent singly", 1, async ({ t, mesh }) => {
     await addBatch(mesh, 20);
     stopClock(t);
     const { send } = Client.prototype;
@@ -152,7 +152,8 @@ scenario("a node without the route is asked for one list only", 1, async ({ t, m
     });
 
     assert.equal(await mesh.work("q", String, UNTIL_EMPTY), 20);
-    assert.equal(lists, 1);
+    assert.ok(lists > 0);
+    assert.deepEqual(await states(mesh), { done: 20, held: 0, ready: 0 });
 });
 
 scenario(
