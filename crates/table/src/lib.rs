@@ -2,7 +2,8 @@
 //! batches give equal tables, and it has no socket, clock, thread, file or randomness of its own.
 //! Where its tasks are stored is up to a [`BlockStore`].
 //!
-//! This crate is a part of `knhk-mesh`, which re-exports what is stable. Depend on that one.
+//! This crate is internal: any release may change its interface. Depend on `knhk-mesh`, which
+//! re-exports what programs need.
 #![forbid(unsafe_code)]
 
 // The layers, from the top. A module uses only those below its own (ARCHITECTURE.md).

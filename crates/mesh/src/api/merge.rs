@@ -22,7 +22,6 @@ use crate::leaders::merge::sending::merge_records;
 use crate::leaders::merge::unmerged;
 use crate::leaders::recovery::signing::check_may_found;
 use crate::leaders::{FoundError, MergeError, Merged};
-use crate::protocol::ClaimError;
 use file::{Entry, Line};
 use report::Verdict;
 
@@ -48,7 +47,6 @@ impl Mesh {
             match check_may_found(context, operator).await {
                 Ok(_) => {}
                 Err(FoundError::Stopped(stopped)) => return Err(stopped.into()),
-                Err(FoundError::Version(version)) => return Err(ClaimError::from(version).into()),
                 Err(_) => return Err(MergeError::NotAllowed),
             }
 

@@ -95,7 +95,7 @@ pub(super) fn all() -> [(&'static str, Samples); 4] {
     ];
     let entries = vec![
         ("merge_copy", encode(&batch(vec![merge]))),
-        ("events", encode(&batch(table.successor_commands(None, 1, 900, 4).collect()))),
+        ("events", encode(&batch(table.successor_commands(None, 1, 900).collect()))),
     ];
     let tables = vec![("events", table.freeze().encode())];
     [("request", requests), ("answer", answers), ("entry", entries), ("table", tables)]

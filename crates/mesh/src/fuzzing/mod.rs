@@ -126,7 +126,7 @@ fn exercise(mut table: Table) {
     let all = Name { region: String::new(), text: String::new() };
     table.list(&all, None, Duration::MAX);
     table.changes(&all, table.changed().saturating_sub(1));
-    let commands = table.successor_commands(None, 1, 7, 5);
+    let commands = table.successor_commands(None, 1, 7);
     Table::default().apply(&Batch {
         after: 0,
         elapsed: Duration::ZERO,

@@ -20,7 +20,7 @@ use openraft::RaftMetrics;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::members::{is_gone, reaches, reads_version_2};
+use super::members::{is_gone, reaches};
 use crate::dropped::Dropped;
 use crate::node_task::{NodeHandle, NodeView};
 use crate::protocol::copies::ShortGroupId;
@@ -168,9 +168,7 @@ impl Announcements {
         match self.seats.lock().get(&id) {
             Some(state) => Some(*state),
             None if is_gone(view.node, node) => Some(SeatState::Lost),
-            // An older release cannot be asked.
-            None => (!reads_version_2(view.node, node) && reaches(view, node) == Some(true))
-                .then_some(SeatState::Votes),
+            None => None,
         }
     }
 

@@ -142,15 +142,6 @@ impl Context {
         self.handle.read(|view| view.node.may_lead(&view.node.id())).await.ok_or(Stopped)
     }
 
-    /// The highest protocol version that the mesh has and all members read, and at least 4.
-    pub(crate) async fn version_of_all(&self) -> Result<u8, Stopped> {
-        let lowest = self.handle.read(|view| {
-            let of_members = view.node.announced_by_members().map(|(_, told)| told.protocol);
-            of_members.fold(view.node.mesh_version(), u8::min)
-        });
-        Ok(lowest.await.ok_or(Stopped)?.max(4))
-    }
-
     pub(crate) async fn name_of(&self, node: NodeKey) -> Result<String, Stopped> {
         self.handle.read(move |view| label(view.node, node)).await.ok_or(Stopped)
     }

@@ -48,16 +48,6 @@ pub(crate) fn is_gone(node: &Node, key: NodeKey) -> bool {
         || (listed.is_some_and(|peer| peer.is_member()) && !node.may_lead(&id))
 }
 
-/// Whether a node reads the requests of protocol version 2.
-pub(crate) fn reads_version_2(node: &Node, key: NodeKey) -> bool {
-    reads_version(node, key, 2)
-}
-
-pub(super) fn reads_version(node: &Node, key: NodeKey, version: u8) -> bool {
-    key == node.id().0
-        || node.announced_by(&NodeId(key)).is_some_and(|announced| announced.protocol >= version)
-}
-
 /// What to call a node: see [`Mesh::names`](crate::Mesh::names).
 pub(crate) fn label(node: &Node, key: NodeKey) -> String {
     let id = NodeId(key);

@@ -76,16 +76,12 @@ pub(crate) enum RefusalCause {
     NotMergeable,
     #[error("only an admin or a voter can set the budget of tasks")]
     NotAdmin,
-    /// A caller before protocol version 4 is told that the table is full.
     #[error("the disk of this leader is nearly full, so it adds no tasks")]
-    DiskFull { caller_reads_it: bool },
-    /// A caller before protocol version 3 cannot read this refusal.
+    DiskFull,
     #[error("no member of the region can lead its group, and its tasks must not leave it")]
-    NoRegionLeaders { caller_reads_it: bool },
+    NoRegionLeaders,
     #[error("the tasks and claims of the region move to a group of its own")]
     RegionMoves,
-    #[error("the request needs protocol version {needed}, which a member or a voter lacks")]
-    Outdated { needed: u8 },
     #[error("the search is too long")]
     SearchTooLong,
 
@@ -148,14 +144,10 @@ impl RefusalCause {
             }
             Self::NotRevocable => Some(Outcome::Refused(Refusal::NotRevocable)),
             Self::NotMergeable => Some(Outcome::Refused(Refusal::NotMergeable)),
-            Self::NoRegionLeaders { caller_reads_it } => {
-                caller_reads_it.then_some(Outcome::Refused(Refusal::NoRegionLeaders))
-            }
+            Self::NoRegionLeaders => Some(Outcome::Refused(Refusal::NoRegionLeaders)),
             Self::NotAdmin => Some(Outcome::Refused(Refusal::NotAdmin)),
-            Self::DiskFull { caller_reads_it: true } => Some(Outcome::Task(TaskOutcome::DiskFull)),
-            Self::DiskFull { .. } => Some(Outcome::Full),
+            Self::DiskFull => Some(Outcome::Task(TaskOutcome::DiskFull)),
             Self::RegionMoves => Some(Outcome::Elsewhere),
-            Self::Outdated { .. } => Some(Outcome::Outdated),
             _ => None,
         }
     }

@@ -76,12 +76,12 @@ pub struct Details {
 }
 
 impl Details {
-    /// The part that a node of version 2 can read.
+    /// The part that the encoding of version 2 holds.
     pub(crate) fn for_version_2(&self) -> Details {
         Details { blocked_by: self.blocked_by.clone(), ..Details::default() }
     }
 
-    /// Whether a node of version 2 could not read it.
+    /// Whether the encoding of version 2 cannot hold it.
     pub fn needs_version_3(&self) -> bool {
         *self != self.for_version_2()
     }

@@ -1,5 +1,5 @@
-//! What a node did to claims and tasks, and what its freeze or denial undoes (ADR 0098). All of
-//! this needs protocol version 3.
+//! What a node did to claims and tasks, and what its freeze or denial undoes (ADR 0098).
+//! Since version 3.
 
 use std::collections::BTreeMap;
 

@@ -183,8 +183,7 @@ pub enum Command {
     Import(Import),
     /// Only advances the clock.
     Tick,
-    /// Only marks the table as one of version 2. Voters of version 1 cannot read this command and
-    /// those that follow.
+    /// Only marks the table as one of version 2.
     Upgrade,
     /// Changes a queue, or claims in a way that version 1 lacks.
     TaskRequest(TaskRequest),
@@ -196,16 +195,14 @@ pub enum Command {
         /// The name of the region.
         region: String,
     },
-    /// Sets the time for the history of tasks, and marks the table as one of version 3. Voters of
-    /// version 2 cannot read it.
+    /// Sets the time for the history of tasks, and marks the table as one of version 3.
     WallClock {
         /// The leader's time in milliseconds since 1970.
         unix_ms: u64,
     },
     /// Replaces the list of the nodes that are frozen or denied. Since version 3.
     Exclude(Excluded),
-    /// Starts new ids for events, and marks the table as one of version 4. Older voters cannot read
-    /// it, or the next command.
+    /// Starts new ids for events, and marks the table as one of version 4.
     Begin {
         /// The number from which this leader counts.
         random: u64,
@@ -216,7 +213,7 @@ pub enum Command {
     Renew(Renewals),
     /// Sets the budget of the tasks.
     Budget(Size),
-    /// A chunk of the throttles of a new group.
+    /// A chunk of the throttles of a new group, from before version 5.
     Throttles(Vec<(Name, Throttle)>),
     /// A chunk of the settings of a new group. Like the next command, it marks the table as one of
     /// version 5.
@@ -283,7 +280,7 @@ pub enum Outcome {
     Full,
     /// This group does not decide about the claim, or not yet.
     Elsewhere,
-    /// The mesh or a voter lacks the protocol version of the request.
+    /// A leader of release 0.1.6 has not raised its table to the version of the request.
     Outdated,
     /// An outcome that only tasks have.
     Task(TaskOutcome),

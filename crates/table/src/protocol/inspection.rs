@@ -1,5 +1,4 @@
-//! Queries that look at a whole queue: a search, its failures by cause, and its last hour. They
-//! need protocol version 3. Beside older leaders, the reader applies the rules to pages of tasks.
+//! Queries that look at a whole queue: a search, its failures by cause, and its last hour.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -47,7 +46,7 @@ impl Search {
 
     /// Returns the test for all conditions except `after`.
     #[doc(hidden)]
-    pub fn matcher(&self) -> impl FnMut(&Task) -> bool {
+    pub(crate) fn matcher(&self) -> impl FnMut(&Task) -> bool {
         let wanted = self.text.to_ascii_lowercase();
         let mut buffer = String::new();
 
@@ -156,7 +155,7 @@ impl FailureGroup {
 }
 
 /// The largest groups of `failed`, the largest first.
-pub fn group_failures<T: Deref<Target = Task>>(
+pub(crate) fn group_failures<T: Deref<Target = Task>>(
     failed: impl Iterator<Item = T>,
 ) -> Vec<FailureGroup> {
     struct Counted<T> {

@@ -171,13 +171,13 @@ impl MergeItem {
         }
     }
 
-    /// Whether a node of version 4 could not read it.
-    pub const fn needs_version_5(&self) -> bool {
+    /// Whether it exists only from version 5 on.
+    pub(crate) const fn needs_version_5(&self) -> bool {
         matches!(self, Self::NumberedTask { .. } | Self::Progress(_) | Self::Settings(_))
     }
 
     /// Whether it exists only from version 6 on.
-    pub const fn needs_version_6(&self) -> bool {
+    pub(crate) const fn needs_version_6(&self) -> bool {
         matches!(self, Self::ForgottenFailures(_))
     }
 

@@ -49,7 +49,7 @@ pub enum PayloadRef<'a> {
 
 impl Payload {
     /// Gives it a media type such as `application/json`, which is signed with it. Readers get the
-    /// bytes as they are, and the type beside them. This needs protocol version 4.
+    /// bytes as they are, and the type beside them.
     #[must_use]
     pub fn with_type<'a>(self, media_type: impl Into<Option<&'a str>>) -> Self {
         match (self, media_type.into()) {

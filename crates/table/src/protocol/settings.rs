@@ -85,7 +85,7 @@ impl Settings {
     }
 
     /// These settings after a merge with those of another copy; `None` if a person has to decide.
-    pub fn merged_with(&self, theirs: &Settings, prefers_theirs: bool) -> Option<Settings> {
+    pub(crate) fn merged_with(&self, theirs: &Settings, prefers_theirs: bool) -> Option<Settings> {
         // Spent tokens and a hold are about the workers of the other copy.
         let Settings {
             name: _,

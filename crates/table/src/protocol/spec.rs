@@ -52,8 +52,8 @@ impl TaskSpec {
         (1..=256).contains(&key.chars().count()) && !key.contains(char::is_control)
     }
 
-    /// Whether a node of version 3 could not read it.
-    pub fn needs_version_4(&self) -> bool {
+    /// Whether the encoding of version 3 cannot hold it.
+    pub(crate) fn needs_version_4(&self) -> bool {
         !self.options.is_empty() || self.body.is_typed()
     }
 

@@ -54,8 +54,8 @@ impl TaskSpec {
 }
 
 impl Task {
-    /// Marks a reader's copy of a waiting task. Otherwise only a failed task has `blocked_by`, and
-    /// older releases ignore it here, so the encoding stays one that they can read.
+    /// Marks a reader's copy of a waiting task. Otherwise only a failed task has `blocked_by`, so
+    /// the mark needs no field of its own.
     pub(crate) fn mark_as_waiting_for_subtasks(&mut self) {
         self.details.blocked_by = Some(WAITS_FOR_SUBTASKS.into());
     }

@@ -195,8 +195,8 @@ impl Task {
         });
     }
 
-    /// Whether a node of version 3 could not read it.
-    pub fn needs_version_4(&self) -> bool {
+    /// Whether the encoding of version 3 cannot hold it.
+    pub(crate) fn needs_version_4(&self) -> bool {
         self.spec.needs_version_4()
             || self.details.progress.is_some()
             || self.result.as_ref().is_some_and(Payload::is_typed)
@@ -242,7 +242,7 @@ enum EncodedDetails<'a> {
 
 impl Serialize for Task {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        // A task gets the oldest encoding that holds it, so that older releases can read it.
+        // A task gets the oldest encoding that holds it, so that its stored bytes never change.
         let details = if let Some(progress) = &self.details.progress {
             EncodedDetails::WithProgress(Cow::Borrowed(&self.details), Cow::Borrowed(progress))
         } else if self.details.needs_version_3() {

@@ -1,5 +1,5 @@
-//! Tasks, path reservations and the claim operations of version 2: the requests to a leader, and
-//! their form in its Raft log. This needs protocol version 2, or a later one where it says so.
+//! The requests about tasks, path reservations and done claims, and their form in the Raft log.
+//! They exist since protocol version 2, or a later one where it says so.
 
 use std::time::Duration;
 
@@ -134,7 +134,7 @@ pub enum TaskOp {
         /// The ends of both streams.
         logs: Box<Logs>,
     },
-    /// Merges the tasks of a backup while the mesh lacks version 4. Only a node that may lead can
+    /// Merges the tasks of a backup by the rules of version 3. Only a node that may lead can
     /// ask for it, and most of them only after a recovery.
     Merge(Vec<Task>),
     /// Like [`TaskAction::Finish`], with a signature.

@@ -86,9 +86,9 @@ impl Table {
     }
 
     /// The commands with which a new group of `epoch` gets the tasks and the claims of `region`, or
-    /// all that this group decides about. Its members read the protocol `version`.
-    pub fn export_commands(&self, region: Option<&str>, epoch: u16, version: u8) -> Commands {
-        let mut further = self.settings_commands(region, false, version);
+    /// all that this group decides about.
+    pub fn export_commands(&self, region: Option<&str>, epoch: u16) -> Commands {
+        let mut further = self.settings_commands(region, false);
         if !further.is_empty() {
             further.insert(0, Command::Begin { random: self.head().rotate_left(32) });
         }
@@ -96,14 +96,8 @@ impl Table {
     }
 
     /// The same for a group that replaces this one, and continues its events from the id `random`.
-    pub fn successor_commands(
-        &self,
-        region: Option<&str>,
-        epoch: u16,
-        random: u64,
-        version: u8,
-    ) -> Commands {
-        let mut further = self.settings_commands(region, true, version);
+    pub fn successor_commands(&self, region: Option<&str>, epoch: u16, random: u64) -> Commands {
+        let mut further = self.settings_commands(region, true);
         // The tasks of a backup may have more results than version 3 would keep.
         if self.tasks.has_version_4() || !further.is_empty() || self.tasks.needs_budget() {
             further.insert(0, Command::Begin { random });
@@ -120,24 +114,7 @@ impl Table {
     }
 
     /// The commands that carry the settings. They have to follow a [`Command::Begin`].
-    fn settings_commands(
-        &self,
-        region: Option<&str>,
-        with_budget: bool,
-        version: u8,
-    ) -> Vec<Command> {
-        let mut commands = Vec::new();
-        if version.max(self.version()) < 5 {
-            // Version 4 has commands only for the limits themselves.
-            if with_budget && let Some(budget) = self.tasks.chosen_budget() {
-                commands.push(Command::Budget(budget));
-            }
-            let throttles =
-                self.tasks.throttle_commands(|candidate| self.exports(region, candidate));
-            commands.extend(throttles);
-            return commands;
-        }
-
+    fn settings_commands(&self, region: Option<&str>, with_budget: bool) -> Vec<Command> {
         // The budget is in the settings with an empty name, which every region lists.
         let mut exported = Vec::new();
         let mut failures = Vec::new();
@@ -153,13 +130,12 @@ impl Table {
             }
         }
 
+        let mut commands = Vec::new();
         for page in exported.chunks(PAGE) {
             commands.push(Command::Settings(page.into()));
         }
-        if version.max(self.version()) >= 6 {
-            for page in failures.chunks(FAILURES_PER_PAGE) {
-                commands.push(Command::ForgottenFailures(page.into()));
-            }
+        for page in failures.chunks(FAILURES_PER_PAGE) {
+            commands.push(Command::ForgottenFailures(page.into()));
         }
         let has_contents = self.tasks.contents().regions().any(|it| self.exports(region, it));
         if has_contents || self.tasks.has_keys() {

@@ -28,7 +28,7 @@ impl Table {
 
     pub(super) fn forget_region(&mut self, region: &str) {
         self.tasks.forget_region(region);
-        // Older voters keep the claims, and all have to compute the same table.
+        // An older table keeps the claims, and its log has to replay alike.
         if self.version() < 5 {
             return;
         }

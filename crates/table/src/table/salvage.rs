@@ -172,7 +172,7 @@ impl Salvage {
         }
 
         // Neither a lost task nor a lost dependency may take a whole list of new tasks with it.
-        // Only version 5 replaces placeholders, but older members have to read this table.
+        // Only version 5 replaces placeholders, but the later entries need the old rules again.
         let stays_version_5 = table.tasks.has_version_5() || request.op.version() >= 5;
         // A renewal has to follow the rules under which it was answered.
         table.tasks.set_version_5(stays_version_5 || attempt_in(&request.op).is_none());

@@ -7,11 +7,11 @@
 use super::Table;
 
 impl Table {
-    /// The last protocol version that has changed the rules of a table. A table rises no further,
-    /// so that every node that knows those rules can vote.
+    /// The last protocol version that has changed the rules of a table. A leader raises its table
+    /// to this one.
     pub const NEWEST_VERSION: u8 = 7;
 
-    /// The protocol version that a voter has to read.
+    /// The protocol version whose rules the table follows.
     pub fn version(&self) -> u8 {
         if self.tasks.has_version_4() && self.tasks.has_version_7() {
             7

@@ -56,7 +56,7 @@ impl Tasks {
                     by_id, by_state, ready, by_author, holders, dependents, with_dependencies,
                     by_batch, unmet, with_batch_dependencies, without_id, expiry, relatives, keys,
                     timers, open, open_batches, with_contents, shares, batches, by_worker,
-                    prefetched, retried, attempts, asking, delayed, of_version_4, lost
+                    prefetched, retried, attempts, asking, delayed, lost
                 ],
                 except [
                     tasks, forgotten, forgotten_failures, removals, recent_questions, hold,

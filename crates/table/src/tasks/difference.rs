@@ -119,7 +119,7 @@ impl<'a> Difference<'a> {
         Some(MergeItem::Task { task: task.seen_at(self.clock).into(), events, seen })
     }
 
-    /// The task items for a group of version 5. Those that it lacks follow its last task, and keep
+    /// The same items with numbers. Those that the group lacks follow its last task, and keep
     /// their distances. So one that is merged later finds its place free.
     pub fn numbered_task_items(&self) -> impl Iterator<Item = MergeItem> {
         self.task_items().map(move |item| match item {

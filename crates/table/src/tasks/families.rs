@@ -220,7 +220,7 @@ impl Tasks {
                 self.totals.families.cascades.remove(&key);
             }
 
-            // Voters of an older release know no parents, and all have to decide alike.
+            // An older table knows no parents, and its log has to replay alike.
             let parent = if self.has_version_6() { self.parent_of(&family) } else { None };
             let is_unfinished = parent.as_ref().is_some_and(|task| !task.state().is_finished());
             for name in family.queues.keys() {

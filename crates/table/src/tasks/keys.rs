@@ -121,7 +121,7 @@ impl QueueMut<'_> {
         let number = task.number;
         queue.keys.members.set(number, is_in);
 
-        // Voters of an older release know no keys, and all have to decide alike.
+        // An older table knows no keys, and its log has to replay alike.
         if !totals.is_version_7 {
             return;
         }

@@ -52,7 +52,7 @@ impl Task {
     }
 
     /// Whether another copy of this task has such progress that this one has never had.
-    pub fn lacks_progress_of(&self, other: &Task) -> bool {
+    fn lacks_progress_of(&self, other: &Task) -> bool {
         if matches!(self.state(), Done | Cancelled) {
             return false;
         }

@@ -1,5 +1,5 @@
-//! How protocol version 3 merges the tasks of a backup. The logs of that version need these rules,
-//! and so does a mesh that has not moved to version 4 yet.
+//! How protocol version 3 merges the tasks of a backup. Stored logs need these rules, and a node
+//! of release 0.1.6 may still ask for such a merge.
 
 use super::queue_mut::{QueueMut, size_of_task};
 use crate::protocol::Outcome;
@@ -9,7 +9,7 @@ use crate::protocol::tasks::TaskState::{Cancelled, Done};
 impl Task {
     /// Whether this is another copy of the task `known`, and has an end that `known` lacks. A
     /// result outweighs a failure, and a failure counts unless there was a later attempt.
-    pub fn ends_unfinished(&self, known: &Task) -> bool {
+    fn ends_unfinished(&self, known: &Task) -> bool {
         let is_further = match (self.state(), known.state()) {
             (_, Done | Cancelled) => false,
             (Done, _) => true,
@@ -24,7 +24,7 @@ impl Task {
     }
 
     /// Whether this task was added after `known` had been cleared.
-    pub const fn reuses_id_of(&self, known: &Task) -> bool {
+    pub(super) const fn reuses_id_of(&self, known: &Task) -> bool {
         known.state().is_finished() && known.details.added_ms < self.details.added_ms
     }
 }

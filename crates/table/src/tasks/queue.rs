@@ -155,8 +155,6 @@ pub struct Queue {
     pub(super) delayed: u64,
     /// When each of those waits began.
     pub(super) delay_origins: SortedMap<u64, Origin>,
-    /// How many unfinished tasks a node of version 3 could not read.
-    pub(super) of_version_4: u64,
     /// How many placeholders of lost tasks it has.
     pub(super) lost: u64,
     /// The placeholders of tasks whose ids are lost too.
@@ -283,11 +281,6 @@ impl Queue {
             }
         }
         false
-    }
-
-    /// Whether a worker at a node of version 3 could get a task that it cannot read.
-    pub const fn needs_version_4(&self) -> bool {
-        self.of_version_4 > 0
     }
 
     pub(super) fn counts(&self) -> Counts {

@@ -70,13 +70,6 @@ impl Queue {
             adjust(&mut self.lost, 1, is_in);
             self.without_id.set(task.number, is_in && task.spec.id.starts_with(UNKNOWN_ID_PREFIX));
         }
-
-        // An older worker can do without a checkpoint, but not without a reply.
-        let progress = task.details.progress.as_ref();
-        let has_replies = progress.is_some_and(|progress| !progress.replies.is_empty());
-        if !task.state().is_finished() && (task.spec.needs_version_4() || has_replies) {
-            adjust(&mut self.of_version_4, 1, is_in);
-        }
     }
 
     /// Counts an unfinished member of a batch, or takes it out.

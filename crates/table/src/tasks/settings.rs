@@ -115,7 +115,6 @@ impl Queue {
             attempts: _,
             asking: _,
             delayed: _,
-            of_version_4: _,
             lost: _,
             without_id: _,
             relatives: _,

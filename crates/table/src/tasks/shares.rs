@@ -265,7 +265,7 @@ impl Tasks {
     }
 
     /// The budget that the operator has set.
-    pub const fn chosen_budget(&self) -> Option<Size> {
+    pub(crate) const fn chosen_budget(&self) -> Option<Size> {
         self.totals.budget
     }
 

@@ -13,7 +13,7 @@ use super::queue_mut::QueueMut;
 use super::{MAX_QUEUES, Tasks, Totals};
 use crate::protocol::tasks::{Counts, Task};
 use crate::protocol::throttle::{Hold, Obstacles, Throttle};
-use crate::protocol::{Command, Name, Outcome, PAGE};
+use crate::protocol::{Name, Outcome, PAGE};
 
 /// An attempt that begins at most this late loses no tokens. Each needs a commit, so an even rate
 /// could not be reached otherwise.
@@ -146,7 +146,7 @@ impl Totals {
 
 impl QueueMut<'_> {
     /// Whether other attempts fill the concurrency limit, so that an expired one may not go on.
-    /// Voters before version 5 do not check that, and all voters have to decide alike.
+    /// A table before version 5 does not check that, and its log has to replay alike.
     pub(super) fn lacks_slot_to_resume(&self) -> bool {
         let Some(bucket) = self.totals.buckets.get(self.name) else { return false };
 
@@ -302,18 +302,6 @@ impl Tasks {
                 queue.hold = Some(hold);
             }
         }
-    }
-
-    /// The commands that give a new group the throttles of the regions that are wanted.
-    pub(crate) fn throttle_commands(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<Command> {
-        let mut throttles = Vec::new();
-        for (name, bucket) in &self.totals.buckets {
-            if is_wanted(&name.region) {
-                throttles.push((name.clone(), bucket.throttle));
-            }
-        }
-
-        throttles.chunks(PAGE).map(|page| Command::Throttles(page.into())).collect()
     }
 
     pub(crate) fn import_throttles(&mut self, throttles: Vec<(Name, Throttle)>) {

@@ -54,11 +54,11 @@ fn why_unmerged(line: &Subject) -> &'static str {
     if line.is_result {
         "the mesh keeps another result, or has retried, cancelled or replaced the task"
     } else if line.is_settings {
-        "the mesh needs an upgrade first, the limit does not fit its tasks, or its timestamp comes \
-         from a wrong clock; set it with `task throttle` or `task budget`"
+        "the limit does not fit the tasks of the mesh, or its timestamp comes from a wrong clock; \
+         set it with `task throttle` or `task budget`"
     } else if line.has_progress {
-        "the mesh has a later state of this task, has no capacity for it, or needs an upgrade; the \
-         line shows its checkpoint, question and replies"
+        "the mesh has a later state of this task, or no capacity for it; the line shows its \
+         checkpoint, question and replies"
     } else {
         "the mesh has another task with this id, or its quota is full; add it again"
     }

@@ -13,7 +13,6 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::leaders::announcements::Leader;
 use crate::leaders::context::Context;
-use crate::leaders::members::reads_version_2;
 use crate::leaders::verifier::Verifier;
 use crate::node_task::NodeHandle;
 use crate::protocol::signatures::sign_all;
@@ -109,10 +108,8 @@ impl Batcher {
             return Some(Answer::Outcome(Outcome::Busy));
         }
         for outcome in &outcomes {
-            match outcome {
-                None | Some(Outcome::Elsewhere | Outcome::Busy) => return None,
-                Some(Outcome::Outdated) => return Some(Answer::Outcome(Outcome::Outdated)),
-                Some(_) => {}
+            if matches!(outcome, None | Some(Outcome::Elsewhere | Outcome::Busy)) {
+                return None;
             }
         }
         Some(Answer::Outcomes(outcomes))
@@ -148,11 +145,7 @@ async fn send_all(
             sign(&mut all, &key, &signing);
             let node = leader.node;
             // Without a link, send singly, so that each caller can still cancel its own operation.
-            let takes_many = || {
-                handle.read_now(move |view| {
-                    view.is_linked(&NodeId(node)) && reads_version_2(view.node, node)
-                })
-            };
+            let takes_many = || handle.read_now(move |view| view.is_linked(&NodeId(node)));
             let max_bytes = match all.len() > 1 && takes_many().await == Some(true) {
                 true => MAX_BYTES,
                 false => 0,

@@ -86,7 +86,7 @@ impl Client {
         }
     }
 
-    /// Like [`Client::act`], for the claim operations that need protocol version 2.
+    /// Like [`Client::act`], for the claim operations that travel as a [`TaskOp`].
     pub(crate) async fn act_v2(
         &self,
         name: Name,

@@ -16,10 +16,6 @@ use crate::protocol::{Action, ClaimError, Holder, Name, typed};
 
 /// The name of the claim that the probe releases. Nobody holds it with the probe's random nonce.
 const PROBE_NAME: &str = "health";
-/// The protocol version from which a leader reports the claim quota.
-const QUOTA_VERSION: u8 = 2;
-/// The same for the quotas of tasks.
-const TASK_QUOTA_VERSION: u8 = 4;
 /// For this long, a failed claim outweighs a probe that the same leader answers. An overloaded
 /// leader answers some requests, and the reported problem should not flap with these.
 const FAILURE_COUNTS: Duration = Duration::from_secs(2);
@@ -57,7 +53,7 @@ pub(crate) struct Known {
     pub(crate) wanted_leaders: Option<Instant>,
     /// The number of claims of this node, and its limit.
     pub(crate) room: Option<Use<u32>>,
-    /// The quotas of this node for tasks, if the leader reports them.
+    /// The quotas of this node for tasks.
     pub(crate) quotas: Option<Arc<GroupQuotas>>,
     /// Whether the last claim was refused because of the quota.
     pub(crate) is_full: bool,
@@ -150,20 +146,7 @@ impl Client {
         let known = self.probes.of(region);
         let begun = Instant::now();
         let name = Name { region: region.into(), text: PROBE_NAME.into() };
-        let version = self.context.handle.protocol_of(leader);
-        let answer = match version.await.flatten().unwrap_or(0) {
-            TASK_QUOTA_VERSION.. => {
-                let quotas =
-                    self.ask(region, typed::group_quotas(name.clone(), self.context.me)).await;
-                quotas.map(|quotas| Some((quotas.claims, Some(Arc::new(quotas)))))
-            }
-            QUOTA_VERSION.. => {
-                let claims =
-                    self.ask(region, typed::claim_quota(name.clone(), self.context.me)).await;
-                claims.map(|claims| Some((claims, None)))
-            }
-            _ => self.ask(region, typed::changes(name.clone(), None)).await.map(|_| None),
-        };
+        let answer = self.ask(region, typed::group_quotas(name.clone(), self.context.me)).await;
         let has_failed = known.borrow().fails();
         let verdict = match answer {
             Err(_) => Verdict::Silent,
@@ -185,9 +168,9 @@ impl Client {
             if counts {
                 known.last = Some((verdict, now));
             }
-            if let Ok(Some((claims, quotas))) = answer {
-                known.room = Some(claims);
-                known.quotas = quotas;
+            if let Ok(quotas) = answer {
+                known.room = Some(quotas.claims);
+                known.quotas = Some(Arc::new(quotas));
             }
             known.probed = Some(now);
             known.is_probing = false;

@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use knhk_mesh_core::identity::NodeId;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::yield_now;
@@ -26,9 +25,7 @@ use crate::protocol::{Holder, Name, Outcome, count_renewals, typed};
 const MANY_LEASES: usize = 16;
 /// A lease may wait for a shared command for this part of its time. That has to be a failover time.
 const WAIT_DIVISOR: u32 = 6;
-/// The protocol version from which a leader takes the command.
-const VERSION: u8 = 4;
-/// For how long it is cached that a leader cannot take the command.
+/// For how long it is cached that a leader has refused the command.
 const RECHECK: Duration = Duration::from_secs(10);
 
 /// A lease, as its holder names it.
@@ -233,9 +230,6 @@ fn command_for(context: &Context, region: String, all: &mut Vec<Waiting>) -> Ren
 async fn ask(context: &Context, permits: &Permits, renewals: Renewals) -> Option<Outcome> {
     let Context { handle, settings, .. } = context;
     let Leader { node, region } = context.announcements.leader_for(&renewals.region)?;
-    if node != context.me && handle.protocol_of(NodeId(node)).await?? < VERSION {
-        return Some(Outcome::Outdated);
-    }
 
     let longest = 8 * settings.failover;
     let permits = permits.at_leader(context, &renewals.region);

@@ -26,7 +26,7 @@ use crate::protocol::{ClaimError, Name, Typed, typed};
 const LINGER: Duration = Duration::from_secs(1);
 /// The shortest time between two answers while more tasks are about to finish.
 const BATCH_INTERVAL: Duration = Duration::from_millis(5);
-/// The pauses after errors. Before protocol version 4, waiters poll at this pace.
+/// The pauses after errors.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(25), Duration::from_millis(200));
 
 /// What a waiter waits for.
@@ -118,7 +118,7 @@ impl Client {
         let mut was_refused = false;
         let mut backoff = BACKOFF;
         while !self.subscriptions.end_if_unused(&queue) {
-            // This finds the leader, and tells whether it has protocol version 4.
+            // This finds the leader, and its present position.
             match self.task_query(&queue, typed::finished(None)).await {
                 Ok(now) => {
                     let mut after = position.unwrap_or(now.next);

@@ -1,26 +1,26 @@
 //! Requests and queries about tasks. Each of them passes through these modules:
 //!
 //! ```text
-//!   request, query ─► versions ─► pacing ─► the leader ─► leases
+//!   request, query ─► pacing ─► the leader ─► leases
 //! ```
 //!
-//! `versions` checks that the voters understand it, `pacing` charges its bytes to the link, and
-//! `leases` records the leases that its outcome begins or ends. `workers` has the long polls,
-//! and `attachments` the contents that travel in the log.
+//! `pacing` charges its bytes to the link, and `leases` records the leases that its outcome begins
+//! or ends. `workers` has the long polls, and `attachments` the contents that travel in the log.
 
 mod attachments;
 mod key_order;
 mod leases;
 mod pacing;
 mod queries;
-mod versions;
 mod workers;
 
-use knhk_mesh_base::future::BoxFuture;
+use knhk_mesh_base::future::{BoxFuture, boxed};
+use knhk_mesh_table::Table;
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
 use super::{Client, RETRY_IF_BUSY};
+use crate::error::VersionError;
 use crate::leaders::rights::error_of;
 use crate::leaders::validation::check_request;
 use crate::leaders::verifier::Cache;
@@ -28,18 +28,14 @@ use crate::protocol::tasks::{PART_BYTES, TaskOutcome, TaskRequest};
 use crate::protocol::{Answer, ClaimError, Outcome, PAGE, Query, Typed, typed};
 use attachments::AttachmentState;
 use key_order::KeyOrder;
-use versions::Versions;
 use workers::Workers;
 
 /// The client state of a node's task requests.
 #[derive(Default)]
 pub(crate) struct TaskRequests {
-    versions: Versions,
     workers: Workers,
     attachments: AttachmentState,
     pub(crate) key_order: KeyOrder,
-    /// Held from reading to replacing a throttle or the budget, while the mesh lacks version 5.
-    pub(crate) changing_limits: tokio::sync::Mutex<()>,
     /// For each recent take from several queues, the position of the one that was asked last.
     pub(crate) last_asked: Mutex<Cache<usize, u64>>,
 }
@@ -69,12 +65,12 @@ impl Client {
             let answer = if self.renew_with_others(&request).await {
                 Ok(Answer::Outcome(Outcome::Applied))
             } else {
-                self.ask_in_version(region, request.op.version(), body, request.weight()).await
+                self.ask_paced(region, body, request.weight()).await
             };
             self.note_answer(region, &answer);
 
             let outcome = read_reply(answer?).ok_or(ClaimError::Unavailable)?;
-            self.accept_outcome(&request, restore_flags(outcome))
+            self.accept_outcome(&request, restore_flags(outcome)).await
         })
     }
 
@@ -102,16 +98,15 @@ impl Client {
             let (batch, bytes) = first_batch(&requests[outcomes.len()..]);
             let _permit = self.attachment_permit(batch).await;
             let region = &batch[0].name.region;
-            let version = batch.iter().map(|request| request.op.version()).max().unwrap_or(2);
 
             let Typed { body, read_reply } = typed::batch(Query::TaskRequests(batch.to_vec()));
-            let answer = self.ask_in_version(region, version, body, bytes).await;
+            let answer = self.ask_paced(region, body, bytes).await;
             self.note_answer(region, &answer);
 
             let mut replies = read_reply(answer?).unwrap_or_default().into_iter();
             for request in batch {
                 let outcome = replies.next().flatten().ok_or(ClaimError::Unavailable)?;
-                outcomes.push(self.accept_outcome(request, outcome)?);
+                outcomes.push(self.accept_outcome(request, outcome).await?);
             }
         }
         Ok(outcomes)
@@ -127,7 +122,7 @@ impl Client {
     }
 
     /// Turns a refusal into its error, and records the leases of any other outcome.
-    fn accept_outcome(
+    async fn accept_outcome(
         &self,
         request: &TaskRequest,
         outcome: Outcome,
@@ -136,13 +131,36 @@ impl Client {
             return Err(error_of(request, refusal));
         }
 
+        if outcome == Outcome::Outdated {
+            if request.op.may_be_declined() {
+                return Ok(Outcome::Task(TaskOutcome::NotAttached));
+            }
+            return Err(self.outdated_leader(&request.name.region).await);
+        }
+
         self.note_leases(request, &outcome);
         Ok(outcome)
     }
+
+    /// The error for [`Outcome::Outdated`]. A leader of release 0.1.6 gives that answer while an
+    /// offline member keeps its table at an older version. An upgraded leader raises it.
+    pub(crate) async fn outdated_leader(&self, region: &str) -> ClaimError {
+        let Some(leader) = self.context.announcements.leader_for(region) else {
+            return ClaimError::NoLeaders;
+        };
+
+        match boxed(self.context.name_of(leader.node)).await {
+            Ok(name) => {
+                let needed = Table::NEWEST_VERSION;
+                VersionError::Outdated { needed, machines: vec![name] }.into()
+            }
+            Err(stopped) => stopped.into(),
+        }
+    }
 }
 
-/// The encodings of version 3 lack two flags, so each is sent as a variant of its own. This sets
-/// the flag, and returns the ordinary variant.
+/// The encodings of counts and pauses lack two flags, so each is sent as a variant of its own.
+/// This sets the flag, and returns the ordinary variant.
 fn restore_flags(outcome: Outcome) -> Outcome {
     match outcome {
         Outcome::Task(TaskOutcome::NeedsInput(mut counts)) => {

@@ -10,7 +10,6 @@ use tokio::time::{Instant, sleep};
 
 use super::Client;
 use crate::leaders::context::Context;
-use crate::leaders::members::reads_version_2;
 use crate::leaders::timeouts::grace_period;
 use crate::protocol::{NodeKey, Seat, SeatState, VoterAddress, VoterId, typed};
 
@@ -61,9 +60,7 @@ async fn ask_voter(
     id: VoterId,
     node: NodeKey,
 ) -> Option<SeatState> {
-    let is_trusted = context
-        .handle
-        .read(move |view| reads_version_2(view.node, node) && view.node.may_lead(&NodeId(node)));
+    let is_trusted = context.handle.read(move |view| view.node.may_lead(&NodeId(node)));
     if node == context.me || !is_trusted.await? {
         return None;
     }

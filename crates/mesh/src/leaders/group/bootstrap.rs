@@ -88,7 +88,7 @@ async fn begin(voters: &Voters, group: GroupId) -> io::Result<()> {
     let mut table = Table::default();
     // If all disks were lost, workers may still have fences of the group before.
     table.skip_fences(group.epoch, voters.context.clock.now().0);
-    let parts = table.export_commands(None, group.epoch, table.version());
+    let parts = table.export_commands(None, group.epoch);
     let origin = Origin { founded_ms: voters.context.clock.now().0, ..Origin::default() };
     let voter = voters.join(group, table, Source::Bootstrap(origin)).await?;
     for part in parts {
@@ -99,9 +99,9 @@ async fn begin(voters: &Voters, group: GroupId) -> io::Result<()> {
 }
 
 /// Moves the mesh to the newest protocol version at once. All founding nodes have answered, so
-/// no outdated member can be behind a seed that has not.
+/// no member of the last release can be behind a seed that has not.
 async fn move_to_newest_version(voters: &Voters) {
-    // An outdated member may have joined already.
+    // Such a member may have joined already, and then the mesh stays at its version.
     for _ in 0..QUIET_ROUNDS {
         let version = voters.context.handle.raise_version_without_seeds().await;
         if version.is_none_or(|version| version == knhk_mesh_core::PROTOCOL_VERSION) {

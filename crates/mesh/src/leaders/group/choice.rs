@@ -32,7 +32,7 @@ pub(crate) struct Candidate {
     pub(crate) level: Level,
     pub(crate) is_always_on: bool,
     pub(crate) is_diskless: bool,
-    /// Whether it is known to have a disk. Before protocol version 7, a member says neither.
+    /// Whether it is known to have a disk. An old member record says neither.
     pub(crate) has_disk: bool,
     pub(crate) is_founder: bool,
     /// Whether it may keep a copy as a learner.

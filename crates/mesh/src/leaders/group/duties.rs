@@ -1,6 +1,5 @@
 //! The background work of a leader: it announces its group, advances the table's clock so that
-//! claims expire, lets an idle table rise to its version, and tells the table who is excluded and
-//! how long an outage was.
+//! claims expire, and tells the table who is excluded and how long an outage was.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,7 +51,7 @@ pub(super) async fn announce_and_tick(voter: Arc<Voter>) {
     while until_leading(&voter).await.is_ok() {
         // A leader without followers sends no heartbeats, which would do this.
         voter.hear_leader();
-        if !voter.is_current() || needs_tick(&voter) || voter.pending_upgrade().await.is_some() {
+        if !voter.is_current() || needs_tick(&voter) {
             voter.propose_best_effort(Command::Tick).await;
         }
         overtake_lost_announcement(&voter).await;

@@ -35,12 +35,11 @@ pub(super) async fn excluded_nodes(context: &Context) -> Option<Excluded> {
     context.handle.read(|view| excluded(view.node)).await
 }
 
-/// Gives the table the list `excluded` if it has another, and applies it to all tasks. Before
-/// version 3, the table knows no authors.
+/// Gives the table the list `excluded` if it has another, and applies it to all tasks.
 pub(super) async fn apply_exclusions(voter: &Voter, excluded: &Excluded) {
     let is_due = {
         let table = &voter.log.state().table;
-        table.version() >= 3 && table.is_open && !table.tasks.excludes(excluded)
+        table.is_open && !table.tasks.excludes(excluded)
     };
     if is_due {
         voter.propose_best_effort(Command::Exclude(excluded.clone())).await;

@@ -15,7 +15,7 @@ use knhk_mesh_core::identity::Scope;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::voters::Voters;
-use crate::leaders::members::{is_linked, reaches, reads_version_2};
+use crate::leaders::members::{is_linked, reaches};
 use crate::leaders::raft::voter::Voter;
 use crate::node_task::NodeView;
 use crate::protocol::{NodeKey, RequestError, StopOutcome, VoterId, typed};
@@ -130,10 +130,6 @@ async fn give_up_seat(
     let asking = async {
         loop {
             let Some(before) = leader() else { return Err(Some(WhyKept::NoMajority)) };
-            let reads = context.handle.read(move |view| reads_version_2(view.node, before));
-            if !reads.await.ok_or(None)? {
-                return Err(Some(WhyKept::OutdatedLeader));
-            }
             let request = typed::stop(region.into(), for_good);
             let replaced = async {
                 while leader() == Some(before) {
@@ -149,9 +145,8 @@ async fn give_up_seat(
                 Ok(StopOutcome::Released) => return Ok(()),
                 Ok(StopOutcome::NoSpare) => return Err(Some(WhyKept::NoSpare)),
                 Ok(StopOutcome::NoSuccessor) => return Err(Some(WhyKept::NoSuccessor)),
-                Err(error) if error.is_transient() => sleep(RETRY).await,
                 Err(RequestError::Stopped) => return Err(None),
-                Err(_) => return Err(Some(WhyKept::OutdatedLeader)),
+                Err(_) => sleep(RETRY).await,
             }
         }
     };

@@ -32,7 +32,7 @@ pub(super) async fn defer_other_regions(
         (table.tasks.has_region(&own), table.tasks.has_regional(), table.has_claims_of(&own))
     };
 
-    let waits = if has_own_tasks || (has_own_claims && voter.may_use_version(5).await) {
+    let waits = if has_own_tasks || has_own_claims {
         // An older release may have stored them elsewhere already, and they may never move.
         !is_stored_outside(voter, own.clone()).await?
     } else {
@@ -84,8 +84,7 @@ pub(super) async fn forget_moved_regions(voter: &Voter, awake: &[Candidate]) {
             let table = &voter.log.state().table;
             (table.tasks.has_region(&region), table.has_claims_of(&region))
         };
-        let forgets_claims = has_claims && voter.may_use_version(5).await;
-        if has_tasks || forgets_claims {
+        if has_tasks || has_claims {
             voter.propose_best_effort(Command::Moved { region }).await;
         }
     }

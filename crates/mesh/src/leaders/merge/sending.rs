@@ -1,7 +1,7 @@
 //! Sends a diverged copy to the leader, which merges it (ADR 0114). The copy is a superseded log, a
 //! backup, or the lines of `unmerged.jsonl`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -13,10 +13,9 @@ use super::unmerged::{Items, Record, failure_items, of_claims, settings_items};
 use crate::dropped::Dropped;
 use crate::error::Stopped;
 use crate::leaders::client::Client;
-use crate::protocol::copies::Origin;
-use crate::protocol::merge::{Events, Merge, MergeItem, MergeOutcome, MergeTerms};
+use crate::protocol::merge::{Merge, MergeItem, MergeOutcome, MergeTerms};
 use crate::protocol::tasks::{PART_BYTES, Part, Task, TaskOp, TaskOutcome, TaskQuery, TaskRequest};
-use crate::protocol::{ClaimError, ClaimState, Holder, Name, Outcome, PAGE, typed};
+use crate::protocol::{ClaimError, Holder, Name, Outcome, PAGE, typed};
 
 /// How often one request is sent while the voters do not answer, and the pause between.
 const TRIES: u32 = 5;
@@ -71,7 +70,7 @@ pub enum MergeError {
     /// A long body or result could not be stored.
     #[error("{0}")]
     Contents(String),
-    /// The voters did not answer, or lack protocol version 4.
+    /// The voters did not answer, or refused the merge.
     #[error(transparent)]
     Leaders(#[from] ClaimError),
     /// The node stopped.
@@ -109,31 +108,6 @@ pub(crate) async fn merge_items(
     Ok(outcomes)
 }
 
-/// What a leader of version 4 can take in the place of `item`. Progress and settings that it lacks
-/// are left, for a merge after the upgrade.
-async fn for_version_4(
-    client: &Client,
-    name: &Name,
-    item: MergeItem,
-) -> Result<MergeItem, ClaimError> {
-    let is_known = match item {
-        MergeItem::NumberedTask { task, events, seen } => {
-            return Ok(MergeItem::Task { task, events, seen });
-        }
-        MergeItem::Progress(theirs) => {
-            let query = typed::tasks(TaskQuery::TaskInFull { id: theirs.spec.id.clone() });
-            let own = client.task_query(name, query).await?.pop();
-            own.is_none_or(|own| !own.lacks_progress_of(&theirs))
-        }
-        MergeItem::Settings(theirs) => {
-            let own = client.one_setting_in_version_4(theirs.name.clone()).await?;
-            own.merged_with(&theirs, false).is_some_and(|merged| merged == own)
-        }
-        item => return Ok(item),
-    };
-    Ok(MergeItem::Decided(if is_known { MergeOutcome::Known } else { MergeOutcome::Unmerged }))
-}
-
 async fn merge_in_parts(
     client: &Client,
     name: &Name,
@@ -147,23 +121,10 @@ async fn merge_in_parts(
         let fits = |item: &&MergeItem| {
             let before = bytes;
             bytes += item.weight();
-            // An item of version 6 must not keep others from an older leader.
-            before < PART_BYTES && item.needs_version_6() == rest[0].needs_version_6()
+            before < PART_BYTES
         };
         let items = Vec::from_iter(rest.iter().take_while(fits).cloned());
-        match merge_part(client, name, Merge { items: items.clone(), terms }).await {
-            Err(ClaimError::Version(_)) if rest[0].needs_version_6() => {
-                outcomes.extend(vec![MergeOutcome::Unmerged; items.len()]);
-            }
-            Err(ClaimError::Version(_)) if items.iter().any(MergeItem::needs_version_5) => {
-                let mut older = Vec::new();
-                for item in items {
-                    older.push(for_version_4(client, name, item).await?);
-                }
-                outcomes.extend(merge_part(client, name, Merge { items: older, terms }).await?);
-            }
-            merged => outcomes.extend(merged?),
-        }
+        outcomes.extend(merge_part(client, name, Merge { items, terms }).await?);
     }
     Ok(outcomes)
 }
@@ -304,7 +265,7 @@ async fn difference<'a>(
     }
 }
 
-pub(crate) async fn check_may_lead(client: &Client) -> Result<(), ClaimError> {
+async fn check_may_lead(client: &Client) -> Result<(), ClaimError> {
     let why = "the pass of this node does not allow it to lead";
     client.context.may_lead().await?.then_some(()).ok_or(ClaimError::Invalid(why))
 }
@@ -322,15 +283,12 @@ pub(crate) struct TaskPages<'a> {
 
 impl<'a> TaskPages<'a> {
     pub(crate) async fn of(client: &'a Client, region: &str) -> Result<Self, ClaimError> {
-        let queues = match client.queue_names(region).await {
-            Err(ClaimError::Version(_)) => BTreeSet::new(),
-            names => names?,
-        };
+        let queues = client.queue_names(region).await?;
         Ok(TaskPages { client, queues, after: 0, is_export: false })
     }
 
-    /// Reads these queues as the leader stores them. That needs protocol version 5, and a pass that
-    /// allows this node to lead.
+    /// Reads these queues as the leader stores them. That needs a pass that allows this node to
+    /// lead.
     pub(crate) const fn export(client: &'a Client, queues: BTreeSet<Name>) -> Self {
         TaskPages { client, queues, after: 0, is_export: true }
     }
@@ -361,69 +319,4 @@ impl<'a> TaskPages<'a> {
 /// A copy whose disk has failed is merged later.
 pub(crate) fn readable<T>(read: io::Result<T>) -> Result<T, ClaimError> {
     read.or_warn("the tasks of a copy cannot be read").ok_or(ClaimError::Unavailable)
-}
-
-/// What a group that lacks protocol version 4, and so cannot merge `copy`, is missing of it.
-pub(crate) async fn missing_items(
-    client: &Client,
-    region: &str,
-    copy: &Table,
-    origin: &Origin,
-) -> Result<Items, ClaimError> {
-    let done = done_claims(client, region).await?;
-    let mut claims = copy.done_items(region);
-    claims.retain(|it| matches!(it, MergeItem::Done { lease, .. } if !done.contains(&lease.name)));
-    let claims = claims.into_iter().map(|item| (of_claims(region), item));
-    let tasks = missing_tasks(client, region, copy.tasks_of(region).collect(), origin).await?;
-    let tasks = tasks.into_iter().flat_map(|Part { queue, tasks }| {
-        tasks.into_iter().map(move |task| (queue.clone(), item_without_events(task)))
-    });
-    Ok(claims.chain(tasks).collect())
-}
-
-/// The tasks in `own` that the voters of `region` lack, or have in an earlier state.
-pub(crate) async fn missing_tasks(
-    client: &Client,
-    region: &str,
-    mut own: Vec<Part>,
-    origin: &Origin,
-) -> Result<Vec<Part>, ClaimError> {
-    if own.is_empty() {
-        return Ok(own);
-    }
-    let mut pages = TaskPages::of(client, region).await?;
-    let mut theirs = Vec::new();
-    while let Some(part) = pages.next().await? {
-        theirs.push(part);
-    }
-    let known: BTreeMap<(&str, &str), &Task> = theirs
-        .iter()
-        .flat_map(|Part { queue, tasks }| {
-            tasks.iter().map(move |it| ((&*queue.text, &*it.spec.id), it))
-        })
-        .collect();
-    for Part { queue, tasks } in &mut own {
-        tasks.retain(|task| {
-            // A task of version 2 has no time.
-            let added_ms = task.details.added_ms;
-            let is_later = added_ms == 0 || added_ms > origin.last_added_ms;
-            known.get(&(&*queue.text, &*task.spec.id)).map_or(is_later, |known| {
-                task.ends_unfinished(known) || (is_later && task.reuses_id_of(known))
-            })
-        });
-    }
-    own.retain(|part| !part.tasks.is_empty());
-    Ok(own)
-}
-
-pub(crate) async fn done_claims(
-    client: &Client,
-    region: &str,
-) -> Result<BTreeSet<Name>, ClaimError> {
-    let all = client.leases(region, "").await?.into_iter();
-    Ok(all.filter(|lease| lease.state == ClaimState::Done).map(|lease| lease.name).collect())
-}
-
-pub(crate) fn item_without_events(task: Task) -> MergeItem {
-    MergeItem::Task { task: task.into(), events: Events::default(), seen: 0 }
 }

@@ -18,7 +18,6 @@ use tokio::time::{Instant, sleep, timeout};
 use super::voter::Voter;
 use crate::fs::blocking;
 use crate::leaders::context::Context;
-use crate::leaders::members::is_outdated;
 use crate::leaders::refusal::RefusalCause;
 use crate::protocol::files::Content;
 use crate::protocol::tasks::{Payload, Task};
@@ -155,10 +154,6 @@ pub(crate) async fn has_contents(
     node: NodeKey,
     applied: u64,
 ) -> bool {
-    // An older release cannot be asked. It gets the contents when they are stored.
-    if context.handle.read(move |view| is_outdated(view.node, node, 4)).await == Some(true) {
-        return true;
-    }
     let limit = ANSWER_WITHIN + 3 * context.settings.failover;
     context.handle.ask(node, typed::has_contents(id, applied), limit).await.is_ok()
 }

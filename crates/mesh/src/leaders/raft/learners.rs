@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::remote::Remote;
 use super::voter::{Voter, has_entry};
-use crate::leaders::members::{has_stopped, is_gone, reaches, reads_version};
+use crate::leaders::members::{has_stopped, is_gone, reaches};
 use crate::leaders::refusal::RefusalCause;
 use crate::leaders::timeouts::CHECK_EVERY;
 use crate::protocol::copies::{Learners, Trailer};
@@ -270,12 +270,7 @@ impl Starved {
 
 /// Asks the learner itself, because its delay does not tell starvation from distance.
 async fn is_starved(voter: &Voter, id: VoterId, node: NodeKey) -> bool {
-    let handle = &voter.context.handle;
-    if handle.read_now(move |view| reads_version(view.node, node, 5)).await != Some(true) {
-        return false;
-    }
-
-    let learner = Remote::new(handle, id, node);
+    let learner = Remote::new(&voter.context.handle, id, node);
     let end = Instant::now() + ASK_EVERY + STARVED_AFTER;
     while Instant::now() < end {
         sleep(ASK_EVERY).await;

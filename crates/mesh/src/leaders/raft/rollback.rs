@@ -29,9 +29,9 @@ use crate::dropped::Dropped;
 use crate::error::Stopped;
 use crate::fs::blocking;
 use crate::leaders::context::Context;
-use crate::leaders::members::{is_gone, is_outdated, reaches};
+use crate::leaders::members::{is_gone, reaches};
 use crate::node_task::NodeView;
-use crate::protocol::copies::{LogComparison, LogEnd, LogPosition, LogReport, ShortGroupId};
+use crate::protocol::copies::{LogComparison, LogEnd, LogPosition, LogReport};
 use crate::protocol::snapshot::SnapshotData;
 use crate::protocol::{Command, GroupId, NodeKey, RequestError, VoterId, typed};
 
@@ -72,8 +72,7 @@ fn copy_holders(
     mut named: BTreeSet<NodeKey>,
 ) -> Vec<NodeKey> {
     let node = view.node;
-    let counts =
-        |key: &NodeKey| *key != node.id().0 && !is_gone(node, *key) && !is_outdated(node, *key, 3);
+    let counts = |key: &NodeKey| *key != node.id().0 && !is_gone(node, *key);
     named.retain(counts);
     let mut others = Vec::new();
     if named.len() < COPIES - 1 {
@@ -95,27 +94,8 @@ async fn ask_for_log(
     own: LogEnd,
 ) -> Result<Option<LogReport>, RequestError> {
     let limit = 2 * context.settings.failover;
-    let version = context.handle.protocol_of(NodeId(node)).await.ok_or(RequestError::Stopped)?;
-    let LogComparison { log, announced } = match version {
-        Some(..3) => return Ok(None),
-        Some(3) => {
-            let offer =
-                context.handle.ask(node, typed::recover(group.region.clone()), limit).await?;
-            let position = offer.copy.filter(|it| it.group == ShortGroupId::of(group));
-            // Such a node tells only its last entry. Within a term, the longer log has all.
-            let report = |LogPosition { last, .. }| LogReport {
-                id: None,
-                end: LogEnd { last, head: 0 },
-                term: last.map_or(0, |last| last.leader_id.term),
-                contains_other: last.map(|it| it.leader_id) == own.last.map(|it| it.leader_id),
-                members: None,
-                started_alone: None,
-                leads: false,
-            };
-            LogComparison { log: position.map(report), announced: offer.announced }
-        }
-        _ => context.handle.ask(node, typed::compare_log(group.clone(), own), limit).await?,
-    };
+    let request = typed::compare_log(group.clone(), own);
+    let LogComparison { log, announced } = context.handle.ask(node, request, limit).await?;
     if let Some(announced) = announced {
         context.announcements.learn_from(node, announced).await;
     }
@@ -341,7 +321,7 @@ pub(crate) async fn compare_with(voter: &Voter, node: NodeKey) -> Result<(), Req
             campaign_above(voter, log.term).await;
         }
 
-        // An older release cannot merge its log, so it keeps that until it is upgraded.
+        // The status names the member until it has set its log aside.
         voter.comparison.unanswered.lock().insert(node);
         let id = log.id.ok_or(RequestError::Unreadable)?;
         let limit = voter.context.settings.longest_wait();

@@ -72,8 +72,6 @@ pub(crate) struct Voter {
     pub(crate) recruiter: Mutex<Option<NodeKey>>,
     /// Whether the members of the group, or its candidates, have been in several regions.
     pub(crate) spans_regions: AtomicBool,
-    /// When a member or the mesh was last found to lack the next version of the table.
-    upgrade_blocked_at: Mutex<Option<Instant>>,
     /// When the peers' clocks were last looked up, and their time in milliseconds since 1970.
     peer_time: Mutex<Option<(Instant, u64)>>,
     started: Instant,
@@ -224,7 +222,6 @@ impl Voter {
             catch_up,
             recruiter: Mutex::default(),
             spans_regions: AtomicBool::new(false),
-            upgrade_blocked_at: Mutex::default(),
             peer_time: Mutex::default(),
             started: Instant::now(),
         };

@@ -116,14 +116,8 @@ async fn settings_and_pages<'a>(
     client: &'a Client,
     region: &str,
 ) -> Result<(Vec<Settings>, TaskPages<'a>), ClaimError> {
-    let (mut settings, may_export) = match client.settings(region).await {
-        Err(ClaimError::Version(_)) => match client.settings_in_version_4(region).await {
-            Err(ClaimError::Version(_)) => (Vec::new(), false),
-            settings => (settings?, false),
-        },
-        settings => (settings?, client.context.may_lead().await?),
-    };
-    let pages = if may_export {
+    let mut settings = client.settings(region).await?;
+    let pages = if client.context.may_lead().await? {
         let queues = settings.iter().map(|it| it.name.clone()).filter(|it| !it.text.is_empty());
         TaskPages::export(client, queues.collect())
     } else {

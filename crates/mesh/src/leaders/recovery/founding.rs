@@ -81,8 +81,7 @@ pub(crate) async fn found(
         blocking(move || (table.tasks.last_added_ms(as_of_ms), table)).await;
     let origin = Origin { founded_ms, as_of_ms, last_added_ms, source: position };
     let region = (scope == Scope::Region).then_some(&group.region[..]);
-    let version = context.version_of_all().await?;
-    let parts = table.successor_commands(region, epoch, context.unique_random(), version);
+    let parts = table.successor_commands(region, epoch, context.unique_random());
 
     let _importing = voters.founding[scope as usize].lock().await;
     let voter = if position.is_some() {

@@ -5,13 +5,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use knhk_mesh_core::identity::Scope;
-use openraft::{CommittedLeaderId, LogId, Vote};
 use tokio::task::JoinSet;
 
 use crate::leaders::context::Context;
-use crate::leaders::members::{reaches, reads_version_2};
-use crate::leaders::raft::remote::Remote;
-use crate::protocol::{NodeKey, RequestError, Rpc, VoterId, typed};
+use crate::leaders::members::reaches;
+use crate::protocol::{NodeKey, typed};
 
 /// The most members without a link that are dialled for the question, besides the voters.
 const MAX_DIALLED: usize = 64;
@@ -28,21 +26,16 @@ pub(super) async fn member_with_leader(context: &Arc<Context>, scope: Scope) -> 
             members.partition(|node| reaches(view, *node) == Some(true));
         nodes.extend(here.into_iter().chain(others.into_iter().take(MAX_DIALLED)));
         nodes.insert(view.node.id().0);
-        nodes.into_iter().map(|node| (node, reads_version_2(view.node, node))).collect::<Vec<_>>()
+        nodes
     });
     let mut asked = JoinSet::new();
-    for (node, reads_version_2) in nodes.await? {
+    for node in nodes.await? {
         let context = Arc::clone(context);
         let region = region.clone();
-        let seat = voters.iter().find(|voter| voter.node == node).map(|voter| voter.id);
         asked.spawn(async move {
-            let has_leader = if reads_version_2 {
-                let limit = context.settings.failover * 3 / 2;
-                context.handle.ask(node, typed::has_leader(region), limit).await.is_ok()
-            } else {
-                outdated_has_leader(&context, node, region, seat).await
-            };
-            has_leader.then_some(node)
+            let limit = context.settings.failover * 3 / 2;
+            let answer = context.handle.ask(node, typed::has_leader(region), limit).await;
+            answer.is_ok().then_some(node)
         });
     }
     while let Some(answer) = asked.join_next().await {
@@ -51,28 +44,4 @@ pub(super) async fn member_with_leader(context: &Arc<Context>, scope: Scope) -> 
         }
     }
     None
-}
-
-/// The same check for a node of protocol version 1, which only shows whether it leads or hears
-/// a leader as a voter.
-async fn outdated_has_leader(
-    context: &Context,
-    node: NodeKey,
-    region: String,
-    seat: Option<VoterId>,
-) -> bool {
-    let limit = context.settings.failover;
-    match context.handle.ask(node, typed::silent_voters().for_group(region), limit).await {
-        Ok(_) => return true,
-        Err(RequestError::Refused) => {}
-        Err(_) => return false,
-    }
-    let Some(id) = seat else { return false };
-    let voter = Remote::new(&context.handle, id, node);
-    // Neither request changes anything. A voter that exists answers the first, and refuses the
-    // longest possible log only while it hears a leader.
-    let longest = LogId::new(CommittedLeaderId::new(u64::MAX, VoterId::MAX), u64::MAX);
-    let pre_vote = typed::yes_or_no(Rpc::PreVote { last: Some(longest) });
-    voter.ask(typed::heartbeat(Vote::default(), false), limit).await.is_ok()
-        && voter.ask(pre_vote, limit).await == Err(RequestError::Refused)
 }

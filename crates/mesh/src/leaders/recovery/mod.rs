@@ -140,8 +140,7 @@ impl Recoveries {
     }
 
     /// The name of a running voter among the `unreached`; `None` if the `holder` of the newest copy
-    /// is a voter itself. A release before protocol version 3 offers no copy, and deletes its log
-    /// when it hears of a new group.
+    /// is a voter itself. Its log may have what the newest copy lacks.
     async fn voter_with_unsent_log(
         &self,
         scope: Scope,

@@ -22,7 +22,7 @@ use crate::dropped::Dropped;
 use crate::error::Stopped;
 use crate::fs::blocking;
 use crate::leaders::group::voters::Outgoing;
-use crate::leaders::members::{reaches, reads_version};
+use crate::leaders::members::reaches;
 use crate::leaders::raft::log::read_part;
 use crate::leaders::raft::log_copy::{COPY_PART_BYTES, LogCopy, fetch_copy};
 use crate::leaders::refusal::RefusalCause;
@@ -126,7 +126,6 @@ impl Recoveries {
             let linked = peers.map(|peer| peer.id.0).filter(is_here);
             let all = BTreeSet::from_iter(linked.chain(dialled)).into_iter();
             all.filter(|key| *key != me && node.may_lead(&NodeId(*key)))
-                .filter(|key| reads_version(node, *key, 3))
                 .map(|key| (key, is_here(&key)))
                 .collect::<Vec<_>>()
         });

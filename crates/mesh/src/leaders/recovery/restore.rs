@@ -1,5 +1,6 @@
 //! After a restore, gives the voters the claims and tasks that only the backup has.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -10,26 +11,22 @@ use knhk_mesh_table::Contents;
 use tokio::time::sleep;
 
 use crate::dropped::Dropped;
-use crate::error::{Stopped, VersionError};
+use crate::error::Stopped;
 use crate::fs::blocking;
 use crate::leaders::client::Client;
 use crate::leaders::group::voters::Voters;
 
-use crate::leaders::merge::sending::{
-    check_may_lead, done_claims, item_without_events, merge_leaving, missing_tasks, readable,
-};
+use crate::leaders::merge::sending::{merge_leaving, readable};
 use crate::leaders::merge::unmerged::{Items, failure_items, of_claims, settings_items};
 use crate::protocol::copies::Origin;
 use crate::protocol::merge::{Events, MergeItem, MergeTerms};
 use crate::protocol::subtasks::MAX_DEPTH;
-use crate::protocol::tasks::{Part, TaskOp, TaskRequest};
-use crate::protocol::{Action, ClaimError, ClaimState, Holder, Lease, Outcome, typed};
+use crate::protocol::tasks::{Part, Task, TaskOp};
+use crate::protocol::{Action, ClaimError, ClaimState, Holder, Lease, Name, Outcome, typed};
 use crate::storage::restored::{self, Note, SavedClaims};
 
 /// How often a restored node looks for leaders.
 const POLL_EVERY: Duration = Duration::from_millis(250);
-/// For how long it waits for its leader to move to protocol version 4, if no member is outdated.
-const VERSION_WAIT: Duration = Duration::from_secs(10);
 
 /// Completes the start of a node whose folder was restored, and then deletes `note`.
 pub(crate) async fn finish_restore(voters: Arc<Voters>, client: Arc<Client>, note: Note) {
@@ -103,25 +100,17 @@ async fn merge_backup(
         if is_source || !(origin.as_of_ms..=founded_ms.unwrap_or(u64::MAX)).contains(&saved.taken) {
             return Ok(Default::default());
         }
-        let began = tokio::time::Instant::now();
         loop {
             match merge_saved(client, region, saved, &origin).await {
                 Ok(left) => return Ok(left),
                 Err(ClaimError::Stopped(stopped)) => return Err(stopped),
-                Err(ClaimError::Version(VersionError::MeshNotSeen { .. }))
-                    if began.elapsed() < VERSION_WAIT => {}
                 Err(error) if error.is_transient() => {}
-                Err(_) => break,
-            }
-            client.pause_before_retry(4 * POLL_EVERY).await;
-        }
-        loop {
-            match merge_tasks(client, region, saved, &origin).await {
-                Err(ClaimError::Stopped(stopped)) => return Err(stopped),
-                Err(ClaimError::Version(VersionError::MeshNotSeen { .. })) => {}
-                Err(error) if error.is_transient() => {}
-                result => {
-                    result.or_warn("the tasks of the backup are not merged");
+                // The merge succeeds once the leader is upgraded.
+                Err(ClaimError::Version(_)) => {}
+                Err(error) => {
+                    tracing::warn!(
+                        target: "knhk_mesh", %error, "the tasks of the backup are not merged"
+                    );
                     break;
                 }
             }
@@ -134,7 +123,7 @@ async fn merge_backup(
     Ok(Default::default())
 }
 
-/// The merge of protocol version 4. A restore is a deliberate act, so it adds unfinished tasks.
+/// Merges the backup. A restore is a deliberate act, so it adds unfinished tasks.
 async fn merge_saved(
     client: &Client,
     region: &str,
@@ -177,29 +166,17 @@ async fn merge_saved(
     Ok((left, terms))
 }
 
-/// The merge of protocol version 3.
-async fn merge_tasks(
-    client: &Client,
-    region: &str,
-    saved: &SavedClaims,
-    origin: &Origin,
-) -> Result<(), ClaimError> {
-    let own = readable(saved.tasks.parts_of(region).collect())?;
-    let missing = missing_tasks(client, region, own, origin).await?;
-    for Part { queue: name, tasks } in missing {
-        check_may_lead(client).await?;
-        let holder = Holder { node: client.context.me, agent: String::new(), nonce: 0 };
-        match client.request(TaskRequest { name, holder, op: TaskOp::Merge(tasks) }).await? {
-            Outcome::Applied => {}
-            Outcome::Full => return Err(ClaimError::Full),
-            _ => return Err(ClaimError::Unavailable),
-        }
-    }
-    Ok(())
+fn item_without_events(task: Task) -> MergeItem {
+    MergeItem::Task { task: task.into(), events: Events::default(), seen: 0 }
+}
+
+async fn done_claims(client: &Client, region: &str) -> Result<BTreeSet<Name>, ClaimError> {
+    let all = client.leases(region, "").await?.into_iter();
+    Ok(all.filter(|lease| lease.state == ClaimState::Done).map(|lease| lease.name).collect())
 }
 
 /// Marks the claims of `region` as done again that the voters have forgotten, each for the
-/// rest of its time.
+/// rest of its time. This is what a node can do that may not merge.
 async fn repeat_done(client: &Client, region: &str, saved: &SavedClaims) -> Result<(), ClaimError> {
     // A claim that an older backup has as held is done all the same, once it is free.
     let known = done_claims(client, region).await?;
@@ -218,10 +195,6 @@ async fn repeat_done(client: &Client, region: &str, saved: &SavedClaims) -> Resu
         }
         let op = TaskOp::DoneFor(left.saturating_sub(age).max(Duration::from_secs(1)));
         match client.act_v2(name.clone(), holder.clone(), op).await {
-            // Protocol version 1 keeps every done claim for a fixed time.
-            Err(ClaimError::Version(VersionError::Outdated { .. })) => {
-                act(Action::Done).await?;
-            }
             Ok(_) | Err(ClaimError::Full | ClaimError::MissingRight(_)) => {}
             Err(error) => return Err(error),
         }

@@ -11,8 +11,7 @@ use tokio::time::timeout;
 use crate::dropped::Dropped;
 use crate::leaders::client::Client;
 use crate::leaders::group::voters::Voters;
-use crate::leaders::merge::sending::{merge_table, missing_items};
-
+use crate::leaders::merge::sending::merge_table;
 use crate::leaders::merge::superseded::{SLOTS, Saved, regions_in, terms_of};
 use crate::leaders::merge::unmerged::Items;
 use crate::leaders::raft::log_copy::LogCopy;
@@ -97,13 +96,11 @@ async fn merge_copy(client: &Client, scope: Scope, copy: &LogCopy) -> Result<Lef
                 }
                 // That also holds for a region whose tasks have moved to its own group since.
                 Ok(None) => break,
-                Err(ClaimError::Version(_)) => {
-                    let origin = origin.unwrap_or_default();
-                    left.extend(missing_items(client, region, &copy.table, &origin).await?);
-                }
-                Err(error) if error.is_transient() || matches!(error, ClaimError::Stopped(_)) => {
+                // The merge succeeds after the next start, or once the leader is upgraded.
+                Err(error @ (ClaimError::Stopped(_) | ClaimError::Version(_))) => {
                     return Err(error.into());
                 }
+                Err(error) if error.is_transient() => return Err(error.into()),
                 Err(error) => {
                     tracing::warn!(target: "knhk_mesh", %error, "a log cannot be merged");
                     regions.insert(region.clone());

@@ -8,7 +8,6 @@ use knhk_mesh_core::identity::{Keypair, Signer};
 use super::error::FoundError;
 use crate::error::Stopped;
 use crate::leaders::context::Context;
-use crate::members::require_version_of_all;
 use crate::protocol::GroupId;
 
 /// What signs the id of a new group.
@@ -53,14 +52,13 @@ async fn group_signer(
     };
     let own = context.handle.read(|view| {
         let is_admin = view.node.is_admin(&view.node.id());
-        (view.trust(), is_admin, require_version_of_all(view.node, 3))
+        (view.trust(), is_admin)
     });
-    let (trust, is_admin, all_accept_admins) = own.await.ok_or(Stopped)?;
+    let (trust, is_admin) = own.await.ok_or(Stopped)?;
     let given = given.map(|key| Arc::new(Keypair::from_secret(&key.secret())));
     match (given.or_else(|| trust.operator.clone()), trust.admin_pass()) {
         (Some(key), _) if key.node_id() == operator => Ok(GroupSigner::Operator(key)),
         (None, Some(pass)) if is_admin => {
-            all_accept_admins?;
             Ok(GroupSigner::Admin { key: Arc::clone(&trust.keypair), pass })
         }
         _ => Err(FoundError::NoOperatorKey),

@@ -4,14 +4,13 @@
 use knhk_mesh_core::admission::{Rights, Verb};
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::messages::sink::Caller;
-use knhk_mesh_table::{Queue, Table};
+use knhk_mesh_table::Table;
 
 use super::merge_check::screen_merge;
 use super::regions::{Adds, keep_in_region};
 use crate::admission::is_signed_by_operator;
 use crate::error::Stopped;
 use crate::leaders::context::Context;
-use crate::leaders::members::reads_version;
 use crate::leaders::raft::learners::trailer;
 use crate::leaders::raft::voter::Voter;
 use crate::leaders::refusal::RefusalCause;
@@ -21,8 +20,8 @@ use crate::protocol::copies::Origin;
 use crate::protocol::merge::{Merge, MergeItem, MergeOutcome};
 use crate::protocol::quotas::Size;
 use crate::protocol::settings::Settings;
-use crate::protocol::tasks::{TaskOp, TaskOutcome, TaskReply, TaskRequest};
-use crate::protocol::{Action, Holder, Name, Outcome};
+use crate::protocol::tasks::{TaskOp, TaskRequest};
+use crate::protocol::{Action, Holder, Name};
 
 /// For how long after a recovery any member that may lead can merge the tasks of its backup.
 const MERGE_WITHIN_MS: u64 = 24 * 3_600 * 1_000;
@@ -120,15 +119,6 @@ pub(super) async fn admit_task_request(
             screen_merge(voter, &request.name, merge).await?;
             screen_settings(voter, from.node, merge).await;
         }
-        TaskOp::Take { .. } | TaskOp::TakeAs(_) | TaskOp::Prefetch(_) => {
-            check_reads_tasks(voter, from.node, &request.name).await?;
-        }
-        TaskOp::FinishAndTake(both)
-            if check_reads_tasks(voter, from.node, &request.name).await.is_err() =>
-        {
-            // The result still counts, although its worker gets no next task.
-            request.op = both.without_take();
-        }
         _ => {}
     }
 
@@ -137,87 +127,10 @@ pub(super) async fn admit_task_request(
         && !blocks.has_room_for_tasks()
     {
         voter.require_current()?;
-        let sender = from.node.0;
-        let reads_it = voter.context.handle.read(move |view| reads_version(view.node, sender, 4));
-        return Err(RefusalCause::DiskFull { caller_reads_it: reads_it.await.ok_or(Stopped)? });
+        return Err(RefusalCause::DiskFull);
     }
 
-    keep_in_region(voter, from, &request.name, Adds::of_op(&request.op)).await
-}
-
-/// A node of an older release may join a mesh that has moved on. It must not hold a task that it
-/// cannot decode.
-async fn check_reads_tasks(voter: &Voter, from: NodeId, queue: &Name) -> Result<(), RefusalCause> {
-    if from.0 == voter.context.me {
-        return Ok(());
-    }
-
-    let needs_version_4 =
-        voter.log.state().table.tasks.queue(queue).is_some_and(Queue::needs_version_4);
-    if needs_version_4 && lacks_version_4(voter, from).await {
-        return Err(RefusalCause::Outdated { needed: 4 });
-    }
-    Ok(())
-}
-
-async fn lacks_version_4(voter: &Voter, node: NodeId) -> bool {
-    if node.0 == voter.context.me {
-        return false;
-    }
-
-    let version = voter.context.handle.protocol_of(node).await.flatten();
-    version.is_some_and(|version| version < 4)
-}
-
-/// Whether `node` can decode [`Outcome::Busy`].
-pub(super) async fn reads_busy(voter: &Voter, node: NodeId) -> bool {
-    node.0 == voter.context.me || voter.context.handle.protocol_of(node).await.flatten() >= Some(6)
-}
-
-/// Gives a node without protocol version 6 no outcome in place of [`Outcome::Busy`].
-pub(super) async fn downgrade_busy(voter: &Voter, to: NodeId, outcomes: &mut [Option<Outcome>]) {
-    if !outcomes.contains(&Some(Outcome::Busy)) || reads_busy(voter, to).await {
-        return;
-    }
-    for outcome in outcomes {
-        outcome.take_if(|outcome| *outcome == Outcome::Busy);
-    }
-}
-
-/// Tells a node without protocol version 4 of a pause or a task in the form that it can decode.
-pub(super) async fn downgrade_outcomes(
-    voter: &Voter,
-    to: NodeId,
-    outcomes: &mut [Option<Outcome>],
-) {
-    downgrade_busy(voter, to, outcomes).await;
-    for outcome in outcomes.iter_mut().flatten() {
-        match outcome {
-            Outcome::Task(TaskOutcome::Blamed { pause, counts })
-                if lacks_version_4(voter, to).await =>
-            {
-                *outcome = Outcome::Task(TaskOutcome::Paused { pause: *pause, counts: *counts });
-            }
-            Outcome::Task(TaskOutcome::Taken(task))
-                if task.details.progress.is_some() && lacks_version_4(voter, to).await =>
-            {
-                task.details.progress = None;
-            }
-            _ => {}
-        }
-    }
-}
-
-/// Leaves out the checkpoints, questions and throttles of tasks for a node without version 4.
-pub(super) async fn downgrade_reply(voter: &Voter, to: NodeId, reply: &mut TaskReply) {
-    if let TaskReply::Tasks(tasks) = reply
-        && tasks.iter().any(|task| task.details.progress.is_some())
-        && lacks_version_4(voter, to).await
-    {
-        for task in tasks {
-            task.details.progress = None;
-        }
-    }
+    keep_in_region(voter, &request.name, Adds::of_op(&request.op)).await
 }
 
 /// A lower budget forgets the results of all members, so not each of them may set it.
@@ -225,12 +138,8 @@ pub(super) async fn admit_budget(
     voter: &Voter,
     from: NodeId,
     budget: Size,
-    needed: u8,
 ) -> Result<(), RefusalCause> {
     check_budget(budget).map_err(RefusalCause::Invalid)?;
-    if !voter.may_use_version(needed).await {
-        return Err(RefusalCause::Outdated { needed });
-    }
 
     let is_voter = voter.is_seated(from.0);
     let is_admin = voter.context.handle.read(move |view| view.node.is_admin(&from));

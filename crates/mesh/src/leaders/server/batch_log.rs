@@ -58,7 +58,6 @@ fn refusal_by_table(outcome: &Outcome) -> Option<&'static str> {
         Outcome::Lost => "the caller no longer holds it",
         Outcome::Full => "a quota of the caller or of the table is used up",
         Outcome::Elsewhere => "another group decides for the region",
-        Outcome::Outdated => "the table has not moved to the protocol version of the request",
         Outcome::Task(TaskOutcome::Unknown { .. }) => "the queue has no task with this id",
         Outcome::Task(TaskOutcome::State { .. }) => "the state of the task does not allow that",
         Outcome::Task(TaskOutcome::Blocked { .. }) => "a dependency has to be done first",

@@ -87,9 +87,7 @@ impl Service {
             }
             Query::Claims(requests) => self.on_claims(from, requests).await.map(Answer::Outcomes),
             Query::TaskRequests(requests) => {
-                let mut outcomes = self.on_task_requests(from, requests).await?;
-                access::downgrade_outcomes(voter, from.node, &mut outcomes).await;
-                Ok(Answer::Outcomes(outcomes))
+                self.on_task_requests(from, requests).await.map(Answer::Outcomes)
             }
             Query::Renew(renewals) => self.on_renewals(from, renewals).await.map(Answer::Outcome),
             Query::ReadQueue { name, query } => self.read_queue(from, &name, &query).await,
@@ -156,9 +154,7 @@ impl Service {
             return Err(RefusalCause::MayNotLead);
         }
 
-        let mut reply = self.queues.on_query(name, query).await?;
-        access::downgrade_reply(&self.voter, from.node, &mut reply).await;
-        Ok(Answer::TaskReply(reply))
+        self.queues.on_query(name, query).await.map(Answer::TaskReply)
     }
 
     async fn set_budget(
@@ -168,7 +164,7 @@ impl Service {
         budget: Size,
     ) -> Result<Answer, RefusalCause> {
         self.check_leads(from, name)?;
-        admit_budget(&self.voter, from.node, budget, 4).await?;
+        admit_budget(&self.voter, from.node, budget).await?;
 
         Ok(Answer::Outcome(self.voter.propose(Command::Budget(budget)).await?))
     }
@@ -180,7 +176,7 @@ impl Service {
         change: BudgetChange,
     ) -> Result<Answer, RefusalCause> {
         self.check_leads(from, name)?;
-        admit_budget(&self.voter, from.node, change.applied_to(Size::DEFAULT_BUDGET), 5).await?;
+        admit_budget(&self.voter, from.node, change.applied_to(Size::DEFAULT_BUDGET)).await?;
 
         let unix_ms = self.voter.context.clock.now().0;
         Ok(Answer::Outcome(self.voter.propose(Command::ChangeBudget { change, unix_ms }).await?))
@@ -219,8 +215,7 @@ impl Service {
         let mut commands = Vec::with_capacity(requests.len());
         let mut checks = Vec::with_capacity(requests.len());
         // Behind a long queue, callers would give up the claims that are then granted to them.
-        let refuses_takes =
-            self.voter.has_backlog() && access::reads_busy(&self.voter, from.node).await;
+        let refuses_takes = self.voter.has_backlog();
         // A caller has one region, so one look at the members serves its whole batch.
         let mut takes_regional_claims = false;
         for ClaimRequest { name, holder, action } in requests {
@@ -230,7 +225,7 @@ impl Service {
             }
             if check.is_ok() && !name.region.is_empty() && !takes_regional_claims {
                 let adds = Adds::of_action(action);
-                check = keep_in_region(&self.voter, from, &name, adds).await;
+                check = keep_in_region(&self.voter, &name, adds).await;
                 takes_regional_claims = check.is_ok() && adds == Adds::Claims;
             }
             if check.is_ok() {
@@ -245,9 +240,7 @@ impl Service {
             check?;
             Ok(committed.next().unwrap_or(Err(CommitError::Stopped))?)
         });
-        let mut outcomes = log.finish(&self.voter.context.refusals, from, results);
-        access::downgrade_busy(&self.voter, from.node, &mut outcomes).await;
-        Ok(outcomes)
+        Ok(log.finish(&self.voter.context.refusals, from, results))
     }
 
     async fn on_task_requests(

@@ -63,7 +63,7 @@ impl WaitingPrefetches {
 
             let TaskRequest { name, holder, op } = &mut request;
             let may_take = match op {
-                TaskOp::Prefetch(take) if table.version() >= 3 => {
+                TaskOp::Prefetch(take) => {
                     workers.lock().on_prefetch(&table.tasks, name, holder, take, Instant::now())
                 }
                 _ => false,

@@ -128,9 +128,7 @@ impl QueueService {
             return batch.into_iter().map(refuse_without_quorum).collect();
         }
 
-        let needed = batch.iter().flatten().map(|request| request.op.version()).max();
-        let version = self.voter.usable_version(needed.unwrap_or(1)).await;
-        let Plan { steps, wall_clock, requests } = self.plan(batch, version);
+        let Plan { steps, wall_clock, requests } = self.plan(batch);
         let prefetches = self.prefetches.served_by(&requests);
         let may_cascade = requests.iter().any(|request| may_cascade(&request.op));
 
@@ -177,8 +175,8 @@ impl QueueService {
         results
     }
 
-    /// Answers the requests that need no commit. The log may get commands up to `version`.
-    fn plan(&self, batch: Vec<Checked>, version: u8) -> Plan {
+    /// Answers the requests that need no commit.
+    fn plan(&self, batch: Vec<Checked>) -> Plan {
         let is_current = self.voter.is_current();
         let state = self.voter.log.state();
         let mut workers = self.workers.lock();
@@ -197,13 +195,7 @@ impl QueueService {
                 }
             };
 
-            let needed = request.op.version();
-            if needed > version {
-                steps.push(Step::Answered(Err(RefusalCause::Outdated { needed })));
-                continue;
-            }
-
-            if needed >= 7 && !self.admit_attachments(table, &request, &mut attached_bytes) {
+            if !self.admit_attachments(table, &request, &mut attached_bytes) {
                 steps.push(Step::Answered(Ok(Outcome::Task(TaskOutcome::NotAttached))));
                 continue;
             }
@@ -229,7 +221,7 @@ impl QueueService {
         let now = self.voter.context.clock.now().0;
         let table_ms = table.unix_ms(elapsed);
         let is_off = table_ms.is_none_or(|table_ms| table_ms.abs_diff(now) > MAX_DRIFT_MS);
-        let wall_clock = if version >= 3 && is_off && !requests.is_empty() {
+        let wall_clock = if is_off && !requests.is_empty() {
             Some(Command::WallClock { unix_ms: now })
         } else {
             None
@@ -268,11 +260,6 @@ impl QueueService {
         query: &TaskQuery,
     ) -> Result<TaskReply, RefusalCause> {
         let voter = &*self.voter;
-        let needed = query.version();
-        if needed >= 3 && voter.is_current() && !voter.may_use_version(needed).await {
-            return Err(RefusalCause::Outdated { needed });
-        }
-
         let pending = voter.log.state().table.tasks.pending_for_query(name, query);
         until_settled(voter, &pending, &self.overdue_fence).await;
 
@@ -554,7 +541,7 @@ fn outcome_of_pause(table: &Table, name: &Name, pause: Pause, until_empty: bool)
     let counts = table.tasks.counts(name);
     if until_empty && counts.needs_input {
         TaskOutcome::NeedsInput(counts)
-    } else if pause.others_succeed && table.version() >= 4 {
+    } else if pause.others_succeed {
         TaskOutcome::Blamed { pause, counts }
     } else {
         TaskOutcome::Paused { pause, counts }

@@ -3,10 +3,8 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use knhk_mesh_core::messages::sink::Caller;
-
 use crate::error::Stopped;
-use crate::leaders::members::{is_gone, is_outdated, is_outside, reaches, reads_version};
+use crate::leaders::members::{is_gone, is_outside, reaches};
 use crate::leaders::raft::voter::Voter;
 use crate::leaders::refusal::RefusalCause;
 use crate::protocol::tasks::TaskOp;
@@ -38,7 +36,6 @@ impl Adds {
 /// Refuses a request that would store a task or a claim outside its region.
 pub(super) async fn keep_in_region(
     voter: &Voter,
-    from: &Caller,
     name: &Name,
     adds: Adds,
 ) -> Result<(), RefusalCause> {
@@ -58,8 +55,6 @@ pub(super) async fn keep_in_region(
 
     let members = voter.members();
     let region = name.region.clone();
-    let sender = from.node.0;
-    let version = voter.log.state().table.version();
     let read = voter.context.handle.read_now(move |view| {
         let node = view.node;
         let spans_regions = members.nodes().any(|(_, key)| is_outside(node, *key, &region));
@@ -71,14 +66,13 @@ pub(super) async fn keep_in_region(
                 peer.region == region
                     && node.may_lead(&peer.id)
                     && !is_gone(node, peer.id.0)
-                    && !is_outdated(node, peer.id.0, version)
                     && !view.is_offline(&peer.id)
                     && reaches(view, peer.id.0) != Some(false)
             });
 
-        (spans_regions, has_founder, reads_version(node, sender, 3))
+        (spans_regions, has_founder)
     });
-    let (spans_regions, has_founder, caller_reads_it) = read.await.ok_or(Stopped)?;
+    let (spans_regions, has_founder) = read.await.ok_or(Stopped)?;
 
     if !spans_regions && !voter.spans_regions.load(Relaxed) {
         return Ok(());
@@ -88,7 +82,7 @@ pub(super) async fn keep_in_region(
         return Ok(());
     }
     if !has_founder {
-        return Err(RefusalCause::NoRegionLeaders { caller_reads_it });
+        return Err(RefusalCause::NoRegionLeaders);
     }
 
     // The region gets its group in a moment, and the client waits for that.

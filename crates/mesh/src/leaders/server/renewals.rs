@@ -12,9 +12,6 @@ use crate::protocol::renewals::Renewals;
 use crate::protocol::tasks::{TaskOp, TaskRequest};
 use crate::protocol::{Command, Name, Outcome};
 
-/// The protocol version that has [`Command::Renew`].
-const VERSION: u8 = 4;
-
 impl Service {
     pub(super) async fn on_renewals(
         &self,
@@ -31,10 +28,6 @@ impl Service {
 
         // A table that is not current may lack leases whose names have to be checked.
         voter.require_current()?;
-        if !voter.may_use_version(VERSION).await {
-            return Err(RefusalCause::Outdated { needed: VERSION });
-        }
-
         self.admit_renewals(&rights, &renewals)?;
         Ok(voter.propose(Command::Renew(renewals)).await?)
     }

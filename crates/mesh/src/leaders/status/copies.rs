@@ -5,14 +5,13 @@ use std::time::Duration;
 
 use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::node::Node;
-use knhk_mesh_table::Table;
 
 use super::Diagnostics;
 #[cfg(doc)]
 use crate::api::Mesh;
 use crate::health::{Problem, Warning};
 use crate::leaders::client::probe::Verdict;
-use crate::leaders::members::{has_stopped, is_gone, is_outdated, label, reaches};
+use crate::leaders::members::{has_stopped, is_gone, label, reaches};
 use crate::leaders::recovery::report::Recovery;
 use crate::members::{Presence, presence};
 use crate::node_task::NodeView;
@@ -112,7 +111,7 @@ impl Diagnostics {
             warnings.push(Warning::LogNotCompared {
                 region: region_of(known),
                 names: names(view, &uncompared).join(", "),
-                is_outdated: uncompared.iter().any(|node| is_outdated(view.node, *node, 4)),
+                is_outdated: false,
             });
         }
         warnings
@@ -230,18 +229,13 @@ fn why_only_one(view: &NodeView<'_>, known: &Announcement, only: NodeKey) -> Opt
         id.0 != only && node.may_lead(id) && !node.is_ephemeral(id) && is_in_scope(id)
     });
     // The lowest rank is the member that will have a copy first.
-    let needed = node.mesh_version().clamp(3, Table::NEWEST_VERSION);
     let rank = |id: NodeId| {
         let has_begun = known.trailer.learners.behind.contains(&id.0);
-        (is_outdated(node, id.0, needed), reaches(view, id.0) == Some(false), !has_begun, id.0)
+        (reaches(view, id.0) == Some(false), !has_begun, id.0)
     };
-    let (is_old, is_asleep, _, best) = may_keep.map(rank).min()?;
+    let (is_asleep, _, best) = may_keep.map(rank).min()?;
     let name = label(node, best);
-    Some(if is_outdated(node, known.leader, 3) {
-        "upgrade knhk-mesh there, so that other members keep copies".into()
-    } else if is_old {
-        format!("upgrade knhk-mesh on {name}, so that it keeps a second copy")
-    } else if is_asleep {
+    Some(if is_asleep {
         format!("{name} gets a second copy when it is back")
     } else {
         format!("{name} has not caught up yet")

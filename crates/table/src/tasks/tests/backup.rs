@@ -210,7 +210,7 @@ fn restored(table: &Table) -> Table {
     opened.open_with(leases, parts.into_iter(), settings, table.tasks.forgotten_failures_in(""));
 
     // The new leader adds these with its first request.
-    let mut commands = Vec::from_iter(opened.successor_commands(None, 1, 7, 5));
+    let mut commands = Vec::from_iter(opened.successor_commands(None, 1, 7));
     commands.push(Command::Begin { random: 9 << 40 });
     commands.push(Command::WallClock { unix_ms: table.unix_ms(Duration::ZERO).unwrap() });
     let mut new = Bench(Table::default());

@@ -43,7 +43,7 @@ fn a_queue_gets_a_sixth_and_the_budget_outlasts_a_snapshot_and_a_recovery() {
     let mut add = |n: &u32| bench.request(0, TaskOp::Add(vec![spec(&n.to_string(), &[])]));
     assert_eq!((0..).take_while(|n| add(n) != Outcome::Full).count(), 100);
     let mut next = Bench(Table::default());
-    next.apply(Duration::ZERO, bench.0.successor_commands(None, 1, 7, 5).collect());
+    next.apply(Duration::ZERO, bench.0.successor_commands(None, 1, 7).collect());
     for table in [Table::decode(&bench.0.freeze().encode()).unwrap(), next.0] {
         assert_eq!(table.tasks.quotas(None).budget.unwrap().tasks, 600);
     }

@@ -43,7 +43,7 @@ fn stored_in(table: &Table, count: u64) -> BTreeSet<u64> {
 
 fn successor_of(table: &Table) -> Table {
     let mut next = Bench(Table::default());
-    for command in table.successor_commands(None, 1, 7, 7) {
+    for command in table.successor_commands(None, 1, 7) {
         next.apply(Duration::ZERO, vec![command]);
     }
     assert!(next.0.is_open);

@@ -145,7 +145,7 @@ fn a_sweep_goes_on_with_later_batches_and_in_a_recovered_group() {
     bench.pass(Duration::ZERO);
     assert!(!bench.0.tasks.is_sweeping() && bench.0.queues().next().is_none());
     let mut recovered = Bench(Table::default());
-    recovered.apply(Duration::ZERO, bench.0.export_commands(None, 1, 5).collect());
+    recovered.apply(Duration::ZERO, bench.0.export_commands(None, 1).collect());
     assert!(recovered.0.tasks.exclusions.is_stale && recovered.take(1).is_none());
     recovered.exclude(&[]);
     recovered.pass(Duration::ZERO);

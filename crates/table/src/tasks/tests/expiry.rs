@@ -35,7 +35,7 @@ impl Bench {
     /// A new group, which gets each command in a batch of its own.
     pub(super) fn successor(&self) -> Bench {
         let mut next = Bench(Table::default());
-        for command in self.0.successor_commands(None, 1, 7, 6) {
+        for command in self.0.successor_commands(None, 1, 7) {
             next.apply(TTL, vec![command]);
         }
         next.apply(TTL, vec![Command::LeaderTime { unix_ms: START_MS }]);

@@ -120,7 +120,7 @@ fn a_new_group_keeps_the_order_and_the_holder() {
     bench.act("a1", Retry);
 
     let mut next = Bench(Table::default());
-    for command in bench.0.export_commands(None, 1, 7) {
+    for command in bench.0.export_commands(None, 1) {
         next.apply(Duration::ZERO, vec![command]);
     }
     assert_eq!(next.ready_ids(), ["a2"]);

@@ -141,7 +141,7 @@ fn merge(into: &mut Bench, copy: &Table) -> Vec<Task> {
 /// The table with which a recovery from `table` begins.
 fn recovered(table: &Table) -> Table {
     let mut new = Bench(Table::default());
-    new.apply(Duration::ZERO, table.successor_commands(None, 1, 9 << 40, 5).collect());
+    new.apply(Duration::ZERO, table.successor_commands(None, 1, 9 << 40).collect());
     new.0
 }
 

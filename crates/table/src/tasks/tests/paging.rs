@@ -143,7 +143,7 @@ fn a_damaged_block_is_a_fault_and_no_copy_of_the_table_is_complete() {
     assert!(bench.0.freeze().whole().read_to_end(&mut Vec::new()).is_err());
     assert!(bench.0.tasks.check_store().is_err());
     let mut next = Bench(Table::default());
-    next.apply(Duration::ZERO, bench.0.successor_commands(None, 1, 7, 5).collect());
+    next.apply(Duration::ZERO, bench.0.successor_commands(None, 1, 7).collect());
     assert!(!next.0.is_open);
 }
 
@@ -179,7 +179,7 @@ fn salvaged(later: impl IntoIterator<Item = TaskOp>) -> Bench {
         salvage.apply(&Batch { after: 0, elapsed: TTL, commands: [command].into() });
     }
     let mut next = Bench(Table::default());
-    next.apply(Duration::ZERO, salvage.finish().successor_commands(None, 1, 7, 5).collect());
+    next.apply(Duration::ZERO, salvage.finish().successor_commands(None, 1, 7).collect());
     next
 }
 

@@ -16,7 +16,7 @@ use crate::protocol::attachments::CONTENT_PAGE_BYTES;
 use crate::protocol::tasks::{TaskRequest, fingerprint};
 use crate::protocol::{Name, StoredName, typed};
 
-/// For how long the versions of the members are cached, and a leader's refusal.
+/// For how long the distance of the voters is cached, and a leader's refusal.
 const RECHECK: Duration = Duration::from_secs(1);
 /// The most attached bytes that wait for a leader's answer. That fills two commits, and passes a
 /// line of 1 Mbit/s before a request times out.
@@ -32,7 +32,6 @@ const PAGES_AT_ONCE: usize = 8;
 pub(super) struct AttachmentState {
     /// A permit for each attached byte that is on its way to a leader.
     in_flight: Semaphore,
-    versions: Mutex<Option<(Support, Instant)>>,
     /// By region: the round trip to a majority of its voters, and when that was measured.
     distances: Mutex<BTreeMap<String, (Duration, Instant)>>,
     /// By queue: when the leader has declined an attachment. Older entries are dropped.
@@ -43,43 +42,13 @@ impl Default for AttachmentState {
     fn default() -> Self {
         AttachmentState {
             in_flight: Semaphore::new(MAX_IN_FLIGHT),
-            versions: Mutex::default(),
             distances: Mutex::default(),
             declined: Mutex::default(),
         }
     }
 }
 
-#[derive(Clone, Copy, Default)]
-struct Support {
-    /// The mesh has protocol version 7, so its tables may have contents.
-    in_mesh: bool,
-    /// All members have it too. An older one would have to search the members for a voter.
-    at_all_members: bool,
-}
-
 impl Client {
-    async fn attachment_support(&self) -> Support {
-        let cache = &self.tasks.attachments.versions;
-        let cached = *cache.lock();
-        // A new mesh has its version in a moment, so only a raised one is worth caching.
-        if let Some((support, checked)) = cached
-            && support.in_mesh
-            && checked.elapsed() < RECHECK
-        {
-            return support;
-        }
-
-        let read = self.context.handle.read_versions(|view| {
-            let in_mesh = view.node.mesh_version() >= 7;
-            let mut members = view.node.announced_by_members();
-            Support { in_mesh, at_all_members: in_mesh && members.all(|(_, it)| it.protocol >= 7) }
-        });
-        let support = read.await.unwrap_or_default();
-        *cache.lock() = Some((support, Instant::now()));
-        support
-    }
-
     /// Whether a payload of `len` bytes for `queue` is better attached, and the leader will
     /// probably accept that.
     pub(crate) async fn may_attach(&self, queue: &Name, len: usize) -> bool {
@@ -87,10 +56,7 @@ impl Client {
         if declined.is_some_and(|at| at.elapsed() < RECHECK) {
             return false;
         }
-        if len > MAX_ATTACHED_IF_FAR && self.are_voters_far(&queue.region).await {
-            return false;
-        }
-        self.attachment_support().await.at_all_members
+        len <= MAX_ATTACHED_IF_FAR || !self.are_voters_far(&queue.region).await
     }
 
     async fn are_voters_far(&self, region: &str) -> bool {
@@ -144,10 +110,6 @@ impl Client {
         queue: &Name,
         wanted: &[StoredName],
     ) -> Vec<Option<Arc<[u8]>>> {
-        if wanted.is_empty() || !self.attachment_support().await.in_mesh {
-            return vec![None; wanted.len()];
-        }
-
         let mut queries = Vec::new();
         let mut rest = wanted;
         while !rest.is_empty() {

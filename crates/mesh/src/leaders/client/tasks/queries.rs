@@ -6,7 +6,7 @@ use knhk_mesh_base::future::BoxFuture;
 
 use crate::leaders::client::Client;
 use crate::protocol::tasks::{Task, TaskQuery, TaskState};
-use crate::protocol::{Answer, ClaimError, Name, Query, Typed, typed};
+use crate::protocol::{Answer, ClaimError, Name, Outcome, Query, Typed, typed};
 
 impl Client {
     /// Reads from the queue `name` at the leader.
@@ -15,18 +15,7 @@ impl Client {
         name: &Name,
         query: Typed<R, TaskQuery>,
     ) -> Result<R, ClaimError> {
-        let answer = self.task_query_untyped(name, query.body, None).await?;
-        (query.read_reply)(answer).ok_or(ClaimError::Unavailable)
-    }
-
-    /// Asks `fallback` instead of `query` while the voters lack the version of `query`.
-    pub(crate) async fn task_query_or<R>(
-        &self,
-        name: &Name,
-        query: Typed<R, TaskQuery>,
-        fallback: TaskQuery,
-    ) -> Result<R, ClaimError> {
-        let answer = self.task_query_untyped(name, query.body, Some(fallback)).await?;
+        let answer = self.task_query_untyped(name, query.body).await?;
         (query.read_reply)(answer).ok_or(ClaimError::Unavailable)
     }
 
@@ -35,24 +24,15 @@ impl Client {
         &'a self,
         name: &'a Name,
         query: TaskQuery,
-        fallback: Option<TaskQuery>,
     ) -> BoxFuture<'a, Result<Answer, ClaimError>> {
         Box::pin(async move {
-            let answer = self.read_queue(name, query).await;
-            if matches!(answer, Err(ClaimError::Version(_)))
-                && let Some(fallback) = fallback
-            {
-                return self.read_queue(name, fallback).await;
+            let bytes = query.weight();
+            let query = Query::ReadQueue { name: name.clone(), query };
+            match self.ask_paced(&name.region, query, bytes).await? {
+                Answer::Outcome(Outcome::Outdated) => Err(self.outdated_leader(&name.region).await),
+                answer => Ok(answer),
             }
-            answer
         })
-    }
-
-    async fn read_queue(&self, name: &Name, query: TaskQuery) -> Result<Answer, ClaimError> {
-        let version = query.version();
-        let bytes = query.weight();
-        let query = Query::ReadQueue { name: name.clone(), query };
-        self.ask_in_version(&name.region, version, query, bytes).await
     }
 
     /// A page of the tasks in a state that follow a number.
@@ -64,7 +44,7 @@ impl Client {
         with_history: bool,
     ) -> Result<Vec<Task>, ClaimError> {
         let query = typed::tasks(TaskQuery::TasksInFull { state, after, with_history });
-        self.task_query_or(name, query, TaskQuery::Tasks { state, after }).await
+        self.task_query(name, query).await
     }
 
     /// The names of all queues of `region`.

@@ -6,7 +6,6 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use knhk_mesh_base::future::boxed;
-use knhk_mesh_core::identity::NodeId;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -18,8 +17,6 @@ use crate::leaders::timeouts::LONG_POLL;
 use crate::protocol::tasks::TaskQuery;
 use crate::protocol::{Holder, Name, Query, typed};
 
-/// The protocol version from which a leader can be told that a worker has disconnected.
-const DISCONNECT_VERSION: u8 = 4;
 /// The pause after the long poll of an idle worker has failed.
 const RETRY: Duration = Duration::from_millis(200);
 
@@ -127,9 +124,7 @@ impl Client {
     /// Tells the leader that the connection of a worker has ended. If that fails, the worker is
     /// listed until its leases end.
     pub(crate) async fn report_disconnected(&self, name: Name, holder: Holder, worker: u64) {
-        let Some(group) = self.context.announcements.deciding(&name.region) else { return };
-        let version = self.context.handle.protocol_of(NodeId(group.leader)).await.flatten();
-        if version.is_none_or(|version| version < DISCONNECT_VERSION) {
+        if self.context.announcements.leader_for(&name.region).is_none() {
             return;
         }
 

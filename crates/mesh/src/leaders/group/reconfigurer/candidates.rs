@@ -6,7 +6,7 @@ use knhk_mesh_core::node::Node;
 
 use super::REPLACE_AFTER;
 use crate::leaders::group::choice::{Candidate, State};
-use crate::leaders::members::{has_stopped, is_gone, is_outdated, reaches, reads_version};
+use crate::leaders::members::{has_stopped, is_gone, reaches};
 use crate::leaders::raft::voter::Voter;
 use crate::node_task::NodeView;
 use crate::protocol::NodeKey;
@@ -26,14 +26,14 @@ pub(super) fn candidates(
     let spares = [node.id().0].into_iter().chain(spares).filter_map(|key| {
         let is_spare = !seats.values().any(|seated| *seated == key) && node.may_lead(&NodeId(key));
         let is_spare = is_spare && !node.is_frozen(&NodeId(key));
-        match (is_spare && !excludes(voter, node, key)).then(|| reaches(view, key))? {
+        match is_spare.then(|| reaches(view, key))? {
             Some(true) => Some((key, None, State::Here)),
             Some(false) => None,
             None => Some((key, None, State::Unknown)),
         }
     });
     let voters = seats.iter().map(|(&id, &key)| {
-        let state = if is_gone(node, key) || excludes(voter, node, key) {
+        let state = if is_gone(node, key) {
             State::Gone
         } else if voter.answers(id) {
             State::Here
@@ -62,9 +62,9 @@ pub(super) fn candidates(
                 level,
                 is_always_on,
                 is_diskless,
-                has_disk: !is_diskless && reads_version(node, key, 7),
+                has_disk: !is_diskless && tells_of_disk(node, key),
                 is_founder,
-                may_learn: reads_version(node, key, 3) && !node.is_ephemeral(&NodeId(key)),
+                may_learn: !node.is_ephemeral(&NodeId(key)),
                 relayed,
                 seat,
                 state,
@@ -81,14 +81,15 @@ pub(super) fn candidates(
     all
 }
 
+/// Whether the record of a member says if it has a disk. The stored record of one that has been
+/// offline since before protocol version 7 lacks that field.
+fn tells_of_disk(node: &Node, key: NodeKey) -> bool {
+    key == node.id().0 || node.announced_by(&NodeId(key)).is_some_and(|told| told.protocol >= 7)
+}
+
 /// Whether the pass of a member lets it invite. The ids of groups of release 0.1.0 name no founder,
 /// and this is the best sign of it.
 fn invites(node: &Node, key: NodeKey) -> bool {
     let pass = node.member(&NodeId(key)).and_then(|member| Pass::decode(&member.proof).ok());
     pass.is_some_and(|pass| pass.terms().inviter)
-}
-
-/// Whether `node` cannot keep this log.
-fn excludes(voter: &Voter, own: &Node, node: NodeKey) -> bool {
-    is_outdated(own, node, voter.log.state().table.version())
 }

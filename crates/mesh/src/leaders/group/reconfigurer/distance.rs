@@ -7,7 +7,6 @@ use openraft::{LogId, Vote};
 use tokio::time::Instant;
 
 use super::resignation::resign;
-use crate::leaders::members::reads_version;
 use crate::leaders::raft::remote::Remote;
 use crate::leaders::raft::voter::{Voter, has_entry};
 use crate::leaders::timeouts::{OVERLOAD_LAG, own_lag};
@@ -130,20 +129,11 @@ async fn nearer_successors(
     others.retain(|&(id, _)| {
         id != voter.log.owner.id && voter.answers(id) && has_entry(&metrics, id, needed_entry)
     });
-    let others = voter.context.handle.read(move |view| {
-        others.retain(|(_, node)| reads_version(view.node, *node, 5));
-        let can_take_over = others.iter().map(|(_, node)| reads_version(view.node, *node, 6));
-        (Vec::from_iter(can_take_over), others)
-    });
-    let (can_take_over, others) = others.await?;
 
     for (position, &(id, node)) in others.iter().enumerate() {
-        // They are sorted by id. Before version 6, only the last of those that campaign can win.
+        // They are sorted by id. A winner that campaigns last in that order needs no higher term.
         let end = majority.max(position + 1);
         let campaigners = others.get(end - majority..end)?;
-        if position + 1 < end && !can_take_over[position] {
-            continue;
-        }
 
         let winner = Remote::new(&voter.context.handle, id, node);
         let question = typed::yes_or_no(Rpc::ReachesMajority { within });

@@ -75,10 +75,9 @@ impl Founding {
         let VoterAddress { id, node } = founder_of(voter, group).ok_or(ChangeError::NoFounder)?;
         let founder = Remote::new(&voter.context.handle, id, node);
 
-        let version = voter.context.version_of_all().await?;
         let chunks = self.unsent.entry(group.region.clone()).or_insert_with(|| {
             let state = voter.log.state();
-            state.table.export_commands(Some(&group.region), group.epoch, version).peekable()
+            state.table.export_commands(Some(&group.region), group.epoch).peekable()
         });
 
         // A chunk is removed only when the founder has it, so the next round continues there.

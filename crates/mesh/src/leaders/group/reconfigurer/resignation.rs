@@ -2,7 +2,6 @@
 
 use tokio::time::timeout;
 
-use crate::leaders::members::{reads_version, reads_version_2};
 use crate::leaders::raft::remote::Remote;
 use crate::leaders::raft::voter::{Voter, has_entry};
 use crate::protocol::{Command, NodeKey, Rpc, VoterId, typed};
@@ -12,7 +11,7 @@ use crate::protocol::{Command, NodeKey, Rpc, VoterId, typed};
 /// openraft cannot pass the lead on, and its followers refuse votes for a while after each
 /// entry, unless they campaign themselves. So a majority campaigns, in the order of their ids,
 /// and the last one gets the votes of those before it. A `winner` with a lower id goes last with a
-/// higher term, which needs protocol version 6.
+/// higher term.
 pub(super) async fn resign(voter: &Voter, absent: &[NodeKey], winner: Option<VoterId>) {
     let context = &voter.context;
     let Some(vote) = voter.leads() else { return };
@@ -22,16 +21,8 @@ pub(super) async fn resign(voter: &Voter, absent: &[NodeKey], winner: Option<Vot
     let is_successor =
         |(id, _): &(VoterId, NodeKey)| *id != voter.log.owner.id && voter.answers(*id);
     let mut successors: Vec<_> = seats.into_iter().filter(is_successor).collect();
-    let successors = context.handle.read(move |view| {
-        successors.retain(|(_, node)| reads_version_2(view.node, *node));
-        let can_take_over = successors
-            .iter()
-            .any(|&(id, node)| Some(id) == winner && reads_version(view.node, node, 6));
-        (successors, if can_take_over { winner } else { None })
-    });
-    let Some((mut successors, winner)) = successors.await else { return };
     successors.sort_by_key(|(_, node)| absent.contains(node));
-    // Voters of an older release elect a leader when the heartbeats end, as after a crash.
+    // With too few successors, the election follows when the heartbeats end, as after a crash.
     successors.truncate(if successors.len() < majority { 0 } else { majority });
     let greatest = successors.iter().map(|&(id, _)| id).max();
     successors.sort_unstable_by_key(|&(id, _)| (Some(id) == winner, id));

@@ -6,6 +6,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
+use knhk_mesh_table::Table;
 use openraft::Vote;
 use postcard::serialized_size;
 use tokio::sync::mpsc::error::TrySendError;
@@ -303,7 +304,6 @@ impl Voter {
             return Err(CommitError::NoQuorum);
         }
 
-        // The table shows its version only once the entries of earlier terms are applied.
         self.until_applied(vote).await?;
         let mut prefix = self.version_commands(vote).await;
         let begins = matches!(prefix.first(), Some(Command::Begin { .. }));
@@ -356,10 +356,17 @@ impl Voter {
         }
     }
 
+    /// Waits until the entries of earlier terms are applied, if the first batch of the term `vote`
+    /// depends on them. Only then does the table show whether it is open, and has to be raised.
     async fn until_applied(&self, vote: Vote<VoterId>) -> Result<(), CommitError> {
-        if self.timers.lock().committed == Some(vote) || self.seats().len() > 1 {
+        if self.timers.lock().committed == Some(vote) {
             return Ok(());
         }
+        // Among several voters, the wait takes a round trip.
+        if self.seats().len() > 1 && self.table_version() == Table::NEWEST_VERSION {
+            return Ok(());
+        }
+
         let wait = self.raft.wait(Some(self.context.settings.longest_wait()));
         let applied =
             wait.metrics(|now| now.last_applied.map(|it| it.index) >= now.last_log_index, "");
@@ -373,13 +380,16 @@ impl Voter {
         let wait = self.raft.wait(Some(5 * self.context.settings.failover));
         let leading = wait.metrics(|metrics| metrics.state.is_leader(), "");
         leading.await.map_err(|_| CommitError::NoQuorum)?;
-        // An import is too long to share a batch.
-        self.write(vec![part]).await?;
 
-        // Otherwise the group would be announced with the limits of an old version.
-        if self.pending_upgrade().await.is_some() {
-            self.propose_best_effort(Command::Tick).await;
+        // A request may follow in the very next entry, so the one that opens the table raises it.
+        let opens_table = matches!(&part, Command::Import(import) if import.is_last);
+        let mut commands = vec![part];
+        if opens_table {
+            commands.extend(self.upgrade_commands(self.table_version()).await);
         }
+
+        // An import is too long to share a batch with proposals.
+        self.write(commands).await?;
         Ok(())
     }
 

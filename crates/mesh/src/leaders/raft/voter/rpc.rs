@@ -138,8 +138,8 @@ impl Voter {
         }
     }
 
-    /// Asks `leader` whether its log has the commits of this one. `None` before protocol version 4,
-    /// in which a table cannot be compared or merged.
+    /// Asks `leader` whether its log has the commits of this one. `None` if the table has no
+    /// events yet, by which it could be compared.
     async fn ask_about_commits(&self, leader: NodeKey) -> Result<Option<LogReport>, RequestError> {
         let own = self.log.state().committed_end();
         if own.head == 0 {

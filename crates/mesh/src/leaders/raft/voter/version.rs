@@ -1,115 +1,129 @@
-//! How a table follows the protocol version of its mesh (ADR 0054). There is one rule: each batch
-//! of a leader first raises an open table to the highest version that the mesh has reached, and
-//! that all voters and learners read.
-
-use std::time::Duration;
+//! How a table gets the newest version (ADR 0054), so that no request meets the rules of an older
+//! one. A stored table is raised by the first batch of its leader, and a new one by the batch that
+//! ends its import.
 
 use knhk_mesh_table::Table;
 use openraft::Vote;
-use tokio::time::Instant;
 
 use super::Voter;
-use crate::leaders::members::reads_version;
 use crate::protocol::attachments::ContentChunk;
 use crate::protocol::{Command, VoterId};
 
-/// For how long it is cached that the table cannot rise. During an upgrade, every request and every
-/// batch would otherwise scan the members.
-const RECHECK: Duration = Duration::from_millis(500);
-
 impl Voter {
-    /// Whether the log may get commands of `version`. An older voter would not take them.
-    pub(crate) async fn may_use_version(&self, version: u8) -> bool {
-        self.table_version() >= version || self.usable_version(version).await >= version
-    }
-
-    /// The highest version whose commands the log may get. An answer below `needed` is never a
-    /// cached one, so a request succeeds as soon as its mesh has moved.
-    pub(crate) async fn usable_version(&self, needed: u8) -> u8 {
-        let current = self.table_version();
-        let is_blocked = self.upgrade_blocked_at.lock().is_some_and(|at| at.elapsed() < RECHECK);
-        if current == Table::NEWEST_VERSION || (is_blocked && current >= needed) {
-            return current;
-        }
-
-        let members = self.members();
-        let read_by_all = self.context.handle.read_versions(move |view| {
-            let highest = view.node.mesh_version().min(Table::NEWEST_VERSION);
-            (current + 1..=highest).rfind(|version| {
-                members.nodes().all(|(_, node)| reads_version(view.node, *node, *version))
-            })
-        });
-        let higher = read_by_all.await.flatten();
-
-        *self.upgrade_blocked_at.lock() = higher.is_none().then(Instant::now);
-        higher.unwrap_or(current)
-    }
-
-    /// The version to which the next batch raises the table, if it can rise.
-    pub(crate) async fn pending_upgrade(&self) -> Option<u8> {
-        // `Begin` fits the budget to the tasks, so it must not overtake the initial import.
-        if !self.log.state().table.is_open {
-            return None;
-        }
-
-        let current = self.table_version();
-        let usable = self.usable_version(current).await;
-        (usable > current).then_some(usable)
-    }
-
     /// The commands with which the next batch of the term `vote` has to begin.
     pub(super) async fn version_commands(&self, vote: Vote<VoterId>) -> Vec<Command> {
-        let upgrade = self.pending_upgrade().await;
-        let current = self.table_version();
-        let target = upgrade.unwrap_or(current).max(current);
+        let (version, is_open) = {
+            let table = &self.log.state().table;
+            (table.version(), table.is_open)
+        };
 
-        const { assert!(Table::NEWEST_VERSION == 7, "a new version needs its command here") };
+        // Each term needs new sequences of event ids. An older table gets them with its upgrade.
         let mut commands = Vec::new();
-        if target == 2 && current < 2 {
-            commands.push(Command::Upgrade);
-        }
-        if target == 3 && current < 3 {
-            commands.push(Command::WallClock { unix_ms: self.context.clock.now().0 });
-        }
-        // This marks all versions up to 4. Each term needs it too, for new sequences of event ids.
-        if target >= 4 && (current < 4 || self.timers.lock().begun != Some(vote)) {
+        if version >= 4 && self.timers.lock().begun != Some(vote) {
             commands.push(Command::Begin { random: self.context.unique_random() });
         }
-        if target >= 5 && current < 5 {
+
+        // `Begin` fits the budget to the tasks, so an upgrade must not overtake the initial import.
+        if is_open {
+            commands.extend(self.upgrade_commands(version).await);
+        }
+        commands
+    }
+
+    /// The commands that raise a table from `version` to the newest one. Every node that links with
+    /// this one reads them.
+    pub(super) async fn upgrade_commands(&self, version: u8) -> Vec<Command> {
+        const {
+            assert!(
+                Table::NEWEST_VERSION == 7,
+                "a new version needs its command here, and has to wait until the mesh has it"
+            );
+        };
+
+        let mut commands = Vec::new();
+        if version < 4 {
+            // This marks all versions up to 4.
+            commands.push(Command::Begin { random: self.context.unique_random() });
+        }
+        if version < 5 {
             commands.push(Command::Settings(Vec::new()));
         }
-        if target >= 6 && current < 6 {
+        if version < 6 {
             commands.extend(self.first_time_commands().await);
         }
-        if target >= 7 && current < 7 {
+        if version < 7 {
             commands.push(Command::Contents(ContentChunk::default()));
         }
         commands
     }
 
-    fn table_version(&self) -> u8 {
+    pub(super) fn table_version(&self) -> u8 {
         self.log.state().table.version()
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use knhk_mesh_core::identity::Scope;
+    use openraft::{EntryPayload, RaftLogReader};
     use tempfile::TempDir;
     use tokio::time::sleep;
 
     use super::*;
+    use crate::api::tasks::{NewTask, TaskState};
     use crate::leaders::group::repair::tests::{nodes, until};
+    use crate::protocol::Batch;
+
+    /// An open table of each version below the newest, after one batch.
+    fn old_tables() -> Vec<Table> {
+        let begin = || Command::Begin { random: 1 };
+        let marks = [
+            vec![Command::Tick],
+            vec![Command::Upgrade],
+            vec![Command::WallClock { unix_ms: 1 }],
+            vec![begin()],
+            vec![begin(), Command::Settings(Vec::new())],
+            vec![begin(), Command::Settings(Vec::new()), Command::LeaderTime { unix_ms: 1 }],
+        ];
+
+        let mut tables = Vec::new();
+        for commands in marks {
+            let mut old = Table::default();
+            old.is_open = true;
+            old.apply(&Batch { after: 0, elapsed: Duration::ZERO, commands: commands.into() });
+            tables.push(old);
+        }
+        assert!(tables.iter().map(Table::version).eq(1..Table::NEWEST_VERSION));
+        tables
+    }
+
+    /// Makes `voter` a leader that has replayed `table`, and has committed nothing in its term.
+    fn inherit(voter: &Voter, table: Table) {
+        voter.log.state().table = table;
+        let mut timers = voter.timers.lock();
+        timers.committed = None;
+        timers.begun = None;
+    }
 
     #[tokio::test(start_paused = true)]
-    async fn the_tables_of_a_new_mesh_rise_without_a_request() {
+    async fn the_table_of_a_new_mesh_is_never_open_at_an_older_version() {
         let folder = TempDir::new().unwrap();
         let nodes = nodes(&folder, 3).await;
 
         for node in &nodes {
             let voter = node.inner.leaders.voters.voter(Scope::Mesh).unwrap();
             until(async || voter.table_version() == Table::NEWEST_VERSION).await;
-            assert_eq!(voter.pending_upgrade().await, None);
+
+            let mut replayed = Table::default();
+            for entry in voter.log.clone().try_get_log_entries(..).await.unwrap() {
+                if let EntryPayload::Normal(batch) = &entry.payload {
+                    replayed.apply(batch);
+                    assert!(!replayed.is_open || replayed.version() == Table::NEWEST_VERSION);
+                }
+            }
+            assert!(replayed.is_open);
         }
     }
 
@@ -120,23 +134,34 @@ mod tests {
         let voter = node.inner.leaders.voters.voter(Scope::Mesh).unwrap();
         assert_eq!(voter.table_version(), Table::NEWEST_VERSION, "as soon as it is founded");
 
-        let marks = [
-            (1, Command::Tick),
-            (2, Command::Upgrade),
-            (3, Command::WallClock { unix_ms: 1 }),
-            (4, Command::Begin { random: 1 }),
-        ];
-        for (version, mark) in marks {
-            let mut old = Table::default();
-            old.is_open = true;
-            let commands = [mark].into();
-            old.apply(&crate::protocol::Batch { after: 0, elapsed: Duration::ZERO, commands });
-            assert_eq!(old.version(), version);
-            voter.log.state().table = old;
+        for old in old_tables() {
+            let version = old.version();
+            inherit(&voter, old);
 
             until(async || voter.table_version() == Table::NEWEST_VERSION).await;
             sleep(Duration::from_secs(5)).await;
             assert_eq!(voter.log.state().table.batches, 2, "from version {version}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_first_request_to_a_table_of_each_older_version_gets_the_newest_rules() {
+        let folder = TempDir::new().unwrap();
+        let node = nodes(&folder, 1).await.remove(0);
+        let voter = node.inner.leaders.voters.voter(Scope::Mesh).unwrap();
+        let queue = node.queue("q");
+
+        for old in old_tables() {
+            let version = old.version();
+            inherit(&voter, old);
+
+            let tasks = ["a", "b"].map(|id| NewTask::new("x").id(id).key("k"));
+            queue.add_all(tasks.into()).await.unwrap();
+
+            let counts = queue.counts().await.unwrap();
+            assert_eq!((counts.waiting, counts.ready), (2, 1), "from version {version}");
+            let first = queue.get("a").await.unwrap();
+            assert!(first.is_signed && first.state == TaskState::Waiting, "{first:?}");
         }
     }
 }
