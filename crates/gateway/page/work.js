@@ -26,10 +26,9 @@ export function useBothScopes(path, options, query = {}) {
     return { data: both[0].data && data, error: both[0].error, regionError: both[1].error };
 }
 
-// The workers of all queues, if they are known. That needs protocol version 3.
+// The workers of all queues, if they are known.
 export function useWorkers() {
-    const hasVersion3 = useStatus().data?.mesh_version >= 3;
-    return hasVersion3 ? useBothScopes("workers", { every: 3000 }).data : undefined;
+    return useBothScopes("workers", { every: 3000 }).data;
 }
 
 // The voters count a result as done without checking its signature. So the page reads the done

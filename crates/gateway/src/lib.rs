@@ -20,6 +20,10 @@
 //! # }
 //! ```
 //!
+//! What this example uses keeps working in later releases, as the HTTP interface does. All other
+//! Rust items of this crate are internal: they serve the command `knhk-mesh`, and any release may
+//! change them.
+//!
 //! Each module uses only those in the lines below it:
 //!
 //! ```text
@@ -48,15 +52,13 @@ pub use client::{Client, EventStream, Events, Json, Pieces, Request, ShortPath};
 pub use error::{Code, Error, MAX_BODY};
 pub use hyper::Method;
 pub use operation::{Download, Operation, Scope, Streamed, Upload};
-pub use operations::admission::{Denied, Excluded, Grant, Invited, WholeGrant, WholeInvited};
+pub use operations::admission::{Denied, Excluded, Grant, Invited};
 pub use operations::backup::{BackedUp, Backup};
 pub use operations::inbox::Lent;
 pub use operations::keys::{Change, Item, Written};
-pub use operations::mail::{
-    Letter, Outcome, Queued, Unread, WholeLetter, WholeQueued, WholeUnread,
-};
+pub use operations::mail::{Letter, Outcome, Queued, Unread};
 pub use operations::paths::{Path, Reach};
-pub use operations::status::{Digest, Status, WholeStatus};
+pub use operations::status::{Digest, Status};
 pub use operations::topics::{Heard, Message};
 pub use operations::versions::{Release, Versions};
 pub use operations::watch::Event;

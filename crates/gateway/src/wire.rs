@@ -17,6 +17,8 @@ use tokio_tungstenite::tungstenite::protocol::WebSocketConfig;
 
 /// The path at which an HTTP connection is upgraded to a long one.
 pub(crate) const PATH: &str = "/v1/connection";
+/// The header in which each HTTP answer, and so the handshake, names the release of the node.
+pub(crate) const RELEASE_HEADER: &str = "knhk-mesh-release";
 /// The initial flow-control window of a stream, in bytes. The client extends it with `MORE`.
 pub(crate) const WINDOW: u64 = 256 << 10;
 /// Limit on the first line and the headers of a message.

@@ -32,7 +32,7 @@ async fn a_repetition_counts_once_on_whichever_connection_it_comes() {
         let mail = SendMail::new(node.mesh.name(), "hello");
         answers.push((
             client.once("a").call(increment(1)).await.unwrap(),
-            client.once("b").call(mail).await.unwrap().queued,
+            client.once("b").call(mail).await.unwrap(),
             client.once("c").call(Publish::new("t", "hello")).await.unwrap(),
         ));
         assert_eq!(code(client.once("a").call(increment(2)).await), Some(Code::KeyReused));

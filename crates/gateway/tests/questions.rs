@@ -4,12 +4,12 @@ use knhk_mesh::Agent;
 use knhk_mesh_gateway::operations::{
     Answer, Ask, BorrowLetters, GetAgent, GetInbox, RemoveRead, SendMail,
 };
-use knhk_mesh_gateway::{Client, Code, Data, EventStream, Lent, WholeLetter};
+use knhk_mesh_gateway::{Client, Code, Data, EventStream, Lent, Letter};
 use knhk_mesh_testkit::{InTime, eventually};
 
 use crate::Node;
 
-async fn next(stream: &mut EventStream<Lent>) -> Option<WholeLetter> {
+async fn next(stream: &mut EventStream<Lent>) -> Option<Letter> {
     match stream.next().in_time().await.unwrap().parse().unwrap() {
         Lent::Letter(letter) => Some(*letter),
         _ => None,
@@ -39,15 +39,15 @@ async fn a_client_that_removes_up_to_an_id_sees_a_question_once_and_can_answer_i
     assert_eq!(adam.call(GetAgent::new("eve")).await.unwrap().address, "eve@node");
     let answering = async {
         let question = eve.call(GetInbox::new().wait(true)).await.unwrap().messages.remove(0);
-        assert_eq!(question.answer_by_ms, Some(question.letter.at_ms + 30_000));
-        let id = question.letter.id;
+        assert_eq!(question.answer_by_ms, Some(question.at_ms + 30_000));
+        let id = question.id;
         eve.call(RemoveRead::new(&id)).await.unwrap();
         assert!(eve.call(GetInbox::new()).await.unwrap().messages.is_empty());
         eve.call(Answer::new(&id, "because")).await.unwrap();
         assert_eq!(eve.call(Answer::new(&id, "")).await.unwrap_err().kind(), Code::Conflict);
     };
     let (answer, ()) = tokio::join!(adam.call(Ask::new("eve", "why?")), answering);
-    let answer = answer.unwrap().letter;
+    let answer = answer.unwrap();
     assert_eq!((answer.message, answer.sender_agent), (text("because"), Some("eve".into())));
     let late = adam.call(Ask::new("eve", "").timeout_ms(1)).await.unwrap_err();
     assert_eq!(late.kind(), Code::Timeout);
@@ -60,7 +60,7 @@ async fn a_question_is_withdrawn_when_its_client_goes() {
     let mut adam = node.client().await;
     let asking =
         tokio::spawn(async move { adam.call(Ask::new("eve", "").timeout_ms(1 << 30)).await });
-    let id = next(&mut stream).await.unwrap().letter.id;
+    let id = next(&mut stream).await.unwrap().id;
     asking.abort();
     eventually(|| async { node.mesh.unread_by_agent().await.unwrap().is_empty() }).await;
     let late = of_eve(&node).await.call(Answer::new(&id, "")).await.unwrap_err();
@@ -80,10 +80,10 @@ async fn streams_get_different_letters_and_what_one_has_not_removed_goes_to_the_
     let mut first = over_http.stream(BorrowLetters::new()).await.unwrap();
     let sent = eve.call(SendMail::new("eve", "a")).await.unwrap();
     assert_eq!(sent.address.as_deref(), Some("eve@node"));
-    assert_eq!(next(&mut first).await.unwrap().letter.message, text("a"));
+    assert_eq!(next(&mut first).await.unwrap().message, text("a"));
     let mut second = of_eve(&node).await.stream(BorrowLetters::new()).await.unwrap();
     eve.call(SendMail::new("eve", "b")).await.unwrap();
-    let b = next(&mut second).await.unwrap().letter;
+    let b = next(&mut second).await.unwrap();
     assert_eq!(b.message, text("b"));
 
     let mut idle = of_eve(&node).await.stream(BorrowLetters::new().idle_ms(0)).await.unwrap();
@@ -92,7 +92,7 @@ async fn streams_get_different_letters_and_what_one_has_not_removed_goes_to_the_
         eve.call(RemoveRead::new(&b.id).only(true)).await.unwrap();
     }
     drop(first);
-    assert_eq!(next(&mut second).await.unwrap().letter.message, text("a"));
+    assert_eq!(next(&mut second).await.unwrap().message, text("a"));
     let wrong = eve.stream(BorrowLetters::new().limit(0)).await.unwrap_err();
     assert_eq!(wrong.kind(), Code::Usage);
 }

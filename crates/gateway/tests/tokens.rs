@@ -36,7 +36,7 @@ async fn a_token_reads_and_speaks_only_under_its_name() {
     let token = node.token("eve", &["write:*"]).await;
     let mut eve = client(&node, &token).await;
     let unread = eve.call(GetInbox::new()).await.unwrap();
-    let texts: Vec<_> = unread.messages.iter().map(|one| one.letter.message.bytes()).collect();
+    let texts: Vec<_> = unread.messages.iter().map(|one| one.message.bytes()).collect();
     assert_eq!((texts, unread.others.len()), (vec![Some(b"for eve".to_vec())], 0));
     let mut as_bob = client(&node, &token).await.as_agent(Some("bob"));
     assert_eq!(as_bob.call(GetInbox::new()).await.unwrap_err().kind(), Code::Denied);

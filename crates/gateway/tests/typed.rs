@@ -1,10 +1,13 @@
 //! The typed client, and the parameters that follow from the declaration of an operation.
 
+use knhk_mesh_gateway::agents::Agent;
 use knhk_mesh_gateway::operations::{
     ChangeKey, DeleteKey, GetKey, GetOpenApi, GetStatus, ListKeys, PublishMany, SetKey, SetKeys,
     WatchKeys,
 };
-use knhk_mesh_gateway::{Change, Code, Content, Data, Event, Method, Request, Scope, WholeStatus};
+use knhk_mesh_gateway::{
+    AGENT_TOKEN_PREFIX, Change, Client, Code, Content, Data, Event, Method, Request, Scope,
+};
 use knhk_mesh_testkit::InTime;
 use serde_json::json;
 
@@ -37,13 +40,26 @@ async fn a_typed_call_carries_its_name_parameters_body_and_caller() {
 }
 
 #[tokio::test]
-async fn the_status_of_the_last_release_is_read_without_what_it_lacks() {
+async fn both_kinds_of_connection_tell_the_release_and_stay_usable() {
     let node = Node::start().await;
-    let answer = node.client().await.call_json(GetStatus::new()).await.unwrap();
-    let whole = answer.parse().unwrap();
-    assert!(whole.health.is_some() && whole.versions.is_some(), "{}", answer.text());
-    let released: WholeStatus = serde_json::from_value(json!(whole.status)).unwrap();
-    assert_eq!((released.status, released.health, released.versions), (whole.status, None, None));
+    let with_wrong_token =
+        Client::connect_with(&node.socket, Some(&format!("{AGENT_TOKEN_PREFIX}x")));
+    let release = with_wrong_token.await.unwrap().release().await.unwrap();
+    assert_eq!(release.as_deref(), Some(knhk_mesh::RELEASE), "an error names it too");
+
+    for mut client in [node.client().await, node.long_client().await] {
+        let release = client.release().await.unwrap();
+        assert_eq!(release, Some(client.call(GetStatus::new()).await.unwrap().versions.release));
+    }
+}
+
+#[test]
+fn an_agent_in_an_unknown_state_is_read() {
+    let agent = json!({
+        "address": "eve@ada", "node": "id", "region": "local", "skills": [], "state": "dreaming",
+        "note": "",
+    });
+    assert_eq!(serde_json::from_value::<Agent>(agent).unwrap().state, "dreaming");
 }
 
 #[tokio::test]

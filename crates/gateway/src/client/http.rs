@@ -7,11 +7,12 @@ use http_body_util::{BodyExt, Limited};
 use hyper::body::{Bytes, Incoming};
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper::header::{AUTHORIZATION, HeaderValue};
+use hyper::{Method, Response};
 use hyper_util::rt::TokioIo;
 use knhk_mesh::Stopped;
 use tokio::net::UnixStream;
 
-use super::{MAX_RESPONSE_BYTES, Request, decode_error, no_answer};
+use super::{MAX_RESPONSE_BYTES, Request, decode_error, no_answer, release_in};
 use crate::error::Error;
 
 #[derive(Debug)]
@@ -51,14 +52,7 @@ impl Http {
         request: Request,
         body: Body,
     ) -> Result<(String, Incoming), Error> {
-        let Request { method, target, headers, .. } = request;
-        let head = hyper::Request::builder().method(method).uri(target).header("host", "node");
-        let head = headers.into_iter().fold(head, |head, (name, value)| head.header(name, value));
-        let head = self.authorization.iter().fold(head, |head, it| head.header(AUTHORIZATION, it));
-        let request = head.body(body).map_err(|error| no_answer(&error))?;
-        self.requests.ready().await.map_err(|error| no_answer(&error))?;
-        let answer =
-            self.requests.send_request(request).await.map_err(|error| no_answer(&error))?;
+        let answer = self.exchange(request, body).await?;
         let status = answer.status();
         self.is_kept_alive = answer.headers().contains_key("keep-alive");
         if status.is_success() {
@@ -68,6 +62,31 @@ impl Http {
             return Ok((lines.collect(), answer.into_body()));
         }
         Err(decode_error(&read_to_end(answer.into_body()).await?, &status))
+    }
+
+    /// Asks for the release of the node. Any answer names it, even an error, and this request costs
+    /// the node the least.
+    pub(super) async fn release(&mut self) -> Result<Option<String>, Error> {
+        let answer = self.exchange(Request::new(Method::GET, "/v1/rights"), Body::empty()).await?;
+        let release = release_in(answer.headers()).map(String::from);
+
+        // The connection takes no further request before that.
+        read_to_end(answer.into_body()).await?;
+        Ok(release)
+    }
+
+    async fn exchange(
+        &mut self,
+        request: Request,
+        body: Body,
+    ) -> Result<Response<Incoming>, Error> {
+        let Request { method, target, headers, .. } = request;
+        let head = hyper::Request::builder().method(method).uri(target).header("host", "node");
+        let head = headers.into_iter().fold(head, |head, (name, value)| head.header(name, value));
+        let head = self.authorization.iter().fold(head, |head, it| head.header(AUTHORIZATION, it));
+        let request = head.body(body).map_err(|error| no_answer(&error))?;
+        self.requests.ready().await.map_err(|error| no_answer(&error))?;
+        self.requests.send_request(request).await.map_err(|error| no_answer(&error))
     }
 }
 

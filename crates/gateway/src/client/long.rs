@@ -16,7 +16,7 @@ use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 use tokio_tungstenite::tungstenite::{self, Message};
 use tokio_tungstenite::{WebSocketStream, client_async_with_config};
 
-use super::{MAX_RESPONSE_BYTES, Request, decode_error, no_answer};
+use super::{MAX_RESPONSE_BYTES, Request, decode_error, no_answer, release_in};
 use crate::error::Error;
 use crate::wire;
 
@@ -32,23 +32,24 @@ struct Calls {
 pub(super) struct Long {
     out: mpsc::UnboundedSender<Message>,
     calls: Arc<Mutex<Calls>>,
+    /// The release that the node has named in the handshake.
+    pub(super) release: Option<Arc<str>>,
 }
 
 impl Long {
-    /// Performs the handshake. Returns `None` if the node's release has no long connections.
+    /// Performs the handshake.
     pub(super) async fn open(
         stream: UnixStream,
         authorization: Option<HeaderValue>,
-    ) -> Result<Option<Long>, Error> {
+    ) -> Result<Long, Error> {
         let url = format!("ws://node{}", wire::PATH);
         let mut request = url.into_client_request().map_err(|error| no_answer(&error))?;
         request.headers_mut().extend(authorization.map(|value| (AUTHORIZATION, value)));
         let opened =
             client_async_with_config(request, stream, Some(wire::settings(MAX_RESPONSE_BYTES)))
                 .await;
-        let socket = match opened {
-            Ok((socket, _)) => socket,
-            Err(tungstenite::Error::Http(answer)) if answer.status() == 404 => return Ok(None),
+        let (socket, handshake) = match opened {
+            Ok(opened) => opened,
             Err(tungstenite::Error::Http(answer)) => {
                 return Err(decode_error(
                     answer.body().as_deref().unwrap_or_default(),
@@ -60,7 +61,7 @@ impl Long {
         let (out, queue) = mpsc::unbounded_channel();
         let calls = Arc::<Mutex<Calls>>::default();
         tokio::spawn(run_connection(socket, queue, Arc::clone(&calls)));
-        Ok(Some(Long { out, calls }))
+        Ok(Long { out, calls, release: release_in(handshake.headers()).map(Arc::from) })
     }
 
     pub(super) fn is_open(&self) -> bool {

@@ -11,6 +11,7 @@ use std::fmt::Display;
 use std::io;
 use std::path::Path;
 
+use hyper::HeaderMap;
 use hyper::body::Bytes;
 use hyper::header::HeaderValue;
 use knhk_mesh::TraceContext;
@@ -26,6 +27,7 @@ use self::long::Long;
 use crate::error::{Code, Error, Failed, MAX_BODY};
 use crate::operation::Caller;
 use crate::state::AGENT_TOKEN_PREFIX;
+use crate::wire;
 
 /// Limit on the size of an answer, and of one event.
 const MAX_RESPONSE_BYTES: usize = 256 << 20;
@@ -83,7 +85,6 @@ impl Client {
     }
 
     /// Like [`Client::connect`]. With an agent `token`, the client has only its name and rights.
-    /// Releases up to 0.1.1 ignore the token.
     ///
     /// # Errors
     /// As [`Client::connect`]. If `token` is no agent token, the error contains an [`Error`].
@@ -95,7 +96,6 @@ impl Client {
     }
 
     /// Opens a long connection, which any number of requests and streams can [share](Self::share).
-    /// With a node of release 0.1.0, this is the same as [`Client::connect`].
     ///
     /// # Errors
     /// As [`Client::connect`]. If the node refuses the connection, the error contains an [`Error`].
@@ -110,9 +110,7 @@ impl Client {
     pub async fn connect_long_with(path: &Path, token: Option<&str>) -> io::Result<Client> {
         let authorization = token.map(authorization).transpose()?;
         let (stream, process) = open_socket(path).await?;
-        let Some(long) = Long::open(stream, authorization).await.map_err(io::Error::other)? else {
-            return Client::connect_with(path, token).await;
-        };
+        let long = Long::open(stream, authorization).await.map_err(io::Error::other)?;
         Ok(Client::new(Connection::Long(long), process))
     }
 
@@ -133,6 +131,18 @@ impl Client {
     #[must_use]
     pub fn process(&self) -> Option<i32> {
         self.process
+    }
+
+    /// Returns the release that the node names in its answers, or `None` if it names none. A long
+    /// connection knows it from its handshake, and any other one sends a small request.
+    ///
+    /// # Errors
+    /// `unreachable` if the node did not answer.
+    pub async fn release(&mut self) -> Result<Option<String>, Error> {
+        match &mut self.connection {
+            Connection::Http(http) => http.release().await,
+            Connection::Long(long) => Ok(long.release.as_deref().map(String::from)),
+        }
     }
 
     /// Sends a request and returns the JSON of the answer.
@@ -170,6 +180,10 @@ impl Client {
         };
         Ok(Events { source, last_id })
     }
+}
+
+fn release_in(headers: &HeaderMap) -> Option<&str> {
+    headers.get(wire::RELEASE_HEADER)?.to_str().ok()
 }
 
 /// Checked here, because the node would close the connection before the whole body is sent.

@@ -38,8 +38,7 @@ impl Client {
         self
     }
 
-    /// Lets later messages, questions, new tasks and writes continue this trace, or none. A node of
-    /// release 0.1.0 ignores it.
+    /// Lets later messages, questions, new tasks and writes continue this trace, or none.
     #[must_use]
     pub fn in_trace(mut self, parent: Option<TraceContext>) -> Self {
         self.trace = parent;
@@ -48,15 +47,14 @@ impl Client {
 
     /// Sends the next operation under this idempotency key. If its answer is lost, it can be sent
     /// again under the same key, and counts once. [`Operation::counts_once`] says for which
-    /// operations this holds. A node of release 0.1.0 ignores the key.
+    /// operations this holds.
     pub fn once(&mut self, key: &str) -> &mut Self {
         self.next_headers.push(("idempotency-key", key.into()));
         self
     }
 
     /// Lets the next operation on a key fail with [`Code::PreconditionFailed`], unless the value
-    /// at this node has this [version](Json::etag), or with `*` any. A node of release 0.1.0
-    /// ignores the condition.
+    /// at this node has this [version](Json::etag), or with `*` any.
     pub fn if_match(&mut self, etag: &str) -> &mut Self {
         self.next_headers.push(("if-match", etag.into()));
         self
@@ -70,7 +68,7 @@ impl Client {
 
     /// Lets the next watch or subscription go on after the event with this
     /// [id](EventStream::last_id). If the node cannot do that exactly, the first event reports a
-    /// gap. A node of release 0.1.0 sends no ids.
+    /// gap.
     #[must_use]
     pub fn resume(mut self, last_id: &str) -> Self {
         self.next_headers.push(("last-event-id", last_id.into()));

@@ -24,10 +24,6 @@ pub const MAX_BODY: usize = 512 * 1024;
 /// The retry delay suggested to clients after a brief overload.
 const RETRY_BUSY_MS: u64 = 10;
 
-/// A part of the message of [`Error::catching_up`]. Up to release 0.1.5, commands look for it, and
-/// nodes send no field instead. So it must not change.
-const JUST_STARTED: &str = "has just started";
-
 /// The advice for a value or a message that is too large.
 const USE_A_FILE: &str =
     "nothing was written: store it with `knhk-mesh file put`, and share the name of the file";
@@ -78,7 +74,7 @@ impl Error {
     /// The node has just started, and has not fetched what it has missed yet.
     #[must_use]
     pub fn catching_up() -> Self {
-        let message = format!("this node {JUST_STARTED}, and is still fetching what it has missed");
+        let message = "this node has just started, and is still fetching what it has missed";
         let help = "nothing has changed: try again; `knhk-mesh status` shows the progress";
         let details = json!({ "catching_up": true, "retry_after_ms": RETRY_BUSY_MS });
         Error::with_code(Code::Busy, message, help).with(&details)
@@ -120,13 +116,10 @@ impl Error {
         self.kind().is_transient()
     }
 
-    /// Returns whether this is [`Error::catching_up`], from a node of any release.
+    /// Returns whether this is [`Error::catching_up`].
     #[must_use]
     pub fn is_catching_up(&self) -> bool {
-        if let Some(flag) = self.details.get("catching_up") {
-            return flag.as_bool() == Some(true);
-        }
-        self.kind() == Code::Busy && self.message.contains(JUST_STARTED)
+        self.details.get("catching_up") == Some(&Json::Bool(true))
     }
 
     /// Marks a `busy` error as brief, by adding `retry_after_ms`.

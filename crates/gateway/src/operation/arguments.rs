@@ -12,13 +12,6 @@ use serde_json::{Map, Value, json};
 
 use crate::error::{Code, Error};
 
-/// The parameters that release 0.1.0 accepted in every request. They are still ignored where they
-/// have no meaning.
-const LEGACY_PARAMETERS: [&str; 10] = [
-    "prefix", "existing", "since_ms", "type", "wait", "explain", "skill", "state", "region",
-    "limit",
-];
-
 /// The untyped parameters and body of a request.
 #[derive(Debug, Default)]
 pub struct Arguments {
@@ -37,7 +30,7 @@ impl Arguments {
         Arguments { name: percent_decode_str(name).collect(), query, body, stream: None }
     }
 
-    /// Adds a parameter, unless it has its default. An older node may not know it.
+    /// Adds a parameter, unless it has its default.
     pub(crate) fn put<T: Parameter>(&mut self, name: &str, value: &T) {
         if *value != T::default() {
             self.query.push((name.into(), value.text()));
@@ -62,7 +55,7 @@ impl Arguments {
 
     /// Refuses any parameter that the operation has not taken.
     pub(crate) fn refuse_unknown(&self) -> Result<(), Error> {
-        match self.query.iter().find(|(name, _)| !LEGACY_PARAMETERS.contains(&name.as_str())) {
+        match self.query.first() {
             None => Ok(()),
             Some((name, _)) if name == "ttl_ms" => Err(Error::with_code(
                 Code::Usage,

@@ -42,10 +42,6 @@ pub struct Upload {
     stream: Arc<Mutex<Unread>>,
 }
 
-// The released type is unwind safe, and parking_lot's locks are not.
-impl std::panic::UnwindSafe for Upload {}
-impl std::panic::RefUnwindSafe for Upload {}
-
 impl<T: Into<Bytes>> From<T> for Upload {
     fn from(bytes: T) -> Self {
         Upload { bytes: bytes.into(), stream: Arc::default() }

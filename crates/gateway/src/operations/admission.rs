@@ -16,10 +16,6 @@ use super::invitations::{Invitations, used_by};
 use crate::error::{Code, Error};
 use crate::operation::{Call, JsonBody, Needs, operation};
 
-/// What to do if outdated members keep an admin from acting.
-pub(super) const OUTDATED_HELP: &str = "upgrade these machines, retire those that are gone, or \
-                                        name a copy of operator.key: --key FILE";
-
 /// What an invitation grants.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
@@ -36,36 +32,24 @@ pub struct Grant {
     pub inviter: bool,
     /// Whether the nodes may not become voters.
     pub no_lead: bool,
-}
-
-/// What an invitation grants.
-// A wrapper, because a new field in the exhaustive `Grant` would break programs that construct it.
-#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
-#[schemars(rename = "Grant")]
-#[non_exhaustive]
-pub struct WholeGrant {
-    /// The fields that every release accepts.
-    #[serde(flatten)]
-    pub grant: Grant,
     /// Whether the nodes are ephemeral: they never count for a quorum, and are gone when they stop.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub ephemeral: bool,
     /// Whether the nodes are admins, which may do what needs the operator's key. Such an invitation
     /// admits one node if `uses` is absent.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub admin: bool,
     /// The public hosts of the nodes. This node dials them for an hour, so that they need not reach
     /// a member. Each is a name or an IP address, with a port unless that is 9000.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = MAX_HOSTS))]
     pub via: Vec<String>,
     /// The only rights of the nodes, such as `write:ci/*`. They have all rights if this and `roles`
     /// are absent, and none if both are empty. With a list of rights, they never vote or invite.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub allow: Option<Vec<String>>,
     /// Roles whose rights the nodes have too: `reader` or `worker:QUEUE`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub roles: Option<Vec<String>>,
 }
 
@@ -76,26 +60,11 @@ pub struct Invited {
     pub invitation: String,
     /// When it ends.
     pub until_ms: u64,
-}
-
-/// An invitation.
-// A wrapper, because a new field in the exhaustive `Invited` would break programs that construct
-// it.
-#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "Invited")]
-#[non_exhaustive]
-pub struct WholeInvited {
-    /// The fields that every release sends.
-    #[serde(flatten)]
-    pub invited: Invited,
     /// The names and addresses that a machine tries when it joins.
-    #[serde(default)]
     pub addresses: Vec<String>,
     /// What to do if machines in other networks cannot use any of them; otherwise null.
-    #[serde(default)]
     pub advice: Option<String>,
     /// The id under which it is listed and revoked. It is not secret.
-    #[serde(default)]
     pub id: String,
 }
 
@@ -110,17 +79,13 @@ pub struct Denied {
     /// Whether the invitations of this node ended.
     pub invitations_ended: bool,
     /// The number of records of the node that this one has deleted.
-    #[serde(default)]
     pub records: usize,
     /// The names of the members that are excluded too, because their passes depend on the node.
-    #[serde(default)]
     pub also_excluded: Vec<String>,
     /// The ids of the nodes whose denials are revoked, because they depend on this former admin.
-    #[serde(default)]
     pub revoked: Vec<String>,
     /// The invitations with which the machine could have returned. Each inviter ends those that
     /// are not a fleet's when it hears of the denial.
-    #[serde(default)]
     pub joined_with: Invitations,
 }
 
@@ -152,17 +117,10 @@ pub struct Excluded {
     /// The last incarnation that was forgotten; null if the node is denied.
     pub up_to: Option<u64>,
     /// The id of the admin that signed it; null if the operator's key did.
-    #[serde(default)]
     pub by: Option<String>,
 }
 
-impl WholeGrant {
-    /// Returns a grant for permanent nodes, or for `ephemeral` ones.
-    #[must_use]
-    pub fn new(grant: Grant, ephemeral: bool) -> Self {
-        WholeGrant { grant, ephemeral, admin: false, via: Vec::new(), allow: None, roles: None }
-    }
-
+impl Grant {
     fn rights(&self) -> Result<Rights, Error> {
         if self.allow.is_none() && self.roles.is_none() {
             return Ok(Rights::all());
@@ -175,25 +133,24 @@ impl WholeGrant {
     }
 }
 
-impl JsonBody for WholeGrant {}
+impl JsonBody for Grant {}
 
 operation! {
     /// Makes an invitation.
     Invite {
         route: post("/v1/invitations"),
-        body: { grant: WholeGrant },
-        answer: WholeInvited,
+        body: { grant: Grant },
+        answer: Invited,
         errors: [OpenMesh, Conflict],
         needs: Needs::Socket,
         handler: invite,
     }
 }
 
-async fn invite(Invite { grant }: Invite, call: Call) -> Result<WholeInvited, Error> {
+async fn invite(Invite { grant }: Invite, call: Call) -> Result<Invited, Error> {
     let rights = grant.rights()?;
-    let WholeGrant { grant, ephemeral, admin, via, .. } = grant;
+    let Grant { uses, within_ms, region, inviter, no_lead, ephemeral, admin, via, .. } = grant;
     let hosts = parse_hosts(&via)?;
-    let Grant { uses, within_ms, region, inviter, no_lead } = grant;
     let defaults = admission::Grant::default();
     let within = within_ms.map_or(defaults.within, Duration::from_millis);
     let grant = admission::Grant { uses, within, region, inviter, may_lead: !no_lead };
@@ -229,20 +186,16 @@ async fn invite(Invite { grant }: Invite, call: Call) -> Result<WholeInvited, Er
             InviteError::EphemeralInviter | InviteError::LimitedInviter => {
                 (Code::Usage, "choose one of the two")
             }
-            InviteError::Version(_) => (
-                Code::Conflict,
-                "upgrade every member, or retire those that are gone: `knhk-mesh retire NODE`",
-            ),
             _ => (Code::Failed, "check the disk of the node, and try again"),
         };
         Error::with_code(code, error, help)
     })?;
     let line = call.node.invitation_line(made).await?;
-    let invited = Invited { invitation: line.to_string(), until_ms: line.invitation.until.0 };
+    let (invitation, until_ms) = (line.to_string(), line.invitation.until.0);
     let advice = if hosts.is_empty() { line.advice() } else { None };
     call.node.dial_invited(hosts);
     let id = admission::invitation_id(&line.invitation).to_string();
-    Ok(WholeInvited { invited, addresses: line.addresses(), advice, id })
+    Ok(Invited { invitation, until_ms, addresses: line.addresses(), advice, id })
 }
 
 operation! {
@@ -377,7 +330,6 @@ pub(super) fn failed(error: &AdmissionError) -> Error {
             "the admin that signed this was excluded",
             "nothing was changed",
         ),
-        AdmissionError::Version(_) => failed(Code::Conflict, OUTDATED_HELP),
         AdmissionError::Io { .. } | AdmissionError::NotStored(_) => {
             failed(Code::NotStored, "check the disk of the node")
         }

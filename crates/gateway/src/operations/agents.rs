@@ -47,7 +47,7 @@ pub struct Agent {
     pub skills: Vec<String>,
     /// Its state.
     #[schemars(with = "StateName")]
-    pub state: AgentState,
+    pub state: String,
     /// What it says about its work.
     pub note: String,
 }
@@ -94,7 +94,7 @@ async fn find_agents(wanted: FindAgents, call: Call) -> Result<Found, Error> {
     let took_us = start.elapsed().as_micros() as u64;
     let agents = agents.into_iter().map(|FoundAgent { address, node, region, agent }| {
         let knhk_mesh::Agent { skills, state, note, .. } = agent;
-        Agent { address, node: node.to_string(), region, skills, state, note }
+        Agent { address, node: node.to_string(), region, skills, state: state.name().into(), note }
     });
     Ok(Found { total, agents: agents.collect(), asked, unanswered, took_us })
 }
@@ -109,7 +109,7 @@ pub struct Located {
     pub node: String,
     /// Its state; null if it is not attached, but reads its inbox.
     #[schemars(with = "Option<StateName>")]
-    pub state: Option<AgentState>,
+    pub state: Option<String>,
 }
 
 operation! {
@@ -134,7 +134,11 @@ async fn get_agent(GetAgent { name }: GetAgent, call: Call) -> Result<Located, E
     })?;
     let node = found.node.to_string();
     let label = call.node.labels().await?.get(&found.node).cloned().unwrap_or_else(|| node.clone());
-    Ok(Located { address: format!("{}@{label}", found.agent), node, state })
+    Ok(Located {
+        address: format!("{}@{label}", found.agent),
+        node,
+        state: state.map(|state| state.name().into()),
+    })
 }
 
 impl JsonBody for Attach {}
@@ -194,7 +198,14 @@ async fn detach_agent(wanted: DetachAgent, call: Call) -> Result<Agent, Error> {
 fn describe(node: &Mesh, agent: knhk_mesh::Agent, region: String) -> Agent {
     let knhk_mesh::Agent { name, skills, state, note } = agent;
     let address = format!("{name}@{}", node.name());
-    Agent { address, node: node.node_id().to_string(), region, skills, state, note }
+    Agent {
+        address,
+        node: node.node_id().to_string(),
+        region,
+        skills,
+        state: state.name().into(),
+        note,
+    }
 }
 
 /// What all agents report under a key.
@@ -306,7 +317,7 @@ pub struct Reports {
     pub nodes: Vec<NodeReport>,
     /// The regions whose nodes are missing, because too few of their aggregators have answered.
     pub unlisted_regions: Vec<String>,
-    /// The names of their aggregators that run release 0.1.3 or older, and so cannot answer.
+    /// Always empty.
     pub outdated: Vec<String>,
 }
 
@@ -348,12 +359,10 @@ async fn list_reports(ListReports { key }: ListReports, call: Call) -> Result<Re
     let names = call.node.labels().await?;
     let mut nodes = Vec::new();
     let mut unlisted_regions = Vec::new();
-    let mut outdated = Vec::new();
     for (answer, region) in asked.join_all().await {
         let answer = answer?;
         let Some(listed) = answer.nodes else {
             unlisted_regions.push(region);
-            outdated.extend(answer.outdated.iter().filter_map(|id| names.get(id).cloned()));
             continue;
         };
         for (id, totals) in listed {
@@ -368,8 +377,7 @@ async fn list_reports(ListReports { key }: ListReports, call: Call) -> Result<Re
 
     nodes.sort_by(|a, b| a.name.cmp(&b.name));
     unlisted_regions.sort_unstable();
-    outdated.sort_unstable();
-    Ok(Reports { summary, nodes, unlisted_regions, outdated })
+    Ok(Reports { summary, nodes, unlisted_regions, outdated: Vec::new() })
 }
 
 /// The number of an agent.

@@ -46,19 +46,14 @@ pub struct BackedUp {
     /// The number of claims; null if no leader answered and the node has no log of them.
     pub claims: Option<u64>,
     /// Whether the file holds the keys.
-    #[serde(default)]
     pub with_keys: bool,
     /// The number of files in it. Those with the same bytes count as one.
-    #[serde(default)]
     pub files: u64,
     /// The number of files that it lacks: no node sent them, or they exceed the quota of the node.
-    #[serde(default)]
     pub files_missing: u64,
     /// The number of tasks that it lacks, because a damaged disk has lost them.
-    #[serde(default)]
     pub lost_tasks: u64,
     /// The number of lines in the node's `unmerged.jsonl`, which no backup includes.
-    #[serde(default)]
     pub unmerged: u64,
 }
 

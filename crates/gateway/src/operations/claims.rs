@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use knhk_mesh::VersionError;
 use knhk_mesh::identity::NodeId;
 use knhk_mesh::leaders::{
     self, Action, ClaimError, ClaimInfo, ClaimState, FoundError, Obstacle, ObstacleKind,
@@ -106,10 +105,6 @@ pub struct Founding {
     pub key: Option<PathBuf>,
 }
 
-/// The name of [`Founding`] in release 0.1.0.
-#[doc(hidden)]
-pub use Founding as Found;
-
 fn name_of(node: &NodeId, names: &Names) -> String {
     names.get(node).cloned().unwrap_or_else(|| node.short())
 }
@@ -141,9 +136,6 @@ impl From<ClaimError> for Error {
                 "try again later, send fewer requests at once, or use the scope of a region, which \
                  has its own leader",
             ),
-            ClaimError::Version(VersionError::MeshNotSeen { .. }) => {
-                (Code::NoLeaders, "try again in a moment")
-            }
             ClaimError::Version(_) => (Code::Conflict, "upgrade these machines, or retire them"),
             ClaimError::NotRevocable => (
                 Code::Denied,
@@ -444,7 +436,6 @@ async fn start_leaders(
                 Code::Denied,
                 "run the command on an admin, or name a copy of operator.key: --key FILE",
             ),
-            FoundError::Version(_) => (Code::Conflict, super::admission::OUTDATED_HELP),
             FoundError::Retired => {
                 (Code::Denied, "nothing was changed. Run the command on a member, or join again")
             }

@@ -127,7 +127,7 @@ pub struct Listed {
     pub address: String,
     /// Whether its node is a limited member, which a pool has to name.
     pub limited: bool,
-    /// Null if its node does not answer or runs release 0.1.2, or if this node may not call it.
+    /// Null if its node does not answer, or if this node may not call it.
     pub load: Option<Load>,
 }
 
@@ -149,7 +149,7 @@ async fn list_exposed(_: ListExposed, call: Call) -> Result<Vec<Listed>, Error> 
     let describe = |FoundAgent { address, node: at, agent, .. }| {
         let (node, limited) = (call.node.clone(), limited.contains_key(&at));
         async move {
-            let ask = async { Reports::open(&node, at, &agent.name).await.ok()??.next().await };
+            let ask = async { Reports::open(&node, at, &agent.name).await.ok()?.next().await };
             let load = match agent.state {
                 AgentState::Asleep => None,
                 _ => timeout(LOAD_TIMEOUT, ask).await.ok().flatten(),

@@ -27,7 +27,6 @@ pub struct File {
     /// Its BLAKE3 hash in hexadecimal, as `b3sum` prints it.
     pub hash: String,
     /// Whether it is a program, to be saved with the executable bit.
-    #[serde(default)]
     pub executable: bool,
     /// The node that put it.
     pub author: String,
@@ -120,9 +119,6 @@ pub(super) fn failed(error: FileError) -> Error {
             Code::Unavailable,
             "start a node that holds it, and try again; if no intact copy is left, put it again",
         ),
-        FileError::Version(_) => {
-            (Code::Conflict, "`knhk-mesh status` shows what the mesh waits for")
-        }
         _ => (Code::Failed, "see the message and the log of the node"),
     };
     Error::with_code(code, error, help)

@@ -102,11 +102,6 @@ fn failed(error: FreezeError) -> Error {
         ),
         FreezeError::Unknown(_) => (Code::NotFound, "list the nodes with `knhk-mesh peers`"),
         FreezeError::Denied(_) => (Code::Conflict, "`knhk-mesh denied` says who denied it"),
-        FreezeError::Version(_) => (
-            Code::Conflict,
-            "upgrade these machines, or retire those that are gone. `knhk-mesh deny` works with \
-             all releases, but cannot be undone",
-        ),
         _ => (
             Code::Denied,
             "run the command on an admin or on the machine that founded the mesh, or name a copy \

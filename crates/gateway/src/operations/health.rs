@@ -8,7 +8,7 @@ use crate::error::{Code, Error};
 use crate::operation::{Call, Needs, operation};
 use crate::types::Problem;
 
-/// What works at a node. A node of release 0.1.0 does not send it.
+/// What works at a node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[non_exhaustive]
 pub struct Health {

@@ -10,7 +10,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::mail::{WholeLetter, id_schema, parse_id};
+use super::mail::{Letter, id_schema, parse_id};
 use crate::error::Error;
 use crate::operation::{Call, Needs, Streamed, operation};
 use crate::state::Host;
@@ -24,7 +24,7 @@ const MAX_LIMIT: usize = 1_024;
 #[non_exhaustive]
 pub enum Lent {
     /// A letter, which this stream now holds.
-    Letter(Box<WholeLetter>),
+    Letter(Box<Letter>),
     /// No letter has come for `idle_ms`. This is the last event.
     Idle {
         /// Always true.
@@ -120,5 +120,5 @@ async fn next(mut source: Source) -> Option<(Lent, Source)> {
     source.left -= 1;
     source.host.seen.add(message.sender, &message.sender_agent);
     let name = source.host.name_of(message.sender).await.ok()?;
-    Some((Lent::Letter(Box::new(WholeLetter::new(&source.node, message, name))), source))
+    Some((Lent::Letter(Box::new(Letter::new(&source.node, message, name))), source))
 }

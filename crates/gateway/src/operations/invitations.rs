@@ -46,7 +46,7 @@ pub struct InvitationInfo {
 pub struct Invitations {
     /// A standing invitation is among them once a node has used it.
     pub invitations: Vec<InvitationInfo>,
-    /// The names of the inviters that are offline, or run release 0.1.2 or older.
+    /// The names of the inviters that are offline.
     pub not_reached: Vec<String>,
 }
 
@@ -186,5 +186,5 @@ fn not_found(not_reached: &[String]) -> Error {
     }
     let message =
         format!("it may be an invitation of {}, which has not answered", not_reached.join(" or "));
-    Error::with_code(Code::Unreachable, message, "start or upgrade that, and revoke it again")
+    Error::with_code(Code::Unreachable, message, "start that, and revoke it again")
 }

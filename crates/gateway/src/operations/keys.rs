@@ -338,9 +338,6 @@ impl From<UpdateError> for Error {
             }
             UpdateError::Unmet { .. } => return Error::precondition_failed(error),
             UpdateError::NoValue(_) => (Code::NotFound, "list the keys with `knhk-mesh list`"),
-            UpdateError::Version(_) => {
-                (Code::Conflict, "nothing was written; `knhk-mesh peers` shows the releases")
-            }
             _ => (Code::Failed, "see the message and the log of the node"),
         };
         Error::with_code(code, error, help)

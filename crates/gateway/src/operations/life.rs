@@ -105,16 +105,12 @@ pub struct Retired {
     /// Whether too few voters are left, so that claims need `leaders recover`.
     pub majority_lost: bool,
     /// The regions whose groups have too few voters left; null stands for the group of the mesh.
-    #[serde(default)]
     pub majority_lost_in: Vec<Option<String>>,
     /// The invitations with which the machine could join again, as a new member.
-    #[serde(default)]
     pub joined_with: Invitations,
-    /// The names of the members that run release 0.1.2 or older, and so still send it records.
-    #[serde(default)]
+    /// Always empty: no member sends records to a retired one.
     pub still_serving: Vec<String>,
     /// Whether it was an admin, whose standing invitations go on if they are in use.
-    #[serde(default)]
     pub was_admin: bool,
 }
 
@@ -195,7 +191,7 @@ async fn retire(Retire { retirement }: Retire, call: Call) -> Result<Retired, Er
         majority_lost: !stopped.is_empty(),
         majority_lost_in: stopped.into_iter().map(|group| group.region).collect(),
         joined_with: used_by(&call.node, id).await?,
-        still_serving: call.node.versions().await?.below(4),
+        still_serving: Vec::new(),
         was_admin,
     })
 }
@@ -221,7 +217,6 @@ fn not_retired(error: RetireError) -> Error {
             Code::NoAdmissionKey,
             "a member that has failed stops counting for the quorum after an hour",
         ),
-        RetireError::Version(_) => (Code::Conflict, "upgrade these machines first"),
         RetireError::Refused(NotRetired::Full) => (
             Code::QuotaExceeded,
             "use another inviter, and admit short-lived machines with `knhk-mesh invite \

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::attempts::{PROCESSES, keep, processes, queue_of_worker};
 use super::inline::{Wanted, describe_inline};
-use super::tasks::{ID, LEADER_ERRORS, MEDIA_TYPE, Task, check_holder, payload, ttl, with_advice};
+use super::tasks::{ID, LEADER_ERRORS, MEDIA_TYPE, Task, payload, ttl, with_advice};
 use crate::error::Error;
 use crate::operation::{Call, JsonBody, Needs, operation};
 use crate::state::kept::{Attempts, Listed};
@@ -82,7 +82,7 @@ pub struct Exchanged {
     pub refused: Vec<RefusedResult>,
     /// The task under each nonce of `take`, or null. It may be shorter.
     pub tasks: Vec<Option<Task>>,
-    /// False if nothing was taken because the mesh lacks protocol version 5.
+    /// Always true.
     pub lists: bool,
 }
 
@@ -123,14 +123,9 @@ async fn exchange_tasks(wanted: ExchangeTasks, call: Call) -> Result<Exchanged, 
     request.ttl = ttl(exchange.ttl_ms);
     request.until_empty = exchange.until_empty;
 
-    // Only from version 3 on do the voters tell the agents of a node apart.
-    let checks_holders = call.may.token().is_some() && call.node.versions().await?.mesh < 3;
     let mut fences = Vec::with_capacity(exchange.finish.len());
     for listed in std::mem::take(&mut exchange.finish) {
         let ListedResult { id, fence, result, result_file, result_type } = listed;
-        if checks_holders {
-            check_holder(&call, (queue.name(), id.as_str()), fence).await?;
-        }
         let result = payload(result, result_file)?.with_type(result_type.as_deref());
         request.finish.push(ListResult { id, fence, result });
         fences.push(fence);
@@ -160,7 +155,7 @@ async fn exchange_tasks(wanted: ExchangeTasks, call: Call) -> Result<Exchanged, 
     }
 
     let tasks = describe_in_place(&call, &queue, answer.tasks).await?;
-    Ok(Exchanged { refused, tasks, lists: answer.has_lists })
+    Ok(Exchanged { refused, tasks, lists: true })
 }
 
 fn stop_keeping(call: &Call, queue: &Queue, fence: u64) {

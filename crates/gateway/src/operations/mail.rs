@@ -25,17 +25,6 @@ const MAX_ALSO: usize = 128;
 pub struct Queued {
     /// The id of the message, as in the list of those that were sent.
     pub id: String,
-}
-
-/// The answer to a message that was sent.
-// A wrapper, because a new field in the exhaustive `Queued` would break programs that construct it.
-#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "Queued")]
-#[non_exhaustive]
-pub struct WholeQueued {
-    /// The id of the message.
-    #[serde(flatten)]
-    pub queued: Queued,
     /// Present if the node has not seen the agent. The message was sent all the same.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
@@ -64,7 +53,7 @@ pub struct Outcome {
     pub state: String,
 }
 
-/// An unread message.
+/// An unread message or question.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Letter {
     /// Its place in the inbox.
@@ -81,17 +70,6 @@ pub struct Letter {
     pub message: Data,
     /// When it was sent, in milliseconds since 1970.
     pub at_ms: u64,
-}
-
-/// An unread message or question.
-// A wrapper, because a new field in the exhaustive `Letter` would break programs that construct it.
-#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "Letter")]
-#[non_exhaustive]
-pub struct WholeLetter {
-    /// What every letter has.
-    #[serde(flatten)]
-    pub letter: Letter,
     /// Present if it is a question: until when its sender waits, in milliseconds since 1970.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub answer_by_ms: Option<u64>,
@@ -103,30 +81,16 @@ pub struct WholeLetter {
     pub deliveries: Option<u32>,
 }
 
-impl WholeLetter {
+impl Letter {
     pub(super) fn new(node: &Mesh, message: DirectMessage, sender_name: Option<String>) -> Self {
         let answer_by_ms = node.answer_by(message.id).map(|time| time.0);
         let traceparent = node.trace_of(message.id).map(|context| context.to_string());
         let deliveries = Some(node.deliveries(message.id)).filter(|count| *count > 0);
-        WholeLetter { letter: letter(message, sender_name), answer_by_ms, traceparent, deliveries }
+        Letter { answer_by_ms, traceparent, deliveries, ..letter(message, sender_name) }
     }
 }
 
 /// The oldest unread messages and questions.
-#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "Unread")]
-#[non_exhaustive]
-pub struct WholeUnread {
-    /// The messages.
-    pub messages: Vec<WholeLetter>,
-    /// How many there are besides.
-    pub left: usize,
-    /// How many messages wait for each other agent of the node. Those to the node itself are
-    /// under an empty name.
-    pub others: BTreeMap<String, usize>,
-}
-
-/// The oldest unread messages.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Unread {
     /// The messages.
@@ -207,14 +171,14 @@ operation! {
         route: post("/v1/mail/{address}").by_agent().once(),
         path: { address: String = address_schema() },
         body: { content: Bytes },
-        answer: WholeQueued,
+        answer: Queued,
         errors: [Ambiguous; Code::WRITE_ERRORS],
         needs: Needs::Right("send:RECEIVER", |op, may| may_send(&op.address, may)),
         handler: send,
     }
 }
 
-async fn send(SendMail { address, content }: SendMail, call: Call) -> Result<WholeQueued, Error> {
+async fn send(SendMail { address, content }: SendMail, call: Call) -> Result<Queued, Error> {
     let address = permitted(&call, address).await?;
     let (id, to) = match call.node.resolve_and_send(&address, content).await {
         Ok(sent) => sent,
@@ -227,8 +191,7 @@ async fn send(SendMail { address, content }: SendMail, call: Call) -> Result<Who
     };
     let (warning, nearest) = unknown.map(|unknown| (unknown.warning, unknown.nearest)).unzip();
     let address = node.map(|node| format!("{address}@{node}"));
-    let queued = Queued { id: id.to_string() };
-    Ok(WholeQueued { queued, warning, nearest: nearest.flatten(), address })
+    Ok(Queued { id: id.to_string(), warning, nearest: nearest.flatten(), address })
 }
 
 operation! {
@@ -273,14 +236,14 @@ operation! {
             /// Whether to leave `others` empty, which is faster if many agents have messages.
             alone: bool,
         },
-        answer: WholeUnread,
+        answer: Unread,
         errors: [Busy],
         needs: Needs::Look,
         handler: get_inbox,
     }
 }
 
-async fn get_inbox(GetInbox { wait, alone }: GetInbox, call: Call) -> Result<WholeUnread, Error> {
+async fn get_inbox(GetInbox { wait, alone }: GetInbox, call: Call) -> Result<Unread, Error> {
     if wait {
         let _permit = call.served.stream_permit()?;
         tokio::time::timeout(call.headers.wait_limit(), call.node.until_unread())
@@ -293,15 +256,15 @@ async fn get_inbox(GetInbox { wait, alone }: GetInbox, call: Call) -> Result<Who
     let (messages, left) = call.node.unread().await?;
     messages.iter().for_each(|one| call.host.seen.add(one.sender, &one.sender_agent));
     let names = if messages.is_empty() { Default::default() } else { call.node.labels().await? };
-    let whole = |message: DirectMessage| {
+    let describe = |message: DirectMessage| {
         let name = names.get(&message.sender).cloned();
-        WholeLetter::new(&call.node, message, name)
+        Letter::new(&call.node, message, name)
     };
-    let messages = messages.into_iter().map(whole).collect();
+    let messages = messages.into_iter().map(describe).collect();
     let alone = alone || call.may.token().is_some();
     let mut others = if alone { BTreeMap::new() } else { call.node.unread_by_agent().await? };
     others.remove(call.agent.as_deref().unwrap_or_default());
-    Ok(WholeUnread { messages, left, others })
+    Ok(Unread { messages, left, others })
 }
 
 pub(super) fn letter(message: DirectMessage, sender_name: Option<String>) -> Letter {
@@ -313,6 +276,9 @@ pub(super) fn letter(message: DirectMessage, sender_name: Option<String>) -> Let
         agent: named(message.agent),
         message: message.payload[..].into(),
         at_ms: message.time.0,
+        answer_by_ms: None,
+        traceparent: None,
+        deliveries: None,
     }
 }
 

@@ -13,7 +13,7 @@ use crate::error::{Code, Error};
 use crate::operation::{Call, Needs, operation};
 
 /// Another node, as this one sees it.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Default, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Peer {
     /// Its name, with the start of its id if another member has the same one.
     pub name: String,
@@ -34,42 +34,27 @@ pub struct Peer {
     /// The explanation of the reputation; only if it was asked for.
     #[serde(flatten)]
     pub explained: Option<Explained>,
-}
-
-/// Another node, as this one sees it.
-// A wrapper, because a new field in the exhaustive `Peer` would break programs that construct it.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "Peer")]
-#[non_exhaustive]
-pub struct PeerRow {
-    /// The node.
-    #[serde(flatten)]
-    pub peer: Peer,
     /// Its zone; null if it has none, or is not a member.
-    #[serde(default)]
     pub zone: Option<String>,
     /// The release that it runs; null if it is not a member.
     pub release: Option<String>,
     /// The highest protocol version that it reads; null if it is not a member.
     pub protocol: Option<u8>,
     /// The protocol version of the mesh, which is the same in all rows.
-    pub mesh_version: Option<u8>,
+    pub mesh_version: u8,
     /// Whether it is an admin, which may do what needs the operator's key.
-    #[serde(default)]
     pub admin: bool,
     /// Whether it is frozen: it has no links, and all nodes ignore what it wrote.
-    #[serde(default)]
     pub frozen: bool,
     /// Its only rights, such as `write:ci/*`; null if it has all rights, or is not a member.
-    #[serde(default)]
     pub rights: Option<Vec<String>>,
-    /// How it is reached. A node of release 0.1.0 does not tell it.
+    /// How it is reached.
     #[serde(flatten)]
     pub path: Path,
 }
 
 /// Adds the zone, the version, the rights and the path to each peer.
-async fn rows(call: &Call, peers: Vec<Peer>) -> Result<Vec<PeerRow>, Error> {
+async fn rows(call: &Call, peers: Vec<Peer>) -> Result<Vec<Peer>, Error> {
     let versions = call.node.versions().await?;
     let paths = paths::of(&call.node).await?;
     let (admins, frozen) = (call.node.admins().await?, call.node.frozen().await?);
@@ -78,16 +63,16 @@ async fn rows(call: &Call, peers: Vec<Peer>) -> Result<Vec<PeerRow>, Error> {
     let row = |peer: Peer| {
         let id: Option<NodeId> = peer.node.parse().ok();
         let member = id.and_then(|id| versions.members.get(&id));
-        PeerRow {
-            peer,
+        Peer {
             zone: id.and_then(|id| zones.get(&id)).map(|(_, zone)| zone.clone()),
             release: member.map(|member| member.release.clone()),
             protocol: member.map(|member| member.protocol),
-            mesh_version: Some(versions.mesh),
+            mesh_version: versions.mesh,
             admin: id.is_some_and(|id| admins.contains(&id)),
             frozen: id.is_some_and(|id| frozen.contains(&id)),
             rights: id.and_then(|id| limited.get(&id)?.texts()),
             path: id.and_then(|id| paths.get(&id).cloned()).unwrap_or_default(),
+            ..peer
         }
     };
     Ok(peers.into_iter().map(row).collect())
@@ -169,14 +154,14 @@ operation! {
             /// The id of the node after which the page begins.
             after: Option<String>,
         },
-        answer: Vec<PeerRow>,
+        answer: Vec<Peer>,
         errors: [],
         needs: Needs::Look,
         handler: list_nodes,
     }
 }
 
-async fn list_nodes(wanted: ListNodes, call: Call) -> Result<Vec<PeerRow>, Error> {
+async fn list_nodes(wanted: ListNodes, call: Call) -> Result<Vec<Peer>, Error> {
     let peers = peers(&call, wanted.explain).await?;
     let page = (wanted.limit, wanted.after.as_deref());
     let peers = call.answer.page(peers, page, |peer| Vec::from(&*peer.node))?;
@@ -192,7 +177,7 @@ operation! {
             /// Whether to explain the reputation.
             explain: bool,
         },
-        answer: PeerRow,
+        answer: Peer,
         errors: [Ambiguous],
         needs: Needs::Look,
         handler: get_node,
@@ -200,10 +185,7 @@ operation! {
 }
 
 /// A node that has left is found as long as this node holds any of its records.
-async fn get_node(
-    GetNode { name: wanted, explain }: GetNode,
-    call: Call,
-) -> Result<PeerRow, Error> {
+async fn get_node(GetNode { name: wanted, explain }: GetNode, call: Call) -> Result<Peer, Error> {
     let id = super::life::find(&call.node, &wanted).await?;
     if id == call.node.node_id() {
         let help = "list the other nodes with `knhk-mesh peers`";
@@ -282,23 +264,13 @@ fn described(member: &MemberStatus, peer: Option<&knhk_mesh::Peer>, links: &[Lin
         rtt_ms: rtt.map(ms),
         reputation: peer.map_or(1.0, |peer| thousandths(peer.reputation)),
         link: link.map(|link| if link.dialled { "dialled" } else { "accepted" }.into()),
-        explained: None,
+        ..Peer::default()
     }
 }
 
 /// A node that is no member.
 fn unlisted(name: String, node: String, state: &str) -> Peer {
-    Peer {
-        name,
-        node,
-        address: None,
-        region: String::new(),
-        state: state.into(),
-        rtt_ms: None,
-        reputation: 0.0,
-        link: None,
-        explained: None,
-    }
+    Peer { name, node, state: state.into(), ..Peer::default() }
 }
 
 fn explain(standing: &Standing, name: String, peer: Option<Peer>) -> Peer {

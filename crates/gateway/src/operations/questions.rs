@@ -8,7 +8,7 @@ use knhk_mesh::{AskError, ReplyError, Unanswerable};
 use serde_json::json;
 
 use super::mail::{
-    WholeLetter, address_schema, id_schema, letter, may_send, not_sent, parse_id, permitted,
+    Letter, address_schema, id_schema, letter, may_send, not_sent, parse_id, permitted,
 };
 use crate::error::{Code, Error};
 use crate::operation::{Call, Needs, operation};
@@ -25,27 +25,21 @@ operation! {
             timeout_ms: Option<u64>,
         },
         body: { content: Bytes },
-        answer: WholeLetter,
+        answer: Letter,
         errors: [Ambiguous, Unanswerable, Busy],
         needs: Needs::Right("send:RECEIVER", |op, may| may_send(&op.address, may)),
         handler: ask,
     }
 }
 
-async fn ask(Ask { address, timeout_ms, content }: Ask, call: Call) -> Result<WholeLetter, Error> {
+async fn ask(Ask { address, timeout_ms, content }: Ask, call: Call) -> Result<Letter, Error> {
     let _permit = call.served.stream_permit()?;
     let address = permitted(&call, address).await?;
     let timeout = Duration::from_millis(timeout_ms.unwrap_or(DEFAULT_TIMEOUT_MS));
     let error = match call.node.ask(&address, content, timeout).await {
         Ok(answer) => {
             let name = call.host.name_of(answer.sender).await?;
-            let letter = letter(answer, name);
-            return Ok(WholeLetter {
-                letter,
-                answer_by_ms: None,
-                traceparent: None,
-                deliveries: None,
-            });
+            return Ok(letter(answer, name));
         }
         Err(error) => error,
     };
@@ -69,7 +63,6 @@ fn advice(address: &str, cause: Unanswerable) -> String {
     let node = address.rsplit('@').next().unwrap_or(address);
     let send = "a message waits until it is read: `knhk-mesh send`";
     match cause {
-        Unanswerable::NodeOutdated => format!("upgrade knhk-mesh on {node}; {send}"),
         Unanswerable::NotAllowed => "`knhk-mesh status` shows the rights of this node".into(),
         Unanswerable::Failed => "it would fail again: change the question, or fix the agent".into(),
         Unanswerable::NodeLeft => "`knhk-mesh agents` lists the agents".into(),

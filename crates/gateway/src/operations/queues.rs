@@ -202,7 +202,7 @@ pub struct NewTask {
     #[schemars(pattern(MEDIA_TYPE))]
     pub body_type: Option<String>,
     /// Tasks of one queue with the same key run one at a time, the oldest first. It is one line of
-    /// up to 256 characters, and needs protocol version 7.
+    /// up to 256 characters.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 256), pattern(r"^[^\x00-\x1f\x7f-\x9f]+$"))]
     pub key: Option<String>,
@@ -219,8 +219,7 @@ pub struct NewTasks {
     /// Adds nothing, and only tells which tasks are new and which have another body.
     #[serde(default, skip_serializing_if = "is_default")]
     pub check: bool,
-    /// Makes them subtasks of this attempt, which then ends with `await_subtasks`. It needs
-    /// protocol version 6.
+    /// Makes them subtasks of this attempt, which then ends with `await_subtasks`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parent: Option<ParentAttempt>,
 }

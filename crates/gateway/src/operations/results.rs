@@ -168,7 +168,7 @@ pub struct Cancellation {
 }
 
 operation! {
-    /// Cancels all unfinished tasks of a queue. It needs protocol version 6.
+    /// Cancels all unfinished tasks of a queue.
     CancelTasks {
         route: post("/v1/cancellations/{name}").in_scope().by_agent(),
         path: { name: String = json!({ "pattern": NAME }) },

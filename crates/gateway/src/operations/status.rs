@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use knhk_mesh::status::{Phase, Refused};
+use knhk_mesh::status::{Counters, Phase, Refused};
 use knhk_mesh::storage::Health;
 use knhk_mesh::{MemberStatus, Presence, SeedStatus};
 use schemars::JsonSchema;
@@ -17,7 +17,7 @@ use crate::operation::{Call, Needs, Scope, operation};
 use crate::types::{Copies, Problem};
 
 /// The state of a node.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Status {
     /// The name of the node.
     pub name: String,
@@ -77,122 +77,42 @@ pub struct Status {
     /// The latency groups, with `explain=true`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub topology: Option<Topology>,
-}
-
-/// The state of a node.
-// A wrapper, because a new field in the exhaustive `Status` would break programs that construct it.
-#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "Status")]
-#[non_exhaustive]
-pub struct WholeStatus {
-    /// The fields that every release sends.
+    /// The releases of the members.
     #[serde(flatten)]
-    pub status: Status,
-    /// The releases of the members. A node of release 0.1.0 does not tell them.
-    #[serde(flatten)]
-    #[schemars(with = "Versions")]
-    pub versions: Option<Versions>,
-    /// What works, how full the quotas are, and when the credentials end. A node of release 0.1.0
-    /// does not tell it.
-    #[schemars(with = "super::health::Health")]
-    pub health: Option<super::health::Health>,
+    pub versions: Versions,
+    /// What works, how full the quotas are, and when the credentials end.
+    pub health: super::health::Health,
     /// Whether the node leaves the mesh when it stops.
-    #[serde(default)]
     pub ephemeral: bool,
     /// Whether the node is an admin, which may do what needs the operator's key.
-    #[serde(default)]
     pub admin: bool,
     /// The names of all admins, sorted.
-    #[serde(default)]
     pub admins: Vec<String>,
     /// The names of the frozen nodes, sorted.
-    #[serde(default)]
     pub frozen: Vec<String>,
     /// The only rights of the node, such as `write:ci/*`; null if it has all rights.
-    #[serde(default)]
     pub rights: Option<Vec<String>>,
     /// How each member with a link is reached, by its name.
-    #[serde(default)]
     pub paths: BTreeMap<String, Path>,
-    /// How others reach the node. A node of release 0.1.0 does not tell it.
-    #[schemars(with = "Reach")]
-    pub reach: Option<Reach>,
+    /// How others reach the node.
+    pub reach: Reach,
     /// Where the claims and tasks of the mesh, and then of the node's region, are stored.
-    #[serde(default)]
     pub copies: Vec<Copies>,
     /// The zone of the node; null if it has none.
-    #[serde(default)]
     pub zone: Option<String>,
     /// The zone of each member that has one, this node included, by its name.
-    #[serde(default)]
     pub zones: BTreeMap<String, String>,
     /// The groups that have most of their voters in one zone.
-    #[serde(default)]
     pub zone_warnings: Vec<ZoneWarning>,
-    /// What puts data or availability at risk, although the node works. Nodes before release 0.1.6
-    /// do not tell it.
-    #[serde(default)]
-    #[schemars(with = "Vec<Problem>")]
-    pub warnings: Option<Vec<Problem>>,
+    /// What puts data or availability at risk, although the node works.
+    pub warnings: Vec<Problem>,
 }
 
-impl WholeStatus {
-    /// What needs attention although it is not among the problems. A report may say that there are
-    /// no problems only if this is empty too.
-    #[must_use]
-    pub fn warnings(&self) -> Vec<String> {
-        match &self.warnings {
-            Some(warnings) => warnings.iter().map(|warning| warning.message.clone()).collect(),
-            None => self.warnings_of_older_node(),
-        }
-    }
-
-    /// Derives the warnings of a node that does not list them.
-    fn warnings_of_older_node(&self) -> Vec<String> {
-        let is_offline = |name: &&String| {
-            self.status.others.iter().any(|other| other.name == **name && other.state == "asleep")
-        };
-        let warning = |copies: &Copies| {
-            // An offline learner is normal, and only a single voter has learners. A node of an
-            // older release lists an offline voter as current.
-            let are_voters = copies.region.is_none() && self.status.only_voter.is_none();
-            let voters_behind = if are_voters { &copies.behind[..] } else { &[] };
-            let voters = copies.current.iter().chain(voters_behind);
-            let offline = Vec::from_iter(voters.filter(is_offline).cloned());
-            let of = copies.region.as_ref().map(|region| format!(" of region {region}"));
-            let (of, names) = (of.unwrap_or_default(), offline.join(", "));
-            let stale =
-                format!("an offline copy may lack the latest tasks and claims{of}: {names}");
-            copies.warning.clone().or((!offline.is_empty()).then_some(stale))
-        };
-        let of_zones = self.zone_warnings.iter().map(|warning| warning.message.clone());
-        let of_zones = of_zones.chain(self.zone_quorum_warning());
-        self.copies
-            .iter()
-            .filter_map(warning)
-            .chain(of_zones)
-            .chain(self.budget_warnings())
-            .collect()
-    }
-
-    /// Names an outdated member that may be why a node with a zone has no quorum (ADR 0135).
-    fn zone_quorum_warning(&self) -> Option<String> {
-        if self.zone.is_none() || self.status.partition != "partitioned" {
-            return None;
-        }
-
-        let releases = &self.versions.as_ref()?.releases;
-        let (name, _) = releases.iter().find(|(_, release)| release.protocol < 5)?;
-        Some(format!(
-            "the region of {name} needs two thirds of its members even if only one zone is \
-             missing, because {name} has an older release. Upgrade it, or retire it if it is gone"
-        ))
-    }
-
+impl Status {
     /// Those of the [warnings](Self::warnings) that say that results may be forgotten early.
     #[must_use]
     pub fn budget_warnings(&self) -> Vec<String> {
-        let quotas = self.health.iter().flat_map(|health| &health.quotas);
+        let quotas = self.health.quotas.iter();
         let finished = quotas.filter(|it| it.name.contains("finished_task") && it.limit > 0);
         let full = finished.filter(|it| it.used >= it.limit / 5 * 4).map(|it| {
             format!(
@@ -272,97 +192,39 @@ operation! {
             /// Whether to add the round-trip times and the latency groups.
             explain: bool,
         },
-        answer: WholeStatus,
+        answer: Status,
         errors: [],
         needs: Needs::Look,
         handler: get_status,
     }
 }
 
-async fn get_status(GetStatus { explain }: GetStatus, call: Call) -> Result<WholeStatus, Error> {
-    let health = call.node.health().await?;
-    let status = state_of(&call, &health, explain).await?;
-    let versions = Some(call.node.versions().await?.into());
-    let ephemeral = call.node.is_ephemeral().await?;
-    let names = call.node.labels().await?;
-    let paths = paths::of(&call.node).await?.into_iter();
-    let paths = paths.filter_map(|(id, path)| Some((names.get(&id)?.clone(), path))).collect();
-    let reach = Some(Reach::of(&call.node).await?);
-    let admins = call.node.admins().await?;
-    let admin = admins.contains(&call.node.node_id());
-    let mut admins: Vec<_> = admins.iter().filter_map(|id| names.get(id).cloned()).collect();
-    admins.sort_unstable();
+async fn get_status(GetStatus { explain }: GetStatus, call: Call) -> Result<Status, Error> {
+    let node = &call.node;
+    let (health, status) = (node.health().await?, node.status().await?);
+    let (network, others_file) = (node.network().await?, node.others_file().await?);
+    let (storage, storage_error) = storage_state(node.storage().await?);
+    let members = node.member_states().await?;
+    let (own, others): (Vec<_>, Vec<_>) = members.iter().partition(|one| one.is_self);
+    let topology = if explain { Some(topology::of(node, &status.counters).await?) } else { None };
+
+    let names = node.labels().await?;
     let name = |id| names.get(&id).cloned().unwrap_or_else(|| id.to_string());
-    let mut frozen: Vec<_> = call.node.frozen().await?.into_iter().map(name).collect();
-    frozen.sort_unstable();
-    let copies = call.node.copies().await?.into_iter().map(Copies::from).collect();
-    let warnings = Some(health.warnings.iter().map(Problem::from).collect());
-    let zone_warnings = health.warnings.iter().filter_map(ZoneWarning::of).collect();
-    let health = Some((&health).into());
-    let rights = call.node.rights().texts();
+    let paths = paths::of(node).await?.into_iter();
+    let admins = node.admins().await?;
+    let zones = node.zones().await?;
 
-    let places = call.node.zones().await?;
-    let zone = places.get(&call.node.node_id()).map(|(_, zone)| zone.clone());
-    let zones = places.into_iter().map(|(id, (_, zone))| (name(id), zone)).collect();
-
-    Ok(WholeStatus {
-        status,
-        versions,
-        health,
-        ephemeral,
-        admin,
-        admins,
-        frozen,
-        rights,
-        paths,
-        reach,
-        copies,
-        zone,
-        zones,
-        zone_warnings,
-        warnings,
-    })
-}
-
-async fn state_of(
-    call: &Call,
-    health: &knhk_mesh::health::Health,
-    explain: bool,
-) -> Result<Status, Error> {
-    let status = call.node.status().await?;
-    let network = call.node.network().await?;
-    let storage = call.node.storage().await?;
-    let others = call.node.others_file().await?;
-    let members = call.node.member_states().await?;
-    let (own, other_members): (Vec<_>, Vec<_>) = members.iter().partition(|one| one.is_self);
-    let state = match status.phase {
-        Phase::Ready if health.problems.contains(&knhk_mesh::Problem::Frozen) => "frozen",
-        Phase::Recovering | Phase::Starting | Phase::Ready if !health.is_member => "refused",
-        Phase::Recovering => "recovering",
-        Phase::Starting => "starting",
-        Phase::Ready => "ready",
-        Phase::Convicted => "convicted",
-        Phase::Denied => "denied",
-        Phase::KeyInUse => "key_in_use",
-        Phase::Left => "left",
-    };
-    let (storage, storage_error) = match storage {
-        Health::Memory => ("memory", None),
-        Health::Good => ("ok", None),
-        Health::Failed(why) => ("failed", Some(why.0)),
-    };
     Ok(Status {
         name: own.first().map(|own| own.name.clone()).unwrap_or_default(),
-        problems: health.problems.iter().map(Problem::from).collect(),
-        others: other_members.into_iter().map(Member::from).collect(),
         node: status.node.to_string(),
         incarnation: status.incarnation.0,
         mesh: status.mesh.to_string(),
-        region: status.region,
-        state: state.into(),
+        state: state_name(status.phase, &health).into(),
+        problems: health.problems.iter().map(Problem::from).collect(),
+        others: others.into_iter().map(Member::from).collect(),
+        only_voter: only_voter(node, &members),
         // The count in `status` includes linked nodes whose member record has not arrived yet.
         members: members.len(),
-        only_voter: only_voter(&call.node, &members),
         links: status.links,
         converged: status.converged,
         lag_ms: u64::try_from(status.lag.as_millis()).unwrap_or(u64::MAX),
@@ -376,22 +238,61 @@ async fn state_of(
         recovery_ms: status.recovery.map(|span| span.as_millis() as u64),
         storage: storage.into(),
         storage_error,
-        others_bytes: others.as_ref().map(|others| others.bytes),
-        others_error: others.and_then(|others| others.problem()),
+        others_bytes: others_file.as_ref().map(|file| file.bytes),
+        others_error: others_file.and_then(|file| file.problem()),
         seeds: network.seeds.into_iter().map(Seed::from).collect(),
-        topology: match explain {
-            true => Some(topology::of(&call.node, &status.counters).await?),
-            false => None,
-        },
-        refused: Refusals {
-            links: nonzero(network.refused.into_iter()),
-            messages: nonzero(
-                Refused::ALL
-                    .into_iter()
-                    .map(|reason| (reason.name(), status.counters.refused_for(reason).into())),
-            ),
-        },
+        refused: refusals(network.refused.into_iter(), &status.counters),
+        region: status.region,
+        topology,
+        versions: node.versions().await?.into(),
+        health: (&health).into(),
+        ephemeral: node.is_ephemeral().await?,
+        admin: admins.contains(&node.node_id()),
+        admins: sorted(admins.iter().filter_map(|id| names.get(id).cloned())),
+        frozen: sorted(node.frozen().await?.into_iter().map(name)),
+        rights: node.rights().texts(),
+        paths: paths.filter_map(|(id, path)| Some((names.get(&id)?.clone(), path))).collect(),
+        reach: Reach::of(node).await?,
+        copies: node.copies().await?.into_iter().map(Copies::from).collect(),
+        zone: zones.get(&node.node_id()).map(|(_, zone)| zone.clone()),
+        zones: zones.into_iter().map(|(id, (_, zone))| (name(id), zone)).collect(),
+        zone_warnings: health.warnings.iter().filter_map(ZoneWarning::of).collect(),
+        warnings: health.warnings.iter().map(Problem::from).collect(),
     })
+}
+
+fn state_name(phase: Phase, health: &knhk_mesh::health::Health) -> &'static str {
+    match phase {
+        Phase::Ready if health.problems.contains(&knhk_mesh::Problem::Frozen) => "frozen",
+        Phase::Recovering | Phase::Starting | Phase::Ready if !health.is_member => "refused",
+        Phase::Recovering => "recovering",
+        Phase::Starting => "starting",
+        Phase::Ready => "ready",
+        Phase::Convicted => "convicted",
+        Phase::Denied => "denied",
+        Phase::KeyInUse => "key_in_use",
+        Phase::Left => "left",
+    }
+}
+
+/// The state of the storage, and why the disk failed.
+fn storage_state(storage: Health) -> (&'static str, Option<String>) {
+    match storage {
+        Health::Memory => ("memory", None),
+        Health::Good => ("ok", None),
+        Health::Failed(why) => ("failed", Some(why.0)),
+    }
+}
+
+fn sorted(names: impl Iterator<Item = String>) -> Vec<String> {
+    let mut names = Vec::from_iter(names);
+    names.sort_unstable();
+    names
+}
+
+fn refusals(links: impl Iterator<Item = (&'static str, u64)>, counters: &Counters) -> Refusals {
+    let count = |reason: Refused| (reason.name(), counters.refused_for(reason).into());
+    Refusals { links: nonzero(links), messages: nonzero(Refused::ALL.into_iter().map(count)) }
 }
 
 fn nonzero(all: impl Iterator<Item = (&'static str, u64)>) -> BTreeMap<String, u64> {

@@ -124,7 +124,7 @@ pub struct SubtaskQuestions {
 }
 
 operation! {
-    /// Returns the questions of the descendants of a queue's tasks. It needs protocol version 7.
+    /// Returns the questions of the descendants of a queue's tasks.
     WaitForQuestions {
         route: get("/v1/waits/questions/{name}").in_scope().waits(),
         path: { name: String = json!({ "pattern": NAME }) },
@@ -181,8 +181,7 @@ pub struct EarlierStarts {
 }
 
 operation! {
-    /// Tells an attempt which subtasks it is expected to ask for again. Before protocol version 7,
-    /// these are none.
+    /// Tells an attempt which subtasks it is expected to ask for again.
     GetEarlierStarts {
         route: get("/v1/starts/{*task}").in_scope(),
         path: { task: String = task_schema() },

@@ -10,7 +10,7 @@ use knhk_mesh::tasks::{
     AttemptInfo, Payload, Queue, RetryLater, SubtaskWait, TaskAction, TaskError, TaskInfo,
     TaskState,
 };
-use knhk_mesh::{ClaimError, Stopped, Verb};
+use knhk_mesh::{Stopped, Verb};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -78,7 +78,6 @@ pub struct Task {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub traceparent: Option<String>,
     /// Of the tasks that are ready, those with a higher one are taken first.
-    #[serde(default)]
     pub priority: i32,
     /// Who added it: the name of a node, or `agent@node`; null unless it is signed.
     pub author: Option<String>,
@@ -87,7 +86,7 @@ pub struct Task {
     /// Its attempts, the oldest first. Only the request for one task has them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub history: Vec<PastAttempt>,
-    /// The id of the node that has signed it; null if it is unsigned, as those of older releases.
+    /// The id of the node that has signed it; null if it is unsigned.
     pub signed_by: Option<String>,
     /// The same for its result.
     pub result_signed_by: Option<String>,
@@ -164,12 +163,7 @@ impl Task {
     /// Whether it is only the placeholder for a task that a damaged disk has lost.
     #[must_use]
     pub fn is_lost(&self) -> bool {
-        if let Some(lost) = self.lost {
-            return lost;
-        }
-
-        // A node up to release 0.1.5 says so only in the error. A placeholder has had no attempt.
-        self.fence == 0 && self.error.as_deref() == Some(TaskInfo::LOST)
+        self.lost == Some(true)
     }
 }
 
@@ -418,7 +412,7 @@ operation! {
             /// Only the tasks that wait for a reply.
             questions: bool,
             /// Only the tasks `BATCH-1`, `BATCH-2` and so on, and the placeholders `lost.N` of
-            /// tasks whose ids a damaged disk has lost. It needs protocol version 5.
+            /// tasks whose ids a damaged disk has lost.
             batch: Option<String>,
         },
         answer: Vec<Task>,
@@ -447,14 +441,6 @@ async fn list_tasks(wanted: ListTasks, call: Call) -> Result<Vec<Task>, Error> {
         (None, None | Some(TaskState::Waiting)) => queue.questions(after, limit + 1).await,
         (None, Some(_)) => Ok(Vec::new()),
     };
-
-    // Also while the version is unknown, a client should list the queue instead of waiting.
-    if let Err(TaskError::Leaders(ClaimError::Version(why))) = &found
-        && batch.is_some()
-    {
-        let help = "leave out `batch` until all members are upgraded";
-        return Err(Error::with_code(Code::Conflict, why, help));
-    }
 
     let found = with_advice(&call, found).await?;
     let page = call.answer.page(found, (limit, None), |task| task.number)?;
@@ -509,7 +495,7 @@ pub enum TaskVerb {
     /// Ends it so that it does not count. The task waits for a reply to `question`.
     NeedsInput,
     /// Ends it with an error that does not count, and leaves the task to a worker that has not
-    /// tried it. Without one, or before protocol version 5, this is `give_up`.
+    /// tried it. Without one, this is `give_up`.
     Decline,
     /// Ends it so that it does not count. The task is ready again when all its subtasks have ended.
     AwaitSubtasks,
@@ -559,7 +545,7 @@ pub struct TaskAct {
     #[schemars(inner(range(max = u32::MAX)))]
     pub read_calls: Vec<u32>,
     /// For `await_subtasks`: how many subtasks that `/v1/starts` counts it has not asked for. Later
-    /// starts are not expected to. It needs protocol version 7.
+    /// starts are not expected to.
     #[serde(default, skip_serializing_if = "is_default")]
     pub skipped: u64,
     /// In place of how many of those it has added others.
@@ -662,9 +648,6 @@ async fn act_on_task(ActOnTask { task, act }: ActOnTask, call: Call) -> Result<(
     let result = payload(result, result_file)?.with_type(result_type.as_deref());
     if matches!(action, TaskVerb::Retry | TaskVerb::Cancel) {
         check_author(&call, queue, id).await?;
-    } else if call.may.token().is_some() && call.node.versions().await?.mesh < 3 {
-        // Only from version 3 on do the voters tell the agents of a node apart.
-        check_holder(&call, (queue, id), fence).await?;
     }
 
     let key = (call.scope.name(), queue.to_owned(), fence);
@@ -692,7 +675,7 @@ async fn act_on_task(ActOnTask { task, act }: ActOnTask, call: Call) -> Result<(
             TaskAction::RetryLater(fence, retry)
         }
     };
-    let outcome = act_in_any_version(&call.node.queue(queue), id, action).await;
+    let outcome = call.node.queue(queue).act(id, action).await;
 
     // A request that was refused may have been that of another agent.
     match &outcome {
@@ -703,22 +686,11 @@ async fn act_on_task(ActOnTask { task, act }: ActOnTask, call: Call) -> Result<(
     with_advice(&call, outcome).await
 }
 
-async fn act_in_any_version(queue: &Queue, id: &str, action: TaskAction) -> Result<(), TaskError> {
-    let TaskAction::Decline(fence, error) = action else { return queue.act(id, action).await };
-
-    match queue.act(id, TaskAction::Decline(fence, error.clone())).await {
-        Err(TaskError::Leaders(ClaimError::Version(_))) => {
-            queue.act(id, TaskAction::GiveUp(fence, error)).await
-        }
-        outcome => outcome,
-    }
-}
-
 pub(super) fn ttl(ms: Option<u64>) -> Duration {
     Duration::from_millis(ms.unwrap_or(DEFAULT_TTL_MS))
 }
 
-/// For `skip_serializing_if`: nodes of older releases refuse fields that they do not know.
+/// For `skip_serializing_if`.
 pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }

@@ -173,10 +173,8 @@ pub struct ClientRights {
     pub node: Option<Vec<String>>,
     /// Whether it may ask the node to freeze a member. The node also has to be an admin, or have
     /// the operator's key.
-    #[serde(default)]
     pub freeze: bool,
     /// Whether it may inject faults, which only `knhk-mesh dev` has.
-    #[serde(default)]
     pub faults: bool,
 }
 

@@ -49,8 +49,7 @@ pub enum Heard {
     },
 }
 
-/// Refuses a topic with `*`, because no subscription could match only that topic. The library
-/// cannot enforce this, since its earlier releases accept such topics.
+/// Refuses a topic with `*`, because no subscription could match only that topic.
 pub(super) fn check_topic(topic: &[u8]) -> Result<(), Error> {
     if topic.contains(&b'*') {
         let message = "the name of a topic cannot contain `*`, which stands for any text in `sub`";

@@ -13,7 +13,7 @@ use crate::operation::{Call, Needs, operation};
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[non_exhaustive]
 pub struct Usage {
-    /// The usage of each quota; null if the member does not answer, or runs release 0.1.1 or older.
+    /// The usage of each quota; null if the member does not answer.
     pub quotas: Option<Vec<Quota>>,
     /// The numbers of unread messages of up to 256 agents; the empty name is the node itself. It is
     /// null if `quotas` is, and for an agent token.

@@ -6,7 +6,7 @@ use knhk_mesh::{PROTOCOL_VERSION, RELEASE};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// The fields of `/v1/status` about versions. A node of release 0.1.0 does not send them.
+/// The fields of `/v1/status` about versions.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[non_exhaustive]
 pub struct Versions {

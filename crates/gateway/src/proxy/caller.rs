@@ -18,7 +18,7 @@ use super::members::Channel;
 use super::pool::Pools;
 use super::{
     AGENT, AUTHORIZATION, BASE, CALL_PATH, NODE, OWN_PREFIX, POOL, PROBE, PoolOptions, SERVER,
-    STREAM_PATH, ServerUrl, cards, has_version_5, read_ahead, remove_headers, retarget, set, text,
+    STREAM_PATH, ServerUrl, cards, read_ahead, remove_headers, retarget, set, text,
 };
 use crate::error::{Code, Error};
 use crate::operation::{Authority, Origin};
@@ -60,8 +60,7 @@ pub(crate) async fn call(
     let channel = match pool {
         Some(options) if is_probe => return pools.probe((&node, &agent), &address, &options).await,
         Some(options) => {
-            let kind = Kind::of(request.method(), rest);
-            let for_metadata = kind == Kind::Metadata && has_version_5(&node).await;
+            let for_metadata = Kind::of(request.method(), rest) == Kind::Metadata;
             let waiting = pools.acquire((&node, &agent), &address, &options, for_metadata);
             read_ahead::during(request.body_mut(), waiting).await?
         }
@@ -156,7 +155,6 @@ fn stream_failure(address: &str, why: StreamError, was_open: bool) -> Error {
         StreamError::NoListener => (Code::NotFound, "run `knhk-mesh expose` beside the server"),
         StreamError::NotAllowed => (Code::Denied, "join with an invitation that has the right"),
         StreamError::Full => (Code::Busy, "end some calls, or try again later"),
-        StreamError::NodeOutdated => (Code::Conflict, "upgrade it; see `knhk-mesh peers`"),
         _ if was_open => {
             (Code::Unreachable, "the server may have got the request; see `knhk-mesh peers`")
         }

@@ -96,7 +96,7 @@ impl Tier {
         }
     }
 
-    /// The value of the header that grants a slot. Release 0.1.3 always sends `1`.
+    /// The value of the header that grants a slot.
     pub(super) fn header(self) -> &'static str {
         match self {
             Tier::Healthy => "1",

@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 use axum::body::{Body, BodyDataStream};
 use axum::response::Response;
 use futures_util::{StreamExt, stream};
-use hyper::{Request, StatusCode};
+use hyper::Request;
 use knhk_mesh::identity::NodeId;
 use knhk_mesh::streams::{Status, Stream, StreamError};
 use knhk_mesh::{Filter, FoundAgent, Mesh, Stopped};
@@ -114,17 +114,11 @@ pub(crate) struct Reports {
 }
 
 impl Reports {
-    /// Returns `None` for a node of release 0.1.2.
-    pub(crate) async fn open(
-        node: &Mesh,
-        to: NodeId,
-        name: &str,
-    ) -> Result<Option<Self>, StreamError> {
+    pub(crate) async fn open(node: &Mesh, to: NodeId, name: &str) -> Result<Self, StreamError> {
         let mut channel = Channel::open(node, to, name).await?;
         let answer = channel.probe(PROBE_LOAD, false).await?;
-        let has_reports = answer.status() == StatusCode::OK;
         let lines = answer.into_body().into_data_stream();
-        Ok(has_reports.then(|| Reports { lines, read: Vec::new(), _channel: channel }))
+        Ok(Reports { lines, read: Vec::new(), _channel: channel })
     }
 
     /// Returns `None` when the server is no longer exposed, or its node is lost.
@@ -162,7 +156,7 @@ impl Subscriptions {
         shared.load.has_changed().ok().and(*shared.load.borrow())
     }
 
-    /// The load now, and after each change. It ends at once for a node of release 0.1.2.
+    /// The load now, and after each change.
     pub(super) fn loads(
         &self,
         node: &Mesh,
@@ -177,7 +171,7 @@ impl Subscriptions {
             let node = node.clone();
             let name = name.to_owned();
             let read = async move {
-                let Ok(Some(mut reports)) = Reports::open(&node, to, &name).await else { return };
+                let Ok(mut reports) = Reports::open(&node, to, &name).await else { return };
                 while let Some(load) = reports.next().await {
                     sender.send_replace(Some(load));
                 }

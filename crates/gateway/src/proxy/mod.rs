@@ -61,7 +61,7 @@ const NODE: &str = "knhk-mesh-node";
 /// From a client: the URL at which it reaches the server.
 const BASE: &str = "knhk-mesh-base";
 /// From a client: the server's node answers 204 itself. From the caller's node, the values below
-/// ask for more. Release 0.1.2 takes them for an ordinary probe, so it is in no pool.
+/// ask for more.
 const PROBE: &str = "knhk-mesh-probe";
 /// The answer has the load in a line of JSON, and a further line after each change.
 const PROBE_LOAD: &str = "load";
@@ -69,7 +69,7 @@ const PROBE_LOAD: &str = "load";
 const PROBE_SLOT: &str = "slot";
 /// Marks that answer, and has the [`health::Tier`] of the server.
 const SLOT: &str = "knhk-mesh-slot";
-/// With [`PROBE_SLOT`], from version 5: the call asks for metadata, and waits for no other call.
+/// With [`PROBE_SLOT`]: the call asks for metadata, and waits for no other call.
 const METADATA: &str = "knhk-mesh-metadata";
 /// From a client: the [`PoolOptions`] in JSON. In the answer to a probe: the number of servers.
 const POOL: &str = "knhk-mesh-pool";
@@ -97,11 +97,6 @@ const HOP_BY_HOP: [&str; 9] = [
 const MAX_BUFFER_BYTES: usize = 64 << 10;
 /// A connection is closed after this long without a request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
-
-/// Whether the mesh speaks the protocol version with suspect servers and [`METADATA`].
-async fn has_version_5(node: &knhk_mesh::Mesh) -> bool {
-    node.versions().await.is_ok_and(|versions| versions.mesh >= 5)
-}
 
 fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name)?.to_str().ok()

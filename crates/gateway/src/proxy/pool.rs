@@ -172,7 +172,7 @@ impl Pools {
             let cause = match self.subscriptions.last(node, server.node, &server.agent.name) {
                 Some(load) => load.down.then_some("is down")?,
                 None if server.agent.state == AgentState::Asleep => "is offline",
-                None => "is unreachable, or its node runs an older release",
+                None => "is unreachable",
             };
             Some(format!("{} {cause}", server.address))
         };

@@ -80,20 +80,10 @@ impl Forwarder {
         Box::pin(async move {
             let response = self.call(Request::new(Body::empty()), "", PROBE, "1").await?;
             let status = response.status();
-            if status.is_success() && (self.pool.is_none() || response.headers().contains_key(POOL))
-            {
+            if status.is_success() {
                 return Ok(());
             }
-            let error = match status.is_success() {
-                true => None,
-                false => Some(decode_error(&read_card(response.into_body()).await?, &status)),
-            };
-            // A node of release 0.1.2 ignores the options, and looks for one server.
-            let is_pool = self.pool.as_ref().is_some_and(|pool| pool.with.is_empty());
-            Err(error.filter(|it| !is_pool || it.kind() != Code::Ambiguous).unwrap_or_else(|| {
-                let message = "this node runs an older release, which has no pools";
-                Error::with_code(Code::Conflict, message, "restart it with this release")
-            }))
+            Err(decode_error(&read_card(response.into_body()).await?, &status))
         })
     }
 

@@ -2,7 +2,7 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use hyper::StatusCode;
@@ -56,8 +56,6 @@ pub(crate) struct Slots {
     /// How many calls in a row have got no answer.
     unanswered: AtomicU32,
     health: Mutex<Health>,
-    /// Set once the mesh speaks protocol version 5.
-    pub(super) reports_suspicion: AtomicBool,
     /// How many heads and parts of bodies the server has sent.
     activity: AtomicU64,
     needs_check: Notify,
@@ -211,7 +209,6 @@ impl Slots {
             load,
             unanswered: AtomicU32::new(0),
             health: Mutex::default(),
-            reports_suspicion: AtomicBool::new(false),
             activity: AtomicU64::new(0),
             needs_check: Notify::new(),
         })
@@ -254,11 +251,7 @@ impl Slots {
 
     pub(super) fn load(&self) -> Load {
         let ServerLoad { open, calls, failures, is_down, .. } = *self.load.borrow();
-        let suspect = if self.reports_suspicion.load(Relaxed) && !is_down {
-            self.health.lock().suspicion(Instant::now())
-        } else {
-            None
-        };
+        let suspect = if is_down { None } else { self.health.lock().suspicion(Instant::now()) };
         Load { concurrency: self.concurrency, open, calls, failures, down: is_down, suspect }
     }
 

@@ -4,7 +4,6 @@ use std::convert::Infallible;
 use std::fmt::Display;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -31,8 +30,8 @@ use super::slots::{Slot, Slots};
 use super::subscription::Subscription;
 use super::{
     CALLER, CALLER_ID, Connection, METADATA, OWN_PREFIX, PROBE, PROBE_LOAD, PROBE_SLOT, SERVER,
-    SLOT, STREAM_PATH, ServerUrl, close_after, failure, has_version_5, remove_headers, retarget,
-    server_builder, set, text,
+    SLOT, STREAM_PATH, ServerUrl, close_after, failure, remove_headers, retarget, server_builder,
+    set, text,
 };
 use crate::error::{Code, Error};
 use crate::state::Host;
@@ -207,20 +206,12 @@ impl Upstream {
         sending.await.map_err(|why| self.unreachable(&why))
     }
 
-    /// Lets the reports have a suspicion as soon as all members know of that.
-    async fn follow_version(&self) {
-        if !self.slots.reports_suspicion.load(Relaxed) && has_version_5(&self.host.node).await {
-            self.slots.reports_suspicion.store(true, Relaxed);
-        }
-    }
-
     async fn call(
         &self,
         request: Request<Body>,
         kind: Kind,
         reserved: Option<(Slot, TcpStream)>,
     ) -> Result<Response, Error> {
-        self.follow_version().await;
         // A caller must not get around the concurrency by announcing a request for metadata.
         let reserved = reserved.filter(|(slot, _)| slot.is_for(kind));
         let (mut slot, socket) = if let Some(reserved) = reserved {
@@ -253,7 +244,6 @@ impl Upstream {
     /// The server's A2A card; `None` if it answers, but has none. This also finds out whether the
     /// server is down. A model server answers 503 while it loads its model.
     pub(crate) async fn fetch_card(&self) -> Result<Option<Value>, Error> {
-        self.follow_version().await;
         for file in ["agent-card.json", "agent.json"] {
             let mut request = Request::new(Body::empty());
             let path = self.url.path_for(&format!("/.well-known/{file}"))?;

@@ -23,6 +23,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use hyper::HeaderMap;
 use hyper::body::Incoming;
+use hyper::header::HeaderValue;
 use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
 use hyper::upgrade::OnUpgrade;
@@ -39,8 +40,8 @@ pub use loopback::{Loopback, Token};
 
 use crate::error::Error;
 use crate::operation::{Entry, Origin};
-use crate::operations;
 use crate::state::{AgentToken, Served};
+use crate::{operations, wire};
 use loopback::Gate;
 use refusals::{Peer, Sender};
 use unix_socket::UnixSocket;
@@ -224,10 +225,14 @@ async fn serve_one(
         let target = request.uri().path_and_query().map_or("", |target| target.as_str());
         let sender = RefusalLog::is_enabled().then(|| connection.sender(served, request.headers()));
         let logged = sender.and_then(|sender| sender.request(request.method().as_str(), target));
-        router.call(request).inspect_ok(|response| {
+        router.call(request).map_ok(|mut response| {
             if let Some((logged, error)) = logged.zip(response.extensions().get()) {
                 logged.refused(error);
             }
+
+            let release = HeaderValue::from_static(knhk_mesh::RELEASE);
+            response.headers_mut().insert(wire::RELEASE_HEADER, release);
+            response
         })
     });
     let requests = http1::Builder::new()

@@ -11,10 +11,6 @@ use super::Host;
 #[derive(Clone, Debug)]
 pub struct Nodes(Arc<RwLock<Vec<Option<Arc<Host>>>>>);
 
-// The released type is unwind safe, and parking_lot's locks are not.
-impl std::panic::UnwindSafe for Nodes {}
-impl std::panic::RefUnwindSafe for Nodes {}
-
 impl Nodes {
     /// Numbers the nodes from 0.
     #[must_use]

@@ -42,10 +42,8 @@ pub struct Recovery {
     /// The names of the voters and learners that offered no copy, and may have a newer one.
     pub unreached: Vec<String>,
     /// Whether there are such nodes, and no other member has offered a copy either.
-    #[serde(default)]
     pub was_alone: bool,
     /// How many of the tasks a damaged disk has lost. Each is in its queue as a failed task.
-    #[serde(default)]
     pub lost_tasks: u64,
 }
 

@@ -2,7 +2,6 @@
 
 use std::future::pending;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use hyper::StatusCode;
@@ -14,9 +13,7 @@ use super::health::{Fault, Kind, Tier};
 use super::slots::{Slot, Slots};
 
 fn one_slot() -> Arc<Slots> {
-    let slots = Slots::new(Some(1), watch::Sender::default());
-    slots.reports_suspicion.store(true, Relaxed);
-    slots
+    Slots::new(Some(1), watch::Sender::default())
 }
 
 async fn answer(slots: &Arc<Slots>, kind: Kind, status: u16) -> Slot {
@@ -42,9 +39,6 @@ async fn three_failures_count_unless_a_call_of_their_kind_succeeds_in_between() 
             answer(&slots, Kind::Read, 404).await;
         }
         assert_eq!(slots.load().suspect.and_then(|it| it.status), expected, "{statuses:?}");
-
-        slots.reports_suspicion.store(false, Relaxed);
-        assert_eq!(slots.load().suspect, None);
     }
 }
 
