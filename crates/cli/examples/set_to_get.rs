@@ -53,7 +53,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let _second = start(&binary, &b, &first.address)?;
     let mut writer = Client::connect(&a.join("control.sock")).await?;
     let mut reader = Client::connect(&b.join("control.sock")).await?;
-    while reader.call(GetStatus::new()).await?.status.members != 2 {
+    while reader.call(GetStatus::new()).await?.members != 2 {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     let mut times = Vec::with_capacity(TRIES);

@@ -50,7 +50,7 @@ pub(crate) struct ConnectionFlags {
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
     /// Number of the node in `knhk-mesh dev`
-    #[arg(long = "node", alias = "agent", value_name = "N", default_value_t = 0)]
+    #[arg(long = "node", value_name = "N", default_value_t = 0)]
     pub(crate) number: usize,
     /// Give up after this time, such as 500ms or 2m [default: 5s]
     #[arg(long, value_name = "D", value_parser = duration)]

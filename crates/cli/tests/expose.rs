@@ -35,7 +35,11 @@ fn get(url: &str) -> String {
 
 /// Starts a command that goes on, and returns its first line.
 fn start(node: &Node, args: &[&str]) -> (Process, String) {
-    let mut process = node.command(args).stdout(Stdio::piped()).stderr(Stdio::null()).start();
+    first_line(node.command(args))
+}
+
+fn first_line(mut command: Command) -> (Process, String) {
+    let mut process = command.stdout(Stdio::piped()).stderr(Stdio::null()).start();
     let line = process.stdout().line().unwrap();
     (process, line.trim().into())
 }
@@ -144,58 +148,35 @@ fn mistakes_with_an_exposed_server_are_explained() {
 mod compat {
     use super::*;
 
-    /// A founder with the binary that `variable` names, and a member of this release.
-    fn mixed(folder: &Folder, variable: &str) -> [Node; 2] {
-        let mut released: Command = isolated(std::env::var_os(variable).unwrap());
-        let (old, _) = Node::named(&folder.path("old"), "old", &["up"], &mut released);
-        let invitation = old.tell(&["invite"]);
-        let join = ["join", invitation.trim()];
-        let (new, _) = Node::named(&folder.path("new"), "new", &join, &mut command());
-        new.await_members(2);
-        [old, new]
-    }
-
-    /// A pool at `new` uses the server at `old`. That of 0.1.2, which `make compat-older` gives as
-    /// the release, is in no pool.
-    fn assert_pool_uses_or_explains(old: &Node, new: &Node) {
-        let has_pools = old.json(&["status"])["mesh_version"].as_u64().unwrap() >= 4;
-        let (wait, expected) =
-            if has_pools { ("1m", "knhk-mesh-caller: new") } else { ("1s", "older release") };
-        let (_reach, url) = start(new, &["reach", "web", "--pool", "--wait", wait]);
-        let answer = get(&url);
-        assert!(answer.contains(expected), "{answer}");
-    }
-
+    /// Each node is used with the command of its own release.
     #[test]
     #[ignore = "needs the binary of the last release; `make compat` runs it"]
     fn calls_pass_between_the_releases() {
         let folder = Folder::new();
-        let [old, new] = mixed(&folder, "RELEASED_BIN");
-        for (server_node, address, caller, name) in
-            [(&old, "web@old", &new, "new"), (&new, "web@new", &old, "old")]
-        {
-            let (_expose, _) = start(server_node, &["expose", "web", &server()]);
-            if name == "new" {
-                assert_pool_uses_or_explains(&old, &new);
+        let binary = |name: &str| match name {
+            "old" => isolated(std::env::var_os("RELEASED_BIN").unwrap()),
+            _ => command(),
+        };
+        let at = |name: &str, args: &[&str]| {
+            let mut command = binary(name);
+            command.args(args).arg("--data-dir").arg(folder.path(name));
+            command
+        };
+        let _old = Node::named(&folder.path("old"), "old", &["up"], &mut binary("old"));
+        let invitation = at("old", &["invite"]).succeed();
+        let join = ["join", invitation.trim()];
+        let (new, _) = Node::named(&folder.path("new"), "new", &join, &mut command());
+        new.await_members(2);
+
+        for (host, caller) in [("old", "new"), ("new", "old")] {
+            let name = format!("web-{host}");
+            let (_expose, address) = first_line(at(host, &["expose", &name, &server()]));
+            let pool = ["reach", &name, "--pool", "--wait", "1m"];
+            for reach in [&["reach", &address][..], &pool] {
+                let (_reach, url) = first_line(at(caller, reach));
+                let answer = get(&url);
+                assert!(answer.contains(&format!("knhk-mesh-caller: {caller}")), "{answer}");
             }
-            let answer = get(&start(caller, &["reach", address]).1);
-            assert!(answer.contains(&format!("knhk-mesh-caller: {name}")), "{answer}");
-        }
-    }
-
-    mod older {
-        use super::*;
-
-        #[test]
-        #[ignore = "needs the binary of release 0.1.1; `make compat-older` runs it"]
-        fn both_commands_name_the_cause() {
-            let folder = Folder::new();
-            let [old, new] = mixed(&folder, "OLDER_BIN");
-            fails(&old, &["expose", "web", &server()], 1, "older release");
-            fails(&old, &["reach", "web"], 1, "older release");
-            fails(&new, &["reach", "web@old"], 6, "runs a release of knhk-mesh that cannot");
-            let (_expose, _) = start(&new, &["expose", "web", &server()]);
-            assert!(get(&start(&new, &["reach", "web"]).1).contains("knhk-mesh-caller: new"));
         }
     }
 }

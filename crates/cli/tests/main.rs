@@ -39,6 +39,7 @@ mod matrix;
 mod mcp;
 mod member_rights;
 mod namespaces;
+mod older_node;
 mod once;
 #[cfg(feature = "telemetry")]
 mod operations;

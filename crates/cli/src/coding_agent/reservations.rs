@@ -31,7 +31,7 @@ pub(crate) async fn conflicts(
     subagent: Option<&String>,
     wanted: &Wanted,
 ) -> Result<BTreeSet<String>, Failure> {
-    let node = link.call(GetStatus::new()).await?.status.node;
+    let node = link.call(GetStatus::new()).await?.node;
     // The client, or the `work` that runs it, may be the command of `knhk-mesh reserve`.
     let fences = ["KNHK_FENCE", "KNHK_OUTER_FENCE"]
         .map(|name| std::env::var(name).ok()?.parse::<u64>().ok());

@@ -173,7 +173,7 @@ pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
 async fn find_agents(link: &Link, find: FindAgents, json: bool) -> Result<(), Failure> {
     let answer = link.json(find).await?;
     let (found, mut servers) = (without_controls::<Found>(&answer)?, Vec::new());
-    // A node of release 0.1.2 cannot list them.
+    // The load is optional: the list takes as long as the slowest node of a server.
     if found.agents.iter().any(|agent| agent.skills.iter().any(|skill| skill == SERVER_SKILL))
         && let Ok(listed) = link.json(ListExposed::new()).await
     {
@@ -249,16 +249,12 @@ impl Aggregate {
 
     /// Returns a table of the nodes. The regions that it lacks go to standard error.
     fn by_node(&self, reports: Reports) -> String {
-        let Reports { summary, mut nodes, unlisted_regions, outdated, .. } = reports;
+        let Reports { summary, mut nodes, unlisted_regions, .. } = reports;
         for region in unlisted_regions {
             eprint(&format!(
                 "(the nodes of {region} are missing, because too few of its voters have answered: \
                  see `knhk-mesh leaders`)\n"
             ));
-        }
-        if !outdated.is_empty() {
-            let names = outdated.join(", ");
-            eprint(&format!("(these voters cannot answer until they are upgraded: {names})\n"));
         }
 
         nodes.sort_by(|a, b| {

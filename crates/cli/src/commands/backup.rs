@@ -86,12 +86,17 @@ fn staging_folder(backup: &Backup, link: &Link) -> Result<PathBuf, Failure> {
     Ok(folder)
 }
 
+/// An upgrade begins with a backup, so the node may still run the older release.
+fn link_for(connection: &ConnectionFlags) -> Result<Link, Failure> {
+    Ok(Link::to(connection)?.accepting_older_node())
+}
+
 async fn to_stdout(backup: Backup) -> Result<(), Failure> {
     if io::stdout().is_terminal() {
         let help = "redirect it into a file, and run `kubectl exec` without -t";
         return Err(Failure::new(Code::Usage, &"a backup is not written to a terminal", help));
     }
-    let folder = staging_folder(&backup, &Link::to(&backup.connection)?)?;
+    let folder = staging_folder(&backup, &link_for(&backup.connection)?)?;
     let staged = Staged::new(&folder, &std::process::id().to_string());
     to_file(&backup, &staged.path(), false).await?;
     let copy = |(mut file, _)| io::copy(&mut file, &mut io::stdout());
@@ -101,7 +106,7 @@ async fn to_stdout(backup: Backup) -> Result<(), Failure> {
 }
 
 fn to_bucket(backup: &Backup, url: &str, json: bool) -> Result<(), Failure> {
-    let link = Link::to(&backup.connection)?;
+    let link = link_for(&backup.connection)?;
     let folder = staging_folder(backup, &link)?;
     let file = config::named(backup.config.as_deref()).or_else(|| node_yaml::find(&folder));
     let config = config::load_with(file.as_deref(), &NodeFlags::default(), backup.s3.values())?;
@@ -130,7 +135,7 @@ fn to_bucket(backup: &Backup, url: &str, json: bool) -> Result<(), Failure> {
 async fn to_file(backup: &Backup, file: &Path, json: bool) -> Result<(), Failure> {
     let file = absolute_path(file)?;
     let wanted = knhk_mesh_gateway::Backup::new(file.display().to_string(), backup.with_keys);
-    let link = Link::to(&backup.connection)?;
+    let link = link_for(&backup.connection)?;
     let mut writing = link.clone();
     if link.connection.timeout.is_none() {
         // A node that does not answer now gets only the usual time.
@@ -145,9 +150,7 @@ async fn to_file(backup: &Backup, file: &Path, json: bool) -> Result<(), Failure
     if json {
         return print_json(&answer);
     }
-    // A node of release 0.1.0 never stores claims, and lacks the field.
-    let lacks_claims = answer.parse()?.claims.is_none() && answer.text().contains("\"claims\":");
-    eprint(&remarks(backup, lacks_claims));
+    eprint(&remarks(backup, answer.parse()?.claims.is_none()));
     if let lost @ 1.. = answer.parse()?.lost_tasks {
         eprint(&format!(
             "warning: the backup lacks {} that a damaged disk has lost. Keep earlier backups.\n",

@@ -111,7 +111,7 @@ async fn reach(options: Reach, json: bool) -> Result<(), Failure> {
         options.agent()?;
         // Another member may take a name later.
         for member in &mut pool.with {
-            *member = link.call(operations::GetNode::new(&*member)).await?.peer.node;
+            *member = link.call(operations::GetNode::new(&*member)).await?.node;
         }
     }
     let warning = probe(&reach, connection).await.map_err(|mut why| {

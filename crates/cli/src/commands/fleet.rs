@@ -73,8 +73,7 @@ pub(crate) struct Invite {
     /// How long it can be used, such as 90d [default: until it is revoked]
     #[arg(long, value_name = "D", value_parser = knhk_mesh::parse_duration)]
     within: Option<Duration>,
-    /// How many machines each inviter admits with it, up to 1000; needs release 0.1.2 there
-    /// [default: any number]
+    /// How many machines each inviter admits with it, up to 1000 [default: any number]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000))]
     uses: Option<u32>,
     /// The only region in which the machines become members [default: any]
@@ -198,7 +197,6 @@ fn open(dir: &Path) -> Result<Authority, Failure> {
             let message = format!("the key in {} is not that of its admin", dir.display());
             return Err(Failure::new(Code::Conflict, &message, help));
         }
-        eprint("An admin signs this, so all members need release 0.1.2 or later.\n");
         return Ok(Authority::Admin(key, Box::new(own)));
     }
     let genesis = match kept {
@@ -257,7 +255,6 @@ fn invite(options: Invite, json: bool) -> Result<(), Failure> {
     }
     if !rights.is_all() {
         eprint(&format!("The rights of the new members: {rights}\n"));
-        eprint("It admits them only while all members run release 0.1.2 or later.\n");
     }
     eprint(&format!("Its id is {id}.\n`knhk-mesh fleet revoke FILE` revokes it.\n"));
     stdout::print_line(&invitation)
@@ -277,7 +274,7 @@ async fn revoke(Revoke { file, connection }: &Revoke, json: bool) -> Result<(), 
         Failure::new(Local::Invitation, &why, help).with_exit_code(exit::WRONG_USAGE)
     })?;
     let link = Link::to(connection)?;
-    if link.call(GetStatus::new()).await?.status.mesh != invitation.mesh_id().to_string() {
+    if link.call(GetStatus::new()).await?.mesh != invitation.mesh_id().to_string() {
         let message = "the invitation is not for this node's mesh";
         return Err(Failure::new(Code::Conflict, &message, "run this at a member of that mesh"));
     }

@@ -7,7 +7,7 @@ use knhk_mesh::admission::{InvitationLine, StandingInvitation, invitation_id};
 use knhk_mesh::{Host, in_words};
 use knhk_mesh_gateway::operations::invitations::{InvitationInfo, Invitations};
 use knhk_mesh_gateway::operations::{self, ListInvitations, RevokeInvitations};
-use knhk_mesh_gateway::{Grant, WholeGrant, WholeInvited};
+use knhk_mesh_gateway::{Grant, Invited};
 
 use super::{print_json, show, without_controls};
 use crate::control::link::Link;
@@ -80,14 +80,7 @@ pub(super) async fn run(mut options: Invite, json: bool) -> Result<(), Failure> 
     let link = Link::to(&options.connection)?;
     match &options.revoke {
         Some(which) => revoke(&link, which, json).await,
-        None => match show(&link, ListInvitations::new(), json, |all| listed(&all)).await {
-            // Release 0.1.2 has the path, but only to make one.
-            Err(why) if why.is_unknown_get() => {
-                let message = "the node runs an older release, which cannot list invitations";
-                Err(Failure::new(Code::Usage, &message, "restart it with this one"))
-            }
-            shown => shown,
-        },
+        None => show(&link, ListInvitations::new(), json, |all| listed(&all)).await,
     }
 }
 
@@ -96,15 +89,23 @@ async fn invite(options: Invite, json: bool) -> Result<(), Failure> {
     let Invite {
         uses, within, region, inviter, admin, via, no_lead, ephemeral, connection, ..
     } = options;
-    let grant = Grant { uses, within_ms: Some(millis(within)), region, inviter, no_lead };
     let via: Vec<_> = via.iter().map(ToString::to_string).collect();
-    let mut grant = WholeGrant::new(grant, ephemeral);
-    (grant.admin, grant.via, grant.allow) = (admin, via.clone(), rights.texts());
-    let invite = operations::Invite::new(grant);
-    let text = |whole: WholeInvited| {
+    let invite = operations::Invite::new(Grant {
+        uses,
+        within_ms: Some(millis(within)),
+        region,
+        inviter,
+        no_lead,
+        ephemeral,
+        admin,
+        via: via.clone(),
+        allow: rights.texts(),
+        roles: None,
+    });
+    let text = |invited: Invited| {
         // Standard output is the invitation alone, so that it can be given to `join`.
         if via.is_empty() {
-            eprint(&up::describe_addresses(&whole.addresses, whole.advice.as_deref()));
+            eprint(&up::describe_addresses(&invited.addresses, invited.advice.as_deref()));
         } else {
             let hosts = via.join(", ");
             eprint(&format!("This node dials {hosts} for an hour: run `knhk-mesh join` there.\n"));
@@ -116,7 +117,7 @@ async fn invite(options: Invite, json: bool) -> Result<(), Failure> {
         if !rights.is_all() {
             eprint(&format!("The rights of the new members: {rights}\n"));
         }
-        whole.invited.invitation + "\n"
+        invited.invitation + "\n"
     };
     show(&Link::to(&connection)?, invite, json, text).await
 }
@@ -154,10 +155,7 @@ fn terms(one: &InvitationInfo) -> String {
 }
 
 fn no_answer_from(inviters: &[String]) -> String {
-    format!(
-        "No answer from these inviters, which are offline or older than 0.1.3: {}.",
-        inviters.join(", ")
-    )
+    format!("No answer from these inviters, which are offline: {}.", inviters.join(", "))
 }
 
 fn named(one: &InvitationInfo) -> String {
@@ -193,7 +191,7 @@ async fn revoke(link: &Link, which: &str, json: bool) -> Result<(), Failure> {
         return Ok(());
     }
     let message = format!("some invitations may still be valid. {}", no_answer_from(&not_reached));
-    let help = "start or upgrade them, and run this command again";
+    let help = "start them, and run this command again";
     Err(Failure::new(Code::Unreachable, &message, help))
 }
 

@@ -168,7 +168,7 @@ fn confirm(question: &str, yes: bool) -> Result<(), Failure> {
 async fn leave(options: &Leave, json: bool) -> Result<(), Failure> {
     let socket = socket::to_stop(&options.connection)?;
     let mut link = Link::at(socket, &with_default_timeout(&options.connection));
-    let Status { name, .. } = link.call(GetStatus::new()).await?.status;
+    let Status { name, .. } = link.call(GetStatus::new()).await?;
     // Handing over files has no time limit. The node gives up by itself if no member takes them.
     link.connection.timeout = options.connection.timeout.or(Some(Duration::MAX));
     let has_key = link.socket.with_file_name(OPERATOR_FILE).exists();
@@ -227,20 +227,22 @@ async fn retire(options: &Retire, json: bool) -> Result<(), Failure> {
     let for_node = options.key.as_deref().map(KeyPath::of).transpose()?;
     let key = for_node.as_ref().map(|key| key.path.clone());
     let request = operations::Retire::new(Retirement::new(&options.node, key));
-    show(&Link::to(&with_default_timeout(&options.connection))?, request, json, retired).await
+
+    // A member that is gone for good holds up an upgrade, until it is retired.
+    let link = Link::to(&with_default_timeout(&options.connection))?.accepting_older_node();
+    show(&link, request, json, retired).await
 }
 
 fn retired(retired: Retired) -> String {
-    let Retired { author: Author { name, records, .. }, new, majority_lost, .. } = retired;
+    let Retired { author: Author { name, records, .. }, new, .. } = retired;
     let state = if new { "is retired" } else { "was no longer a member" };
     let kept = counted(records, "record");
     let mut text = format!("{name} {state}. The mesh keeps what it wrote: {kept}.\n");
     if new {
         text += "Its messages on topics are dropped, so `sub --since` no longer shows them.\n";
     }
-    // A node of release 0.1.3 names no group.
     let groups = &retired.majority_lost_in;
-    if majority_lost && (groups.is_empty() || groups.contains(&None)) {
+    if groups.contains(&None) {
         text +=
             "Too few voters are left, so claims are stopped: see `knhk-mesh leaders recover`.\n";
     }
@@ -255,10 +257,6 @@ fn retired(retired: Retired) -> String {
     if retired.was_admin {
         text += "It was an admin. Revoke each fleet invitation that it has made or could read: \
                  `knhk-mesh invite --list`.\n";
-    }
-    if !retired.still_serving.is_empty() {
-        let names = retired.still_serving.join(", ");
-        text += &format!("It can still read from these until they are upgraded: {names}.\n");
     }
     text
 }
@@ -299,20 +297,20 @@ fn frozen_in_words(answer: Frozen) -> String {
 async fn deny(options: &Deny, for_ever: bool, json: bool) -> Result<(), Failure> {
     let link = Link::to(&with_default_timeout(&options.connection))?;
     let own_key = link.socket.with_file_name(OPERATOR_FILE);
-    let whole = link.call(GetStatus::new()).await?;
+    let status = link.call(GetStatus::new()).await?;
     let key = options.key.as_ref().or(own_key.exists().then_some(&own_key));
-    if key.is_none() && !whole.admin {
+    if key.is_none() && !status.admin {
         let help = "run the command on an admin or on the machine that founded the mesh, or name a \
                     copy of its operator.key: --key FILE";
         let message =
             "only an admin or the operator's key can remove nodes, and this node has neither";
         return Err(Failure::new(Code::Denied, &message, help));
     }
-    let Status { mesh, node: own, .. } = whole.status;
+    let Status { mesh, node: own, .. } = status;
     let key = key.map(|file| operator::key::load(file)).transpose()?;
     let mesh = mesh.parse().map_err(|error| Failure::other_version(&error))?;
     let node = node_id(&link, &options.node).await?;
-    // A node of an older release cannot count the records.
+    // This fails for a node that is known only by its id.
     let author = GetAuthor::new(node.to_string());
     let held = link.call(author.clone()).await.ok();
     let records = held.map_or("the records".into(), |held| counted(held.records, "record"));
@@ -332,7 +330,7 @@ async fn deny(options: &Deny, for_ever: bool, json: bool) -> Result<(), Failure>
     let answer = match &key {
         Some(key) => {
             let now = operator::key::now();
-            // Asked again, because the confirmation takes time. An older release does not say.
+            // Asked again, because the confirmation takes time.
             let so_far = link.call(author).await.ok().and_then(|held| held.forget_up_to);
             let so_far = so_far.map_or_else(|| Incarnation::after(None, now), Incarnation);
             let up_to = if for_ever { Denial::FOR_EVER } else { so_far };
@@ -389,6 +387,6 @@ async fn node_id(link: &Link, text: &str) -> Result<NodeId, Failure> {
     if let Ok(id) = text.parse() {
         return Ok(id);
     }
-    let found = link.call(GetNode::new(text)).await?.peer;
+    let found = link.call(GetNode::new(text)).await?;
     found.node.parse().map_err(|error| Failure::other_version(&error))
 }

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use clap::{Args, Subcommand};
 use knhk_mesh_gateway::operations::{GetNode, ListNodes};
-use knhk_mesh_gateway::peers::{Explained, Peer, PeerRow};
+use knhk_mesh_gateway::peers::{Explained, Peer};
 
 use super::{print_json, show};
 use crate::control::link::Link;
@@ -47,7 +47,7 @@ pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
     match command {
         Command::Peers(Peers { explain, connection }) => {
             let list = ListNodes::new().explain(explain);
-            let text = |rows: Vec<PeerRow>| match explain {
+            let text = |rows: Vec<Peer>| match explain {
                 true => explained(&rows.into_iter().map(|row| row.peer).collect::<Vec<_>>()),
                 false => peers(&rows, stdout::is_terminal()),
             };
@@ -63,11 +63,10 @@ pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
 }
 
 /// The round trip to a peer, if there is a link that measures it.
-fn round_trip(PeerRow { peer, path, mesh_version, .. }: &PeerRow) -> Result<String, Failure> {
-    let id = &peer.node;
-    // A node of release 0.1.0 tells neither a version nor a path.
-    let has_lost_its_relay = mesh_version.is_some() && path.path.is_none();
-    if peer.state == "asleep" || (peer.link.is_some() && has_lost_its_relay) {
+fn round_trip(peer: &Peer) -> Result<String, Failure> {
+    let Peer { node: id, path, .. } = peer;
+    let has_lost_its_relay = peer.link.is_some() && path.path.is_none();
+    if peer.state == "asleep" || has_lost_its_relay {
         let message = format!("{} does not answer", peer.name);
         let help =
             "start it, or the member that relays for it; `knhk-mesh status` shows who is online";
@@ -92,7 +91,7 @@ fn round_trip(PeerRow { peer, path, mesh_version, .. }: &PeerRow) -> Result<Stri
 
 /// A table of the peers. Scripts read its columns, so each cell is one word, and the state is as
 /// JSON has it.
-fn table_for_pipe(peers: &[PeerRow]) -> String {
+fn table_for_pipe(peers: &[Peer]) -> String {
     let has_zones = peers.iter().any(|row| row.zone.is_some());
     let titles = [
         "name",
@@ -109,7 +108,8 @@ fn table_for_pipe(peers: &[PeerRow]) -> String {
         if has_zones { "zone" } else { "" },
     ];
     let mut rows = vec![titles.map(String::from)];
-    for PeerRow { peer, release, mesh_version, path, admin, frozen, rights, zone, .. } in peers {
+    for peer in peers {
+        let Peer { release, mesh_version, path, admin, frozen, rights, zone, .. } = peer;
         let path = match &path.relay {
             Some(relay) => format!("relayed:{relay}"),
             None => or_dash(path.path.as_ref()),
@@ -122,7 +122,7 @@ fn table_for_pipe(peers: &[PeerRow]) -> String {
             or_dash(peer.rtt_ms),
             or_dash(peer.link.as_ref()),
             or_dash(release.as_ref()),
-            or_dash(*mesh_version),
+            mesh_version.to_string(),
             path,
             role(*admin, rights.as_deref()),
             peer.node.clone(),
@@ -134,12 +134,13 @@ fn table_for_pipe(peers: &[PeerRow]) -> String {
 
 /// To fit the width, this omits the ids and the direction of the link, and shows a relay in place
 /// of the address.
-fn table_for_terminal(peers: &[PeerRow]) -> String {
+fn table_for_terminal(peers: &[Peer]) -> String {
     let has_zones = peers.iter().any(|row| row.zone.is_some());
     let place = if has_zones { "region/zone" } else { "region" };
     let titles = ["name", "state", "address", place, "rtt_ms", "path", "release"];
     let mut rows = vec![titles.map(String::from)];
-    for PeerRow { peer, release, path, frozen, zone, .. } in peers {
+    for peer in peers {
+        let Peer { release, path, frozen, zone, .. } = peer;
         let state = if *frozen { "frozen" } else { member_state(&peer.state) };
         let address = match &path.relay {
             Some(relay) => format!("by {relay}"),
@@ -174,22 +175,22 @@ fn or_dash(value: Option<impl ToString>) -> String {
 }
 
 /// The text of `peers`. A terminal gets the roles and the protocol version below the table.
-fn peers(peers: &[PeerRow], on_terminal: bool) -> String {
+fn peers(peers: &[Peer], on_terminal: bool) -> String {
     if !on_terminal {
         return table_for_pipe(peers);
     }
 
     let mut out = table_for_terminal(peers);
-    let admins: Vec<_> = peers.iter().filter(|row| row.admin).map(|row| &*row.peer.name).collect();
+    let admins: Vec<_> = peers.iter().filter(|row| row.admin).map(|row| &*row.name).collect();
     if !admins.is_empty() {
         let _ = writeln!(out, "admins among them: {}", admins.join(", "));
     }
-    for PeerRow { peer, rights, .. } in peers {
+    for Peer { name, rights, .. } in peers {
         if let Some(rights) = rights {
-            let _ = writeln!(out, "rights of {}: {}", peer.name, rights_in_words(rights));
+            let _ = writeln!(out, "rights of {name}: {}", rights_in_words(rights));
         }
     }
-    if let Some(version) = peers.first().and_then(|row| row.mesh_version) {
+    if let Some(version) = peers.first().map(|row| row.mesh_version) {
         let _ = writeln!(out, "the mesh speaks protocol version {version}");
     }
     out
@@ -283,10 +284,10 @@ mod tests {
 
     #[test]
     fn zones_are_shown_only_if_a_peer_has_one() {
-        let rows: [PeerRow; 2] = [Some("rack 1"), None].map(|zone| {
+        let rows: [Peer; 2] = [Some("rack 1"), None].map(|zone| {
             let peer = json!({
                 "name": "ada", "node": "id", "region": "us", "zone": zone, "state": "here",
-                "reputation": 1.0,
+                "reputation": 1.0, "mesh_version": 7, "admin": false, "frozen": false,
             });
             from_value(peer).unwrap()
         });
@@ -300,11 +301,12 @@ mod tests {
 
     #[test]
     fn a_long_name_does_not_shift_the_columns() {
-        let rows: [PeerRow; 2] = ["ada", "gpu-worker-eu-central-1a"].map(|name| {
+        let rows: [Peer; 2] = ["ada", "gpu-worker-eu-central-1a"].map(|name| {
             let peer = json!({
                 "name": name, "node": "id", "address": "203.0.113.250:65535", "region": name,
                 "state": "here", "rtt_ms": 1.5, "reputation": 1.0, "link": "accepted",
-                "release": "0.1.1", "protocol": 2, "mesh_version": 1, "path": "direct",
+                "release": "0.1.7", "protocol": 8, "mesh_version": 7, "path": "direct",
+                "admin": false, "frozen": false,
             });
             from_value(peer).unwrap()
         });
@@ -323,17 +325,18 @@ mod tests {
             "name": "adas-macbook-2", "node": id, "address": "203.0.113.250:65535",
             "region": "us-east-1", "state": "asleep",
             "rtt_ms": 1234.567, "reputation": 0.987, "link": "accepted",
-            "release": "0.1.1", "protocol": 2, "mesh_version": 1, "path": "direct",
+            "release": "0.1.7", "protocol": 8, "mesh_version": 7, "path": "direct",
+            "admin": false, "frozen": false,
         });
         let all = [from_value(peer.clone()).unwrap()];
         let shown = peers(&all, true);
         assert!(shown.lines().all(|line| line.len() <= 80), "{shown}");
         assert!(shown.contains("\nadas-macbook-2  offline 203.0.113.250:65535 "), "{shown}");
         assert!(peers(&all, false).contains("\nadas-macbook-2  asleep 203."));
-        assert!(shown.ends_with(" 0.1.1\nthe mesh speaks protocol version 1\n"), "{shown}");
+        assert!(shown.ends_with(" 0.1.7\nthe mesh speaks protocol version 7\n"), "{shown}");
         assert!(
             peers(&all, false)
-                .ends_with(&format!(" 0.1.1   1            direct           member {id}\n"))
+                .ends_with(&format!(" 0.1.7   7            direct           member {id}\n"))
         );
 
         assert!(round_trip(&all[0]).is_err(), "it is asleep");
@@ -342,7 +345,7 @@ mod tests {
         (peer["state"], peer["admin"]) = ("here".into(), true.into());
         let all = [from_value(peer.clone()).unwrap()];
         let shown = peers(&all, true);
-        assert!(shown.contains(" here    by vm ") && shown.contains(" relayed 0.1.1"), "{shown}");
+        assert!(shown.contains(" here    by vm ") && shown.contains(" relayed 0.1.7"), "{shown}");
         assert!(peers(&all, false).ends_with(&format!(" relayed:vm       admin  {id}\n")));
         assert!(shown.contains("\nadmins among them: adas-macbook-2\n"), "{shown}");
         assert_eq!(round_trip(&all[0]).unwrap(), format!("{id}, relayed by vm: 1234.567 ms\n"));

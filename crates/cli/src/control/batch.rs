@@ -80,11 +80,6 @@ pub(crate) async fn forgotten_failed(
     queue: &str,
     batch: &str,
 ) -> Result<u64, Failure> {
-    // An older node has no such count, and would refuse the parameter.
-    if link.call_retrying(GetQueue::new(queue)).await?.forgotten_failed == 0 {
-        return Ok(0);
-    }
-
     let of_batch = GetQueue::new(queue).forgotten_in(batch.to_owned());
     Ok(link.call_retrying(of_batch).await?.forgotten_failed)
 }

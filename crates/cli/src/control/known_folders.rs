@@ -94,13 +94,7 @@ pub(super) fn outside_runtime_dir() -> Vec<Running> {
     if variable("XDG_RUNTIME_DIR").is_some() {
         return running_in(folders().into_iter().filter(|folder| has_unit(folder)));
     }
-    let known = running_in(folders());
-    if !known.is_empty() {
-        return known;
-    }
-    // Earlier releases keep no list. This is where systemd has the runtime folders.
-    let usual = format!("/run/user/{}/knhk-mesh", rustix::process::getuid().as_raw());
-    running::listed_in(Path::new(&usual)).unwrap_or_default()
+    running_in(folders())
 }
 
 /// The socket for a program that has found no node and is about to start one. In order of

@@ -1,13 +1,10 @@
 //! Borrows messages from an inbox: the node shows them to no other reader until they are removed or
 //! given back.
-//!
-//! A node of release 0.1.0 cannot lend messages. It shows all readers the same ones, and removes
-//! all up to an id.
 
 use std::collections::VecDeque;
 
 use knhk_mesh_gateway::operations::{BorrowLetters, RemoveRead};
-use knhk_mesh_gateway::{EventStream, Lent, WholeLetter};
+use knhk_mesh_gateway::{EventStream, Lent, Letter};
 use tokio::task::JoinSet;
 
 use super::link::Link;
@@ -17,7 +14,7 @@ use crate::failure::Failure;
 /// not removed.
 #[derive(Default)]
 pub(crate) struct Letters {
-    pub(crate) all: Vec<WholeLetter>,
+    pub(crate) all: Vec<Letter>,
     /// Whether the inbox may have further ones.
     pub(crate) has_more: bool,
     /// The streams that hold the loans, each with its number of messages.
@@ -28,21 +25,13 @@ impl Letters {
     /// Waits, without a timeout, for at least one message. `link` has to be persistent.
     pub(crate) async fn first(link: &Link) -> Result<Letters, Failure> {
         let mut letters = Letters::default();
-        if link.is_newer_than_0_1_0().await? {
-            letters.borrow(link, BorrowLetters::new(), 1).await?;
-        } else {
-            let unread = link.until_unread().await?;
-            (letters.all, letters.has_more) = (unread.messages, unread.left > 0);
-        }
+        letters.borrow(link, BorrowLetters::new(), 1).await?;
         Ok(letters)
     }
 
     /// Borrows the messages that are available now, up to `max` in all.
     pub(crate) async fn fill(&mut self, link: &Link, max: usize) -> Result<(), Failure> {
-        if !link.is_newer_than_0_1_0().await? {
-            let unread = link.unread().await?;
-            (self.all, self.has_more) = (unread.messages, unread.left > 0);
-        } else if let missing @ 1.. = max.saturating_sub(self.all.len()) {
+        if let missing @ 1.. = max.saturating_sub(self.all.len()) {
             let request = BorrowLetters::new().idle_ms(0);
             self.borrow(link, request, missing).await?;
         }
@@ -72,13 +61,12 @@ impl Letters {
 
     /// Removes the first `count` messages from the inbox and from this set.
     pub(crate) async fn remove(&mut self, link: &Link, count: usize) -> Result<(), Failure> {
-        let is_lent = !self.streams.is_empty();
-        let ids = self.all.iter().take(count).map(|whole| whole.letter.id.clone());
+        let ids = self.all.iter().take(count).map(|letter| letter.id.clone());
         // Concurrently, so that the node commits them together.
         let mut removals = JoinSet::new();
-        for id in ids.skip(if is_lent { 0 } else { count.saturating_sub(1) }) {
+        for id in ids {
             let link = link.clone();
-            removals.spawn(async move { link.json(RemoveRead::new(id).only(is_lent)).await });
+            removals.spawn(async move { link.json(RemoveRead::new(id).only(true)).await });
         }
         removals.join_all().await.into_iter().try_for_each(|removed| removed.map(drop))?;
         for _ in self.all.drain(..count) {

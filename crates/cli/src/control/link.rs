@@ -2,6 +2,7 @@
 //! requests.
 
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
@@ -9,7 +10,7 @@ use indicatif::ProgressBar;
 use knhk_mesh::TraceContext;
 use knhk_mesh_gateway::operations::{Ask, GetInbox};
 use knhk_mesh_gateway::{
-    Client, EventStream, Json, Operation, Request, Scope, Streamed, WholeLetter, WholeUnread,
+    Client, EventStream, Json, Letter, Operation, Request, Scope, Streamed, Unread,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -19,7 +20,7 @@ use tokio::time::timeout;
 use super::claimant::random_nonce;
 use super::idle_connections::IdleConnections;
 use super::retry::Retry;
-use super::{connect_long, connect_with, running};
+use super::{connect_long, connect_with, release, running};
 use crate::failure::{Code, Failure, Local};
 use crate::flags::{ConnectionFlags, InScope, ScopeFlag, millis};
 use crate::output::eprint;
@@ -85,6 +86,8 @@ pub(crate) struct Link {
     /// The shared connection of a persistent link. Otherwise each request opens its own.
     long: Option<Arc<Mutex<Option<Client>>>>,
     transfers: Arc<IdleConnections>,
+    /// Whether the release of the node needs no further check.
+    is_release_accepted: Arc<AtomicBool>,
     /// Whether an outage is printed if there is no terminal for the progress bar.
     reports_outages: bool,
     /// Whether tasks should come with their payloads of up to 32 KiB.
@@ -104,9 +107,16 @@ impl Link {
             condition: None,
             long: None,
             transfers: Arc::default(),
+            is_release_accepted: Arc::default(),
             reports_outages: false,
             prefers_inline: false,
         }
+    }
+
+    /// The same link, which does not refuse a node of an older release. It is only for the commands
+    /// that an upgrade needs before the node restarts.
+    pub(crate) fn accepting_older_node(self) -> Link {
+        Link { is_release_accepted: Arc::new(AtomicBool::new(true)), ..self }
     }
 
     /// Sets whether [`Link::call_until_answered`] prints why it waits if its bar is hidden.
@@ -238,10 +248,8 @@ impl Link {
         let key = format!("{:016x}{:016x}", random_nonce(), random_nonce());
         let (mut client, mut retry) = (self.client().await?, Retry::forever());
         loop {
-            // A node without long connections ignores the key.
-            let knows_keys = client.share().is_some();
             match client.once(&key).call_request(write.clone()).await {
-                Err(why) if knows_keys && why.kind() == Code::Unreachable => {}
+                Err(why) if why.kind() == Code::Unreachable => {}
                 answer => return Ok(answer?),
             }
             client = loop {
@@ -263,7 +271,7 @@ impl Link {
     }
 
     /// The messages in the inbox of the agent.
-    pub(crate) async fn unread(&self) -> Result<WholeUnread, Failure> {
+    pub(crate) async fn unread(&self) -> Result<Unread, Failure> {
         loop {
             match self.call(GetInbox::new()).await {
                 // The node is catching up, and has waited for some seconds before this answer.
@@ -274,7 +282,7 @@ impl Link {
     }
 
     /// Waits without a limit until the agent has a message.
-    pub(crate) async fn until_unread(&self) -> Result<WholeUnread, Failure> {
+    pub(crate) async fn until_unread(&self) -> Result<Unread, Failure> {
         Ok(self.client().await?.call(GetInbox::new().wait(true)).await?)
     }
 
@@ -284,7 +292,7 @@ impl Link {
         address: &str,
         question: Vec<u8>,
         within: Duration,
-    ) -> Result<Json<WholeLetter>, Failure> {
+    ) -> Result<Json<Letter>, Failure> {
         // The node reports the timeout itself. The longer one here is for a node that hangs.
         let connection = ConnectionFlags {
             timeout: Some(within + ConnectionFlags::default().request_timeout()),
@@ -295,17 +303,14 @@ impl Link {
             .await
     }
 
-    /// Whether the node is newer than release 0.1.0. Only a persistent link can tell.
-    pub(crate) async fn is_newer_than_0_1_0(&self) -> Result<bool, Failure> {
-        self.with_timeout(async { Ok(self.client().await?.share().is_some()) }).await
-    }
-
     /// Connects, without a time limit for what follows.
     pub(crate) fn client(&self) -> BoxFuture<'_, Result<Client, Failure>> {
         Box::pin(async move {
             let client = match &self.long {
                 Some(long) => self.share(&mut *long.lock().await).await?,
-                None => connect_with(&self.socket, self.token.as_deref()).await?,
+                None => {
+                    self.checked(connect_with(&self.socket, self.token.as_deref()).await?).await?
+                }
             };
             Ok(self.configured(client))
         })
@@ -340,8 +345,18 @@ impl Link {
         if let Some(client) = cached.as_ref().and_then(Client::share) {
             return Ok(client);
         }
-        let client = connect_long(&self.socket, self.token.as_deref()).await?;
+        let client = self.checked(connect_long(&self.socket, self.token.as_deref()).await?).await?;
         *cached = client.share();
+        Ok(client)
+    }
+
+    /// Checks the release of the node on a new connection. A refusal is not remembered, so the link
+    /// works once the node has restarted.
+    async fn checked(&self, mut client: Client) -> Result<Client, Failure> {
+        if !self.is_release_accepted.load(Relaxed) {
+            release::check(&mut client, &self.socket).await?;
+            self.is_release_accepted.store(true, Relaxed);
+        }
         Ok(client)
     }
 

@@ -11,6 +11,7 @@ pub(crate) mod letters;
 pub(crate) mod link;
 pub(crate) mod payloads;
 pub(crate) mod queues;
+pub(crate) mod release;
 pub(crate) mod retry;
 pub(crate) mod running;
 pub(crate) mod sandbox;

@@ -8,7 +8,7 @@ use hyper::body::Bytes;
 use knhk_mesh::tasks::{Purpose, fits_name};
 use knhk_mesh_gateway::Data;
 use knhk_mesh_gateway::files::File;
-use knhk_mesh_gateway::operations::{GetStatus, PutFile, PutPayload};
+use knhk_mesh_gateway::operations::{GetRights, PutPayload};
 use knhk_mesh_gateway::progress::NewCheckpoint;
 use knhk_mesh_gateway::tasks::Task;
 use tokio::sync::mpsc;
@@ -19,7 +19,6 @@ use super::link::{Link, Unary};
 use super::retry::Retry;
 use super::transfer;
 use crate::failure::{Code, Failure};
-use crate::flags::millis;
 use crate::process::boxed;
 
 /// The longest body or result that a command handles. It holds them in memory.
@@ -55,21 +54,13 @@ pub(crate) async fn store(
         return Ok((Some(bytes[..].into()), None));
     }
     check_size(bytes.len())?;
-    // An upload has no timeout, so this request also detects a node that hangs.
-    let name = if link
-        .call(GetStatus::new())
-        .await?
-        .versions
-        .is_some_and(|versions| versions.protocol >= 3)
-    {
-        let purpose = if purpose == Purpose::Body { "body" } else { "result" };
-        let put = PutPayload::new(queue, Bytes::new()).purpose(purpose.to_owned());
-        upload(link, put, bytes).await?.file
-    } else {
-        let put = PutFile::new(purpose.file_name(queue, &bytes), Bytes::new());
-        upload(link, put.ttl_ms(millis(purpose.life())), bytes).await?.name
-    };
-    Ok((None, Some(name)))
+
+    // An upload has no timeout, so this request detects a node that hangs.
+    link.call(GetRights::new()).await?;
+
+    let purpose = if purpose == Purpose::Body { "body" } else { "result" };
+    let put = PutPayload::new(queue, Bytes::new()).purpose(purpose.to_owned());
+    Ok((None, Some(upload(link, put, bytes).await?.file)))
 }
 
 /// Uploads the long ones of `bodies`, several at a time. Returns their names by their indexes.
@@ -181,7 +172,6 @@ impl Payload {
 
         let file = find(link, name, self.hash.as_deref()).await?;
         let bytes = read(link, &file, max_size).await?;
-        // A node of an older release does not check this.
         if fits_name(name, &bytes) { Ok(bytes) } else { Err(replaced(name)) }
     }
 }

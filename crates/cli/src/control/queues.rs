@@ -7,7 +7,7 @@ use knhk_mesh_gateway::queues::Queue;
 use knhk_mesh_gateway::tasks::Task;
 
 use super::link::Link;
-use crate::failure::{Code, Failure};
+use crate::failure::Failure;
 
 pub(crate) const PAGE_SIZE: usize = 500;
 
@@ -26,8 +26,7 @@ impl Pages {
         Pages { link, request: request.limit(PAGE_SIZE), has_ended: false }
     }
 
-    /// Lets the leader skip the tasks of other batches. The caller still has to check the ids: an
-    /// older mesh lists all tasks.
+    /// Lets the leader skip the tasks of other batches.
     pub(crate) fn for_batch(mut self, batch: Option<&str>) -> Self {
         self.request.batch = batch.map(String::from);
         self
@@ -38,14 +37,7 @@ impl Pages {
             return Ok(None);
         }
 
-        let page = match self.link.call_retrying(self.request.clone()).await {
-            Err(why) if self.request.batch.is_some() && cannot_list_batch(&why) => {
-                self.request.batch = None;
-                self.link.call_retrying(self.request.clone()).await?
-            }
-            page => page?,
-        };
-
+        let page = self.link.call_retrying(self.request.clone()).await?;
         self.has_ended = page.len() < PAGE_SIZE;
         let Some(last) = page.last() else { return Ok(None) };
         self.request.after = last.number;
@@ -64,11 +56,6 @@ impl Pages {
         }
         Ok(found)
     }
-}
-
-/// Whether the node or its mesh is too old to list one batch.
-pub(crate) fn cannot_list_batch(why: &Failure) -> bool {
-    why.is_any(&[Code::Usage, Code::Conflict])
 }
 
 pub(crate) fn total(queue: &Queue) -> u64 {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use hyper::body::Bytes;
 use knhk_mesh_gateway::files::File;
-use knhk_mesh_gateway::operations::{GetFile, GetStatus, ListFiles, PutFile};
+use knhk_mesh_gateway::operations::{GetFile, ListFiles, PutFile};
 use tokio::sync::{mpsc, oneshot};
 use unicode_normalization::UnicodeNormalization;
 
@@ -101,15 +101,9 @@ pub(crate) async fn upload(
     (mut source, path): (Source, &str),
     progress: impl Fn(u64) + Send + 'static,
 ) -> Result<(knhk_mesh_gateway::Json<File>, Vec<String>), Failure> {
-    // Detects a node that hangs or does not support files, before any input is consumed.
+    // Detects a node that hangs, before any input is consumed.
     find(link, name).await?;
-    let (size, mut executable, mut warnings) = (source.size(), source.is_executable(), Vec::new());
-    if executable
-        && link.call(GetStatus::new()).await?.versions.is_none_or(|versions| versions.protocol < 3)
-    {
-        executable = false;
-        warnings.push("the executable bit is lost, because the node runs an older release".into());
-    }
+    let (size, executable) = (source.size(), source.is_executable());
     let ((send, pieces), (report, mut outcome)) = (mpsc::channel(4), oneshot::channel());
     // A read of standard input cannot be cancelled, so the runtime must not wait for it.
     std::thread::spawn(move || {
@@ -123,6 +117,7 @@ pub(crate) async fn upload(
     });
     let request = PutFile::new(name, Bytes::new()).ttl_ms(ttl.map(millis)).executable(executable);
     let answer = link.per_request().client().await?.upload(request, size, pieces).await;
+    let mut warnings = Vec::new();
     if outcome.try_recv().unwrap_or(Ok(false)).map_err(|error| unreadable(&path, &error))? {
         let size = size.unwrap_or_default();
         warnings.push(format!("{path} grew while it was read; its first {size} bytes are stored"));

@@ -7,10 +7,8 @@ use std::time::Duration;
 use knhk_mesh::clock::WallClock;
 use knhk_mesh::identity::NodeId;
 use knhk_mesh::lease::{Deadline, Renewal};
-use knhk_mesh::tasks::Purpose;
-use knhk_mesh_gateway::Data;
 use knhk_mesh_gateway::operations::{
-    ActOnTask, AddTasks, GetAuthor, GetTask, GiveBackTask, ListTasks, ReplyToTask, TakeTask,
+    ActOnTask, AddTasks, GetAuthor, GetTask, GiveBackTask, ReplyToTask, TakeTask,
 };
 use knhk_mesh_gateway::progress::NewReply;
 use knhk_mesh_gateway::queues::{Added, NewTask, NewTasks};
@@ -66,45 +64,12 @@ pub(crate) async fn check(
     for part in into_requests(with_ids.into_iter()) {
         let mut part = NewTasks::from(part);
         part.check = true;
-        match link.call_retrying(AddTasks::new(queue, part)).await {
-            Ok(all) => differing
-                .extend(all.into_iter().filter(|added| added.differs).map(|added| added.id)),
-            Err(why) if why.is_unknown_field("check") => {
-                differing.extend(compare_with_list(link, queue, tasks).await?);
-                break;
-            }
-            Err(why) => return Err(why),
-        }
+        let all = link.call_retrying(AddTasks::new(queue, part)).await?;
+        differing.extend(all.into_iter().filter(|added| added.differs).map(|added| added.id));
     }
     let mut seen = BTreeSet::new();
     differing.retain(|id| seen.insert(id.clone()));
     Ok(differing)
-}
-
-/// Fallback for a node of release 0.1.1, which cannot compare bodies. A long body is compared by
-/// its file name, which contains its hash.
-async fn compare_with_list(
-    link: &Link,
-    queue: &str,
-    tasks: &[NewTask],
-) -> Result<Vec<String>, Failure> {
-    let by_id: BTreeMap<_, _> =
-        tasks.iter().filter_map(|task| Some((task.id.as_ref()?, task))).collect();
-    let (mut differing, mut after) = (Vec::new(), 0);
-    loop {
-        let page =
-            link.call_retrying(ListTasks::new().queue(queue.to_owned()).after(after)).await?;
-        let Some(last) = page.last() else { return Ok(differing) };
-        after = last.number;
-        for known in page {
-            let Some(new) = by_id.get(&known.id) else { continue };
-            let bytes = new.body.as_ref().and_then(Data::bytes).unwrap_or_default();
-            let file =
-                new.body_file.clone().unwrap_or_else(|| Purpose::Body.file_name(queue, &bytes));
-            let is_same = known.body_file.map_or(known.body == new.body, |name| name == file);
-            differing.extend((!is_same).then_some(known.id));
-        }
-    }
 }
 
 fn into_requests(tasks: impl Iterator<Item = NewTask>) -> impl Iterator<Item = Vec<NewTask>> {
@@ -187,30 +152,11 @@ impl Worker {
         let mut taking = Taking::default();
         (taking.nonce, taking.ttl_ms) = (self.nonce, Some(millis(self.ttl)));
         (taking.wait_ms, taking.until_empty) = (millis(wait), until_empty);
-        let link = self.link.with_extra_timeout(wait);
-        let mut with_id = taking;
-        with_id.worker = self.id;
-        let mut take = TakeTask::new(&self.queue, with_id).authors(self.authors.clone());
+        taking.worker = self.id;
+
+        let mut take = TakeTask::new(&self.queue, taking).authors(self.authors.clone());
         take.also = (!self.also.is_empty()).then(|| self.also.join(","));
-        let mut taken = link.call(take.clone().ends_with(self.ends_with.clone())).await;
-        if self.ends_with.is_some() && taken.as_ref().is_err_and(|why| why.is(Code::Usage)) {
-            // A node of an older release refuses the parameter.
-            taken = link.call(take).await;
-        }
-        match taken {
-            Err(why) if why.is_unknown_parameter("also") => {
-                let message = "the node runs an older release, which gives a worker one queue";
-                Err(Failure::new(Code::Usage, &message, "upgrade and restart the node"))
-            }
-            Err(why) if why.is_unknown_field("worker") && self.authors.is_some() => {
-                let message = "the node runs an older release, which cannot check authors";
-                Err(Failure::new(Code::Usage, &message, "upgrade and restart the node"))
-            }
-            Err(why) if why.is_unknown_field("worker") => {
-                link.call(TakeTask::new(&self.queue, taking)).await
-            }
-            taken => taken,
-        }
+        self.link.with_extra_timeout(wait).call(take.ends_with(self.ends_with.clone())).await
     }
 
     /// Frees what this worker has taken. If that fails, the attempt expires.

@@ -47,6 +47,8 @@ pub(crate) enum Local {
     NotConverged,
     NotHandedOver,
     NotRunnable,
+    /// The node runs an older release than this command.
+    OlderNode,
     OpenFiles,
     Process,
     Report,

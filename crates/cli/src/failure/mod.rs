@@ -3,7 +3,6 @@
 mod cause;
 mod disk_full;
 pub(crate) mod exit;
-mod older_node;
 
 use std::fmt::Display;
 use std::io;
@@ -148,11 +147,7 @@ impl From<knhk_mesh_gateway::Error> for Failure {
         let (code, mut details) = (error.kind(), error.details);
         // A code that this release does not know is passed on as it is.
         details.insert("code".into(), error.code.into());
-        let help = match code {
-            Code::NoSuchPath => "the node runs an older release: restart it with this one",
-            _ => &error.help,
-        };
-        Failure { is_catching_up, details, ..Failure::new(code, &error.message, help) }
+        Failure { is_catching_up, details, ..Failure::new(code, &error.message, &error.help) }
     }
 }
 

@@ -71,18 +71,10 @@ impl Access {
         own: Rights,
     ) -> Result<(Access, Link), Failure> {
         let link = owner.clone().persistent().for_agent(Some(agent.into()));
-        let node = match owner.call(GetRights::new()).await {
-            Ok(rights) => rights.node.map_or_else(Rights::all, |texts| {
-                let known = texts.iter().filter_map(|text| text.parse().ok());
-                Rights::only(known).unwrap_or_default()
-            }),
-            Err(why) if !why.is(Code::NoSuchPath) => return Err(why),
-            Err(_) if own.is_all() => Rights::all(),
-            Err(_) => {
-                let message = "the node runs a release that cannot limit the rights of an agent";
-                return Err(Failure::new(Code::Conflict, &message, "upgrade it, and restart it"));
-            }
-        };
+        let node = owner.call(GetRights::new()).await?.node.map_or_else(Rights::all, |texts| {
+            let known = texts.iter().filter_map(|text| text.parse().ok());
+            Rights::only(known).unwrap_or_default()
+        });
         let Some(allow) = own.texts() else { return Ok((Access { own, node, token: None }, link)) };
         let mut wanted = NewToken::new(agent);
         (wanted.allow, wanted.session) = (allow, true);

@@ -35,10 +35,9 @@ struct Agents {
 
 async fn whoami(Call { session, owner, .. }: Call, Whoami {}: Whoami) -> Answer {
     let address = address(&session).await?;
-    let whole = session.link.call(GetStatus::new()).await?;
-    let (warnings, status) = (whole.warnings(), whole.status);
-    let mut problems: Vec<_> = status.problems.into_iter().map(|one| one.message).collect();
-    problems.extend(warnings);
+    let status = session.link.call(GetStatus::new()).await?;
+    let problems = status.problems.into_iter().chain(status.warnings);
+    let mut problems: Vec<_> = problems.map(|one| one.message).collect();
     if session.name != session.wanted {
         problems.push(format!("another session had the name {} and its inbox", session.wanted));
     }
@@ -89,7 +88,7 @@ async fn agents(Call { session, .. }: Call, Agents { skill }: Agents) -> Answer 
 /// have the same name.
 async fn address(session: &Session) -> Result<String, Failure> {
     if session.access.is_read_only() {
-        let node = session.link.call(GetStatus::new()).await?.status.name;
+        let node = session.link.call(GetStatus::new()).await?.name;
         return Ok(format!("{}@{node}", session.name));
     }
     let me = session.attach().await?;

@@ -4,9 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use knhk_mesh::AgentState;
-use knhk_mesh_gateway::agents::{Agent, Found};
-use knhk_mesh_gateway::operations::{self, FindAgents, GetAgent, GetInbox, SendMail};
-use knhk_mesh_gateway::{Letter, WholeLetter, WholeUnread};
+use knhk_mesh_gateway::operations::{self, GetAgent, GetInbox, SendMail};
+use knhk_mesh_gateway::{Letter, Unread};
 use rmcp::model::RequestId;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -108,21 +107,10 @@ fn is_same_address(a: &str, b: &str) -> bool {
     both.is_some_and(|(a, b)| a.0 == b.0 && a.1.eq_ignore_ascii_case(b.1))
 }
 
-/// The agents that `to` can mean: the one with exactly this address, else those whose node differs
-/// only in the case of letters. A name without a node counts only if the list `is_complete`.
-fn receivers(mut agents: Vec<Agent>, to: &str, is_complete: bool) -> Vec<Agent> {
-    if agents.iter().any(|one| one.address == to) {
-        agents.retain(|one| one.address == to);
-    }
-    let has_name = |one: &Agent| one.address.split_once('@').is_some_and(|(name, _)| name == to);
-    agents.retain(|one| is_same_address(&one.address, to) || is_complete && has_name(one));
-    agents
-}
-
 /// The resolved recipient of a call.
 struct Receiver {
     address: String,
-    state: Option<AgentState>,
+    state: Option<String>,
     /// Whether it is known that no such agent is there.
     is_missing: bool,
 }
@@ -130,11 +118,8 @@ struct Receiver {
 impl Session {
     /// Resolves `to`. For tools, an agent takes precedence over its own node if both have the name.
     async fn receiver(&self, to: String) -> Result<Receiver, Failure> {
-        if !self.link.is_newer_than_0_1_0().await? {
-            return self.listed_receiver(to).await;
-        }
         match self.link.call(GetAgent::new(&to)).await {
-            Ok(found) if found.state != Some(AgentState::Gone) => {
+            Ok(found) if found.state.as_deref() != Some(AgentState::Gone.name()) => {
                 // Any other name goes to the node, which refuses it if a member has it too.
                 let is_of_both = is_same_address(&found.address, &format!("{to}@{to}"));
                 let address = if is_of_both { found.address } else { to };
@@ -144,25 +129,6 @@ impl Session {
             // The node decides whether it is a node, or an agent that has gone.
             _ => Ok(Receiver { address: to, state: None, is_missing: true }),
         }
-    }
-
-    /// A node of release 0.1.0 can only list its agents.
-    async fn listed_receiver(&self, to: String) -> Result<Receiver, Failure> {
-        let Found { agents, total, .. } = self.link.call(FindAgents::new().limit(1_000)).await?;
-        let is_complete = agents.len() as u64 == total;
-        let (address, state) = match &receivers(agents, &to, is_complete)[..] {
-            [] => (to, None),
-            // The node decides whether a name that differs in case is unambiguous.
-            [Agent { state, .. }] if to.contains('@') => (to, Some(*state)),
-            [Agent { address, state, .. }] => (address.clone(), Some(*state)),
-            several => {
-                let addresses: Vec<_> =
-                    several.iter().take(10).map(|agent| &*agent.address).collect();
-                let message = format!("the agent {to:?} can be {}", addresses.join(" or "));
-                return Err(Failure::new(Code::Ambiguous, &message, USE_AN_ADDRESS));
-            }
-        };
-        Ok(Receiver { address, state, is_missing: state.is_none() && is_complete })
     }
 }
 
@@ -211,7 +177,7 @@ async fn ask(Call { session, id, owner, .. }: Call, Ask { to, text, wait_seconds
 
 async fn answer_of(session: Arc<Session>, to: String, text: String, within: Duration) -> Answer {
     let answer = session.link.ask(&to, text.into_bytes(), within).await.map_err(with_tools)?;
-    let Letter { sender, sender_name, sender_agent, message, .. } = answer.parse()?.letter;
+    let Letter { sender, sender_name, sender_agent, message, .. } = answer.parse()?;
     let from = address(sender_agent.as_deref(), sender_name.as_deref(), &sender);
     Ok(json!({ "from": from, "untrusted": { "text": message }, "warning": WARNING }))
 }
@@ -229,7 +195,7 @@ async fn send(Call { session, .. }: Call, SendTo { to, text }: SendTo) -> Answer
         false => why,
     })?;
     let to = sent.address.unwrap_or(to);
-    let mut answer = json!({ "id": sent.queued.id, "sent_to": to, "state_of_receiver": state });
+    let mut answer = json!({ "id": sent.id, "sent_to": to, "state_of_receiver": state });
     if !to.contains('@') {
         answer["help"] = "This is a node: its user reads the message, not an agent.".into();
     } else if is_missing {
@@ -277,8 +243,8 @@ async fn inbox(Call { session, id, .. }: Call, Wait { wait_seconds }: Wait) -> A
     }
 }
 
-fn item(WholeLetter { letter, answer_by_ms, .. }: &WholeLetter) -> Json {
-    let Letter { id, sender, sender_name, sender_agent, message, at_ms, .. } = letter;
+fn item(letter: &Letter) -> Json {
+    let Letter { id, sender, sender_name, sender_agent, message, at_ms, answer_by_ms, .. } = letter;
     let from = address(sender_agent.as_deref(), sender_name.as_deref(), sender);
     let mut item = json!({ "from": from, "age": age(*at_ms), "untrusted": { "text": message } });
     if let Some(by) = answer_by_ms {
@@ -329,10 +295,9 @@ impl Session {
     pub(super) async fn count_unread(&self) -> Result<usize, Failure> {
         let returned = self.inbox.returned.lock().await;
         let shown = returned.as_ref().map_or(&[][..], |last| &last.letters.all[..last.count]);
-        let is_new =
-            |one: &&WholeLetter| shown.iter().all(|whole| whole.letter.id != one.letter.id);
-        let request = GetInbox::new().alone(self.link.is_newer_than_0_1_0().await?);
-        let WholeUnread { messages, left, .. } = self.link.call(request).await?;
+        let is_new = |one: &&Letter| shown.iter().all(|letter| letter.id != one.id);
+        let request = GetInbox::new().alone(true);
+        let Unread { messages, left, .. } = self.link.call(request).await?;
         Ok(left + messages.iter().filter(is_new).count())
     }
 }

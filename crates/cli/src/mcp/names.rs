@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use knhk_mesh_gateway::WholeUnread;
+use knhk_mesh_gateway::Unread;
 use knhk_mesh_gateway::operations::GetInbox;
 use tokio::time::{Instant, sleep};
 
@@ -156,8 +156,8 @@ impl Names {
 
     async fn count_unread(&self, name: &str) -> Result<usize, Failure> {
         let link = self.link.clone().for_agent(Some(name.into()));
-        let request = GetInbox::new().alone(link.is_newer_than_0_1_0().await?);
-        let WholeUnread { messages, left, .. } = link.call(request).await?;
+        let request = GetInbox::new().alone(true);
+        let Unread { messages, left, .. } = link.call(request).await?;
         Ok(messages.len() + left)
     }
 

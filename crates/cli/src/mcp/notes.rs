@@ -115,19 +115,18 @@ struct Replaced {
 /// A note as the node has it.
 struct Current {
     item: Option<Item>,
-    /// `None` if the node is of release 0.1.0, which has no versions.
-    version: Option<String>,
+    version: String,
 }
 
 impl Current {
     async fn read(session: &Session, key: &str) -> Result<Current, Failure> {
         match session.link.json(GetKey::new(key)).await {
             Err(why) if why.is(Code::NotFound) => {
-                Ok(Current { item: None, version: Some(ABSENT.into()) })
+                Ok(Current { item: None, version: ABSENT.into() })
             }
             Err(why) => Err(why),
             Ok(answer) => {
-                let version = answer.etag().map(|etag| etag.trim_matches('"').into());
+                let version = answer.etag().unwrap_or_default().trim_matches('"').into();
                 Ok(Current { item: Some(answer.parse()?), version })
             }
         }
@@ -144,7 +143,7 @@ impl Current {
             item.author_name = item.node_name.take();
         } else if let Some(author) = &item.author {
             let row = session.link.call(GetNode::new(author)).await;
-            item.author_name = row.ok().map(|row| row.peer.name);
+            item.author_name = row.ok().map(|row| row.name);
         }
         describe(&item)
     }
@@ -203,7 +202,7 @@ async fn lock(session: &Session, key: &str) -> Result<Option<Lock>, Failure> {
             let id = stream.next().await?.parse()?.id;
             Ok(Some(Lock { id, _stream: stream }))
         }
-        Err(why) if why.is_any(&[Code::NoLeaders, Code::NoMajority, Code::NoSuchPath]) => Ok(None),
+        Err(why) if why.is_any(&[Code::NoLeaders, Code::NoMajority]) => Ok(None),
         Err(why) => Err(why),
     }
 }
@@ -219,7 +218,7 @@ async fn replace(
     loop {
         let lock = if demanded.is_some() { lock(session, key).await? } else { None };
         let current = Current::read(session, key).await?;
-        if demanded.is_some() && demanded != current.version.as_deref() {
+        if demanded.is_some_and(|version| version != current.version) {
             let message = "the note has changed since that version, so nothing was written";
             let help = "read it with note_get, apply your edit to that text, and pass its version";
             return Err(Failure::new(Code::PreconditionFailed, &message, help));
@@ -227,11 +226,10 @@ async fn replace(
 
         // The condition ensures that `current` is what the write replaces.
         tries += 1;
-        let link = match current.version.as_deref() {
+        let link = match current.version.as_str() {
             _ if tries > MAX_TRIES && demanded.is_none() => session.link.clone(),
-            Some(ABSENT) => session.link.with_condition(Precondition::Absent),
-            Some(version) => session.link.with_condition(Precondition::Version(version.into())),
-            None => session.link.clone(),
+            ABSENT => session.link.with_condition(Precondition::Absent),
+            version => session.link.with_condition(Precondition::Version(version.into())),
         };
         let written = match (value, &lock) {
             ("", _) => link.call(DeleteKey::new(key)).await,

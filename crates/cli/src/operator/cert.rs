@@ -101,8 +101,7 @@ pub(crate) fn run(cert: &Cert, json: bool) -> Result<(), Failure> {
             issue(dir, &subject, *days, out, false)?;
             if !subject.2.is_all() && !json {
                 eprint(
-                    "Only members of release 0.1.2 or later accept a certificate with rights.\nIf \
-                     this key had more rights before, use a new key: the node could keep using \
+                    "If this key had more rights before, use a new key: the node could keep using \
                      them, and what it wrote with them would be hidden.\n",
                 );
             }

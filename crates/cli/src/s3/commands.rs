@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use indicatif::ProgressBar;
 use knhk_mesh::config_file::sections::Backup;
+use knhk_mesh_gateway::Status;
 use knhk_mesh_gateway::operations::{BackUp, GetStatus};
 use serde_json::{Value, json};
 
@@ -52,12 +53,8 @@ async fn upload(
     bucket: &Bucket,
     pending: &mut PendingUpload,
 ) -> Result<Value, Failure> {
-    let whole = link.call(GetStatus::new()).await?;
-    let owner = Owner { name: whole.status.name, id: whole.status.node };
-    let Some(health) = whole.health else {
-        let message = "the node runs an older release, whose backups have no keys";
-        return Err(Failure::new(Local::Backup, &message, "restart it with this release"));
-    };
+    let Status { name, node: id, health, .. } = link.call(GetStatus::new()).await?;
+    let owner = Owner { name, id };
     let spinner = ProgressBar::new_spinner().with_finish(indicatif::ProgressFinish::AndClear);
     spinner.set_message("looking at the bucket");
     spinner.enable_steady_tick(Duration::from_millis(100));

@@ -7,7 +7,7 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::FromArgMatches;
-use clap::error::{ContextKind, ErrorKind};
+use clap::error::ErrorKind;
 use serde_json::json;
 
 use crate::failure::{Code, Failure, exit};
@@ -23,9 +23,6 @@ pub(crate) fn run(arguments: Vec<OsString>) -> ExitCode {
         Ok(cli) => return cli.run(),
         Err(error) => error,
     };
-    if let Some(replaced) = replacement(&error) {
-        return failed(&replaced, json);
-    }
     match error.kind() {
         ErrorKind::DisplayVersion if json => match stdout::print_line(&version()) {
             Ok(()) => ExitCode::SUCCESS,
@@ -38,29 +35,6 @@ pub(crate) fn run(arguments: Vec<OsString>) -> ExitCode {
             ExitCode::from(if error.use_stderr() { exit::WRONG_USAGE } else { 0 })
         }
     }
-}
-
-/// Says what replaces a command of release 5034089.
-fn replacement(error: &clap::Error) -> Option<Failure> {
-    if error.kind() != ErrorKind::InvalidSubcommand {
-        return None;
-    }
-    let command = error.get(ContextKind::InvalidSubcommand)?.to_string();
-    let help = match command.as_str() {
-        "ticket" => {
-            "invitations replace tokens: `knhk-mesh invite` makes one, and `knhk-mesh join` uses \
-             it. Nodes that have a pass keep it; docs/UPGRADING-OLDER.md shows how their mesh \
-             changes to invitations"
-        }
-        "fact" => {
-            "`knhk-mesh deny` and `knhk-mesh forget` with the operator's key replace the votes of \
-             a committee, `knhk-mesh claim` decides who does something, and `knhk-mesh set` \
-             shares a signed value; see docs/UPGRADING-OLDER.md"
-        }
-        _ => return None,
-    };
-    let message = format!("`{command}` was a command of the prototype (before 0.1.0)");
-    Some(Failure::new(Code::Usage, &message, help))
 }
 
 /// Whether the arguments ask for JSON. They are scanned here, because clap returns no matches after

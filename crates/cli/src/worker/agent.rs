@@ -52,16 +52,15 @@ impl Agent {
     }
 
     async fn find_role(&self, name: &str) -> Result<Role, Failure> {
-        let node = self.link.call(GetStatus::new()).await?.status.node;
+        let node = self.link.call(GetStatus::new()).await?.node;
         let state = match self.link.call(GetAgent::new(format!("{name}@{node}"))).await {
             Ok(found) => found.state,
-            // Release 0.1.0 lacks this request.
-            Err(why) if why.is_any(&[Code::NotFound, Code::NoSuchPath, Code::Usage]) => None,
+            Err(why) if why.is(Code::NotFound) => None,
             Err(why) => return Err(why),
         };
-        Ok(match state {
-            None | Some(AgentState::Gone) => Role::Owner,
-            Some(AgentState::Asleep) => Role::Renewer,
+        Ok(match state.as_deref() {
+            None | Some("gone") => Role::Owner,
+            Some("asleep") => Role::Renewer,
             Some(_) => Role::Guest,
         })
     }

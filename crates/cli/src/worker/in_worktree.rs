@@ -97,7 +97,7 @@ impl Attempt<'_> {
             return Ok(());
         };
         let authors = Vec::from_iter(authors.split(','));
-        let own = link.call(GetStatus::new()).await?.status.node.to_string();
+        let own = link.call(GetStatus::new()).await?.node.to_string();
         for earlier in
             dependencies::check_authors(link, (&self.worker.queue, self.task), &authors).await?
         {

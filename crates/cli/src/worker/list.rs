@@ -196,7 +196,7 @@ impl<'a> List<'a> {
                 return attempt::print_all(self.shared, tasks, attempt::given_up()).await;
             }
         };
-        if !answer.as_ref().is_ok_and(|answer| answer.lists) {
+        if answer.is_err() {
             self.refused_at = Some(Instant::now());
         }
 

@@ -50,7 +50,6 @@ pub(crate) async fn run(mut work: Work, json: bool) -> Result<(), Failure> {
     for (option, script) in [("--check", &work.options.check), ("--setup", &work.options.setup)] {
         script.as_deref().map_or(Ok(()), |script| check::parse(option, script))?;
     }
-    work.at.connection.number = work.options.node_number().unwrap_or(work.at.connection.number);
     work.command = work.options.command(&work.command);
     // Not an error: the program may be installed before the first task comes.
     let program = work.command.first().and_then(|program| program.to_str());

@@ -18,18 +18,11 @@ pub(crate) const TOO_LONG: &str =
     "the body is too long for an argument; without -I, the command gets it on standard input";
 const SHELLS: [&str; 6] = ["sh", "bash", "dash", "ash", "ksh", "zsh"];
 
-/// The value of `--agent`. In released commands, that is the old name of `--node`.
-#[derive(Clone, Copy, Debug)]
-enum AgentFlag {
-    Client(Client),
-    Node(usize),
-}
-
-fn agent_flag(text: &str) -> Result<AgentFlag, &'static str> {
+fn agent_flag(text: &str) -> Result<Client, &'static str> {
     match text {
-        "claude" => Ok(AgentFlag::Client(Client::Claude)),
-        "codex" => Ok(AgentFlag::Client(Client::Codex)),
-        _ => text.parse().map(AgentFlag::Node).or(Err("use claude or codex, or else --worktree")),
+        "claude" => Ok(Client::Claude),
+        "codex" => Ok(Client::Codex),
+        _ => Err("use claude or codex, or else --worktree"),
     }
 }
 
@@ -69,7 +62,7 @@ pub(crate) struct WorkOptions {
     worktree: bool,
     /// Like --worktree, with claude or codex as the command; its own arguments follow --
     #[arg(long, value_name = "CLIENT", value_parser = agent_flag)]
-    agent: Option<AgentFlag>,
+    agent: Option<Client>,
     /// A shell command that has to succeed after the command, such as 'cargo test'
     #[arg(long, value_name = "COMMAND", value_parser = NonEmptyStringValueParser::new())]
     pub(crate) check: Option<String>,
@@ -131,12 +124,8 @@ impl WorkOptions {
         self.resume || self.client().is_some()
     }
 
-    pub(crate) fn client(&self) -> Option<Client> {
-        if let Some(AgentFlag::Client(client)) = self.agent { Some(client) } else { None }
-    }
-
-    pub(crate) fn node_number(&self) -> Option<usize> {
-        if let Some(AgentFlag::Node(number)) = self.agent { Some(number) } else { None }
+    pub(crate) const fn client(&self) -> Option<Client> {
+        self.agent
     }
 
     /// The program and its arguments, given the `words` after `--`.
@@ -242,8 +231,6 @@ fn find(word: &[u8], text: &str) -> Option<usize> {
 
 #[derive(Debug, Args)]
 #[command(mut_arg("scope", |arg| arg.help(QUEUE_SCOPE)))]
-// Its alias `--agent` is an option of its own here.
-#[command(mut_arg("number", |arg| arg.alias(None)))]
 pub(crate) struct Work {
     /// The name of the queue, or several in the order of preference, as in gpu,cpu
     #[arg(value_name = "QUEUE", required = true, value_delimiter = ',')]

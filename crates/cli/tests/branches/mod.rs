@@ -262,7 +262,7 @@ fn a_killed_worker_leaves_no_worktree_and_a_result_without_a_branch_is_reported(
     worker.wait().unwrap();
     until("the removal", || site.has_no_worktree().then_some(()));
 
-    // This is what a worker of release 0.1.1 does.
+    // This is what a worker does that knows no git tasks.
     until("the loss", || (site.show("x")["state"] == "failed").then_some(()));
     site.ok("ada", "task retry q x");
     let take = Request::named(Method::POST, "/v1/attempts", "q").body(r#"{"nonce":1}"#);

@@ -6,26 +6,6 @@ use super::Released;
 use crate::common::{printed, run};
 
 #[test]
-fn removed_commands_name_what_replaces_them() {
-    for (line, by) in [("ticket --key k", "knhk-mesh invite"), ("fact list", "knhk-mesh deny")] {
-        let output = run(line);
-        assert_eq!(output.status.code(), Some(2));
-        assert!(text(&output.stderr).contains(by), "{line}");
-    }
-}
-
-#[test]
-fn the_removed_flags_of_sim_change_nothing() {
-    let hash = |flags: &str| {
-        let report = json(printed(&format!("sim --agents 10 -o json {flags}")).as_bytes());
-        report["trace_hash"].as_str().unwrap().to_owned()
-    };
-    for flags in ["--queue heap --wire", "--queue wheel --wire=false"] {
-        assert_eq!(hash(flags), hash(""));
-    }
-}
-
-#[test]
 fn removed_keys_name_what_replaces_them_and_are_shown() {
     let old = Released::unpack(&[]);
     for (file, key, by) in [

@@ -200,14 +200,6 @@ impl Holder {
     }
 
     async fn take(&self, mut is_quiet: bool) -> Result<(u64, Deadline), Failure> {
-        if self.claim.done_for.is_some() {
-            // A node that does not support `--done-for` has to fail before the work is done, not
-            // after.
-            match self.claimant.link.call(ListQueues::new()).await {
-                Err(why) if why.is_any(&[Code::NoSuchPath, Code::Conflict]) => return Err(why),
-                _ => {}
-            }
-        }
         let (began, mut has_answered, mut retry) = (Instant::now(), false, Retry::forever());
         loop {
             let why = match self.claimant.act(Verb::Take).await {

@@ -1,6 +1,6 @@
 //! `leaders` without an action: the groups of voters, and their zones.
 
-use knhk_mesh_gateway::WholeStatus;
+use knhk_mesh_gateway::Status;
 use knhk_mesh_gateway::claims::Group;
 use knhk_mesh_gateway::operations::{GetStatus, ListLeaders};
 use serde_json::{Value, json};
@@ -13,12 +13,12 @@ use crate::output::table::{Column, in_columns};
 use crate::output::terminal::escaped_json;
 
 pub(super) async fn list(link: &Link, json: bool) -> Result<(), Failure> {
-    // The zones come with the status, because the exhaustive `Group` cannot get a field.
+    // The zones come with the status.
     let (groups, status) = tokio::join!(link.json(ListLeaders::new()), link.json(GetStatus::new()));
     let (groups, status) = (groups?, status?);
     if !json {
         let groups: Vec<Group> = without_controls(&groups)?;
-        let status: WholeStatus = without_controls(&status)?;
+        let status: Status = without_controls(&status)?;
         return stdout::print(&text(&groups, Some(&status)));
     }
 
@@ -36,20 +36,20 @@ pub(super) async fn list(link: &Link, json: bool) -> Result<(), Failure> {
     stdout::print_line(&escaped_json(&Value::Array(objects).to_string()))
 }
 
-fn zone_warning<'a>(group: &Group, status: &'a WholeStatus) -> Option<&'a str> {
+fn zone_warning<'a>(group: &Group, status: &'a Status) -> Option<&'a str> {
     let warning = status.zone_warnings.iter().find(|warning| warning.region == group.region)?;
     Some(&warning.message)
 }
 
 /// The text for people. With a `status`, it has the zones too.
-pub(super) fn text(groups: &[Group], status: Option<&WholeStatus>) -> String {
+pub(super) fn text(groups: &[Group], status: Option<&Status>) -> String {
     if groups.is_empty() {
         return "no voters are known; `knhk-mesh leaders init` starts the first group\n".into();
     }
     groups.iter().map(|one| group(one, status)).collect()
 }
 
-fn group(group: &Group, status: Option<&WholeStatus>) -> String {
+fn group(group: &Group, status: Option<&Status>) -> String {
     let Group { epoch, term, voters, .. } = group;
     let scope = group.region.as_ref().map_or("the mesh".into(), |name| format!("region {name}"));
     let mut text = format!("{scope} (epoch {epoch}, term {term})\n");

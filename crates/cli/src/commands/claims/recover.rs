@@ -6,7 +6,7 @@ use std::time::Duration;
 use indicatif::{ProgressBar, ProgressFinish};
 use knhk_mesh_gateway::claims::{Founding, Group};
 use knhk_mesh_gateway::operations::{GetStatus, StartLeaders};
-use knhk_mesh_gateway::{Copies, Recovery, WholeStatus};
+use knhk_mesh_gateway::{Copies, Recovery, Status};
 use serde_json::json;
 
 use super::groups;
@@ -35,18 +35,17 @@ pub(super) async fn run(key: Option<PathBuf>, mut at: InScope, json: bool) -> Re
     let all = link.json(StartLeaders::new(Founding { recover: true, key })).await?;
     drop(spinner);
 
-    let status: WholeStatus = without_controls(&link.json(GetStatus::new()).await?)?;
+    let status: Status = without_controls(&link.json(GetStatus::new()).await?)?;
     // The group of the mesh is the first, and stands for a region that has none.
     let copies = match at.scope {
         ScopeFlag::Mesh => status.copies.first(),
         ScopeFlag::Region => status.copies.last(),
     };
-    // A node of an older release does not report its copies.
     let recovery = copies.and_then(|copies| copies.recovery.as_ref());
     if recovery.is_some_and(|recovery| recovery.was_alone) {
         eprint(ALONE);
     }
-    for problem in status.status.problems.iter().filter(|problem| problem.code == "set_aside") {
+    for problem in status.problems.iter().filter(|problem| problem.code == "set_aside") {
         eprint(&format!("note: {}\n", problem.message));
     }
     let all: Vec<Group> = without_controls(&all)?;

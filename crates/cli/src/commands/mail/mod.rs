@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use clap::{Args, Subcommand};
 use knhk_mesh_gateway::exposed::SERVER_SKILL;
 use knhk_mesh_gateway::operations::{FindAgents, ListSent, SendMail};
-use knhk_mesh_gateway::{Letter, Outcome, WholeLetter};
+use knhk_mesh_gateway::{Letter, Outcome};
 use tokio::time::timeout;
 
 use super::{bytes_of, show, until_timeout};
@@ -143,7 +143,7 @@ async fn warn_if_exposed(link: &Link, address: &str) {
 /// Prints the unread messages and removes them.
 async fn read(link: &Link, inbox: &Inbox, json: bool) -> Result<(), Failure> {
     let limit = inbox.connection.timeout.unwrap_or(Duration::MAX);
-    let text = |letter: &WholeLetter| if json { in_json(letter) } else { in_lines(link, letter) };
+    let text = |letter: &Letter| if json { in_json(letter) } else { in_lines(link, letter) };
     let mut wanted = inbox.count.map_or(usize::MAX, usize::from);
     let mut letters = Letters::default();
     if inbox.wait && inbox.keep {
@@ -207,15 +207,25 @@ fn report_other_inboxes(others: &BTreeMap<String, usize>) {
     }
 }
 
-fn in_json(message: &WholeLetter) -> String {
+fn in_json(message: &Letter) -> String {
     // The types of the interface can always be written as JSON.
     let json = serde_json::to_string(message).unwrap_or_default();
     format!("{}\n", escaped_json(&json))
 }
 
-fn in_lines(link: &Link, whole: &WholeLetter) -> String {
-    let WholeLetter { letter, answer_by_ms, deliveries, .. } = whole;
-    let Letter { id, sender, sender_name, sender_agent, agent, at_ms, message } = letter;
+fn in_lines(link: &Link, letter: &Letter) -> String {
+    let Letter {
+        id,
+        sender,
+        sender_name,
+        sender_agent,
+        agent,
+        at_ms,
+        message,
+        answer_by_ms,
+        deliveries,
+        ..
+    } = letter;
     let sender = address(sender_agent.as_deref(), sender_name.as_deref(), sender);
     let to = match (agent, answer_by_ms) {
         (None, None) => String::new(),

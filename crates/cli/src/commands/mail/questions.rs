@@ -63,8 +63,7 @@ pub(super) async fn ask(ask: Ask, json: bool) -> Result<(), Failure> {
     if json {
         return print_json(&answer);
     }
-    stdout::write(&standalone_value(&answer.parse()?.letter.message, stdout::is_terminal()))
-        .map(drop)
+    stdout::write(&standalone_value(&answer.parse()?.message, stdout::is_terminal())).map(drop)
 }
 
 pub(super) async fn reply(reply: Reply, json: bool) -> Result<(), Failure> {

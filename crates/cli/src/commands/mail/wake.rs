@@ -12,7 +12,7 @@ use hyper_util::rt::TokioIo;
 use knhk_mesh::AgentState;
 use knhk_mesh_gateway::agents::Found;
 use knhk_mesh_gateway::operations::{FindAgents, GetStatus};
-use knhk_mesh_gateway::{Status, WholeUnread};
+use knhk_mesh_gateway::{Status, Unread};
 use serde::Serialize;
 use tokio::net::TcpStream;
 use tokio::signal::unix::{SignalKind, signal};
@@ -95,7 +95,7 @@ pub(super) async fn watch(link: &Link, wake: &Wake) -> Result<(), Failure> {
 }
 
 async fn status(link: &Link) -> Result<Status, Failure> {
-    Ok(link.call(GetStatus::new()).await?.status)
+    link.call(GetStatus::new()).await
 }
 
 /// Waits for messages, and returns a notification if they are new and the agent sleeps.
@@ -104,9 +104,9 @@ async fn next_notification(
     last: Option<&Notification>,
     incarnation: &mut u64,
 ) -> Result<Option<Notification>, Failure> {
-    let WholeUnread { messages, left, .. } = link.until_unread().await?;
+    let Unread { messages, left, .. } = link.until_unread().await?;
     let count = messages.len() + left;
-    let ids = messages.into_iter().take(MAX_IDS).map(|whole| whole.letter.id).collect();
+    let ids = messages.into_iter().take(MAX_IDS).map(|letter| letter.id).collect();
     let notification = Notification { agent: link.agent.clone(), count, ids };
     if count == 0 || last == Some(&notification) {
         return Ok(None);
@@ -129,7 +129,7 @@ async fn sleeps(link: &Link, node: &str) -> Result<bool, Failure> {
         let Found { mut agents, .. } = link.call(FindAgents::new().limit(limit)).await?;
         agents.retain(|agent| agent.node == node);
         if let Some(agent) = agents.iter().find(|agent| agent.address.starts_with(&start)) {
-            return Ok(agent.state == AgentState::Asleep);
+            return Ok(agent.state == AgentState::Asleep.name());
         }
         if agents.len() < limit {
             break;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use knhk_mesh::storage::text_file;
-use knhk_mesh_gateway::WholeUnread;
+use knhk_mesh_gateway::Unread;
 use tokio::time::sleep;
 
 use crate::coding_agent::sessions;
@@ -68,8 +68,8 @@ impl Mailbox {
         }
     }
 
-    fn news(&self, unread: &WholeUnread) -> Option<News> {
-        let mark = format!("{} {}", unread.messages.last()?.letter.id, unread.left);
+    fn news(&self, unread: &Unread) -> Option<News> {
+        let mark = format!("{} {}", unread.messages.last()?.id, unread.left);
         let count = counted(unread.messages.len() + unread.left, "unread message");
         let text =
             format!("Your mesh inbox has {count}. The tool `inbox` of the server mesh reads it.");

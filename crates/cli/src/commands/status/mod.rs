@@ -11,10 +11,11 @@ use knhk_mesh_core::RELEASE;
 use knhk_mesh_gateway::Access;
 use knhk_mesh_gateway::health::Health;
 use knhk_mesh_gateway::operations::{GetDigest, GetPage, GetPageAs, GetStatus};
-use knhk_mesh_gateway::{Copies, Digest, Path, Status, Versions, WholeStatus};
+use knhk_mesh_gateway::{Copies, Digest, Path, Status, Versions};
 
 use super::{print_json, show, without_controls};
 use crate::control::link::Link;
+use crate::control::release;
 use crate::failure::{Failure, Local};
 use crate::flags::{ConnectionFlags, InScope};
 use crate::output::formatting::{member_state, rights_in_words, short};
@@ -65,17 +66,7 @@ pub(crate) struct PageOptions {
 
 pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
     match command {
-        Command::Status(options) => {
-            let get = GetStatus::new().explain(options.explain);
-            let answer = Link::to(&options.connection)?.json(get).await?;
-            match json {
-                true => print_json(&answer)?,
-                false => {
-                    stdout::print(&whole_status(&without_controls(&answer)?, options.explain))?;
-                }
-            }
-            if options.check { check(&answer.parse()?.status) } else { Ok(()) }
-        }
+        Command::Status(options) => show_status(&options, json).await,
         Command::Page(PageOptions { read_only, allow_freeze, connection }) => {
             let (link, url) = (Link::to(&connection)?, |access: Access| access.url + "\n");
             match (read_only, allow_freeze) {
@@ -91,12 +82,33 @@ pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
     }
 }
 
-fn whole_status(whole: &WholeStatus, explain: bool) -> String {
-    let mut out = status(whole);
-    if explain && let Some(health) = &whole.health {
-        out += &details(health);
+async fn show_status(options: &Options, json: bool) -> Result<(), Failure> {
+    let link = Link::to(&options.connection)?;
+    let get = GetStatus::new().explain(options.explain);
+    let answer = link.clone().accepting_older_node().json(get).await?;
+    let parsed = match without_controls::<Status>(&answer) {
+        Ok(parsed) => parsed,
+        Err(why) => {
+            // If the node is too old even for this, the check of its release says so.
+            link.client().await?;
+            return Err(why);
+        }
+    };
+
+    if json {
+        print_json(&answer)?;
+    } else {
+        stdout::print(&whole_status(&parsed, options.explain))?;
     }
-    if let Some(topology) = &whole.status.topology {
+    if options.check { check(&parsed) } else { Ok(()) }
+}
+
+fn whole_status(whole: &Status, explain: bool) -> String {
+    let mut out = status(whole);
+    if explain {
+        out += &details(&whole.health);
+    }
+    if let Some(topology) = &whole.topology {
         out += &topology::text(topology);
     }
     out
@@ -104,12 +116,11 @@ fn whole_status(whole: &WholeStatus, explain: bool) -> String {
 
 /// The state of a node for people: whether it is a member, who is here or offline, and what is
 /// wrong.
-fn status(whole: &WholeStatus) -> String {
-    let WholeStatus { status, versions, ephemeral, admins, copies, .. } = whole;
-    let versions = versions.as_ref();
+fn status(status: &Status) -> String {
+    let Status { versions, ephemeral, admins, copies, warnings, .. } = status;
     let Status { name, mesh, region, state, others, problems, .. } = status;
     let mesh = short(mesh);
-    let zone = whole.zone.as_ref().map(|zone| format!(", zone {zone}")).unwrap_or_default();
+    let zone = status.zone.as_ref().map(|zone| format!(", zone {zone}")).unwrap_or_default();
     let mut out = match &**state {
         "ready" => format!("{name} is a member of the mesh {mesh} (region {region}{zone})\n"),
         "starting" | "recovering" => format!("{name} is {state}, and writes wait\n"),
@@ -121,20 +132,20 @@ fn status(whole: &WholeStatus) -> String {
     if *ephemeral {
         out.push_str("it is ephemeral: it leaves the mesh for good when it stops\n");
     }
-    if let Some(rights) = &whole.rights {
+    if let Some(rights) = &status.rights {
         let _ = writeln!(out, "its rights: {}", rights_in_words(rights));
     }
     if others.is_empty() {
         out.push_str("no other members\n");
     }
-    out.push_str(&present(whole));
+    out.push_str(&present(status));
     out.push_str(&absent(status));
     out.push_str(partition(status));
     if !admins.is_empty() {
         let _ = writeln!(out, "admins: {}", admins.join(", "));
     }
-    if !whole.frozen.is_empty() {
-        let _ = writeln!(out, "frozen: {}", whole.frozen.join(", "));
+    if !status.frozen.is_empty() {
+        let _ = writeln!(out, "frozen: {}", status.frozen.join(", "));
     }
     out.push_str(&versions_in_words(name, versions));
     if !others.is_empty() {
@@ -146,9 +157,8 @@ fn status(whole: &WholeStatus) -> String {
             out.push_str(&copies_in_words(copies, status));
         }
     }
-    let warnings = whole.warnings();
-    for warning in &warnings {
-        let _ = writeln!(out, "WARNING: {warning}");
+    for warning in warnings {
+        let _ = writeln!(out, "WARNING: {}", warning.message);
     }
     for problem in problems {
         let _ = writeln!(out, "PROBLEM: {}", problem.message);
@@ -160,15 +170,15 @@ fn status(whole: &WholeStatus) -> String {
 }
 
 /// A line for each other member that is here.
-fn present(whole: &WholeStatus) -> String {
-    let WholeStatus { status, versions, paths, zones, .. } = whole;
+fn present(status: &Status) -> String {
+    let Status { versions, paths, zones, .. } = status;
     let mut rows = Vec::new();
     let mut address_width = 0;
     for other in status.others.iter().filter(|other| other.state != "asleep") {
         address_width = address_width.max(other.address.as_ref().map_or(0, String::len));
         let is_relayed = paths.get(&other.name).is_some_and(|path| path.relay.is_some());
         let address = if is_relayed { "-" } else { other.address.as_deref().unwrap_or("-") };
-        let member = versions.as_ref().and_then(|versions| versions.releases.get(&other.name));
+        let member = versions.releases.get(&other.name);
         let release = member.map_or("", |member| &member.release);
         let path = paths.get(&other.name).and_then(Path::in_words).unwrap_or_default();
         let state = member_state(&other.state);
@@ -205,13 +215,20 @@ fn copies_in_words(copies: &Copies, status: &Status) -> String {
     format!("tasks and claims{of} are stored on {}{behind}\n", current.join(", "))
 }
 
-/// `versions` is `None` for a node of an older release than this command.
-fn versions_in_words(name: &str, versions: Option<&Versions>) -> String {
-    let Some(Versions { release, mesh_version, upgrade, .. }) = versions else {
-        return format!("{name} runs an older release: restart it to run {RELEASE}\n");
-    };
-    let upgrade = upgrade.as_ref().map(|text| format!("{text}\n")).unwrap_or_default();
-    format!("{name} runs {release}, and the mesh speaks protocol version {mesh_version}\n{upgrade}")
+fn versions_in_words(name: &str, versions: &Versions) -> String {
+    let Versions { release, mesh_version, upgrade, .. } = versions;
+    let mut out =
+        format!("{name} runs {release}, and the mesh speaks protocol version {mesh_version}\n");
+    if release::is_older(release) {
+        let _ = writeln!(
+            out,
+            "{name} runs an older release than this command: restart it to run {RELEASE}"
+        );
+    }
+    if let Some(upgrade) = upgrade {
+        let _ = writeln!(out, "{upgrade}");
+    }
+    out
 }
 
 /// The line of `status` about the members that are offline; empty if there are none.
@@ -283,11 +300,10 @@ fn details(health: &Health) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::{from_value, json};
+    use serde_json::{Value, from_value, json};
 
-    #[test]
-    fn the_status_says_who_is_here_what_is_wrong_and_what_to_do() {
-        let whole = json!({
+    fn sample() -> Value {
+        let mut sample = json!({
             "name": "ada", "node": "n", "incarnation": 1, "mesh": "mesh-id-of-52",
             "region": "local",
             "state": "ready", "members": 3, "links": 1, "converged": true, "lag_ms": 0, "root": "",
@@ -300,62 +316,73 @@ mod tests {
                 { "name": "cat", "state": "asleep", "asleep_s": 600, "address": null },
             ],
             "problems": [{ "code": "wrong_clock", "message": "the clock is wrong: set it" }],
-            "release": "0.2.0", "protocol": 2, "mesh_version": 1, "upgrade": "upgrade bob",
+        });
+        let rest = json!({
+            "release": "9.0.0", "protocol": 8, "mesh_version": 7, "upgrade": "upgrade bob",
             "copies": [
                 { "current": ["ada", "bob"], "behind": ["cat"] },
                 { "region": "local", "current": ["ada"], "behind": [], "warning": "only one" },
             ],
             "paths": { "bob": { "path": "relayed", "relay": "vm" } },
-            "releases": {
-                "bob": { "release": "0.1.0", "protocol": 1 },
-                "cat": { "release": "0.1.1", "protocol": 2 },
+            "releases": { "bob": { "release": "0.1.6", "protocol": 7 } },
+            "health": {
+                "ready": true, "can_write": true, "claims": "work", "undelivered": [],
+                "quotas": [], "credentials": [],
             },
+            "reach": {
+                "addresses": [], "seen_at": [], "unknown_names": {}, "tcp_addresses": [],
+                "tcp_failures": {}, "relayed_bytes": 0, "relay_dropped": 0,
+            },
+            "ephemeral": false, "admin": false, "admins": [], "frozen": [], "zones": {},
+            "zone_warnings": [], "warnings": [{ "code": "one_copy", "message": "only one" }],
         });
+
+        // One `json!` for all of it would exceed the recursion limit.
+        sample.as_object_mut().unwrap().extend(rest.as_object().unwrap().clone());
+        sample
+    }
+
+    fn shown(whole: &Value) -> String {
+        status(&from_value(whole.clone()).unwrap())
+    }
+
+    #[test]
+    fn the_status_says_who_is_here_what_is_wrong_and_what_to_do() {
         let lines = "ada is a member of the mesh mesh-id- (region local)\n  \
-                     bob             here  -              0.1.0  relayed by vm\n\
+                     bob             here  -              0.1.6  relayed by vm\n\
                      offline: cat for 10 min\n\
-                     ada runs 0.2.0, and the mesh speaks protocol version 1\n\
+                     ada runs 9.0.0, and the mesh speaks protocol version 7\n\
                      upgrade bob\n\
                      tasks and claims are stored on ada, bob (behind: cat)\n\
-                     WARNING: an offline copy may lack the latest tasks and claims: cat\n\
                      WARNING: only one\n\
                      PROBLEM: the clock is wrong: set it\n";
-        assert_eq!(status(&from_value(whole.clone()).unwrap()), lines);
-        let mut absent_voter = whole.clone();
+        assert_eq!(shown(&sample()), lines);
+
+        let mut absent_voter = sample();
         absent_voter["copies"] = json!([{ "current": ["ada", "bob", "cat"], "behind": [] }]);
-        let shown = status(&from_value(absent_voter).unwrap());
-        assert!(shown.contains("are stored on ada, bob, cat (offline)\n"), "{shown}");
-        let mut calm = whole.clone();
-        calm["problems"] = json!([]);
-        for (copies, state, is_well) in [
-            (json!({ "current": ["ada", "bob"], "behind": [] }), "ready", true),
-            (json!({ "current": ["ada", "bob"], "behind": ["cat"] }), "ready", false),
-            (json!({ "current": ["ada", "bob"], "behind": [] }), "starting", false),
-            (json!({ "current": ["ada", "bob", "cat"], "behind": [] }), "ready", false),
-            (json!({ "current": ["ada"], "behind": [], "warning": "only one" }), "ready", false),
-        ] {
-            (calm["copies"], calm["state"]) = (json!([copies]), state.into());
-            let shown = status(&from_value(calm.clone()).unwrap());
-            assert_eq!(shown.contains("no problems"), is_well, "{shown}");
-            assert_eq!(shown.contains("WARNING: "), !is_well && state == "ready", "{shown}");
-        }
-        calm["copies"] = json!([{ "current": ["ada", "bob"], "behind": ["cat"] }]);
-        calm["only_voter"] = "ada".into();
-        assert!(status(&from_value(calm).unwrap()).ends_with("no problems\n"), "cat is a learner");
-        let mut cut_off = whole.clone();
-        (cut_off["zone"], cut_off["partition"]) = ("a".into(), "partitioned".into());
-        let shown = status(&from_value(cut_off.clone()).unwrap());
-        assert!(shown.contains("because bob has an older release"), "{shown}");
-        assert!(shown.contains("\npartitioned: too few members answer."), "{shown}");
+        assert!(shown(&absent_voter).contains("are stored on ada, bob, cat (offline)\n"));
+
+        let mut cut_off = sample();
+        cut_off["partition"] = "partitioned".into();
+        assert!(shown(&cut_off).contains("\npartitioned: too few members answer."));
         cut_off["problems"] = json!([{ "code": "partitioned", "message": "writes are refused" }]);
-        let shown = status(&from_value(cut_off).unwrap());
-        assert!(!shown.contains("too few members answer"), "{shown}");
-        let mut older = whole.clone();
-        let newer = ["release", "protocol", "mesh_version", "upgrade", "releases"];
-        older.as_object_mut().unwrap().retain(|name, _| !newer.contains(&name.as_str()));
-        assert!(status(&from_value(older).unwrap()).contains("an older release"));
-        let mut refused = whole;
+        assert!(!shown(&cut_off).contains("too few members answer"));
+
+        let mut refused = sample();
         refused["state"] = "refused".into();
-        assert!(status(&from_value(refused).unwrap()).starts_with("ada is NOT a member"));
+        assert!(shown(&refused).starts_with("ada is NOT a member"));
+    }
+
+    #[test]
+    fn only_a_ready_node_without_warnings_has_no_problems() {
+        let mut calm = sample();
+        calm["problems"] = json!([]);
+        assert!(!shown(&calm).contains("no problems"));
+
+        calm["warnings"] = json!([]);
+        assert!(shown(&calm).ends_with("no problems\n"));
+
+        calm["state"] = "starting".into();
+        assert!(!shown(&calm).contains("no problems"));
     }
 }

@@ -112,7 +112,7 @@ impl Reader {
             let read = self.request(fence, &streams);
             let wait = WaitForLog::new(&read.task).fence(fence);
             let wait = wait.stdout(read.stdout).stderr(read.stderr);
-            match waiting::long_poll(&self.link, &ProgressBar::hidden(), wait, read).await {
+            match waiting::long_poll(&self.link, &ProgressBar::hidden(), wait).await {
                 Ok(log) => {
                     if log.ended
                         || [&log.stdout, &log.stderr]

@@ -285,8 +285,8 @@ async fn act(chosen: Chosen, verb: TaskVerb, json: bool) -> Result<(), Failure> 
             // For 0, the listing below tells whether the queue or the batch exists.
             Ok(answer) if answer.cancelled == 0 => {}
             Ok(answer) => return print_changed("cancelled", answer.cancelled as usize, json),
-            // Without the right `manage`, or with members of an older release, it goes one by one.
-            Err(why) if why.is_any(&[Code::Denied, Code::Conflict, Code::NoSuchPath]) => {}
+            // Without the right `manage`, it goes one by one.
+            Err(why) if why.is(Code::Denied) => {}
             Err(why) => return Err(why),
         }
     }

@@ -90,7 +90,7 @@ pub(super) async fn announce(
     is_wanted: impl Fn(&str) -> bool,
     json: bool,
 ) -> Infallible {
-    // An older node or mesh lacks one or both.
+    // A failure ends only the announcements: the wait for results goes on.
     let _ = tokio::join!(
         announce_own(link, bar, queue, &is_wanted, json),
         announce_those_of_subtasks(link, bar, queue, only, &is_wanted, json),

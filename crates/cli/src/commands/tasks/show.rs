@@ -184,7 +184,7 @@ pub(super) async fn task(OneTask { queue, id, at }: OneTask, json: bool) -> Resu
         // Writing into a text cannot fail.
         let _ = write!(text, "\n{}", attempts(&task.history));
     } else if task.fence > 0 {
-        eprint("attempts are recorded only while all members run a release that does so\n");
+        eprint("the attempts of this task were not recorded\n");
     }
     if !task.tree.is_empty() {
         text += &format!("\n{}", tree(&task.tree));

@@ -132,7 +132,7 @@ mod tests {
         let task = serde_json::json!({
             "id": "a", "number": 1, "state": "done", "body": path, "after": [], "attempts": 1,
             "max_attempts": 3, "limit_ms": 1, "holder": "ada", "fence": 1, "result": "x".repeat(99),
-            "author": "bo", "signed_by": "b", "result_signed_by": "a",
+            "author": "bo", "signed_by": "b", "result_signed_by": "a", "priority": 0,
         });
         let tasks = [serde_json::from_value(task).unwrap()];
         assert!(TaskTable::new(None).lines(&tasks).contains(&path));

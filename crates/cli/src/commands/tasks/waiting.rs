@@ -1,38 +1,30 @@
-//! Long polls for tasks. A node of an older release has none, and is polled.
+//! Long polls for tasks.
 
 use std::time::Duration;
 
 use indicatif::ProgressBar;
-use knhk_mesh_gateway::operations::{GetQueue, GetTask, WaitForQueue, WaitForTask};
+use knhk_mesh_gateway::operations::{WaitForQueue, WaitForTask};
 use knhk_mesh_gateway::queues::Queue;
 use knhk_mesh_gateway::tasks::Task;
-use tokio::time::sleep;
 
 use crate::control::link::{Link, Unary};
-use crate::failure::{Code, Failure};
+use crate::failure::Failure;
 use crate::flags::millis;
 
 /// How long the node holds a long poll.
 pub(super) const LONG_POLL: Duration = Duration::from_secs(30);
 /// The same while a command shows the workers of a queue, which change without a result.
 pub(super) const DISPLAY_INTERVAL: Duration = Duration::from_secs(2);
-/// How often an older node is asked.
+/// How often a command asks for what has no long poll.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Returns the answer to the long poll `wait`, or that to `read` if the node is older.
-pub(super) async fn long_poll<W: Unary, R: Unary<Answer = W::Answer>>(
+/// Returns the answer to the long poll `wait`.
+pub(super) async fn long_poll<W: Unary>(
     link: &Link,
     bar: &ProgressBar,
     wait: W,
-    read: R,
 ) -> Result<W::Answer, Failure> {
-    match link.with_extra_timeout(LONG_POLL).call_until_answered(bar, wait).await {
-        Err(why) if why.is(Code::NoSuchPath) => {
-            sleep(POLL_INTERVAL).await;
-            link.call_until_answered(bar, read).await
-        }
-        answer => answer,
-    }
+    link.with_extra_timeout(LONG_POLL).call_until_answered(bar, wait).await
 }
 
 fn wait_ms(bar: &ProgressBar) -> u64 {
@@ -42,7 +34,7 @@ fn wait_ms(bar: &ProgressBar) -> u64 {
 /// The counts of a queue, once it is empty or has made progress since `last`.
 pub(super) async fn counts(link: &Link, bar: &ProgressBar, last: &Queue) -> Result<Queue, Failure> {
     let wait = WaitForQueue::new(&last.name).unfinished(last.waiting + last.held);
-    long_poll(link, bar, wait.wait_ms(wait_ms(bar)), GetQueue::new(&last.name)).await
+    long_poll(link, bar, wait.wait_ms(wait_ms(bar))).await
 }
 
 /// The task at QUEUE/ID, once it is finished or has an attempt after the one with `fence`.
@@ -53,5 +45,5 @@ pub(super) async fn task(
     fence: Option<u64>,
 ) -> Result<Task, Failure> {
     let wait = WaitForTask::new(path).fence(fence).wait_ms(wait_ms(bar));
-    long_poll(link, bar, wait, GetTask::new(path)).await
+    long_poll(link, bar, wait).await
 }

@@ -162,7 +162,6 @@ pub(crate) enum SideArg {
 #[value(rename_all = "snake_case")]
 pub(crate) enum ModeArg {
     /// Read and write
-    #[value(alias = "quorum_only")]
     Available,
     /// Read
     ReadOnly,
@@ -235,13 +234,6 @@ pub(crate) struct Run {
     /// Write the rounds and curves as CSV
     #[arg(long, value_name = "FILE")]
     pub(crate) csv: Option<PathBuf>,
-    /// Accepted for scripts of release 5034089. It did not change the results.
-    #[arg(long = "queue", hide = true, value_parser = ["wheel", "heap"])]
-    _queue: Option<String>,
-    /// Accepted for scripts of release 5034089. It did not change the results.
-    #[arg(long = "wire", hide = true, num_args = 0..=1, require_equals = true)]
-    #[arg(default_missing_value = "true")]
-    _wire: Option<bool>,
 }
 
 /// The options that conflict with `--scenario`.

@@ -3,7 +3,7 @@
 
 use std::net::SocketAddr;
 
-use knhk_mesh_gateway::{Path, Reach, WholeStatus};
+use knhk_mesh_gateway::{Path, Reach, Status};
 
 use super::Check;
 
@@ -14,9 +14,8 @@ pub(super) fn not_running() -> Check {
     Check::ok("network", "not checked: a node learns what its network allows from its links")
 }
 
-/// Returns nothing for a node of release 0.1.0.
-pub(super) fn check(status: &WholeStatus) -> Vec<Check> {
-    let Some(reach) = &status.reach else { return Vec::new() };
+pub(super) fn check(status: &Status) -> Vec<Check> {
+    let reach = &status.reach;
     let on = |wanted: &str| {
         let paths = status.paths.iter().filter(|(_, path)| path.path.as_deref() == Some(wanted));
         paths.map(|(name, path)| (name.as_str(), path)).collect::<Vec<_>>()
@@ -26,7 +25,7 @@ pub(super) fn check(status: &WholeStatus) -> Vec<Check> {
         let help = "correct --advertise, or the name server; the node keeps trying";
         Check::warn("addresses", format!("{name} cannot be looked up: {why}"), help)
     }));
-    let has_others = !status.status.others.is_empty();
+    let has_others = !status.others.is_empty();
     checks.push(links(&on("direct"), &on("tcp"), has_others));
     if cfg!(target_os = "macos") && has_others && on("direct").is_empty() && on("tcp").is_empty() {
         checks.push(local_network());

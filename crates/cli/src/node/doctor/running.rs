@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use knhk_mesh::config_file::NodeConfig;
 use knhk_mesh::identity::{Keypair, Signer};
-use knhk_mesh_gateway::WholeStatus;
 use knhk_mesh_gateway::operations::GetStatus;
 
 use super::clock::Reading;
@@ -52,27 +51,25 @@ pub(super) async fn check(
         return (!is_folder_free).then(|| (vec![no_answer(&socket)], None));
     };
 
-    let (whole, process) = answer?;
-    let WholeStatus { status, health, .. } = &whole;
+    let (status, process) = answer?;
     let process = process.map_or_else(String::new, |id| format!(" as process {id}"));
     if status.node != node {
         return None;
     }
     let mut checks = vec![Check::ok("running", format!("this node runs{process}"))];
-    let is_ready = health.as_ref().is_none_or(|health| health.ready);
     checks.extend(status.problems.iter().map(|problem| {
         let help = format!("docs/TROUBLESHOOTING.md has more about `{}`", problem.code);
-        match is_ready {
+        match status.health.ready {
             true => Check::warn("health", &problem.message, help),
             false => Check::fail("health", &problem.message, help),
         }
     }));
-    let warnings = whole.warnings();
+    let warnings = &status.warnings;
     let help = "docs/TROUBLESHOOTING.md explains each warning";
-    checks.extend(warnings.iter().map(|warning| Check::warn("health", warning, help)));
+    checks.extend(warnings.iter().map(|warning| Check::warn("health", &warning.message, help)));
     let is_well = status.problems.is_empty() && warnings.is_empty();
     checks.extend(is_well.then(|| Check::ok("health", "no problems")));
-    checks.extend(super::network::check(&whole));
+    checks.extend(super::network::check(&status));
     Some((checks, status.clock_skew_ms.map(Reading::of_members)))
 }
 

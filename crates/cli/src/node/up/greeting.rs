@@ -218,10 +218,14 @@ async fn region_if_first(mesh: &Mesh) -> Option<String> {
 
 /// The lines that tell a person about the addresses of an invitation.
 pub(crate) fn describe_addresses(addresses: &[String], advice: Option<&str>) -> String {
-    let leads = format!("The invitation points to {}.", addresses.join(", "));
-    // A node of an earlier release does not tell them.
-    let lines = (!addresses.is_empty()).then_some(&*leads).into_iter().chain(advice);
-    lines.map(|line| format!("{line}\n")).collect()
+    let mut text = String::new();
+    if !addresses.is_empty() {
+        text += &format!("The invitation points to {}.\n", addresses.join(", "));
+    }
+    if let Some(advice) = advice {
+        text += &format!("{advice}\n");
+    }
+    text
 }
 
 impl Greeting {

@@ -34,22 +34,22 @@ pub(super) async fn running_node(
     json: bool,
 ) -> Result<bool, Failure> {
     let link = Link::at(socket::in_folder(folder), &ConnectionFlags::default());
-    let status = async || link.call(GetStatus::new()).await.map(|whole| whole.status);
+    let link = link.accepting_older_node();
+    let status = async || link.call(GetStatus::new()).await;
     let here =
         |status: &Status| status.others.iter().filter(|member| member.state == "here").count();
-    let Ok(whole) = link.call(GetStatus::new()).await else { return Ok(false) };
-    if invitation.is_for_admin() && !whole.admin {
+    let Ok(before) = status().await else { return Ok(false) };
+    if invitation.is_for_admin() && !before.admin {
         let help = "run `knhk-mesh down`, and then this command again. The node keeps its data";
         return Err(Failure::new(Code::Conflict, &"a node becomes an admin at its start", help));
     }
-    if invitation.is_limited() && whole.rights.is_none() {
+    if invitation.is_limited() && before.rights.is_none() {
         return Err(Failure::new(Local::Admission, &AdmissionError::WiderRights, ""));
     }
-    if !json && let Some(rights) = &whole.rights {
+    if !json && let Some(rights) = &before.rights {
         let rights = rights_in_words(rights);
         progress.suspend(|| eprint(&format!("The running node keeps its rights: {rights}\n")));
     }
-    let before = whole.status;
     let is_out = |code: &str| ["refused", "removed", "retired", "frozen"].contains(&code);
     if before.problems.iter().any(|problem| is_out(&problem.code)) {
         let help = "run `knhk-mesh down`, and then this command again";
@@ -68,10 +68,8 @@ pub(super) async fn running_node(
     }
     let addresses = invitation.addresses.iter().map(ToString::to_string);
     let contacts = Contacts::new(via.iter().map(ToString::to_string).chain(addresses));
-    // A node of an earlier release does not know this request.
-    if link.call(AddContacts::new(contacts)).await.is_err() {
-        return Ok(false);
-    }
+    link.call(AddContacts::new(contacts)).await?;
+
     // If the node has some links already, the missing members may just be off, so it waits less.
     let deadline = Instant::now() + if here(&before) == 0 { TIMEOUT } else { TIMEOUT / 5 };
     while here(&status().await?) <= here(&before) {

@@ -17,13 +17,8 @@ use crate::output::formatting::counted;
 
 /// All git tasks of a queue.
 async fn git_tasks(link: &Link, queue: &str) -> Result<Vec<Task>, Failure> {
-    match may_have_git_task(link, queue).await {
-        Ok(false) => return Ok(Vec::new()),
-        // An older node cannot search.
-        Err(why) if !why.is_any(&[Code::NoSuchPath, Code::NotFound, Code::Usage]) => {
-            return Err(why);
-        }
-        _ => {}
+    if !may_have_git_task(link, queue).await? {
+        return Ok(Vec::new());
     }
     Pages::new(link, queue, None).matching(|task| GitTask::of(task).is_some()).await
 }
@@ -103,8 +98,8 @@ pub(crate) async fn check_branches(link: &Link, queue: &str) -> Result<(), Failu
     tasks.iter().try_for_each(check_branch)
 }
 
-/// Fails if `task` is a git task that is done without a branch. A worker of release 0.1.1 takes a
-/// git task for an ordinary one.
+/// Fails if `task` is a git task that is done without a branch. A worker that knows no git tasks
+/// takes it for an ordinary one.
 pub(crate) fn check_branch(task: &Task) -> Result<(), Failure> {
     if GitTask::of(task).is_none() || !lacks_branch(task) {
         return Ok(());

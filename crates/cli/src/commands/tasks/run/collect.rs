@@ -1,8 +1,8 @@
 //! Finds the finished tasks of a run, in any order, and puts their outcomes into the spool.
 //!
-//! It follows the stream of results. If that ends without all tasks, or the mesh has none, a cursor
-//! scans the batch once, by task number. The unfinished tasks behind it are polled, by pages where
-//! their numbers are close. The cursor pauses while a window of them is open.
+//! It follows the stream of results. If that ends without all tasks, a cursor scans the batch
+//! once, by task number. The unfinished tasks behind it are polled, by pages where their numbers
+//! are close. The cursor pauses while a window of them is open.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -16,7 +16,7 @@ use super::super::waiting::{DISPLAY_INTERVAL, POLL_INTERVAL};
 use super::Job;
 use super::progress::Progress;
 use crate::control::batch;
-use crate::control::queues::{PAGE_SIZE, cannot_list_batch};
+use crate::control::queues::PAGE_SIZE;
 use crate::failure::{Code, Failure};
 use crate::flags::millis;
 use crate::output::formatting::bytes;
@@ -121,8 +121,8 @@ impl<'a> Collector<'a> {
             let wait = if self.open.is_empty() { DISPLAY_INTERVAL } else { POLL_INTERVAL };
             let asked = link.call_until_answered(&job.bar, request.clone().wait_ms(millis(wait)));
             let page = match asked.await {
-                // The node or the voters are older, or a recovery has replaced the voters.
-                Err(why) if why.is_any(&[Code::NoSuchPath, Code::Conflict]) => break,
+                // A recovery has replaced the voters.
+                Err(why) if why.is(Code::Conflict) => break,
                 page => page?,
             };
             request.after = Some(page.next);
@@ -155,14 +155,11 @@ impl<'a> Collector<'a> {
         }
     }
 
-    /// The next tasks of the batch. An older mesh lists those of other batches too.
+    /// The next tasks of the batch.
     async fn page(&self, after: u64, limit: usize) -> Result<Vec<Task>, Failure> {
         let Job { link, bar, queue, batch, .. } = self.job;
         let request = ListTasks::new().queue(queue.clone()).after(after).limit(limit);
-        match link.call_until_answered(bar, request.clone().batch(batch.clone())).await {
-            Err(why) if cannot_list_batch(&why) => link.call_until_answered(bar, request).await,
-            page => page,
-        }
+        link.call_until_answered(bar, request.batch(batch.clone())).await
     }
 
     /// Reads the open tasks again.
@@ -233,7 +230,7 @@ impl<'a> Collector<'a> {
                 // This run is about to add it again.
                 continue;
             }
-            // An older node does not compare bodies, so the result may be that of another line.
+            // Somebody else may have used the id since the run has checked it.
             let tasks = self.job.tasks.borrow();
             let body = tasks.get(index).and_then(|line| line.body.as_ref());
             if !task.is_lost()
@@ -300,11 +297,6 @@ impl<'a> Collector<'a> {
             for (task, log) in logs {
                 let log = match log.await {
                     Ok(Ok(log)) => log,
-                    // An older node keeps no logs.
-                    Ok(Err(why)) if why.is(Code::NoSuchPath) => {
-                        self.warned_of.insert(worker_of(task));
-                        continue;
-                    }
                     _ => {
                         if !std::mem::replace(&mut self.has_unread_log, true) {
                             let text = format!(

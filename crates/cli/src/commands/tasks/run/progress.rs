@@ -44,7 +44,7 @@ impl Progress {
             self.start = Some((now, finished));
         }
         if now - self.workers_listed >= WORKERS_INTERVAL {
-            // An older node lists none.
+            // The list only adds to the display, so a failure does not end the run.
             let list = ListWorkers::new().queue(job.queue.clone());
             let workers = job.link.call(list).await.unwrap_or_default();
             self.paused = workers.iter().filter(|worker| worker.paused_ms.is_some()).count();
