@@ -159,7 +159,7 @@ async fn a_forged_task_in_a_list_reaches_no_worker_and_loses_no_attempt() {
         let mut request = ListRequest::new(1);
         request.take = vec![1, 2];
         let answer = queue.exchange(request).await.unwrap();
-        assert!(answer.has_lists && answer.tasks.is_empty(), "{lie:?}: {answer:?}");
+        assert!(answer.tasks.is_empty(), "{lie:?}: {answer:?}");
 
         ada.lie_about_tasks(name, None);
         let task = queue.get("a").await.unwrap();

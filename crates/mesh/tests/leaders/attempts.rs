@@ -96,7 +96,6 @@ async fn output_is_read_from_another_node_while_it_runs_and_after_its_worker_has
     let cluster = Cluster::new("Aa", 2, 1).await;
     let [reader, worker] = [0, 1].map(|i| cluster.nodes[i].queue("q"));
     eventually(|| async { worker.workers().await.is_ok() }).await;
-    eventually(|| async { cluster.nodes[1].versions().await.unwrap().mesh >= 3 }).await;
     reader.add(NewTask::new("x").id("a").attempts(1)).await.unwrap();
     let mut attempt = worker.take().in_time().await.unwrap();
     attempt.write_log(Stream::Stderr, b"begun\n").unwrap();

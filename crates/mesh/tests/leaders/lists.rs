@@ -23,7 +23,7 @@ async fn begin(tasks: usize) -> (Cluster, Queue) {
     sleep(seconds(5)).await;
 
     let queue = cluster.nodes[(leader + 1) % 3].queue("q");
-    eventually(|| async { queue.exchange(taking(0..1)).await.is_ok_and(|it| it.has_lists) }).await;
+    eventually(|| async { queue.exchange(taking(0..1)).await.is_ok() }).await;
     let tasks = (0..tasks).map(|n| NewTask::new("x").id(n.to_string()));
     queue.add_all(tasks.collect()).await.unwrap();
     (cluster, queue)

@@ -216,7 +216,6 @@ async fn a_queue_whose_tasks_were_lost_does_not_count_as_finished() {
     let queue = cluster.nodes[1].queue("q");
     eventually(|| async { queue.workers().await.is_ok() }).await;
     let _known = claim(&cluster.nodes[2], "known").await.unwrap();
-    eventually(|| async { cluster.nodes[2].versions().await.unwrap().require(2).is_ok() }).await;
     cluster.net.cut([address(2)], false);
     sleep(seconds(5)).await;
     queue.add(NewTask::new("x").id("a").delay(HOUR)).await.unwrap();

@@ -139,8 +139,7 @@ impl Queue {
 
         let mut outcomes = Vec::new();
         for part in parts {
-            let added =
-                Box::pin(self.add_part(part, has_ids, is_list, outcomes.is_empty())).await?;
+            let added = Box::pin(self.add_part(part, outcomes.is_empty())).await?;
             if is_list {
                 check_same_bodies(&added)?;
             }
@@ -190,17 +189,11 @@ impl Queue {
     }
 
     /// Attaches or stores the long bodies of one part, and adds it.
-    async fn add_part(
-        &self,
-        mut part: Part,
-        has_ids: bool,
-        is_list: bool,
-        is_first: bool,
-    ) -> Result<Vec<Added>, TaskError> {
+    async fn add_part(&self, mut part: Part, is_first: bool) -> Result<Vec<Added>, TaskError> {
         self.store_long(bodies_of(&mut part), Purpose::Body).await?;
         loop {
             let uploads = self.uploads(part.iter().map(|task| &task.spec.body));
-            let submitted = self.submit(&mut part, has_ids, is_list, is_first);
+            let submitted = self.submit(&mut part, is_first);
             let added = self.with_uploads(&uploads, submitted).await;
             if !self.store_if_declined(&added, bodies_of(&mut part), Purpose::Body).await? {
                 return added;
@@ -208,21 +201,9 @@ impl Queue {
         }
     }
 
-    /// Sends one part. Falls back to the request of protocol version 2 if the leader needs that.
-    async fn submit(
-        &self,
-        part: &mut Part,
-        has_ids: bool,
-        is_list: bool,
-        is_first: bool,
-    ) -> Result<Vec<Added>, TaskError> {
+    /// Signs and sends one part.
+    async fn submit(&self, part: &mut Part, is_first: bool) -> Result<Vec<Added>, TaskError> {
         let ids: Vec<_> = part.iter().map(|task| task.spec.id.clone()).collect();
-        let has_no_fallback = part.iter().any(|task| {
-            task.schedule != Schedule::default()
-                || task.spec.needs_version_4()
-                || task.spec.body.attachment().is_some()
-        });
-
         self.sign_tasks(part).await;
         let client = &self.mesh.inner.leaders.client;
         let request = self.request_for(0, TaskOp::Submit(part.clone()));
@@ -232,39 +213,14 @@ impl Queue {
         } else {
             client.request_despite_load(request).await
         };
-        let outdated = match submitted.map_err(TaskError::from).and_then(refusal_as_error) {
-            Ok(Outcome::Task(TaskOutcome::Submitted(novelties)))
-                if novelties.len() == ids.len() =>
-            {
-                let answers = ids.into_iter().zip(novelties);
-                return Ok(answers.map(|(id, novelty)| added(id, novelty)).collect());
-            }
-            Ok(_) => return Err(ClaimError::Unavailable.into()),
-            Err(error @ TaskError::Leaders(ClaimError::Version(_))) if !has_no_fallback => error,
-            Err(error) => return Err(error),
+
+        let Outcome::Task(TaskOutcome::Submitted(novelties)) = refusal_as_error(submitted?)? else {
+            return Err(ClaimError::Unavailable.into());
         };
-
-        // Leaders of version 2 do not compare bodies.
-        if has_ids && self.counts().await?.total() > 0 {
-            let compared = self.compare_specs(&Vec::from_iter(&*part)).await?;
-            if compared.iter().any(|task| task.differs) || (!is_list && !compared[0].is_new) {
-                return Ok(compared);
-            }
+        if novelties.len() != ids.len() {
+            return Err(ClaimError::Unavailable.into());
         }
-
-        let specs = part.iter().map(|task| task.spec.clone()).collect();
-        match self.request(0, TaskOp::Add(specs)).await {
-            Ok(Outcome::Task(TaskOutcome::Added { are_new })) => {
-                let answers = ids.into_iter().zip(are_new);
-                Ok(answers.map(|(id, is_new)| Added { id, is_new, differs: false }).collect())
-            }
-            Ok(_) => Err(ClaimError::Unavailable.into()),
-            // The dependency is a batch, which version 2 does not know.
-            Err(TaskError::Unknown(id)) if self.get(&format!("{id}-1")).await.is_ok() => {
-                Err(outdated)
-            }
-            Err(error) => Err(error),
-        }
+        Ok(ids.into_iter().zip(novelties).map(|(id, novelty)| added(id, novelty)).collect())
     }
 
     async fn compare_specs(&self, tasks: &[&Submission]) -> Result<Vec<Added>, TaskError> {
@@ -275,12 +231,10 @@ impl Queue {
                 .iter()
                 .map(|task| (task.spec.id.clone(), task.spec.body.fingerprint()))
                 .collect();
-            let novelties = match self.task_query(typed::compare(page.clone())).await {
-                Ok(novelties) if novelties.len() == page.len() => novelties,
-                Ok(_) => return Err(ClaimError::Unavailable.into()),
-                Err(ClaimError::Version(_)) => self.compare_one_by_one(&page).await?,
-                Err(error) => return Err(error.into()),
-            };
+            let novelties = self.task_query(typed::compare(page.clone())).await?;
+            if novelties.len() != page.len() {
+                return Err(ClaimError::Unavailable.into());
+            }
 
             for ((id, body), mut novelty) in page.into_iter().zip(novelties) {
                 // An id that is new to the queue may still occur twice in the list.
@@ -294,29 +248,6 @@ impl Queue {
             }
         }
         Ok(outcomes)
-    }
-
-    async fn compare_one_by_one(
-        &self,
-        tasks: &[(String, Fingerprint)],
-    ) -> Result<Vec<Novelty>, TaskError> {
-        let mut novelties = Vec::new();
-        for chunk in tasks.chunks(32) {
-            let mut requests = Vec::with_capacity(chunk.len());
-            for (id, body) in chunk {
-                requests.push(self.compare_one(id, *body));
-            }
-            novelties.extend(futures_util::future::try_join_all(requests).await?);
-        }
-        Ok(novelties)
-    }
-
-    async fn compare_one(&self, id: &str, body: Fingerprint) -> Result<Novelty, TaskError> {
-        match self.get(id).await {
-            Ok(known) => Ok(compared(Payload::fingerprint(&known.body), body)),
-            Err(TaskError::Unknown(_)) => Ok(Novelty::New),
-            Err(error) => Err(error),
-        }
     }
 }
 

@@ -8,7 +8,7 @@ use super::{MAX_INLINE, Payload, Queue, TaskAction, TaskError};
 use crate::dropped::Dropped;
 use crate::protocol::attachments::MAX_ATTACHED;
 use crate::protocol::tasks::{PayloadRef, fingerprint};
-use crate::protocol::{ClaimError, StoredName, content_of};
+use crate::protocol::{StoredName, content_of};
 
 impl Queue {
     /// The bytes of each of `payloads` that is long and stored in the table of the voters, with few
@@ -98,7 +98,7 @@ impl Queue {
         purpose: Purpose,
     ) -> Result<bool, TaskError> {
         payloads.retain(|payload| payload.attachment().is_some());
-        if payloads.is_empty() || !answer.as_ref().is_err_and(declines_attachments) {
+        if payloads.is_empty() || !matches!(answer, Err(TaskError::NotAttached)) {
             return Ok(false);
         }
 
@@ -120,7 +120,65 @@ impl Queue {
     }
 }
 
-/// Whether a request with attachments would succeed with files.
-const fn declines_attachments(error: &TaskError) -> bool {
-    matches!(error, TaskError::NotAttached | TaskError::Leaders(ClaimError::Version(_)))
+#[cfg(test)]
+mod tests {
+    use knhk_mesh_core::identity::Scope;
+    use tempfile::TempDir;
+
+    use super::*;
+    use crate::api::tasks::{ListRequest, ListResult, NewTask, TakeOptions};
+    use crate::leaders::group::repair::tests::nodes;
+    use crate::protocol::{Answer, Outcome};
+
+    /// Has the leader answer the next request like one of release 0.1.6 with a table of version 6.
+    fn answer_outdated_once(queue: &Queue) {
+        let mut is_due = true;
+        queue.verifier().set_tamper(Some(Box::new(move |answer| {
+            if is_due && let Answer::Outcomes(outcomes) = answer {
+                outcomes[0] = Some(Outcome::Outdated);
+                is_due = false;
+            }
+        })));
+    }
+
+    fn has_files(queue: &Queue) -> bool {
+        queue.mesh.inner.blobs.store.as_ref().unwrap().has_task_contents(Scope::Mesh)
+    }
+
+    #[tokio::test]
+    async fn an_outdated_leader_is_named_and_gets_a_body_as_a_file() {
+        let folder = TempDir::new().unwrap();
+        let queue = nodes(&folder, 1).await.remove(0).queue("q");
+
+        answer_outdated_once(&queue);
+        let refusal = queue.add(NewTask::new("x").key("k")).await.unwrap_err();
+        assert_eq!(refusal.to_string(), "protocol version 7 needs an upgrade of knhk-mesh on n0");
+
+        queue.add(NewTask::new(vec![1; MAX_INLINE + 1])).await.unwrap();
+        assert!(!has_files(&queue));
+        answer_outdated_once(&queue);
+        queue.add(NewTask::new(vec![2; MAX_INLINE + 1])).await.unwrap();
+        assert!(has_files(&queue));
+    }
+
+    #[tokio::test]
+    async fn an_outdated_leader_gets_a_listed_result_as_a_file_and_the_list_goes_on() {
+        let folder = TempDir::new().unwrap();
+        let queue = nodes(&folder, 1).await.remove(0).queue("q");
+        queue.add_all(["a", "b"].map(|id| NewTask::new("x").id(id)).into()).await.unwrap();
+        queue.take_with(TakeOptions::new(1, 7)).await.unwrap();
+        let fence = queue.get("a").await.unwrap().fence;
+
+        let mut request = ListRequest::new(7);
+        let result = vec![1; MAX_INLINE + 1].into();
+        request.finish = vec![ListResult { id: "a".into(), fence, result }];
+        request.take = vec![2];
+        request.is_prefetch = false;
+        answer_outdated_once(&queue);
+        let answer = queue.exchange(request).await.unwrap();
+
+        assert!(matches!(answer.finished[..], [Ok(())]), "{answer:?}");
+        assert!(matches!(&answer.tasks[..], [Some(task)] if task.id == "b"), "{answer:?}");
+        assert!(has_files(&queue));
+    }
 }

@@ -92,7 +92,7 @@ impl Queue {
     /// Waits for the next task that is ready, also while there is no leader. Cancel safe.
     ///
     /// # Errors
-    /// Fails if the node stops, or if the mesh needs an upgrade.
+    /// Fails if the node stops.
     pub async fn take(&self) -> Result<Attempt, TaskError> {
         loop {
             if let Some(attempt) = self.attempt(false).await? {
@@ -126,13 +126,10 @@ impl Queue {
         self.request(0, TaskOp::WorkerEnded { worker }).await.map(drop)
     }
 
-    /// Does the same with a `cause`, which is dropped before protocol version 5.
+    /// Does the same with a `cause`.
     #[doc(hidden)]
     pub async fn report_crashed(&self, worker: u64, cause: String) -> Result<(), TaskError> {
-        match self.request(0, TaskOp::WorkerCrashed { worker, cause }).await {
-            Err(TaskError::Leaders(ClaimError::Version(_))) => self.report_ended(worker).await,
-            outcome => outcome.map(drop),
-        }
+        self.request(0, TaskOp::WorkerCrashed { worker, cause }).await.map(drop)
     }
 
     pub(super) async fn attempt(&self, until_empty: bool) -> Result<Option<Attempt>, TaskError> {
@@ -351,19 +348,13 @@ impl Queue {
     }
 
     pub(super) async fn ask_for_task(&self, options: TakeOptions) -> Result<Outcome, TaskError> {
-        let TakeOptions { nonce, worker, ttl, until_empty, .. } = options;
+        let TakeOptions { nonce, worker, until_empty, .. } = options;
         let take = self.take_request(options);
         self.mesh.until_caught_up().await.map_err(ClaimError::from)?;
 
         // If this call is cancelled, the lease gives back what the request may have taken.
         let lease = self.lease(nonce);
-        let outcome = match self.request(nonce, TaskOp::TakeAs(take)).await {
-            // The request of protocol version 2 cannot name authors.
-            Err(TaskError::Leaders(ClaimError::Version(_))) if self.authors.is_empty() => {
-                self.request(nonce, TaskOp::Take { ttl }).await
-            }
-            outcome => outcome,
-        };
+        let outcome = self.request(nonce, TaskOp::TakeAs(take)).await;
         lease.keep();
 
         let outcome = outcome?;
@@ -635,8 +626,7 @@ impl Attempt {
     /// Ends the attempt without a result, and says why.
     ///
     /// # Errors
-    /// After an error, the attempt fails when its lease ends. All but [`Stop::Fail`] need protocol
-    /// version 4.
+    /// After an error, the attempt fails when its lease ends.
     pub async fn stop(self, stop: Stop) -> Result<(), TaskError> {
         let fence = self.task.fence;
         let action = match stop {

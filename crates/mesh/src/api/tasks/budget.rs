@@ -34,12 +34,12 @@ impl Mesh {
     /// two thirds of it, and those of one node in one queue a sixth. Finished tasks get the rest.
     ///
     /// # Errors
-    /// Fails if no leader with a majority answers in time, or if the mesh needs an upgrade.
+    /// Fails if no leader with a majority answers in time.
     pub async fn task_budget(&self) -> Result<Budget, TaskError> {
         let name = self.name_of_claim("");
         let client = &self.inner.leaders.client;
         let query = typed::group_quotas(name.clone(), client.context.me);
-        let quotas = client.ask_from_version(4, &name.region, query).await?;
+        let quotas = client.ask(&name.region, query).await?;
 
         // A table gets its budget with its next task.
         let Size { bytes, tasks } = quotas.budget.unwrap_or(Size::DEFAULT_BUDGET);
@@ -56,7 +56,7 @@ impl Mesh {
     }
 
     /// Changes only the limits that are given. Concurrent changes of the other one stay, also from
-    /// other nodes, once the mesh speaks protocol version 5.
+    /// other nodes.
     ///
     /// # Errors
     /// Fails like [`Mesh::set_task_budget`].
@@ -71,18 +71,10 @@ impl Mesh {
         let client = &self.inner.leaders.client;
 
         let query = typed::change_budget(name.clone(), change);
-        let mut outcome = client.ask_from_version(5, &name.region, query).await;
-        if matches!(outcome, Err(ClaimError::Version(_))) {
-            // Protocol version 4 can only replace both limits.
-            let _alone = client.tasks.changing_limits.lock().await;
-            let Budget { bytes, tasks, .. } = self.task_budget().await?;
-            let query = typed::set_budget(name.clone(), change.applied_to(Size { bytes, tasks }));
-            outcome = client.ask_from_version(4, &name.region, query).await;
-        }
-
-        match outcome? {
+        match client.ask(&name.region, query).await? {
             Outcome::Applied => Ok(()),
             Outcome::Refused(Refusal::NotAdmin) => Err(TaskError::NotAdmin),
+            Outcome::Outdated => Err(client.outdated_leader(&name.region).await.into()),
             _ => Err(ClaimError::Unavailable.into()),
         }
     }

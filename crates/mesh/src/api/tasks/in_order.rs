@@ -26,8 +26,7 @@ impl InOrder {
     /// Returns `None` after the last one. Cancel safe.
     ///
     /// # Errors
-    /// [`TaskError::Unknown`] if the next task is not in the queue. It also fails if the mesh needs
-    /// an upgrade.
+    /// [`TaskError::Unknown`] if the next task is not in the queue.
     pub async fn next(&mut self) -> Result<Option<TaskInfo>, TaskError> {
         while self.finished.is_empty() && !self.unread.is_empty() {
             let ids = Vec::from_iter(self.unread.iter().take(MAX_IDS).cloned());
@@ -57,7 +56,7 @@ impl Queue {
     ///
     /// # Errors
     /// [`TaskError::Unknown`] if the first is not in the queue. It also fails if no leader with a
-    /// majority answers in time, or if the mesh needs an upgrade.
+    /// majority answers in time.
     #[doc(hidden)]
     pub async fn wait_in_order(
         &self,
@@ -95,7 +94,7 @@ impl Queue {
     /// gone, or that another node or agent has added.
     ///
     /// # Errors
-    /// Fails if no leader with a majority answers in time, or if the mesh needs an upgrade.
+    /// Fails if no leader with a majority answers in time.
     pub async fn withdraw(&self, ids: Vec<String>) -> Result<(), TaskError> {
         self.request(0, TaskOp::Withdraw { ids, forgets: false }).await.map(drop)
     }
@@ -103,7 +102,7 @@ impl Queue {
     /// Cancels all unfinished tasks of the queue or of a batch, and returns how many they were.
     ///
     /// # Errors
-    /// Fails like [`Queue::withdraw`]. It needs the right `manage`, and protocol version 6.
+    /// Fails like [`Queue::withdraw`]. It needs the right `manage`.
     pub async fn cancel_all(&self, batch: Option<&str>) -> Result<u64, TaskError> {
         let earlier = self.counts().await?.cancelled;
         let mut cancelled: u64 = 0;

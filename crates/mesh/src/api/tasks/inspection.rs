@@ -10,13 +10,10 @@ use crate::dropped::Dropped;
 use crate::leaders::validation::check_id;
 use crate::protocol::attempts::AttemptRecord;
 use crate::protocol::inspection::{
-    BatchQuery, INTERVAL_MS, INTERVALS, Interval, LastHour, MAX_GROUPS, MAX_SPANS, SearchStep,
-    Span, group_failures,
+    BatchQuery, INTERVAL_MS, INTERVALS, Interval, LastHour, MAX_GROUPS, MAX_SPANS, SearchStep, Span,
 };
 use crate::protocol::{ClaimError, typed};
 
-/// How many pages of tasks one call reads from leaders that lack protocol version 3.
-const MAX_OLD_PAGES: usize = 8;
 /// Ends a listing that a leader would prolong forever. So many steps pass 500 million members.
 const MAX_BATCH_STEPS: usize = 1 << 16;
 
@@ -60,14 +57,7 @@ impl Queue {
 
         let limit = u16::try_from(limit.max(1)).unwrap_or(u16::MAX);
         let SearchStep { mut found, mut next } =
-            match self.task_query(typed::search(&search, limit)).await {
-                Err(ClaimError::Version(_)) => {
-                    let mut step = self.old_pages(search.state, search.after).await?;
-                    step.found.retain(search.matcher());
-                    step
-                }
-                answer => answer?,
-            };
+            self.task_query(typed::search(&search, limit)).await?;
 
         if found.len() > limit.into() {
             found.truncate(limit.into());
@@ -81,7 +71,7 @@ impl Queue {
     /// whose ids are unknown, because those may have been members.
     ///
     /// # Errors
-    /// Fails if no leader with a majority answers in time, or if the mesh needs an upgrade.
+    /// Fails if no leader with a majority answers in time.
     #[doc(hidden)]
     pub async fn list_batch(
         &self,
@@ -117,18 +107,12 @@ impl Queue {
     }
 
     /// The 25 largest groups of failed tasks, the largest first. Of a queue with more than 20,000
-    /// failures, those that were added last count, and fewer if the voters need an upgrade.
+    /// failures, those that were added last count.
     ///
     /// # Errors
     /// Fails if no leader with a majority answers in time.
     pub async fn failures(&self) -> Result<Vec<FailureGroup>, TaskError> {
-        let mut groups = match self.task_query(typed::failures()).await {
-            Err(ClaimError::Version(_)) => {
-                group_failures(self.old_pages(Some(TaskState::Failed), 0).await?.found.iter())
-            }
-            answer => answer?,
-        };
-
+        let mut groups = self.task_query(typed::failures()).await?;
         groups.retain(|group| check_id(&group.task).is_ok());
         groups.truncate(MAX_GROUPS);
         Ok(groups)
@@ -137,7 +121,7 @@ impl Queue {
     /// The attempts of the last hour.
     ///
     /// # Errors
-    /// Fails if no leader with a majority answers in time, or if the mesh needs an upgrade.
+    /// Fails if no leader with a majority answers in time.
     #[doc(hidden)]
     pub async fn activity(&self) -> Result<Activity, TaskError> {
         let LastHour { now_ms, mut intervals, spans } = self.task_query(typed::last_hour()).await?;
@@ -150,25 +134,6 @@ impl Queue {
         let attempts = spans.take(MAX_SPANS).map(attempt_of).collect();
         let interval = Duration::from_millis(INTERVAL_MS);
         Ok(Activity { now: WallMs(now_ms), interval, done, failed, attempts })
-    }
-
-    /// Some pages of tasks, and the number of the last task unless the end was reached.
-    async fn old_pages(
-        &self,
-        state: Option<TaskState>,
-        mut after: u64,
-    ) -> Result<SearchStep, ClaimError> {
-        let client = &self.mesh.inner.leaders.client;
-        let mut found = Vec::new();
-        for _ in 0..MAX_OLD_PAGES {
-            let page = client.page(&self.name, state, after, false).await?;
-            match page.last() {
-                Some(last) if last.number > after => after = last.number,
-                _ => return Ok(SearchStep { found, next: None }),
-            }
-            found.extend(page);
-        }
-        Ok(SearchStep { found, next: Some(after) })
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::join_all;
 use knhk_mesh_base::future::boxed;
 use tokio::time::Instant;
 
@@ -96,12 +96,7 @@ impl Queue {
             leases.push(prefetcher.task_lease(&self.name, self.mesh.holder(*nonce)));
         }
 
-        let answer = match boxed(self.exchange_together(&request)).await {
-            Err(TaskError::Leaders(ClaimError::Version(_))) => {
-                boxed(self.exchange_singly(&request)).await
-            }
-            answer => answer,
-        };
+        let answer = boxed(self.send_lists(&request)).await;
         for lease in leases {
             lease.keep();
         }
@@ -117,7 +112,7 @@ impl Queue {
         self.request(0, TaskOp::RenewList { nonces, ttl }).await.map(drop)
     }
 
-    async fn exchange_together(&self, request: &ListRequest) -> Result<ListAnswer, TaskError> {
+    async fn send_lists(&self, request: &ListRequest) -> Result<ListAnswer, TaskError> {
         let leaders = &self.mesh.inner.leaders;
         let take = self.prepare_take(request).await?;
 
@@ -174,23 +169,6 @@ impl Queue {
 
         let tasks = self.accept_list(request, request.take.len() - asked_for, taken).await?;
         Ok(ListAnswer { finished, tasks, has_lists: true })
-    }
-
-    /// The fallback before protocol version 5.
-    async fn exchange_singly(&self, request: &ListRequest) -> Result<ListAnswer, TaskError> {
-        let mut results = Vec::new();
-        for result in &request.finish {
-            results.push(self.finish_singly(result));
-        }
-        let finished = join_all(results).await;
-
-        let mut give_backs = Vec::new();
-        for nonce in &request.give_back {
-            give_backs.push(self.give_back(*nonce));
-        }
-        try_join_all(give_backs).await?;
-
-        Ok(ListAnswer { finished, tasks: Vec::new(), has_lists: false })
     }
 
     async fn finish_singly(&self, result: &ListResult) -> Result<(), TaskError> {
@@ -329,50 +307,5 @@ impl Queue {
             // Its id may be forged too. If this fails as well, the lease expires.
             drop(self.give_back(nonce).await);
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::api::tasks::{NewTask, TaskState};
-    use crate::protocol::Answer;
-    use crate::transport::quic::faults::Network;
-    use crate::{Mesh, TransportKind};
-
-    /// Below version 5, a leader applies the other requests of the message.
-    fn refuse_lists(answer: &mut Answer) {
-        let Answer::Outcomes(outcomes) = answer else { return };
-        for outcome in outcomes.iter_mut().flatten() {
-            if matches!(outcome, Outcome::Task(TaskOutcome::TakenList(_))) {
-                *outcome = Outcome::Outdated;
-            }
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn each_result_is_answered_although_the_leader_refuses_lists_as_too_new() {
-        let transport = TransportKind::QuicOver(Network::in_memory(1));
-        let node = Mesh::builder().transport(transport).found().join().await.unwrap();
-        let queue = node.queue("q");
-        for (nonce, id) in [(1, "a"), (2, "b")] {
-            queue.add(NewTask::new("x").id(id)).await.unwrap();
-            queue.take_with(TakeOptions::new(nonce, 7)).await.unwrap();
-        }
-        let fence = queue.get("a").await.unwrap().fence;
-        queue.verifier().set_tamper(Some(Box::new(refuse_lists)));
-
-        let mut request = ListRequest::new(7);
-        for id in ["a", "b"] {
-            request.finish.push(ListResult { id: id.into(), fence, result: "ok".into() });
-        }
-        request.give_back = vec![2];
-        request.take = vec![3];
-        let answer = queue.exchange(request).await.unwrap();
-
-        assert!(!answer.has_lists && answer.tasks.is_empty(), "{answer:?}");
-        assert!(matches!(answer.finished[..], [Ok(()), Err(TaskError::Lost)]), "{answer:?}");
-        assert!(queue.get("a").await.unwrap().is_result_signed);
-        assert_eq!(queue.get("b").await.unwrap().state, TaskState::Waiting);
     }
 }

@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use knhk_mesh_base::future::boxed;
-use knhk_mesh_core::identity::{NodeId, Scope};
+use knhk_mesh_core::identity::Scope;
 use tokio::time::sleep;
 
 use super::payloads::store;
@@ -121,7 +121,8 @@ impl Queue {
         }
     }
 
-    /// In protocol version 2, only the node of the worker has the output, while the attempt runs.
+    /// An attempt that began in a table of version 2 has no record. Only the node of the worker has
+    /// its output, while it runs.
     async fn log_without_history(
         &self,
         task: &TaskInfo,
@@ -157,13 +158,6 @@ impl Queue {
         fence: u64,
         offsets: [u64; 2],
     ) -> Result<Option<Logs>, TaskError> {
-        let version = self.mesh.handle().protocol_of(NodeId(node)).await;
-        if version.ok_or(ClaimError::from(Stopped))?.is_some_and(|version| version < 3) {
-            return Err(TaskError::NoLog(
-                "the node of the worker runs a release that keeps no logs",
-            ));
-        }
-
         let request = typed::live_log(self.name.clone(), fence, offsets);
         match self.mesh.inner.handle.ask(node, request, TIMEOUT).await {
             Ok(tails) if tails.iter().all(is_inline) => Ok(Some(*tails)),
@@ -254,10 +248,7 @@ impl Queue {
             tails[0] = EMPTY;
         }
 
-        let version = self.mesh.handle().mesh_version();
-        if tails.iter().all(|tail| tail.bytes == EMPTY.bytes)
-            || version.await.ok_or(ClaimError::from(Stopped))? < 3
-        {
+        if tails.iter().all(|tail| tail.bytes == EMPTY.bytes) {
             return Ok(());
         }
 

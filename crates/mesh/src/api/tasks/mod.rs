@@ -153,7 +153,7 @@ impl Mesh {
     /// The workers of all queues of the handle's scope: about the first thousand, sorted by queue.
     ///
     /// # Errors
-    /// Fails if no leader with a majority answers in time, or if the mesh needs an upgrade.
+    /// Fails if no leader with a majority answers in time.
     pub async fn workers(&self) -> Result<Vec<WorkerInfo>, TaskError> {
         self.workers_of(&self.name_of_claim("")).await
     }
@@ -351,19 +351,16 @@ impl Queue {
     /// # Errors
     /// Fails if no leader with a majority answers in time.
     pub async fn counts(&self) -> Result<Counts, TaskError> {
-        let mut counts =
-            self.task_query_or(typed::counts(TaskQuery::AllCounts), TaskQuery::Counts).await?;
+        let mut counts = self.task_query(typed::counts(TaskQuery::AllCounts)).await?;
         if counts.forgotten > 0 {
             counts.forgotten_failed = self.forgotten_failed(None).await?;
         }
-
-        // A leader of protocol version 2 names no epoch.
-        Ok(counts.in_epoch(counts.epoch.max(self.epoch())))
+        Ok(counts)
     }
 
     /// How many tasks of a batch, or of the whole queue, had failed or were cancelled when they
     /// were forgotten. The count ends with the last task of that batch or queue, and with
-    /// [`Queue::clear`]. Before protocol version 6, it is 0.
+    /// [`Queue::clear`].
     ///
     /// # Errors
     /// Fails if `batch` is no valid id, or if no leader with a majority answers in time.
@@ -410,7 +407,7 @@ impl Queue {
         prefetcher.confirm_now(&self.name, |request| confirms_task(request, id)).await?;
 
         let query = typed::tasks(TaskQuery::TaskInFull { id: id.into() });
-        let found = self.task_query_or(query, TaskQuery::Task { id: id.into() }).await?.pop();
+        let found = self.task_query(query).await?.pop();
         match found {
             Some(task) if task.spec.id == id => Ok(task),
             _ => Err(TaskError::Unknown(id.into())),
@@ -457,21 +454,12 @@ impl Queue {
     /// Fails if no leader with a majority answers in time.
     #[doc(hidden)]
     pub async fn sample(&self) -> Result<Vec<TaskInfo>, TaskError> {
-        let sample = self.task_query_or(typed::tasks(TaskQuery::SampleInFull), TaskQuery::Sample);
+        let sample = self.task_query(typed::tasks(TaskQuery::SampleInFull));
         Ok(self.verified(sample.await?, Source::Sample).await?)
     }
 
     async fn pause_before_retry(&self, backoff: &mut Backoff) {
         self.mesh.inner.leaders.client.pause_before_retry(backoff.next_delay()).await;
-    }
-
-    async fn task_query_or<R>(
-        &self,
-        new: Typed<R, TaskQuery>,
-        old: TaskQuery,
-    ) -> Result<R, ClaimError> {
-        check_queue(&self.name.text)?;
-        self.mesh.inner.leaders.client.task_query_or(&self.name, new, old).await
     }
 
     async fn task_query<R>(&self, task_query: Typed<R, TaskQuery>) -> Result<R, ClaimError> {

@@ -11,7 +11,7 @@ use crate::protocol::tasks::{TaskOp, TaskOutcome};
 impl Queue {
     /// Finishes the attempt with `fence`, and takes the next task in the same request and commit.
     /// It does not wait for one. After `None`, the worker asks with [`Queue::take_with`] and the
-    /// same nonce. Leaders of protocol version 2 only accept the result.
+    /// same nonce.
     ///
     /// # Errors
     /// Fails like [`Queue::act`]. If the result is refused, no task is taken. After a transient

@@ -1,6 +1,6 @@
 //! Bodies, results and logs that are too long to be inline. A task has only their names. The node
 //! attaches those of up to 32 KiB to its request, and stores the others as blobs, which are deleted
-//! with their task. While a member lacks protocol version 3, they are files that expire.
+//! with their task. A stored task of protocol version 2 names an ordinary file instead.
 
 use std::time::Duration;
 
@@ -150,18 +150,7 @@ impl Queue {
     pub async fn create_payload(&self, purpose: Purpose) -> Result<FileWriter, TaskError> {
         check_queue(&self.name.text)?;
 
-        let may_use_blobs = self.mesh.handle().read_versions(|view| {
-            let mut members = view.node.announced_by_members();
-            // Older releases ignore a limited node, which may not write the name of a file either.
-            view.node.is_limited(&view.node.id())
-                || (view.node.mesh_version() >= 3 && members.all(|(_, told)| told.protocol >= 3))
-        });
-        let target = if may_use_blobs.await.ok_or(FileError::from(Stopped))? {
-            Target::Task(purpose.stem(&self.name.text))
-        } else {
-            Target::TaskFile { queue: self.name.text.clone(), purpose }
-        };
-
+        let target = Target::Task(purpose.stem(&self.name.text));
         Ok(self.mesh.create_writer(target).await?)
     }
 

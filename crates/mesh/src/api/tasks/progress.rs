@@ -65,7 +65,7 @@ impl Queue {
     /// Up to `limit` tasks that wait for a reply, whose [numbers](TaskInfo::number) follow `after`.
     ///
     /// # Errors
-    /// Fails if no leader with a majority answers in time, or if the mesh needs an upgrade.
+    /// Fails if no leader with a majority answers in time.
     pub async fn questions(
         &self,
         mut after: u64,

@@ -114,8 +114,8 @@ impl Queue {
     /// ```
     ///
     /// # Errors
-    /// Fails if no leader with a majority answers in time, or if the mesh needs an upgrade. A
-    /// cursor of [`Cursor::AS_FINISHED`] is invalid after a recovery of the voters.
+    /// Fails if no leader with a majority answers in time. A cursor of [`Cursor::AS_FINISHED`] is
+    /// invalid after a recovery of the voters.
     pub async fn results(
         &self,
         batch: Option<&str>,

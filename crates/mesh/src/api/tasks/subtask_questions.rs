@@ -10,7 +10,7 @@ const MAX_QUESTIONS: usize = 1_000;
 
 impl Queue {
     /// The open questions of the descendants of the task `id`, or of all tasks of this queue. It
-    /// returns about 1,000 at most, and none before protocol version 7.
+    /// returns about 1,000 at most.
     ///
     /// # Errors
     /// Fails if no leader with a majority answers in time.
@@ -25,6 +25,7 @@ impl Queue {
         loop {
             let query = typed::subtask_questions(id.map(String::from), after.clone());
             let page = match self.task_query(query).await {
+                // The table of an outdated leader lists none, and a wait for the root goes on.
                 Err(ClaimError::Version(_)) => break,
                 page => page?,
             };

@@ -165,8 +165,8 @@ impl Work {
     /// ```
     ///
     /// # Errors
-    /// [`Stop::GiveUp`] beyond 16 levels or 500,000 subtasks of one task, and before protocol
-    /// version 6. Other errors are a [`Stop::Fail`].
+    /// [`Stop::GiveUp`] beyond 16 levels or 500,000 subtasks of one task. Other errors are a
+    /// [`Stop::Fail`].
     pub async fn subtasks(
         &self,
         queue: &str,
@@ -204,11 +204,9 @@ impl Work {
         Box::pin(self.check_for_changes(&queue, missing)).await?;
         match Box::pin(self.add_until_answered(&queue, missing)).await {
             Ok(()) => {}
-            Err(
-                error @ (TaskError::TooDeep
-                | TaskError::TooManySubtasks
-                | TaskError::Leaders(ClaimError::Version(_))),
-            ) => return Err(Stop::GiveUp(error.to_string())),
+            Err(error @ (TaskError::TooDeep | TaskError::TooManySubtasks)) => {
+                return Err(Stop::GiveUp(error.to_string()));
+            }
             Err(error) => return Err(error.into()),
         }
 
@@ -218,8 +216,8 @@ impl Work {
 
     /// Lets the later calls of [`Work::subtasks`] fail the task if they would add subtasks in place
     /// of finished ones, as after a deploy that has changed their bodies. Retrying the task lets it
-    /// go on. Without this, they log a warning. Both need protocol version 7, and cover only the
-    /// subtasks that were added since the start that has saved the last checkpoint.
+    /// go on. Without this, they log a warning. Both cover only the subtasks that were added
+    /// since the start that has saved the last checkpoint.
     pub fn stop_if_changed(&self) {
         self.calls.state.lock().stops_if_changed = true;
     }
@@ -336,11 +334,12 @@ impl Work {
 
 impl Queue {
     /// What the earlier starts of the task `id` have left for the running one, which has begun with
-    /// the checkpoint of the fence `since`. It is empty before protocol version 7.
+    /// the checkpoint of the fence `since`.
     #[doc(hidden)]
     pub async fn earlier_starts(&self, id: &str, since: u64) -> Result<EarlierStarts, TaskError> {
         check_id(id)?;
         match self.task_query(typed::earlier_starts(id.into(), since)).await {
+            // The table of an outdated leader records none, and the task can run without them.
             Err(ClaimError::Version(_)) => Ok(EarlierStarts::default()),
             starts => Ok(*starts?),
         }
@@ -375,7 +374,7 @@ impl Queue {
     ///
     /// # Errors
     /// Fails like [`Queue::add_all`], and with [`TaskError::Lost`] if the caller does not have that
-    /// attempt. It needs protocol version 6.
+    /// attempt.
     pub async fn add_subtasks(
         &self,
         parent_queue: &Queue,
@@ -408,7 +407,7 @@ impl Queue {
     /// task, first those that have failed, and up to 200 rows.
     ///
     /// # Errors
-    /// [`TaskError::Unknown`] if the queue lacks the task. It needs protocol version 6.
+    /// [`TaskError::Unknown`] if the queue lacks the task.
     pub async fn tree(&self, id: &str) -> Result<Vec<TreeRow>, TaskError> {
         check_id(id)?;
         let mut rows = self.task_query(typed::tree(id.into())).await?;

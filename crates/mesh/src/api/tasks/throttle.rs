@@ -45,11 +45,6 @@ fn queue_and_obstacles(row: throttle::Obstacles) -> (String, Obstacles) {
     (queue, Obstacles { throttle, hold, questions })
 }
 
-/// Leaders before protocol version 4 know no obstacles.
-fn none_if_outdated<T>(answer: Result<Vec<T>, ClaimError>) -> Result<Vec<T>, ClaimError> {
-    if matches!(answer, Err(ClaimError::Version(_))) { Ok(Vec::new()) } else { answer }
-}
-
 impl Mesh {
     /// The queues of the handle's scope that have obstacles, sorted by name. One with a throttle
     /// may have no tasks.
@@ -63,7 +58,7 @@ impl Mesh {
             let after = queues.last().map(|(name, _)| name.clone()).unwrap_or_default();
             let page =
                 self.inner.leaders.client.task_query(&region, typed::obstacles(after.clone()));
-            let mut page = none_if_outdated(page.await)?;
+            let mut page = page.await?;
             page.retain(|row| is_name(&row.queue) && row.queue > after);
 
             let is_last = page.len() < PAGE;
@@ -81,35 +76,25 @@ impl Queue {
     /// # Errors
     /// Fails if no leader with a majority answers in time.
     pub async fn obstacles(&self) -> Result<Obstacles, TaskError> {
-        let mut rows = none_if_outdated(self.task_query(typed::obstacles(String::new())).await)?;
+        let mut rows = self.task_query(typed::obstacles(String::new())).await?;
         Ok(rows.pop().map(|row| queue_and_obstacles(row).1).unwrap_or_default())
     }
 
     /// Replaces its limits. They hold for all workers together, and stay while the queue is empty.
     ///
     /// # Errors
-    /// Fails without the right `manage`, if no leader with a majority answers in time, or if the
-    /// mesh needs an upgrade.
+    /// Fails without the right `manage`, or if no leader with a majority answers in time.
     pub async fn set_throttle(&self, throttle: Throttle) -> Result<(), TaskError> {
         self.change_throttle(throttle.into()).await
     }
 
     /// Changes only the limits that are given. Concurrent changes of the others stay, also from
-    /// other nodes, once the mesh speaks protocol version 5.
+    /// other nodes.
     ///
     /// # Errors
     /// Fails like [`Queue::set_throttle`], and if there is no rate for a burst.
     pub async fn change_throttle(&self, change: ThrottleChange) -> Result<(), TaskError> {
-        let mut outcome = self.request(0, TaskOp::ChangeThrottle(change)).await;
-        if matches!(outcome, Err(TaskError::Leaders(ClaimError::Version(_)))) {
-            // Protocol version 4 can only replace the whole throttle.
-            let _alone = self.mesh.inner.leaders.client.tasks.changing_limits.lock().await;
-            let old = self.obstacles().await?.throttle;
-            let new = change.applied_to(old).ok_or(TaskError::NoRate)?;
-            outcome = self.request(0, TaskOp::Throttle(new)).await;
-        }
-
-        match outcome {
+        match self.request(0, TaskOp::ChangeThrottle(change)).await {
             Err(TaskError::Lost) => Err(TaskError::NoRate),
             Err(TaskError::Full) => {
                 Err(ClaimError::Invalid("at most 16,384 queues can have a throttle").into())

@@ -37,7 +37,7 @@ pub struct NewTask {
     /// How many tokens of a [throttle](super::Queue::set_throttle) each attempt takes (default 1).
     pub weight: u32,
     /// Tasks of one queue with the same key run one at a time, the oldest first. A key has 1 to 256
-    /// characters, and needs protocol version 7.
+    /// characters.
     pub key: Option<String>,
     pub(super) options: Options,
 }
@@ -179,7 +179,7 @@ pub struct TaskInfo {
     pub added: Option<WallMs>,
     /// Its attempts, the oldest first. Only [`Queue::get`](super::Queue::get) has them.
     pub history: Vec<AttemptInfo>,
-    /// Whether its author has signed it. Releases before protocol version 3 do not sign.
+    /// Whether its author has signed it. The tasks of releases up to 0.1.1 have no signature.
     pub is_signed: bool,
     /// Whether it has a result that [`TaskInfo::node`] has signed.
     pub is_result_signed: bool,

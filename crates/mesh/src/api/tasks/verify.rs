@@ -227,7 +227,7 @@ impl Queue {
         }
     }
 
-    /// Sends an action. A result is signed, unless the voters lack protocol version 3.
+    /// Sends an action. A result is signed.
     pub(super) async fn send_action(
         &self,
         id: &str,
@@ -245,11 +245,7 @@ impl Queue {
                 Signature::for_result(&attempt, result, self.hash_of_file(result).await);
             let op =
                 TaskOp::Finish { id: id.into(), fence: *fence, result: result.clone(), signature };
-            match self.send_result(op, next).await {
-                Err(TaskError::Leaders(ClaimError::Version(_)))
-                    if result.attachment().is_none() => {}
-                outcome => return outcome,
-            }
+            return self.send_result(op, next).await;
         }
 
         match self.request(0, TaskOp::Act { id: id.into(), action }).await {

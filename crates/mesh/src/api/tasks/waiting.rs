@@ -15,7 +15,7 @@ use crate::protocol::{ClaimError, typed};
 
 /// The shortest time between two reports of a queue's progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
-/// The pause after a long poll has failed, and the interval of polling before protocol version 4.
+/// The pause after a long poll has failed.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 fn is_finished(task: &TaskInfo) -> bool {
@@ -168,21 +168,14 @@ impl Queue {
     /// Returns when the attempt with `fence` at `node` may have output beyond `offsets`.
     async fn until_written(&self, node: NodeId, fence: u64, offsets: [u64; 2]) {
         let handle = &self.mesh.inner.handle;
-        let version = handle.protocol_of(node).await.flatten();
-        let lacks_version_4 = version.is_some_and(|version| version < 4);
-
         let request = typed::wait_for_log(self.name.clone(), fence, offsets);
-        if lacks_version_4 || handle.ask(node.0, request, 2 * LONG_POLL).await.is_err() {
+        if handle.ask(node.0, request, 2 * LONG_POLL).await.is_err() {
             sleep(RETRY_DELAY).await;
         }
     }
 
     /// Returns when the state or the attempt of `task` may have changed.
     async fn until_attempt_changes(&self, task: &TaskInfo) {
-        if self.mesh.handle().mesh_version().await < Some(4) {
-            return sleep(RETRY_DELAY).await;
-        }
-
         let query =
             TaskQuery::Attempt { id: task.id.clone(), fence: task.fence, state: task.state };
         let client = &self.mesh.inner.leaders.client;
