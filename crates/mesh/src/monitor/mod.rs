@@ -280,7 +280,7 @@ impl Monitor {
             && !view.node.is_pass_void();
         let can_write = takes_part && !writes_stop && !problems.iter().any(Problem::stops_writes);
         let is_member = takes_part && !is_refused;
-        let warnings = self.warnings(view, &quotas, &names);
+        let warnings = self.warnings(view, &quotas);
         Health {
             is_member,
             can_write,
@@ -294,7 +294,7 @@ impl Monitor {
         }
     }
 
-    fn warnings(&self, view: &NodeView<'_>, quotas: &[Quota], names: &Names<'_>) -> Vec<Warning> {
+    fn warnings(&self, view: &NodeView<'_>, quotas: &[Quota]) -> Vec<Warning> {
         let mut warnings = Vec::from_iter(self.initial_sync.warning());
         warnings.extend(self.leaders.diagnostics.warnings(view));
         warnings.extend(self.blobs.unheld_files());
