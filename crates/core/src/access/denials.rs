@@ -159,12 +159,4 @@ impl Policy<'_> {
         nodes.retain(|node| self.is_frozen(node) && !self.is_denied_by_others(node));
         nodes
     }
-
-    /// Whether the state has anything that only protocol version 3 and later accept.
-    pub(crate) fn has_version_3_state(&self) -> bool {
-        let mut passes = self.store.authors().filter_map(|author| self.pass_of(author));
-        self.store.denials().any(|denial| denial.admin().is_some())
-            || self.store.freezes().next().is_some()
-            || passes.any(|pass| pass.needs_version_3())
-    }
 }

@@ -6,9 +6,8 @@
 //!                       for many (1)  addresses (4 or 6, ip, port)*  checksum (4)
 //! ```
 //!
-//! The secret of an invitation that needs protocol version 3 begins with a tag, and the text has
-//! the mesh id inverted. An older release then fails in the handshake, and reports that another
-//! version answers, instead of joining a mesh in which it cannot work.
+//! The secret of an invitation for an admin or a limited member begins with a tag, and the text
+//! then has the mesh id inverted.
 
 use core::fmt;
 use core::str::FromStr;
@@ -30,7 +29,8 @@ const MAX_TEXT: usize = 512;
 const MAX_CANDIDATES: usize = 16;
 /// The tags at the start of a secret. They leave 96 random bits, and grant nothing by themselves.
 const FOR_ADMIN: [u8; 4] = *b"adm3";
-const FOR_VERSION_3: [u8; 4] = *b"mem3";
+/// Only decoded: earlier releases have issued it.
+const FOR_MEMBER: [u8; 4] = *b"mem3";
 const FOR_LIMITED: [u8; 4] = *b"lim3";
 
 /// A bearer token for joining a mesh; the node that issued it limits its uses and its lifetime.
@@ -80,23 +80,22 @@ impl Invitation {
         self.secret.starts_with(&FOR_LIMITED)
     }
 
-    /// Tags a new invitation as one that gives only some rights, and so needs protocol version 3.
+    /// Tags a new invitation as one that gives only some rights.
     #[doc(hidden)]
     pub fn mark_limited(&mut self) {
         self.secret[..FOR_LIMITED.len()].copy_from_slice(&FOR_LIMITED);
     }
 
-    /// Tags a new invitation as one that needs protocol version 3, and perhaps makes an `admin`.
+    /// Tags a new invitation as one that makes an admin.
     #[doc(hidden)]
-    pub fn require_version_3(&mut self, admin: bool) {
-        let tag = if admin { FOR_ADMIN } else { FOR_VERSION_3 };
-        self.secret[..tag.len()].copy_from_slice(&tag);
+    pub fn mark_admin(&mut self) {
+        self.secret[..FOR_ADMIN.len()].copy_from_slice(&FOR_ADMIN);
     }
 
     /// Converts a mesh id to the one in the text, and back.
     fn masked(mesh: MeshId, secret: &[u8; 16]) -> MeshId {
         let is_tagged =
-            [FOR_ADMIN, FOR_VERSION_3, FOR_LIMITED].iter().any(|it| secret.starts_with(it));
+            [FOR_ADMIN, FOR_MEMBER, FOR_LIMITED].iter().any(|it| secret.starts_with(it));
         if is_tagged { MeshId(mesh.0.map(|byte| !byte)) } else { mesh }
     }
 

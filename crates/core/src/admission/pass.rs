@@ -170,15 +170,6 @@ impl Pass {
         self.admin && self.chain().count() < Self::MAX_ADMINS
     }
 
-    /// Whether only nodes of protocol version 3 accept it, because it limits the node's rights, or
-    /// an admin has appointed the node or one of its inviters.
-    #[must_use]
-    pub fn needs_version_3(&self) -> bool {
-        let first = self.first.iter().flat_map(|first| first.chain());
-        let is_by_admin = |pass: &Pass| pass.terms.inviter && pass.inviter.is_some();
-        self.chain().chain(first).any(|pass| is_by_admin(pass) || !pass.rights.is_all())
-    }
-
     /// This pass, that of its signer, and so on up to the one that the operator's key signed.
     fn chain(&self) -> impl Iterator<Item = &Pass> {
         core::iter::successors(Some(self), |pass| pass.inviter.as_deref())

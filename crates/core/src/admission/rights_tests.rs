@@ -65,7 +65,7 @@ fn a_limited_pass_neither_leads_nor_invites_and_no_bit_of_it_can_be_changed() {
         |pass: &Pass| pass.check(&pass.terms().node, &operator.node_id(), &MESH, WallMs(1)).is_ok();
     let full = Pass::by_operator(&operator, &MESH, terms(member.node_id()));
     let pass = full.with_rights(rights(&["work:lint"]), &operator, &MESH);
-    assert!(is_valid(&pass) && pass.needs_version_3() && !pass.may_lead());
+    assert!(is_valid(&pass) && !pass.may_lead());
     let friend = Terms { inviter: false, ..terms(NodeId([3; 32])) };
     assert!(!is_valid(&Pass::by_inviter(&member, pass.clone(), &MESH, friend)));
     let whole = pass.encode();

@@ -140,9 +140,8 @@ fn admins(count: u8) -> Pass {
 
 #[test]
 fn admins_appoint_admins_and_inviters_in_a_chain_of_bounded_length() {
-    assert!(!admins(1).needs_version_3() && admins(2).needs_version_3());
     let invited = Pass::by_inviter(&pair(11), admins(1), &MESH, terms(3));
-    assert!(check(&invited, &MESH, 0).is_ok() && !invited.needs_version_3());
+    assert!(check(&invited, &MESH, 0).is_ok());
     assert_eq!(check(&admins(4), &MESH, 0), Ok(()));
     assert_eq!(check(&admins(5), &MESH, 0), Err(NotAdmitted::Signature));
     assert_eq!(Pass::decode(&admins(7).encode()), Err(NotAdmitted::Malformed));
@@ -184,10 +183,15 @@ fn an_admin_signs_denials_which_only_the_operator_revokes() {
 }
 
 #[test]
-fn an_invitation_for_version_3_keeps_its_mesh_and_its_kind_in_its_text() {
+fn a_tagged_invitation_keeps_its_mesh_and_its_kind_in_its_text() {
     for admin in [false, true] {
         let mut tagged = invitation();
-        tagged.require_version_3(admin);
+        if admin {
+            tagged.mark_admin();
+        } else {
+            // Earlier releases have issued this tag.
+            tagged.secret[..4].copy_from_slice(b"mem3");
+        }
         assert_eq!(tagged.is_for_admin(), admin);
         assert_ne!(tagged.to_string()[..50], invitation().to_string()[..50]);
         assert_eq!(tagged.to_string().parse(), Ok(tagged));

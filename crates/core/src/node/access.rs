@@ -161,13 +161,6 @@ impl Node {
         (self.policy().retired_by_this_node().count(), crate::access::MAX_RETIRED)
     }
 
-    /// Whether the state has freezes, denials or passes by admins, or passes with a list of rights.
-    /// Only protocol version 3 accepts these.
-    #[must_use]
-    pub fn has_version_3_state(&self) -> bool {
-        self.policy().has_version_3_state()
-    }
-
     /// What the next start needs besides the records of others: the proofs of authors without a
     /// member record, and the denials of nodes that left.
     #[must_use]

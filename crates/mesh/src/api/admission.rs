@@ -130,10 +130,10 @@ impl Mesh {
         let mesh = self.mesh_id();
         let inviter = self.node_id();
         let mut made = Invitation { mesh, inviter, secret, until, for_many, addresses };
-        if rights.is_all() {
-            made.require_version_3(role == Role::Admin);
-        } else {
+        if !rights.is_all() {
             made.mark_limited();
+        } else if role == Role::Admin {
+            made.mark_admin();
         }
         role.add_to(&mut trust.state.lock().invitations, &made, grant, rights);
         trust.save_invitations().await?;
