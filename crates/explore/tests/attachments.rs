@@ -181,6 +181,23 @@ async fn far_files() {
     }
 }
 
+simulated!(slow_round_trips_for_some_seconds_do_not_pass_for_a_distance, 1, slow_moment);
+async fn slow_moment() {
+    let cluster = start(Layout::of(3)).await;
+    let _busy = cluster.lines.impair(&[1], LineFault::DelayMs(20));
+
+    let added = cluster.node(1).call(|mesh| async move {
+        // These raise the smoothed round trip to all peers, as a lack of CPU time does.
+        for _ in 0..20 {
+            mesh.set("key", "value").await.unwrap();
+            mesh.queue("q").add(NewTask::new("short")).await?;
+        }
+        mesh.queue("q").add(NewTask::new(noise(0, 30_000))).await
+    });
+    added.await.unwrap();
+    assert_eq!(files(cluster), 0);
+}
+
 simulated!(a_burst_of_payloads_passes_a_narrow_line_without_a_timeout, 1, narrow_line);
 async fn narrow_line() {
     let cluster = start(Layout::of(3)).await;

@@ -83,6 +83,12 @@ impl NodeHandle {
         link.rtt().unwrap_or_default().min(MAX_RTT)
     }
 
+    /// The shortest round trip to `node` of the last seconds, as a measure of its distance; zero if
+    /// it is not known.
+    pub(crate) async fn recent_min_rtt(&self, node: NodeKey) -> Duration {
+        self.current_link(node).await.and_then(|link| link.recent_min_rtt()).unwrap_or_default()
+    }
+
     /// How each linked peer is reached.
     pub(crate) async fn paths(&self) -> Option<BTreeMap<NodeId, Path>> {
         self.run(|task| task.effects.links.paths().collect()).await

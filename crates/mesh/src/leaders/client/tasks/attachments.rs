@@ -32,8 +32,8 @@ const PAGES_AT_ONCE: usize = 8;
 pub(super) struct AttachmentState {
     /// A permit for each attached byte that is on its way to a leader.
     in_flight: Semaphore,
-    /// By region: the round trip to a majority of its voters, and when that was measured.
-    distances: Mutex<BTreeMap<String, (Duration, Instant)>>,
+    /// By region: whether a majority of its voters is far, and when that was measured.
+    distances: Mutex<BTreeMap<String, (bool, Instant)>>,
     /// By queue: when the leader has declined an attachment. Older entries are dropped.
     declined: Mutex<BTreeMap<Name, Instant>>,
 }
@@ -62,26 +62,24 @@ impl Client {
     async fn are_voters_far(&self, region: &str) -> bool {
         let cache = &self.tasks.attachments.distances;
         let cached = cache.lock().get(region).copied();
-        if let Some((rtt, checked)) = cached
+        if let Some((are_far, checked)) = cached
             && checked.elapsed() < RECHECK
         {
-            return rtt >= FAR;
+            return are_far;
         }
 
         // The round trip is zero for this node, and for a voter without a link.
         let mut rtts = Vec::new();
         if let Some(group) = self.context.announcements.deciding(region) {
             for voter in &group.voters {
-                rtts.push(self.context.handle.rtt(voter.node).await);
+                rtts.push(self.context.handle.recent_min_rtt(voter.node).await);
             }
         }
         rtts.sort_unstable();
 
-        // Load lengthens a round trip for moments, so the estimate rises only slowly.
-        let highest = cached.map_or(Duration::MAX, |(rtt, _)| rtt + FAR / 10);
-        let rtt = rtts.get(rtts.len() / 2).copied().unwrap_or_default().min(highest);
-        cache.lock().insert(region.into(), (rtt, Instant::now()));
-        rtt >= FAR
+        let are_far = rtts.get(rtts.len() / 2).is_some_and(|rtt| *rtt >= FAR);
+        cache.lock().insert(region.into(), (are_far, Instant::now()));
+        are_far
     }
 
     /// Waits until the attachments of `requests` may be sent.
