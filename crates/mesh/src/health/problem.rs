@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use knhk_mesh_core::WIRE_VERSION;
 use knhk_mesh_core::error::{StoreFault, WriteError, in_words, wrong_clock};
 use knhk_mesh_core::mail::MailId;
+use knhk_mesh_core::{OLDEST_PROTOCOL_VERSION, RELEASE};
 
 use super::obstacle::{Obstacle, ObstacleKind};
 use super::{Credential, Quota};
@@ -78,17 +78,15 @@ pub enum Problem {
          they are gone for good, see docs/RECOVERY.md"
     )]
     NoMajority,
-    /// A node speaks another version of the protocol, so that there can be no link with it.
-    #[error(
-        "{who} speaks version {theirs} of the protocol and this node {WIRE_VERSION}: upgrade \
-         knhk-mesh on {}",
-        if *theirs < WIRE_VERSION { who } else { "this machine" }
-    )]
+    /// One of two nodes is too old for a link with the other.
+    #[error("{}", other_version(who, *theirs, release.as_deref()))]
     OtherVersion {
         /// The name of the node and its address, or only that.
         who: String,
         /// Its version.
         theirs: u8,
+        /// Its release, if its member record names it.
+        release: Option<String>,
     },
     /// The disk failed.
     #[error(
@@ -583,6 +581,21 @@ fn lag_in_words(behind: Duration) -> String {
 fn capitalised(text: &str) -> String {
     let mut chars = text.chars();
     chars.next().map(|first| first.to_ascii_uppercase()).into_iter().chain(chars).collect()
+}
+
+fn other_version(who: &str, theirs: u8, release: Option<&str>) -> String {
+    if theirs >= OLDEST_PROTOCOL_VERSION {
+        return format!(
+            "{who} needs at least version {theirs} of the protocol, and refuses this node: upgrade \
+             knhk-mesh on this machine"
+        );
+    }
+
+    let release = release.map_or_else(|| "an older release".into(), |it| format!("release {it}"));
+    format!(
+        "{who} runs {release}, which is too old for a link with this node: upgrade knhk-mesh there \
+         to {RELEASE}, or retire that member"
+    )
 }
 
 impl Problem {

@@ -57,7 +57,9 @@ pub(super) fn problems(
     problems.extend(dialler.other_versions().map(|(addr, other)| {
         let name = other.node.and_then(|node| names.get(&node));
         let who = name.map_or_else(|| addr.to_string(), |name| format!("{name} ({addr})"));
-        Problem::OtherVersion { who, theirs: other.version }
+        let announced = other.node.and_then(|node| view.node.announced_by(&node));
+        let release = announced.filter(|it| it.protocol == other.version).map(|it| it.release);
+        Problem::OtherVersion { who, theirs: other.version, release }
     }));
     if let Some(problem) = clock(view) {
         problems.push(problem);

@@ -262,7 +262,7 @@ impl Dialler {
         self.members.remove(&link.node());
         self.held_off.remove(&link.node());
         self.refused_by = None;
-        self.other_versions.remove(&link.addr());
+        self.other_versions.retain(|addr, it| *addr != link.addr() && it.node != Some(link.node()));
         if let Some(seed) = self.seeds.iter_mut().find(|seed| seed.addr == link.addr()) {
             seed.reached();
             seed.link = Some(link.id());
