@@ -5,8 +5,8 @@ use std::time::Duration;
 use knhk_mesh::admission::Grant;
 use knhk_mesh::tasks::lies::{FORGED, Lie};
 use knhk_mesh::tasks::{
-    ListRequest, NewTask, Next, Payload, Purpose, RejectionCause, TakeOptions, TaskError,
-    TaskState, fits_name,
+    ListRequest, NewTask, Next, Payload, RejectionCause, TakeOptions, TaskError, TaskState,
+    fits_name,
 };
 use knhk_mesh::transport::quic::faults::Network;
 use knhk_mesh::{FileError, Mesh};
@@ -110,7 +110,8 @@ async fn a_file_that_is_put_under_the_name_of_a_body_or_result_is_not_taken_for_
     assert_eq!(ada.files(name).await.unwrap()[0].size, 5_000);
 
     let sha256 = data_encoding::HEXLOWER.encode(&Sha256::digest(&honest)[..16]);
-    for name in [Purpose::Body.file_name("q", &honest), format!("tasks/q/result-{sha256}")] {
+    let blake3 = &blake3::hash(&honest).to_hex()[..32];
+    for name in [format!("tasks/q/body-{blake3}"), format!("tasks/q/result-{sha256}")] {
         put(&name, &honest).await;
         assert_eq!(queue.read(&Payload::File(name.clone())).await.unwrap(), honest);
         assert!(fits_name(&name, &honest) && !fits_name(&name, b"swapped"));

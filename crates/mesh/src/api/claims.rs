@@ -106,7 +106,7 @@ impl Mesh {
     ) -> Result<(), ClaimError> {
         let name = self.name_of_claim(name);
         let holder = self.holder(nonce);
-        self.inner.leaders.client.act_v2(name, holder, TaskOp::DoneFor(time)).await.map(drop)
+        self.inner.leaders.client.act_by_op(name, holder, TaskOp::DoneFor(time)).await.map(drop)
     }
 
     /// Frees a claim that is done, whoever did it. Returns false if it was free.
@@ -116,7 +116,7 @@ impl Mesh {
     pub async fn reopen_claim(&self, name: &str) -> Result<bool, ClaimError> {
         let name = self.name_of_claim(name);
         let holder = self.holder(0);
-        match self.inner.leaders.client.act_v2(name, holder, TaskOp::Reopen).await {
+        match self.inner.leaders.client.act_by_op(name, holder, TaskOp::Reopen).await {
             Err(ClaimError::Lost) => Ok(false),
             result => result.map(|_| true),
         }
@@ -133,7 +133,7 @@ impl Mesh {
         let client = &self.inner.leaders.client;
         let claim = self.name_of_claim(name);
         let op = client.revoke_op(&claim, fence).await?;
-        match client.act_v2(claim, self.holder(0), op).await {
+        match client.act_by_op(claim, self.holder(0), op).await {
             // It is free already.
             Ok(_) | Err(ClaimError::Lost) => {}
             Err(error) => return Err(error),
@@ -174,7 +174,7 @@ impl Mesh {
         let root = format!("path:{}", project.to_lowercase());
         let name = self.name_of_claim(&root);
         let holder = self.holder(nonce);
-        self.with_catch_up(action, self.inner.leaders.client.act_v2(name, holder, op)).await
+        self.with_catch_up(action, self.inner.leaders.client.act_by_op(name, holder, op)).await
     }
 
     /// The sorted names of the claims that reserve `paths`, such as `path:shop/src`. A right has to

@@ -204,11 +204,6 @@ impl Announcements {
         self.groups.borrow().values().map(|known| known.group.epoch).max()
     }
 
-    /// Whether an admin has started one of the groups.
-    pub(crate) fn has_group_of_admin(&self) -> bool {
-        self.groups.borrow().values().any(|announced| announced.group.is_by_admin())
-    }
-
     /// Whether the announcement of `group` names `node`; `None` if there is none.
     pub(super) fn is_announced_in(&self, group: &GroupId, node: NodeKey) -> Option<bool> {
         let groups = self.groups.borrow();

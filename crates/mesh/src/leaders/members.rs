@@ -59,12 +59,6 @@ pub(crate) fn label(node: &Node, key: NodeKey) -> String {
     labels(&alike).remove(&id).unwrap_or_default()
 }
 
-/// Whether a node is known not to read the protocol version `version`.
-pub(crate) fn is_outdated(node: &Node, key: NodeKey, version: u8) -> bool {
-    key != node.id().0
-        && node.announced_by(&NodeId(key)).is_some_and(|told| told.protocol < version)
-}
-
 /// Whether `key` is known to be in another region than `region`.
 pub(super) fn is_outside(node: &Node, key: NodeKey, region: &str) -> bool {
     match key == node.id().0 {

@@ -72,8 +72,6 @@ pub struct ListAnswer {
     pub finished: Vec<Result<(), TaskError>>,
     /// The task under each nonce of `take`. It may be shorter.
     pub tasks: Vec<Option<TaskInfo>>,
-    /// False if nothing was taken because the mesh lacks protocol version 5.
-    pub has_lists: bool,
 }
 
 impl Queue {
@@ -158,7 +156,7 @@ impl Queue {
         }
 
         let taken = match outcomes.next() {
-            None => return Ok(ListAnswer { finished, tasks: Vec::new(), has_lists: true }),
+            None => return Ok(ListAnswer { finished, tasks: Vec::new() }),
             Some(Outcome::Task(TaskOutcome::TakenList(taken))) if taken.len() <= asked_for => taken,
             Some(_) => return Err(ClaimError::Unavailable.into()),
         };
@@ -168,7 +166,7 @@ impl Queue {
         }
 
         let tasks = self.accept_list(request, request.take.len() - asked_for, taken).await?;
-        Ok(ListAnswer { finished, tasks, has_lists: true })
+        Ok(ListAnswer { finished, tasks })
     }
 
     async fn finish_singly(&self, result: &ListResult) -> Result<(), TaskError> {

@@ -321,7 +321,9 @@ async fn store_when_abandoned(
             continue;
         }
 
-        let mesh = Mesh::of_node(inner, scope);
+        // This handle acts as the node itself.
+        let agent = Arc::default();
+        let mesh = Mesh { inner, scope, agent, is_limited: false, once: None, trace: None };
         let queue = Queue { mesh, name: name.clone(), authors: Arc::default() };
         match queue.get(&id).await {
             Ok(task) if task.state == TaskState::Held && task.fence == fence => {}

@@ -50,7 +50,6 @@ mod add;
 mod attachments;
 mod attempt;
 mod budget;
-pub(super) mod export;
 mod files;
 mod in_order;
 mod inspection;

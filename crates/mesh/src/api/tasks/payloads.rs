@@ -21,7 +21,6 @@ use crate::protocol::{StoredName, content_of};
 use crate::storage::blob_store::FileError;
 use crate::task_storage;
 
-const DAY: u64 = 24 * 3_600;
 /// How long to wait for the name of a file. It arrives by gossip, and so may come after its task.
 const NAME_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -36,27 +35,8 @@ pub enum Purpose {
 }
 
 impl Purpose {
-    /// The name of the file for these bytes in protocol version 2. A late attempt cannot replace
-    /// the result of another.
-    #[must_use]
-    #[doc(hidden)]
-    pub fn file_name(self, queue: &str, bytes: &[u8]) -> String {
-        self.name_for_hash(queue, blake3::hash(bytes))
-    }
-
-    pub(crate) fn name_for_hash(self, queue: &str, hash: blake3::Hash) -> String {
-        format!("{}-{}", self.stem(queue), &hash.to_hex()[..32])
-    }
-
     pub(super) fn stem(self, queue: &str) -> String {
         format!("tasks/{queue}/{}", if self == Purpose::Body { "body" } else { "result" })
-    }
-
-    /// How long that file is kept. A result outlasts its task.
-    #[doc(hidden)]
-    #[must_use]
-    pub const fn life(self) -> Duration {
-        Duration::from_secs(if matches!(self, Purpose::Body) { 30 * DAY } else { 8 * DAY })
     }
 }
 

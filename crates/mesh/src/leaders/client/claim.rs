@@ -157,7 +157,7 @@ impl Claim {
         loop {
             let name = self.name.clone();
             let holder = self.holder.clone();
-            let result = self.client.act_v2(name, holder, TaskOp::DoneFor(time)).await;
+            let result = self.client.act_by_op(name, holder, TaskOp::DoneFor(time)).await;
             if self.left().is_zero() || !needs_retry(&result).await {
                 self.may_be_held &= result.is_err();
                 return result.map(drop);

@@ -87,7 +87,7 @@ impl Client {
     }
 
     /// Like [`Client::act`], for the claim operations that travel as a [`TaskOp`].
-    pub(crate) async fn act_v2(
+    pub(crate) async fn act_by_op(
         &self,
         name: Name,
         holder: Holder,

@@ -55,8 +55,6 @@ pub(crate) struct Known {
     pub(crate) room: Option<Use<u32>>,
     /// The quotas of this node for tasks.
     pub(crate) quotas: Option<Arc<GroupQuotas>>,
-    /// Whether the last claim was refused because of the quota.
-    pub(crate) is_full: bool,
     /// The last claim, if it failed.
     claim_failed: Option<FailedClaim>,
     /// When the last probe ended.
@@ -95,7 +93,6 @@ impl Client {
             Ok(_) | Err(ClaimError::Taken(_) | ClaimError::Lost | ClaimError::Full) => {
                 known.last = Some((Verdict::Works, now));
                 known.claim_failed = None;
-                known.is_full = *result == Err(ClaimError::Full);
             }
             Err(ClaimError::NoLeaders) => known.wanted_leaders = Some(now),
             Err(ClaimError::Invalid(_) | ClaimError::Missed | ClaimError::Stopped(_)) => {}

@@ -47,8 +47,6 @@ pub enum WhyKept {
     NoSuccessor,
     /// The voters have no majority, so they cannot change.
     NoMajority,
-    /// The leader runs a release that cannot be asked. It replaces the voter later.
-    OutdatedLeader,
     /// The change took too long.
     TimedOut,
 }
@@ -60,7 +58,6 @@ impl fmt::Display for KeptSeat {
             WhyKept::NoSpare => "there is no spare voter; the other voters continue",
             WhyKept::NoSuccessor => "no member that could take over is online; claims stop with it",
             WhyKept::NoMajority => "too few voters are online to change that; claims are stopped",
-            WhyKept::OutdatedLeader => "its leader runs an older release, which replaces it later",
             WhyKept::TimedOut => "the other voters did not take over in time",
         };
         write!(f, "this node is still a voter of {group}, because {why}")

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use crate::error::{Stopped, VersionError};
+use crate::error::Stopped;
 
 /// Why no group was started.
 #[derive(Debug, thiserror::Error)]
@@ -47,9 +47,6 @@ pub enum FoundError {
         /// The name of that member.
         member: String,
     },
-    /// Some members would not follow a group that an admin starts.
-    #[error("older releases do not accept what an admin signs: {0}")]
-    Version(#[from] VersionError),
     /// This node was retired. Its group would compete with that of the members.
     #[error("this node was retired, and is not a member of the mesh")]
     Retired,

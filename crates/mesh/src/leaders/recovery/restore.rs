@@ -194,7 +194,7 @@ async fn repeat_done(client: &Client, region: &str, saved: &SavedClaims) -> Resu
             continue;
         }
         let op = TaskOp::DoneFor(left.saturating_sub(age).max(Duration::from_secs(1)));
-        match client.act_v2(name.clone(), holder.clone(), op).await {
+        match client.act_by_op(name.clone(), holder.clone(), op).await {
             Ok(_) | Err(ClaimError::Full | ClaimError::MissingRight(_)) => {}
             Err(error) => return Err(error),
         }

@@ -111,7 +111,6 @@ impl Diagnostics {
             warnings.push(Warning::LogNotCompared {
                 region: region_of(known),
                 names: names(view, &uncompared).join(", "),
-                is_outdated: false,
             });
         }
         warnings
