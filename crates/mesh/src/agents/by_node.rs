@@ -24,8 +24,6 @@ pub struct NodeTotals {
     /// The totals of each node that reports the key; `None` without an answer from a majority of
     /// the region's aggregators.
     pub nodes: Option<Vec<(NodeId, Totals)>>,
-    /// The aggregators that cannot be asked, because they lack protocol version 5.
-    pub outdated: Vec<NodeId>,
 }
 
 /// The page that follows the node `after`, if this node is an aggregator.
@@ -65,7 +63,7 @@ pub(crate) async fn of_region(
         let all = median.regions.into_iter();
         all.filter_map(|(id, totals)| Some((id.parse::<NodeId>().ok()?, totals))).collect()
     });
-    Ok(NodeTotals { nodes, outdated: Vec::new() })
+    Ok(NodeTotals { nodes })
 }
 
 /// Returns `None` if the aggregator does not answer, or has more pages than `max_nodes` fill.

@@ -13,7 +13,6 @@ use knhk_mesh_core::time::WallMs;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::Mesh;
-use super::tasks::Purpose;
 use super::tasks::payloads::{hash_in_name, require_sha256};
 use crate::blobs::catalogue::{self, Named};
 use crate::blobs::download::Download;
@@ -102,8 +101,6 @@ pub(crate) enum Target {
     File { name: String, ttl: Option<Duration> },
     /// The content of a task, whose name begins like this.
     Task(String),
-    /// The same in protocol version 2: a file that is named after this queue and its hash.
-    TaskFile { queue: String, purpose: Purpose },
 }
 
 /// A file that was put.
@@ -338,10 +335,6 @@ impl FileWriter {
         let pin = blocking(move || intake.finish()).await?;
         let stored = match &self.target {
             Target::File { name, ttl } => self.name_and_secure(pin.content, name, *ttl).await,
-            Target::TaskFile { queue, purpose } => {
-                let name = purpose.name_for_hash(queue, pin.content.hash.into());
-                self.name_and_secure(pin.content, &name, Some(purpose.life())).await
-            }
             Target::Task(stem) => return self.secure_for_task(pin.content, stem).await,
         };
         drop(pin);

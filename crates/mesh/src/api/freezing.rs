@@ -8,7 +8,7 @@ use knhk_mesh_core::time::WallMs;
 use super::Mesh;
 use crate::admission::{AdmissionError, Denial};
 use crate::blobs::catalogue;
-use crate::error::{Stopped, VersionError};
+use crate::error::Stopped;
 use crate::node_task::NodeView;
 use crate::protocol::files::is_reserved;
 
@@ -34,9 +34,6 @@ pub enum FreezeError {
     /// The node was denied, which an unfreeze does not take back.
     #[error("the node {0} is denied, so it cannot be frozen or unfrozen")]
     Denied(NodeId),
-    /// A member would go on showing what the node wrote.
-    #[error(transparent)]
-    Version(#[from] VersionError),
     /// The statement was not stored. After a failure of the disk, it holds until the next start.
     #[error(transparent)]
     Admission(#[from] AdmissionError),

@@ -8,7 +8,7 @@ use knhk_mesh_core::node::NotRetired;
 use tokio::task::JoinSet;
 
 use super::Mesh;
-use crate::error::{Stopped, VersionError};
+use crate::error::Stopped;
 use crate::members::Presence;
 use crate::protocol::{Filter, typed};
 
@@ -30,9 +30,6 @@ pub enum RetireError {
     /// The mesh has no operator, so nobody may retire members.
     #[error("this mesh has no operator's key, so nobody can retire a member")]
     NoKey,
-    /// Members that are here would go on counting the retired one.
-    #[error(transparent)]
-    Version(#[from] VersionError),
     /// This node may not retire the member, or cannot write.
     #[error(transparent)]
     Refused(#[from] NotRetired),

@@ -13,7 +13,7 @@ use super::Mesh;
 use super::condition::{Condition, Version};
 use super::values::{held, key_of};
 use super::writes::{batch, single};
-use crate::error::{Stopped, VersionError};
+use crate::error::Stopped;
 use crate::node_task::dedup::{Completes, IdempotencyKey};
 use crate::node_task::watch::Change;
 
@@ -81,9 +81,6 @@ pub enum UpdateError {
     /// The set does not have the member that was to be removed. Nothing was written.
     #[error("{:?} has no such member", .0.to_string())]
     NoMember(Key),
-    /// Not all members read the protocol version that the write needs. Nothing was written.
-    #[error(transparent)]
-    Version(#[from] VersionError),
     /// The key has no value that can be deleted. Nothing was written.
     #[error("{:?} has no value to delete", .0.to_string())]
     NoValue(Key),

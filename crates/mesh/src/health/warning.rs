@@ -70,9 +70,8 @@ pub enum Warning {
     /// This node is a single voter, and has not compared its log with some copies since its start.
     #[error(
         "the log of {} was not compared with that of {names} since this node started. If this disk \
-         was rolled back, finished work may run again until they are back{}",
-        tasks_of(region.as_deref()),
-        if *is_outdated { "; upgrade knhk-mesh there if that persists" } else { "" }
+         was rolled back, finished work may run again until they are back",
+        tasks_of(region.as_deref())
     )]
     #[non_exhaustive]
     LogNotCompared {
@@ -80,8 +79,6 @@ pub enum Warning {
         region: Option<String>,
         /// The names of the members with those copies.
         names: String,
-        /// Whether one of them runs a release that cannot be asked.
-        is_outdated: bool,
     },
     /// No running member is known to hold some files.
     #[error(
@@ -117,16 +114,6 @@ pub enum Warning {
         /// The number of all voters.
         voters: usize,
     },
-    /// An outdated member may be why this node, which has a zone, lacks its quorum (ADR 0135).
-    #[error(
-        "the region of {who} needs two thirds of its members even if only one zone is missing, \
-         because {who} has an older release. Upgrade it, or retire it if it is gone"
-    )]
-    #[non_exhaustive]
-    ZoneQuorum {
-        /// The name of that member.
-        who: String,
-    },
     /// Finished tasks fill four fifths of their budget.
     #[error(
         "the quota `{}` is {} % full, and beyond it the oldest results are forgotten. Read them, \
@@ -158,7 +145,6 @@ impl Warning {
             Warning::LogNotCompared { .. } => "log_not_compared",
             Warning::FilesWithoutHolder { .. } => "files_without_holder",
             Warning::ZoneMajority { .. } => "zone_majority",
-            Warning::ZoneQuorum { .. } => "zone_quorum",
             Warning::TaskBudget(_) => "task_budget",
         }
     }
@@ -175,9 +161,7 @@ impl Warning {
             | Warning::LogNotCompared { region, .. }
             | Warning::ZoneMajority { region, .. } => region.as_deref().unwrap_or_default(),
             Warning::TaskBudget(quota) => quota.kind.name(),
-            Warning::InitialSync { .. }
-            | Warning::FilesWithoutHolder { .. }
-            | Warning::ZoneQuorum { .. } => "",
+            Warning::InitialSync { .. } | Warning::FilesWithoutHolder { .. } => "",
         }
     }
 

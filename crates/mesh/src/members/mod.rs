@@ -7,9 +7,7 @@ use knhk_mesh_core::identity::Scope;
 use knhk_mesh_core::node::Node;
 
 pub use names::FindError;
-pub(crate) use names::{
-    LabelCache, MAX_LISTED, all_labels, find, labels, matches_any, members, require_version_of_all,
-};
+pub(crate) use names::{LabelCache, MAX_LISTED, all_labels, find, labels, matches_any, members};
 pub use presence::{MemberStatus, Presence};
 pub(crate) use presence::{is_partial_mesh, member_states, presence};
 

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 #[cfg(doc)]
 use crate::api::Mesh;
-use crate::error::{Stopped, VersionError};
+use crate::error::Stopped;
 
 /// The shortest prefix of an id that is accepted or shown.
 const MIN_ID_PREFIX: usize = 4;
@@ -60,18 +60,6 @@ pub enum FindError {
         /// The addresses of the agents, at most ten of them, and then that of the node.
         addresses: Vec<String>,
     },
-}
-
-/// Fails with the labels of the members that do not read the protocol version `needed`. They may
-/// have joined after the mesh has moved to it.
-pub(crate) fn require_version_of_all(node: &Node, needed: u8) -> Result<(), VersionError> {
-    let labels = labels(&members(node));
-    let others = node.announced_by_members().filter(|(id, _)| !node.is_frozen(id));
-    let outdated = others.filter(|(_, told)| told.protocol < needed);
-    let label = |(id, _)| labels.get(&id).cloned().unwrap_or_else(|| NodeId::short(&id));
-    let mut machines: Vec<String> = outdated.map(label).collect();
-    machines.sort_unstable();
-    if machines.is_empty() { Ok(()) } else { Err(VersionError::Outdated { needed, machines }) }
 }
 
 /// The one node that `text` means: see [`Mesh::find_node`].

@@ -18,7 +18,7 @@ use super::copies::{LogComparison, LogEnd, LogPosition, Offer};
 use super::forgotten::ForgottenFailures;
 use super::inspection::{BatchQuery, FailureGroup, LastHour, Search, SearchStep};
 use super::merge::EventRow;
-use super::quotas::{BudgetChange, GroupQuotas, Size, Use};
+use super::quotas::{BudgetChange, GroupQuotas};
 use super::renewals::Renewals;
 use super::results::{FinishedIds, LogTime, ResultPage, ResultQuery};
 use super::settings::Settings;
@@ -277,16 +277,8 @@ pub(crate) fn silent_voters() -> Typed<Vec<NodeKey>, Query> {
     typed!(Query::Silent, Answer::Silent(voters) => voters)
 }
 
-pub(crate) fn claim_quota(name: Name, node: NodeKey) -> Typed<Use<u32>, Query> {
-    typed!(Query::Quota { name, node }, Answer::Quota(claims) => claims)
-}
-
 pub(crate) fn group_quotas(name: Name, node: NodeKey) -> Typed<GroupQuotas, Query> {
     typed!(Query::GroupQuotas { name, node }, Answer::GroupQuotas(quotas) => *quotas)
-}
-
-pub(crate) fn set_budget(name: Name, budget: Size) -> Typed<Outcome, Query> {
-    typed!(Query::SetBudget { name, budget }, Answer::Outcome(outcome) => outcome)
 }
 
 pub(crate) fn change_budget(name: Name, change: BudgetChange) -> Typed<Outcome, Query> {

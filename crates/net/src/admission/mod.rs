@@ -34,7 +34,6 @@ use std::path::PathBuf;
 use knhk_mesh_core::error::StoreFault;
 use knhk_mesh_core::identity::MeshId;
 
-use crate::error::VersionError;
 use crate::fs::advice;
 use crate::fs::key_file::KeyFileError;
 use crate::fs::sealed::Unreadable;
@@ -178,9 +177,6 @@ pub enum AdmissionError {
     /// The node to deny has appointed this admin.
     #[error("the pass of this node depends on that admin, so this node would be excluded too")]
     OwnInviter,
-    /// Some members would not accept the signature of an admin.
-    #[error("older releases do not accept what an admin signs: {0}")]
-    Version(#[from] VersionError),
     /// The node is a member already, and has rights that the invitation does not give.
     #[error(
         "this node is a member already, with more rights than the invitation gives, and the rights \
@@ -302,9 +298,6 @@ pub enum InviteError {
     /// An ephemeral member cannot invite others.
     #[error("an ephemeral member cannot invite others")]
     EphemeralInviter,
-    /// Some members would not understand the invitation.
-    #[error(transparent)]
-    Version(#[from] VersionError),
     /// The grant for an admin names a region, or does not let it lead.
     #[error("an admin acts for the whole mesh, so it has no limit to a region, and may lead")]
     LimitedAdmin,

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use knhk_mesh_core::error::WriteError;
 
-use crate::error::{Stopped, VersionError};
+use crate::error::Stopped;
 use crate::protocol::files::MAX_FILE_NAME;
 
 /// Why a file was not stored, read or deleted. No part of a new file is left behind.
@@ -54,9 +54,6 @@ pub enum FileError {
     /// The reader or the writer of the caller failed.
     #[error(transparent)]
     Io(io::Error),
-    /// Some members have to be upgraded first.
-    #[error(transparent)]
-    Version(#[from] VersionError),
     /// The name could not be written.
     #[error(transparent)]
     Write(#[from] WriteError),

@@ -94,16 +94,6 @@ impl NodeHandle {
         self.run(|task| task.node.ignore_own_rights()).await
     }
 
-    /// The protocol version of the mesh.
-    pub(crate) async fn mesh_version(&self) -> Option<u8> {
-        self.run(|task| task.node.mesh_version()).await
-    }
-
-    /// The highest protocol version that `node` reads, if it has announced one.
-    pub(crate) async fn protocol_of(&self, node: NodeId) -> Option<Option<u8>> {
-        self.run(move |task| task.node.announced_by(&node).map(|told| told.protocol)).await
-    }
-
     /// Like [`NodeHandle::read`], but first raises the mesh's protocol version if that is due.
     pub(crate) fn read_versions<R: Send + 'static>(
         &self,
