@@ -7,10 +7,9 @@ use data_encoding::HEXLOWER;
 use knhk_mesh::config::is_name;
 use knhk_mesh::identity::NodeId;
 use knhk_mesh::tasks::{
-    AttemptInfo, Payload, Queue, RetryLater, SubtaskWait, TaskAction, TaskError, TaskInfo,
-    TaskState,
+    AttemptInfo, Payload, RetryLater, SubtaskWait, TaskAction, TaskError, TaskInfo, TaskState,
 };
-use knhk_mesh::{Stopped, Verb};
+use knhk_mesh::{ClaimError, Stopped, Verb};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
