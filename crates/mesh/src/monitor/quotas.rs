@@ -31,7 +31,7 @@ pub(super) fn all(
         let quota = |Use { used, limit }| {
             Quota::new(QuotaKind::Claims(scope), used as usize, limit as usize)
         };
-        all.extend(known.room.map(quota));
+        all.extend(known.quotas.as_ref().map(|quotas| quota(quotas.claims)));
         all.extend(known.quotas.iter().flat_map(|quotas| of_tasks(scope, quotas, names)));
     }
     all.extend(monitor.agents.quotas());

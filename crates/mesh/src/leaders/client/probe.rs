@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::Client;
-use crate::protocol::quotas::{GroupQuotas, Use};
+use crate::protocol::quotas::GroupQuotas;
 use crate::protocol::{Action, ClaimError, Holder, Name, typed};
 
 /// The name of the claim that the probe releases. Nobody holds it with the probe's random nonce.
@@ -51,9 +51,7 @@ pub(crate) struct Known {
     pub(crate) last: Option<(Verdict, Instant)>,
     /// When a claim was last refused because there are no voters.
     pub(crate) wanted_leaders: Option<Instant>,
-    /// The number of claims of this node, and its limit.
-    pub(crate) room: Option<Use<u32>>,
-    /// The quotas of this node for tasks.
+    /// The quotas of this node for claims and tasks.
     pub(crate) quotas: Option<Arc<GroupQuotas>>,
     /// The last claim, if it failed.
     claim_failed: Option<FailedClaim>,
@@ -124,7 +122,7 @@ impl Client {
                 (is_due || known.fails()) && !std::mem::replace(&mut known.is_probing, true)
             });
             if begins {
-                let probe = Arc::clone(self).probe_leader(scope, leader);
+                let probe = Arc::clone(self).probe_leader(scope);
                 tokio::spawn(self.context.handle.background.watch("leader probe", probe));
             }
         }
@@ -138,7 +136,7 @@ impl Client {
         }
     }
 
-    async fn probe_leader(self: Arc<Self>, scope: Scope, leader: NodeId) {
+    async fn probe_leader(self: Arc<Self>, scope: Scope) {
         let region = self.context.region_of(scope);
         let known = self.probes.of(region);
         let begun = Instant::now();
@@ -166,7 +164,6 @@ impl Client {
                 known.last = Some((verdict, now));
             }
             if let Ok(quotas) = answer {
-                known.room = Some(quotas.claims);
                 known.quotas = Some(Arc::new(quotas));
             }
             known.probed = Some(now);
