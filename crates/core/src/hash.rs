@@ -44,7 +44,7 @@ pub const fn domain(name: &str) -> Hash {
 }
 
 /// Appends the hash of each input under `key` to `out`.
-pub fn equally_long<const N: usize>(key: &Hash, inputs: &[[u8; N]], out: &mut Vec<Hash>) {
+pub(crate) fn equally_long<const N: usize>(key: &Hash, inputs: &[[u8; N]], out: &mut Vec<Hash>) {
     const { assert!(N > 0 && N <= CHUNK && N.is_multiple_of(BLOCK), "whole blocks of one chunk") };
     let start = out.len();
     out.resize(start + inputs.len(), [0; 32]);

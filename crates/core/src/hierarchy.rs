@@ -158,7 +158,7 @@ impl Hierarchy {
     }
 
     /// Replaces the numbers of this node's agents, and reports them at once if they are new.
-    pub fn set_own(&mut self, summary: Summary, now: Now) {
+    pub(crate) fn set_own(&mut self, summary: Summary, now: Now) {
         let own = &mut self.outgoing[Stage::Node as usize];
         if own.set(summary, now) {
             own.due = Some(now.mono);
@@ -187,7 +187,7 @@ impl Hierarchy {
     }
 
     /// Sends the reports that are due.
-    pub fn on_timeout<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) {
+    pub(crate) fn on_timeout<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) {
         let now = context.now.mono;
         let is_due = |at: &mut Option<Time>| at.take_if(|at| *at <= now).is_some();
         let may_dial_now = self.waits_to_dial && context.may_dial;
@@ -291,7 +291,7 @@ impl Hierarchy {
     }
 
     /// Notes which version a receiver holds.
-    pub fn on_held(&mut self, from: &NodeId, stage: Stage, holds: u64) {
+    pub(crate) fn on_held(&mut self, from: &NodeId, stage: Stage, holds: u64) {
         if let Some(receiver) = self.outgoing[stage as usize].receivers.get_mut(from) {
             *receiver = Receiver { holds, dial_at: None };
         }
@@ -314,7 +314,7 @@ impl Hierarchy {
 
     /// The cached totals, unless they are due to be recomputed.
     #[must_use]
-    pub fn recent_totals(&self, settings: &Settings, now: Time) -> Option<Aggregate> {
+    pub(crate) fn recent_totals(&self, settings: &Settings, now: Time) -> Option<Aggregate> {
         let (at, all) = self.totals.as_deref()?;
         let age = Some(now.since(*at)).filter(|age| *age < settings.summaries.global_every)?;
         let mut all = all.clone();
@@ -323,7 +323,7 @@ impl Hierarchy {
     }
 
     /// Computes the totals. `expected` has the number of reporting members by region.
-    pub fn new_totals(
+    pub(crate) fn new_totals(
         &mut self,
         expected: BTreeMap<String, u32>,
         settings: &Settings,

@@ -61,13 +61,13 @@ pub enum Role {
 impl Role {
     /// Whether such a link may be part of the tree.
     #[must_use]
-    pub const fn may_be_eager(self) -> bool {
+    pub(crate) const fn may_be_eager(self) -> bool {
         matches!(self, Role::Ordinary | Role::Colleague)
     }
 
     /// Whether both ends are leaders.
     #[must_use]
-    pub const fn joins_leaders(self) -> bool {
+    pub(crate) const fn joins_leaders(self) -> bool {
         matches!(self, Role::Colleague | Role::Bridge)
     }
 }
@@ -119,7 +119,7 @@ impl Link {
     }
 
     /// Sets what the link is for. Returns true if that removes it from the tree.
-    pub fn set_role(&mut self, role: Role) -> bool {
+    pub(crate) fn set_role(&mut self, role: Role) -> bool {
         self.role = role;
         if role.may_be_eager() {
             return false;
@@ -136,18 +136,18 @@ impl Link {
     }
 
     /// Sets whether this node keeps the link.
-    pub const fn set_chosen(&mut self, chosen: bool) {
+    pub(crate) const fn set_chosen(&mut self, chosen: bool) {
         self.chosen = chosen;
     }
 
     /// Whether the peer's reputation is below the threshold.
     #[must_use]
-    pub const fn distrusted(&self) -> bool {
+    pub(crate) const fn distrusted(&self) -> bool {
         matches!(self.standing, Standing::Distrusted)
     }
 
     /// Sets whether the reputation of the peer is below the threshold.
-    pub const fn set_distrusted(&mut self, yes: bool) {
+    pub(crate) const fn set_distrusted(&mut self, yes: bool) {
         if !self.is_retired() {
             self.standing = if yes { Standing::Distrusted } else { Standing::Trusted };
         }
@@ -213,7 +213,7 @@ impl Link {
 
     /// Sets whether the peer is in the same region. Returns true if the link now begins to carry
     /// the scope of the region.
-    pub fn set_in_region(&mut self, yes: bool) -> bool {
+    pub(crate) fn set_in_region(&mut self, yes: bool) -> bool {
         let region = &mut self.scopes[Scope::Region as usize];
         let begins = yes && region.is_none();
         if begins {
@@ -300,7 +300,7 @@ impl Links {
 
     /// Whether there is a link with `peer` that may be part of the tree.
     #[must_use]
-    pub fn may_be_eager(&self, peer: PeerIx) -> bool {
+    pub(crate) fn may_be_eager(&self, peer: PeerIx) -> bool {
         self.get(peer).is_some_and(|link| link.role.may_be_eager())
     }
 
@@ -318,7 +318,7 @@ impl Links {
     }
 
     /// The links that carry `scope`.
-    pub fn carrying(&self, scope: Scope) -> impl Iterator<Item = (&Link, &LinkScope)> {
+    pub(crate) fn carrying(&self, scope: Scope) -> impl Iterator<Item = (&Link, &LinkScope)> {
         self.all.iter().filter_map(move |link| Some((link, link.in_scope(scope)?)))
     }
 

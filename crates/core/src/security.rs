@@ -38,7 +38,7 @@ const MAX_ACCOUNTS: usize = 4_096;
 /// not responsible for the clock of an author, a full scope, outdated records, or a denial that it
 /// does not know yet.
 #[must_use]
-pub const fn blame(why: Refused) -> f32 {
+pub(crate) const fn blame(why: Refused) -> f32 {
     match why {
         Refused::Signature | Refused::Root => 0.25,
         Refused::Truncated | Refused::Oversize | Refused::Malformed | Refused::Session => 0.1,
@@ -135,7 +135,7 @@ impl Accounts {
     }
 
     /// Records that `peer` lost `amount` of its reputation because of `why`.
-    pub fn blame(&mut self, peer: PeerIx, why: Refused, amount: f32, now: Time) {
+    pub(crate) fn blame(&mut self, peer: PeerIx, why: Refused, amount: f32, now: Time) {
         let blames = &mut self.account(peer, now).blames.get_or_insert_default().0;
         // The list is bounded by the number of reasons.
         match blames.iter_mut().find(|blame| blame.why == why) {
@@ -150,12 +150,12 @@ impl Accounts {
 
     /// The blames of `peer`, in the order of their first occurrence.
     #[must_use]
-    pub fn blames(&self, peer: PeerIx) -> &[Blame] {
+    pub(crate) fn blames(&self, peer: PeerIx) -> &[Blame] {
         self.of(peer).and_then(|account| account.blames.as_ref()).map_or(&[], |blames| &blames.0)
     }
 
     /// Removes the blames of all peers for which `keep` returns false.
-    pub fn retain_blames(&mut self, keep: impl Fn(PeerIx) -> bool) {
+    pub(crate) fn retain_blames(&mut self, keep: impl Fn(PeerIx) -> bool) {
         let forgiven = self.accounts.iter_mut().filter(|account| !keep(account.peer));
         forgiven.for_each(|account| account.blames = None);
     }
@@ -171,13 +171,13 @@ impl Accounts {
 
     /// The time until `node` may connect again; `None` if it is not barred.
     #[must_use]
-    pub fn barred_for(&self, node: &NodeId, now: Time) -> Option<Duration> {
+    pub(crate) fn barred_for(&self, node: &NodeId, now: Time) -> Option<Duration> {
         let barred = self.barred.iter().find(|(known, until)| known == node && *until > now);
         barred.map(|(_, until)| until.since(now))
     }
 
     /// The nodes that are barred at `now`.
-    pub fn barred_at(&self, now: Time) -> impl Iterator<Item = &NodeId> {
+    pub(crate) fn barred_at(&self, now: Time) -> impl Iterator<Item = &NodeId> {
         self.barred.iter().filter(move |(_, until)| *until > now).map(|(node, _)| node)
     }
 }

@@ -71,7 +71,7 @@ where
     }
 
     /// Forgives what is used beyond `max`, for callers that charge without waiting.
-    pub fn limit_debt(&mut self, now: T, max: Duration) {
+    pub(crate) fn limit_debt(&mut self, now: T, max: Duration) {
         self.full_at = self.full_at.min(now + max);
     }
 }

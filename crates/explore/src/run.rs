@@ -11,9 +11,7 @@ use crate::plan::{Kind, Plan};
 use crate::random::{chance, up_to_ms};
 use crate::timeline::note;
 use crate::work::{self, Workload};
-use crate::{
-    absences, bursts, disasters, healing, operator, outages, raft, replacement, residency, upgrade,
-};
+use crate::{absences, bursts, disasters, healing, outages, raft, replacement, residency, upgrade};
 
 /// The scenario of `make explore`.
 pub async fn random_run() {

@@ -99,7 +99,7 @@ impl Admitted {
 
     /// Whether any proof so far has had a list of rights. If not, nothing needs a check.
     #[must_use]
-    pub const fn has_limited(&self) -> bool {
+    pub(crate) const fn has_limited(&self) -> bool {
         self.has_limited
     }
 

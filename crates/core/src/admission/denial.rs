@@ -55,7 +55,7 @@ impl Denial {
     /// The first byte of a message that contains a denial.
     pub const TAG: u8 = 5;
     /// The same for a freeze or an unfreeze.
-    pub const FREEZE_TAG: u8 = 7;
+    pub(crate) const FREEZE_TAG: u8 = 7;
     /// The value of `up_to` that makes a denial permanent.
     pub const FOR_EVER: Incarnation = Incarnation(u64::MAX);
 
@@ -245,7 +245,7 @@ impl Denial {
 
     /// The incarnations whose records are void.
     #[must_use]
-    pub const fn void(&self) -> RangeInclusive<Incarnation> {
+    pub(crate) const fn void(&self) -> RangeInclusive<Incarnation> {
         self.from..=self.up_to
     }
 
@@ -327,7 +327,7 @@ impl Denial {
     /// admin's, then the one that leaves fewer records valid. A thief of a departed node's key can
     /// thus void its records, but cannot make the key valid again.
     #[must_use]
-    pub fn supersedes(&self, held: &Denial) -> bool {
+    pub(crate) fn supersedes(&self, held: &Denial) -> bool {
         let rank = |d: &Denial| (Reverse(d.up_to), d.pass.is_some(), d.from, d.at, d.signature);
         rank(self) < rank(held)
     }

@@ -201,7 +201,7 @@ impl Rights {
 
     /// Like [`Rights::allows`], for a key or topic that need not be text.
     #[must_use]
-    pub fn allows_bytes(&self, verb: Verb, name: &[u8]) -> bool {
+    pub(crate) fn allows_bytes(&self, verb: Verb, name: &[u8]) -> bool {
         self.0.as_ref().is_none_or(|list| list.iter().any(|right| right.allows(verb, name)))
     }
 

@@ -12,20 +12,20 @@
 //! An author has one record per key (per member, in a set) and replaces it with each write. So the
 //! number of slots bounds the memory, concurrent writes never conflict, and a malicious author can
 //! only damage its own records. A new record carries forward the state of the one it replaces: the
-//! sums of a counter, or the causal context of a register or set member ([`seen`]). A counter has a
+//! sums of a counter, or the causal context of a register or set member (`seen`). A counter has a
 //! share for each start of an author, because a later start may have lost increments.
 
 mod clear;
 pub(crate) mod drafting;
-pub mod hlc;
+pub(crate) mod hlc;
 mod needed;
 pub mod op;
-pub mod seen;
+pub(crate) mod seen;
 pub(crate) mod shares;
 pub mod store;
 pub mod value;
 pub(crate) mod version;
-pub mod view;
+pub(crate) mod view;
 
 pub use hlc::Clock;
 pub use op::{Draft, Edit, Key, Op, draft};

@@ -25,7 +25,7 @@ use crate::error::Refused;
 use crate::frame::Kind;
 
 /// The longest key in bytes.
-pub const MAX_KEY: usize = 255;
+pub(crate) const MAX_KEY: usize = 255;
 
 /// The type of a value. One key can have an independent value of each type.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]

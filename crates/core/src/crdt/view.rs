@@ -108,7 +108,7 @@ impl<'a> LiveRecord<'a> {
     /// The record without its value, to replace one that others hide. Its timestamp stays the same,
     /// so it does not hide anything else. `None` for counters, maxima and minima.
     #[must_use]
-    pub fn without_value(&self) -> Option<(RecordHead, Vec<u8>)> {
+    pub(crate) fn without_value(&self) -> Option<(RecordHead, Vec<u8>)> {
         let Payload { key, body } = self.payload()?;
         let body = match body {
             Body::Lww(_) => Body::Lww(b""),
@@ -171,7 +171,7 @@ pub enum Value {
 /// record is deleted or expired. Between equal timestamps the greater author wins, then the newer
 /// record.
 #[must_use]
-pub fn lww<'a>(
+pub(crate) fn lww<'a>(
     live_records: impl Iterator<Item = LiveRecord<'a>> + Clone,
     now: WallMs,
 ) -> Option<Entry> {
@@ -198,7 +198,7 @@ pub fn lww<'a>(
 /// and at most [`MAX_SIBLINGS`]. Several values were written concurrently. A value that was written
 /// concurrently with a deletion remains.
 #[must_use]
-pub fn multi<'a>(
+pub(crate) fn multi<'a>(
     live_records: impl Iterator<Item = LiveRecord<'a>> + Clone,
     now: WallMs,
 ) -> Vec<Entry> {

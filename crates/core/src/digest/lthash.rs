@@ -25,7 +25,7 @@ const FINISH: [u8; 32] = domain("knhk-mesh lthash root v1");
 
 /// The sums and the number of elements.
 #[derive(Clone, PartialEq, Eq)]
-pub struct LtHash {
+pub(crate) struct LtHash {
     lanes: [u16; LANES],
     count: u64,
 }
@@ -44,7 +44,7 @@ impl core::fmt::Debug for LtHash {
 
 impl LtHash {
     /// Adds `element`, which must not be in the set.
-    pub fn add(&mut self, element: &Id) {
+    pub(crate) fn add(&mut self, element: &Id) {
         self.count += 1;
         self.apply(&expand(element), u16::wrapping_add);
     }
@@ -53,7 +53,7 @@ impl LtHash {
     ///
     /// # Panics
     /// Panics if the set is empty.
-    pub fn remove(&mut self, element: &Id) {
+    pub(crate) fn remove(&mut self, element: &Id) {
         assert!(self.count > 0, "nothing can be removed from an empty set");
         self.count -= 1;
         self.apply(&expand(element), u16::wrapping_sub);
@@ -63,7 +63,7 @@ impl LtHash {
     ///
     /// # Panics
     /// Panics if the set is empty.
-    pub fn replace(&mut self, old: &Id, new: &Id) {
+    pub(crate) fn replace(&mut self, old: &Id, new: &Id) {
         assert!(self.count > 0, "nothing can be removed from an empty set");
         let old = expand(old);
         let new = expand(new);
@@ -77,7 +77,7 @@ impl LtHash {
     /// The root of the set: [`Root::EMPTY`] or a hash of the sums and the number of elements (1-2
     /// us).
     #[must_use]
-    pub fn root(&self) -> Root {
+    pub(crate) fn root(&self) -> Root {
         if self.count == 0 {
             return Root::EMPTY;
         }

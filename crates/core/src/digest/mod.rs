@@ -1,8 +1,8 @@
 //! Digests of a set of records, which answer two questions: are two sets equal, and where do they
 //! differ?
 //!
-//! The lattice hash ([`lthash::LtHash`]) answers the first one. Nobody can find two different sets
-//! with the same [`Root`]. A radix-16 tree of sums ([`tree::Tree`]) answers the second one. An
+//! The lattice hash (`LtHash`) answers the first one. Nobody can find two different sets
+//! with the same [`Root`]. A radix-16 tree of sums (`Tree`) answers the second one. An
 //! attacker can find different sets with equal sums, but then the roots still differ, and
 //! reconciliation compares random parts item by item.
 //!
@@ -23,13 +23,13 @@ use sha2::{Digest as _, Sha256};
 
 use crate::{hash, rng};
 
-pub mod lthash;
+pub(crate) mod lthash;
 mod nodes;
-pub mod prefix;
-pub mod tree;
+pub(crate) mod prefix;
+pub(crate) mod tree;
 
 pub use prefix::{Prefix, Summary};
-pub use tree::Tree;
+pub(crate) use tree::Tree;
 
 /// The id of a record: a hash of everything that its author signed.
 pub type Id = [u8; 32];
@@ -50,7 +50,7 @@ pub const fn tag(id: &Id) -> u128 {
 pub struct Position(pub u64);
 
 /// The number of slots of a page.
-pub const SLOTS_OF_PAGE: u16 = 16;
+pub(crate) const SLOTS_OF_PAGE: u16 = 16;
 
 impl Position {
     /// The position of a slot of the author with this [`author_salt`]: 60 bits for the page and 4
@@ -77,7 +77,7 @@ impl Position {
     /// # Panics
     /// Panics if `depth` is 16 or more.
     #[must_use]
-    pub const fn nibble(self, depth: u8) -> u8 {
+    pub(crate) const fn nibble(self, depth: u8) -> u8 {
         assert!(depth < Prefix::MAX_DEPTH, "a position has 16 nibbles");
         ((self.0 >> (60 - 4 * depth)) & 0xf) as u8
     }
@@ -107,12 +107,12 @@ const fn first_eight(bytes: &[u8; 32]) -> u64 {
 const PAGE: [u8; 32] = hash::domain("knhk-mesh page v1");
 
 /// The ids of the 16 slots of a page; zero for an empty slot.
-pub type PageIds = [Id; SLOTS_OF_PAGE as usize];
+pub(crate) type PageIds = [Id; SLOTS_OF_PAGE as usize];
 
 /// Calls `visit` with the element of each page for the lattice hash: the id of a single record,
 /// otherwise a hash over the ids of all slots. Empty pages have no element. Nobody can find two
 /// pages with the same element, because ids cover their slot and have other keys than pages.
-pub fn page_elements(pages: &[PageIds], mut visit: impl FnMut(usize, &Id)) {
+pub(crate) fn page_elements(pages: &[PageIds], mut visit: impl FnMut(usize, &Id)) {
     let live = |page: &PageIds| page.iter().filter(|id| **id != [0; 32]).count();
     let mut hashes = Vec::new();
     if pages.iter().any(|page| live(page) > 1) {

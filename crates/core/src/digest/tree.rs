@@ -32,7 +32,7 @@ pub(super) struct Entry {
 
 /// A set of items. Each has a position, an id, and a number that the caller chooses.
 #[derive(Clone, Debug)]
-pub struct Tree(Shape);
+pub(crate) struct Tree(Shape);
 
 #[derive(Clone, Debug)]
 enum Shape {
@@ -48,7 +48,7 @@ impl Default for Tree {
 
 impl Tree {
     /// Adds the item with `id` at `at`. The caller knows it as `item`.
-    pub fn insert(&mut self, at: Position, id: &Id, item: u32) {
+    pub(crate) fn insert(&mut self, at: Position, id: &Id, item: u32) {
         let entry = Entry { tag: tag(id), at, item };
         match &mut self.0 {
             Shape::Flat(bucket) if bucket.len() < SPLIT_ABOVE => bucket.insert(entry),
@@ -61,7 +61,7 @@ impl Tree {
     }
 
     /// Removes the item with `id` at `at` and returns its number; `None` if there is none.
-    pub fn remove(&mut self, at: Position, id: &Id) -> Option<u32> {
+    pub(crate) fn remove(&mut self, at: Position, id: &Id) -> Option<u32> {
         let nodes = match &mut self.0 {
             Shape::Flat(bucket) => return bucket.remove(at, tag(id)).map(|entry| entry.item),
             Shape::Deep(nodes) => nodes,
@@ -74,7 +74,7 @@ impl Tree {
     }
 
     /// Replaces the id `old` of an item at `at` by `new`. Returns false if there is no such item.
-    pub fn replace(&mut self, at: Position, old: &Id, new: &Id) -> bool {
+    pub(crate) fn replace(&mut self, at: Position, old: &Id, new: &Id) -> bool {
         match &mut self.0 {
             Shape::Flat(bucket) => bucket.replace(at, tag(old), tag(new)),
             Shape::Deep(nodes) => nodes.replace(at, tag(old), tag(new)),
@@ -83,7 +83,7 @@ impl Tree {
 
     /// The summary of the items under `prefix`.
     #[must_use]
-    pub fn summary(&self, prefix: Prefix) -> Summary {
+    pub(crate) fn summary(&self, prefix: Prefix) -> Summary {
         match &self.0 {
             Shape::Flat(bucket) => bucket.summary(prefix),
             Shape::Deep(nodes) => nodes.summary(prefix),
@@ -92,7 +92,7 @@ impl Tree {
 
     /// The summaries of the children of `prefix`. A prefix with 16 nibbles has 16 empty ones.
     #[must_use]
-    pub fn children(&self, prefix: Prefix) -> [Summary; 16] {
+    pub(crate) fn children(&self, prefix: Prefix) -> [Summary; 16] {
         match &self.0 {
             Shape::Flat(bucket) => bucket.children(prefix),
             Shape::Deep(nodes) => nodes.children(prefix),
@@ -101,7 +101,7 @@ impl Tree {
 
     /// The items under `prefix` in ascending order: position, upper half of the tag, and number.
     /// The iterator is lazy.
-    pub fn items(&self, prefix: Prefix) -> impl Iterator<Item = (Position, u64, u32)> {
+    pub(crate) fn items(&self, prefix: Prefix) -> impl Iterator<Item = (Position, u64, u32)> {
         let (flat, deep) = match &self.0 {
             Shape::Flat(bucket) => (Some(bucket), None),
             Shape::Deep(nodes) => (None, Some(nodes)),
@@ -113,7 +113,7 @@ impl Tree {
 
     /// The number of items.
     #[must_use]
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         match &self.0 {
             Shape::Flat(bucket) => bucket.len(),
             Shape::Deep(nodes) => nodes.total().count as usize,
@@ -122,7 +122,7 @@ impl Tree {
 
     /// Whether there are no items.
     #[must_use]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.len() == 0
     }
 }

@@ -45,7 +45,7 @@ pub const FIELDS_LEN: usize = 152;
 /// The length of a header in bytes.
 pub const HEADER_LEN: usize = FIELDS_LEN + 64;
 /// The maximum number of records in a frame.
-pub const MAX_RECORDS: usize = 256;
+pub(crate) const MAX_RECORDS: usize = 256;
 /// The maximum number of bytes of all records of a frame together.
 pub const MAX_BODY: usize = 256 * 1024;
 /// A frame that is further ahead of mesh time is refused.
@@ -191,7 +191,7 @@ impl Header {
 
     /// The key under which the leaves of this frame are hashed.
     #[must_use]
-    pub fn leaf_context(&self, mesh: &MeshId) -> LeafContext {
+    pub(crate) fn leaf_context(&self, mesh: &MeshId) -> LeafContext {
         let mut hash = Sha256::new();
         hash.update(LEAF_DOMAIN);
         hash.update(mesh.0);
@@ -232,13 +232,13 @@ impl FrameRef {
 
 /// The hash of mesh, scope, author and incarnation, which is the key of all leaves of a frame.
 #[derive(Clone, Copy)]
-pub struct LeafContext(Hash);
+pub(crate) struct LeafContext(Hash);
 
 impl LeafContext {
     /// The leaves of records with their sequence numbers. A leaf is the id of its record, whichever
     /// message carries it.
     #[must_use]
-    pub fn leaves<'a>(&self, records: impl Iterator<Item = (Seq, &'a [u8])>) -> Vec<Hash> {
+    pub(crate) fn leaves<'a>(&self, records: impl Iterator<Item = (Seq, &'a [u8])>) -> Vec<Hash> {
         let parts = |(seq, bytes): (Seq, &'a [u8])| {
             let mut head = [0; hash::PREFIX];
             head[..8].copy_from_slice(&seq.0.to_le_bytes());

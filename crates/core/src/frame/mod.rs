@@ -422,7 +422,7 @@ impl Verified {
 
     /// The sequence number of `leaf`.
     #[must_use]
-    pub fn seq(&self, leaf: &Leaf) -> Seq {
+    pub(crate) fn seq(&self, leaf: &Leaf) -> Seq {
         Seq(self.header.fields.seq_lo.0 + u64::from(leaf.index))
     }
 

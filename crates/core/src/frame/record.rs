@@ -25,7 +25,7 @@ impl Kind {
     pub const AGENTS: Kind = Kind(4);
     /// A list of retired members, in [`Slot::RETIRED`]. Each of them also has a list of its own in
     /// a slot for applications.
-    pub const RETIRED: Kind = Kind(5);
+    pub(crate) const RETIRED: Kind = Kind(5);
     /// Hashes of agent names, in [`Slot::AGENT_NAMES`].
     pub const AGENT_NAMES: Kind = Kind(6);
     /// A record that only has a trace context, in [`Slot::TRACE`].
@@ -53,17 +53,17 @@ impl Kind {
     /// The deletion of a counter.
     pub const CLEAR_COUNTER: Kind = Kind(41);
     /// The deletion of a whole set.
-    pub const CLEAR_SET: Kind = Kind(42);
+    pub(crate) const CLEAR_SET: Kind = Kind(42);
     /// The deletion of a maximum.
-    pub const CLEAR_MAX: Kind = Kind(43);
+    pub(crate) const CLEAR_MAX: Kind = Kind(43);
     /// The deletion of a minimum.
-    pub const CLEAR_MIN: Kind = Kind(44);
+    pub(crate) const CLEAR_MIN: Kind = Kind(44);
     /// An author's share of a counter that was started after the counter was deleted.
     pub const COUNTER_SINCE: Kind = Kind(45);
     /// A list of records of an author that is gone, which replicas drop.
     pub const ERASURE: Kind = Kind(46);
     /// A list of former ephemeral members of which replicas keep nothing.
-    pub const FORGOTTEN: Kind = Kind(47);
+    pub(crate) const FORGOTTEN: Kind = Kind(47);
 }
 
 /// The fields in front of the payload.
@@ -96,7 +96,7 @@ const TRACE: u8 = 4;
 const SHARED: u8 = 8;
 
 /// The length of the fields in front of trace context and payload.
-pub const RECORD_HEAD_LEN: usize = 24;
+pub(crate) const RECORD_HEAD_LEN: usize = 24;
 
 impl RecordHead {
     /// A record of `kind` in `slot` that the node itself writes at `hlc`.

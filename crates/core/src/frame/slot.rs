@@ -21,7 +21,7 @@ impl Slot {
     /// The index of the author's agents.
     pub const AGENTS: Slot = Slot(4);
     /// The members that the author has retired.
-    pub const RETIRED: Slot = Slot(5);
+    pub(crate) const RETIRED: Slot = Slot(5);
     /// Hashes of the names that the author's agents have had.
     pub const AGENT_NAMES: Slot = Slot(6);
     /// The trace context of the author's last sampled write, or its fingerprint.
@@ -32,13 +32,13 @@ impl Slot {
     pub const LARGE: Range<u16> = 16_400..16_656;
     /// The numbers of 131,072 further slots for values of up to 1 KiB. From here on, each number
     /// stands for 16 slots ([`SlotId`]), the *wide* slots.
-    pub const MORE_SMALL: Range<u16> = 16_656..24_848;
+    pub(crate) const MORE_SMALL: Range<u16> = 16_656..24_848;
     /// The numbers of 16,384 slots for deletions by a node whose other slots are all in use.
-    pub const SPARE: Range<u16> = 24_848..25_872;
+    pub(crate) const SPARE: Range<u16> = 24_848..25_872;
     /// The numbers of 16,384 slots for values of up to 4 KiB.
     pub const MEDIUM: Range<u16> = 25_872..26_896;
     /// The numbers of 1,536 further slots for larger values.
-    pub const MORE_LARGE: Range<u16> = 26_896..26_992;
+    pub(crate) const MORE_LARGE: Range<u16> = 26_896..26_992;
     /// The first number that no record may have.
     pub const END: u16 = Self::MORE_LARGE.end;
     /// Reserved slots for such deletions that are not wide.
@@ -49,7 +49,7 @@ impl Slot {
     /// Where a replica keeps a denial. This slot is not used on the wire.
     pub const DENIAL: Slot = Slot(0xfffd);
     /// Where a replica keeps the proof that an author forked. This slot is not used on the wire.
-    pub const CONVICTION: Slot = Slot(0xfffe);
+    pub(crate) const CONVICTION: Slot = Slot(0xfffe);
     /// Where a replica keeps the newest header of an author. This slot is not used on the wire.
     pub const HEAD: Slot = Slot(0xffff);
 
@@ -70,7 +70,7 @@ impl Slot {
 
     /// Whether this number stands for 16 slots.
     #[must_use]
-    pub const fn is_wide(self) -> bool {
+    pub(crate) const fn is_wide(self) -> bool {
         self.0 >= Self::LARGE.end && self.0 < Self::END
     }
 

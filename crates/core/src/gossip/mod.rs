@@ -289,7 +289,7 @@ impl Gossip {
     }
 
     /// Records that repair has brought something new.
-    pub const fn repaired(&mut self) {
+    pub(crate) const fn repaired(&mut self) {
         if let Some(catching_up) = &mut self.catching_up {
             catching_up.repaired = true;
         }
@@ -306,7 +306,10 @@ impl Gossip {
     }
 
     /// Runs the timers that are due. Returns the peers to which the root was sent.
-    pub fn on_timeout<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) -> Vec<PeerIx> {
+    pub(crate) fn on_timeout<S: Sink + ?Sized>(
+        &mut self,
+        context: &mut Context<'_, S>,
+    ) -> Vec<PeerIx> {
         self.replace_branch(context);
         let has_expired = self.sessions.next_timeout().is_some_and(|at| at <= context.now.mono);
         self.sessions.expire(context.now.mono, context.sink);
@@ -368,7 +371,7 @@ impl Gossip {
 
     /// The current interval between two rounds.
     #[must_use]
-    pub fn effective_interval(&self, settings: &Settings) -> Duration {
+    pub(crate) fn effective_interval(&self, settings: &Settings) -> Duration {
         let quiet = self.quiet_rounds.saturating_sub(QUIET_ROUNDS);
         settings.interval * (1 << quiet.max(self.late_doublings()).max(self.empty_sessions))
     }
@@ -378,7 +381,7 @@ impl Gossip {
     }
 
     /// Records that entries changed, and schedules a round.
-    pub fn note_changes<S: Sink + ?Sized>(
+    pub(crate) fn note_changes<S: Sink + ?Sized>(
         &mut self,
         context: &mut Context<'_, S>,
         entries: &[EntryIx],
@@ -402,7 +405,7 @@ impl Gossip {
     }
 
     /// Schedules a round, because records or messages on topics are new.
-    pub fn compare_soon<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) {
+    pub(crate) fn compare_soon<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) {
         self.changed = true;
         match context.settings.delivery {
             Delivery::TreeAndRounds => self.schedule_round(context),
@@ -411,7 +414,7 @@ impl Gossip {
     }
 
     /// Resets the interval, because there may be differences that the tree did not repair.
-    pub fn compare_again<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) {
+    pub(crate) fn compare_again<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) {
         self.quiet_rounds = 0;
         self.differed = true;
         let soon = context.rng.part_of(self.effective_interval(context.settings));
@@ -503,13 +506,17 @@ impl Gossip {
     }
 
     /// Sends the root to a peer whose link has begun to carry the scope.
-    pub fn send_root<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>, peer: PeerIx) {
+    pub(crate) fn send_root<S: Sink + ?Sized>(
+        &mut self,
+        context: &mut Context<'_, S>,
+        peer: PeerIx,
+    ) {
         let digest = self.digest(context, false);
         context.send(peer, Lane::Digest, &Message::Digest(digest));
     }
 
     /// Handles the digest of a peer.
-    pub fn on_digest<S: Sink + ?Sized>(
+    pub(crate) fn on_digest<S: Sink + ?Sized>(
         &mut self,
         context: &mut Context<'_, S>,
         from: PeerIx,
@@ -603,7 +610,7 @@ impl Gossip {
     }
 
     /// Requests those of the frames that this node lacks, and adds the link to the tree.
-    pub fn on_have<S: Sink + ?Sized>(
+    pub(crate) fn on_have<S: Sink + ?Sized>(
         &mut self,
         context: &mut Context<'_, S>,
         from: PeerIx,
@@ -640,7 +647,7 @@ impl Gossip {
     }
 
     /// Sends what is left of the frames that a peer lacks, and adds the link to the tree.
-    pub fn on_want<S: Sink + ?Sized>(
+    pub(crate) fn on_want<S: Sink + ?Sized>(
         &self,
         context: &mut Context<'_, S>,
         from: PeerIx,

@@ -36,10 +36,9 @@ use super::sessions::Session;
 pub use super::sessions::{MAX_AGE, MAX_SESSIONS};
 use super::{CatchingUp, Context, Gossip, PROBE_EVERY};
 use crate::crdt::store::EntryIx;
-use crate::digest::{Position, Prefix, author_salt};
+use crate::digest::{Position, Prefix};
 use crate::error::Refused;
-use crate::frame::Slot;
-use crate::identity::{PeerIx, Scope};
+use crate::identity::PeerIx;
 use crate::links::Link;
 use crate::messages::{Lane, Message, Range, RangeContent, Ranges, Sink};
 use crate::security::{Request, SESSION_COST, discounted_price, price_of};
@@ -144,7 +143,7 @@ impl Gossip {
     ///
     /// # Errors
     /// Returns [`Refused::Session`] and ends the session if the step is not valid.
-    pub fn on_ranges<S: Sink + ?Sized>(
+    pub(crate) fn on_ranges<S: Sink + ?Sized>(
         &mut self,
         context: &mut Context<'_, S>,
         from: PeerIx,
@@ -358,7 +357,7 @@ impl Gossip {
     }
 
     /// Ends the session with a peer whose link is down.
-    pub fn forget_session(&mut self, peer: PeerIx) {
+    pub(crate) fn forget_session(&mut self, peer: PeerIx) {
         self.sessions.running.retain(|s| s.peer != peer);
         if let Some(backlog) = &mut self.sessions.backlog {
             backlog.remove_peer(peer);

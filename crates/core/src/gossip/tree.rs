@@ -131,7 +131,7 @@ impl Gossip {
     }
 
     /// Adds a new link to the tree if this node has few links there, or all are in another zone.
-    pub fn join_tree<S: Sink + ?Sized>(&self, context: &mut Context<'_, S>, peer: PeerIx) {
+    pub(crate) fn join_tree<S: Sink + ?Sized>(&self, context: &mut Context<'_, S>, peer: PeerIx) {
         if context.settings.delivery != Delivery::TreeAndRounds {
             return;
         }
@@ -148,7 +148,7 @@ impl Gossip {
     }
 
     /// Replaces a link that has left the tree by a random one inside the region.
-    pub fn rejoin_tree<S: Sink + ?Sized>(&self, context: &mut Context<'_, S>) {
+    pub(crate) fn rejoin_tree<S: Sink + ?Sized>(&self, context: &mut Context<'_, S>) {
         let mut lazy = Vec::new();
         for (link, in_region) in context.links.carrying(Scope::Region) {
             let is_eager = match self.scope {
@@ -183,7 +183,7 @@ impl Gossip {
     }
 
     /// Adds the link to the tree.
-    pub fn graft<S: Sink + ?Sized>(&self, context: &mut Context<'_, S>, from: PeerIx) {
+    pub(crate) fn graft<S: Sink + ?Sized>(&self, context: &mut Context<'_, S>, from: PeerIx) {
         if let Some(in_scope) = self.branch(context.links, from) {
             in_scope.eager = true;
         }
@@ -210,7 +210,7 @@ impl Gossip {
     }
 
     /// Adds the link to the tree, because it brought something new from `author`.
-    pub fn on_news<S: Sink + ?Sized>(
+    pub(crate) fn on_news<S: Sink + ?Sized>(
         &mut self,
         context: &mut Context<'_, S>,
         from: PeerIx,
@@ -234,7 +234,7 @@ impl Gossip {
     }
 
     /// Adds the link to the tree at both ends, because it repaired what the tree did not bring.
-    pub fn on_repair<S: Sink + ?Sized>(&self, context: &mut Context<'_, S>, from: PeerIx) {
+    pub(crate) fn on_repair<S: Sink + ?Sized>(&self, context: &mut Context<'_, S>, from: PeerIx) {
         let Some(in_scope) = self.branch(context.links, from) else { return };
         if !in_scope.eager {
             in_scope.eager = true;
@@ -244,7 +244,7 @@ impl Gossip {
 
     /// Asks the peer to remove the link from the tree, because it brought a duplicate while another
     /// link brings the news.
-    pub fn on_duplicate<S: Sink + ?Sized>(
+    pub(crate) fn on_duplicate<S: Sink + ?Sized>(
         &self,
         context: &mut Context<'_, S>,
         from: PeerIx,
@@ -277,7 +277,7 @@ impl Gossip {
 
     /// Removes the link from the tree and confirms it with the same message. If this node needs the
     /// link, it asks for it instead.
-    pub fn on_prune<S: Sink + ?Sized>(&self, context: &mut Context<'_, S>, from: PeerIx) {
+    pub(crate) fn on_prune<S: Sink + ?Sized>(&self, context: &mut Context<'_, S>, from: PeerIx) {
         let now = self.spread_time(context.now.mono);
         let has_other = context
             .links

@@ -147,7 +147,7 @@ impl PeerIx {
 
     /// How often the index was used for another peer before, modulo 256.
     #[must_use]
-    pub const fn generation(self) -> u8 {
+    pub(crate) const fn generation(self) -> u8 {
         (self.0 >> 24) as u8
     }
 }

@@ -235,7 +235,7 @@ impl Inbox {
 
     /// The number of known senders.
     #[must_use]
-    pub fn senders(&self) -> usize {
+    pub(crate) fn senders(&self) -> usize {
         self.senders.len()
     }
 
@@ -259,7 +259,7 @@ impl Inbox {
 
     /// Forgets the senders that are not members any more and have no unread messages. Returns what
     /// changes on disk.
-    pub fn forget_senders(&mut self, is_member: impl Fn(&NodeId) -> bool) -> Vec<OnDisk> {
+    pub(crate) fn forget_senders(&mut self, is_member: impl Fn(&NodeId) -> bool) -> Vec<OnDisk> {
         let mut gone = Vec::new();
         self.senders.retain(|node, sender| {
             let is_over = sender.size == 0 && !is_member(node);
@@ -524,7 +524,7 @@ impl Inbox {
     }
 
     /// Restores the last message that was stored from a sender.
-    pub fn restore_last(&mut self, sender: NodeId, last: MailId) {
+    pub(crate) fn restore_last(&mut self, sender: NodeId, last: MailId) {
         let marks = &mut self.senders.entry(sender).or_default().marks;
         marks.last = marks.last.max(last);
     }
@@ -648,7 +648,7 @@ impl Inbox {
     }
 
     /// Marks the sender as still owed its status, because there was no link to send it on.
-    pub fn tell_again(&mut self, sender: NodeId) {
+    pub(crate) fn tell_again(&mut self, sender: NodeId) {
         self.read.insert(sender);
     }
 
@@ -659,7 +659,7 @@ impl Inbox {
 
     /// The senders that have to get their status, because messages were read or there is space
     /// again.
-    pub fn take_news(&mut self) -> BTreeSet<NodeId> {
+    pub(crate) fn take_news(&mut self) -> BTreeSet<NodeId> {
         let share = CAPACITY.saturating_sub(self.size) / SHARE_DIVISOR;
         let size = |node: &NodeId| self.senders.get(node).map_or(0, |sender| sender.size);
         let (have_capacity, refused): (BTreeSet<NodeId>, BTreeSet<NodeId>) =

@@ -41,6 +41,8 @@ pub const TO_FORWARD: &str = "knhk-mesh.forward";
 const CAPACITY: usize = 64 << 20;
 /// The bytes charged for each message in addition to its payload.
 const OVERHEAD: usize = 256;
+/// A node divides the bytes of a batch of direct messages by this, for its rate limit (ADR 0101).
+pub(crate) const MAIL_DISCOUNT: u32 = 8;
 /// The longest encoding of a batch. Every single message is shorter.
 pub(crate) const MAX_BATCH: usize = 64 * 1_024;
 /// The maximum number of messages in a batch.
@@ -197,7 +199,7 @@ pub fn write_batch(w: &mut Writer, mails: &[Mail]) {
 ///
 /// # Errors
 /// Returns the reason if the bytes are not a valid batch.
-pub fn read_batch(r: &mut Reader<'_>) -> Result<Vec<Mail>, Refused> {
+pub(crate) fn read_batch(r: &mut Reader<'_>) -> Result<Vec<Mail>, Refused> {
     if r.remaining() > MAX_BATCH {
         return Err(Refused::Oversize);
     }
@@ -275,7 +277,7 @@ const LAST: u8 = 66;
 impl Entry {
     /// Whether stored `bytes` are such an entry, as opposed to a protocol message.
     #[must_use]
-    pub fn is_entry(bytes: &[u8]) -> bool {
+    pub(crate) fn is_entry(bytes: &[u8]) -> bool {
         bytes.first().is_some_and(|tag| (QUEUED..=LAST).contains(tag))
     }
 

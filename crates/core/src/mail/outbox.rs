@@ -4,6 +4,7 @@
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use super::MAIL_DISCOUNT;
 use super::marks::{AgentTag, Progress, note};
 use super::{CAPACITY, Entry, MAX_BATCH, MAX_MAILS, Mail, MailId, OnDisk, QUEUED, Status};
 use super::{deleted, expiry_cutoff, key_of};
@@ -88,8 +89,6 @@ pub enum Reach {
     Linked,
     /// There is no link.
     Away,
-    /// It is not a member any more.
-    Gone,
 }
 
 /// What waits for one receiver: [`Outbox::backlogs`].
@@ -231,7 +230,7 @@ impl Queue {
     }
 
     /// Schedules the retry after a batch was sent. The batch is empty if there was no link.
-    fn schedule_retry(&mut self, now: Time, batch: &[Mail], has_token: bool, discount: u32) {
+    fn schedule_retry(&mut self, now: Time, batch: &[Mail], has_token: bool) {
         let len: usize = batch.iter().map(Mail::wire_len).sum();
         // A full inbox reports when it has capacity, and so does a receiver that comes back, so
         // these retries can be slow.
@@ -240,7 +239,8 @@ impl Queue {
             false => FIRST_RETRY_DELAY + Duration::from_secs(len as u64 / RESEND_BYTES_PER_SECOND),
         };
         self.next = now + self.backoff.next_delay().min(longest);
-        let time = Duration::from_nanos(len as u64 * (1_000_000_000 / BYTES_PER_SECOND)) / discount;
+        let time =
+            Duration::from_nanos(len as u64 * (1_000_000_000 / BYTES_PER_SECOND)) / MAIL_DISCOUNT;
         let is_early = has_token && !batch.is_empty();
         self.paced = now + if is_early { time } else { time.max(MIN_BATCH_GAP) };
         self.left = (!batch.is_empty()).then_some(now);
@@ -252,7 +252,7 @@ impl Outbox {
     /// use at most as much as remains free for all others, plus a small reserve for each of its
     /// agents.
     #[must_use]
-    pub fn is_full_for(&self, to: &NodeId, mail: &Mail) -> Option<usize> {
+    pub(crate) fn is_full_for(&self, to: &NodeId, mail: &Mail) -> Option<usize> {
         let (queue, left) = (self.queues.get(to), CAPACITY.saturating_sub(self.size));
         let waiting = queue.map_or(0, |queue| queue.size);
         let is_in_reserve = || {
@@ -305,29 +305,12 @@ impl Outbox {
     }
 
     /// Returns the receivers that are due, each with a batch, or with `None` if there is no link.
-    /// Drops messages that have expired or whose receiver is gone, and appends the disk changes to
-    /// `on_disk`.
-    pub fn due(
-        &mut self,
-        now: Now,
-        reach: impl Fn(&NodeId) -> Reach,
-        on_disk: &mut Vec<OnDisk>,
-    ) -> Vec<(NodeId, Option<Vec<Mail>>)> {
-        for to in self.due_receivers(now.mono) {
-            let is_gone = reach(&to) == Reach::Gone;
-            let cutoff = if is_gone { WallMs(u64::MAX) } else { expiry_cutoff(now.wall) };
-            self.give_up(&to, cutoff, |_| false, on_disk);
-        }
-        self.due_at_pace(now.mono, false, |_| 1, reach)
-    }
-
-    /// Like [`Outbox::due`], but drops nothing. If the send budget `has_token`, the next batch may
-    /// follow as soon as this one is acknowledged. A receiver's `discount` multiplies its rate.
-    pub(crate) fn due_at_pace(
+    /// If the send budget `has_token`, the next batch may follow as soon as this one is
+    /// acknowledged.
+    pub(crate) fn due(
         &mut self,
         now: Time,
         has_token: bool,
-        discount: impl Fn(&NodeId) -> u32,
         reach: impl Fn(&NodeId) -> Reach,
     ) -> Vec<(NodeId, Option<Vec<Mail>>)> {
         self.queues.retain(|_, queue| !queue.mails.is_empty() || queue.next > now);
@@ -335,7 +318,7 @@ impl Outbox {
         for (to, queue) in self.queues.iter_mut().filter(|(_, queue)| queue.next <= now) {
             let batch = (reach(to) == Reach::Linked).then(|| queue.batch());
             let sent = batch.as_deref().unwrap_or_default();
-            queue.schedule_retry(now, sent, has_token, discount(to));
+            queue.schedule_retry(now, sent, has_token);
             steps.push((*to, batch));
         }
         steps
@@ -432,7 +415,7 @@ impl Outbox {
     }
 
     /// Handles a receiver's acknowledgement. Returns the disk changes.
-    pub fn on_status(&mut self, now: Time, from: &NodeId, status: &Status) -> Vec<OnDisk> {
+    pub(crate) fn on_status(&mut self, now: Time, from: &NodeId, status: &Status) -> Vec<OnDisk> {
         self.on_progress(now, from, &Progress::of(status))
     }
 

@@ -77,7 +77,7 @@ impl Pair {
     fn pass(&mut self, time: Duration) {
         self.now = self.now + time;
         let has_token = self.starts % 2 == 1;
-        let due = self.outbox.due_at_pace(self.now, has_token, |_| 1, |_| Reach::Linked);
+        let due = self.outbox.due(self.now, has_token, |_| Reach::Linked);
         let batches = due.into_iter().filter_map(|(_, batch)| batch);
         self.packets.extend(batches.map(Packet::Batch));
     }
@@ -339,16 +339,18 @@ fn an_agent_that_reads_nothing_leaves_room_for_others_at_both_ends() {
 
 #[test]
 fn a_message_expires_after_a_week_or_when_its_receiver_is_gone() {
-    for (reach, days, state) in [
-        (Reach::Away, 7, State::Queued),
-        (Reach::Away, 8, State::Expired),
-        (Reach::Gone, 0, State::Expired),
+    let after_days = |days: u64| expiry_cutoff(WallMs(days * 86_400_000));
+    let receiver_is_gone = WallMs(u64::MAX);
+    for (cutoff, state) in [
+        (after_days(7), State::Queued),
+        (after_days(8), State::Expired),
+        (receiver_is_gone, State::Expired),
     ] {
         let mut outbox = Outbox::default();
         outbox.push(Time::ZERO, RECEIVER, mail(id(1), 10));
-        let now = Now { mono: Time::ZERO, wall: WallMs(days * 86_400_000) };
         let mut on_disk = Vec::new();
-        let steps = outbox.due(now, |_| reach, &mut on_disk);
+        outbox.give_up(&RECEIVER, cutoff, |_| false, &mut on_disk);
+        let steps = outbox.due(Time::ZERO, false, |_| Reach::Away);
         assert_eq!(outbox.sent().next().unwrap().state, state);
         let has_expired = state == State::Expired;
         assert_eq!((steps.is_empty(), on_disk.len()), (has_expired, usize::from(has_expired)));

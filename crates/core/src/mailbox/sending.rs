@@ -7,10 +7,10 @@ use super::{Context, Mailbox};
 use crate::crdt::op::MAX_VALUE;
 use crate::error::WriteError;
 use crate::identity::{NodeId, PeerIx};
+use crate::mail::MAIL_DISCOUNT;
 use crate::mail::{Draft, MAX_BATCH, MAX_MAILS, Mail, OnDisk, Reach};
 use crate::messages::sink::WriteId;
 use crate::messages::{Lane, Message, Receipt};
-use crate::pacer::MAIL_DISCOUNT;
 use crate::phase::Phase;
 use crate::presence::Roster;
 use crate::time::Time;
@@ -85,12 +85,9 @@ impl Mailbox {
     /// Sends the batches that are due, and dials the receivers without a link.
     pub(super) fn send_batches(&mut self, context: &mut Context<'_>) {
         let (me, roster) = (context.me(), context.roster);
-        let steps = self.outbox.due_at_pace(
-            context.now,
-            context.send_budget.next() <= context.now,
-            |to| discount_of(&roster, to),
-            |to| reach_of(&roster, to),
-        );
+        let steps = self.outbox.due(context.now, context.send_budget.next() <= context.now, |to| {
+            reach_of(&roster, to)
+        });
 
         for (to, batch) in steps {
             match (batch, roster.linked_peer(&to)) {

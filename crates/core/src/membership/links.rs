@@ -234,7 +234,7 @@ impl Membership {
 
     /// Records that a link with `node` came up. Returns whether this module dialled it; seeds are
     /// dialled by the shell.
-    pub fn dial_answered(&mut self, node: &NodeId, now: Time) -> bool {
+    pub(crate) fn dial_answered(&mut self, node: &NodeId, now: Time) -> bool {
         self.dials.answered(node, now)
     }
 
@@ -242,7 +242,7 @@ impl Membership {
     /// tolerated until its replacement, `newest`, is up. Links with witnesses are never picked, and
     /// links of a tree only if there is no other. While the region grows, no link is closed,
     /// because it may be the only one to members that nobody here knows yet.
-    pub fn surplus<S: Sink + ?Sized>(
+    pub(crate) fn surplus<S: Sink + ?Sized>(
         &self,
         context: &mut Context<'_, S>,
         newest: Option<PeerIx>,

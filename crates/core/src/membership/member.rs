@@ -38,7 +38,7 @@ pub struct Member {
 
 impl Member {
     /// The maximum length of a proof in bytes.
-    pub const MAX_PROOF: usize = Proof::MAX_LEN;
+    pub(crate) const MAX_PROOF: usize = Proof::MAX_LEN;
 
     /// The payload of the member record.
     #[must_use]

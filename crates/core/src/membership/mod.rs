@@ -156,7 +156,7 @@ impl<S: Sink + ?Sized> Context<'_, S> {
 
 /// What the node has to do after [`Membership::on_timeout`].
 #[derive(Debug, Default)]
-pub struct Due {
+pub(crate) struct Due {
     /// Links to close because they are dead.
     pub dead_links: Vec<PeerIx>,
     /// A link to close because there are enough others.
@@ -219,7 +219,7 @@ impl Membership {
     }
 
     /// Runs the timers that are due. Returns what the node itself has to do.
-    pub fn on_timeout<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) -> Due {
+    pub(crate) fn on_timeout<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) -> Due {
         self.run_sampler(context);
         let mut due = Due { compare: self.detect_partition(context), ..Due::default() };
         if context.now < self.next_check {
@@ -270,7 +270,7 @@ impl Membership {
     }
 
     /// Handles what a peer says about itself or another member.
-    pub fn on_message<S: Sink + ?Sized>(
+    pub(crate) fn on_message<S: Sink + ?Sized>(
         &mut self,
         context: &mut Context<'_, S>,
         from: PeerIx,

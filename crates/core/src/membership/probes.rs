@@ -186,7 +186,7 @@ impl Membership {
 
     /// Records that a dial failed because one of the two nodes is at its link limit, so `node` may
     /// well be alive.
-    pub fn dial_found_no_room(&mut self, node: &NodeId, now: Time) {
+    pub(crate) fn dial_found_no_room(&mut self, node: &NodeId, now: Time) {
         self.dials.failed(node);
         if let Some(probe) = self.probes.get_mut(node) {
             probe.start_again(now);

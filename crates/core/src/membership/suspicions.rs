@@ -210,14 +210,14 @@ impl<S: Sink + ?Sized> Context<'_, S> {
 
 impl Membership {
     /// `node` wrote a new member record, which refutes every suspicion of the older one.
-    pub fn refuted(&mut self, node: &NodeId) {
+    pub(crate) fn refuted(&mut self, node: &NodeId) {
         self.probes.end(node);
         self.suspicions.note_alive(node);
         self.suspicions.are_counted = false;
     }
 
     /// Schedules a recount, because a list of suspicions or the set of members has changed.
-    pub const fn suspicions_changed(&mut self) {
+    pub(crate) const fn suspicions_changed(&mut self) {
         self.suspicions.are_counted = false;
     }
 
@@ -234,7 +234,7 @@ impl Membership {
 
     /// The state of the suspicions against `node`, if there are any.
     #[must_use]
-    pub fn suspected(&self, node: &NodeId, now: Time) -> Option<Suspected> {
+    pub(crate) fn suspected(&self, node: &NodeId, now: Time) -> Option<Suspected> {
         let by_this_node = self.probes.get(node).is_some_and(Probe::is_suspected);
         let suspect = self.suspicions.get(node).filter(|suspect| suspect.count > 0);
         if suspect.is_none() && !by_this_node {

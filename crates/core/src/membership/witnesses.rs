@@ -114,13 +114,6 @@ impl Membership {
         }
     }
 
-    /// Records that the clock of `peer` is `ahead_ms` milliseconds ahead of this node's.
-    pub fn heard_clock(&mut self, peer: PeerIx, ahead_ms: i64, now: Now) {
-        if self.is_witness(peer) {
-            self.clocks.record(peer, ahead_ms, now);
-        }
-    }
-
     /// Records the time `theirs` from a digest of `peer`, which may have waited for `delay`.
     pub(crate) fn heard_digest(&mut self, peer: PeerIx, theirs: WallMs, delay: Duration, now: Now) {
         if self.is_witness(peer) {
@@ -143,7 +136,7 @@ impl Membership {
 
     /// How far mesh time is ahead of the slowest third of the clocks, which may be the right ones.
     #[must_use]
-    pub fn clock_lead(&self, now: Now) -> Duration {
+    pub(crate) fn clock_lead(&self, now: Now) -> Duration {
         self.clocks.lead(now)
     }
 

@@ -173,7 +173,7 @@ impl Message {
 
     /// Converts a message that [`Store::export`](crate::crdt::Store::export) encoded.
     #[must_use]
-    pub fn exported(bytes: Bytes) -> Self {
+    pub(crate) fn exported(bytes: Bytes) -> Self {
         Self::decode(&bytes).unwrap_or(Message::Signed(bytes))
     }
 

@@ -138,7 +138,7 @@ pub struct Caller {
 impl Input<'_> {
     /// The link on which the input arrived, if a peer sent it.
     #[must_use]
-    pub const fn came_over(&self) -> Option<PeerIx> {
+    pub(crate) const fn came_over(&self) -> Option<PeerIx> {
         match self {
             Input::Verified(via, ..)
             | Input::Duplicate(via, ..)

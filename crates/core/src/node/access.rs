@@ -22,7 +22,7 @@ impl Node {
 
     /// The rights against which this node checks its own actions.
     #[must_use]
-    pub fn own_rights(&self) -> &Rights {
+    pub(crate) fn own_rights(&self) -> &Rights {
         self.access.own_rights()
     }
 

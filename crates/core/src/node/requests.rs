@@ -95,12 +95,7 @@ impl Node {
         is_ready
     }
 
-    /// What nodes that may lead have announced about their groups.
-    pub fn announced_groups(&self) -> impl Iterator<Item = &[u8]> {
-        self.announced_groups_by_author().map(|(_, group)| group)
-    }
-
-    /// The same, each with its author.
+    /// What nodes that may lead have announced about their groups, each with its author.
     pub fn announced_groups_by_author(&self) -> impl Iterator<Item = (&NodeId, &[u8])> {
         let store = self.store(Scope::Mesh);
         let announced = store.authors().flat_map(move |author| {

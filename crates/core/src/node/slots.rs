@@ -1,7 +1,7 @@
 //! The node's quota of slots, and the context in which [`crate::records`] writes into them.
 
 use super::{Node, SlotUse, Tuning};
-use crate::identity::{Incarnation, NodeId, Scope};
+use crate::identity::{NodeId, Scope};
 use crate::records::write::ScopeWriter;
 use crate::records::{Context, Records};
 use crate::rng::mix;

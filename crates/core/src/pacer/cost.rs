@@ -7,13 +7,11 @@ use crate::codec::Reader;
 use crate::config::Settings;
 use crate::frame::{FrameRef, SignedHeader, Tag};
 use crate::identity::{Scope, ScopeId};
-use crate::mail::Mail;
+use crate::mail::{MAIL_DISCOUNT, Mail};
 use crate::messages::{Message, Ranges};
 use crate::security::{discounted_len, tokens_for};
 use crate::topics::Span;
 
-/// A node divides the bytes of a batch of direct messages by this (ADR 0101).
-pub(crate) const MAIL_DISCOUNT: u32 = 8;
 /// A node divides the cost of requests and answers by this.
 pub const CALL_DISCOUNT: u32 = 16;
 /// This many short requests or answers cost one token, because they have no signature to verify.

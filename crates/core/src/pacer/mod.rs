@@ -22,6 +22,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use crate::config::Settings;
 use crate::identity::{PeerIx, ScopeId};
+use crate::mail::MAIL_DISCOUNT;
 use crate::messages::{Lane, Message, Sink};
 use crate::security::{BURST, tokens_for};
 use crate::time::Time;
@@ -29,9 +30,7 @@ use crate::token_bucket::TokenBucket;
 
 pub(crate) use budget::SendBudget;
 pub use cost::CALL_DISCOUNT;
-pub(crate) use cost::{
-    CALLS_PER_TOKEN, MAIL_DISCOUNT, approximate_len, price_of_call, topic_scopes, work_of,
-};
+pub(crate) use cost::{CALLS_PER_TOKEN, approximate_len, price_of_call, topic_scopes, work_of};
 pub(crate) use sink::PacedSink;
 
 const IDLE_DIGEST_BURST: Duration = Duration::from_secs(4);

@@ -38,8 +38,9 @@ use core::time::Duration;
 use crate::config::{Mode, Settings};
 use crate::identity::PeerIx;
 use crate::time::Time;
+pub(crate) use pace::Pace;
 pub(crate) use pace::THRIFTY_INTERVAL;
-pub use pace::{LARGE_MESH, Pace, WATCH_ALL_UP_TO};
+pub use pace::{LARGE_MESH, WATCH_ALL_UP_TO};
 use quorum::Counting;
 pub(crate) use quorum::{OwnVote, is_one_of_enough_zones, may_count_again};
 pub(crate) use sample::Population;
@@ -335,14 +336,20 @@ impl Detector {
     }
 
     /// A heartbeat of `peer` says whether it hears this node.
-    pub fn heartbeat_from(&mut self, peer: PeerIx, hears_this_node: bool) {
+    pub(crate) fn heartbeat_from(&mut self, peer: PeerIx, hears_this_node: bool) {
         if let Some(contact) = self.contact_mut(peer) {
             contact.hears_this_node = hears_this_node;
         }
     }
 
     /// Adapts the pace to the number of `members`, and to whether the mesh `grows`.
-    pub fn set_members(&mut self, settings: &Settings, members: usize, grows: bool, now: Time) {
+    pub(crate) fn set_members(
+        &mut self,
+        settings: &Settings,
+        members: usize,
+        grows: bool,
+        now: Time,
+    ) {
         let pace = Pace::of(settings, members, grows);
         if pace != self.pace {
             self.pace = pace;
@@ -359,7 +366,7 @@ impl Detector {
 
     /// Whether all members are watched. Then the quorum counts them, otherwise the witnesses.
     #[must_use]
-    pub const fn watches_all(&self) -> bool {
+    pub(crate) const fn watches_all(&self) -> bool {
         self.pace.watches_all
     }
 
@@ -373,7 +380,7 @@ impl Detector {
     }
 
     /// The witnesses without a link.
-    pub fn unlinked(&self) -> impl Iterator<Item = PeerIx> + '_ {
+    pub(crate) fn unlinked(&self) -> impl Iterator<Item = PeerIx> + '_ {
         self.witness_contacts().filter(|contact| !contact.is_linked).map(|contact| contact.peer)
     }
 
@@ -407,21 +414,21 @@ impl Detector {
 
     /// Whether a witness has a link and is not heard over it.
     #[must_use]
-    pub fn has_silent_link(&self, now: Time) -> bool {
+    pub(crate) fn has_silent_link(&self, now: Time) -> bool {
         self.witness_contacts()
             .any(|contact| contact.is_linked && !contact.is_heard(now, self.silence()))
     }
 
     /// Whether `peer` is reachable; `None` if it is not a witness.
     #[must_use]
-    pub fn watches(&self, peer: PeerIx, now: Time) -> Option<bool> {
+    pub(crate) fn watches(&self, peer: PeerIx, now: Time) -> Option<bool> {
         let contact = self.contact(peer).filter(|contact| contact.is_witness)?;
         Some(contact.is_reachable(now, self.silence()))
     }
 
     /// Whether `peer` is a witness.
     #[must_use]
-    pub fn is_witness(&self, peer: PeerIx) -> bool {
+    pub(crate) fn is_witness(&self, peer: PeerIx) -> bool {
         self.contact(peer).is_some_and(|contact| contact.is_witness)
     }
 
@@ -438,12 +445,12 @@ impl Detector {
     }
 
     /// Makes `peer` a witness. It counts as reachable for some seconds, until it has a link.
-    pub fn add_witness(&mut self, peer: PeerIx, now: Time) {
+    pub(crate) fn add_witness(&mut self, peer: PeerIx, now: Time) {
         self.contact_or_new(peer, now + GRACE).is_witness = true;
     }
 
     /// Drops the witnesses that `keep` does not want.
-    pub fn retain_witnesses(&mut self, keep: impl Fn(PeerIx) -> bool) {
+    pub(crate) fn retain_witnesses(&mut self, keep: impl Fn(PeerIx) -> bool) {
         for contact in self.contacts.iter_mut().filter(|contact| contact.is_witness) {
             contact.is_witness = keep(contact.peer);
         }
@@ -451,7 +458,7 @@ impl Detector {
     }
 
     /// Sets the witnesses that are not neighbours.
-    pub fn set_distant(&mut self, distant: &[PeerIx]) {
+    pub(crate) fn set_distant(&mut self, distant: &[PeerIx]) {
         for contact in &mut self.contacts {
             contact.is_distant = distant.contains(&contact.peer);
         }
@@ -467,7 +474,7 @@ impl Detector {
 
     /// The heartbeats that are due. A distant witness gets one only while it is unreachable. The
     /// next ones are due after the interval minus `jitter`.
-    pub fn heartbeats(&mut self, now: Time, jitter: Duration) -> Vec<Heartbeat> {
+    pub(crate) fn heartbeats(&mut self, now: Time, jitter: Duration) -> Vec<Heartbeat> {
         if now < self.next_heartbeat {
             return Vec::new();
         }
@@ -496,7 +503,7 @@ impl Detector {
     }
 
     /// Starts a roll call if a neighbour is late. Returns the peers to tell.
-    pub fn start_roll_call(&mut self, now: Time) -> Vec<PeerIx> {
+    pub(crate) fn start_roll_call(&mut self, now: Time) -> Vec<PeerIx> {
         if now < self.next_roll_call || !self.contacts.iter().any(|contact| contact.is_distant) {
             return Vec::new();
         }
@@ -516,7 +523,7 @@ impl Detector {
     }
 
     /// Handles a roll call: distant witnesses lose their slack, so that silent ones are asked.
-    pub fn expect_heartbeats(&mut self, now: Time) {
+    pub(crate) fn expect_heartbeats(&mut self, now: Time) {
         let since = now - self.allowance();
         for contact in &mut self.contacts {
             contact.expect_heartbeat(since, &self.pace);
@@ -531,7 +538,7 @@ impl Detector {
 
     /// Links that were silent for so long that only a new one can help.
     #[must_use]
-    pub fn dead_links(&self, now: Time) -> Vec<PeerIx> {
+    pub(crate) fn dead_links(&self, now: Time) -> Vec<PeerIx> {
         self.links()
             .filter(|contact| {
                 !contact.is_heard(now, self.pace.link_timeout() + 4 * self.allowance())
@@ -542,7 +549,7 @@ impl Detector {
 
     /// The time of the check that comes about `pause` after the last one.
     #[must_use]
-    pub fn check_after(&self, pause: Duration) -> Time {
+    pub(crate) fn check_after(&self, pause: Duration) -> Time {
         self.next_check + pause.saturating_sub(self.pace.check)
     }
 
@@ -683,13 +690,13 @@ impl Detector {
 
     /// How long this process was paused before the last check, if it was.
     #[must_use]
-    pub const fn paused(&self) -> Option<Duration> {
+    pub(crate) const fn paused(&self) -> Option<Duration> {
         self.paused
     }
 
     /// How long the last recovery took.
     #[must_use]
-    pub const fn last_recovery(&self) -> Option<Duration> {
+    pub(crate) const fn last_recovery(&self) -> Option<Duration> {
         self.last_recovery
     }
 }

@@ -30,7 +30,7 @@ pub(crate) const THRIFTY_INTERVAL: Duration = Duration::from_secs(5);
 /// and `silence`, each check asks a late peer for an answer, so that a single lost heartbeat causes
 /// no false alarm (ADR 0042).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Pace {
+pub(crate) struct Pace {
     /// How many members are watched.
     pub witnesses: usize,
     /// Whether all members are watched, and not a sample of the same size.
@@ -47,7 +47,7 @@ impl Pace {
     /// The pace in a mesh of `members`, this node included. While it `grows`, the links that a node
     /// has anyway are enough.
     #[must_use]
-    pub fn of(settings: &Settings, members: usize, grows: bool) -> Self {
+    pub(crate) fn of(settings: &Settings, members: usize, grows: bool) -> Self {
         let others = members.saturating_sub(1).max(1);
         let is_small = members <= WATCH_ALL_UP_TO;
         let is_fast = match settings.detect {
@@ -79,14 +79,14 @@ impl Pace {
 
     /// A peer that was silent for this long is late.
     #[must_use]
-    pub fn late(&self) -> Duration {
+    pub(crate) fn late(&self) -> Duration {
         self.interval + self.interval / 10
     }
 
     /// A link that was silent for this long is ended. A process that stops for 2 s at a time keeps
     /// its links.
     #[must_use]
-    pub fn link_timeout(&self) -> Duration {
+    pub(crate) fn link_timeout(&self) -> Duration {
         6 * self.silence
     }
 }

@@ -10,7 +10,7 @@ const MAX_LEADERS: usize = 5;
 impl PeerRegistry {
     /// The id of this node, if it is a leader of its region.
     #[must_use]
-    pub fn own_leader(&self) -> Option<NodeId> {
+    pub(crate) fn own_leader(&self) -> Option<NodeId> {
         self.leads.then_some(self.own)
     }
 
@@ -26,12 +26,12 @@ impl PeerRegistry {
 
     /// Whether a peer leads `region`.
     #[must_use]
-    pub fn has_leaders(&self, region: &str) -> bool {
+    pub(crate) fn has_leaders(&self, region: &str) -> bool {
         self.leaders_in(region).next().is_some()
     }
 
     /// The regions with leaders, except `region`.
-    pub fn led_regions_besides(&self, region: &str) -> impl Iterator<Item = &str> {
+    pub(crate) fn led_regions_besides(&self, region: &str) -> impl Iterator<Item = &str> {
         self.directory.led_regions().filter(move |other| *other != region)
     }
 

@@ -176,7 +176,7 @@ impl PeerRegistry {
 
     /// The registry of `own` over a shared directory, in which `own` may be listed.
     #[must_use]
-    pub fn from_snapshot(directory: Arc<Directory>, own: NodeId) -> Self {
+    pub(crate) fn from_snapshot(directory: Arc<Directory>, own: NodeId) -> Self {
         let own_ix = directory.find(&own);
         let leads = own_ix.and_then(|ix| directory.row(ix)).is_some_and(|row| row.leads);
         let leaders_version = directory.leaders_version();
@@ -226,7 +226,7 @@ impl PeerRegistry {
     }
 
     /// Removes a peer that left, with everything that was observed of it. False if there is none.
-    pub fn deregister(&mut self, ix: PeerIx) -> bool {
+    pub(crate) fn deregister(&mut self, ix: PeerIx) -> bool {
         self.remove(ix, Directory::remove)
     }
 
@@ -251,7 +251,7 @@ impl PeerRegistry {
 
     /// Notes that a peer failed. It is not listed until it is registered again, and still counts as
     /// a member: otherwise a minority would become a quorum by waiting. False if there is none.
-    pub fn mark_failed(&mut self, ix: PeerIx) -> bool {
+    pub(crate) fn mark_failed(&mut self, ix: PeerIx) -> bool {
         self.remove(ix, Directory::mark_failed)
     }
 
@@ -263,7 +263,7 @@ impl PeerRegistry {
 
     /// Whether `id` is a member that failed.
     #[must_use]
-    pub fn is_failed(&self, id: &NodeId) -> bool {
+    pub(crate) fn is_failed(&self, id: &NodeId) -> bool {
         self.directory.is_failed(id)
     }
 
@@ -274,7 +274,7 @@ impl PeerRegistry {
 
     /// The failed member of `region` with the next id after `after`, wrapping around.
     #[must_use]
-    pub fn next_failed(&self, after: &NodeId, region: &str) -> Option<NodeId> {
+    pub(crate) fn next_failed(&self, after: &NodeId, region: &str) -> Option<NodeId> {
         let failed = || self.failed().filter(|id| self.directory.is_failed_in(id, region));
         failed().filter(|id| *id > after).min().or_else(|| failed().min()).copied()
     }
@@ -335,7 +335,7 @@ impl PeerRegistry {
 
     /// Raises every reputation below 1.0 by `by`. Returns those peers with their new reputations.
     /// O(n).
-    pub fn restore_reputations(&mut self, by: f32) -> Vec<(PeerIx, f32)> {
+    pub(crate) fn restore_reputations(&mut self, by: f32) -> Vec<(PeerIx, f32)> {
         let lowered = |ix: &PeerIx| self.get(*ix).is_some_and(|peer| peer.reputation < 1.0);
         let lowered: Vec<PeerIx> = self.all().filter(lowered).collect();
         let mut restored = |ix| self.update_reputation(ix, by).map(|reputation| (ix, reputation));

@@ -43,7 +43,7 @@ impl PeerRegistry {
     }
 
     /// Appends `k` eligible peers of `region`, drawn uniformly. O(n) if there are other regions.
-    pub fn random_in(&self, region: &str, k: usize, rng: &mut Rng, into: &mut Vec<PeerIx>) {
+    pub(crate) fn random_in(&self, region: &str, k: usize, rng: &mut Rng, into: &mut Vec<PeerIx>) {
         if self.members_outside(region) == 0 {
             return self.random(k, rng, into);
         }
@@ -55,7 +55,13 @@ impl PeerRegistry {
 
     /// Appends `k` eligible peers of other regions than `region`, drawn uniformly. O(n) if some
     /// peers are not in another region.
-    pub fn random_outside(&self, region: &str, k: usize, rng: &mut Rng, into: &mut Vec<PeerIx>) {
+    pub(crate) fn random_outside(
+        &self,
+        region: &str,
+        k: usize,
+        rng: &mut Rng,
+        into: &mut Vec<PeerIx>,
+    ) {
         if self.members_outside(region) + 1 == self.members() {
             return self.random(k, rng, into);
         }

@@ -39,7 +39,7 @@ use repair::{Candidate, Repair};
 pub(crate) use succession::unknown_end;
 
 /// The maximum number of bytes that are kept of one author.
-pub const MAX_OF_AUTHOR: usize = 4 << 20;
+pub(crate) const MAX_OF_AUTHOR: usize = 4 << 20;
 /// The maximum number of bytes that are kept of all authors together.
 pub const MAX_SIZE: usize = 64 << 20;
 /// The maximum number of logs, two for each of 10,000 members.
@@ -125,7 +125,7 @@ impl Topics {
 
     /// Records that the tree has brought a frame, and delays requests for later ones. Those are
     /// probably in transit, and a request would add to the load that delays them.
-    pub fn expect_more(&mut self, header: &SignedHeader, now: Time) {
+    pub(crate) fn expect_more(&mut self, header: &SignedHeader, now: Time) {
         if let Some(log) = self.logs.get_mut(&(header.fields.author, header.fields.incarnation)) {
             log.tree_until = now + TREE_DELAY;
         }
@@ -361,7 +361,7 @@ impl Topics {
     }
 
     /// The frames with messages in `span`, oldest first.
-    pub fn frames_in(&self, span: &Span) -> impl Iterator<Item = &Bytes> {
+    pub(crate) fn frames_in(&self, span: &Span) -> impl Iterator<Item = &Bytes> {
         let log = self.logs.get(&(span.author, span.incarnation));
         log.into_iter().flat_map(|log| log.frames_in(span))
     }
@@ -379,7 +379,7 @@ impl Topics {
 
     /// Whether a message is so new that peers may still get it over the tree.
     #[must_use]
-    pub fn is_spreading(&self, now: Time) -> bool {
+    pub(crate) fn is_spreading(&self, now: Time) -> bool {
         self.quiet_for(now) < SPREAD_TIME
     }
 
@@ -404,7 +404,7 @@ impl Topics {
     /// The newest headers of some logs, for a peer with another digest: those that changed last,
     /// and a random sample of the rest, so that the peer gets all of them eventually.
     #[must_use]
-    pub fn heads(&self, rng: &mut Rng) -> Vec<Bytes> {
+    pub(crate) fn heads(&self, rng: &mut Rng) -> Vec<Bytes> {
         let mut logs: Vec<&Log> = self.logs.values().collect();
         logs.sort_by_key(|log| Reverse(log.advanced));
         let rest = logs.split_off(logs.len().min(MAX_HEADS / 2));

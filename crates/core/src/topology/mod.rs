@@ -22,7 +22,7 @@ use crate::peer_registry::PeerRegistry;
 use crate::telemetry::{Cause, Regrouping};
 use crate::time::Time;
 pub use distance::{Distance, Locality};
-pub use preference::Preference;
+pub(crate) use preference::Preference;
 
 /// The number of rounds between two rebalancings.
 const REBALANCE_EVERY: u32 = 100;
@@ -57,7 +57,7 @@ impl Topology {
 
     /// The round-trip time of the group of `peer`; `None` until its link was measured.
     #[must_use]
-    pub fn group_of(&self, peer: PeerIx) -> Option<Duration> {
+    pub(crate) fn group_of(&self, peer: PeerIx) -> Option<Duration> {
         self.groups.get(&peer).copied()
     }
 
@@ -69,7 +69,7 @@ impl Topology {
 
     /// The number of rebalancings since the start.
     #[must_use]
-    pub const fn rebalances(&self) -> u32 {
+    pub(crate) const fn rebalances(&self) -> u32 {
         self.rebalances
     }
 
@@ -101,7 +101,7 @@ impl Topology {
 
     /// Adapts the groups to the current distances if that is due after `rounds` rounds since the
     /// start. Returns what changed.
-    pub fn rebalance(
+    pub(crate) fn rebalance(
         &mut self,
         rounds: u32,
         registry: &PeerRegistry,

@@ -11,7 +11,7 @@ const MIN_NEAR: usize = 3;
 
 /// What a strategy prefers among some peers.
 #[derive(Debug)]
-pub struct Preference {
+pub(crate) struct Preference {
     /// The peers that are known to be far, sorted.
     far: Vec<PeerIx>,
     /// One draw in this many is among all peers, near or far.
@@ -22,7 +22,7 @@ impl Topology {
     /// Divides `peers` into near and far ones. The nearest groups that together have three peers
     /// are near, and so are peers of which nothing is known yet. The groups of
     /// [`Strategy::Geographic`] are this node's zone, its region and the rest.
-    pub fn preference(
+    pub(crate) fn preference(
         &self,
         strategy: Strategy,
         peers: impl Iterator<Item = PeerIx>,
@@ -72,7 +72,7 @@ fn far_among<R: Ord + Copy>(
 impl Preference {
     /// Whether other peers are preferred to `peer`.
     #[must_use]
-    pub fn is_far(&self, peer: PeerIx) -> bool {
+    pub(crate) fn is_far(&self, peer: PeerIx) -> bool {
         self.far.binary_search(&peer).is_ok()
     }
 
@@ -91,7 +91,7 @@ impl Preference {
 
     /// Appends `k` distinct peers of `from`, or all if there are fewer. Far peers fill in if there
     /// are too few near ones.
-    pub fn draw(&self, from: &[PeerIx], k: usize, rng: &mut Rng, into: &mut Vec<PeerIx>) {
+    pub(crate) fn draw(&self, from: &[PeerIx], k: usize, rng: &mut Rng, into: &mut Vec<PeerIx>) {
         if self.far.is_empty() {
             return rng.sample(from, k, into);
         }

@@ -4,7 +4,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use knhk_mesh::ClaimError;
 use knhk_mesh::tasks::{NewTask, Stop, TaskAction, TaskError, TaskInfo, TaskState, Work, Worker};
 use parking_lot::Mutex;
 use tokio::time::sleep;

@@ -78,7 +78,7 @@ async fn run_sequence(agent: Agent) {
         3 => (CHECKPOINTS_STAY, boxed(checkpoints(queue))),
         4 => (REPLIES_STAY, boxed(replies(queue))),
         5 => (THROTTLES_HOLD, boxed(rate(queue))),
-        6 => (THROTTLES_HOLD, boxed(concurrency(&agent, queue))),
+        6 => (THROTTLES_HOLD, boxed(concurrency(queue))),
         7 => (TASKS_STAY, boxed(same_id(queue))),
         8 => (RESULTS_EXPIRE, boxed(kept_result(queue, retention.unwrap_or(SECOND) / 2))),
         _ => (TASK_COMMANDS_WORK, boxed(manage(queue))),
@@ -236,7 +236,7 @@ async fn rate(queue: &Queue) -> Result<(), End> {
     expect_no_task(queue).await
 }
 
-async fn concurrency(agent: &Agent, queue: &Queue) -> Result<(), End> {
+async fn concurrency(queue: &Queue) -> Result<(), End> {
     queue.set_throttle(Throttle::default().concurrency(1)).await?;
     add(queue, &[ID]).await?;
     let expired = take(queue, SECOND).await?.fence;

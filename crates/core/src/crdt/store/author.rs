@@ -256,7 +256,7 @@ impl Store {
     /// Drops everything that `author` signed up to an incarnation, and the proofs of its forks up
     /// to there. The caller has to refuse these incarnations from now on. An author without
     /// anything left is removed.
-    pub fn drop_up_to(&mut self, id: &NodeId, up_to: Incarnation, on: OnChange<'_>) {
+    pub(crate) fn drop_up_to(&mut self, id: &NodeId, up_to: Incarnation, on: OnChange<'_>) {
         let Some(author) = self.find_author(id) else { return };
         self.drop_incarnations(author, Some(up_to), on);
 

@@ -98,7 +98,7 @@ impl Store {
 
     /// Drops the records that `denial` makes void. If somebody kept using the key of a node that
     /// left, this drops all of the node's records, and repair brings back the valid ones.
-    pub fn drop_denied(&mut self, denial: &Denial, on: OnChange<'_>) {
+    pub(crate) fn drop_denied(&mut self, denial: &Denial, on: OnChange<'_>) {
         let last = self.head(&denial.node).map(|head| head.fields.incarnation);
         if !denial.is_of_itself() || last.is_some_and(|last| last >= denial.from) {
             self.drop_up_to(&denial.node, denial.up_to, on);

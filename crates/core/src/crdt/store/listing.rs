@@ -177,7 +177,7 @@ impl Store {
 
     /// The keys that begin with `prefix`, follow `after` and have records that the view reads, in
     /// order and with their types.
-    pub fn keys_after<'a>(
+    pub(crate) fn keys_after<'a>(
         &'a self,
         prefix: &'a [u8],
         after: &'a [u8],

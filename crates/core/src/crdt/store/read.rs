@@ -69,7 +69,7 @@ impl Store {
 
     /// Whether the whole frame was merged, or is not worth asking for.
     #[must_use]
-    pub fn has_frame(&self, wanted: &FrameRef) -> bool {
+    pub(crate) fn has_frame(&self, wanted: &FrameRef) -> bool {
         self.find_frame(wanted).is_some_and(|f| self.frames[f as usize].complete)
             || self.is_outdated(wanted)
     }
@@ -176,7 +176,7 @@ impl Store {
 
     /// The record in any slot, also in a wide one.
     #[must_use]
-    pub fn record_in(&self, author: &NodeId, slot: SlotId) -> Option<LiveRecord<'_>> {
+    pub(crate) fn record_in(&self, author: &NodeId, slot: SlotId) -> Option<LiveRecord<'_>> {
         self.live_record(self.entry_in(author, slot)?)
     }
 
@@ -257,7 +257,7 @@ impl Store {
 
     /// The authors of these entries, each once.
     #[must_use]
-    pub fn authors_of(&self, entries: &[EntryIx]) -> Vec<NodeId> {
+    pub(crate) fn authors_of(&self, entries: &[EntryIx]) -> Vec<NodeId> {
         let entries = entries.iter().filter_map(|&ix| self.entries.get(ix as usize));
         let mut authors: Vec<u32> = entries.map(|e| e.author).filter(|&a| a != NONE).collect();
         authors.sort_unstable();
@@ -479,7 +479,7 @@ impl Store {
     /// The live records of a frame that a peer asks for, or the newest header of its author if
     /// there are none.
     #[must_use]
-    pub fn entries_of_frame(&self, wanted: &FrameRef) -> Vec<EntryIx> {
+    pub(crate) fn entries_of_frame(&self, wanted: &FrameRef) -> Vec<EntryIx> {
         let Some(frame) = self.find_frame(wanted) else { return Vec::new() };
         let live = self.frames[frame as usize].live();
         if live.is_empty() {

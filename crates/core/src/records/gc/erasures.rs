@@ -10,19 +10,17 @@
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::MAX_READS;
 use super::archive::Archive;
 use super::needed::hides_a_value;
-use super::search::{contested, drop_value, erased_entries};
-use super::{BATCH_SIZE, Gc, MAX_READS};
+use super::search::contested;
 use crate::crdt::store::EntryIx;
 use crate::crdt::store::erasures::Erasure;
 use crate::crdt::view::{can_hide, hides, supersedes};
 use crate::crdt::{LiveRecord, Store, ValueKind};
 use crate::frame::{Age, Slot, SlotId};
 use crate::identity::{NodeId, Scope};
-use crate::records::context::{Context, MeshContext};
-use crate::records::own::OwnRecords;
-use crate::records::slots::SlotState;
+use crate::records::context::MeshContext;
 use crate::time::{Time, WallMs};
 use crate::timekeeping::Times;
 

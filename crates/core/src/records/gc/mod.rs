@@ -37,9 +37,7 @@ mod verdict;
 use core::time::Duration;
 use std::collections::BTreeSet;
 
-use super::context::Context;
-use super::own::OwnRecords;
-use crate::crdt::{LiveRecord, Store};
+use crate::crdt::Store;
 use crate::frame::SlotId;
 use crate::rng::Rng;
 use crate::time::{Time, WallMs};

@@ -8,7 +8,7 @@ use super::{BATCH_PAUSE, BATCH_SIZE, Gc, MAX_READS};
 use crate::crdt::store::EntryIx;
 use crate::crdt::view::is_visible;
 use crate::crdt::{LiveRecord, Store, ValueKind};
-use crate::frame::{Kind, RecordHead, SlotId};
+use crate::frame::{RecordHead, SlotId};
 use crate::identity::NodeId;
 use crate::records::context::Context;
 use crate::records::own::OwnRecords;
@@ -141,7 +141,7 @@ pub(super) fn contested(store: &Store, me: &NodeId, now: Time) -> Vec<EntryIx> {
 }
 
 /// This node's entries that the erasures of others name.
-pub(super) fn erased_entries(ctx: Context<'_>) -> impl Iterator<Item = EntryIx> {
+fn erased_entries(ctx: Context<'_>) -> impl Iterator<Item = EntryIx> {
     let erasures = ctx.store.erasures_of(&ctx.me);
     let voided = erasures.filter_map(move |erasure| ctx.store.voided_by(erasure));
     voided.flat_map(|(_, entries)| entries)

@@ -8,7 +8,7 @@ use crate::crdt::drafting::{Author, plan, plan_clearing, subjects_of};
 use crate::crdt::shares::Fold;
 use crate::crdt::value::Subject;
 use crate::crdt::version::Version;
-use crate::crdt::{Clock, Draft, Edit, Key, LiveRecord, Op, ValueKind};
+use crate::crdt::{Clock, Draft, Edit, Key, LiveRecord, ValueKind};
 use crate::error::WriteError;
 use crate::frame::header::MAX_AHEAD;
 use crate::frame::{Kind, Lineage, Record, RecordHead, Slot, SlotId};

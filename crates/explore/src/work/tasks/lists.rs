@@ -8,7 +8,7 @@ use knhk_mesh_machine::now;
 use tokio::time::sleep;
 
 use super::history::{LONGEST, SHORT, with_task};
-use super::worker::{RETRY, TTL, act, finish, new_result, note_accepted, note_attempt, take};
+use super::worker::{RETRY, TTL, act, new_result, note_accepted, note_attempt, take};
 use crate::random::{below, chance, content, next_number, up_to_ms};
 use crate::report::LISTS;
 use crate::rules::LOST_LISTS_GO_SINGLY;
