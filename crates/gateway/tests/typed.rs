@@ -42,9 +42,9 @@ async fn a_typed_call_carries_its_name_parameters_body_and_caller() {
 #[tokio::test]
 async fn both_kinds_of_connection_tell_the_release_and_stay_usable() {
     let node = Node::start().await;
-    let with_wrong_token =
-        Client::connect_with(&node.socket, Some(&format!("{AGENT_TOKEN_PREFIX}x")));
-    let release = with_wrong_token.await.unwrap().release().await.unwrap();
+    let wrong_token = format!("{AGENT_TOKEN_PREFIX}x");
+    let mut stranger = Client::connect_with(&node.socket, Some(&wrong_token)).await.unwrap();
+    let release = stranger.release().await.unwrap();
     assert_eq!(release.as_deref(), Some(knhk_mesh::RELEASE), "an error names it too");
 
     for mut client in [node.client().await, node.long_client().await] {

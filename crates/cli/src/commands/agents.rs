@@ -299,7 +299,7 @@ fn list(Found { total, agents, unanswered, .. }: Found) -> String {
         );
     }
     let rows = agents.into_iter().map(|agent| {
-        [agent.address, agent.state.name().into(), agent.region, agent.skills.join(","), agent.note]
+        [agent.address, agent.state, agent.region, agent.skills.join(","), agent.note]
     });
     let mut text = match listed {
         0 => format!("{total} agents\n"),

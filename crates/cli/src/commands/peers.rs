@@ -48,7 +48,7 @@ pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
         Command::Peers(Peers { explain, connection }) => {
             let list = ListNodes::new().explain(explain);
             let text = |rows: Vec<Peer>| match explain {
-                true => explained(&rows.into_iter().map(|row| row.peer).collect::<Vec<_>>()),
+                true => explained(&rows),
                 false => peers(&rows, stdout::is_terminal()),
             };
             show(&Link::to(&connection)?, list, json, text).await

@@ -6,7 +6,7 @@ use knhk_mesh_gateway::operations::{CreateToken, GetRights, RevokeToken};
 use knhk_mesh_gateway::tokens::NewToken;
 
 use crate::control::link::Link;
-use crate::failure::{Code, Failure};
+use crate::failure::Failure;
 
 /// What a tool needs to be of any use.
 #[derive(Clone, Copy)]

@@ -3,7 +3,6 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use knhk_mesh::AgentState;
 use knhk_mesh_gateway::agents::{self, Attach};
 use knhk_mesh_gateway::operations::{AttachAgent, DetachAgent, GetAgent, GetStatus};
 use tokio::time::sleep;

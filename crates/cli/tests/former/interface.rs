@@ -3,7 +3,6 @@
 use knhk_mesh_testkit::{Run, json, text};
 
 use super::Released;
-use crate::common::{printed, run};
 
 #[test]
 fn removed_keys_name_what_replaces_them_and_are_shown() {

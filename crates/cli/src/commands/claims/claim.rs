@@ -8,7 +8,6 @@ use std::time::Duration;
 use clap::Args;
 use knhk_mesh::lease::Deadline;
 use knhk_mesh_gateway::claims::Verb;
-use knhk_mesh_gateway::operations::ListQueues;
 use tokio::time::Instant;
 
 use crate::coding_agent::project::Project;
