@@ -3,7 +3,6 @@
 use super::quorum::Counting;
 use super::{Census, OwnVote, is_one_of_enough_zones, may_count_again};
 use crate::config::Mode;
-use crate::peer_registry::quorum;
 
 /// A set of nodes, with a bit for each.
 type Nodes = u32;
