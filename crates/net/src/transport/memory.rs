@@ -32,10 +32,6 @@ const FIRST_PORT: u16 = 1_024;
 #[derive(Clone)]
 pub struct MemoryHub(Arc<Mutex<Net>>);
 
-// The released type is unwind safe, and parking_lot's locks are not.
-impl std::panic::UnwindSafe for MemoryHub {}
-impl std::panic::RefUnwindSafe for MemoryHub {}
-
 struct Net {
     next_port: u16,
     nodes: HashMap<SocketAddr, Arc<TransportState>>,

@@ -76,9 +76,6 @@ pub(crate) struct TransportState {
     handshakes: Arc<Handshakes>,
 }
 
-// Keeps `Tcp` and `Memory` unwind safe, as they were released, despite a closure and the locks.
-impl std::panic::RefUnwindSafe for TransportState {}
-
 impl TransportState {
     pub(crate) fn new(settings: Settings, trust: Arc<Trust>, events: mpsc::Sender<Event>) -> Self {
         let own = settings.keypair.node_id();

@@ -78,10 +78,6 @@ pub struct Network {
     node: usize,
 }
 
-// The released type is unwind safe, and parking_lot's locks are not.
-impl std::panic::UnwindSafe for Network {}
-impl std::panic::RefUnwindSafe for Network {}
-
 struct Switch {
     seed: u64,
     start: Instant,
