@@ -1,7 +1,7 @@
 //! Release 0.1.6 wrote the formats of protocol version 2 while a member of 0.1.1 was offline. Those
 //! folders open whole. tests/released/make-version-2.sh says what they hold.
 
-use knhk_mesh_testkit::{Node, until};
+use knhk_mesh_testkit::{Node, Run, until};
 use serde_json::json;
 
 use super::accidents::long;
@@ -43,7 +43,7 @@ fn assert_holds_tasks(node: &Node) {
         assert_eq!(claim(node, &format!("claim/{queue}")), DONE);
 
         node.tell(&["task", "cancel", queue, "held"]);
-        node.tell(&["work", queue, "--until-empty", "--", "cat"]);
+        node.command(&["work", queue, "--until-empty"]).args(["--", "cat"]).succeed();
         for (id, body) in [("done-long", long(1)), ("waiting-long", long(2))] {
             assert!(node.tell(&["task", "result", queue, id]).trim_end() == body, "{queue}/{id}");
         }

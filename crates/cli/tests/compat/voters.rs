@@ -1,7 +1,7 @@
 //! Three voters that an old release has left with logs of different lengths go on together, in
 //! whichever order they start. tests/released/make-voters.sh says what the folders hold.
 
-use knhk_mesh_testkit::{Node, sized};
+use knhk_mesh_testkit::{Node, Run, sized};
 use serde_json::Value;
 
 use super::accidents::{find, read};
@@ -57,14 +57,23 @@ fn assert_has_all_that_was_acknowledged(old: &Unpacked, node: &Node) {
 }
 
 /// The tasks in the log of one voter. Only a leader lists its table, so the voter recovers alone.
-fn tasks_in_own_log(old: &Unpacked, name: &str) -> [Value; 2] {
+fn tasks_in_own_log(old: &Unpacked, name: &str) -> Vec<Value> {
     let node = old.up(name, None);
     let key = old.folder.at("operator.key");
     node.tell(&["leaders", "recover", "--yes", "--key", &key, "--timeout", "2m"]);
 
     assert_has_all_that_was_acknowledged(old, &node);
     assert_eq!(queue_info(&node, "new")["waiting"], NEW_TASKS);
-    ["jobs", "new"].map(|queue| tasks(&node, queue))
+
+    let mut all = Vec::new();
+    for queue in ["jobs", "new"] {
+        for mut task in tasks(&node, queue).as_array().unwrap().clone() {
+            // This counts from the time of the request.
+            task["left_ms"].take();
+            all.push(task);
+        }
+    }
+    all
 }
 
 fn start_in_order(release: &str, order: [&str; 3]) {
@@ -79,7 +88,7 @@ fn start_in_order(release: &str, order: [&str; 3]) {
     let in_doubt = find(&tasks(&first, "jobs"), "id", "in-doubt");
     assert_eq!(in_doubt.is_object(), order[2] != "long");
 
-    first.tell(&["work", "jobs", "--until-empty", "--jobs", "4", "--", "cat"]);
+    first.command(&["work", "jobs", "--until-empty"]).args(["--", "cat"]).succeed();
     for number in 0..NEW_TASKS {
         second.tell(&["task", "add", "new", &number.to_string(), "--timeout", "2m"]);
     }
@@ -94,8 +103,12 @@ fn start_in_order(release: &str, order: [&str; 3]) {
     late.kill();
 
     let [of_first, of_second, of_late] = order.map(|name| tasks_in_own_log(&old, name));
-    assert_eq!(of_first, of_second);
-    assert_eq!(of_first, of_late);
+    for of_other in [of_second, of_late] {
+        assert_eq!(of_first.len(), of_other.len());
+        for (task, same_task) in of_first.iter().zip(&of_other) {
+            assert_eq!(task, same_task);
+        }
+    }
 }
 
 #[test]

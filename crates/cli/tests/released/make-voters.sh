@@ -11,10 +11,10 @@ field() { grep -o "\"$1\":\"\?[a-z0-9-]*" | sed -n '1s/.*[:"]//p'; }
 ask() { post "$1" "$2" "$3" --max-time 5 "${@:4}" -H 'content-type: application/json' 2>/dev/null; }
 
 # usage: load NODE    Each round adds two tasks, finishes one, and does a claim. The files `added`,
-# `finished` and `claimed` get only what the node has acknowledged.
+# `finished` and `claimed` get only what the node has acknowledged. It ends with the node.
 load() {
     local node=$1 round=0 id taken
-    while [ ! -e ended ]; do
+    while true; do
         round=$((round + 1))
         for id in "$node-$round-"{a,b}; do
             ask "$node" queues/jobs "{\"tasks\":[{\"id\":\"$id\",\"body\":\"body of $id\",\"attempts\":100}]}" \
@@ -46,7 +46,6 @@ start cid 3113 join "$(at abe invite)"
 await has_three_voters
 leader=$(at abe leaders -o json | field leader)
 mapfile -t followers < <(printf '%s\n' abe bea cid | grep -vx "$leader")
-at abe status -o json >abe.json
 cp abe/operator.key .
 
 touch added finished claimed
@@ -59,17 +58,20 @@ await_work
 crash "${followers[0]}"
 await_work
 
-# The leader appends this task, and can never commit it. No client learns of a success.
+# The leader appends the task `in-doubt`, and cannot commit it. It has one entry in flight at a time,
+# so the load is frozen in the middle of its rounds first, and its last requests are let through.
+kill -STOP "${loads[@]}" 2>/dev/null || true
+ask "$leader" claims/last '{"action":"take","nonce":1,"ttl_ms":60000}' >/dev/null
+sleep 0.3
 kill -STOP "${pid[${followers[1]}]}"
-if ask "$leader" queues/jobs '{"tasks":[{"id":"in-doubt","body":"body of in-doubt"}]}' --max-time 1; then
-    exit 1
-fi
+ask "$leader" queues/jobs '{"tasks":[{"id":"in-doubt","body":"body of in-doubt"}]}' --max-time 1 || true
 crash "${followers[1]}" "$leader"
-touch ended
+kill -CONT "${loads[@]}" 2>/dev/null || true
 wait "${loads[@]}"
 grep -qa in-doubt "$leader"/leaders.*
+if grep -qa in-doubt "${followers[1]}"/leaders.*; then exit 1; fi
 
 mv "${followers[0]}" short
 mv "${followers[1]}" middle
 mv "$leader" long
-pack short middle long added finished claimed operator.key abe.json
+pack short middle long added finished claimed operator.key
