@@ -48,7 +48,7 @@ impl Deadline {
     }
 
     /// Waits until at most `rest` is left.
-    pub async fn until_left(&self, rest: Duration) {
+    pub(crate) async fn until_left(&self, rest: Duration) {
         while self.left() > rest {
             sleep(self.left().saturating_sub(rest).min(LOOK_EVERY)).await;
         }

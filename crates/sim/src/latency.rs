@@ -201,7 +201,7 @@ impl Latency {
     /// The mean milliseconds of a message over all pairs of regions, each region with itself
     /// included.
     #[must_use]
-    pub fn mean_ms(&self) -> f64 {
+    pub(crate) fn mean_ms(&self) -> f64 {
         let delays =
             self.delays.iter().map(|&(min, extra)| f64::from(min) + f64::from(extra) / 2.0);
         delays.sum::<f64>() / self.delays.len() as f64
@@ -209,7 +209,7 @@ impl Latency {
 
     /// Milliseconds of the slowest message.
     #[must_use]
-    pub fn longest_ms(&self) -> u64 {
+    pub(crate) fn longest_ms(&self) -> u64 {
         self.delays.iter().map(|&(min, extra)| u64::from(min + extra)).max().unwrap_or(0)
     }
 

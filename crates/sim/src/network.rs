@@ -17,7 +17,7 @@ pub struct Network {
     pub loss: f64,
     /// Share of the messages that arrive twice, 0-1.
     pub duplicate: f64,
-    /// Share of the messages that are delayed by another [`Network::REORDER_DELAY`], 0-1.
+    /// Share of the messages that are delayed by another 50 ms, 0-1.
     pub reorder: f64,
     /// Bytes per second that one node can send, if there is a limit.
     pub bandwidth: Option<u64>,
@@ -47,7 +47,7 @@ pub enum Group {
 
 impl Network {
     /// The additional delay of a reordered message.
-    pub const REORDER_DELAY: Duration = Duration::from_millis(50);
+    pub(crate) const REORDER_DELAY: Duration = Duration::from_millis(50);
 
     /// Cuts the nodes below `at` off from the others, in both directions.
     pub fn split(&mut self, at: NodeIx) {
@@ -59,13 +59,13 @@ impl Network {
 
     /// Whether messages from `from` can reach `to`.
     #[must_use]
-    pub fn carries(&self, from: NodeIx, to: NodeIx) -> bool {
+    pub(crate) fn carries(&self, from: NodeIx, to: NodeIx) -> bool {
         !self.cuts.iter().any(|cut| self.crosses(cut, from, to))
     }
 
     /// Whether messages can pass in both directions, as a link needs it.
     #[must_use]
-    pub fn connects(&self, a: NodeIx, b: NodeIx) -> bool {
+    pub(crate) fn connects(&self, a: NodeIx, b: NodeIx) -> bool {
         self.carries(a, b) && self.carries(b, a)
     }
 

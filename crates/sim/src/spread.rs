@@ -121,7 +121,7 @@ impl Spread {
 
     /// How many nodes an update is for.
     #[must_use]
-    pub fn receivers(&self) -> u32 {
+    pub(crate) fn receivers(&self) -> u32 {
         match self.scope {
             Scope::Mesh => self.agents,
             Scope::Region => self.agents.div_ceil(self.latency.regions().len() as u32),

@@ -121,7 +121,7 @@ pub fn begin_write(database: &Database) -> Result<WriteTransaction, redb::Error>
 }
 
 /// The format version, if the database has one.
-pub fn format_of(database: &Database) -> Result<Option<u64>, redb::Error> {
+pub(crate) fn format_of(database: &Database) -> Result<Option<u64>, redb::Error> {
     let meta = match database.begin_read()?.open_table(META) {
         Err(TableError::TableDoesNotExist(_)) => return Ok(None),
         meta => meta?,

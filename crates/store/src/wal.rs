@@ -215,7 +215,7 @@ impl Wal {
     }
 
     /// Whether an entry with a payload of `len` bytes fits.
-    pub const fn has_room(&self, len: usize) -> bool {
+    pub(crate) const fn has_room(&self, len: usize) -> bool {
         self.end + entry_len(len) <= self.size
     }
 

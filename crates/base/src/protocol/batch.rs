@@ -27,7 +27,7 @@ pub const MAX_BODY_BYTES: usize = 320 << 10;
 /// The maximum number of messages in a batch.
 pub const MAX_MESSAGES: usize = 128;
 /// The maximum compression ratio, which guards against decompression bombs.
-pub const MAX_RATIO: usize = 64;
+pub(crate) const MAX_RATIO: usize = 64;
 
 /// The first byte of the messages of byte streams.
 pub const STREAM_TAG: u8 = 0xf2;

@@ -31,7 +31,7 @@ pub fn is_reserved(key: &[u8]) -> bool {
 
 /// Whether `message` is a reply. Replies carry file data, which would take too long to compress on
 /// the thread that serves the links.
-pub fn is_reply(message: &[u8]) -> bool {
+pub(crate) fn is_reply(message: &[u8]) -> bool {
     message.first() == Some(&REPLY)
 }
 

@@ -61,11 +61,6 @@ impl GroupId {
         self.signature = [&signature[..], &own.encode()].concat();
     }
 
-    /// Whether the signature claims to be that of an admin.
-    pub fn is_by_admin(&self) -> bool {
-        self.signature.len() > 64
-    }
-
     /// Whether `operator` or an admin signed this id, or that of the mesh-wide group that founded
     /// it. A group outlives the admin that started it, so denials do not matter.
     pub fn is_signed(&self, mesh: &MeshId, operator: &NodeId) -> bool {

@@ -22,7 +22,11 @@ type Shown = (Hlc, NodeId, u64, u64);
 /// Whether readers may see other values without the record `own`, or would have within the last
 /// second. `live_records` are all records of its key.
 #[must_use]
-pub fn is_needed(own: &LiveRecord<'_>, live_records: &[LiveRecord<'_>], now: WallMs) -> bool {
+pub(crate) fn is_needed(
+    own: &LiveRecord<'_>,
+    live_records: &[LiveRecord<'_>],
+    now: WallMs,
+) -> bool {
     if own.subject().is_none() {
         return true;
     }

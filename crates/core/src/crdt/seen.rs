@@ -31,7 +31,7 @@ use crate::identity::NodeId;
 use crate::time::Hlc;
 
 /// The maximum number of entries in a list.
-pub const MAX_SEEN: usize = 64;
+pub(crate) const MAX_SEEN: usize = 64;
 /// The length of an entry in bytes: a tag and a timestamp.
 pub(super) const ENTRY_LEN: usize = 16;
 
@@ -59,7 +59,7 @@ impl<'a> Seen<'a> {
     /// Reads a list and advances `r` past it.
     ///
     /// # Errors
-    /// Returns [`Refused::Oversize`] if there are more than [`MAX_SEEN`] entries,
+    /// Returns [`Refused::Oversize`] if there are more than 64 entries,
     /// [`Refused::Malformed`] if they are not in ascending order, or [`Refused::Truncated`].
     pub fn read(r: &mut Reader<'a>) -> Result<Self, Refused> {
         let count = usize::from(r.u8()?);

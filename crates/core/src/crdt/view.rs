@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::clear::Cleared;
-pub use super::needed::is_needed;
+pub(crate) use super::needed::is_needed;
 pub(crate) use super::needed::{
     can_hide, can_hide_others, hides, is_overwritten, is_visible, supersedes, visible,
 };
@@ -23,7 +23,7 @@ use crate::identity::{Incarnation, NodeId, Seq};
 use crate::time::{Hlc, WallMs};
 
 /// The maximum number of values that [`multi`] returns.
-pub const MAX_SIBLINGS: usize = 64;
+pub(crate) const MAX_SIBLINGS: usize = 64;
 
 /// The live record of one author of a key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -223,8 +223,8 @@ pub(crate) fn multi<'a>(
 }
 
 /// Returns the value of a PN-counter: all increments minus all decrements.
-#[must_use]
-pub fn counter<'a>(live_records: impl Iterator<Item = LiveRecord<'a>>, now: WallMs) -> i128 {
+#[cfg(test)]
+pub(crate) fn counter<'a>(live_records: impl Iterator<Item = LiveRecord<'a>>, now: WallMs) -> i128 {
     sum_of_shares(&live_records.collect::<Vec<_>>(), now).unwrap_or(0)
 }
 
@@ -238,7 +238,10 @@ pub(super) fn sum_of_shares(records: &[LiveRecord<'_>], now: WallMs) -> Option<i
 /// Returns the members of an add-wins set in ascending order. A member that was added and removed
 /// concurrently remains.
 #[must_use]
-pub fn set<'a>(live_records: impl Iterator<Item = LiveRecord<'a>>, now: WallMs) -> Vec<&'a [u8]> {
+pub(crate) fn set<'a>(
+    live_records: impl Iterator<Item = LiveRecord<'a>>,
+    now: WallMs,
+) -> Vec<&'a [u8]> {
     let records: Vec<_> = live_records.collect();
     let cleared = Cleared::by(ValueKind::Set, records.iter().copied());
 
@@ -266,13 +269,19 @@ pub fn set<'a>(live_records: impl Iterator<Item = LiveRecord<'a>>, now: WallMs) 
 
 /// Returns the greatest candidate.
 #[must_use]
-pub fn max<'a>(live_records: impl Iterator<Item = LiveRecord<'a>>, now: WallMs) -> Option<i64> {
+pub(crate) fn max<'a>(
+    live_records: impl Iterator<Item = LiveRecord<'a>>,
+    now: WallMs,
+) -> Option<i64> {
     candidates(ValueKind::Max, &live_records.collect::<Vec<_>>(), now).max()
 }
 
 /// Returns the smallest candidate.
 #[must_use]
-pub fn min<'a>(live_records: impl Iterator<Item = LiveRecord<'a>>, now: WallMs) -> Option<i64> {
+pub(crate) fn min<'a>(
+    live_records: impl Iterator<Item = LiveRecord<'a>>,
+    now: WallMs,
+) -> Option<i64> {
     candidates(ValueKind::Min, &live_records.collect::<Vec<_>>(), now).min()
 }
 

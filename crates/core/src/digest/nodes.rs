@@ -157,6 +157,7 @@ impl Nodes {
         true
     }
 
+    #[cfg(test)]
     pub(super) fn summary(&self, prefix: Prefix) -> Summary {
         let mut found = self.total;
         let mut node = ROOT;

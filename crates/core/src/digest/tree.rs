@@ -82,7 +82,7 @@ impl Tree {
     }
 
     /// The summary of the items under `prefix`.
-    #[must_use]
+    #[cfg(test)]
     pub(crate) fn summary(&self, prefix: Prefix) -> Summary {
         match &self.0 {
             Shape::Flat(bucket) => bucket.summary(prefix),
@@ -112,7 +112,7 @@ impl Tree {
     }
 
     /// The number of items.
-    #[must_use]
+    #[cfg(test)]
     pub(crate) fn len(&self) -> usize {
         match &self.0 {
             Shape::Flat(bucket) => bucket.len(),
@@ -121,7 +121,7 @@ impl Tree {
     }
 
     /// Whether there are no items.
-    #[must_use]
+    #[cfg(test)]
     pub(crate) fn is_empty(&self) -> bool {
         self.len() == 0
     }

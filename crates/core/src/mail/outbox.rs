@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::MAIL_DISCOUNT;
 use super::marks::{AgentTag, Progress, note};
-use super::{CAPACITY, Entry, MAX_BATCH, MAX_MAILS, Mail, MailId, OnDisk, QUEUED, Status};
+use super::{CAPACITY, Entry, MAX_BATCH, MAX_MAILS, Mail, MailId, OnDisk, QUEUED};
 use super::{deleted, expiry_cutoff, key_of};
 use crate::backoff::Backoff;
 use crate::identity::NodeId;
@@ -414,11 +414,6 @@ impl Outbox {
         }
     }
 
-    /// Handles a receiver's acknowledgement. Returns the disk changes.
-    pub(crate) fn on_status(&mut self, now: Time, from: &NodeId, status: &Status) -> Vec<OnDisk> {
-        self.on_progress(now, from, &Progress::of(status))
-    }
-
     /// Whether `to` has stored a message that nobody is known to have read.
     pub(crate) fn has_unread_at(&self, to: &NodeId) -> bool {
         self.sent().any(|sent| sent.to == *to && sent.state == State::Delivered)
@@ -470,7 +465,7 @@ impl Outbox {
         }
     }
 
-    /// Like [`Outbox::on_status`], for a per-agent acknowledgement.
+    /// Handles a receiver's acknowledgement. Returns the disk changes.
     pub(crate) fn on_progress(&mut self, now: Time, from: &NodeId, told: &Progress) -> Vec<OnDisk> {
         self.update_states(from, told);
 

@@ -25,7 +25,7 @@ pub struct Member {
     pub zone: String,
     /// Where others dial it; at most [`PeerInfo::MAX_ADDRESSES`].
     pub addresses: Vec<SocketAddr>,
-    /// The proof that it was admitted, if the mesh asks for one; at most [`Member::MAX_PROOF`]
+    /// The proof that it was admitted, if the mesh asks for one; at most `MAX_PROOF`
     /// bytes.
     pub proof: Bytes,
     /// Whether it says that it is a leader of its region.

@@ -181,7 +181,7 @@ impl Membership {
         Membership { detector, started: now, ..Membership::default() }
     }
 
-    /// When to call [`Membership::on_timeout`] next.
+    /// When to call `on_timeout` next.
     #[must_use]
     pub fn next_timeout(&self) -> Time {
         let Some(detector) = &self.detector else { return self.next_check };

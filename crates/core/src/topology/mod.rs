@@ -22,7 +22,6 @@ use crate::peer_registry::PeerRegistry;
 use crate::telemetry::{Cause, Regrouping};
 use crate::time::Time;
 pub use distance::{Distance, Locality};
-pub(crate) use preference::Preference;
 
 /// The number of rounds between two rebalancings.
 const REBALANCE_EVERY: u32 = 100;

@@ -1,5 +1,6 @@
 //! How groups follow the measured times, and whom the strategies draw.
 
+use super::preference::Preference;
 use super::*;
 use crate::config::Config;
 use crate::identity::{Incarnation, NodeId};

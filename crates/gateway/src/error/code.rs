@@ -146,7 +146,7 @@ codes! {
 
 impl Code {
     /// The errors with which any request can end.
-    pub const OF_ANY_REQUEST: &[Code] = &[
+    pub(crate) const OF_ANY_REQUEST: &[Code] = &[
         Code::Usage,
         Code::Unauthorized,
         Code::Denied,

@@ -103,7 +103,7 @@ impl OtherHosts {
 impl NodeConfig {
     /// All hosts of `node.advertise`. The field of that name has only the IP addresses with a port.
     #[must_use]
-    pub fn advertised(&self) -> Vec<Host> {
+    pub(crate) fn advertised(&self) -> Vec<Host> {
         let addresses = self.node.advertise.iter().copied().map(Host::from);
         addresses.chain(self.other_hosts.iter().cloned()).collect()
     }

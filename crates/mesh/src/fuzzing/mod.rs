@@ -49,7 +49,7 @@ pub fn rights_of_query(query: &str) -> Option<knhk_mesh_core::admission::Rights>
 }
 
 /// The kinds of input of release 0.1.1, as `vectors.txt` calls them.
-pub const KINDS: [&str; 9] =
+pub(crate) const KINDS: [&str; 9] =
     ["request", "answer", "announcement", "index", "entry", "table", "snapshot", "owner", "vote"];
 
 /// All kinds of input.

@@ -75,7 +75,7 @@ impl Default for HandshakeLimits {
 impl HandshakeLimits {
     /// Limits for many nodes in one process, which all start at once.
     #[must_use]
-    pub fn of_a_swarm() -> Self {
+    pub(crate) fn of_a_swarm() -> Self {
         let per_second_in_all = 2_000;
         let per_second_unproved = 2_000;
         HandshakeLimits { per_second_in_all, per_second_unproved, ..HandshakeLimits::default() }

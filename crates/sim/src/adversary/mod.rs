@@ -110,7 +110,7 @@ impl Kind {
 
     /// Whether it acts against certain nodes, which have to be named.
     #[must_use]
-    pub const fn has_targets(self) -> bool {
+    pub(crate) const fn has_targets(self) -> bool {
         matches!(self, Kind::Censor | Kind::Eclipse)
     }
 

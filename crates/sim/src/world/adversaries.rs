@@ -19,7 +19,7 @@ impl World {
 
     /// Makes node `i` break the protocol. A censor hides what `targets` sign, and an eclipse
     /// surrounds them.
-    pub fn corrupt_against(&mut self, i: NodeIx, kind: Kind, targets: &[NodeIx]) {
+    pub(crate) fn corrupt_against(&mut self, i: NodeIx, kind: Kind, targets: &[NodeIx]) {
         let targets = targets.iter().map(|&target| self.id(target)).collect();
         let conduct = Conduct::new(kind, self.keys[i], targets);
         self.engine.host_mut(i).conduct = Some(Box::new(conduct));
@@ -51,13 +51,13 @@ impl World {
 
     /// The adversaries of this kind that run.
     #[must_use]
-    pub fn adversaries(&self, kind: Kind) -> Vec<NodeIx> {
+    pub(crate) fn adversaries(&self, kind: Kind) -> Vec<NodeIx> {
         (0..self.len()).filter(|&i| self.is_up(i) && self.kind(i) == Some(kind)).collect()
     }
 
     /// Makes node `i` sign two frames with the same sequence number and send each to half of its
     /// peers. Returns the receivers of each frame.
-    pub fn fork(&mut self, i: NodeIx) -> [Vec<NodeIx>; 2] {
+    pub(crate) fn fork(&mut self, i: NodeIx) -> [Vec<NodeIx>; 2] {
         let frames = forked(&self.settings, &self.keys[i], self.clock_of(i).wall);
         let peers: Vec<PeerIx> = self.node(i).linked().collect();
         let (first, second) = peers.split_at(peers.len() / 2);
@@ -114,7 +114,7 @@ impl World {
     }
 
     /// Every adversary of `kind` dials each of `victims` that it has no link with.
-    pub fn surround(&mut self, kind: Kind, victims: &[NodeIx]) {
+    pub(crate) fn surround(&mut self, kind: Kind, victims: &[NodeIx]) {
         for i in self.adversaries(kind) {
             for &victim in victims {
                 if !self.links.contains(&(i.min(victim), i.max(victim))) {

@@ -213,7 +213,7 @@ impl World {
     }
 
     /// Tells all nodes that run who leads the mesh, and who leads the regions.
-    pub fn appoint(&mut self, coordinators: &[NodeIx], aggregators: &[NodeIx]) {
+    pub(crate) fn appoint(&mut self, coordinators: &[NodeIx], aggregators: &[NodeIx]) {
         let coordinators = coordinators.iter().map(|&i| self.id(i)).collect();
         let mut roles = Roles { coordinators, ..Roles::default() };
         for &i in aggregators {
@@ -279,7 +279,7 @@ impl World {
 
     /// Node `i` dials a few of the members that its last process was linked with, as the shell does
     /// when a node has no link.
-    pub fn dial_known(&mut self, i: NodeIx) {
+    pub(crate) fn dial_known(&mut self, i: NodeIx) {
         let known = &self.engine.host(i).known;
         let mut drawn = Vec::new();
         if !known.is_empty() {

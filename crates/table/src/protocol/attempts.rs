@@ -82,7 +82,7 @@ impl Details {
     }
 
     /// Whether the encoding of version 2 cannot hold it.
-    pub fn needs_version_3(&self) -> bool {
+    pub(crate) fn needs_version_3(&self) -> bool {
         *self != self.for_version_2()
     }
 

@@ -81,8 +81,7 @@ impl Payload {
     }
 
     /// Whether it has a media type.
-    #[doc(hidden)]
-    pub fn is_typed(&self) -> bool {
+    pub(crate) fn is_typed(&self) -> bool {
         self.media_type().is_some()
     }
 

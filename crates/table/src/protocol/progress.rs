@@ -12,9 +12,9 @@ use super::tasks::Payload;
 /// The longest question or reply in bytes.
 pub const MAX_QUESTION: usize = 4_096;
 /// Beyond these bytes, the oldest replies of a task are dropped.
-pub const MAX_REPLY_BYTES: usize = 16 << 10;
+pub(crate) const MAX_REPLY_BYTES: usize = 16 << 10;
 /// After so many postponements of a task, each further one counts as a failure.
-pub const MAX_POSTPONEMENTS: u32 = 1_000;
+pub(crate) const MAX_POSTPONEMENTS: u32 = 1_000;
 /// An upper bound of the encoded length of a checkpoint or a reply, without its strings.
 const FIXED_BYTES: usize = 64;
 

@@ -17,7 +17,7 @@ pub struct Use<T = u64> {
 
 impl Use {
     /// Whether a greater part of its limit is in use.
-    pub fn is_fuller_than(self, other: Use) -> bool {
+    pub(crate) fn is_fuller_than(self, other: Use) -> bool {
         u128::from(self.used) * u128::from(other.limit)
             > u128::from(other.used) * u128::from(self.limit)
     }

@@ -164,7 +164,7 @@ impl Store {
         sorted.dead_from = sorted.dead_from.max(dead_from);
     }
 
-    /// Like [`Store::keys_after`], but leaves out the keys that are known to be dead at `now`.
+    /// Like `keys_after`, but leaves out the keys that are known to be dead at `now`.
     pub fn live_keys_after<'a>(
         &'a self,
         prefix: &'a [u8],
@@ -186,7 +186,7 @@ impl Store {
         stored.filter(|(key, kind)| self.has_counting_record(*kind, key.as_bytes()))
     }
 
-    /// Like [`Store::keys_after`], but includes the keys that have only ignored records.
+    /// Like `keys_after`, but includes the keys that have only ignored records.
     pub fn stored_keys_after<'a>(
         &'a self,
         prefix: &'a [u8],
