@@ -104,7 +104,7 @@ impl Workload {
         // A thousand records a millisecond: the stamps of a run span seconds.
         let hlc = Hlc::at(WallMs(START.0 + self.written / 1_000));
         let payload = Payload { key: key.as_bytes(), body: Body::Lww(&value) }.encode();
-        // With this flag the record has a lineage, as in a mesh of protocol version 6.
+        // With this flag the record has a lineage.
         RecordHead { ephemeral: true, ..RecordHead::new(slot, Kind::LWW, hlc) }.encode(&payload)
     }
 }

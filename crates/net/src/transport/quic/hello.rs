@@ -31,7 +31,6 @@ const RENEW: u8 = 35;
 const FIND: u8 = 36;
 const RELAY: u8 = 37;
 const APPLY: u8 = 38;
-/// Older nodes read 1,024 bytes, which is enough for every pass that they accept.
 const MAX_BYTES: usize = 4_096;
 /// A pass, and a digest or a question.
 const MAX_MESSAGES: usize = 2;
