@@ -305,7 +305,7 @@ impl Layout {
         }
     }
 
-    /// Perhaps shortens the retention, takes slots away, or begins with the version of the last release.
+    /// Perhaps shortens the retention, takes slots away, or begins as the last release.
     fn add_age(&mut self) {
         if chance(0.25) {
             self.retention = Some(Duration::from_secs(one_of(&[4, 10])));

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 
 use super::*;
-use crate::time::{Now, Time};
+use crate::time::Time;
 
 const SENDER: NodeId = NodeId([1; 32]);
 const RECEIVER: NodeId = NodeId([2; 32]);

@@ -183,16 +183,20 @@ impl MeshVersion {
 
     /// Whether the node has the member records of its whole mesh, as far as it can tell.
     pub(crate) fn has_seen_mesh(&self, roster: &Roster<'_>, joining: Joining) -> bool {
-        // A node starts below the newest version that it reads, and moves only with its mesh.
-        self.has_seen_mesh_if(roster, joining, |other| other.mesh == other.protocol)
+        // A node starts below the newest version that it reads, and moves only with its mesh. The
+        // operator's statement also comes only from the mesh, or from the secret of its fleet.
+        self.has_seen_mesh_if(roster, joining, |other| {
+            other.mesh == other.protocol || other.founded.is_some()
+        })
     }
 
-    /// Like [`MeshVersion::has_seen_mesh`]. `has_moved` says whether a member has seen the mesh.
+    /// Like [`MeshVersion::has_seen_mesh`]. `is_of_mesh` says whether a record shows that its
+    /// author is more than a new node that has met nobody.
     fn has_seen_mesh_if(
         &self,
         roster: &Roster<'_>,
         joining: Joining,
-        has_moved: impl Fn(&Announced) -> bool,
+        is_of_mesh: impl Fn(&Announced) -> bool,
     ) -> bool {
         if !joining.was_confirmed || !joining.is_healthy {
             return false;
@@ -207,7 +211,7 @@ impl MeshVersion {
         // enough if the known members are more than a few new nodes that have only met each other.
         (joining.has_joined && self.contacts != Contacts::Unanswered)
             || self.knew_members
-            || roster.announced_by_members().any(|(_, other)| has_moved(&other))
+            || roster.announced_by_members().any(|(_, other)| is_of_mesh(&other))
     }
 
     /// Whether it is time for the regular call of [`MeshVersion::check`].

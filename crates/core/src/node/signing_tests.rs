@@ -281,21 +281,21 @@ fn deferred_writes_are_on_disk_at_once_and_reach_a_peer_without_repair() {
 }
 
 #[test]
-fn a_request_after_each_write_does_not_take_an_author_beyond_its_budget() {
+fn requests_after_each_write_do_not_take_an_author_beyond_its_budget() {
     let mut author = Author::new(true);
     author.use_up_tokens();
     let mut written = 0;
     while author.now.mono < Time::from_ms(1_000) {
         if author.driver.receipts == written {
             written += 1;
-            author.call();
+            (0..CALL_DISCOUNT).for_each(|_| author.call());
             author.commit();
             author.write();
         }
         author.pass(100);
         author.commit();
     }
-    // A frame and a request cost 1.2 of the 909 tokens of a second; the debt adds a few.
+    // A frame and its requests cost 1.2 of the 909 tokens of a second; the debt adds a few.
     assert!((757..775).contains(&author.frames()), "{}", author.frames());
 }
 

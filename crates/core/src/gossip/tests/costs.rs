@@ -49,7 +49,7 @@ fn the_cost_of_an_answer_does_not_depend_on_the_size_of_the_state() {
 }
 
 #[test]
-fn a_peer_gets_at_most_four_mebibytes_a_second() {
+fn a_peer_pays_for_each_of_many_small_records() {
     let mut side = side_with(3, 1_000);
     let nothing = RangeContent::Branches(Box::new([Summary::default(); 16]));
     let mut sent = 0;
@@ -58,11 +58,12 @@ fn a_peer_gets_at_most_four_mebibytes_a_second() {
         sent += side.wire.sent.drain(..).map(|(_, message)| message.encode().len()).sum::<usize>();
         side.later(Duration::from_millis(100));
     }
-    let second = 4 * 1_024 * 1_024;
+    // A record of 1,000 bytes costs 1/33 of a token for its bytes, and 1/64 for its merge.
+    let second = 21_000_000;
     assert!((5 * second..12 * second).contains(&sent), "{sent} bytes in 10 s");
 }
 
-/// The MiB that `peers` with the bulk discount get together if they ask for everything for 2 s.
+/// The MiB that `peers` get together if they ask for everything for 2 s.
 fn discounted_mebibytes(peers: usize) -> usize {
     let mut side = Side::new(1);
     let key = Keypair::from_secret(&[9; 32]);
