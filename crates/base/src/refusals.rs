@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use tracing::Level;
 
 /// The `tracing` target of the lines.
-pub const TARGET: &str = "knhk_mesh::refusals";
+pub(crate) const TARGET: &str = "knhk_mesh::refusals";
 
 /// One caller gets 10 lines a second, and 50 at once.
 const CALLER_COST: Duration = Duration::from_millis(100);

@@ -61,7 +61,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a finite `f64`.
-    pub fn f64(&mut self) -> Result<f64, Refused> {
+    pub(crate) fn f64(&mut self) -> Result<f64, Refused> {
         Some(f64::from_bits(self.u64()?)).filter(|x| x.is_finite()).ok_or(Refused::Malformed)
     }
 
@@ -145,7 +145,7 @@ impl Writer {
     }
 
     /// Appends an `f64`.
-    pub fn f64(&mut self, value: f64) -> &mut Self {
+    pub(crate) fn f64(&mut self, value: f64) -> &mut Self {
         self.u64(value.to_bits())
     }
 

@@ -62,7 +62,7 @@ pub enum Refused {
 }
 
 impl Refused {
-    /// All reasons, in the order of [`Refused::index`].
+    /// All reasons, in the order of `Refused::index`.
     pub const ALL: [Refused; 16] = [
         Refused::Truncated,
         Refused::Oversize,
@@ -84,7 +84,7 @@ impl Refused {
 
     /// The position in [`Refused::ALL`].
     #[must_use]
-    pub const fn index(self) -> usize {
+    pub(crate) const fn index(self) -> usize {
         self as usize
     }
 

@@ -23,7 +23,7 @@ mod parallel;
 pub type Hash = [u8; 32];
 
 /// The length of a BLAKE3 block in bytes.
-pub const BLOCK: usize = 64;
+pub(crate) const BLOCK: usize = 64;
 /// The maximum number of inputs that a processor hashes at once.
 const LANES: usize = 16;
 /// The length of a BLAKE3 chunk in bytes. Longer inputs are hashed one by one.

@@ -95,24 +95,24 @@ impl Outgoing {
 /// The parts of a node that summaries use during one call.
 pub struct Context<'a, S: Sink + ?Sized> {
     /// The time of the call.
-    pub now: Now,
+    pub(crate) now: Now,
     /// The id of this node.
-    pub me: NodeId,
+    pub(crate) me: NodeId,
     /// Whether the node may dial new links now.
-    pub may_dial: bool,
+    pub(crate) may_dial: bool,
     /// The settings of the node.
-    pub settings: &'a Settings,
+    pub(crate) settings: &'a Settings,
     /// The members.
-    pub registry: &'a PeerRegistry,
+    pub(crate) registry: &'a PeerRegistry,
     /// The links.
-    pub links: &'a mut Links,
+    pub(crate) links: &'a mut Links,
     /// The effects of the call.
-    pub sink: &'a mut S,
+    pub(crate) sink: &'a mut S,
 }
 
 impl Hierarchy {
     /// Takes the first leaders of each group as its aggregators or coordinators.
-    pub fn set_roles(&mut self, roles: &Roles, settings: &Settings) {
+    pub(crate) fn set_roles(&mut self, roles: &Roles, settings: &Settings) {
         self.roles.clone_from(roles);
         let Roles { coordinators, aggregators } = &mut self.roles;
         if aggregators.is_empty() {
@@ -127,7 +127,7 @@ impl Hierarchy {
 
     /// The nodes whose totals count.
     #[must_use]
-    pub fn coordinators(&self) -> &[NodeId] {
+    pub(crate) fn coordinators(&self) -> &[NodeId] {
         &self.roles.coordinators
     }
 
@@ -153,7 +153,7 @@ impl Hierarchy {
 
     /// Whether agents of this node report numbers.
     #[must_use]
-    pub fn reports(&self) -> bool {
+    pub(crate) fn reports(&self) -> bool {
         !self.outgoing[Stage::Node as usize].summary.is_empty()
     }
 
@@ -166,7 +166,7 @@ impl Hierarchy {
     }
 
     /// Keeps a new link with `node` if the next report needs it.
-    pub fn link_up(&self, node: &NodeId, link: &mut Link, now: Time) {
+    pub(crate) fn link_up(&self, node: &NodeId, link: &mut Link, now: Time) {
         if self.outgoing.iter().any(|outgoing| outgoing.receivers.contains_key(node)) {
             link.used_until = now + KEEP_LINK_FOR;
         }
@@ -182,7 +182,7 @@ impl Hierarchy {
 
     /// The time of the next timer.
     #[must_use]
-    pub fn next_timeout(&self) -> Option<Time> {
+    pub(crate) fn next_timeout(&self) -> Option<Time> {
         self.outgoing.iter().filter_map(|outgoing| outgoing.due).min()
     }
 
@@ -262,7 +262,7 @@ impl Hierarchy {
 
     /// Stores the report of a member of `region`, if that member is meant to report here. Returns
     /// the version that this node now holds.
-    pub fn on_report<S: Sink + ?Sized>(
+    pub(crate) fn on_report<S: Sink + ?Sized>(
         &mut self,
         context: &Context<'_, S>,
         from: NodeId,

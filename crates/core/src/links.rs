@@ -76,13 +76,13 @@ impl Role {
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct LinkScope {
     /// Whether the link is part of the tree, so that new frames are sent to the peer at once.
-    pub eager: bool,
+    pub(crate) eager: bool,
     /// When the peer last sent something new over the tree.
-    pub last_news: Option<Time>,
+    pub(crate) last_news: Option<Time>,
     /// The number of digests in a row with an unknown root.
-    pub unequal: u8,
+    pub(crate) unequal: u8,
     /// The tag of the last root that the peer sent ([`Root::tag`]), and its time.
-    pub last_root: Option<(u64, Time)>,
+    pub(crate) last_root: Option<(u64, Time)>,
 }
 
 impl LinkScope {
@@ -114,7 +114,7 @@ impl Link {
 
     /// What the link is for.
     #[must_use]
-    pub const fn role(&self) -> Role {
+    pub(crate) const fn role(&self) -> Role {
         self.role
     }
 
@@ -155,7 +155,7 @@ impl Link {
 
     /// Whether the peer was retired.
     #[must_use]
-    pub const fn is_retired(&self) -> bool {
+    pub(crate) const fn is_retired(&self) -> bool {
         matches!(self.standing, Standing::Retired)
     }
 
@@ -202,12 +202,12 @@ impl Link {
 
     /// The state of `scope`; `None` if the link does not carry it.
     #[must_use]
-    pub const fn in_scope(&self, scope: Scope) -> Option<&LinkScope> {
+    pub(crate) const fn in_scope(&self, scope: Scope) -> Option<&LinkScope> {
         self.scopes[scope as usize].as_ref()
     }
 
     /// The state of `scope`; `None` if the link does not carry it.
-    pub const fn in_scope_mut(&mut self, scope: Scope) -> Option<&mut LinkScope> {
+    pub(crate) const fn in_scope_mut(&mut self, scope: Scope) -> Option<&mut LinkScope> {
         self.scopes[scope as usize].as_mut()
     }
 
@@ -258,12 +258,12 @@ impl Links {
     }
 
     /// Reserves capacity for exactly `links` more.
-    pub fn reserve(&mut self, links: usize) {
+    pub(crate) fn reserve(&mut self, links: usize) {
         self.all.reserve_exact(links);
     }
 
     /// Removes the link with `peer`.
-    pub fn remove(&mut self, peer: PeerIx) -> Option<Link> {
+    pub(crate) fn remove(&mut self, peer: PeerIx) -> Option<Link> {
         let at = self.position(peer)?;
         let removed = self.all.swap_remove(at);
         if let Some(index) = &mut self.index {
@@ -275,12 +275,12 @@ impl Links {
 
     /// The link with `peer`.
     #[must_use]
-    pub fn get(&self, peer: PeerIx) -> Option<&Link> {
+    pub(crate) fn get(&self, peer: PeerIx) -> Option<&Link> {
         self.position(peer).map(|at| &self.all[at])
     }
 
     /// The link with `peer`.
-    pub fn get_mut(&mut self, peer: PeerIx) -> Option<&mut Link> {
+    pub(crate) fn get_mut(&mut self, peer: PeerIx) -> Option<&mut Link> {
         self.position(peer).map(|at| &mut self.all[at])
     }
 

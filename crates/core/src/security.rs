@@ -161,7 +161,7 @@ impl Accounts {
     }
 
     /// Bars `node` for a minute.
-    pub fn bar(&mut self, node: NodeId, now: Time) {
+    pub(crate) fn bar(&mut self, node: NodeId, now: Time) {
         self.barred.retain(|(known, until)| *known != node && *until > now);
         if self.barred.len() == MAX_BARRED {
             self.barred.remove(0);

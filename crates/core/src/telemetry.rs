@@ -165,7 +165,7 @@ pub struct Counters {
 
 impl Counters {
     /// Counts a refused message.
-    pub fn refuse(&mut self, why: Refused) {
+    pub(crate) fn refuse(&mut self, why: Refused) {
         let count = &mut self.refused[why.index()];
         *count = count.saturating_add(1);
     }

@@ -12,7 +12,7 @@ impl Time {
     /// The start of the clock.
     pub const ZERO: Time = Time(0);
     /// A time that never comes.
-    pub const NEVER: Time = Time(u64::MAX);
+    pub(crate) const NEVER: Time = Time(u64::MAX);
 
     /// `ms` milliseconds after the start.
     #[must_use]
@@ -87,7 +87,7 @@ impl Hlc {
 
     /// How far this timestamp is ahead of `wall`; zero if it is not.
     #[must_use]
-    pub const fn ahead_of(self, wall: WallMs) -> Duration {
+    pub(crate) const fn ahead_of(self, wall: WallMs) -> Duration {
         Duration::from_millis((self.0 >> 16).saturating_sub(wall.0))
     }
 }

@@ -121,13 +121,13 @@ rules! {
 
 impl Rule {
     /// The report of its violation.
-    pub fn failure(self, detail: impl Display) -> Failure {
+    pub(crate) fn failure(self, detail: impl Display) -> Failure {
         let promise = format!("{}: \"{}\"", self.file, self.quote);
         Failure { rule: self.name.into(), promise, detail: detail.to_string() }
     }
 
     /// Ends the run with a failure.
-    pub fn broken(self, detail: impl Display) -> ! {
+    pub(crate) fn broken(self, detail: impl Display) -> ! {
         report::finish(Some(self.failure(detail)))
     }
 

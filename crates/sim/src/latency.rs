@@ -182,7 +182,7 @@ impl Latency {
 
     /// The index of a node's region.
     #[must_use]
-    pub fn region_of(&self, node: NodeIx) -> usize {
+    pub(crate) fn region_of(&self, node: NodeIx) -> usize {
         node % self.regions.len()
     }
 

@@ -71,7 +71,7 @@ pub struct Writes {
     /// The others.
     pub lost: u64,
     /// Those among the lost ones that ended with an error.
-    pub refused: u64,
+    pub(crate) refused: u64,
     /// The median time until the last node had a write.
     pub p50_ms: u64,
     /// The 99th percentile of that time.

@@ -115,7 +115,7 @@ pub struct Progress {
 impl Spread {
     /// How many updates there are before the measured one.
     #[must_use]
-    pub fn warm_up(&self) -> u32 {
+    pub(crate) fn warm_up(&self) -> u32 {
         self.warm_up.unwrap_or(u32::from(self.delivery == Delivery::TreeAndRounds))
     }
 
@@ -131,7 +131,7 @@ impl Spread {
     /// The rounds within which an update has to be everywhere: log2 n + 3,
     /// rounded up.
     #[must_use]
-    pub fn bound(&self) -> u32 {
+    pub(crate) fn bound(&self) -> u32 {
         u64::from(self.receivers()).next_power_of_two().trailing_zeros() + 3
     }
 

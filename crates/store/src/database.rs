@@ -31,9 +31,9 @@ use crate::fs::new_file::NewFile;
 /// damage, so a panic hook need not print it.
 pub const CHECK_THREAD: &str = "knhk-mesh-store-check";
 /// The metadata table, which every database has.
-pub const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
+pub(crate) const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
 /// The row of [`META`] that holds the format version.
-pub const FORMAT: &str = "format";
+pub(crate) const FORMAT: &str = "format";
 /// Size of redb's page cache. The node has all records in memory, and reads them only at its start.
 pub(super) const CACHE_BYTES: usize = 4 * 1024 * 1024;
 
@@ -113,7 +113,7 @@ pub fn create(path: &Path) -> Result<(), StoreError> {
 
 /// Begins a two-phase commit. With one phase, a damaged last commit would look like one that a
 /// crash interrupted, and would be silently rolled back.
-pub fn begin_write(database: &Database) -> Result<WriteTransaction, redb::Error> {
+pub(crate) fn begin_write(database: &Database) -> Result<WriteTransaction, redb::Error> {
     let mut transaction = database.begin_write()?;
     transaction.set_durability(redb::Durability::Immediate)?;
     transaction.set_two_phase_commit(true);

@@ -8,7 +8,7 @@
 //!   marker  start of the id (8) | u64 generation | checksum (8)
 //! ```
 //!
-//! The log is emptied by starting a new [`Generation`], which its owner stores together with the
+//! The log is emptied by starting a new `Generation`, which its owner stores together with the
 //! effects of the entries. Checksums cover the generation and the offset, so older entries are not
 //! valid any more.
 //!
@@ -46,7 +46,7 @@ const PAGE_BYTES: usize = 4_096;
 
 /// Identifies the valid entries of a log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Generation {
+pub(crate) struct Generation {
     /// The random id of the file.
     id: [u8; 16],
     number: u64,
@@ -54,12 +54,12 @@ pub struct Generation {
 
 impl Generation {
     /// The bytes that the owner of the log stores.
-    pub fn to_bytes(self) -> Vec<u8> {
+    pub(crate) fn to_bytes(self) -> Vec<u8> {
         [&self.id[..], &self.number.to_le_bytes()].concat()
     }
 
     /// Reverses [`Generation::to_bytes`].
-    pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
+    pub(crate) fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let (id, number) = bytes.split_first_chunk()?;
         Some(Generation { id: *id, number: u64::from_le_bytes(number.try_into().ok()?) })
     }
@@ -125,12 +125,12 @@ impl WalFile {
     }
 
     /// Returns the entries of `generation`. Changes nothing.
-    pub fn read(&self, generation: Generation) -> Result<Vec<Bytes>, StoreError> {
+    pub(crate) fn read(&self, generation: Generation) -> Result<Vec<Bytes>, StoreError> {
         self.load(generation, false).map(|(_, entries)| entries)
     }
 
     /// The intact entries of `generation`, also those after a damaged one. Changes nothing.
-    pub fn salvage(&self, generation: Generation) -> Vec<Bytes> {
+    pub(crate) fn salvage(&self, generation: Generation) -> Vec<Bytes> {
         let file = Bytes::from(fs::read(&self.path).unwrap_or_default());
         let mut entries = Vec::new();
         let mut offset = HEADER_BYTES;
@@ -147,7 +147,7 @@ impl WalFile {
 
     /// Opens the log, and returns the entries of `generation`. It has no capacity for more until
     /// [`Wal::restart`], because valid entries may follow a torn one.
-    pub fn recover(&self, generation: Generation) -> Result<(Wal, Vec<Bytes>), StoreError> {
+    pub(crate) fn recover(&self, generation: Generation) -> Result<(Wal, Vec<Bytes>), StoreError> {
         self.load(generation, true)
     }
 
@@ -169,7 +169,7 @@ impl WalFile {
     }
 
     /// Durably creates an empty log, in place of any other.
-    pub fn create(&self) -> io::Result<Wal> {
+    pub(crate) fn create(&self) -> io::Result<Wal> {
         let mut id = [0; 16];
         SystemRandom::new().fill(&mut id).map_err(|_| io::Error::other("no random numbers"))?;
         let file = self.open(File::options().write(true).create(true))?;
@@ -198,7 +198,7 @@ impl WalFile {
 
 /// A log that is open for appending. It must not be used after an error.
 #[derive(Debug)]
-pub struct Wal {
+pub(crate) struct Wal {
     file: Arc<dyn StorageBackend>,
     generation: Generation,
     size: usize,
@@ -208,7 +208,7 @@ pub struct Wal {
 
 impl Wal {
     /// Empties the log. The result has to be stored durably before the next append.
-    pub const fn restart(&mut self) -> Generation {
+    pub(crate) const fn restart(&mut self) -> Generation {
         self.generation.number += 1;
         self.end = HEADER_BYTES;
         self.generation
@@ -220,7 +220,7 @@ impl Wal {
     }
 
     /// Appends an entry. It survives the end of the process, and after [`Wal::sync`] a power loss.
-    pub fn append(&mut self, payload: &[u8]) -> io::Result<()> {
+    pub(crate) fn append(&mut self, payload: &[u8]) -> io::Result<()> {
         if !self.has_room(payload.len()) {
             return Err(io::Error::other("the write-ahead log is full"));
         }
@@ -232,7 +232,7 @@ impl Wal {
     }
 
     /// Makes all entries durable, with one sync.
-    pub fn sync(&mut self) -> io::Result<()> {
+    pub(crate) fn sync(&mut self) -> io::Result<()> {
         if self.end == HEADER_BYTES {
             return Ok(());
         }

@@ -24,12 +24,12 @@ pub struct Proof {
 
 impl Proof {
     /// The maximum length of the proof in bytes: enough for a certificate signed with a large key.
-    pub const MAX_LEN: usize = 4_096;
+    pub(crate) const MAX_LEN: usize = 4_096;
 
     /// Whether the proof admitted its node at the time `at`, ignoring the region. All replicas
     /// reach the same result.
     #[must_use]
-    pub fn is_valid(&self, settings: &Settings) -> bool {
+    pub(crate) fn is_valid(&self, settings: &Settings) -> bool {
         match (&settings.admission, &settings.genesis.admission_key) {
             (Admission::Open, _) => true,
             (Admission::Proofs(proofs), _) => proofs.check(&self.node, &self.proof, self.at),
@@ -42,7 +42,7 @@ impl Proof {
 
     /// The rights that the proof gives its node, unverified. One that cannot be read gives none.
     #[must_use]
-    pub fn rights(&self, settings: &Settings) -> Rights {
+    pub(crate) fn rights(&self, settings: &Settings) -> Rights {
         let list = match &settings.admission {
             Admission::Open => return Rights::all(),
             Admission::Proofs(proofs) => proofs.rights(&self.proof).map(|it| Rights::decode(&it)),
@@ -56,7 +56,7 @@ impl Proof {
 
     /// The length on the wire in bytes.
     #[must_use]
-    pub const fn wire_len(&self) -> usize {
+    pub(crate) const fn wire_len(&self) -> usize {
         32 + 8 + 2 + self.proof.len()
     }
 
@@ -82,18 +82,18 @@ pub struct Admitted {
 impl Admitted {
     /// Whether there is a proof of `node`.
     #[must_use]
-    pub fn contains(&self, node: &NodeId) -> bool {
+    pub(crate) fn contains(&self, node: &NodeId) -> bool {
         self.proofs.contains_key(node)
     }
 
     /// The proofs of these nodes, as far as they are known.
-    pub fn of<'a>(&'a self, nodes: &'a [NodeId]) -> impl Iterator<Item = &'a Proof> {
+    pub(crate) fn of<'a>(&'a self, nodes: &'a [NodeId]) -> impl Iterator<Item = &'a Proof> {
         nodes.iter().filter_map(|node| self.proofs.get(node)).map(|(proof, _)| proof)
     }
 
     /// The rights in the proof of `node`, if that is known.
     #[must_use]
-    pub fn rights_of(&self, node: &NodeId) -> Option<&Rights> {
+    pub(crate) fn rights_of(&self, node: &NodeId) -> Option<&Rights> {
         self.proofs.get(node).map(|(_, rights)| rights)
     }
 
@@ -105,24 +105,24 @@ impl Admitted {
 
     /// Whether `proof` is valid. The stored proof of a node is not verified again.
     #[must_use]
-    pub fn is_valid(&self, settings: &Settings, proof: &Proof) -> bool {
+    pub(crate) fn is_valid(&self, settings: &Settings, proof: &Proof) -> bool {
         self.proofs.get(&proof.node).is_some_and(|(held, _)| held == proof)
             || proof.is_valid(settings)
     }
 
     /// Drops the proofs of all nodes for which `keep` returns false.
-    pub fn retain(&mut self, keep: impl Fn(&NodeId) -> bool) {
+    pub(crate) fn retain(&mut self, keep: impl Fn(&NodeId) -> bool) {
         self.proofs.retain(|node, _| keep(node));
     }
 
     /// Whether the node already has a proof, needs none, or `proof` is valid. Stores a valid proof.
-    pub fn admit(&mut self, settings: &Settings, proof: &Proof) -> bool {
+    pub(crate) fn admit(&mut self, settings: &Settings, proof: &Proof) -> bool {
         self.contains(&proof.node) || self.renew(settings, proof)
     }
 
     /// Replaces a node's proof with the one from its newest member record, if that is valid. Peers
     /// may no longer accept the old one, because the certificate authority's roots have changed.
-    pub fn renew(&mut self, settings: &Settings, proof: &Proof) -> bool {
+    pub(crate) fn renew(&mut self, settings: &Settings, proof: &Proof) -> bool {
         if matches!(settings.admission, Admission::Open) {
             return true;
         }

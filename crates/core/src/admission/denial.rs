@@ -50,10 +50,8 @@ pub struct Denial {
 }
 
 impl Denial {
-    /// The longest encoding in bytes.
-    pub const MAX_LEN: usize = 32 + 8 + 8 + 64 + Pass::MAX_LEN;
     /// The first byte of a message that contains a denial.
-    pub const TAG: u8 = 5;
+    pub(crate) const TAG: u8 = 5;
     /// The same for a freeze or an unfreeze.
     pub(crate) const FREEZE_TAG: u8 = 7;
     /// The value of `up_to` that makes a denial permanent.

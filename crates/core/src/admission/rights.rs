@@ -229,7 +229,7 @@ impl Rights {
     ///
     /// # Errors
     /// Returns the right that is missing.
-    pub fn require_key(&self, author: &NodeId, key: &[u8]) -> Result<(), MissingRight> {
+    pub(crate) fn require_key(&self, author: &NodeId, key: &[u8]) -> Result<(), MissingRight> {
         match key.strip_prefix(CATALOGUE) {
             _ if self.is_all() => Ok(()),
             None => self.require_bytes(Verb::Write, key),

@@ -62,6 +62,7 @@ pub(crate) struct Author {
 
 impl Author {
     /// An author without a node around it, whose clock is right.
+    #[cfg(test)]
     pub(super) const fn plain(id: NodeId, verified: WallMs) -> Self {
         Author { id, start: None, verified, listed: LISTED_AUTHORS, may_split: false }
     }
@@ -70,15 +71,9 @@ impl Author {
 /// A draft, and the author's record that it replaces or has outgrown.
 pub(crate) type Planned<'a> = (Draft, Option<LiveRecord<'a>>);
 
-/// Creates the record of `op` for the author `me`. `live_records` are those of the key in any
-/// order; records of other keys are ignored. Returns `None` if the write would change
-/// nothing.
-///
-/// # Errors
-/// Returns [`WriteError::TooLarge`] if the value is too long, [`WriteError::TooManyWriters`] if
-/// there are more than 64 concurrent writes, and [`WriteError::Overflow`] if the author's own sum
-/// of a counter exceeds 64 bits.
-pub fn draft(
+/// The record of `op` for an author without a node around it, if the write changes anything.
+#[cfg(test)]
+pub(crate) fn draft(
     op: &Op,
     me: NodeId,
     live_records: &[LiveRecord<'_>],
@@ -105,8 +100,14 @@ pub(crate) fn subjects_of(op: &Op) -> impl Iterator<Item = Subject<'_>> {
     kinds.iter().map(move |&kind| Subject { kind, key: op.key().as_bytes(), member })
 }
 
-/// Like [`draft`], but takes a time to live, and returns all records of the write, each with the
-/// author's previous one.
+/// Creates the records of `op` for the author `me`, each with the author's previous one, or none if
+/// the write would change nothing. `live_records` are those of the key in any order; records of
+/// other keys are ignored.
+///
+/// # Errors
+/// Returns [`WriteError::TooLarge`] if the value is too long, [`WriteError::TooManyWriters`] if
+/// there are more than 64 concurrent writes, and [`WriteError::Overflow`] if the author's own sum
+/// of a counter exceeds 64 bits.
 pub(crate) fn plan<'a>(
     op: &Op,
     ttl: Option<Duration>,

@@ -14,20 +14,20 @@ pub struct Clock {
 impl Clock {
     /// A clock whose timestamps are above `last`.
     #[must_use]
-    pub const fn after(last: Hlc) -> Self {
+    pub(crate) const fn after(last: Hlc) -> Self {
         Clock { last }
     }
 
     /// The next timestamp. It is not below `wall`, and above `above` and all earlier ones. In the
     /// year 10889, at the end of its range, the clock stops.
-    pub fn stamp(&mut self, wall: WallMs, above: Hlc) -> Hlc {
+    pub(crate) fn stamp(&mut self, wall: WallMs, above: Hlc) -> Hlc {
         self.last = Hlc::at(wall).max(self.last.next()).max(above.next());
         self.last
     }
 
     /// Advances the clock to the timestamp of a merged record, but at most to [`MAX_CLOCK_SKEW`]
     /// ahead of `wall`.
-    pub fn observe(&mut self, remote: Hlc, wall: WallMs) {
+    pub(crate) fn observe(&mut self, remote: Hlc, wall: WallMs) {
         let lead = MAX_CLOCK_SKEW.as_millis() as u64;
         let bound = Hlc::at(WallMs(wall.0.saturating_add(lead)));
         self.last = self.last.max(remote.min(bound));
@@ -35,7 +35,7 @@ impl Clock {
 
     /// The latest timestamp.
     #[must_use]
-    pub const fn last(&self) -> Hlc {
+    pub(crate) const fn last(&self) -> Hlc {
         self.last
     }
 }

@@ -28,7 +28,7 @@ pub(crate) mod version;
 pub(crate) mod view;
 
 pub use hlc::Clock;
-pub use op::{Draft, Edit, Key, Op, draft};
+pub use op::{Draft, Edit, Key, Op};
 pub use store::Store;
 pub use value::{ValueKind, key_of};
 pub use view::{Entry, LiveRecord, Value};

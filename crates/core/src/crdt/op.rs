@@ -6,7 +6,7 @@ use std::borrow::Borrow;
 
 use bytes::Bytes;
 
-pub use super::drafting::{Draft, draft};
+pub use super::drafting::Draft;
 use super::value::MAX_KEY;
 use crate::error::WriteError;
 

@@ -43,7 +43,7 @@ pub struct AuthorTag(pub [u8; 8]);
 impl AuthorTag {
     /// The tag of `author`.
     #[must_use]
-    pub fn of(author: &NodeId) -> Self {
+    pub(crate) fn of(author: &NodeId) -> Self {
         let mut tag = [0; 8];
         tag.copy_from_slice(&author.0[..8]);
         AuthorTag(tag)
@@ -61,7 +61,7 @@ impl<'a> Seen<'a> {
     /// # Errors
     /// Returns [`Refused::Oversize`] if there are more than 64 entries,
     /// [`Refused::Malformed`] if they are not in ascending order, or [`Refused::Truncated`].
-    pub fn read(r: &mut Reader<'a>) -> Result<Self, Refused> {
+    pub(crate) fn read(r: &mut Reader<'a>) -> Result<Self, Refused> {
         let count = usize::from(r.u8()?);
         if count > MAX_SEEN {
             return Err(Refused::Oversize);
@@ -75,7 +75,7 @@ impl<'a> Seen<'a> {
     }
 
     /// Appends the list.
-    pub fn write(self, w: &mut Writer) {
+    pub(crate) fn write(self, w: &mut Writer) {
         w.u8((self.0.len() / ENTRY_LEN) as u8).bytes(self.0);
     }
 

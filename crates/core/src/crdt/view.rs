@@ -35,7 +35,7 @@ pub struct LiveRecord<'a> {
     /// The sequence number.
     pub seq: Seq,
     /// The id of the record.
-    pub id: Hash,
+    pub(crate) id: Hash,
     /// The record.
     pub record: Record<'a>,
 }

@@ -36,7 +36,7 @@ pub type Id = [u8; 32];
 
 /// The first 128 bits of an id, which the tree adds up.
 #[must_use]
-pub const fn tag(id: &Id) -> u128 {
+pub(crate) const fn tag(id: &Id) -> u128 {
     let (head, _) = id.split_at(16);
     let mut bytes = [0; 16];
     bytes.copy_from_slice(head);

@@ -16,7 +16,7 @@ impl Prefix {
     /// All positions.
     pub const ROOT: Prefix = Prefix { bits: 0, depth: 0 };
     /// The number of nibbles in a position.
-    pub const MAX_DEPTH: u8 = 16;
+    pub(crate) const MAX_DEPTH: u8 = 16;
 
     /// The prefix with the highest `depth` nibbles of `bits`; `None` if `depth` is above 16, or if
     /// lower bits are set, so that each prefix has one form.
@@ -33,20 +33,20 @@ impl Prefix {
     /// # Panics
     /// Panics if `depth` is above 16.
     #[must_use]
-    pub const fn of(at: Position, depth: u8) -> Self {
+    pub(crate) const fn of(at: Position, depth: u8) -> Self {
         assert!(depth <= Self::MAX_DEPTH, "a position has 16 nibbles");
         Prefix { bits: at.0 & mask(depth), depth }
     }
 
     /// The nibbles from the highest one down, followed by zeros.
     #[must_use]
-    pub const fn bits(self) -> u64 {
+    pub(crate) const fn bits(self) -> u64 {
         self.bits
     }
 
     /// The number of nibbles, 0-16.
     #[must_use]
-    pub const fn depth(self) -> u8 {
+    pub(crate) const fn depth(self) -> u8 {
         self.depth
     }
 
@@ -92,7 +92,7 @@ impl fmt::Debug for Prefix {
 /// differ; equal ones do not prove that they are equal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Summary {
-    /// The sum of the [`tag`](super::tag)s modulo 2^128.
+    /// The sum of the tags modulo 2^128.
     pub sum: u128,
     /// The number of items.
     pub count: u32,
@@ -101,7 +101,7 @@ pub struct Summary {
 impl Summary {
     /// The summary of one item.
     #[must_use]
-    pub const fn one(tag: u128) -> Self {
+    pub(crate) const fn one(tag: u128) -> Self {
         Summary { sum: tag, count: 1 }
     }
 }

@@ -41,13 +41,13 @@ pub struct Header {
 }
 
 /// The length of the fields in bytes, without the signature.
-pub const FIELDS_LEN: usize = 152;
+pub(crate) const FIELDS_LEN: usize = 152;
 /// The length of a header in bytes.
 pub const HEADER_LEN: usize = FIELDS_LEN + 64;
 /// The maximum number of records in a frame.
 pub(crate) const MAX_RECORDS: usize = 256;
 /// The maximum number of bytes of all records of a frame together.
-pub const MAX_BODY: usize = 256 * 1024;
+pub(crate) const MAX_BODY: usize = 256 * 1024;
 /// A frame that is further ahead of mesh time is refused.
 pub const MAX_AHEAD: Duration = Duration::from_secs(5);
 /// The normal difference between clocks. A frame that is further ahead of mesh time waits before it
@@ -218,7 +218,7 @@ pub struct FrameRef {
 impl FrameRef {
     /// The reference to the frame with these fields.
     #[must_use]
-    pub fn of(fields: &Header) -> Self {
+    pub(crate) fn of(fields: &Header) -> Self {
         let mut tag = [0; 8];
         tag.copy_from_slice(&fields.root[..8]);
         FrameRef {

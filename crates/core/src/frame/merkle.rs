@@ -8,7 +8,7 @@ pub use crate::hash::Hash;
 const NODE: Hash = hash::domain("knhk-mesh node v1");
 
 /// The longest path: the depth of a tree with 256 leaves.
-pub const MAX_PATH: usize = 8;
+pub(crate) const MAX_PATH: usize = 8;
 
 fn parent(left: &Hash, right: &Hash) -> Hash {
     let mut pair = [0; hash::BLOCK];

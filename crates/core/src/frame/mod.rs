@@ -228,7 +228,7 @@ impl Unverified {
 
     /// The bytes of the message.
     #[must_use]
-    pub const fn bytes(&self) -> &Bytes {
+    pub(crate) const fn bytes(&self) -> &Bytes {
         &self.bytes
     }
 
@@ -281,11 +281,11 @@ impl Job {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Leaf {
     /// The position of the record in its frame.
-    pub index: u16,
+    pub(crate) index: u16,
     /// The id of the record: its leaf of the Merkle tree.
     pub id: Hash,
     /// The siblings up to the root; empty in a whole frame, because they follow from the other ids.
-    pub path: Box<[Hash]>,
+    pub(crate) path: Box<[Hash]>,
     bytes: Range<u32>,
 }
 
@@ -378,7 +378,7 @@ impl Verified {
 
     /// The kind of the message.
     #[must_use]
-    pub const fn tag(&self) -> Tag {
+    pub(crate) const fn tag(&self) -> Tag {
         self.tag
     }
 
@@ -464,7 +464,7 @@ impl Chain {
 /// Signs encoded `records` as the next frame of `chain`.
 ///
 /// # Panics
-/// Panics unless there are 1 to 256 records of at most [`MAX_BODY`] bytes together.
+/// Panics unless there are 1 to 256 records of at most `MAX_BODY` bytes together.
 #[must_use]
 pub fn sign_frame(
     chain: &mut Chain,

@@ -18,18 +18,18 @@ impl Kind {
     /// A member of the mesh, in [`Slot::MEMBER`].
     pub const MEMBER: Kind = Kind(1);
     /// The members that the author suspects to have failed, in [`Slot::SUSPICIONS`].
-    pub const SUSPICIONS: Kind = Kind(2);
+    pub(crate) const SUSPICIONS: Kind = Kind(2);
     /// A group of leaders, in one of [`Slot::GROUPS`].
-    pub const GROUP: Kind = Kind(3);
+    pub(crate) const GROUP: Kind = Kind(3);
     /// An index of agents, in [`Slot::AGENTS`].
-    pub const AGENTS: Kind = Kind(4);
+    pub(crate) const AGENTS: Kind = Kind(4);
     /// A list of retired members, in [`Slot::RETIRED`]. Each of them also has a list of its own in
     /// a slot for applications.
     pub(crate) const RETIRED: Kind = Kind(5);
     /// Hashes of agent names, in [`Slot::AGENT_NAMES`].
-    pub const AGENT_NAMES: Kind = Kind(6);
+    pub(crate) const AGENT_NAMES: Kind = Kind(6);
     /// A record that only has a trace context, in [`Slot::TRACE`].
-    pub const TRACE: Kind = Kind(7);
+    pub(crate) const TRACE: Kind = Kind(7);
     /// A hash over records that the author holds, in [`Slot::TRACE`].
     pub const FINGERPRINT: Kind = Kind(8);
     /// A last-writer-wins register.
@@ -47,11 +47,11 @@ impl Kind {
     /// The candidate of one author for a minimum.
     pub const MIN: Kind = Kind(22);
     /// A message on a topic, in the log of its author.
-    pub const MESSAGE: Kind = Kind(32);
+    pub(crate) const MESSAGE: Kind = Kind(32);
     /// The deletion of a whole multi-value register.
     pub const CLEAR_MULTI: Kind = Kind(40);
     /// The deletion of a counter.
-    pub const CLEAR_COUNTER: Kind = Kind(41);
+    pub(crate) const CLEAR_COUNTER: Kind = Kind(41);
     /// The deletion of a whole set.
     pub(crate) const CLEAR_SET: Kind = Kind(42);
     /// The deletion of a maximum.
@@ -59,7 +59,7 @@ impl Kind {
     /// The deletion of a minimum.
     pub(crate) const CLEAR_MIN: Kind = Kind(44);
     /// An author's share of a counter that was started after the counter was deleted.
-    pub const COUNTER_SINCE: Kind = Kind(45);
+    pub(crate) const COUNTER_SINCE: Kind = Kind(45);
     /// A list of records of an author that is gone, which replicas drop.
     pub const ERASURE: Kind = Kind(46);
     /// A list of former ephemeral members of which replicas keep nothing.

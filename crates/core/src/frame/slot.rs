@@ -17,7 +17,7 @@ impl Slot {
     /// The members that the author suspects to have failed.
     pub const SUSPICIONS: Slot = Slot(1);
     /// The groups that the author leads or has led, by scope.
-    pub const GROUPS: [Slot; 2] = [Slot(2), Slot(3)];
+    pub(crate) const GROUPS: [Slot; 2] = [Slot(2), Slot(3)];
     /// The index of the author's agents.
     pub const AGENTS: Slot = Slot(4);
     /// The members that the author has retired.
@@ -45,9 +45,9 @@ impl Slot {
     pub(crate) const FIRST_SPARE: Range<u16> = 8..16;
     /// The slot field of topic messages. Messages are not stored in slots; this gives them the size
     /// limit of a large value.
-    pub const MESSAGE: Slot = Slot(Self::LARGE.start);
+    pub(crate) const MESSAGE: Slot = Slot(Self::LARGE.start);
     /// Where a replica keeps a denial. This slot is not used on the wire.
-    pub const DENIAL: Slot = Slot(0xfffd);
+    pub(crate) const DENIAL: Slot = Slot(0xfffd);
     /// Where a replica keeps the proof that an author forked. This slot is not used on the wire.
     pub(crate) const CONVICTION: Slot = Slot(0xfffe);
     /// Where a replica keeps the newest header of an author. This slot is not used on the wire.
@@ -117,7 +117,7 @@ impl SlotId {
 
     /// The number, which determines the longest payload.
     #[must_use]
-    pub const fn number(self) -> Slot {
+    pub(crate) const fn number(self) -> Slot {
         Slot(if self.is_wide() { self.0 / PARTS } else { self.0 } as u16)
     }
 

@@ -134,7 +134,7 @@ impl Backlog {
 impl Gossip {
     /// The progress of the node, if it is known to lack records. It has `records` of them.
     #[must_use]
-    pub fn behind(&self, records: usize, now: Time) -> Option<Behind> {
+    pub(crate) fn behind(&self, records: usize, now: Time) -> Option<Behind> {
         let backlog = self.sessions.backlog.as_ref().filter(|backlog| !backlog.is_idle(now))?;
         let gap = backlog.gap(records);
         let has_lasted = now.since(backlog.since) >= REPORT_AFTER;

@@ -75,7 +75,7 @@ impl Gossip {
     /// The largest lag of a peer: the time since this node replaced the root that the peer sent.
     /// Zero if all peers have the current root or an unknown one.
     #[must_use]
-    pub fn lag(&self, links: &Links, now: Time, settings: &Settings) -> Duration {
+    pub(crate) fn lag(&self, links: &Links, now: Time, settings: &Settings) -> Duration {
         let age = |tag: u64| {
             let at = self.roots.iter().rposition(|past| past.tag == tag)?;
             Some(now.since(self.roots.get(at + 1)?.since))

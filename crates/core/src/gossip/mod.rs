@@ -62,10 +62,10 @@ pub(crate) use regional::CROSS_REGION_DELAY;
 pub(crate) use tree::MAX_BROADCAST;
 
 /// The number of its own earlier roots that a node remembers.
-pub const ROOTS: usize = 16;
+pub(crate) const ROOTS: usize = 16;
 /// The number of recent changes that a node remembers, to offer them to a peer with an earlier
 /// root.
-pub const RECENT: usize = 512;
+pub(crate) const RECENT: usize = 512;
 /// The maximum number of doublings of the interval while nothing changes.
 const MAX_QUIET_DOUBLINGS: u8 = 4;
 /// The maximum number of doublings of the interval while timers fire late.
@@ -175,27 +175,27 @@ struct Recent {
 /// The parts of a node that gossip uses during one call.
 pub struct Context<'a, S: Sink + ?Sized> {
     /// The current time.
-    pub now: Now,
+    pub(crate) now: Now,
     /// The settings of the node.
-    pub settings: &'a Arc<Settings>,
+    pub(crate) settings: &'a Arc<Settings>,
     /// The state of the scope.
-    pub store: &'a mut Store,
+    pub(crate) store: &'a mut Store,
     /// All links of the node, also those that do not carry the scope.
-    pub links: &'a mut Links,
+    pub(crate) links: &'a mut Links,
     /// The members.
-    pub registry: &'a PeerRegistry,
+    pub(crate) registry: &'a PeerRegistry,
     /// The latency groups of the linked peers.
-    pub topology: &'a Topology,
+    pub(crate) topology: &'a Topology,
     /// The cost of serving each peer, which limits its further requests.
-    pub debts: &'a mut Debts,
+    pub(crate) debts: &'a mut Debts,
     /// The proofs that the authors were admitted.
-    pub admitted: &'a Admitted,
+    pub(crate) admitted: &'a Admitted,
     /// The random numbers of the node.
-    pub rng: &'a mut Rng,
+    pub(crate) rng: &'a mut Rng,
     /// The counters of the node.
-    pub counters: &'a mut Counters,
+    pub(crate) counters: &'a mut Counters,
     /// The effects of the call.
-    pub sink: &'a mut S,
+    pub(crate) sink: &'a mut S,
 }
 
 impl<S: Sink + ?Sized> Context<'_, S> {
@@ -266,7 +266,7 @@ impl Gossip {
     }
 
     /// Starts catching up with peers. Call it after restoring the scope from disk.
-    pub fn catch_up(&mut self, now: Time) {
+    pub(crate) fn catch_up(&mut self, now: Time) {
         self.catching_up = Some(CatchingUp { repaired: false, until: now + MAX_CATCH_UP });
         self.compare_at(now);
     }
@@ -278,7 +278,7 @@ impl Gossip {
 
     /// Whether peers may have records that are newer than those from the disk.
     #[must_use]
-    pub const fn is_catching_up(&self) -> bool {
+    pub(crate) const fn is_catching_up(&self) -> bool {
         self.catching_up.is_some()
     }
 
@@ -297,7 +297,7 @@ impl Gossip {
 
     /// The time of the next timer.
     #[must_use]
-    pub fn next_timeout(&self) -> Time {
+    pub(crate) fn next_timeout(&self) -> Time {
         if self.has_lost_branch {
             return Time::ZERO;
         }

@@ -33,7 +33,6 @@ use super::active::second_of;
 use super::backlog::LARGE_REPAIR;
 use super::replacements::Replacements;
 use super::sessions::Session;
-pub use super::sessions::{MAX_AGE, MAX_SESSIONS};
 use super::{CatchingUp, Context, Gossip, PROBE_EVERY};
 use crate::crdt::store::EntryIx;
 use crate::digest::{Position, Prefix};
@@ -46,7 +45,7 @@ use crate::telemetry::Event;
 use crate::time::Time;
 
 /// The maximum number of steps of a session, counting both sides.
-pub const MAX_STEPS: u8 = 8;
+pub(crate) const MAX_STEPS: u8 = 8;
 /// The maximum number of bytes of digests and lists that one side sends in a session.
 pub const MAX_DIGEST_BYTES: usize = 256 * 1024;
 /// The maximum number of bytes of records that one side sends in a session.

@@ -8,12 +8,12 @@ use crate::messages::Sink;
 use crate::time::Time;
 
 /// The maximum number of sessions of a node.
-pub const MAX_SESSIONS: usize = 8;
+pub(crate) const MAX_SESSIONS: usize = 8;
 /// The maximum number of active sessions: `[started by this node, started by peers]`. A node with a
 /// backlog has one in all.
 const MAX_ACTIVE: [usize; 2] = [1, 2];
 /// The longest duration of a session that brings no records.
-pub const MAX_AGE: Duration = Duration::from_secs(10);
+pub(crate) const MAX_AGE: Duration = Duration::from_secs(10);
 /// Each KiB of new records extends a session by this time, so it lives on a line of 128 kbit/s.
 const TIME_PER_KIB: Duration = Duration::from_millis(64);
 /// The limit of that extension.

@@ -6,7 +6,8 @@ use bytes::Bytes;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use super::reconcile::{MAX_AGE, MAX_DIGEST_BYTES, MAX_RECORD_BYTES, MAX_SESSIONS, MAX_STEPS};
+use super::reconcile::{MAX_DIGEST_BYTES, MAX_RECORD_BYTES, MAX_STEPS};
+use super::sessions::{MAX_AGE, MAX_SESSIONS};
 use super::*;
 use crate::config::Config;
 use crate::crdt::ValueKind;

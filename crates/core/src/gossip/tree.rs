@@ -67,7 +67,7 @@ fn zone_in_region<'a, S: Sink + ?Sized>(
 impl Gossip {
     /// Sends a message to all eager links except `from`. In a small, fully connected mesh, a
     /// message that originates here is sent to all links instead.
-    pub fn push<S: Sink + ?Sized>(
+    pub(crate) fn push<S: Sink + ?Sized>(
         &self,
         context: &mut Context<'_, S>,
         message: &Message,

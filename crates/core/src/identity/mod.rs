@@ -127,7 +127,7 @@ pub struct PeerIx(u32);
 
 impl PeerIx {
     /// The maximum number of peers at a time.
-    pub const MAX: usize = 1 << 24;
+    pub(crate) const MAX: usize = 1 << 24;
 
     /// The peer at `index` with `generation`.
     ///

@@ -31,10 +31,10 @@ pub struct Received {
     pub mail: Mail,
 }
 
-/// What the caller has to do after [`Inbox::take`].
+/// What the caller has to do after the inbox was offered a batch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Taken {
-    /// Write this to disk, then call [`Inbox::stored`] or [`Inbox::failed`].
+    /// Write this to disk, then call `Inbox::stored` or `Inbox::failed`.
     Write(Vec<OnDisk>),
     /// Nothing was new: send the status to the sender.
     Answer,
@@ -229,7 +229,7 @@ impl Sender {
 impl Inbox {
     /// Whether anything is known about a sender.
     #[must_use]
-    pub fn knows(&self, sender: &NodeId) -> bool {
+    pub(crate) fn knows(&self, sender: &NodeId) -> bool {
         self.senders.contains_key(sender)
     }
 
@@ -277,7 +277,8 @@ impl Inbox {
 
     /// Accepts the new messages of a batch, as far as they fit. `next` allocates the next place.
     /// If the inbox is more than half full, this first drops what nobody has read for a week.
-    pub fn take(
+    #[cfg(test)]
+    pub(crate) fn take(
         &mut self,
         now: WallMs,
         from: NodeId,
@@ -473,7 +474,7 @@ impl Inbox {
     }
 
     /// Reports that the changes from [`Inbox::take`] are on disk.
-    pub fn stored(&mut self, from: &NodeId) {
+    pub(crate) fn stored(&mut self, from: &NodeId) {
         let Some(sender) = self.senders.get_mut(from) else { return };
         sender.has_failed = false;
         if let Some(marks) = sender.next_marks.take() {
@@ -507,14 +508,14 @@ impl Inbox {
     }
 
     /// Reports that the write failed. The messages are written again when the sender repeats them.
-    pub fn failed(&mut self, from: &NodeId) {
+    pub(crate) fn failed(&mut self, from: &NodeId) {
         if let Some(sender) = self.senders.get_mut(from) {
             sender.has_failed = true;
         }
     }
 
     /// Adds a message that is on disk.
-    pub fn restore(&mut self, place: MailId, received: Received) {
+    pub(crate) fn restore(&mut self, place: MailId, received: Received) {
         let sender = self.senders.entry(received.sender).or_default();
         sender.unread.insert(received.mail.id);
         sender.count(&received.mail);
@@ -619,7 +620,8 @@ impl Inbox {
 
     /// Removes the messages for `agent` up to a place, because somebody has read them. Returns what
     /// changes on disk.
-    pub fn remove(&mut self, agent: &str, up_to: MailId) -> Vec<OnDisk> {
+    #[cfg(test)]
+    pub(crate) fn remove(&mut self, agent: &str, up_to: MailId) -> Vec<OnDisk> {
         self.delete(self.places_in(agent, &(MailId::default()..=up_to)))
     }
 
@@ -653,7 +655,7 @@ impl Inbox {
     }
 
     /// Records that the sender was sent its status.
-    pub fn told(&mut self, sender: &NodeId) {
+    pub(crate) fn told(&mut self, sender: &NodeId) {
         self.read.remove(sender);
     }
 

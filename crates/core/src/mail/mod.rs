@@ -78,7 +78,7 @@ impl MailId {
 
     /// The next id, in this incarnation or a later one.
     #[must_use]
-    pub fn next(self, incarnation: Incarnation) -> Self {
+    pub(crate) fn next(self, incarnation: Incarnation) -> Self {
         if incarnation > self.incarnation {
             return MailId { incarnation, seq: Seq(0) };
         }
@@ -191,7 +191,7 @@ fn read_name(r: &mut Reader<'_>) -> Result<String, Refused> {
 }
 
 /// Encodes a batch.
-pub fn write_batch(w: &mut Writer, mails: &[Mail]) {
+pub(crate) fn write_batch(w: &mut Writer, mails: &[Mail]) {
     mails.iter().for_each(|mail| mail.write(w));
 }
 
@@ -228,7 +228,7 @@ pub struct Status {
 
 impl Status {
     /// Encodes the status.
-    pub fn write(&self, w: &mut Writer) {
+    pub(crate) fn write(&self, w: &mut Writer) {
         self.last.write(w);
         w.u8(u8::from(self.is_full)).u16(self.unread.len() as u16);
         self.unread.iter().for_each(|id| id.write(w));
@@ -238,7 +238,7 @@ impl Status {
     ///
     /// # Errors
     /// Returns the reason if the bytes are not a valid status.
-    pub fn read(r: &mut Reader<'_>) -> Result<Self, Refused> {
+    pub(crate) fn read(r: &mut Reader<'_>) -> Result<Self, Refused> {
         let last = MailId::read(r)?;
         let is_full = match r.u8()? {
             full @ 0..=1 => full == 1,
@@ -305,7 +305,7 @@ impl Entry {
     ///
     /// # Errors
     /// Returns the reason if the bytes are not a valid entry.
-    pub fn decode(bytes: &[u8]) -> Result<Self, Refused> {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, Refused> {
         let mut r = Reader::new(bytes);
         let tag = r.u8()?;
         let node = NodeId(r.array()?);

@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use super::MAIL_DISCOUNT;
 use super::marks::{AgentTag, Progress, note};
 use super::{CAPACITY, Entry, MAX_BATCH, MAX_MAILS, Mail, MailId, OnDisk, QUEUED};
-use super::{deleted, expiry_cutoff, key_of};
+use super::{deleted, key_of};
 use crate::backoff::Backoff;
 use crate::identity::NodeId;
-use crate::time::{Now, Time, WallMs};
+use crate::time::{Time, WallMs};
 
 /// The backoff before a batch is resent, or the receiver is dialled again. It doubles up to
 /// [`MAX_RETRY_DELAY`].
@@ -265,7 +265,7 @@ impl Outbox {
     }
 
     /// Adds a message, and returns what has to be on disk before it is acknowledged.
-    pub fn push(&mut self, now: Time, to: NodeId, mail: Mail) -> OnDisk {
+    pub(crate) fn push(&mut self, now: Time, to: NodeId, mail: Mail) -> OnDisk {
         let entry = Entry::Queued(to, mail);
         let on_disk = entry.encode();
         if let Entry::Queued(to, mail) = entry {
@@ -275,7 +275,7 @@ impl Outbox {
     }
 
     /// Adds a message that is on disk.
-    pub fn restore(&mut self, now: Time, to: NodeId, mail: Mail) {
+    pub(crate) fn restore(&mut self, now: Time, to: NodeId, mail: Mail) {
         if self.sent.len() == MAX_SENT {
             self.sent.pop_front();
         }
@@ -300,7 +300,7 @@ impl Outbox {
 
     /// When to call [`Outbox::due`] next.
     #[must_use]
-    pub fn next_timeout(&self) -> Time {
+    pub(crate) fn next_timeout(&self) -> Time {
         self.queues.values().map(|queue| queue.next).min().unwrap_or(Time::NEVER)
     }
 
@@ -408,7 +408,7 @@ impl Outbox {
     }
 
     /// Sends to `node` at once, because a link with it came up or it is back.
-    pub fn retry(&mut self, now: Time, node: &NodeId) {
+    pub(crate) fn retry(&mut self, now: Time, node: &NodeId) {
         if let Some(queue) = self.queues.get_mut(node) {
             queue.send_now(now);
         }

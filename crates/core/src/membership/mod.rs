@@ -90,28 +90,28 @@ pub struct Membership {
 /// The parts of a node that membership uses during one call.
 pub struct Context<'a, S: Sink + ?Sized> {
     /// The time of the call.
-    pub now: Time,
+    pub(crate) now: Time,
     /// The node's settings.
-    pub settings: &'a Arc<Settings>,
+    pub(crate) settings: &'a Arc<Settings>,
     /// Whether this node takes part in the mesh: it has not left, for example.
-    pub is_active: bool,
+    pub(crate) is_active: bool,
     /// Whether the linked peers hold the same records. Used only while the node recovers from a
     /// partition.
-    pub converged: bool,
+    pub(crate) converged: bool,
     /// The id of this node.
-    pub me: NodeId,
+    pub(crate) me: NodeId,
     /// The current mesh time.
-    pub mesh_time: WallMs,
+    pub(crate) mesh_time: WallMs,
     /// The replicated state, with the records of the members.
-    pub store: &'a Store,
+    pub(crate) store: &'a Store,
     /// The directory.
-    pub registry: &'a mut PeerRegistry,
+    pub(crate) registry: &'a mut PeerRegistry,
     /// The links.
-    pub links: &'a mut Links,
+    pub(crate) links: &'a mut Links,
     /// The node's randomness.
-    pub rng: &'a mut Rng,
+    pub(crate) rng: &'a mut Rng,
     /// Receives the effects of the call.
-    pub sink: &'a mut S,
+    pub(crate) sink: &'a mut S,
 }
 
 impl<S: Sink + ?Sized> Context<'_, S> {
@@ -183,7 +183,7 @@ impl Membership {
 
     /// When to call `on_timeout` next.
     #[must_use]
-    pub fn next_timeout(&self) -> Time {
+    pub(crate) fn next_timeout(&self) -> Time {
         let Some(detector) = &self.detector else { return self.next_check };
         let next = self.next_check.min(detector.next_timeout());
         let next = self.sampler().map_or(next, |sampler| next.min(sampler.next_timeout()));
@@ -191,7 +191,7 @@ impl Membership {
     }
 
     /// Schedules a check within 5 ms, because links or members changed.
-    pub fn check_soon(&mut self, now: Time) {
+    pub(crate) fn check_soon(&mut self, now: Time) {
         self.resume_checks(now);
         self.next_check = self.next_check.min(now + Duration::from_millis(5));
     }
@@ -252,7 +252,7 @@ impl Membership {
     /// Whether the node postpones further links, because it is new and overloaded. While it catches
     /// up, each link would bring the same records again.
     #[must_use]
-    pub const fn is_busy(&self) -> bool {
+    pub(crate) const fn is_busy(&self) -> bool {
         self.is_busy
     }
 

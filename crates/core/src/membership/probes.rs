@@ -168,7 +168,11 @@ impl Probes {
 
 impl Membership {
     /// A dial failed.
-    pub fn dial_failed<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>, node: &NodeId) {
+    pub(crate) fn dial_failed<S: Sink + ?Sized>(
+        &mut self,
+        context: &mut Context<'_, S>,
+        node: &NodeId,
+    ) {
         self.resume_checks(context.now);
         self.dials.failed(node);
         let delay = context.rng.part_of(DIAL_INTERVAL);

@@ -61,13 +61,13 @@ pub struct Suspicion {
 
 impl Suspicion {
     /// The maximum number of suspicions in one list, which then takes 13 KiB.
-    pub const MAX: usize = 255;
+    pub(crate) const MAX: usize = 255;
     const LEN: usize = 32 + 8 + 8 + 4;
 
     /// The payload of a list, which is sorted by node; only the first [`Suspicion::MAX`] are
     /// written.
     #[must_use]
-    pub fn encode(list: &[Suspicion]) -> Vec<u8> {
+    pub(crate) fn encode(list: &[Suspicion]) -> Vec<u8> {
         let list = &list[..list.len().min(Self::MAX)];
         let mut w = Writer::with_capacity(1 + list.len() * Self::LEN);
         w.u8(list.len() as u8);
@@ -81,7 +81,7 @@ impl Suspicion {
     ///
     /// # Errors
     /// [`Refused`] if it is not a list, or names a member twice.
-    pub fn decode(payload: &[u8]) -> Result<Vec<Self>, Refused> {
+    pub(crate) fn decode(payload: &[u8]) -> Result<Vec<Self>, Refused> {
         let mut r = Reader::new(payload);
         let count = usize::from(r.u8()?);
         let one = |_| {
@@ -222,13 +222,13 @@ impl Membership {
     }
 
     /// Members that failed so long ago that they do not count any more.
-    pub fn long_gone(&self) -> impl Iterator<Item = &NodeId> {
+    pub(crate) fn long_gone(&self) -> impl Iterator<Item = &NodeId> {
         self.suspicions.long_gone.iter()
     }
 
     /// How many members somebody suspects.
     #[must_use]
-    pub const fn suspects(&self) -> usize {
+    pub(crate) const fn suspects(&self) -> usize {
         self.suspicions.suspects.len()
     }
 

@@ -45,7 +45,7 @@ const OVERLOAD_DELAY: Duration = Duration::from_millis(500);
 impl Membership {
     /// Whether this node is cut off.
     #[must_use]
-    pub fn partition(&self) -> PartitionStatus {
+    pub(crate) fn partition(&self) -> PartitionStatus {
         self.detector.as_ref().map_or(PartitionStatus::Healthy, Detector::status)
     }
 
@@ -60,7 +60,7 @@ impl Membership {
 
     /// The partition detector, if this node has one.
     #[must_use]
-    pub const fn detector(&self) -> Option<&Detector> {
+    pub(crate) const fn detector(&self) -> Option<&Detector> {
         self.detector.as_ref()
     }
 
@@ -79,7 +79,7 @@ impl Membership {
     }
 
     /// Records that a message came from `peer`.
-    pub fn heard(&mut self, peer: PeerIx, now: Time) {
+    pub(crate) fn heard(&mut self, peer: PeerIx, now: Time) {
         if let Some(detector) = &mut self.detector {
             detector.heard(peer, now);
         }
@@ -123,14 +123,14 @@ impl Membership {
 
     /// How many milliseconds mesh time is ahead of this node's clock.
     #[must_use]
-    pub fn clock_offset(&self, now: Now) -> i64 {
+    pub(crate) fn clock_offset(&self, now: Now) -> i64 {
         self.clocks.offset(now)
     }
 
     /// How many milliseconds this node's clock is ahead of the median of the witnesses' clocks;
     /// `None` if no witness was heard.
     #[must_use]
-    pub fn clock_skew_ms(&self, now: Now) -> Option<i64> {
+    pub(crate) fn clock_skew_ms(&self, now: Now) -> Option<i64> {
         self.clocks.skew(now)
     }
 
@@ -141,7 +141,7 @@ impl Membership {
     }
 
     /// A link came up.
-    pub fn link_up<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>, peer: PeerIx) {
+    pub(crate) fn link_up<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>, peer: PeerIx) {
         let may_be_cut_off = self.may_be_cut_off();
         let Some(detector) = &mut self.detector else { return };
         let has_reconnected =
@@ -164,7 +164,7 @@ impl Membership {
     }
 
     /// A link ended.
-    pub fn link_down(&mut self, peer: PeerIx) {
+    pub(crate) fn link_down(&mut self, peer: PeerIx) {
         if let Some(detector) = &mut self.detector {
             detector.link_down(peer);
         }
@@ -227,7 +227,7 @@ impl Membership {
 
     /// Dials all witnesses that are not heard, because the network of this machine changed or the
     /// machine slept.
-    pub fn dial_again<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) {
+    pub(crate) fn dial_again<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) {
         if context.is_active {
             self.dials = Dials::default();
             self.reconnect(context, MAX_URGENT);

@@ -119,7 +119,7 @@ const REPORT_HELD: u8 = 41;
 impl Message {
     /// The scope of a control message, if it belongs to one.
     #[must_use]
-    pub const fn scope(&self) -> Option<ScopeId> {
+    pub(crate) const fn scope(&self) -> Option<ScopeId> {
         match self {
             Message::Digest(Digest { scope, .. })
             | Message::Ranges(Ranges { scope, .. })
@@ -426,7 +426,7 @@ impl Ranges {
     /// The maximum number of items in a range. Longer lists are cut.
     pub const MAX_ITEMS: usize = 1_024;
     /// The longest message in bytes.
-    pub const MAX_LEN: usize = 64 * 1024;
+    pub(crate) const MAX_LEN: usize = 64 * 1024;
 
     fn write(&self, w: &mut Writer) {
         w.u64(self.scope.0).u32(self.session).u8(self.step).u64(self.root);

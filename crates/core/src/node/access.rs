@@ -124,12 +124,6 @@ impl Node {
         self.policy().is_excluded(node)
     }
 
-    /// The nodes for which [`Node::is_excluded`] holds, sorted. O(denials).
-    #[must_use]
-    pub fn excluded(&self) -> Vec<NodeId> {
-        self.policy().excluded()
-    }
-
     /// The nodes that are frozen and not denied, sorted.
     #[must_use]
     pub fn frozen(&self) -> Vec<NodeId> {

@@ -94,7 +94,7 @@ impl PartitionStatus {
 
 /// The number of members, this node included.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Census {
+pub(crate) struct Census {
     /// Members that count, including those that failed.
     pub members: usize,
     /// Those in the directory: witnesses are drawn from them.
@@ -253,7 +253,7 @@ impl Detector {
 
     /// When heartbeats or a check are due.
     #[must_use]
-    pub fn next_timeout(&self) -> Time {
+    pub(crate) fn next_timeout(&self) -> Time {
         self.next_heartbeat.min(self.next_check)
     }
 
@@ -313,7 +313,7 @@ impl Detector {
     }
 
     /// A link came up: both ends heard each other.
-    pub fn link_up(&mut self, peer: PeerIx, now: Time) {
+    pub(crate) fn link_up(&mut self, peer: PeerIx, now: Time) {
         let contact = self.contact_or_new(peer, now);
         contact.hear(now);
         contact.is_linked = true;
@@ -321,7 +321,7 @@ impl Detector {
     }
 
     /// A link ended. A witness stays reachable until it has been silent for too long.
-    pub fn link_down(&mut self, peer: PeerIx) {
+    pub(crate) fn link_down(&mut self, peer: PeerIx) {
         if let Some(contact) = self.contact_mut(peer) {
             contact.is_linked = false;
         }
@@ -329,7 +329,7 @@ impl Detector {
     }
 
     /// Records that a message came from `peer`.
-    pub fn heard(&mut self, peer: PeerIx, now: Time) {
+    pub(crate) fn heard(&mut self, peer: PeerIx, now: Time) {
         if let Some(contact) = self.contact_mut(peer) {
             contact.hear(now);
         }
@@ -360,7 +360,7 @@ impl Detector {
 
     /// How many witnesses there should be.
     #[must_use]
-    pub const fn wanted(&self) -> usize {
+    pub(crate) const fn wanted(&self) -> usize {
         self.pace.witnesses
     }
 
@@ -385,7 +385,7 @@ impl Detector {
     }
 
     /// The witnesses that are not heard over a link.
-    pub fn missing(&self, now: Time) -> impl Iterator<Item = PeerIx> + '_ {
+    pub(crate) fn missing(&self, now: Time) -> impl Iterator<Item = PeerIx> + '_ {
         self.witness_contacts()
             .filter(move |contact| !contact.is_linked || !contact.is_heard(now, self.silence()))
             .map(|contact| contact.peer)
@@ -434,7 +434,7 @@ impl Detector {
 
     /// Whether `peer` has a link that works in both directions.
     #[must_use]
-    pub fn reaches(&self, peer: PeerIx, now: Time) -> bool {
+    pub(crate) fn reaches(&self, peer: PeerIx, now: Time) -> bool {
         let Some(contact) = self.contact(peer) else { return false };
         contact.is_linked && contact.is_reachable(now, self.silence())
     }
@@ -494,7 +494,7 @@ impl Detector {
     /// The heartbeats that ask late peers for an answer, at each check. Peers that have just timed
     /// out get one too, and so learn that they are not heard.
     #[must_use]
-    pub fn questions(&self, now: Time) -> Vec<Heartbeat> {
+    pub(crate) fn questions(&self, now: Time) -> Vec<Heartbeat> {
         let until = self.pace.silence + self.allowance() + 2 * self.check_interval();
         self.links()
             .filter(|contact| contact.is_late(now - self.allowance(), &self.pace, until))
@@ -532,7 +532,7 @@ impl Detector {
 
     /// The interval of heartbeats.
     #[must_use]
-    pub const fn interval(&self) -> Duration {
+    pub(crate) const fn interval(&self) -> Duration {
         self.pace.interval
     }
 
@@ -563,13 +563,13 @@ impl Detector {
 
     /// Whether [`Detector::check`] is due.
     #[must_use]
-    pub fn is_due(&self, now: Time) -> bool {
+    pub(crate) fn is_due(&self, now: Time) -> bool {
         now >= self.next_check
     }
 
     /// Counts the reachable witnesses and updates the status. `converged` says whether the links
     /// agree with this node.
-    pub fn check(&mut self, now: Time, census: Census, converged: bool) -> Option<Change> {
+    pub(crate) fn check(&mut self, now: Time, census: Census, converged: bool) -> Option<Change> {
         self.discount_pause(now);
         self.next_check = now + self.check_interval();
         self.skipped_checks = 0;
@@ -678,7 +678,7 @@ impl Detector {
 
     /// Whether there are other members, and none of them is reachable.
     #[must_use]
-    pub const fn is_alone(&self) -> bool {
+    pub(crate) const fn is_alone(&self) -> bool {
         self.reachable == 1 && self.members > 1
     }
 

@@ -96,15 +96,9 @@ impl Directory {
     }
 
     /// Number of members listed.
-    #[must_use]
-    pub fn len(&self) -> usize {
+    #[cfg(test)]
+    pub(crate) fn len(&self) -> usize {
         self.members.len()
-    }
-
-    /// Whether no member is listed.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.members.is_empty()
     }
 
     /// The id of the member at `index`, in the order of registration.

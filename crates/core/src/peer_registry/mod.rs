@@ -32,7 +32,8 @@ mod selection;
 
 pub use directory::Directory;
 use eligible::Eligible;
-pub use round_trips::{RoundTrips, RttStats};
+pub(crate) use round_trips::RoundTrips;
+pub use round_trips::RttStats;
 
 /// What a peer says about itself.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -231,7 +232,7 @@ impl PeerRegistry {
     }
 
     /// Removes a member, even if it failed and is not listed. False if there is none.
-    pub fn forget(&mut self, id: &NodeId) -> bool {
+    pub(crate) fn forget(&mut self, id: &NodeId) -> bool {
         if let Some(ix) = self.by_id(id) {
             return self.deregister(ix);
         }
@@ -240,7 +241,8 @@ impl PeerRegistry {
 
     /// Marks as failed every peer that was not seen since `older_than`, and returns their number. A
     /// peer that was never seen counts as seen when it was registered.
-    pub fn prune(&mut self, older_than: Time) -> usize {
+    #[cfg(test)]
+    pub(crate) fn prune(&mut self, older_than: Time) -> usize {
         let is_stale = |ix: &PeerIx| self.get(*ix).is_some_and(|peer| peer.last_seen < older_than);
         let stale: Vec<PeerIx> = self.all().filter(is_stale).collect();
         for ix in &stale {
@@ -352,7 +354,7 @@ impl PeerRegistry {
 
     /// Records a measured round-trip time. The smoothed value falls quickly and rises slowly,
     /// because queueing can only add delay. False if the peer is gone.
-    pub fn observe_rtt(&mut self, ix: PeerIx, rtt: Duration) -> bool {
+    pub(crate) fn observe_rtt(&mut self, ix: PeerIx, rtt: Duration) -> bool {
         let Some(registered) = self.row(ix).map(|row| row.registered) else { return false };
         self.observed.of(ix, registered).rtt.add(rtt);
         true
@@ -360,13 +362,13 @@ impl PeerRegistry {
 
     /// The round-trip times of a peer; `None` if nothing was observed of it.
     #[must_use]
-    pub fn round_trips(&self, ix: PeerIx) -> Option<&RoundTrips> {
+    pub(crate) fn round_trips(&self, ix: PeerIx) -> Option<&RoundTrips> {
         self.row(ix).and(self.observation(ix)).map(|seen| &seen.rtt)
     }
 
     /// Keeps only the smoothed round-trip time of a peer whose link ended, so that samples take
     /// memory for each link, not for each member.
-    pub fn link_down(&mut self, ix: PeerIx) {
+    pub(crate) fn link_down(&mut self, ix: PeerIx) {
         if self.row(ix).is_some()
             && let Some(seen) = self.observed.peers.get_mut(&(ix.index() as u32))
         {

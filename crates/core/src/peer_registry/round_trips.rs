@@ -13,7 +13,7 @@ const RECENT: usize = 6;
 
 /// The round-trip times of a peer, in microseconds.
 #[derive(Clone, Debug, Default)]
-pub struct RoundTrips {
+pub(crate) struct RoundTrips {
     /// Zero if nothing was measured.
     pub(super) smoothed: u32,
     count: u32,
@@ -62,14 +62,14 @@ impl RoundTrips {
     /// The minimum of the last six samples; `None` with fewer than three. Unlike the smoothed time,
     /// it ignores brief queueing completely, and follows a new route in one step.
     #[must_use]
-    pub fn distance(&self) -> Option<Duration> {
+    pub(crate) fn distance(&self) -> Option<Duration> {
         let least = self.samples.iter().take(RECENT).min()?;
         (self.samples.len() >= MIN_SAMPLES).then(|| micros(*least))
     }
 
     /// The statistics; `None` without a sample.
     #[must_use]
-    pub fn stats(&self) -> Option<RttStats> {
+    pub(crate) fn stats(&self) -> Option<RttStats> {
         let current = micros(*self.samples.front()?);
         let mut sorted: Vec<Duration> = self.samples.iter().copied().map(micros).collect();
         sorted.sort_unstable();

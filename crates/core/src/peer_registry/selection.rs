@@ -27,15 +27,6 @@ impl PeerRegistry {
         into.extend(self.observed.near.iter().take(k));
     }
 
-    /// Appends `k` eligible peers: 80 % of them are the nearest ones, the rest is drawn uniformly
-    /// from the others. If too few latencies are known, more are drawn.
-    pub fn hybrid(&self, k: usize, rng: &mut Rng, into: &mut Vec<PeerIx>) {
-        let k = k.min(self.eligible_count());
-        let start = into.len();
-        self.nearest((4 * k + 2) / 5, into);
-        self.draw(k - (into.len() - start), start, rng, into);
-    }
-
     /// Appends every peer of `region`, whatever its reputation.
     pub fn by_region(&self, region: &str, into: &mut Vec<PeerIx>) {
         let peers = self.directory.listed_in(region).iter().copied();

@@ -243,11 +243,6 @@ impl Model {
             assert!(!outside.iter().any(|ix| of_region(&ix)));
             assert_eq!(outside.len(), k.min(eligible.len() - count));
             assert!(inside.union(&outside).all(|ix| eligible.contains(ix)));
-            let hybrid = chosen(|into| registry.hybrid(k, rng, into));
-            let k = k.min(eligible.len());
-            assert!(set(&hybrid).is_subset(&eligible) && hybrid.len() == k);
-            let near_part = near.len().min((k as f64 * 0.8).round() as usize);
-            assert_eq!(hybrid[..near_part], near[..near_part]);
         }
     }
 }
@@ -284,26 +279,6 @@ proptest! {
             model.check(&mut registry, &mut rng);
         }
         prop_assert_eq!(shared.len(), usize::from(listed));
-    }
-
-    #[test]
-    fn hybrid_is_80_percent_near_and_never_repeats(
-        count in 0u8..40, measured in 0u8..40, k in 0usize..50, seed: u64,
-    ) {
-        let mut registry = with_peers(count);
-        for n in 0..measured.min(count) {
-            let at = ix(&registry, n);
-            registry.observe_rtt(at, Duration::from_micros(1 + u64::from(n) * 10));
-        }
-        registry.rebuild_near();
-        let mut rng = Rng::new(seed);
-        let hybrid = chosen(|into| registry.hybrid(k, &mut rng, into));
-        let expected = k.min(count.into());
-        prop_assert_eq!(set(&hybrid).len(), expected);
-        let near = ((expected as f64 * 0.8).round() as usize).min(measured.min(count).into());
-        for (n, picked) in (0..).zip(&hybrid[..near]) {
-            prop_assert_eq!(*picked, ix(&registry, n));
-        }
     }
 }
 
@@ -438,29 +413,17 @@ fn a_draw_is_uniform_over_the_eligible() {
         let at = ix(&registry, n);
         registry.update_reputation(at, -1.0);
     }
-    let near = ix(&registry, 1);
-    registry.observe_rtt(near, Duration::from_micros(1));
-    registry.rebuild_near();
     let mut rng = Rng::new(11);
     let mut random = [0u32; 14];
-    let mut hybrid = [0u32; 14];
     for _ in 0..10_000 {
         chosen(|into| registry.random(3, &mut rng, into))
             .iter()
             .for_each(|ix| random[ix.index()] += 1);
-        chosen(|into| registry.hybrid(4, &mut rng, into))
-            .iter()
-            .for_each(|ix| hybrid[ix.index()] += 1);
     }
     for n in 0..14 {
-        // 3 of 10 drawn, and 3 of 9 beside the near one; six standard deviations are below 290.
-        let (of_random, of_hybrid) = match n {
-            0 | 6 | 9 | 13 => (0..1, 0..1),
-            1 => (2_710..3_290, 10_000..10_001),
-            _ => (2_710..3_290, 3_043..3_623),
-        };
-        assert!(of_random.contains(&random[n]), "{n}: {random:?}");
-        assert!(of_hybrid.contains(&hybrid[n]), "{n}: {hybrid:?}");
+        // 3 of 10 are drawn; six standard deviations are below 290.
+        let expected = if [0, 6, 9, 13].contains(&n) { 0..1 } else { 2_710..3_290 };
+        assert!(expected.contains(&random[n]), "{n}: {random:?}");
     }
 }
 

@@ -80,7 +80,7 @@ impl Summary {
 
     /// Adds up the summaries of different agents. If there are too many keys, the most common ones
     /// are kept.
-    pub fn sum<'a>(parts: impl Iterator<Item = &'a Summary>) -> Self {
+    pub(crate) fn sum<'a>(parts: impl Iterator<Item = &'a Summary>) -> Self {
         let mut keys: Vec<_> = by_key(parts.flat_map(|part| &part.0)).into_iter().collect();
         keys.sort_by_key(|(_, parts)| Reverse(parts.len()));
         Self::bounded(keys.into_iter().map(|(key, parts)| {
@@ -91,7 +91,7 @@ impl Summary {
     }
 
     /// The median of each field over what `voters` computed for the same agents.
-    pub fn median<'a>(all: impl Iterator<Item = &'a Summary>, voters: usize) -> Self {
+    pub(crate) fn median<'a>(all: impl Iterator<Item = &'a Summary>, voters: usize) -> Self {
         let keys = by_key(all.flat_map(|one| &one.0)).into_iter();
         Self::bounded(
             keys.filter_map(|(key, all)| Some((key.clone(), Numbers::median(&all, voters)?))),
@@ -100,7 +100,7 @@ impl Summary {
 
     /// Whether no agent reported anything.
     #[must_use]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 

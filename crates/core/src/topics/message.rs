@@ -36,7 +36,7 @@ pub struct Published<'a> {
 /// # Panics
 /// Panics unless the topic has 1-255 bytes and the content at most 65,279.
 #[must_use]
-pub fn encode(
+pub(crate) fn encode(
     topic: &[u8],
     payload: &[u8],
     agent: &str,

@@ -10,7 +10,7 @@
 //! ```
 //!
 //! A lost frame is noticed when the author's next frame arrives. To notice the loss of an author's
-//! last frame, nodes compare a hash over the ends of all logs ([`Topics::digest`]). If it differs,
+//! last frame, nodes compare a hash over the ends of all logs (`Topics::digest`). If it differs,
 //! they send each other the newest header of some logs. Headers are signed, so nobody can invent
 //! messages for which others would search.
 
@@ -34,14 +34,15 @@ use crate::identity::{Incarnation, NodeId, PeerIx, Seq};
 use crate::rng::Rng;
 use crate::time::{Hlc, Time};
 use log::{Log, Turn};
-pub use message::{Published, encode, for_each};
+pub(crate) use message::encode;
+pub use message::{Published, for_each};
 use repair::{Candidate, Repair};
 pub(crate) use succession::unknown_end;
 
 /// The maximum number of bytes that are kept of one author.
 pub(crate) const MAX_OF_AUTHOR: usize = 4 << 20;
 /// The maximum number of bytes that are kept of all authors together.
-pub const MAX_SIZE: usize = 64 << 20;
+pub(crate) const MAX_SIZE: usize = 64 << 20;
 /// The maximum number of logs, two for each of 10,000 members.
 const MAX_LOGS: usize = 20_000;
 /// The number of incarnations per author whose logs are kept.
@@ -115,7 +116,7 @@ impl Default for Topics {
 impl Topics {
     /// Whether a frame or header contains nothing new, or is older than what is kept.
     #[must_use]
-    pub fn knows(&self, tag: Tag, header: &SignedHeader) -> bool {
+    pub(crate) fn knows(&self, tag: Tag, header: &SignedHeader) -> bool {
         let (author, incarnation) = (header.fields.author, header.fields.incarnation);
         match self.logs.get(&(author, incarnation)) {
             Some(log) => log.knows(header, tag == Tag::Frame),
@@ -133,7 +134,7 @@ impl Topics {
 
     /// Whether no later frame of its log has arrived.
     #[must_use]
-    pub fn ends_with(&self, header: &SignedHeader) -> bool {
+    pub(crate) fn ends_with(&self, header: &SignedHeader) -> bool {
         let log = self.logs.get(&(header.fields.author, header.fields.incarnation));
         log.is_some_and(|log| log.last_frame() == Some(header.fields.seq_lo))
     }
@@ -145,7 +146,7 @@ impl Topics {
 
     /// Adds a verified frame or header, and appends what can be delivered to `out`. Returns false
     /// if it contains nothing new.
-    pub fn add(&mut self, now: Time, message: &Verified, out: &mut Vec<Delivery>) -> bool {
+    pub(crate) fn add(&mut self, now: Time, message: &Verified, out: &mut Vec<Delivery>) -> bool {
         let header = message.header();
         if self.knows(message.tag(), header) {
             return false;
@@ -271,7 +272,8 @@ impl Topics {
     }
 
     /// Drops everything that `author` published up to the incarnation `up_to`.
-    pub fn forget(&mut self, author: &NodeId, up_to: Incarnation) {
+    #[cfg(test)]
+    pub(crate) fn forget(&mut self, author: &NodeId, up_to: Incarnation) {
         self.drop_range(author, &(Incarnation(0)..=up_to));
     }
 
@@ -284,7 +286,7 @@ impl Topics {
 
     /// When to call [`Topics::missing`] next.
     #[must_use]
-    pub const fn next_timeout(&self) -> Time {
+    pub(crate) const fn next_timeout(&self) -> Time {
         self.ask_at
     }
 
@@ -340,7 +342,7 @@ impl Topics {
 
     /// The messages that are overdue. Logs that have timed out skip their gaps, unless the node
     /// still expects them from a peer.
-    pub fn missing(&mut self, now: Time, out: &mut Vec<Delivery>) -> Vec<Span> {
+    pub(crate) fn missing(&mut self, now: Time, out: &mut Vec<Delivery>) -> Vec<Span> {
         let mut missing = Vec::new();
         if now < self.ask_at {
             return missing;
@@ -373,7 +375,7 @@ impl Topics {
 
     /// A hash over the ends of all logs.
     #[must_use]
-    pub fn digest(&self) -> Root {
+    pub(crate) fn digest(&self) -> Root {
         self.ends.as_ref().map_or(Root::EMPTY, |ends| ends.root())
     }
 

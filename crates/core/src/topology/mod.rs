@@ -62,7 +62,7 @@ impl Topology {
 
     /// The last changes and their times, oldest first.
     #[must_use]
-    pub fn history(&self) -> &[(Time, Regrouping)] {
+    pub(crate) fn history(&self) -> &[(Time, Regrouping)] {
         &self.history
     }
 
@@ -73,7 +73,7 @@ impl Topology {
     }
 
     /// Gives a linked peer its first group as soon as its distance is known.
-    pub fn measured(
+    pub(crate) fn measured(
         &mut self,
         peer: PeerIx,
         registry: &PeerRegistry,
@@ -88,13 +88,13 @@ impl Topology {
     }
 
     /// Removes a peer whose link ended.
-    pub fn link_down(&mut self, peer: PeerIx) {
+    pub(crate) fn link_down(&mut self, peer: PeerIx) {
         self.groups.remove(&peer);
     }
 
     /// Whether a rebalancing is due after `rounds` rounds since the start.
     #[must_use]
-    pub const fn is_due(&self, rounds: u32) -> bool {
+    pub(crate) const fn is_due(&self, rounds: u32) -> bool {
         rounds / REBALANCE_EVERY != self.rebalances
     }
 

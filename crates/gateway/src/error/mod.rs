@@ -67,7 +67,7 @@ impl Error {
 
     /// The request is wrong.
     #[must_use]
-    pub fn usage(message: impl ToString) -> Self {
+    pub(crate) fn usage(message: impl ToString) -> Self {
         Error::with_code(Code::Usage, message, "docs/reference/http.md describes the interface")
     }
 

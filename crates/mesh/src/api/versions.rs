@@ -53,7 +53,7 @@ impl Versions {
 
     /// The sorted names of the members that do not read the protocol version `version`.
     #[must_use]
-    pub fn below(&self, version: u8) -> Vec<String> {
+    pub(crate) fn below(&self, version: u8) -> Vec<String> {
         let outdated = self.members.values().filter(|member| member.protocol < version);
         let mut names: Vec<String> = outdated.map(|member| member.name.clone()).collect();
         names.sort_unstable();

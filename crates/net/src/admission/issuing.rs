@@ -18,7 +18,7 @@ use crate::fs::new_file;
 impl Trust {
     /// Gives `node` a pass for the secret of an invitation. A counted use is on disk before this
     /// returns.
-    pub async fn redeem(
+    pub(crate) async fn redeem(
         self: &Arc<Self>,
         node: NodeId,
         secret: &[u8; 16],
@@ -43,7 +43,7 @@ impl Trust {
 
     /// Gives `node` a pass for a standing invitation. If this node cannot sign such a pass, it
     /// returns the addresses of other inviters.
-    pub async fn apply(
+    pub(crate) async fn apply(
         self: &Arc<Self>,
         node: NodeId,
         application: &Application,

@@ -389,7 +389,7 @@ impl Trust {
 
     /// The encoded denial or freeze of the node with these certificates, or the denial of its
     /// inviter; empty if there is none.
-    pub fn denial_of(&self, chain: &[CertificateDer<'_>]) -> Bytes {
+    pub(crate) fn denial_of(&self, chain: &[CertificateDer<'_>]) -> Bytes {
         let node = chain.get(1).and_then(chain::public_key);
         let denial = node.and_then(|node| self.state.lock().denial_of(&node).cloned());
         denial.map(|denial| Message::Denial(denial).encode()).unwrap_or_default()
@@ -441,7 +441,7 @@ impl Trust {
     }
 
     /// Reads this node's certificate, if an authority issues it. Blocks on the disk.
-    pub fn certificate(&self) -> Result<Option<CertificateDer<'static>>, AdmissionError> {
+    pub(crate) fn certificate(&self) -> Result<Option<CertificateDer<'static>>, AdmissionError> {
         let Credentials::Certificate { certificate: path, .. } = &self.credentials else {
             return Ok(self.gate.certificate(&self.keypair)?);
         };

@@ -116,7 +116,7 @@ impl Kind {
 
     /// Whether it writes something when the measured update is written.
     #[must_use]
-    pub const fn writes(self) -> bool {
+    pub(crate) const fn writes(self) -> bool {
         matches!(self, Kind::TimeShift | Kind::Equivocate)
     }
 }

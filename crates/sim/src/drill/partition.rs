@@ -50,7 +50,7 @@ const CHANGE_EVERY: usize = 10;
 #[non_exhaustive]
 pub struct Deployment {
     /// Their settings. The drill sets the mode, and how partitions are detected.
-    pub config: Config,
+    pub(crate) config: Config,
     /// How many nodes of each region lead it.
     pub leaders: usize,
     /// Which nodes are cut off.

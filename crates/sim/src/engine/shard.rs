@@ -97,15 +97,15 @@ pub struct Tally {
     /// Records received, duplicates included.
     pub copies: u64,
     /// Messages that were dropped because the uplink was full.
-    pub congested: u64,
+    pub(crate) congested: u64,
     /// Honest nodes at which the watched register has changed.
-    pub informed: u64,
+    pub(crate) informed: u64,
     /// Digests that were sent and not lost, answers included.
     pub digests: u64,
     /// Milliseconds that these digests took.
     pub digest_ms: u64,
     /// Bytes of the longest message on the digest lane.
-    pub longest_digest: u64,
+    pub(crate) longest_digest: u64,
     /// Signed messages in the scope of one region that were sent to another region.
     pub leaked: u64,
 }

@@ -26,9 +26,9 @@ pub struct SetupDifference {
     /// Its name.
     pub name: String,
     /// Its value in the first run.
-    pub a: String,
+    pub(crate) a: String,
     /// Its value in the second run.
-    pub b: String,
+    pub(crate) b: String,
 }
 
 /// One figure of both runs.
@@ -37,7 +37,7 @@ pub struct Figure {
     /// Its name.
     pub name: String,
     /// The unit of `a`, `b` and `difference`, as in [`super::Target`].
-    pub unit: String,
+    pub(crate) unit: String,
     /// Its value in the first run.
     pub a: f64,
     /// Its value in the second run.
@@ -45,7 +45,7 @@ pub struct Figure {
     /// `b - a`.
     pub difference: f64,
     /// `b / a`, unless `a` is 0.
-    pub ratio: Option<f64>,
+    pub(crate) ratio: Option<f64>,
 }
 
 /// Settings that do not change the events of a run.

@@ -208,7 +208,7 @@ pub struct RoundRow {
 impl RoundRow {
     /// Share of the honest nodes that had the update at the end of the round, 0-1.
     #[must_use]
-    pub fn share(&self) -> f64 {
+    pub(crate) fn share(&self) -> f64 {
         self.informed as f64 / self.honest.max(1) as f64
     }
 }

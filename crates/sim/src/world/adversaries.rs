@@ -39,7 +39,7 @@ impl World {
 
     /// How node `i` breaks the protocol, if it does.
     #[must_use]
-    pub fn kind(&self, i: NodeIx) -> Option<Kind> {
+    pub(crate) fn kind(&self, i: NodeIx) -> Option<Kind> {
         self.engine.host(i).kind()
     }
 

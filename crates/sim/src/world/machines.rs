@@ -228,7 +228,7 @@ impl World {
     }
 
     /// Replaces the numbers of the agents of node `i`.
-    pub fn report(&mut self, i: NodeIx, summary: Summary) {
+    pub(crate) fn report(&mut self, i: NodeIx, summary: Summary) {
         self.handle(i, Input::Numbers(summary));
     }
 
@@ -252,7 +252,7 @@ impl World {
     }
 
     /// Makes node `i` listen at another address from its next start on.
-    pub fn move_away(&mut self, i: NodeIx) {
+    pub(crate) fn move_away(&mut self, i: NodeIx) {
         let host = self.engine.host_mut(i);
         host.moves = host.moves.wrapping_add(1);
     }

@@ -159,7 +159,7 @@ impl BlobStore {
     }
 
     /// An empty store. It neither scans `data_folder` nor creates a folder.
-    pub fn new(data_folder: &Path, quota: u64) -> Arc<Self> {
+    pub(crate) fn new(data_folder: &Path, quota: u64) -> Arc<Self> {
         Arc::new(BlobStore {
             folder: data_folder.join("files"),
             quota,

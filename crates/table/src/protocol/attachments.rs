@@ -50,7 +50,7 @@ impl ContentChunk {
 
 impl Task {
     /// Its body, its result and its checkpoint.
-    pub fn payloads(&self) -> impl Iterator<Item = &Payload> {
+    pub(crate) fn payloads(&self) -> impl Iterator<Item = &Payload> {
         let checkpoint = self.details.checkpoint().map(|checkpoint| &checkpoint.state);
         [&self.spec.body].into_iter().chain(&self.result).chain(checkpoint)
     }
@@ -66,7 +66,7 @@ impl Task {
 
 impl TaskOp {
     /// The bodies, results and checkpoints that it carries.
-    pub fn payloads(&self) -> Vec<&Payload> {
+    pub(crate) fn payloads(&self) -> Vec<&Payload> {
         match self {
             TaskOp::Add(specs) => specs.iter().map(|spec| &spec.body).collect(),
             TaskOp::Submit(tasks) => tasks.iter().map(|task| &task.spec.body).collect(),

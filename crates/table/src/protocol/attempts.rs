@@ -114,7 +114,7 @@ impl Details {
     }
 
     /// Changes its progress, and drops that if it is empty then.
-    pub fn change_progress(&mut self, change: impl FnOnce(&mut Progress)) {
+    pub(crate) fn change_progress(&mut self, change: impl FnOnce(&mut Progress)) {
         let mut progress = self.progress.take().map(|boxed| *boxed).unwrap_or_default();
         change(&mut progress);
         if progress != Progress::default() {

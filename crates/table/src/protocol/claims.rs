@@ -68,7 +68,7 @@ pub struct Name {
 
 impl Name {
     /// Whether it has the scope of `prefix`, and begins with its text.
-    pub fn starts_with(&self, prefix: &Name) -> bool {
+    pub(crate) fn starts_with(&self, prefix: &Name) -> bool {
         self.region == prefix.region && self.text.starts_with(&prefix.text)
     }
 }

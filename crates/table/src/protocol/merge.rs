@@ -30,18 +30,18 @@ pub struct EventRow {
     /// The id of the task, or the name of the claim.
     pub id: String,
     /// What led to its present state.
-    pub events: Events,
+    pub(crate) events: Events,
 }
 
 /// The last time that a claim was reopened.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Reopening {
     /// The id of the reopening.
-    pub event: EventId,
+    pub(crate) event: EventId,
     /// The fence of the claim that it ended.
-    pub fence: u64,
+    pub(crate) fence: u64,
     /// Rises with each reopening, so that the oldest one is forgotten first.
-    pub order: u64,
+    pub(crate) order: u64,
 }
 
 /// The ids from `first` to `last`, with both.

@@ -28,7 +28,7 @@ pub struct Options(Vec<(Tag, Vec<u8>)>);
 
 impl Options {
     /// Whether there is no option.
-    pub const fn is_empty(&self) -> bool {
+    pub(crate) const fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 

@@ -168,7 +168,7 @@ pub enum TaskQuery {
 
 impl TaskQuery {
     /// The protocol version that has it.
-    pub const fn version(&self) -> u8 {
+    pub(crate) const fn version(&self) -> u8 {
         use TaskQuery::{Counts, Queues, Sample, Task, Tasks, Wait};
         match self {
             Counts | Wait { .. } | Queues | Tasks { .. } | Task { .. } | Sample => 2,

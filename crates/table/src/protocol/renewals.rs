@@ -42,7 +42,7 @@ impl Renewals {
     }
 
     /// An upper bound of its encoded length in bytes.
-    pub fn weight(&self) -> usize {
+    pub(crate) fn weight(&self) -> usize {
         let mut bytes = 40 + self.region.len();
         for group in &self.groups {
             bytes += 20 + group.queue.as_ref().map_or(0, String::len);
@@ -68,7 +68,7 @@ impl LeaseGroup {
     }
 
     /// The fences of the leases.
-    pub fn fences(&self) -> BTreeSet<u64> {
+    pub(crate) fn fences(&self) -> BTreeSet<u64> {
         let mut fences = Vec::with_capacity(self.gaps.len());
         let mut fence: u64 = 0;
         for &gap in &self.gaps {

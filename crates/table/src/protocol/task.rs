@@ -48,7 +48,7 @@ pub enum Status {
 
 impl Status {
     /// The status in `state` that ends at `timer`.
-    pub const fn new(state: TaskState, timer: Option<Duration>) -> Self {
+    pub(crate) const fn new(state: TaskState, timer: Option<Duration>) -> Self {
         match state {
             TaskState::Waiting => Status::Waiting { not_before: timer },
             TaskState::Held => Status::Held { lease_ends: timer },
@@ -158,7 +158,7 @@ impl Task {
     }
 
     /// A copy for a reader, whose times count from `clock`.
-    pub fn seen_at(&self, clock: Duration) -> Task {
+    pub(crate) fn seen_at(&self, clock: Duration) -> Task {
         let mut seen = self.clone();
         seen.shift_times(|time| time.saturating_sub(clock));
         seen

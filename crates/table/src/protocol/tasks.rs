@@ -235,7 +235,7 @@ pub enum TaskOp {
 
 impl TaskOp {
     /// The protocol version that has it.
-    pub fn version(&self) -> u8 {
+    pub(crate) fn version(&self) -> u8 {
         use TaskOp::{Act, Add, Clear, DoneFor, GiveBack, Paths, Reopen, Take};
         match self {
             _ if self.has_attachments() || self.has_keys() => 7,

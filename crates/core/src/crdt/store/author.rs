@@ -333,7 +333,7 @@ impl Store {
     /// The reason why records of this incarnation of the author are refused because of a
     /// conviction.
     #[must_use]
-    pub fn refuses(&self, author: &NodeId, incarnation: Incarnation) -> Option<Refused> {
+    pub(crate) fn refuses(&self, author: &NodeId, incarnation: Incarnation) -> Option<Refused> {
         let author = self.find_author(author)?;
         self.authors[author as usize].refuses(incarnation)
     }

@@ -12,7 +12,7 @@ use crate::digest::{Position, author_salt};
 use crate::identity::Incarnation;
 
 impl Store {
-    /// Whether [`Store::deny`] would change anything.
+    /// Whether `Store::deny` would change anything.
     #[must_use]
     pub fn is_news(&self, denial: &Denial) -> bool {
         for admin in denial.admins() {
@@ -62,7 +62,7 @@ impl Store {
 
     /// Stores a denial whose signature is valid, and drops the records that it makes void and the
     /// denials and freezes that it revokes. Returns the new entry, or `None` if nothing changed.
-    pub fn deny(&mut self, denial: &Denial, on: OnChange<'_>) -> Option<EntryIx> {
+    pub(crate) fn deny(&mut self, denial: &Denial, on: OnChange<'_>) -> Option<EntryIx> {
         if !self.is_news(denial) {
             return None;
         }

@@ -48,7 +48,7 @@ impl Store {
     }
 
     /// All freezes and unfreezes, sorted by node. Some may be overruled.
-    pub fn freezes(&self) -> impl Iterator<Item = &Denial> {
+    pub(crate) fn freezes(&self) -> impl Iterator<Item = &Denial> {
         let held = self.restrictions.iter().flat_map(|restrictions| restrictions.freezes.values());
         held.map(|(freeze, _)| freeze)
     }

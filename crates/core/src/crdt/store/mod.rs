@@ -138,7 +138,7 @@ impl Store {
     ///
     /// # Errors
     /// Returns the reason if the message would be refused even with a valid signature.
-    pub fn knows(&self, message: &Unverified) -> Result<Known, Refused> {
+    pub(crate) fn knows(&self, message: &Unverified) -> Result<Known, Refused> {
         let header = message.header();
         let fields = &header.fields;
         let Some(author) = self.find_author(&fields.author) else { return Ok(Known::Nothing) };

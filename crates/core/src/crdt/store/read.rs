@@ -50,7 +50,7 @@ impl Store {
 
     /// The scope.
     #[must_use]
-    pub const fn scope(&self) -> ScopeId {
+    pub(crate) const fn scope(&self) -> ScopeId {
         self.scope
     }
 
@@ -98,7 +98,7 @@ impl Store {
 
     /// The summaries of the 16 children of `prefix`.
     #[must_use]
-    pub fn children(&mut self, prefix: Prefix) -> [Summary; 16] {
+    pub(crate) fn children(&mut self, prefix: Prefix) -> [Summary; 16] {
         self.flush();
         match &self.index {
             Some(index) => index.tree.children(prefix),
@@ -107,7 +107,7 @@ impl Store {
     }
 
     /// The entries under `prefix` in ascending order. The iterator is lazy.
-    pub fn items(&mut self, prefix: Prefix) -> impl Iterator<Item = Item> {
+    pub(crate) fn items(&mut self, prefix: Prefix) -> impl Iterator<Item = Item> {
         self.flush();
 
         // One of the two sources is empty. Chaining them gives both cases one iterator type.
@@ -269,7 +269,7 @@ impl Store {
     /// records. Also returns the slot at which the next page starts, if any. The newest header is
     /// the last entry.
     #[must_use]
-    pub fn part_of(
+    pub(crate) fn part_of(
         &self,
         author: &NodeId,
         from: Slot,
@@ -314,7 +314,7 @@ pub struct Exported {
     /// The length of all messages in bytes.
     pub len: usize,
     /// The number of entries that exceeded the budget.
-    pub left_out: usize,
+    pub(crate) left_out: usize,
 }
 
 impl Exported {

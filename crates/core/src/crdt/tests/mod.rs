@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
+use super::drafting::draft;
 use super::*;
 use crate::error::WriteError;
 use crate::frame::{Hash, Kind, Record, RecordHead, Slot};

@@ -225,11 +225,6 @@ pub struct TaskInfo {
     pub call: Option<u32>,
 }
 
-impl TaskInfo {
-    /// The error of a task that [is lost](TaskInfo::is_lost).
-    pub const LOST: &str = Task::LOST;
-}
-
 /// Why a task waits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]

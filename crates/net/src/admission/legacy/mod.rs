@@ -76,7 +76,7 @@ impl Gate {
     }
 
     /// The certificate of this node's key with its pass, if admission is by token.
-    pub fn certificate(
+    pub(crate) fn certificate(
         &self,
         keypair: &Arc<Keypair>,
     ) -> Result<Option<CertificateDer<'static>>, CertificateError> {

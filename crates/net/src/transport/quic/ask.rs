@@ -309,8 +309,7 @@ pub(super) async fn request(
 
 impl Quic {
     /// A client that uses this node's endpoint.
-    #[doc(hidden)]
-    pub fn asker(&self) -> Asker {
+    pub(crate) fn asker(&self) -> Asker {
         let Shared { endpoint, without_resumption, local, .. } = &*self.shared;
         Asker {
             endpoint: endpoint.clone(),

@@ -145,7 +145,7 @@ pub struct Figures {
 impl KindFigures {
     /// Which guarantees did not hold.
     #[must_use]
-    pub fn broken(&self) -> Vec<String> {
+    pub(crate) fn broken(&self) -> Vec<String> {
         let counts = [
             (self.honest_convicted, "honest nodes convicted"),
             (self.honest_evicted, "honest nodes evicted"),
