@@ -14,7 +14,7 @@ pub const MAX_SUBTASKS: u64 = 500_000;
 pub const MAX_READ_CALLS: usize = 256;
 /// How the history words an attempt that has ended to wait for subtasks. The table stores it, so
 /// it never changes.
-pub const WAITS_FOR_SUBTASKS: &str = "waits for subtasks";
+pub(crate) const WAITS_FOR_SUBTASKS: &str = "waits for subtasks";
 /// Begins the error with which the workers stop a start in place of replacing subtasks.
 pub const STOPPED_BEFORE_REPLACING: &str =
     "this start would add subtasks in place of finished ones";

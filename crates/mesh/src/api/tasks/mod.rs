@@ -109,7 +109,7 @@ pub use crate::protocol::lists::MAX_LIST;
 pub use crate::protocol::progress::RetryLater;
 use crate::protocol::subtasks::SubtaskLimit;
 #[doc(hidden)]
-pub use crate::protocol::subtasks::{EarlierStarts, Skipped, WAITS_FOR_SUBTASKS};
+pub use crate::protocol::subtasks::{EarlierStarts, Skipped};
 pub use crate::protocol::subtasks::{SubtaskCounts, SubtaskQuestion, SubtaskWait, TreeRow};
 pub use crate::protocol::tasks::{Counts, MAX_INLINE, Payload, TaskAction, TaskState};
 use crate::protocol::tasks::{Task, TaskOp, TaskOutcome, TaskQuery, TaskRequest};
