@@ -16,6 +16,8 @@ mod jobs;
 mod joining;
 mod member;
 #[cfg(target_os = "linux")]
+mod parent_worker;
+#[cfg(target_os = "linux")]
 mod payloads;
 #[cfg(target_os = "linux")]
 mod repairs;

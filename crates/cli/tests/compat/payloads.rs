@@ -2,9 +2,6 @@
 //! of an initial sync. tests/released/make-payloads.sh says what the folders hold. Their parents in
 //! Python and TypeScript are resumed by clients/checks/test_*_stored_parents.py.
 
-#[path = "../released/parents/worker.rs"]
-mod worker;
-
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use knhk_mesh::clock::{WallClock, WallMs};
@@ -15,6 +12,7 @@ use serde_json::{Value, json};
 use super::accidents::{ask, find, read};
 use super::folders::Unpacked;
 use super::jobs::{assert_has, queue_info, stored, stored_format, take, task};
+use super::parent_worker;
 
 /// Two equal sets of queues. The first is in blocks, and the other only in the log.
 const SETS: [&str; 2] = ["early", "late"];
@@ -81,7 +79,7 @@ fn run_worker(old: &Unpacked, node: &Node, queues: &[String]) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let member = on_loopback().clock(WallClock::virtual_from(then));
-        worker::serve(member, invitation.trim(), queues).in_time().await.unwrap();
+        parent_worker::serve(member, invitation.trim(), queues).in_time().await.unwrap();
     });
 }
 

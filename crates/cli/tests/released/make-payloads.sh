@@ -2,7 +2,7 @@
 # usage: make-payloads.sh BINARY ARCHIVE COMMIT
 # Like make-folders.sh, for what release 0.1.6 adds; ../compat/payloads.rs opens it. The workers in
 # parents/ run with the clients and the library of COMMIT, which needs `make clients-python
-# clients-typescript`. RUST_WORKER=FILE names a build of parents/main.rs that exists already.
+# clients-typescript`. RUST_WORKER=FILE names a build of main.rs.txt that exists already.
 set -euo pipefail
 # shellcheck source=tools.sh
 source "$(dirname "$0")/tools.sh"
@@ -15,7 +15,10 @@ source/clients/typescript/node_modules/.bin/tsc --noCheck -p source/clients/type
 ln -s ../source/clients/typescript node_modules/knhk-mesh
 cp "$here/parents/worker.mjs" .
 if [ -z "${RUST_WORKER:-}" ]; then
-    cp -r "$here/parents" source/crates/mesh/examples/
+    example=source/crates/mesh/examples/parents
+    mkdir $example
+    cp "$here/parents/main.rs.txt" $example/main.rs
+    cp "$here/../compat/parent_worker.rs" $example
     (cd source && cargo build --locked -p knhk-mesh --example parents --target-dir target)
     RUST_WORKER=source/target/debug/examples/parents
 fi

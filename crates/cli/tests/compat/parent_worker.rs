@@ -1,4 +1,5 @@
-//! The same as worker.py, as a node of its own.
+//! The same as released/parents/worker.py, as a node of its own. released/make-payloads.sh compiles
+//! this file with the library of a release, so it uses nothing of the tests.
 
 use std::error::Error;
 
