@@ -66,6 +66,7 @@ mod telemetry;
 #[cfg(target_os = "linux")]
 mod three_machines;
 mod trust;
+mod unsupported_release;
 #[cfg(target_os = "linux")]
 mod work;
 mod work_lists;
