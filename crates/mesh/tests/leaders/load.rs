@@ -87,9 +87,10 @@ async fn a_take_that_is_cancelled_while_it_waits_sends_no_release() {
 
 #[tokio::test(start_paused = true)]
 async fn a_leader_with_a_backlog_from_many_nodes_refuses_takes_as_busy() {
-    let (cluster, leader, others) = far_apart("aaaaaaaa").await;
+    let (cluster, leader, others) = far_apart("aaaaaaaaaa").await;
 
-    // With such names, these are eight full commits. The short time allows for few retries.
+    // With such names, these are nearly nine full commits. In the two seconds that such a lease
+    // allows for retries, the leader makes four, and admits four more to its queue.
     let mut takes = Takes::new();
     for number in 0..800 * others.len() {
         let node = &cluster.nodes[others[number % others.len()]];

@@ -42,6 +42,18 @@ async fn leases_outlast_a_line_that_suddenly_becomes_slow() {
         node.claim("next", TTL).await.unwrap().done().await.unwrap();
         attempt.finish("ok").await.unwrap();
         assert_eq!(node.check_claims().await.unwrap().obstacle, None);
+
+        // A learner catches up in a pause between commits, so leave it none.
+        for n in 0..30 {
+            cluster.nodes[0]
+                .claim(&format!("steady-{n}"), TTL)
+                .await
+                .unwrap()
+                .done()
+                .await
+                .unwrap();
+            sleep(seconds(1)).await;
+        }
         // The leader does not wait for a learner that is always four seconds behind.
         let expected: &[&str] = if rtt_ms < 2_000 { &[] } else { &["one_copy"] };
         assert_eq!(problem_names(node).await, expected);
