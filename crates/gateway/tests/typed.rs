@@ -76,9 +76,14 @@ async fn a_time_to_live_is_refused_where_it_has_no_effect() {
     let twice = increment.clone().with("agent", "a").with("agent", "b");
     assert_eq!(ask(&mut client, twice).await.unwrap_err().kind(), Code::Usage);
     assert_eq!(node.mesh.counter("n").await.unwrap(), None);
-    // Released clients may send these with any request.
+
+    // A client adds its agent and its scope to any request, but a filter has to have an effect.
     let status = Request::new(Method::GET, "/v1/status").with("agent", "a").with("scope", "mesh");
-    ask(&mut client, status.with("prefix", "").with("limit", 5)).await.unwrap();
+    ask(&mut client, status.clone()).await.unwrap();
+    for name in ["prefix", "limit"] {
+        let refused = ask(&mut client, status.clone().with(name, 5)).await.unwrap_err();
+        assert!(refused.kind() == Code::Usage && refused.message.contains(name), "{refused:?}");
+    }
 }
 
 #[tokio::test]
