@@ -3,6 +3,7 @@
 
 use super::{Node, Now, Scope};
 use crate::error::Refused;
+use crate::frame::Slot;
 use crate::gossip::Filter;
 use crate::identity::{PeerIx, ScopeId};
 use crate::messages::{Call, Lane, Message, Sink};
@@ -90,7 +91,7 @@ impl Node {
         let are_regular = detector.are_heartbeats_due(now.mono);
         self.send_idle_roots(now, &to, sink);
 
-        if !are_regular {
+        if !are_regular || self.links.iter().any(|link| self.is_joining(link.peer)) {
             return;
         }
         for scope in Scope::ALL {
@@ -100,6 +101,13 @@ impl Node {
                 gossip.postpone_round(&mut context);
             }
         }
+    }
+
+    /// Whether the member record of `peer` is still missing. Such a peer catches up by rounds and
+    /// sessions, so it needs the former, and has no use for filters.
+    fn is_joining(&self, peer: PeerIx) -> bool {
+        let Some(view) = self.registry.get(peer) else { return true };
+        self.store(Scope::Mesh).entry_at(&view.id, Slot::MEMBER).is_none()
     }
 
     /// Sends the roots of idle scopes to the `receivers` of a heartbeat.
@@ -118,7 +126,7 @@ impl Node {
     fn filter_timeout(&mut self, now: Now, scope: Scope, sink: &mut dyn Sink) {
         let (gossip, mut context) = self.gossip_context(scope, now, sink);
         if let Some((filter, to)) = gossip.next_filter(&mut context) {
-            self.send_filter(&filter, &to, sink);
+            self.send_filter(&filter, to, sink);
         }
     }
 
@@ -134,18 +142,19 @@ impl Node {
 
         let (gossip, mut context) = self.gossip_context(filter.scope, now, sink);
         if let Some(reply) = gossip.on_filter(&mut context, via, &filter) {
-            self.send_filter(&reply, &[via], sink);
+            self.send_filter(&reply, vec![via], sink);
         }
     }
 
-    fn send_filter(&self, filter: &Filter, to: &[PeerIx], sink: &mut dyn Sink) {
+    fn send_filter(&self, filter: &Filter, mut to: Vec<PeerIx>, sink: &mut dyn Sink) {
         // A node that recovers its own records ignores offers.
         if self.records.repair.recovery.is_some() {
             return;
         }
 
+        to.retain(|peer| !self.is_joining(*peer));
         if !to.is_empty() {
-            sink.send(to, Lane::Digest, &Message::Call(filter.encode()));
+            sink.send(&to, Lane::Digest, &Message::Call(filter.encode()));
         }
     }
 }
