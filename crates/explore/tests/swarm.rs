@@ -16,7 +16,6 @@ use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
 const SECOND: Duration = Duration::from_secs(1);
-const ROUND_TRIP: Duration = Duration::from_millis(60);
 
 /// Three nodes, of which the first is the only voter.
 async fn three_nodes() -> &'static Cluster {
@@ -136,8 +135,9 @@ async fn stale_neighbour() {
 simulated!(a_restart_without_a_backlog_waits_three_round_trips_at_most, 3, no_backlog);
 async fn no_backlog() {
     let cluster = three_nodes().await;
-    // The simulation adds up to a quarter, which makes the average round trip 60 ms.
+    // Each end adds 14 to 16 ms in each direction, so four round trips take at least 228 ms.
     let _delay = between_all(cluster, LineFault::DelayMs(13));
+    let longest_round_trip = Duration::from_millis(65);
     let node = cluster.node(2);
     write_backlog(cluster.node(0), 1_000, "old").await;
     cluster.until_converged().await;
@@ -165,7 +165,7 @@ async fn no_backlog() {
             Ok(caught_up - linked)
         });
         let waited = waited.await;
-        assert!(waited <= 3 * ROUND_TRIP, "{waited:?}, killed: {is_killed}");
+        assert!(waited <= 3 * longest_round_trip, "{waited:?}, killed: {is_killed}");
         sleep(20 * SECOND).await;
     }
 }

@@ -281,11 +281,16 @@ async fn recover_beside_stale_copy(change: impl AsyncFnOnce(&'static Node)) -> [
     voter.call(|mesh| async move { mesh.queue("q").add(task).await }).await.unwrap();
     sleep(SECOND).await;
 
-    let cuts = [stale, recovered].map(|it| cluster.lines.impair(&[it.number], LineFault::Cut));
+    let [stale_cut, recovered_cut] =
+        [stale, recovered].map(|it| cluster.lines.impair(&[it.number], LineFault::Cut));
     sleep(10 * SECOND).await;
     change(voter).await;
     recover(recovered).await;
-    drop(cuts);
+
+    // Until the old voter hears of the recovery, it would bring the learner up to date.
+    drop(recovered_cut);
+    sleep(10 * SECOND).await;
+    drop(stale_cut);
     sleep(60 * SECOND).await;
     [voter, stale, recovered]
 }
