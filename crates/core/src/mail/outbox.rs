@@ -122,6 +122,9 @@ pub struct Outbox {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Loss {
     None,
+    /// It was acknowledged on the current link. A disk goes back only with a restart, so a status
+    /// on that link which says otherwise has been overtaken.
+    RuledOut,
     /// The receiver does not acknowledge it any more. That status may only be late.
     Probable,
     /// The receiver has reported a hole with its id.
@@ -414,6 +417,15 @@ impl Outbox {
         }
     }
 
+    /// `to` has a new link, so it may have restarted with an older disk.
+    pub(crate) fn expect_losses_at(&mut self, to: &NodeId) {
+        for (sent, loss) in &mut self.sent {
+            if sent.to == *to && *loss == Loss::RuledOut {
+                *loss = Loss::None;
+            }
+        }
+    }
+
     /// Whether `to` has stored a message that nobody is known to have read.
     pub(crate) fn has_unread_at(&self, to: &NodeId) -> bool {
         self.sent().any(|sent| sent.to == *to && sent.state == State::Delivered)
@@ -446,15 +458,19 @@ impl Outbox {
             }
             let agent = is_per_agent.then(|| AgentTag::of(&sent.to_agent));
             let is_acknowledged = sent.id <= agent.map_or(marks.last, |agent| marks.of(agent));
+            if !is_acknowledged && *loss == Loss::RuledOut {
+                continue;
+            }
             let was_delivered = sent.state == State::Delivered || *loss == Loss::Probable;
 
             *loss = match is_acknowledged {
                 true if holes.contain(sent.id) => Loss::Certain,
+                true => Loss::RuledOut,
                 false if was_delivered => Loss::Probable,
-                _ => Loss::None,
+                false => Loss::None,
             };
             sent.state = match is_acknowledged {
-                _ if *loss != Loss::None => State::Expired,
+                _ if matches!(loss, Loss::Probable | Loss::Certain) => State::Expired,
                 true if status.has_read(sent.id) => State::Read,
                 true => State::Delivered,
                 _ if status.is_full || agent.is_some_and(|tag| full.contains(&tag)) => {

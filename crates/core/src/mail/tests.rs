@@ -338,6 +338,22 @@ fn an_agent_that_reads_nothing_leaves_room_for_others_at_both_ends() {
 }
 
 #[test]
+fn only_a_status_on_a_new_link_can_take_a_delivery_back() {
+    let mut outbox = Outbox::default();
+    outbox.push(Time::ZERO, RECEIVER, mail(id(1), 10));
+    let state_after = |outbox: &mut Outbox, last| {
+        let status = Status { last, is_full: false, unread: vec![id(1)] };
+        outbox.on_progress(Time::ZERO, &RECEIVER, &Progress::of(&status));
+        outbox.sent().next().unwrap().state
+    };
+
+    assert_eq!(state_after(&mut outbox, id(1)), State::Delivered);
+    assert_eq!(state_after(&mut outbox, id(0)), State::Delivered, "that status is late");
+    outbox.expect_losses_at(&RECEIVER);
+    assert_eq!(state_after(&mut outbox, id(0)), State::Expired);
+}
+
+#[test]
 fn a_message_expires_after_a_week_or_when_its_receiver_is_gone() {
     let after_days = |days: u64| expiry_cutoff(WallMs(days * 86_400_000));
     let receiver_is_gone = WallMs(u64::MAX);

@@ -117,6 +117,7 @@ impl Mailbox {
     /// On a new link, sends the inbox status and whatever is queued for `node`.
     pub(crate) fn on_link_up(&mut self, context: &mut Context<'_>, node: &NodeId) {
         self.outbox.retry(context.now, node);
+        self.outbox.expect_losses_at(node);
 
         if self.inbox.knows(node) {
             self.inbox.told(node);
