@@ -28,6 +28,7 @@ use std::io::{IsTerminal as _, Read};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use encoding_rs_io::DecodeReaderBytesBuilder;
 use knhk_mesh_gateway::{Json, MAX_BODY, Operation, Streamed};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -152,6 +153,22 @@ fn absolute_path(file: &Path) -> Result<PathBuf, Failure> {
     };
     let whole = std::path::absolute(file).map_err(|error| wrong(&error))?;
     whole.to_str().map(PathBuf::from).ok_or_else(|| wrong(&"the name is not UTF-8"))
+}
+
+/// Refuses a final star, which `sub` needs and which here would silently match nothing.
+fn checked_prefix(prefix: Option<String>) -> Result<String, Failure> {
+    let prefix = prefix.unwrap_or_default();
+    if prefix.ends_with('*') {
+        let message = "a prefix is not a pattern, so it would match only names with a literal star";
+        return Err(Failure::new(Code::Usage, &message, "leave out the star"));
+    }
+    Ok(prefix)
+}
+
+/// Decodes UTF-16 by its byte order mark, and drops the mark of UTF-8. Other bytes pass unchanged,
+/// because the name of a file need not be UTF-8.
+fn decoded(input: impl Read) -> impl Read {
+    DecodeReaderBytesBuilder::new().utf8_passthru(true).strip_bom(true).build(input)
 }
 
 /// The bytes of an argument, or all of standard input if it is `-`.

@@ -2,14 +2,14 @@
 //! do not start such a node: they lack its options, and its manager could not start it again.
 
 use std::collections::BTreeMap;
-use std::fs::{self, OpenOptions};
+use std::fs;
 use std::io::{self, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
+use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use knhk_mesh::storage::text_file;
+use knhk_mesh::storage::{new_file, text_file};
 
 use crate::control::running::shell_quote;
 
@@ -97,16 +97,13 @@ impl ServiceMark {
             return Ok(());
         }
         let Some(mark) = mark else { return fs::remove_file(path) };
-        let new = path.with_extension("json.new");
-        let _ = fs::remove_file(&new);
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new)?;
-        if rustix::process::geteuid().is_root() {
-            let owner = folder.metadata()?;
-            // In a container, root may lack that right. Then it also runs the node.
-            let _ = fchown(&file, Some(owner.uid()), Some(owner.gid()));
-        }
-        file.write_all(&serde_json::to_vec_pretty(mark)?)?;
-        file.sync_all()?;
-        fs::rename(new, path)
+        new_file::replace_with(&path, |file| {
+            if rustix::process::geteuid().is_root() {
+                let owner = folder.metadata()?;
+                // In a container, root may lack that right. Then it also runs the node.
+                let _ = fchown(&*file, Some(owner.uid()), Some(owner.gid()));
+            }
+            file.write_all(&serde_json::to_vec_pretty(mark)?)
+        })
     }
 }

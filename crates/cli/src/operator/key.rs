@@ -9,6 +9,7 @@ use clap::Args;
 use knhk_mesh::clock::WallClock;
 use knhk_mesh::identity::{Keypair, MeshId};
 use knhk_mesh::key_file::{self, KeyFileError};
+use knhk_mesh::storage::new_file;
 use knhk_mesh_core::time::WallMs;
 
 use crate::failure::{Code, Failure, Local};
@@ -77,12 +78,10 @@ pub(crate) fn write(path: &Path, text: &str, mode: u32, replace: bool) -> Result
         let mut file = options.open(path).map_err(failed)?;
         return file.write_all(text.as_bytes()).and_then(|()| file.sync_all()).map_err(failed);
     }
-    let mut temporary = path.as_os_str().to_owned();
-    temporary.push(format!(".{}.new", std::process::id()));
-    let written = options.open(&temporary).and_then(|mut file| {
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        std::fs::rename(&temporary, path)
+    let written = new_file::replace_with(path, |file| {
+        // Some file systems have no modes. The file begins as private.
+        let _ = file.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(mode));
+        file.write_all(text.as_bytes())
     });
     written.map_err(failed)
 }

@@ -12,12 +12,12 @@ const SHORT_ID: usize = 8;
 
 /// The whole characters within the first `count` bytes.
 pub(crate) fn first_bytes(text: &str, count: usize) -> &str {
-    (0..=count.min(text.len())).rev().find_map(|end| text.get(..end)).unwrap_or_default()
+    &text[..text.floor_char_boundary(count)]
 }
 
 /// The whole characters within the last `count` bytes.
 pub(crate) fn last_bytes(text: &str, count: usize) -> &str {
-    (text.len().saturating_sub(count)..text.len()).find_map(|at| text.get(at..)).unwrap_or_default()
+    &text[text.ceil_char_boundary(text.len().saturating_sub(count))..]
 }
 
 /// Cuts `text` to `max_chars` characters, which include an ellipsis.

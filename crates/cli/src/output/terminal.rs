@@ -3,6 +3,8 @@
 
 use std::borrow::Cow;
 
+use encoding_rs::{Decoder, UTF_8};
+
 /// `text` with escapes for control characters except tabs, for line separators, and for characters
 /// that change the direction of writing.
 pub(crate) fn escaped(text: &str) -> String {
@@ -20,6 +22,31 @@ pub(crate) fn escaped(text: &str) -> String {
 /// Like [`escaped`], but keeps newlines.
 pub(crate) fn escaped_lines(text: &str) -> String {
     text.split('\n').map(escaped).collect::<Vec<_>>().join("\n")
+}
+
+/// Applies [`escaped_lines`] to bytes that come in chunks, which may end within a character.
+pub(crate) struct EscapedStream(Decoder);
+
+impl Default for EscapedStream {
+    fn default() -> Self {
+        EscapedStream(UTF_8.new_decoder_without_bom_handling())
+    }
+}
+
+impl EscapedStream {
+    /// Returns the text up to the last whole character, or all of it if the chunk `is_last`.
+    pub(crate) fn push(&mut self, chunk: &[u8], is_last: bool) -> String {
+        // With this capacity, the decoder takes the whole chunk.
+        let capacity = self.0.max_utf8_buffer_length(chunk.len()).unwrap_or_default();
+        let mut text = String::with_capacity(capacity);
+        let _ = self.0.decode_to_string(chunk, &mut text, is_last);
+
+        // A decoder that has finished panics if it gets more.
+        if is_last {
+            *self = EscapedStream::default();
+        }
+        escaped_lines(&text)
+    }
 }
 
 /// Like [`escaped_lines`], with a mark before each further line. So text of others in an error

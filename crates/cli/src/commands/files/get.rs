@@ -14,7 +14,7 @@ use crate::control::link::Link;
 use crate::control::transfer;
 use crate::failure::{Code, Failure};
 use crate::output::stdout::{self, Reader};
-use crate::output::terminal::{escaped_json, escaped_lines};
+use crate::output::terminal::{EscapedStream, escaped_json};
 use crate::replace::Target;
 
 /// The file is flushed after this many bytes, because the commits of a node may share its disk.
@@ -101,14 +101,10 @@ fn unwritable(path: &Path, error: &io::Error) -> Failure {
 
 async fn to_standard_output(link: &Link, file: &File) -> Result<(), Failure> {
     let is_terminal = stdout::is_terminal();
-    // The start of a character whose end is in the next piece.
-    let mut rest = Vec::new();
+    let mut text = EscapedStream::default();
     let write = |bytes: &[u8]| {
         let written = if is_terminal {
-            rest.extend_from_slice(bytes);
-            let unfinished = rest.utf8_chunks().last().map_or(0, |last| last.invalid().len());
-            let whole: Vec<_> = rest.drain(..rest.len() - unfinished).collect();
-            stdout::write(escaped_lines(&String::from_utf8_lossy(&whole)).as_bytes())
+            stdout::write(text.push(bytes, false).as_bytes())
         } else {
             stdout::write(bytes)
         };

@@ -1,174 +1,59 @@
-//! Splits a list into the bodies of tasks, in the encodings and line endings that editors, Windows
-//! and `find -print0` produce.
+//! Splits a list into the bodies of tasks, with the line endings that editors, Windows and
+//! `find -print0` produce.
 
 use super::records::Records;
 use crate::failure::{Code, Failure};
 
-const HIGH_SURROGATES: std::ops::Range<u16> = 0xd800..0xdc00;
-/// The length of the longest byte order mark.
-const MAX_BOM_BYTES: usize = 4;
+/// Files that were joined with `cat` have this byte order mark at the start of a later line.
 const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
 /// `copy` and some editors of Windows end a file with Ctrl-Z.
 const END_OF_FILE: &[u8] = b"\x1a";
+const OTHER_ENCODINGS: &str =
+    "a list in UTF-32, or in UTF-16 without a byte order mark, has to be saved as UTF-8";
 
 fn refused(cause: &str, help: &str) -> Failure {
     Failure::new(Code::Usage, &format!("{cause}, so nothing was added"), help)
-}
-
-#[derive(Clone, Copy)]
-enum Encoding {
-    /// Not converted, because the name of a file need not be UTF-8.
-    Bytes,
-    Utf16(fn([u8; 2]) -> u16),
-    Utf32(fn([u8; 4]) -> u32),
-}
-
-impl Encoding {
-    /// Follows the byte order mark.
-    fn of(start: &[u8]) -> Self {
-        match start {
-            [0xff, 0xfe, 0, 0, ..] => Encoding::Utf32(u32::from_le_bytes),
-            [0, 0, 0xfe, 0xff, ..] => Encoding::Utf32(u32::from_be_bytes),
-            [0xff, 0xfe, ..] => Encoding::Utf16(u16::from_le_bytes),
-            [0xfe, 0xff, ..] => Encoding::Utf16(u16::from_be_bytes),
-            _ => Encoding::Bytes,
-        }
-    }
-
-    /// The length of `input` without an incomplete character at its end.
-    fn complete_length(self, input: &[u8]) -> usize {
-        match self {
-            Encoding::Bytes => input.len(),
-            Encoding::Utf32(_) => input.len() / 4 * 4,
-            Encoding::Utf16(unit) => match input.as_chunks::<2>().0 {
-                [earlier @ .., last] if HIGH_SURROGATES.contains(&unit(*last)) => 2 * earlier.len(),
-                units => 2 * units.len(),
-            },
-        }
-    }
-
-    fn decode(self, input: &[u8]) -> Result<Vec<u8>, Failure> {
-        let (name, text) = match self {
-            Encoding::Bytes => return Ok(input.to_vec()),
-            Encoding::Utf16(unit) => ("UTF-16", utf16(input, unit)),
-            Encoding::Utf32(unit) => ("UTF-32", utf32(input, unit)),
-        };
-        text.map(String::into_bytes).ok_or_else(|| {
-            let cause =
-                format!("the list has the byte order mark of {name}, but is not valid {name}");
-            refused(&cause, "save it as UTF-8")
-        })
-    }
-}
-
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Option<String> {
-    let (units, []) = bytes.as_chunks() else { return None };
-    char::decode_utf16(units.iter().copied().map(unit)).map(Result::ok).collect()
-}
-
-fn utf32(bytes: &[u8], unit: fn([u8; 4]) -> u32) -> Option<String> {
-    let (units, []) = bytes.as_chunks() else { return None };
-    units.iter().copied().map(unit).map(char::from_u32).collect()
-}
-
-fn without_bom(mut text: &[u8]) -> &[u8] {
-    while let Some(rest) = text.strip_prefix(UTF8_BOM) {
-        text = rest;
-    }
-    text
 }
 
 fn is_line_end(byte: &u8) -> bool {
     matches!(byte, b'\n' | b'\r')
 }
 
-/// In UTF-16, a line break has a NUL on each side, which no list of `find -print0` has.
-fn refuse_unmarked_utf16(text: &[u8]) -> Result<(), Failure> {
-    if !text.windows(3).any(|bytes| matches!(bytes, [0, b'\n' | b'\r', 0])) {
-        return Ok(());
+/// A line without what an editor does not show. A final tab stays, because it ends a column.
+fn visible_part(mut line: &[u8]) -> &[u8] {
+    while let Some(rest) = line.strip_prefix(UTF8_BOM) {
+        line = rest;
     }
-    let help = "save it as UTF-8, or convert it with `iconv -f UTF-16LE -t UTF-8` (or UTF-16BE)";
-    Err(refused("the list seems to be UTF-16 without a byte order mark", help))
+    while let Some(rest) = line.strip_suffix(b" ") {
+        line = rest;
+    }
+    line
 }
 
 /// Takes a list in chunks of any length. It keeps the lines that are not blank, or with `null` the
 /// items between NUL bytes that are not empty. Only a list that is valid to its end gives any.
 pub(super) struct Splitter {
     null: bool,
-    encoding: Option<Encoding>,
-    undecoded: Vec<u8>,
-    /// The last two decoded bytes, for a pattern that spans two chunks.
-    overlap: Vec<u8>,
     /// The line or item whose end has not come yet.
     item: Vec<u8>,
-    is_first_item: bool,
     has_nul: bool,
-    has_line_end: bool,
     bodies: Records,
 }
 
 impl Splitter {
     pub(super) fn new(null: bool) -> Self {
-        Splitter {
-            null,
-            encoding: None,
-            undecoded: Vec::new(),
-            overlap: Vec::new(),
-            item: Vec::new(),
-            is_first_item: true,
-            has_nul: false,
-            has_line_end: false,
-            bodies: Records::new(),
-        }
+        Splitter { null, item: Vec::new(), has_nul: false, bodies: Records::new() }
     }
 
     pub(super) fn push(&mut self, chunk: &[u8]) -> Result<(), Failure> {
-        self.undecoded.extend_from_slice(chunk);
-        if self.undecoded.len() < MAX_BOM_BYTES {
-            return Ok(());
+        self.has_nul |= chunk.contains(&0);
+        if self.has_nul && !self.null {
+            let help = format!("use -0 if they separate its items; {OTHER_ENCODINGS}");
+            return Err(refused("the list contains NUL bytes", &help));
         }
-
-        let length = self.encoding().complete_length(&self.undecoded);
-        self.split(length)
-    }
-
-    pub(super) fn finish(mut self) -> Result<Records, Failure> {
-        self.split(self.undecoded.len())?;
-
-        if !self.null && self.has_nul {
-            let help = "use -0 if they separate its items, as with `find -print0`; otherwise save \
-                        the list as plain text in UTF-8";
-            return Err(refused("the list contains NUL bytes", help));
-        }
-        if self.null && !self.has_nul && self.has_line_end {
-            let help = "leave out -0 for a list of lines, or end each item with a NUL byte";
-            return Err(refused("the list has line breaks and no NUL byte", help));
-        }
-
-        if !self.null && self.item.ends_with(END_OF_FILE) {
-            self.item.pop();
-        }
-        self.end_item()?;
-        Ok(self.bodies)
-    }
-
-    fn encoding(&mut self) -> Encoding {
-        *self.encoding.get_or_insert_with(|| Encoding::of(&self.undecoded))
-    }
-
-    /// Decodes and splits the next `length` bytes.
-    fn split(&mut self, length: usize) -> Result<(), Failure> {
-        let text = self.encoding().decode(&self.undecoded[..length])?;
-        self.undecoded.drain(..length);
-
-        let joined = [&self.overlap[..], &text[..]].concat();
-        refuse_unmarked_utf16(&joined)?;
-        self.overlap = joined[joined.len().saturating_sub(2)..].to_vec();
-        self.has_nul |= text.contains(&0);
-        self.has_line_end |= text.iter().any(is_line_end);
 
         let null = self.null;
-        let pieces = text.split(|byte| if null { *byte == 0 } else { is_line_end(byte) });
+        let pieces = chunk.split(|byte| if null { *byte == 0 } else { is_line_end(byte) });
         for (index, piece) in pieces.enumerate() {
             if index > 0 {
                 self.end_item()?;
@@ -178,31 +63,54 @@ impl Splitter {
         Ok(())
     }
 
+    pub(super) fn finish(mut self) -> Result<Records, Failure> {
+        if self.null && !self.has_nul && self.item.iter().any(is_line_end) {
+            let help = "leave out -0 for a list of lines, or end each item with a NUL byte";
+            return Err(refused("the list has line breaks and no NUL byte", help));
+        }
+
+        // `echo` and editors put a line break behind the last NUL byte.
+        if self.null && self.item.iter().all(is_line_end) {
+            self.item.clear();
+        }
+        if !self.null && self.item.ends_with(END_OF_FILE) {
+            self.item.pop();
+        }
+        self.end_item()?;
+        Ok(self.bodies)
+    }
+
     fn end_item(&mut self) -> Result<(), Failure> {
-        // Files of lines that were joined with `cat` have a mark each.
-        let may_have_mark = self.is_first_item || !self.null;
-        let body = if may_have_mark { without_bom(&self.item) } else { &self.item[..] };
-        let is_blank =
-            if self.null { body.iter().all(is_line_end) } else { body.trim_ascii().is_empty() };
-        if !is_blank {
-            self.bodies.push(body)?;
+        let item = &self.item[..];
+        if self.null && !item.is_empty() {
+            if item.iter().all(is_line_end) {
+                return Err(refused("an item of the list is only a line break", OTHER_ENCODINGS));
+            }
+            self.bodies.push(item)?;
+        } else if !self.null && !visible_part(item).trim_ascii().is_empty() {
+            self.bodies.push(visible_part(item))?;
         }
 
         self.item.clear();
-        self.is_first_item = false;
         Ok(())
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::io::Read;
+
     use super::*;
+    use crate::commands::decoded;
 
     const LIST: &str = "a b.rs\r\n\r\nZürich 🦀\r\n";
 
     fn in_chunks(input: &[u8], null: bool, length: usize) -> Result<Vec<Vec<u8>>, Failure> {
+        let mut text = Vec::new();
+        decoded(input).read_to_end(&mut text).unwrap();
+
         let mut splitter = Splitter::new(null);
-        for chunk in input.chunks(length) {
+        for chunk in text.chunks(length) {
             splitter.push(chunk)?;
         }
         let mut bodies = splitter.finish()?;
@@ -234,8 +142,7 @@ mod tests {
             "\u{feff}a b.rs\n \t\n\u{feff}Zürich 🦀\r".into(),
             utf16_of(&marked, u16::to_le_bytes),
             utf16_of(&marked, u16::to_be_bytes),
-            marked.chars().flat_map(|c| u32::from(c).to_le_bytes()).collect(),
-            marked.chars().flat_map(|c| u32::from(c).to_be_bytes()).collect(),
+            LIST.replace('\r', "  ").into(),
         ];
         for form in forms {
             let expected = ["a b.rs", "Zürich 🦀"].map(str::as_bytes);
@@ -245,21 +152,28 @@ mod tests {
 
     #[test]
     fn bytes_that_may_belong_to_a_name_stay() {
-        assert_eq!(split(b" caf\xe9 \n", false).unwrap(), [b" caf\xe9 "]);
+        assert_eq!(split(b" caf\xe9\t\n", false).unwrap(), [b" caf\xe9\t"]);
         assert_eq!(split(b"a\r\nb\0 \0\0c\0\n", true).unwrap(), [&b"a\r\nb"[..], b" ", b"c"]);
     }
 
     #[test]
     fn an_ambiguous_list_is_refused_with_its_cause() {
         let cause = |input: &[u8], null| split(input, null).unwrap_err().message;
-        for bytes in [u16::to_le_bytes, u16::to_be_bytes] {
+        let utf32 = |bytes: fn(u32) -> [u8; 4]| {
+            "\u{feff}".chars().chain(LIST.chars()).flat_map(|c| bytes(c.into())).collect()
+        };
+        let unsupported: [Vec<u8>; 4] = [
+            utf16_of(LIST, u16::to_le_bytes),
+            utf16_of(LIST, u16::to_be_bytes),
+            utf32(u32::to_le_bytes),
+            utf32(u32::to_be_bytes),
+        ];
+        for form in unsupported {
             for null in [false, true] {
-                assert!(cause(&utf16_of(LIST, bytes), null).contains("without a byte order mark"));
+                assert!(split(&form, null).unwrap_err().help.contains(OTHER_ENCODINGS));
             }
         }
         assert!(cause(b"a\0b\0", false).contains("contains NUL"));
         assert!(cause(b"a\nb\n", true).contains("no NUL"));
-        assert!(cause(b"\xff\xfea\0b", false).contains("not valid UTF-16"));
-        assert!(cause(b"\xff\xfe\x00\xd8a\0", false).contains("not valid UTF-16"));
     }
 }

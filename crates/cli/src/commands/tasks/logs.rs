@@ -18,7 +18,7 @@ use crate::control::link::Link;
 use crate::failure::{Code, Failure};
 use crate::flags::{InScope, QUEUE_SCOPE};
 use crate::output::formatting::{bytes, counted, task_state};
-use crate::output::terminal::{escaped_json, escaped_lines};
+use crate::output::terminal::{EscapedStream, escaped_json};
 use crate::output::{stdout, warn};
 
 #[derive(Debug, Args)]
@@ -46,8 +46,7 @@ pub(crate) struct Logs {
 #[derive(Default)]
 struct Stream {
     offset: u64,
-    /// The start of a character whose rest is in the next chunk.
-    partial: Vec<u8>,
+    text: EscapedStream,
 }
 
 impl Stream {
@@ -58,12 +57,7 @@ impl Stream {
         if !on_terminal {
             return data;
         }
-        let mut text = [std::mem::take(&mut self.partial), data].concat();
-        if !ended {
-            let invalid = text.utf8_chunks().last().map_or(0, |last| last.invalid().len());
-            self.partial = text.split_off(text.len() - invalid);
-        }
-        escaped_lines(&String::from_utf8_lossy(&text)).into_bytes()
+        self.text.push(&data, ended).into_bytes()
     }
 }
 

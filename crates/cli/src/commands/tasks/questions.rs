@@ -12,6 +12,7 @@ use tokio::time::sleep;
 
 use super::git::follow_up;
 use super::waiting::{DISPLAY_INTERVAL, LONG_POLL};
+use crate::commands::decoded;
 use crate::control::link::Link;
 use crate::control::queues::PAGE_SIZE;
 use crate::control::worker;
@@ -45,11 +46,11 @@ pub(super) async fn reply(
     if text == "-" {
         let mut input = String::new();
         let help = "give a text in UTF-8";
-        io::stdin()
+        decoded(io::stdin())
             .take(MAX_INPUT)
             .read_to_string(&mut input)
             .map_err(|why| Failure::new(Local::Input, &why, help))?;
-        text = input.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']).into();
+        text = input.trim_end_matches(['\r', '\n']).into();
     }
     let (link, path) = (Link::in_scope(&at)?, format!("{queue}/{id}"));
     let task = link.call_retrying(GetTask::new(&path)).await?;

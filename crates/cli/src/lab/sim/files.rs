@@ -1,10 +1,12 @@
 //! Reads and writes the files of `sim`.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::Permissions;
 use std::io::Write;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use knhk_mesh::storage::text_file;
+use tempfile::NamedTempFile;
 
 use super::usage_failure;
 use crate::failure::{Failure, Local};
@@ -23,9 +25,8 @@ pub(super) fn read(path: &Path, help: &str) -> Result<String, Failure> {
 /// A file that is written under another name and then renamed. So an existing file is replaced only
 /// by a complete one, and a run that fails leaves no file behind.
 pub(super) struct OutputFile {
-    file: File,
+    file: NamedTempFile,
     path: PathBuf,
-    temporary: PathBuf,
 }
 
 impl OutputFile {
@@ -34,21 +35,21 @@ impl OutputFile {
             let help = "choose a file in a folder that this user may write to";
             usage_failure(Local::Unwritable, &format!("{}: {e}", path.display()), help)
         };
-        let mut temporary = match path.file_name() {
-            Some(name) if !path.is_dir() => name.to_owned(),
-            _ => return Err(wrong(&"not the name of a file")),
-        };
-        temporary.push(format!(".{}.part", std::process::id()));
-        let temporary = path.with_file_name(temporary);
-        let file = OpenOptions::new().create_new(true).write(true).open(&temporary);
-        let file = file.map_err(|e| wrong(&e))?;
-        Ok(OutputFile { file, path: path.into(), temporary })
+        if path.file_name().is_none() || path.is_dir() {
+            return Err(wrong(&"not the name of a file"));
+        }
+
+        // A report is no secret, so the umask decides who may read it.
+        let mut builder = tempfile::Builder::new();
+        builder.suffix(".part").permissions(Permissions::from_mode(0o666));
+        let file = builder.tempfile_in(path.parent().unwrap_or(path)).map_err(|e| wrong(&e))?;
+        Ok(OutputFile { file, path: path.into() })
     }
 
     pub(super) fn write(mut self, text: &str) -> Result<(), Failure> {
         let written = self.file.write_all(text.as_bytes());
-        let named = written.and_then(|()| fs::rename(&self.temporary, &self.path));
-        named.map_err(|e| {
+        let named = written.and_then(|()| Ok(self.file.persist(&self.path)?));
+        named.map(drop).map_err(|e| {
             let message = format!("{}: {e}", self.path.display());
             Failure::new(
                 Local::Unwritable,
@@ -56,12 +57,5 @@ impl OutputFile {
                 "free space on the disk, or choose another file",
             )
         })
-    }
-}
-
-impl Drop for OutputFile {
-    fn drop(&mut self) {
-        // It still exists if it was not renamed.
-        let _ = fs::remove_file(&self.temporary);
     }
 }
