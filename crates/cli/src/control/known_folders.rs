@@ -97,21 +97,36 @@ pub(super) fn outside_runtime_dir() -> Vec<Running> {
     running_in(folders())
 }
 
+/// The sockets of the user's own node, whether it runs or not: that in the default data folder, or
+/// else those of services and of a default folder that this process does not see.
+pub(super) fn own_sockets() -> Vec<PathBuf> {
+    if let Some(usual) = socket::default_data_dir().filter(|folder| has_node(folder)) {
+        return vec![socket::in_folder(&usual)];
+    }
+
+    let hidden = if variable("XDG_DATA_HOME").is_none() { registry_dir() } else { None };
+    let hidden = hidden.and_then(|registry_dir| registry_dir.join(DEFAULT).canonicalize().ok());
+    let mut sockets = Vec::new();
+    for folder in folders() {
+        if has_node(&folder) && (Some(&folder) == hidden.as_ref() || has_unit(&folder)) {
+            sockets.push(socket::in_folder(&folder));
+        }
+    }
+    sockets
+}
+
 /// The socket for a program that has found no node and is about to start one. In order of
-/// preference: a registered node that runs, the user's existing node, the default data folder.
+/// preference: the user's own node, a registered node that runs, the default data folder.
 pub(crate) fn socket_to_start() -> Result<PathBuf, Failure> {
+    if let Some(own) = own_sockets().into_iter().next() {
+        return Ok(own);
+    }
+
     let none = match running::only(running_in(folders())) {
         Err(none) if none.is(Code::Unreachable) => none,
         found => return found,
     };
-    let usual = socket::default_data_dir();
-    let hidden = if variable("XDG_DATA_HOME").is_none() { registry_dir() } else { None };
-    let hidden = hidden.and_then(|registry_dir| registry_dir.join(DEFAULT).canonicalize().ok());
-    let is_meant = |folder: &PathBuf| Some(folder) == hidden.as_ref() || has_unit(folder);
-    let found = usual.clone().filter(|folder| has_node(folder));
-    let found =
-        found.or_else(|| folders().into_iter().find(|folder| has_node(folder) && is_meant(folder)));
-    found.or(usual).map(|folder| socket::in_folder(&folder)).ok_or(none)
+    socket::default_data_dir().map(|folder| socket::in_folder(&folder)).ok_or(none)
 }
 
 /// Whether a node has run in `folder`.

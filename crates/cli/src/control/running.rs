@@ -10,7 +10,6 @@ use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::sync::Once;
 
 use knhk_mesh::key_file::KEY_FILE;
 use knhk_mesh_gateway::ShortPath;
@@ -21,7 +20,6 @@ use super::{former_member, known_folders};
 use crate::control::service_mark::ServiceMark;
 use crate::failure::{Code, Failure};
 use crate::flags::ConnectionFlags;
-use crate::output;
 
 /// The maximum number of files of the folder that are searched.
 const MAX_ENTRIES: usize = 4_096;
@@ -88,7 +86,7 @@ pub(crate) fn shell_quote(text: &impl ToString) -> String {
 /// The flag to append to a suggested command so that it reaches the node at `socket`. Empty if that
 /// node is the default.
 pub(crate) fn selecting_flag(socket: &Path) -> String {
-    let is_usual = locate(&ConnectionFlags::default()).is_ok_and(|usual| usual == socket);
+    let is_usual = find(&ConnectionFlags::default()).is_ok_and(|usual| usual == socket);
     if is_usual { String::new() } else { format!(" {}", flag_of(socket)) }
 }
 
@@ -156,29 +154,9 @@ fn has_ended_where(refuses_when_busy: bool, socket: &Path) -> bool {
 }
 
 /// The socket that a command means: the one that a flag or variable names, else that of the node in
-/// the default data folder, else that of the only process that runs.
+/// the default data folder, else that of the only process that runs. Another node never stands in
+/// for the user's own one, because it may be in another mesh.
 pub(crate) fn find(connection: &ConnectionFlags) -> Result<PathBuf, Failure> {
-    static WARNED: Once = Once::new();
-
-    let found = locate(connection)?;
-    if socket::named_by(connection).is_none()
-        && let Some(usual) = socket::default_data_dir()
-        && known_folders::has_node(&usual)
-        && found.canonicalize().ok() != socket::in_folder(&usual).canonicalize().ok()
-    {
-        let text = format!(
-            "warning: the node in {} does not run, so this uses another one, which may be in \
-             another mesh. Start that node, or select this one with {}",
-            usual.display(),
-            flag_of(&found)
-        );
-        WARNED.call_once(|| output::warn(&text, output::is_json()));
-    }
-    Ok(found)
-}
-
-/// Does the same as [`find`], without a warning.
-fn locate(connection: &ConnectionFlags) -> Result<PathBuf, Failure> {
     if let Some(named) = socket::named_by(connection) {
         return Ok(named);
     }
@@ -189,6 +167,15 @@ fn locate(connection: &ConnectionFlags) -> Result<PathBuf, Failure> {
     let mut running = all()?;
     if running.is_empty() {
         running = known_folders::outside_runtime_dir();
+    }
+
+    // If it is stopped, the attempt to connect says how to start it, or to select another one.
+    let own = known_folders::own_sockets();
+    if let Some(first) = own.first()
+        && !running.is_empty()
+        && own.iter().all(|socket| has_ended(socket))
+    {
+        return Ok(first.clone());
     }
     only(running)
 }
