@@ -29,6 +29,29 @@ fn the_log_of_a_detached_node_shows_each_start() {
 }
 
 #[test]
+fn another_node_does_not_stand_in_for_the_own_one_that_is_stopped() {
+    let home = Home::new();
+    home.tell(UP);
+    home.tell(&format!("{UP} --data-dir customer"));
+    home.tell("down");
+
+    let refused = home.run("set secret value");
+    let said = text(&refused.stderr);
+    assert_eq!(refused.status.code(), Some(3), "{said}");
+    assert!(said.contains("customer selects") && said.contains("`knhk-mesh up`"), "{said}");
+    assert_eq!(home.run("get secret --data-dir customer").status.code(), Some(5));
+}
+
+#[test]
+fn a_star_at_the_end_of_a_prefix_is_refused() {
+    let home = Home::new();
+    home.tell(UP);
+    for command in ["list", "watch", "file list", "claims"] {
+        assert_eq!(home.run(&format!("{command} plan/*")).status.code(), Some(2));
+    }
+}
+
+#[test]
 fn flags_and_the_file_are_remembered_and_later_changes_of_the_file_apply() {
     let home = Home::new();
     home.tell("keygen --identity key");

@@ -47,33 +47,35 @@ fn a_run_prints_its_own_results_in_order_and_names_the_lines_that_failed() {
     );
     let _worker = worker(&ada, &["-j", "3"], &script);
     let mut running = run(&ada, &["--attempts", "1"], "first\nslow\nbad\n\nlong\nraw\n");
-    assert_eq!(next_bytes(&mut running, 5), "first");
+    assert_eq!(next_bytes(&mut running, 6), "first\n");
     await_count(&ada, "done", 4);
     folder.write("gate", "");
     let output = running.finish();
-    let expected = [b"slow", numbers(20_000).as_bytes(), b"long\xff\x1braw"].concat();
+    let expected = [b"slow\n", numbers(20_000).as_bytes(), b"long\n\xff\x1braw"].concat();
     assert!(output.stdout == expected);
     let said = text(&output.stderr);
     assert!(said.contains("-3 (bad) failed: exit status: 3: why\n"), "{said}");
     assert_eq!(output.status.code(), Some(1));
 
     let all = ada.ask(&["task", "results", "q"]);
-    assert!(all.stdout == [b"otherfirst", &expected[..]].concat());
+    assert!(all.stdout == [b"other\nfirst\n", &expected[..]].concat());
     assert!(all.status.code() == Some(1) && text(&all.stderr).contains("(bad) failed"));
     let all = text(&ada.ask(&["task", "results", "q", "-o", "json"]).stdout);
     assert_eq!(json(all.lines().nth(4).unwrap().as_bytes())["result"], numbers(20_000) + "long");
 }
 
 #[test]
-fn a_run_warns_of_a_checker_that_crashes_with_an_accepted_exit_code() {
+fn a_checker_that_crashes_with_an_accepted_exit_code_fails_its_task() {
     let folder = Folder::new();
     let ada = leader(&folder);
-    let script = "test $(cat) -le 10 || { echo 'no such module' >&2; exit 1; }";
+    let script =
+        "case $(cat) in 1) echo note >&2;; 2) exit 1;; 3) echo finding; echo note >&2; exit 1;;
+        *) echo 'no such module' >&2; exit 1;; esac";
     let _worker = worker(&ada, &["--ok-exit", "0,1"], script);
-    let output = run(&ada, &["--id", "a"], &numbers(12)).finish();
-    let said = text(&output.stderr);
-    assert_eq!(said.matches("standard error ends with: no such module").count(), 1, "{said}");
-    assert_eq!(ada.tell(&["task", "wait", "q", "--batch", "a"]), "12 done\n");
+    let output = run(&ada, &["--id", "a", "--attempts", "1"], &numbers(4)).finish();
+    assert_eq!((output.status.code(), text(&output.stdout)), (Some(1), "finding\n".into()));
+    assert!(text(&output.stderr).contains("a-4 (4) failed: exit status: 1, with only an error"));
+    assert_eq!(text(&ada.ask(&["task", "wait", "q", "--batch", "a"]).stdout), "3 done, 1 failed\n");
     for command in ["wait", "retry", "cancel"] {
         assert_eq!(ada.ask(&["task", command, "q", "--batch", "typo"]).status.code(), Some(5));
     }
@@ -98,7 +100,7 @@ fn a_list_of_several_pages_keeps_its_order_among_other_tasks() {
     ada.tell(&["task", "add", "q", "2", "--id", "a-2"]);
     let other = folder.write("other", &numbers(600));
     ada.tell(&["task", "add", "q", "--from", &other, "--in", "10h"]);
-    let _worker = worker(&ada, &["-j", "8"], "cat; echo");
+    let _worker = worker(&ada, &["-j", "8"], "echo $(cat)");
     let output = run(&ada, &["--id", "a"], &numbers(700)).finish();
     assert!(output.status.success() && text(&output.stdout) == numbers(700));
     let all = ada.ask(&["task", "results", "q"]);
@@ -165,7 +167,7 @@ fn a_run_says_that_nobody_works_and_outlasts_a_restart_of_its_node() {
     let ada = Node::start(&folder.path("ada"), &["--name", "ada"]);
     let _worker = worker(&ada, &[], "cat");
     let output = running.finish();
-    assert_eq!((output.status.code(), text(&output.stdout)), (Some(0), "123".into()));
+    assert_eq!((output.status.code(), text(&output.stdout)), (Some(0), numbers(3)));
 }
 
 #[test]
@@ -264,12 +266,33 @@ fn results_are_printed_as_they_finish_or_in_order_while_the_job_runs() {
     let (mut as_finished, in_order) = (follow("--as-finished"), follow("--follow"));
     let script = format!("b=$(cat); [ $b = fast ] || {{ {}; }}; printf %s $b", gate(&folder));
     let _worker = worker(&ada, &["-j", "2"], &script);
-    assert_eq!(next_bytes(&mut as_finished, 4), "fast");
+    assert_eq!(next_bytes(&mut as_finished, 5), "fast\n");
     folder.write("gate", "");
-    for (process, rest) in [(as_finished, "slow"), (in_order, "slowfast")] {
+    for (process, rest) in [(as_finished, "slow\n"), (in_order, "slow\nfast\n")] {
         let output = process.finish();
         assert_eq!((output.status.code(), text(&output.stdout)), (Some(0), rest.into()));
     }
+}
+
+#[test]
+fn only_a_listing_leaves_out_a_long_body_or_result() {
+    let folder = Folder::new();
+    let ada = leader(&folder);
+    let _worker = worker(&ada, &[], "printf %s $(cat)");
+    for length in [4_097, 40_000] {
+        let (long, batch) = ("x".repeat(length), format!("of{length}"));
+        let id = format!("{batch}-1");
+        let whole = [
+            json(&run(&ada, &["--id", &batch, "-o", "json"], &long).finish().stdout),
+            ada.json(&["task", "results", "q", "--batch", &batch]),
+            ada.json(&["task", "result", "q", &id]),
+            ada.json(&["task", "show", "q", &id]),
+        ];
+        for (index, task) in whole.iter().enumerate() {
+            assert!(task["body"] == long && task["result"] == long, "{length} bytes in {index}");
+        }
+    }
+    assert!(ada.json(&["task", "list", "q"])[1]["body"].is_null());
 }
 
 #[test]

@@ -40,13 +40,17 @@ fn a_list_comes_from_a_file_or_with_nul_bytes_and_a_single_body_stays_as_it_is()
     crate::common::printed(&format!("task add one --data-dir {data} -- -0"));
     assert_eq!(bodies(&ada, "one"), json!([saved, "-0"]));
 
-    assert!(text(&add(&ada, &["padded", "--lines"], b"a \n").stderr).contains("spaces at the end"));
-    assert_eq!(bodies(&ada, "padded"), json!(["a "]));
+    add(&ada, &["padded", "--lines"], b" a \n");
+    add(&ada, &["padded", "-0"], b" a \0");
+    assert_eq!(bodies(&ada, "padded"), json!([" a", " a "]));
 
     let refused = add(&ada, &["none", "--lines"], b"a\0b\0");
     assert!(refused.status.code() == Some(2) && text(&refused.stderr).contains("use -0"));
     assert_eq!(bodies(&ada, "none"), json!([]));
-    assert!(text(&ada.ask(&["task", "add", "name", "--lines", &file]).stderr).contains("--from"));
+
+    let refused = ada.ask(&["task", "add", "name", "--lines", &file]);
+    assert!(refused.status.code() == Some(2) && text(&refused.stderr).contains("--from"));
+    assert_eq!(bodies(&ada, "name"), json!([]));
 }
 
 #[test]
@@ -60,8 +64,8 @@ fn a_list_in_which_an_id_has_another_body_is_refused_whole() {
     assert_eq!(bodies(&ada, "q"), json!(["old"]));
 
     let single = ada.ask(&["task", "add", "q", "new", "--id", "t-300", "-o", "json"]);
-    assert!(single.status.success() && json(&single.stdout)["differs"] == true);
-    assert!(json(&single.stderr)["warning"].as_str().unwrap().contains("another body"));
+    assert_eq!((single.status.code(), text(&single.stdout)), (Some(6), String::new()));
+    assert_eq!(json(&single.stderr)["error"]["code"], "conflict");
 
     for list in ["a\n", "a\nb\n"] {
         assert!(add(&ada, &["grows", "--lines", "--id", "t"], list.as_bytes()).status.success());
@@ -107,7 +111,7 @@ fn a_pipe_gets_whole_bodies() {
 }
 
 #[test]
-fn a_clear_warns_of_tasks_that_may_need_the_results_and_a_retry_counts_each_task_once() {
+fn a_clear_keeps_a_job_that_runs_and_a_retry_counts_each_task_once() {
     let folder = Folder::new();
     let ada = leader(&folder);
     add(&ada, &["q", "--lines", "--id", "x"], b"1\n10\n");
@@ -115,10 +119,26 @@ fn a_clear_warns_of_tasks_that_may_need_the_results_and_a_retry_counts_each_task
     ada.tell(&["task", "cancel", "q", "x-1"]);
     work(&ada, &["--until-empty"], "cat").finish();
     assert!(ada.tell(&["task", "retry", "q", "x-1", "x-1"]).contains("retried 1 task"));
-    let cleared = ada.ask(&["task", "clear", "q"]);
-    assert!(cleared.status.success() && text(&cleared.stderr).contains("will miss those"));
+    assert_eq!(ada.tell(&["task", "clear", "q"]), "forgot 0 tasks\n");
     work(&ada, &["--until-empty"], "cat").finish();
-    assert_eq!(text(&ada.ask(&["task", "clear", "q"]).stderr), "");
+    assert_eq!(ada.tell(&["task", "results", "q", "--batch", "x"]), "1\n10\n");
+    assert_eq!(ada.tell(&["task", "clear", "q"]), "forgot 3 tasks\n");
+}
+
+#[test]
+fn only_a_line_on_standard_input_gets_its_newline_back() {
+    let folder = Folder::new();
+    let ada = leader(&folder);
+    add(&ada, &["q", "--lines"], b"one\r\ntwo");
+    add(&ada, &["q", "-0"], b"item\0");
+    add(&ada, &["q"], b"single");
+    work(&ada, &["--until-empty"], "tr '\\n' '$'").succeed();
+    assert_eq!(ada.tell(&["task", "results", "q"]), "one$\ntwo$\nitem\nsingle\n");
+
+    add(&ada, &["q", "--lines", "--id", "argument"], b"three\n");
+    let mut worker = work(&ada, &["--until-empty", "-I{}"], r#"printf '<%s>' "$0""#);
+    worker.arg("{}").succeed();
+    assert_eq!(ada.tell(&["task", "result", "q", "argument-1"]), "<three>");
 }
 
 #[test]

@@ -80,7 +80,7 @@ fn commands_say_what_they_have_not_done() {
     assert_eq!(remark(&["task", "list", "q"]), "the queue q has no tasks\n");
     assert!(remark(&["task", "add", "q", "-"]).contains("standard input is empty"));
     assert_eq!(remark(&["task", "add", "q", "old", "--id", "a"]), "");
-    assert!(remark(&["task", "add", "q", "new", "--id", "a"]).starts_with("not added"));
+    assert!(remark(&["task", "add", "q", "old", "--id", "a"]).starts_with("not added"));
     assert_eq!(ada.tell(&["task", "retry", "q", "a"]), "retried 0 tasks\n");
     assert_eq!(ada.ask(&["task", "cancel", "q", "a", "typo"]).status.code(), Some(5));
     assert_eq!(ada.json(&["task", "list", "q"])[0]["state"], "waiting");
@@ -95,7 +95,7 @@ fn a_command_ends_with_its_worker_and_an_interrupted_attempt_does_not_count() {
         let fifo = folder.path(&format!("fifo{attempts}"));
         program("mkfifo").arg(&fifo).succeed();
         let script = format!("(echo; sleep 60; echo survived) > {}; true", fifo.display());
-        let mut worker = work(&ada, &["--as", "coder", "--ttl", "3s"], &script);
+        let mut worker = work(&ada, &["--as", "coder", "--ttl", "3s", "--drain", "0"], &script);
         let worker = worker.stdout(Stdio::null()).start();
         // Opening the FIFO would block without a limit, so `cat` does that.
         let mut cat = program("cat").arg(fifo).stdout(Stdio::piped()).start();

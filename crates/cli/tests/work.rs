@@ -178,9 +178,9 @@ fn a_drain_finishes_what_is_held_and_takes_nothing_new() {
     site.add("a", &[]);
     site.add("b", &[]);
     let script = "echo $$ >>pids; until [ -e go ]; do sleep 0.05; done; echo ok";
-    let start = |drain: &str| {
+    let start = |options: &str| {
         let _ = fs::remove_file(site.folder.path("pids"));
-        let mut worker = site.command(&format!("--drain {drain}"), &["sh", "-c", script]);
+        let mut worker = site.command(options, &["sh", "-c", script]);
         let said = site.folder.path("said");
         worker.stdout(Stdio::null()).stderr(fs::File::create(&said).unwrap());
         let worker = worker.start();
@@ -189,12 +189,12 @@ fn a_drain_finishes_what_is_held_and_takes_nothing_new() {
         until("the drain", || fs::read_to_string(&said).ok().filter(|it| it.contains("draining")));
         worker
     };
-    assert_eq!(exit_code(start("100ms")), Some(130));
-    let impatient = start("1h");
+    assert_eq!(exit_code(start("--drain 100ms")), Some(130));
+    let impatient = start("--drain 1h");
     impatient.signal(Signal::TERM);
     assert_eq!(exit_code(impatient), Some(130));
     assert_eq!(site.state("a"), json!(["waiting", 0]));
-    let worker = start("1h");
+    let worker = start("");
     site.folder.write("go", "");
     assert_eq!(exit_code(worker), Some(0));
     assert_eq!([site.state("a"), site.state("b")], [json!(["done", 1]), json!(["waiting", 0])]);
@@ -207,7 +207,7 @@ fn a_signal_to_all_processes_costs_no_attempt_and_gives_no_partial_result() {
     for (id, trap) in &ids {
         site.add_bytes(id, trap.as_bytes());
     }
-    for options in ["-j 3", "-j 3 --drain 1h"] {
+    for options in ["-j 3 --drain 0", "-j 3"] {
         let _ = fs::remove_file(site.folder.path("pids"));
         let script = r#"trap "$(cat)" TERM; echo part; sleep 600 >&- 2>&- &
             echo $PPID $$ >>pids; wait"#;
@@ -246,13 +246,19 @@ fn a_body_is_one_argument_byte_for_byte_or_fails_its_task() {
     assert!(site.error("long").contains("too long") && site.error("twice").contains("too long"));
 
     site.add("plain", &[]);
-    for words in [&["echo"][..], &["./{}", "{}"]] {
+    for words in [&["echo"][..], &["./{}", "{}"], &["sh", "-ec", "cat {}"]] {
         assert_eq!(site.command("-I{}", words).finish().status.code(), Some(2));
     }
-    site.command("--until-empty", &["echo", "{}"]).finish();
-    assert_eq!(site.result("plain"), b"{}\n");
-    let unsafe_use = site.command("--until-empty -I{}", &["sh", "-ec", "cat {}"]).finish();
-    assert!(text(&unsafe_use.stderr).contains("runs as shell code"));
+    for words in [&["echo", "{}"][..], &["cp", "in/{}.txt", "out"]] {
+        assert_eq!(site.command("", words).finish().status.code(), Some(2));
+    }
+    assert_eq!(site.state("plain"), json!(["waiting", 0]));
+
+    site.command("--until-empty", &["xargs", "-I{}", "echo", "{}"]).succeed();
+    assert_eq!(site.result("plain"), b"plain\n");
+    site.add_bytes("script", b"echo $((1 + 1))");
+    site.command("--until-empty -I{}", &["sh", "-c", "{}"]).succeed();
+    assert_eq!(site.result("script"), b"2\n");
 }
 
 #[test]
@@ -294,7 +300,7 @@ fn endless_output_fails_its_task_and_a_blocked_stderr_holds_nothing_up() {
     site.add("endless", &[]);
     site.add("noisy", &[]);
     let script = "[ $(cat) = noisy ] || exec yes; head -c 400000000 /dev/zero >&2; echo ok";
-    let mut worker = site.command("", &["sh", "-c", script]);
+    let mut worker = site.command("--drain 0", &["sh", "-c", script]);
     let worker = worker.stdout(Stdio::null()).stderr(Stdio::piped()).start();
     until("the result", || (site.task("noisy")["state"] == "done").then_some(()));
     assert!(site.error("endless").contains("longer than the 64 MiB"));

@@ -104,7 +104,8 @@ fn long_bodies_of_several_chunks_keep_their_order_and_one_that_is_too_long_adds_
     let lines: String = sizes.iter().map(|size| "x".repeat(*size) + "\n").collect();
     let file = folder.write("lines", &lines);
 
-    let mut worker = work(&ada, &[], "wc -c | tr -d ' '").stdout(Stdio::null()).spawn().unwrap();
+    let mut worker =
+        work(&ada, &[], r"tr -d '\n' | wc -c | tr -d ' '").stdout(Stdio::null()).spawn().unwrap();
     let run = ada.command(&["task", "run", "q", "--from", &folder.at("lines")]).finish();
     worker.kill().unwrap();
     worker.wait().unwrap();

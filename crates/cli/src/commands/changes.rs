@@ -7,12 +7,12 @@ use knhk_mesh::parse_duration;
 use knhk_mesh_gateway::changes::{MadeChange, MadeChanges};
 use knhk_mesh_gateway::operations::ListChanges;
 
-use super::show;
+use super::{print_json, without_controls};
 use crate::control::link::Link;
-use crate::failure::Failure;
+use crate::failure::{Code, Failure};
 use crate::flags::{ConnectionFlags, millis};
-use crate::output::eprint;
 use crate::output::formatting::{age, counted, shown};
+use crate::output::stdout;
 use crate::output::table::table;
 
 #[derive(Debug, Args)]
@@ -35,16 +35,27 @@ pub(crate) async fn run(options: Changes, json: bool) -> Result<(), Failure> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let since_ms = since.map(|since| millis(now.saturating_sub(since)));
     let list = ListChanges::new(by).since_ms(since_ms).limit(limit);
-    show(&Link::to(&connection)?, list, json, listed).await
+    let answer = Link::to(&connection)?.json(list).await?;
+    let MadeChanges { changes, truncated, leaders_error, .. } = without_controls(&answer)?;
+    if json {
+        print_json(&answer)?;
+    } else {
+        stdout::print(&listed(changes))?;
+    }
+
+    // Whoever cleans up after a node must not take a part of its changes for all.
+    if let Some(why) = leaders_error {
+        let message = format!("tasks and claims are missing, because {why}");
+        return Err(Failure::new(Code::Failed, &message, "try again when the voters answer"));
+    }
+    if truncated && limit.is_none() {
+        let help = "--limit shows more, unless the voters have dropped them; --since asks for less";
+        return Err(Failure::new(Code::Failed, &"older changes are left out", help));
+    }
+    Ok(())
 }
 
-fn listed(MadeChanges { changes, truncated, leaders_error, .. }: MadeChanges) -> String {
-    if let Some(why) = leaders_error {
-        eprint(&format!("warning: tasks and claims are missing, because {why}\n"));
-    }
-    if truncated {
-        eprint("warning: older changes are left out; --limit may show more\n");
-    }
+fn listed(changes: Vec<MadeChange>) -> String {
     if changes.is_empty() {
         return String::new();
     }

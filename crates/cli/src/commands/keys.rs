@@ -8,7 +8,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use knhk_mesh_gateway::operations::{ChangeKey, DeleteKey, GetKey, ListKeys, SetKey, WatchKeys};
 use knhk_mesh_gateway::{Change, Content, Data, Event, Item};
 
-use super::{bytes_of, follow, print_json, show, show_nothing};
+use super::{bytes_of, checked_prefix, follow, print_json, show, show_nothing};
 use crate::control::link::Link;
 use crate::control::{running, socket};
 use crate::failure::Failure;
@@ -174,26 +174,17 @@ pub(crate) struct Watch {
     at: InScope,
 }
 
-/// Warns of a final star, which `sub` needs and which here would silently match nothing.
-fn checked_prefix(prefix: Option<String>) -> String {
-    let prefix = prefix.unwrap_or_default();
-    if prefix.ends_with('*') {
-        eprint("warning: a prefix is not a pattern, so it matches only keys with a literal star\n");
-    }
-    prefix
-}
-
 pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
     let data = |member: String| bytes_of(&member).map(|bytes| Data::from(&bytes[..]));
     let (key, change, ttl, at) = match command {
         Command::Get(options) => return get(options, json).await,
         Command::List(List { prefix, at }) => {
-            let list = ListKeys::new().prefix(checked_prefix(prefix));
+            let list = ListKeys::new().prefix(checked_prefix(prefix)?);
             let text = |items: Vec<Item>| rows(&items, stdout::columns());
             return show(&Link::in_scope(&at)?, list, json, text).await;
         }
         Command::Watch(Watch { prefix, existing, count, at }) => {
-            let watch = WatchKeys::new().prefix(checked_prefix(prefix)).existing(existing);
+            let watch = WatchKeys::new().prefix(checked_prefix(prefix)?).existing(existing);
             return follow(&Link::in_scope(&at)?, watch, count, json, changed).await;
         }
         Command::Set(Set { key, value, ttl, at }) => {

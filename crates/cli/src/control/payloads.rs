@@ -146,6 +146,15 @@ impl Payload {
         self.load_up_to(link, MAX_PAYLOAD as u64).await
     }
 
+    /// What the JSON of a task has in its place: all of it, however long. A file that the author
+    /// has named is left at its name, because it may be huge, or gone.
+    pub(crate) async fn whole(self, link: &Link) -> Result<Option<Data>, Failure> {
+        if !self.file.as_deref().is_some_and(is_generated) {
+            return Ok(self.data);
+        }
+        Ok(Some(self.load(link).await?[..].into()))
+    }
+
     /// The text of its file, if that is short enough for the answer of a tool and can be read now.
     /// Fails only if the file has been replaced.
     pub(crate) async fn short_text(&self, link: &Link) -> Result<Option<String>, Failure> {
@@ -174,6 +183,13 @@ impl Payload {
         let bytes = read(link, &file, max_size).await?;
         if fits_name(name, &bytes) { Ok(bytes) } else { Err(replaced(name)) }
     }
+}
+
+/// Whether the node chose this name. It has the queue, the purpose and a hash.
+pub(crate) fn is_generated(name: &str) -> bool {
+    let rest = name.strip_prefix("tasks/").and_then(|rest| Some(rest.split_once('/')?.1));
+    let hash = rest.and_then(|it| it.strip_prefix("body-").or_else(|| it.strip_prefix("result-")));
+    hash.is_some_and(|hash| hash.bytes().take_while(u8::is_ascii_hexdigit).count() >= 32)
 }
 
 fn replaced(name: &str) -> Failure {

@@ -186,7 +186,7 @@ impl<'a> Attempt<'a> {
 
     /// Fails only if this worker cannot do the task.
     pub(super) async fn execute(&self, slot: &mut Slot) -> Result<Outcome, Failure> {
-        let body = tokio::select! {
+        let mut body = tokio::select! {
             biased;
             outcome = self.until_stopped() => return Ok(outcome),
             body = self.load_body() => match body {
@@ -198,6 +198,11 @@ impl<'a> Attempt<'a> {
             return Box::pin(self.execute_in_worktree(slot, repository, &body)).await;
         } else if GitTask::is_marked(&body) {
             return Err(needs_worktree(&self.worker.queue, &self.task.id));
+        }
+
+        // `while read` and `wc -l` ignore a line without its end.
+        if self.task.line && self.shared.work.options.replace.is_none() {
+            body.push(b'\n');
         }
         match self.run_command(slot, body, None, None).await? {
             Outcome::Done(result) => Box::pin(self.check(slot, result, None)).await,
@@ -339,6 +344,10 @@ impl<'a> Attempt<'a> {
                 } else if may_be_stop && self.is_stop_signalled().await {
                     // It may have exited early, with a part of its output.
                     return Ok(Outcome::Interrupted);
+                } else if !status.success() && result.is_empty() && self.logs.has_error_text() {
+                    // A checker that crashes often has the exit code of its findings. As a
+                    // success, its empty result would say that there are none.
+                    (format!("{status}, with only an error as its output"), false)
                 } else {
                     return Ok(Outcome::Done(result));
                 }

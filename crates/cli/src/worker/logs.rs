@@ -127,6 +127,11 @@ impl<'a> Logs<'a> {
         }
     }
 
+    /// Whether the last command has written to standard error.
+    pub(super) fn has_error_text(&self) -> bool {
+        !self.stderr.borrow().last_text().is_empty()
+    }
+
     /// `cause`, and the end of standard error, or of standard output if that is empty.
     pub(super) fn error(&self, cause: &str) -> String {
         let ends = [&self.stderr, &self.stdout].map(|tail| tail.borrow().last_text());

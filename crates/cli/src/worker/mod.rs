@@ -13,6 +13,7 @@ mod logs;
 pub(crate) mod options;
 mod ports;
 mod probe;
+mod scripts;
 mod shared;
 mod stderr;
 mod unfinished;
@@ -42,11 +43,7 @@ use shared::{Phase, Shared};
 use stderr::Stderr;
 
 pub(crate) async fn run(mut work: Work, json: bool) -> Result<(), Failure> {
-    if let Some(warning) = work.options.check(&work.command)?
-        && !json
-    {
-        eprint(&warning);
-    }
+    work.options.check(&work.command)?;
     for (option, script) in [("--check", &work.options.check), ("--setup", &work.options.setup)] {
         script.as_deref().map_or(Ok(()), |script| check::parse(option, script))?;
     }

@@ -2,12 +2,12 @@
 
 use std::ffi::OsString;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 
+use super::scripts::scripts;
 use crate::coding_agent::client::Client;
 use crate::failure::{Code, Failure};
 use crate::flags::{InScope, QUEUE_SCOPE, duration, millis};
@@ -16,7 +16,14 @@ use crate::flags::{InScope, QUEUE_SCOPE, duration, millis};
 const MAX_ARGUMENT: usize = (128 << 10) - 1;
 pub(crate) const TOO_LONG: &str =
     "the body is too long for an argument; without -I, the command gets it on standard input";
-const SHELLS: [&str; 6] = ["sh", "bash", "dash", "ash", "ksh", "zsh"];
+/// How long running commands get after SIGTERM. The workers of the clients wait as long.
+const DEFAULT_DRAIN: Duration = Duration::from_secs(30);
+/// The programs that replace `{}` themselves.
+const WITH_OWN_BRACES: [&str; 4] = ["xargs", "find", "fd", "parallel"];
+
+fn drain_time(text: &str) -> Result<Duration, String> {
+    if ["0", "0s", "0ms"].contains(&text) { Ok(Duration::ZERO) } else { duration(text) }
+}
 
 fn agent_flag(text: &str) -> Result<Client, &'static str> {
     match text {
@@ -45,9 +52,10 @@ pub(crate) struct WorkOptions {
     /// The exit codes with which a task fails at once, such as 65
     #[arg(long, value_name = "CODES", value_delimiter = ',')]
     pub(crate) fail_exit: Vec<u8>,
-    /// After SIGTERM or Ctrl-C, take no new task, and give running commands this time to finish
-    #[arg(long, value_name = "D", value_parser = duration)]
-    pub(crate) drain: Option<Duration>,
+    /// After SIGTERM or Ctrl-C, take no new task, and give running commands this time to finish;
+    /// 0 ends them at once [default: 30s after SIGTERM, 0 after Ctrl-C]
+    #[arg(long, value_name = "D", value_parser = drain_time)]
+    drain: Option<Duration>,
     /// How long others have to wait if this machine dies or is cut off, from 1s to 24h
     #[arg(long, value_name = "D", value_parser = duration, default_value = "30s")]
     pub(crate) ttl: Duration,
@@ -116,6 +124,16 @@ impl WorkOptions {
         all
     }
 
+    /// How long running commands get after SIGTERM.
+    pub(crate) fn drain_after_sigterm(&self) -> Duration {
+        self.drain.unwrap_or(DEFAULT_DRAIN)
+    }
+
+    /// The same after Ctrl-C, for which somebody waits at a terminal.
+    pub(crate) fn drain_after_ctrl_c(&self) -> Duration {
+        self.drain.unwrap_or_default()
+    }
+
     pub(crate) fn has_worktrees(&self) -> bool {
         self.worktree || self.client().is_some()
     }
@@ -143,9 +161,8 @@ impl WorkOptions {
         command
     }
 
-    /// Refuses a `command` that does not fit `-I`. Returns a warning if `-I` would inject the body
-    /// into a shell script, or if `-I` seems to be missing.
-    pub(crate) fn check(&self, command: &[OsString]) -> Result<Option<String>, Failure> {
+    /// Refuses options that contradict each other, or that do not fit `command`.
+    pub(crate) fn check(&self, command: &[OsString]) -> Result<(), Failure> {
         let lists = [&self.ok_exit, &self.retry_exit, &self.fail_exit];
         let is_ambiguous = |code: &u8| lists.iter().filter(|list| list.contains(code)).count() > 1;
         if let Some(code) = lists.into_iter().flatten().find(|code| is_ambiguous(code)) {
@@ -166,37 +183,13 @@ impl WorkOptions {
             let help = "leave out -I: the agent gets the prompt on standard input";
             return Err(Failure::new(Code::Usage, &"-I and --agent cannot be combined", help));
         }
-        let (Some(text), [program, arguments @ ..]) = (&self.replace, command) else {
-            let has_braces =
-                matches!(command, [program, .., last] if last == "{}" && program != "xargs");
-            return Ok(has_braces.then(|| "warning: without -I{}, {} stays as it is\n".into()));
-        };
-        let has_text = |word: &OsString| find(word.as_bytes(), text).is_some();
-        if has_text(program) {
-            let message =
-                format!("{text} is in the name of the program, so a body would choose it");
-            let help = format!("use it in an argument: -- PROGRAM {text}");
-            return Err(Failure::new(Code::Usage, &message, &help));
+
+        let words: Vec<String> = command.iter().map(|word| word.to_string_lossy().into()).collect();
+        match &self.replace {
+            Some(text) => check_replacement(&words, text),
+            None if self.client().is_some() => Ok(()),
+            None => refuse_unreplaced_braces(&words),
         }
-        if !arguments.iter().any(has_text) {
-            let message = format!("no argument of the command contains {text}");
-            let help = format!("put {text} where the body belongs, or leave out -I");
-            return Err(Failure::new(Code::Usage, &message, &help));
-        }
-        let is_shell = |word: &OsString| {
-            Path::new(word)
-                .file_name()
-                .is_some_and(|name| SHELLS.iter().any(|shell| name == *shell))
-        };
-        let is_script =
-            |two: &[OsString]| matches!(two[0].as_bytes(), [b'-', .., b'c']) && has_text(&two[1]);
-        let shell = command.iter().position(is_shell).unwrap_or(command.len());
-        Ok(command[shell..].windows(2).any(is_script).then(|| {
-            format!(
-                "warning: {text} is inside a shell script, so a body runs as shell code\n  \
-                 help: pass it as an argument: sh -c 'COMMAND \"$1\"' sh {text}\n"
-            )
-        }))
     }
 
     /// The arguments and the standard input for a task, or why its body cannot be an argument.
@@ -223,6 +216,51 @@ impl WorkOptions {
         };
         Ok((arguments.iter().map(replaced).collect(), Vec::new()))
     }
+}
+
+/// Refuses a `command` in which a body in place of `text` would be anything but data.
+fn check_replacement(command: &[String], text: &str) -> Result<(), Failure> {
+    if command.first().is_some_and(|program| program.contains(text)) {
+        let message = format!("{text} is in the name of the program, so a body would choose it");
+        let help = format!("use it in an argument: -- PROGRAM {text}");
+        return Err(Failure::new(Code::Usage, &message, &help));
+    }
+    if !command.iter().any(|word| word.contains(text)) {
+        let message = format!("no argument of the command contains {text}");
+        let help = format!("put {text} where the body belongs, or leave out -I");
+        return Err(Failure::new(Code::Usage, &message, &help));
+    }
+
+    for (program, script) in scripts(command) {
+        // If the body is the whole script, the tasks are meant to be commands.
+        if script.contains(text) && script != text {
+            let message =
+                format!("{text} is inside a script of {program}, so a body would run as code");
+            let help = format!(
+                "pass it as an argument of the script, as in sh -c 'COMMAND \"$1\"' sh {text}; or \
+                 leave out -I, and read it from standard input"
+            );
+            return Err(Failure::new(Code::Usage, &message, &help));
+        }
+    }
+    Ok(())
+}
+
+/// Refuses an argument such as `{}` or `out/{}.txt` without `-I`, with which all tasks would do the
+/// same. Braces in JSON or in a script are left alone.
+fn refuse_unreplaced_braces(command: &[String]) -> Result<(), Failure> {
+    let is_in_path = |c: char| c.is_alphanumeric() || "-_./=:@".contains(c);
+    for word in command {
+        if WITH_OWN_BRACES.contains(&word.rsplit('/').next().unwrap_or_default()) {
+            break;
+        }
+        if word.contains("{}") && word.replace("{}", "").chars().all(is_in_path) {
+            let message = format!("without -I{{}}, the argument {word} would stay as it is");
+            let help = "add -I{} to put the body there; for empty JSON, write '{ }'";
+            return Err(Failure::new(Code::Usage, &message, help));
+        }
+    }
+    Ok(())
 }
 
 fn find(word: &[u8], text: &str) -> Option<usize> {

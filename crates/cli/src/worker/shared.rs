@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use knhk_mesh_gateway::progress::Question;
+use tokio::signal::unix::SignalKind;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::sleep;
 
@@ -58,8 +59,13 @@ pub(super) struct Shared {
 
 impl Shared {
     pub(super) async fn handle_signals(&self, mut signals: StopSignals) {
-        signals.next().await;
-        if let Some(time) = self.work.options.drain {
+        let time = if signals.next().await == SignalKind::terminate() {
+            self.work.options.drain_after_sigterm()
+        } else {
+            self.work.options.drain_after_ctrl_c()
+        };
+
+        if !time.is_zero() {
             self.enter(Phase::Draining);
             let notice = format!(
                 "draining: running commands get {time:?} to finish; a second signal ends them"

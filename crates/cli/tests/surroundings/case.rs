@@ -54,7 +54,7 @@ impl Site {
             Subject::Work => {
                 let tasks = json!({ "tasks": [{ "body": "", "attempts": 1 }] });
                 self.post("/v1/queues", name, &tasks).unwrap();
-                format!("work {name} --until-empty {rest}")
+                format!("work {name} --until-empty --drain 0 {rest}")
             }
             Subject::Inbox => {
                 self.post("/v1/mail", &format!("{name}@ada"), &json!("wake up")).unwrap();

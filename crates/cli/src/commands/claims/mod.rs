@@ -123,7 +123,7 @@ pub(crate) fn run(command: Command, json: bool) -> Result<(), Failure> {
 }
 
 async fn list(Claims { prefix, at }: Claims, json: bool) -> Result<(), Failure> {
-    let list = ListClaims::new().prefix(prefix.unwrap_or_default());
+    let list = ListClaims::new().prefix(super::checked_prefix(prefix)?);
     show(&Link::in_scope(&at)?, list, json, |all| claims(&all)).await
 }
 

@@ -97,7 +97,7 @@ pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
             until_timeout(&link, get::run(&link, &get, json)).await
         }
         Command::List(List { prefix, at }) => {
-            let (link, prefix) = (Link::in_scope(&at)?, prefix.unwrap_or_default());
+            let (link, prefix) = (Link::in_scope(&at)?, super::checked_prefix(prefix)?);
             show(&link, ListFiles::new().prefix(&*prefix), json, |files| table(&files)).await?;
             if json || prefix.is_ascii() {
                 Ok(())

@@ -17,13 +17,14 @@ use super::git::add::GitOptions;
 use super::lines::Splitter;
 use super::new_batch::NewBatch;
 use super::records::Records;
+use crate::commands::decoded;
 use crate::control::link::Link;
 use crate::control::payloads::{self, MAX_PAYLOAD};
 use crate::control::{batch, worker};
 use crate::failure::{Code, Failure, Local};
 use crate::flags::{InScope, QUEUE_SCOPE, duration, millis};
 use crate::output::formatting::counted;
-use crate::output::{eprint, stdout, warn};
+use crate::output::{eprint, stdout};
 
 /// The maximum size of a list in bytes. It keeps an endless input from filling the disk.
 const MAX_LIST: usize = 2 << 30;
@@ -38,8 +39,8 @@ pub(crate) struct Add {
     /// What to do; - reads standard input to its end
     #[arg(allow_negative_numbers = true, default_value = "-")]
     text: String,
-    /// The id of the task; adding it again changes nothing. A list is a batch with this name, and
-    /// has the ids ID-1, ID-2 and so on [default: a random one]
+    /// The id of the task; adding it again changes nothing, and another body is refused. A list is
+    /// a batch with this name, and has the ids ID-1, ID-2 and so on [default: a random one]
     #[arg(long)]
     id: Option<String>,
     /// Add a list: one task for each line that is not empty. --from and -0 imply it
@@ -98,6 +99,10 @@ impl Source {
         self.from.as_deref().filter(|path| *path != Path::new("-"))
     }
 
+    pub(super) const fn has_lines(&self) -> bool {
+        !self.null
+    }
+
     fn unreadable(&self, error: &io::Error) -> Failure {
         let Some(path) = self.file() else {
             let help = "give the text as an argument, or a list with --from";
@@ -107,9 +112,9 @@ impl Source {
         Failure::new(Local::Input, &message, "--from takes a file with one task a line")
     }
 
-    fn open(&self) -> io::Result<Box<dyn Read>> {
+    fn open(&self) -> Result<Box<dyn Read>, Failure> {
         if let Some(path) = self.file() {
-            return Ok(Box::new(File::open(path)?));
+            return Ok(Box::new(File::open(path).map_err(|error| self.unreadable(&error))?));
         }
         if io::stdin().is_terminal() {
             eprint("(reading from the terminal; Ctrl-D ends the text)\n");
@@ -119,10 +124,10 @@ impl Source {
 
     fn read(
         &self,
+        mut input: impl Read,
         max_bytes: usize,
         mut on_chunk: impl FnMut(&[u8]) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
-        let mut input = self.open().map_err(|error| self.unreadable(&error))?;
         let mut buffer = vec![0; CHUNK_BYTES];
         let mut total = 0;
         loop {
@@ -143,23 +148,10 @@ impl Source {
         }
     }
 
-    pub(super) fn list(&self, json: bool) -> Result<Records, Failure> {
+    pub(super) fn list(&self) -> Result<Records, Failure> {
         let mut splitter = Splitter::new(self.null);
-        self.read(MAX_LIST, |chunk| splitter.push(chunk))?;
-        let mut bodies = splitter.finish()?;
-
-        // Trailing spaces are invisible, but may be part of a file name, so they are kept.
-        let mut padded = 0;
-        for body in bodies.read()? {
-            if body?.ends_with(b" ") && !self.null {
-                padded += 1;
-            }
-        }
-        if padded > 0 {
-            let lines = counted(padded, "line");
-            warn(&format!("warning: spaces at the end of {lines} are part of the body"), json);
-        }
-        Ok(bodies)
+        self.read(decoded(self.open()?), MAX_LIST, |chunk| splitter.push(chunk))?;
+        splitter.finish()
     }
 }
 
@@ -175,15 +167,18 @@ impl Settings {
         Ok(common)
     }
 
-    /// Does all that can refuse a list because of one line, and adds nothing.
+    /// Does all that can refuse a list because of one line, and adds nothing. If the bodies
+    /// `are_lines`, `work` gives each its newline back.
     pub(super) async fn batch(
         &self,
         link: &Link,
         queue: &str,
         chosen: Option<&str>,
         bodies: Records,
+        are_lines: bool,
     ) -> Result<NewBatch, Failure> {
-        let common = self.task(link, queue).await?;
+        let mut common = self.task(link, queue).await?;
+        common.line = are_lines;
         NewBatch::prepare(link, queue, chosen, common, bodies).await
     }
 }
@@ -205,7 +200,7 @@ impl Add {
         }
 
         let mut body = Vec::new();
-        self.source.read(MAX_PAYLOAD, |chunk| {
+        self.source.read(self.source.open()?, MAX_PAYLOAD, |chunk| {
             body.extend_from_slice(chunk);
             Ok(())
         })?;
@@ -217,24 +212,24 @@ impl Add {
     }
 
     /// The bodies of a list.
-    fn bodies(&self, json: bool) -> Result<Records, Failure> {
+    fn bodies(&self) -> Result<Records, Failure> {
         let Add { text, source, .. } = self;
         if text == "-" {
-            return source.list(json);
+            return source.list();
         }
         if source.from.is_some() {
             let help = "leave out the text: each line of the file is the body of a task";
             return Err(Failure::new(Code::Usage, &"a text and --from cannot be combined", help));
         }
 
-        // `--lines "$(ls)"` may name one file too, so this cannot be refused.
+        // It is more likely the name of a list than a list, and the wrong work would be done.
         if !text.is_empty() && !text.contains(['\n', '\r']) {
-            let warning = format!(
-                "warning: {text} itself is the body of the only task; to add the lines of a file, \
-                 use --from FILE"
-            );
-            warn(&warning, json);
+            let message = format!("{text} is only one line, so nothing was added");
+            let help =
+                "use --from FILE for the lines of a file, or give the list on standard input";
+            return Err(Failure::new(Code::Usage, &message, help));
         }
+
         let mut splitter = Splitter::new(source.null);
         splitter.push(text.as_bytes())?;
         splitter.finish()
@@ -274,14 +269,7 @@ async fn one(add: &Add, json: bool) -> Result<(), Failure> {
     (task.body, task.body_file) = payloads::store(&link, &add.queue, Purpose::Body, body).await?;
 
     let report = |added: &Added| {
-        if added.differs {
-            let warning = format!(
-                "not added: the queue has the id {} with another body, which stays; use another \
-                 --id for the new one",
-                added.id
-            );
-            warn(&warning, json);
-        } else if !added.new && add.id.is_some() && !json {
+        if !added.new && add.id.is_some() && !json {
             // A random id can be there already only if the request was repeated.
             eprint("not added, because the id is in the queue: 1 task\n");
         }
@@ -293,7 +281,7 @@ async fn one(add: &Add, json: bool) -> Result<(), Failure> {
 }
 
 async fn list(add: &Add, json: bool) -> Result<(), Failure> {
-    let mut bodies = add.bodies(json)?;
+    let mut bodies = add.bodies()?;
     let link = Link::in_scope(&add.at)?;
     if add.git.git {
         let prompts = bodies.read()?.collect::<Result<Vec<_>, _>>()?;
@@ -304,7 +292,9 @@ async fn list(add: &Add, json: bool) -> Result<(), Failure> {
     }
 
     let count = bodies.count();
-    let mut batch = add.settings.batch(&link, &add.queue, add.id.as_deref(), bodies).await?;
+    let are_lines = add.source.has_lines() && !add.git.git;
+    let mut batch =
+        add.settings.batch(&link, &add.queue, add.id.as_deref(), bodies, are_lines).await?;
     let mut report = Report::new(count, json);
     let sent = send(&link, &add.queue, &mut batch, &mut report).await;
     report.bar.finish_and_clear();

@@ -22,7 +22,7 @@ mod waiting;
 use std::collections::BTreeSet;
 
 use clap::{Args, Subcommand};
-use knhk_mesh_gateway::operations::{ActOnTask, CancelTasks, ClearQueue, GetQueue, GetTask};
+use knhk_mesh_gateway::operations::{ActOnTask, CancelTasks, ClearQueue, GetTask};
 use knhk_mesh_gateway::tasks::{TaskAct, TaskVerb};
 use serde_json::json;
 
@@ -33,7 +33,7 @@ use crate::control::queues::Pages;
 use crate::failure::{Code, Failure};
 use crate::flags::{InScope, QUEUE_SCOPE};
 use crate::output::formatting::counted;
-use crate::output::{stdout, warn};
+use crate::output::stdout;
 use crate::process::{block_on_current_thread, spawn};
 use crate::worker;
 
@@ -61,8 +61,8 @@ pub(crate) enum Command {
     /// begin with a hyphen, end the options of the command first: `-- wc -l -- {}`.
     ///
     /// Processes that the command has started end with it, and all are terminated when the task is
-    /// cancelled, lost or over its limit. Ctrl-C and SIGTERM end them too and give the tasks back,
-    /// unless --drain lets them finish.
+    /// cancelled, lost or over its limit. Ctrl-C ends them too, and gives the tasks back. After
+    /// SIGTERM, they first get 30 seconds to finish.
     ///
     /// In a clone, `knhk-mesh work shop --agent claude` gives each task of `task add --git` to a
     /// coding agent in a worktree of its own. docs/BRANCHES.md is a guide.
@@ -132,7 +132,7 @@ pub(crate) enum Task {
     ///
     /// A limit that is not named stays as it is. The limits also stay while the queue is empty.
     Throttle(throttle::Options),
-    /// Forget the finished tasks of a queue, with their results
+    /// Forget the finished tasks of a queue and their results, unless their job still runs
     Clear(Clear),
     /// Show or change the storage budget for tasks
     ///
@@ -207,19 +207,11 @@ async fn task(command: Task, json: bool) -> Result<(), Failure> {
 async fn clear(Clear { queue, force, at }: Clear, json: bool) -> Result<(), Failure> {
     let link = Link::in_scope(&at)?;
     let markers = if force { Vec::new() } else { git::guards::check_clear(&link, &queue).await? };
-    // The counts only serve a warning, and the clear reports its own errors.
-    let before = link.call(GetQueue::new(&queue)).await.ok();
     super::show(&link, ClearQueue::new(&queue), json, |cleared| {
         format!("forgot {}\n", counted(cleared.removed as usize, "task"))
     })
     .await?;
-    if before.is_some_and(|it| it.done > 0 && it.waiting > it.ready + it.questions) {
-        let text = format!(
-            "warning: {queue} still has tasks that are not ready. One that reads the results of \
-             others will miss those that were cleared, unless they are done again first"
-        );
-        warn(&text, json);
-    }
+
     // A marker that cannot be removed is harmless: an empty file in the cache.
     markers.iter().for_each(|file| drop(std::fs::remove_file(file)));
     Ok(())

@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 
 use knhk_mesh::tasks::Purpose;
+use knhk_mesh_gateway::Data;
 use knhk_mesh_gateway::tasks::Task;
 use serde_json::json;
 use tokio::sync::oneshot;
@@ -10,7 +11,7 @@ use tokio::sync::oneshot;
 use super::git::view::{self, View};
 use super::table::{payload, shortened};
 use crate::control::link::Link;
-use crate::control::payloads;
+use crate::control::payloads::Payload;
 use crate::failure::{Code, Failure};
 use crate::output::formatting::{standalone_value, task_state};
 use crate::output::stdout;
@@ -57,18 +58,47 @@ pub(super) struct Outcome {
     pub(super) remark: String,
 }
 
-/// The result of a task, while it is fetched in the background.
-pub(super) type Fetch = oneshot::Receiver<Result<Vec<u8>, Failure>>;
+/// What the node may have left out of a task because it is long.
+pub(super) struct Fetched {
+    /// Only for the output in JSON.
+    body: Option<Data>,
+    /// A task that is not done has no bytes.
+    result: Vec<u8>,
+}
 
-/// Begins to fetch the result of a task. One that is not done has no bytes.
-pub(super) fn fetch(link: &Link, task: &Task) -> Fetch {
-    let (link, result) = (link.clone(), payloads::Payload::of(task, Purpose::Result));
-    spawn(async move { result.load(&link).await })
+/// The same while it is fetched in the background.
+pub(super) type Fetch = oneshot::Receiver<Result<Fetched, Failure>>;
+
+/// Begins to fetch what the output for a task needs.
+pub(super) fn fetch(link: &Link, task: &Task, json: bool) -> Fetch {
+    let (body, result) = (Payload::of(task, Purpose::Body), Payload::of(task, Purpose::Result));
+    let (link, is_done) = (link.clone(), End::of(task) == End::Done);
+    spawn(async move {
+        let result = result.load(&link).await?;
+        let body = if json { body.whole(&link).await } else { Ok(None) };
+        match body {
+            // Its own error says more, and fails the command too.
+            Err(_) if !is_done => Ok(Fetched { body: None, result }),
+            body => Ok(Fetched { body: body?, result }),
+        }
+    })
 }
 
 /// Awaits what [`fetch`] has begun.
-pub(super) async fn fetched(fetch: Fetch) -> Result<Vec<u8>, Failure> {
+pub(super) async fn fetched(fetch: Fetch) -> Result<Fetched, Failure> {
     fetch.await.unwrap_or_else(|error| Err(Failure::new(Code::Failed, &error, "")))
+}
+
+/// Ends a result with a newline, so that it does not run into the next one.
+fn as_line(mut result: Vec<u8>, media_type: Option<&str>) -> Vec<u8> {
+    // The empty text of a function is a result, but a command that prints nothing has no line.
+    // Binary results are often the parts of one file, which a newline would damage.
+    let is_text = matches!(media_type, Some("text/plain" | "application/json"))
+        || (!result.is_empty() && str::from_utf8(&result).is_ok());
+    if is_text && !result.ends_with(b"\n") {
+        result.push(b'\n');
+    }
+    result
 }
 
 fn json_line(object: &serde_json::Value) -> Vec<u8> {
@@ -91,7 +121,12 @@ fn abridged(error: &str) -> String {
 }
 
 impl Outcome {
-    pub(super) fn new(mut task: Task, result: Result<Vec<u8>, Failure>, json: bool) -> Outcome {
+    pub(super) fn new(mut task: Task, fetched: Result<Fetched, Failure>, json: bool) -> Outcome {
+        let result = fetched.map(|Fetched { body, result }| {
+            task.body = body.or(task.body.take());
+            result
+        });
+
         let mut git = View::of(&mut task);
         let result = match &mut git {
             Some(git) => result.and_then(|bytes| git.read(&mut task, &bytes)),
@@ -112,14 +147,7 @@ impl Outcome {
         let error = task.error.as_deref().unwrap_or_default();
         let what = match end {
             End::Done => {
-                let mut output = result.unwrap_or_default();
-                // The text or JSON that a function returns is a line, unlike a command's output.
-                let kind = task.result_type.as_deref();
-                if matches!(kind, Some("text/plain" | "application/json"))
-                    && !output.ends_with(b"\n")
-                {
-                    output.push(b'\n');
-                }
+                let mut output = as_line(result.unwrap_or_default(), task.result_type.as_deref());
                 if !output.is_empty() && stdout::is_terminal() {
                     output = standalone_value(&output[..].into(), true);
                 }

@@ -8,18 +8,12 @@ use knhk_mesh_gateway::tasks::Task;
 use tokio::time::{Instant, timeout_at};
 
 use crate::control::link::Link;
+use crate::control::payloads::is_generated;
 use crate::control::transfer;
 use crate::failure::Failure;
 
 /// The time for all previews of a command. The texts after it get only a note.
 pub(super) const TIME_LIMIT: Duration = Duration::from_secs(3);
-
-/// Whether the node chose this name. It has the queue, the purpose and a hash.
-fn is_generated(name: &str) -> bool {
-    let rest = name.strip_prefix("tasks/").and_then(|rest| Some(rest.split_once('/')?.1));
-    let hash = rest.and_then(|it| it.strip_prefix("body-").or_else(|| it.strip_prefix("result-")));
-    hash.is_some_and(|hash| hash.bytes().take_while(u8::is_ascii_hexdigit).count() >= 32)
-}
 
 async fn preview(link: &Link, name: &str, max_bytes: usize) -> Result<String, Failure> {
     let file = transfer::find(link, name).await?.ok_or_else(|| transfer::unknown(name))?;

@@ -11,9 +11,10 @@ use super::git::guards;
 use super::git::view::{self, View};
 use super::{listing, questions, throttle, waiting};
 use crate::commands::{show, until_timeout};
+use crate::control::batch;
 use crate::control::link::Link;
+use crate::control::payloads::Payload;
 use crate::control::queues::{Pages, has_no_tasks, total};
-use crate::control::{batch, payloads};
 use crate::failure::{Code, Failure};
 use crate::flags::{InScope, QUEUE_SCOPE};
 use crate::output::formatting::{counted, standalone_value, task_state};
@@ -254,21 +255,26 @@ pub(super) async fn result(OneTask { queue, id, at }: OneTask, json: bool) -> Re
             format!("{id} has no result, because its state is {}{why}", task_state(&task.state));
         return Err(Failure::new(code, &message.trim_end(), &help));
     }
-    let mut git = View::of(&mut task);
-    let words = match &mut git {
-        Some(git) => Some(git.load(&link, &mut task).await?),
-        None => None,
-    };
+
     if json {
+        task.body = Payload::of(&task, Purpose::Body).whole(&link).await?;
+    }
+    let mut git = View::of(&mut task);
+    let bytes = match &mut git {
+        Some(git) => git.load(&link, &mut task).await?,
+        None => Payload::of(&task, Purpose::Result).load(&link).await?,
+    };
+
+    if json {
+        if git.is_none() {
+            task.result = Some(bytes[..].into());
+        }
         return stdout::print_line(&escaped_json(&view::to_json(&task, git.as_ref()).to_string()));
     }
+
     if task.signed_by.is_some() && task.result_signed_by.is_none() {
         eprint("warning: the result is unsigned, so only the leader says who has reported it\n");
     }
-    let bytes = match words {
-        Some(words) => words,
-        None => payloads::Payload::of(&task, Purpose::Result).load(&link).await?,
-    };
     let bytes =
         if stdout::is_terminal() { standalone_value(&bytes[..].into(), true) } else { bytes };
     stdout::write(&bytes).map(drop)

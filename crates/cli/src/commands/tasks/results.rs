@@ -73,7 +73,7 @@ impl Printer<'_> {
         let (mut tasks, mut ahead) = (tasks.into_iter(), VecDeque::new());
         loop {
             let next = tasks.by_ref().take(MAX_CONCURRENT_FETCHES - ahead.len());
-            ahead.extend(next.map(|task| (fetch(&self.link, &task), task)));
+            ahead.extend(next.map(|task| (fetch(&self.link, &task, self.json), task)));
             let Some((fetching, task)) = ahead.pop_front() else { return Ok(Reader::Present) };
             let outcome = Outcome::new(task, fetched(fetching).await, self.json);
             self.tally.add(outcome.end, 1);
@@ -112,6 +112,7 @@ impl Printer<'_> {
         self.link.call_retrying(GetQueue::new(queue)).await?;
         let link = self.link.with_extra_timeout(LONG_POLL).reporting_outages(!self.json);
         let mut request = ListResults::new(queue).batch(batch.clone()).as_finished(*as_finished);
+        request.bodies = self.json;
         loop {
             let page = link.call_until_answered(&ProgressBar::hidden(), request.clone()).await?;
             request.after = Some(page.next);

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use jiff::Timestamp;
+use knhk_mesh::tasks::Purpose;
 use knhk_mesh_gateway::operations::{GetTask, ListWorkers};
 use knhk_mesh_gateway::tasks::{PastAttempt, Task, TreeTask};
 use knhk_mesh_gateway::workers::Worker;
@@ -15,13 +16,14 @@ use super::previews;
 use super::read::OneTask;
 use super::table::{author, payload, worker};
 use crate::control::link::Link;
+use crate::control::payloads::Payload;
 use crate::failure::Failure;
 use crate::flags::{InScope, QUEUE_SCOPE};
 use crate::git::task::has_unfinished_work;
 use crate::output::formatting::{age, counted, task_state};
 use crate::output::table::aligned;
 use crate::output::terminal::{escaped, escaped_json};
-use crate::output::{eprint, question_lines, stdout, warn};
+use crate::output::{eprint, question_lines, stdout};
 
 /// How much of a long body or result is shown.
 const PREVIEW_BYTES: usize = 1_000;
@@ -159,14 +161,18 @@ pub(super) async fn task(OneTask { queue, id, at }: OneTask, json: bool) -> Resu
     let link = Link::in_scope(&at)?;
     let mut task = link.call_retrying(GetTask::new(format!("{queue}/{id}"))).await?;
     let mut git = View::of(&mut task);
-    if let Some(git) = &mut git
-        && let Err(why) = git.load(&link, &mut task).await
-    {
-        warn(&format!("warning: {id}: {why}"), json);
-    }
+
+    // The rest of the task may explain why a part cannot be read, so it is shown before the error.
+    let loaded = match &mut git {
+        Some(git) => git.load(&link, &mut task).await.map(drop),
+        None if json => load_whole(&link, &mut task).await,
+        None => Ok(()),
+    };
     if json {
-        return stdout::print_line(&escaped_json(&view::to_json(&task, git.as_ref()).to_string()));
+        stdout::print_line(&escaped_json(&view::to_json(&task, git.as_ref()).to_string()))?;
+        return loaded;
     }
+
     let has_work = git.is_some() && has_unfinished_work(&task);
     if git.is_some() {
         // It is a bundle.
@@ -192,7 +198,15 @@ pub(super) async fn task(OneTask { queue, id, at }: OneTask, json: bool) -> Resu
     for asked in &task.subtask_questions {
         text += &format!("\n{}", question_lines(&asked.queue, &asked.id, &asked.question, false));
     }
-    stdout::print(&text)
+    stdout::print(&text)?;
+    loaded
+}
+
+async fn load_whole(link: &Link, task: &mut Task) -> Result<(), Failure> {
+    task.body = Payload::of(task, Purpose::Body).whole(link).await?;
+    task.result = Payload::of(task, Purpose::Result).whole(link).await?;
+    task.checkpoint = Payload::of_checkpoint(task).whole(link).await?;
+    Ok(())
 }
 
 pub(super) async fn workers(Workers { queue, at }: Workers, json: bool) -> Result<(), Failure> {

@@ -79,10 +79,6 @@ pub(super) async fn run(options: Options, json: bool) -> Result<(), Failure> {
     if rate.is_none() && burst.is_none() && concurrency.is_none() && !lift_hold && !off {
         return show(&link, GetQueue::new(queue), json, in_words).await;
     }
-    let mut old_burst = None;
-    if rate.is_some() && burst.is_none() && !json {
-        old_burst = link.call(GetQueue::new(&queue)).await?.throttle.and_then(|old| old.burst);
-    }
 
     let mut change = ThrottleChange::default();
     change.rate = rate.or(off.then(|| "off".into()));
@@ -92,13 +88,6 @@ pub(super) async fn run(options: Options, json: bool) -> Result<(), Failure> {
         // A mistyped name would leave the real queue unlimited.
         if queue.throttle.is_some() && has_no_tasks(&queue) {
             eprint(&format!("note: the queue {} has no tasks yet\n", queue.name));
-        }
-        if let Some(old @ 2..) = old_burst
-            && queue.throttle.as_ref().is_some_and(|new| new.burst == Some(1))
-        {
-            eprint(&format!(
-                "warning: a new rate has a burst of 1; `--burst {old}` sets the former one\n"
-            ));
         }
         in_words(queue)
     };

@@ -142,7 +142,7 @@ pub(crate) async fn run(Service { action }: Service, json: bool) -> Result<(), F
                 return if only_print { print(node.unit()?) } else { node.install(json).await };
             };
             let worker = Worker { node: &node, queue, options: &options, scope, command: &command };
-            worker.check(json)?;
+            worker.check()?;
             if only_print { print(worker.companion().unit()?) } else { worker.install(json) }
         }
         Action::Status { data_dir } => status(&data_folder(data_dir.as_deref())?, json),

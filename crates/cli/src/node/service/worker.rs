@@ -9,7 +9,6 @@ use crate::coding_agent::client::Client;
 use crate::control::check_name;
 use crate::failure::{Code, Failure};
 use crate::flags::ScopeFlag;
-use crate::output::eprint;
 use crate::supervisor;
 use crate::worker::options::WorkOptions;
 
@@ -24,7 +23,7 @@ pub(super) struct Worker<'a> {
 
 impl Worker<'_> {
     /// Refuses what would make the worker fail at each start.
-    pub(super) fn check(&self, json: bool) -> Result<(), Failure> {
+    pub(super) fn check(&self) -> Result<(), Failure> {
         let mut names = self.queue.split(',').chain(self.options.as_agent.as_deref());
         names.try_for_each(check_name)?;
         if !(1_000..=86_400_000).contains(&self.options.ttl.as_millis()) {
@@ -32,12 +31,7 @@ impl Worker<'_> {
         }
         self.node.check_exists()?;
         let command: Vec<_> = self.command.iter().map(OsString::from).collect();
-        if let Some(warning) = self.options.check(&command)?
-            && !json
-        {
-            eprint(&warning);
-        }
-        Ok(())
+        self.options.check(&command)
     }
 
     pub(super) fn companion(&self) -> Companion<'_> {
@@ -45,7 +39,7 @@ impl Worker<'_> {
         words.push(format!("--data-dir={}", self.node.folder.display()));
         words.extend((self.scope == ScopeFlag::Region).then(|| "--scope=region".into()));
         words.extend([self.options.arguments(), vec!["--".into()], self.command.into()].concat());
-        let stop_timeout = self.options.drain.unwrap_or_default() + unit::COMPANION_STOP_TIMEOUT;
+        let stop_timeout = self.options.drain_after_sigterm() + unit::COMPANION_STOP_TIMEOUT;
         Companion { node: self.node, role: Role::new("work", self.queue), words, stop_timeout }
     }
 

@@ -4,10 +4,10 @@
 //! once, by task number. The unfinished tasks behind it are polled, by pages where their numbers
 //! are close. The cursor pauses while a window of them is open.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use knhk_mesh_gateway::operations::{GetLog, GetQueue, GetTask, ListResults, ListTasks};
+use knhk_mesh_gateway::operations::{GetQueue, GetTask, ListResults, ListTasks};
 use knhk_mesh_gateway::tasks::Task;
 use tokio::time::{sleep, timeout};
 
@@ -19,9 +19,6 @@ use crate::control::batch;
 use crate::control::queues::PAGE_SIZE;
 use crate::failure::{Code, Failure};
 use crate::flags::millis;
-use crate::output::formatting::bytes;
-use crate::output::warn;
-use crate::process::spawn;
 
 /// The cursor pauses at this many unfinished tasks, not counting held ones.
 const WINDOW: usize = 128;
@@ -30,8 +27,6 @@ const WINDOW: usize = 128;
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 /// How long to retry a long result whose node is unavailable.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(120);
-/// How many logs of tasks with empty results are read at a time.
-const MAX_CONCURRENT_LOGS: usize = 64;
 
 /// A task whose outcome is not known yet.
 struct OpenTask {
@@ -53,9 +48,6 @@ pub(super) struct Collector<'a> {
     open: BTreeMap<u64, OpenTask>,
     finished: usize,
     failed: u64,
-    /// The workers whose empty results need no further check.
-    warned_of: BTreeSet<String>,
-    has_unread_log: bool,
 }
 
 impl<'a> Collector<'a> {
@@ -70,8 +62,6 @@ impl<'a> Collector<'a> {
             open: BTreeMap::new(),
             finished: skipped,
             failed: 0,
-            warned_of: BTreeSet::new(),
-            has_unread_log: false,
         }
     }
 
@@ -115,6 +105,7 @@ impl<'a> Collector<'a> {
         let job = self.job;
         let link = job.link.with_extra_timeout(DISPLAY_INTERVAL).preferring_inline();
         let mut request = ListResults::new(&job.queue).batch(job.batch.clone()).as_finished(true);
+        request.bodies = job.json;
         while self.finished < job.count {
             let added = job.added.get();
             // The open tasks are those whose long results could not be fetched yet.
@@ -253,9 +244,9 @@ impl<'a> Collector<'a> {
     /// Finishes those of these open tasks that have ended, and whose results can be fetched.
     async fn collect_finished(&mut self, mut tasks: Vec<Task>) -> Result<(), Failure> {
         tasks.retain(|task| End::of(task) != End::Unfinished);
-        self.check_empty(&tasks).await;
         for part in tasks.chunks(MAX_CONCURRENT_FETCHES) {
-            let fetching: Vec<_> = part.iter().map(|task| fetch(&self.job.link, task)).collect();
+            let fetching: Vec<_> =
+                part.iter().map(|task| fetch(&self.job.link, task, self.job.json)).collect();
             for (task, fetching) in part.iter().zip(fetching) {
                 let result = fetched(fetching).await;
                 let Some(open) = self.open.get_mut(&task.number) else { continue };
@@ -277,51 +268,6 @@ impl<'a> Collector<'a> {
             self.job.stalled.take();
         }
         Ok(())
-    }
-
-    /// Warns, once for each worker, of a task that has printed only to standard error. With
-    /// `--ok-exit 1`, a checker that crashes or lacks a file would otherwise make it look clean.
-    async fn check_empty(&mut self, tasks: &[Task]) {
-        let Job { link, bar, queue, json, .. } = self.job;
-        let worker_of = |task: &Task| task.holder.clone().unwrap_or_default();
-        let is_empty = |task: &&Task| {
-            let has_bytes = task.result.as_ref().is_some_and(|it| !bytes(it).is_empty());
-            End::of(task) == End::Done && !has_bytes && task.result_file.is_none()
-        };
-        for part in Vec::from_iter(tasks.iter().filter(is_empty)).chunks(MAX_CONCURRENT_LOGS) {
-            let wanted = part.iter().filter(|task| !self.warned_of.contains(&worker_of(task)));
-            let logs = Vec::from_iter(wanted.map(|task| {
-                let (link, request) = (link.clone(), GetLog::new(format!("{queue}/{}", task.id)));
-                (task, spawn(async move { link.call(request).await }))
-            }));
-            for (task, log) in logs {
-                let log = match log.await {
-                    Ok(Ok(log)) => log,
-                    _ => {
-                        if !std::mem::replace(&mut self.has_unread_log, true) {
-                            let text = format!(
-                                "warning: {} has an empty result, and an unreadable log",
-                                task.id
-                            );
-                            bar.suspend(|| warn(&text, *json));
-                        }
-                        continue;
-                    }
-                };
-                let (errors, worker) = (bytes(&log.stderr.data), worker_of(task));
-                if let Some(last) = String::from_utf8_lossy(&errors).trim_end().lines().last()
-                    && self.warned_of.insert(worker.clone())
-                {
-                    let text = format!(
-                        "warning: {} is done at {worker} with an empty result, but its standard \
-                         error ends with: {last:.200} (see `task logs` and `task show` with \
-                         that id)",
-                        task.id
-                    );
-                    bar.suspend(|| warn(&text, *json));
-                }
-            }
-        }
     }
 
     fn finish(&mut self, index: usize, outcome: Outcome) -> Result<(), Failure> {

@@ -109,18 +109,21 @@ struct Job {
 
 pub(super) async fn run(run: Run, json: bool) -> Result<(), Failure> {
     // No signal has a handler yet, so Ctrl-C ends the process while it reads and checks the list.
-    let bodies = if run.resume.is_some() { Records::new() } else { run.source.list(json)? };
+    let bodies = if run.resume.is_some() { Records::new() } else { run.source.list()? };
     let link = Link::in_scope(&run.at)?.persistent().reporting_outages(!json);
     // A node that is down now is an error. Later, it is taken to be restarting.
     link.call_retrying(GetQueue::new(&run.queue)).await?;
+
     let new_count = bodies.count();
     let (batch, new) = match &run.resume {
         Some(batch) => (batch.clone(), None),
         None => {
-            let new = run.settings.batch(&link, &run.queue, run.id.as_deref(), bodies).await?;
+            let (id, are_lines) = (run.id.as_deref(), run.source.has_lines());
+            let new = run.settings.batch(&link, &run.queue, id, bodies, are_lines).await?;
             (new.name().to_owned(), Some(new))
         }
     };
+
     let count = run.count.map_or(new_count, |count| count as usize);
     let skipped = run.skip.unwrap_or(0);
     if skipped > count {
@@ -131,6 +134,7 @@ pub(super) async fn run(run: Run, json: bool) -> Result<(), Failure> {
         warn("the list is empty, so nothing was run", json);
         return Ok(());
     }
+
     let job = Job {
         queue: run.queue.clone(),
         bar: if json { ProgressBar::hidden() } else { progress_bar(count as u64) },
