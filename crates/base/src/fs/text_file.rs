@@ -59,6 +59,12 @@ pub fn read_up_to(path: &Path, max: u64) -> io::Result<String> {
     text.map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "it is not valid UTF-8"))
 }
 
+/// Returns `text` without the byte order mark with which some editors begin a file.
+#[must_use]
+pub fn without_bom(text: &str) -> &str {
+    text.trim_start_matches('\u{feff}')
+}
+
 /// Reads a whole file of up to `max` bytes. It may also be a pipe or a device.
 ///
 /// # Errors

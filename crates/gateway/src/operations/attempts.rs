@@ -277,8 +277,6 @@ async fn give_back_task(wanted: GiveBackTask, call: Call) -> Result<(), Error> {
 
 /// A long cause is cut, so that the report still counts.
 fn cause(mut text: String) -> String {
-    while text.len() > 960 {
-        text.pop();
-    }
+    text.truncate(text.floor_char_boundary(960));
     text
 }

@@ -249,7 +249,6 @@ fn described_by(name: &str, card: &Value) -> (Agent, Option<String>) {
         }
     }
     let description = card["description"].as_str().unwrap_or_default();
-    let fits = |(at, c): &(usize, char)| at + c.len_utf8() <= MAX_NOTE_BYTES;
-    agent.note = description.char_indices().take_while(fits).map(|(_, c)| c).collect();
+    agent.note = description[..description.floor_char_boundary(MAX_NOTE_BYTES)].into();
     (agent, problem)
 }

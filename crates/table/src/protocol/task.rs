@@ -97,11 +97,6 @@ pub struct Task {
     pub details: Details,
 }
 
-/// How many bytes of `text` a preview keeps, so that it ends with a whole character.
-fn preview_len(text: &str) -> usize {
-    (0..=PREVIEW).rfind(|end| text.is_char_boundary(*end)).unwrap_or(0)
-}
-
 impl Task {
     /// How far it has come.
     #[inline]
@@ -182,15 +177,16 @@ impl Task {
     pub fn shorten(&mut self) {
         for payload in self.result.iter_mut().chain([&mut self.spec.body]) {
             if let Payload::Bytes(bytes) | Payload::TypedBytes(_, bytes) = payload {
-                let end = str::from_utf8(bytes).map_or(PREVIEW, preview_len);
+                let end =
+                    str::from_utf8(bytes).map_or(PREVIEW, |text| text.floor_char_boundary(PREVIEW));
                 bytes.truncate(end);
             }
         }
 
-        self.error.truncate(preview_len(&self.error));
+        self.error.truncate(self.error.floor_char_boundary(PREVIEW));
         self.details.change_progress(|progress| {
             if let Some(question) = &mut progress.question {
-                question.truncate(preview_len(question));
+                question.truncate(question.floor_char_boundary(PREVIEW));
             }
         });
     }

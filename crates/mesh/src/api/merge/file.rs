@@ -6,14 +6,14 @@ use std::path::Path;
 
 use serde_json::{Map, Value};
 
+use crate::fs::text_file;
 use crate::leaders::MergeError;
 use crate::leaders::merge::unmerged::{PROGRESS_FIELDS, Record};
 use crate::leaders::validation::{check_id, check_queue};
 
 /// A line of the longest task is shorter.
 const MAX_LINE: u64 = 1 << 20;
-/// Some editors begin a file with it.
-const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
+const NOT_JSON: &str = "it is not a JSON object, or the file is truncated";
 
 /// The JSON object of a line.
 pub(super) type Fields = Map<String, Value>;
@@ -91,7 +91,8 @@ pub(super) fn read(path: &Path) -> Result<Vec<Line>, MergeError> {
             break;
         }
 
-        let text = text.strip_prefix(UTF8_BOM).unwrap_or(&text).trim_ascii();
+        let text = str::from_utf8(&text).map_err(|_| MergeError::Line { number, why: NOT_JSON })?;
+        let text = text_file::without_bom(text).trim_ascii();
         if !text.is_empty() {
             lines.push(parse(number, text).map_err(|why| MergeError::Line { number, why })?);
         }
@@ -107,9 +108,9 @@ pub(super) fn read_error(path: &Path, source: io::Error) -> MergeError {
     MergeError::Read { path: path.into(), source }
 }
 
-fn parse(number: u64, text: &[u8]) -> Result<Line, &'static str> {
-    let Ok(mut fields) = serde_json::from_slice::<Fields>(text) else {
-        return Err("it is not a JSON object, or the file is truncated");
+fn parse(number: u64, text: &str) -> Result<Line, &'static str> {
+    let Ok(mut fields) = serde_json::from_str::<Fields>(text) else {
+        return Err(NOT_JSON);
     };
     let subject = Subject::of(number, &fields);
 

@@ -368,10 +368,6 @@ fn describe_panic(error: JoinError) -> String {
     let mut text = format!("the worker panicked: {}", panic_text(&*panic));
 
     // A task keeps the end of a long error, but a panic names its cause at the start.
-    let mut end = text.len().min(MAX_ERROR);
-    while !text.is_char_boundary(end) {
-        end -= 1;
-    }
-    text.truncate(end);
+    text.truncate(text.floor_char_boundary(MAX_ERROR));
     text
 }
