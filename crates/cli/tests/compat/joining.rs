@@ -283,3 +283,20 @@ fn the_signed_work_of_an_old_member_of_a_new_mesh_counts_also_after_its_upgrade(
     work(&ada, &["--author", "old"]);
     assert_eq!(ada.tell(&["task", "result", "q", "old"]), "of old");
 }
+
+#[test]
+#[ignore = "make compat"]
+fn an_old_node_gets_a_copy_of_a_log_that_has_had_newer_commands() {
+    let folder = Folder::new();
+    let ada = Member::start(&folder, "ada", &["up"], command);
+    for id in ["job-1", "job-2"] {
+        ada.tell(&["task", "add", "q", "x", "--id", id]);
+    }
+    ada.tell(&["task", "cancel", "q", "job-1"]);
+    assert_eq!(ada.json(&["task", "clear", "q"])["removed"], 0, "only version 8 keeps a job");
+
+    let _bob = ada.admit(&folder, "bob", &[], last_release);
+    until("a second copy", || {
+        (ada.json(&["status"])["copies"][0]["current"] == json!(["ada", "bob"])).then_some(())
+    });
+}

@@ -4,6 +4,8 @@
 #[cfg(test)]
 mod attachment_vectors;
 #[cfg(test)]
+mod clear_vectors;
+#[cfg(test)]
 mod key_vectors;
 #[cfg(test)]
 mod merge_vectors;

@@ -390,6 +390,7 @@ fn samples() -> BTreeSet<String> {
         .chain(super::subtask_vectors::all())
         .chain(super::attachment_vectors::all())
         .chain(super::key_vectors::all())
+        .chain(super::clear_vectors::all())
         .chain(of_copies())
         .chain(of_quotas_and_workers())
         .chain(of_renewals())

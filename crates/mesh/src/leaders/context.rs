@@ -142,6 +142,16 @@ impl Context {
         self.handle.read(|view| view.node.may_lead(&view.node.id())).await.ok_or(Stopped)
     }
 
+    /// The highest protocol version that the mesh has and all its members read. Any of them may get
+    /// the log, so that takes no later command.
+    pub(crate) async fn common_version(&self) -> Result<u8, Stopped> {
+        let lowest = self.handle.read_versions(|view| {
+            let of_members = view.node.announced_by_members().map(|(_, told)| told.protocol);
+            of_members.fold(view.node.mesh_version(), u8::min)
+        });
+        lowest.await.ok_or(Stopped)
+    }
+
     pub(crate) async fn name_of(&self, node: NodeKey) -> Result<String, Stopped> {
         self.handle.read(move |view| label(view.node, node)).await.ok_or(Stopped)
     }

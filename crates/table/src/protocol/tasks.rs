@@ -231,6 +231,12 @@ pub enum TaskOp {
         /// Only tasks with a lower number.
         before: u64,
     },
+    /// Like [`TaskOp::Clear`], but keeps the tasks of the jobs that still run. The leader puts it
+    /// in place of that one. Since version 8.
+    ClearEnded {
+        /// Only the tasks that the holder's node has added, as with [`TaskOp::ClearOwn`].
+        only_own: bool,
+    },
 }
 
 impl TaskOp {
@@ -238,6 +244,7 @@ impl TaskOp {
     pub(crate) fn version(&self) -> u8 {
         use TaskOp::{Act, Add, Clear, DoneFor, GiveBack, Paths, Reopen, Take};
         match self {
+            TaskOp::ClearEnded { .. } => 8,
             _ if self.has_attachments() || self.has_keys() => 7,
             Act { action: TaskAction::AwaitOtherSubtasks(..), .. } => 7,
             TaskOp::MergeCopy(merge) if merge.items.iter().any(MergeItem::needs_version_6) => 6,

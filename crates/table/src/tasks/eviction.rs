@@ -67,7 +67,7 @@ impl Queue {
     }
 
     /// The tags of the batches that an unfinished task depends on.
-    fn awaited_batches(&self) -> Vec<u32> {
+    pub(super) fn awaited_batches(&self) -> Vec<u32> {
         let mut tags = Vec::new();
         for (name, batch) in &self.batches {
             // The last dependents usually finish last.
@@ -80,7 +80,7 @@ impl Queue {
 
     /// Whether an unfinished task names this one as a dependency, or is its parent; or whether it
     /// is cancelled and still has its key.
-    fn is_awaited(&self, number: u64) -> bool {
+    pub(super) fn is_awaited(&self, number: u64) -> bool {
         let pairs = self.dependents.keys_in((number, 0)..=(number, u64::MAX));
         self.relatives.is_kept(number)
             || self.keys.contains(number)

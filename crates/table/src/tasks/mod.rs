@@ -5,6 +5,7 @@ mod attempts;
 mod authors;
 mod batch;
 mod cancel_all;
+mod clear;
 mod consistency;
 pub(crate) mod contents;
 mod dependencies;

@@ -17,14 +17,14 @@ use super::queue::{Queue, ready_key};
 use super::retention::retention;
 use super::task_map::Place;
 use super::timers::set_timer;
-use super::{FORGOTTEN_AT_ONCE, Totals, adjust};
+use super::{Totals, adjust};
 use crate::protocol::attempts::{Author, Details, Novelty, Submission};
 use crate::protocol::quotas::Size;
 use crate::protocol::tasks::TaskState::{Failed, Held, Waiting};
 use crate::protocol::tasks::{
     Payload, Status, Task, TaskOutcome, TaskSpec, TaskState, fingerprint,
 };
-use crate::protocol::{Holder, Name, NodeKey, Outcome};
+use crate::protocol::{Holder, Name, Outcome};
 
 /// The bytes that are charged for a task besides its strings.
 const BYTES_PER_TASK: usize = 256;
@@ -393,24 +393,6 @@ impl QueueMut<'_> {
             error: String::new(),
             details,
         }
-    }
-
-    /// Forgets the finished tasks, of all authors or of one, except those that a parent will read
-    /// and those that still have their keys.
-    pub(super) fn clear(&mut self, author: Option<NodeKey>) -> Outcome {
-        let Queue { relatives, keys, .. } = &*self.queue;
-        let is_needed = |number: u64| relatives.is_kept(number) || keys.contains(number);
-        let unneeded = self.queue.finished(author).filter(|number| !is_needed(*number));
-        let finished: Vec<_> = unneeded.take(FORGOTTEN_AT_ONCE).collect();
-        for &number in &finished {
-            self.remove(number);
-        }
-
-        if author.is_none() {
-            self.queue.forgotten = 0;
-            self.queue.forgotten_failures.clear();
-        }
-        Outcome::Task(TaskOutcome::Removed { count: finished.len() as u64 })
     }
 
     /// Moves a task to a finished `state`, and then makes its dependents ready or fails them.

@@ -43,6 +43,7 @@ impl QueueMut<'_> {
             TaskOp::WorkerCrashed { worker, cause } => self.lose_attempts(holder, worker, &cause),
             TaskOp::Clear => self.clear(None),
             TaskOp::ClearOwn => self.clear(Some(holder.node)),
+            TaskOp::ClearEnded { only_own } => self.clear_ended(only_own.then_some(holder.node)),
             // The table executes these.
             TaskOp::Paths { .. } | TaskOp::DoneFor(_) | TaskOp::Reopen => Outcome::Applied,
             TaskOp::Revoke { .. } | TaskOp::MergeCopy(_) | TaskOp::CancelAll { .. } => {

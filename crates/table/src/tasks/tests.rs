@@ -2,6 +2,7 @@
 
 mod backup;
 mod budget;
+mod clear;
 mod contents;
 mod cost;
 mod exclusion;

@@ -325,8 +325,9 @@ impl Queue {
         }
     }
 
-    /// Forgets the tasks that are done, failed or cancelled, and returns how many they were. The
-    /// subtasks of an unfinished task stay.
+    /// Forgets the tasks that are done, failed or cancelled, and returns how many they were. Those
+    /// of a job that still runs stay: the members of an unfinished batch, and the dependencies and
+    /// subtasks of an unfinished task. To remove them too, [cancel](Queue::cancel_all) first.
     ///
     /// # Errors
     /// Fails if no leader with a majority answers in time.
@@ -477,10 +478,7 @@ impl Queue {
 
 /// Keeps the last [`MAX_ERROR`] bytes, in whole characters.
 fn truncate_error(error: &mut String) {
-    let mut start = error.len().saturating_sub(MAX_ERROR);
-    while !error.is_char_boundary(start) {
-        start += 1;
-    }
+    let start = error.ceil_char_boundary(error.len().saturating_sub(MAX_ERROR));
     error.drain(..start);
 }
 

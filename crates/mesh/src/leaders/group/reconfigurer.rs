@@ -34,6 +34,7 @@ use super::duties::until_leading;
 use super::regions::{defer_other_regions, forget_moved_regions};
 use crate::dropped::Dropped;
 use crate::error::Stopped;
+use crate::leaders::raft::compaction::purge_for_older_members;
 use crate::leaders::raft::voter::Voter;
 use crate::leaders::timeouts::CHECK_EVERY;
 use crate::protocol::{NodeKey, RequestError, StopOutcome};
@@ -141,6 +142,7 @@ impl Reconfigurer {
     async fn check(&mut self) -> Result<(), ChangeError> {
         finish_interrupted_change(&self.voter).await?;
         let (mut candidates, size) = self.read_candidates().await?;
+        purge_for_older_members(&self.voter).await?;
         let deferred = defer_other_regions(&self.voter, &mut candidates).await?;
 
         renew_lost_logs(&self.voter, &mut self.pauses, &mut candidates).await;

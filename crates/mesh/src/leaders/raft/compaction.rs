@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use knhk_mesh_base::simulation;
+use knhk_mesh_core::PROTOCOL_VERSION;
 use knhk_mesh_table::CACHE_BYTES;
 use tokio::time::{sleep, timeout};
 
@@ -32,6 +33,21 @@ async fn take_snapshot(voter: &Voter) -> Result<bool, Stopped> {
     voter.raft.trigger().snapshot().await.map_err(|_| Stopped)?;
     let wait = voter.raft.wait(Some(SNAPSHOT_TIMEOUT));
     Ok(wait.metrics(|metrics| metrics.snapshot >= wanted, "a snapshot").await.is_ok())
+}
+
+/// A node of the last release may join a mesh whose log has newer commands. It can read the table
+/// that they have made, so a snapshot replaces them.
+pub(crate) async fn purge_for_older_members(voter: &Voter) -> Result<(), Stopped> {
+    let Some(until) = voter.log.state().newer_entries_until() else { return Ok(()) };
+    if voter.context.common_version().await? == PROTOCOL_VERSION {
+        return Ok(());
+    }
+
+    let saved = voter.log.state().snapshot.meta.last_log_id.map(|last| last.index);
+    if saved >= Some(until) || take_snapshot(voter).await? {
+        voter.raft.trigger().purge_log(until).await.map_err(|_| Stopped)?;
+    }
+    Ok(())
 }
 
 /// Runs until the voter stops. Without a data folder it returns at once.

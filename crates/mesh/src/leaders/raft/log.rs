@@ -40,6 +40,7 @@ use crate::fs::blocking;
 use crate::leaders::folder::read_table;
 use crate::protocol::copies::{LogPosition, Origin};
 use crate::protocol::snapshot::SnapshotData;
+use crate::protocol::tasks::{TaskOp, TaskRequest};
 use crate::protocol::{self, Command, GroupId, NodeKey, Outcome, Types, VoterId};
 use crate::storage::block_file::BlockFile;
 use crate::storage::rows::{RowFile, Rows};
@@ -159,6 +160,8 @@ pub(crate) struct State {
     is_half_applied: bool,
     /// A snapshot and entries before this index may have tasks or claims of a region.
     regional_until: Option<u64>,
+    /// The index of the last entry that has a command of protocol version 8.
+    version_8_until: Option<u64>,
     subscriber: Option<transitions::Subscriber>,
 }
 
@@ -213,6 +216,13 @@ impl State {
     pub(crate) fn regional_entries_until(&self) -> Option<u64> {
         let purged = self.purged.map(|last| last.index);
         self.regional_until.filter(|until| purged < Some(*until))
+    }
+
+    /// The index up to which the log has to be purged so that a node of the last release can decode
+    /// it; `None` if it can.
+    pub(crate) fn newer_entries_until(&self) -> Option<u64> {
+        let purged = self.purged.map(|last| last.index);
+        self.version_8_until.filter(|until| purged < Some(*until))
     }
 
     fn note_regional_tasks(&mut self) {
@@ -324,6 +334,13 @@ impl Log {
     pub(crate) fn is_voter(&self, id: VoterId) -> bool {
         self.state().applied.last_membership.voter_ids().any(|voter| voter == id)
     }
+}
+
+fn needs_version_8(entry: &Entry<Types>) -> bool {
+    let EntryPayload::Normal(batch) = &entry.payload else { return false };
+    batch.commands.iter().any(|command| {
+        matches!(command, Command::TaskRequest(TaskRequest { op: TaskOp::ClearEnded { .. }, .. }))
+    })
 }
 
 impl RaftLogReader<Types> for Log {
@@ -456,6 +473,9 @@ impl RaftStateMachine<Types> for Log {
                 }
                 state.last_batch = Some(Instant::now());
                 state.note_regional_commands(entry.log_id.index, &batch.commands);
+                if needs_version_8(&entry) {
+                    state.version_8_until = state.version_8_until.max(Some(entry.log_id.index));
+                }
                 outcomes = state.apply_batch(entry.log_id.index, batch);
                 state.note_regional_tasks();
             }

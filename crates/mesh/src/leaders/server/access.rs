@@ -114,6 +114,9 @@ pub(super) async fn admit_task_request(
         TaskOp::Revoke { fence, signature } => {
             check_revocation(voter, from.node, &request.name, *fence, signature).await?;
         }
+        TaskOp::Clear | TaskOp::ClearOwn | TaskOp::ClearEnded { .. } => {
+            request.op = choose_clear(&voter.context, &request.op).await?;
+        }
         TaskOp::Merge(_) => check_backup_merge(voter, from.node).await?,
         TaskOp::MergeCopy(merge) => {
             screen_merge(voter, &request.name, merge).await?;
@@ -131,6 +134,16 @@ pub(super) async fn admit_task_request(
     }
 
     keep_in_region(voter, &request.name, Adds::of_op(&request.op)).await
+}
+
+/// The command for a request to clear a queue. It keeps running jobs once all members can read it.
+async fn choose_clear(context: &Context, asked: &TaskOp) -> Result<TaskOp, Stopped> {
+    let only_own = matches!(asked, TaskOp::ClearOwn | TaskOp::ClearEnded { only_own: true });
+    let newest = TaskOp::ClearEnded { only_own };
+    if newest.version() <= context.common_version().await? {
+        return Ok(newest);
+    }
+    Ok(if only_own { TaskOp::ClearOwn } else { TaskOp::Clear })
 }
 
 /// A lower budget forgets the results of all members, so not each of them may set it.

@@ -124,7 +124,7 @@ pub(super) fn describe_task_request(request: &TaskRequest) -> String {
         TaskOp::Withdraw { .. } => "withdraw tasks of",
         TaskOp::WorkerEnded { .. } | TaskOp::WorkerCrashed { .. } => "report dead worker of",
         TaskOp::Log { .. } => "store output of task of",
-        TaskOp::Clear | TaskOp::ClearOwn => "clear queue",
+        TaskOp::Clear | TaskOp::ClearOwn | TaskOp::ClearEnded { .. } => "clear queue",
         TaskOp::Merge { .. } | TaskOp::MergeCopy { .. } => "merge into",
         TaskOp::Paths { action: Action::Renew(_), .. } => "renew paths under",
         TaskOp::Paths { action: Action::Release, .. } => "release paths under",

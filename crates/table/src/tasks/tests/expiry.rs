@@ -8,7 +8,7 @@ use crate::protocol::results::{LogTime, ResultCursor, ResultQuery};
 const NOW: Duration = Duration::ZERO;
 
 impl Bench {
-    fn add_done(&mut self, id: &str) {
+    pub(super) fn add_done(&mut self, id: &str) {
         self.submit(id, &[], NOW);
         self.finish_next("q");
     }
@@ -18,7 +18,7 @@ impl Bench {
         self.act(id, Cancel);
     }
 
-    fn kept_ids(&self) -> Vec<String> {
+    pub(super) fn kept_ids(&self) -> Vec<String> {
         let tasks = self.0.tasks.queues.values().flat_map(|queue| queue.tasks.values());
         tasks.map(|task| task.spec.id.clone()).collect()
     }
@@ -160,6 +160,13 @@ fn a_forgotten_failure_counts_and_blocks_dependents_until_it_is_added_again() {
     assert_eq!(bench.failure_counts(), [1, 1]);
     bench.submit("job-1", &[], NOW);
     assert!(bench.failure_counts().is_empty());
+}
+
+#[test]
+fn a_clear_leaves_a_running_batch_its_overdue_members_and_its_forgotten_failure() {
+    let mut bench = with_evicted_failure();
+    assert_eq!(bench.clear_ended(), ["job-2", "job-3"]);
+    assert_eq!(bench.failure_counts(), [1, 1]);
 }
 
 #[test]

@@ -197,7 +197,12 @@ impl Log {
             return Ok(None);
         }
         let (database, kept, created) = open_file(folder, scope, true).await?;
-        let Some(FileContents { owner, state }) = kept else { return Ok(None) };
+        let Some(FileContents { owner, mut state }) = kept else { return Ok(None) };
+
+        // The entries before the snapshot are not applied again, but a new member may get them.
+        let newer = state.entries.values().rfind(|entry| super::needs_version_8(entry));
+        state.version_8_until = newer.map(|entry| entry.log_id.index);
+
         let log = Log::new(owner, Some((database, Arc::clone(folder.blocks(scope)))));
         *log.state() = state;
         let is_original = log.owner.created == created;
