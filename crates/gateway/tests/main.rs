@@ -16,6 +16,7 @@ mod pages;
 mod picture;
 mod pools;
 mod questions;
+mod queues;
 mod refusals;
 mod remedies;
 mod resume;

@@ -172,7 +172,8 @@ pub struct NewTask {
     /// The name of a file or of an uploaded payload that is the body instead.
     #[schemars(length(min = 1, max = 240))]
     pub body_file: Option<String>,
-    /// Its id; without one, a random one. Adding an id again changes nothing.
+    /// Its id; without one, a random one. Adding an id again changes nothing, and is a conflict if
+    /// the body is another one.
     #[schemars(pattern(ID))]
     pub id: Option<String>,
     /// The ids of earlier tasks of the queue that have to be done first. If no task has the id
@@ -206,6 +207,29 @@ pub struct NewTask {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 256), pattern(r"^[^\x00-\x1f\x7f-\x9f]+$"))]
     pub key: Option<String>,
+    /// Marks the body as a line without its end. `knhk-mesh work` adds a newline when it gives such
+    /// a body to the standard input of its command.
+    #[serde(skip_serializing_if = "is_default")]
+    pub line: bool,
+}
+
+impl NewTask {
+    /// The task of the library, which has the defaults of the fields that are left out.
+    fn into_task(self) -> Result<tasks::NewTask, Error> {
+        let body = payload(self.body, self.body_file)?.with_type(self.body_type.as_deref());
+        let mut task = tasks::NewTask::new(body);
+        task.id = self.id;
+        task.after = self.after;
+        task.key = self.key;
+        task.priority = self.priority;
+
+        task.attempts = self.attempts.unwrap_or(task.attempts);
+        task.weight = self.weight.unwrap_or(task.weight);
+        task.limit = self.limit_ms.map_or(task.limit, Duration::from_millis);
+        task.delay = self.delay_ms.map_or(task.delay, Duration::from_millis);
+
+        Ok(if self.line { task.line() } else { task })
+    }
 }
 
 /// Tasks to add, in their order.
@@ -247,14 +271,15 @@ pub struct Added {
     pub id: String,
     /// False if the queue had it already, which includes a retry after an election or a lost link.
     pub new: bool,
-    /// Present if the queue has another body under this id.
+    /// Present if the queue has another body under this id. Only a `check` and a single subtask get
+    /// this, and other requests the error `conflict`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub differs: bool,
 }
 
 operation! {
-    /// Adds tasks to a queue. The request can be repeated if they have ids. Several tasks are
-    /// refused together if one has a known id and another body.
+    /// Adds tasks to a queue. The request can be repeated if they have ids. All are refused if one
+    /// has a known id and another body.
     AddTasks {
         route: post("/v1/queues/{name}").in_scope().by_agent().traced(),
         path: { name: String = json!({ "pattern": NAME }) },
@@ -267,41 +292,26 @@ operation! {
 }
 
 async fn add_tasks(AddTasks { name, added }: AddTasks, call: Call) -> Result<Vec<Added>, Error> {
-    let mut all = Vec::new();
-    for NewTask {
-        body,
-        body_file,
-        id,
-        after,
-        attempts,
-        limit_ms,
-        priority,
-        delay_ms,
-        weight,
-        body_type,
-        key,
-    } in added.tasks
-    {
-        let mut task =
-            tasks::NewTask::new(payload(body, body_file)?.with_type(body_type.as_deref()));
-        task.weight = weight.unwrap_or(task.weight);
-        (task.id, task.after, task.key) = (id, after, key);
-        if let Some(call) = added.parent.as_ref().and_then(|parent| parent.call) {
-            task = task.call(call);
-        }
-        task.attempts = attempts.unwrap_or(task.attempts);
-        task.limit = limit_ms.map_or(task.limit, Duration::from_millis);
-        (task.priority, task.delay) = (priority, Duration::from_millis(delay_ms.unwrap_or(0)));
-        all.push(task);
+    let NewTasks { tasks, check, parent } = added;
+    let subtask_call = parent.as_ref().and_then(|parent| parent.call);
+    let mut all = Vec::with_capacity(tasks.len());
+    for task in tasks {
+        let task = task.into_task()?;
+        all.push(match subtask_call {
+            Some(subtask_call) => task.call(subtask_call),
+            None => task,
+        });
     }
+
     let queue = call.node.queue(&name);
-    let added = match added.parent {
-        _ if added.check => queue.compare(all).await,
-        Some(ParentAttempt { queue: of, id, fence, .. }) => {
-            queue.add_subtasks(&call.node.queue(&of), &id, fence, all).await
-        }
-        None => queue.add_all(all).await,
+    let added = if check {
+        queue.compare(all).await
+    } else if let Some(ParentAttempt { queue: parent_queue, id, fence, .. }) = parent {
+        queue.add_subtasks(&call.node.queue(&parent_queue), &id, fence, all).await
+    } else {
+        queue.add_all(all).await
     };
+
     let added = with_advice(&call, added).await?.into_iter();
     Ok(added.map(|one| Added { id: one.id, new: one.is_new, differs: one.differs }).collect())
 }
@@ -360,7 +370,8 @@ pub struct Cleared {
 }
 
 operation! {
-    /// Forgets the tasks of a queue that are done, failed or cancelled.
+    /// Forgets the tasks of a queue that are done, failed or cancelled, except those of a job that
+    /// still runs.
     ClearQueue {
         route: delete("/v1/queues/{name}").in_scope(),
         path: { name: String = json!({ "pattern": NAME }) },

@@ -58,6 +58,8 @@ operation! {
             after: Option<String> = json!({ "pattern": CURSOR }),
             /// How long to wait (default 30 s). On loopback, `Prefer: wait` has to allow it too.
             wait_ms: Option<u64>,
+            /// With `Prefer: inline`, bodies of up to 32 KiB are present too, and not only results.
+            bodies: bool,
         },
         answer: Results,
         errors: [; LEADER_ERRORS],
@@ -67,16 +69,20 @@ operation! {
 }
 
 async fn list_results(wanted: ListResults, call: Call) -> Result<Results, Error> {
-    let ListResults { name, batch, as_finished, after, wait_ms } = wanted;
+    let ListResults { name, batch, as_finished, after, wait_ms, bodies } = wanted;
     let start = if as_finished { Cursor::AS_FINISHED } else { Cursor::IN_ORDER };
     let after = after.map_or(Ok(start), |text| text.parse()).map_err(TaskError::from);
-    let (after, wait) = (with_advice(&call, after).await?, time_to_wait(&call, wait_ms));
+    let after = with_advice(&call, after).await?;
+
     let source = call.node.queue(&name);
-    let page = source.results(batch.as_deref(), after, wait).await;
+    let page = source.results(batch.as_deref(), after, time_to_wait(&call, wait_ms)).await;
     let page = with_advice(&call, page).await?;
+
+    // Most readers need only the results, and the bodies would double their answers.
+    let inlined = if bodies { Wanted::All } else { Wanted::Result };
     let (cursors, tasks): (Vec<_>, Vec<_>) = page.tasks.into_iter().unzip();
-    let tasks =
-        describe_inline(&call, &source, tasks, Wanted::Result).await?.into_iter().zip(cursors);
+    let tasks = describe_inline(&call, &source, tasks, inlined).await?.into_iter().zip(cursors);
+
     Ok(Results {
         results: tasks.map(|(task, at)| Finished { task, cursor: at.to_string() }).collect(),
         next: page.next.to_string(),

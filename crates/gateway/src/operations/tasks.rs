@@ -156,6 +156,10 @@ pub struct Task {
     /// The open questions of its descendants. Only the request for one task has them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub subtask_questions: Vec<SubtaskQuestion>,
+    /// Present if the body is a line without its end. A worker that gives it to the standard input
+    /// of a command adds a newline.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub line: bool,
 }
 
 impl Task {
@@ -286,6 +290,7 @@ fn describe_one(names: &Names, task: TaskInfo) -> Task {
         checkpoint_fence: Some(task.checkpoint_fence).filter(|fence| *fence > 0),
         parent_fence: Some(task.parent_fence).filter(|fence| *fence > 0),
         call: task.call,
+        line: task.is_line,
         subtask_questions: Vec::new(),
         signed_by: task.author.as_ref().map(|(node, _)| node.to_string()),
         result_signed_by: match task.node {
@@ -324,8 +329,10 @@ pub(super) async fn with_advice<T>(call: &Call, result: Result<T, TaskError>) ->
         Ok(value) => return Ok(value),
         Err(TaskError::Leaders(error)) => return Err(explained_for_tasks(call, error).await),
         Err(TaskError::File(error)) => return Err(super::files::failed(error)),
+        Err(TaskError::OtherBody(id)) => return Err(other_body(id)),
         Err(error) => error,
     };
+
     let (code, help) = match error {
         TaskError::Unknown(_) => (
             Code::NotFound,
@@ -356,11 +363,6 @@ pub(super) async fn with_advice<T>(call: &Call, result: Result<T, TaskError>) ->
             (Code::Conflict, "add it again, with its id, dependencies and options")
         }
         TaskError::Blocked(_) => (Code::Conflict, "retry that task, which retries this one too"),
-        TaskError::OtherBody(_) => (
-            Code::Conflict,
-            "nothing was added: use other ids. `knhk-mesh task clear QUEUE` frees the old ones, \
-             but deletes all results of the queue",
-        ),
         TaskError::NoLog(_) => {
             (Code::Unavailable, "`knhk-mesh task show QUEUE ID` lists the attempts")
         }
@@ -375,6 +377,14 @@ pub(super) async fn with_advice<T>(call: &Call, result: Result<T, TaskError>) ->
         _ => (Code::Failed, "see the message and the log of the node"),
     };
     Err(Error::with_code(code, error, help))
+}
+
+/// The conflict for an id that is in use, which programs find in `ids`.
+fn other_body(id: String) -> Error {
+    let details = json!({ "ids": [id] });
+    let help = "nothing was added: use other ids. `knhk-mesh task clear QUEUE` frees those of \
+                finished jobs, but deletes their results";
+    Error::with_code(Code::Conflict, TaskError::OtherBody(id), help).with(&details)
 }
 
 pub(super) fn task_schema() -> Value {

@@ -86,8 +86,11 @@ async fn a_long_list_with_one_other_body_is_refused_whole() {
     let list = Vec::from_iter((0..1_000).map(|n| NewTask::new("new").id(format!("t-{n}"))));
     let refused = queue.add_all(list.clone()).await;
     assert!(matches!(refused, Err(TaskError::OtherBody(id)) if id == "t-999"));
-    let single = queue.add_all(list[999..].to_vec()).await.unwrap();
-    assert!(single[0].differs && !single[0].is_new);
+    let single = queue.add_all(list[999..].to_vec()).await;
+    assert!(matches!(single, Err(TaskError::OtherBody(id)) if id == "t-999"));
+    let single = queue.add(list[999].clone()).await;
+    assert!(matches!(single, Err(TaskError::OtherBody(id)) if id == "t-999"));
+    assert_eq!(queue.add(NewTask::new("old").id("t-999")).await.unwrap(), "t-999");
     assert_eq!(queue.counts().await.unwrap().total(), 1);
 }
 
@@ -132,4 +135,37 @@ async fn a_dead_worker_is_not_listed_although_its_task_is_still_held() {
     cluster.kill(1).await;
     sleep(seconds(40)).await;
     assert_eq!((listed().await, queue.get("t").await.unwrap().state), (0, TaskState::Held));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_clear_at_any_member_leaves_a_running_batch_whole() {
+    let cluster = Cluster::new("Aa", 2, 1).await;
+    let queue = cluster.nodes[1].queue("q");
+    eventually(|| async { cluster.nodes[0].versions().await.unwrap().require(8).is_ok() }).await;
+    eventually(|| async { queue.workers().await.is_ok() }).await;
+    let tasks = ["job-1", "job-2", "single"].map(|id| NewTask::new("x").id(id));
+    queue.add_all(tasks.into()).await.unwrap();
+    let slow = queue.take().in_time().await.unwrap();
+    for _ in 0..2 {
+        queue.take().in_time().await.unwrap().finish("r").await.unwrap();
+    }
+
+    assert_eq!(queue.clear().await.unwrap(), 1);
+    assert_eq!(queue.get("job-2").await.unwrap().result, Some("r".into()));
+    slow.finish("r").await.unwrap();
+    assert_eq!(queue.clear().await.unwrap(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_worker_gets_the_signed_mark_of_a_line_beside_its_unchanged_body() {
+    let cluster = cluster("a").await;
+    let queue = cluster.nodes[0].queue("q");
+    queue.add_all(vec![NewTask::new("one").line(), NewTask::new("two")]).await.unwrap();
+
+    for (body, is_line) in [("one", true), ("two", false)] {
+        let attempt = queue.take().in_time().await.unwrap();
+        let task = attempt.task();
+        assert_eq!((&task.body, task.is_line, task.is_signed), (&body.into(), is_line, true));
+        attempt.finish("r").await.unwrap();
+    }
 }

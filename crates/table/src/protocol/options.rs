@@ -16,8 +16,10 @@ pub const PARENT: Tag = 6;
 pub const KEY: Tag = 8;
 /// A `u32`: the [call](super::subtasks::SubtaskWait) that has added a subtask.
 pub const CALL: Tag = 10;
+/// A `bool`: the body is a line without its end. Since protocol version 8.
+pub const LINE: Tag = 12;
 /// The tags that this release knows.
-const KNOWN: &[Tag] = &[WEIGHT, PARENT, KEY, CALL];
+const KNOWN: &[Tag] = &[WEIGHT, PARENT, KEY, CALL, LINE];
 
 /// Names an option. An odd one is critical: a worker that does not know it must not run the task.
 pub type Tag = u16;

@@ -53,7 +53,7 @@ impl Mesh {
         let queue = string_field(fields, "queue").unwrap_or_default();
         let id = string_field(fields, "id").unwrap_or_default();
         let outcome = match self.queue(queue).add_all(vec![NewTask::new(body).id(id)]).await {
-            Ok(added) if added.iter().any(|task| task.differs) => MergeOutcome::Unmerged,
+            Err(TaskError::OtherBody(_)) => MergeOutcome::Unmerged,
             Ok(added) if added.iter().any(|task| task.is_new) => MergeOutcome::Merged,
             Ok(_) => MergeOutcome::Known,
             Err(TaskError::Leaders(ClaimError::Invalid(why))) => return Ok(Verdict::Left(why)),

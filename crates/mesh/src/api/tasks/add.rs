@@ -7,7 +7,8 @@ use crate::leaders::validation::{check_delay, check_queue, check_spec};
 use crate::node_task::observer::{Deed, Step};
 use crate::protocol::attachments::MAX_ATTACHED;
 use crate::protocol::attempts::{Fingerprint, Novelty, Schedule, Submission};
-use crate::protocol::options::{KEY, WEIGHT};
+use crate::protocol::options::{KEY, PARENT, WEIGHT};
+use crate::protocol::subtasks::Parent;
 use crate::protocol::tasks::{
     MAX_INLINE, PART_BYTES, Payload, PayloadRef, TaskOp, TaskOutcome, TaskSpec,
 };
@@ -27,7 +28,7 @@ fn added(id: String, novelty: Novelty) -> Added {
     Added { id, is_new: novelty == Novelty::New, differs: novelty == Novelty::OtherBody }
 }
 
-/// Fails if a task of a list has a known id and another body.
+/// Fails if a task has a known id and another body.
 fn check_same_bodies(list: &[Added]) -> Result<(), TaskError> {
     match list.iter().find(|task| task.differs) {
         Some(first) => Err(TaskError::OtherBody(first.id.clone())),
@@ -86,18 +87,14 @@ fn bodies_of(part: &mut Part) -> Vec<&mut Payload> {
 
 impl Queue {
     /// Adds a task, and returns its id. The node stores a body or a result above [`MAX_INLINE`]
-    /// bytes, which [`Queue::read`] fetches. If the id is known, nothing changes, and a warning is
-    /// logged if the body is another one.
+    /// bytes, which [`Queue::read`] fetches. If the queue has the id with the same body, nothing
+    /// changes.
     ///
     /// # Errors
-    /// [`TaskError::Unknown`] names a dependency that the queue lacks.
+    /// [`TaskError::OtherBody`] if the queue has the id with another body. [`TaskError::Unknown`]
+    /// names a dependency that the queue lacks.
     pub async fn add(&self, task: NewTask) -> Result<String, TaskError> {
         let added = self.add_all(vec![task]).await?.pop().ok_or(ClaimError::Unavailable)?;
-        if added.differs {
-            let queue = &self.name.text;
-            let id = &added.id;
-            tracing::warn!(target: "knhk_mesh", queue, id, "not added: the id has another body");
-        }
         Ok(added.id)
     }
 
@@ -105,9 +102,9 @@ impl Queue {
     /// add their tasks in the order in which they were first polled.
     ///
     /// # Errors
-    /// Fails like [`Queue::add`]. If one of several tasks has a known id and another body, none is
-    /// added: [`TaskError::OtherBody`]. Up to 256 tasks with 48 KiB in all are added together or
-    /// not at all. Of a longer list, the first ones may have been added.
+    /// Fails like [`Queue::add`]. If one task has a known id and another body, none is added. Up to
+    /// 256 tasks with 48 KiB in all are added together or not at all. Of a longer list, the first
+    /// ones may have been added.
     pub async fn add_all(&self, tasks: Vec<NewTask>) -> Result<Vec<Added>, TaskError> {
         check_queue(&self.name.text)?;
         let spans = &self.mesh.inner.spans;
@@ -115,7 +112,10 @@ impl Queue {
             Step::TasksAdded(self.name.text.clone(), tasks.len())
         });
 
-        let is_list = tasks.len() > 1;
+        // A parent that names a single subtask again reads the stored one, whose item may have come
+        // back from a checkpoint with other bytes.
+        let may_differ =
+            matches!(&tasks[..], [only] if only.options.get::<Parent>(PARENT).is_some());
         let has_ids = tasks.iter().any(|task| task.id.is_some());
         let keys = tasks.iter().filter_map(|task| task.key.clone());
         let turn = self.mesh.inner.leaders.client.tasks.key_order.enqueue(&self.name, keys);
@@ -140,7 +140,7 @@ impl Queue {
         let mut outcomes = Vec::new();
         for part in parts {
             let added = Box::pin(self.add_part(part, outcomes.is_empty())).await?;
-            if is_list {
+            if !may_differ {
                 check_same_bodies(&added)?;
             }
 

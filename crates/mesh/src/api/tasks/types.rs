@@ -9,7 +9,7 @@ use knhk_mesh_core::time::WallMs;
 use super::{Rejection, Reply};
 use crate::leaders::validation::{check_id, is_media_type};
 use crate::protocol::attempts::{AttemptEnd, AttemptRecord, Details, Logs, WorkerRow};
-use crate::protocol::options::Options;
+use crate::protocol::options::{LINE, Options};
 use crate::protocol::progress::{self, Progress};
 use crate::protocol::tasks::TaskSpec;
 use crate::protocol::tasks::{Payload, Status, Task, TaskState};
@@ -21,7 +21,8 @@ use crate::protocol::{ClaimError, TraceContext};
 pub struct NewTask {
     /// What to do.
     pub body: Payload,
-    /// Its id in its queue; without one, a random one. Adding an id again changes nothing.
+    /// Its id in its queue; without one, a random one. Adding an id again changes nothing, and
+    /// fails if the body is another one.
     pub id: Option<String>,
     /// The ids of up to 256 earlier tasks of the queue that have to be done first. If no task
     /// has the id `X`, it stands for the batch of all earlier tasks `X-1`, `X-2` and so on.
@@ -84,6 +85,13 @@ impl NewTask {
         NewTask { delay, ..self }
     }
 
+    /// Marks the body as a line without its end. `knhk-mesh work` adds a newline when it gives such
+    /// a body to the standard input of its command.
+    #[must_use]
+    pub fn line(self) -> Self {
+        self.option(LINE, &true)
+    }
+
     /// Sets an option by its tag, which is signed with the task (ADR 0122).
     #[doc(hidden)]
     #[must_use]
@@ -133,7 +141,8 @@ pub struct Added {
     pub id: String,
     /// False if the queue had it already, which includes a retry after an election or a lost link.
     pub is_new: bool,
-    /// Whether the queue has another body under this id.
+    /// Whether the queue has another body under this id, which [`compare`](super::Queue::compare)
+    /// reports.
     pub differs: bool,
 }
 
@@ -220,6 +229,8 @@ pub struct TaskInfo {
     pub checkpoint_fence: u64,
     /// For a subtask: the fence of the parent's attempt that has added it, or else 0.
     pub parent_fence: u64,
+    /// Whether its body is a [line](NewTask::line).
+    pub is_line: bool,
     /// The [call](super::SubtaskWait) that has added it, if that is known.
     #[doc(hidden)]
     pub call: Option<u32>,
@@ -394,6 +405,7 @@ impl From<Task> for TaskInfo {
             key_holder,
             checkpoint_fence,
             parent_fence: spec.parent().map_or(0, |parent| parent.fence),
+            is_line: spec.options.get(LINE).unwrap_or(false),
             call: spec.call(),
             checkpoint_type: type_of(checkpoint.as_ref()),
             checkpoint: checkpoint.map(|state| state.with_type(None)),
@@ -452,7 +464,7 @@ pub enum TaskError {
     /// The file of a long body or result cannot be stored or read.
     #[error(transparent)]
     File(#[from] crate::storage::blob_store::FileError),
-    /// A task of a list has a known id and another body, so the list was refused.
+    /// A task has a known id and another body, so it was refused, together with its list.
     #[error("the id {0} is in the queue or in the list with another body")]
     OtherBody(String),
     /// The output of the attempt cannot be read, for this reason.
