@@ -111,7 +111,7 @@ pub(super) fn read(folder: &Path) -> io::Result<String> {
 /// Removes a byte order mark. YAML also ends a line at a lone carriage return, and the functions
 /// that change the text do not.
 fn normalize_line_endings(text: &str) -> String {
-    let parts = text.trim_start_matches('\u{feff}').split("\r\n");
+    let parts = text_file::without_bom(text).split("\r\n");
     parts.map(|part| part.replace('\r', "\n")).collect::<Vec<_>>().join("\r\n")
 }
 

@@ -105,8 +105,7 @@ impl Reach {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(failed(&error, replace)),
             Ok(text) => {
-                let secret =
-                    text_file::content(&text).trim_start_matches('\u{feff}').trim().to_owned();
+                let secret = text_file::content(text_file::without_bom(&text)).trim().to_owned();
                 let is_valid = secret.len() == SECRET_DIGITS
                     && secret.bytes().all(|it| it.is_ascii_hexdigit());
                 return is_valid.then_some(secret).ok_or_else(|| failed(&"it is damaged", replace));

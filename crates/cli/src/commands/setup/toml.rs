@@ -4,6 +4,7 @@
 
 use std::ops::Range;
 
+use knhk_mesh::storage::text_file;
 use serde_json::{Value as Json, json};
 use toml_edit::{Document, Item, Table};
 
@@ -36,7 +37,7 @@ fn find_table(text: &str, path: &[&str]) -> Table {
 
 /// The offset after the byte order mark, if there is one.
 fn content_start(text: &str) -> usize {
-    text.len() - text.trim_start_matches('\u{feff}').len()
+    text.len() - text_file::without_bom(text).len()
 }
 
 /// Widens `span` to whole lines, with the last line break.
