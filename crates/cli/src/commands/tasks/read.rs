@@ -229,7 +229,7 @@ async fn some_tasks(
             }
         }
         if missing_branch.is_none() {
-            missing_branch = guards::check_branch(&task).err();
+            missing_branch = guards::check_branch(link, &task).await.err();
         }
         bar.inc(1);
     }
