@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use super::change::Change;
 use super::checkout::{Snapshot, changed_submodules};
-use super::command::{NUMSTAT, listed, refused, with_nuls};
+use super::command::{NUMSTAT, listed, refused};
+use super::findings::Findings;
+use super::include::is_generated;
 use super::private::{metadata_inside, read_file};
-use super::replay::Moves;
 use super::repository::{GITLINK, unwritable};
 use super::task::{GitResult, Oid};
 use super::worktree::{Setup, Work, Worktree};
@@ -20,37 +21,6 @@ use crate::failure::{Code, Failure};
 const MAX_DIFF: usize = 64 << 10;
 /// The kernel gives files a time that is behind by up to this much.
 const CLOCK_TICK: Duration = Duration::from_millis(10);
-/// Nobody misses these ignored files in a branch.
-const CACHES: [&str; 9] = [
-    "target",
-    "node_modules",
-    "__pycache__",
-    ".venv",
-    ".pytest_cache",
-    ".mypy_cache",
-    ".ruff_cache",
-    ".coverage",
-    ".DS_Store",
-];
-
-/// What is wrong with a change.
-#[derive(Default)]
-struct Findings {
-    /// With this, it is no result.
-    flaw: Option<Failure>,
-    notes: Vec<String>,
-    conflicts: Vec<PathBuf>,
-}
-
-impl Findings {
-    fn refuse(&mut self, why: Failure) {
-        self.flaw.get_or_insert(why);
-    }
-
-    fn note(&mut self, what: &str, paths: &[PathBuf]) {
-        self.notes.extend((!paths.is_empty()).then(|| format!("{what}: {}", listed(paths))));
-    }
-}
 
 fn paths_of(changes: &[Change]) -> Vec<PathBuf> {
     changes.iter().map(|change| change.path.clone()).collect()
@@ -71,6 +41,7 @@ impl Worktree<'_> {
         tokio::time::sleep(CLOCK_TICK).await;
         let began = fs::write(&marker, "").and_then(|()| marker.metadata());
         let ended = changed_at(&began.map_err(|error| unwritable(marker, &error))?);
+        self.secrets.add(checkout, &ignored).await?;
         self.setup = Setup { changes, left_out, ignored: ignored.into_iter().collect(), ended };
         Ok(())
     }
@@ -118,6 +89,12 @@ impl Worktree<'_> {
             ));
         }
         tree = self.with_left_behind(tree, &moves, has_finished, found).await?;
+        tree = self.without_secrets(tree, found).await?;
+        // A command that asks a question, or is stopped, may be in the middle of a conflict.
+        if has_finished {
+            self.check_markers(&tree, found).await?;
+        }
+
         let changes = checkout.diff(start, &tree).await?;
         let filtered = self.filtered(&changes).await?;
         if let Some((change, filter)) = filtered.first() {
@@ -138,7 +115,7 @@ impl Worktree<'_> {
             if !links.is_empty() {
                 found.refuse(changed_submodules(&paths_of(&links)));
             }
-            if filtered.is_empty() && !self.has_excluded(&own).await? {
+            if filtered.is_empty() && self.can_keep_commits(&own).await? {
                 head = own;
             }
         }
@@ -165,12 +142,6 @@ impl Worktree<'_> {
                 metadata_inside(self.folder, path).and_then(|_| read_file(&self.folder.join(path)));
             text.is_some_and(|text| text.lines().any(|line| line.starts_with("<<<<<<< ")))
         };
-        let unmerged = checkout.listed_by_command(&["--unmerged"]).await.unwrap_or_default();
-        let unmerged =
-            unmerged.iter().filter_map(|it| Some(it.to_str()?.split_once('\t')?.1.into()));
-        let mut unmerged = Vec::from_iter(unmerged.filter(has_markers));
-        unmerged.dedup();
-        found.note("warning: the command has left conflict markers in", &unmerged);
         if self.conflicts.is_empty() {
             return Ok(());
         }
@@ -183,6 +154,17 @@ impl Worktree<'_> {
                 listed(&found.conflicts)
             );
             found.refuse(refused(&message, "edit those files, so that they have both changes"));
+        }
+        Ok(())
+    }
+
+    async fn check_markers(&self, tree: &Oid, found: &mut Findings) -> Result<(), Failure> {
+        let paths = self.checkout.new_markers(&self.start, tree).await?;
+        if !paths.is_empty() {
+            let message = format!("the command has left conflict markers in {}", listed(&paths));
+            let help = "resolve the conflicts; a file that is meant to show such markers needs \
+                        `conflict-marker-size=32` in .gitattributes";
+            found.refuse(refused(&message, help));
         }
         Ok(())
     }
@@ -214,58 +196,6 @@ impl Worktree<'_> {
         Ok(tree)
     }
 
-    /// Adds what is only in the stash or on a branch that the command has left, unless the command
-    /// has finished with another change.
-    async fn with_left_behind(
-        &self,
-        tree: Oid,
-        moves: &Moves,
-        has_finished: bool,
-        found: &mut Findings,
-    ) -> Result<Oid, Failure> {
-        let (checkout, start, mut left_behind) = (&self.checkout, &self.start, BTreeMap::new());
-        let stash = checkout.pair.ref_of_command("refs/stash");
-        if stash.is_none() && moves.left.is_none() {
-            return Ok(tree);
-        }
-        let changed = HashSet::<_>::from_iter(paths_of(&checkout.diff(start, &tree).await?));
-        let (mut sources, mut conflicts) = (Vec::from_iter(moves.left.clone()), Vec::new());
-        if let Some(stash) = stash
-            && let Ok(parent) = checkout.git(&["rev-parse", &format!("{}^1", &*stash)]).oid().await
-        {
-            // The third parent has the untracked files.
-            if let Ok(new) = checkout.git(&["rev-parse", &format!("{}^3", &*stash)]).oid().await {
-                let empty = checkout.git(&["mktree"]).oid().await?;
-                left_behind.extend(
-                    checkout.diff(&empty, &new).await?.into_iter().map(|it| (it.path.clone(), it)),
-                );
-            }
-            sources.push((stash, checkout.base_of(&parent, start).await?));
-        }
-        for (commit, base) in sources {
-            let (changes, doubtful) = checkout.replay(start, &[base], &commit).await?;
-            conflicts.extend(doubtful);
-            left_behind.extend(changes.into_iter().map(|it| (it.path.clone(), it)));
-        }
-        let is_of_setup = |path: &PathBuf| self.setup.changes.iter().any(|it| it.path == *path);
-        left_behind.retain(|path, _| {
-            !changed.contains(path) && !self.excluded.contains(path) && !is_of_setup(path)
-        });
-        let (paths, changes): (Vec<_>, Vec<_>) = left_behind.into_iter().unzip();
-        if paths.is_empty() || (has_finished && !changed.is_empty()) {
-            found.note("warning: left in a stash or on another branch, so missing here", &paths);
-            return Ok(tree);
-        } else if has_finished {
-            let message = format!(
-                "the command has left its change to {} in a stash or on another branch",
-                listed(&paths)
-            );
-            found.refuse(refused(&message, "leave the change in the worktree"));
-        }
-        found.conflicts.extend(conflicts.into_iter().filter(|path| paths.contains(path)));
-        checkout.patched(&tree, &changes).await
-    }
-
     /// The ignored files that the command has made.
     async fn newly_ignored(&self, changes: &[Change]) -> Result<Vec<PathBuf>, Failure> {
         let known = self.excluded.iter().chain(changes.iter().map(|it| &it.path));
@@ -274,9 +204,8 @@ impl Worktree<'_> {
         let folders =
             HashSet::<_>::from_iter(all.iter().filter_map(|it| Some(it.parent()?.to_owned())));
         all.retain(|path| {
-            let is_cache = path.iter().any(|name| CACHES.iter().any(|it| name == *it));
             let is_old = known.contains(&**path) || self.setup.ignored.contains(path);
-            !is_cache && !is_old && !folders.contains(path)
+            !is_generated(path) && !is_old && !folders.contains(path)
         });
         Ok(all)
     }
@@ -312,47 +241,24 @@ impl Worktree<'_> {
         checkout.patched(&tree, &undone).await
     }
 
-    /// Whether one of the command's commits has a file that never enters a result.
-    async fn has_excluded(&self, head: &Oid) -> Result<bool, Failure> {
-        let Setup { changes, .. } = &self.setup;
-        if self.excluded.is_empty() && changes.is_empty() {
-            return Ok(false);
-        }
-        let log = self.checkout.git(&[
-            "log",
-            "-m",
-            "--format=",
-            "--name-only",
-            "--no-renames",
-            "-z",
-            head,
-            "--not",
-            &self.start,
-        ]);
-        let of_setup = HashSet::<_>::from_iter(paths_of(changes));
-        Ok(log
-            .paths()
-            .await?
-            .iter()
-            .any(|path| self.excluded.contains(path) || of_setup.contains(path)))
+    /// Whether the command's commits up to `head` have nothing that never enters a result, not even
+    /// in a file that a later one removes.
+    async fn can_keep_commits(&self, head: &Oid) -> Result<bool, Failure> {
+        let changes = self.checkout.changes_of_commits(&self.start, head).await?;
+        let is_excluded =
+            |it: &Change| self.excluded.contains(&it.path) || self.setup.has_written(&it.path);
+        Ok(!changes.iter().any(is_excluded) && !self.has_secret(&changes).await?)
     }
 
     /// The new files among `changes` that need a filter, with its name. The worker runs none but
     /// that of Git LFS, and a bundle lacks the contents of those.
     async fn filtered(&self, changes: &[Change]) -> Result<Vec<(Change, String)>, Failure> {
-        let written = Vec::from_iter(changes.iter().filter(|it| it.new.is_some()));
-        let check = self.checkout.git(&["check-attr", "--stdin", "-z", "filter"]);
-        let answer = check.input(with_nuls(written.iter().map(|it| &it.path))).text().await?;
-        let filters = answer.split('\0').skip(2).step_by(3);
+        let written = Vec::from_iter(changes.iter().filter(|it| it.new.is_some()).cloned());
+        let filters = self.checkout.attribute("filter", &written).await?;
         let is_needed = |name: &str| {
             name == "lfs" || self.repository.settings.is_true(&format!("filter.{name}.required"))
         };
-        Ok(written
-            .into_iter()
-            .zip(filters)
-            .filter(|(_, name)| is_needed(name))
-            .map(|(it, name)| (it.clone(), name.into()))
-            .collect())
+        Ok(written.into_iter().zip(filters).filter(|(_, name)| is_needed(name)).collect())
     }
 
     async fn commit(

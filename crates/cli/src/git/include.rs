@@ -13,6 +13,18 @@ use crate::failure::Failure;
 use crate::process::spawn_blocking;
 
 const LIST: &str = ".worktreeinclude";
+/// What tools make by themselves. Nobody misses it in a branch, and it has no secret.
+const CACHES: [&str; 9] = [
+    "target",
+    "node_modules",
+    "__pycache__",
+    ".venv",
+    ".pytest_cache",
+    ".mypy_cache",
+    ".ruff_cache",
+    ".coverage",
+    ".DS_Store",
+];
 
 #[derive(Default)]
 pub(super) struct Included {
@@ -34,6 +46,10 @@ impl Included {
             listed(&self.skipped)
         ))
     }
+}
+
+pub(super) fn is_generated(path: &Path) -> bool {
+    path.iter().any(|name| CACHES.iter().any(|it| name == *it))
 }
 
 pub(super) async fn copy(clone: &Repository, worktree: &Path) -> Result<Included, Failure> {

@@ -6,6 +6,7 @@
 //!   task fetch ──────> branches.rs, review.rs ─> mesh/QUEUE/ID
 //! ```
 //!
+//! `capture.rs` judges a change with `left_behind.rs`, `markers.rs` and `secrets.rs`.
 //! Only `task`, `base` and `dependencies` send requests to a node.
 
 pub(crate) mod base;
@@ -16,14 +17,19 @@ mod change;
 mod checkout;
 pub(crate) mod command;
 pub(crate) mod dependencies;
+mod findings;
 mod format;
 mod include;
+mod kept;
+mod left_behind;
+mod markers;
 mod private;
 pub(crate) mod python;
 mod remote;
 mod replay;
 pub(crate) mod repository;
 pub(crate) mod review;
+mod secrets;
 mod settings;
 pub(crate) mod task;
 mod trees;

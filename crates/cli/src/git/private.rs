@@ -119,6 +119,16 @@ impl Pair {
         self.ref_of_command(name)
     }
 
+    /// The command's stashes, the newest first. git keeps the older ones only in a reflog.
+    pub(super) fn stashes_of_command(&self) -> Vec<Oid> {
+        let log = read_file(&self.command.join("logs/refs/stash")).unwrap_or_default();
+        let logged =
+            log.lines().rev().filter_map(|it| it.split(' ').nth(1)?.to_owned().try_into().ok());
+        let mut all = Vec::from_iter(self.ref_of_command("refs/stash").into_iter().chain(logged));
+        all.dedup();
+        all
+    }
+
     pub(super) fn ref_of_command(&self, name: &str) -> Option<Oid> {
         let packed = || {
             let all = read_file(&self.command.join("packed-refs"))?;

@@ -22,8 +22,8 @@ pub(super) struct Moves {
     pub(super) bases: Vec<Oid>,
     /// HEAD, if only commits of the command lie between the start and it.
     pub(super) own_head: Option<Oid>,
-    /// The last own commit that the command has left for another one, and its base.
-    pub(super) left: Option<(Oid, Oid)>,
+    /// The own commits that the command has left for others, with their bases.
+    pub(super) left: Vec<(Oid, Oid)>,
 }
 
 /// Whether the entry of a reflog with this message has made its commit.
@@ -52,10 +52,11 @@ impl Checkout<'_> {
             log.lines().filter_map(parse).chain(head.clone().map(|it| (it, "reset".into())));
         let mut known = HashMap::from([start, first].map(|it| (it.to_string(), start.clone())));
         let (mut bases, mut current, mut has_reset) = (vec![start.clone()], start.clone(), false);
-        let (mut previous, mut left) = (first.clone(), None);
+        let (mut previous, mut left) = (first.clone(), Vec::new());
         for (commit, message) in entries {
-            if message.starts_with("checkout") && previous != commit && previous != current {
-                left = Some((previous, current.clone()));
+            left.retain(|(earlier, _)| *earlier != commit);
+            if previous != commit && previous != current && self.leaves_commits(&message) {
+                left.push((previous, current.clone()));
             }
             previous = commit.clone();
             let base = match known.get(&*commit) {
@@ -77,13 +78,32 @@ impl Checkout<'_> {
                 ));
             }
         }
+
+        // The command may have merged what it had left.
+        let mut unmerged = Vec::new();
+        for (commit, base) in left {
+            let merged = self.git(&["merge-base", "--is-ancestor", &commit, &previous]);
+            if merged.run().await.is_err() {
+                unmerged.push((commit, base));
+            }
+        }
+
         let mut own_head = if current == *start { head } else { None };
         if let Some(head) = own_head.as_ref().filter(|head| *head != start)
             && self.git(&["merge-base", "--is-ancestor", start, head]).run().await.is_err()
         {
             own_head = None;
         }
-        Ok(Moves { bases, own_head, left })
+        Ok(Moves { bases, own_head, left: unmerged })
+    }
+
+    /// Whether the entry of a reflog with this message leaves commits that the command may still
+    /// want. With a reset, or by deleting their branch, it has discarded them.
+    fn leaves_commits(&self, message: &str) -> bool {
+        let Some(rest) = message.strip_prefix("checkout: moving from ") else { return false };
+        let from = rest.split(' ').next().unwrap_or_default();
+        let was_detached = Oid::try_from(from.to_owned()).is_ok();
+        was_detached || self.pair.ref_of_command(&format!("refs/heads/{from}")).is_some()
     }
 
     /// The base of a commit that the reflog does not explain. It may be from another worktree.

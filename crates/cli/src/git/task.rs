@@ -37,11 +37,15 @@ impl std::fmt::Display for Size {
 }
 
 impl GitResult {
+    /// Whether `result` claims to be that of a git task.
+    pub(crate) fn is_marked(result: &[u8]) -> bool {
+        result.starts_with(RESULT_PREFIX)
+    }
+
     /// The first line and the bundle.
     pub(crate) fn parse(result: &[u8]) -> Result<(Self, &[u8]), Failure> {
         let help = "add the task again with a new id, and stop or upgrade that worker";
-        let is_marked = result.starts_with(RESULT_PREFIX);
-        let cause = if is_marked { "its result is malformed" } else { NO_BRANCH };
+        let cause = if Self::is_marked(result) { "its result is malformed" } else { NO_BRANCH };
         Self::decode(result).ok_or_else(|| Failure::new(Local::Git, &cause, help))
     }
 }
@@ -49,7 +53,7 @@ impl GitResult {
 /// Whether a git task is done with a result that is no branch. A long result is not looked at.
 pub(crate) fn lacks_branch(task: &Task) -> bool {
     let result = task.result.as_ref().and_then(Data::bytes);
-    task.state == "done" && result.is_some_and(|bytes| !bytes.starts_with(RESULT_PREFIX))
+    task.state == "done" && result.is_some_and(|bytes| !GitResult::is_marked(&bytes))
 }
 
 /// The whole prompt of a task.

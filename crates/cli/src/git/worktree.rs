@@ -7,8 +7,8 @@ use super::change::Change;
 use super::checkout::Checkout;
 use super::command::{listed, refused};
 use super::dependencies::Dependency;
-use super::remote::FETCH_OPTIONS;
 use super::repository::{PRIVATE_PARENT, Repository};
+use super::secrets::Secrets;
 use super::task::{GitResult, Oid};
 use super::{include, private};
 use crate::failure::Failure;
@@ -32,6 +32,7 @@ pub(crate) struct Worktree<'a> {
     pub(crate) environments: Vec<PathBuf>,
     /// The paths that never enter a result.
     pub(super) excluded: HashSet<PathBuf>,
+    pub(super) secrets: Secrets,
     /// The files of the earlier attempt that conflict with the base.
     pub(super) conflicts: Vec<PathBuf>,
     pub(super) setup: Setup,
@@ -45,6 +46,13 @@ pub(super) struct Setup {
     /// What was ignored then. An older commit may not ignore it.
     pub(super) ignored: HashSet<PathBuf>,
     pub(super) ended: (i64, i64),
+}
+
+impl Setup {
+    pub(super) fn has_written(&self, path: &Path) -> bool {
+        // git lists changes in the order of the bytes of their paths.
+        self.changes.binary_search_by(|it| it.path.as_os_str().cmp(path.as_os_str())).is_ok()
+    }
 }
 
 /// The change of an attempt.
@@ -109,6 +117,8 @@ impl<'a> Worktree<'a> {
         }
         let included = include::copy(repository, folder).await?;
         notes.extend(included.note());
+        let mut secrets = Secrets::default();
+        secrets.add(&checkout, &included.copied).await?;
         let conflicts = match unfinished {
             Some(earlier) if is_resumed => earlier.conflicts.iter().map(PathBuf::from).collect(),
             _ => Vec::new(),
@@ -125,6 +135,7 @@ impl<'a> Worktree<'a> {
             notes,
             environments: included.environments,
             excluded: included.copied.into_iter().collect(),
+            secrets,
             conflicts,
             setup: Setup::default(),
         })
@@ -170,19 +181,5 @@ impl Work {
     /// The result, or the checkpoint.
     pub(crate) fn encode(&self) -> Option<Vec<u8>> {
         Some(self.header.encode(&self.diff, self.bundle.as_ref()?))
-    }
-
-    /// Stores it in the clone, and returns the name of its ref.
-    pub(crate) async fn keep_in(
-        &self,
-        clone: &Repository,
-        branch: &str,
-    ) -> Result<String, Failure> {
-        let name = format!("refs/knhk-mesh/kept/{branch}/{}", self.header.commit.short());
-        let _lock = clone.lock().await?;
-        let fetch = clone.git(&["-c", "protocol.file.allow=always", "fetch"]);
-        let fetch = fetch.arguments(FETCH_OPTIONS).arguments([&self.git_dir]);
-        fetch.arguments([format!("HEAD:{name}")]).run().await?;
-        Ok(name)
     }
 }

@@ -103,13 +103,13 @@ impl Attempt<'_> {
         {
             let worker = earlier.result_signed_by.unwrap_or_default();
             if !authors.contains(&&*worker) && worker != own {
-                let (id, name) = (&self.task.id, earlier.holder.unwrap_or_default());
-                let warning = format!(
-                    "warning: {id} starts from the result of {} by {name}, whom --author does not \
-                     name",
-                    earlier.id
+                let message = format!(
+                    "the result of the dependency {} is from {}, whom --author does not name",
+                    earlier.id,
+                    earlier.holder.unwrap_or_default()
                 );
-                self.warn(&warning).await;
+                let help = "name the other workers with --author too, and retry the task";
+                return Err(Failure::new(Local::Git, &message, help));
             }
         }
         Ok(())
@@ -305,12 +305,11 @@ impl Attempt<'_> {
         }
     }
 
+    /// A push publishes it, so it has only the start of the prompt.
     fn commit_message(&self, prompt: &str) -> String {
         let task = format!("{}/{}", self.worker.queue, self.task.id);
         let subject = keep_start(prompt.lines().next().unwrap_or(&task), MAX_SUBJECT);
-        let rest =
-            if prompt.len() > subject.len() { format!("{prompt}\n\n") } else { String::new() };
-        format!("{subject}\n\n{rest}Task: {task}\n")
+        format!("{subject}\n\nTask: {task}\n")
     }
 }
 

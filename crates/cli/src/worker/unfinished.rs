@@ -1,5 +1,7 @@
 //! Keeps the work of an attempt that gives no result, and tells the next attempt why (ADR 0126).
 
+use std::time::Duration;
+
 use knhk_mesh_gateway::operations::SaveCheckpoint;
 use tokio::time::{sleep, timeout};
 
@@ -14,6 +16,8 @@ use crate::output::warning_line;
 
 /// How much of the last output the next attempt is told.
 const MAX_FEEDBACK: usize = 8 << 10;
+/// How long an attempt that was stopped waits for its clone. Its result still has to be sent.
+const KEEP_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Attempt<'_> {
     /// The work of an earlier attempt, which is in the clone then.
@@ -68,10 +72,10 @@ impl Attempt<'_> {
         Vec::from_iter(ends.chain(replies)).join("\n\n").replace('\0', "")
     }
 
-    /// Saves the work, if there is any, unless `ended` is a result.
+    /// Saves the work, if there is any. A result goes only into the clone here.
     pub(super) async fn save_unless_done(&self, ended: &Result<Outcome, Failure>) {
         let reason = match ended {
-            Ok(Outcome::Done(_)) => return,
+            Ok(Outcome::Done(_)) => return self.keep_result().await,
             Ok(Outcome::Failed(error)) => match self.check_output.take() {
                 output if output.is_empty() => error.clone(),
                 output => {
@@ -87,7 +91,30 @@ impl Attempt<'_> {
         self.save(reason).await;
     }
 
-    /// Makes the work the checkpoint of the task, or else keeps it in the clone.
+    /// Keeps the result in the clone, before anybody can learn of it and clear the queue.
+    async fn keep_result(&self) {
+        let (Some(work), Some(repository)) = (self.work.take(), &self.shared.repository) else {
+            return;
+        };
+        let (id, branch) = (&self.task.id, branch(&self.worker.queue, &self.task.id));
+        let too_late = async {
+            self.until_stopped().await;
+            sleep(KEEP_TIMEOUT).await;
+        };
+        let kept = tokio::select! {
+            kept = Box::pin(work.keep_in(repository, &branch)) => kept.map_err(|why| why.message),
+            () = too_late => Err("git took too long".into()),
+        };
+        self.work.set(Some(work));
+
+        if let Err(why) = kept {
+            let warning =
+                format!("warning: only the mesh has the result of {id}, and not this clone: {why}");
+            self.warn(&warning).await;
+        }
+    }
+
+    /// Makes the work the checkpoint of the task, and keeps it in the clone.
     pub(super) async fn save(&self, reason: String) {
         let (Some(mut work), Some(repository)) = (self.work.take(), &self.shared.repository) else {
             return;
@@ -100,14 +127,14 @@ impl Attempt<'_> {
             let saved = payloads::store_checkpoint(link, queue, self.task.fence, bytes).await?;
             link.call(SaveCheckpoint::new(format!("{queue}/{id}"), saved)).await
         };
-        let why = tokio::select! {
-            saved = self.shared.retry(upload) => match saved {
-                Ok(()) => return,
-                Err(why) => why.message,
-            },
-            () = self.until_overdue() => "the upload took too long".into(),
+        let saved = tokio::select! {
+            saved = self.shared.retry(upload) => saved.map_err(|why| why.message),
+            () = self.until_overdue() => Err("the upload took too long".into()),
         };
+
+        // The next attempt replaces the checkpoint, even if it starts from the base.
         let kept = timeout(SAVE_TIMEOUT, work.keep_in(repository, &branch(queue, id))).await;
+        let Err(why) = saved else { return };
         let place = match kept {
             Ok(Ok(name)) => format!("this clone has it as {name}"),
             Ok(Err(why)) => format!("nor does this clone: {why}"),

@@ -3,6 +3,8 @@
 
 mod moved_head;
 mod review;
+mod secrets;
+mod sound_work;
 mod unfinished;
 mod worktrees;
 
@@ -121,6 +123,19 @@ impl Site {
 
     fn fetched(&self, more: &str) -> serde_json::Value {
         json(&self.mesh("ada", &format!("task fetch q -o json {more}")).finish().stdout)
+    }
+
+    /// The refs with which a clone keeps the commits of its worker.
+    fn kept(&self, clone: &str) -> String {
+        self.sh(clone, "git for-each-ref --format='%(refname)' refs/knhk-mesh/kept")
+    }
+
+    /// Why a task has failed.
+    #[track_caller]
+    fn error(&self, id: &str) -> String {
+        let task = self.show(id);
+        assert_eq!(task["state"], "failed", "{id}");
+        task["error"].as_str().unwrap().into()
     }
 
     fn has_no_worktree(&self) -> bool {
@@ -267,11 +282,11 @@ fn a_killed_worker_leaves_no_worktree_and_a_result_without_a_branch_is_reported(
     site.ok("ada", "task retry q x");
     let take = Request::named(Method::POST, "/v1/attempts", "q").body(r#"{"nonce":1}"#);
     Connection::open(&site.node.data).unwrap().ask(take, TIMEOUT).unwrap();
-    let act =
-        serde_json::json!({ "action": "finish", "fence": site.show("x")["fence"], "result": "ok" });
+    let (fence, result) = (&site.show("x")["fence"], "too long for a listing ".repeat(300));
+    let act = serde_json::json!({ "action": "finish", "fence": fence, "result": result });
     let request = Request::named(Method::POST, "/v1/tasks/q", "x").body(act.to_string());
     Connection::open(&site.node.data).unwrap().ask(request, TIMEOUT).unwrap();
-    for line in ["task wait q", "task fetch q", "task results q"] {
+    for line in ["task wait q", "task wait q x", "task fetch q", "task results q"] {
         has(&site.fails("ada", line), "a worker without --worktree");
     }
 }
@@ -329,6 +344,7 @@ fn shallow_partial_bare_and_sha256_clones_can_work() {
         site.sh(".", &format!("git clone -q {options} file://$PWD/ada {id}"));
         site.add(id, "git log && git status && cat b >>a", "");
         has(&site.ok(id, "work q --worktree --until-empty -- sh"), "done");
+        has(&site.kept(id), &format!("mesh/q/{id}/"));
         has(&site.ok("ada", &format!("task fetch q {id}")), "1 file, +1 -0");
     }
     site.sh(".", "git init -q --object-format=sha256 d; git -C d commit -qm one --allow-empty");

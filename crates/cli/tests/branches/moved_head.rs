@@ -84,9 +84,9 @@ fn a_result_has_each_edit_of_a_random_command_and_no_other_change() {
         site.folder.write("scripts", &some.join("\n"));
         site.ok("ada", &format!("task add q --git --attempts 1 --from ../scripts --id s{batch}"));
         site.work("-j 2");
-        site.mesh("ada", &format!("task fetch q --batch s{batch}")).finish();
+        site.mesh("ada", &format!("task fetch q --failed --batch s{batch}")).finish();
     }
-    let (mut left, mut refused) = (0, 0);
+    let (mut left, mut refused, mut unsound) = (0, 0, 0);
     for (seed, script) in scripts.iter().enumerate() {
         let id = format!("s{}-{}", seed / 10, seed % 10 + 1);
         let log = fs::read_to_string(site.folder.path(&format!("log/{id}"))).unwrap();
@@ -94,8 +94,8 @@ fn a_result_has_each_edit_of_a_random_command_and_no_other_change() {
         let (has_left, task) = (!noted("left").is_empty(), site.show(&id));
         let case = format!("seed {seed}: {script}\n{log}{}", task["error"]);
         left += usize::from(has_left);
-        if task["state"] != "done" {
-            assert!(has_left && case.contains("cannot be separated"), "{case}");
+        if case.contains("cannot be separated") {
+            assert!(has_left, "{case}");
             println!("refused: {script}: {}", task["error"]);
             refused += 1;
             continue;
@@ -104,7 +104,18 @@ fn a_result_has_each_edit_of_a_random_command_and_no_other_change() {
         let changed = BTreeSet::from_iter(changes.lines().map(|line| &line[2..]));
         assert!(changed.is_subset(&noted("edited ")), "{case}\n{changes}");
         let lines = site.sh("ada", &format!("git grep ^edit- mesh/q/{id} | cut -d: -f2-"));
-        assert_eq!(BTreeSet::from_iter(lines.lines()), noted("line "), "{case}");
+        let lines = BTreeSet::from_iter(lines.lines());
+        if task["state"] != "done" {
+            // The unfinished work has the worktree's lines, and those that were left behind.
+            let is_left_behind = case.contains("in a stash or on another branch");
+            assert!(is_left_behind || case.contains("left conflict markers"), "{case}");
+            assert!(script.contains("stash") || script.contains("checkout"), "{case}");
+            assert!(lines.is_superset(&noted("line ")), "{case}");
+            unsound += 1;
+            continue;
+        }
+
+        assert_eq!(lines, noted("line "), "{case}");
         // Where a file is not in all commits, git may have removed it.
         let is_common = |path: &&&str| path.starts_with('f') && !["f3", "f4"].contains(path);
         for path in noted("deleted ").difference(&noted("has ")).filter(is_common) {
@@ -112,6 +123,7 @@ fn a_result_has_each_edit_of_a_random_command_and_no_other_change() {
         }
     }
     println!("{left} of {seeds} commands left the base, and {refused} of those were refused");
+    assert!(unsound <= scripts.len() / 3, "{unsound} commands left work behind, or markers");
     assert!(left >= scripts.len() / 4 && refused * 10 <= left, "{refused} of {left} were refused");
 }
 
@@ -135,7 +147,7 @@ fn a_conflict_with_the_base_is_no_result_until_it_is_resolved() {
 
 #[test]
 #[ignore = "needs git"]
-fn work_in_a_stash_or_on_another_branch_is_kept_or_named() {
+fn work_in_a_stash_or_on_another_branch_fails_the_attempt_and_is_kept() {
     let site = site_with_branches();
     site.add("stopped", "echo 1 >>f5; touch new; git stash -u; touch x; false", "");
     site.add("back", "git switch -c fix; echo 1 >>f5; git commit -am x; git checkout old", "");
@@ -143,7 +155,8 @@ fn work_in_a_stash_or_on_another_branch_is_kept_or_named() {
     site.add("sparse", "git sparse-checkout init; git sparse-checkout set f5; echo 1 >>f5", "");
     site.work("");
     has(site.show("back")["error"].as_str().unwrap(), "f5 in a stash or on another branch");
-    has(&site.ok("ada", "task fetch q --failed"), "so missing here: f5");
+    has(&site.error("named"), "f5 in a stash or on another branch");
+    site.ok("ada", "task fetch q --failed");
     let changes = ["stopped", "back", "named", "sparse"].map(|id| site.changes(id));
-    assert_eq!(changes, ["M\tf5\nA\tnew\nA\tx\n", "M\tf5\n", "A\tx\n", "M\tf5\n"]);
+    assert_eq!(changes, ["M\tf5\nA\tnew\nA\tx\n", "M\tf5\n", "M\tf5\nA\tx\n", "M\tf5\n"]);
 }

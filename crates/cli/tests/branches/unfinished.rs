@@ -12,6 +12,7 @@ fn an_agent_goes_on_in_another_clone_and_is_told_why_the_check_failed() {
     let work = format!("{CLAUDE} --check 'test $(wc -l <x) = 2 || {{ echo too short; false; }}'");
     has(&site.ok("bob", &work), "x failed");
     has(&site.ok("ada", "task fetch q"), "--failed fetches unfinished work");
+    has(&site.fails("ada", "task fetch q x"), "x has no branch");
     let shown = site.ok("ada", "task show q x");
     assert!(shown.contains("unfinished work") && !shown.contains("bundle"), "{shown}");
     has(&site.ok("ada", "task fetch q --failed"), "1 file, +1 -0, unfinished");
@@ -94,13 +95,14 @@ fn a_reply_to_a_finished_task_goes_on_from_the_local_branch() {
     site.sh("ada", "git switch -q mesh/q/x");
     site.commit("echo reviewer >>x");
     site.sh("ada", "git switch -q -");
-    has(&site.add("later", "touch y", "--after x"), "does not get your commits on mesh/q/x");
+    let later = site.fails("ada", "task add q 'touch y' --git --after x");
+    has(&later, "would not get your commits on mesh/q/x");
     for _ in 0..2 {
         has(&site.ok("ada", "task reply q x More."), "x.2\n");
     }
     has(site.show("x.2")["body"].as_str().unwrap(), "More.");
     site.work("");
-    assert_eq!(site.fetched("").as_array().unwrap().len(), 3);
+    assert_eq!(site.fetched("").as_array().unwrap().len(), 2);
     assert_eq!(site.file("x.2", "x"), "x\nreviewer\nx\n");
 }
 

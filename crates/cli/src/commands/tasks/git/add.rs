@@ -55,8 +55,9 @@ impl GitOptions {
         if prompts.is_empty() {
             return Ok(Vec::new());
         }
-        let left_out = left_out(&repository, link, queue, after, &head).await;
-        for warning in warnings(&repository).await.into_iter().chain(left_out) {
+
+        check_reviews(&repository, link, queue, after, &head).await?;
+        for warning in warnings(&repository).await {
             warn(&format!("warning: {warning}"), json);
         }
         let mut said = format!("starting from {}", head.short());
@@ -95,15 +96,15 @@ pub(super) async fn body(
     Ok(task.encode())
 }
 
-/// Names the local branches of dependencies that have more than their results and `head`.
-async fn left_out(
+/// Fails if the local branch of a dependency has more than its result and `head`. The task would
+/// start from the result, without the reviewer's corrections.
+async fn check_reviews(
     repository: &Repository,
     link: &Link,
     queue: &str,
     after: &[String],
     head: &Oid,
-) -> Vec<String> {
-    let mut all = Vec::new();
+) -> Result<(), Failure> {
     for dependency in after {
         let tasks = match link.call_retrying(GetTask::new(format!("{queue}/{dependency}"))).await {
             Ok(task) => vec![task],
@@ -119,15 +120,17 @@ async fn left_out(
                 && !repository.is_ancestor(&tip, &result.commit).await
                 && !repository.is_ancestor(&tip, head).await
             {
-                all.push(format!(
-                    "the task does not get your commits on {name}; check that branch out, or use \
-                     `knhk-mesh task reply {queue} {} TEXT`",
+                let message = format!("the task would not get your commits on {name}");
+                let help = format!(
+                    "merge that branch or check it out first, or use `knhk-mesh task reply {queue} \
+                     {} TEXT`",
                     task.id
-                ));
+                );
+                return Err(Failure::new(Code::Conflict, &message, &help));
             }
         }
     }
-    all
+    Ok(())
 }
 
 /// What the user has here, and a worktree will lack. A bare repository has none of it.

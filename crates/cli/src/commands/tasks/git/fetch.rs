@@ -120,23 +120,8 @@ pub(crate) async fn run(options: Fetch, json: bool) -> Result<(), Failure> {
     if !is_complete {
         warn("not all conflicts between the branches are listed; fetch fewer at a time", json);
     }
-    for Fetched { id, denied, .. } in &all {
-        if let Some(denial) = denial(denied) {
-            warn(&format!("warning: {id} may be incomplete; {denial}"), json);
-        }
-    }
-    if !others.is_empty() {
-        let count = counted(others.len(), "task");
-        let hint = if others.iter().any(|(task, _)| has_unfinished_work(task)) {
-            "; --failed fetches unfinished work"
-        } else {
-            ""
-        };
-        warn(
-            &format!("not done, so without a branch: {count}; see `task list {queue}`{hint}"),
-            json,
-        );
-    }
+    report_gaps(&queue, &all, &others, json);
+
     if let Some(remote) = push {
         push_safe(&remote, &all, &allow_file, json)?;
     }
@@ -145,7 +130,33 @@ pub(crate) async fn run(options: Fetch, json: bool) -> Result<(), Failure> {
             format!("no branch for {} of {} results", wanted.len() - all.len(), wanted.len());
         return Err(Failure::new(Code::Failed, &message, "the lines above say why"));
     }
-    Ok(())
+    require_branches(&queue, &ids, &all)
+}
+
+/// A queue or a batch is fetched as far as it is done, but a task that was named has to be there.
+fn require_branches(queue: &str, ids: &[String], all: &[Fetched]) -> Result<(), Failure> {
+    let Some(id) = ids.iter().find(|id| all.iter().all(|one| one.id != **id)) else {
+        return Ok(());
+    };
+    let message = format!("{id} has no branch, because it is not done or is no git task");
+    Err(Failure::new(Code::Failed, &message, &format!("see `knhk-mesh task show {queue} {id}`")))
+}
+
+/// Names the agents that lacked a tool, and counts the `others`, which have no branch.
+fn report_gaps(queue: &str, all: &[Fetched], others: &[(Task, GitTask)], json: bool) {
+    for Fetched { id, denied, .. } in all {
+        if let Some(denial) = denial(denied) {
+            warn(&format!("warning: {id} may be incomplete; {denial}"), json);
+        }
+    }
+    if others.is_empty() {
+        return;
+    }
+
+    let count = counted(others.len(), "task");
+    let has_work = others.iter().any(|(task, _)| has_unfinished_work(task));
+    let hint = if has_work { "; --failed fetches unfinished work" } else { "" };
+    warn(&format!("not done, so without a branch: {count}; see `task list {queue}`{hint}"), json);
 }
 
 /// Adds what a word may be that is no id.

@@ -1,7 +1,7 @@
 //! `task reply` to a finished git task: a new task that starts from the reviewed branch.
 
 use knhk_mesh_gateway::operations::GetTask;
-use knhk_mesh_gateway::queues::{Added, NewTask};
+use knhk_mesh_gateway::queues::NewTask;
 use knhk_mesh_gateway::tasks::Task;
 
 use super::add;
@@ -65,15 +65,12 @@ pub(crate) async fn add(
             Err(why) if !why.is(Code::NotFound) => return Err(why),
             // A task that was cleared may have left its branch.
             Err(_) if repository.resolve(&branch(queue, &id)).await.is_none() => {
-                let (mut task, mut differs) = (new.clone(), false);
+                let mut task = new.clone();
                 task.id = Some(id.clone());
-                let note = |added: Vec<Added>| {
-                    differs = added.iter().any(|it| it.differs);
-                    Ok(())
-                };
-                worker::add(link, queue, [task], note).await?;
-                if !differs {
-                    return Ok(id);
+                match worker::add(link, queue, [task], |_| Ok(())).await {
+                    // Another reply has taken the id meanwhile.
+                    Err(why) if why.is(Code::Conflict) => {}
+                    added => return added.map(|()| id),
                 }
             }
             _ => {}

@@ -4,15 +4,17 @@ use std::fs;
 use std::io::IsTerminal;
 use std::path::PathBuf;
 
+use knhk_mesh::tasks::Purpose;
 use knhk_mesh_gateway::inspection::SearchTasks;
 use knhk_mesh_gateway::tasks::Task;
 use serde_json::json;
 
 use crate::control::link::Link;
+use crate::control::payloads::Payload;
 use crate::control::queues::Pages;
 use crate::failure::{Code, Failure};
 use crate::git::repository::{cache, unwritable};
-use crate::git::task::{GitTask, NO_BRANCH, has_unfinished_work, lacks_branch};
+use crate::git::task::{GitResult, GitTask, NO_BRANCH, has_unfinished_work, lacks_branch};
 use crate::output::formatting::counted;
 
 /// All git tasks of a queue.
@@ -95,13 +97,22 @@ pub(crate) async fn check_clear(link: &Link, queue: &str) -> Result<Vec<PathBuf>
 pub(crate) async fn check_branches(link: &Link, queue: &str) -> Result<(), Failure> {
     // The wait has ended, so an outage of the voters must not fail it now.
     let tasks = git_tasks(link, queue).await.unwrap_or_default();
-    tasks.iter().try_for_each(check_branch)
+    for task in &tasks {
+        check_branch(link, task).await?;
+    }
+    Ok(())
 }
 
 /// Fails if `task` is a git task that is done without a branch. A worker that knows no git tasks
 /// takes it for an ordinary one.
-pub(crate) fn check_branch(task: &Task) -> Result<(), Failure> {
-    if GitTask::of(task).is_none() || !lacks_branch(task) {
+pub(crate) async fn check_branch(link: &Link, task: &Task) -> Result<(), Failure> {
+    if task.state != "done" || GitTask::of(task).is_none() {
+        return Ok(());
+    }
+
+    // A result that cannot be read now is left to `task fetch`, which says why.
+    let Ok(result) = Payload::of(task, Purpose::Result).load(link).await else { return Ok(()) };
+    if GitResult::is_marked(&result) {
         return Ok(());
     }
 

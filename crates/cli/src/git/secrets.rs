@@ -1,0 +1,258 @@
+//! Keeps the secrets that the worker has put into a worktree out of the work, which every member
+//! can read. They are in the ignored files from `.worktreeinclude` and from `--setup`.
+
+use std::collections::{BTreeSet, HashMap};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use memchr::memmem;
+
+use super::change::{Change, Entry};
+use super::checkout::Checkout;
+use super::command::{refused, split_paths};
+use super::findings::Findings;
+use super::include::is_generated;
+use super::private::metadata_inside;
+use super::task::Oid;
+use super::worktree::Worktree;
+use crate::control::payloads::MAX_PAYLOAD;
+use crate::failure::Failure;
+
+/// Folders of dependencies and builds, besides the caches. A task may well copy from those.
+const PUBLIC_FOLDERS: [&str; 6] = ["vendor", "deps", "third_party", "Pods", "build", "dist"];
+/// Of a larger file, only an exact copy is found.
+const MAX_TEXT_FILE: u64 = 64 << 10;
+/// A shorter text may be in another file by chance.
+const MIN_TEXT: usize = 16;
+/// The same for a value that has a digit, and so is no ordinary word.
+const MIN_VALUE_WITH_DIGIT: usize = 8;
+/// Parts of the names of settings whose values are secret.
+const SECRET_NAMES: [&str; 6] = ["key", "token", "secret", "passw", "credential", "auth"];
+const REDACTED: &[u8] = b"REDACTED";
+
+#[derive(Default)]
+pub(super) struct Secrets {
+    /// The path of each secret file, by the hash of its contents.
+    files: HashMap<String, PathBuf>,
+    /// What no other file may contain, and the file that it is from.
+    texts: Vec<(String, PathBuf)>,
+}
+
+/// A file of the command with a secret in it.
+struct Leak {
+    /// The file that the secret is from.
+    source: PathBuf,
+    /// The same file without the secret, unless it is an exact copy.
+    redacted: Option<Entry>,
+}
+
+impl Secrets {
+    /// Reads the files among `paths`, before the command can change them.
+    pub(super) async fn add(
+        &mut self,
+        checkout: &Checkout<'_>,
+        paths: &[PathBuf],
+    ) -> Result<(), Failure> {
+        let (mut files, mut input) = (Vec::new(), Vec::new());
+        for path in paths.iter().filter(|path| may_be_secret(path)) {
+            let Some(file) = metadata_inside(&checkout.folder, path) else { continue };
+            if !file.is_file() || !(1..=MAX_PAYLOAD as u64).contains(&file.len()) {
+                continue;
+            }
+
+            if file.len() <= MAX_TEXT_FILE
+                && let Ok(text) = std::fs::read_to_string(checkout.folder.join(path))
+            {
+                self.texts.extend(secret_texts(&text).map(|it| (it.to_owned(), path.clone())));
+            }
+
+            // git reads a path from each line, and unquotes one that begins with a quotation mark.
+            let name = path.as_os_str().as_bytes();
+            if !name.contains(&b'\n') {
+                input.extend([b"./", name, b"\n"].concat());
+                files.push(path.clone());
+            }
+        }
+
+        if !files.is_empty() {
+            let hashes =
+                checkout.git(&["hash-object", "--stdin-paths"]).input(input).text().await?;
+            self.files.extend(hashes.lines().map(String::from).zip(files));
+        }
+        Ok(())
+    }
+}
+
+fn may_be_secret(path: &Path) -> bool {
+    !is_generated(path) && !path.iter().any(|name| PUBLIC_FOLDERS.iter().any(|it| name == *it))
+}
+
+/// The secret values in a file, and then its whole text. Other settings, such as a port, are often
+/// repeated in code.
+fn secret_texts(text: &str) -> impl Iterator<Item = &str> {
+    let whole = Some(text.trim()).filter(|whole| whole.len() >= MIN_TEXT);
+    text.lines().filter_map(secret_value).chain(whole).filter(|it| !it.contains('\0'))
+}
+
+/// The value of a line such as `API_KEY=value` or `"token": "value",`, or a URL with a password.
+fn secret_value(line: &str) -> Option<&str> {
+    let (name, value) = match line.split_once('=') {
+        // Otherwise the sign belongs to the value, as in base64.
+        Some((name, value)) if !name.contains(": ") => (name, value),
+        _ => line.split_once(':')?,
+    };
+    let value = value.split_whitespace().next()?.trim_matches(['"', '\'', ',']);
+
+    let name = name.to_lowercase();
+    let has_password = value.contains("://") && value.contains('@');
+    let is_named = SECRET_NAMES.iter().any(|it| name.contains(it)) && !value.contains("://");
+    let has_digit = value.contains(|it: char| it.is_ascii_digit());
+    let min_length = if has_digit { MIN_VALUE_WITH_DIGIT } else { MIN_TEXT };
+    ((is_named || has_password) && value.len() >= min_length).then_some(value)
+}
+
+impl Worktree<'_> {
+    /// Returns `tree` without secrets. A new file that is only a copy is left out, like the
+    /// original. Any other file would be incomplete without its secret, so that is a flaw.
+    pub(super) async fn without_secrets(
+        &self,
+        tree: Oid,
+        found: &mut Findings,
+    ) -> Result<Oid, Failure> {
+        if self.secrets.files.is_empty() {
+            return Ok(tree);
+        }
+
+        let changes = self.checkout.diff(&self.start, &tree).await?;
+        let leaks = self.leaks(&changes).await?;
+        let (mut mended, mut copies) = (Vec::new(), Vec::new());
+        for change in &changes {
+            let Some(file) = &change.new else { continue };
+            let Some(Leak { source, redacted }) = leaks.get(&file.oid) else { continue };
+
+            if redacted.is_none() && change.old.is_none() && changes.len() > 1 {
+                copies.push(change.path.clone());
+            } else {
+                let message = format!(
+                    "{} has a secret from the worker's {}, which is not sent",
+                    change.path.display(),
+                    source.display()
+                );
+                found.refuse(refused(&message, "read it from that file, or write a made-up value"));
+            }
+
+            let redacted = redacted.clone().map(|it| it.with_mode(file.mode.clone()));
+            mended.push(Change { new: redacted.or_else(|| change.old.clone()), ..change.clone() });
+        }
+
+        found.note("a copy of a secret file of the worker, so not in the branch", &copies);
+        self.checkout.patched(&tree, &mended).await
+    }
+
+    /// Whether one of the `changes` of the command's own commits has a secret.
+    pub(super) async fn has_secret(&self, changes: &[Change]) -> Result<bool, Failure> {
+        Ok(!self.secrets.files.is_empty() && !self.leaks(changes).await?.is_empty())
+    }
+
+    /// The new files among `changes` that have a secret, by their hashes. What the start of the
+    /// attempt has is no secret, as when `.env` is a copy of a committed `.env.example`.
+    async fn leaks(&self, changes: &[Change]) -> Result<HashMap<String, Leak>, Failure> {
+        let (mut leaks, mut others) = (HashMap::new(), HashMap::new());
+        for file in changes.iter().filter_map(|it| it.new.as_ref()).filter(|it| it.is_file()) {
+            if let Some(source) = self.secrets.files.get(&file.oid)
+                && !self.start_has_file(file).await?
+            {
+                leaks.insert(file.oid.clone(), Leak { source: source.clone(), redacted: None });
+            } else {
+                others.insert(file.oid.as_str(), file);
+            }
+        }
+
+        for file in self.candidates(&others).await? {
+            let (mut contents, mut leaked) = (self.checkout.contents(file).await?, None);
+            for (text, source) in &self.secrets.texts {
+                if memmem::find(&contents, text.as_bytes()).is_some()
+                    && !self.start_has_text(text).await?
+                {
+                    contents = redact(&contents, text.as_bytes());
+                    leaked.get_or_insert_with(|| source.clone());
+                }
+            }
+
+            if let Some(source) = leaked {
+                let redacted = Some(self.checkout.store(&file.mode, contents).await?);
+                leaks.insert(file.oid.clone(), Leak { source, redacted });
+            }
+        }
+        Ok(leaks)
+    }
+
+    /// The `files` that have the longest line of a secret text. One search by git saves reading
+    /// each of them.
+    async fn candidates<'e>(
+        &self,
+        files: &HashMap<&str, &'e Entry>,
+    ) -> Result<Vec<&'e Entry>, Failure> {
+        let longest =
+            self.secrets.texts.iter().filter_map(|it| it.0.lines().max_by_key(|it| it.len()));
+        let patterns = Vec::from_iter(BTreeSet::from_iter(longest)).join("\n");
+        if files.is_empty() || patterns.is_empty() {
+            return Ok(Vec::new());
+        }
+
+        // In this tree, the name of a file is its hash.
+        let listing: String =
+            files.keys().flat_map(|it| ["100644 blob ", it, "\t", it, "\n"]).collect();
+        let tree = self.checkout.git(&["mktree"]).input(listing).oid().await?;
+        let search = self.checkout.git(&["grep", "-l", "-z", "--text", "-F", "-f", "-", &tree]);
+        let names = split_paths(&search.input(patterns).code_and_bytes().await?.1);
+        let hashes = names.iter().filter_map(|name| name.to_str()?.rsplit(':').next());
+        Ok(hashes.filter_map(|hash| files.get(hash).copied()).collect())
+    }
+
+    async fn start_has_file(&self, file: &Entry) -> Result<bool, Failure> {
+        let (empty, option) =
+            (self.checkout.empty_tree().await?, format!("--find-object={}", file.oid));
+        let search = self.checkout.git(&["diff-tree", "-r", &option, &empty, &self.start]);
+        Ok(!search.bytes().await?.is_empty())
+    }
+
+    /// Whether one file of the start has all lines of `text`.
+    async fn start_has_text(&self, text: &str) -> Result<bool, Failure> {
+        let search =
+            self.checkout.git(&["grep", "-q", "-F", "--all-match", "-f", "-", &self.start]);
+        Ok(search.input(text).code_and_bytes().await?.0 == 0)
+    }
+}
+
+fn redact(contents: &[u8], secret: &[u8]) -> Vec<u8> {
+    let (mut redacted, mut copied) = (Vec::new(), 0);
+    for at in memmem::find_iter(contents, secret) {
+        redacted.extend([&contents[copied..at], REDACTED].concat());
+        copied = at + secret.len();
+    }
+    redacted.extend(&contents[copied..]);
+    redacted
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_value_is_secret_by_its_name_or_its_password_unless_it_is_an_ordinary_word() {
+        for (line, secret) in [
+            ("API_KEY=made-up-123", Some("made-up-123")),
+            ("export TOKEN='made-up-123' # for tests", Some("made-up-123")),
+            (r#"  "clientSecret": "bWFkZS11cA1==","#, Some("bWFkZS11cA1==")),
+            ("//registry.example.org/:_authToken=made-up-123", Some("made-up-123")),
+            ("DATABASE=postgres://ada:pw@db/shop", Some("postgres://ada:pw@db/shop")),
+            ("DATABASE=postgres://localhost:5432/shop", None),
+            ("AUTH_URL=http://localhost:3000", None),
+            ("POSTGRES_PASSWORD=postgres", None),
+            ("API_KEY=", None),
+        ] {
+            assert_eq!(secret_value(line), secret, "{line}");
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! The secrets that a worker puts into a worktree are in no commit that leaves its machine.
+
+use super::*;
+
+const SECRET: &str = "made-up-123";
+
+/// The worker's clone provides `.env` and `deps`.
+fn site_with_secret() -> Site {
+    let site = Site::new();
+    site.commit(
+        "printf '%s\\n' .env .token deps >.gitignore; echo TEST_KEY=public-123 >.env.example",
+    );
+    site.pull();
+    site.sh("bob", "printf '%s\\n' .env deps >.worktreeinclude; mkdir deps; seq 20 >deps/d");
+    let text = format!("PORT=3000\nAPI_KEY={SECRET}\nTEST_KEY=public-123\n");
+    site.folder.write("bob/.env", &text);
+    site
+}
+
+#[track_caller]
+fn assert_not_sent(site: &Site) {
+    site.ok("ada", "task fetch q --failed");
+    let count = format!("git cat-file --batch-all-objects --batch | grep -ac {SECRET} || true");
+    assert_eq!(site.sh("ada", &count), "0\n");
+}
+
+#[test]
+#[ignore = "needs git"]
+fn a_copy_of_a_provided_file_is_left_out_and_named() {
+    let site = site_with_secret();
+    site.folder.write("token", SECRET);
+    let commit = "git add -A; git commit -m all";
+    let cases = [
+        ("copied", "cp .env .env.test".to_owned()),
+        ("moved", "mkdir old; mv .env old/settings".into()),
+        ("committed", format!("cp .env .env.test; {commit}")),
+        ("removed", format!("sed s/3000/4000/ .env >copy; {commit}; rm copy; {commit}")),
+        ("of-setup", "cp .token copy".into()),
+    ];
+    for (id, script) in &cases {
+        site.add(id, &format!("{script}; touch x"), "");
+    }
+    site.work("--setup 'cp ~/token .token'");
+
+    has(&site.ok("ada", "task fetch q copied"), "so not in the branch: .env.test");
+    assert_not_sent(&site);
+    for (id, _) in cases {
+        assert_eq!(site.show(id)["state"], "done", "{id}");
+        assert_eq!(site.changes(id), "A\tx\n");
+    }
+}
+
+#[test]
+#[ignore = "needs git"]
+fn a_secret_within_other_work_fails_the_attempt_which_keeps_the_rest() {
+    let site = site_with_secret();
+    let cases = [
+        ("edited", "sed s/3000/4000/ .env >.env.test"),
+        ("pasted", "grep API_KEY .env | cut -d= -f2 >>a"),
+        ("tracked", "cp .env .env.example; touch x"),
+        ("alone", "cp .env .env.test"),
+    ];
+    for (id, script) in cases {
+        site.add(id, script, "");
+    }
+    site.add("stashed", "cp .env .env.test; git stash -u; touch x", "");
+    site.add("stopped", "cp .env .env.test; touch x; false", "");
+    site.work("");
+
+    for (id, _) in cases {
+        has(&site.error(id), "has a secret from the worker's .env");
+    }
+    assert_not_sent(&site);
+    let redacted = "PORT=4000\nAPI_KEY=REDACTED\nTEST_KEY=public-123\n";
+    assert_eq!(site.file("edited", ".env.test"), redacted);
+}
+
+#[test]
+#[ignore = "needs git"]
+fn dependencies_ordinary_settings_and_what_the_base_has_are_no_secrets() {
+    let site = site_with_secret();
+    site.add(
+        "x",
+        "cp deps/d copy; grep -v API_KEY .env >.env.test; git add .; git commit -m own",
+        "",
+    );
+    site.work("");
+    site.ok("ada", "task fetch q x");
+    assert_eq!(site.changes("x"), "A\t.env.test\nA\tcopy\n");
+    assert_eq!(site.sh("ada", "git log -1 --format=%s mesh/q/x"), "own\n");
+}
