@@ -176,6 +176,7 @@ fn results_become_branches_and_nothing_of_the_user_changes() {
     has(&site.fails("ada", "task clear q"), "has not fetched 3 results");
     has(&site.ok("ada", "task fetch q"), "2 files, +1 -9");
     assert_eq!(site.sh("ada", "git show mesh/q/z:z"), "x\ny\ntwo\n");
+    assert_eq!(site.show("z")["body"].as_str().unwrap().matches("long").count(), 2_000);
     has(&site.sh("ada", "git log --format=%s mesh/q/x%2F%2E.%2Fy%2Elock"), "\nown\nhooks\n");
     assert_eq!(site.ok("ada", "task results q"), "made x\n");
     assert_eq!(site.ok("ada", "task logs q x"), "> echo x >x; echo made x\n\nmade x\n");

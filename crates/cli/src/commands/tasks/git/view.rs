@@ -7,21 +7,21 @@ use serde_json::{Value, json};
 use crate::control::link::Link;
 use crate::control::payloads::Payload;
 use crate::failure::Failure;
-use crate::git::task::{GitResult, GitTask, NO_BRANCH, Oid, branch, lacks_branch};
+use crate::git::task::{GitResult, GitTask, NO_BRANCH, branch, lacks_branch, prompt, prompt_file};
 
 /// What a git task has beside a body and a result.
 pub(crate) struct View {
-    base: Oid,
+    git: GitTask,
     result: Option<GitResult>,
 }
 
 impl View {
     /// If `task` is a git task, makes the prompt its body.
     pub(crate) fn of(task: &mut Task) -> Option<View> {
-        let GitTask { mut prompt, base, prompt_hash, .. } = GitTask::of(task)?;
-        prompt += if prompt_hash.is_some() { "..." } else { "" };
-        task.body = Some(prompt.as_bytes().into());
-        Some(View { base, result: None })
+        let git = GitTask::of(task)?;
+        let rest = if git.prompt_hash.is_some() { "..." } else { "" };
+        task.body = Some(format!("{}{rest}", git.prompt).as_bytes().into());
+        Some(View { git, result: None })
     }
 
     /// Makes the last words in `bytes` the result of `task`, and returns them.
@@ -35,14 +35,21 @@ impl View {
         Ok(format!("{}{end}", result.message).into_bytes())
     }
 
+    /// Like [`View::read`], and it makes the whole prompt the body.
     pub(crate) async fn load(&mut self, link: &Link, task: &mut Task) -> Result<Vec<u8>, Failure> {
+        // A long prompt is a file that expires, and the result is of use without it.
+        match prompt(link, &self.git).await {
+            Ok(whole) => task.body = Some(whole[..].into()),
+            Err(_) => task.body_file = self.git.prompt_hash.as_deref().map(prompt_file),
+        }
+
         let bytes = Payload::of(task, Purpose::Result).load(link).await?;
         self.read(task, &bytes)
     }
 
     /// The rows of `task show`.
     pub(crate) fn facts(&self, queue: &str, id: &str) -> Vec<[String; 2]> {
-        let mut rows = vec![["base".into(), self.base.to_string()]];
+        let mut rows = vec![["base".into(), self.git.base.to_string()]];
         if let Some(GitResult { commit, size, tokens, .. }) = &self.result {
             rows.push(["branch".into(), format!("{} at {}", branch(queue, id), commit.short())]);
             rows.push(["change".into(), size.to_string()]);
@@ -55,7 +62,7 @@ impl View {
 /// `task` in JSON, with the field `git` if it has a view.
 pub(crate) fn to_json(task: &Task, view: Option<&View>) -> Value {
     let mut all = json!(task);
-    if let Some(View { base, result }) = view {
+    if let Some(View { git: GitTask { base, .. }, result }) = view {
         let mut git = result.as_ref().map_or_else(|| json!({}), |result| json!(result.size));
         git["base"] = json!(base);
         if let Some(GitResult { commit, tokens, .. }) = result {
