@@ -13,6 +13,7 @@ use super::table::{payload, shortened};
 use crate::control::link::Link;
 use crate::control::payloads::Payload;
 use crate::failure::{Code, Failure};
+use crate::git::task::{GitTask, prompt};
 use crate::output::formatting::{standalone_value, task_state};
 use crate::output::stdout;
 use crate::output::terminal::{continued, escaped, escaped_json};
@@ -73,9 +74,15 @@ pub(super) type Fetch = oneshot::Receiver<Result<Fetched, Failure>>;
 pub(super) fn fetch(link: &Link, task: &Task, json: bool) -> Fetch {
     let (body, result) = (Payload::of(task, Purpose::Body), Payload::of(task, Purpose::Result));
     let (link, is_done) = (link.clone(), End::of(task) == End::Done);
+    let git = GitTask::of(task);
     spawn(async move {
         let result = result.load(&link).await?;
-        let body = if json { body.whole(&link).await } else { Ok(None) };
+        let body = match git {
+            _ if !json => Ok(None),
+            // A long prompt is a file that expires, and the result is of use without it.
+            Some(git) => Ok(prompt(&link, &git).await.ok().map(|whole| whole[..].into())),
+            None => body.whole(&link).await,
+        };
         match body {
             // Its own error says more, and fails the command too.
             Err(_) if !is_done => Ok(Fetched { body: None, result }),
@@ -122,12 +129,11 @@ fn abridged(error: &str) -> String {
 
 impl Outcome {
     pub(super) fn new(mut task: Task, fetched: Result<Fetched, Failure>, json: bool) -> Outcome {
+        let mut git = View::of(&mut task);
         let result = fetched.map(|Fetched { body, result }| {
             task.body = body.or(task.body.take());
             result
         });
-
-        let mut git = View::of(&mut task);
         let result = match &mut git {
             Some(git) => result.and_then(|bytes| git.read(&mut task, &bytes)),
             None => result,
