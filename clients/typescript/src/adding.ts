@@ -2,15 +2,7 @@
 
 import { randomBytes } from "node:crypto";
 import type { Client } from "./client.js";
-import {
-    asBytes,
-    escape,
-    requireList,
-    serialize,
-    type Data,
-    type Input,
-    type Wire,
-} from "./data.js";
+import { asBytes, escape, requireList, type Data, type Input, type Wire } from "./data.js";
 import { hasCode, MeshError, STOPPING, TRANSIENT } from "./errors.js";
 import { MAX_BATCH_BYTES, MAX_BATCH_TASKS } from "./merging.js";
 import { formerJson } from "./numbers.js";
@@ -18,7 +10,7 @@ import { requireOptions } from "./options.js";
 import { MAX_INLINE, PARALLEL_LOADS, store } from "./payloads.js";
 import type { Session } from "./session.js";
 import { ms, type Abortable, type Duration } from "./time.js";
-import { JSON_TYPE } from "./values.js";
+import { JSON_TYPE, serialize } from "./values.js";
 
 /** A list without ids is added in chunks, each with so many bytes of long bodies. */
 const CHUNK_BYTES = 8 << 20;
@@ -164,14 +156,9 @@ export async function addOne(
         { ...options, body: serialize(body) },
         options.signal,
     );
-    const { id, differs } = await addWithOthers(session, queue, task, options.signal);
-    if (differs) {
-        const help = "choose a new id, or clear the queue";
-        client.warn(
-            `the task was not added, because ${queue} has the id ${id} with another body; ${help}`,
-        );
-    }
-    return id;
+    const added = await addWithOthers(session, queue, task, options.signal);
+    refuseDiffering(queue, [added]);
+    return added.id;
 }
 
 export async function addMany(
@@ -241,7 +228,7 @@ export async function withStoredBodies(
 export function refuseDiffering(queue: string, answers: Wire["Added"][]): void {
     const ids = answers.filter((it) => it.differs).map((it) => it.id);
     if (ids.length === 0) return;
-    const summary = `the list is refused, because ${queue} has other bodies under ${abbreviate(ids)}`;
+    const summary = `${queue} has another body under ${abbreviate(ids)}`;
     throw new MeshError("conflict", summary, "choose new ids, or clear the queue", { ids });
 }
 

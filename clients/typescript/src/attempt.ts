@@ -7,7 +7,7 @@ import type { Writable } from "node:stream";
 import { inspect } from "node:util";
 import { crashReport, perform, storeResult, type Action } from "./actions.js";
 import type { CallerContext } from "./context.js";
-import { decode, escape, nonce, requireList, serialize, toJson } from "./data.js";
+import { decode, escape, nonce, requireList, toJson } from "./data.js";
 import type { Data, Input, Wire } from "./data.js";
 import { Ending, GiveUp, tail } from "./endings.js";
 import { Empty, hasCode, Lost, MeshError, STOPPING, TRANSIENT } from "./errors.js";
@@ -25,7 +25,7 @@ import { ignore } from "./time.js";
 import { Subtasks, type SubtaskOptions } from "./subtasks.js";
 import { moment, ms, now, RETRY, sleep, TIMEOUT, type Abortable, type Duration } from "./time.js";
 import { inTraceOfTask } from "./trace.js";
-import { decodeValue, encodeValue, JSON_TYPE } from "./values.js";
+import { decodeValue, encodeValue, JSON_TYPE, serialize } from "./values.js";
 
 /**
  * An abort has no known cause. It costs an attempt only if the task has run for MIN_RUN, and this
@@ -52,7 +52,7 @@ export interface Attempt extends Claim {
     readonly body: Data;
     /** The body as it was given to `map` or `submit`: a text, bytes or a JSON value. */
     readonly value: unknown;
-    /** The last value that an attempt has saved, or undefined. */
+    /** The last value that an attempt has saved, decoded from its stored form, or undefined. */
     readonly checkpoint: unknown;
     /** The questions of earlier attempts with their answers, the oldest first. */
     readonly replies: readonly Reply[];
@@ -240,7 +240,9 @@ export class AttemptLease extends Lease implements Attempt {
         const action = this.#action("finish");
         const json = action.json ?? {};
         if (this.ending) return { ...action, json: { ...json, ...this.ending.fields } };
-        const typed = this.#task?.body_type ? encodeValue(result, this.body) : undefined;
+
+        // A handler need not return anything.
+        const typed = this.#task?.body_type ? encodeValue(result ?? null, this.body) : undefined;
         const data = typed?.data ?? (result === undefined ? "" : serialize(result));
         const isJson = typeof data === "string" && typeof result !== "string" && data !== "";
         // `task run` prints JSON as a line, and a result without a type as it is.
@@ -337,7 +339,9 @@ export class AttemptLease extends Lease implements Attempt {
             ...(await store(client, queue, "checkpoint", data, signal)),
         };
         await client.askRetrying("PUT", taskPath("checkpoints", queue, this.id), { json, signal });
-        this.#checkpoint = value;
+
+        // This attempt has to see what a later one will, such as a text in the place of a date.
+        this.#checkpoint = decodeValue(typeof data === "string" ? data : Buffer.from(data), type);
     };
 
     readonly subtasks = <R, I extends Input | bigint>(

@@ -1,10 +1,11 @@
 // Sends many values or messages in few requests.
 
 import { MAX_BODY, type Client, type Request } from "./client.js";
-import { encode, escape, serialize, type Data, type Input, type Name } from "./data.js";
+import { encode, escape, type Data, type Input, type Name } from "./data.js";
 import { hasCode, MeshError } from "./errors.js";
 import { abortable } from "./time.js";
 import { currentTrace, inTrace } from "./trace.js";
+import { serialize } from "./values.js";
 
 /** The most entries in one request. */
 const MAX_BATCH = 256;

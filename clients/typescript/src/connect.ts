@@ -61,7 +61,7 @@ export async function connect(
     signal?.throwIfAborted();
     const reconnect = ms(options.reconnect ?? 30_000);
     const warn = options.onWarning ?? emitWarning;
-    const found = url ? undefined : findNode(options.dataDir, options.start ?? false, warn);
+    const found = url ? undefined : findNode(options.dataDir, options.start ?? false);
     const address = makeAddress(found && (await abortable(found, signal)), url || undefined, token);
     const workersWait = options.reconnect === undefined;
     const client = new Client({ address, reconnect, workersWait, query: { agent, scope } }, warn);

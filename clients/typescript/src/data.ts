@@ -2,8 +2,6 @@
 
 import { isUtf8 } from "node:buffer";
 import { randomInt } from "node:crypto";
-import { isAnyArrayBuffer } from "node:util/types";
-import { refuseLossy, stringifyExactly } from "./numbers.js";
 import type { components } from "./schema.js";
 
 /** The answers of a node, as its OpenAPI document describes them. */
@@ -27,39 +25,17 @@ export function fromBytes(bytes: Buffer): Data {
     return isUtf8(bytes) ? bytes.toString() : bytes;
 }
 
-let hasWarnedOfNull = false;
-
-/** Refusing such a number would break programs, and lose a result because of one field. */
-function warnOfNull(key: string, value: number): void {
-    if (hasWarnedOfNull) return;
-    hasWarnedOfNull = true;
-    const where = key ? ` in the field ${JSON.stringify(key)}` : "";
-    const text = `${value}${where} is stored as null, because JSON lacks it; this warns only once`;
-    process.emitWarning(text, "MeshWarning");
-}
-
-export function serialize(value: unknown): Data {
-    if (typeof value === "string") return value;
-    if (ArrayBuffer.isView(value)) return asBytes(value);
-    if (isAnyArrayBuffer(value)) return Buffer.from(value);
-
-    let hasBigint = false;
-    const text = JSON.stringify(value, (key, item: unknown) => {
-        if (typeof item === "number" && !Number.isFinite(item)) warnOfNull(key, item);
-        if (typeof item !== "bigint") return refuseLossy(key, item);
-        hasBigint = true;
-        return null;
-    }) as string | undefined;
-    if (text === undefined) throw new TypeError(`${typeof value} cannot be stored`);
-
-    // The bytes of other values must not change, because a stored task's id may be reused.
-    return hasBigint ? stringifyExactly(value) : text;
+/** Refuses half of a surrogate pair, which UTF-8 would replace. `slice` can cut an emoji so. */
+export function requireWellFormed<T>(data: T): T {
+    if (typeof data === "string" && !data.isWellFormed()) {
+        const where = `at position ${data.search(/\p{Cs}/u)}`;
+        throw new TypeError(`the text has half of a character ${where}: call toWellFormed() on it`);
+    }
+    return data;
 }
 
 export function encode(data: Name): Wire["Data"] {
-    // This also replaces half of a surrogate pair, which a node refuses in JSON.
-    const known =
-        typeof data === "string" && !/\p{Cs}/u.test(data) ? data : fromBytes(asBytes(data));
+    const known = typeof data === "string" ? requireWellFormed(data) : fromBytes(asBytes(data));
     return typeof known === "string" ? known : { base64: known.toString("base64") };
 }
 
@@ -71,7 +47,7 @@ export function decode(data: Wire["Data"]): Data {
 export function escape(name: Name): string {
     if (typeof name === "string" && /^[\w-]*$/.test(name)) return name;
     const hex = (it: string): string => `%${it.charCodeAt(0).toString(16).padStart(2, "0")}`;
-    return asBytes(name)
+    return asBytes(requireWellFormed(name))
         .toString("latin1")
         .replace(/[^\w-]/g, hex);
 }

@@ -16,28 +16,24 @@ const variable = (name: string): string | undefined => process.env[name] || unde
 const uid = (): number | undefined => process.getuid?.();
 
 /** Returns the socket of the node. */
-export async function findNode(
-    dataDir: string | undefined,
-    start: boolean,
-    warn: (text: string) => void,
-): Promise<string> {
+export async function findNode(dataDir: string | undefined, start: boolean): Promise<string> {
     const named = variable("KNHK_MESH_CONTROL_SOCKET");
     dataDir ||= variable("KNHK_MESH_DATA_DIR");
     let folder = resolve(dataDir ?? defaultDataDir());
     let path = named ? resolve(named) : join(folder, SOCKET);
     if (await listens(path)) return path;
+
     if (!named && !dataDir) {
-        const only = await onlyNode(start);
-        if (only && hasNode(folder) && !follow(path).includes(only)) {
-            warn(
-                `the node in ${folder} does not run, so this uses the one at ${only}, ` +
-                    "which may be in another mesh. Select a node with `dataDir`",
-            );
+        // No other node stands in for the user's own, because it may be in another mesh.
+        const own = ownFolders(folder);
+        if (own.length === 0 || (await running(own.map((it) => join(it, SOCKET)))).length > 0) {
+            const only = await onlyNode(start);
+            if (only) return only;
         }
-        if (only) return only;
-        folder = folderToStart(folder);
+        folder = own[0] ?? folder;
         path = join(folder, SOCKET);
     }
+
     const service = howToStartService(folder);
     // Its supervisor may be restarting it.
     if (service && start && (await comesUp(path))) return path;
@@ -128,13 +124,14 @@ function known(only?: string): string[] {
 
 const hasNode = (folder: string): boolean => fs.existsSync(join(folder, "state.redb"));
 
-/** The folder of the node that this user has, so that no second mesh is founded. */
-function folderToStart(usual: string): string {
-    if (hasNode(usual)) return usual;
+/**
+ * The folders of the user's own node, whether it runs or not: the `usual` one, or else those of
+ * services and of a default folder that this process does not see.
+ */
+function ownFolders(usual: string): string[] {
+    if (hasNode(usual)) return [usual];
     const hidden = variable("XDG_DATA_HOME") ? [] : known("default");
-    return (
-        known().find((it) => (hidden.includes(it) || serviceMark(it).unit) && hasNode(it)) ?? usual
-    );
+    return known().filter((it) => (hidden.includes(it) || serviceMark(it).unit) && hasNode(it));
 }
 
 /** What `run` or `service install` has noted in the folder. */

@@ -24,10 +24,12 @@ export async function outcomeOf(
     queue: string,
     task: Wire["Task"],
     signal?: AbortSignal,
+    onLoaded: (bytes: number) => void = ignore,
 ): Promise<unknown> {
     const { id, state } = task;
     if (state === "done") {
         const data = await load(client, task, "result", signal);
+        onLoaded(data?.length ?? 0);
         try {
             return decodeValue(data ?? "", task.result_type);
         } catch (cause) {

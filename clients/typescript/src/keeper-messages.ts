@@ -61,7 +61,7 @@ export function takeRequest(duty: TakeDuty, wait_ms: number): Pick<Action, "quer
 export type MapStep =
     | { name: "add"; tasks: object[]; trace: string | undefined }
     | { name: "forget"; last: number }
-    | { name: "end"; consumed: number; kept: number };
+    | { name: "end"; consumed: number; keepsResults: boolean };
 
 /** The keeper replies with an `answer` that has the same id. */
 export interface MapRequest {

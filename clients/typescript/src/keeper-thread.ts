@@ -72,7 +72,7 @@ async function performStep({ session, queue, prefix, step }: MapRequest): Promis
             return map.forget(step.last);
         case "end":
             // If the node does not answer, the program goes on while this thread tries further.
-            void map.end(step.consumed, step.kept).then(() => maps.delete(prefix));
+            void map.end(step.consumed, step.keepsResults).then(() => maps.delete(prefix));
             return map.wait();
     }
 }

@@ -30,6 +30,7 @@ export class MapTasks {
     #refused = 0;
     #forgotten = 0;
     #consumed = 0;
+    #keepsResults = false;
     #ending: Promise<void> | undefined;
     /** Until when the program waits for the present step of `end`. */
     #deadline = 0;
@@ -70,11 +71,12 @@ export class MapTasks {
         this.#forgotten = last;
     }
 
-    /** Withdraws all tasks that are left, except that with the number `kept`. It never rejects. */
-    end(consumed: number, kept: number): Promise<void> {
+    /** Withdraws all tasks that are left, or only cancels the unfinished ones. It never rejects. */
+    end(consumed: number, keepsResults: boolean): Promise<void> {
         this.#consumed = consumed;
+        this.#keepsResults = keepsResults;
         this.#extendDeadline();
-        this.#ending = this.#withdrawRest(kept).then(
+        this.#ending = this.#withdrawRest().then(
             () => this.#ended.abort(),
             (error) => this.giveUp(error instanceof MeshError ? error.summary : String(error)),
         );
@@ -100,10 +102,10 @@ export class MapTasks {
         }
     }
 
-    async #withdrawRest(kept: number): Promise<void> {
+    async #withdrawRest(): Promise<void> {
         const part = this.#unconfirmed;
         // This comes first, so that the work stops also if no add is ever answered.
-        await this.#withdraw(this.#ids.filter((id) => id !== `${this.prefix}-${kept}`));
+        await this.#withdraw(this.#ids);
         if (!part) return;
 
         if (this.#unconfirmed) {
@@ -125,7 +127,7 @@ export class MapTasks {
     async #withdraw(ids: string[]): Promise<void> {
         const certain = ids.filter((id) => !this.#uncertain.has(id));
         const uncertain = ids.filter((id) => this.#uncertain.has(id));
-        await this.#cancel(certain, { forget: true });
+        await this.#cancel(certain, { forget: !this.#keepsResults });
         await this.#cancel(uncertain, { forget: false });
     }
 

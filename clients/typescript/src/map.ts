@@ -4,7 +4,8 @@
 //
 //     pushed -> added -> consumed -> forgotten
 //
-// Without a batch name, the keeper adds and withdraws them: see map-tasks.ts.
+// Without a batch name, the keeper adds and withdraws them: see map-tasks.ts. A consumed task stays
+// for one more window, because a caller that collects the results loses them if a later one throws.
 //
 // An item that is an error has a position in the window, but no task, and passes no counter.
 
@@ -37,7 +38,8 @@ import { abortable, ignore, onAbort, TIMEOUT } from "./time.js";
 import { currentTrace } from "./trace.js";
 import { encodeValue } from "./values.js";
 
-/** The most bytes of the bodies in the window. */
+const DEFAULT_WINDOW = 4096;
+/** The most bytes of the bodies in the window, and of the payloads of consumed tasks that stay. */
 const MAX_BYTES = 64 << 20;
 const CHANGED_BATCH =
     "keep each item at its position, and add new ones at the end. The agent that has added a " +
@@ -97,8 +99,13 @@ export class Mapper<I extends Input | bigint> implements Held {
     #added = 0;
     #consumed = 0;
     #forgotten = 0;
-    /** The number of a failed task that was thrown, and stays for `task logs`. */
-    #kept = 0;
+    /** The bytes of each consumed task that stays, the oldest first, and their sum. */
+    readonly #recent: number[] = [];
+    #recentBytes = 0;
+    /** Whether the failure of an item ends the map. Its finished tasks then stay. */
+    #hasFailed = false;
+    /** Why an item has got no task. It is thrown after the results before it. */
+    #failedItem: Error | undefined;
     #isFed = false;
     #isSent = false;
     #ending: Promise<void> | undefined;
@@ -137,6 +144,7 @@ export class Mapper<I extends Input | bigint> implements Held {
             }
             await sending;
             await feeding;
+            if (this.#failedItem) this.#fail(this.#failedItem);
         } finally {
             stopListening();
             this.stop();
@@ -150,7 +158,11 @@ export class Mapper<I extends Input | bigint> implements Held {
     stop(): undefined {
         this.#closing.abort(this.options.signal?.reason ?? closed());
         if (this.options.batch !== undefined) return;
-        const step = { name: "end", consumed: this.#consumed, kept: this.#kept } as const;
+        const step = {
+            name: "end",
+            consumed: this.#consumed,
+            keepsResults: this.#hasFailed,
+        } as const;
         this.#ending ??= this.#askKeeper(step).catch(ignore);
     }
 
@@ -177,12 +189,16 @@ export class Mapper<I extends Input | bigint> implements Held {
     }
 
     async #feed(): Promise<void> {
-        const { window = 4096, returnErrors } = this.options;
+        const { window = DEFAULT_WINDOW, returnErrors } = this.options;
         const hasRoom = (): boolean => this.#window.size < window && this.#bytes < MAX_BYTES;
         let position = 0;
         for await (const item of this.items) {
             const entry = this.#push(item, ++position);
-            if (entry instanceof Error && !returnErrors) throw entry;
+            if (entry instanceof Error && !returnErrors) {
+                // An error that is an item may name the batch of an earlier map.
+                this.#failedItem = entry === item ? entry : this.#withBatch(entry);
+                return;
+            }
             this.#change(() => this.#window.set(position, entry));
             await this.#until(hasRoom, this.#closing.signal);
         }
@@ -317,28 +333,64 @@ export class Mapper<I extends Input | bigint> implements Held {
         const tasks = await this.#stragglers.watch(naming(ids[0], waiting));
         this.#unread.splice(0, tasks.length);
         while (tasks.length > 0) {
-            const loads = tasks
-                .splice(0, PARALLEL_LOADS)
-                .map((it) => outcomeOf(client, queue, it, options.signal));
-            for (const outcome of await Promise.all(loads)) {
+            const loads = tasks.splice(0, PARALLEL_LOADS).map((it) => this.#load(it));
+            for (const { outcome, resultBytes } of await Promise.all(loads)) {
                 yield* this.#errors();
-                if (outcome instanceof Error && !options.returnErrors) {
-                    if (outcome instanceof TaskFailed) this.#kept = this.#consumed + 1;
-                    throw outcome;
-                }
-                this.#consumed++;
-                this.#bytes -= Number(this.#window.get(this.#yielded + 1));
+                if (outcome instanceof Error && !options.returnErrors)
+                    this.#fail(this.#withBatch(outcome));
+
+                const bodyBytes = Number(this.#window.get(this.#yielded + 1));
+                this.#bytes -= bodyBytes;
+                this.#consume(bodyBytes + resultBytes);
                 this.#change(() => this.#window.delete(++this.#yielded));
                 yield outcome;
             }
         }
     }
 
+    async #load(task: Wire["Task"]): Promise<{ outcome: unknown; resultBytes: number }> {
+        let resultBytes = 0;
+        const count = (bytes: number): void => void (resultBytes = bytes);
+        const outcome = await outcomeOf(this.#client, this.queue, task, this.options.signal, count);
+        return { outcome, resultBytes };
+    }
+
+    #consume(bytes: number): void {
+        const { window = DEFAULT_WINDOW } = this.options;
+        this.#consumed++;
+        this.#recent.push(bytes);
+        this.#recentBytes += bytes;
+        while (this.#recent.length > window || this.#recentBytes > MAX_BYTES)
+            this.#recentBytes -= this.#recent.shift() ?? 0;
+    }
+
+    #fail(error: Error): never {
+        this.#hasFailed = true;
+        throw error;
+    }
+
+    /** Tells in `error` how a second run gets the results that stay. */
+    #withBatch(error: Error): Error {
+        if (this.options.batch !== undefined) return error;
+
+        const batch = this.#prefix;
+        const [before, details] = [error.message, error instanceof MeshError ? error.details : {}];
+        const remedy = `. The other results stay: to use them, pass batch: "${batch}"`;
+        error.stack = error.stack?.replace(before, () => before + remedy);
+        error.message = before + remedy;
+        if (error instanceof MeshError) Object.assign(error, { help: error.help + remedy });
+        return Object.assign(error, { details: { ...details, batch } });
+    }
+
+    get #forgettable(): number {
+        return this.#consumed - this.#recent.length;
+    }
+
     async #forget(): Promise<void> {
         const { signal } = this.#closing;
         while (this.options.batch === undefined) {
-            await this.#until(() => this.#consumed > this.#forgotten, signal);
-            const last = this.#consumed;
+            await this.#until(() => this.#forgettable > this.#forgotten, signal);
+            const last = this.#forgettable;
             await this.#askKeeper({ name: "forget", last }, signal);
             this.#forgotten = last;
         }

@@ -15,7 +15,7 @@ import { writeMany } from "./batches.js";
 import { ClaimLease, type ClaimOptions, type HoldOptions } from "./claim.js";
 import type { Client, Query } from "./client.js";
 import { CallerContext } from "./context.js";
-import { asBytes, decode, encode, escape, parseJson, requireList, serialize } from "./data.js";
+import { asBytes, decode, encode, escape, parseJson, requireList } from "./data.js";
 import type { Data, Input, Name, Wire } from "./data.js";
 import { hasCode, ifFound, MeshError } from "./errors.js";
 import * as files from "./files.js";
@@ -36,7 +36,7 @@ import { Events, type Stream, type StreamOptions } from "./streams.js";
 import { abortable, ms, type Abortable, type Duration } from "./time.js";
 import { KeyOrder } from "./key-order.js";
 import { update, type JsonEdit, type Edit, type UpdateOptions } from "./update.js";
-import { encodeValue } from "./values.js";
+import { encodeValue, serialize } from "./values.js";
 import { work, type WorkOptions } from "./worker.js";
 
 export interface WriteOptions extends Abortable {
@@ -111,6 +111,13 @@ async function started<F extends Follower | ResultFollower>(
     return follower;
 }
 
+/** A star would be taken literally, and the answer would look like that of an empty mesh. */
+function requirePrefix(prefix: string): void {
+    if (typeof prefix !== "string" || !prefix.endsWith("*")) return;
+    const help = `use ${JSON.stringify(prefix.replace(/\*+$/, ""))}`;
+    throw new MeshError("usage", "a prefix is not a pattern, so it cannot end with a star", help);
+}
+
 /** The mesh as one agent or node sees it. All methods reject with a `MeshError` if they fail. */
 export class Mesh implements AsyncDisposable {
     /** Where others send messages for this agent or node. */
@@ -161,15 +168,9 @@ export class Mesh implements AsyncDisposable {
         return { ...toItem(parseJson(call.body)), version };
     }
 
-    #warnOfStar(prefix: string): void {
-        if (typeof prefix !== "string" || !prefix.endsWith("*")) return;
-        const help = `use ${JSON.stringify(prefix.replace(/\*+$/, ""))}`;
-        this.#client.warn(`a prefix is not a pattern, so its star is taken literally: ${help}`);
-    }
-
     /** Returns the keys that begin with `prefix`, with their values and authors. */
     async items(prefix = "", options: Abortable = {}): Promise<models.Item[]> {
-        this.#warnOfStar(prefix);
+        requirePrefix(prefix);
         return (await this.#read<Wire["Item"][]>("keys", { prefix }, options)).map(toItem);
     }
 
@@ -192,7 +193,8 @@ export class Mesh implements AsyncDisposable {
     /**
      * Replaces the value of a key by what `edit` makes of it, and returns the new value. No edit of
      * another `update` is lost, from whichever node. It runs under a lock, which needs the voters, and
-     * is called again if the lock is lost or a plain write arrives meanwhile.
+     * is called again if the lock is lost or a plain write arrives meanwhile. It returns a text or
+     * bytes, unless you pass `json`.
      *
      * Rejects with `Taken` if others hold the lock for the whole `wait`, and with the code
      * `unavailable` if the last edit is only on a node that is offline. After `no_majority`, `timeout`
@@ -261,7 +263,7 @@ export class Mesh implements AsyncDisposable {
         options: StreamOptions & { existing?: boolean } = {},
     ): Promise<Stream<models.Item>> {
         checkOptions(options, "existing", "onMissed");
-        this.#warnOfStar(prefix);
+        requirePrefix(prefix);
         const query = { prefix, existing: options.existing };
         return Events.open(this.#client, "watch", query, toItem, options);
     }
@@ -296,7 +298,8 @@ export class Mesh implements AsyncDisposable {
     }
 
     /** Returns the files whose names begin with `prefix`. */
-    files(prefix = "", options: Abortable = {}): Promise<models.FileInfo[]> {
+    async files(prefix = "", options: Abortable = {}): Promise<models.FileInfo[]> {
+        requirePrefix(prefix);
         return this.#read("files", { prefix }, options);
     }
 
@@ -515,11 +518,12 @@ export class Mesh implements AsyncDisposable {
     }
 
     /** Returns the claims under `prefix` that are held or done. */
-    claims(prefix = "", options: Abortable = {}): Promise<models.ClaimInfo[]> {
+    async claims(prefix = "", options: Abortable = {}): Promise<models.ClaimInfo[]> {
+        requirePrefix(prefix);
         return this.#read("claims", { prefix }, options);
     }
 
-    /** Adds a task, and returns its id. A known id changes nothing, and warns if the body differs. */
+    /** Adds a task, and returns its id. A known id changes nothing, or is a `conflict` if its body differs. */
     async addTask(
         queue: string,
         body: Input,
@@ -589,8 +593,11 @@ export class Mesh implements AsyncDisposable {
 
     /**
      * Runs a task for each item, and yields the results in order while the job runs. It reads `items`
-     * lazily, forgets each task that it has yielded, and cancels the rest if the loop ends early. A task
-     * without a result throws `TaskFailed`, and `timeout` limits the wait for each result.
+     * lazily, forgets its tasks, and cancels the rest if the loop ends early. `timeout` limits the wait
+     * for each result.
+     *
+     * A task without a result throws `TaskFailed`. The other results then stay, and a second run with
+     * the error's `details.batch` as its `batch` uses them.
      */
     map<T = unknown, I extends Input | bigint = Input>(
         queue: string,
@@ -611,7 +618,6 @@ export class Mesh implements AsyncDisposable {
         options: With<TaskOptions & { id?: string }> = {},
     ): Promise<Future<T>> {
         const { signal } = checkOptions(options, "id", ...TASK_OPTIONS);
-        if (item instanceof Error) throw new TypeError("an error is not an item", { cause: item });
         const [client, { data: body, type }] = [this.#client, encodeValue(item)];
         return this.#keyOrder.inTurn(queue, [options.key], signal, async () => {
             const task = { ...options, body, type };
@@ -657,7 +663,7 @@ export class Mesh implements AsyncDisposable {
         return this.#client.askRetrying("PUT", `throttles/${escape(queue)}`, { json, signal });
     }
 
-    /** Returns one task with its history, also with a long body or result. */
+    /** Returns one task with its history, also with a long body, result or checkpoint. */
     async task(queue: string, id: string, options: Abortable = {}): Promise<models.Task> {
         const { signal } = checkOptions(options);
         return new QueueReader(this.#client, queue, signal).task(id);
@@ -755,7 +761,7 @@ export class Mesh implements AsyncDisposable {
         await this.#client.askRetrying("POST", taskPath("tasks", queue, id), request);
     }
 
-    /** Forgets the finished tasks of a queue, and returns how many they were. */
+    /** Forgets the finished tasks of a queue, except those of running jobs. Returns their number. */
     async clearQueue(queue: string, options: Abortable = {}): Promise<number> {
         const { signal } = checkOptions(options);
         const path = `queues/${escape(queue)}`;

@@ -1,4 +1,4 @@
-// The JSON of arguments and results, in which no integer beyond 2^53 is rounded (ADR 0140).
+// Reads and writes JSON so that no integer beyond 2^53 is rounded (ADR 0140).
 //
 // JavaScript prints 2^60 as 1152921504606847000, and release 0.1.3 sends that. So such digits stand
 // for the nearest number, unless whitespace after the JSON says that every digit counts.
@@ -59,14 +59,6 @@ export function parseExactly(json: string): unknown {
     }
 }
 
-/** JSON would silently turn these into `{}`. */
-export function refuseLossy(_key: string, value: unknown): unknown {
-    const kinds = [Map, Set, Promise, Blob];
-    const kind = kinds.find((it) => value instanceof it);
-    if (kind) throw new TypeError(`a ${kind.name} is not serialisable: convert it, or await it`);
-    return value;
-}
-
 /** The text for a number beyond 2^53. `received` has the numbers that an older client has sent. */
 function textOfLong(value: number, received: Set<string>): string {
     const text = String(value);
@@ -76,31 +68,31 @@ function textOfLong(value: number, received: Set<string>): string {
 }
 
 /**
- * Like `JSON.stringify`, but it takes bigints. A number whose digits would be those of another
+ * Writes the integers beyond 2^53 of one value. A number whose digits would be those of another
  * integer gets an exponent, unless a result repeats it from the `body` of an older client.
  */
-export function stringifyExactly(value: unknown, body = ""): string {
-    let hasBigint = false;
-    let received: Set<string> | undefined;
+export class LongNumbers {
+    /** What has to follow the JSON. */
+    trailer = "";
+    #received: Set<string> | undefined;
 
-    function replace(key: string, item: unknown): unknown {
-        if (typeof item === "bigint") {
-            hasBigint = true;
-            return SourceJson.rawJSON(String(item));
+    constructor(private readonly body: string) {}
+
+    /** Returns what `JSON.stringify` has to write in the place of `value`. */
+    write(value: unknown): unknown {
+        if (typeof value === "bigint") {
+            this.trailer = "\n";
+            return SourceJson.rawJSON(String(value));
         }
-        if (typeof item === "number" && Math.abs(item) > 2 ** 53 && Math.abs(item) < 1e21) {
-            received ??= new Set(hasExactDigits(body) ? [] : numbersIn(body));
-            return SourceJson.rawJSON(textOfLong(item, received));
+        if (typeof value === "number" && Math.abs(value) > 2 ** 53 && Math.abs(value) < 1e21) {
+            this.#received ??= new Set(hasExactDigits(this.body) ? [] : numbersIn(this.body));
+            return SourceJson.rawJSON(textOfLong(value, this.#received));
         }
-        return refuseLossy(key, item);
+        return value;
     }
-
-    const json = JSON.stringify(value, replace) as string | undefined;
-    if (json === undefined) throw new TypeError(`${typeof value} cannot be stored`);
-    return hasBigint ? `${json}\n` : json;
 }
 
-/** What release 0.1.3 writes in the place of `stringifyExactly`. It has refused bigints. */
+/** What release 0.1.3 writes in the place of this JSON. It has refused bigints. */
 export function formerJson(json: string): string {
     if (!json.includes("e+") || hasExactDigits(json)) return json;
     return JSON.stringify(JSON.parse(json));

@@ -5,6 +5,7 @@ import { asBytes, decode, encode, escape, fromBytes } from "./data.js";
 import type { Data, Name, Wire } from "./data.js";
 import { MeshError } from "./errors.js";
 import { download, find, lookUp } from "./files.js";
+import type { Task } from "./models.js";
 import { now, RETRY, sleep, TIMEOUT } from "./time.js";
 import { collect, inPieces, upload } from "./transfer.js";
 
@@ -58,4 +59,20 @@ export async function load(
     if (fits(file.hash)) return fromBytes(await collect(download(client, file, signal)));
     const summary = `the file ${JSON.stringify(name)} has been replaced since its task got it`;
     throw new MeshError("conflict", summary, "add the task again with a new id");
+}
+
+/** Returns a task with all its payloads, however long they are. */
+export async function loadWhole(
+    client: Client,
+    task: Wire["Task"],
+    signal?: AbortSignal,
+): Promise<Task> {
+    const [body, result, checkpoint] = await Promise.all([
+        load(client, task, "body", signal),
+        load(client, task, "result", signal),
+        load(client, task, "checkpoint", signal),
+    ]);
+    // A checkpoint keeps the form that it has in HTTP.
+    if (checkpoint !== null) task = { ...task, checkpoint: encode(checkpoint) };
+    return { ...task, body, result };
 }

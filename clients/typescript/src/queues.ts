@@ -6,7 +6,7 @@ import { escape, type Data, type Wire } from "./data.js";
 import { hasCode, Incomplete, MeshError } from "./errors.js";
 import { taskPath } from "./logs.js";
 import { hasLostId, isOpen, toTask, type Queue, type Task, type TaskState } from "./models.js";
-import { load, PARALLEL_LOADS } from "./payloads.js";
+import { load, loadWhole, PARALLEL_LOADS } from "./payloads.js";
 import { resultPage } from "./results.js";
 import { now, TIMEOUT } from "./time.js";
 
@@ -97,8 +97,7 @@ export class QueueReader {
                 signal,
             },
         );
-        const body = await load(client, found, "body", signal);
-        return { ...found, body, result: await load(client, found, "result", signal) };
+        return loadWhole(client, found, signal);
     }
 
     async results(batch?: string): Promise<Map<string, Data>> {

@@ -3,8 +3,8 @@
 import type { Client, Query } from "./client.js";
 import { escape, type Wire } from "./data.js";
 import { Incomplete, MeshError } from "./errors.js";
-import { hasLostId, toTask, type Task } from "./models.js";
-import { load } from "./payloads.js";
+import { hasLostId, type Task } from "./models.js";
+import { loadWhole } from "./payloads.js";
 import { Reader } from "./streams.js";
 import type { Abortable } from "./time.js";
 
@@ -47,7 +47,7 @@ export class ResultFollower extends Reader<FinishedTask> {
         { batch, asFinished, after, signal }: ResultOptions,
     ) {
         super(client, signal);
-        this.#query = { batch, as_finished: asFinished, after };
+        this.#query = { batch, as_finished: asFinished, after, bodies: true };
         this.#isResumed = after !== undefined;
     }
 
@@ -72,14 +72,14 @@ export class ResultFollower extends Reader<FinishedTask> {
             this.#add(await resultPage(client, this.queue, this.#query, signal));
         }
         const { task, cursor } = this.#found[0];
-        const result = await load(client, task, "result", signal);
+        const whole = await loadWhole(client, task, signal);
         this.#found.shift();
         this.#count++;
         if (task.state === "done") this.#done++;
         if (!hasLostId(task)) {
             this.#batchSize = Math.max(this.#batchSize, Number(task.id.split("-").at(-1)));
         }
-        return { ...toTask(task), result, cursor };
+        return { ...whole, cursor };
     }
 
     #checkComplete(counts: Wire["Queue"]): void {

@@ -1,12 +1,13 @@
 // Read-modify-write of a value under a lock, which the node holds while a stream is open.
 
+import { isAnyArrayBuffer } from "node:util/types";
 import type { Client } from "./client.js";
 import type { Call } from "./connection.js";
-import { decode, escape, fromBytes, parseJson, serialize } from "./data.js";
-import type { Data, Input, Name, Wire } from "./data.js";
+import { decode, escape, fromBytes, parseJson } from "./data.js";
+import type { Data, Name, Wire } from "./data.js";
 import { hasCode, MeshError } from "./errors.js";
-import { parseExactly } from "./numbers.js";
-import { encodeValue } from "./values.js";
+import { stringify } from "./json.js";
+import { decodeValue, JSON_TYPE, serialize } from "./values.js";
 import {
     abortable,
     MAX_TIMER,
@@ -29,34 +30,32 @@ export interface UpdateOptions extends Abortable {
 }
 
 /** Makes the new value of the current one, which is undefined if there is none. */
-export type Edit = (value: Data | undefined) => Input | Promise<Input>;
+export type Edit = (value: Data | undefined) => string | Uint8Array | Promise<string | Uint8Array>;
 
 /** The same for decoded JSON. */
 export type JsonEdit<T> = (value: T | undefined) => T | Promise<T>;
 
-let hasWarned = false;
-
 function decodeJson(key: Name, data: Data): unknown {
     try {
-        return parseExactly(data.toString());
+        return decodeValue(data, JSON_TYPE);
     } catch (cause) {
         const why = (cause as Error).message;
         throw new SyntaxError(`the value of ${String(key)} is not JSON: ${why}`, { cause });
     }
 }
 
-function encode(client: Client, value: unknown, isJson: boolean): Data {
-    const isBytes = ArrayBuffer.isView(value) || value instanceof ArrayBuffer;
+/** The next call of the function has to get what this one has returned. */
+function encode(value: unknown, isJson: boolean): Data {
+    const isBytes = value instanceof Uint8Array || isAnyArrayBuffer(value);
     if (isJson) {
         if (isBytes) throw new TypeError("the function of `update` has returned bytes, not JSON");
-        return typeof value === "string" ? JSON.stringify(value) : encodeValue(value).data;
+        return stringify(value);
     }
 
-    if (typeof value !== "string" && !isBytes && !hasWarned) {
-        hasWarned = true;
-        client.warn(
-            "the function of `update` has returned a value that is stored as JSON, but its next " +
-                "call gets that as text. Pass `json: true` to get it decoded. This is logged once",
+    if (typeof value !== "string" && !isBytes) {
+        throw new TypeError(
+            "the function of `update` has returned neither a text nor bytes, and its next call " +
+                "would get that as a text: pass `json: true`",
         );
     }
     return serialize(value);
@@ -155,7 +154,7 @@ async function updateUnderLock(
             if (edited === undefined)
                 throw new TypeError("the function of `update` has to return the new value");
 
-            const body = encode(client, edited, isJson);
+            const body = encode(edited, isJson);
             const query = { id, ttl_ms: ttlMs };
             try {
                 const request = { body, query, waiting: COMMIT_TIMEOUT, signal };

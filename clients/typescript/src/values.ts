@@ -1,35 +1,35 @@
-// Converts the arguments and results of functions to bytes with a media type, and back.
+// Converts a program's values to bytes with a media type, and back.
 
-import { isAnyArrayBuffer, isTypedArray } from "node:util/types";
-import { asBytes, serialize, type Data } from "./data.js";
-import { parseExactly, stringifyExactly } from "./numbers.js";
+import { isUtf8 } from "node:buffer";
+import { isAnyArrayBuffer } from "node:util/types";
+import { asBytes, requireWellFormed, type Data } from "./data.js";
+import { stringify } from "./json.js";
+import { parseExactly } from "./numbers.js";
+import { refuseChanged } from "./trailer.js";
 
 const [TEXT, BYTES] = ["text/plain", "application/octet-stream"];
 export const JSON_TYPE = "application/json";
 
-/** Typed arrays, such as embeddings, become lists. A number that JSON lacks is refused. */
-function withLists(value: unknown): unknown {
-    if (typeof value === "number" && !Number.isFinite(value))
-        throw new TypeError(`${value} has no JSON`);
-    const isList = Array.isArray(value) || (isTypedArray(value) && !Buffer.isBuffer(value));
-    if (isList) return Array.from(value as Iterable<unknown>, withLists);
-    // The value itself may have a key `constructor`.
-    if (!value || (Object.getPrototypeOf(value) as object | null)?.constructor !== Object)
-        return value;
-    return Object.fromEntries(Object.entries(value).map(([name, it]) => [name, withLists(it)]));
-}
-
 /** For a result, `body` is that of its task. */
 export function encodeValue(value: unknown, body?: Data): { data: Data; type: string } {
-    const isBytes =
-        value instanceof Uint8Array || value instanceof DataView || isAnyArrayBuffer(value);
-    if (typeof value === "string") return { data: value, type: TEXT };
-    if (isBytes) return { data: serialize(value), type: BYTES };
-    const data = stringifyExactly(withLists(value ?? null), typeof body === "string" ? body : "");
-    return { data, type: JSON_TYPE };
+    if (typeof value === "string") return { data: requireWellFormed(value), type: TEXT };
+    if (isAnyArrayBuffer(value)) return { data: Buffer.from(value), type: BYTES };
+    if (value instanceof Uint8Array || value instanceof DataView)
+        return { data: asBytes(value), type: BYTES };
+    return { data: stringify(value, typeof body === "string" ? body : ""), type: JSON_TYPE };
+}
+
+/** For a place that stores no media type. There, each typed array stands for its bytes. */
+export function serialize(value: unknown): Data {
+    return ArrayBuffer.isView(value) ? asBytes(value) : encodeValue(value).data;
 }
 
 export function decodeValue(data: Data, type: string | null | undefined): unknown {
-    if (type === JSON_TYPE) return parseExactly(data.toString());
-    return type === BYTES ? asBytes(data) : data;
+    if (type === BYTES) return asBytes(data);
+    if (type !== JSON_TYPE) return data;
+
+    if (typeof data !== "string" && !isUtf8(data)) throw new SyntaxError("it is not UTF-8");
+    const json = data.toString();
+    refuseChanged(json);
+    return parseExactly(json);
 }

@@ -1,7 +1,7 @@
 // Functions as tasks: `map` and `submit`, and how a worker says why it stopped.
 
 import { GiveUp, NeedsInput, RetryLater, TaskFailed, trace } from "knhk-mesh";
-import { all, assert, bytes, fails, next, range, scenario } from "./fixtures.js";
+import { all, assert, boom, bytes, eventually, fails, next, range, scenario } from "./fixtures.js";
 
 const TRACE = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 
@@ -116,5 +116,48 @@ scenario("a program that ends in a map cancels its tasks", 1, async ({ ada, mesh
     `);
     await mesh.take("q", () => 0);
     assert.equal(await (await started).ended, 0);
+    assert.deepEqual(await mesh.tasks("q"), []);
+});
+
+for (const [what, bad] of [
+    ["a failed task", "fails"],
+    ["an item that cannot be sent", NaN],
+]) {
+    scenario(`after ${what}, a second run gets the other results`, 1, async ({ mesh }) => {
+        const calls = [];
+        serve(mesh, "q", async ({ value }) => {
+            if (value !== "fails") return calls.push(value) && value;
+            await eventually(async () => (await mesh.tasks("q", { state: "done" })).length === 29);
+            throw new GiveUp("why");
+        });
+        const error = await fails(all(mesh.map("q", range(30).with(20, bad))), /pass batch/);
+        const { batch } = error.details;
+        assert.ok(error.stack.includes(batch));
+
+        assert.deepEqual(await all(mesh.map("q", range(30), { batch })), range(30));
+        assert.deepEqual(
+            calls.sort((a, b) => a - b),
+            range(30),
+        );
+    });
+}
+
+scenario("a failed map cancels what is unfinished", 1, async ({ mesh }) => {
+    const failing = fails(all(mesh.map("q", range(3), { attempts: 1 })), TaskFailed);
+    await mesh.take("q", () => "kept");
+    await fails(mesh.take("q", boom), RangeError);
+    await failing;
+    assert.deepEqual(
+        (await mesh.tasks("q")).map((it) => it.state),
+        ["done", "failed", "cancelled"],
+    );
+});
+
+scenario("a long map keeps only one window of its old results", 1, async ({ mesh }) => {
+    serve(mesh, "q", ({ value }) => value);
+    const results = mesh.map("q", range(40), { window: 4 });
+    for (const number of range(40)) assert.equal(await next(results), number);
+    await eventually(async () => (await mesh.tasks("q")).length === 4);
+    await results.return();
     assert.deepEqual(await mesh.tasks("q"), []);
 });

@@ -156,26 +156,24 @@ scenario("the results of a list that the node refuses are sent singly", 1, async
     assert.deepEqual(await states(mesh), { done: 20, held: 0, ready: 0 });
 });
 
-scenario(
-    "calls at the same moment share a request, but not an error",
-    1,
-    async ({ t, ada, mesh }) => {
-        const requests = countRequests(t);
-        const ids = await Promise.all(range(30).map((it) => mesh.addTask("q", it)));
-        assert.equal(requests("queues"), 1);
-        assert.deepEqual(await Promise.all(ids.map(() => mesh.take("q", ({ id }) => id))), ids);
-        assert.deepEqual([requests("lists"), requests("attempts"), requests("tasks")], [2, 0, 0]);
+scenario("calls at the same moment share a request, but not an error", 1, async ({ t, mesh }) => {
+    const requests = countRequests(t);
+    const ids = await Promise.all(range(30).map((it) => mesh.addTask("q", it)));
+    assert.equal(requests("queues"), 1);
+    assert.deepEqual(await Promise.all(ids.map(() => mesh.take("q", ({ id }) => id))), ids);
+    assert.deepEqual([requests("lists"), requests("attempts"), requests("tasks")], [2, 0, 0]);
 
-        await Promise.all([
-            mesh.addTask("q", "x", { id: "good" }),
-            fails(mesh.addTask("q", "x", { after: ["nobody"] }), "not_found"),
-        ]);
-        await Promise.all(["x", "y"].map((body) => mesh.addTask("q", body, { id: "twice" })));
-        assert.equal(ada.hasWarned("another body"), 1);
+    await Promise.all([
+        mesh.addTask("q", "x", { id: "good" }),
+        fails(mesh.addTask("q", "x", { after: ["nobody"] }), "not_found"),
+    ]);
+    await Promise.all([
+        mesh.addTask("q", "x", { id: "twice" }),
+        fails(mesh.addTask("q", "y", { id: "twice" }), "conflict"),
+    ]);
 
-        let cancelling;
-        const handler = async () => void (await (cancelling ??= mesh.cancelTask("q", "twice")));
-        await Promise.all([mesh.take("q", handler), fails(mesh.take("q", handler), "lost")]);
-        assert.equal((await mesh.task("q", "good")).state, "done");
-    },
-);
+    let cancelling;
+    const handler = async () => void (await (cancelling ??= mesh.cancelTask("q", "twice")));
+    await Promise.all([mesh.take("q", handler), fails(mesh.take("q", handler), "lost")]);
+    assert.equal((await mesh.task("q", "good")).state, "done");
+});

@@ -25,18 +25,21 @@ function bare({ env: { PATH, HOME, KNHK_MESH_BIND } }, work) {
     return withEnvironment({ PATH, HOME, TMPDIR: HOME, KNHK_MESH_BIND }, work);
 }
 
-scenario("another node than the stopped usual one is named", 0, async ({ machine }) => {
-    const ada = await machine().up("ada");
-    await ada.run("down");
-    ada.spawn(["dev", "--agents", "2"]);
+for (const where of ["the default folder", "a folder that only a variable names"]) {
+    scenario(`no other node stands in for the stopped one in ${where}`, 0, async ({ machine }) => {
+        const ada = machine();
+        if (where !== "the default folder") ada.env.XDG_DATA_HOME = `${ada.home}/data`;
+        await ada.up("ada");
+        await ada.run("down");
+        await ada.up("customer", "--data-dir", "customer");
 
-    const warnings = [];
-    await withEnvironment(ada.env, async () => {
-        const onWarning = (text) => warnings.push(text);
-        await eventually(() => use({ onWarning }, (it) => it.status()));
+        const env = { ...ada.env, XDG_DATA_HOME: "" };
+        await withEnvironment(env, async () => {
+            await fails(connect(), "unreachable");
+            assert.equal((await use({ start: true }, (it) => it.status())).name, "ada");
+        });
     });
-    assert.match(warnings[0], /does not run, so this uses the one at/);
-});
+}
 
 scenario("the only node is found", 0, async ({ machine }) => {
     const ada = machine();

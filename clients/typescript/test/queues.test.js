@@ -120,7 +120,7 @@ scenario("a task and a program wait for a batch", 1, async ({ mesh }) => {
     await fails(mesh.waitForTasks("q", { batch: "prat" }), "not_found");
 });
 
-scenario("a known id with another body is reported", 1, async ({ ada, mesh }) => {
+scenario("a known id with another body is a conflict", 1, async ({ mesh }) => {
     for (const size of [1, 5000, 40_000]) {
         const [q, old, fresh, rest] = [
             `q${size}`,
@@ -128,8 +128,9 @@ scenario("a known id with another body is reported", 1, async ({ ada, mesh }) =>
             "b".repeat(size),
             Array(299).fill("x"),
         ];
-        for (const body of [old, old, fresh]) await mesh.addTask(q, body, { id: "b-300" });
-        assert.equal(ada.hasWarned(`${q} has the id b-300 with another body`), 1);
+        for (const body of [old, old]) await mesh.addTask(q, body, { id: "b-300" });
+        const { details } = await fails(mesh.addTask(q, fresh, { id: "b-300" }), "conflict");
+        assert.deepEqual(details.ids, ["b-300"]);
         for (const [tasks, batch] of [
             [[...rest, fresh], "b"],
             [[new NewTask(fresh, { id: "b-300" })]],
@@ -292,6 +293,18 @@ scenario("results come as a stream that can be resumed", 1, async ({ mesh }) => 
     assert.deepEqual(
         rest.map((it) => it.result),
         ["b", "late"],
+    );
+});
+
+scenario("a stream of results has whole bodies and results", 1, async ({ mesh }) => {
+    const bodies = [4096, 4097, 32_769, 300_000].map((size) => `${size}`.padEnd(size));
+    await mesh.addTasks("q", bodies);
+    await mesh.work("q", (task) => `${task.body}!`, { untilEmpty: true });
+
+    const tasks = await all(await mesh.followResults("q"));
+    assert.deepEqual(
+        tasks.map((it) => [it.body, it.result]),
+        bodies.map((it) => [it, `${it}!`]),
     );
 });
 

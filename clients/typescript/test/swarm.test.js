@@ -33,8 +33,11 @@ scenario("an update of JSON gets what the last one has returned", 1, async ({ ad
         mesh.update("prose", () => 1, json),
         /prose is not JSON/,
     );
-    assert.equal(await mesh.update("prose", () => [1], { wait: "5s" }), "[1]");
-    assert.match(warnings.join(), /json: true/);
+    await fails(
+        mesh.update("prose", () => [1], { wait: "5s" }),
+        /json: true/,
+    );
+    assert.equal(await mesh.get("prose"), "no JSON");
 });
 
 scenario(
@@ -53,9 +56,9 @@ scenario(
 
         const edit = async (plan) => {
             if (plan === undefined) await mesh.set("plan", "plain");
-            return { was: plan };
+            return `it was ${plan}`;
         };
-        assert.equal(await mesh.update("plan", edit), '{"was":"plain"}');
+        assert.equal(await mesh.update("plan", edit), "it was plain");
     },
 );
 

@@ -247,9 +247,25 @@ scenario("a bigint keeps its digits in a value, a body and a result", 1, async (
     assert.equal(BigInt(result), n + 1n);
 });
 
-scenario("a number that JSON lacks is stored as null, with a warning", 1, async ({ mesh }) => {
-    const warned = once(process, "warning");
-    await mesh.set("key", { score: NaN });
-    assert.equal(await mesh.get("key"), '{"score":null}');
-    assert.match((await warned)[0].message, /NaN in the field "score" is stored as null/);
+scenario("a refused value changes nothing, and a cycle is refused", 1, async ({ mesh }) => {
+    await mesh.set("key", "before");
+    await fails(mesh.set("key", { score: NaN }), /the field score is NaN/);
+    const error = new RangeError("why");
+    error.details = { error };
+    await fails(mesh.set("key", { error }), /circular/);
+    assert.equal(await mesh.get("key"), "before");
+    await fails(mesh.set("\ud83d", "two such keys would be the same"), /half of a character/);
+});
+
+scenario("a typed array is stored as its bytes, and in JSON as a list", 1, async ({ mesh }) => {
+    const vector = Float32Array.of(0.5, 2);
+    await mesh.setMany({ alone: vector, inside: { vector } });
+    assert.deepEqual(await mesh.getBytes("alone"), asBytes(vector));
+    assert.equal(await mesh.get("inside"), '{"vector":[0.5,2]}');
+});
+
+scenario("a prefix with a star is refused", 1, async ({ mesh }) => {
+    await mesh.set("notes/a", "x");
+    for (const method of ["items", "watch", "files", "claims"])
+        await fails(mesh[method]("notes/*"), { code: "usage", help: 'use "notes/"' });
 });
