@@ -7,6 +7,7 @@ import enum
 import importlib.util
 import math
 import os
+import re
 import struct
 import sys
 import uuid
@@ -20,6 +21,7 @@ from pydantic import BaseModel, Field, SecretStr, create_model
 SEED = int(os.environ.get("VALUES_SEED", "1"))
 COUNT = int(os.environ.get("VALUES_COUNT", "300"))
 TEXTS = ["", "a", "1", "NaN", "ü😀", '"', "\\", "\n\t", "\0", "1234567890123456789", "__proto__"]
+REFUSED = object()
 
 
 class Colour(enum.Enum):
@@ -119,6 +121,64 @@ def record(rng, depth):
     }
     kind = create_model(name, __config__=config, **fields)
     return kind, kind.model_construct(**values)
+
+
+def value_of_wider_annotation(rng):
+    """A union or a base class, and a value of one of its members or subclasses."""
+    # An array equals the list of its items.
+    kinds = [it for it in LEAVES if it is not numpy.ndarray]
+    members = [(it, LEAVES[it](rng)) for it in rng.sample(kinds, 2)]
+    base = dataclasses.make_dataclass("Base", [("a", int)])
+    for name in rng.sample(["One", "Two", "Three"], 2):
+        more = rng.choice([[], [("b", str, "")], [("b", int, 0)], [("c", str, "")]])
+        kind = dataclasses.make_dataclass(
+            name, [("a", int), *more], bases=rng.choice([(), (base,)])
+        )
+        members.append((kind, kind(1)))
+        if issubclass(kind, base):
+            members.append((base, kind(1)))
+    members += [(base, base(1)), (dict, {"a": 1})]
+
+    (first, value), (second, _) = rng.sample(members, 2)
+    kind = rng.choice([first | second, second | first, first])
+    return rng.choice(
+        [(kind, value), (list[kind], [value]), (dict[str, kind | None], {"a": value})]
+    )
+
+
+def any_value(rng, depth=3):
+    """A value, and what the README says arrives without an annotation, which may be `REFUSED`."""
+    if depth == 0 or rng.random() < 0.35:
+        return unsupported_leaf(rng) if rng.random() < 0.1 else supported_leaf(rng)
+
+    pairs = [any_value(rng, depth - 1) for _ in range(rng.randint(1, 3))]
+    values, plain = map(list, zip(*pairs, strict=True))
+    fields, plain_fields = (dict(zip("abc", it, strict=False)) for it in (values, plain))
+    record = dataclasses.make_dataclass("Record", list(fields))
+    model = create_model("Model", **dict.fromkeys(fields, (Any, ...)))
+
+    forms = [(values, plain), (tuple(values), plain), (fields, plain_fields)]
+    forms.append((record(**fields), plain_fields))
+    # Whether a model keeps NaN in a field of type `Any` depends on the release of pydantic.
+    if not re.search(r"\b(nan|inf)\b", repr(plain)):
+        forms.append((model(**fields), plain_fields))
+    value, arriving = rng.choice(forms)
+    return value, REFUSED if any(it is REFUSED for it in plain) else arriving
+
+
+def supported_leaf(rng):
+    plain, id, items = json_value(rng, 1), LEAVES[uuid.UUID](rng), array(rng)
+    day = datetime.date.fromordinal(rng.randrange(1, 800_000))
+    others = [(id, str(id)), (items, items.tolist()), (day, day.isoformat())]
+    others += [(Colour.BLUE, 2), (decimal.Decimal("1.50"), "1.50"), ({"a"}, ["a"])]
+    return rng.choice([(plain, plain)] * 4 + others)
+
+
+def unsupported_leaf(rng):
+    score = create_model("Score", logprob=(float, ...))(logprob=rng.choice([math.nan, -math.inf]))
+    key = rng.choice([1, None, 1.5, (1, 2), Colour.BLUE, datetime.date(2020, 1, 2)])
+    values = [object(), len, b"text", b"\xff", bytearray(b"a"), SecretStr("made up"), score]
+    return rng.choice([*values, {key: "a"}, {1: "a", "1": "b"}, "\ud800"]), REFUSED
 
 
 def comparable(value):

@@ -3,12 +3,13 @@
 import asyncio
 import itertools
 import logging
+import re
 import signal
 import subprocess
 import sys
 import threading
 import time
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 
 import knhk_mesh
@@ -16,7 +17,7 @@ import pytest
 from conftest import PATIENCE, ROOT
 from knhk_mesh import GiveUp, NeedsInput, RetryLater, TaskFailed, WaitTimeout, current_task, sync
 from pydantic import BaseModel
-from test_python import fails
+from test_python import eventually, fails
 
 TRACE = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 
@@ -103,7 +104,52 @@ def test_a_failure_has_its_remote_traceback_and_ends_no_worker(ada, mesh):
         assert "in invert" in results[1].traceback and "SystemExit" in str(results[2])
         with pytest.raises(TaskFailed, match="ZeroDivisionError") as raised:
             list(mesh.map("q", [1, 0, 2], attempts=1))
-    assert [it.id for it in mesh.tasks("q")] == [raised.value.id]
+    assert mesh.task("q", raised.value.id).state == "failed"
+
+
+@pytest.mark.parametrize("failure", ["task", "result", "item"])
+def test_a_failed_item_leaves_the_other_results_for_a_second_run(ada, mesh, failure):
+    calls = []
+
+    def size(item):
+        calls.append(item)
+        return "many" if item == "result" else len(item) // (item != "task")
+
+    items = [set("abcdef"), *map(str, range(8))]
+    with worker(ada, "q", size):
+        with pytest.raises((TaskFailed, ValueError, TypeError)) as raised:
+            last = object() if failure == "item" else failure
+            list(mesh.map("q", [*items, last], attempts=1, returns=int))
+
+        told = str(raised.value) + "".join(getattr(raised.value, "__notes__", []))
+        batch = re.search("batch='(.*?)'", told)[1]
+        calls.clear()
+        assert list(mesh.map("q", items, batch=batch)) == [6] + [1] * 8
+    assert calls == []
+
+
+def test_a_long_map_keeps_only_a_window_of_finished_tasks(ada, mesh):
+    with worker(ada, "q", str), closing(mesh.map("q", range(40), window=4)) as results:
+        assert list(itertools.islice(results, 39))[-1] == "38"
+        eventually(lambda: len(mesh.tasks("q")) == 4 + 1)
+
+
+def test_a_checkpoint_is_the_same_in_the_attempt_that_saves_it(mesh):
+    mesh.add_task("q", "x")
+    with mesh.take("q") as task:
+        task.save_checkpoint({"seen": (1, 2), "at": Point(1, 2)})
+        with pytest.raises(TypeError, match=r"`pages` has a key.*str\(key\)"):
+            task.save_checkpoint({"pages": {1: "done"}})
+        assert task.checkpoint == {"seen": [1, 2], "at": {"x": 1, "y": 2}}
+
+
+def test_the_error_of_a_task_has_no_terminal_escapes(ada, mesh):
+    def shout(_):
+        raise GiveUp("\x1b[2J")
+
+    with worker(ada, "q", shout), pytest.raises(TaskFailed) as raised:
+        mesh.submit("q", 1).result(PATIENCE)
+    assert "\\x1b[2J" in str(raised.value) and "\x1b" not in str(raised.value)
 
 
 def test_maps_form_a_lazy_pipeline_and_leave_nothing_when_abandoned(ada, mesh):

@@ -53,13 +53,12 @@ def test_a_task_and_a_program_wait_for_a_batch(mesh):
 
 
 @pytest.mark.parametrize("size", [1, 5_000, 40_000])
-def test_a_known_id_with_another_body_is_reported(mesh, caplog, size):
+def test_a_known_id_with_another_body_is_a_conflict(mesh, size):
     old, new = "a" * size, "b" * size
     mesh.add_task("q", old, id="b-300")
     mesh.add_task("q", old, id="b-300")
-    assert caplog.messages == []
-    mesh.add_task("q", new, id="b-300")
-    assert "another body" in caplog.text
+    with fails("conflict"):
+        mesh.add_task("q", new, id="b-300")
     for tasks, batch in [(["x"] * 299 + [new], "b"), ([NewTask(new, "b-300")], None)]:
         with pytest.raises(MeshError, match="b-300") as refused:
             mesh.add_tasks("q", iter(tasks), batch=batch)
@@ -83,6 +82,20 @@ def test_results_are_whole_or_raise(mesh, bob):
         mesh.results("q")
     assert incomplete.value.details["results"] == expected
     assert incomplete.value.details["missing"] == {"open": "waiting"}
+
+
+@pytest.mark.parametrize("size", [5_000, 40_000])
+def test_single_and_followed_tasks_have_their_whole_payloads(mesh, size):
+    body, checkpoint, result = (letter * size for letter in "bcr")
+    mesh.add_task("q", body, id="a")
+    with mesh.take("q") as task:
+        task.save_checkpoint(checkpoint)
+        assert mesh.task("q", "a").checkpoint == checkpoint
+        task.result = result
+
+    with mesh.follow_results("q") as followed:
+        for task in (mesh.task("q", "a"), next(followed)):
+            assert (task.body, task.result) == (body, result)
 
 
 def test_history_and_logs_tell_why_an_attempt_failed(mesh, bob):
@@ -195,9 +208,10 @@ def test_results_come_as_a_stream_that_can_be_resumed(mesh):
 
 
 def test_a_stream_of_results_tells_of_those_that_were_cleared(mesh):
-    mesh.add_tasks("q", ["a", NewTask("b", delay="1h")], batch="b")
+    mesh.add_task("q", "a", id="b-1")
     drain(mesh)
     mesh.clear_queue("q")
+    mesh.add_task("q", "b", id="b-2")
     mesh.cancel_task("q", "b-2")
     with mesh.follow_results("q", batch="b") as results:
         assert next(results).state == "cancelled"
@@ -217,13 +231,12 @@ def test_a_cursor_skips_nothing_in_a_queue_that_was_cleared_and_filled_again(mes
         mesh.clear_queue("q")
 
 
-def test_results_warn_if_the_end_of_a_batch_was_cleared(mesh, caplog):
+def test_clearing_does_not_cut_a_running_batch(mesh):
     mesh.add_tasks("q", ["1", "10"], batch="x")
     mesh.add_task("q", "sum", after=["x"])
     with mesh.take("q") as first:
         with mesh.take("q") as second:
             second.result = "10"
-        assert mesh.clear_queue("q") == 1
+        assert mesh.clear_queue("q") == 0
         first.result = "1"
-    assert mesh.results("q", batch="x") == {"x-1": "1"}
-    assert "x may lack results" in caplog.text
+    assert mesh.results("q", batch="x") == {"x-1": "1", "x-2": "10"}

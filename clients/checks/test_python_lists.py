@@ -403,8 +403,8 @@ def test_prompts_and_answers_travel_in_lists_without_a_transfer(mesh, posts, mon
 
 
 def test_long_payloads_share_a_few_connections(mesh, monkeypatch):
-    opened, open = [], _transfers.Transfer.open
-    monkeypatch.setattr(_transfers.Transfer, "open", lambda *it: opened.append(1) or open(*it))
+    opened, open = [], _transfers.connect
+    monkeypatch.setattr(_transfers, "connect", lambda *it: opened.append(1) or open(*it))
     bodies = [bytes([255, number]) * 300_000 for number in range(30)]
     ids = mesh.add_tasks("q", bodies)
     assert mesh.work("q", lambda body: body[::-1], until_empty=True) == 30

@@ -27,3 +27,10 @@ def test_a_file_has_one_path_in_all_worktrees_and_clones(tmp_path, monkeypatch):
             _in_project([tmp_path / "other/a"])
         assert caught.value.code == "usage"
     assert _in_project(["vendor/shop/a", "."]) == ("shop", ["vendor/shop/a", "."])
+
+
+def test_a_clone_is_of_the_same_project_whatever_its_remote_is_called(tmp_path, monkeypatch):
+    for line in ["init -q shop", "clone -q --origin upstream shop copy"]:
+        subprocess.run(["git", *line.split()], cwd=tmp_path, check=True)
+    monkeypatch.chdir(tmp_path / "copy")
+    assert _in_project(["a"]) == ("shop", ["a"])

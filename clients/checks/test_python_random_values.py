@@ -1,12 +1,23 @@
-"""Random annotated values arrive equal, or are refused. VALUES_SEED and VALUES_COUNT vary them."""
+"""Random values arrive equal, or are refused. VALUES_SEED and VALUES_COUNT vary them."""
 
+import json
 import random
 from contextlib import suppress
 
 import knhk_mesh
+import pytest
 from conftest import PATIENCE
 from knhk_mesh._payloads import to_data
-from random_values import COUNT, SEED, annotated_value, comparable, released_client
+from random_values import (
+    COUNT,
+    REFUSED,
+    SEED,
+    annotated_value,
+    any_value,
+    comparable,
+    released_client,
+    value_of_wider_annotation,
+)
 from test_python_functions import mesh as mesh
 
 
@@ -22,7 +33,7 @@ def outcome(sender, receiver, kind, value):
         return "refused"
     try:
         got = receiver._values.Decoder(kind)(to_data(raw), media_type)
-    except ValueError:
+    except (TypeError, ValueError):
         return "refused"
     except NotImplementedError:
         # The last release passes this on from pydantic 2.5.
@@ -53,6 +64,66 @@ def test_annotated_functions_get_and_return_those_values(mesh):
             seen.append(comparable(future.result(PATIENCE)))
         arrives = outcome(knhk_mesh, knhk_mesh, kind, value) == "equal"
         assert seen == ([comparable(value)] * 2 if arrives else [])
+
+
+def unannotated_samples(count):
+    for number in range(count):
+        yield any_value(random.Random(f"{SEED}-{number}"))
+
+
+def through_task(mesh, value):
+    def echo(argument):
+        got.append(argument)
+        return value
+
+    got = []
+    future = mesh.submit("q", value, attempts=1)
+    mesh.work("q", echo, until_empty=True)
+    return [*got, future.result(PATIENCE)]
+
+
+def through_checkpoint(mesh, value):
+    mesh.add_task("saving", "", attempts=1)
+    with mesh.take("saving") as first:
+        first.save_checkpoint(value)
+        raise knhk_mesh.RetryLater(0)
+    with mesh.take("saving") as second:
+        return [first.checkpoint, second.checkpoint]
+
+
+def through_update(mesh, value):
+    written = mesh.update("key", lambda _: [value], json=True)
+    return written + mesh.update("key", lambda it: it, json=True)
+
+
+def through_message(mesh, value):
+    with mesh.subscribe("topic") as messages:
+        mesh.publish("topic", [value])
+        return json.loads(next(messages).message)
+
+
+@pytest.mark.parametrize(
+    "send", [through_task, through_checkpoint, through_update, through_message]
+)
+def test_a_value_without_an_annotation_arrives_as_its_plain_form_or_is_refused(mesh, send):
+    refused = 0
+    for value, plain in unannotated_samples(COUNT // 3):
+        if plain is REFUSED:
+            refused += 1
+            with pytest.raises((TypeError, ValueError, knhk_mesh.TaskFailed)):
+                send(mesh, [value])
+        else:
+            got = send(mesh, [value])
+            assert got and all(comparable(it) == comparable([plain]) for it in got), value
+    assert 0 < refused < COUNT // 6
+
+
+def test_a_member_of_a_union_or_a_subclass_is_decoded_equal_or_refused():
+    outcomes = set()
+    for number in range(COUNT):
+        kind, value = value_of_wider_annotation(random.Random(f"{SEED}-{number}"))
+        outcomes.add(outcome(knhk_mesh, knhk_mesh, kind, value))
+    assert outcomes == {"equal", "refused"}
 
 
 def test_all_that_the_last_release_delivered_equal_still_arrives():

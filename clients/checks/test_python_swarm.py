@@ -73,7 +73,7 @@ def test_updates_from_threads_at_two_nodes_lose_no_edit(ada, bob):
     assert sorted(entries) == [f"{agent}-{number}" for agent in range(4) for number in range(10)]
 
 
-def test_an_update_of_json_gets_what_the_last_one_has_returned(ada, caplog):
+def test_an_update_of_json_gets_what_the_last_one_has_returned(ada):
     with connect(data_dir=ada.data_dir) as mesh:
         for step in "ab":
             plan = mesh.update("plan", lambda plan, step=step: [*(plan or []), step], json=True)
@@ -81,13 +81,13 @@ def test_an_update_of_json_gets_what_the_last_one_has_returned(ada, caplog):
         for value in ["12", 0, False, {"a": None}]:
             mesh.update("any", lambda _, value=value: value, json=True)
             assert mesh.update("any", lambda it: [it], json=True) == [value]
-        assert "json=True" not in caplog.text
 
         mesh.set("prose", "no JSON")
         with pytest.raises(ValueError, match="'prose' is not JSON"):
             mesh.update("prose", lambda _: 1, json=True)
-        assert mesh.update("prose", lambda _: ["text"], wait=5) == '["text"]'
-        assert "json=True" in caplog.text
+        with pytest.raises(TypeError, match="json=True"):
+            mesh.update("prose", lambda _: ["text"], wait=5)
+        assert mesh.get("prose") == "no JSON"
 
 
 def test_more_updates_than_a_node_serves_at_a_time_wait_in_the_client(ada):
@@ -177,7 +177,7 @@ def test_a_conditional_write_needs_the_current_version(ada):
         assert mesh.delete("plan", if_version=second.version)
 
 
-def test_values_and_members_take_what_tasks_take_and_a_star_warns(ada, caplog):
+def test_values_and_members_take_what_tasks_take_and_a_star_is_refused(ada):
     class Step(BaseModel):
         name: str
 
@@ -186,7 +186,9 @@ def test_values_and_members_take_what_tasks_take_and_a_star_warns(ada, caplog):
         mesh.add("numbers", 3)
         assert (mesh.get("step"), mesh.get("numbers")) == ('{"name":"test"}', ["3"])
         assert mesh.remove("numbers", 3)
-        assert mesh.items("st*") == [] and "use 'st'" in caplog.text
+        for call in (mesh.items, mesh.watch, mesh.files, mesh.claims):
+            with pytest.raises(MeshError, match="use 'st'"), call("st*"):
+                pass
 
 
 def test_a_killed_agent_leaves_its_name_and_the_totals_to_those_that_run(ada, bob, program):

@@ -1,4 +1,4 @@
-"""A value that is annotated with its class arrives equal, or there is an error."""
+"""A value arrives equal, or there is an error."""
 
 import array
 import json
@@ -8,16 +8,26 @@ import subprocess
 import sys
 import threading
 from dataclasses import dataclass
-from typing import Any, Generic, NamedTuple, Protocol, TypedDict, TypeVar
+from typing import Annotated, Any, Generic, NamedTuple, Protocol, TypedDict, TypeVar
 
 import numpy
 import pytest
 from conftest import PATIENCE, ROOT
 from knhk_mesh import NewTask, TaskFailed
 from knhk_mesh._payloads import to_data
-from knhk_mesh._values import JSON, Decoder, encode, encode_body
+from knhk_mesh._trailer import Trailer
+from knhk_mesh._values import JSON, Decoder, encode, encode_body, encode_checkpoint, encode_plain
 from numpy.typing import ArrayLike, NDArray
-from pydantic import VERSION, BaseModel, ConfigDict, Field, PrivateAttr, SecretStr, field_validator
+from pydantic import (
+    VERSION,
+    BaseModel,
+    ConfigDict,
+    Field,
+    PlainSerializer,
+    PrivateAttr,
+    SecretStr,
+    field_validator,
+)
 from pydantic_core import to_json
 from test_python import fails
 from test_python_functions import Point, worker
@@ -101,9 +111,6 @@ def sent(value, kind):
     [
         (Request(max_tokens=900), "Request.max_tokens", {"maxTokens": 900}),
         (Incoming(maxTokens=900), "Incoming.max_tokens", {"max_tokens": 900}),
-        (Login(word="made up"), "secret", {"word": "**********"}),
-        pytest.param(SecretStr("made up"), "secret", "**********", marks=NEWER_PYDANTIC),
-        (Score(logprob=-math.inf), "Score.logprob", {"logprob": None}),
         (Doubled(n=1), "Doubled.n", {"n": 2}),
         (Loose((1, 2)), "Loose.anything", {"anything": [1, 2]}),
         (Loose(numpy.ones(1)), "Loose.anything", {"anything": [1]}),
@@ -117,6 +124,51 @@ def test_a_change_is_refused_only_where_the_class_is_the_annotation(value, cause
             sent(outer, kind)
     assert sent(value, None) == sent(value, type(unannotated)) == unannotated
     assert json.loads(encode(value)[0]) == unannotated
+
+
+@pytest.mark.parametrize(
+    ("value", "cause"),
+    [
+        ({"logins": [Login(word="made up")]}, r"`logins\[0\].word` is a secret"),
+        pytest.param(SecretStr("made up"), "secret", marks=NEWER_PYDANTIC),
+        ({"names": {1: "a", "1": "b"}}, "`names` has two keys"),
+    ],
+)
+def test_the_sender_refuses_what_no_annotation_could_restore(value, cause):
+    for encoder in (encode, encode_plain, encode_checkpoint):
+        with pytest.raises(TypeError, match=cause):
+            encoder(value)
+
+
+@pytest.mark.parametrize(
+    ("value", "cause", "exact"),
+    [
+        ({"image": b"PNG"}, "`image` has bytes", dict[str, bytes]),
+        ({"a": [0.5] * 20 + [b"x"]}, r"`a\[20\]` has bytes", dict[str, list[float | bytes]]),
+        ({"pages": {1: "a"}}, "`pages` has a key", dict[str, dict[int, str]]),
+        (Box({1: b"a"}), "`item.*` has", Box[dict[int, bytes]]),
+        ({"a": Score(logprob=-math.inf)}, "`a.logprob` is infinite", None),
+    ],
+)
+def test_what_json_changes_needs_its_exact_annotation(value, cause, exact):
+    for kind in (None, dict, dict[str, Any]):
+        with pytest.raises(ValueError, match=cause):
+            sent(value, kind)
+    for encoder in (encode_plain, encode_checkpoint):
+        with pytest.raises(TypeError, match=cause):
+            encoder(value)
+    if exact:
+        assert sent(value, exact) == value
+
+
+def test_what_a_model_does_not_send_is_not_refused():
+    class Account(BaseModel):
+        word: SecretStr = Field(exclude=True)
+        image: Annotated[bytes, PlainSerializer(bytes.hex)]
+        note: str = "**********"
+
+    got = sent(Account(word="made up", image=b"\xff"), None)
+    assert got == {"image": "ff", "note": "**********"}
 
 
 @pytest.mark.parametrize(
@@ -237,7 +289,18 @@ def test_a_batch_from_a_client_without_trailers_and_sorted_sets_can_be_resumed(a
             list(mesh.map("q", items[2:], batch="b"))
 
 
-def test_task_run_prints_each_json_result_as_a_line_and_a_text_as_it_is(ada):
+def test_a_batch_whose_trailers_lack_the_fragile_parts_can_be_resumed(ada, mesh):
+    def size(item: dict[int, numpy.ndarray]):
+        return len(item[1])
+
+    item = {1: numpy.ones(2, "float32")}
+    stored = b'{"1":[1.0,1.0]}' + Trailer(arrays={"*": ("float32", [])}).as_whitespace()
+    mesh.add_tasks("q", [NewTask(stored, media_type=JSON)], batch="b")
+    with worker(ada, "q", size):
+        assert list(mesh.map("q", [item], batch="b")) == [2]
+
+
+def test_task_run_prints_each_result_as_a_line(ada):
     (ada.home / "list").write_text('1\n2\nnull\n[3]\n"a"\n"b"\n')
     with worker(ada, "q", json.loads):
-        assert ada.run("task", "run", "q", "--from", "list").stdout == "1\n2\n[3]\nab"
+        assert ada.run("task", "run", "q", "--from", "list").stdout == "1\n2\n[3]\na\nb\n"

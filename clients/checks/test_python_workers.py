@@ -225,10 +225,11 @@ def taking(kind):
     return function
 
 
-def test_a_chunk_size_for_a_function_of_one_body_gets_a_warning(mesh, caplog):
-    for kind in (list, list[str], Sequence, Any, None, str):
-        mesh.work("q", taking(kind), chunk_size=2, until_empty=True)
-        assert ("gets a list, but" in caplog.text) == (kind is str)
+def test_a_chunk_size_for_a_function_of_one_body_is_refused(mesh):
+    for kind in (list, list[str], Sequence, Any, None):
+        assert mesh.work("q", taking(kind), chunk_size=2, until_empty=True) == 0
+    with pytest.raises(TypeError, match="gets a list, but"):
+        mesh.work("q", taking(str), chunk_size=2, until_empty=True)
 
 
 def test_a_missing_chunk_size_is_named_for_texts_and_json(mesh):

@@ -209,7 +209,7 @@ class Attempt(Claim):
 
     @property
     def checkpoint(self) -> Any:  # noqa: ANN401
-        """The last value that an attempt has saved, or None."""
+        """The last value that an attempt has saved, as text, bytes or plain JSON; or None."""
         self._has_read_checkpoint = True
         return self._checkpoint
 
@@ -235,7 +235,7 @@ class Attempt(Claim):
     @property
     def value(self) -> Any:  # noqa: ANN401
         """The body as it was given to `map` or `submit`: a text, bytes or a JSON value."""
-        return _values.decode(self.body, self.media_type)
+        return _values.Decoder()(self.body, self.media_type)
 
     @property
     def body_bytes(self) -> bytes:
@@ -329,7 +329,7 @@ class Attempt(Claim):
     def save_checkpoint(self, value: object) -> Any:  # noqa: ANN401
         """Saves a value that later attempts get as `checkpoint`. Async code awaits it."""
         self._note_checkpoint()
-        saving = self._save(self._client, value)
+        saving = self._save(self._client, _values.encode_checkpoint(value))
         if not is_in_async_code():
             return self._block_on(saving)
 
@@ -623,13 +623,12 @@ class Attempt(Claim):
         if isinstance(ending, GiveUp):
             self._log_traceback(ending)
 
-    async def _save(self, client: Client, value: object) -> None:
-        # Sets are sorted as in the items of subtasks, so that those keep their ids.
-        raw, media_type, _ = _values.encode_body(value, has_id=True)
-        body = await _payloads.store(client, self._queue, "checkpoint", raw)
-        body |= {"fence": self.fence, "checkpoint_type": media_type}
+    async def _save(self, client: Client, value: _values.Encoded) -> None:
+        body = await _payloads.store(client, self._queue, "checkpoint", value.raw)
+        body |= {"fence": self.fence, "checkpoint_type": value.media_type}
         await insist(client, "PUT", self._path.replace("tasks", "checkpoints", 1), to_json(body))
-        self.checkpoint = value
+        # This attempt sees what a later one would.
+        self.checkpoint = _values.decode(_payloads.to_data(value.raw), value.media_type)
 
     async def _completion(self, client: Client) -> dict[str, object]:
         """The fields of the request that ends the attempt."""
@@ -642,7 +641,7 @@ class Attempt(Claim):
             if self._subtasks:
                 await self._subtasks.warn_if_stale(client, ending)
             if ending.checkpoint is not None:
-                await self._save(client, ending.checkpoint)
+                await self._save(client, _values.encode_checkpoint(ending.checkpoint))
             if isinstance(ending, Misfit):
                 return ending.fields() | {"action": "decline"}
             return ending.fields()

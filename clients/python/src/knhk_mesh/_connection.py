@@ -62,12 +62,12 @@ class Address:
     def path(self, rest: str) -> str:
         return urlsplit(self.url).path.rstrip("/") + rest
 
-    def headers(self) -> str:
+    def headers(self) -> dict[str, str]:
         token = (self.token or "").strip()
         if not (token.isascii() and token.isprintable()):
             raise MeshError("usage", "the token is not valid", "see `knhk-mesh page`")
-        host = f"Host: {urlsplit(self.url).netloc}\r\n"
-        return f"{host}Authorization: Bearer {token}\r\n" if token else host
+        host = {"Host": urlsplit(self.url).netloc}
+        return host | {"Authorization": f"Bearer {token}"} if token else host
 
     async def dial(self, protocol: asyncio.BaseProtocol) -> asyncio.Transport:
         """Returns the transport. It uses no proxy, which would see the token."""
@@ -136,7 +136,8 @@ class Connection:
 
     async def open(self, address: Address) -> None:
         """Fails unless the node runs the release of this client, or a later one."""
-        request = handshake(address.path("/v1/connection"), address.headers())
+        headers = "".join(f"{name}: {value}\r\n" for name, value in address.headers().items())
+        request = handshake(address.path("/v1/connection"), headers)
         self._socket = WebSocket(self._receive, self._end)
         transport = await address.dial(self._socket)
         try:

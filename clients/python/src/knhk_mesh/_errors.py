@@ -66,12 +66,18 @@ class TaskFailed(MeshError):
         return str(self.details.get("traceback", ""))
 
     def __str__(self) -> str:
-        remote = f"\n\nAt the worker:\n{self.traceback.rstrip()}" if self.traceback else ""
+        remote = f"\n\nAt the worker:\n{printable(self.traceback).rstrip()}" if self.traceback else ""
         return super().__str__() + remote
 
 
 class WaitTimeout(MeshError, TimeoutError):
     """The `timeout` of a wait for tasks is over."""
+
+
+def lost(why: object) -> MeshError:
+    """The error of a transfer whose connection has failed."""
+    help = "check it with `knhk-mesh status`, and try again"
+    return MeshError("unreachable", f"the node is not reachable: {why}", help)
 
 
 def parse_error(body: bytes) -> MeshError:

@@ -13,14 +13,14 @@ import stat
 import time
 import unicodedata
 import warnings
-from collections.abc import AsyncGenerator, AsyncIterator, Iterator
-from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
+from collections.abc import AsyncGenerator, Iterator
+from contextlib import aclosing, closing, contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO, TypeAlias
 
+from . import _transfers
 from ._client import STOPPING, Client, escape
-from ._errors import MeshError, parse_error
-from ._transfers import lost
+from ._errors import MeshError, lost
 from .models import File
 
 PIECE = 512 << 10
@@ -49,46 +49,6 @@ async def _find_as_typed(client: Client, name: str) -> File | None:
     files = map(File.model_validate, await client.ask("GET", "files", prefix=common))
     similar = (it for it in files if unicodedata.normalize("NFC", it.name) == wanted)
     return max(similar, key=lambda it: it.at_ms, default=None)
-
-
-@asynccontextmanager
-async def _request(
-    client: Client, head: str, headers: str = ""
-) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
-    address, (method, target) = client.address, head.split(" ")
-    reader = asyncio.StreamReader(PIECE)
-    protocol = asyncio.StreamReaderProtocol(reader)
-    try:
-        transport = await address.dial(protocol)
-    except OSError as error:
-        raise lost(error) from None
-    try:
-        writer = asyncio.StreamWriter(transport, protocol, reader, asyncio.get_running_loop())
-        line = f"{method} {address.path(target)} HTTP/1.1\r\n"
-        writer.write(f"{line}{address.headers()}{headers}\r\n".encode())
-        yield reader, writer
-    finally:
-        transport.abort()
-
-
-async def _read(reader: asyncio.StreamReader, length: int) -> bytes:
-    try:
-        return await reader.readexactly(length)
-    except (OSError, EOFError):
-        raise lost("the connection has ended") from None
-
-
-async def _answer(reader: asyncio.StreamReader) -> int:
-    """Returns the length of the body of a successful answer."""
-    try:
-        status, *lines = (await reader.readuntil(b"\r\n\r\n")).lower().split(b"\r\n")
-    except (OSError, EOFError):
-        raise lost("the connection has ended") from None
-    lengths = (line.split(b":")[1] for line in lines if line.startswith(b"content-length:"))
-    length = int(next(lengths, b"0"))
-    if status.split()[1] != b"200":
-        raise parse_error(await _read(reader, length))
-    return length
 
 
 class _Source:
@@ -152,24 +112,19 @@ async def put(client: Client, name: str, source: Place | bytes, ttl_ms: int | No
 
 
 async def _upload(client: Client, head: str, source: BinaryIO | _Source) -> File:
-    async with _request(client, head, "Transfer-Encoding: chunked\r\n") as (reader, writer):
-        # The node may refuse the file before its end.
-        answer = asyncio.ensure_future(_answer(reader))
-        try:
-            while not answer.done():
-                piece = await asyncio.to_thread(source.read, PIECE)
-                if not isinstance(piece, bytes):
-                    raise TypeError("the file has to be open in binary mode, and blocking")
-                try:
-                    writer.write(b"%x\r\n%b\r\n" % (len(piece), piece))
-                    await writer.drain()
-                except OSError:
-                    break
-                if not piece:
-                    break
-            return File.model_validate_json(await _read(reader, await answer))
-        finally:
-            answer.cancel()
+    with closing(await _transfers.connect(client.address)) as connection:
+        connection.begin(head, length=None)
+        while not connection.is_answered:
+            piece = await asyncio.to_thread(source.read, PIECE)
+            if not isinstance(piece, bytes):
+                raise TypeError("the file has to be open in binary mode, and blocking")
+            if not piece:
+                break
+            await connection.write(piece)
+
+        connection.finish()
+        await connection.read_head()
+        return File.model_validate_json(await connection.read_body())
 
 
 def _descriptor(path: Path) -> int | None:
@@ -326,11 +281,14 @@ async def _pieces(client: Client, name: str, hash: str, size: int) -> AsyncGener
         head = client.head("GET", f"files/{escape(name)}", {"offset": offset, "hash": hash})
         has_begun = False
         try:
-            async with _request(client, head) as (reader, _):
-                await _answer(reader)
+            with closing(await _transfers.connect(client.address)) as connection:
+                connection.begin(head)
+                connection.finish()
+                await connection.read_head()
                 has_begun = True
                 while offset < size:
-                    piece = await _read_some(reader)
+                    if not (piece := await connection.read_piece()):
+                        raise lost(f"it has sent {offset} of the {size} bytes of {name}")
                     yield piece
                     offset, failed_at = offset + len(piece), None
         except MeshError as error:
@@ -339,10 +297,3 @@ async def _pieces(client: Client, name: str, hash: str, size: int) -> AsyncGener
             if not (may_return or (has_begun and is_first)):
                 raise
             await asyncio.sleep(0.1)
-
-
-async def _read_some(reader: asyncio.StreamReader) -> bytes:
-    with suppress(OSError):
-        if piece := await reader.read(PIECE):
-            return piece
-    raise lost("the connection has ended")

@@ -128,9 +128,10 @@ class Functions:
     ) -> AsyncGenerator[Any, None]:
         """Runs a task for each item, and yields the results in order while the job runs.
 
-        It reads `items` at most `window` ahead, forgets each task that it has yielded, and cancels
-        the rest if it is abandoned. With `batch="x"`, the tasks `x-1`, `x-2` and so on stay
-        and go on, and a second run does only those without a result.
+        It reads `items` at most `window` ahead. At its end, it forgets its tasks, and cancels those
+        that are unfinished. With `batch="x"`, the tasks `x-1`, `x-2` and so on stay and go on, and
+        a second run does only those without a result. If an item fails or times out, the results
+        stay too, and the error names their batch.
 
         It raises `TaskFailed`, or yields that with `return_exceptions`, and raises `WaitTimeout`
         if one result takes longer than `timeout`. `returns` is a type that decodes the results.
@@ -172,22 +173,23 @@ class Functions:
     ) -> Future:
         """Adds one task as `map` does, with the options of `add_task`, and returns its future."""
         _queues.check_name(queue)
-        body, media_type, former = _values.encode_body(item, has_id=id is not None)
-        task = ValueTask(body, id, after, attempts, limit, priority, delay, weight, media_type)
-        task.former_body, task.key = former, key
+        decode = _values.Decoder(returns)
+        body = _values.encode_body(item, has_id=id is not None)
+        task = ValueTask(body.raw, id, after, attempts, limit, priority, delay, weight)
+        task.media_type, task.former_bodies, task.key = body.media_type, body.former, key
 
         if key is None:
             id = await _futures.add(self._client, queue, task)
         else:
             async with self._client.key_order.turn(queue, [_queues.check_key(key)]):
                 id = await _futures.add(self._client, queue, task)
-        return Future(self._client, queue, id, _values.Decoder(returns))
+        return Future(self._client, queue, id, decode)
 
     async def save_checkpoint(self, value: object, task: Attempt | None = None) -> None:
         """Saves a value that later attempts get as `Attempt.checkpoint`, for the current task."""
         task = task or current_task()
         task._note_checkpoint()
-        await task._save(self._client, value)
+        await task._save(self._client, _values.encode_checkpoint(value))
 
     async def reply_to_task(self, queue: str, id: str, text: str) -> None:
         """Answers the question of a task, which then runs again."""

@@ -9,7 +9,7 @@ from typing import Any, NoReturn
 from . import _completions, _logs, _payloads, _queues, _stalls
 from ._client import Client, Json
 from ._completions import warn_of_question as warn_of_question
-from ._errors import MeshError, TaskFailed, WaitTimeout
+from ._errors import MeshError, TaskFailed, WaitTimeout, printable
 from ._queues import OPEN_STATES, Fields, NewTask
 from ._time import Duration, seconds
 from ._values import Decoder
@@ -20,27 +20,29 @@ MIN_TIMEOUT = 0.1
 
 @dataclass
 class ValueTask(NewTask):
-    former_body: bytes | None = None
-    """What release 0.1.3 sends for the same value, if that differs."""
+    former_bodies: Sequence[bytes] = ()
+    """The other forms in which a stored task may have the same value."""
 
 
 async def repeatable_fields(client: Client, queue: str, tasks: Sequence[ValueTask]) -> list[Fields]:
-    """The fields of tasks. One that the queue has with its former body keeps that."""
+    """The fields of tasks. One that the queue has with a former body keeps that."""
     fields = await _queues.all_fields(client, queue, tasks)
-    former = {it.id: replace(it, body=it.former_body) for it in tasks if it.former_body}
+    by_id = {it.id: it for it in tasks if it.id and it.former_bodies}
 
     stored: dict[object, Fields] = {}
-    for part in _queues.parts([it for it in fields if it["id"] in former]):
-        if ids := await _queues.differing(client, queue, part):
-            older = await _queues.all_fields(client, queue, [former[id] for id in ids])
-            changed = await _queues.differing(client, queue, older)
-            stored |= {it["id"]: it for it in older if it["id"] not in changed}
+    for part in _queues.parts([it for it in fields if it["id"] in by_id]):
+        for id in await _queues.differing(client, queue, part):
+            for body in by_id[id].former_bodies:
+                older = await _queues.all_fields(client, queue, [replace(by_id[id], body=body)])
+                if not await _queues.differing(client, queue, older):
+                    stored[id] = older[0]
+                    break
     return [stored.get(it["id"], it) for it in fields]
 
 
 async def add(client: Client, queue: str, task: ValueTask) -> str:
     (fields,) = await repeatable_fields(client, queue, [task])
-    return await _queues.add_or_refuse(client, queue, fields)
+    return await _queues.add_fields(client, queue, fields)
 
 
 async def failure_of(client: Client, queue: str, task: Json) -> TaskFailed:
@@ -53,7 +55,7 @@ async def failure_of(client: Client, queue: str, task: Json) -> TaskFailed:
         traceback = (await _logs.read(client, queue, id, 0)).stderr
     except MeshError:
         traceback = ""
-    message = f"the task {id} of {queue} has failed: {(task['error'] or state).rstrip()}"
+    message = f"the task {id} of {queue} has failed: {printable(task['error'] or state).rstrip()}"
     help = "fix the cause, and run it again"
     return TaskFailed(state, message, help, id=id, queue=queue, traceback=traceback)
 

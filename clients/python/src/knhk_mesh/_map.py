@@ -2,7 +2,7 @@
 
 Each task passes these counters in turn:
 
-    pushed -> sent -> added -> read -> consumed -> forgotten
+    pushed -> sent -> added -> read -> consumed -> expired -> forgotten
 
 The program pushes and consumes, on any thread. Three coroutines on the client's loop do the rest.
 Without a batch name, they add and withdraw tasks through `MapTasks`.
@@ -46,9 +46,10 @@ from ._time import Duration, seconds
 from ._values import Decoder, encode_body
 from .models import Data
 
-# The most bytes of the bodies in the window, and of the results that wait for the program.
+# The most bytes of the bodies in the window, of the results that wait for the program, and of the
+# consumed tasks that stay.
 MAX_BYTES = 64 << 20
-# Consumed tasks are collected for so long before they are forgotten together.
+# Expired tasks are collected for so long before they are forgotten together.
 FORGET_DELAY = 0.05
 # How long the end of a named batch waits for the answer to its last request.
 CLOSE_TIMEOUT = 5.0
@@ -110,7 +111,10 @@ class Mapper:
         self._options, self._decode = options, Decoder(options.returns)
         self.timeout = math.inf if options.timeout is None else seconds(options.timeout)
         self._prefix = options.batch or f"map-{secrets.token_hex(6)}"
-        self._pushed = self._sent = self._added = self._read = self._consumed = 0
+        self._pushed = self._sent = self._added = self._read = self._expired = 0
+        # The sizes of the consumed tasks that stay.
+        self._staying: deque[int] = deque()
+        self._bytes_staying = 0
         self._tasks = MapTasks(session, queue, self._prefix)
         self._unsent: deque[ValueTask] = deque()
         self._unread: deque[str] = deque()
@@ -173,7 +177,8 @@ class Mapper:
         if isinstance(item, Exception) and not is_dataclass(type(item)):
             return self._push_error(item)
         try:
-            body, media_type, former = encode_body(item, has_id=bool(self._options.batch))
+            # After a failure, a second run may name the batch.
+            body = encode_body(item, has_id=True)
         except (TypeError, ValueError) as error:
             return self._push_error(error)
 
@@ -184,10 +189,10 @@ class Mapper:
         # A batch leaves the id of a failed item free for its next run.
         number = self._position if self._options.batch else self._pushed
         shared, id = self._options.task, f"{self._prefix}-{number}"
-        task = ValueTask(body, id, (), shared.attempts, shared.limit, shared.priority)
-        task.weight, task.media_type, task.former_body = weight, media_type, former
-        self._window.append(len(body))
-        self._bytes_pushed += len(body)
+        task = ValueTask(body.raw, id, (), shared.attempts, shared.limit, shared.priority)
+        task.weight, task.media_type, task.former_bodies = weight, body.media_type, body.former
+        self._window.append(len(body.raw))
+        self._bytes_pushed += len(body.raw)
         self._unsent.append(task)
         self._on_push.set()
 
@@ -197,6 +202,21 @@ class Mapper:
         self._position += 1
         self._window.append(error)
         self._notify()
+
+    def keeping_results(self, error: Exception) -> Exception:
+        """The map ends with `error`, which must not cost the results of the other items."""
+        if self._options.batch is not None or not self._pushed:
+            return error
+
+        self._tasks.keeps_results = True
+        note = f"batch={self._prefix!r} reuses the other results of the map of {self._queue}"
+        if isinstance(error, MeshError):
+            error.help += f"; {note}"
+            error.details.setdefault("batch", self._prefix)
+        else:
+            # Python 3.10 lacks `add_note`.
+            vars(error).setdefault("__notes__", []).append(note)
+        return error
 
     def consume(self) -> object:
         """Returns the outcome of the first item, which `is_ready`."""
@@ -212,21 +232,30 @@ class Mapper:
         self._bytes_freed += size
         if isinstance(outcome, TaskFailed):
             if not self._options.return_exceptions:
-                self._tasks.kept = self._consumed + 1
-                raise outcome
+                raise self.keeping_results(outcome)
             value: object = outcome
         else:
             self._bytes_consumed += len(outcome[0])
+            size += len(outcome[0])
             try:
                 value = self._decode(*outcome)
             except ValueError as error:
                 if not self._options.return_exceptions:
+                    self.keeping_results(error)
                     raise
                 value = error
-        self._consumed += 1
-        self._on_consume.set()
+        self._note_consumed(size)
         self._on_space.set()
         return value
+
+    def _note_consumed(self, size: int) -> None:
+        """A window of tasks stays, because `list(map(...))` loses its results if an item fails."""
+        self._staying.append(size)
+        self._bytes_staying += size
+        while len(self._staying) > self._options.window or self._bytes_staying > MAX_BYTES:
+            self._bytes_staying -= self._staying.popleft()
+            self._expired += 1
+            self._on_consume.set()
 
     def idle_time(self, since: float) -> float:
         """How long the program may sleep before it calls this again; 0 after the timeout."""
@@ -363,7 +392,7 @@ class Mapper:
         while self._options.batch is None:
             await asyncio.sleep(FORGET_DELAY)
             await self._on_consume.wait()
-            await self._tasks.forget(self._consumed)
+            await self._tasks.forget(self._expired)
 
     def stop(self) -> None:
         """Lets the keeper withdraw what is left. No cancellation can interrupt that."""
@@ -494,11 +523,13 @@ async def results(
                 # The wait for an item is no wait for a result.
                 since = time.monotonic()
             if not (idle := mapper.idle_time(since)) and not mapper.is_drained:
-                raise await mapper.timed_out()
+                raise mapper.keeping_results(await mapper.timed_out())
             woken.clear()
             timer = asyncio.get_running_loop().call_later(max(idle, FILL_TIME), woken.set)
             await woken.wait()
             timer.cancel()
+        if not feeding.cancelled() and isinstance(error := feeding.exception(), Exception):
+            mapper.keeping_results(error)
         feeding.result()
     finally:
         feeding.cancel()
@@ -527,7 +558,7 @@ def blocking_results(
         since = time.monotonic()
         while not (mapper.is_ready or mapper.error or mapper.is_drained):
             if not (idle := mapper.idle_time(since)):
-                raise timed_out()
+                raise mapper.keeping_results(timed_out())
             woken.wait(idle)
             woken.clear()
         if mapper.error and not mapper.is_ready:
@@ -537,4 +568,4 @@ def blocking_results(
                 break
             yield mapper.consume()
     if error:
-        raise error
+        raise mapper.keeping_results(error)

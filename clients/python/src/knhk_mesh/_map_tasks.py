@@ -23,8 +23,8 @@ class MapTasks:
 
     def __init__(self, session: Session, queue: str, prefix: str) -> None:
         self._session, self._queue, self._prefix = session, queue, prefix
-        self.kept = 0
-        """The number of a failed task that was raised, and stays for `task logs`."""
+        self.keeps_results = False
+        """After a failure, the tasks stay for `task logs` and for a second run."""
         self._sent = self._refused = self._forgotten = 0
         # The ids that a request may still add.
         self._uncertain: set[str] = set()
@@ -113,17 +113,18 @@ class MapTasks:
 
     async def _withdraw(self, client: Client, ids: list[str]) -> None:
         """Cancels tasks, and forgets those that no request can add again."""
-        certain = [id for id in ids if id not in self._uncertain]
-        uncertain = [id for id in ids if id in self._uncertain]
-        if certain:
-            await outlast(partial(_queues.withdraw, client, self._queue, certain, forget=True))
-        if uncertain:
-            await outlast(partial(_queues.withdraw, client, self._queue, uncertain, forget=False))
+        staying = set(ids) if self.keeps_results else self._uncertain
+        going = [id for id in ids if id not in staying]
+        kept = [id for id in ids if id in staying]
+        if going:
+            await outlast(partial(_queues.withdraw, client, self._queue, going, forget=True))
+        if kept:
+            await outlast(partial(_queues.withdraw, client, self._queue, kept, forget=False))
 
     def _groups(self, last: int) -> list[list[str]]:
         """The ids up to the number `last` that are not forgotten, split into requests."""
         numbers = range(self._forgotten + 1, last + 1)
-        ids = [f"{self._prefix}-{number}" for number in numbers if number != self.kept]
+        ids = [f"{self._prefix}-{number}" for number in numbers]
         return [ids[at : at + MAX_BATCH_TASKS] for at in range(0, len(ids), MAX_BATCH_TASKS)]
 
     def _extend_deadline(self) -> None:

@@ -199,7 +199,7 @@ class Mesh(Functions):
 
     async def items(self, prefix: str = "") -> list[Item]:
         """Returns the keys that begin with `prefix`, with their values and authors."""
-        _warn_of_star(prefix)
+        _refuse_star(prefix)
         return list(map(Item.model_validate, await self._client.ask("GET", "keys", prefix=prefix)))
 
     async def set(
@@ -262,7 +262,7 @@ class Mesh(Functions):
         if the lock is lost or a plain write arrives meanwhile.
 
         With `json=True`, the function gets the decoded value, and its result is encoded. Without
-        it, the function gets text or bytes.
+        it, the function gets and returns text or bytes.
 
         Raises `Taken` if others hold the lock for `wait` seconds, and the code `unavailable` if the
         last edit is only on a node that is offline. After `no_majority`, `timeout` or
@@ -313,7 +313,7 @@ class Mesh(Functions):
 
         A value that is deleted or expires comes as None.
         """
-        _warn_of_star(prefix)
+        _refuse_star(prefix)
         return events(self._client, Item, "watch", prefix=prefix, existing=existing)
 
     async def put_file(
@@ -331,6 +331,7 @@ class Mesh(Functions):
 
     async def files(self, prefix: str = "") -> list[File]:
         """Returns the files whose names begin with `prefix`."""
+        _refuse_star(prefix)
         return list(map(File.model_validate, await self._client.ask("GET", "files", prefix=prefix)))
 
     async def delete_file(self, name: str) -> bool:
@@ -353,7 +354,7 @@ class Mesh(Functions):
         whenever the event loop runs. The call waits only while the buffer has 1,024 messages or
         1 MiB. `flush` raises what has failed, and so does the end of the connection's block.
         """
-        publisher = self._session.publisher
+        publisher, message = self._session.publisher, encode_plain(message)
         if not wait:
             await publisher.add(to_bytes(topic), to_bytes(message))
             return
@@ -395,6 +396,7 @@ class Mesh(Functions):
         logger `knhk_mesh` gets a warning with the nearest name. The same warning is not repeated.
         A bare name that nobody has raises `not_found`.
         """
+        message = encode_plain(message)
         sent = await self._client.ask("POST", f"mail/{escape(address)}", message, repeat="keyed")
         if (warning := sent.get("warning")) and warning != self._last_warning:
             self._last_warning = warning
@@ -413,7 +415,7 @@ class Mesh(Functions):
         answer: Letter = await self._client.ask(
             "POST",
             path,
-            message,
+            encode_plain(message),
             repeat="never",
             waiting=seconds(timeout),
             parse=parse_letter,
@@ -430,6 +432,7 @@ class Mesh(Functions):
         With `wait=False`, the answer to a question is only sent: the call returns True, and any
         failure is logged. It waits only while 256 answers or 1 MiB are unconfirmed.
         """
+        message = encode_plain(message)
         if not letter.is_question:
             await self.send(letter.reply_to, message)
             return True
@@ -532,7 +535,7 @@ class Mesh(Functions):
         and takes `weight` tokens of a `throttle`. The tasks of a queue with the same `key` run one
         at a time, in the order of adding.
 
-        Adding an id again changes nothing. If the body differs, the logger `knhk_mesh` warns.
+        Adding an id again changes nothing. If the body differs, the code is `conflict`.
         """
         task = NewTask(body, id, after, attempts, limit, priority, delay, weight, key=key)
         return await _queues.add_one(self._client, queue, task)
@@ -672,11 +675,12 @@ class Mesh(Functions):
         await insist(self._client, "POST", path, {"action": "cancel"})
 
     async def clear_queue(self, queue: str) -> int:
-        """Forgets the finished tasks of a queue, and returns how many they were."""
+        """Forgets the finished tasks of a queue whose jobs have ended, and returns their number."""
         return int((await insist(self._client, "DELETE", f"queues/{escape(queue)}"))["removed"])
 
     async def claims(self, prefix: str = "") -> list[ClaimInfo]:
         """Returns the claims under `prefix` that are held or done."""
+        _refuse_star(prefix)
         claims = await self._client.ask("GET", "claims", prefix=prefix)
         return list(map(ClaimInfo.model_validate, claims))
 
@@ -847,10 +851,10 @@ def _batches(entries: Iterable[tuple[Data, Data]]) -> Iterator[list[list[object]
         yield batch
 
 
-def _warn_of_star(prefix: str) -> None:
+def _refuse_star(prefix: str) -> None:
     if isinstance(prefix, str) and prefix.endswith("*"):
-        warning = "the prefix %r is not a pattern, so its star is taken literally: use %r"
-        logging.getLogger("knhk_mesh").warning(warning, prefix, prefix.rstrip("*"))
+        message = f"the prefix {prefix!r} is not a pattern, so its star would be taken literally"
+        raise MeshError("usage", message, f"use {prefix.rstrip('*')!r}")
 
 
 def _encode(data: Data) -> object:

@@ -1,7 +1,6 @@
 """Finds the node of this machine as the command line does (docs/CLI.md), and starts it."""
 
 import json
-import logging
 import os
 import shutil
 import socket
@@ -29,18 +28,14 @@ def find(data_dir: str | Path | None, start: bool) -> Path:
     path = Path(named).absolute() if named else folder / SOCKET
     if _listens(path):
         return path
-    if not named and not data_dir:
-        if only := _only_node(start):
-            if _has_node(folder) and only != path.resolve():
-                logging.getLogger("knhk_mesh").warning(
-                    "the node in %s does not run, so this uses the one at %s, which may be in "
-                    "another mesh. Select a node with data_dir=",
-                    folder,
-                    only,
-                )
-            return only
+    # No other node stands in for the user's own, because it may be in another mesh.
+    if not named and not data_dir and not _has_node(folder):
         folder = _folder_to_start(folder)
         path = folder / SOCKET
+        if not _has_node(folder) and (only := _only_node(start)):
+            return only
+        if _listens(path):
+            return path
     if help := _how_to_start_service(folder):
         # Its manager may be restarting it.
         if start and _comes_up(path):
@@ -147,8 +142,6 @@ def _has_node(folder: Path) -> bool:
 
 def _folder_to_start(usual: Path) -> Path:
     """The folder of the node that this user has, so that no second mesh is founded."""
-    if _has_node(usual):
-        return usual
     hidden = [] if os.environ.get("XDG_DATA_HOME") else _known("default")
     meant = (it for it in _known() if it in hidden or _mark(it).get("unit"))
     return next(filter(_has_node, meant), usual)

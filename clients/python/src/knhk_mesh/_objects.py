@@ -32,6 +32,11 @@ def is_array(value: object) -> bool:
     return isinstance(value, getattr(sys.modules.get("numpy"), "ndarray", ()))
 
 
+def class_name(kind: type) -> str:
+    """It has no module, because the sender or the receiver may know that as `__main__`."""
+    return kind.__name__.partition("[")[0]
+
+
 def fields_of(value: object) -> dict[str, object] | None:
     """The attributes of a record, or None for any other value."""
     if isinstance(value, BaseModel):

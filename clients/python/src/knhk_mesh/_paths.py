@@ -22,9 +22,11 @@ def _git(*arguments: str) -> str | None:
 
 
 def _location_of(folder: Path) -> str | None:
-    """The URL of a repository's `origin`, or else the path of its `.git`. Worktrees share it."""
-    if origin := _git("-C", str(folder), "config", "remote.origin.url"):
-        return origin
+    """The URL of `origin` or of the first remote, else the path of `.git`. Worktrees share it."""
+    remotes = (_git("-C", str(folder), "remote") or "").splitlines()
+    remote = "origin" if "origin" in remotes or not remotes else remotes[0]
+    if url := _git("-C", str(folder), "config", f"remote.{remote}.url"):
+        return url
     common = _git("-C", str(folder), "rev-parse", "--git-common-dir")
     return common and str((folder / common).resolve())
 

@@ -11,8 +11,7 @@ from pydantic_core import from_json, to_json
 
 from . import _files
 from ._client import RETRY, STOPPING, TIMEOUT, Client, Json, as_text, escape
-from ._errors import MeshError
-from ._transfers import lost
+from ._errors import MeshError, lost
 from .models import Data
 
 # A longer body or result is uploaded before its request.
@@ -79,10 +78,7 @@ async def _download(client: Client, name: str, hash: str, size: int) -> Data:
         # This one resumes after a restart of the node, and learns why an answer broke off.
         return to_data(await _files.read(client, name, hash, size))
 
-    try:
-        return answer.decode()
-    except UnicodeDecodeError:
-        return bytes(answer)
+    return to_data(answer)
 
 
 def is_file(task: Json, field: str) -> bool:

@@ -11,6 +11,7 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent import futures
 from contextlib import contextmanager, suppress
+from functools import cache
 from typing import Protocol
 
 from . import _connection
@@ -38,9 +39,8 @@ class Process:
     """What all sessions of a process share. A forked child has a new one."""
 
     def __init__(self) -> None:
-        self.worker = secrets.randbelow(2**53 - 2) + 2
         # The attempts of a worker loop end with its process, so it has an id of its own.
-        self.loop_worker = self.worker - 1
+        self.worker = self.loop_worker = 0
         self.is_signalled = False
         self.sessions: set[Holder] = set()
         self._keeper: Keeper | None = None
@@ -64,9 +64,16 @@ class Process:
         if self._keeper is None:
             with self._starting:
                 if self._keeper is None:
+                    self._start()
                     self._keeper = Keeper()
-                    self._stop_with_multiprocessing()
         return self._keeper
+
+    def _start(self) -> None:
+        """Waits for the first `connect`, because children may be forked after the import."""
+        self.worker = secrets.randbelow(2**53 - 2) + 2
+        self.loop_worker = self.loop_worker or self.worker - 1
+        register_hooks()
+        self._stop_with_multiprocessing()
 
     def _stop_with_multiprocessing(self) -> None:
         """A child of `multiprocessing` runs no `atexit` functions."""
@@ -264,5 +271,7 @@ def _after_fork() -> None:
     parent.restore_signals()
 
 
-atexit.register(_at_exit)
-os.register_at_fork(after_in_child=_after_fork)
+@cache
+def register_hooks() -> None:
+    atexit.register(_at_exit)
+    os.register_at_fork(after_in_child=_after_fork)

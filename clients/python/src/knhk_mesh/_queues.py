@@ -27,6 +27,7 @@ from ._client import (
 )
 from ._errors import Incomplete, MeshError
 from ._time import Duration
+from ._values import plain_bytes
 from .models import Data, Queue, Task
 
 # The limits of one request, whose tasks are added atomically.
@@ -109,7 +110,7 @@ async def all_fields(client: Client, queue: str, tasks: Sequence[NewTask]) -> li
     for task, random_id in zip(tasks, random_ids, strict=True):
         fields, body = _fields(task, random_id), task.body
         is_long = isinstance(body, str) and len(body) > _payloads.MAX_INLINE
-        if is_long or len(raw := _payloads.to_bytes(body)) > _payloads.MAX_INLINE:
+        if is_long or len(raw := plain_bytes(body)) > _payloads.MAX_INLINE:
             long.append((fields, body))
         else:
             fields["body"] = _payloads.encode(raw)
@@ -123,7 +124,7 @@ async def all_fields(client: Client, queue: str, tasks: Sequence[NewTask]) -> li
 
 async def _upload_bodies(client: Client, queue: str, rest: Iterator[tuple[Fields, Data]]) -> None:
     for fields, body in rest:
-        fields.update(await _payloads.store(client, queue, "body", _payloads.to_bytes(body)))
+        fields.update(await _payloads.store(client, queue, "body", plain_bytes(body)))
 
 
 async def _in_parallel(work: Callable[[], Coroutine[None, None, None]], count: int) -> None:
@@ -169,16 +170,12 @@ async def _post_raw(client: Client, path: str, tasks: list[bytes]) -> Json:
     return await client.ask("POST", path, b'{"tasks":[%b]}' % b",".join(tasks), patient=False)
 
 
-async def add_or_refuse(client: Client, queue: str, task: Fields) -> str:
-    added = await _post_one(client, queue, task)
-    _refuse(queue, [added["id"]] if added.get("differs") else [])
-    return str(added["id"])
+async def add_fields(client: Client, queue: str, task: Fields) -> str:
+    return str((await _post_one(client, queue, task))["id"])
 
 
 async def add_part(client: Client, queue: str, part: list[Fields]) -> list[str]:
-    added = await _post(client, queue, part)
-    _refuse(queue, [one["id"] for one in added if one.get("differs")])
-    return [one["id"] for one in added]
+    return [one["id"] for one in await _post(client, queue, part)]
 
 
 async def differing(client: Client, queue: str, part: list[Fields]) -> list[str]:
@@ -199,16 +196,8 @@ async def add_one(client: Client, queue: str, task: NewTask) -> str:
 
 async def _add_one(client: Client, queue: str, task: NewTask) -> str:
     fields = _fields(task, os.urandom(8).hex())
-    fields |= await _payloads.store(client, queue, "body", _payloads.to_bytes(task.body))
-
-    added = await _post_one(client, queue, fields)
-    if added.get("differs"):
-        logger.warning(
-            "the task was not added, because %s has the id %s with another body; choose a new id, "
-            "or clear the queue",
-            *(queue, added["id"]),
-        )
-    return str(added["id"])
+    fields |= await _payloads.store(client, queue, "body", plain_bytes(task.body))
+    return await add_fields(client, queue, fields)
 
 
 def numbered(tasks: Iterable[NewTask], batch: str) -> Iterator[NewTask]:
@@ -250,7 +239,7 @@ def _upload_chunks(tasks: list[NewTask]) -> list[list[NewTask]]:
         for task in chunk:
             _fields(task, "")
             if not isinstance(task.body, str | bytes):
-                _payloads.to_bytes(task.body)
+                plain_bytes(task.body)
     return chunks
 
 
@@ -286,7 +275,7 @@ async def _refuse_conflicts(
     by_id: dict[str, NewTask] = {}
     for task in tasks:
         first = task if task.id is None else by_id.setdefault(task.id, task)
-        if first is not task and _payloads.to_bytes(first.body) != _payloads.to_bytes(task.body):
+        if first is not task and plain_bytes(first.body) != plain_bytes(task.body):
             message = f"the list has the id {task.id} with two bodies, so nothing was added"
             raise MeshError("conflict", message, "give each task its own id", ids=[task.id])
     ids: list[str] = []
@@ -392,21 +381,20 @@ async def listed(client: Client, queue: str, state: str | None) -> list[Task]:
 async def whole(client: Client, queue: str, id: str) -> Task:
     found = await _get(client, queue, id)
     task = Task.model_validate(found)
+    await load_payloads(client, task, found)
+    return task
+
+
+async def load_payloads(client: Client, task: Task, found: Json) -> None:
     task.body = await _payloads.load(client, found, "body")
     task.result = await _payloads.load(client, found, "result")
-    return task
+    task.checkpoint = await _payloads.load(client, found, "checkpoint")
 
 
 async def _counts(client: Client, queue: str, batch: str | None = None) -> Queue:
     """The counts of the queue. With `batch`, `forgotten_failed` is that of the batch."""
     counts = await insist(client, "GET", f"queues/{escape(queue)}", forgotten_in=batch)
     return Queue.model_validate(counts)
-
-
-async def _has_gap_after(client: Client, queue: str, last: Json) -> bool:
-    """Whether tasks were removed between `last` and the next one. A queue numbers them in order."""
-    following = await insist(client, "GET", "tasks", queue=queue, limit=1, after=last["number"])
-    return any(it["number"] > last["number"] + 1 for it in following)
 
 
 async def results(client: Client, queue: str, batch: str | None) -> dict[str, Data]:
@@ -428,9 +416,6 @@ async def results(client: Client, queue: str, batch: str | None) -> dict[str, Da
         gaps = max(numbers) - len(numbers)
         if forgotten and not gaps:
             logger.warning("%s has forgotten %d tasks, perhaps of %s", queue, forgotten, batch)
-        elif not gaps and await _has_gap_after(client, queue, found[-1]):
-            message = "%s may lack results: tasks that were added right after %s are gone from %s"
-            logger.warning(message, batch, found[-1]["id"], queue)
         forgotten = max(gaps, counts.forgotten_failed)
     if not (missing or forgotten):
         return done

@@ -4,10 +4,10 @@ from collections import deque
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from . import _payloads, _stalls
+from . import _stalls
 from ._client import Client, Json, escape, insist, logger
 from ._errors import Incomplete, MeshError
-from ._queues import STATES, has_lost_id, result_page
+from ._queues import STATES, has_lost_id, load_payloads, result_page
 from ._time import Duration
 from .models import FinishedTask
 
@@ -41,6 +41,7 @@ class Follower(AsyncIterator[FinishedTask]):
         self._timeout = timeout
         self._client, self._queue, self._batch = client, queue, batch
         self._query: Json = {"batch": batch, "as_finished": as_finished, "after": after}
+        self._query["bodies"] = True
         self._is_resumed = after is not None
         self._found: deque[Json] = deque()
         self._last: Json = None
@@ -69,7 +70,7 @@ class Follower(AsyncIterator[FinishedTask]):
             raise StopAsyncIteration
         found = self._found[0]
         task = FinishedTask.model_validate({**found["task"], "cursor": found["cursor"]})
-        task.result = await _payloads.load(self._client, found["task"], "result")
+        await load_payloads(self._client, task, found["task"])
         self._found.popleft()
         self._count += 1
         if task.state == "done":

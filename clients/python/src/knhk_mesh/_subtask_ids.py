@@ -36,11 +36,12 @@ def short_hash(data: bytes) -> str:
     return hashlib.sha256(data).hexdigest()[:24]
 
 
-def _as_from_checkpoint(item: object, body: bytes, media_type: str) -> tuple[bytes, str]:
+def _as_from_checkpoint(item: object, body: _values.Body) -> tuple[bytes, str]:
     """The encoding that an item has when it comes back from a checkpoint, as plain JSON."""
-    if media_type != _values.JSON or (type(item) in _objects.PLAIN and _objects.is_builtin(item)):
-        return body, media_type
-    return _values.encode(_values.decode(body, media_type))
+    is_plain = type(item) in _objects.PLAIN and _objects.is_builtin(item)
+    if body.media_type != _values.JSON or is_plain:
+        return body.unmarked, body.media_type
+    return _values.encode(_values.decode(body.raw, body.media_type))
 
 
 class Preparer:
@@ -60,19 +61,20 @@ class Preparer:
         if isinstance(item, Exception) and not is_dataclass(type(item)):
             return self._add_error(item)
         try:
-            body, media_type, _ = _values.encode_body(item, has_id=True)
-            plain = _as_from_checkpoint(item, body, media_type)
+            body = _values.encode_body(item, has_id=True)
+            plain = _as_from_checkpoint(item, body)
         except (TypeError, ValueError) as error:
             return self._add_error(error)
 
         id = self._next_id(*plain, self._occurrences)
-        former_id = self._next_id(body, media_type, self._former_occurrences)
+        former_id = self._next_id(body.unmarked, body.media_type, self._former_occurrences)
         if former_id != id:
             self.former_ids[len(self.entries)] = former_id
 
         weight = self._options.weight
         weight = weight(item) if callable(weight) else weight
-        task = replace(self._options.task, body=body, id=id, weight=weight, media_type=media_type)
+        task = replace(self._options.task, body=body.raw, id=id, weight=weight)
+        task.media_type = body.media_type
         self.entries.append(task)
 
     def _next_id(self, body: bytes, media_type: str, occurrences: Counter[str]) -> str:

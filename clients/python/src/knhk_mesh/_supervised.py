@@ -181,6 +181,8 @@ def main() -> None:
     signal.signal(signal.SIGHUP, signal.SIG_DFL)
     faulthandler.enable(link.errors, all_threads=False)
     faulthandler.register(DUMP_SIGNAL, link.errors, chain=True)
+    # A child that the user's module forks must not inherit these.
+    _process.register_hooks()
     _process.current.loop_worker = link.worker
     _process.current.supervisor = os.getppid()
 

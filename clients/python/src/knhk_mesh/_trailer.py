@@ -15,12 +15,17 @@ TO_WHITESPACE, TO_BITS = bytes.maketrans(b"01", b" \t"), bytes.maketrans(b" \t",
 
 Layouts = dict[str, tuple[str, list[int]]]
 """By the checksum of an array, or `*` for all: its dtype, and its shape if it is empty."""
+Fragile = dict[str, tuple[int, str]]
+"""For each kind of part that only an annotation restores: their number, and the first place."""
 
 
 class Trailer(BaseModel):
     arrays: Layouts = Field(default_factory=dict)
     changed: dict[str, str] = Field(default_factory=dict)
     """The classes that read another value from the JSON, each with a field that differs."""
+    fragile: Fragile = Field(default_factory=dict)
+    subclasses: dict[str, str] = Field(default_factory=dict)
+    """The classes that have the same JSON as a subclass that was sent, each with that."""
 
     def as_whitespace(self) -> bytes:
         text = self.model_dump_json(exclude={name for name, it in self if not it}).encode()
@@ -28,10 +33,6 @@ class Trailer(BaseModel):
 
 
 NO_TRAILER = Trailer()
-
-
-def without_trailer(raw: bytes) -> bytes:
-    return raw.rstrip()
 
 
 def trailer_of(data: Data) -> Trailer:

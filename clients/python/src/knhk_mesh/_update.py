@@ -9,14 +9,14 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
 
-from pydantic_core import from_json, to_json
+from pydantic_core import from_json
 
-from ._client import YEAR, Client, escape, logger, ms
+from ._client import YEAR, Client, escape, ms
 from ._connection import Call
 from ._errors import MeshError
-from ._payloads import decode, to_bytes, to_data
+from ._payloads import decode, to_data
 from ._time import Duration, seconds
-from ._values import BINARY, encode, encode_plain
+from ._values import BINARY, encode_json, plain_bytes
 from .models import Data
 
 # The node retries a commit through an election, for so many seconds beyond the usual timeout.
@@ -27,11 +27,6 @@ Edit = Callable[[Data | None], object]
 JsonEdit = Callable[[Any], object]
 """The same for decoded JSON."""
 
-NOT_TEXT = (
-    "the function of `update` has returned a %s, which is stored as JSON, but its next call gets "
-    "that as text. Pass `json=True` to get it decoded. This is logged once"
-)
-_has_warned = False
 _is_editing = ContextVar("is_editing", default=False)
 
 
@@ -43,13 +38,6 @@ def editing() -> Iterator[None]:
         yield
     finally:
         _is_editing.reset(token)
-
-
-def _warn_of_json(value: object) -> None:
-    global _has_warned  # noqa: PLW0603
-    if not _has_warned and not isinstance(value, (str, *BINARY)):
-        _has_warned = True
-        logger.warning(NOT_TEXT, type(value).__name__)
 
 
 class Update:
@@ -105,14 +93,18 @@ class Update:
 
     def _encode(self, value: object) -> bytes:
         if not self._is_json:
-            _warn_of_json(value)
-            return to_bytes(encode_plain(value))
+            if isinstance(value, (str, *BINARY)):
+                return plain_bytes(value)
+            raise TypeError(
+                f"the function of `update` has returned a {type(value).__name__}, but its next "
+                "call would get text: pass `json=True`"
+            )
         if isinstance(value, BINARY):
             raise TypeError(
                 "the function of `update` has returned bytes, which are not JSON-serialisable"
             )
 
-        raw = to_json(value) if isinstance(value, str) else encode(value, with_trailer=False)[0]
+        raw = encode_json(value)
         if raw == b"null":
             raise TypeError(
                 f"the function of `update` has returned {value!r}, which is not JSON-serialisable"

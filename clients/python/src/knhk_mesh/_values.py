@@ -1,8 +1,8 @@
 """Converts the arguments and results of functions to bytes with a media type, and back.
 
-A value that is annotated with its class arrives equal, or is refused. Only the sender can tell
-whether JSON keeps the value, and only the receiver has the annotation. So the sender reads its
-own JSON back, and names the classes that change in a trailer (ADR 0140).
+A value arrives equal, or is refused. Only the sender can tell whether JSON keeps the value, and
+only the receiver has the annotation. So the sender reads its own JSON back, and names what changes
+in a trailer (ADR 0140).
 """
 
 import inspect
@@ -16,31 +16,29 @@ from functools import lru_cache, partial
 from numbers import Integral
 from operator import is_
 from types import GenericAlias
-from typing import Any
+from typing import Any, NamedTuple
 
 from pydantic import TypeAdapter, ValidationError
 from pydantic_core import PydanticSerializationError, from_json, to_json
 
-from . import _arrays, _objects, _schemas
+from . import _arrays, _fragile, _misreads, _objects, _schemas
 from ._builder import Builder, adapter_for, needs_builder
-from ._client import as_text
-from ._objects import Kind, hints_of
-from ._payloads import to_bytes
-from ._trailer import EXACT_INTEGERS, Layouts, Trailer, trailer_of, without_trailer
+from ._client import ENCODER
+from ._fragile import MASK
+from ._objects import Kind, class_name, hints_of
+from ._trailer import EXACT_INTEGERS, NO_TRAILER, Fragile, Layouts, Trailer, trailer_of
 from .models import Data, as_bytes
 
 TEXT, BYTES, JSON = "text/plain", "application/octet-stream", "application/json"
 BINARY = (bytes, bytearray, memoryview)
 # In JSON that is translated like this, a plain search finds the integers with 16 digits or more.
 NUMBER_SHAPES, LONG_INTEGER = bytes.maketrans(b"123456789[:-", b"000000000,,,"), b"," + b"0" * 16
-# What pydantic writes in the place of a secret.
-MASK = b"**********"
 CHANGE_HELP = (
     "Give a field one `alias` for both directions, allow infinity and NaN with "
     "`ser_json_inf_nan='constants'` (pydantic 2.5 lacks it), "
     "and annotate a field with the exact class of its value. "
     "Excluded fields and private attributes are not sent, and validators run again. "
-    "To accept the change, annotate the value as `dict`"
+    "To get the fields that are sent, annotate the value as `dict`"
 )
 
 
@@ -64,74 +62,135 @@ def _to_json(value: object, fallback: Callable[[object], object] = _as_list) -> 
         raise TypeError(f"{error}{hint}") from None
 
 
-def encode(value: object, *, with_trailer: bool = True) -> tuple[bytes, str]:
-    if isinstance(value, str):
-        return value.encode(), TEXT
-    if isinstance(value, BINARY):
-        return bytes(value), BYTES
-
-    if not with_trailer:
-        return _to_json(value), JSON
-
-    kind: Kind = type(value)
-    if kind in _objects.SCALARS:
-        is_long = isinstance(value, int) and abs(value) > _objects.MAX_SAFE_INTEGER
-        return to_json(value) + (_trailer_for(value) if is_long else b""), JSON
-
-    arrays: list[object] = []
-    raw = _to_json(value, partial(_note_array, arrays))
-    if arrays or not _is_kept(value, raw):
-        raw += _trailer_for(value)
-    return raw, JSON
-
-
-def encode_plain(value: object) -> str | bytes:
-    """A shared value or a member of a set. It takes all that a task takes, and has no trailer."""
-    if isinstance(value, BINARY):
-        return bytes(value)
-    try:
-        # Members are compared as bytes, so plain JSON keeps the exact form of `json`.
-        return as_text(value)
-    except TypeError:
-        return _to_json(value).decode()
-
-
 @dataclass(slots=True)
 class Encoded:
     raw: bytes
     media_type: str | None
 
 
+class Body(NamedTuple):
+    """An argument. A stored task may have an earlier form of the same value."""
+
+    raw: bytes
+    media_type: str
+    unmarked: bytes
+    """Its trailer lacks `fragile` and `subclasses`, as in release 0.1.6. Subtask ids use it."""
+    bare: bytes
+    """It has no trailer, and its sets are not sorted, as in release 0.1.3."""
+
+    @property
+    def former(self) -> list[bytes]:
+        return [it for it in dict.fromkeys([self.unmarked, self.bare]) if it != self.raw]
+
+
+def encode(value: object) -> tuple[bytes, str]:
+    body = _encode(value)
+    return body.raw, body.media_type
+
+
+def _encode(value: object) -> Body:
+    if isinstance(value, str):
+        raw = value.encode()
+        return Body(raw, TEXT, raw, raw)
+    if isinstance(value, BINARY):
+        raw = bytes(value)
+        return Body(raw, BYTES, raw, raw)
+
+    kind: Kind = type(value)
+    if kind in _objects.SCALARS:
+        is_long = isinstance(value, int) and abs(value) > _objects.MAX_SAFE_INTEGER
+        bare = to_json(value)
+        raw = bare + (_trailer_for(value) if is_long else b"")
+        return Body(raw, JSON, raw, bare)
+
+    arrays: list[object] = []
+    raw = unmarked = bare = _to_json(value, partial(_note_array, arrays))
+    found = _fragile.of_sent(value, bare)
+    if arrays or not _is_kept(value, bare):
+        raw = unmarked = bare + _trailer_for(value)
+    if found.parts or found.subclasses:
+        trailer = trailer_of(unmarked).model_copy()
+        trailer.fragile = dict(sorted(found.parts.items()))
+        trailer.subclasses = dict(sorted(found.subclasses.items()))
+        raw = bare + trailer.as_whitespace()
+    return Body(raw, JSON, unmarked, bare)
+
+
+def encode_body(value: object, *, has_id: bool) -> Body:
+    """A task with an id may be added again, so it needs the same body in every process."""
+    body = _encode(value)
+    if body.media_type != JSON or not has_id or b"[" not in body.bare:
+        return body
+
+    parts = list(_objects.parts_of(_objects.objects_in(value)))
+    # An iterator is exhausted by now.
+    can_repeat = not any(isinstance(it, Iterator) for it in parts)
+    if can_repeat and any(map(_objects.has_random_order, parts)):
+        # A cycle, or an item that only its model can serialise, leaves the sets as they are.
+        with suppress(RecursionError, TypeError):
+            ordered, end = _to_json(_objects.with_sorted_sets(value, _to_json)), len(body.bare)
+            raw, unmarked = ordered + body.raw[end:], ordered + body.unmarked[end:]
+            return Body(raw, JSON, unmarked, body.bare)
+    return body
+
+
+def _refuse_fragile(parts: Fragile) -> None:
+    """For a value that is read without an annotation, whoever reads it."""
+    if parts and (loss := _fragile.describe_loss(parts)):
+        raise TypeError(loss)
+
+
+def encode_checkpoint(value: object) -> Encoded:
+    # Sets are sorted as in the items of subtasks, so that those keep their ids.
+    body = encode_body(value, has_id=True)
+    if body.media_type == JSON:
+        _refuse_fragile(trailer_of(body.raw).fragile)
+    return Encoded(body.unmarked, body.media_type)
+
+
+def encode_json(value: object) -> bytes:
+    """The JSON of a value, without a trailer."""
+    raw = _to_json(value)
+    _refuse_fragile(_fragile.of_sent(value, raw).parts)
+    return raw
+
+
+def encode_plain(value: object) -> str | bytes:
+    """A shared value, a member of a set or a message: a text, bytes, or else the text of JSON."""
+    if isinstance(value, str):
+        return value
+    if isinstance(value, BINARY):
+        return bytes(value)
+
+    try:
+        # Members are compared as bytes, so plain JSON keeps the exact form of `json`.
+        text = ENCODER.encode(value)
+    except TypeError:
+        return encode_json(value).decode()
+    _refuse_fragile(_fragile.of_sent(value, text.encode()).parts)
+    return text
+
+
+def plain_bytes(value: object) -> bytes:
+    """The body or result of a task without a media type. None stands for an empty one."""
+    return b"" if value is None else as_bytes(encode_plain(value))
+
+
 def encode_result(value: object, body_type: str | None, is_loop: bool = True) -> Encoded:
     if body_type:
         return Encoded(*encode(value))
-    if value is None:
-        return Encoded(b"", None)
+    if value is None or isinstance(value, (str, *BINARY)):
+        return Encoded(plain_bytes(value), None)
 
-    raw = encode(value, with_trailer=False)[0] if is_loop else to_bytes(value)
     # `task run` prints JSON as a line, and a result without a type as it is.
-    return Encoded(raw, None if isinstance(value, str) or isinstance(value, BINARY) else JSON)
-
-
-def encode_body(value: object, *, has_id: bool) -> tuple[bytes, str, bytes | None]:
-    """A task with an id may be added again, so it needs the same body in every process.
-
-    The third item is then the body that release 0.1.3 sends, if that differs.
-    """
-    body, media_type = encode(value)
-    if media_type != JSON or not has_id:
-        return body, media_type, None
-
-    former = without_trailer(body)
-    if b"[" in body and (objects := _objects.objects_in(value)):
-        parts = list(_objects.parts_of(objects))
-        # An iterator is exhausted by now.
-        can_repeat = not any(isinstance(it, Iterator) for it in parts)
-        if can_repeat and any(map(_objects.has_random_order, parts)):
-            # A cycle, or an item that only its model can serialise, leaves the sets as they are.
-            with suppress(RecursionError, TypeError):
-                body = _to_json(_objects.with_sorted_sets(value, _to_json)) + body[len(former) :]
-    return body, JSON, None if former == body else former
+    if not is_loop:
+        return Encoded(plain_bytes(value), JSON)
+    raw = _to_json(value)
+    parts = _fragile.of_sent(value, raw).parts
+    # The caller is a command, for which each key is a text.
+    parts.pop("key", None)
+    _refuse_fragile(parts)
+    return Encoded(raw, JSON)
 
 
 def _is_kept(value: Any, raw: bytes) -> bool:  # noqa: ANN401
@@ -216,12 +275,7 @@ def _changes(value: object, layouts: Layouts) -> Iterator[tuple[str, str]]:
                 # Only the receiver's annotation says what the field of a generic class holds.
                 yield from _changes(getattr(part, name), layouts)
             else:
-                yield _class_name(part), name
-
-
-def _class_name(value: object) -> str:
-    """It has no module, because the sender or the receiver may know that as `__main__`."""
-    return type(value).__name__.partition("[")[0]
+                yield class_name(kind), name
 
 
 @lru_cache(maxsize=1024)
@@ -244,20 +298,28 @@ class Decoder:
             (None, False) if self._kind is None else adapter_for(kind)
         )
         self._builder = Builder()
+        self._check = _misreads.Check(self._kind, self._builder)
 
     def __call__(self, data: Data, media_type: str | None) -> Any:  # noqa: ANN401
-        if self._kind is None:
-            return decode(data, media_type)
-        if self._kind is str and media_type != JSON and isinstance(data, str):
-            return data
-        # Most values have neither a trailer nor a secret.
-        if media_type != JSON or (isinstance(data, str) and data[-1:] != "\t" and "*" not in data):
+        if media_type != JSON:
+            if self._kind is None:
+                return decode(data, media_type)
+            if self._kind is str and isinstance(data, str):
+                return data
             return self.convert(data, media_type, {})
 
         trailer = trailer_of(data)
-        value = self.convert(data, media_type, trailer.arrays)
-        if trailer.changed or MASK in as_bytes(data):
-            _refuse_changes(value, trailer.changed)
+        if self._kind is None:
+            value = from_json(data)
+        else:
+            value = self.convert(data, media_type, trailer.arrays)
+            # Most values have neither a trailer nor a secret.
+            if trailer is not NO_TRAILER or not isinstance(data, str) or "*" in data:
+                _refuse_changes(value, trailer)
+            self._check(value, data, trailer.arrays)
+
+        if trailer.fragile and (loss := _fragile.describe_loss(trailer.fragile, value)):
+            raise ValueError(f"{loss}. An annotation with the exact type keeps bytes and keys")
         return value
 
     def convert(self, data: Data, media_type: str | None, layouts: Layouts) -> object:
@@ -282,17 +344,35 @@ class Decoder:
         return _schemas.as_sent(value, from_json(data)) if self._describes_json else value
 
     def _validate(self, adapter: TypeAdapter[Any], data: Data, media_type: str | None) -> object:
-        if media_type is None and self._kind not in (str, bytes):
-            # Commands and `add_task` send JSON as a text without a type.
-            try:
-                return self._as_sent(adapter.validate_json(data), data)
-            except ValidationError:
-                if as_bytes(data[:64]).lstrip()[:1] in (b"{", b"["):
-                    raise
-        return adapter.validate_python(decode(data, media_type))
+        if media_type is not None or self._kind in (str, bytes):
+            return adapter.validate_python(decode(data, media_type))
+
+        # Commands and `add_task` send JSON as a text without a type. So a line stays as it is if
+        # the annotation allows that, unless it is a list or an object that fits too.
+        is_structured = as_bytes(data[:64]).lstrip()[:1] in (b"{", b"[")
+        unchanged = _unchanged(adapter, data)
+        if unchanged is not None and not is_structured:
+            return unchanged
+
+        try:
+            return self._as_sent(adapter.validate_json(data), data)
+        except ValidationError:
+            if is_structured and unchanged is None:
+                raise
+        return adapter.validate_python(data)
 
 
-def _refuse_changes(value: object, changed: dict[str, str]) -> None:
+def _unchanged(adapter: TypeAdapter[Any], data: Data) -> Data | None:
+    """The text or else the bytes of `data`, if the annotation takes them as they are."""
+    for form in (data, as_bytes(data)):
+        with suppress(ValidationError):
+            value = adapter.validate_python(form, strict=True)
+            if type(value) is type(form) and value == form:
+                return form
+    return None
+
+
+def _refuse_changes(value: object, trailer: Trailer) -> None:
     parts = list(_objects.parts_of(value))
     for part in parts:
         if hasattr(part, "get_secret_value") and part.get_secret_value() in (MASK.decode(), MASK):
@@ -301,10 +381,14 @@ def _refuse_changes(value: object, changed: dict[str, str]) -> None:
                 "members can read tasks, so keep the secret in the receiver's environment"
             )
 
-    for name in map(_class_name, parts):
-        if name in changed:
-            place = f"{name}.{changed[name]}" if changed[name] else f"a {name}"
+    for name in (class_name(type(it)) for it in parts):
+        if name in trailer.changed:
+            place = f"{name}.{trailer.changed[name]}" if trailer.changed[name] else f"a {name}"
             raise ValueError(f"{place} would differ from what was sent. {CHANGE_HELP}")
+
+    for part in _objects.parts_of(value, enters_records=False):
+        if sent := trailer.subclasses.get(name := class_name(type(part))):
+            raise ValueError(f"a {sent} would arrive as a {name}: annotate it as {sent}")
 
 
 def signature_of(

@@ -30,10 +30,6 @@ from ._values import Decoder, argument_type
 from .models import Data
 
 Queues = str | Sequence[str] | Mapping[str, Function]
-TAKES_NO_LIST = (
-    "with a chunk size, the function of %s gets a list, but its parameter is annotated as %s: "
-    "let it take a `list[...]`, or leave out the chunk size"
-)
 
 
 def _by_queue(queues: Queues, function: Function | None) -> dict[str, Function]:
@@ -55,13 +51,22 @@ def _wants_list(error: ValueError) -> bool:
     return any(it["type"] == "list_type" and not it["loc"] for it in error.errors())
 
 
-def _warn_unless_it_takes_lists(queue: str, function: Function) -> None:
+def _require_list_parameter(queue: str, function: Function) -> None:
     """A function for one text may accept a list too, and return wrong results."""
     kind = argument_type(function, is_list=False)
-    # `issubclass` refuses generic aliases and most protocols.
-    with suppress(TypeError):
-        if isinstance(kind, type) and kind not in (Any, object) and not issubclass(list, kind):
-            logger.warning(TAKES_NO_LIST, queue, kind.__name__)
+    if not isinstance(kind, type) or kind in (Any, object):
+        return
+
+    try:
+        takes_list = issubclass(list, kind)
+    except TypeError:
+        # `issubclass` refuses generic aliases and most protocols.
+        return
+    if not takes_list:
+        raise TypeError(
+            f"with a chunk size, the function of {queue} gets a list, but its parameter is "
+            f"annotated as {kind.__name__}: let it take a `list[...]`, or leave out the chunk size"
+        )
 
 
 def _adopt_outcome(attempt: Attempt, outcome: Outcome) -> None:
@@ -113,7 +118,7 @@ class Worker:
         self._chunker: Chunker | None = None
         if chunk_size:
             for name, it in functions.items():
-                _warn_unless_it_takes_lists(name, it)
+                _require_list_parameter(name, it)
             self._chunker = Chunker(self.runner, chunk_size, self._argument, self._expects_more)
 
     def handling_sigterm(self) -> AbstractContextManager[None]:
