@@ -1,6 +1,7 @@
 """Random JSON between Python and TypeScript arrives equal, or is refused."""
 
 import json
+import math
 import os
 import random
 import shutil
@@ -10,6 +11,7 @@ from contextlib import contextmanager
 import knhk_mesh
 import pytest
 from conftest import PATIENCE, ROOT
+from pydantic import BaseModel
 from random_values import COUNT, SEED, json_value, released_client, released_source
 from test_python_functions import worker
 from test_typescript import PACKAGE, run
@@ -104,6 +106,23 @@ def test_a_python_worker_returns_all_json_equal_and_nan_fails_alone(ada, typescr
     assert others == [True] * (len(values) - 1)
 
 
+class Score(BaseModel):
+    value: float
+
+
+class Page(BaseModel):
+    image: bytes
+
+
+def test_typescript_refuses_what_only_an_annotation_would_restore(ada, typescript):
+    values = [[Score(value=math.nan)], {"page": Page(image=b"a")}, Score(value=0.5)]
+    with serving(ada, typescript):
+        nan, image, plain = from_python(ada, knhk_mesh, values)
+    assert "`[0].value` has NaN" in str(nan)
+    assert "`page.image` has bytes" in str(image)
+    assert plain == {"value": 0.5}
+
+
 def test_a_batch_from_a_client_that_wrote_no_exponents_can_be_resumed(ada, typescript):
     bodies = ["1152921504606847000", f'[-1152921504606847000,1e+300,"{"e+" * 30_000}"]']
     with knhk_mesh.sync.connect(data_dir=ada.data_dir) as mesh:
@@ -121,10 +140,10 @@ console.log(await mesh.submit("q", 2 ** 61, { id: "b-1" }).catch((error) => erro
     assert printed.split() == ["int", "list", "float"] * 2 + ["int", "conflict"]
 
 
-def test_task_run_prints_each_json_result_as_a_line_and_a_text_as_it_is(ada, typescript):
+def test_task_run_prints_each_result_as_a_line(ada, typescript):
     (ada.home / "list").write_text('1\n2\n[3]\n"a"\n"b"\n')
     with serving(ada, typescript, WORKER.replace("task.value", "JSON.parse(task.value)")):
-        assert ada.run("task", "run", "echo", "--from", "list").stdout == "1\n2\n[3]\nab"
+        assert ada.run("task", "run", "echo", "--from", "list").stdout == "1\n2\n[3]\na\nb\n"
 
 
 def test_all_that_the_last_release_delivered_equal_still_arrives(ada, typescript, tmp_path):

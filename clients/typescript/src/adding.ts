@@ -156,9 +156,7 @@ export async function addOne(
         { ...options, body: serialize(body) },
         options.signal,
     );
-    const added = await addWithOthers(session, queue, task, options.signal);
-    refuseDiffering(queue, [added]);
-    return added.id;
+    return (await addWithOthers(session, queue, task, options.signal)).id;
 }
 
 export async function addMany(
@@ -225,7 +223,7 @@ export async function withStoredBodies(
     return group.map((task) => former.get(task.id) ?? task);
 }
 
-export function refuseDiffering(queue: string, answers: Wire["Added"][]): void {
+function refuseDiffering(queue: string, answers: Wire["Added"][]): void {
     const ids = answers.filter((it) => it.differs).map((it) => it.id);
     if (ids.length === 0) return;
     const summary = `${queue} has another body under ${abbreviate(ids)}`;

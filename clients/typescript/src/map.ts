@@ -23,7 +23,7 @@ import {
 import type { Client } from "./client.js";
 import { nextFinished } from "./completions.js";
 import { requireList, type Input, type Wire } from "./data.js";
-import { closed, hasCode, MeshError, TaskFailed } from "./errors.js";
+import { closed, hasCode, MeshError } from "./errors.js";
 import { outcomeOf, withdrawal } from "./futures.js";
 import type { MapStep } from "./keeper-messages.js";
 import { askKeeper, nextId } from "./keeper.js";

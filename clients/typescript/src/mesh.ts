@@ -4,7 +4,6 @@ import {
     addMany,
     addOne,
     addWithOthers,
-    refuseDiffering,
     TASK_OPTIONS,
     toParts,
     withStoredBodies,
@@ -625,7 +624,6 @@ export class Mesh implements AsyncDisposable {
             const parts = await toParts(client, queue, tasks, signal);
             const [fields] = parts.flat() as [object];
             const added = await addWithOthers(this.#session, queue, fields, signal);
-            refuseDiffering(queue, [added]);
             return new Future<T>(client, queue, added.id);
         });
     }

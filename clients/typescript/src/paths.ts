@@ -19,10 +19,13 @@ async function follow(path: string): Promise<string> {
     return realpath(path).catch(async () => join(await follow(dirname(path)), basename(path)));
 }
 
-/** The URL of a repository's `origin`, or else the path of its `.git`. Its worktrees share it. */
+/** The URL of `origin` or of the first remote, or else the path of `.git`. Worktrees share it. */
 async function locationOf(folder: string): Promise<string | undefined> {
-    const origin = await git("-C", folder, "config", "remote.origin.url");
-    if (origin) return origin;
+    const remotes = ((await git("-C", folder, "remote")) || "origin").split("\n");
+    const remote = remotes.includes("origin") ? "origin" : remotes[0];
+    const url = await git("-C", folder, "config", `remote.${remote}.url`);
+    if (url) return url;
+
     const common = await git("-C", folder, "rev-parse", "--git-common-dir");
     return common && follow(resolve(folder, common));
 }

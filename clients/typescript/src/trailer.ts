@@ -2,7 +2,7 @@
 // follows the JSON as whitespace, with a space for each bit 0 and a tab for each bit 1.
 
 interface Trailer {
-    /** For each kind of change: how often the value has it, and the first such field. */
+    /** For each kind of change: how often the value has it, and the first place, in words. */
     fragile?: Record<string, [count: number, place: string] | undefined>;
 }
 
@@ -33,6 +33,6 @@ export function refuseChanged(json: string): void {
     for (const [kind, change] of Object.entries(CHANGES)) {
         const place = fragile?.[kind]?.[1];
         if (place === undefined) continue;
-        throw new SyntaxError(`${place ? `the field ${place}` : "the value"} ${change}`);
+        throw new SyntaxError(`${place} ${change}`);
     }
 }
