@@ -97,7 +97,8 @@ fn an_edit_that_is_back_in_the_worktree_or_was_discarded_fails_nothing() {
 #[ignore = "needs git"]
 fn the_clone_keeps_results_and_unfinished_work_for_ninety_days_after_the_queue_is_cleared() {
     let site = Site::new();
-    let recent = jiff::Zoned::now().date() - jiff::Span::new().days(88);
+    let recent = jiff::Timestamp::now() - std::time::Duration::from_hours(88 * 24);
+    let recent = jiff::tz::Offset::UTC.to_datetime(recent).date();
     let names =
         ["2020-01-01.aaaaaaaaaa".into(), format!("{recent}.bbbbbbbbbb"), "cccccccccc".into()];
     for name in names {
