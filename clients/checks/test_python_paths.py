@@ -34,3 +34,10 @@ def test_a_clone_is_of_the_same_project_whatever_its_remote_is_called(tmp_path, 
         subprocess.run(["git", *line.split()], cwd=tmp_path, check=True)
     monkeypatch.chdir(tmp_path / "copy")
     assert _in_project(["a"]) == ("shop", ["a"])
+
+
+def test_an_empty_path_is_refused(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    assert _in_project(["a"])[1] == ["a"]
+    with pytest.raises(MeshError, match="empty"):
+        _in_project(["a", ""])

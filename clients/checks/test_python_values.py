@@ -164,7 +164,7 @@ def test_what_json_changes_needs_its_exact_annotation(value, cause, exact):
 def test_what_a_model_does_not_send_is_not_refused():
     class Account(BaseModel):
         word: SecretStr = Field(exclude=True)
-        image: Annotated[bytes, PlainSerializer(bytes.hex)]
+        image: Annotated[bytes, PlainSerializer(lambda it: it.hex())]
         note: str = "**********"
 
     got = sent(Account(word="made up", image=b"\xff"), None)

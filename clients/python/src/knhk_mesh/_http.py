@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import suppress
 from socket import SO_SNDBUF, SOL_SOCKET
+from typing import cast
 
 import h11
 
@@ -72,15 +73,17 @@ class HttpConnection(asyncio.Protocol):
                 await self._wait()
             if self.is_answered:
                 return
-            self._send(h11.Data(data[at : at + PIECE]))
+            self._send(h11.Data(cast(bytes, memoryview(data)[at : at + PIECE])))
 
     def finish(self) -> None:
         if not self.is_answered:
             self._send(h11.EndOfMessage())
 
     def _send(self, event: h11.Request | h11.Data | h11.EndOfMessage) -> None:
-        if not self._transport.is_closing():
-            self._transport.write(self._http.send(event))
+        # `send` would copy the body.
+        for piece in self._http.send_with_data_passthrough(event) or ():
+            if not self._transport.is_closing():
+                self._transport.write(piece)
 
     async def read_head(self) -> None:
         """Raises the node's error, unless the request has succeeded."""

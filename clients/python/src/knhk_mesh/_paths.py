@@ -40,6 +40,9 @@ def _name_in(location: str) -> str:
 
 def _in_project(paths: Iterable[str | Path]) -> tuple[str, list[str]]:
     """The name of the current project, and each path relative to its own worktree or clone."""
+    if "" in (paths := list(paths)):
+        raise MeshError("usage", "a path is empty", 'pass "." for the whole project')
+
     top = _git("rev-parse", "--show-toplevel")
     root = Path(top or ".").resolve()
     location = (top and _location_of(root)) or str(root)
