@@ -133,3 +133,24 @@ def test_all_that_the_last_release_delivered_equal_still_arrives():
     for kind, value in delivered:
         for sender, receiver in [(old, new), (new, old), (new, new)]:
             assert outcome(sender, receiver, kind, value) == "equal", (kind, value)
+
+
+def subtask_ids(client, item):
+    options = client._subtask_ids.Options(client.NewTask(""), 1, None, None, False, False)
+    preparer = client._subtask_ids.Preparer(b"parent", options)
+    preparer.add(item)
+    return preparer.entries[0].id, preparer.former_ids
+
+
+def test_an_item_has_the_body_and_the_subtask_ids_of_the_last_release():
+    old, compared = released_client(), 0
+    for _, value in samples(COUNT):
+        try:
+            body = knhk_mesh._values.encode_body(value, has_id=True)
+        except TypeError:
+            continue
+
+        compared += 1
+        assert old._values.encode_body(value, has_id=True)[0] in (body.raw, *body.former)
+        assert subtask_ids(knhk_mesh, value) == subtask_ids(old, value), value
+    assert compared > COUNT / 2

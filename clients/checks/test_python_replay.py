@@ -225,7 +225,7 @@ class Point:
 
 @pytest.mark.parametrize(
     "item",
-    [Step(url="a", day=datetime.date(2020, 1, 2)), Point(1.0), (1, 2), {"b", "a"}, {1: "a"}],
+    [Step(url="a", day=datetime.date(2020, 1, 2)), Point(1.0), (1, 2), {"b", "a"}, {"1": "a"}],
     ids=lambda it: type(it).__name__,
 )
 def test_an_item_from_a_checkpoint_is_the_same_item(mesh, warnings, item):
