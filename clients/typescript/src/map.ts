@@ -102,10 +102,10 @@ export class Mapper<I extends Input | bigint> implements Held {
     /** The bytes of each consumed task that stays, the oldest first, and their sum. */
     readonly #recent: number[] = [];
     #recentBytes = 0;
-    /** Whether the failure of an item ends the map. Its finished tasks then stay. */
+    /** Whether an error ends the map. Its finished tasks then stay. */
     #hasFailed = false;
-    /** Why an item has got no task. It is thrown after the results before it. */
-    #failedItem: Error | undefined;
+    /** What the items have thrown or yielded. It belongs to the caller, or to an earlier map. */
+    #errorOfItems: unknown;
     #isFed = false;
     #isSent = false;
     #ending: Promise<void> | undefined;
@@ -144,7 +144,10 @@ export class Mapper<I extends Input | bigint> implements Held {
             }
             await sending;
             await feeding;
-            if (this.#failedItem) this.#fail(this.#failedItem);
+        } catch (error) {
+            // After an abort or `close`, the caller wants no result.
+            if (!this.#closing.signal.aborted) this.#keepResults(error);
+            throw error;
         } finally {
             stopListening();
             this.stop();
@@ -192,15 +195,20 @@ export class Mapper<I extends Input | bigint> implements Held {
         const { window = DEFAULT_WINDOW, returnErrors } = this.options;
         const hasRoom = (): boolean => this.#window.size < window && this.#bytes < MAX_BYTES;
         let position = 0;
-        for await (const item of this.items) {
-            const entry = this.#push(item, ++position);
-            if (entry instanceof Error && !returnErrors) {
-                // An error that is an item may name the batch of an earlier map.
-                this.#failedItem = entry === item ? entry : this.#withBatch(entry);
-                return;
+        let unsendable;
+        try {
+            for await (const item of this.items) {
+                const entry = this.#push(item, ++position);
+                if (entry instanceof Error && !returnErrors) {
+                    if (entry !== item) unsendable = entry;
+                    throw entry;
+                }
+                this.#change(() => this.#window.set(position, entry));
+                await this.#until(hasRoom, this.#closing.signal);
             }
-            this.#change(() => this.#window.set(position, entry));
-            await this.#until(hasRoom, this.#closing.signal);
+        } catch (error) {
+            if (error !== unsendable) this.#errorOfItems = error;
+            throw error;
         }
     }
 
@@ -336,8 +344,7 @@ export class Mapper<I extends Input | bigint> implements Held {
             const loads = tasks.splice(0, PARALLEL_LOADS).map((it) => this.#load(it));
             for (const { outcome, resultBytes } of await Promise.all(loads)) {
                 yield* this.#errors();
-                if (outcome instanceof Error && !options.returnErrors)
-                    this.#fail(this.#withBatch(outcome));
+                if (outcome instanceof Error && !options.returnErrors) throw outcome;
 
                 const bodyBytes = Number(this.#window.get(this.#yielded + 1));
                 this.#bytes -= bodyBytes;
@@ -364,22 +371,21 @@ export class Mapper<I extends Input | bigint> implements Held {
             this.#recentBytes -= this.#recent.shift() ?? 0;
     }
 
-    #fail(error: Error): never {
+    /** Lets the finished tasks stay, and tells in `error` how a second run gets their results. */
+    #keepResults(error: unknown): void {
+        if (this.options.batch !== undefined || this.#added === 0) return;
         this.#hasFailed = true;
-        throw error;
-    }
-
-    /** Tells in `error` how a second run gets the results that stay. */
-    #withBatch(error: Error): Error {
-        if (this.options.batch !== undefined) return error;
+        if (!(error instanceof Error) || !Object.isExtensible(error)) return;
 
         const batch = this.#prefix;
-        const [before, details] = [error.message, error instanceof MeshError ? error.details : {}];
-        const remedy = `. The other results stay: to use them, pass batch: "${batch}"`;
-        error.stack = error.stack?.replace(before, () => before + remedy);
-        error.message = before + remedy;
-        if (error instanceof MeshError) Object.assign(error, { help: error.help + remedy });
-        return Object.assign(error, { details: { ...details, batch } });
+        const remedy = `The other results of ${this.queue} stay: to use them, pass batch: "${batch}"`;
+        error.stack += `\n${remedy}`;
+        if (error === this.#errorOfItems) return;
+
+        const details = error instanceof MeshError ? error.details : {};
+        Object.assign(error, { details: { ...details, batch } });
+        error.message += `. ${remedy}`;
+        if (error instanceof MeshError) Object.assign(error, { help: `${error.help}. ${remedy}` });
     }
 
     get #forgettable(): number {

@@ -42,6 +42,10 @@ function nameIn(location: string): string {
 export async function inProject(
     paths: readonly string[],
 ): Promise<[name: string, paths: string[]]> {
+    // As a path, that would be the whole project.
+    if (paths.includes(""))
+        throw new MeshError("usage", "a path is empty", 'pass "." for all files');
+
     const top = await git("rev-parse", "--show-toplevel");
     const root = await follow(resolve(top ?? "."));
     const location = (top && (await locationOf(root))) || root;

@@ -142,6 +142,20 @@ for (const [what, bad] of [
     });
 }
 
+scenario("results also stay after a timeout or an error of the items", 1, async ({ mesh }) => {
+    serve(mesh, "q", ({ value }) => value);
+    function* broken() {
+        yield "a";
+        boom();
+    }
+    const { stack } = await fails(all(mesh.map("q", broken())), { message: "why" });
+    const [, batch] = stack.match(/pass batch: "(.*)"/);
+    assert.deepEqual([...(await mesh.results("q", { batch })).values()], ["a"]);
+
+    const { details } = await fails(all(mesh.map("idle", ["b"], { timeout: 0 })), "timeout");
+    assert.equal((await mesh.task("idle", `${details.batch}-1`)).state, "cancelled");
+});
+
 scenario("a failed map cancels what is unfinished", 1, async ({ mesh }) => {
     const failing = fails(all(mesh.map("q", range(3), { attempts: 1 })), TaskFailed);
     await mesh.take("q", () => "kept");

@@ -32,4 +32,18 @@ test("a file has one path in all worktrees and clones", async (t) => {
         await assert.rejects(inProject([join(top, "other/a")]), { code: "usage" });
     }
     assert.deepEqual(await inProject(["vendor/shop/a", "."]), ["shop", ["vendor/shop/a", "."]]);
+    await assert.rejects(inProject([""]), { code: "usage" });
+});
+
+test("a clone is the same project whatever its remote is called", async (t) => {
+    const [before, top] = [process.cwd(), mkdtempSync(join(tmpdir(), "paths-"))];
+    t.after(() => {
+        process.chdir(before);
+        rmSync(top, { recursive: true });
+    });
+    for (const line of ["init -q shop", "clone -q --origin upstream shop mine"])
+        execFileSync("git", line.split(" "), { cwd: top, stdio: "ignore" });
+
+    process.chdir(join(top, "mine"));
+    assert.deepEqual(await inProject(["a"]), ["shop", ["a"]]);
 });
