@@ -11,9 +11,12 @@ layout of the repository.
 from __future__ import annotations
 
 import argparse
+import os
 import re
+import signal
 import subprocess
 import sys
+from collections.abc import Callable
 from pathlib import Path
 
 from .breaks import CLIENT_CHECKS, ROOT, Breaks, Patch, unlisted, unneeded, without
@@ -58,9 +61,16 @@ USES_INTERNALS = [
     # Unit tests of `is_lost` and `isLost`.
     "test_python_placeholders.py",
     "placeholders.test.js",
+    # It replaces `_transfers.Transfer`.
+    "test_python_lists.py::test_long_payloads_share_a_few_connections",
     # It replaces `Client.send`.
     "lists.test.js::a node without the route is asked for one list only",
 ]
+
+# After so many seconds, a test that an intended break exempts counts as failed.
+FAILURE_TIMEOUT = 20
+# Runs a command in a folder, and returns whether it has succeeded.
+Runner = Callable[[list[str], Path], bool]
 
 # The name of a module that Python imports, or of a file in the same folder that JavaScript does.
 IMPORT = re.compile(r'^(?:from|import) (\w+)|"\./([\w.-]+)"', re.MULTILINE)
@@ -152,19 +162,31 @@ def node_command(tests: list[str], left_out: list[str]) -> list[str]:
     return command + [test.partition("::")[0] for test in tests]
 
 
-def passes(tests: list[str], left_out: list[str], tree: Path, *, is_quiet: bool = False) -> bool:
+def passes(tests: list[str], left_out: list[str], tree: Path, run: Runner) -> bool:
     """Runs `tests` without `left_out`. Both are lists of FILE or FILE::TEST."""
     has_passed = True
     for suffix, command_for in [(".py", pytest_command), (".js", node_command)]:
         wanted = [test for test in tests if test.partition("::")[0].endswith(suffix)]
         wanted = [test for test in wanted if test not in left_out]
-        if not wanted:
-            continue
-
-        command = command_for(wanted, left_out)
-        done = subprocess.run(command, cwd=folder_of(suffix, tree), capture_output=is_quiet)
-        has_passed &= done.returncode == 0
+        if wanted:
+            has_passed &= run(command_for(wanted, left_out), folder_of(suffix, tree))
     return has_passed
+
+
+def to_its_end(command: list[str], folder: Path) -> bool:
+    return subprocess.call(command, cwd=folder) == 0
+
+
+def briefly(command: list[str], folder: Path) -> bool:
+    """Runs a test that is expected to fail, which it may do by waiting minutes for an event."""
+    quiet = subprocess.DEVNULL
+    with subprocess.Popen(command, cwd=folder, stdout=quiet, stderr=quiet, process_group=0) as test:
+        try:
+            return test.wait(FAILURE_TIMEOUT) == 0
+        except subprocess.TimeoutExpired:
+            # The fixtures' watchdog ends its nodes.
+            os.killpg(test.pid, signal.SIGKILL)
+            return False
 
 
 def require_test(check: str, test: str, tree: Path) -> None:
@@ -187,18 +209,18 @@ def run(check: str, source: Path, breaks: Breaks) -> None:
         print(f"{check}: today's tests repeat {', '.join(same) or 'no file'}", flush=True)
         files, left_out = [file for file in files if file not in same], broken + USES_INTERNALS
 
-    if not passes(files, left_out, tree):
+    if not passes(files, left_out, tree, to_its_end):
         sys.exit(unlisted(check))
 
     for test in broken:
         require_test(check, test, tree)
-        if passes([test], [], tree, is_quiet=True):
+        if passes([test], [], tree, briefly):
             sys.exit(unneeded(check, test))
 
     for patch in patches:
         tree = lay_out(check, source, without(patches, patch))
         readers = [it for it in test_files(check, tree) if Path(patch.file) in files_of(it, tree)]
-        if passes(readers, left_out, tree, is_quiet=True):
+        if passes(readers, left_out, tree, to_its_end):
             sys.exit(unneeded(check, patch))
 
 
