@@ -8,24 +8,12 @@ pub(crate) mod terminal;
 
 use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressStyle};
 use serde_json::json;
 
 use crate::failure::{Failure, Local, exit};
 use terminal::{continued, escaped, escaped_json, escaped_lines, safe};
-
-static IS_JSON: AtomicBool = AtomicBool::new(false);
-
-/// Notes whether the command has `-o json`, for warnings of code that all commands share.
-pub(crate) fn remember_format(json: bool) {
-    IS_JSON.store(json, Ordering::Relaxed);
-}
-
-pub(crate) fn is_json() -> bool {
-    IS_JSON.load(Ordering::Relaxed)
-}
 
 /// Writes to standard error.
 pub(crate) fn eprint(text: &str) {

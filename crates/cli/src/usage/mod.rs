@@ -17,7 +17,6 @@ use commands::Cli;
 /// Runs the command that `arguments` name, and returns the exit code.
 pub(crate) fn run(arguments: Vec<OsString>) -> ExitCode {
     let json = asks_for_json(&arguments);
-    crate::output::remember_format(json);
     let matches = commands::definition().try_get_matches_from(arguments);
     let error = match matches.and_then(|mut matches| Cli::from_arg_matches_mut(&mut matches)) {
         Ok(cli) => return cli.run(),
