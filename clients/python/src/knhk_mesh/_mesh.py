@@ -511,6 +511,7 @@ class Mesh(Functions):
         """Holds files or folders of the current project during a block, all of them or none.
 
         Raises `Taken` if one overlaps a path of somebody else, and otherwise acts as `claim`.
+        Without `project`, the paths also count in the other repositories around or inside them.
         """
         return Reservation(self._session, paths, project, seconds(ttl))._hold(seconds(wait), True)
 
