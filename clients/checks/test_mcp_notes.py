@@ -20,12 +20,14 @@ def test_no_note_is_overwritten_unawares(ada):
                 assert refusal["error"]["code"] == "precondition_failed"
             assert ada.run("get", "plan").stdout == "a b\n"
 
-            replaced = (await call(one, "note_set", key="plan", value="a c"))["replaced"]
-            assert (replaced["from"], replaced["untrusted"]["value"]) == ("two@ada", "a b")
+            # The refusals have shown the text.
+            assert refusal["note"]["from"] == "two@ada"
+            assert refusal["note"]["untrusted"]["value"] == "a b"
             assert await call(one, "note_set", key="plan", value="a b c") == {"saved": True}
 
-            deleted = await call(two, "note_set", key="plan", value="")
-            assert deleted["deleted"] and deleted["replaced"]["untrusted"]["value"] == "a b c"
+            deletion = await two.call_tool("note_set", {"key": "plan", "value": ""})
+            assert json.loads(deletion.content[0].text)["error"]["code"] == "precondition_failed"
+            assert await call(two, "note_set", key="plan", value="") == {"deleted": True}
 
     asyncio.run(main())
 

@@ -1,10 +1,19 @@
 //! The project that a folder belongs to. Clones and worktrees of one repository are one project,
 //! so a path means the same file on every machine.
 
+use std::collections::BTreeSet;
 use std::path::{Component, Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use crate::control::claimant::PathSet;
 use crate::failure::{Code, Failure};
+
+/// How many local clones of clones are followed to their origin. They may form a cycle.
+const MAX_CLONE_DEPTH: usize = 8;
+/// How many entries of a folder without git are searched for repositories.
+const MAX_SEARCHED_ENTRIES: usize = 200_000;
+/// In how many further projects one reservation counts. Each costs a request for every renewal.
+const MAX_OTHER_PROJECTS: usize = 16;
 
 #[derive(Clone)]
 pub(crate) struct Project {
@@ -27,13 +36,31 @@ fn git(folder: &Path, arguments: &[&str]) -> Option<String> {
     Some(text.trim_end_matches('\n').to_owned())
 }
 
-/// The URL of the `origin` of the repository at `folder`, or else the path of its `.git`. All its
+/// The URL of the remote `origin`, or else of the first remote.
+fn remote_of(folder: &Path) -> Option<String> {
+    let remotes = git(folder, &["remote"])?;
+    let remote = remotes.lines().find(|name| *name == "origin").or(remotes.lines().next())?;
+    git(folder, &["config", &format!("remote.{remote}.url")])
+}
+
+/// The URL of the remote of the repository at `folder`, or else the path of its `.git`. All its
 /// worktrees have the same.
 fn location_of(folder: &Path) -> Option<String> {
-    git(folder, &["config", "remote.origin.url"]).or_else(|| {
+    let Some(mut url) = remote_of(folder) else {
         let common = git(folder, &["rev-parse", "--git-common-dir"])?;
-        Some(resolve(folder, common.as_ref()).display().to_string())
-    })
+        return Some(resolve(folder, common.as_ref()).display().to_string());
+    };
+
+    // The clone of a local clone has that one's folder as its origin, which may have any name.
+    for _ in 0..MAX_CLONE_DEPTH {
+        let origin = Path::new(&url);
+        if !origin.is_absolute() || !origin.join(".git").exists() {
+            break;
+        }
+        let Some(further) = remote_of(origin) else { break };
+        url = further;
+    }
+    Some(url)
 }
 
 /// Derives a project name from a repository's URL, or from the path of its `.git`.
@@ -82,6 +109,39 @@ pub(crate) fn repositories_of(path: &Path) -> impl Iterator<Item = &Path> {
     path.ancestors().filter(|folder| folder.join(".git").exists() && !is_too_wide(folder))
 }
 
+/// The roots of the outermost repositories below `folder`. Symbolic links are not followed.
+fn repositories_below(folder: &Path) -> Result<Vec<PathBuf>, Failure> {
+    let mut repositories = Vec::new();
+    let mut unvisited = vec![folder.to_owned()];
+    let mut searched = 0;
+    while let Some(next) = unvisited.pop() {
+        for entry in std::fs::read_dir(next).into_iter().flatten().flatten() {
+            searched += 1;
+            if searched > MAX_SEARCHED_ENTRIES {
+                let message =
+                    format!("{} is too large to search it for repositories", folder.display());
+                return Err(Failure::new(Code::Usage, &message, "name smaller folders, or files"));
+            }
+            if !entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+                continue;
+            }
+
+            let path = entry.path();
+            if path.join(".git").exists() {
+                repositories.push(path);
+            } else {
+                unvisited.push(path);
+            }
+        }
+    }
+    Ok(repositories)
+}
+
+/// What a reservation of `path` covers: a pattern stands for its folder.
+fn without_pattern(path: &str) -> PathBuf {
+    path.split('/').take_while(|part| !part.contains(['*', '?', '{'])).collect()
+}
+
 impl Project {
     /// The project of the current folder. Its name is `name`, or that of the repository at
     /// `origin`, or that of its folder.
@@ -120,9 +180,42 @@ impl Project {
         }
     }
 
-    /// Whether the repository with the root `folder` is no worktree or clone of this project.
-    pub(crate) fn is_other_repository(&self, folder: &Path) -> bool {
-        self.root_of(folder) != Some(folder)
+    /// The same files in the other projects that contain them: each repository around them, and,
+    /// without git, each one inside them. An agent that starts there reserves them in that project.
+    pub(crate) fn in_other_projects(&self, paths: &[PathBuf]) -> Result<Vec<PathSet>, Failure> {
+        let mut found = BTreeSet::new();
+        for (path, own) in paths.iter().zip(self.inside(paths)?) {
+            let whole = resolve(&self.here, path);
+            for root in repositories_of(&whole).filter(|root| *root != self.root) {
+                let other = Project::at(root, None)?;
+                for inside in other.inside(&[&whole])? {
+                    // In another worktree or clone of this project, it is the same path.
+                    if other.name != self.name || inside != own {
+                        found.insert((other.name.clone(), inside));
+                    }
+                }
+            }
+
+            // Within a repository, agents that start below reserve in that one too.
+            if repositories_of(&whole).next().is_none() {
+                for root in repositories_below(&self.root.join(without_pattern(&own)))? {
+                    found.insert((Project::at(&root, None)?.name, ".".into()));
+                }
+            }
+        }
+
+        let mut sets: Vec<PathSet> = Vec::new();
+        for (project, path) in found {
+            match sets.last_mut() {
+                Some(set) if set.project == project => set.paths.push(path),
+                _ => sets.push(PathSet { project, paths: vec![path] }),
+            }
+        }
+        if sets.len() > MAX_OTHER_PROJECTS {
+            let message = format!("the paths span more than {MAX_OTHER_PROJECTS} repositories");
+            return Err(Failure::new(Code::Usage, &message, "name the paths of fewer ones"));
+        }
+        Ok(sets)
     }
 
     /// The root of the nearest worktree or clone of this project that contains `path`.
@@ -179,6 +272,8 @@ mod tests {
             "-C shop worktree add -q .claude/worktrees/fix",
             "-C shop worktree add -q ../beside",
             "clone -q shop clone",
+            "clone -q -o upstream shop fork",
+            "clone -q fork of-fork",
             "init -q shop/vendor/shop",
             "init -q other",
         ] {
@@ -187,16 +282,23 @@ mod tests {
                 return assert!(git(&top, &["--version"]).is_none(), "git {line}");
             }
         }
-        let checkouts = ["shop", "shop/.claude/worktrees/fix", "beside", "clone"];
+        let checkouts =
+            ["shop", "shop/.claude/worktrees/fix", "beside", "clone", "fork", "of-fork"];
         let files = checkouts.map(|checkout| top.join(checkout).join("src/new.rs"));
         for checkout in checkouts {
             let project = Project::at(&top.join(checkout), None).unwrap();
             assert_eq!(project.name, "shop");
-            assert_eq!(project.inside(&files).unwrap(), ["src/new.rs"; 4], "from {checkout}");
+            assert_eq!(project.inside(&files).unwrap(), ["src/new.rs"; 6], "from {checkout}");
+            assert_eq!(project.in_other_projects(&files).unwrap(), []);
             assert!(project.inside(&[top.join("other/a")]).is_err());
         }
         let project = Project::at(&top.join("shop"), None).unwrap();
         let paths = project.inside(&["vendor/shop/a", ".claude/worktrees/fix", ".claude"]);
         assert_eq!(paths.unwrap(), ["vendor/shop/a", ".", ".claude"]);
+
+        // A repository of the same name within the project is no clone of it.
+        let inner = Project::at(&top.join("shop/vendor/shop"), None).unwrap();
+        let outer = PathSet { project: "shop".into(), paths: vec!["vendor/shop/a".into()] };
+        assert_eq!(inner.in_other_projects(&["a".into()]).unwrap(), [outer]);
     }
 }

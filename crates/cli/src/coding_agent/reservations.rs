@@ -12,6 +12,10 @@ use crate::control::link::Link;
 use crate::failure::Failure;
 use crate::output::terminal::escaped;
 
+/// The command of `knhk-mesh reserve` gets the names of its claims in this variable, one a line.
+/// `KNHK_FENCE` identifies only one of them, because each path has a fence of its own.
+pub(crate) const RESERVED_VARIABLE: &str = "KNHK_RESERVED";
+
 /// For each project, the names of the claims that would reserve the edited files, and these files.
 pub(crate) type Wanted = BTreeMap<String, BTreeMap<String, String>>;
 
@@ -33,14 +37,14 @@ pub(crate) async fn conflicts(
 ) -> Result<BTreeSet<String>, Failure> {
     let node = link.call(GetStatus::new()).await?.node;
     // The client, or the `work` that runs it, may be the command of `knhk-mesh reserve`.
-    let fences = ["KNHK_FENCE", "KNHK_OUTER_FENCE"]
-        .map(|name| std::env::var(name).ok()?.parse::<u64>().ok());
+    let reserved = std::env::var(RESERVED_VARIABLE).unwrap_or_default();
     let registry = sessions::folder(link);
     let subagents = agent.map(|it| sessions::subagent_paths(&registry, it)).unwrap_or_default();
     let other_holder = |claim: &Claim| {
         let holder = escaped(&claim.holder);
         let is_agent = claim.holder.split_once('@').is_some_and(|(name, _)| Some(name) == agent);
-        if claim.node != node || !(is_agent || fences.contains(&Some(claim.fence))) {
+        let is_of_command = reserved.lines().any(|name| name == claim.name);
+        if claim.node != node || !(is_agent || is_of_command) {
             return Some(holder);
         }
         subagents.get(&claim.name).filter(|owner| is_agent && Some(*owner) != subagent)?;

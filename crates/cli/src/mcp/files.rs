@@ -4,7 +4,7 @@
 
 use std::ffi::OsString;
 use std::fs;
-use std::io::{self, Write};
+use std::io::{self, Seek, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 use std::time::Duration;
@@ -16,15 +16,16 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::access::Needs;
-use super::answer::{Answer, MAX_ITEMS, Page};
+use super::answer::{Answer, MAX_ITEMS, Page, refuse_pattern};
 use super::caller::Owner;
 use super::secrets;
+use super::seen::{self, Shared, UNCHECKED};
 use super::session::Session;
 use super::tool::{Call, Tool};
 use super::workspace::{Located, START_IN_PROJECT, Workspace, expand};
 use crate::coding_agent::project::resolve;
 use crate::coding_agent::reservations::{Wanted, add_claims, conflicts};
-use crate::control::claimant::random_nonce;
+use crate::control::claimant::{PathSet, random_nonce};
 use crate::control::link::Link;
 use crate::control::source::Source;
 use crate::control::transfer;
@@ -34,7 +35,7 @@ use crate::process::spawn_blocking;
 use crate::replace::Target;
 
 pub(super) fn tools() -> Vec<Tool> {
-    let put = "Shares a file of your working folder under a name, which it replaces.";
+    let put = "Shares a file of your working folder under a name. To replace one, get it first.";
     let get = "Saves a shared file in your working folder, or without `path` lists shared files.";
     vec![
         Tool::new("file_put", put, file_put)
@@ -76,7 +77,7 @@ fn unusable(path: &str, error: impl Into<io::Error>) -> Failure {
 }
 
 fn off_limits(path: &str, why: &str) -> Failure {
-    let help = "these tools never read or replace the secrets of a node; use another file";
+    let help = "these tools never read or replace keys or the secrets of a node; use another file";
     Failure::new(Code::Usage, &format!("{path:?} {why}"), help)
 }
 
@@ -101,7 +102,7 @@ async fn without_secrets(link: &Link, path: &str, file: fs::File) -> Result<fs::
     }
     let own = link.socket.with_file_name("");
     match on_disk(path, move || Ok((secrets::contains_secret(&file, &own)?, file))).await? {
-        (true, _) => Err(off_limits(path, "contains a key or the token of a node")),
+        (true, _) => Err(off_limits(path, "contains a private key, or the token of a node")),
         (false, file) => Ok(file),
     }
 }
@@ -128,14 +129,15 @@ fn locate(
     let whole = resolve(&workspace.folder, &expand(path));
     let root = workspace.folder_around(&whole);
     let root = root.ok_or_else(|| refused("is outside your working folder"))?;
-    let mut parts = whole.iter().skip(root.iter().count()).collect::<Vec<_>>().into_iter();
-    if parts.clone().any(|part| part.as_encoded_bytes().starts_with(b".")) {
+    if Workspace::is_hidden(root, &whole) {
         return Err(refused("is hidden"));
     }
     if let Some(folder) = secrets::node_folder_of(&whole) {
         let why = format!("is in {}, which has the keys and data of a node", folder.display());
         return Err(off_limits(path, &why));
     }
+
+    let mut parts = whole.iter().skip(root.iter().count()).collect::<Vec<_>>().into_iter();
     let name = parts.next_back().ok_or_else(|| refused("is a folder"))?;
     let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let mut folder =
@@ -156,17 +158,53 @@ fn locate(
     }
 }
 
-async fn file_put(Call { session, .. }: Call, Put { name, path, days }: Put) -> Answer {
+/// Returns `file`, unless putting it as `name` would destroy a content that the caller has not got.
+async fn unless_unread(
+    call: &Call,
+    name: &str,
+    path: &str,
+    mut file: fs::File,
+) -> Result<fs::File, Failure> {
+    let Some(old) = transfer::find(&call.session.link, name).await? else { return Ok(file) };
+    if call.session.seen.has(&call.owner, &Shared::File(name.into()), &old.hash) {
+        return Ok(file);
+    }
+
+    let hash_file = move || {
+        let hash = blake3::Hasher::new().update_reader(&file)?.finalize();
+        file.rewind()?;
+        Ok((file, hash))
+    };
+    let (file, hash) = on_disk(path, hash_file).await?;
+    if hash.to_string() == old.hash {
+        return Ok(file);
+    }
+
+    let message = format!("the shared file {name:?} has a content that you have not read");
+    let help = "nothing was written: use another name, or save it with file_get and merge it first";
+    Err(Failure::new(Code::PreconditionFailed, &message, help))
+}
+
+async fn file_put(call: Call, Put { name, path, days }: Put) -> Answer {
+    let session = &call.session;
     let (folder, last) = locate(&Workspace::find(&session.roots).await?, &path, false)?;
     let file = open(&folder, &last).map_err(|error| unusable(&path, error))?;
     let file = without_secrets(&session.link, &path, file).await?;
+
+    let lock = seen::lock(session, &name).await?;
+    let file = unless_unread(&call, &name, &path, file).await?;
     let source = Source::new(file).map_err(|error| unusable(&path, error))?;
     let ttl = days.filter(|days| *days > 0);
     let ttl = ttl.map(|days| Duration::from_secs(u64::from(days) * 86_400));
     let upload = transfer::upload(&session.link, (&name, ttl), (source, &path), |_| ());
     let (file, warnings) = upload.await?;
     let file = file.parse()?;
+    session.seen.add(call.owner.clone(), Shared::File(name), file.hash);
+
     let mut answer = json!({ "saved": true, "bytes": file.size, "copies": file.holders.len() });
+    if lock.is_none() {
+        answer["help"] = UNCHECKED.into();
+    }
     if !warnings.is_empty() {
         answer["warning"] = warnings.join("; ").into();
     }
@@ -201,10 +239,14 @@ async fn check_not_reserved(
     workspace: &Workspace,
     path: &str,
 ) -> Result<(), Failure> {
-    let Located { project, paths, .. } = workspace.locate(&[path.to_owned()])?;
+    let whole = resolve(&workspace.folder, &expand(path)).display().to_string();
+    let Located { project, paths, mut also, .. } = workspace.locate(&[whole])?;
+    also.push(PathSet { project, paths });
     let mut wanted = Wanted::new();
-    for path in &paths {
-        add_claims(&mut wanted, &project, path);
+    for PathSet { project, paths } in also {
+        for path in &paths {
+            add_claims(&mut wanted, &project, path);
+        }
     }
 
     let found = conflicts(&session.link, Some(&session.name), owner.0.as_ref(), &wanted).await;
@@ -216,22 +258,29 @@ async fn check_not_reserved(
     }
 }
 
-async fn file_get(Call { session, owner, .. }: Call, Get { name, path }: Get) -> Answer {
+async fn list_files(link: &Link, prefix: String) -> Answer {
+    refuse_pattern(&prefix)?;
+    let files = match prefix.is_ascii() {
+        true => link.call(ListFiles::new().prefix(prefix).limit(MAX_ITEMS + 1)).await?,
+        false => transfer::list_normalized(link, &prefix).await?,
+    };
+
+    let mut page = Page::default();
+    for file in files {
+        let from = address(file.agent.as_deref(), file.author_name.as_deref(), &file.author);
+        let name = json!({ "name": file.name });
+        if !page.add(json!({ "from": from, "bytes": file.size, "untrusted": name })) {
+            break;
+        }
+    }
+    Ok(page.into_answer("files"))
+}
+
+async fn file_get(call: Call, Get { name, path }: Get) -> Answer {
+    let Call { session, owner, .. } = &call;
     let link = &session.link;
     if path.is_empty() {
-        let mut page = Page::default();
-        let files = match name.is_ascii() {
-            true => link.call(ListFiles::new().prefix(name).limit(MAX_ITEMS + 1)).await?,
-            false => transfer::list_normalized(link, &name).await?,
-        };
-        for file in files {
-            let from = address(file.agent.as_deref(), file.author_name.as_deref(), &file.author);
-            let name = json!({ "name": file.name });
-            if !page.add(json!({ "from": from, "bytes": file.size, "untrusted": name })) {
-                break;
-            }
-        }
-        return Ok(page.into_answer("files"));
+        return list_files(link, name).await;
     }
     if session.access.is_read_only() {
         let message = "this agent is read-only, so it cannot save files";
@@ -247,7 +296,7 @@ async fn file_get(Call { session, owner, .. }: Call, Get { name, path }: Get) ->
     }
     if let Ok(old) = open(&folder, &last) {
         without_secrets(link, &path, old).await?;
-        check_not_reserved(&session, &owner, &workspace, &path).await?;
+        check_not_reserved(session, owner, &workspace, &path).await?;
     }
     let part = PartialFile { folder, name: format!(".knhk-mesh-{:016x}.part", random_nonce()) };
     let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
@@ -260,6 +309,8 @@ async fn file_get(Call { session, owner, .. }: Call, Get { name, path }: Get) ->
     let executable = file.executable;
     let replace = move || part.target(&last).replace(&target, Path::new(&part.name), executable);
     on_disk(&path, replace).await?;
+
+    seen::show(&call, vec![(Shared::File(file.name), file.hash)]);
     let from = address(file.agent.as_deref(), file.author_name.as_deref(), &file.author);
     Ok(json!({ "saved": true, "bytes": file.size, "from": from }))
 }

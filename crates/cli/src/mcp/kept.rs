@@ -4,23 +4,24 @@
 //! file has only the nonces and fences. Whether a lease still holds, the voters decide.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File, TryLockError};
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs::{File, TryLockError};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use knhk_mesh::storage::text_file;
+use knhk_mesh::storage::{new_file, text_file};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::caller::Owner;
+use super::seen::Shared;
 use super::session::Session;
 use super::topics::{self, Cursor};
 use super::{claims, paths, tasks};
 use crate::coding_agent::sessions;
+use crate::control::claimant::PathSet;
 use crate::failure::{Failure, Local};
 
 const LOCK_INTERVAL: Duration = Duration::from_millis(20);
@@ -48,6 +49,8 @@ pub(super) enum Holding {
     Paths {
         project: String,
         paths: Vec<String>,
+        #[serde(default)]
+        also: Vec<PathSet>,
         grant: Grant,
     },
     Cursor {
@@ -55,6 +58,11 @@ pub(super) enum Holding {
         cursor: Cursor,
         #[serde(default)]
         owner: Owner,
+    },
+    Seen {
+        owner: Owner,
+        shared: Shared,
+        hash: String,
     },
 }
 
@@ -143,11 +151,7 @@ impl Kept {
     }
 
     fn write(&self, all: &BTreeSet<Holding>) -> io::Result<()> {
-        let new = self.file.with_extension("new");
-        let mut file =
-            File::options().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
-        file.write_all(&serde_json::to_vec(all)?)?;
-        fs::rename(new, &self.file)
+        new_file::replace(&self.file, &serde_json::to_vec(all)?)
     }
 
     fn failure(&self, error: &io::Error) -> Failure {
@@ -158,8 +162,8 @@ impl Kept {
 
 /// What `session` holds, without what it knows to be lost.
 fn holdings(session: &Session) -> BTreeSet<Holding> {
-    let Session { claims, tasks, paths, cursors, .. } = session;
-    let all = [claims.kept(), tasks.kept(), paths.kept(), topics::kept(cursors)];
+    let Session { claims, tasks, paths, cursors, seen, .. } = session;
+    let all = [claims.kept(), tasks.kept(), paths.kept(), topics::kept(cursors), seen.kept()];
     all.into_iter().flatten().collect()
 }
 
@@ -168,6 +172,7 @@ fn forget(session: &Session, holding: &Holding) {
         Holding::Claim { name, grant } => session.claims.forget(name, grant.nonce),
         Holding::Task { grant, .. } => session.tasks.forget(grant.nonce),
         Holding::Paths { paths, grant, .. } => session.paths.forget(paths, grant),
+        Holding::Seen { owner, shared, hash } => session.seen.forget(owner, shared, hash),
         // The newer position is adopted.
         Holding::Cursor { topic, cursor, owner } => {
             let key = (owner.clone(), topic.clone());
@@ -180,8 +185,12 @@ async fn adopt(session: &Arc<Session>, holding: Holding) -> Result<(), Failure> 
     match holding {
         Holding::Claim { name, grant } => claims::adopt(session, name, grant).await,
         Holding::Task { queue, id, grant } => tasks::adopt(session, &queue, id, grant).await,
-        Holding::Paths { project, paths, grant } => {
-            paths::adopt(session, project, paths, grant).await
+        Holding::Paths { project, paths, also, grant } => {
+            paths::adopt(session, PathSet { project, paths }, also, grant).await
+        }
+        Holding::Seen { owner, shared, hash } => {
+            session.seen.add(owner, shared, hash);
+            Ok(())
         }
         Holding::Cursor { topic, cursor, owner } => {
             session.cursors.lock().insert((owner, topic), cursor);

@@ -67,12 +67,7 @@ fn with_short_lines(value: &Json) -> Json {
 fn pieces(mut text: &str) -> Vec<&str> {
     let mut pieces = Vec::new();
     while !text.is_empty() {
-        let mut end = MAX_LINE_BYTES.min(text.len());
-        while !text.is_char_boundary(end) {
-            end -= 1;
-        }
-
-        let (piece, rest) = text.split_at(end);
+        let (piece, rest) = text.split_at(text.floor_char_boundary(MAX_LINE_BYTES));
         pieces.push(piece);
         text = rest;
     }

@@ -24,6 +24,7 @@ mod notes;
 mod paths;
 mod restarts;
 mod secrets;
+mod seen;
 mod session;
 mod stdio;
 mod task_control;

@@ -1,22 +1,14 @@
 //! The tools for notes, which are the keys of `get`, `set` and `list`.
 
-use std::collections::HashMap;
-use std::hash::BuildHasher;
-use std::time::Duration;
-
-use knhk_mesh_gateway::operations::updates::BegunUpdate;
-use knhk_mesh_gateway::operations::{
-    BeginUpdate, CommitUpdate, DeleteKey, GetKey, GetNode, ListKeys, SetKey,
-};
-use knhk_mesh_gateway::{EventStream, Item};
-use parking_lot::Mutex;
+use knhk_mesh_gateway::Item;
+use knhk_mesh_gateway::operations::{CommitUpdate, DeleteKey, GetKey, GetNode, ListKeys, SetKey};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
 
 use super::access::Needs;
-use super::answer::{Answer, Page, WARNING};
-use super::caller::Owner;
+use super::answer::{Answer, Page, WARNING, refuse_pattern};
+use super::seen::{self, LOCK_TIMEOUT, Shared, UNCHECKED};
 use super::session::Session;
 use super::tool::{Call, Tool};
 use crate::control::link::Precondition;
@@ -27,19 +19,13 @@ use crate::output::formatting::{address, age};
 const PREVIEW: usize = 200;
 /// The version of a note that does not exist.
 const ABSENT: &str = "none";
-/// A session that has seen so many notes forgets them. It then reports more of what it replaces.
-const MAX_SEEN: usize = 4_096;
-/// A note that changes this often between a read and a write is then written without a condition.
+/// How often a write is tried while plain writes, which take no lock, come between.
 const MAX_TRIES: usize = 8;
-/// The node asks the voters for 10 s, and waits 15 s for the last write of another node.
-const LOCK_TIMEOUT: Duration = Duration::from_secs(20);
-const UNCHECKED: &str = "The voters do not answer, so the version was checked at this node only. \
-                         Read the note again later, to check that your text was kept.";
 
 pub(super) fn tools() -> Vec<Tool> {
     let get = "Returns a shared note and its version. Use it to read a plan in full.";
-    let set = "Writes a persistent note for all agents. Use it for plans and findings. To edit \
-               one, pass its version.";
+    let set = "Writes a persistent note for all agents. Use it for plans and findings. Read one \
+               before you replace it.";
     let list = "Lists shared notes with the start of each. If there are `more`, use a \
                 longer prefix.";
     vec![
@@ -65,7 +51,7 @@ struct NoteSet {
     key: String,
     /// The text, up to 64,000 bytes. An empty one deletes the note.
     value: String,
-    /// From `note_get`. If the note has changed since, nothing is written.
+    /// The one to replace; by default, the one that you have read.
     #[serde(default)]
     version: String,
 }
@@ -78,38 +64,19 @@ struct NoteList {
     prefix: String,
 }
 
-/// The texts that the callers of a session have read or written, as hashes.
-#[derive(Default)]
-pub(super) struct SeenNotes(Mutex<HashMap<(Owner, String), u64>>);
-
-impl SeenNotes {
-    fn add(&self, owner: &Owner, key: &str, value: &Json) {
-        let mut seen = self.0.lock();
-        if seen.len() >= MAX_SEEN {
-            seen.clear();
-        }
-        let hash = seen.hasher().hash_one(value);
-        seen.insert((owner.clone(), key.into()), hash);
-    }
-
-    fn has(&self, owner: &Owner, key: &str, value: &Json) -> bool {
-        let seen = self.0.lock();
-        seen.get(&(owner.clone(), key.into())) == Some(&seen.hasher().hash_one(value))
-    }
+/// How an attempt to write a note has ended.
+enum Outcome {
+    Written {
+        has_changed: bool,
+        /// Whether the writes of other nodes had to wait for it.
+        was_locked: bool,
+    },
+    /// The note is not in the state that the caller knows.
+    Refused(Box<Current>),
 }
 
-/// The lock of a note, which ends with its stream.
-struct Lock {
-    id: String,
-    _stream: EventStream<BegunUpdate>,
-}
-
-/// What a write has replaced.
-struct Replaced {
-    former: Current,
-    has_changed: bool,
-    /// Whether the writes of other nodes had to wait for it.
-    was_locked: bool,
+fn hash_of(value: &Json) -> String {
+    blake3::hash(value.to_string().as_bytes()).to_string()
 }
 
 /// A note as the node has it.
@@ -149,43 +116,48 @@ impl Current {
     }
 }
 
-async fn note_get(Call { session, owner, .. }: Call, NoteGet { key }: NoteGet) -> Answer {
-    let current = Current::read(&session, &key).await?;
-    session.notes.add(&owner, &key, &current.value());
+/// The answer that shows a note to the caller.
+async fn show(call: &Call, key: String, current: Current) -> Json {
+    seen::show(call, vec![(Shared::Note(key), hash_of(&current.value()))]);
 
     let mut answer = json!({ "version": current.version });
     if current.item.is_some() {
         answer["warning"] = WARNING.into();
     }
-    answer["note"] = current.describe(&session).await;
-    Ok(answer)
+    answer["note"] = current.describe(&call.session).await;
+    answer
 }
 
-async fn note_set(Call { session, owner, .. }: Call, wanted: NoteSet) -> Answer {
-    let NoteSet { key, value, version } = wanted;
-    let demanded = Some(version).filter(|version| !version.is_empty());
-    let Replaced { former: replaced, has_changed, was_locked } =
-        replace(&session, &key, &value, demanded.as_deref()).await?;
+async fn note_get(call: Call, NoteGet { key }: NoteGet) -> Answer {
+    let current = Current::read(&call.session, &key).await?;
+    Ok(show(&call, key, current).await)
+}
 
+async fn note_set(call: Call, wanted: NoteSet) -> Answer {
+    let (has_changed, was_locked) = match replace(&call, &wanted).await? {
+        Outcome::Written { has_changed, was_locked } => (has_changed, was_locked),
+        Outcome::Refused(current) => {
+            let message = "the note has a text that you had not read, so nothing was written";
+            let help = "apply your edit to the text in `note`, and pass this `version`";
+            let mut answer = show(&call, wanted.key, *current).await;
+            answer["error"] = Failure::new(Code::PreconditionFailed, &message, help).to_json();
+            return Ok(answer);
+        }
+    };
+
+    let NoteSet { key, value, version } = wanted;
     let result = if value.is_empty() { "deleted" } else { "saved" };
     let mut answer = json!({ result: has_changed });
-    let old = replaced.value();
-    if !old.is_null() && old != value.as_str() && !session.notes.has(&owner, &key, &old) {
-        answer["replaced"] = replaced.describe(&session).await;
-        answer["warning"] = WARNING.into();
-        answer["help"] =
-            "You had not read this text. Write back the parts that should be kept.".into();
-    }
-
-    if demanded.is_some() && !was_locked {
+    if !was_locked {
         answer["help"] = UNCHECKED.into();
     }
 
-    // A version that is read after somebody else's write would let the caller replace that unseen.
     let written = if value.is_empty() { Json::Null } else { value.into() };
-    session.notes.add(&owner, &key, &written);
-    if demanded.is_some()
-        && let Ok(current) = Current::read(&session, &key).await
+    call.session.seen.add(call.owner, Shared::Note(key.clone()), hash_of(&written));
+
+    // A version that is read after somebody else's write would let the caller replace that unseen.
+    if !version.is_empty()
+        && let Ok(current) = Current::read(&call.session, &key).await
         && current.value() == written
     {
         answer["version"] = json!(current.version);
@@ -193,41 +165,33 @@ async fn note_set(Call { session, owner, .. }: Call, wanted: NoteSet) -> Answer 
     Ok(answer)
 }
 
-/// Gets the lock of [`BeginUpdate`], whose holder has the last versioned write of any node. Returns
-/// its stream and its id, or `None` if there are no voters to grant it.
-async fn lock(session: &Session, key: &str) -> Result<Option<Lock>, Failure> {
-    let link = session.link.with_extra_timeout(LOCK_TIMEOUT);
-    match link.stream(BeginUpdate::new(key)).await {
-        Ok(mut stream) => {
-            let id = stream.next().await?.parse()?.id;
-            Ok(Some(Lock { id, _stream: stream }))
-        }
-        Err(why) if why.is_any(&[Code::NoLeaders, Code::NoMajority]) => Ok(None),
-        Err(why) => Err(why),
+/// Whether writing `wanted` over `current` destroys nothing that the caller does not know.
+fn may_replace(call: &Call, wanted: &NoteSet, current: &Current) -> bool {
+    if !wanted.version.is_empty() {
+        return wanted.version == current.version;
     }
+    if current.item.is_none() || current.value() == wanted.value.as_str() {
+        return true;
+    }
+
+    let note = Shared::Note(wanted.key.clone());
+    call.session.seen.has(&call.owner, &note, &hash_of(&current.value()))
 }
 
 /// Writes or deletes a note.
-async fn replace(
-    session: &Session,
-    key: &str,
-    value: &str,
-    demanded: Option<&str>,
-) -> Result<Replaced, Failure> {
+async fn replace(call: &Call, wanted: &NoteSet) -> Result<Outcome, Failure> {
+    let session = &call.session;
+    let (key, value) = (wanted.key.as_str(), wanted.value.as_str());
     let mut tries = 0;
     loop {
-        let lock = if demanded.is_some() { lock(session, key).await? } else { None };
+        let lock = seen::lock(session, key).await?;
         let current = Current::read(session, key).await?;
-        if demanded.is_some_and(|version| version != current.version) {
-            let message = "the note has changed since that version, so nothing was written";
-            let help = "read it with note_get, apply your edit to that text, and pass its version";
-            return Err(Failure::new(Code::PreconditionFailed, &message, help));
+        if !may_replace(call, wanted, &current) {
+            return Ok(Outcome::Refused(Box::new(current)));
         }
 
         // The condition ensures that `current` is what the write replaces.
-        tries += 1;
         let link = match current.version.as_str() {
-            _ if tries > MAX_TRIES && demanded.is_none() => session.link.clone(),
             ABSENT => session.link.with_condition(Precondition::Absent),
             version => session.link.with_condition(Precondition::Version(version.into())),
         };
@@ -240,22 +204,26 @@ async fn replace(
             (_, None) => link.call(SetKey::new(key, value.to_owned())).await,
         };
 
+        // A plain write has arrived, or the node is catching up.
+        let passing = [Code::PreconditionFailed, Code::Lost, Code::Busy];
+        tries += 1;
         match written {
-            Err(why) if why.is(Code::PreconditionFailed) => {}
-            // A plain write has arrived, or the node is catching up.
-            Err(why) if why.is_any(&[Code::Lost, Code::Busy]) && tries <= MAX_TRIES => {}
+            Err(why) if why.is_any(&passing) && tries < MAX_TRIES => {}
             Err(why) if !why.is(Code::NotFound) => return Err(why),
             written => {
                 let (has_changed, was_locked) = (written.is_ok(), lock.is_some());
-                return Ok(Replaced { former: current, has_changed, was_locked });
+                return Ok(Outcome::Written { has_changed, was_locked });
             }
         }
     }
 }
 
-async fn note_list(Call { session, owner, .. }: Call, NoteList { prefix }: NoteList) -> Answer {
-    let items = session.link.call(ListKeys::new().prefix(prefix.clone())).await?;
+async fn note_list(call: Call, NoteList { prefix }: NoteList) -> Answer {
+    refuse_pattern(&prefix)?;
+    let items = call.session.link.call(ListKeys::new().prefix(prefix)).await?;
+
     let mut page = Page::default();
+    let mut shown_whole = Vec::new();
     for mut note in items.iter().map(describe) {
         let Json::Object(whole) = note["untrusted"].clone() else { continue };
         let value = &mut note["untrusted"]["value"];
@@ -270,15 +238,12 @@ async fn note_list(Call { session, owner, .. }: Call, NoteList { prefix }: NoteL
         }
 
         if let (None, Some(key)) = (cut, whole["key"].as_str()) {
-            session.notes.add(&owner, key, &whole["value"]);
+            shown_whole.push((Shared::Note(key.into()), hash_of(&whole["value"])));
         }
     }
 
-    let mut answer = page.into_answer("notes");
-    if items.is_empty() && prefix.ends_with('*') {
-        answer["help"] = "A prefix is not a pattern: leave out the final *.".into();
-    }
-    Ok(answer)
+    seen::show(&call, shown_whole);
+    Ok(page.into_answer("notes"))
 }
 
 fn describe(item: &Item) -> Json {

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 
-use knhk_mesh::Mesh;
 use knhk_mesh::clock::WallClock;
 use knhk_mesh::lease::Deadline;
 use knhk_mesh_gateway::claims::Verb;
@@ -20,7 +19,7 @@ use super::session::Session;
 use super::tool::{Call, Tool};
 use super::workspace::{Located, Workspace};
 use crate::coding_agent::sessions::{self, SubagentPaths};
-use crate::control::claimant::{Claimant, random_nonce};
+use crate::control::claimant::{Claimant, PathSet, random_nonce};
 use crate::control::lease::{Held, OnExpiry};
 use crate::failure::{Code, Failure};
 
@@ -79,36 +78,33 @@ impl Reservation {
 
 async fn reserve(call: Call, Reserve { paths }: Reserve) -> Answer {
     let Call { session, id, owner, may_be_subagent } = call;
-    let Located { project, paths, root, warning } = match session.paths.project_of(&owner) {
+    let Located { project, paths, root, also } = match session.paths.project_of(&owner) {
         // Freeing needs no working folder, which may have been removed.
-        Some(project) if paths.is_empty() => Located { project, paths, root: None, warning: None },
+        Some(project) if paths.is_empty() => {
+            Located { project, paths, root: None, also: Vec::new() }
+        }
         _ => Workspace::find(&session.roots).await?.locate(&paths)?,
     };
+    let wanted = PathSet { project: project.clone(), paths: paths.clone() };
 
     let own = || session.paths.held(|other| *other == owner);
-    let before = own();
     let project_before = session.paths.project_of(&owner).unwrap_or_else(|| project.clone());
-    let mut freed = before.clone();
-    if project_before == project {
-        freed = without(&project, freed, &paths);
-    }
+    let mut freed = own();
+    freed.retain(|path| !wanted.contains(&project_before, path));
 
     // After a cancellation, the agent believes that it still has its old paths, so they are
     // reserved again.
+    let before = PathSet { project: project_before, paths: own() };
+    let also_before = session.paths.claimant_of(&owner).map(|it| it.also).unwrap_or_default();
     let unaware = owner.clone();
     session.undo.on_cancel(id, |session| async move {
-        drop(replace(&session, &unaware, project_before, before).await);
+        drop(replace(&session, &unaware, before, also_before).await);
     });
-    match replace(&session, &owner, project.clone(), paths.clone()).await {
+    match replace(&session, &owner, wanted, also).await {
         Ok(()) => {
             let mut answer = json!({ "reserved": true, "project": project, "paths": paths });
             if let Some(root) = root {
                 answer["paths_are_in"] = root.display().to_string().into();
-            }
-            if let Some(warning) = warning
-                && !paths.is_empty()
-            {
-                answer["warning"] = warning.into();
             }
             if may_be_subagent && !freed.is_empty() {
                 answer["freed"] = freed.into();
@@ -130,7 +126,7 @@ async fn reserve(call: Call, Reserve { paths }: Reserve) -> Answer {
             }
 
             let path = error["path"].as_str().unwrap_or_default();
-            if let Some(relative) = session.paths.owner_of(Some(&project), path) {
+            if let Some(relative) = session.paths.owner_of(error["name"].as_str(), path) {
                 answer["help"] = advice(&owner, &relative).into();
             }
             Ok(answer)
@@ -150,64 +146,53 @@ const fn advice(caller: &Owner, holder: &Owner) -> &'static str {
     }
 }
 
-/// Whether the two spellings stand for the same claim.
-fn is_same(project: &str, a: &str, b: &str) -> bool {
-    let [a, b] = [a, b].map(|path| Mesh::claims_of_paths(project, &[path]).unwrap_or_default());
-    a.iter().any(|name| b.contains(name))
-}
-
-fn without(project: &str, mut paths: Vec<String>, others: &[String]) -> Vec<String> {
-    paths.retain(|path| !others.iter().any(|other| is_same(project, path, other)));
-    paths
-}
-
 async fn replace(
     session: &Session,
     owner: &Owner,
-    project: String,
-    paths: Vec<String>,
+    PathSet { project, paths }: PathSet,
+    also: Vec<PathSet>,
 ) -> Result<(), Failure> {
     let _guard = session.paths.changing.lock().await;
     let nonce = session.paths.nonce(owner)?;
-    let claimant = Claimant::new(session.link.clone(), project.clone(), nonce, session.ttl);
-    let claimant = Claimant { paths: paths.clone(), ..claimant };
+    let before = session.paths.claimant_of(owner);
+    let claimant = Claimant::new(session.link.clone(), project, nonce, session.ttl);
+    let claimant = Claimant { paths, also, ..claimant };
+    let kept = claimant.path_sets();
+
     let mut held = None;
-    if !paths.is_empty() {
-        let (fence, deadline) = claimant.act_retrying(Verb::Take).await?;
-        held = Some(Reservation::new(claimant, fence, deadline));
+    if !kept.is_empty() {
+        match claimant.act_retrying(Verb::Take).await {
+            Ok((fence, deadline)) => held = Some(Reservation::new(claimant, fence, deadline)),
+            Err(why) => {
+                let still_held = before.as_ref().map(Claimant::path_sets).unwrap_or_default();
+                claimant.undo_partial_take(&still_held).await;
+                return Err(why);
+            }
+        }
     }
-    let before = session.paths.owners.lock().insert(owner.clone(), Slot { nonce, held });
+
+    session.paths.owners.lock().insert(owner.clone(), Slot { nonce, held });
     // If this fails, the edit hook takes the paths of subagents for those of their parent.
     let _ = sessions::set_subagent_paths(
         &session.registry,
         &session.name,
         &session.paths.of_subagents(),
     );
-    if let Some(mut before) = before.and_then(|slot| slot.held).map(|held| held.claimant) {
-        if before.name == project {
-            before.paths = without(&project, before.paths, &paths);
-        }
-        release(&before).await;
+    if let Some(before) = before {
+        before.release_paths_except(&kept).await;
     }
     Ok(())
-}
-
-async fn release(claimant: &Claimant) {
-    if !claimant.paths.is_empty() {
-        // If this fails, the paths expire after their time.
-        let _ = claimant.act_retrying(Verb::Release).await;
-    }
 }
 
 /// Takes over the paths of another process of this agent.
 pub(super) async fn adopt(
     session: &Session,
-    project: String,
-    paths: Vec<String>,
+    PathSet { project, paths }: PathSet,
+    also: Vec<PathSet>,
     Grant { owner, nonce, fence }: Grant,
 ) -> Result<(), Failure> {
     let claimant = Claimant::new(session.link.clone(), project, nonce, session.ttl);
-    let claimant = Claimant { paths, ..claimant };
+    let claimant = Claimant { paths, also, ..claimant };
     let deadline = Deadline::after(session.ttl, WallClock::system());
     let renewed = claimant.act_retrying(Verb::Renew).await;
     let mut held = Reservation::new(claimant, fence, deadline);
@@ -219,8 +204,12 @@ pub(super) async fn adopt(
 }
 
 impl Paths {
+    fn claimant_of(&self, owner: &Owner) -> Option<Claimant> {
+        Some(self.owners.lock().get(owner)?.held.as_ref()?.claimant.clone())
+    }
+
     fn project_of(&self, owner: &Owner) -> Option<String> {
-        Some(self.owners.lock().get(owner)?.held.as_ref()?.claimant.name.clone())
+        Some(self.claimant_of(owner)?.name)
     }
 
     fn nonce(&self, owner: &Owner) -> Result<u64, Failure> {
@@ -260,20 +249,20 @@ impl Paths {
             if held.lease.is_lost() {
                 return None;
             }
-            let Claimant { name, paths, .. } = &held.claimant;
-            let claims = paths.iter().filter_map(|path| Mesh::claims_of_paths(name, &[path]).ok());
-            Some(Vec::from_iter(claims.flatten().map(|claim| (claim, subagent.clone()))))
+            let claims = held.claimant.path_sets().into_iter().flat_map(|set| set.claims());
+            Some(Vec::from_iter(claims.map(|claim| (claim, subagent.clone()))))
         });
         each.into_iter().flatten().collect()
     }
 
-    /// The owner of `path` in `project`, or in any project.
-    fn owner_of(&self, project: Option<&str>, path: &str) -> Option<Owner> {
+    /// The owner of the claim with this `name`, or else of `path` in its own project.
+    fn owner_of(&self, name: Option<&str>, path: &str) -> Option<Owner> {
         let mut owners = self.select(|owner, held| {
-            let Claimant { name, paths, .. } = &held.claimant;
-            let has_path = paths.iter().any(|other| is_same(name, other, path));
-            let is_in_project = project.is_none_or(|project| project == name);
-            (has_path && is_in_project && !held.is_lost()).then(|| owner.clone())
+            let has_path = held.claimant.path_sets().iter().any(|set| match name {
+                Some(name) => set.claims().iter().any(|claim| claim == name),
+                None => set.contains(&held.claimant.name, path),
+            });
+            (has_path && !held.is_lost()).then(|| owner.clone())
         });
         owners.pop()
     }
@@ -281,9 +270,8 @@ impl Paths {
     pub(super) fn kept(&self) -> Vec<Holding> {
         self.select(|owner, Reservation { claimant, fence, lease }| {
             let grant = Grant { owner: owner.clone(), nonce: claimant.nonce, fence: *fence };
-            let project = claimant.name.clone();
-            let paths = claimant.paths.clone();
-            (!lease.is_lost()).then_some(Holding::Paths { project, paths, grant })
+            let Claimant { name: project, paths, also, .. } = claimant.clone();
+            (!lease.is_lost()).then_some(Holding::Paths { project, paths, also, grant })
         })
     }
 
@@ -312,7 +300,7 @@ impl Paths {
             Some(held.claimant.clone())
         });
         if let Some(claimant) = claimant {
-            release(&claimant).await;
+            claimant.release_paths_except(&[]).await;
         }
     }
 
@@ -329,7 +317,7 @@ impl Paths {
         let all = std::mem::take(&mut *self.owners.lock());
         for slot in all.into_values() {
             if let Some(claimant) = slot.held.map(|held| held.claimant) {
-                release(&claimant).await;
+                claimant.release_paths_except(&[]).await;
             }
         }
     }

@@ -1,5 +1,5 @@
-//! Recognises the data folders and keys of nodes, which the file tools refuse. It goes by file
-//! names and contents, so it also finds those of other nodes, of stopped nodes, and copies.
+//! Recognises private keys, and the data folders and keys of nodes, which the file tools refuse. It
+//! goes by file names and contents, so it also finds those of other or stopped nodes, and copies.
 
 use std::fs::File;
 use std::io;
@@ -42,8 +42,8 @@ pub(super) fn is_private_link(file: &File) -> io::Result<bool> {
     file.metadata().map(|about| about.nlink() > 1 && about.mode() & 0o077 == 0)
 }
 
-/// Whether `file` contains a key or an agent token of any node, or a secret from the data folder
-/// `own`. Blocks.
+/// Whether `file` contains a private key, a key or an agent token of any node, or a secret from the
+/// data folder `own`. Blocks.
 pub(super) fn contains_secret(file: &File, own: &Path) -> io::Result<bool> {
     let last_line = |name| Some(text_file::read(own.join(name)).ok()?.lines().last()?.to_owned());
     let secrets = ["token", "node.key", "operator.key"].into_iter().filter_map(last_line);
@@ -53,6 +53,7 @@ pub(super) fn contains_secret(file: &File, own: &Path) -> io::Result<bool> {
         let read = file.read_at(&mut buffer, offset)?;
         let block = &buffer[..read];
         if has_key(block)
+            || has_pem_key(block)
             || has_agent_token(block)
             || secrets.iter().any(|secret| memmem::find(block, secret.as_bytes()).is_some())
         {
@@ -63,6 +64,28 @@ pub(super) fn contains_secret(file: &File, own: &Path) -> io::Result<bool> {
         }
         offset += (read - OVERLAP) as u64;
     }
+}
+
+/// The first line of a private key in PEM, also within a JSON string, as the review of a git task
+/// finds it. Source code that only names such a line goes on with a quotation mark.
+fn has_pem_key(bytes: &[u8]) -> bool {
+    const BEGIN: &str = "-----BEGIN ";
+
+    for at in memmem::find_iter(bytes, BEGIN) {
+        let rest = &bytes[at + BEGIN.len()..];
+        let is_label = |byte: &&u8| matches!(**byte, b'A'..=b'Z' | b'0'..=b'9' | b' ');
+        let (label, rest) = rest.split_at(rest.iter().take_while(is_label).count());
+        if !label.ends_with(b"PRIVATE KEY") && !label.ends_with(b"PRIVATE KEY BLOCK") {
+            continue;
+        }
+
+        let Some(rest) = rest.strip_prefix(b"-----") else { continue };
+        let ends_line = rest.iter().take_while(|byte| **byte != b'\n').all(u8::is_ascii_whitespace);
+        if ends_line || rest.starts_with(b"\\n") || rest.starts_with(b"\\r") {
+            return true;
+        }
+    }
+    false
 }
 
 fn has_agent_token(bytes: &[u8]) -> bool {

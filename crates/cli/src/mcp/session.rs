@@ -21,9 +21,9 @@ use super::kept::Kept;
 use super::mail::Inbox;
 use super::names::{LockedName, Names};
 use super::node;
-use super::notes::SeenNotes;
 use super::paths::Paths;
 use super::restarts::Restarts;
+use super::seen::Seen;
 use super::tasks::Tasks;
 use super::topics::Cursors;
 use super::undo::Undo;
@@ -52,7 +52,7 @@ pub(super) struct Session {
     pub(super) undo: Undo,
     pub(super) inbox: Inbox,
     pub(super) cursors: Cursors,
-    pub(super) notes: SeenNotes,
+    pub(super) seen: Seen,
     /// Closes when the client has ended.
     pub(super) input: watch::Receiver<()>,
     pub(super) name: String,
@@ -112,7 +112,7 @@ impl Session {
             undo: Undo::default(),
             inbox: Inbox::default(),
             cursors: Cursors::default(),
-            notes: SeenNotes::default(),
+            seen: Seen::default(),
             input,
             kept: keeps.then(|| Kept::new(&registry, &name)),
             restarts: (!keeps).then(|| Restarts::read(&registry, &name)),

@@ -6,6 +6,7 @@ use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::thread;
 
+use knhk_mesh::storage::text_file::without_bom;
 use rmcp::model::ClientJsonRpcMessage;
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
@@ -48,7 +49,7 @@ fn pass_calls(mut from: impl BufRead, mut to: impl Write) -> io::Result<()> {
     let mut line = Vec::new();
     while from.by_ref().take(MAX_LINE).read_until(b'\n', &mut line)? > 0 {
         let is_cut = line.len() as u64 == MAX_LINE && !line.ends_with(b"\n");
-        let text = replace_lone_surrogates(&String::from_utf8_lossy(&line));
+        let text = replace_lone_surrogates(without_bom(&String::from_utf8_lossy(&line)));
         let fault = match is_cut {
             true => from.skip_until(b'\n').map(|_| Some("the request is too long".into()))?,
             false => serde_json::from_str::<ClientJsonRpcMessage>(&text)

@@ -23,7 +23,7 @@ use super::kept::{Grant, Holding, still_holds};
 use super::session::Session;
 use super::tool::{Call, Tool, seconds, wait_deadline};
 use crate::control::lease::Held;
-use crate::control::payloads;
+use crate::control::payloads::{self, Payload};
 use crate::control::retry::Retry;
 use crate::control::worker::{self, Worker};
 use crate::failure::{Code, Failure};
@@ -78,7 +78,7 @@ struct Add {
 struct Wanted {
     /// What to do, with all that the worker has to know.
     text: String,
-    /// A name without spaces. Adding it again changes nothing.
+    /// A name without spaces. Adding the same task again changes nothing.
     #[serde(default)]
     id: String,
     /// The ids of earlier tasks that have to be done first. `x` can stand for x-1, x-2 ...
@@ -234,10 +234,8 @@ async fn task_add(Call { session, .. }: Call, Add { queue, tasks, limit_minutes 
     }
     let mut ids = Vec::new();
     let mut existed = Vec::new();
-    let mut differs = false;
     let added = worker::add(&session.link, &queue, all, |part| {
         existed.extend(part.iter().filter(|added| !added.new).map(|added| added.id.clone()));
-        differs |= part.iter().any(|added| added.differs);
         ids.extend(part.into_iter().map(|added| added.id));
         Ok(())
     })
@@ -245,10 +243,6 @@ async fn task_add(Call { session, .. }: Call, Add { queue, tasks, limit_minutes 
     let mut answer = json!({ "ids": ids });
     if !existed.is_empty() {
         answer["existed"] = existed.into();
-    }
-    if differs {
-        answer["warning"] =
-            "Not added: this id is in use with another text. Use another id.".into();
     }
     if let Err(why) = added {
         answer["error"] = why.to_json();
@@ -319,7 +313,27 @@ async fn task_take(Call { session, id, owner, .. }: Call, take: Take) -> Answer 
     let mut shown = json!({ "id": task.id, "attempt": task.attempts, "author": author(task) });
     shown["minutes"] = (task.limit_ms / 60_000).into();
     shown["untrusted"] = in_full(&session, task).await;
-    Ok(json!({ "task": shown, "warning": WARNING }))
+    Ok(answer_with(shown))
+}
+
+/// The answer that shows one task in full. It says so if a part has to be read from its file.
+fn answer_with(task: Json) -> Json {
+    let mut answer = json!({ "warning": WARNING });
+    let mut missing = Vec::new();
+    for name in ["text", "result", "checkpoint"] {
+        let file = format!("{name}_file");
+        if task["untrusted"][name].is_null() && task["untrusted"][&file].is_string() {
+            missing.push(format!("`{file}`"));
+        }
+    }
+
+    if !missing.is_empty() {
+        let files = missing.join(" and ");
+        answer["help"] =
+            format!("This is not all. Save {files} with file_get, and read it.").into();
+    }
+    answer["task"] = task;
+    answer
 }
 
 /// The `wait_seconds` of the call after one with `last`. Gemini CLI takes five equal calls, or five
@@ -413,8 +427,12 @@ async fn task_finish(Call { session, .. }: Call, mut finish: Finish) -> Answer {
 /// The texts of a task. A file that is too long for an answer is only named.
 async fn in_full(session: &Session, task: &Task) -> Json {
     let mut texts = texts(task, usize::MAX);
-    for (name, purpose) in [("text", Purpose::Body), ("result", Purpose::Result)] {
-        match payloads::Payload::of(task, purpose).short_text(&session.link).await {
+    for (name, payload) in [
+        ("text", Payload::of(task, Purpose::Body)),
+        ("result", Payload::of(task, Purpose::Result)),
+        ("checkpoint", Payload::of_checkpoint(task)),
+    ] {
+        match payload.short_text(&session.link).await {
             Ok(Some(text)) => texts[name] = text.into(),
             Ok(None) => {}
             Err(why) => {
@@ -486,7 +504,7 @@ async fn task_list(Call { session, .. }: Call, List { queue, id, state, after }:
     if !id.is_empty() {
         let task = link.call_retrying(GetTask::new(format!("{queue}/{id}"))).await?;
         let task = describe(&task, in_full(&session, &task).await);
-        return Ok(json!({ "task": task, "warning": WARNING }));
+        return Ok(answer_with(task));
     }
     let list =
         ListTasks::new().queue(queue.clone()).state(Some(state).filter(|state| !state.is_empty()));

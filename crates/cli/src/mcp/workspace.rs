@@ -12,17 +12,15 @@ use rmcp::{Peer, RoleServer};
 use tokio::time::timeout;
 
 use crate::coding_agent::project::{Project, is_too_wide, repositories_of, resolve};
+use crate::control::claimant::PathSet;
 use crate::failure::{Code, Failure};
 
 /// A client that takes longer to list its roots is taken to have none.
 const ROOTS_TIMEOUT: Duration = Duration::from_secs(2);
-/// How far below a folder a repository is searched for, which only decides on a warning.
-const MAX_SEARCHED_ENTRIES: usize = 1_000;
-const MAX_SEARCHED_DEPTH: usize = 3;
 
 pub(super) const START_IN_PROJECT: &str =
     "your user has to start `knhk-mesh mcp` in the folder of the project, or open that folder";
-const USE_ABSOLUTE_PATHS: &str = "Name the files by their absolute paths.";
+const USE_ABSOLUTE_PATHS: &str = "name the files by their absolute paths";
 
 /// The client, if it offers *roots*: the folders that its user has opened.
 #[derive(Clone, Default)]
@@ -84,8 +82,8 @@ pub(super) struct Located {
     pub(super) paths: Vec<String>,
     /// Where `paths` begin, if the working folder lies outside that.
     pub(super) root: Option<PathBuf>,
-    /// Why other agents may have other names for the same files.
-    pub(super) warning: Option<String>,
+    /// The same files in other projects.
+    pub(super) also: Vec<PathSet>,
 }
 
 pub(super) struct Workspace {
@@ -121,6 +119,19 @@ impl Workspace {
         folders.find(|folder| !is_too_wide(folder) && path.starts_with(folder)).map(AsRef::as_ref)
     }
 
+    /// Whether the resolved `path` has a name with a leading dot, below the root of the repository
+    /// around the working folder `root`, or else below the home folder. So a worktree in `.claude`
+    /// is not hidden, but a working folder in `~/.config` is.
+    pub(super) fn is_hidden(root: &Path, path: &Path) -> bool {
+        let home = std::env::home_dir().and_then(|home| home.canonicalize().ok());
+        let home = home.as_deref().filter(|home| path.starts_with(home));
+
+        // Private folders such as `~/.password-store` can be repositories too.
+        let repository = repository_of(root).filter(|repository| repository.parent() != home);
+        let skipped = repository.or(home).map_or(0, |top| top.iter().count());
+        path.iter().skip(skipped).any(|name| name.as_encoded_bytes().starts_with(b"."))
+    }
+
     /// Whether it is not known where the agent works.
     pub(super) fn is_unknown(&self) -> bool {
         is_too_wide(&self.folder)
@@ -128,7 +139,16 @@ impl Workspace {
 
     /// Finds the one project of `paths`, and makes them relative to its root.
     pub(super) fn locate(&self, paths: &[String]) -> Result<Located, Failure> {
+        if paths.iter().any(|path| path.trim().is_empty()) {
+            let help = "pass [] to free your paths, or \".\" for the whole project";
+            return Err(Failure::new(Code::Usage, &"a path is empty", help));
+        }
+
         let given = Vec::from_iter(paths.iter().map(|path| expand(path)));
+        if !self.further.is_empty() && given.iter().any(|path| path.is_relative()) {
+            let message = "several folders are open, so a relative path can be in any of them";
+            return Err(Failure::new(Code::Usage, &message, USE_ABSOLUTE_PATHS));
+        }
         let whole = Vec::from_iter(given.iter().map(|path| resolve(&self.folder, path)));
 
         let mut homes = Vec::new();
@@ -150,9 +170,9 @@ impl Workspace {
         }
 
         let inside = project.inside(&whole)?;
-        let warning = self.warning(&project, &whole, given.iter().any(|path| path.is_relative()));
+        let also = project.in_other_projects(&whole)?;
         let root = Some(project.root).filter(|root| !self.folder.starts_with(root));
-        Ok(Located { project: project.name, paths: inside, root, warning })
+        Ok(Located { project: project.name, paths: inside, root, also })
     }
 
     /// A folder of the project that the path belongs to.
@@ -166,69 +186,23 @@ impl Workspace {
             return Ok(repository);
         }
 
-        // In a container, the home folder may be the checkout.
-        if self.is_unknown() && given.is_absolute() && !self.folder.join(".git").exists() {
-            let message = format!("the project of {} is not known", given.display());
-            return Err(Failure::new(Code::Usage, &message, START_IN_PROJECT));
+        if self.is_unknown() && !self.is_in_home_checkout(given) {
+            let (path, here) = (given.display(), self.folder.display());
+            let message =
+                format!("the project of {path} is not known, because this server runs in {here}");
+            let help = match given.is_absolute() {
+                true => START_IN_PROJECT.to_owned(),
+                false => format!("{USE_ABSOLUTE_PATHS}, or else {START_IN_PROJECT}"),
+            };
+            return Err(Failure::new(Code::Usage, &message, &help));
         }
         Ok(around)
     }
 
-    fn warning(&self, project: &Project, paths: &[PathBuf], is_relative: bool) -> Option<String> {
-        let root = project.root.display();
-        if self.is_unknown() && is_too_wide(&project.root) {
-            return Some(format!(
-                "Your project is not known, because this server runs in {root}. Agents in the \
-                 project do not see this reservation, and may hold these files. \
-                 {USE_ABSOLUTE_PATHS}"
-            ));
-        }
-        if is_relative && !self.further.is_empty() {
-            return Some(format!(
-                "Several folders are open, and these paths are relative to {root}. \
-                 {USE_ABSOLUTE_PATHS}"
-            ));
-        }
-
-        if let Some(outer) = repositories_of(&project.root).last()
-            && project.is_other_repository(outer)
-        {
-            return Some(format!(
-                "{root} is inside the repository {}. Agents that start there do not see this \
-                 reservation, and may hold these files.",
-                outer.display()
-            ));
-        }
-
-        for path in paths {
-            // A repository within the project is the whole project for an agent that starts there.
-            let around = repository_of(path).filter(|it| it.starts_with(&project.root));
-            let inner = match around {
-                Some(inner) if project.is_other_repository(inner) => Some(inner.to_owned()),
-                _ if project.has_git => None,
-                _ => repository_below(path).or_else(|| repository_below(&project.root)),
-            };
-            if let Some(inner) = inner {
-                return Some(format!(
-                    "{} is a repository of its own. Agents that start there do not see this \
-                     reservation, and may hold these files.",
-                    inner.display()
-                ));
-            }
-        }
-        None
+    /// In a container, the home folder may be the checkout. Elsewhere, its repository has the
+    /// user's dotfiles, and a relative path that begins with nothing in it means another folder.
+    fn is_in_home_checkout(&self, given: &Path) -> bool {
+        let begins_here = given.iter().next().is_some_and(|it| self.folder.join(it).exists());
+        self.folder.join(".git").exists() && begins_here
     }
-}
-
-/// One of the nearest repositories below `folder`.
-fn repository_below(folder: &Path) -> Option<PathBuf> {
-    let mut level = vec![folder.to_owned()];
-    for _ in 0..MAX_SEARCHED_DEPTH {
-        let entries = level.iter().flat_map(std::fs::read_dir).flatten().flatten();
-        level = entries.take(MAX_SEARCHED_ENTRIES).map(|entry| entry.path()).collect();
-        if let Some(repository) = level.iter().find(|path| path.join(".git").exists()) {
-            return Some(repository.clone());
-        }
-    }
-    None
 }

@@ -32,11 +32,11 @@ fn supervisor(grace: Duration, json: bool) -> Command {
     command
 }
 
-/// Runs `words` with one more `variable`, until the command ends or `stop` completes. Unless the
+/// Runs `words` with further `variables`, until the command ends or `stop` completes. Unless the
 /// command succeeds, none of its descendants runs afterwards.
 pub(crate) async fn run(
     words: &[OsString],
-    variable: (&str, String),
+    variables: Vec<(&str, String)>,
     grace: Duration,
     json: bool,
     stop: impl Future<Output = Failure>,
@@ -44,7 +44,7 @@ pub(crate) async fn run(
     // If the supervisor is killed, its descendants become those of this process.
     tree::adopt_orphans();
     let mut children = Children::new().map_err(|error| no_supervisor(&error))?;
-    let child = children.spawn(supervisor(grace, json).args(words).env(variable.0, variable.1));
+    let child = children.spawn(supervisor(grace, json).args(words).envs(variables));
     let supervisor = Pid::from_child(&child.map_err(|error| no_supervisor(&error))?);
     let stopped = tokio::select! {
         biased;

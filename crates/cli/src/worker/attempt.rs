@@ -294,8 +294,7 @@ impl<'a> Attempt<'a> {
             ("KNHK_TASK".into(), Some(id.clone())),
             ("KNHK_ATTEMPT".into(), Some(attempts.to_string())),
             ("KNHK_FENCE".into(), Some(fence.to_string())),
-            // These two are for the edit hook.
-            ("KNHK_OUTER_FENCE".into(), std::env::var("KNHK_FENCE").ok()),
+            // This is for the edit hook.
             ("KNHK_WORKTREE".into(), worktree.map(|folder| folder.display().to_string())),
         ];
         // A worker that runs inside a task must not pass these on.

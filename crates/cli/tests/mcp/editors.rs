@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use knhk_mesh_testkit::{Folder, Node, command};
+use knhk_mesh_testkit::{Folder, Node, Run, binary, command};
 use serde_json::{Value, json};
 
 use super::conversations::leader;
@@ -56,7 +56,7 @@ fn a_path_means_the_same_file_wherever_the_server_starts() {
         ("work", &[][..], "my shop/src/a.rs"),
         ("", &[], "work/my shop/src/a.rs"),
         ("", &["work/my shop"], "src/a.rs"),
-        ("/", &["work/my shop", "work/api"], "src"),
+        ("/", &["work/my shop", "work/api"], "~/work/my shop/src"),
         ("work/api", &["work/my shop"], "src/a.rs"),
     ] {
         let mut other = machine.editor(start, roots);
@@ -91,8 +91,75 @@ fn from_above_a_file_of_a_submodule_belongs_to_the_outer_repository() {
     let mut above = machine.editor("work", &[]);
     assert_eq!(reserve(&mut above, &["shop/vendor/lib/a.c"])["reserved"], false);
 
-    let answer = reserve(&mut machine.editor("work/shop/vendor/lib", &[]), &["a.c"]);
-    assert!(answer["warning"].as_str().unwrap().contains("is inside"), "{answer}");
+    let mut inner = machine.editor("work/shop/vendor/lib", &[]);
+    assert_eq!(reserve(&mut inner, &["a.c"])["reserved"], false);
+}
+
+#[test]
+fn a_file_of_a_nested_repository_is_reserved_in_both_projects_or_in_none() {
+    let machine = Machine::with(&["shop", "shop/vendor/lib", "elsewhere/lib"]);
+    let [mut outer, mut inner, mut clone] =
+        ["shop", "shop/vendor/lib", "elsewhere/lib"].map(|at| machine.editor(at, &[]));
+
+    assert_eq!(reserve(&mut inner, &["a.c"])["reserved"], true);
+    for path in ["vendor/lib/a.c", "vendor", "."] {
+        assert_eq!(reserve(&mut outer, &[path])["reserved"], false, "{path}");
+    }
+    assert_eq!(reserve(&mut outer, &["vendor/lib/b.c"])["reserved"], true);
+    assert_eq!(reserve(&mut clone, &["b.c"])["reserved"], false);
+
+    // A refusal in the second project frees the new paths in the first, and keeps the old ones.
+    assert_eq!(reserve(&mut clone, &["c.c"])["reserved"], true);
+    assert_eq!(reserve(&mut inner, &["a.c", "c.c"])["you_still_have"], json!(["a.c"]));
+    reserve(&mut clone, &[]);
+    assert_eq!(reserve(&mut outer, &["vendor/lib/c.c"])["reserved"], true);
+    assert_eq!(reserve(&mut outer, &["vendor/lib"])["reserved"], false);
+
+    for client in [&mut outer, &mut inner] {
+        reserve(client, &[]);
+    }
+    assert_eq!(machine.ada.tell(&["claims", "path:"]), "");
+}
+
+#[test]
+fn the_command_reserves_the_files_of_several_repositories_in_each() {
+    let machine = Machine::with(&["work/shop", "work/api"]);
+    let mut holder = machine.editor("work/api", &[]);
+    let exit_code = |paths: &[&str]| {
+        let mut command = machine.ada.command(&[&["reserve"], paths].concat());
+        command.env("HOME", machine.at("")).current_dir(machine.at("work"));
+        command.args(["--", "true"]).finish().status.code()
+    };
+
+    assert_eq!(reserve(&mut holder, &["src/a.rs"])["reserved"], true);
+    for paths in [&["shop/src", "api/src"][..], &["."], &["*/src"]] {
+        assert_eq!(exit_code(paths), Some(9), "{paths:?}");
+    }
+    assert_eq!(exit_code(&["shop/src", "api/docs"]), Some(0));
+
+    reserve(&mut holder, &[]);
+    assert_eq!(machine.ada.tell(&["claims", "path:"]), "");
+}
+
+#[test]
+fn the_hook_lets_the_command_of_reserve_edit_each_of_its_paths() {
+    let machine = Machine::with(&["shop", "shop/vendor/lib"]);
+    let mut holder = machine.editor("shop", &[]);
+    assert_eq!(reserve(&mut holder, &["c"])["reserved"], true);
+
+    for (file, is_denied) in [("a", false), ("vendor/lib/b", false), ("c", true)] {
+        let edit = json!({
+            "hook_event_name": "PreToolUse", "cwd": machine.at("shop"),
+            "tool_input": { "file_path": file },
+        });
+        let event = fs::File::open(machine.folder.write("event", &edit.to_string())).unwrap();
+
+        let mut command = machine.ada.command(&["reserve", "a", "vendor/lib/b"]);
+        command.current_dir(machine.at("shop")).env_remove("CLAUDE_PROJECT_DIR").stdin(event);
+        command.arg("--").arg(binary()).args(["hook", "codex", "--timeout", "2m", "--data-dir"]);
+        let said = command.arg(&machine.ada.data).succeed();
+        assert_eq!((said.contains("deny"), said.is_empty()), (is_denied, !is_denied), "{said}");
+    }
 }
 
 #[test]
@@ -122,16 +189,56 @@ fn paths_are_freed_after_the_working_folder_was_removed() {
 }
 
 #[test]
-fn an_answer_says_if_the_project_is_not_known() {
-    let machine = Machine::with(&["work/org/shop"]);
-    let warning = |answer: Value| answer["warning"].as_str().unwrap().to_owned();
+fn a_path_whose_file_is_not_known_is_refused() {
+    let machine = Machine::with(&["shop", "api"]);
+    let code = |editor: &mut Client, path: &str| reserve(editor, &[path])["error"]["code"].take();
     for start in ["", "/"] {
         let mut editor = machine.editor(start, &[]);
-        assert!(warning(reserve(&mut editor, &["src/a.rs"])).contains("project is not known"));
-        assert_eq!(reserve(&mut editor, &[&machine.at("notes/a")])["error"]["code"], "usage");
+        assert_eq!(code(&mut editor, "src/a.rs"), "usage");
+        assert_eq!(code(&mut editor, &machine.at("notes/a")), "usage");
     }
-    let mut above = machine.editor("work", &[]);
-    assert!(warning(reserve(&mut above, &["."])).contains("shop is a repository of its own"));
+    assert_eq!(code(&mut machine.editor("", &["shop", "api"]), "src/a.rs"), "usage");
+    assert_eq!(code(&mut machine.editor("shop", &[]), ""), "usage");
+
+    // A repository in the home folder counts only for what is in that folder.
+    fs::create_dir(machine.at(".git")).unwrap();
+    let mut at_home = machine.editor("", &[]);
+    assert_eq!(code(&mut at_home, "src/a.rs"), "usage");
+    fs::create_dir(machine.at("src")).unwrap();
+    assert_eq!(reserve(&mut at_home, &["src/a.rs"])["reserved"], true);
+}
+
+#[test]
+fn a_folder_without_git_includes_the_repositories_in_it() {
+    let machine = Machine::with(&["work/a/b/c/d/shop"]);
+    let [mut above, mut inside] = ["work", "work/a/b/c/d/shop"].map(|at| machine.editor(at, &[]));
+
+    assert_eq!(reserve(&mut above, &["."])["reserved"], true);
+    assert_eq!(reserve(&mut inside, &["src/a.rs"])["reserved"], false);
+    assert_eq!(reserve(&mut above, &["notes.md"])["reserved"], true);
+    assert_eq!(reserve(&mut inside, &["src/a.rs"])["reserved"], true);
+    assert_eq!(reserve(&mut above, &["a"])["reserved"], false);
+}
+
+#[test]
+fn no_file_of_a_hidden_working_folder_and_no_private_key_is_shared() {
+    let machine = Machine::with(&["shop", "shop/.claude/worktrees/fix", ".password-store"]);
+    let is_shared = |folder: &str, content: &str| {
+        fs::create_dir_all(machine.at(folder)).unwrap();
+        fs::write(machine.at(&format!("{folder}/a")), content).unwrap();
+        let put = json!({ "name": folder.replace('.', ""), "path": "a" });
+        machine.editor(folder, &[]).call("file_put", put)["saved"] == true
+    };
+
+    for folder in [".ssh", ".config/tool", ".password-store", "shop/.secrets", "../.hidden/a"] {
+        assert!(!is_shared(folder, "private"), "{folder}");
+    }
+    assert!(is_shared("shop/.claude/worktrees/fix", "work"));
+
+    let begin = format!("-----BEGIN {} KEY-----", "OPENSSH PRIVATE");
+    assert!(!is_shared("shop", &format!("{begin}\r\nAAAA\r\n")));
+    assert!(!is_shared("shop", &json!({ "key": format!("{begin}\nAAAA") }).to_string()));
+    assert!(is_shared("shop", &format!("text.starts_with({begin:?})")));
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 mod conversations;
 mod editors;
+mod overwriting;
 
 use std::io::{Read, Write};
 use std::net::TcpListener;
@@ -248,6 +249,10 @@ fn every_request_is_answered_and_every_tool_has_all_hints() {
         assert_eq!((&answer["id"], &answer["error"]["code"]), (&json!("x"), &code), "{value}");
     }
     assert_eq!(ada.get("k").unwrap(), "cut \u{fffd}");
+
+    // PowerShell begins its output with a byte order mark.
+    eve.server.write("\u{feff}".as_bytes()).unwrap();
+    assert_eq!(eve.address(), "eve@ada");
 }
 
 #[test]
@@ -328,13 +333,22 @@ fn files_stay_within_the_working_folder_and_long_texts_of_tasks_arrive() {
     let long = "x".repeat(20_000);
     eve.call("task_add", json!({ "queue": "q", "tasks": [{ "id": "a", "text": long }] }));
     let body = eve.call("task_list", json!({ "queue": "q" }))["tasks"][0]["untrusted"].clone();
+    eve.call("file_get", json!({ "name": body["text_file"], "path": "swapped" }));
     std::fs::write(at("shop/swapped"), "swapped").unwrap();
     let put = eve.call("file_put", json!({ "name": body["text_file"], "path": "swapped" }));
     assert_eq!(put.get("error"), None);
     assert_eq!(eve.call("task_take", json!({ "queue": "q" }))["task"]["untrusted"]["text"], long);
+    eve.call("task_finish", json!({ "queue": "q", "id": "a", "checkpoint": long }));
+    let shown = eve.call("task_list", json!({ "queue": "q", "id": "a" }));
+    assert_eq!(shown["task"]["untrusted"]["checkpoint"], long);
     eve.call("task_finish", json!({ "queue": "q", "id": "a", "result": long }));
     let shown = eve.call("task_list", json!({ "queue": "q", "id": "a" }));
     assert_eq!(shown["task"]["untrusted"]["result"], long);
+
+    let longer = json!({ "queue": "q", "tasks": [{ "id": "b", "text": long.repeat(2) }] });
+    eve.call("task_add", longer);
+    let taken = eve.call("task_take", json!({ "queue": "q" }));
+    assert!(taken["help"].as_str().unwrap().contains("`text_file`"), "{taken}");
 }
 
 #[test]

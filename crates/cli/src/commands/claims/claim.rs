@@ -11,7 +11,8 @@ use knhk_mesh_gateway::claims::Verb;
 use tokio::time::Instant;
 
 use crate::coding_agent::project::Project;
-use crate::control::claimant::{Claimant, random_nonce};
+use crate::coding_agent::reservations::RESERVED_VARIABLE;
+use crate::control::claimant::{Claimant, PathSet, random_nonce};
 use crate::control::lease::{Held, OnExpiry};
 use crate::control::link::Link;
 use crate::control::retry::Retry;
@@ -98,14 +99,16 @@ pub(super) async fn reserve(reserve: Reserve, json: bool) -> Result<(), Failure>
     let Reserve { paths, project, ttl, wait, as_agent, at, command } = reserve;
     let is_named = project.is_some();
     let mut project = Project::here(project)?;
+    let mut also = Vec::new();
     if !is_named {
         project = project.narrowed_to(&paths)?;
+        also = project.in_other_projects(&paths)?;
     }
     let paths = project.inside(&paths)?;
     let Project { name, has_git, .. } = project;
     let remark = format!("(without git, this folder is the root of the project {name})\n");
     let claim = Claim { name, ttl, wait, lock: true, done_for: None, as_agent, at, command };
-    let holder = Holder::new(claim, paths)?;
+    let holder = Holder::new(claim, paths, also)?;
     let taken = holder.take(json).await?;
     if !has_git && !is_named && !json {
         eprint(&remark);
@@ -114,7 +117,7 @@ pub(super) async fn reserve(reserve: Reserve, json: bool) -> Result<(), Failure>
 }
 
 pub(super) async fn run(claim: Claim, json: bool) -> Result<(), Failure> {
-    let holder = Holder::new(claim, Vec::new())?;
+    let holder = Holder::new(claim, Vec::new(), Vec::new())?;
     let taken = holder.take(json).await?;
     hold(holder, taken, json).await
 }
@@ -167,10 +170,11 @@ fn lost(message: &str) -> Failure {
 }
 
 impl Holder {
-    fn new(claim: Claim, paths: Vec<String>) -> Result<Self, Failure> {
+    fn new(claim: Claim, paths: Vec<String>, also: Vec<PathSet>) -> Result<Self, Failure> {
         let link = Link::in_scope(&claim.at)?.for_agent(claim.as_agent.clone());
         let claimant = Claimant::new(link, claim.name.clone(), random_nonce(), claim.ttl);
-        Ok(Holder { claimant: Claimant { paths, done_for: claim.done_for, ..claimant }, claim })
+        let claimant = Claimant { paths, also, done_for: claim.done_for, ..claimant };
+        Ok(Holder { claim, claimant })
     }
 
     /// Holds the paths until a signal arrives.
@@ -211,6 +215,9 @@ impl Holder {
                 Err(why) if why.is(Local::Timeout) => timed_out(),
                 Err(why) => why,
             };
+            // Two commands that each kept a part would wait for each other.
+            self.claimant.undo_partial_take(&[]).await;
+
             let is_over = self.claim.at.connection.timeout.is_some_and(|t| began.elapsed() >= t);
             // A node that is down is waited for only if it has answered before, and so restarts.
             has_answered |= !why.is_node_down();
@@ -269,7 +276,15 @@ impl Holder {
                 () = hangup.wait() => Failure::interrupted(),
             }
         };
-        let variable = ("KNHK_FENCE", fence.to_string());
-        foreground::run(&self.claim.command, variable, grace, json, stop).await
+        let mut variables = vec![("KNHK_FENCE", fence.to_string())];
+        if !self.claimant.paths.is_empty() {
+            // This may be the command of another `reserve`.
+            let mut reserved = std::env::var(RESERVED_VARIABLE).unwrap_or_default();
+            for name in self.claimant.path_sets().iter().flat_map(PathSet::claims) {
+                reserved = format!("{reserved}{name}\n");
+            }
+            variables.push((RESERVED_VARIABLE, reserved));
+        }
+        foreground::run(&self.claim.command, variables, grace, json, stop).await
     }
 }
