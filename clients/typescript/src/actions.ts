@@ -12,6 +12,8 @@ export interface Action {
     json?: Record<string, unknown>;
     /** Requests that are sent first and may fail, such as the output of an attempt. */
     before?: Action[];
+    /** Requests that are sent first and have to succeed. */
+    requires?: Action[];
     /** A result, which goes into `json`, or into a file if it is long. */
     result?: { queue: string; data: Name };
     /** Whether it ends all attempts of a worker, so that results and logs have to go first. */
@@ -45,6 +47,8 @@ export async function perform(client: Client, action: Action): Promise<string> {
         // A log that the node refuses must not cost the result.
         if (hasCode(error, "unreachable")) throw error;
     }
+    for (const other of action.requires ?? []) await perform(client, other);
+
     const { method, path, query, json } = action;
     return (await client.send(method, path, { query, json, once: true })).body;
 }

@@ -1,13 +1,24 @@
 // Claims and reserved paths. A claim is lost when the leader says so, or when only a fifth of its
 // time is left.
 
-import type { Action } from "./actions.js";
+import { perform, type Action } from "./actions.js";
 import { escape, type Wire } from "./data.js";
 import { hasCode, Lost, MeshError, TRANSIENT } from "./errors.js";
 import type { Duty } from "./keeper-messages.js";
 import { DOUBTFUL, Lease, type Claim } from "./lease.js";
+import type { PathSet } from "./paths.js";
 import type { Session } from "./session.js";
-import { moment, ms, now, RETRY, sleep, TIMEOUT, type Abortable, type Duration } from "./time.js";
+import {
+    ignore,
+    moment,
+    ms,
+    now,
+    RETRY,
+    sleep,
+    TIMEOUT,
+    type Abortable,
+    type Duration,
+} from "./time.js";
 
 export interface HoldOptions extends Abortable {
     /** If the program dies, others wait for so long. The default is 30 s. */
@@ -28,12 +39,16 @@ export class ClaimLease extends Lease {
     readonly #doneFor: number | undefined;
     #hasWarned = false;
 
-    /** With `paths`, it is a reservation, and `name` is that of their project. */
+    /**
+     * With `paths`, it is a reservation, and `name` is that of their project. `others` has the same
+     * files in further projects, which are held under the same nonce.
+     */
     constructor(
         session: Session,
         private readonly name: string,
         private readonly options: ClaimOptions,
         private readonly paths?: string[],
+        private readonly others: readonly PathSet[] = [],
     ) {
         super(session, ms(options.ttl ?? 30_000), options.signal);
         this.#wait = ms(options.wait ?? 0);
@@ -48,24 +63,21 @@ export class ClaimLease extends Lease {
         return this.hold(() => work(this), complete);
     }
 
-    #action(action: string): Action {
+    #action(action: string, name = this.name, paths = this.paths): Action {
         return {
             method: "POST",
-            path: `${this.paths ? "reservations" : "claims"}/${escape(this.name)}`,
+            path: `${this.paths ? "reservations" : "claims"}/${escape(name)}`,
             query: { done_for_ms: this.#doneFor },
-            json: { action, nonce: this.nonce, ttl_ms: this.ttl, paths: this.paths },
+            json: { action, nonce: this.nonce, ttl_ms: this.ttl, paths },
         };
     }
 
     protected async take(): Promise<void> {
-        const { path, query, json } = this.#action("take");
-        const request = { query, json, signal: this.caller };
         let undecided: MeshError | undefined;
         for (let lateGrants = 0, began = now(); lateGrants <= 3;) {
             try {
                 this.renewedAt = moment();
-                this.fence =
-                    (await this.client.ask<Wire["Acted"]>("POST", path, request)).fence ?? 0;
+                await this.#takeAll();
                 if (this.timeLeft > this.ttl / 2) return;
                 // The answer may have waited for an event loop that was blocked.
                 lateGrants++;
@@ -85,14 +97,36 @@ export class ClaimLease extends Lease {
         throw new MeshError("timeout", "the claim was granted too late", "choose a longer ttl");
     }
 
+    /** The own project comes last, and gives the fence. */
+    async #takeAll(): Promise<void> {
+        try {
+            for (const { path, query, json } of [...this.#inOthers("take"), this.#action("take")]) {
+                const request = { query, json, signal: this.caller };
+                this.fence =
+                    (await this.client.ask<Wire["Acted"]>("POST", path, request)).fence ?? 0;
+            }
+        } catch (error) {
+            // Two callers that wait with a part each would block each other.
+            for (const it of this.#inOthers("release"))
+                await perform(this.client, it).catch(ignore);
+            throw error;
+        }
+    }
+
+    #inOthers(action: string): Action[] {
+        return this.others.map(({ project, paths }) => this.#action(action, project, paths));
+    }
+
     protected renewal(): Duty {
         const { keeperId: id, ttl, fence, renewedAt: at } = this;
-        const action = this.#action("renew");
+        const action = { ...this.#action("renew"), requires: this.#inOthers("renew") };
         return { kind: "claim", id, session: this.session.id, ttl, at, action, fence };
     }
 
     protected release(): Action {
-        return this.#action("release");
+        // In a chain, a release that is refused does not keep the later ones from being sent.
+        const releases = [...this.#inOthers("release"), this.#action("release")];
+        return releases.reduce((earlier, it) => ({ ...it, before: [earlier] }));
     }
 
     protected hasExpired(): boolean {

@@ -26,7 +26,7 @@ import { MAP_OPTIONS, Mapper, type MapOptions } from "./map.js";
 import { toItem, toLetter, toMessage } from "./models.js";
 import type * as models from "./models.js";
 import { checkOptions } from "./options.js";
-import { inProject } from "./paths.js";
+import { inOtherProjects, inProject } from "./paths.js";
 import { QueueReader } from "./queues.js";
 import { ResultFollower, type FinishedTask, type ResultOptions } from "./results.js";
 import type { Session } from "./session.js";
@@ -504,6 +504,7 @@ export class Mesh implements AsyncDisposable {
     /**
      * Holds files or folders of the current project during `work`, all of them or none. Rejects with
      * `Taken` if one overlaps a path of somebody else, and otherwise acts as `claim` with `lock`.
+     * Without `project`, they are also held in each other repository that contains them.
      */
     async reserve<T>(
         paths: string | readonly string[],
@@ -511,9 +512,12 @@ export class Mesh implements AsyncDisposable {
         options: HoldOptions & { project?: string } = {},
     ): Promise<T> {
         checkOptions(options, "ttl", "wait", "project");
-        const [found, inside] = await inProject(typeof paths === "string" ? [paths] : paths);
-        const project = options.project ?? found;
-        return new ClaimLease(this.#session, project, { ...options, lock: true }, inside).run(work);
+        const given = typeof paths === "string" ? [paths] : paths;
+        const [found, inside] = await inProject(given);
+        const others = options.project === undefined ? await inOtherProjects(given) : [];
+
+        const [project, terms] = [options.project ?? found, { ...options, lock: true }];
+        return new ClaimLease(this.#session, project, terms, inside, others).run(work);
     }
 
     /** Returns the claims under `prefix` that are held or done. */
