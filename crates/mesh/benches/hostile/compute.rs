@@ -153,9 +153,9 @@ impl Load {
                 // A question of recovery is answered with 4 MiB at most, every five seconds.
                 (got, (f64::from(4 << 20) * (s + 1.0)) as u64, "bytes")
             }
-            Load::Digests | Load::Sessions => {
-                (got, (f64::from(4 << 20) * (s + 1.0)) as u64, "bytes")
-            }
+            Load::Digests => (got, (f64::from(4 << 20) * (s + 1.0)) as u64, "bytes"),
+            // With the bulk discount, a token buys eight times the bytes.
+            Load::Sessions => (got, (f64::from(32 << 20) * (s + 1.0)) as u64, "bytes"),
         }
     }
 
