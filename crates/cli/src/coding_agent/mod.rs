@@ -3,6 +3,7 @@
 
 pub(crate) mod client;
 pub(crate) mod client_process;
+mod plain_roots;
 pub(crate) mod project;
 pub(crate) mod reservations;
 pub(crate) mod sessions;

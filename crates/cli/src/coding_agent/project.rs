@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use std::path::{Component, Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use super::plain_roots;
 use crate::control::claimant::PathSet;
-use crate::failure::{Code, Failure};
+use crate::failure::{Code, Failure, Local};
 
 /// How many local clones of clones are followed to their origin. They may form a cycle.
 const MAX_CLONE_DEPTH: usize = 8;
@@ -182,8 +183,14 @@ impl Project {
 
     /// The same files in the other projects that contain them: each repository around them, and,
     /// without git, each one inside them. An agent that starts there reserves them in that project.
-    pub(crate) fn in_other_projects(&self, paths: &[PathBuf]) -> Result<Vec<PathSet>, Failure> {
+    /// `registry` is the folder of the node's sessions.
+    pub(crate) fn in_other_projects(
+        &self,
+        paths: &[PathBuf],
+        registry: &Path,
+    ) -> Result<Vec<PathSet>, Failure> {
         let mut found = BTreeSet::new();
+        let mut without_git = Vec::new();
         for (path, own) in paths.iter().zip(self.inside(paths)?) {
             let whole = resolve(&self.here, path);
             for root in repositories_of(&whole).filter(|root| *root != self.root) {
@@ -198,10 +205,15 @@ impl Project {
 
             // Within a repository, agents that start below reserve in that one too.
             if repositories_of(&whole).next().is_none() {
-                for root in repositories_below(&self.root.join(without_pattern(&own)))? {
+                let covered = self.root.join(without_pattern(&own));
+                for root in repositories_below(&covered)? {
                     found.insert((Project::at(&root, None)?.name, ".".into()));
                 }
+                without_git.push(covered);
             }
+        }
+        if !without_git.is_empty() {
+            found.extend(self.in_other_plain_folders(&without_git, registry)?);
         }
 
         let mut sets: Vec<PathSet> = Vec::new();
@@ -216,6 +228,33 @@ impl Project {
             return Err(Failure::new(Code::Usage, &message, "name the paths of fewer ones"));
         }
         Ok(sets)
+    }
+
+    /// The resolved `paths` in the other projects without git that overlap them, each with the name
+    /// of its project.
+    fn in_other_plain_folders(
+        &self,
+        paths: &[PathBuf],
+        registry: &Path,
+    ) -> Result<Vec<(String, String)>, Failure> {
+        let roots = plain_roots::add_and_list_others(registry, &self.root).map_err(|error| {
+            let message = format!("cannot record the project in {}: {error}", registry.display());
+            let help = "make that folder writable, use git, or give the command `--project`";
+            Failure::new(Local::DataDir, &message, help)
+        })?;
+
+        let mut found = Vec::new();
+        for root in roots.iter().filter(|root| root.is_dir()) {
+            let name = name_in(&root.display().to_string());
+            for path in paths {
+                if root.starts_with(path) {
+                    found.push((name.clone(), ".".into()));
+                } else if let Ok(inside) = path.strip_prefix(root) {
+                    found.push((name.clone(), inside.display().to_string()));
+                }
+            }
+        }
+        Ok(found)
     }
 
     /// The root of the nearest worktree or clone of this project that contains `path`.
@@ -289,7 +328,7 @@ mod tests {
             let project = Project::at(&top.join(checkout), None).unwrap();
             assert_eq!(project.name, "shop");
             assert_eq!(project.inside(&files).unwrap(), ["src/new.rs"; 6], "from {checkout}");
-            assert_eq!(project.in_other_projects(&files).unwrap(), []);
+            assert_eq!(project.in_other_projects(&files, &top).unwrap(), []);
             assert!(project.inside(&[top.join("other/a")]).is_err());
         }
         let project = Project::at(&top.join("shop"), None).unwrap();
@@ -299,6 +338,6 @@ mod tests {
         // A repository of the same name within the project is no clone of it.
         let inner = Project::at(&top.join("shop/vendor/shop"), None).unwrap();
         let outer = PathSet { project: "shop".into(), paths: vec!["vendor/shop/a".into()] };
-        assert_eq!(inner.in_other_projects(&["a".into()]).unwrap(), [outer]);
+        assert_eq!(inner.in_other_projects(&["a".into()], &top).unwrap(), [outer]);
     }
 }

@@ -53,14 +53,25 @@ pub(crate) async fn conflicts(
             None => "a subagent of yours (the tool `release` frees its path)".into(),
         })
     };
+
     let mut conflicts = BTreeSet::new();
-    for (root, files) in wanted {
-        let claims = link.call(ListClaims::new().prefix(root.clone())).await?;
-        for claim in claims.iter().filter(|claim| claim.state == "held") {
-            let Some(holder) = other_holder(claim) else { continue };
-            // The reserved path was chosen by another member, and is not shown to the model.
-            let covered = files.iter().filter(|(name, _)| Path::new(name).starts_with(&claim.name));
-            conflicts.extend(covered.map(|(_, file)| format!("{file} is reserved by {holder}")));
+    for scope in [link.clone(), link.in_region()] {
+        for (root, files) in wanted {
+            let claims = scope.call(ListClaims::new().prefix(root.clone())).await?;
+            for claim in claims.iter().filter(|claim| claim.state == "held") {
+                let Some(holder) = other_holder(claim) else { continue };
+                // The reserved path was chosen by another member, and is not shown to the model.
+                for (name, file) in files {
+                    if Path::new(name).starts_with(&claim.name) {
+                        conflicts.insert(format!("{file} is reserved by {holder}"));
+                    }
+                }
+            }
+        }
+
+        // Voters of the region that do not answer must not hide a conflict in the mesh.
+        if !conflicts.is_empty() {
+            break;
         }
     }
     Ok(conflicts)

@@ -145,6 +145,11 @@ impl Link {
         Ok(Link::at(running::find(connection)?, connection))
     }
 
+    /// The same link for the scope of the node's region.
+    pub(crate) fn in_region(&self) -> Link {
+        Link { scope: Scope::Region, ..self.clone() }
+    }
+
     /// Does the same as [`Link::to`], for a command with `--scope`.
     pub(crate) fn in_scope(at: &InScope) -> Result<Link, Failure> {
         let scope = if at.scope == ScopeFlag::Region { Scope::Region } else { Scope::Mesh };

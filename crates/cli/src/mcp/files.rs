@@ -240,7 +240,7 @@ async fn check_not_reserved(
     path: &str,
 ) -> Result<(), Failure> {
     let whole = resolve(&workspace.folder, &expand(path)).display().to_string();
-    let Located { project, paths, mut also, .. } = workspace.locate(&[whole])?;
+    let Located { project, paths, mut also, .. } = workspace.locate(&[whole], &session.registry)?;
     also.push(PathSet { project, paths });
     let mut wanted = Wanted::new();
     for PathSet { project, paths } in also {

@@ -83,7 +83,7 @@ async fn reserve(call: Call, Reserve { paths }: Reserve) -> Answer {
         Some(project) if paths.is_empty() => {
             Located { project, paths, root: None, also: Vec::new() }
         }
-        _ => Workspace::find(&session.roots).await?.locate(&paths)?,
+        _ => Workspace::find(&session.roots).await?.locate(&paths, &session.registry)?,
     };
     let wanted = PathSet { project: project.clone(), paths: paths.clone() };
 

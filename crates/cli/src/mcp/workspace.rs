@@ -138,7 +138,7 @@ impl Workspace {
     }
 
     /// Finds the one project of `paths`, and makes them relative to its root.
-    pub(super) fn locate(&self, paths: &[String]) -> Result<Located, Failure> {
+    pub(super) fn locate(&self, paths: &[String], registry: &Path) -> Result<Located, Failure> {
         if paths.iter().any(|path| path.trim().is_empty()) {
             let help = "pass [] to free your paths, or \".\" for the whole project";
             return Err(Failure::new(Code::Usage, &"a path is empty", help));
@@ -170,7 +170,7 @@ impl Workspace {
         }
 
         let inside = project.inside(&whole)?;
-        let also = project.in_other_projects(&whole)?;
+        let also = project.in_other_projects(&whole, registry)?;
         let root = Some(project.root).filter(|root| !self.folder.starts_with(root));
         Ok(Located { project: project.name, paths: inside, root, also })
     }

@@ -1,6 +1,7 @@
 //! `mcp` from any folder, and with arguments as real clients send them.
 
 use std::fs;
+use std::process::Stdio;
 
 use knhk_mesh_testkit::{Folder, Node, Run, binary, command};
 use serde_json::{Value, json};
@@ -159,6 +160,43 @@ fn the_hook_lets_the_command_of_reserve_edit_each_of_its_paths() {
         command.arg("--").arg(binary()).args(["hook", "codex", "--timeout", "2m", "--data-dir"]);
         let said = command.arg(&machine.ada.data).succeed();
         assert_eq!((said.contains("deny"), said.is_empty()), (is_denied, !is_denied), "{said}");
+    }
+}
+
+#[test]
+fn the_hook_refuses_a_path_that_is_reserved_in_the_region() {
+    let machine = Machine::with(&["shop"]);
+    let edit = json!({
+        "hook_event_name": "PreToolUse", "cwd": machine.at("shop"),
+        "tool_input": { "file_path": "src/a" },
+    });
+    let mut holder = machine.ada.command(&["reserve", "src", "--scope", "region", "--wait"]);
+    let mut holder = holder.current_dir(machine.at("shop")).stdout(Stdio::piped()).start();
+    holder.stdout().line();
+
+    let event = fs::File::open(machine.folder.write("event", &edit.to_string())).unwrap();
+    let mut hook = machine.ada.command(&["hook", "codex", "--timeout", "2m"]);
+    let said = hook.env_remove("CLAUDE_PROJECT_DIR").stdin(event).succeed();
+    assert!(said.contains("src/a is reserved by ada"), "{said}");
+}
+
+#[test]
+fn without_git_a_folder_and_its_subfolder_share_their_reservations() {
+    for is_outer_first in [true, false] {
+        let machine = Machine::with(&[]);
+        fs::create_dir_all(machine.at("book/part")).unwrap();
+        let mut agents = [("book", "part/a.md"), ("book/part", "a.md")];
+        if !is_outer_first {
+            agents.reverse();
+        }
+
+        let [(mut first, held), (mut second, wanted)] =
+            agents.map(|(folder, path)| (machine.editor(folder, &[]), path));
+        assert_eq!(reserve(&mut first, &[held])["reserved"], true);
+        for path in [wanted, "."] {
+            assert_eq!(reserve(&mut second, &[path])["reserved"], false, "{path}");
+        }
+        assert_eq!(reserve(&mut second, &["b.md"])["reserved"], true);
     }
 }
 

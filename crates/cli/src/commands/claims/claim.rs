@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use crate::coding_agent::project::Project;
 use crate::coding_agent::reservations::RESERVED_VARIABLE;
+use crate::coding_agent::sessions;
 use crate::control::claimant::{Claimant, PathSet, random_nonce};
 use crate::control::lease::{Held, OnExpiry};
 use crate::control::link::Link;
@@ -99,16 +100,22 @@ pub(super) async fn reserve(reserve: Reserve, json: bool) -> Result<(), Failure>
     let Reserve { paths, project, ttl, wait, as_agent, at, command } = reserve;
     let is_named = project.is_some();
     let mut project = Project::here(project)?;
-    let mut also = Vec::new();
     if !is_named {
         project = project.narrowed_to(&paths)?;
-        also = project.in_other_projects(&paths)?;
     }
-    let paths = project.inside(&paths)?;
+    let inside = project.inside(&paths)?;
+
+    // Without a node, the request below fails, and no folder is created for it.
+    let link = Link::in_scope(&at)?;
+    let mut also = Vec::new();
+    if !is_named && link.socket.exists() {
+        also = project.in_other_projects(&paths, &sessions::folder(&link))?;
+    }
+
     let Project { name, has_git, .. } = project;
     let remark = format!("(without git, this folder is the root of the project {name})\n");
     let claim = Claim { name, ttl, wait, lock: true, done_for: None, as_agent, at, command };
-    let holder = Holder::new(claim, paths, also)?;
+    let holder = Holder::new(claim, inside, also)?;
     let taken = holder.take(json).await?;
     if !has_git && !is_named && !json {
         eprint(&remark);
