@@ -5,7 +5,10 @@
 
 use std::process::{Command, Output};
 
-use knhk_mesh_testkit::{DETECTION_TIMEOUT, Folder, Node, Run, command, isolated, until_within};
+use knhk_mesh_testkit::{
+    DETECTION_TIMEOUT, Folder, Node, Run, command, isolated, json, until, until_within,
+};
+use serde_json::Value;
 
 fn older_release() -> Command {
     isolated(std::env::var_os("OLDER_BIN").expect("OLDER_BIN names a binary of 0.1.5"))
@@ -16,9 +19,12 @@ fn ask_older(node: &Node, args: &[&str]) -> Output {
     older_release().args(args).arg("--data-dir").arg(&node.data).finish()
 }
 
-/// The text of the problem `other_version`. Today's `status` works with any node.
-fn refusal(node: &Node) -> Option<String> {
-    let status = node.json(&["status"]);
+fn older_status(node: &Node) -> Value {
+    json(&ask_older(node, &["status", "-o", "json"]).stdout)
+}
+
+/// The text of the problem `other_version`.
+fn refusal(status: &Value) -> Option<String> {
     let problems = status["problems"].as_array().unwrap();
     let problem = problems.iter().find(|problem| problem["code"] == "other_version")?;
     Some(problem["message"].as_str().unwrap().to_owned())
@@ -26,11 +32,13 @@ fn refusal(node: &Node) -> Option<String> {
 
 /// Both sides name the remedy for bob, and no write passes until he is upgraded.
 fn assert_refused_until_upgraded(ada: &Node, bob: Node) {
-    let at_ada = until_within(DETECTION_TIMEOUT, "the problem at ada", || refusal(ada));
+    let at_ada =
+        until_within(DETECTION_TIMEOUT, "the problem at ada", || refusal(&ada.json(&["status"])));
     for words in ["bob", "0.1.5", "upgrade"] {
         assert!(at_ada.contains(words), "{at_ada}");
     }
-    let at_bob = until_within(DETECTION_TIMEOUT, "the problem at bob", || refusal(&bob));
+    let at_bob =
+        until_within(DETECTION_TIMEOUT, "the problem at bob", || refusal(&older_status(&bob)));
     assert!(at_bob.contains("upgrade knhk-mesh on this machine"), "{at_bob}");
 
     ada.tell(&["set", "note/ada", "from ada"]);
@@ -46,8 +54,9 @@ fn assert_refused_until_upgraded(ada: &Node, bob: Node) {
     bob.await_value("note/ada", "from ada");
     for node in [ada, &bob] {
         until_within(DETECTION_TIMEOUT, "the end of the problem", || {
-            let is_current = node.json(&["status"])["mesh_version"] == knhk_mesh::PROTOCOL_VERSION;
-            (is_current && refusal(node).is_none()).then_some(())
+            let status = node.json(&["status"]);
+            let is_current = status["mesh_version"] == knhk_mesh::PROTOCOL_VERSION;
+            (is_current && refusal(&status).is_none()).then_some(())
         });
     }
 }
@@ -59,7 +68,7 @@ fn a_member_that_was_left_out_of_the_upgrade_is_refused() {
     let (ada, greeting) = Node::named(&folder.path("ada"), "ada", &["up"], &mut older_release());
     let join = ["join", greeting["invitation"].as_str().unwrap()];
     let (bob, _) = Node::named(&folder.path("bob"), "bob", &join, &mut older_release());
-    ada.await_members(2);
+    until("their link", || (older_status(&ada)["links"] == 1).then_some(()));
 
     ada.stop();
     let (ada, _) = Node::member(&folder.path("ada"), &["up"], &mut command());
