@@ -288,7 +288,7 @@ fn requests_after_each_write_do_not_take_an_author_beyond_its_budget() {
     while author.now.mono < Time::from_ms(1_000) {
         if author.driver.receipts == written {
             written += 1;
-            (0..CALL_DISCOUNT).for_each(|_| author.call());
+            (0..crate::pacer::CALL_DISCOUNT).for_each(|_| author.call());
             author.commit();
             author.write();
         }

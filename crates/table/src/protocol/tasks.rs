@@ -241,7 +241,7 @@ pub enum TaskOp {
 
 impl TaskOp {
     /// The protocol version that has it.
-    pub(crate) fn version(&self) -> u8 {
+    pub fn version(&self) -> u8 {
         use TaskOp::{Act, Add, Clear, DoneFor, GiveBack, Paths, Reopen, Take};
         match self {
             TaskOp::ClearEnded { .. } => 8,
