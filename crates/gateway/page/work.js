@@ -1,6 +1,6 @@
 // What the views of queues and tasks know about the work: counts, rates, bodies and results.
 
-import { encode, get, use, useGet, useStatus } from "./api.js";
+import { encode, get, use, useGet } from "./api.js";
 import { clip, count, duration, lastLine, number, plain, preview } from "./format.js";
 
 export const STATES = ["done", "failed", "cancelled", "held", "waiting"];
