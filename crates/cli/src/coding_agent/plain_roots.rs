@@ -3,7 +3,6 @@
 
 use std::ffi::OsString;
 use std::fs::{self, DirBuilder};
-use std::io;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
@@ -16,16 +15,17 @@ const MAX_AGE: Duration = Duration::from_secs(30 * 86_400);
 
 /// Records `root` in the folder of the sessions, and returns all other roots. It writes before it
 /// reads, so of two processes that begin at once, at least one finds the other.
-pub(super) fn add_and_list_others(registry: &Path, root: &Path) -> io::Result<Vec<PathBuf>> {
+pub(super) fn add_and_list_others(registry: &Path, root: &Path) -> Vec<PathBuf> {
     let folder = registry.join(".roots");
-    DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
     let bytes = root.as_os_str().as_bytes();
     let own = folder.join(blake3::hash(bytes).to_string());
-    new_file::replace(&own, bytes)?;
+    // A container may have only the socket, or a read-only folder. Others then miss this root.
+    let _ = DirBuilder::new().recursive(true).mode(0o700).create(&folder);
+    let _ = new_file::replace(&own, bytes);
 
     let mut others = Vec::new();
-    for entry in fs::read_dir(&folder)? {
-        let file = entry?.path();
+    for entry in fs::read_dir(&folder).into_iter().flatten().flatten() {
+        let file = entry.path();
         // A file with an extension is still being written.
         if file == own || file.extension().is_some() {
             continue;
@@ -39,5 +39,5 @@ pub(super) fn add_and_list_others(registry: &Path, root: &Path) -> io::Result<Ve
             others.push(PathBuf::from(OsString::from_vec(other)));
         }
     }
-    Ok(others)
+    others
 }

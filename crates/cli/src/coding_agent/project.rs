@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 
 use super::plain_roots;
 use crate::control::claimant::PathSet;
-use crate::failure::{Code, Failure, Local};
+use crate::failure::{Code, Failure};
 
 /// How many local clones of clones are followed to their origin. They may form a cycle.
 const MAX_CLONE_DEPTH: usize = 8;
@@ -143,6 +143,18 @@ fn without_pattern(path: &str) -> PathBuf {
     path.split('/').take_while(|part| !part.contains(['*', '?', '{'])).collect()
 }
 
+/// Groups pairs of a project and a path.
+fn by_project(pairs: BTreeSet<(String, String)>) -> Vec<PathSet> {
+    let mut sets: Vec<PathSet> = Vec::new();
+    for (project, path) in pairs {
+        match sets.last_mut() {
+            Some(set) if set.project == project => set.paths.push(path),
+            _ => sets.push(PathSet::new(project, vec![path])),
+        }
+    }
+    sets
+}
+
 impl Project {
     /// The project of the current folder. Its name is `name`, or that of the repository at
     /// `origin`, or that of its folder.
@@ -212,20 +224,18 @@ impl Project {
                 without_git.push(covered);
             }
         }
-        if !without_git.is_empty() {
-            found.extend(self.in_other_plain_folders(&without_git, registry)?);
-        }
 
-        let mut sets: Vec<PathSet> = Vec::new();
-        for (project, path) in found {
-            match sets.last_mut() {
-                Some(set) if set.project == project => set.paths.push(path),
-                _ => sets.push(PathSet { project, paths: vec![path] }),
-            }
-        }
+        let mut sets = by_project(found);
         if sets.len() > MAX_OTHER_PROJECTS {
             let message = format!("the paths span more than {MAX_OTHER_PROJECTS} repositories");
             return Err(Failure::new(Code::Usage, &message, "name the paths of fewer ones"));
+        }
+
+        if !without_git.is_empty() {
+            let plain = by_project(self.in_other_plain_folders(&without_git, registry));
+            for set in plain.into_iter().take(MAX_OTHER_PROJECTS) {
+                sets.push(PathSet { is_optional: true, ..set });
+            }
         }
         Ok(sets)
     }
@@ -236,25 +246,21 @@ impl Project {
         &self,
         paths: &[PathBuf],
         registry: &Path,
-    ) -> Result<Vec<(String, String)>, Failure> {
-        let roots = plain_roots::add_and_list_others(registry, &self.root).map_err(|error| {
-            let message = format!("cannot record the project in {}: {error}", registry.display());
-            let help = "make that folder writable, use git, or give the command `--project`";
-            Failure::new(Local::DataDir, &message, help)
-        })?;
+    ) -> BTreeSet<(String, String)> {
+        let roots = plain_roots::add_and_list_others(registry, &self.root);
 
-        let mut found = Vec::new();
+        let mut found = BTreeSet::new();
         for root in roots.iter().filter(|root| root.is_dir()) {
             let name = name_in(&root.display().to_string());
             for path in paths {
                 if root.starts_with(path) {
-                    found.push((name.clone(), ".".into()));
+                    found.insert((name.clone(), ".".to_owned()));
                 } else if let Ok(inside) = path.strip_prefix(root) {
-                    found.push((name.clone(), inside.display().to_string()));
+                    found.insert((name.clone(), inside.display().to_string()));
                 }
             }
         }
-        Ok(found)
+        found
     }
 
     /// The root of the nearest worktree or clone of this project that contains `path`.
@@ -337,7 +343,7 @@ mod tests {
 
         // A repository of the same name within the project is no clone of it.
         let inner = Project::at(&top.join("shop/vendor/shop"), None).unwrap();
-        let outer = PathSet { project: "shop".into(), paths: vec!["vendor/shop/a".into()] };
+        let outer = PathSet::new("shop".into(), vec!["vendor/shop/a".into()]);
         assert_eq!(inner.in_other_projects(&["a".into()], &top).unwrap(), [outer]);
     }
 }

@@ -23,9 +23,17 @@ use crate::process::boxed;
 pub(crate) struct PathSet {
     pub(crate) project: String,
     pub(crate) paths: Vec<String>,
+    /// Whether a reservation goes on without these if the caller lacks the right, or they are too
+    /// long. That is for a project that the caller does not know of.
+    #[serde(default)]
+    pub(crate) is_optional: bool,
 }
 
 impl PathSet {
+    pub(crate) const fn new(project: String, paths: Vec<String>) -> PathSet {
+        PathSet { project, paths, is_optional: false }
+    }
+
     /// The names of the claims that reserve these paths.
     pub(crate) fn claims(&self) -> Vec<String> {
         Mesh::claims_of_paths(&self.project, &self.paths).unwrap_or_default()
@@ -72,7 +80,7 @@ impl Claimant {
         }
 
         let mut sets = self.also.clone();
-        sets.push(PathSet { project: self.name.clone(), paths: self.paths.clone() });
+        sets.push(PathSet::new(self.name.clone(), self.paths.clone()));
         sets
     }
 
@@ -90,17 +98,21 @@ impl Claimant {
 
         // The own project comes last, and gives the fence.
         let mut fence = None;
-        for PathSet { project, paths } in self.path_sets() {
+        for PathSet { project, paths, is_optional } in self.path_sets() {
             let mut reservation = Reservation::new(action, nonce, paths);
             reservation.ttl_ms = Some(ttl_ms);
-            fence = self.link.call(ActOnPaths::new(project, reservation)).await?.fence;
+            match self.link.call(ActOnPaths::new(project, reservation)).await {
+                Ok(acted) => fence = acted.fence,
+                Err(why) if is_optional && why.is_any(&[Code::Denied, Code::NotFound]) => {}
+                Err(why) => return Err(why),
+            }
         }
         Ok((fence, deadline))
     }
 
     /// Frees its paths, except those in `kept`. If that fails, they expire after their time.
     pub(crate) async fn release_paths_except(&self, kept: &[PathSet]) {
-        for PathSet { project, mut paths } in self.path_sets() {
+        for PathSet { project, mut paths, .. } in self.path_sets() {
             paths.retain(|path| !kept.iter().any(|set| set.contains(&project, path)));
             if !paths.is_empty() {
                 let part = Claimant { name: project, paths, also: Vec::new(), ..self.clone() };

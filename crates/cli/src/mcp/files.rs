@@ -191,7 +191,8 @@ async fn file_put(call: Call, Put { name, path, days }: Put) -> Answer {
     let file = open(&folder, &last).map_err(|error| unusable(&path, error))?;
     let file = without_secrets(&session.link, &path, file).await?;
 
-    let lock = seen::lock(session, &name).await?;
+    // A key may have the file's name. With a suffix, a right such as `write:docs/*` still fits.
+    let lock = seen::lock(session, &format!("{name}#file")).await?;
     let file = unless_unread(&call, &name, &path, file).await?;
     let source = Source::new(file).map_err(|error| unusable(&path, error))?;
     let ttl = days.filter(|days| *days > 0);
@@ -241,9 +242,9 @@ async fn check_not_reserved(
 ) -> Result<(), Failure> {
     let whole = resolve(&workspace.folder, &expand(path)).display().to_string();
     let Located { project, paths, mut also, .. } = workspace.locate(&[whole], &session.registry)?;
-    also.push(PathSet { project, paths });
+    also.push(PathSet::new(project, paths));
     let mut wanted = Wanted::new();
-    for PathSet { project, paths } in also {
+    for PathSet { project, paths, .. } in also {
         for path in &paths {
             add_claims(&mut wanted, &project, path);
         }

@@ -186,7 +186,7 @@ async fn adopt(session: &Arc<Session>, holding: Holding) -> Result<(), Failure> 
         Holding::Claim { name, grant } => claims::adopt(session, name, grant).await,
         Holding::Task { queue, id, grant } => tasks::adopt(session, &queue, id, grant).await,
         Holding::Paths { project, paths, also, grant } => {
-            paths::adopt(session, PathSet { project, paths }, also, grant).await
+            paths::adopt(session, PathSet::new(project, paths), also, grant).await
         }
         Holding::Seen { owner, shared, hash } => {
             session.seen.add(owner, shared, hash);

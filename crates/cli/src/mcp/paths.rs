@@ -85,7 +85,7 @@ async fn reserve(call: Call, Reserve { paths }: Reserve) -> Answer {
         }
         _ => Workspace::find(&session.roots).await?.locate(&paths, &session.registry)?,
     };
-    let wanted = PathSet { project: project.clone(), paths: paths.clone() };
+    let wanted = PathSet::new(project.clone(), paths.clone());
 
     let own = || session.paths.held(|other| *other == owner);
     let project_before = session.paths.project_of(&owner).unwrap_or_else(|| project.clone());
@@ -94,7 +94,7 @@ async fn reserve(call: Call, Reserve { paths }: Reserve) -> Answer {
 
     // After a cancellation, the agent believes that it still has its old paths, so they are
     // reserved again.
-    let before = PathSet { project: project_before, paths: own() };
+    let before = PathSet::new(project_before, own());
     let also_before = session.paths.claimant_of(&owner).map(|it| it.also).unwrap_or_default();
     let unaware = owner.clone();
     session.undo.on_cancel(id, |session| async move {
@@ -149,7 +149,7 @@ const fn advice(caller: &Owner, holder: &Owner) -> &'static str {
 async fn replace(
     session: &Session,
     owner: &Owner,
-    PathSet { project, paths }: PathSet,
+    PathSet { project, paths, .. }: PathSet,
     also: Vec<PathSet>,
 ) -> Result<(), Failure> {
     let _guard = session.paths.changing.lock().await;
@@ -187,7 +187,7 @@ async fn replace(
 /// Takes over the paths of another process of this agent.
 pub(super) async fn adopt(
     session: &Session,
-    PathSet { project, paths }: PathSet,
+    PathSet { project, paths, .. }: PathSet,
     also: Vec<PathSet>,
     Grant { owner, nonce, fence }: Grant,
 ) -> Result<(), Failure> {

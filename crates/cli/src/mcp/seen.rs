@@ -20,8 +20,8 @@ use crate::failure::{Code, Failure};
 const MAX_SEEN: usize = 4_096;
 /// The node asks the voters for 10 s, and waits 15 s for the last write of another node.
 pub(super) const LOCK_TIMEOUT: Duration = Duration::from_secs(20);
-pub(super) const UNCHECKED: &str = "No voters answer, so only this node has checked for other \
-                                    writes. Read it again later, to check that yours was kept.";
+pub(super) const UNCHECKED: &str = "Only this node has checked for other writes. Read it again \
+                                    later, to check that yours was kept.";
 
 /// A note or a file, by its name.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -87,7 +87,8 @@ pub(super) struct Lock {
 }
 
 /// Gets the lock of [`BeginUpdate`], so that no other agent writes between a check and a write. Its
-/// holder has the last update of any node. Returns `None` if there are no voters to grant it.
+/// holder has the last update of any node. Returns `None` if there are no voters to grant it, or
+/// the caller has no right to it. The write itself still needs its right.
 pub(super) async fn lock(session: &Session, name: &str) -> Result<Option<Lock>, Failure> {
     let link = session.link.with_extra_timeout(LOCK_TIMEOUT);
     match link.stream(BeginUpdate::new(name)).await {
@@ -95,7 +96,7 @@ pub(super) async fn lock(session: &Session, name: &str) -> Result<Option<Lock>, 
             let id = stream.next().await?.parse()?.id;
             Ok(Some(Lock { id, _stream: stream }))
         }
-        Err(why) if why.is_any(&[Code::NoLeaders, Code::NoMajority]) => Ok(None),
+        Err(why) if why.is_any(&[Code::NoLeaders, Code::NoMajority, Code::Denied]) => Ok(None),
         Err(why) => Err(why),
     }
 }

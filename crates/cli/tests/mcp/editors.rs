@@ -201,6 +201,25 @@ fn without_git_a_folder_and_its_subfolder_share_their_reservations() {
 }
 
 #[test]
+fn a_root_that_cannot_be_recorded_or_claimed_fails_no_reservation() {
+    let machine = Machine::with(&[]);
+    fs::create_dir_all(machine.at("book/part")).unwrap();
+    let mut outer = machine.editor("book", &[]);
+    assert_eq!(reserve(&mut outer, &["index.md"])["reserved"], true);
+
+    let mut mcp = machine.ada.command(&["mcp", "--allow", "claim:path:part/*"]);
+    mcp.env("HOME", machine.at("")).current_dir(machine.at("book/part"));
+    let mut limited = Client::of(mcp);
+    assert_eq!(reserve(&mut limited, &["a.md"])["reserved"], true);
+
+    // Not even root can write below a file.
+    let roots = machine.ada.data.join("control.agents/0/.roots");
+    fs::remove_dir_all(&roots).unwrap();
+    fs::write(&roots, "").unwrap();
+    assert_eq!(reserve(&mut outer, &["other.md"])["reserved"], true);
+}
+
+#[test]
 fn file_get_replaces_no_file_that_another_agent_has_reserved() {
     let machine = Machine::with(&["shop"]);
     let [mut holder, mut other] = ["shop", "shop"].map(|at| machine.editor(at, &[]));

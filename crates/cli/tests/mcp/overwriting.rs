@@ -117,6 +117,35 @@ fn processes_that_keep_their_holdings_share_what_they_have_read() {
 }
 
 #[test]
+fn a_member_with_only_the_right_to_write_is_checked_at_its_own_node() {
+    let folder = Folder::new();
+    let up = |name, args: &[&str]| Node::named(&folder.path(name), name, args, &mut command()).0;
+    let ada = up("ada", &["up"]);
+    let invitation = ada.tell(&["invite", "--no-lead", "--allow", "write:plan*"]);
+    let bob = up("bob", &["join", invitation.trim()]);
+    let [mut ann, mut ben] = ["ann", "ben"].map(|name| agent(&folder, &bob, name, &[]));
+
+    assert_eq!(set(&mut ann, "a")["saved"], true);
+    assert_eq!(set(&mut ben, "b")["error"]["code"], "precondition_failed");
+    let other = ann.call("note_set", json!({ "key": "other", "value": "a" }));
+    assert_eq!(other["error"]["code"], "denied");
+
+    folder.write("of-ann/a", "of ann");
+    assert_eq!(ann.call("file_put", json!({ "name": "plan.md", "path": "a" }))["saved"], true);
+}
+
+#[test]
+fn a_file_may_have_the_name_of_a_counter() {
+    let folder = Folder::new();
+    let ada = leader(&folder);
+    ada.tell(&["incr", "visits"]);
+    let mut ann = agent(&folder, &ada, "ann", &[]);
+
+    folder.write("of-ann/a", "of ann");
+    assert_eq!(ann.call("file_put", json!({ "name": "visits", "path": "a" }))["saved"], true);
+}
+
+#[test]
 fn a_used_id_with_another_text_is_a_conflict() {
     let folder = Folder::new();
     let ada = leader(&folder);
