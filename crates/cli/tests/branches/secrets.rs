@@ -8,7 +8,8 @@ const SECRET: &str = "made-up-123";
 fn site_with_secret() -> Site {
     let site = Site::new();
     site.commit(
-        "printf '%s\\n' .env .token deps >.gitignore; echo TEST_KEY=public-123 >.env.example",
+        "printf '%s\\n' .env .token private local.json deps >.gitignore; \
+         echo TEST_KEY=public-123 >.env.example",
     );
     site.pull();
     site.sh("bob", "printf '%s\\n' .env deps >.worktreeinclude; mkdir deps; seq 20 >deps/d");
@@ -36,11 +37,13 @@ fn a_copy_of_a_provided_file_is_left_out_and_named() {
         ("committed", format!("cp .env .env.test; {commit}")),
         ("removed", format!("sed s/3000/4000/ .env >copy; {commit}; rm copy; {commit}")),
         ("of-setup", "cp .token copy".into()),
+        ("of-folder", "cp private/cloud/login copy".into()),
     ];
     for (id, script) in &cases {
         site.add(id, &format!("{script}; touch x"), "");
     }
-    site.work("--setup 'cp ~/token .token'");
+    site.sh(".", &format!("mkdir -p private/cloud; echo ada with {SECRET} >private/cloud/login"));
+    site.work("--setup 'cp ~/token .token; cp -r ~/private .'");
 
     has(&site.ok("ada", "task fetch q copied"), "so not in the branch: .env.test");
     assert_not_sent(&site);
@@ -81,11 +84,12 @@ fn dependencies_ordinary_settings_and_what_the_base_has_are_no_secrets() {
     let site = site_with_secret();
     site.add(
         "x",
-        "cp deps/d copy; grep -v API_KEY .env >.env.test; git add .; git commit -m own",
+        "cp deps/d copy; echo {} >empty; grep -v API_KEY .env >.env.test; \
+         git add .; git commit -m own",
         "",
     );
-    site.work("");
+    site.work("--setup 'echo {} >local.json'");
     site.ok("ada", "task fetch q x");
-    assert_eq!(site.changes("x"), "A\t.env.test\nA\tcopy\n");
+    assert_eq!(site.changes("x"), "A\t.env.test\nA\tcopy\nA\tempty\n");
     assert_eq!(site.sh("ada", "git log -1 --format=%s mesh/q/x"), "own\n");
 }

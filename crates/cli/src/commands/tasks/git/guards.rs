@@ -4,18 +4,21 @@ use std::fs;
 use std::io::IsTerminal;
 use std::path::PathBuf;
 
-use knhk_mesh::tasks::Purpose;
+use knhk_mesh_gateway::Data;
 use knhk_mesh_gateway::inspection::SearchTasks;
 use knhk_mesh_gateway::tasks::Task;
 use serde_json::json;
 
 use crate::control::link::Link;
-use crate::control::payloads::Payload;
 use crate::control::queues::Pages;
+use crate::control::transfer;
 use crate::failure::{Code, Failure};
 use crate::git::repository::{cache, unwritable};
 use crate::git::task::{GitResult, GitTask, NO_BRANCH, has_unfinished_work, lacks_branch};
 use crate::output::formatting::counted;
+
+/// So much of a result tells whether it is a branch. The whole has up to 64 MiB.
+const START_BYTES: usize = 64;
 
 /// All git tasks of a queue.
 async fn git_tasks(link: &Link, queue: &str) -> Result<Vec<Task>, Failure> {
@@ -111,12 +114,28 @@ pub(crate) async fn check_branch(link: &Link, task: &Task) -> Result<(), Failure
     }
 
     // A result that cannot be read now is left to `task fetch`, which says why.
-    let Ok(result) = Payload::of(task, Purpose::Result).load(link).await else { return Ok(()) };
-    if GitResult::is_marked(&result) {
+    let Ok(start) = start_of_result(link, task).await else { return Ok(()) };
+    if GitResult::is_marked(&start) {
         return Ok(());
     }
 
     let worker = task.holder.as_deref().unwrap_or_default();
     let help = format!("stop or upgrade the worker at {worker}, and add the task with a new id");
     Err(Failure::new(Code::Failed, &format!("{} is done, but {NO_BRANCH}", task.id), &help))
+}
+
+async fn start_of_result(link: &Link, task: &Task) -> Result<Vec<u8>, Failure> {
+    let inline = task.result.as_ref().and_then(Data::bytes);
+    let (None, Some(name)) = (&inline, &task.result_file) else {
+        return Ok(inline.unwrap_or_default());
+    };
+
+    let file = transfer::find(link, name).await?.ok_or_else(|| transfer::unknown(name))?;
+    let mut start = Vec::new();
+    let append = |bytes: &[u8]| {
+        start.extend_from_slice(bytes);
+        Ok(start.len() < START_BYTES)
+    };
+    transfer::fetch(link, &file, 0, append).await?;
+    Ok(start)
 }
