@@ -299,4 +299,9 @@ fn an_old_node_gets_a_copy_of_a_log_that_has_had_newer_commands() {
     until("a second copy", || {
         (ada.json(&["status"])["copies"][0]["current"] == json!(["ada", "bob"])).then_some(())
     });
+
+    let refused = ada.ask(&["task", "clear", "q"]);
+    assert!(text(&refused.stderr).contains("a job of this queue still runs"), "{refused:?}");
+    ada.tell(&["task", "cancel", "q", "job-2"]);
+    assert_eq!(ada.json(&["task", "clear", "q"])["removed"], 2);
 }

@@ -5,7 +5,7 @@ use std::io;
 use knhk_mesh_core::admission::Verb;
 
 use crate::error::Stopped;
-use crate::protocol::tasks::TaskOutcome;
+use crate::protocol::tasks::{TaskOutcome, TaskState};
 use crate::protocol::{Answer, ClaimError, DecodeError, Outcome, Refusal};
 
 /// Why a command was not committed, or why that is not known.
@@ -78,6 +78,8 @@ pub(crate) enum RefusalCause {
     NotAdmin,
     #[error("the disk of this leader is nearly full, so it adds no tasks")]
     DiskFull,
+    #[error("a job of the queue still runs, and some member lacks the command that keeps it")]
+    JobRuns,
     #[error("no member of the region can lead its group, and its tasks must not leave it")]
     NoRegionLeaders,
     #[error("the tasks and claims of the region move to a group of its own")]
@@ -147,6 +149,8 @@ impl RefusalCause {
             Self::NoRegionLeaders => Some(Outcome::Refused(Refusal::NoRegionLeaders)),
             Self::NotAdmin => Some(Outcome::Refused(Refusal::NotAdmin)),
             Self::DiskFull => Some(Outcome::Task(TaskOutcome::DiskFull)),
+            // Release 0.1.6 reads this outcome, and does not try again.
+            Self::JobRuns => Some(Outcome::Task(TaskOutcome::State(TaskState::Waiting))),
             Self::RegionMoves => Some(Outcome::Elsewhere),
             _ => None,
         }

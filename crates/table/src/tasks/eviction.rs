@@ -62,7 +62,7 @@ impl Queue {
         tags.into_iter().collect()
     }
 
-    fn is_unfinished(&self, number: u64) -> bool {
+    pub(super) fn is_unfinished(&self, number: u64) -> bool {
         [Waiting, Held].iter().any(|state| self.by_state[*state as usize].contains(&number))
     }
 

@@ -133,6 +133,9 @@ pub(crate) enum Task {
     /// A limit that is not named stays as it is. The limits also stay while the queue is empty.
     Throttle(throttle::Options),
     /// Forget the finished tasks of a queue and their results, unless their job still runs
+    ///
+    /// While a member has release 0.1.6, it fails instead of keeping a running job. A leader of
+    /// that release clears such a job too.
     Clear(Clear),
     /// Show or change the storage budget for tasks
     ///

@@ -330,11 +330,18 @@ impl Queue {
     /// subtasks of an unfinished task. To remove them too, [cancel](Queue::cancel_all) first.
     ///
     /// # Errors
-    /// Fails if no leader with a majority answers in time.
+    /// Fails if no leader with a majority answers in time. While a member has release 0.1.6, it
+    /// fails instead of keeping a running job. A leader of that release clears such a job too.
     pub async fn clear(&self) -> Result<u64, TaskError> {
+        const JOB_RUNS: &str = "a job of this queue still runs; wait for it or cancel it, or \
+                                upgrade all members, so that clearing can keep it";
+
         let mut removed = 0;
         loop {
-            let outcome = self.request(0, TaskOp::Clear).await?;
+            let outcome = match self.request(0, TaskOp::Clear).await {
+                Err(TaskError::State(_)) => return Err(ClaimError::Invalid(JOB_RUNS).into()),
+                outcome => outcome?,
+            };
             let Outcome::Task(TaskOutcome::Removed { count }) = outcome else {
                 return Err(ClaimError::Unavailable.into());
             };

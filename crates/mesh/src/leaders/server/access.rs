@@ -115,7 +115,7 @@ pub(super) async fn admit_task_request(
             check_revocation(voter, from.node, &request.name, *fence, signature).await?;
         }
         TaskOp::Clear | TaskOp::ClearOwn | TaskOp::ClearEnded { .. } => {
-            request.op = choose_clear(&voter.context, &request.op).await?;
+            request.op = choose_clear(voter, request).await?;
         }
         TaskOp::Merge(_) => check_backup_merge(voter, from.node).await?,
         TaskOp::MergeCopy(merge) => {
@@ -137,11 +137,20 @@ pub(super) async fn admit_task_request(
 }
 
 /// The command for a request to clear a queue. It keeps running jobs once all members can read it.
-async fn choose_clear(context: &Context, asked: &TaskOp) -> Result<TaskOp, Stopped> {
-    let only_own = matches!(asked, TaskOp::ClearOwn | TaskOp::ClearEnded { only_own: true });
+/// Until then, a request that would cut one is refused.
+async fn choose_clear(voter: &Voter, request: &TaskRequest) -> Result<TaskOp, RefusalCause> {
+    let only_own = matches!(request.op, TaskOp::ClearOwn | TaskOp::ClearEnded { only_own: true });
     let newest = TaskOp::ClearEnded { only_own };
-    if newest.version() <= context.common_version().await? {
+    if newest.version() <= voter.context.common_version().await? {
         return Ok(newest);
+    }
+
+    voter.require_current()?;
+    let author = only_own.then_some(request.holder.node);
+    let state = voter.log.state();
+    let queue = state.table.tasks.queue(&request.name);
+    if queue.is_some_and(|queue| queue.would_clear_running_job(author)) {
+        return Err(RefusalCause::JobRuns);
     }
     Ok(if only_own { TaskOp::ClearOwn } else { TaskOp::Clear })
 }

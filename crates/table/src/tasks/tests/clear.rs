@@ -57,3 +57,35 @@ fn a_node_that_clears_its_own_tasks_leaves_its_running_job_and_the_tasks_of_othe
     assert_eq!(cleared, Outcome::Task(TaskOutcome::Removed { count: 1 }));
     assert!(bench.0.tasks.queue(&name()).unwrap().find("own").is_none());
 }
+
+#[test]
+fn the_older_rule_would_cut_a_job_only_if_that_has_a_finished_part() {
+    let would_cut =
+        |bench: &Bench| bench.0.tasks.queue(&name()).unwrap().would_clear_running_job(None);
+    let mut bench = Bench::of_version_6();
+    bench.submit_and_finish(&["input", "ended-1"]);
+    bench.submit_later("job-1", &[]);
+    assert!(!would_cut(&bench));
+
+    bench.submit_and_finish(&["job-2"]);
+    assert!(would_cut(&bench));
+    bench.act("job-1", Cancel);
+    assert!(!would_cut(&bench));
+
+    bench.submit_later("sum", &["input"]);
+    assert!(would_cut(&bench));
+}
+
+#[test]
+fn the_steps_of_a_long_clear_pass_over_a_running_job() {
+    let mut bench = Bench::of_version_6();
+    bench.submit_later("job-1", &[]);
+    bench.submit_and_finish(&["job-2"]);
+    for number in 0..FORGOTTEN_AT_ONCE + 5 {
+        bench.add_done(&format!("ended-{number}"));
+    }
+
+    let first = bench.request(0, TaskOp::ClearEnded { only_own: false });
+    assert_eq!(first, Outcome::Task(TaskOutcome::Removed { count: FORGOTTEN_AT_ONCE as u64 }));
+    assert_eq!(bench.clear_ended(), ["job-1", "job-2"]);
+}
