@@ -146,6 +146,21 @@ async fn files_travel_over_tcp_and_memory() {
 }
 
 #[tokio::test]
+async fn a_file_that_is_put_before_the_first_link_gets_its_second_copy() {
+    let (site, net) = (Site::new(), Network::in_memory(1));
+    net.set_one_way(|_, _, _| Duration::from_millis(40));
+    let node = |name, number| over(&net, number).name(name).data_dir(site.path(name));
+    let ada = node("ada", 1).join().await.unwrap();
+
+    // Without an invitation, the start does not wait for a link.
+    let bob = node("bob", 2).seed(ada.local_addr()).join().await.unwrap();
+    let stored = bob.put_file("early", &b"content"[..], None).await.unwrap();
+
+    assert_eq!(stored.shortfall, None);
+    assert_eq!(stored.file.holders, [bob.node_id(), ada.node_id()]);
+}
+
+#[tokio::test]
 async fn a_copy_is_confirmed_without_being_downloaded_and_a_damaged_one_is_not() {
     let (site, net) = (Site::new(), Network::in_memory(1));
     let node = |name, number| over(&net, number).name(name).data_dir(site.path(name));

@@ -24,6 +24,7 @@ async fn a_pass_that_nobody_renews_is_a_problem_until_an_inviter_runs() {
     let at = |i, day| node(&net, i).data_dir(folder.path().join(i.to_string())).clock(on_day(day));
     let ada = started(at(0, 0).found().join().await.unwrap()).await;
     let bob = invited(at(1, 0), &ada).await;
+    assert_eq!(bob.inviters().await.unwrap(), [ada.node_id()], "the start waits for the members");
     assert_eq!(ada.health().await.unwrap().credentials, [], "that of an inviter never ends");
     bob.close().await;
     ada.close().await;
