@@ -77,7 +77,6 @@ fn tasks_in_own_log(old: &Unpacked, name: &str) -> Vec<Value> {
 }
 
 fn start_in_order(release: &str, order: [&str; 3]) {
-    println!("the voters of {release} start in the order {order:?}");
     let old = Unpacked::from_archive("voters.tar.gz", release).next().unwrap();
     let first = old.up(order[0], None);
     let second = old.up(order[1], Some(&first));
