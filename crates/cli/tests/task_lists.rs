@@ -50,7 +50,8 @@ fn a_list_comes_from_a_file_or_with_nul_bytes_and_a_single_body_stays_as_it_is()
 
     let refused = ada.ask(&["task", "add", "name", "--lines", &file]);
     assert!(refused.status.code() == Some(2) && text(&refused.stderr).contains("--from"));
-    assert_eq!(bodies(&ada, "name"), json!([]));
+    ada.tell(&["task", "add", "name", "--lines", "only line"]);
+    assert_eq!(bodies(&ada, "name"), json!(["only line"]));
 }
 
 #[test]

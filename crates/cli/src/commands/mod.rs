@@ -24,11 +24,12 @@ pub(crate) mod tasks;
 pub(crate) mod tokens;
 pub(crate) mod topics;
 
-use std::io::{IsTerminal as _, Read};
+use std::io::{self, Cursor, IsTerminal as _, Read};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use encoding_rs_io::DecodeReaderBytesBuilder;
+use encoding_rs::{Encoding, UTF_8};
+use knhk_mesh::storage::text_file;
 use knhk_mesh_gateway::{Json, MAX_BODY, Operation, Streamed};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -165,10 +166,28 @@ fn checked_prefix(prefix: Option<String>) -> Result<String, Failure> {
     Ok(prefix)
 }
 
-/// Decodes UTF-16 by its byte order mark, and drops the mark of UTF-8. Other bytes pass unchanged,
-/// because the name of a file need not be UTF-8.
-fn decoded(input: impl Read) -> impl Read {
-    DecodeReaderBytesBuilder::new().utf8_passthru(true).strip_bom(true).build(input)
+/// Decodes up to `max_bytes` of UTF-16 by its byte order mark, and drops the mark of UTF-8. Other
+/// bytes pass unchanged, because the name of a file need not be UTF-8.
+fn decoded(mut input: impl Read, max_bytes: u64) -> io::Result<impl Read> {
+    const LONGEST_MARK: u64 = 3;
+
+    let mut start = Vec::new();
+    let length = input.by_ref().take(LONGEST_MARK).read_to_end(&mut start)?;
+    // After its end, a terminal would wait for further input.
+    let mut rest = input.take(if length as u64 == LONGEST_MARK { u64::MAX } else { 0 });
+
+    let (encoding, mark_length) = Encoding::for_bom(&start).unwrap_or((UTF_8, 0));
+    start.drain(..mark_length);
+    if encoding != UTF_8 {
+        start.extend(text_file::read_from(&mut rest, max_bytes)?);
+        rest.set_limit(0);
+
+        let invalid = "the text has the byte order mark of UTF-16, but is not valid UTF-16";
+        let text = encoding.decode_without_bom_handling_and_without_replacement(&start);
+        let text = text.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, invalid))?;
+        start = text.into_owned().into_bytes();
+    }
+    Ok(Cursor::new(start).chain(rest))
 }
 
 /// The bytes of an argument, or all of standard input if it is `-`.
@@ -176,12 +195,12 @@ fn bytes_of(argument: &str) -> Result<Vec<u8>, Failure> {
     if argument != "-" {
         return Ok(argument.as_bytes().to_vec());
     }
-    if std::io::stdin().is_terminal() {
+    if io::stdin().is_terminal() {
         eprint("(reading from the terminal; Ctrl-D ends the text)\n");
     }
     let mut value = Vec::new();
     // The client refuses what is longer.
-    let read = std::io::stdin().lock().take(MAX_BODY as u64 + 1).read_to_end(&mut value);
+    let read = io::stdin().lock().take(MAX_BODY as u64 + 1).read_to_end(&mut value);
     read.map_err(|e| Failure::new(Local::Input, &e, "give the value as an argument"))?;
     Ok(value)
 }

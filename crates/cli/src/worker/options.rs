@@ -16,8 +16,9 @@ use crate::flags::{InScope, QUEUE_SCOPE, duration, millis};
 const MAX_ARGUMENT: usize = (128 << 10) - 1;
 pub(crate) const TOO_LONG: &str =
     "the body is too long for an argument; without -I, the command gets it on standard input";
-/// How long running commands get after SIGTERM. The workers of the clients wait as long.
-const DEFAULT_DRAIN: Duration = Duration::from_secs(30);
+/// How long running commands get after SIGTERM. Kubernetes and installed units may kill the worker
+/// after 30 s, and before that it has to end the commands and save their unfinished work.
+const DEFAULT_DRAIN: Duration = Duration::from_secs(20);
 /// The programs that replace `{}` themselves.
 const WITH_OWN_BRACES: [&str; 4] = ["xargs", "find", "fd", "parallel"];
 
@@ -53,7 +54,7 @@ pub(crate) struct WorkOptions {
     #[arg(long, value_name = "CODES", value_delimiter = ',')]
     pub(crate) fail_exit: Vec<u8>,
     /// After SIGTERM or Ctrl-C, take no new task, and give running commands this time to finish;
-    /// 0 ends them at once [default: 30s after SIGTERM, 0 after Ctrl-C]
+    /// 0 ends them at once [default: 20s after SIGTERM, 0 after Ctrl-C]
     #[arg(long, value_name = "D", value_parser = drain_time)]
     drain: Option<Duration>,
     /// How long others have to wait if this machine dies or is cut off, from 1s to 24h

@@ -6,13 +6,34 @@ use std::path::Path;
 const SHELLS: [&str; 12] =
     ["sh", "bash", "dash", "ash", "ksh", "mksh", "zsh", "yash", "fish", "csh", "tcsh", "rbash"];
 
-/// Other programs that take code, with the letters and the long options that it follows.
-const INTERPRETERS: [(&[&str], &str, &[&str]); 5] = [
-    (&["su", "runuser", "flock", "script"], "c", &["--command"]),
-    (&["python", "pypy"], "c", &[]),
-    (&["perl", "ruby", "lua", "Rscript"], "eE", &[]),
-    (&["node", "nodejs", "bun"], "ep", &["--eval", "--print"]),
-    (&["php"], "r", &[]),
+/// A program other than a shell that takes code as the value of an option.
+struct Interpreter {
+    names: &'static [&'static str],
+    /// The letters of the short options that take code.
+    code: &'static str,
+    /// The letters of those that take another value.
+    values: &'static str,
+    /// The long options that take code.
+    long: &'static [&'static str],
+}
+
+const INTERPRETERS: [Interpreter; 6] = [
+    Interpreter {
+        names: &["su", "runuser", "flock", "script"],
+        code: "c",
+        values: "",
+        long: &["--command"],
+    },
+    Interpreter { names: &["python", "pypy"], code: "c", values: "WX", long: &[] },
+    Interpreter { names: &["perl"], code: "eE", values: "MmIiFxdDC", long: &[] },
+    Interpreter { names: &["ruby", "lua", "Rscript"], code: "e", values: "rIiFxCEW", long: &[] },
+    Interpreter {
+        names: &["node", "nodejs", "bun"],
+        code: "ep",
+        values: "rC",
+        long: &["--eval", "--print"],
+    },
+    Interpreter { names: &["php"], code: "r", values: "cdf", long: &[] },
 ];
 
 /// The letters of the options that take a value.
@@ -24,16 +45,28 @@ const SSH_VALUES: &str = "BbcDEeFIiJLlmOoPpQRSWw";
 /// program, because `env`, `timeout` or `docker run` may come first.
 pub(super) fn scripts(command: &[String]) -> Vec<(&str, String)> {
     let mut found = Vec::new();
+    let mut is_in_rsync = false;
     for (index, word) in command.iter().enumerate() {
         let name = Path::new(word).file_name().and_then(|name| name.to_str()).unwrap_or_default();
         let name = name.trim_end_matches(|c: char| c.is_ascii_digit() || c == '.');
-        if let Some(script) = script_of(name, &command[index + 1..]) {
+        let arguments = &command[index + 1..];
+
+        // In `rsync -e ssh`, the later words are arguments of rsync.
+        is_in_rsync |= name == "rsync";
+        if is_in_rsync && name == "ssh" {
+            continue;
+        }
+
+        if let Some(interpreter) = INTERPRETERS.iter().find(|it| it.names.contains(&name)) {
+            found.extend(interpreter.scripts(arguments).into_iter().map(|script| (name, script)));
+        } else if let Some(script) = script_of(name, arguments) {
             found.push((name, script));
         }
     }
     found
 }
 
+/// The script of a program that takes it as an operand.
 fn script_of(program: &str, arguments: &[String]) -> Option<String> {
     if SHELLS.contains(&program) {
         let (letters, operands) = split_options(arguments, SHELL_VALUES);
@@ -48,28 +81,50 @@ fn script_of(program: &str, arguments: &[String]) -> Option<String> {
         let (_host, rest) = split_options(arguments, SSH_VALUES).1.split_first()?;
         return Some(split_options(rest, SSH_VALUES).1.join(" "));
     }
-
-    let (_, letters, long) = INTERPRETERS.iter().find(|(names, ..)| names.contains(&program))?;
-    for (index, word) in arguments.iter().enumerate() {
-        if let Some((option, script)) = word.split_once('=')
-            && long.contains(&option)
-        {
-            return Some(script.into());
-        }
-
-        // A longer word is an option with its value, such as perl's `-Mlocale`.
-        let is_short = word.starts_with('-') && !word.starts_with("--") && word.len() <= 5;
-        if long.contains(&word.as_str()) || (is_short && word.ends_with(|c| letters.contains(c))) {
-            return arguments.get(index + 1).cloned();
-        }
-
-        // The options behind a script or a module are its own. `su` and `flock` differ.
-        let is_file = Path::new(word).extension().is_some() && !long.contains(&"--command");
-        if word == "-m" || (is_file && !word.starts_with('-')) {
-            break;
-        }
-    }
     None
+}
+
+impl Interpreter {
+    fn scripts(&self, arguments: &[String]) -> Vec<String> {
+        let mut found = Vec::new();
+        let mut words = arguments.iter().peekable();
+        while let Some(word) = words.next() {
+            // The options behind a script or a module are its own. `su` and `flock` differ.
+            let is_file = !word.starts_with('-') && Path::new(word).extension().is_some();
+            if (is_file || word == "-m") && !self.long.contains(&"--command") {
+                break;
+            }
+
+            let Some((is_code, attached)) = self.option_with_value(word) else { continue };
+            if !is_code && attached.is_empty() {
+                // Some of these values are optional, as that of perl's `-i`.
+                words.next_if(|next| !next.starts_with('-'));
+            } else if is_code && attached.is_empty() {
+                found.extend(words.next().cloned());
+            } else if is_code {
+                found.push(attached.to_owned());
+            }
+        }
+        found
+    }
+
+    /// If `word` is an option that may have a value, returns whether that is code, and the part of
+    /// `word` that is the value.
+    fn option_with_value<'a>(&self, word: &'a str) -> Option<(bool, &'a str)> {
+        if word.starts_with("--") {
+            let (option, value) = word.split_once('=').unwrap_or((word, ""));
+            let is_code = self.long.contains(&option);
+            let takes_file = ["--require", "--import"].contains(&option);
+            return (is_code || takes_file).then_some((is_code, value));
+        }
+
+        let letters = word.strip_prefix('-')?;
+        let start = letters.find(|c| self.code.contains(c) || self.values.contains(c))?;
+        let (letter, value) = letters[start..].split_at(1);
+        // In node's `-pe`, both letters take the next word.
+        let value = if self.code.contains(value) { "" } else { value };
+        Some((self.code.contains(letter), value))
+    }
 }
 
 /// Returns the letters of the short options at the start of `arguments`, and the words behind all
@@ -124,6 +179,11 @@ mod tests {
             "node --eval 'f(\"{}\")'",
             "awk -F, -v n=1 '/{}/' table",
             "ssh -p 22 host wc -l {}",
+            "python3 -c'print(\"{}\")'",
+            "perl -Mlocale -i -pe's/a/{}/' file",
+            "perl -e 'use strict;' -e 'print \"{}\"'",
+            "node -r x.js -e 'f(\"{}\")'",
+            "node --require x.js -pe 'f(\"{}\")'",
         ] {
             assert!(has_braces_in_code(line), "{line}");
         }
@@ -142,6 +202,8 @@ mod tests {
             "awk -v name={} '$1 == name' table",
             "awk -f sum.awk {}",
             "ssh -i key ada@{} uptime",
+            "rsync -e ssh -a src/ host:{}",
+            "perl -Mlocale count.pl {}",
         ] {
             assert!(!has_braces_in_code(line), "{line}");
         }

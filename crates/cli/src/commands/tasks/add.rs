@@ -104,6 +104,11 @@ impl Source {
     }
 
     fn unreadable(&self, error: &io::Error) -> Failure {
+        if error.kind() == io::ErrorKind::InvalidData {
+            let message = format!("{error}, so nothing was added");
+            return Failure::new(Code::Usage, &message, "save it as UTF-8");
+        }
+
         let Some(path) = self.file() else {
             let help = "give the text as an argument, or a list with --from";
             return Failure::new(Local::Input, error, help);
@@ -150,7 +155,8 @@ impl Source {
 
     pub(super) fn list(&self) -> Result<Records, Failure> {
         let mut splitter = Splitter::new(self.null);
-        self.read(decoded(self.open()?), MAX_LIST, |chunk| splitter.push(chunk))?;
+        let text = decoded(self.open()?, MAX_LIST as u64).map_err(|why| self.unreadable(&why))?;
+        self.read(text, MAX_LIST, |chunk| splitter.push(chunk))?;
         splitter.finish()
     }
 }
@@ -222,11 +228,10 @@ impl Add {
             return Err(Failure::new(Code::Usage, &"a text and --from cannot be combined", help));
         }
 
-        // It is more likely the name of a list than a list, and the wrong work would be done.
-        if !text.is_empty() && !text.contains(['\n', '\r']) {
-            let message = format!("{text} is only one line, so nothing was added");
-            let help =
-                "use --from FILE for the lines of a file, or give the list on standard input";
+        // This may mean the lines of the file, or a list with only its name.
+        if Path::new(text).is_file() {
+            let message = format!("{text} is the name of a file, so nothing was added");
+            let help = "use --from FILE for its lines, or give a list of names on standard input";
             return Err(Failure::new(Code::Usage, &message, help));
         }
 

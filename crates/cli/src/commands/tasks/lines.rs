@@ -107,7 +107,8 @@ mod tests {
 
     fn in_chunks(input: &[u8], null: bool, length: usize) -> Result<Vec<Vec<u8>>, Failure> {
         let mut text = Vec::new();
-        decoded(input).read_to_end(&mut text).unwrap();
+        let read = decoded(input, 1 << 20).and_then(|mut it| it.read_to_end(&mut text));
+        read.map_err(|why| refused(&why.to_string(), ""))?;
 
         let mut splitter = Splitter::new(null);
         for chunk in text.chunks(length) {
@@ -175,5 +176,7 @@ mod tests {
         }
         assert!(cause(b"a\0b\0", false).contains("contains NUL"));
         assert!(cause(b"a\nb\n", true).contains("no NUL"));
+        assert!(cause(b"\xff\xfea\0b", false).contains("not valid UTF-16"));
+        assert!(cause(b"\xff\xfe\x00\xd8a\0", false).contains("not valid UTF-16"));
     }
 }

@@ -62,7 +62,7 @@ pub(crate) enum Command {
     ///
     /// Processes that the command has started end with it, and all are terminated when the task is
     /// cancelled, lost or over its limit. Ctrl-C ends them too, and gives the tasks back. After
-    /// SIGTERM, they first get 30 seconds to finish.
+    /// SIGTERM, they first get 20 seconds to finish.
     ///
     /// In a clone, `knhk-mesh work shop --agent claude` gives each task of `task add --git` to a
     /// coding agent in a worktree of its own. docs/BRANCHES.md is a guide.

@@ -46,9 +46,8 @@ pub(super) async fn reply(
     if text == "-" {
         let mut input = String::new();
         let help = "give a text in UTF-8";
-        decoded(io::stdin())
-            .take(MAX_INPUT)
-            .read_to_string(&mut input)
+        decoded(io::stdin(), MAX_INPUT)
+            .and_then(|text| text.take(MAX_INPUT).read_to_string(&mut input))
             .map_err(|why| Failure::new(Local::Input, &why, help))?;
         text = input.trim_end_matches(['\r', '\n']).into();
     }
