@@ -14,7 +14,10 @@ export interface components {
         };
         /** @description What became of a task that was to be added. */
         Added: {
-            /** @description Present if the queue has another body under this id. */
+            /**
+             * @description Present if the queue has another body under this id. Only a `check` and a single subtask get
+             *     this, and other requests the error `conflict`.
+             */
             differs?: boolean;
             /** @description Its id. */
             id: string;
@@ -86,15 +89,11 @@ export interface components {
         };
         /** @description What a client may do: all that both its token and the node's pass allow. */
         ClientRights: {
-            /**
-             * @description Whether it may inject faults, which only `knhk-mesh dev` has.
-             * @default false
-             */
+            /** @description Whether it may inject faults, which only `knhk-mesh dev` has. */
             faults: boolean;
             /**
              * @description Whether it may ask the node to freeze a member. The node also has to be an admin, or have
              *     the operator's key.
-             * @default false
              */
             freeze: boolean;
             /** @description The rights in the node's pass; null if it has all. */
@@ -231,10 +230,7 @@ export interface components {
              * @description While the node waits for another one to make a copy: the bytes that it has.
              */
             copied?: number | null;
-            /**
-             * @description Whether it is a program, to be saved with the executable bit.
-             * @default false
-             */
+            /** @description Whether it is a program, to be saved with the executable bit. */
             executable: boolean;
             /**
              * Format: uint64
@@ -305,7 +301,7 @@ export interface components {
              */
             records: number;
         };
-        /** @description What works at a node. A node of release 0.1.0 does not send it. */
+        /** @description What works at a node. */
         Health: {
             /** @description Whether writes are acknowledged, as far as there is capacity for them. */
             can_write: boolean;
@@ -334,20 +330,11 @@ export interface components {
         };
         /** @description An invitation. */
         Invited: {
-            /**
-             * @description The names and addresses that a machine tries when it joins.
-             * @default []
-             */
+            /** @description The names and addresses that a machine tries when it joins. */
             addresses: string[];
-            /**
-             * @description What to do if machines in other networks cannot use any of them; otherwise null.
-             * @default null
-             */
+            /** @description What to do if machines in other networks cannot use any of them; otherwise null. */
             advice: string | null;
-            /**
-             * @description The id under which it is listed and revoked. It is not secret.
-             * @default
-             */
+            /** @description The id under which it is listed and revoked. It is not secret. */
             id: string;
             /** @description The line of text. It is a secret. */
             invitation: string;
@@ -759,7 +746,6 @@ export interface components {
             /**
              * Format: uint64
              * @description How many of the tasks a damaged disk has lost. Each is in its queue as a failed task.
-             * @default 0
              */
             lost_tasks: number;
             /**
@@ -774,10 +760,7 @@ export interface components {
             tasks: number;
             /** @description The names of the voters and learners that offered no copy, and may have a newer one. */
             unreached: string[];
-            /**
-             * @description Whether there are such nodes, and no other member has offered a copy either.
-             * @default false
-             */
+            /** @description Whether there are such nodes, and no other member has offered a copy either. */
             was_alone: boolean;
         };
         /** @description Numbers of refused links and messages since the start, by reason. */
@@ -917,15 +900,9 @@ export interface components {
         };
         /** @description The state of a node. */
         Status: {
-            /**
-             * @description Whether the node is an admin, which may do what needs the operator's key.
-             * @default false
-             */
+            /** @description Whether the node is an admin, which may do what needs the operator's key. */
             admin: boolean;
-            /**
-             * @description The names of all admins, sorted.
-             * @default []
-             */
+            /** @description The names of all admins, sorted. */
             admins: string[];
             /**
              * Format: int64
@@ -934,25 +911,13 @@ export interface components {
             clock_skew_ms: number | null;
             /** @description Whether all peers hold the same records. */
             converged: boolean;
-            /**
-             * @description Where the claims and tasks of the mesh, and then of the node's region, are stored.
-             * @default []
-             */
+            /** @description Where the claims and tasks of the mesh, and then of the node's region, are stored. */
             copies: components["schemas"]["Copies"][];
-            /**
-             * @description Whether the node leaves the mesh when it stops.
-             * @default false
-             */
+            /** @description Whether the node leaves the mesh when it stops. */
             ephemeral: boolean;
-            /**
-             * @description The names of the frozen nodes, sorted.
-             * @default []
-             */
+            /** @description The names of the frozen nodes, sorted. */
             frozen: string[];
-            /**
-             * @description What works, how full the quotas are, and when the credentials end. A node of release 0.1.0
-             *     does not tell it.
-             */
+            /** @description What works, how full the quotas are, and when the credentials end. */
             health: components["schemas"]["Health"];
             /**
              * Format: uint64
@@ -1000,10 +965,7 @@ export interface components {
             partition: string;
             /** @description What the node does when it is cut off: `available` or `read_only`. */
             partition_mode: string;
-            /**
-             * @description How each member with a link is reached, by its name.
-             * @default {}
-             */
+            /** @description How each member with a link is reached, by its name. */
             paths: {
                 [key: string]: components["schemas"]["Path"];
             };
@@ -1014,7 +976,7 @@ export interface components {
              * @description The highest protocol version that the node reads.
              */
             protocol: number;
-            /** @description How others reach the node. A node of release 0.1.0 does not tell it. */
+            /** @description How others reach the node. */
             reach: components["schemas"]["Reach"];
             /**
              * Format: uint32
@@ -1046,10 +1008,7 @@ export interface components {
              * @description The number that it has to reach.
              */
             required: number | null;
-            /**
-             * @description The only rights of the node, such as `write:ci/*`; null if it has all rights.
-             * @default null
-             */
+            /** @description The only rights of the node, such as `write:ci/*`; null if it has all rights. */
             rights: string[] | null;
             /** @description A hash of the records of the mesh. */
             root: string;
@@ -1068,26 +1027,13 @@ export interface components {
             topology?: components["schemas"]["Topology"] | null;
             /** @description What has to happen before all members speak the same protocol version; null if they do. */
             upgrade: string | null;
-            /**
-             * @description What puts data or availability at risk, although the node works. Nodes before release 0.1.6
-             *     do not tell it.
-             * @default null
-             */
+            /** @description What puts data or availability at risk, although the node works. */
             warnings: components["schemas"]["Problem"][];
-            /**
-             * @description The zone of the node; null if it has none.
-             * @default null
-             */
+            /** @description The zone of the node; null if it has none. */
             zone: string | null;
-            /**
-             * @description The groups that have most of their voters in one zone.
-             * @default []
-             */
+            /** @description The groups that have most of their voters in one zone. */
             zone_warnings: components["schemas"]["ZoneWarning"][];
-            /**
-             * @description The zone of each member that has one, this node included, by its name.
-             * @default {}
-             */
+            /** @description The zone of each member that has one, this node included, by its name. */
             zones: {
                 [key: string]: string;
             };
@@ -1269,6 +1215,11 @@ export interface components {
              * @description How long one may take.
              */
             limit_ms: number;
+            /**
+             * @description Present if the body is a line without its end. A worker that gives it to the standard input
+             *     of a command adds a newline.
+             */
+            line?: boolean;
             /** @description True if it is only the placeholder for a task that a damaged disk has lost. */
             lost?: boolean | null;
             /**
@@ -1291,7 +1242,6 @@ export interface components {
             /**
              * Format: int32
              * @description Of the tasks that are ready, those with a higher one are taken first.
-             * @default 0
              */
             priority: number;
             /** @description What its last attempt has asked, until that has a reply. */
@@ -1313,7 +1263,7 @@ export interface components {
             result_signed_by: string | null;
             /** @description That of the result. */
             result_type?: string | null;
-            /** @description The id of the node that has signed it; null if it is unsigned, as those of older releases. */
+            /** @description The id of the node that has signed it; null if it is unsigned. */
             signed_by: string | null;
             /** @description `waiting`, `held`, `done`, `failed` or `cancelled`. */
             state: string;
