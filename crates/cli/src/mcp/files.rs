@@ -166,7 +166,7 @@ async fn unless_unread(
     mut file: fs::File,
 ) -> Result<fs::File, Failure> {
     let Some(old) = transfer::find(&call.session.link, name).await? else { return Ok(file) };
-    if call.session.seen.has(&call.owner, &Shared::File(name.into()), &old.hash) {
+    if seen::was_known(call, Shared::File(name.into()), &old.hash) {
         return Ok(file);
     }
 
@@ -200,7 +200,7 @@ async fn file_put(call: Call, Put { name, path, days }: Put) -> Answer {
     let upload = transfer::upload(&session.link, (&name, ttl), (source, &path), |_| ());
     let (file, warnings) = upload.await?;
     let file = file.parse()?;
-    session.seen.add(call.owner.clone(), Shared::File(name), file.hash);
+    seen::show(&call, vec![(Shared::File(name), file.hash)]);
 
     let mut answer = json!({ "saved": true, "bytes": file.size, "copies": file.holders.len() });
     if lock.is_none() {

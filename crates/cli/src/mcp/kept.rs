@@ -8,7 +8,7 @@ use std::fs::{File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use knhk_mesh::storage::{new_file, text_file};
 use parking_lot::Mutex;
@@ -63,6 +63,7 @@ pub(super) enum Holding {
         owner: Owner,
         shared: Shared,
         hash: String,
+        since: SystemTime,
     },
 }
 
@@ -172,7 +173,7 @@ fn forget(session: &Session, holding: &Holding) {
         Holding::Claim { name, grant } => session.claims.forget(name, grant.nonce),
         Holding::Task { grant, .. } => session.tasks.forget(grant.nonce),
         Holding::Paths { paths, grant, .. } => session.paths.forget(paths, grant),
-        Holding::Seen { owner, shared, hash } => session.seen.forget(owner, shared, hash),
+        Holding::Seen { owner, shared, hash, .. } => session.seen.forget(owner, shared, hash),
         // The newer position is adopted.
         Holding::Cursor { topic, cursor, owner } => {
             let key = (owner.clone(), topic.clone());
@@ -188,8 +189,8 @@ async fn adopt(session: &Arc<Session>, holding: Holding) -> Result<(), Failure> 
         Holding::Paths { project, paths, also, grant } => {
             paths::adopt(session, PathSet::new(project, paths), also, grant).await
         }
-        Holding::Seen { owner, shared, hash } => {
-            session.seen.add(owner, shared, hash);
+        Holding::Seen { owner, shared, hash, since } => {
+            session.seen.adopt(owner, shared, hash, since);
             Ok(())
         }
         Holding::Cursor { topic, cursor, owner } => {

@@ -36,7 +36,7 @@ mod workspace;
 
 use std::io::{self, IsTerminal};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
@@ -220,6 +220,7 @@ impl Server {
         request: CallToolRequestParams,
         context: &RequestContext<RoleServer>,
     ) -> Answer {
+        let arrived = SystemTime::now();
         let wrong = |why| Failure::new(Code::Usage, &why, "correct the call, and repeat it");
         let arguments = request.arguments.unwrap_or_default();
         let handler = (tool.prepare)(&tool.declaration.input_schema, arguments).map_err(wrong)?;
@@ -232,6 +233,7 @@ impl Server {
             id: context.id.clone(),
             owner: caller.owner.clone(),
             may_be_subagent: caller.tool_use.is_some() && !is_announced,
+            arrived,
         };
         let within = match tool.needs.is_for_holding() {
             true => session.link.connection.request_timeout(),
@@ -286,6 +288,7 @@ impl Server {
         session.add_notices(&caller.owner, &mut answer).await;
         session.undo.restore_notices_on_cancel(context.id.clone(), &caller.owner, &answer);
         long_answers::add_copy(&session.registry, &session.name, &mut answer);
+        session.seen.mark_answered(&context.id);
         Ok(answer)
     }
 }

@@ -153,7 +153,7 @@ async fn note_set(call: Call, wanted: NoteSet) -> Answer {
     }
 
     let written = if value.is_empty() { Json::Null } else { value.into() };
-    call.session.seen.add(call.owner, Shared::Note(key.clone()), hash_of(&written));
+    seen::show(&call, vec![(Shared::Note(key.clone()), hash_of(&written))]);
 
     // A version that is read after somebody else's write would let the caller replace that unseen.
     if !version.is_empty()
@@ -175,7 +175,7 @@ fn may_replace(call: &Call, wanted: &NoteSet, current: &Current) -> bool {
     }
 
     let note = Shared::Note(wanted.key.clone());
-    call.session.seen.has(&call.owner, &note, &hash_of(&current.value()))
+    seen::was_known(call, note, &hash_of(&current.value()))
 }
 
 /// Writes or deletes a note.

@@ -77,7 +77,7 @@ impl Reservation {
 }
 
 async fn reserve(call: Call, Reserve { paths }: Reserve) -> Answer {
-    let Call { session, id, owner, may_be_subagent } = call;
+    let Call { session, id, owner, may_be_subagent, .. } = call;
     let Located { project, paths, root, also } = match session.paths.project_of(&owner) {
         // Freeing needs no working folder, which may have been removed.
         Some(project) if paths.is_empty() => {

@@ -1,13 +1,15 @@
 //! What the callers of a session have read or written. A caller replaces a note or a shared file
-//! only in a state that it has seen.
+//! only in a state that it had seen when it made the call. A model can send several calls at once,
+//! and has then read none of their answers.
 
 use std::collections::HashMap;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use knhk_mesh_gateway::EventStream;
 use knhk_mesh_gateway::operations::BeginUpdate;
 use knhk_mesh_gateway::operations::updates::BegunUpdate;
 use parking_lot::Mutex;
+use rmcp::model::RequestId;
 use serde::{Deserialize, Serialize};
 
 use super::caller::Owner;
@@ -31,46 +33,86 @@ pub(super) enum Shared {
     File(String),
 }
 
-/// The hash of the content that each caller has seen last.
+/// The content that a caller has seen last.
+#[derive(Clone)]
+struct Content {
+    hash: String,
+    /// When the caller was told of it. Other processes compare it too, so it is no `Instant`.
+    since: SystemTime,
+    /// The call that shows it, until its answer is sent.
+    pending: Option<RequestId>,
+}
+
+impl Content {
+    fn was_known(&self, hash: &str, at: SystemTime) -> bool {
+        self.hash == hash && self.pending.is_none() && self.since <= at
+    }
+}
+
 #[derive(Default)]
-pub(super) struct Seen(Mutex<HashMap<(Owner, Shared), String>>);
+pub(super) struct Seen(Mutex<HashMap<(Owner, Shared), Content>>);
 
 impl Seen {
-    pub(super) fn add(&self, owner: Owner, shared: Shared, hash: String) {
+    fn insert(&self, owner: Owner, shared: Shared, content: Content) {
         let mut seen = self.0.lock();
         if seen.len() >= MAX_SEEN {
             seen.clear();
         }
-        seen.insert((owner, shared), hash);
+
+        // To see the same content again changes nothing for the calls that are on their way.
+        let key = (owner, shared);
+        if !seen.get(&key).is_some_and(|old| old.was_known(&content.hash, content.since)) {
+            seen.insert(key, content);
+        }
     }
 
-    pub(super) fn has(&self, owner: &Owner, shared: &Shared, hash: &str) -> bool {
-        self.0.lock().get(&(owner.clone(), shared.clone())).is_some_and(|seen| seen == hash)
+    /// Adds what another process of this agent has shown.
+    pub(super) fn adopt(&self, owner: Owner, shared: Shared, hash: String, since: SystemTime) {
+        self.insert(owner, shared, Content { hash, since, pending: None });
+    }
+
+    /// Notes that the answer to `call` is being sent.
+    pub(super) fn mark_answered(&self, call: &RequestId) {
+        let now = SystemTime::now();
+        for content in self.0.lock().values_mut() {
+            if content.pending.as_ref() == Some(call) {
+                content.pending = None;
+                content.since = now;
+            }
+        }
     }
 
     /// Forgets that content, unless the caller has seen another one since.
     pub(super) fn forget(&self, owner: &Owner, shared: &Shared, hash: &str) {
         let mut seen = self.0.lock();
         let key = (owner.clone(), shared.clone());
-        if seen.get(&key).is_some_and(|seen| seen == hash) {
+        if seen.get(&key).is_some_and(|content| content.hash == hash) {
             seen.remove(&key);
         }
     }
 
     pub(super) fn kept(&self) -> Vec<Holding> {
         let mut all = Vec::new();
-        for ((owner, shared), hash) in self.0.lock().clone() {
-            all.push(Holding::Seen { owner, shared, hash });
+        for ((owner, shared), Content { hash, since, .. }) in self.0.lock().clone() {
+            all.push(Holding::Seen { owner, shared, hash, since });
         }
         all
     }
 }
 
-/// Notes that the answer to `call` shows these contents, unless the client cancels it.
+/// Whether the caller knew this content when it made `call`.
+pub(super) fn was_known(call: &Call, shared: Shared, hash: &str) -> bool {
+    let seen = call.session.seen.0.lock();
+    let content = seen.get(&(call.owner.clone(), shared));
+    content.is_some_and(|content| content.was_known(hash, call.arrived))
+}
+
+/// Notes that the answer to `call` shows or confirms these contents, unless it is cancelled.
 pub(super) fn show(call: &Call, contents: Vec<(Shared, String)>) {
     let owner = call.owner.clone();
     for (shared, hash) in contents.clone() {
-        call.session.seen.add(owner.clone(), shared, hash);
+        let content = Content { hash, since: SystemTime::now(), pending: Some(call.id.clone()) };
+        call.session.seen.insert(owner.clone(), shared, content);
     }
 
     call.session.undo.on_cancel(call.id.clone(), |session| async move {

@@ -2,7 +2,7 @@
 //! arguments short: they all take up the model's context.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use knhk_mesh::parse_duration;
 use rmcp::handler::server::common::schema_for_input;
@@ -31,6 +31,7 @@ pub(super) struct Call {
     pub(super) owner: Owner,
     /// Whether the client has subagents, but no hook has said who calls.
     pub(super) may_be_subagent: bool,
+    pub(super) arrived: SystemTime,
 }
 
 /// A handler with its arguments, which is ready to be called.

@@ -3,6 +3,7 @@
 use std::fs;
 
 use knhk_mesh_testkit::{Folder, Node, command};
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::Client;
@@ -143,6 +144,52 @@ fn a_file_may_have_the_name_of_a_counter() {
 
     folder.write("of-ann/a", "of ann");
     assert_eq!(ann.call("file_put", json!({ "name": "visits", "path": "a" }))["saved"], true);
+}
+
+/// Makes all calls before any is answered. Returns their answers in the same order.
+fn at_once<const N: usize>(
+    agent: &mut Client,
+    node: &Node,
+    calls: [(&str, Value); N],
+) -> Vec<Value> {
+    agent.address();
+    node.signal(Signal::STOP);
+    for (tool, arguments) in calls {
+        agent.begin(tool, arguments);
+    }
+    // A ping needs no node, so its answer shows that the calls before it have arrived.
+    agent.request("ping", &json!({})).result();
+    node.signal(Signal::CONT);
+
+    let mut lines = Vec::from_iter((0..N).map(|_| agent.lines.line().parse::<Value>().unwrap()));
+    lines.sort_by_key(|line| line["id"].as_u64());
+    lines.iter().map(|line| line["result"]["structuredContent"].clone()).collect()
+}
+
+#[test]
+fn an_answer_does_not_count_as_read_for_the_calls_that_were_sent_with_it() {
+    let folder = Folder::new();
+    let ada = leader(&folder);
+    let mut ann = agent(&folder, &ada, "ann", &["--timeout", "1m"]);
+    let get = || ("note_get", json!({ "key": "plan" }));
+    let write = |value: &str| ("note_set", json!({ "key": "plan", "value": value }));
+
+    for (unread, first) in [("one", write("a")), ("two", get())] {
+        ada.tell(&["set", "plan", unread]);
+        let answers = at_once(&mut ann, &ada, [first, write("b")]);
+        assert_eq!(answers[1]["error"]["code"], "precondition_failed", "{answers:?}");
+        assert_eq!(ada.get("plan").unwrap(), unread);
+    }
+    // Now it has read the note, and reading it again takes nothing away.
+    assert_eq!(at_once(&mut ann, &ada, [get(), write("b")])[1]["saved"], true);
+
+    ada.tell(&["file", "put", "f", &folder.write("shared", "of the user")]);
+    folder.write("of-ann/a", "of ann");
+    let save = ("file_get", json!({ "name": "f", "path": "b" }));
+    let put = json!({ "name": "f", "path": "a" });
+    let answers = at_once(&mut ann, &ada, [save, ("file_put", put.clone())]);
+    assert_eq!(answers[1]["error"]["code"], "precondition_failed", "{answers:?}");
+    assert_eq!(ann.call("file_put", put)["saved"], true);
 }
 
 #[test]
