@@ -73,7 +73,7 @@ fn forward(mut client: UnixStream, socket: &Path, release: &'static str) {
 
 fn disguise(answer: &mut [u8], release: &str) {
     let header = match release {
-        WITHOUT_HEADER => "other: header".into(),
+        "0.1.5" | WITHOUT_HEADER => "other: header".into(),
         _ => format!("knhk-mesh-release: {release}"),
     };
     overwrite(answer, &format!("knhk-mesh-release: {RELEASE}"), &header);
@@ -120,7 +120,7 @@ fn an_older_node_is_refused_before_anything_changes() {
     assert_eq!(mock.node.json(&["list"]), json!([]));
 
     let said = text(&mock.command("set k v").finish().stderr);
-    for words in ["0.0.9", RELEASE, "restart it", "`knhk-mesh down ", "`knhk-mesh up "] {
+    for words in ["0.0.9", RELEASE, "restart it", "`knhk-mesh down ", "`knhk-mesh up --detach "] {
         assert!(said.contains(words), "{said}");
     }
 }
@@ -152,6 +152,18 @@ fn the_steps_of_an_upgrade_work_with_an_older_node() {
     // Only the node knows that it has no such member.
     let retired = mock.command("retire nobody -o json").finish();
     assert_eq!(json(&retired.stderr)["error"]["code"], "not_found");
+}
+
+#[test]
+fn a_node_before_the_last_release_is_backed_up_with_its_own_command() {
+    let mock = Mock::start("0.1.5");
+    for line in ["backup copy", "status", "retire nobody"] {
+        let output = mock.command(line).finish();
+        let said = text(&output.stderr);
+        assert_eq!(output.status.code(), Some(1), "{line}: {said}");
+        assert!(said.contains("0.1.5") && said.contains("command of its own release"), "{said}");
+    }
+    assert!(!mock.folder.path("copy").exists());
 }
 
 #[test]

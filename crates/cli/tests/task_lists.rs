@@ -120,7 +120,9 @@ fn a_clear_keeps_a_job_that_runs_and_a_retry_counts_each_task_once() {
     ada.tell(&["task", "cancel", "q", "x-1"]);
     work(&ada, &["--until-empty"], "cat").finish();
     assert!(ada.tell(&["task", "retry", "q", "x-1", "x-1"]).contains("retried 1 task"));
-    assert_eq!(ada.tell(&["task", "clear", "q"]), "forgot 0 tasks\n");
+    let cleared = ada.ask(&["task", "clear", "q"]);
+    assert_eq!(text(&cleared.stdout), "forgot 0 tasks\n");
+    assert!(text(&cleared.stderr).starts_with("kept 1 finished task of a job that still runs"));
     work(&ada, &["--until-empty"], "cat").finish();
     assert_eq!(ada.tell(&["task", "results", "q", "--batch", "x"]), "1\n10\n");
     assert_eq!(ada.tell(&["task", "clear", "q"]), "forgot 3 tasks\n");

@@ -86,6 +86,8 @@ pub(crate) struct Link {
     /// The shared connection of a persistent link. Otherwise each request opens its own.
     long: Option<Arc<Mutex<Option<Client>>>>,
     transfers: Arc<IdleConnections>,
+    /// A node of an older release than this one is refused.
+    oldest_release: &'static str,
     /// Whether the release of the node needs no further check.
     is_release_accepted: Arc<AtomicBool>,
     /// Whether an outage is printed if there is no terminal for the progress bar.
@@ -107,16 +109,17 @@ impl Link {
             condition: None,
             long: None,
             transfers: Arc::default(),
+            oldest_release: knhk_mesh::RELEASE,
             is_release_accepted: Arc::default(),
             reports_outages: false,
             prefers_inline: false,
         }
     }
 
-    /// The same link, which does not refuse a node of an older release. It is only for the commands
+    /// The same link, which also accepts a node of the last release. It is only for the commands
     /// that an upgrade needs before the node restarts.
     pub(crate) fn accepting_older_node(self) -> Link {
-        Link { is_release_accepted: Arc::new(AtomicBool::new(true)), ..self }
+        Link { oldest_release: release::LAST_RELEASE, is_release_accepted: Arc::default(), ..self }
     }
 
     /// Sets whether [`Link::call_until_answered`] prints why it waits if its bar is hidden.
@@ -359,7 +362,7 @@ impl Link {
     /// works once the node has restarted.
     async fn checked(&self, mut client: Client) -> Result<Client, Failure> {
         if !self.is_release_accepted.load(Relaxed) {
-            release::check(&mut client, &self.socket).await?;
+            release::check(&mut client, &self.socket, self.oldest_release).await?;
             self.is_release_accepted.store(true, Relaxed);
         }
         Ok(client)

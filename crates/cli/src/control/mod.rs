@@ -68,7 +68,7 @@ fn unreachable(path: &Path, error: &io::Error) -> Failure {
         }
         _ => {
             let message = format!("no node answers at {at}: {error}");
-            let start = how_to_start(path, &running::selecting_flag(path));
+            let start = how_to_start(path, &running::selecting_flag(path), "up");
             let help = match &running::flags_of_all()[..] {
                 [only] => format!(
                     "another node runs, which {only} selects. If you mean this one, {start}"
@@ -80,8 +80,9 @@ fn unreachable(path: &Path, error: &io::Error) -> Failure {
     }
 }
 
-/// The advice on how to start the node at `socket`. `flag` is appended to the commands in it.
-fn how_to_start(socket: &Path, flag: &str) -> String {
+/// The advice on how to start the node at `socket`. `flag` is appended to the commands in it,
+/// and `up` is the form of that command to suggest.
+fn how_to_start(socket: &Path, flag: &str, up: &str) -> String {
     let folder = socket.parent().unwrap_or(socket);
     if former_member::is_marked(folder) {
         return format!(
@@ -100,7 +101,7 @@ fn how_to_start(socket: &Path, flag: &str) -> String {
             "check the name, because the folder does not exist; `knhk-mesh up{flag}` would found \
              a new mesh there"
         ),
-        None => format!("start it with `knhk-mesh up{flag}`"),
+        None => format!("start it with `knhk-mesh {up}{flag}`"),
     }
 }
 

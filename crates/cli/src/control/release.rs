@@ -11,14 +11,21 @@ use serde_json::{Map, Value};
 use super::{how_to_start, running};
 use crate::failure::{Failure, Local};
 
-/// Fails if `client`, which is connected to `socket`, has reached a node of an older release.
-pub(crate) async fn check(client: &mut Client, socket: &Path) -> Result<(), Failure> {
+/// The oldest node with which the commands of an upgrade work.
+pub(crate) const LAST_RELEASE: &str = "0.1.6";
+
+/// Fails if `client`, which is connected to `socket`, has reached a node of a release before
+/// `oldest`.
+pub(crate) async fn check(client: &mut Client, socket: &Path, oldest: &str) -> Result<(), Failure> {
     let release = match client.release().await? {
-        Some(release) if !is_older(&release) => return Ok(()),
         Some(release) => Some(release),
         // Up to release 0.1.6, only the status names it.
-        None => release_in_status(client).await,
+        None => release_in_status(client).await?,
     };
+    let of_node = numbers(release.as_deref().unwrap_or_default());
+    if of_node >= numbers(oldest) {
+        return Ok(());
+    }
 
     let message = match &release {
         Some(release) => {
@@ -27,15 +34,22 @@ pub(crate) async fn check(client: &mut Client, socket: &Path) -> Result<(), Fail
         None => format!("the node runs an older release than this command ({RELEASE})"),
     };
     let flag = running::selecting_flag(socket);
-    let start = how_to_start(socket, &flag);
-    let help = format!("restart it: run `knhk-mesh down{flag}`, and {start}");
+    let start = how_to_start(socket, &flag, "up --detach");
+    let mut help = format!("restart it: run `knhk-mesh down{flag}`, and {start}");
+    if of_node < numbers(LAST_RELEASE) {
+        help = format!(
+            "back it up with the command of its own release, which this one cannot do, and read \
+             docs/UPGRADING.md. Then {help}"
+        );
+    }
+
     let details = [("release".into(), release.into()), ("needed".into(), RELEASE.into())];
     Err(Failure::new(Local::OlderNode, &message, &help).with_details(Map::from_iter(details)))
 }
 
-async fn release_in_status(client: &mut Client) -> Option<String> {
-    let status = client.call_json(GetStatus::new()).await.ok()?.cast::<Value>().parse().ok()?;
-    status["release"].as_str().map(String::from)
+async fn release_in_status(client: &mut Client) -> Result<Option<String>, Failure> {
+    let status = client.call_json(GetStatus::new()).await?.cast::<Value>().parse()?;
+    Ok(status["release"].as_str().map(String::from))
 }
 
 /// Whether `release` is older than that of this command.

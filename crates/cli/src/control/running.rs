@@ -193,7 +193,7 @@ pub(super) fn only(mut running: Vec<Running>) -> Result<PathBuf, Failure> {
                 former_member::is_marked(folder) || ServiceMark::read(folder).is_some()
             };
             let help = match socket::default_data_dir().filter(is_used) {
-                Some(folder) => super::how_to_start(&socket::in_folder(&folder), ""),
+                Some(folder) => super::how_to_start(&socket::in_folder(&folder), "", "up"),
                 None => {
                     "start one with `knhk-mesh up`, or join a mesh with `knhk-mesh join`".into()
                 }

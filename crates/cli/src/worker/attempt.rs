@@ -186,7 +186,7 @@ impl<'a> Attempt<'a> {
 
     /// Fails only if this worker cannot do the task.
     pub(super) async fn execute(&self, slot: &mut Slot) -> Result<Outcome, Failure> {
-        let mut body = tokio::select! {
+        let body = tokio::select! {
             biased;
             outcome = self.until_stopped() => return Ok(outcome),
             body = self.load_body() => match body {
@@ -200,10 +200,6 @@ impl<'a> Attempt<'a> {
             return Err(needs_worktree(&self.worker.queue, &self.task.id));
         }
 
-        // `while read` and `wc -l` ignore a line without its end.
-        if self.task.line && self.shared.work.options.replace.is_none() {
-            body.push(b'\n');
-        }
         match self.run_command(slot, body, None, None).await? {
             Outcome::Done(result) => Box::pin(self.check(slot, result, None)).await,
             outcome => Ok(outcome),
@@ -214,11 +210,17 @@ impl<'a> Attempt<'a> {
     pub(super) async fn run_command(
         &self,
         slot: &mut Slot,
-        body: Vec<u8>,
+        mut body: Vec<u8>,
         worktree: Option<&Path>,
         transcript: Option<&RefCell<Transcript>>,
     ) -> Result<Outcome, Failure> {
         let Work { options, command, .. } = &self.shared.work;
+
+        // `while read` and `wc -l` ignore a line without its end.
+        if self.task.line && options.replace.is_none() {
+            body.push(b'\n');
+        }
+
         let hint = if options.replace.is_some() { hint_for_argument(&body) } else { "" };
         let (request, input) = match options.apply(&command[1..], body) {
             Ok((arguments, input)) => (self.request(&command[0], arguments, worktree), input),

@@ -469,3 +469,15 @@ fn a_check_that_runs_or_names_its_task_fails_the_tasks_and_not_the_worker() {
     site.add("e", "echo wrong >b", "");
     has(&site.work("--check './test-$KNHK_TASK'"), "e failed");
 }
+
+#[test]
+#[ignore = "needs git"]
+fn a_prompt_from_a_list_of_lines_comes_with_its_newline() {
+    let site = Site::new();
+    site.folder.write("prompts", "rename it");
+    site.ok("ada", "task add q --git --attempts 1 --from ../prompts --id p");
+
+    let script = "while read -r line; do echo got $line | tee note; done";
+    site.ok("bob", &format!("work q --worktree --until-empty -- sh -c '{script}'"));
+    has(&site.ok("ada", "task result q p-1"), "got rename it");
+}

@@ -83,17 +83,9 @@ pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
 }
 
 async fn show_status(options: &Options, json: bool) -> Result<(), Failure> {
-    let link = Link::to(&options.connection)?;
-    let get = GetStatus::new().explain(options.explain);
-    let answer = link.clone().accepting_older_node().json(get).await?;
-    let parsed = match without_controls::<Status>(&answer) {
-        Ok(parsed) => parsed,
-        Err(why) => {
-            // If the node is too old even for this, the check of its release says so.
-            link.client().await?;
-            return Err(why);
-        }
-    };
+    let link = Link::to(&options.connection)?.accepting_older_node();
+    let answer = link.json(GetStatus::new().explain(options.explain)).await?;
+    let parsed: Status = without_controls(&answer)?;
 
     if json {
         print_json(&answer)?;

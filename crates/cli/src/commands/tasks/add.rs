@@ -297,7 +297,7 @@ async fn list(add: &Add, json: bool) -> Result<(), Failure> {
     }
 
     let count = bodies.count();
-    let are_lines = add.source.has_lines() && !add.git.git;
+    let are_lines = add.source.has_lines();
     let mut batch =
         add.settings.batch(&link, &add.queue, add.id.as_deref(), bodies, are_lines).await?;
     let mut report = Report::new(count, json);

@@ -22,7 +22,7 @@ mod waiting;
 use std::collections::BTreeSet;
 
 use clap::{Args, Subcommand};
-use knhk_mesh_gateway::operations::{ActOnTask, CancelTasks, ClearQueue, GetTask};
+use knhk_mesh_gateway::operations::{ActOnTask, CancelTasks, ClearQueue, GetQueue, GetTask};
 use knhk_mesh_gateway::tasks::{TaskAct, TaskVerb};
 use serde_json::json;
 
@@ -33,7 +33,7 @@ use crate::control::queues::Pages;
 use crate::failure::{Code, Failure};
 use crate::flags::{InScope, QUEUE_SCOPE};
 use crate::output::formatting::counted;
-use crate::output::stdout;
+use crate::output::{eprint, stdout};
 use crate::process::{block_on_current_thread, spawn};
 use crate::worker;
 
@@ -217,7 +217,24 @@ async fn clear(Clear { queue, force, at }: Clear, json: bool) -> Result<(), Fail
 
     // A marker that cannot be removed is harmless: an empty file in the cache.
     markers.iter().for_each(|file| drop(std::fs::remove_file(file)));
+
+    if !json {
+        say_what_is_kept(&link, &queue).await;
+    }
     Ok(())
+}
+
+/// Explains the finished tasks that a clear has left. It has succeeded, so an error is not told.
+async fn say_what_is_kept(link: &Link, queue: &str) {
+    let Ok(counts) = link.call(GetQueue::new(queue)).await else { return };
+    let finished = counts.done + counts.failed + counts.cancelled;
+    if finished > 0 && counts.waiting + counts.held > 0 {
+        eprint(&format!(
+            "kept {} of a job that still runs. To clear that too, cancel it first: `knhk-mesh task \
+             cancel {queue} --batch NAME`, or `--all`\n",
+            counted(finished as usize, "finished task")
+        ));
+    }
 }
 
 /// Checks that all `ids` exist before anything changes. Leaves out duplicates, and for a retry the

@@ -224,7 +224,7 @@ pub(crate) async fn run(chaos: Chaos, json: bool) -> Result<(), Failure> {
 
 async fn ask(socket: &Path, order: Order) -> Result<InForce, Failure> {
     let mut client = control::connect(socket).await?;
-    control::release::check(&mut client, socket).await?;
+    control::release::check(&mut client, socket, knhk_mesh::RELEASE).await?;
     Ok(match order {
         Order::Show => client.call(GetFaults::new()).await?,
         Order::Heal => client.call(Heal::new()).await?,

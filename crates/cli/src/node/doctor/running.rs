@@ -10,7 +10,8 @@ use knhk_mesh_gateway::operations::GetStatus;
 
 use super::clock::Reading;
 use super::{Check, State};
-use crate::control::{self, socket};
+use crate::control::{self, release, socket};
+use crate::failure::{Failure, Local};
 
 /// How long the node may take to answer.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -44,14 +45,20 @@ pub(super) async fn check(
 
     let node = keypair?.node_id().to_string();
     let asked = tokio::time::timeout(TIMEOUT, async {
-        let mut client = control::connect(&socket).await.ok()?;
-        Some((client.call(GetStatus::new()).await.ok()?, client.process()))
+        let mut client = control::connect(&socket).await?;
+        release::check(&mut client, &socket, release::LAST_RELEASE).await?;
+        Ok::<_, Failure>((client.call(GetStatus::new()).await?, client.process()))
     });
     let Ok(answer) = asked.await else {
         return (!is_folder_free).then(|| (vec![no_answer(&socket)], None));
     };
 
-    let (status, process) = answer?;
+    let (status, process) = match answer {
+        Err(why) if why.is(Local::OlderNode) => {
+            return Some((vec![Check::fail("running", &why.message, &why.help)], None));
+        }
+        answer => answer.ok()?,
+    };
     let process = process.map_or_else(String::new, |id| format!(" as process {id}"));
     if status.node != node {
         return None;
