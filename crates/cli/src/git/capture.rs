@@ -93,6 +93,7 @@ impl Worktree<'_> {
         // A command that asks a question, or is stopped, may be in the middle of a conflict.
         if has_finished {
             self.check_markers(&tree, found).await?;
+            self.check_placeholders(&tree, found).await?;
         }
 
         let changes = checkout.diff(start, &tree).await?;
@@ -120,9 +121,11 @@ impl Worktree<'_> {
             }
         }
         if changes.len() == filtered.len() {
+            self.redact_findings(found).await?;
             return Ok((None, found.flaw.take()));
         }
         found.note("ignored, so not in the branch", &self.newly_ignored(&changes).await?);
+        self.redact_findings(found).await?;
         let (mut work, too_large) = self.commit(head, &tree, message).await?;
         let Findings { flaw, notes, conflicts } = std::mem::take(found);
         work.header.notes = notes;
@@ -247,7 +250,7 @@ impl Worktree<'_> {
         let changes = self.checkout.changes_of_commits(&self.start, head).await?;
         let is_excluded =
             |it: &Change| self.excluded.contains(&it.path) || self.setup.has_written(&it.path);
-        Ok(!changes.iter().any(is_excluded) && !self.has_secret(&changes).await?)
+        Ok(!changes.iter().any(is_excluded) && !self.has_secret(head, &changes).await?)
     }
 
     /// The new files among `changes` that need a filter, with its name. The worker runs none but

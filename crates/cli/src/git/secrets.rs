@@ -2,6 +2,7 @@
 //! can read. They are in the ignored files from `.worktreeinclude` and from `--setup`.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
@@ -9,10 +10,11 @@ use memchr::memmem;
 
 use super::change::{Change, Entry};
 use super::checkout::Checkout;
-use super::command::{refused, split_paths};
+use super::command::{listed, refused, split_paths, with_nuls};
 use super::findings::Findings;
 use super::include::is_generated;
 use super::private::metadata_inside;
+use super::repository::GITLINK;
 use super::task::Oid;
 use super::worktree::Worktree;
 use crate::control::payloads::MAX_PAYLOAD;
@@ -33,7 +35,8 @@ const SECRET_WORDS: [&str; 7] =
 const SECRET_ENDINGS: [&str; 5] = ["token", "secret", "password", "passwd", "apikey"];
 /// How many files of an ignored folder are read. It may be a whole toolchain.
 const MAX_FOLDER_FILES: usize = 1_000;
-const REDACTED: &[u8] = b"REDACTED";
+/// What unfinished work has in place of a secret. No program has this word by chance.
+const REDACTED: &str = "KNHK_MESH_REDACTED";
 
 #[derive(Default)]
 pub(super) struct Secrets {
@@ -142,7 +145,7 @@ fn is_secret_name(name: &str) -> bool {
 /// The secret values in a file, and then its whole text. Other settings, such as a port, are often
 /// repeated in code.
 fn secret_texts(text: &str) -> impl Iterator<Item = &str> {
-    let whole = Some(text.trim()).filter(|whole| whole.len() >= MIN_TEXT);
+    let whole = Some(text.trim()).filter(|whole| whole.len() >= MIN_VALUE_WITH_DIGIT);
     text.lines().filter_map(secret_value).chain(whole).filter(|it| !it.contains('\0'))
 }
 
@@ -179,6 +182,7 @@ impl Worktree<'_> {
             return Ok(tree);
         }
 
+        let tree = self.without_secret_names(tree, found).await?;
         let changes = self.checkout.diff(&self.start, &tree).await?;
         let leaks = self.leaks(&changes).await?;
         let (mut mended, mut copies) = (Vec::new(), Vec::new());
@@ -186,35 +190,116 @@ impl Worktree<'_> {
             let Some(file) = &change.new else { continue };
             let Some(Leak { source, redacted }) = leaks.get(&file.oid) else { continue };
 
-            if redacted.is_none() && change.old.is_none() && changes.len() > 1 {
+            if redacted.is_none() && change.old.is_none() {
                 copies.push(change.path.clone());
             } else {
-                let message = format!(
-                    "{} has a secret from the worker's {}, which is not sent",
-                    change.path.display(),
-                    source.display()
-                );
-                found.refuse(refused(&message, "read it from that file, or write a made-up value"));
+                found.refuse(has_secret_from(&change.path, source));
             }
 
             let redacted = redacted.clone().map(|it| it.with_mode(file.mode.clone()));
             mended.push(Change { new: redacted.or_else(|| change.old.clone()), ..change.clone() });
         }
 
+        // Without a change there is no result, whose note could name them.
+        if !copies.is_empty() && copies.len() == changes.len() {
+            let message = format!(
+                "the command has only copied a secret file of the worker, which is left out: {}",
+                listed(&copies)
+            );
+            found.refuse(refused(&message, "write that file with made-up values"));
+        }
         found.note("a copy of a secret file of the worker, so not in the branch", &copies);
         self.checkout.patched(&tree, &mended).await
     }
 
-    /// Whether one of the `changes` of the command's own commits has a secret.
-    pub(super) async fn has_secret(&self, changes: &[Change]) -> Result<bool, Failure> {
-        Ok(!self.secrets.files.is_empty() && !self.leaks(changes).await?.is_empty())
+    /// Renames the new files whose paths have a secret.
+    async fn without_secret_names(&self, tree: Oid, found: &mut Findings) -> Result<Oid, Failure> {
+        let mut renamed = Vec::new();
+        for change in self.checkout.diff(&self.start, &tree).await? {
+            if change.old.is_none()
+                && let Some((name, source)) =
+                    self.redacted(change.path.as_os_str().as_bytes()).await?
+            {
+                let path = PathBuf::from(OsStr::from_bytes(&name));
+                found.refuse(has_secret_from(&path, &source));
+                renamed.push(change.clone().reversed());
+                renamed.push(Change { path, ..change });
+            }
+        }
+        self.checkout.patched(&tree, &renamed).await
     }
 
-    /// The new files among `changes` that have a secret, by their hashes. What the start of the
-    /// attempt has is no secret, as when `.env` is a copy of a committed `.env.example`.
+    /// Refuses the work of an earlier attempt while it has a placeholder for a secret.
+    pub(super) async fn check_placeholders(
+        &self,
+        tree: &Oid,
+        found: &mut Findings,
+    ) -> Result<(), Failure> {
+        if !self.is_resumed {
+            return Ok(());
+        }
+
+        let word = format!("-S{REDACTED}");
+        let search = self.checkout.git(&["diff-tree", "-r", "-z", "--name-only", "--text", &word]);
+        let in_contents = search.arguments([&*self.start, &**tree]).paths().await?;
+        let mut paths = Vec::new();
+        for Change { path, new, .. } in self.checkout.diff(&self.start, tree).await? {
+            let is_in_name = path.to_string_lossy().contains(REDACTED);
+            if new.is_some() && (is_in_name || in_contents.contains(&path)) {
+                paths.push(path);
+            }
+        }
+
+        if !paths.is_empty() {
+            let message = format!("{} still has {REDACTED} in place of a secret", listed(&paths));
+            found.refuse(refused(&message, "replace that word, or remove the file"));
+        }
+        Ok(())
+    }
+
+    /// The notes and the flaw name files, and are sent too.
+    pub(super) async fn redact_findings(&self, found: &mut Findings) -> Result<(), Failure> {
+        let flaw = found.flaw.as_mut().map(|flaw| &mut flaw.message);
+        for text in found.notes.iter_mut().chain(flaw) {
+            if let Some((redacted, _)) = self.redacted(text.as_bytes()).await? {
+                *text = String::from_utf8_lossy(&redacted).into_owned();
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the command's own commits up to `head`, which make these `changes`, have a secret
+    /// anywhere: in a file, a link, a path, a message or the name of an author.
+    pub(super) async fn has_secret(&self, head: &Oid, changes: &[Change]) -> Result<bool, Failure> {
+        if self.secrets.files.is_empty() {
+            return Ok(false);
+        }
+
+        let commits = self.checkout.git(&["rev-list", head, "--not", &self.start]).bytes().await?;
+        let mut texts = self.checkout.git(&["cat-file", "--batch"]).input(commits).bytes().await?;
+        texts.extend(with_nuls(changes.iter().map(|change| &change.path)));
+        Ok(self.redacted(&texts).await?.is_some() || !self.leaks(changes).await?.is_empty())
+    }
+
+    /// If `bytes` have secrets: the same without them, and the file that the first is from.
+    async fn redacted(&self, bytes: &[u8]) -> Result<Option<(Vec<u8>, PathBuf)>, Failure> {
+        let (mut bytes, mut leaked) = (bytes.to_vec(), None);
+        for (text, source) in &self.secrets.texts {
+            if memmem::find(&bytes, text.as_bytes()).is_some() && !self.start_has_text(text).await?
+            {
+                bytes = redact(&bytes, text.as_bytes());
+                leaked.get_or_insert_with(|| source.clone());
+            }
+        }
+        Ok(leaked.map(|source| (bytes, source)))
+    }
+
+    /// The new files and links among `changes` that have a secret, by their hashes. What the start
+    /// of the attempt has is no secret, as when `.env` is a copy of a committed `.env.example`.
     async fn leaks(&self, changes: &[Change]) -> Result<HashMap<String, Leak>, Failure> {
         let (mut leaks, mut others) = (HashMap::new(), HashMap::new());
-        for file in changes.iter().filter_map(|it| it.new.as_ref()).filter(|it| it.is_file()) {
+        for file in changes.iter().filter_map(|it| it.new.as_ref()).filter(|it| it.mode != GITLINK)
+        {
             if let Some(source) = self.secrets.files.get(&file.oid)
                 && !self.start_has_file(file).await?
             {
@@ -225,17 +310,8 @@ impl Worktree<'_> {
         }
 
         for file in self.candidates(&others).await? {
-            let (mut contents, mut leaked) = (self.checkout.contents(file).await?, None);
-            for (text, source) in &self.secrets.texts {
-                if memmem::find(&contents, text.as_bytes()).is_some()
-                    && !self.start_has_text(text).await?
-                {
-                    contents = redact(&contents, text.as_bytes());
-                    leaked.get_or_insert_with(|| source.clone());
-                }
-            }
-
-            if let Some(source) = leaked {
+            let contents = self.checkout.contents(file).await?;
+            if let Some((contents, source)) = self.redacted(&contents).await? {
                 let redacted = Some(self.checkout.store(&file.mode, contents).await?);
                 leaks.insert(file.oid.clone(), Leak { source, redacted });
             }
@@ -281,10 +357,19 @@ impl Worktree<'_> {
     }
 }
 
+fn has_secret_from(path: &Path, source: &Path) -> Failure {
+    let message = format!(
+        "{} has a secret from the worker's {}, which is not sent",
+        path.display(),
+        source.display()
+    );
+    refused(&message, "read it from that file, or write a made-up value")
+}
+
 fn redact(contents: &[u8], secret: &[u8]) -> Vec<u8> {
     let (mut redacted, mut copied) = (Vec::new(), 0);
     for at in memmem::find_iter(contents, secret) {
-        redacted.extend([&contents[copied..at], REDACTED].concat());
+        redacted.extend([&contents[copied..at], REDACTED.as_bytes()].concat());
         copied = at + secret.len();
     }
     redacted.extend(&contents[copied..]);

@@ -61,11 +61,13 @@ fn a_secret_within_other_work_fails_the_attempt_which_keeps_the_rest() {
         ("edited", "sed s/3000/4000/ .env >.env.test"),
         ("pasted", "grep API_KEY .env | cut -d= -f2 >>a"),
         ("tracked", "cp .env .env.example; touch x"),
-        ("alone", "cp .env .env.test"),
+        ("link", "ln -s $(grep API_KEY .env) link"),
+        ("name", "touch $(grep API_KEY .env); git add .; git commit -qm own"),
     ];
     for (id, script) in cases {
         site.add(id, script, "");
     }
+    site.add("alone", "cp .env .env.test; cp .env .env.dev", "");
     site.add("stashed", "cp .env .env.test; git stash -u; touch x", "");
     site.add("stopped", "cp .env .env.test; touch x; false", "");
     site.work("");
@@ -73,8 +75,10 @@ fn a_secret_within_other_work_fails_the_attempt_which_keeps_the_rest() {
     for (id, _) in cases {
         has(&site.error(id), "has a secret from the worker's .env");
     }
+    has(&site.error("alone"), "which is left out: .env.dev, .env.test");
+    assert!(!site.error("name").contains(SECRET));
     assert_not_sent(&site);
-    let redacted = "PORT=4000\nAPI_KEY=REDACTED\nTEST_KEY=public-123\n";
+    let redacted = "PORT=4000\nAPI_KEY=KNHK_MESH_REDACTED\nTEST_KEY=public-123\n";
     assert_eq!(site.file("edited", ".env.test"), redacted);
 }
 
@@ -92,4 +96,43 @@ fn dependencies_ordinary_settings_and_what_the_base_has_are_no_secrets() {
     site.ok("ada", "task fetch q x");
     assert_eq!(site.changes("x"), "A\t.env.test\nA\tcopy\nA\tempty\n");
     assert_eq!(site.sh("ada", "git log -1 --format=%s mesh/q/x"), "own\n");
+}
+
+#[test]
+#[ignore = "needs git"]
+fn own_commits_are_squashed_if_a_message_an_author_or_a_former_path_has_a_secret() {
+    let site = site_with_secret();
+    let cases = [
+        ("message", r#"git commit -qam "use $key""#),
+        ("author", "GIT_AUTHOR_NAME=$key git commit -qam own"),
+        ("path", "touch $key; git add .; git commit -qm own; git rm -q $key; git commit -qm own"),
+    ];
+    for (id, script) in cases {
+        site.add(id, &format!("key=$(grep API_KEY .env); echo x >>a; {script}"), "");
+    }
+    site.work("");
+
+    assert_not_sent(&site);
+    for (id, _) in cases {
+        assert_eq!(site.show(id)["state"], "done", "{id}");
+        assert_eq!(site.changes(id), "M\ta\n");
+    }
+}
+
+#[test]
+#[ignore = "needs git"]
+fn resumed_work_is_no_result_while_it_has_a_placeholder() {
+    let site = site_with_secret();
+    let script = "if test -e y; then sed -i s/KNHK_MESH_REDACTED/none/ x; \
+                  elif test -e x; then echo more | tee y >>x; else grep API_KEY .env >x; fi";
+    site.add("x", script, "");
+    site.work("--resume");
+    has(&site.error("x"), "x has a secret");
+
+    site.ok("ada", "task retry q x");
+    site.work("--resume");
+    has(&site.error("x"), "x still has KNHK_MESH_REDACTED");
+
+    site.ok("ada", "task retry q x");
+    has(&site.work("--resume"), "x done");
 }
