@@ -1,9 +1,11 @@
 """The Python client with nodes of other releases, which are mocks."""
 
+import os
 import re
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 import pytest
 from conftest import PATIENCE, ROOT
@@ -30,11 +32,12 @@ def node(machine):
 
 
 def refusal(node):
-    with pytest.raises(MeshError) as caught, connect("coder", data_dir=node.data_dir):
-        pass
+    with pytest.raises(MeshError) as caught:
+        connect("coder", data_dir=node.data_dir)
 
     assert caught.value.code == "older_node"
-    assert re.search("restart it.*`knhk-mesh down`.*`knhk-mesh up", caught.value.help)
+    flag = f"--data-dir {node.data_dir}`"
+    assert re.search(f"restart it.*mesh down {flag}.*mesh up --detach {flag}", caught.value.help)
     assert len(node.connections) == 1
     return caught.value
 
@@ -57,6 +60,14 @@ def test_an_older_node_is_refused_at_once(node, has_header):
     assert OLDER in refused.message and RELEASE in refused.message
     assert refused.details == {"release": OLDER, "needed": RELEASE}
     assert node.requests == ([] if has_header else ["GET /v1/status"])
+
+
+def test_the_advice_names_no_folder_for_the_usual_node(machine):
+    machine.data_dir.mkdir(parents=True)
+    with mock_node(machine.data_dir) as node, mock.patch.dict(os.environ, machine.env, clear=True):
+        node.release = OLDER
+        with pytest.raises(MeshError, match="`knhk-mesh down`, then `knhk-mesh up --detach`"):
+            connect()
 
 
 def test_a_node_without_a_long_connection_gets_the_same_advice(node):

@@ -16,6 +16,8 @@ export interface Address {
     /** What comes before `/v1` in a path. */
     prefix: string;
     headers: Record<string, string>;
+    /** The folder of the node, if a command has to name it. */
+    dataDir?: string | undefined;
 }
 
 export function makeAddress(socket?: string, url = "http://localhost", token = ""): Address {

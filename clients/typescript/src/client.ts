@@ -151,7 +151,7 @@ export class Client {
         const connection = new Connection(this.settings.address, () => this.onDisconnect());
         const stopListening = onAbort(this.closing, () => connection.close());
         try {
-            requireCurrent(await connection.release());
+            requireCurrent(await connection.release(), this.settings.address.dataDir);
             this.closing.throwIfAborted();
         } catch (error) {
             connection.close();

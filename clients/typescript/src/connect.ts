@@ -3,7 +3,7 @@
 import { makeAddress } from "./address.js";
 import { Client } from "./client.js";
 import { requireList } from "./data.js";
-import { findNode } from "./discovery.js";
+import { findNode, unusualDataDir } from "./discovery.js";
 import { emitWarning } from "./exit.js";
 import { Mesh } from "./mesh.js";
 import { requireOptions } from "./options.js";
@@ -63,6 +63,7 @@ export async function connect(
     const warn = options.onWarning ?? emitWarning;
     const found = url ? undefined : findNode(options.dataDir, options.start ?? false);
     const address = makeAddress(found && (await abortable(found, signal)), url || undefined, token);
+    address.dataDir = unusualDataDir(address.socket);
     const workersWait = options.reconnect === undefined;
     const client = new Client({ address, reconnect, workersWait, query: { agent, scope } }, warn);
     const session = new Session(client, agent, skills, options.handleSignals ?? true);

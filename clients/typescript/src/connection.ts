@@ -71,14 +71,14 @@ export class Call implements Timed {
     }
 }
 
-function readRefusal(response: IncomingMessage): Promise<MeshError> {
+function readRefusal(response: IncomingMessage, address: Address): Promise<MeshError> {
     return new Promise((resolve) => {
         let body = "";
         const end = (): void => {
             const error = parseError(body);
             // Such a node has no long connection.
             const isOld = error.code === "no_such_path" && !response.headers[RELEASE_HEADER];
-            resolve(isOld ? olderNode(null) : error);
+            resolve(isOld ? olderNode(null, address.dataDir) : error);
         };
         response.setEncoding("utf8").on("close", end).on("error", end);
         response.on("data", (piece: string) => (body += piece).length > MAX_REFUSAL && end());
@@ -130,7 +130,7 @@ export class Connection {
             });
             webSocket.on("unexpected-response", (_, response) => {
                 isRefused = true;
-                void readRefusal(response).then(fail);
+                void readRefusal(response, address).then(fail);
             });
             webSocket.on("open", () => {
                 timeout.stop();

@@ -4,7 +4,7 @@ import { spawn } from "node:child_process";
 import { once } from "node:events";
 import * as fs from "node:fs";
 import { homedir } from "node:os";
-import { isAbsolute, join, resolve } from "node:path";
+import { basename, dirname, isAbsolute, join, resolve } from "node:path";
 import { text } from "node:stream/consumers";
 import { dialSocket } from "./address.js";
 import { errno, MeshError, parseError } from "./errors.js";
@@ -43,6 +43,12 @@ export async function findNode(dataDir: string | undefined, start: boolean): Pro
     }
     await startNode(folder, path);
     return path;
+}
+
+/** The data folder that has this socket, unless a command uses that one by default. */
+export function unusualDataDir(socket: string | undefined): string | undefined {
+    if (socket === undefined || basename(socket) !== SOCKET) return undefined;
+    return follow(defaultDataDir())[0] === follow(dirname(socket))[0] ? undefined : dirname(socket);
 }
 
 function defaultDataDir(): string {

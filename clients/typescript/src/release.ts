@@ -16,17 +16,22 @@ function isOlder(release: string): boolean {
     return false;
 }
 
+function shellQuote(word: string): string {
+    return /^[\w./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`;
+}
+
 /** `release` is null for a node that is too old to tell it. */
-export function olderNode(release: string | null): MeshError {
+export function olderNode(release: string | null, dataDir: string | undefined): MeshError {
     const runs = release === null ? "a release that" : `release ${release}, which`;
     const summary = `the node runs ${runs} is older than this client (${RELEASE})`;
+    const flag = dataDir === undefined ? "" : ` --data-dir ${shellQuote(dataDir)}`;
     const help =
-        `restart it with the command of release ${RELEASE} or later: \`knhk-mesh down\`, then ` +
-        "`knhk-mesh up --detach`, or restart its service";
+        `restart it with the command of release ${RELEASE} or later: \`knhk-mesh down${flag}\`, ` +
+        `then \`knhk-mesh up --detach${flag}\`, or restart its service`;
     return new MeshError("older_node", summary, help, { release, needed: RELEASE });
 }
 
 /** Accepts this release and later ones. */
-export function requireCurrent(release: string | null): void {
-    if (release === null || isOlder(release)) throw olderNode(release);
+export function requireCurrent(release: string | null, dataDir: string | undefined): void {
+    if (release === null || isOlder(release)) throw olderNode(release, dataDir);
 }

@@ -1,7 +1,16 @@
 // The client with nodes of other releases, which are mocks.
 
-import { readFileSync } from "node:fs";
-import { aborted, assert, eventually, fails, next, PACKAGE, scenario } from "./fixtures.js";
+import { readFileSync, symlinkSync } from "node:fs";
+import {
+    aborted,
+    assert,
+    eventually,
+    fails,
+    next,
+    PACKAGE,
+    scenario,
+    withEnvironment,
+} from "./fixtures.js";
 import { error, mockNode, RELEASE } from "./mock-node.js";
 
 const [MAJOR, MINOR] = RELEASE.split(".").map(Number);
@@ -11,7 +20,8 @@ const COUNTS = { name: "q", waiting: 0, ready: 0, held: 0, done: 1, failed: 0, c
 const TASK = { id: "b-1", number: 1, state: "done", body: null, result: null, error: null };
 
 async function refusal(node) {
-    const help = /restart it.*`knhk-mesh down`.*`knhk-mesh up/;
+    const flag = `--data-dir ${node.dataDir}\``;
+    const help = new RegExp(`restart it.*mesh down ${flag}.*mesh up --detach ${flag}`);
     const refused = await fails(node.connect({ agent: "coder" }), { code: "older_node", help });
     assert.equal(node.connections.length, 1);
     return refused;
@@ -30,6 +40,13 @@ scenario("an older node is refused at once", 0, async ({ t }) => {
         assert.deepEqual(details, { release: OLDER, needed: RELEASE });
         assert.deepEqual(node.requests, hasHeader ? [] : [STATUS]);
     }
+});
+
+scenario("the advice names no folder for the usual node", 0, async ({ t }) => {
+    const node = await mockNode(t, { release: OLDER });
+    symlinkSync(node.dataDir, `${node.dataDir}/knhk-mesh`);
+    const connecting = withEnvironment({ XDG_DATA_HOME: node.dataDir }, () => node.connect());
+    await fails(connecting, { help: /`knhk-mesh down`, then `knhk-mesh up --detach`/ });
 });
 
 scenario("a node without a long connection gets the same advice", 0, async ({ t }) => {

@@ -58,6 +58,8 @@ class Address:
     socket: str | None
     url: str
     token: str | None
+    data_dir: str | None = None
+    """The folder of the node, if a command has to name it."""
 
     def path(self, rest: str) -> str:
         return urlsplit(self.url).path.rstrip("/") + rest
@@ -142,7 +144,7 @@ class Connection:
         transport = await address.dial(self._socket)
         try:
             transport.write(request)
-            _release.require_current(await self._read_release())
+            _release.require_current(await self._read_release(), address.data_dir)
         except BaseException:
             transport.abort()
             raise

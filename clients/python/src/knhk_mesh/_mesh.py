@@ -130,7 +130,7 @@ def connect(
         path = None if url else await in_thread(lambda: _node.find(data_dir, start))
         patience, stack = seconds(30 if reconnect is None else reconnect), ExitStack()
         socket = stack.enter_context(_node.short(path)) if path else None
-        address = Address(socket, url or "http://localhost", token)
+        address = Address(socket, url or "http://localhost", token, _node.unusual_data_dir(path))
         client = Client(asyncio.get_running_loop(), address, patience, agent=agent, scope=scope)
         mesh = Mesh(Session(client, agent, skills, stack.close))
         mesh._session.workers_wait = reconnect is None

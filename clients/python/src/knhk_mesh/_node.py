@@ -71,6 +71,13 @@ def short(path: Path) -> Iterator[str]:
             os.close(folder)
 
 
+def unusual_data_dir(path: Path | None) -> str | None:
+    """The data folder that has the socket `path`, unless a command uses that one by default."""
+    if path is None or path.name != SOCKET:
+        return None
+    return None if path.parent.resolve() == _default_data_dir().resolve() else str(path.parent)
+
+
 def _default_data_dir() -> Path:
     shared = Path(os.environ.get("XDG_DATA_HOME", ""))
     return (shared if shared.is_absolute() else Path.home() / ".local/share") / "knhk-mesh"

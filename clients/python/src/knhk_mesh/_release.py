@@ -1,6 +1,7 @@
 """The release of this client, and the refusal of a node that runs an older one."""
 
 import re
+import shlex
 
 from ._errors import MeshError
 
@@ -15,15 +16,16 @@ def _numbers(release: str) -> list[int]:
     return [int(number) for number in re.findall("[0-9]+", release)[:3]]
 
 
-def require_current(release: str | None) -> None:
+def require_current(release: str | None, data_dir: str | None) -> None:
     """Accepts this release and later ones. None stands for a node that is too old to tell."""
     if release is not None and _numbers(release) >= _numbers(RELEASE):
         return
 
     runs = "a release that" if release is None else f"release {release}, which"
     message = f"the node runs {runs} is older than this client ({RELEASE})"
+    flag = "" if data_dir is None else f" --data-dir {shlex.quote(data_dir)}"
     help = (
-        f"restart it with the command of release {RELEASE} or later: `knhk-mesh down`, then "
-        "`knhk-mesh up --detach`, or restart its service"
+        f"restart it with the command of release {RELEASE} or later: `knhk-mesh down{flag}`, then "
+        f"`knhk-mesh up --detach{flag}`, or restart its service"
     )
     raise MeshError(OLDER_NODE, message, help, release=release, needed=RELEASE)

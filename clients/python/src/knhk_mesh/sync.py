@@ -23,6 +23,7 @@ from ._calls import blocking_code
 from ._client import FORKED, UNPICKLABLE, YEAR
 from ._errors import MeshError
 from ._mesh import Mesh as _Async
+from ._release import OLDER_NODE
 from ._time import Duration, seconds
 from ._update import Edit, JsonEdit, Update, editing
 from .models import Data, Letter
@@ -474,6 +475,8 @@ def _connect(function: Callable[P, Awaitable[_Async]]) -> Callable[P, Mesh]:
         try:
             return now(*args, **kwargs)
         except MeshError as error:
+            if error.code == OLDER_NODE:
+                raise
             first = error
 
         def retry() -> Mesh:
