@@ -6,7 +6,7 @@
 //!   task fetch ──────> branches.rs, review.rs ─> mesh/QUEUE/ID
 //! ```
 //!
-//! `capture.rs` judges a change with `left_behind.rs`, `markers.rs` and `secrets.rs`.
+//! `capture.rs` judges a change with `leaks.rs`, `left_behind.rs` and `markers.rs`.
 //! Only `task`, `base` and `dependencies` send requests to a node.
 
 pub(crate) mod base;
@@ -21,6 +21,7 @@ mod findings;
 mod format;
 mod include;
 mod kept;
+mod leaks;
 mod left_behind;
 mod markers;
 mod private;
