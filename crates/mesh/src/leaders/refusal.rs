@@ -80,6 +80,8 @@ pub(crate) enum RefusalCause {
     DiskFull,
     #[error("a job of the queue still runs, and some member lacks the command that keeps it")]
     JobRuns,
+    #[error("the dependency {0} names both a task and a batch")]
+    AmbiguousDependency(String),
     #[error("no member of the region can lead its group, and its tasks must not leave it")]
     NoRegionLeaders,
     #[error("the tasks and claims of the region move to a group of its own")]
@@ -149,7 +151,10 @@ impl RefusalCause {
             Self::NoRegionLeaders => Some(Outcome::Refused(Refusal::NoRegionLeaders)),
             Self::NotAdmin => Some(Outcome::Refused(Refusal::NotAdmin)),
             Self::DiskFull => Some(Outcome::Task(TaskOutcome::DiskFull)),
-            // Release 0.1.6 reads this outcome, and does not try again.
+            // Release 0.1.6 reads these two outcomes, and does not try again.
+            Self::AmbiguousDependency(name) => {
+                Some(Outcome::Task(TaskOutcome::Blocked { dependency: name.clone() }))
+            }
             Self::JobRuns => Some(Outcome::Task(TaskOutcome::State(TaskState::Waiting))),
             Self::RegionMoves => Some(Outcome::Elsewhere),
             _ => None,

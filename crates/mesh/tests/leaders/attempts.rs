@@ -95,6 +95,25 @@ async fn a_long_list_with_one_other_body_is_refused_whole() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_dependency_that_names_both_a_task_and_a_batch_is_refused() {
+    let cluster = Cluster::without_disks("Aa").await;
+    let queue = cluster.nodes[1].queue("q");
+    eventually(|| async { queue.workers().await.is_ok() }).await;
+    let after_job = |id: &str| NewTask::new("x").id(id).after("job");
+    queue.add(NewTask::new("x").id("job")).await.unwrap();
+    queue.add(after_job("early")).await.unwrap();
+
+    let in_list = queue.add_all(vec![after_job("job-1"), after_job("sum")]).await.unwrap_err();
+    assert!(in_list.to_string().contains("both a task and a batch"), "{in_list}");
+
+    // Members can only mean the task, and a known id is not added again.
+    queue.add_all(vec![after_job("job-1"), after_job("job-2"), after_job("early")]).await.unwrap();
+    let single = queue.add(after_job("sum")).await.unwrap_err();
+    assert_eq!(single.to_string(), in_list.to_string());
+    assert_eq!(queue.counts().await.unwrap().total(), 4);
+}
+
+#[tokio::test(start_paused = true)]
 async fn output_is_read_from_another_node_while_it_runs_and_after_its_worker_has_died() {
     let cluster = Cluster::new("Aa", 2, 1).await;
     let [reader, worker] = [0, 1].map(|i| cluster.nodes[i].queue("q"));

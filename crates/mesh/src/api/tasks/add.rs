@@ -214,7 +214,12 @@ impl Queue {
             client.request_despite_load(request).await
         };
 
-        let Outcome::Task(TaskOutcome::Submitted(novelties)) = refusal_as_error(submitted?)? else {
+        let outcome = submitted?;
+        if matches!(outcome, Outcome::Task(TaskOutcome::Blocked { .. })) {
+            let why = "a dependency names both a task and a batch; give one of them another id";
+            return Err(ClaimError::Invalid(why).into());
+        }
+        let Outcome::Task(TaskOutcome::Submitted(novelties)) = refusal_as_error(outcome)? else {
             return Err(ClaimError::Unavailable.into());
         };
         if novelties.len() != ids.len() {

@@ -1,10 +1,12 @@
 //! What a leader checks before a request enters its log: the sender's rights, and that the tasks
 //! of a region stay there (ADR 0098).
 
+use std::collections::BTreeSet;
+
 use knhk_mesh_core::admission::{Rights, Verb};
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::messages::sink::Caller;
-use knhk_mesh_table::Table;
+use knhk_mesh_table::{Queue, Table};
 
 use super::merge_check::screen_merge;
 use super::regions::{Adds, keep_in_region};
@@ -16,6 +18,7 @@ use crate::leaders::raft::voter::Voter;
 use crate::leaders::refusal::RefusalCause;
 use crate::leaders::rights::{names, needed, revocation};
 use crate::leaders::validation::{check_budget, check_claim, check_request};
+use crate::protocol::attempts::Submission;
 use crate::protocol::copies::Origin;
 use crate::protocol::merge::{Merge, MergeItem, MergeOutcome};
 use crate::protocol::quotas::Size;
@@ -117,6 +120,7 @@ pub(super) async fn admit_task_request(
         TaskOp::Clear | TaskOp::ClearOwn | TaskOp::ClearEnded { .. } => {
             request.op = choose_clear(voter, request).await?;
         }
+        TaskOp::Submit(tasks) => check_dependencies(voter, &request.name, tasks)?,
         TaskOp::Merge(_) => check_backup_merge(voter, from.node).await?,
         TaskOp::MergeCopy(merge) => {
             screen_merge(voter, &request.name, merge).await?;
@@ -134,6 +138,43 @@ pub(super) async fn admit_task_request(
     }
 
     keep_in_region(voter, &request.name, Adds::of_op(&request.op)).await
+}
+
+/// The table reads a dependency that names both a task and a batch as the task. Its dependent would
+/// not wait for the batch, so it is refused.
+fn check_dependencies(
+    voter: &Voter,
+    name: &Name,
+    tasks: &[Submission],
+) -> Result<(), RefusalCause> {
+    if tasks.iter().all(|task| task.spec.after.is_empty()) {
+        return Ok(());
+    }
+
+    let found = ambiguous_dependency(voter.log.state().table.tasks.queue(name), tasks);
+    let Some(dependency) = found else { return Ok(()) };
+    voter.require_current()?;
+    Err(RefusalCause::AmbiguousDependency(dependency))
+}
+
+/// The first dependency `X` of a new task for which both `X` and `X-1` exist. A member of that
+/// batch can only mean the task.
+fn ambiguous_dependency(queue: Option<&Queue>, tasks: &[Submission]) -> Option<String> {
+    let mut listed: BTreeSet<&str> = BTreeSet::new();
+    for Submission { spec, .. } in tasks {
+        let exists =
+            |id: &str| listed.contains(id) || queue.is_some_and(|queue| queue.find(id).is_some());
+
+        for name in &spec.after {
+            let index = spec.id.strip_prefix(name.as_str()).and_then(|rest| rest.strip_prefix('-'));
+            let is_member = index.is_some_and(|index| index.parse::<u64>().is_ok());
+            if !is_member && exists(&format!("{name}-1")) && exists(name) && !exists(&spec.id) {
+                return Some(name.clone());
+            }
+        }
+        listed.insert(&spec.id);
+    }
+    None
 }
 
 /// The command for a request to clear a queue. It keeps running jobs once all members can read it.
