@@ -92,12 +92,11 @@ async fn a_take_that_is_cancelled_while_it_waits_sends_no_release() {
 #[tokio::test(start_paused = true)]
 async fn a_leader_with_a_backlog_from_many_nodes_refuses_takes_as_busy() {
     // The backlog is so short that, with about one seed in four, all retries are in time.
-    for seed in 1..=6 {
-        if count_busy_in_backlog(seed).await > 0 {
-            return;
-        }
+    let mut busy = 0;
+    for seed in 1..=3 {
+        busy += count_busy_in_backlog(seed).await;
     }
-    panic!("no take has failed as busy");
+    assert!(busy > 0);
 }
 
 /// Gives the leader a backlog, and returns how many takes fail.

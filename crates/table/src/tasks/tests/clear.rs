@@ -81,8 +81,11 @@ fn the_steps_of_a_long_clear_pass_over_a_running_job() {
     let mut bench = Bench::of_version_6();
     bench.submit_later("job-1", &[]);
     bench.submit_and_finish(&["job-2"]);
+    // These have no attempts. So many would overflow their index, which `reload` compares.
     for number in 0..FORGOTTEN_AT_ONCE + 5 {
-        bench.add_done(&format!("ended-{number}"));
+        let id = format!("ended-{number}");
+        bench.submit_later(&id, &[]);
+        bench.act(&id, Cancel);
     }
 
     let first = bench.request(0, TaskOp::ClearEnded { only_own: false });
