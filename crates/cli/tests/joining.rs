@@ -159,10 +159,20 @@ fn one_node_needs_no_flag_and_several_are_told_apart() {
     assert_eq!(who_answered(&["get", "greeting", "--data-dir", &others[0]]), "");
     user.tell(&["down"]);
     user.fail(&["down"], 3);
-    let ambiguous = user.fail(&["status"], 2);
-    assert!(others.iter().all(|other| ambiguous.contains(other)), "{ambiguous}");
+    let stopped = user.fail(&["status"], 3);
+    assert!(others.iter().all(|other| stopped.contains(other)), "{stopped}");
+
+    // Another node is used only if the default folder has never had one.
+    let without_default =
+        || user.command(&["status"]).env("XDG_DATA_HOME", user.folder.path("empty")).finish();
+    let ambiguous = without_default();
+    let said = text(&ambiguous.stderr);
+    assert_eq!(ambiguous.status.code(), Some(2), "{said}");
+    assert!(others.iter().all(|other| said.contains(other)), "{said}");
+
     user.tell(&["down", "--data-dir", &others[0]]);
-    user.tell(&["status"]);
+    assert!(without_default().status.success());
+    user.fail(&["status"], 3);
 }
 
 #[test]

@@ -137,7 +137,7 @@ fn a_backup_keeps_tasks() {
         knhk-mesh task list --data-dir again
         knhk-mesh task result q t-2 --data-dir again";
     let output = shell(nodes.root(), script).finish();
-    let expected = "t-1\nt-2\nu\nq  2 done, 1 waiting\ntwo";
+    let expected = "t-1\nt-2\nu\nq  2 done, 1 waiting\ntwo\n";
     assert_eq!(text(&output.stdout), expected, "{}", text(&output.stderr));
 }
 

@@ -73,7 +73,8 @@ fn unreachable(path: &Path, error: &io::Error) -> Failure {
                 [only] => format!(
                     "another node runs, which {only} selects. If you mean this one, {start}"
                 ),
-                _ => format!("{start}, or name the folder of a node that runs: --data-dir DIR"),
+                [] => format!("{start}, or name the folder of a node that runs: --data-dir DIR"),
+                several => format!("{start}, or select another node: {}", several.join(" or ")),
             };
             Failure::new(Code::Unreachable, &message, &help)
         }
