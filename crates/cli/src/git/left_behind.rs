@@ -79,21 +79,39 @@ impl Worktree<'_> {
         for stash in checkout.pair.stashes_of_command() {
             let parent = |number| checkout.git(&["rev-parse", &format!("{}^{number}", &*stash)]);
             let Ok(head) = parent(1).oid().await else { continue };
-            sources.push(self.tracked_files(&stash, &head).await?);
+            let tracked = self.tracked_files(&stash, &head).await?;
+            sources.push(self.own_edits(tracked, &stash, moves).await?);
 
             // The third parent has the untracked files.
             if let Ok(untracked) = parent(3).oid().await {
                 let changes = self.untracked_files(&untracked).await?;
-                sources.push(Source { changes, ..Source::default() });
+                let files = Source { changes, ..Source::default() };
+                sources.push(self.own_edits(files, &untracked, moves).await?);
             }
         }
 
         for (commit, base) in &moves.left {
             let (changes, conflicts) =
                 checkout.replay(start, slice::from_ref(base), commit).await?;
-            sources.push(Source { changes, conflicts });
+            sources.push(self.own_edits(Source { changes, conflicts }, commit, moves).await?);
         }
         Ok(sources)
+    }
+
+    /// Leaves out the files that `commit` has as a base has them. git has written those: after a
+    /// soft reset, the differences between two bases look like edits.
+    async fn own_edits(
+        &self,
+        mut source: Source,
+        commit: &Oid,
+        moves: &Moves,
+    ) -> Result<Source, Failure> {
+        for base in &moves.bases {
+            let different = self.checkout.diff(base, commit).await?;
+            let different = HashSet::<_>::from_iter(different.into_iter().map(|it| it.path));
+            source.changes.retain(|change| different.contains(&change.path));
+        }
+        Ok(source)
     }
 
     /// The edits of a stash that was made at the commit `head`.
