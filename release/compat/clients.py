@@ -178,7 +178,7 @@ def to_its_end(command: list[str], folder: Path) -> bool:
 
 
 def briefly(command: list[str], folder: Path) -> bool:
-    """Runs a test that is expected to fail, which it may do by waiting minutes for an event."""
+    """Runs tests that are expected to fail, which they may do by waiting minutes for an event."""
     quiet = subprocess.DEVNULL
     with subprocess.Popen(command, cwd=folder, stdout=quiet, stderr=quiet, process_group=0) as test:
         try:
@@ -220,7 +220,7 @@ def run(check: str, source: Path, breaks: Breaks) -> None:
     for patch in patches:
         tree = lay_out(check, source, without(patches, patch))
         readers = [it for it in test_files(check, tree) if Path(patch.file) in files_of(it, tree)]
-        if passes(readers, left_out, tree, to_its_end):
+        if passes(readers, left_out, tree, briefly):
             sys.exit(unneeded(check, patch))
 
 
