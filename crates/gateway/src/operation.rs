@@ -41,7 +41,7 @@ pub trait Operation: Sized + Send + 'static {
     type Answer: Answer;
 
     /// Returns the codes of the errors that are particular to this operation. Besides these, each
-    /// one can fail with a code of [`Code::OF_ANY_REQUEST`].
+    /// one can fail with the codes that all requests share.
     fn errors() -> Vec<Code>;
 
     /// Returns whether a repetition under one [key](crate::Client::once) has no second effect, even

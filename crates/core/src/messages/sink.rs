@@ -188,7 +188,7 @@ pub trait Sink {
     fn mail(&mut self) {}
     /// A request or an answer has arrived. By default it is ignored.
     fn call(&mut self, _from: Caller, _call: &Call) {}
-    /// [`Node::announced_groups`](crate::node::Node::announced_groups) has changed.
+    /// A group was announced: see [`crate::node::Node::announced_groups_by_author`].
     fn group_announced(&mut self) {}
     /// A member record of `node` has arrived from a release with which this node does not link.
     /// Only the caller can tell from a link whether `node` has been upgraded since.
