@@ -63,7 +63,7 @@ def test_a_turn_runs_its_tools_asks_before_a_refund_and_pays_once(ada, start):
     assert command.split("help: ")[1] in at_root.communicate(timeout=PATIENCE)[1]
 
     ada.run("task", "reply", "tools", re.search(r"sub\.\w+", command)[0], "yes")
-    assert turn.communicate(timeout=PATIENCE)[0] == "it is sunny in Oslo; order 7 is refunded"
+    assert turn.communicate(timeout=PATIENCE)[0] == "it is sunny in Oslo; order 7 is refunded\n"
 
     worker.terminate()
     paid = re.findall("paid: (.*)", worker.communicate(timeout=PATIENCE)[0])
