@@ -235,10 +235,7 @@ impl Server {
             may_be_subagent: caller.tool_use.is_some() && !is_announced,
             arrived,
         };
-        let within = match tool.needs.is_for_holding() {
-            true => session.link.connection.request_timeout(),
-            false => SHORT_MERGE_TIMEOUT,
-        };
+        let within = merge_timeout(tool, &session);
         let mut claims_lock = None;
         let answering = async {
             node::restart_if_stopped(&session.link.socket).await?;
@@ -290,6 +287,16 @@ impl Server {
         long_answers::add_copy(&session.registry, &session.name, &mut answer);
         session.seen.mark_answered(&context.id);
         Ok(answer)
+    }
+}
+
+/// How long a call waits for the holdings that other processes have kept. Only a tool that works
+/// with them needs them.
+fn merge_timeout(tool: &Tool, session: &session::Session) -> Duration {
+    if tool.needs.is_for_holding() {
+        session.link.connection.request_timeout()
+    } else {
+        SHORT_MERGE_TIMEOUT
     }
 }
 
