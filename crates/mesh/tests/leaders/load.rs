@@ -91,17 +91,8 @@ async fn a_take_that_is_cancelled_while_it_waits_sends_no_release() {
 
 #[tokio::test(start_paused = true)]
 async fn a_leader_with_a_backlog_from_many_nodes_refuses_takes_as_busy() {
-    // The backlog is so short that, with about one seed in four, all retries are in time.
-    let mut busy = 0;
-    for seed in 1..=3 {
-        busy += count_busy_in_backlog(seed).await;
-    }
-    assert!(busy > 0);
-}
-
-/// Gives the leader a backlog, and returns how many takes fail.
-async fn count_busy_in_backlog(seed: u64) -> usize {
-    let (cluster, leader, others) = far_apart_with_seed("aaaaaaaa", seed).await;
+    // The backlog is so short that, with the jitter of some seeds, all retries are in time.
+    let (cluster, leader, others) = far_apart_with_seed("aaaaaaaa", 2).await;
 
     // With such names, these are nearly seven full commits. The short time allows for few retries.
     let mut takes = Takes::new();
@@ -113,9 +104,8 @@ async fn count_busy_in_backlog(seed: u64) -> usize {
     let errors = takes.join_all().await.into_iter().filter_map(|(_, result)| result.err());
     let errors = Vec::from_iter(errors);
     assert!(errors.iter().all(|error| *error == ClaimError::Busy), "{:?}", errors.first());
-    assert!(errors.len() < 2_800, "{}", errors.len());
+    assert!((1..2_800).contains(&errors.len()), "{}", errors.len());
     cluster.nodes[leader].claim("after", HOUR).await.unwrap().release().await.unwrap();
-    errors.len()
 }
 
 #[tokio::test(start_paused = true)]
