@@ -6,8 +6,8 @@ use std::collections::HashMap;
 use std::time::{Duration, SystemTime};
 
 use knhk_mesh_gateway::EventStream;
-use knhk_mesh_gateway::operations::BeginUpdate;
 use knhk_mesh_gateway::operations::updates::BegunUpdate;
+use knhk_mesh_gateway::operations::{BeginUpdate, ListLeaders};
 use parking_lot::Mutex;
 use rmcp::model::RequestId;
 use serde::{Deserialize, Serialize};
@@ -132,6 +132,11 @@ pub(super) struct Lock {
 /// holder has the last update of any node. Returns `None` if there are no voters to grant it, or
 /// the caller has no right to it. The write itself still needs its right.
 pub(super) async fn lock(session: &Session, name: &str) -> Result<Option<Lock>, Failure> {
+    // The request for the lock would be retried until its timeout, in case voters appear.
+    if session.link.call(ListLeaders::new()).await?.is_empty() {
+        return Ok(None);
+    }
+
     let link = session.link.with_extra_timeout(LOCK_TIMEOUT);
     match link.stream(BeginUpdate::new(name)).await {
         Ok(mut stream) => {
