@@ -191,6 +191,21 @@ async fn distant_members_get_a_snapshot_in_fewer_round_trips_than_it_has_chunks(
     assert!(tasks.into_iter().map(|task| task.body).eq((0..2_050).map(|n| body(n).into())));
 }
 
+/// On a slow line, the change from one voter to three takes seconds, and needs the old voter.
+#[tokio::test(start_paused = true)]
+async fn three_voters_that_have_been_announced_outlive_the_first() {
+    let mut cluster = Cluster::begin("aaa", 1, 1, false).await;
+    let _held = claim(&cluster.nodes[0], "before").await.unwrap();
+    cluster.net.set_one_way(|_, _, _| Duration::from_millis(500));
+    cluster.add().await;
+    cluster.add().await;
+    eventually(|| async { cluster.nodes[0].leaders()[0].voters.len() == 3 }).await;
+
+    cluster.kill(0).await;
+    cluster.net.set_one_way(|_, _, _| Duration::from_millis(1));
+    eventually(|| async { cluster.nodes[1].claim("after", TTL).await.is_ok() }).await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_time_without_a_majority_costs_no_attempt() {
     let cluster = Cluster::without_disks("aaa").await;

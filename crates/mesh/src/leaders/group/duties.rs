@@ -56,7 +56,7 @@ pub(super) async fn announce_and_tick(voter: Arc<Voter>) {
         }
         overtake_lost_announcement(&voter).await;
         lag.check(&voter);
-        if announcement(&voter).is_some_and(|new| announced != Some(new)) {
+        if is_announcement_due(&voter, announced.as_ref()) {
             announced = announce(&voter).await;
         }
         if excluded.is_none() || exclusions.has_changed().unwrap_or(false) {
@@ -75,6 +75,18 @@ pub(super) async fn announce_and_tick(voter: Arc<Voter>) {
             () = voter.context.handle.sleep_coalesced(pause) => {}
             Ok(()) = exclusions.changed() => excluded = None,
         }
+    }
+}
+
+/// Whether the group differs from what this voter has `announced` last.
+fn is_announcement_due(voter: &Voter, announced: Option<&Announcement>) -> bool {
+    let Some(new) = announcement(voter) else { return false };
+    match announced {
+        // Until a change of the voters is committed, the group still needs the old ones. Who saw
+        // three voters by then could stop the first, and with it the group. A new leader cannot
+        // wait, because the members have to find it.
+        Some(old) if old.term == new.term => *old != new && !voter.is_changing_members(),
+        _ => true,
     }
 }
 

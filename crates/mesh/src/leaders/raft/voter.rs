@@ -238,6 +238,15 @@ impl Voter {
         self.own_log.seats()
     }
 
+    /// Whether the last step of a change of the members has yet to be committed.
+    pub(crate) fn is_changing_members(&self) -> bool {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow();
+        let members = &metrics.membership_config;
+        members.membership().get_joint_config().len() > 1
+            || *members.log_id() > metrics.last_applied
+    }
+
     /// Whether `node` is among [`Voter::seats`].
     pub(crate) fn is_seated(&self, node: NodeKey) -> bool {
         self.seats().values().any(|seated| *seated == node)
