@@ -10,13 +10,11 @@ use memchr::memmem;
 use super::change::{Change, Entry};
 use super::command::{listed, refused, split_paths, with_nuls};
 use super::findings::Findings;
+use super::redaction::{REDACTED, Redactor, replace_secret};
 use super::repository::GITLINK;
 use super::task::Oid;
 use super::worktree::Worktree;
 use crate::failure::Failure;
-
-/// What unfinished work has in place of a secret. No program has this word by chance.
-const REDACTED: &str = "KNHK_MESH_REDACTED";
 
 /// A file of the command with a secret in it.
 struct Leak {
@@ -27,6 +25,11 @@ struct Leak {
 }
 
 impl Worktree<'_> {
+    /// For the secrets that the worktree has got so far.
+    pub(crate) fn redactor(&self) -> Redactor {
+        Redactor::new(self.secrets.texts.iter().map(|(text, _)| text.as_str()))
+    }
+
     /// Returns `tree` without secrets. A new file that is only a copy is left out, like the
     /// original. Any other file would be incomplete without its secret, so that is a flaw.
     pub(super) async fn without_secrets(
@@ -143,7 +146,7 @@ impl Worktree<'_> {
         for (text, source) in &self.secrets.texts {
             if memmem::find(&bytes, text.as_bytes()).is_some() && !self.start_has_text(text).await?
             {
-                bytes = redact(&bytes, text.as_bytes());
+                bytes = replace_secret(&bytes, text.as_bytes());
                 leaked.get_or_insert_with(|| source.clone());
             }
         }
@@ -220,14 +223,4 @@ fn has_secret_from(path: &Path, source: &Path) -> Failure {
         source.display()
     );
     refused(&message, "read it from that file, or write a made-up value")
-}
-
-fn redact(contents: &[u8], secret: &[u8]) -> Vec<u8> {
-    let (mut redacted, mut copied) = (Vec::new(), 0);
-    for at in memmem::find_iter(contents, secret) {
-        redacted.extend([&contents[copied..at], REDACTED.as_bytes()].concat());
-        copied = at + secret.len();
-    }
-    redacted.extend(&contents[copied..]);
-    redacted
 }

@@ -26,6 +26,7 @@ mod left_behind;
 mod markers;
 mod private;
 pub(crate) mod python;
+pub(crate) mod redaction;
 mod remote;
 mod replay;
 pub(crate) mod repository;

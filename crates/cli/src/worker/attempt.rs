@@ -277,6 +277,7 @@ impl<'a> Attempt<'a> {
             end = slot.run(request, input, stop, output) => end,
             never = streaming => never,
         };
+        self.logs.end_output();
         match end {
             Ok(end) => Ok(stopped.take().map_or(Ok(end), Err)),
             Err(_) if self.is_stop_signalled().await => Ok(Err(Outcome::Interrupted)),
@@ -479,7 +480,7 @@ impl<'a> Attempt<'a> {
 
     async fn fail(&self, error: String) -> Result<(), Failure> {
         let mut act = TaskAct::new(TaskVerb::Fail, self.task.fence);
-        act.error = Some(error);
+        act.error = Some(self.logs.redacted(&error));
         self.end(act).await
     }
 

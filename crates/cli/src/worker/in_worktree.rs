@@ -168,7 +168,11 @@ impl Attempt<'_> {
         let quoted: String = text.lines().flat_map(|line| ["> ", line, "\n"]).collect();
         self.logs.append(Stream::Stdout, format!("{quoted}\n").as_bytes());
         self.report_what_is_missing(&tree).await;
-        match self.set_up(slot, &mut tree).await? {
+        self.logs.redact_with(tree.redactor());
+        let setup = self.set_up(slot, &mut tree).await?;
+        // The setup may have made further secret files.
+        self.logs.redact_with(tree.redactor());
+        match setup {
             None => {}
             // The earlier attempt may have broken the setup, and only the command can mend that.
             Some(Outcome::Failed(error)) if tree.is_resumed => {
@@ -190,6 +194,8 @@ impl Attempt<'_> {
             }
             (None, _) => Default::default(),
         };
+        let words = self.logs.redacted(&words);
+        let denied = Vec::from_iter(denied.iter().map(|it| self.logs.redacted(it)));
         let (work, flaw) =
             self.capture(&tree, (&text, has_finished), (&words, tokens, &denied)).await;
         let result = work.as_ref().and_then(Work::encode);
@@ -204,7 +210,7 @@ impl Attempt<'_> {
         if let Some(why) = flaw {
             return self.git_step(async { Err(why) }).await.unwrap_or_else(|outcome| outcome);
         }
-        if let Some(question) = question {
+        if let Some(question) = question.map(|it| self.logs.redacted(&it)) {
             let mut act = TaskAct::new(TaskVerb::NeedsInput, self.task.fence);
             act.question = Some(first_bytes(question.trim(), MAX_QUESTION).into());
             return Ok(Outcome::Declared(Box::new(act)));

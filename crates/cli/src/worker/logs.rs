@@ -9,6 +9,7 @@ use tokio::time::sleep;
 
 use crate::control::link::Link;
 use crate::failure::Failure;
+use crate::git::redaction::Redactor;
 use crate::output::formatting::last_bytes;
 use crate::supervisor::Stream;
 
@@ -29,6 +30,7 @@ pub(super) struct Logs<'a> {
     has_streamed: Cell<bool>,
     stdout: RefCell<Tail>,
     stderr: RefCell<Tail>,
+    redactor: RefCell<Redactor>,
 }
 
 #[derive(Default)]
@@ -40,12 +42,32 @@ struct Tail {
     sent: u64,
     /// The position at which the output of the last command begins.
     mark: u64,
+    /// What follows `bytes`, while it could be the start of a secret.
+    withheld: Vec<u8>,
 }
 
 impl<'a> Logs<'a> {
     pub(super) fn new(link: &'a Link, task: String, fence: u64) -> Self {
-        let (has_streamed, stdout, stderr) = Default::default();
-        Logs { link, task, fence, has_streamed, stdout, stderr }
+        let (has_streamed, stdout, stderr, redactor) = Default::default();
+        Logs { link, task, fence, has_streamed, stdout, stderr, redactor }
+    }
+
+    /// Keeps secrets out of all further output, which every member can read.
+    pub(super) fn redact_with(&self, redactor: Redactor) {
+        self.redactor.replace(redactor);
+    }
+
+    /// For a text of the command that reaches the task in another way than the log.
+    pub(super) fn redacted(&self, text: &str) -> String {
+        self.redactor.borrow().redact_text(text)
+    }
+
+    /// Notes that a command has ended, so that no secret goes on from its last bytes.
+    pub(super) fn end_output(&self) {
+        for tail in [&self.stdout, &self.stderr] {
+            let tail = &mut *tail.borrow_mut();
+            tail.bytes.append(&mut tail.withheld);
+        }
     }
 
     /// Sends new output a few times a second. Returns if the node takes no logs.
@@ -94,7 +116,13 @@ impl<'a> Logs<'a> {
     pub(super) fn append(&self, stream: Stream, bytes: &[u8]) {
         let tail = if stream == Stream::Stdout { &self.stdout } else { &self.stderr };
         let mut tail = tail.borrow_mut();
-        tail.bytes.extend(bytes);
+
+        // A secret may arrive in two reads.
+        let redactor = self.redactor.borrow();
+        let mut new = redactor.redact([tail.withheld.as_slice(), bytes].concat());
+        tail.withheld = new.split_off(new.len() - redactor.undecided(&new));
+        tail.bytes.extend(new);
+
         // Trimming only at twice the size keeps the amortised cost per byte constant.
         if tail.bytes.len() > 2 * TAIL_BYTES {
             let excess = tail.bytes.len() - TAIL_BYTES;

@@ -84,6 +84,23 @@ fn a_secret_within_other_work_fails_the_attempt_which_keeps_the_rest() {
 
 #[test]
 #[ignore = "needs git"]
+fn a_secret_that_the_command_prints_is_in_no_log_message_or_error() {
+    let site = site_with_secret();
+    site.add("done", "cat .env; touch x", "");
+    site.add("failed", "cat .env >&2; false", "");
+    site.add("bytewise", "dd if=.env bs=1 status=none >&2; false", "");
+    site.add("unchanged", "cat .env", "");
+    site.work("");
+
+    for id in ["done", "failed", "bytewise", "unchanged"] {
+        let shown = site.show(id).to_string() + &site.ok("ada", &format!("task logs q {id}"));
+        has(&shown, "API_KEY=KNHK_MESH_REDACTED");
+        assert!(!shown.contains(SECRET), "{shown}");
+    }
+}
+
+#[test]
+#[ignore = "needs git"]
 fn dependencies_ordinary_settings_and_what_the_base_has_are_no_secrets() {
     let site = site_with_secret();
     site.add(
