@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 from datetime import date
-from typing import Literal
+from typing import Generic, Literal, TypeVar
 
 import pytest
 from knhk_mesh._values import Decoder
@@ -74,6 +74,18 @@ class Renaming(BaseModel):
         return {"path": fields["file"]}
 
 
+T = TypeVar("T")
+
+
+@dataclass
+class Box(Generic[T]):
+    items: list[T]
+
+
+class Page(BaseModel, Generic[T]):
+    item: T
+
+
 def test_classes_with_the_same_json_are_refused_before_any_task(mesh):
     def tool(call: list[Delete | Read]):
         return call
@@ -98,6 +110,8 @@ def test_classes_with_the_same_json_are_refused_before_any_task(mesh):
         ([date(2020, 1, 2)], list[str | date], "same JSON"),
         ([date(2020, 1, 2)], list[str] | list[date], "same JSON"),
         (Read("a"), dict | Read, "same JSON"),
+        (Box([date(2020, 1, 2)]), Box[date | str], "same JSON"),
+        (Page(item=date(2020, 1, 2)), Page[date | str], "same JSON"),
     ],
 )
 def test_a_value_that_could_be_another_is_refused(value, kind, cause):
@@ -116,6 +130,8 @@ def test_a_value_that_could_be_another_is_refused(value, kind, cause):
         (["tomorrow", "1", 1, 1.5], list[date | int | float | str]),
         ([1, 2], list[int] | tuple[int, ...]),
         ({"other": 1}, Read | dict),
+        (Box(["tomorrow", 1]), Box[date | int | str]),
+        (Page(item=1), Page[int | str]),
     ],
 )
 def test_a_value_that_its_json_identifies_arrives(value, kind):

@@ -133,6 +133,31 @@ def _fields_of_typed_dict(kind: Kind) -> dict[str, Kind]:
     return {}
 
 
+def _generic_class(kind: Kind) -> tuple[Kind, tuple[Kind, ...]]:
+    """`Box` and `(int,)` for `Box[int]`. With such a model, pydantic makes a subclass."""
+    model = getattr(kind, "__pydantic_generic_metadata__", None)
+    if model and model["origin"]:
+        return model["origin"], model["args"]
+    return typing.get_origin(kind), typing.get_args(kind)
+
+
+def _generic_fields(kind: Kind) -> dict[str, Kind]:
+    """The fields of a generic class whose types follow from the arguments of the annotation."""
+    record, arguments = _generic_class(kind)
+    if not _is_record(record):
+        return {}
+
+    given = dict(zip(record.__parameters__, arguments, strict=False))
+    fields: dict[str, Kind] = {}
+    with suppress(NameError):
+        for name, hint in hints_of(record).items():
+            if isinstance(hint, typing.TypeVar):
+                fields[name] = given.get(hint, Any)
+            elif variables := getattr(hint, "__parameters__", ()):
+                fields[name] = hint[tuple(given.get(it, Any) for it in variables)]
+    return fields
+
+
 def _parts(kind: Kind, seen: set[int]) -> Iterator[Kind]:
     """An annotation and those that are nested in it, without the fields of its classes."""
     kind = _unwrap(kind)
@@ -141,7 +166,7 @@ def _parts(kind: Kind, seen: set[int]) -> Iterator[Kind]:
 
     seen.add(id(kind))
     yield kind
-    for inner in (*typing.get_args(kind), *_fields_of_typed_dict(kind).values()):
+    for inner in (*_generic_class(kind)[1], *_fields_of_typed_dict(kind).values()):
         yield from _parts(inner, seen)
 
 
@@ -167,6 +192,7 @@ class Check:
     """That of one annotation.
 
     It looks at no union inside a class, because the sender has read that class back (`_values`).
+    But only the annotation has the arguments of a generic class.
     """
 
     def __init__(self, kind: Kind, builder: Builder) -> None:
@@ -241,9 +267,15 @@ def _wider_subclasses(kind: Kind) -> Iterator[Kind]:
 
 
 def _items(kind: Kind, value: object, plain: object) -> Iterable[tuple[Kind, object, object]]:
-    """The items of a collection, each with its annotation and its JSON."""
-    origin: Kind = typing.get_origin(kind)
-    arguments = typing.get_args(kind)
+    """The items of a collection or a generic class, each with its annotation and its JSON."""
+    origin, arguments = _generic_class(kind)
+    if isinstance(value, RootModel):
+        return [(hint, value.root, plain) for hint in _generic_fields(kind).values()]
+    if isinstance(plain, dict) and (known := _known_keys(origin)):
+        hints, names = _generic_fields(kind), known[0]
+        sent = [(names.get(key) or "", item) for key, item in plain.items()]
+        return [(hints[name], getattr(value, name), item) for name, item in sent if name in hints]
+
     if isinstance(plain, dict) and isinstance(value, dict):
         if isinstance(origin, type) and issubclass(origin, Mapping) and len(arguments) == 2:
             return zip(repeat(arguments[1]), value.values(), plain.values())
