@@ -45,7 +45,7 @@ export class QueueReader {
         throw new MeshError("not_found", `${this.queue} has no batch ${batch}`, help);
     }
 
-    /** The counts of the queue. With `batch`, `forgotten_failed` is that of the batch. */
+    /** The counts of the queue. With `batch`, the `forgotten_` fields are those of the batch. */
     #counts(batch?: string): Promise<Queue> {
         const { client, signal } = this;
         const path = `queues/${escape(this.queue)}`;
@@ -120,13 +120,10 @@ export class QueueReader {
             if (!missing.has(id)) results.set(id, result ?? "");
         }
         if (batch !== undefined) {
-            // Tasks that were forgotten or cleared leave gaps, except at the end of the batch.
             const ids = found.filter((it) => !hasLostId(it)).map(({ id }) => id);
             const numbers = new Set(ids.map((id) => Number(id.slice(batch.length + 1))));
-            const gaps = Math.max(0, [...numbers].reduce((a, b) => Math.max(a, b)) - numbers.size);
-            if (forgotten && !gaps) {
-                this.client.warn(`${queue} has forgotten ${forgotten} tasks, perhaps of ${batch}`);
-            }
+            const size = [...numbers].reduce((a, b) => Math.max(a, b), counts.forgotten_up_to ?? 0);
+            const gaps = size - numbers.size;
             forgotten = Math.max(gaps, counts.forgotten_failed ?? 0);
         }
         const lacks = [];

@@ -3,7 +3,7 @@
 import type { Client, Query } from "./client.js";
 import { escape, type Wire } from "./data.js";
 import { Incomplete, MeshError } from "./errors.js";
-import { hasLostId, type Task } from "./models.js";
+import type { Task } from "./models.js";
 import { loadWhole } from "./payloads.js";
 import { Reader } from "./streams.js";
 import type { Abortable } from "./time.js";
@@ -36,10 +36,9 @@ export class ResultFollower extends Reader<FinishedTask> {
     readonly #query: Query;
     readonly #isResumed: boolean;
     #found: Wire["Finished"][] = [];
-    #last: Wire["Queue"] | undefined;
+    #isLast = false;
+    #missed = 0;
     #count = 0;
-    #done = 0;
-    #batchSize = 0;
 
     constructor(
         client: Client,
@@ -59,14 +58,15 @@ export class ResultFollower extends Reader<FinishedTask> {
     #add(page: Wire["Results"]): void {
         this.#query.after = page.next;
         this.#found = page.results;
-        this.#last = page.last ? page.queue : undefined;
+        this.#isLast = page.last;
+        this.#missed = page.missed ?? 0;
     }
 
     protected async read(): Promise<FinishedTask | undefined> {
         const [{ client }, { signal }] = [this, this.#closing];
         while (!this.#found[0]) {
-            if (this.#last) {
-                this.#checkComplete(this.#last);
+            if (this.#isLast) {
+                this.#checkComplete();
                 return undefined;
             }
             this.#add(await resultPage(client, this.queue, this.#query, signal));
@@ -75,21 +75,12 @@ export class ResultFollower extends Reader<FinishedTask> {
         const whole = await loadWhole(client, task, signal);
         this.#found.shift();
         this.#count++;
-        if (task.state === "done") this.#done++;
-        if (!hasLostId(task)) {
-            this.#batchSize = Math.max(this.#batchSize, Number(task.id.split("-").at(-1)));
-        }
         return { ...whole, cursor };
     }
 
-    #checkComplete(counts: Wire["Queue"]): void {
-        const { done, failed, cancelled, forgotten = 0 } = counts;
-        const { queue } = this;
-        const isBatch = this.#query.batch !== undefined;
-        const known = isBatch ? this.#batchSize : done + failed + cancelled + forgotten;
-        // A forgotten failure at the end of a batch leaves no gap in its ids.
-        const missed = Math.max(known, this.#done + (counts.forgotten_failed ?? 0)) - this.#count;
-        if (missed > 0 && !this.#isResumed) {
+    #checkComplete(): void {
+        const [queue, missed] = [this.queue, this.#missed];
+        if (missed > 0) {
             const summary = `${missed} tasks of ${queue} were forgotten or cleared before they were read`;
             const help = "add them again, and raise `knhk-mesh task budget` if it is used up";
             const details = { results: new Map(), missing: new Map(), forgotten: missed };
@@ -99,9 +90,6 @@ export class ResultFollower extends Reader<FinishedTask> {
             const help =
                 "add them first; tasks are forgotten 7 days after their job ends, or over budget";
             throw new MeshError("not_found", `the queue ${queue} has no such tasks`, help);
-        }
-        if (forgotten && (this.#isResumed || isBatch)) {
-            this.client.warn(`${queue} has forgotten ${forgotten} tasks, perhaps unread ones`);
         }
     }
 

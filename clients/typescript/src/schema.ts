@@ -636,6 +636,11 @@ export interface components {
             forgotten_failed?: number;
             /**
              * Format: uint64
+             * @description With `forgotten_in`, the highest number among the forgotten ids of that batch, if any.
+             */
+            forgotten_up_to?: number;
+            /**
+             * Format: uint64
              * @description Those that are running.
              */
             held: number;
@@ -848,12 +853,14 @@ export interface components {
         Results: {
             /** @description Whether no task of the queue or the batch is unfinished, and all others have been read. */
             last: boolean;
+            /**
+             * Format: uint64
+             * @description With `last`, how many tasks were forgotten or cleared before the stream read them, if any.
+             */
+            missed?: number;
             /** @description The `after` of the next request. */
             next: string;
-            /**
-             * @description The counts of the whole queue, without `questions`, `throttle` and `hold`. If it has
-             *     `forgotten`, results may be missing.
-             */
+            /** @description The counts of the whole queue, without `questions`, `throttle` and `hold`. */
             queue: components["schemas"]["Queue"];
             /** @description There may be none although more follow. */
             results: components["schemas"]["Finished"][];
@@ -1227,6 +1234,11 @@ export interface components {
              * @description How many it may have.
              */
             max_attempts: number;
+            /**
+             * @description Present if this node may lack what was written before the task was added, for its worker, or
+             *     before its result, for its reader: the name of the node that wrote it.
+             */
+            missing_writes?: string | null;
             /**
              * Format: uint64
              * @description Its place in its queue.

@@ -392,7 +392,7 @@ async def load_payloads(client: Client, task: Task, found: Json) -> None:
 
 
 async def _counts(client: Client, queue: str, batch: str | None = None) -> Queue:
-    """The counts of the queue. With `batch`, `forgotten_failed` is that of the batch."""
+    """The counts of the queue. With `batch`, the `forgotten_` fields are those of the batch."""
     counts = await insist(client, "GET", f"queues/{escape(queue)}", forgotten_in=batch)
     return Queue.model_validate(counts)
 
@@ -412,10 +412,7 @@ async def results(client: Client, queue: str, batch: str | None) -> dict[str, Da
     done |= {it.id: it.result or "" for it in long if it.id not in missing}
     if batch is not None:
         numbers = {int(it["id"].rpartition("-")[2]) for it in found if not has_lost_id(it)}
-        # Tasks that were forgotten or cleared leave gaps, except at the end of the batch.
-        gaps = max(numbers) - len(numbers)
-        if forgotten and not gaps:
-            logger.warning("%s has forgotten %d tasks, perhaps of %s", queue, forgotten, batch)
+        gaps = max([counts.forgotten_up_to, *numbers]) - len(numbers)
         forgotten = max(gaps, counts.forgotten_failed)
     if not (missing or forgotten):
         return done

@@ -5,9 +5,9 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from . import _stalls
-from ._client import Client, Json, escape, insist, logger
+from ._client import Client, Json, escape, insist
 from ._errors import Incomplete, MeshError
-from ._queues import STATES, has_lost_id, load_payloads, result_page
+from ._queues import load_payloads, result_page
 from ._time import Duration
 from .models import FinishedTask
 
@@ -39,15 +39,14 @@ class Follower(AsyncIterator[FinishedTask]):
         timeout: Duration | None,
     ) -> None:
         self._timeout = timeout
-        self._client, self._queue, self._batch = client, queue, batch
+        self._client, self._queue = client, queue
         self._query: Json = {"batch": batch, "as_finished": as_finished, "after": after}
         self._query["bodies"] = True
         self._is_resumed = after is not None
         self._found: deque[Json] = deque()
-        self._last: Json = None
+        self._is_last = False
+        self._missed = 0
         self._count = 0
-        self._done = 0
-        self._batch_size = 0
 
     async def start(self) -> None:
         path = f"results/{escape(self._queue)}"
@@ -56,41 +55,32 @@ class Follower(AsyncIterator[FinishedTask]):
     def _add(self, page: Json) -> None:
         self._query["after"] = page["next"]
         self._found.extend(page["results"])
-        self._last = page["queue"] if page["last"] else None
+        self._is_last = page["last"]
+        self._missed = page.get("missed", 0)
 
     async def _wait(self) -> None:
-        while not (self._found or self._last):
+        while not (self._found or self._is_last):
             self._add(await result_page(self._client, self._queue, **self._query))
 
     async def __anext__(self) -> FinishedTask:
-        if not (self._found or self._last):
+        if not (self._found or self._is_last):
             await _stalls.within(self._client, self._queue, self._timeout, self._wait())
         if not self._found:
-            self._check_complete(self._last)
+            self._check_complete()
             raise StopAsyncIteration
         found = self._found[0]
         task = FinishedTask.model_validate({**found["task"], "cursor": found["cursor"]})
         await load_payloads(self._client, task, found["task"])
         self._found.popleft()
         self._count += 1
-        if task.state == "done":
-            self._done += 1
-        if self._batch is not None and not has_lost_id(found["task"]):
-            self._batch_size = max(self._batch_size, int(task.id.rpartition("-")[2]))
         return task
 
-    def _check_complete(self, counts: Json) -> None:
-        queue, forgotten = self._queue, counts.get("forgotten", 0)
-        total = sum(counts[state] for state in STATES) + forgotten
-        expected = total if self._batch is None else self._batch_size
-        # A forgotten failure at the end of a batch leaves no gap in its ids.
-        expected = max(expected, self._done + counts.get("forgotten_failed", 0))
-        if (missed := expected - self._count) > 0 and not self._is_resumed:
+    def _check_complete(self) -> None:
+        queue, missed = self._queue, self._missed
+        if missed:
             message = f"{missed} tasks of {queue} were forgotten or cleared before they were read"
             help = "add them again, and raise `knhk-mesh task budget` if it is used up"
             raise Incomplete("incomplete", message, help, results={}, missing={}, forgotten=missed)
         if not (self._count or self._is_resumed):
             help = "add them first; tasks are forgotten 7 days after their job ends, or over budget"
             raise MeshError("not_found", f"the queue {queue} has no such tasks", help)
-        if forgotten and (self._is_resumed or self._batch is not None):
-            logger.warning("%s has forgotten %d tasks, perhaps unread ones", queue, forgotten)

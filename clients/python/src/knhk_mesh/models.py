@@ -109,6 +109,8 @@ class Letter(_Received):
     """If it belongs to a trace: the parent for the work on it."""
     deliveries: int = 1
     """How often it was handed out since the start of its node, including this time."""
+    missing_writes: str | None = None
+    """The name of the sender's node, if what that had written before has not arrived in time."""
 
     @property
     def is_question(self) -> bool:
@@ -210,6 +212,8 @@ class Task(BaseModel):
     """If it waits for its key: the id of the task that has that, or gets it next."""
     subtask_questions: list[SubtaskQuestion] = []
     """The open questions of its descendants. Only `Mesh.task` returns them."""
+    missing_writes: str | None = None
+    """The name of the worker's node, if what that had written before the result has not arrived."""
 
     @property
     def body_bytes(self) -> bytes | None:
@@ -330,6 +334,8 @@ class Queue(BaseModel):
     """Finished tasks that were dropped for age or room since the queue was last cleared."""
     forgotten_failed: int = 0
     """Those of them that had failed or were cancelled. `wait_for_tasks` adds them to `failed`."""
+    forgotten_up_to: int = 0
+    """For a batch, the highest number among its forgotten ids."""
     epoch: int = 0
     """Rises with each recovery of the leaders."""
     questions: int = 0

@@ -9,6 +9,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use super::file_access::require_file;
 use super::files::{failed, receive};
 use super::subtasks::ParentAttempt;
 use super::tasks::{
@@ -17,7 +18,7 @@ use super::tasks::{
 };
 use super::throttles::{Hold, Throttle};
 use crate::error::Error;
-use crate::operation::{Authority, Call, JsonBody, Needs, Upload, operation};
+use crate::operation::{Authority, Call, JsonBody, Kind, Needs, Upload, operation};
 use crate::types::{Data, NAME};
 
 /// Limit on the queues of each scope that the page shows.
@@ -50,6 +51,9 @@ pub struct Queue {
     /// batch counts.
     #[serde(default, skip_serializing_if = "is_default")]
     pub forgotten_failed: u64,
+    /// With `forgotten_in`, the highest number among the forgotten ids of that batch, if any.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub forgotten_up_to: u64,
     /// The epoch of the voters. If it changes and the queue has fewer tasks, a recovery has lost
     /// them. Only the request for one queue has this, and only after a recovery.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -77,6 +81,7 @@ pub(super) fn queue((name, counts): (String, Counts)) -> Queue {
         cancelled,
         forgotten,
         forgotten_failed: counts.forgotten_failed,
+        forgotten_up_to: 0,
         epoch,
         questions: 0,
         throttle: None,
@@ -110,6 +115,9 @@ async fn read_queues(call: &Call, node: &Mesh) -> Result<Vec<Queue>, Error> {
     let mut counts = BTreeMap::from_iter(with_advice(call, node.queues().await).await?);
     let mut obstacles = BTreeMap::from_iter(with_advice(call, node.queue_obstacles().await).await?);
     obstacles.keys().for_each(|name| _ = counts.entry(name.clone()).or_default());
+    let readable = call.may.readable(Kind::Queue);
+    counts.retain(|name, _| readable.has(name));
+
     let mut all = Vec::new();
     for named in counts {
         let obstacles = obstacles.remove(&named.0).unwrap_or_default();
@@ -139,12 +147,12 @@ operation! {
         route: get("/v1/queues/{name}").in_scope(),
         path: { name: String = json!({ "pattern": NAME }) },
         query: {
-            /// The batch whose tasks `forgotten_failed` counts; without it, the whole queue.
+            /// The batch of `forgotten_failed` and `forgotten_up_to`; without it, the whole queue.
             forgotten_in: Option<String>,
         },
         answer: Queue,
         errors: [; LEADER_ERRORS],
-        needs: Needs::Look,
+        needs: Needs::Read(|op, may| may.read_queue(&op.name)),
         handler: get_queue,
     }
 }
@@ -153,11 +161,13 @@ async fn get_queue(request: GetQueue, call: Call) -> Result<Queue, Error> {
     let GetQueue { name, forgotten_in } = request;
     let mut queue = read_queue(&call, name).await?;
 
-    if queue.forgotten_failed > 0
+    if queue.forgotten > 0
         && let Some(batch) = forgotten_in
     {
-        let count = call.node.queue(&queue.name).forgotten_failed(Some(&batch)).await;
-        queue.forgotten_failed = with_advice(&call, count).await?;
+        let tasks = call.node.queue(&queue.name);
+        let failed = tasks.forgotten_failed(Some(&batch)).await;
+        queue.forgotten_failed = with_advice(&call, failed).await?;
+        queue.forgotten_up_to = with_advice(&call, tasks.forgotten_up_to(&batch).await).await?;
     }
     Ok(queue)
 }
@@ -296,6 +306,7 @@ async fn add_tasks(AddTasks { name, added }: AddTasks, call: Call) -> Result<Vec
     let subtask_call = parent.as_ref().and_then(|parent| parent.call);
     let mut all = Vec::with_capacity(tasks.len());
     for task in tasks {
+        require_file(&call, task.body_file.as_deref()).await?;
         let task = task.into_task()?;
         all.push(match subtask_call {
             Some(subtask_call) => task.call(subtask_call),

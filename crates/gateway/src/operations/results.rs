@@ -9,13 +9,13 @@ use serde_json::json;
 
 use super::inline::{Wanted, describe_inline};
 use super::queues::{Queue, queue};
-use super::tasks::{ID, LEADER_ERRORS, Task, with_advice};
+use super::tasks::{ID, LEADER_ERRORS, Task, is_default, with_advice};
 use super::waits::time_to_wait;
 use crate::error::Error;
 use crate::operation::{Call, JsonBody, Needs, operation};
 use crate::types::NAME;
 
-const CURSOR: &str = "^[0-9]{1,19}-[0-9]{1,19}(-[0-9]{1,20})?$";
+const CURSOR: &str = "^[0-9]{1,19}-[0-9]{1,19}(-[0-9]{1,20})?(([.][0-9]{1,20}){3})?$";
 
 /// A task that is done, failed or cancelled.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
@@ -37,8 +37,10 @@ pub struct Results {
     pub next: String,
     /// Whether no task of the queue or the batch is unfinished, and all others have been read.
     pub last: bool,
-    /// The counts of the whole queue, without `questions`, `throttle` and `hold`. If it has
-    /// `forgotten`, results may be missing.
+    /// With `last`, how many tasks were forgotten or cleared before the stream read them, if any.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub missed: u64,
+    /// The counts of the whole queue, without `questions`, `throttle` and `hold`.
     pub queue: Queue,
 }
 
@@ -63,7 +65,7 @@ operation! {
         },
         answer: Results,
         errors: [; LEADER_ERRORS],
-        needs: Needs::Look,
+        needs: Needs::Read(|op, may| may.read_queue(&op.name)),
         handler: list_results,
     }
 }
@@ -87,6 +89,7 @@ async fn list_results(wanted: ListResults, call: Call) -> Result<Results, Error>
         results: tasks.map(|(task, at)| Finished { task, cursor: at.to_string() }).collect(),
         next: page.next.to_string(),
         last: page.is_last,
+        missed: page.missed,
         queue: queue((name, page.counts)),
     })
 }
@@ -116,7 +119,7 @@ operation! {
         body: { awaited: Awaited },
         answer: Vec<Task>,
         errors: [NotFound; LEADER_ERRORS],
-        needs: Needs::Look,
+        needs: Needs::Read(|op, may| may.read_queue(&op.name)),
         handler: wait_in_order,
     }
 }

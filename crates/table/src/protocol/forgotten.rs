@@ -10,6 +10,20 @@ pub const FAILURES_PER_PAGE: usize = 32;
 /// The most ids of a [`FailureCount`].
 pub const MAX_FAILED_IDS: usize = 64;
 
+/// No id has a space, so a key with this suffix names no batch.
+const END_SUFFIX: &str = " end";
+
+/// The key of the count that is the highest number among the forgotten members of `batch`. It is
+/// stored, exported and merged like the counts of failures. Since version 8.
+pub fn end_key(batch: &str) -> String {
+    format!("{batch}{END_SUFFIX}")
+}
+
+/// The inverse of [`end_key`].
+pub fn batch_of_end_key(key: &str) -> Option<&str> {
+    key.strip_suffix(END_SUFFIX)
+}
+
 /// The tasks that had failed or were cancelled when they were forgotten.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FailureCount {
@@ -24,7 +38,7 @@ pub struct FailureCount {
 pub struct ForgottenFailures {
     /// The queue.
     pub queue: Name,
-    /// `None` for the whole queue, which includes its batches.
+    /// `None` for the whole queue, which includes its batches. It may also be an [`end_key`].
     pub batch: Option<String>,
     /// Those since the queue was last cleared.
     pub failures: FailureCount,

@@ -249,12 +249,16 @@ impl Tasks {
 
     pub(super) fn forget(&mut self, queue: &Name, number: u64, clock: Duration) {
         let counts_failures = self.has_version_6();
+        let notes_ends = self.has_version_8();
         self.at(queue, clock, |edit| {
             let Some(task) = edit.remove(number) else { return };
             if edit.totals.has_version_3() && !task.is_hidden() {
                 edit.queue.forgotten = edit.queue.forgotten.saturating_add(1);
                 if counts_failures && task.state() != Done {
                     edit.queue.count_forgotten_failure(&task.spec.id);
+                }
+                if notes_ends {
+                    edit.queue.note_forgotten_member(&task.spec.id);
                 }
             }
         });

@@ -1,16 +1,21 @@
 //! Counts the forgotten failures of each queue and batch, which would otherwise seem to have
 //! succeeded (ADR 0154). A count ends with the last task of its queue or batch, so the budget
-//! bounds their number.
+//! bounds their number. A batch also keeps its highest forgotten number, because its last members
+//! leave no gap in its ids.
 
 use super::Tasks;
 use super::ids::batch_name;
 use super::queue::Queue;
-use crate::protocol::forgotten::{ForgottenFailures, MAX_FAILED_IDS};
+use crate::protocol::forgotten::{ForgottenFailures, MAX_FAILED_IDS, batch_of_end_key, end_key};
 use crate::protocol::tasks::Task;
 use crate::protocol::{Name, hash_prefix};
 
 fn hash_of_id(id: &str) -> u64 {
     hash_prefix(blake3::hash(id.as_bytes()).as_bytes())
+}
+
+fn is_end_key(key: Option<&str>) -> bool {
+    key.and_then(batch_of_end_key).is_some()
 }
 
 impl Queue {
@@ -36,6 +41,18 @@ impl Queue {
         }
     }
 
+    /// Notes how far the batch of the forgotten task `id` went, unless nothing of it is left.
+    pub(super) fn note_forgotten_member(&mut self, id: &str) {
+        let Some(batch) = batch_name(id) else { return };
+        let Ok(index) = id[batch.len() + 1..].parse::<u64>() else { return };
+        if !self.has_batch(batch) {
+            return;
+        }
+
+        let end = self.forgotten_failures.entry(Some(end_key(batch))).or_default();
+        end.count = end.count.max(index);
+    }
+
     /// A task that is added again replaces its forgotten failure, as a retry would.
     pub(super) fn replace_forgotten_failure(&mut self, id: &str) {
         if self.forgotten_failures.is_empty() {
@@ -59,13 +76,14 @@ impl Queue {
         }
     }
 
-    /// Drops the count of the batch of the removed task `id`, if that was its last member.
+    /// Drops the counts of the batch of the removed task `id`, if that was its last member.
     pub(super) fn prune_forgotten_failures(&mut self, id: &str) {
         if !self.forgotten_failures.is_empty()
             && let Some(batch) = batch_name(id)
             && !self.has_batch(batch)
         {
             self.forgotten_failures.remove(&Some(batch.into()));
+            self.forgotten_failures.remove(&Some(end_key(batch)));
         }
     }
 
@@ -108,23 +126,38 @@ impl Tasks {
         names.flat_map(|name| self.forgotten_failures(name, None, usize::MAX)).collect()
     }
 
-    /// Whether the count of another copy is higher, and was not cleared here since.
+    /// A voter of version 7 would keep these counts after their batches.
+    pub(super) fn drop_batch_ends(&mut self) {
+        for queue in self.queues.values_mut() {
+            queue.forgotten_failures.retain(|key, _| !is_end_key(key.as_deref()));
+        }
+    }
+
+    /// Whether a merge adopts the count of another copy.
     pub(crate) fn lacks_failures(&self, theirs: &ForgottenFailures) -> bool {
+        (self.has_version_8() || !is_end_key(theirs.batch.as_deref())) && self.is_higher(theirs)
+    }
+
+    /// Whether the count of another copy is higher, and was not cleared here since.
+    fn is_higher(&self, theirs: &ForgottenFailures) -> bool {
         let Some(queue) = self.queues.get(&theirs.queue) else { return false };
         let own = queue.forgotten_failures.get(&theirs.batch).map_or(0, |own| own.count);
+        let batch = theirs.batch.as_deref().map(|key| batch_of_end_key(key).unwrap_or(key));
 
         theirs.failures.count > own
-            && theirs.batch.as_ref().is_none_or(|batch| queue.has_batch(batch))
+            && batch.is_none_or(|batch| queue.has_batch(batch))
             && self.journal.last_cleared_ms(&theirs.queue) <= theirs.cleared_ms
     }
 
     /// Adopts the count of another copy, whose tasks have to be here already.
     pub(crate) fn import_failures(&mut self, theirs: ForgottenFailures) {
-        if self.lacks_failures(&theirs)
+        if self.is_higher(&theirs)
             && let Some(queue) = self.queues.get_mut(&theirs.queue)
         {
             // Readers ask for the failures only if the queue has forgotten tasks.
-            queue.forgotten = queue.forgotten.max(theirs.failures.count);
+            let is_end = is_end_key(theirs.batch.as_deref());
+            let at_least = if is_end { 1 } else { theirs.failures.count };
+            queue.forgotten = queue.forgotten.max(at_least);
             queue.forgotten_failures.insert(theirs.batch, theirs.failures);
         }
     }

@@ -5,6 +5,7 @@ use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use knhk_mesh::tasks::Purpose;
 use knhk_mesh_gateway::operations::{GetQueue, GetTask, ListQueues};
 use knhk_mesh_gateway::queues::Queue;
+use knhk_mesh_gateway::tasks::Task;
 use serde_json::json;
 
 use super::git::guards;
@@ -20,7 +21,7 @@ use crate::flags::{InScope, QUEUE_SCOPE};
 use crate::output::formatting::{counted, standalone_value, task_state};
 use crate::output::table::aligned;
 use crate::output::terminal::{escaped, escaped_json};
-use crate::output::{eprint, stdout};
+use crate::output::{eprint, missing_writes_warning, stdout};
 
 pub(super) const NO_LIMIT: &str = "Give up after this time, such as 2m [default: never]";
 
@@ -148,7 +149,7 @@ pub(super) async fn wait(wait: Wait, json: bool) -> Result<(), Failure> {
     until_timeout(&link, async {
         let waiting = async {
             match ids.is_empty() {
-                true => whole_queue(&link, &bar, first).await.map(|counts| (counts, None)),
+                true => whole_queue(&link, &bar, first).await,
                 false => some_tasks(&link, &bar, first, &ids).await,
             }
         };
@@ -166,9 +167,6 @@ pub(super) async fn wait(wait: Wait, json: bool) -> Result<(), Failure> {
             return Err(forgotten_failures(&counts));
         }
         if counts.failed + counts.cancelled == 0 {
-            if ids.is_empty() {
-                return guards::check_branches(&link, &queue).await;
-            }
             return missing_branch.map_or(Ok(()), Err);
         }
         let help = format!("`knhk-mesh task list {queue}` says why, and `task retry` tries again");
@@ -188,7 +186,41 @@ fn forgotten_failures(counts: &Queue) -> Failure {
     Failure::new(Code::Failed, &message, &help)
 }
 
-async fn whole_queue(link: &Link, bar: &ProgressBar, first: Queue) -> Result<Queue, Failure> {
+/// Like [`some_tasks`], for all.
+async fn whole_queue(
+    link: &Link,
+    bar: &ProgressBar,
+    first: Queue,
+) -> Result<(Queue, Option<Failure>), Failure> {
+    let mut counts = until_finished(link, bar, first).await?;
+    let mut missing_branch = None;
+    if counts.failed + counts.cancelled + counts.forgotten_failed > 0 {
+        return Ok((counts, missing_branch));
+    }
+
+    // The counts are the leader's word. The node checks a signature only when the task is read.
+    bar.set_message("checking the results");
+    let mut pages = Pages::new(link, &counts.name, None);
+    while let Some(tasks) = pages.next().await? {
+        for task in &tasks {
+            count_if_rejected(&mut counts, task);
+            if missing_branch.is_none() {
+                missing_branch = guards::check_branch(link, task).await.err();
+            }
+        }
+    }
+    Ok((counts, missing_branch))
+}
+
+/// The leader counts a task as done even if its signature, or that of its result, is wrong.
+fn count_if_rejected(counts: &mut Queue, task: &Task) {
+    if task.rejected.is_some() && matches!(task.state.as_str(), "done" | "failed") {
+        counts.done = counts.done.saturating_sub(1);
+        counts.failed += 1;
+    }
+}
+
+async fn until_finished(link: &Link, bar: &ProgressBar, first: Queue) -> Result<Queue, Failure> {
     let mut counts = first;
     loop {
         let finished = counts.done + counts.failed + counts.cancelled;
@@ -272,6 +304,7 @@ pub(super) async fn result(OneTask { queue, id, at }: OneTask, json: bool) -> Re
         return stdout::print_line(&escaped_json(&view::to_json(&task, git.as_ref()).to_string()));
     }
 
+    eprint(&missing_writes_warning(task.missing_writes.as_deref()));
     if task.signed_by.is_some() && task.result_signed_by.is_none() {
         eprint("warning: the result is unsigned, so only the leader says who has reported it\n");
     }
@@ -283,6 +316,23 @@ pub(super) async fn result(OneTask { queue, id, at }: OneTask, json: bool) -> Re
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_wait_counts_a_rejected_result_as_failed() {
+        let counts = json!({
+            "name": "q", "waiting": 0, "ready": 0, "held": 0, "done": 2, "failed": 0,
+            "cancelled": 0,
+        });
+        let mut counts: Queue = serde_json::from_value(counts).unwrap();
+        for (state, rejected) in [("done", None), ("failed", Some("result"))] {
+            let task = json!({
+                "id": "a", "number": 1, "state": state, "after": [], "attempts": 1, "fence": 1,
+                "max_attempts": 1, "limit_ms": 0, "priority": 0, "rejected": rejected,
+            });
+            count_if_rejected(&mut counts, &serde_json::from_value(task).unwrap());
+        }
+        assert_eq!((counts.done, counts.failed), (1, 1));
+    }
 
     #[test]
     fn a_wait_fails_if_tasks_are_lost_or_leave_unseen_but_not_if_finished_ones_are_cleared() {

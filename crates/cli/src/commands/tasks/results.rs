@@ -5,7 +5,6 @@ use std::collections::VecDeque;
 use clap::Args;
 use indicatif::ProgressBar;
 use knhk_mesh_gateway::operations::{GetQueue, ListResults};
-use knhk_mesh_gateway::queues::Queue;
 use knhk_mesh_gateway::tasks::Task;
 
 use super::outcome::{End, MAX_CONCURRENT_FETCHES, Outcome, Tally, fetch, fetched};
@@ -16,9 +15,8 @@ use crate::control::link::Link;
 use crate::control::queues::{Pages, total};
 use crate::failure::{Code, Failure};
 use crate::flags::{InScope, QUEUE_SCOPE};
-use crate::output::formatting::counted;
+use crate::output::eprint;
 use crate::output::stdout::{self, Reader};
-use crate::output::{eprint, warn};
 
 #[derive(Debug, Args)]
 #[command(mut_arg("scope", |arg| arg.help(QUEUE_SCOPE)))]
@@ -87,10 +85,11 @@ impl Printer<'_> {
         }
     }
 
-    /// Prints what the queue has now. Returns its counts, or `None` if nobody reads the output.
-    async fn list(&mut self) -> Result<Option<Queue>, Failure> {
+    /// Prints what the queue has now. Returns how many tasks are missing, or `None` if nobody reads
+    /// the output.
+    async fn list(&mut self) -> Result<Option<u64>, Failure> {
         let queue = &self.options.queue;
-        let mut before = self.link.call_retrying(GetQueue::new(queue)).await?;
+        let mut counts = self.link.call_retrying(GetQueue::new(queue)).await?;
         let mut pages =
             Pages::new(&self.link, queue, None).for_batch(self.options.batch.as_deref());
         while let Some(tasks) = pages.next().await? {
@@ -99,14 +98,19 @@ impl Printer<'_> {
             }
         }
 
+        let mut expected = total(&counts) + counts.forgotten;
         if let Some(batch) = &self.options.batch {
-            before.forgotten_failed = batch::forgotten_failed(&self.link, queue, batch).await?;
+            let of_batch = GetQueue::new(queue).forgotten_in(batch.clone());
+            counts = self.link.call_retrying(of_batch).await?;
+            expected = self.batch_size.max(counts.forgotten_up_to);
         }
-        Ok(Some(before))
+
+        let expected = expected.max(self.tally.of(End::Done) + counts.forgotten_failed);
+        Ok(Some(expected.saturating_sub(self.tally.total())))
     }
 
     /// Does the same, until no task is unfinished.
-    async fn follow(&mut self) -> Result<Option<Queue>, Failure> {
+    async fn follow(&mut self) -> Result<Option<u64>, Failure> {
         let Results { queue, batch, as_finished, .. } = self.options;
         // A node that is down now is an error. Later, it is taken to be restarting.
         self.link.call_retrying(GetQueue::new(queue)).await?;
@@ -120,7 +124,7 @@ impl Printer<'_> {
             if self.print(tasks).await? == Reader::Gone {
                 return Ok(None);
             } else if page.last {
-                return Ok(Some(page.queue));
+                return Ok(Some(page.missed));
             }
         }
     }
@@ -131,22 +135,16 @@ pub(super) async fn run(options: Results, json: bool) -> Result<(), Failure> {
     let link = Link::in_scope(at)?.persistent().preferring_inline();
     let tally = Tally::default();
     let mut printer = Printer { link: link.clone(), options: &options, json, tally, batch_size: 0 };
-    let mut counts = None;
+    let mut missed = None;
     if *follow || *as_finished {
-        until_timeout(&link, async { printer.follow().await.map(|last| counts = last) }).await?;
+        until_timeout(&link, async { printer.follow().await.map(|last| missed = last) }).await?;
     } else {
-        counts = printer.list().await?;
+        missed = printer.list().await?;
     }
-    let Some(counts) = counts else { return Ok(()) };
-    let Printer { mut tally, batch_size, .. } = printer;
-    let expected = if batch.is_some() { batch_size } else { total(&counts) + counts.forgotten };
-    // A forgotten failure at the end of a batch leaves no gap in its ids.
-    let expected = expected.max(tally.of(End::Done) + counts.forgotten_failed);
-    tally.add(End::Forgotten, expected.saturating_sub(tally.total()));
-    if batch.is_some() && counts.forgotten > 0 {
-        let count = counted(counts.forgotten as usize, "finished task");
-        warn(&format!("warning: the queue has forgotten {count}, perhaps of this batch"), json);
-    }
+    let Some(missed) = missed else { return Ok(()) };
+
+    let mut tally = printer.tally;
+    tally.add(End::Forgotten, missed);
     if tally.total() == 0 {
         let of = batch.as_ref().map(|name| format!(" of the batch {name}")).unwrap_or_default();
         let help = "`knhk-mesh task list` shows the queues; finished tasks are forgotten seven \

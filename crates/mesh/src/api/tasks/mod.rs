@@ -376,10 +376,13 @@ impl Queue {
         if let Some(batch) = batch {
             check_id(batch)?;
         }
+        self.forgotten_count(batch).await
+    }
 
+    async fn forgotten_count(&self, key: Option<&str>) -> Result<u64, TaskError> {
         let client = &self.mesh.inner.leaders.client;
-        let page = client.forgotten_failures(&self.name, batch.map(String::from)).await?;
-        let found = page.first().filter(|first| first.batch.as_deref() == batch);
+        let page = client.forgotten_failures(&self.name, key.map(String::from)).await?;
+        let found = page.first().filter(|first| first.batch.as_deref() == key);
         Ok(found.map_or(0, |found| found.failures.count))
     }
 

@@ -28,7 +28,7 @@ use crate::leaders::raft::log_copy::LogCopy;
 use crate::protocol::settings::Settings;
 
 use crate::protocol::files::Content;
-use crate::protocol::forgotten::ForgottenFailures;
+use crate::protocol::forgotten::{ForgottenFailures, batch_of_end_key};
 use crate::protocol::merge::{MergeItem, MergeTerms};
 use crate::protocol::tasks::{Payload, PayloadRef, Task, TaskState};
 use crate::protocol::{Name, NodeKey, StoredName, content_of, encode, scope_of_region};
@@ -400,10 +400,12 @@ fn settings_fields(settings: &Settings) -> String {
 
 fn failure_fields(forgotten: &ForgottenFailures) -> String {
     let mut line = settings_fields(&Settings::new(forgotten.queue.clone()));
-    if let Some(batch) = &forgotten.batch {
+    let end_of = forgotten.batch.as_deref().and_then(batch_of_end_key);
+    if let Some(batch) = end_of.or(forgotten.batch.as_deref()) {
         let _ = write!(line, r#","batch":{}"#, quoted(batch));
     }
-    let _ = write!(line, r#","forgotten_failed":{}"#, forgotten.failures.count);
+    let field = if end_of.is_some() { "forgotten_up_to" } else { "forgotten_failed" };
+    let _ = write!(line, r#","{field}":{}"#, forgotten.failures.count);
     line
 }
 

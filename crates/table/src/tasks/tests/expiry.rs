@@ -187,6 +187,44 @@ fn forgotten_failures_outlast_a_backup_and_a_merge_but_not_a_clear() {
     assert!(other.failure_counts().is_empty());
 }
 
+/// The budget has taken the successful `job-2` from its unfinished batch.
+fn with_evicted_end(has_version_8: bool) -> Bench {
+    let mut bench = Bench::of_version_6();
+    bench.apply(NOW, vec![Command::Version8 { is_on: has_version_8 }]);
+    bench.add_done("job-2");
+    bench.add_done("job-1");
+    bench.submit("job-0", &[], NOW);
+    bench.pass(3 * RETENTION);
+    bench.limit_to(2);
+    assert_eq!(bench.kept_ids(), ["job-1", "job-0"]);
+    bench.limit_to(600);
+    bench
+}
+
+#[test]
+fn a_batch_keeps_its_highest_forgotten_number_as_long_as_it_has_a_member() {
+    assert!(with_evicted_end(false).failure_counts().is_empty());
+
+    let mut bench = with_evicted_end(true);
+    bench.reload();
+    assert_eq!(bench.failure_counts(), [2]);
+    assert_eq!(bench.successor().failure_counts(), [2]);
+
+    bench.finish_next("q");
+    bench.pass(RETENTION - TTL);
+    bench.add_done("other");
+    bench.pass(TTL);
+    assert_eq!(bench.kept_ids(), ["other"]);
+    assert!(bench.failure_counts().is_empty());
+}
+
+#[test]
+fn a_table_that_returns_to_version_7_has_no_ends_of_batches() {
+    let mut bench = with_evicted_end(true);
+    bench.apply(NOW, vec![Command::Version8 { is_on: false }]);
+    assert!(bench.failure_counts().is_empty());
+}
+
 proptest! {
     #[test]
     fn a_snapshot_has_the_same_references_and_all_finished_tasks_go_in_the_end(

@@ -96,16 +96,6 @@ pub(crate) async fn check_clear(link: &Link, queue: &str) -> Result<Vec<PathBuf>
     Err(Failure::new(Code::Conflict, &format!("{queue} is not cleared: {message}"), &help))
 }
 
-/// Applies [`check_branch`] to a whole queue.
-pub(crate) async fn check_branches(link: &Link, queue: &str) -> Result<(), Failure> {
-    // The wait has ended, so an outage of the voters must not fail it now.
-    let tasks = git_tasks(link, queue).await.unwrap_or_default();
-    for task in &tasks {
-        check_branch(link, task).await?;
-    }
-    Ok(())
-}
-
 /// Fails if `task` is a git task that is done without a branch. A worker that knows no git tasks
 /// takes it for an ordinary one.
 pub(crate) async fn check_branch(link: &Link, task: &Task) -> Result<(), Failure> {
