@@ -320,3 +320,47 @@ fn one_status_says_that_a_lone_message_is_stored_and_read() {
     assert!(world.run_until(world.now() + ms(20), has_status));
     assert_eq!(states(&world, 0), [State::Read]);
 }
+
+#[test]
+fn unread_messages_reach_a_new_disk_although_their_sender_has_restarted() {
+    // With four links each, most nodes have no link with each other.
+    let config = Config { chosen_links: 4, max_links: 16, ..Config::default() };
+    for sender_restarts in [false, true] {
+        let mut world = settled(30, config.clone(), 1);
+        let (sender, receiver) = (3, 20);
+        world.send_mail(sender, world.id(receiver), "read");
+        world.run_for(seconds(5));
+        assert_eq!(read(&mut world, receiver), ["read"]);
+        for text in ["one", "two"] {
+            world.send_mail(sender, world.id(receiver), text);
+        }
+        world.run_for(seconds(90));
+
+        world.kill(receiver);
+        if sender_restarts {
+            restart(&mut world, sender);
+            assert_eq!(states(&world, sender), [State::Delivered]);
+        }
+        world.restart(receiver, false, &[0, 1, 2]);
+        world.run_for(seconds(90));
+        assert_eq!(read(&mut world, receiver), ["one", "two"]);
+        assert!(read(&mut world, sender).is_empty());
+    }
+}
+
+#[test]
+fn an_unread_message_returns_once_if_its_receiver_is_retired() {
+    let mut world = settled(3, Config { admission: Admission::Passes, ..Config::default() }, 1);
+    let lost = world.id(2);
+    world.send_mail(0, lost, "unread");
+    world.run_for(seconds(1));
+    assert_eq!(states(&world, 0), [State::Delivered]);
+
+    world.kill(2);
+    world.run_for(seconds(60));
+    world.retire(1, lost, true).unwrap();
+    world.run_for(seconds(60));
+    restart(&mut world, 0);
+    let notices = read(&mut world, 0);
+    assert!(notices.len() == 1 && notices[0].ends_with("gone for good: unread"), "{notices:?}");
+}

@@ -145,7 +145,7 @@ fn the_increment_of_a_full_node_spares_the_other_record_in_the_slot_of_its_share
 }
 
 #[test]
-fn messages_that_their_receiver_has_lost_are_not_shown_as_delivered_or_read() {
+fn messages_that_their_receiver_has_lost_arrive_again() {
     let (mut world, backup) = with_backup(3);
     let states =
         |world: &World| Vec::from_iter(world.node(HOLDER).outbox().sent().map(|sent| sent.state));
@@ -156,14 +156,12 @@ fn messages_that_their_receiver_has_lost_are_not_shown_as_delivered_or_read() {
     world.kill(AUTHOR);
     world.restart_from(AUTHOR, backup, &[HOLDER]);
     world.run_for(seconds(20));
-    assert_eq!(states(&world), [State::Expired]);
+    assert_eq!(world.node(AUTHOR).inbox().count(""), 1);
 
     for _ in 0..3 {
         world.send_mail(HOLDER, world.id(AUTHOR), "later");
         world.run_for(seconds(1));
     }
-    assert_eq!(
-        states(&world),
-        [State::Expired, State::Delivered, State::Delivered, State::Delivered]
-    );
+    assert_eq!(states(&world), [State::Delivered; 4]);
+    assert_eq!(world.node(AUTHOR).inbox().count(""), 4);
 }

@@ -30,6 +30,17 @@ impl Holes {
         self.0.iter().any(|&(after, before)| after < id && id < before)
     }
 
+    /// The holes in which nothing was stored. The oldest of a full list may have been joined with
+    /// another, and then covers the messages between them.
+    pub(super) fn exact(&self) -> impl Iterator<Item = (MailId, MailId)> {
+        let joined = usize::from(self.0.len() == MAX_HOLES);
+        self.0.iter().copied().skip(joined).filter(|(after, before)| after < before)
+    }
+
+    pub(super) fn contain_exactly(&self, id: MailId) -> bool {
+        self.exact().any(|(after, before)| after < id && id < before)
+    }
+
     pub(super) fn add(&mut self, after: MailId, before: MailId) {
         if self.0.len() == MAX_HOLES {
             self.drop_one();

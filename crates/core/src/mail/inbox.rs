@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::marks::{AgentTag, MAX_BEHIND, Marks, Progress, left_out};
 use super::{CAPACITY, Entry, MAX_BATCH, MAX_UNREAD, Mail, MailId, OnDisk, RECEIVED, Status};
-use super::{Holes, deleted, expiry_cutoff, key_of, key_of_last};
+use super::{Holes, LateReads, deleted, expiry_cutoff, key_of, key_of_last};
 use crate::identity::NodeId;
 use crate::time::{Time, WallMs};
 
@@ -67,6 +67,8 @@ struct Sender {
     /// Which messages are on disk.
     marks: Marks,
     unread: BTreeSet<MailId>,
+    /// The ids at which the sender is owed [`LateReads`].
+    unreported: BTreeSet<MailId>,
     size: usize,
     /// The part of `size` that notices take.
     notices_size: usize,
@@ -545,6 +547,19 @@ impl Inbox {
         }
     }
 
+    /// Owes `sender` all late reads again, because it may have missed some.
+    pub(crate) fn repeat_late_reads(&mut self, sender: &NodeId) {
+        if let Some(sender) = self.senders.get_mut(sender) {
+            sender.unreported = sender.unread.iter().skip(MAX_UNREAD - 1).copied().collect();
+        }
+    }
+
+    /// Takes the late reads for one status to `sender`. They are empty when none are left.
+    pub(crate) fn take_late_reads(&mut self, sender: &NodeId) -> LateReads {
+        let Some(sender) = self.senders.get_mut(sender) else { return LateReads::default() };
+        LateReads::take(&mut sender.unreported, &sender.unread)
+    }
+
     /// The acknowledgement for a sender.
     #[must_use]
     pub fn status(&self, of: &NodeId) -> Status {
@@ -566,6 +581,7 @@ impl Inbox {
             marks: sender.marks.clone(),
             full: sender.full.keys().copied().collect(),
             holes: if sender.knows_holes { Holes::default() } else { sender.holes.clone() },
+            late_reads: LateReads::default(),
         }
     }
 
@@ -643,6 +659,9 @@ impl Inbox {
             if let Some(sender) = self.senders.get_mut(&from) {
                 sender.uncount(&mail);
                 sender.unread.remove(&mail.id);
+                if LateReads::is_late(&sender.unread, mail.id) {
+                    sender.unreported.insert(mail.id);
+                }
             }
             self.read.insert(from);
         }

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::{Holes, Mail, MailId, OnDisk, Status, deleted};
+use super::{Holes, LateReads, Mail, MailId, OnDisk, Status, deleted};
 use crate::codec::{Reader, Writer};
 use crate::error::Refused;
 use crate::identity::NodeId;
@@ -37,7 +37,14 @@ impl AgentTag {
 pub(super) fn note(left_out: &BTreeSet<AgentTag>) -> Mail {
     let payload = Bytes::from_iter(left_out.iter().flat_map(|tag| tag.0));
     let (from_agent, to_agent) = Default::default();
-    Mail { id: MailId::default(), from_agent, to_agent, time: WallMs(0), payload }
+    Mail {
+        id: MailId::default(),
+        from_agent,
+        to_agent,
+        time: WallMs(0),
+        payload,
+        written: Default::default(),
+    }
 }
 
 /// The agents that a batch leaves out.
@@ -74,7 +81,7 @@ impl Marks {
         self.behind.retain(|_, mark| *mark < self.last);
     }
 
-    fn write(&self, w: &mut Writer) {
+    pub(super) fn write(&self, w: &mut Writer) {
         self.last.write(w);
         w.u16(self.behind.len() as u16);
         self.behind.iter().for_each(|(tag, mark)| mark.write(w.bytes(&tag.0)));
@@ -109,7 +116,7 @@ impl Marks {
     }
 }
 
-/// The acknowledgement while an agent is behind or full, or there are holes.
+/// The acknowledgement while an agent is behind or full, or there are holes or late reads.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Progress {
     /// Its `is_full` is set only if the inbox is full for all agents.
@@ -119,17 +126,35 @@ pub(crate) struct Progress {
     pub(super) full: BTreeSet<AgentTag>,
     /// Until the sender is known to have seen them.
     pub(super) holes: Holes,
+    pub(crate) late_reads: LateReads,
 }
 
 impl Progress {
     pub(crate) fn of(status: &Status) -> Self {
         let marks = Marks { last: status.last, behind: BTreeMap::new() };
-        Progress { status: status.clone(), marks, full: BTreeSet::new(), holes: Holes::default() }
+        Progress { status: status.clone(), marks, ..Progress::default() }
+    }
+
+    /// Whether the receiver takes `mail` to be stored.
+    pub(super) fn acknowledges(&self, mail: &Mail) -> bool {
+        // Only an agent that is behind needs the hash of its name.
+        if self.marks.behind.is_empty() {
+            return mail.id <= self.marks.last;
+        }
+        mail.id <= self.marks.of(AgentTag::of(&mail.to_agent))
+    }
+
+    /// Whether the message `id` was read, provided that it is acknowledged.
+    pub(super) fn has_read(&self, id: MailId) -> bool {
+        self.status.has_read(id) || self.late_reads.contain(id)
     }
 
     /// Whether a plain [`Status`] carries the same information.
     pub(crate) fn is_plain(&self) -> bool {
-        self.marks.behind.is_empty() && self.full.is_empty() && self.holes.is_empty()
+        self.marks.behind.is_empty()
+            && self.full.is_empty()
+            && self.holes.is_empty()
+            && self.late_reads.is_empty()
     }
 
     pub(crate) fn encode(&self) -> Bytes {
@@ -137,8 +162,11 @@ impl Progress {
         self.status.write(&mut w);
         self.marks.write(&mut w);
         w.u16(self.full.len() as u16).bytes(&note(&self.full).payload);
-        if !self.holes.is_empty() {
+        if !self.holes.is_empty() || !self.late_reads.is_empty() {
             self.holes.write(&mut w);
+        }
+        if !self.late_reads.is_empty() {
+            self.late_reads.write(&mut w);
         }
         w.into_vec().into()
     }
@@ -149,6 +177,8 @@ impl Progress {
         let count = r.count(MAX_BEHIND, 8)?;
         let full = (0..count).map(|_| r.array().map(AgentTag)).collect::<Result<_, _>>()?;
         let holes = if r.remaining() > 0 { Holes::read(&mut r)? } else { Holes::default() };
-        r.end().map(|()| Progress { status, marks, full, holes })
+        let late_reads =
+            if r.remaining() > 0 { LateReads::read(&mut r)? } else { LateReads::default() };
+        r.end().map(|()| Progress { status, marks, full, holes, late_reads })
     }
 }

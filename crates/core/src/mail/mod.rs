@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   send ─> Outbox, disk ── a batch ──> Inbox, disk ─> reader
-//!              '── removes what the receiver has stored <── Status ──'
+//!              '── keeps a copy until it is read <───────── Status ──'
 //! ```
 //!
 //! A sender's ids increase, even across restarts, and each batch begins with the oldest
@@ -12,8 +12,10 @@
 //! either disk, ids below the last one may never have been stored. The receiver reports those as
 //! holes.
 
+mod copies;
 mod holes;
 mod inbox;
+mod late_reads;
 mod marks;
 mod outbox;
 
@@ -27,10 +29,13 @@ use crate::codec::{Reader, Writer};
 use crate::config::is_name;
 use crate::error::Refused;
 use crate::identity::{Incarnation, NodeId, Seq};
+use crate::position::Written;
 use crate::time::WallMs;
 
+pub(crate) use copies::Copies;
 pub(crate) use holes::Holes;
 pub use inbox::{Inbox, Received, Taken};
+pub(crate) use late_reads::{LATE_READS_VERSION, LateReads};
 pub(crate) use marks::{Marks, Progress};
 pub use outbox::{Backlog, Outbox, Reach, Sent, State};
 
@@ -139,7 +144,13 @@ pub struct Mail {
     pub time: WallMs,
     /// The content.
     pub payload: Bytes,
+    /// The position of the sender when it was sent (ADR 0167). A receiver that has reached it
+    /// empties it before it stores the message. So in an inbox, these writes were missing.
+    pub written: Written,
 }
+
+/// Set in the length of the first name if a position follows the payload. No name is that long.
+const HAS_POSITION: u8 = 0x80;
 
 impl Mail {
     /// The bytes that the message counts against [`CAPACITY`].
@@ -160,33 +171,47 @@ impl Mail {
     /// The length of the encoding.
     #[must_use]
     pub fn wire_len(&self) -> usize {
-        MailId::LEN + 8 + 2 + 2 + self.from_agent.len() + self.to_agent.len() + self.payload.len()
+        let names = self.from_agent.len() + self.to_agent.len();
+        let position = if self.written.is_empty() { 0 } else { Written::LEN };
+        MailId::LEN + 8 + 2 + 2 + names + self.payload.len() + position
     }
 
     fn write(&self, w: &mut Writer) {
         self.id.write(w);
         w.u64(self.time.0);
-        for name in [&self.from_agent, &self.to_agent] {
-            w.u8(name.len() as u8).bytes(name.as_bytes());
-        }
+        let flag = if self.written.is_empty() { 0 } else { HAS_POSITION };
+        w.u8(self.from_agent.len() as u8 | flag).bytes(self.from_agent.as_bytes());
+        w.u8(self.to_agent.len() as u8).bytes(self.to_agent.as_bytes());
         w.u16(self.payload.len() as u16).bytes(&self.payload);
+        if !self.written.is_empty() {
+            self.written.write(w);
+        }
     }
 
     fn read(r: &mut Reader<'_>) -> Result<Self, Refused> {
         let id = MailId::read(r)?;
         let time = WallMs(r.u64()?);
-        let from_agent = read_name(r)?;
-        let to_agent = read_name(r)?;
+        let first = r.u8()?;
+        let from_agent = read_name(first & !HAS_POSITION, r)?;
+        let to_agent = read_name(r.u8()?, r)?;
         let len = usize::from(r.u16()?);
         // Copy, so that the message does not keep the whole batch in memory.
         let payload = Bytes::copy_from_slice(r.take(len)?);
-        Ok(Mail { id, from_agent, to_agent, time, payload })
+
+        let mut written = Written::default();
+        if first & HAS_POSITION != 0 {
+            written = Written::read(r)?;
+            // A message has only one encoding.
+            if written.is_empty() {
+                return Err(Refused::Malformed);
+            }
+        }
+        Ok(Mail { id, from_agent, to_agent, time, payload, written })
     }
 }
 
-fn read_name(r: &mut Reader<'_>) -> Result<String, Refused> {
-    let len = usize::from(r.u8()?);
-    let name = core::str::from_utf8(r.take(len)?).map_err(|_| Refused::Malformed)?;
+fn read_name(len: u8, r: &mut Reader<'_>) -> Result<String, Refused> {
+    let name = core::str::from_utf8(r.take(len.into())?).map_err(|_| Refused::Malformed)?;
     if name.is_empty() || is_name(name) { Ok(name.into()) } else { Err(Refused::Malformed) }
 }
 
@@ -248,6 +273,11 @@ impl Status {
         let unread = (0..count).map(|_| MailId::read(r)).collect::<Result<Vec<_>, _>>()?;
         let rises = unread.is_sorted_by(|a, b| a < b);
         if rises { Ok(Status { last, is_full, unread }) } else { Err(Refused::Malformed) }
+    }
+
+    /// The id up to which the list of unread messages is complete.
+    fn listed_up_to(&self) -> MailId {
+        self.unread.get(MAX_UNREAD - 1).copied().unwrap_or(self.last)
     }
 
     fn has_read(&self, id: MailId) -> bool {

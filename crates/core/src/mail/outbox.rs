@@ -1,14 +1,15 @@
-//! The outbox: direct messages that wait for their receivers, and the delivery state of recent
-//! ones.
+//! The outbox: direct messages that wait for their receivers, the copies of those that wait for
+//! their readers, and the delivery state of recent ones.
 
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::MAIL_DISCOUNT;
-use super::marks::{AgentTag, Progress, note};
-use super::{CAPACITY, Entry, MAX_BATCH, MAX_MAILS, Mail, MailId, OnDisk, QUEUED};
+use super::marks::{AgentTag, Marks, Progress, note};
+use super::{CAPACITY, Copies, Entry, MAX_BATCH, MAX_MAILS, Mail, MailId, OnDisk, QUEUED};
 use super::{deleted, key_of};
 use crate::backoff::Backoff;
+use crate::error::Refused;
 use crate::identity::NodeId;
 use crate::time::{Time, WallMs};
 
@@ -114,7 +115,11 @@ pub struct Backlog {
 #[derive(Debug, Default)]
 pub struct Outbox {
     queues: BTreeMap<NodeId, Queue>,
+    /// The bytes in the queues. The copies get what these leave of the capacity.
     size: usize,
+    copies: Copies,
+    /// During a start: up to which ids each receiver had stored the messages on disk.
+    delivered: Vec<(NodeId, Marks)>,
     sent: VecDeque<(Sent, Loss)>,
 }
 
@@ -185,9 +190,8 @@ impl Queue {
         self.mails.insert(mail.id, mail);
     }
 
-    /// Removes a message, and returns its size.
-    fn remove(&mut self, id: MailId) -> usize {
-        let Some(mail) = self.mails.remove(&id) else { return 0 };
+    fn remove(&mut self, id: MailId) -> Option<Mail> {
+        let mail = self.mails.remove(&id)?;
         let agent = AgentTag::of(&mail.to_agent);
         if let Some(agent_queue) = self.by_agent.get_mut(&agent) {
             agent_queue.ids.remove(&id);
@@ -197,7 +201,16 @@ impl Queue {
             }
         }
         self.size -= mail.size();
-        mail.size()
+        Some(mail)
+    }
+
+    /// Removes and returns the messages up to `marks`.
+    fn take_stored(&mut self, marks: &Marks) -> Vec<Mail> {
+        let mut ids = Vec::new();
+        for (agent, agent_queue) in &self.by_agent {
+            ids.extend(agent_queue.ids.range(..=marks.of(*agent)).copied());
+        }
+        ids.into_iter().filter_map(|id| self.remove(id)).collect()
     }
 
     fn full_agent_queues(&self) -> impl Iterator<Item = &AgentQueue> {
@@ -301,10 +314,77 @@ impl Outbox {
         queue.insert(mail);
     }
 
-    /// When to call [`Outbox::due`] next.
+    /// Restores a row for which [`Copies::is_entry`] holds.
+    pub(crate) fn restore_delivered(&mut self, bytes: &[u8]) -> Result<(), Refused> {
+        self.delivered.push(Marks::decode(bytes)?);
+        Ok(())
+    }
+
+    /// After all rows are restored, takes the delivered messages out of the queues.
+    pub(crate) fn finish_restore(&mut self) {
+        for (to, marks) in core::mem::take(&mut self.delivered) {
+            let Some(queue) = self.queues.get_mut(&to) else { continue };
+            let mails = queue.take_stored(&marks);
+            self.set_states(&mails, State::Delivered);
+
+            for mail in mails {
+                self.size -= mail.size();
+                self.copies.insert(to, mail);
+            }
+            self.copies.check(&to);
+        }
+    }
+
+    fn set_states(&mut self, mails: &[Mail], state: State) {
+        if mails.is_empty() {
+            return;
+        }
+
+        let ids: BTreeSet<MailId> = mails.iter().map(|mail| mail.id).collect();
+        for (sent, loss) in &mut self.sent {
+            if ids.contains(&sent.id) {
+                sent.state = state;
+                *loss = Loss::None;
+            }
+        }
+    }
+
+    /// Deletes the copies whose capacity the queued messages need. Returns the disk changes.
+    pub(crate) fn delete_surplus_copies(&mut self) -> Vec<OnDisk> {
+        let mut on_disk = Vec::new();
+        self.copies.shrink_to(CAPACITY.saturating_sub(self.size), &mut on_disk);
+        on_disk
+    }
+
+    /// Deletes and returns the copies for `to`, whose messages `are_lost` or else have returned.
+    /// Appends the disk changes to `on_disk`.
+    pub(crate) fn delete_copies(
+        &mut self,
+        to: &NodeId,
+        are_lost: bool,
+        on_disk: &mut Vec<OnDisk>,
+    ) -> Vec<Mail> {
+        let mails = self.copies.delete_all(to, on_disk);
+        if are_lost {
+            self.set_states(&mails, State::Expired);
+        }
+        mails
+    }
+
+    /// Has `to` asked for its status until it answers, if it has unread messages of this node.
+    pub(crate) fn check_copies(&mut self, to: &NodeId) {
+        self.copies.check(to);
+    }
+
+    /// The receivers that have to be asked for their status now.
+    pub(crate) fn due_checks(&mut self, now: Time) -> Vec<NodeId> {
+        self.copies.due_checks(now)
+    }
+
+    /// When to call [`Outbox::due`] and [`Outbox::due_checks`] next.
     #[must_use]
     pub(crate) fn next_timeout(&self) -> Time {
-        self.queues.values().map(|queue| queue.next).min().unwrap_or(Time::NEVER)
+        self.queues.values().map(|queue| queue.next).fold(self.copies.next_check(), Time::min)
     }
 
     /// Returns the receivers that are due, each with a batch, or with `None` if there is no link.
@@ -396,11 +476,11 @@ impl Outbox {
         if mails.is_empty() {
             return mails;
         }
-        self.size -= mails.iter().map(|mail| queue.remove(mail.id)).sum::<usize>();
-        let is_given_up = |id| mails.binary_search_by_key(&id, |mail| mail.id).is_ok();
-        for (sent, _) in self.sent.iter_mut().filter(|(sent, _)| is_given_up(sent.id)) {
-            sent.state = State::Expired;
+        for mail in &mails {
+            queue.remove(mail.id);
+            self.size -= mail.size();
         }
+        self.set_states(&mails, State::Expired);
         on_disk.extend(mails.iter().map(|mail| deleted(key_of(QUEUED, mail.id))));
         mails
     }
@@ -419,6 +499,7 @@ impl Outbox {
 
     /// `to` has a new link, so it may have restarted with an older disk.
     pub(crate) fn expect_losses_at(&mut self, to: &NodeId) {
+        self.copies.check(to);
         for (sent, loss) in &mut self.sent {
             if sent.to == *to && *loss == Loss::RuledOut {
                 *loss = Loss::None;
@@ -426,21 +507,16 @@ impl Outbox {
         }
     }
 
-    /// Whether `to` has stored a message that nobody is known to have read.
-    pub(crate) fn has_unread_at(&self, to: &NodeId) -> bool {
-        self.sent().any(|sent| sent.to == *to && sent.state == State::Delivered)
-    }
-
-    /// The queued messages that `told` acknowledges, although `from` has never stored them.
-    pub(crate) fn queued_in_holes(&self, from: &NodeId, told: &Progress) -> Vec<Mail> {
-        let Some(queue) = self.queues.get(from) else { return Vec::new() };
+    /// The messages that `told` acknowledges, although `from` has lost or never stored them.
+    pub(crate) fn in_holes(&self, from: &NodeId, told: &Progress) -> Vec<Mail> {
         if told.holes.is_empty() {
             return Vec::new();
         }
 
-        let mut lost = Vec::new();
+        let mut lost = Vec::from_iter(self.copies.in_holes(from, told).into_iter().cloned());
+        let Some(queue) = self.queues.get(from) else { return lost };
         for (&id, mail) in queue.mails.range(..=told.marks.last) {
-            if told.holes.contain(id) && id <= told.marks.of(AgentTag::of(&mail.to_agent)) {
+            if told.holes.contain(id) && told.acknowledges(mail) {
                 lost.push(mail.clone());
             }
         }
@@ -448,7 +524,7 @@ impl Outbox {
     }
 
     fn update_states(&mut self, from: &NodeId, told: &Progress) {
-        let Progress { status, marks, full, holes } = told;
+        let Progress { status, marks, full, holes, .. } = told;
         let is_per_agent = !marks.behind.is_empty() || !full.is_empty();
 
         for (sent, loss) in &mut self.sent {
@@ -464,14 +540,15 @@ impl Outbox {
             let was_delivered = sent.state == State::Delivered || *loss == Loss::Probable;
 
             *loss = match is_acknowledged {
-                true if holes.contain(sent.id) => Loss::Certain,
+                true if !was_delivered && holes.contain(sent.id) => Loss::Certain,
+                true if holes.contain_exactly(sent.id) => Loss::Certain,
                 true => Loss::RuledOut,
                 false if was_delivered => Loss::Probable,
                 false => Loss::None,
             };
             sent.state = match is_acknowledged {
                 _ if matches!(loss, Loss::Probable | Loss::Certain) => State::Expired,
-                true if status.has_read(sent.id) => State::Read,
+                true if told.has_read(sent.id) => State::Read,
                 true => State::Delivered,
                 _ if status.is_full || agent.is_some_and(|tag| full.contains(&tag)) => {
                     State::InboxFull
@@ -481,25 +558,67 @@ impl Outbox {
         }
     }
 
-    /// Handles a receiver's acknowledgement. Returns the disk changes.
-    pub(crate) fn on_progress(&mut self, now: Time, from: &NodeId, told: &Progress) -> Vec<OnDisk> {
+    /// Handles a receiver's acknowledgement. Returns the disk changes. A receiver that `is_own`
+    /// node has the same disk, so no copies are kept for it.
+    pub(crate) fn on_progress(
+        &mut self,
+        now: Time,
+        from: &NodeId,
+        told: &Progress,
+        is_own: bool,
+    ) -> Vec<OnDisk> {
+        let mut on_disk = Vec::new();
+        self.copies.delete_finished(from, told, &mut on_disk);
+        let missing = self.copies.take_missing(from, told, &mut on_disk);
+        let mut have_copies_changed = !missing.is_empty();
+        self.queue_again(now, from, missing);
         self.update_states(from, told);
 
+        for mail in self.take_stored(now, from, told) {
+            if is_own || told.has_read(mail.id) || told.holes.contain(mail.id) {
+                on_disk.push(deleted(key_of(QUEUED, mail.id)));
+            } else {
+                self.copies.insert(*from, mail);
+                have_copies_changed = true;
+            }
+        }
+
+        if have_copies_changed {
+            on_disk.extend(self.copies.row_of(from, &told.marks));
+        }
+        on_disk
+    }
+
+    /// Queues messages that `to` had stored, and has lost. They keep their ids, so it drops them
+    /// if its status was only late.
+    fn queue_again(&mut self, now: Time, to: &NodeId, mails: Vec<Mail>) {
+        if mails.is_empty() {
+            return;
+        }
+
+        self.set_states(&mails, State::Queued);
+        let queue = self.queues.entry(*to).or_insert_with(|| Queue::new(now));
+        for mail in mails {
+            self.size += mail.size();
+            queue.insert(mail);
+        }
+        queue.send_now(now);
+    }
+
+    /// Takes the messages that `told` acknowledges out of their queue, and lets the next ones go.
+    fn take_stored(&mut self, now: Time, from: &NodeId, told: &Progress) -> Vec<Mail> {
         let Progress { status, marks, full, .. } = told;
         let Some(queue) = self.queues.get_mut(from) else { return Vec::new() };
-        let stored = queue
-            .by_agent
-            .iter()
-            .flat_map(|(agent, agent_queue)| agent_queue.ids.range(..=marks.of(*agent)));
-        let stored: Vec<_> = stored.copied().collect();
-        self.size -= stored.iter().map(|id| queue.remove(*id)).sum::<usize>();
+        let stored = queue.take_stored(marks);
+        self.size -= stored.iter().map(Mail::size).sum::<usize>();
+
         let was_full = core::mem::replace(&mut queue.is_full, status.is_full);
         let has_progress = was_full || !stored.is_empty() || queue.full != *full;
         queue.full.clone_from(full);
         if has_progress && !status.is_full && (queue.sendable() > 0 || queue.mails.is_empty()) {
             queue.send_now(now);
         }
-        stored.into_iter().map(|id| deleted(key_of(QUEUED, id))).collect()
+        stored
     }
 
     /// The last 1,024 messages, oldest first, including those restored from disk at the start.

@@ -13,7 +13,14 @@ const RECEIVER: NodeId = NodeId([2; 32]);
 
 fn mail(id: MailId, len: usize) -> Mail {
     let payload = vec![7; len].into();
-    Mail { id, from_agent: String::new(), to_agent: "eve".into(), time: WallMs(1), payload }
+    Mail {
+        id,
+        from_agent: String::new(),
+        to_agent: "eve".into(),
+        time: WallMs(1),
+        payload,
+        written: Default::default(),
+    }
 }
 
 fn id(seq: u64) -> MailId {
@@ -86,9 +93,9 @@ impl Pair {
         match packet {
             Packet::Status(told) => {
                 let told = Progress::decode(&told.encode()).unwrap();
-                let lost = self.outbox.queued_in_holes(&RECEIVER, &told);
+                let lost = self.outbox.in_holes(&RECEIVER, &told);
                 assert_eq!(lost, [], "without a rollback, no message counts as lost");
-                let on_disk = self.outbox.on_progress(self.now, &RECEIVER, &told);
+                let on_disk = self.outbox.on_progress(self.now, &RECEIVER, &told, false);
                 self.disks[0].waiting.extend(on_disk);
             }
             Packet::Batch(batch) => {
@@ -109,7 +116,9 @@ impl Pair {
     }
 
     fn answer(&mut self) {
-        self.packets.push(Packet::Status(self.inbox.progress(&SENDER)));
+        let mut told = self.inbox.progress(&SENDER);
+        told.late_reads = self.inbox.take_late_reads(&SENDER);
+        self.packets.push(Packet::Status(told));
     }
 
     fn flush(&mut self) {
@@ -134,6 +143,10 @@ impl Pair {
                 self.inbox.restore_marks(sender, marks);
                 continue;
             }
+            if Copies::is_entry(bytes) {
+                self.outbox.restore_delivered(bytes).unwrap();
+                continue;
+            }
             if Holes::is_entry(bytes) {
                 let (sender, holes) = Holes::decode(bytes).unwrap();
                 self.inbox.restore_holes(sender, holes);
@@ -145,6 +158,7 @@ impl Pair {
                 Entry::Last(sender, last) => self.inbox.restore_last(sender, last),
             }
         }
+        self.outbox.finish_restore();
     }
 
     /// Reads a message. The disk has its removal at once.
@@ -343,14 +357,14 @@ fn only_a_status_on_a_new_link_can_take_a_delivery_back() {
     outbox.push(Time::ZERO, RECEIVER, mail(id(1), 10));
     let state_after = |outbox: &mut Outbox, last| {
         let status = Status { last, is_full: false, unread: vec![id(1)] };
-        outbox.on_progress(Time::ZERO, &RECEIVER, &Progress::of(&status));
+        outbox.on_progress(Time::ZERO, &RECEIVER, &Progress::of(&status), false);
         outbox.sent().next().unwrap().state
     };
 
     assert_eq!(state_after(&mut outbox, id(1)), State::Delivered);
     assert_eq!(state_after(&mut outbox, id(0)), State::Delivered, "that status is late");
     outbox.expect_losses_at(&RECEIVER);
-    assert_eq!(state_after(&mut outbox, id(0)), State::Expired);
+    assert_eq!(state_after(&mut outbox, id(0)), State::Queued);
 }
 
 #[test]
@@ -454,8 +468,137 @@ fn a_sender_learns_that_ids_below_those_of_a_forgotten_start_were_never_stored()
     inbox.repeat_holes(&SENDER);
     let told = Progress::decode(&inbox.progress(&SENDER).encode()).unwrap();
 
-    assert_eq!(outbox.queued_in_holes(&RECEIVER, &told), [mail(of_start(5, 0), 1)]);
-    outbox.on_progress(Time::ZERO, &RECEIVER, &told);
+    assert_eq!(outbox.in_holes(&RECEIVER, &told), [mail(of_start(5, 0), 1)]);
+    outbox.on_progress(Time::ZERO, &RECEIVER, &told, false);
     let states = Vec::from_iter(outbox.sent().map(|sent| sent.state));
     assert_eq!(states, [State::Expired, State::Delivered]);
+}
+
+impl Pair {
+    /// The receiver starts with an empty disk, and gets a new link with the sender.
+    fn replace_receiver(&mut self) {
+        self.disks[1] = Disk::default();
+        self.restart(1);
+        self.packets.clear();
+        self.outbox.expect_losses_at(&RECEIVER);
+    }
+
+    fn unread(&self) -> Vec<MailId> {
+        self.inbox.arrived_after(MailId::default()).map(|(_, one)| one.mail.id).collect()
+    }
+}
+
+#[test]
+fn only_unread_messages_are_delivered_again_even_behind_those_of_an_idle_agent() {
+    let mut pair = Pair { starts: 1, others: &["idle"], ..Pair::default() };
+    (0..150).for_each(|_| pair.send());
+    pair.work(200, &["eve"]);
+    let unread = pair.unread();
+    assert_eq!((unread.len(), pair.read.len()), (50, 100));
+
+    pair.restart(0);
+    assert!(!pair.outbox.waits_for(&RECEIVER));
+    assert!(pair.outbox.sent().map(|sent| sent.id).eq(unread.iter().copied()));
+    assert!(pair.outbox.sent().all(|sent| sent.state == State::Delivered));
+
+    pair.replace_receiver();
+    pair.work(20, &[]);
+    assert_eq!(pair.unread(), unread);
+    pair.work(100, &["idle"]);
+    assert!(pair.disks[0].content.is_empty());
+}
+
+#[test]
+fn a_receiver_repeats_the_read_receipts_that_a_sender_has_missed() {
+    let mut pair = Pair { starts: 1, others: &["idle"], ..Pair::default() };
+    (0..150).for_each(|_| pair.send());
+    pair.work(20, &[]);
+    (0..100).for_each(|_| pair.read());
+
+    pair.restart(1);
+    pair.inbox.repeat_late_reads(&SENDER);
+    pair.work(2, &[]);
+    assert_eq!(pair.outbox.sent().filter(|sent| sent.state == State::Read).count(), 100);
+}
+
+#[test]
+fn unread_messages_of_many_starts_of_their_sender_do_not_count_as_lost() {
+    let mut pair = Pair { starts: 1, ..Pair::default() };
+    for _ in 0..50 {
+        pair.send();
+        pair.work(3, &[]);
+        pair.restart(0);
+        pair.inbox.repeat_holes(&SENDER);
+    }
+
+    pair.work(3, &[]);
+    assert_eq!(pair.outbox.sent().filter(|sent| sent.state == State::Delivered).count(), 50);
+}
+
+#[test]
+fn a_copy_is_lost_if_a_later_message_reaches_the_new_disk_first() {
+    let mut pair = Pair { starts: 1, ..Pair::default() };
+    pair.send();
+    pair.work(3, &[]);
+    pair.replace_receiver();
+    pair.deliver(Packet::Batch(vec![mail(id(1), 1)]));
+    pair.inbox.stored(&SENDER);
+
+    let told = pair.inbox.progress(&SENDER);
+    assert_eq!(pair.outbox.in_holes(&RECEIVER, &told), [mail(id(0), 100)]);
+    pair.outbox.on_progress(pair.now, &RECEIVER, &told, false);
+    assert_eq!(pair.outbox.in_holes(&RECEIVER, &told), [], "it returns once");
+}
+
+#[test]
+fn copies_never_take_the_capacity_of_new_messages() {
+    let mut outbox = Outbox::default();
+    let other = NodeId([3; 32]);
+    let mut deleted = Vec::new();
+    for seq in 0..1_200 {
+        let (to, mail) = (if seq == 0 { other } else { RECEIVER }, mail(id(seq), 60_000));
+        assert_eq!(outbox.is_full_for(&to, &mail), None);
+        outbox.push(Time::ZERO, to, mail);
+        deleted.extend(outbox.delete_surplus_copies());
+
+        let status = Status { last: id(seq), is_full: false, unread: (0..16).map(id).collect() };
+        outbox.on_progress(Time::ZERO, &to, &Progress::of(&status), false);
+    }
+
+    // The oldest ones of the receiver with the most have gone.
+    let surplus = 1_200 - CAPACITY / 60_256;
+    let expected = (1..).take(surplus).map(|seq| key_of(QUEUED, id(seq)));
+    assert!(deleted.into_iter().map(|(key, _)| key).eq(expected));
+}
+
+#[test]
+fn late_reads_have_these_bytes_and_have_to_rise() {
+    let unread = (0..16).chain([20]).map(id).collect();
+    let late_reads = LateReads::take(&mut [id(17), id(18)].into(), &unread);
+    let told = Progress { late_reads, ..Progress::default() };
+
+    let mut w = Writer::default();
+    w.bytes(&Progress::default().encode()).u16(0).u16(1).u64(1).u64(15).u64(1).u64(20);
+    assert_eq!(told.encode(), w.into_vec());
+    assert_eq!([15, 16, 19, 20].map(|seq| told.has_read(id(seq))), [false, true, true, false]);
+
+    let mut w = Writer::default();
+    w.bytes(&Progress::default().encode()).u16(0).u16(1).u64(1).u64(20).u64(1).u64(15);
+    assert_eq!(Progress::decode(&w.into_vec()), Err(Refused::Malformed));
+}
+
+#[test]
+fn a_position_stays_with_its_message_on_the_wire_and_on_disk() {
+    let written = crate::position::Written::from_words([1, 2, 3, 4, 5]);
+    let id = MailId { incarnation: Incarnation(1), seq: Seq(2) };
+    let mail = Mail { from_agent: "ada".into(), written, ..mail(id, 10) };
+
+    let mut w = crate::codec::Writer::default();
+    write_batch(&mut w, core::slice::from_ref(&mail));
+    let bytes = w.into_vec();
+    assert_eq!(bytes.len(), mail.wire_len());
+    assert_eq!(read_batch(&mut crate::codec::Reader::new(&bytes)), Ok(vec![mail.clone()]));
+
+    let entry = Entry::Received(id, Received { sender: SENDER, mail });
+    assert_eq!(Entry::decode(&entry.encode().1), Ok(entry));
 }

@@ -23,7 +23,7 @@ pub(crate) struct Context<'a> {
     /// The latest stamp that the node has given or seen.
     pub(crate) latest_stamp: Hlc,
     pub(crate) incarnation: Incarnation,
-    /// The phase that writers see, which differs while the node yields to a newer process.
+    /// The phase that writers see, which differs while the node yields to a twin.
     pub(crate) shown_phase: Phase,
     pub(crate) roster: Roster<'a>,
     pub(crate) version: &'a MeshVersion,

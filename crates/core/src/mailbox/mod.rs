@@ -23,9 +23,10 @@ use std::collections::{BTreeMap, VecDeque};
 
 use crate::error::Refused;
 use crate::identity::{NodeId, PeerIx};
-use crate::mail::{Draft, Entry, Holes, Inbox, MailId, Marks, Outbox};
+use crate::mail::{Copies, Draft, Entry, Holes, Inbox, MailId, Marks, Outbox};
 use crate::messages::sink::WriteId;
 use crate::phase::Phase;
+use crate::position::Written;
 use crate::time::Time;
 use reading::Reading;
 use receiving::PendingWrite;
@@ -42,7 +43,7 @@ pub(crate) struct Mailbox {
     /// The last id of a message that was sent, or the last place in the inbox.
     last_id: MailId,
     /// Messages that were sent before the node was ready.
-    waiting: VecDeque<(WriteId, Draft)>,
+    waiting: VecDeque<(WriteId, Draft, Written)>,
     /// At most one for each sender, because its completion acknowledges all that was accepted.
     writing: VecDeque<PendingWrite>,
     /// When to send the batched read receipts.
@@ -75,6 +76,8 @@ impl Mailbox {
         } else if Holes::is_entry(bytes) {
             let (sender, holes) = Holes::decode(bytes)?;
             self.inbox.restore_holes(sender, holes);
+        } else if Copies::is_entry(bytes) {
+            self.outbox.restore_delivered(bytes)?;
         } else {
             match Entry::decode(bytes)? {
                 Entry::Queued(to, mail) => self.outbox.restore(now, to, mail),
@@ -83,6 +86,11 @@ impl Mailbox {
             }
         }
         Ok(())
+    }
+
+    /// Call this after the last [`Mailbox::restore`].
+    pub(crate) fn finish_restore(&mut self) {
+        self.outbox.finish_restore();
     }
 
     /// When to call [`Mailbox::on_timeout`] next.
@@ -107,6 +115,7 @@ impl Mailbox {
             return Vec::new();
         }
 
+        self.run_checks(context);
         self.return_undelivered(context);
         self.send_batches(context);
         self.send_lone_statuses(context, context.now);
@@ -122,8 +131,8 @@ impl Mailbox {
         if self.inbox.knows(node) {
             self.inbox.told(node);
             self.inbox.repeat_holes(node);
+            self.inbox.repeat_late_reads(node);
             self.send_status(context, node);
         }
-        self.ask_for_status(&context.roster, node, context.sink);
     }
 }

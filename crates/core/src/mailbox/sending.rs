@@ -12,6 +12,7 @@ use crate::mail::{Draft, MAX_BATCH, MAX_MAILS, Mail, OnDisk, Reach};
 use crate::messages::sink::WriteId;
 use crate::messages::{Lane, Message, Receipt};
 use crate::phase::Phase;
+use crate::position::Written;
 use crate::presence::Roster;
 use crate::time::Time;
 
@@ -29,8 +30,14 @@ impl Mailbox {
     }
 
     /// Queues a direct message. It is sent at the next timeout, which is due at once.
-    pub(crate) fn send(&mut self, context: &mut Context<'_>, id: WriteId, draft: Draft) {
-        self.waiting.push_back((id, draft));
+    pub(crate) fn send(
+        &mut self,
+        context: &mut Context<'_>,
+        id: WriteId,
+        draft: Draft,
+        written: Written,
+    ) {
+        self.waiting.push_back((id, draft, written));
         self.queue_waiting(context);
     }
 
@@ -40,20 +47,22 @@ impl Mailbox {
             return;
         }
 
-        while let Some((id, draft)) = self.waiting.pop_front() {
-            match self.queue(context, draft) {
+        while let Some((id, draft, written)) = self.waiting.pop_front() {
+            match self.queue(context, draft, written) {
                 Ok((receipt, on_disk)) => {
                     context.persist(vec![(id, receipt)], vec![on_disk]);
                 }
                 Err(why) => context.sink.done(id, Err(why)),
             }
         }
+        context.store_unsynced(self.outbox.delete_surplus_copies());
     }
 
     fn queue(
         &mut self,
         context: &Context<'_>,
         draft: Draft,
+        written: Written,
     ) -> Result<(Receipt, OnDisk), WriteError> {
         let policy = &context.roster.policy;
         if let Some(why) = context.shown_phase.refuses_writes().or_else(|| policy.own_exclusion()) {
@@ -72,7 +81,7 @@ impl Mailbox {
 
         let id = self.last_id.next(context.incarnation);
         let time = context.times.stamping.max(context.latest_stamp.wall());
-        let mail = Mail { id, from_agent, to_agent, time, payload };
+        let mail = Mail { id, from_agent, to_agent, time, payload, written };
         if let Some(waiting) = self.outbox.is_full_for(&to, &mail) {
             return Err(WriteError::OutboxFull { waiting });
         }

@@ -7,9 +7,9 @@ use super::sending::{LINGER, OVERLOADED_PAUSE};
 use super::{Context, Mailbox};
 use crate::error::Refused;
 use crate::identity::{NodeId, PeerIx};
-use crate::mail::{Progress, Status};
-use crate::messages::{Call, Lane, Message, Sink};
-use crate::presence::Roster;
+use crate::mail::{LATE_READS_VERSION, Progress, Status};
+use crate::membership::Presence;
+use crate::messages::{Call, Lane, Message};
 use crate::time::Time;
 
 /// How long read receipts are batched before they are sent.
@@ -86,7 +86,7 @@ impl Mailbox {
         }
     }
 
-    /// Sends the statuses that were delayed, because the node leaves.
+    /// Sends the statuses that were delayed, because the node stops.
     pub(crate) fn send_last_statuses(&mut self, context: &mut Context<'_>) {
         self.send_lone_statuses(context, Time::NEVER);
         for sender in self.inbox.take_news() {
@@ -96,12 +96,39 @@ impl Mailbox {
 
     /// Tells a sender which of its messages are stored, and which were read.
     pub(super) fn send_status(&mut self, context: &mut Context<'_>, sender: &NodeId) {
-        let progress = self.inbox.progress(sender);
-        if *sender == context.me() {
-            return self.apply_progress(context, sender, &progress);
+        let peer = context.roster.linked_peer(sender);
+        if peer.is_none() && *sender != context.me() {
+            return;
         }
-        let Some(peer) = context.roster.linked_peer(sender) else { return };
 
+        let mut progress = self.inbox.progress(sender);
+        progress.late_reads = self.inbox.take_late_reads(sender);
+        if context.version.current() < LATE_READS_VERSION {
+            while !progress.late_reads.is_empty() {
+                progress.late_reads = self.inbox.take_late_reads(sender);
+            }
+        }
+
+        loop {
+            match peer {
+                Some(peer) => self.send_progress(context, sender, peer, &progress),
+                None => self.apply_progress(context, sender, &progress),
+            }
+
+            progress.late_reads = self.inbox.take_late_reads(sender);
+            if progress.late_reads.is_empty() {
+                return;
+            }
+        }
+    }
+
+    fn send_progress(
+        &self,
+        context: &mut Context<'_>,
+        sender: &NodeId,
+        peer: PeerIx,
+        progress: &Progress,
+    ) {
         let message = if progress.is_plain() {
             Message::MailStatus(self.inbox.status(sender))
         } else {
@@ -111,14 +138,30 @@ impl Mailbox {
         context.sink.send(&[peer], Lane::Control, &message);
     }
 
-    /// Asks `node` with an empty batch whether it still has the messages that it had stored. It
-    /// may have been restored, and then does not know this node any more.
-    pub(crate) fn ask_for_status(&self, roster: &Roster<'_>, node: &NodeId, sink: &mut dyn Sink) {
-        if let Some(peer) = roster.linked_peer(node)
-            && self.outbox.has_unread_at(node)
-            && !self.outbox.waits_for(node)
-        {
-            sink.send(&[peer], Lane::Bulk, &Message::Mail(Vec::new()));
+    /// Finds out whether `node` still has the unread messages of this node. Call it when `node` may
+    /// have restarted with another disk, or may be gone.
+    pub(crate) fn check_receiver(&mut self, node: &NodeId) {
+        self.outbox.check_copies(node);
+    }
+
+    /// Asks the receivers whose check is due for their status, with an empty batch. One that has
+    /// lost its disk does not know this node any more, and so sends none by itself.
+    pub(super) fn run_checks(&mut self, context: &mut Context<'_>) {
+        for to in self.outbox.due_checks(context.now) {
+            if context.is_sender_gone(&to) {
+                self.return_copies(context, &to);
+                continue;
+            }
+            // The next batch gets a status anyway.
+            if self.outbox.waits_for(&to) {
+                continue;
+            }
+
+            if let Some(peer) = context.roster.linked_peer(&to) {
+                context.sink.send(&[peer], Lane::Bulk, &Message::Mail(Vec::new()));
+            } else if context.roster.presence(&to) == Some(Presence::Running) {
+                self.dial(context, to);
+            }
         }
     }
 
@@ -141,8 +184,8 @@ impl Mailbox {
     }
 
     fn apply_progress(&mut self, context: &mut Context<'_>, from: &NodeId, told: &Progress) {
-        let lost = self.outbox.queued_in_holes(from, told);
-        let mut on_disk = self.outbox.on_progress(context.now, from, told);
+        let lost = self.outbox.in_holes(from, told);
+        let mut on_disk = self.outbox.on_progress(context.now, from, told, *from == context.me());
 
         if lost.is_empty() {
             // After a power loss the messages are sent again, and the receiver drops duplicates.

@@ -62,7 +62,14 @@ fn a_batch_is_acknowledged_only_when_it_is_on_disk() {
         let (sender, peer) = (id(2), around.mesh.add_linked(2));
         let Draft { to_agent, from_agent, payload, .. } = draft(id(1));
         let id = MailId { incarnation: Incarnation(1), seq: Seq(1) };
-        let mail = Mail { id, from_agent, to_agent, time: TIMES.mesh, payload };
+        let mail = Mail {
+            id,
+            from_agent,
+            to_agent,
+            time: TIMES.mesh,
+            payload,
+            written: Default::default(),
+        };
 
         mailbox.on_batch(&mut around.at(0), peer, &[mail]);
         mailbox.on_timeout(&mut around.at(1_000));
@@ -86,8 +93,8 @@ fn a_member_without_a_link_is_dialled_and_a_stranger_is_refused() {
     let (mut around, mut mailbox) = (Surroundings::new(), Mailbox::default());
     around.mesh.add(2, &Announced::new(1));
 
-    mailbox.send(&mut around.at(0), WriteId(1), draft(id(2)));
-    mailbox.send(&mut around.at(0), WriteId(2), draft(id(3)));
+    mailbox.send(&mut around.at(0), WriteId(1), draft(id(2)), Default::default());
+    mailbox.send(&mut around.at(0), WriteId(2), draft(id(3)), Default::default());
     assert_eq!(around.effects.refused, [(WriteId(2), WriteError::NoReceiver)]);
 
     mailbox.on_timeout(&mut around.at(0));

@@ -10,6 +10,7 @@ use crate::identity::NodeId;
 use crate::mail::{Mail, MailId, NOTICE, OnDisk, Received, TO_FORWARD, expiry_cutoff};
 use crate::time::WallMs;
 
+const GONE: &str = "which is gone for good";
 const NOT_READ: &str = "which did not read it in 7 days";
 /// The longest notice. It has space for the longest message that can be sent, and fits a batch.
 const MAX_NOTICE: usize = 65_000;
@@ -41,6 +42,7 @@ impl Mailbox {
             to_agent: mail.from_agent.clone(),
             time: context.times.stamping,
             payload: text.into(),
+            written: Default::default(),
         }
     }
 
@@ -79,7 +81,7 @@ impl Mailbox {
             }
 
             let (cutoff, why) = match context.is_receiver(&to) {
-                Some(false) => (WallMs(u64::MAX), "which is gone for good"),
+                Some(false) => (WallMs(u64::MAX), GONE),
                 _ => (expiry_cutoff(context.times.verified), "which did not take it in 7 days"),
             };
             // A notice for an agent of this node has nowhere to return to, so it never expires.
@@ -90,6 +92,25 @@ impl Mailbox {
             }
         }
 
+        context.store(on_disk);
+    }
+
+    /// Returns the messages that `to` had stored and not read, now that it is gone.
+    pub(super) fn return_copies(&mut self, context: &mut Context<'_>, to: &NodeId) {
+        let (me, policy) = (context.me(), context.roster.policy);
+        let mut on_disk = Vec::new();
+
+        // A member that leaves returns its unread messages itself.
+        let has_left = policy.member(to).is_some_and(|member| member.left)
+            || policy.store.denial_of(to).is_some_and(|denial| denial.is_of_itself());
+        if has_left {
+            self.outbox.delete_copies(to, false, &mut on_disk);
+        } else if self.outbox.bytes_for(&me) < MAX_UNREAD_NOTICES {
+            for mail in self.outbox.delete_copies(to, true, &mut on_disk) {
+                let notice = self.notice(context, &mail, to, GONE);
+                on_disk.push(self.queue_notice(context, me, notice));
+            }
+        }
         context.store(on_disk);
     }
 

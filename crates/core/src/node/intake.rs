@@ -22,7 +22,7 @@ use crate::crdt::store::{EntryIx, Known};
 use crate::delayed::Delayed;
 use crate::error::Refused;
 use crate::frame::header::{MAX_AHEAD, MAX_CLOCK_SKEW};
-use crate::frame::{Header, Job, Kind, Slot, Tag, Unverified, Verified};
+use crate::frame::{Header, Job, Kind, SignedHeader, Slot, Tag, Unverified, Verified};
 use crate::identity::{Incarnation, PeerIx};
 use crate::membership::Member;
 use crate::messages::{Close, Input, Lane, Message, Sink};
@@ -82,6 +82,16 @@ impl Node {
         if !self.accounts.allows(via, now.mono) {
             return Err(Refused::Rate);
         }
+        self.check_content(now, via, bytes)
+    }
+
+    /// The checks of a message that do not depend on the rate limit.
+    pub(super) fn check_content(
+        &self,
+        now: Now,
+        via: PeerIx,
+        bytes: &Bytes,
+    ) -> Result<Checked, Refused> {
         if bytes.len() > MAX_MESSAGE {
             return Err(Refused::Oversize);
         }
@@ -96,7 +106,7 @@ impl Node {
             return self.check_messages(now, scope, message);
         }
 
-        let scope = self.scope_for(fields)?;
+        let scope = self.scope_for(message.tag(), message.header())?;
         if !self.policy().is_admitted(&fields.author) && !may_prove_admission(&message) {
             return Err(Refused::NotAdmitted);
         }
@@ -120,9 +130,9 @@ impl Node {
     }
 
     /// The scope of a frame, if its author may write there.
-    pub(super) fn scope_for(&self, fields: &Header) -> Result<Scope, Refused> {
-        let scope = self.settings.scope_of(fields.scope).ok_or(Refused::Scope)?;
-        self.policy().check_not_void(&fields.author, fields.incarnation)?;
+    pub(super) fn scope_for(&self, tag: Tag, header: &SignedHeader) -> Result<Scope, Refused> {
+        let scope = self.settings.scope_of(header.fields.scope).ok_or(Refused::Scope)?;
+        self.policy().check_frame(tag, header)?;
         Ok(scope)
     }
 
@@ -143,7 +153,7 @@ impl Node {
         }
 
         // The author may have been denied while the signature was checked.
-        if let Err(why) = self.scope_for(fields) {
+        if let Err(why) = self.scope_for(message.tag(), message.header()) {
             self.on_refused(now, via, why, sink);
             return;
         }
@@ -204,6 +214,7 @@ impl Node {
         };
         self.counters.merged += u64::from(merged.won);
         self.counters.stale += u64::from(merged.stale);
+        self.reach_by_frame(scope, message);
 
         let author = fields.author;
         if author == self.id() {
@@ -376,7 +387,8 @@ impl Node {
 
         // The node's own proof is kept too: repair sends it before the node's own records.
         self.access.renew_proof(&self.settings, author, &live.record);
-        if *author == self.id() {
+        // Of a denied node, the record only has the name and the rights for what is kept.
+        if *author == self.id() || self.store(Scope::Mesh).keeps(author) {
             return;
         }
 
@@ -410,7 +422,7 @@ impl Node {
         self.assign_role(now, peer, sink);
         self.region_known(now, peer, sink);
         self.retry_mail(now, author);
-        self.mailbox.ask_for_status(&self.roster(), author, sink);
+        self.mailbox.check_receiver(author);
         if is_new {
             sink.emit(Event::MemberJoined(*author));
             self.membership.check_soon(now.mono);

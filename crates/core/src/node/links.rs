@@ -237,6 +237,7 @@ impl Node {
 
     /// Removes a node from the directory and closes its link.
     pub(super) fn remove_member(&mut self, node: &NodeId, why: Close, sink: &mut dyn Sink) -> bool {
+        self.mailbox.check_receiver(node);
         if let Some(peer) = self.registry.by_id(node)
             && self.links.get(peer).is_some()
         {

@@ -30,6 +30,7 @@
 //!   gc.rs         the order of the steps of garbage collection
 //!   links.rs      what follows when a link opens or closes
 //!   denials.rs    what follows from a denial, a freeze or a retirement
+//!   keep_lists.rs what a denial keeps
 //! ```
 
 // First, because the other modules use its macros.
@@ -48,9 +49,13 @@ mod gc;
 mod gossip;
 mod intake;
 mod joined;
+mod keep_lists;
 mod links;
 mod mail;
 mod pacing;
+#[cfg(test)]
+mod position_tests;
+mod positions;
 mod presence;
 mod publisher;
 mod regional;
@@ -94,6 +99,7 @@ use crate::pacer::{Pacer, SendBudget};
 use crate::peer_registry::{Directory, PeerRegistry};
 use crate::presence::Presences;
 use crate::pubsub::PubSub;
+use crate::reached::Reached;
 use crate::records::{DEFAULT_TUNING, Records};
 use crate::reputation::Reputations;
 use crate::rng::Rng;
@@ -157,6 +163,8 @@ pub struct Node {
     replicas: [Replica; 2],
     delayed: DelayedFrames,
     records: Records,
+    /// By scope. `None` over a shared directory, where nodes have to be small.
+    reached: Option<Box<[Reached; 2]>>,
 
     // Messages and numbers.
     mailbox: Mailbox,
@@ -221,6 +229,7 @@ impl Node {
         let me = signer.node_id();
         let registry = PeerRegistry::new(me, (&**settings).into());
         let mut node = Self::with_registry(settings, signer, registry, seed, now);
+        node.reached = Some(Box::default());
 
         for record in core::mem::take(&mut restored.records) {
             node.restore_own(now, &record);
@@ -247,6 +256,7 @@ impl Node {
         // These depend on the records of all members.
         node.restore_times(now);
         node.restore_presence(now);
+        node.mailbox.finish_restore();
         node.mailbox.hold_restored(&node.access.policy(access_context!(node)));
 
         node.sweep_erased(now, &mut |_, _, _| ());
@@ -294,6 +304,7 @@ impl Node {
             topology: Topology::new(),
             membership: Membership::new(&settings, &mut rng, now.mono),
             records: Records::new(&settings, now),
+            reached: None,
             timekeeping: Timekeeping::new(now),
             send_budget: SendBudget::default(),
             pacer: Some(Pacer::new(&settings)),

@@ -95,6 +95,10 @@ impl Node {
     pub fn stop(&mut self, now: Now, sink: &mut impl Sink) {
         self.sign_pending(now, sink);
         if self.phase == Phase::Ready {
+            // If the disk is replaced, a sender would deliver again what it takes for unread.
+            let (mailbox, mut context) = self.mailbox_context(now, sink);
+            mailbox.send_last_statuses(&mut context);
+
             self.presences.own.stopped = true;
             self.announce(now, Scope::Mesh, false, sink);
             self.sign_pending(now, sink);
@@ -251,7 +255,7 @@ impl Node {
         }
     }
 
-    fn check_version(&mut self, now: Now, sink: &mut dyn Sink) {
+    pub(super) fn check_version(&mut self, now: Now, sink: &mut dyn Sink) {
         let (version, context) = self.version_context();
         if version.check(&context, now.mono) {
             self.announce_version(now, sink);

@@ -7,26 +7,46 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::{Node, NodeId, Now, Scope};
+use crate::access::Postponed;
 use crate::crdt::store::Known;
 use crate::frame::{Job, Unverified, verify};
 use crate::identity::Incarnation;
-use crate::mail::{Entry, Holes, Marks};
+use crate::mail::{Copies, Entry, Holes, Marks};
 use crate::messages::{Message, Sink};
+use crate::reached::Reached;
 use crate::records::gc::Archive;
 
 impl Node {
     /// Merges one of this node's records, or a denial. Records of a region that the node has left
     /// are skipped.
     pub(super) fn restore_own(&mut self, now: Now, bytes: &Bytes) {
-        if Entry::is_entry(bytes) || Marks::is_entry(bytes) || Holes::is_entry(bytes) {
+        if Entry::is_entry(bytes)
+            || Marks::is_entry(bytes)
+            || Holes::is_entry(bytes)
+            || Copies::is_entry(bytes)
+        {
             if let Err(why) = self.mailbox.restore(now.mono, bytes) {
                 self.counters.refuse(why);
             }
             return;
         }
-        if let Ok(Message::Denial(denial)) = Message::decode(bytes) {
-            self.replicas[0].store.deny(&denial, &mut |_, _| ());
+        if let Some((node, message)) = Postponed::read_row(bytes) {
+            self.access.postponed_mut().add(node, message);
             return;
+        }
+
+        let store = &mut self.replicas[0].store;
+        match Message::decode(bytes) {
+            Ok(Message::Denial(denial)) => {
+                store.deny(&denial, &mut |_, _| ());
+                return;
+            }
+            Ok(Message::KeepList(part)) => {
+                store.deny(&part.denial, &mut |_, _| ());
+                store.put_part(&part);
+                return;
+            }
+            _ => {}
         }
 
         match Unverified::read(bytes).and_then(|message| verify(self.job_for(message))) {
@@ -73,6 +93,7 @@ impl Node {
 
             let Ok(message) = Unverified::read(bytes) else {
                 self.records.restore_note(stores!(self), &me, bytes);
+                self.restore_position(bytes);
                 continue;
             };
 
@@ -80,7 +101,7 @@ impl Node {
             if header.fields.author == self.id() {
                 continue;
             }
-            let Ok(scope) = self.scope_for(&header.fields) else {
+            let Ok(scope) = self.scope_for(message.tag(), &header) else {
                 self.archive_if_revocable(now, &header.fields.author, bytes);
                 continue;
             };
@@ -92,6 +113,7 @@ impl Node {
                 replica.gossip.catch_up(now.mono);
                 self.records.writer.clock.observe(header.fields.hlc_max, now.wall);
                 self.records.repair.refetch.note_restored(header.fields.hlc_max.wall());
+                self.reach_by_frame(scope, &verified);
             }
         }
 
@@ -134,6 +156,9 @@ impl Node {
             }
         }
 
+        if let Some(reached) = &mut self.reached {
+            reached[scope as usize] = Reached::default();
+        }
         self.records.archive = Archive::default();
         self.rewrite_kept(sink);
     }
