@@ -397,9 +397,9 @@ fn a_made_key_writes_at_once_and_a_used_one_asks_its_peers_first() {
 }
 
 #[test]
-fn a_second_process_with_the_same_key_ends_the_first_with_a_code_of_its_own() {
+fn a_second_process_with_the_same_key_ends_with_a_code_of_its_own() {
     let folder = Folder::new();
-    let mut nodes = three(&folder);
+    let nodes = three(&folder);
     nodes[0].tell(&["set", "mine", "old"]);
     nodes.iter().for_each(|node| node.await_value("mine", "old"));
     // Timestamps of the first ten seconds could be of an earlier start with another clock.
@@ -408,11 +408,11 @@ fn a_second_process_with_the_same_key_ends_the_first_with_a_code_of_its_own() {
     std::fs::copy(folder.path("a/node.key"), folder.path("again/node.key")).unwrap();
     let seeds = nodes[1].address.clone();
     let again = Node::start(&folder.path("again"), &["--seeds", seeds.as_str()]);
-    let stops = nodes[0].logged("stopping");
+    let stops = again.logged("stopping");
     assert!(stops["help"].as_str().is_some_and(|help| help.contains("knhk-mesh join")), "{stops}");
-    assert_eq!(nodes[0].process.wait().code(), Some(79));
-    again.tell(&["set", "mine", "new", "--timeout", "60s"]);
-    for node in [&nodes[1], &nodes[2], &again] {
+    assert_eq!(again.exit_code(), Some(79));
+    nodes[0].tell(&["set", "mine", "new", "--timeout", "60s"]);
+    for node in &nodes {
         node.await_value("mine", "new");
     }
 }

@@ -214,7 +214,7 @@ pub enum WriteError {
     /// The operator denied the node, or it was retired.
     #[error("this node was denied or retired, or its inviter was denied")]
     Denied,
-    /// Another process with the same key started later. This one has stopped writing.
+    /// Another process keeps the same key. This one has stopped writing.
     #[error("another process uses the key of this node: run one of them, or give it a new key")]
     KeyInUse,
     /// The record could not be written to disk. It is in memory and was sent to peers.

@@ -16,7 +16,7 @@ pub enum Phase {
     Convicted,
     /// The operator denied the node. Peers refuse all its records.
     Denied,
-    /// Another process with the same key started later. This one has stopped writing.
+    /// Another process keeps the same key. This one has stopped writing.
     KeyInUse,
     /// The node has left the mesh.
     Left,

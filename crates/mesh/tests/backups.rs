@@ -231,10 +231,11 @@ async fn a_member_that_is_restored_beside_its_leader_needs_no_command() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn keys_are_in_a_backup_only_on_request_and_replace_no_others() {
+async fn a_backup_has_the_keys_that_were_asked_for_and_they_replace_no_others() {
     let site = Site::new();
     let [ada, bob] = site.two().await;
-    ada.back_up(site.path("plain")).await.unwrap();
+    ada.back_up_with(site.path("plain"), Keys::LeftOut).await.unwrap();
+    ada.back_up(site.path("usual")).await.unwrap();
     ada.back_up_with(site.path("secret"), Keys::Included).await.unwrap();
     bob.close().await;
     let restore = |file, folder| {
@@ -244,6 +245,7 @@ async fn keys_are_in_a_backup_only_on_request_and_replace_no_others() {
     for name in ["node.key", "operator.key"] {
         let text = std::fs::read_to_string(site.path("ada").join(name)).unwrap();
         let secret = text.lines().last().unwrap().as_bytes();
+        assert_eq!(holds(&site.path("usual"), secret), name == "node.key");
         assert!(holds(&site.path("secret"), secret) && holds(&site.path("new").join(name), secret));
         assert!(
             !holds(&site.path("plain"), secret) && !holds(&site.path("new/state.redb"), secret)
@@ -290,14 +292,14 @@ async fn a_clone_and_its_original_lose_no_write_that_they_acknowledged() {
             let key = format!("{name}/{round}");
             match node.set(&key, "v").await {
                 Ok(_) => acknowledged.push(key),
-                Err(why) => assert_eq!((name, why), ("bob", WriteError::KeyInUse)),
+                Err(why) => assert_eq!((name, why), ("clone", WriteError::KeyInUse)),
             }
         }
         sleep(Duration::from_millis(200)).await;
     }
-    eventually(|| async { !bob.is_yielding().await }).await;
-    assert_eq!(problem_names(&bob).await.first(), Some(&"key_in_use"));
-    agree(&[ada.clone(), clone]).await;
+    eventually(|| async { !clone.is_yielding().await }).await;
+    assert_eq!(problem_names(&clone).await.first(), Some(&"key_in_use"));
+    agree(&[ada.clone(), bob]).await;
     for key in acknowledged {
         assert!(ada.get(&key).await.unwrap().is_some(), "{key} is lost");
     }

@@ -26,7 +26,7 @@ pub(crate) const LOST: u8 = 11;
 pub(crate) const UNANSWERABLE: u8 = 12;
 /// The configuration is wrong (EX_CONFIG of sysexits.h). A service manager should not restart it.
 pub(crate) const BAD_CONFIGURATION: u8 = 78;
-/// Another process uses the key of this node. A restart would end that process.
+/// Another process uses the key of this node. A service manager should not restart it.
 pub(crate) const KEY_IN_USE: u8 = 79;
 /// The command of a claim could not be started.
 pub(crate) const NOT_RUN: u8 = 127;

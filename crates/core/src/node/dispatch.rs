@@ -29,6 +29,9 @@ impl Node {
     }
 
     fn handle_input(&mut self, now: Now, input: Input<'_>, sink: &mut dyn Sink) {
+        if !self.links.is_empty() {
+            self.records.repair.twin.note_online(now.wall);
+        }
         if let Some(via) = input.came_over() {
             self.membership.heard(via, now.mono);
             if !self.charge(now, via, &input, sink.lag()) {
@@ -94,7 +97,9 @@ impl Node {
         let Some(link) = self.links.get_mut(via) else {
             return self.counters.refuse(Refused::UnknownPeer);
         };
-        if link.is_retired() && matches!(message, Message::Denial(_) | Message::Report(_)) {
+        if link.is_retired()
+            && matches!(message, Message::Denial(_) | Message::KeepList(_) | Message::Report(_))
+        {
             return;
         }
 
@@ -117,6 +122,7 @@ impl Node {
 
         match message {
             Message::Denial(denial) => self.on_denial(now, via, denial, sink),
+            Message::KeepList(part) => self.on_keep_list(now, via, part, sink),
             Message::Proofs(proofs) => {
                 if let Err(why) = self.access.on_proofs(&self.settings, proofs) {
                     self.on_refused(now, via, why, sink);

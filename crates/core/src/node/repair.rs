@@ -177,6 +177,14 @@ impl Node {
         scope: Scope,
         fields: &Header,
     ) -> Option<Vec<u8>> {
+        if self.keeps_key_against(now, fields) {
+            // The node cannot write until its next incarnation is on disk.
+            let (writer, ctx) = self.writer_and_context(now, Scope::Mesh);
+            let index = writer.agent_index(ctx).to_vec();
+            self.records.repair.twin.agent_index = Some(index);
+            return None;
+        }
+
         let is_own = scope == Scope::Mesh && fields.author == self.id();
         if !is_own || fields.incarnation >= self.writer_incarnation() {
             return None;
@@ -256,8 +264,14 @@ impl Node {
             return;
         }
 
+        if self.keeps_key_against(now, fields) {
+            self.sign_pending(now, sink);
+            let next = twin::keeping_incarnation(fields.incarnation);
+            return self.start_above(Incarnation(next.0 - 1));
+        }
+
         let now = Now { wall: self.mesh_time(now), ..now };
-        if self.records.writer.process.is_signed_by_twin(fields, chain.incarnation, now) {
+        if self.is_of_twin(now, fields) {
             self.yield_to_twin(now, sink);
         } else {
             self.start_above(fields.incarnation);
@@ -362,7 +376,7 @@ impl Node {
         self.records.repair.twin.hold_writes(until);
     }
 
-    /// Whether this process has met a later one with its key, and is still handing over its
+    /// Whether this process gives way to another one with its key, and is still handing over its
     /// records.
     #[must_use]
     pub const fn is_yielding(&self) -> bool {
@@ -372,6 +386,31 @@ impl Node {
     /// The phase as applications see it.
     pub(super) const fn shown_phase(&self) -> Phase {
         if self.is_yielding() && self.phase.takes_part() { Phase::KeyInUse } else { self.phase }
+    }
+
+    /// Whether another running process has signed this header of the node's key. `now` is in mesh
+    /// time.
+    fn is_of_twin(&self, now: Now, fields: &Header) -> bool {
+        let own = self.writer_incarnation();
+        fields.incarnation == twin::keeping_incarnation(own)
+            || self.records.writer.process.is_signed_by_twin(fields, own, now)
+    }
+
+    /// Whether this header is of a twin that started while this process was online. The twin has
+    /// less to lose then. Otherwise it may have replaced this process long ago.
+    fn keeps_key_against(&self, now: Now, fields: &Header) -> bool {
+        let own = self.writer_incarnation();
+        if fields.author != self.id() || fields.incarnation <= own {
+            return false;
+        }
+        let has_twin_kept_it = fields.incarnation == twin::keeping_incarnation(own);
+        if has_twin_kept_it || self.shown_phase() != Phase::Ready {
+            return false;
+        }
+
+        // An earlier process whose clock was ahead looks the same, and has to be outranked too.
+        let age_of_twin_ms = self.mesh_time(now).0.saturating_sub(fields.incarnation.started_ms());
+        age_of_twin_ms < self.records.repair.twin.online_ms()
     }
 
     fn suspects_twin(&self, now: Now) -> bool {
@@ -395,7 +434,7 @@ impl Node {
         }
     }
 
-    /// Stops writing, because a newer process uses the same key. If both went on, each would start
+    /// Stops writing, because another process keeps the same key. If both went on, each would start
     /// higher incarnations than the other, and this could end in a fork.
     pub(super) fn yield_to_twin(&mut self, now: Now, sink: &mut dyn Sink) {
         if !self.phase.takes_part() || self.is_yielding() {
@@ -439,8 +478,7 @@ impl Node {
         self.sign_pending(now, sink);
 
         let by_mesh_time = Now { wall: self.mesh_time(now), ..now };
-        let is_twin = self.is_yielding()
-            || self.records.writer.process.is_signed_by_twin(fields, own, by_mesh_time);
+        let is_twin = self.is_yielding() || self.is_of_twin(by_mesh_time, fields);
         let (writer, ctx) = self.writer_and_context(now, scope);
         twin::displaced_by(writer, ctx, message, is_twin)
     }

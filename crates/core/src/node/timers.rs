@@ -23,7 +23,7 @@ enum Timer {
     EarlyRequests,
     /// The incarnation has to be written to disk.
     Incarnation,
-    /// The node yields to a newer process with its key.
+    /// The node yields to another process with its key.
     Twin,
     /// A frame or a batch of writes has to be signed.
     Signing,
@@ -107,6 +107,7 @@ impl Node {
         self.mail_timeout(now, sink);
         self.summaries_timeout(now, sink);
         self.version_timeout(now, sink);
+        self.resume_keeping(now, sink);
 
         self.records.archive.drop_oldest(now.mono, self.tuning.archive_time);
         self.sweep_erased(now, &mut |scope, kind, key| sink.changed(scope, kind, key));

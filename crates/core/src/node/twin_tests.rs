@@ -176,3 +176,52 @@ fn two_copies_of_a_disk_from_the_future_start_different_incarnations() {
     let [one, two] = [0, 7].map(|ms| Process::start(ms, &future).node.writer_incarnation());
     assert!(one != two && one.min(two) > Incarnation(1 << 60));
 }
+
+/// A process that has had a link for 20 s, and the copy of its disk from before.
+fn online() -> (Process, Restored) {
+    let mut process = first();
+    let copy = process.copy();
+    for _ in 0..20 {
+        process.handle(Input::LinkUp { node: PEER, dialled: true });
+        process.wait(1_000);
+    }
+    (process, copy)
+}
+
+#[test]
+fn a_process_that_is_online_keeps_the_key_and_its_agents_and_the_newcomer_ends() {
+    for is_restored in [false, true] {
+        let (mut running, copy) = online();
+        running.node.announce_agents(running.now, b"running");
+        running.set("plan", "kept");
+        let mut newcomer = Process::start(21_000, &Restored { outdated: is_restored, ..copy });
+        newcomer.node.end_recovery(&mut newcomer.disk);
+        newcomer.wait(10);
+        newcomer.node.announce_agents(newcomer.now, b"newcomer");
+        assert_eq!(newcomer.set("meanwhile", "kept"), Some(Ok(())));
+
+        running.learn_from(&newcomer);
+        running.wait(10);
+        assert_eq!(running.set("more", "kept"), Some(Ok(())));
+        assert_eq!(running.node.announce_agents(running.now, b"running"), Some(false));
+
+        newcomer.learn_from(&running);
+        assert_eq!(newcomer.set("late", "no"), Some(Err(WriteError::KeyInUse)));
+        running.learn_from(&newcomer);
+        assert!(!running.node.is_yielding());
+        for name in ["plan", "meanwhile", "more"] {
+            assert_eq!(running.get(name), Some("kept".into()), "{name}");
+        }
+    }
+}
+
+#[test]
+fn a_process_that_slept_with_its_links_gives_way_to_its_replacement() {
+    let (mut sleeper, copy) = online();
+    let mut replacement = Process::start(30_000, &copy);
+    replacement.wait(5_000);
+    replacement.set("plan", "new");
+
+    sleeper.learn_from(&replacement);
+    assert!(sleeper.node.is_yielding());
+}

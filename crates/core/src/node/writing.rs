@@ -283,6 +283,9 @@ impl Node {
 
         self.phase = Phase::Ready;
         self.announce(now, Scope::Mesh, false, sink);
+        if let Some(index) = self.records.repair.twin.agent_index.take() {
+            self.announce_agents(now, &index);
+        }
         for scope in Scope::ALL {
             let (writer, ctx) = self.writer_and_context(now, scope);
             writer.open(ctx);

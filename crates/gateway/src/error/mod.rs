@@ -231,7 +231,7 @@ impl From<WriteError> for Error {
             ),
             WriteError::KeyInUse => refused(
                 Code::KeyInUse,
-                "write at the process that started later. To use both, give one of them an empty \
+                "write at the other process with this key. To use both, give one of them an empty \
                  data folder, and let it `knhk-mesh join` as a new member",
             ),
             WriteError::NotStored(_) => refused(

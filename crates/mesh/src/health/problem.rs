@@ -8,6 +8,7 @@ use std::time::Duration;
 use knhk_mesh_core::error::{StoreFault, WriteError, in_words, wrong_clock};
 use knhk_mesh_core::mail::MailId;
 use knhk_mesh_core::{OLDEST_PROTOCOL_VERSION, RELEASE};
+use knhk_mesh_net::transport::OTHER_USER_REMEDY;
 
 use super::obstacle::{Obstacle, ObstacleKind};
 use super::{Credential, Quota};
@@ -27,6 +28,9 @@ pub enum Problem {
          invite`) and join with it"
     )]
     Refused(SocketAddr),
+    /// The same between two nodes without a membership, which have not shown one user's key.
+    #[error("this node and {0} have not shown the same user's key. {OTHER_USER_REMEDY}")]
+    OtherUser(SocketAddr),
     /// The operator removed this node.
     #[error(
         "this node was removed from the mesh. To come back, it needs a new data folder and a new \
@@ -42,7 +46,7 @@ pub enum Problem {
     Convicted,
     /// Another process uses the key.
     #[error(
-        "a process that started later uses this node's key, so this one refuses writes. Stop it. \
+        "another running process uses this node's key, so this one refuses writes. Stop it. \
          To use both, give one an empty data folder, and let it `knhk-mesh join` as a new member"
     )]
     KeyInUse,
@@ -603,7 +607,8 @@ impl Problem {
     #[must_use]
     pub const fn name(&self) -> &'static str {
         match self {
-            Problem::Refused(_) | Problem::InviterDenied | Problem::RenewerDenied => "refused",
+            Problem::Refused(_) | Problem::OtherUser(_) => "refused",
+            Problem::InviterDenied | Problem::RenewerDenied => "refused",
             Problem::Removed => "removed",
             Problem::Convicted => "convicted",
             Problem::KeyInUse => "key_in_use",

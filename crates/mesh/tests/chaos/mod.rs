@@ -246,7 +246,7 @@ fn one_seed_gives_one_trace_and_another_seed_another() {
 }
 
 #[test]
-fn the_older_of_two_processes_with_one_key_stops_before_they_fork_it() {
+fn the_newer_of_two_processes_with_one_key_stops_before_they_fork_it() {
     run(async {
         let mut swarm = Swarm::gather(10, seed(), Delivery::TreeAndRounds).await;
         let older = swarm.nodes.remove(5);
@@ -254,12 +254,12 @@ fn the_older_of_two_processes_with_one_key_stops_before_they_fork_it() {
         sleep(Duration::from_secs(15)).await;
         let younger = swarm.start(Identity::Existing(swarm.key(6)), 77).await;
         assert_eq!(younger.node_id(), older.node_id());
-        younger.set("mine", "new").await.unwrap();
-        sleep(Duration::from_secs(3)).await;
-        assert_eq!(older.status().await.unwrap().phase, Phase::KeyInUse);
-        let refused = older.set("mine", "again").await.err();
+        sleep(Duration::from_secs(30)).await;
+        assert_eq!(younger.status().await.unwrap().phase, Phase::KeyInUse);
+        let refused = younger.set("mine", "again").await.err();
         assert_eq!(refused, Some(WriteError::KeyInUse));
-        swarm.nodes.push(younger);
+        older.set("mine", "new").await.unwrap();
+        swarm.nodes.push(older);
         sleep(Duration::from_secs(15)).await;
         swarm.agreed().await;
         for node in &swarm.nodes {

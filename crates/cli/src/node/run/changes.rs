@@ -130,7 +130,7 @@ impl Service<'_> {
             Phase::KeyInUse => {
                 let help = "leave this one stopped. To use both, give one of them an empty data \
                             folder, and let it `knhk-mesh join` as a new member";
-                let why = "another process started later with the same key";
+                let why = "another process runs with the same key";
                 let fields = [("why", why.into()), ("help", help.into())];
                 self.log.warn("stopping", &fields);
             }

@@ -1,5 +1,7 @@
 //! Twins: two processes with one key, caused by a copied folder or a cloned machine. In each slot
-//! the records of the later process win, so the earlier one yields:
+//! the records of the higher incarnation win, so the process with the lower one yields. A process
+//! that was online when its twin started keeps the key: it takes an incarnation above the twin's
+//! (ADR 0026).
 //!
 //! ```text
 //!   a record of the twin arrives ──> writes are refused ──5 s──> Phase::KeyInUse, links end
@@ -7,7 +9,7 @@
 //! ```
 //!
 //! Peers keep one link per key, so the two processes take turns at being connected. That is why the
-//! earlier one stays for a while: the twin has to get its records, and it has to see what the twin
+//! yielding one stays for a while: the twin has to get its records, and it has to see what the twin
 //! has written. A turn may be too short for a session, so each one begins with a direct exchange of
 //! these records.
 
@@ -25,7 +27,7 @@ use crate::records::context::Context;
 use crate::records::write::ScopeWriter;
 use crate::time::{Time, WallMs};
 
-/// How long the earlier process stays after it has noticed its twin, or has rewritten a record.
+/// How long a yielding process stays after it has noticed its twin, or has rewritten a record.
 const HAND_OVER: Duration = Duration::from_secs(5);
 /// The time after its start by which a connected process is assumed to have its key's records.
 const CAUGHT_UP_MS: u64 = 10_000;
@@ -34,6 +36,12 @@ const CAUGHT_UP_MS: u64 = 10_000;
 const ALERT: Duration = Duration::from_secs(10);
 /// The maximum number of bytes of its newest records that a process sends over a new link.
 const MAX_OFFER: usize = 256 * 1024;
+
+/// A process without links for longer has been offline. Its twin takes them for a few seconds.
+const MAX_OFFLINE_MS: u64 = 10_000;
+/// How far above its twin's incarnation a process goes to keep the key. No start gets there: a
+/// millisecond of the clock is 16,777, and a start that its clock does not lift takes the next one.
+const KEEPING_STEP: u64 = 4_099;
 
 /// What a process does about another one with its key.
 #[derive(Default)]
@@ -44,9 +52,33 @@ pub(crate) struct Twin {
     alert_until: Time,
     /// When this process closes its links, if it has met its twin.
     leaves_at: Option<Time>,
+    /// Since when the process has had links, and when it last had one. These are by the wall
+    /// clock, which goes on while the machine sleeps.
+    online_since: WallMs,
+    last_online: WallMs,
+    /// The index of the agents when this process kept the key. The twin's may have replaced it.
+    pub(crate) agent_index: Option<Vec<u8>>,
+}
+
+/// The incarnation with which a process keeps the key against a `twin`, which recognises it.
+pub(crate) const fn keeping_incarnation(twin: Incarnation) -> Incarnation {
+    Incarnation(twin.0.saturating_add(KEEPING_STEP))
 }
 
 impl Twin {
+    /// Notes that the process has a link.
+    pub(crate) const fn note_online(&mut self, now: WallMs) {
+        if now.0.abs_diff(self.last_online.0) > MAX_OFFLINE_MS {
+            self.online_since = now;
+        }
+        self.last_online = now;
+    }
+
+    /// For how many milliseconds the process had been online when it last had a link.
+    pub(crate) const fn online_ms(&self) -> u64 {
+        self.last_online.0.saturating_sub(self.online_since.0)
+    }
+
     pub(crate) fn next_timeout(&self) -> Option<Time> {
         self.held_until.into_iter().chain(self.leaves_at).min()
     }
