@@ -124,6 +124,7 @@ fn messages_that_nobody_has_read_stay_in_the_inbox() {
 
     // This reader waits for the end of the command before it reads.
     let mut inbox = ada.command(&["inbox"]).stdout(Stdio::piped()).start();
-    assert!(inbox.wait().success());
+    assert_eq!(inbox.wait().code(), Some(4));
     assert_eq!(words(&text(&inbox.finish().stdout)), "m4m5m6");
+    assert_eq!(words(&ada.tell(&["inbox", "--keep"])), "m4m5m6");
 }

@@ -14,14 +14,18 @@ use tokio::sync::{Mutex, Notify};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::access::Needs;
-use super::answer::{Answer, MAX_ITEMS, Page, WARNING};
+use super::answer::{Answer, MAX_ITEMS, Page, WARNING, add_missing_writes};
 use super::session::Session;
 use super::tool::{Call, MAX_WAIT, Tool, seconds, wait_deadline};
 use crate::control::letters::Letters;
 use crate::control::retry::Retry;
 use crate::failure::{Code, Failure};
 use crate::output::formatting::{address, age, seconds_until};
+use crate::output::pipe::is_taken_within;
 use crate::process::boxed;
+
+/// How long the removal of messages waits until the client has read the answer with them.
+const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) fn tools() -> Vec<Tool> {
     let sends = "Sends a message to one agent, also one that is asleep.";
@@ -125,8 +129,9 @@ impl Session {
                 let address = if is_of_both { found.address } else { to };
                 Ok(Receiver { address, state: found.state, is_missing: false })
             }
-            Err(why) if !why.is(Code::NotFound) => Err(with_tools(why)),
-            // The node decides whether it is a node, or an agent that has gone.
+            Err(why) if !why.is_any(&[Code::NotFound, Code::Denied]) => Err(with_tools(why)),
+            // The node decides whether it is a node, or an agent that has gone, and names the
+            // right that is missing.
             _ => Ok(Receiver { address: to, state: None, is_missing: true }),
         }
     }
@@ -177,9 +182,12 @@ async fn ask(Call { session, id, owner, .. }: Call, Ask { to, text, wait_seconds
 
 async fn answer_of(session: Arc<Session>, to: String, text: String, within: Duration) -> Answer {
     let answer = session.link.ask(&to, text.into_bytes(), within).await.map_err(with_tools)?;
-    let Letter { sender, sender_name, sender_agent, message, .. } = answer.parse()?;
+    let Letter { sender, sender_name, sender_agent, message, missing_writes, .. } =
+        answer.parse()?;
     let from = address(sender_agent.as_deref(), sender_name.as_deref(), &sender);
-    Ok(json!({ "from": from, "untrusted": { "text": message }, "warning": WARNING }))
+    let mut shown = json!({ "from": from, "untrusted": { "text": message }, "warning": WARNING });
+    add_missing_writes(&mut shown, missing_writes.as_deref());
+    Ok(shown)
 }
 
 async fn reply(Call { session, .. }: Call, Reply { question_id, text }: Reply) -> Answer {
@@ -247,6 +255,7 @@ fn item(letter: &Letter) -> Json {
     let Letter { id, sender, sender_name, sender_agent, message, at_ms, answer_by_ms, .. } = letter;
     let from = address(sender_agent.as_deref(), sender_name.as_deref(), sender);
     let mut item = json!({ "from": from, "age": age(*at_ms), "untrusted": { "text": message } });
+    add_missing_writes(&mut item, letter.missing_writes.as_deref());
     if let Some(by) = answer_by_ms {
         item["question_id"] = id.as_str().into();
         item["reply_within_seconds"] = seconds_until(*by).into();
@@ -269,11 +278,15 @@ impl Session {
         Ok(page)
     }
 
-    /// Removes the messages from the inbox that were returned at least `ago`.
+    /// Removes the messages from the inbox that were returned at least `ago`, unless the client may
+    /// not have read that answer.
     pub(super) async fn remove_read(&self, ago: Duration) -> Result<(), Failure> {
         let mut returned = self.inbox.returned.lock().await;
         let is_due = returned.as_ref().is_some_and(|returned| returned.at.elapsed() >= ago);
-        if is_due { self.remove(&mut returned).await.map(drop) } else { Ok(()) }
+        if is_due && is_taken_within(READ_TIMEOUT).await {
+            self.remove(&mut returned).await?;
+        }
+        Ok(())
     }
 
     /// Removes the returned messages from the inbox, and returns those that were borrowed but did

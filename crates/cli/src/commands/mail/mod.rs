@@ -1,5 +1,5 @@
 //! `send`, `inbox` and `sent`: direct messages. `inbox` borrows messages, so that no other reader
-//! gets them, and removes each only after it was printed.
+//! gets them, and removes each only after its reader has taken it.
 
 mod questions;
 mod wake;
@@ -20,8 +20,8 @@ use crate::failure::{Failure, Local};
 use crate::flags::ConnectionFlags;
 use crate::output::eprint;
 use crate::output::formatting::{address, age, line_of};
-use crate::output::pipe::ConfirmedStdout;
-use crate::output::stdout::{self, Reader};
+use crate::output::pipe::{ConfirmedStdout, Delivery};
+use crate::output::stdout;
 use crate::output::table::{Column, in_columns};
 use crate::output::terminal::escaped_json;
 use wake::Wake;
@@ -144,7 +144,7 @@ async fn warn_if_exposed(link: &Link, address: &str) {
 async fn read(link: &Link, inbox: &Inbox, json: bool) -> Result<(), Failure> {
     let limit = inbox.connection.timeout.unwrap_or(Duration::MAX);
     let text = |letter: &Letter| if json { in_json(letter) } else { in_lines(link, letter) };
-    let mut wanted = inbox.count.map_or(usize::MAX, usize::from);
+    let wanted = inbox.count.map_or(usize::MAX, usize::from);
     let mut letters = Letters::default();
     if inbox.wait && inbox.keep {
         let unread = timeout(limit, link.until_unread()).await.map_err(|_| no_message(limit))??;
@@ -165,12 +165,25 @@ async fn read(link: &Link, inbox: &Inbox, json: bool) -> Result<(), Failure> {
         let all: String = letters.all.iter().take(wanted).map(text).collect();
         return stdout::write(all.as_bytes()).map(drop);
     }
-    let (mut output, mut reader) = (ConfirmedStdout::new(), Ok(Reader::Present));
-    while wanted > 0 && !letters.all.is_empty() && matches!(reader, Ok(Reader::Present)) {
+    print_and_remove(link, letters, inbox, text).await
+}
+
+/// Prints the borrowed `letters` and those after them, and removes the ones that the reader takes.
+async fn print_and_remove(
+    link: &Link,
+    mut letters: Letters,
+    inbox: &Inbox,
+    text: impl Fn(&Letter) -> String,
+) -> Result<(), Failure> {
+    let mut wanted = inbox.count.map_or(usize::MAX, usize::from);
+    let mut output = ConfirmedStdout::new(inbox.connection.timeout);
+
+    while wanted > 0 && !letters.all.is_empty() {
         let (began, mut taken) = (Instant::now(), 0);
+        let mut delivery = Ok(Delivery::Taken);
         for letter in letters.all.iter().take(wanted) {
-            reader = output.write(text(letter).as_bytes()).await;
-            if !matches!(reader, Ok(Reader::Present)) {
+            delivery = output.write(text(letter).as_bytes()).await;
+            if !matches!(delivery, Ok(Delivery::Taken)) {
                 break;
             }
             taken += 1;
@@ -180,11 +193,31 @@ async fn read(link: &Link, inbox: &Inbox, json: bool) -> Result<(), Failure> {
         }
         letters.remove(link, taken).await?;
         wanted -= taken;
+
+        match delivery? {
+            Delivery::Taken => {}
+            Delivery::ReaderGone => return Ok(()),
+            Delivery::TimedOut => {
+                // The reader may be waiting for the end of this command. The first is in the pipe.
+                let rest: String = letters.all.iter().take(wanted).skip(1).map(&text).collect();
+                stdout::write(rest.as_bytes())?;
+                return Err(not_taken());
+            }
+        }
         if letters.all.is_empty() && letters.has_more {
             letters.fill(link, wanted.min(BATCH_SIZE)).await?;
         }
     }
-    reader.map(drop)
+    Ok(())
+}
+
+fn not_taken() -> Failure {
+    Failure::new(
+        Local::Timeout,
+        &"the reader of the output has not taken a message in time, so it and all later ones stay \
+          in the inbox",
+        "read while the command runs, redirect it to a file, or pass a longer --timeout",
+    )
 }
 
 fn no_message(timeout: Duration) -> Failure {
@@ -238,7 +271,11 @@ fn in_lines(link: &Link, letter: &Letter) -> String {
         Some(count @ 2..) => format!(", handed out {count} times"),
         _ => String::new(),
     };
-    format!("{sender}{to}, {} ago{repeats}: {}\n{how}", age(*at_ms), line_of(message))
+    let missing = match &letter.missing_writes {
+        Some(node) => format!(", earlier writes of {node} are missing"),
+        None => String::new(),
+    };
+    format!("{sender}{to}, {} ago{repeats}{missing}: {}\n{how}", age(*at_ms), line_of(message))
 }
 
 /// The messages that were sent, and their states.
