@@ -34,7 +34,7 @@ import { within, type WaitOptions } from "./stalls.js";
 import { Events, type Stream, type StreamOptions } from "./streams.js";
 import { abortable, ms, type Abortable, type Duration } from "./time.js";
 import { KeyOrder } from "./key-order.js";
-import { update, type JsonEdit, type Edit, type UpdateOptions } from "./update.js";
+import { CONDITION_TIMEOUT, update, type JsonEdit, type Edit, type UpdateOptions } from "./update.js";
 import { encodeValue, serialize } from "./values.js";
 import { work, type WorkOptions } from "./worker.js";
 
@@ -44,12 +44,15 @@ export interface WriteOptions extends Abortable {
 }
 
 export interface DeleteOptions extends Abortable {
-    /** Rejects with `precondition_failed` unless the key has this `version` of `item` at this node. */
+    /**
+     * Rejects with `precondition_failed` unless the key has this `version` of `item`. Of such writes
+     * on one version, at most one succeeds in the mesh. They take the lock of `update`.
+     */
     ifVersion?: string;
 }
 
 export interface SetOptions extends WriteOptions, DeleteOptions {
-    /** Rejects with `precondition_failed` if the key has a value at this node. */
+    /** Rejects with `precondition_failed` if the key has a value. It is checked like `ifVersion`. */
     ifAbsent?: boolean;
 }
 
@@ -174,11 +177,13 @@ export class Mesh implements AsyncDisposable {
     }
 
     #write(method: string, key: Name, body: Data | object, options: SetOptions): Promise<unknown> {
+        const header = precondition(options);
         return this.#client.send(method, `keys/${escape(key)}`, {
             ...(typeof body === "string" || Buffer.isBuffer(body) ? { body } : { json: body }),
             query: { ttl_ms: ms(options.ttl) },
             repeat: "keyed",
-            header: precondition(options),
+            header,
+            waiting: header ? CONDITION_TIMEOUT : 0,
             signal: options.signal,
         });
     }
@@ -269,7 +274,8 @@ export class Mesh implements AsyncDisposable {
 
     /**
      * Stores the file at a path, some bytes, or a stream. Returns when a second lasting member has a
-     * copy. If none takes one, `shortfall` says why.
+     * copy. If none takes one, `shortfall` says why. An ephemeral node fails with `unavailable`
+     * unless one permanent member has a copy.
      */
     async putFile(
         name: string,

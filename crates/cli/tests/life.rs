@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use knhk_mesh_testkit::{Folder, Node, Run, command, text, until};
+use rustix::process::Signal;
 use serde_json::Value;
 
 fn member(folder: &Folder, place: &str, name: &str, how: &[&str]) -> (Node, Value) {
@@ -66,12 +67,12 @@ fn the_line_that_join_and_send_give_frees_the_name_of_a_reinstalled_machine() {
     assert_eq!(bob.get("result").as_deref(), Some("42"));
 
     // The old machine turns up after all, is told, and joins as a new member.
-    let (old, _) = member(&folder, "old", "bob", &["up"]);
-    old.logged("this node was retired");
-    assert_eq!(old.ask(&["set", "k", "v"]).status.code(), Some(8));
-    assert_eq!(old.json(&["status"])["problems"][0]["code"], "retired");
-    assert!(old.tell(&["status"]).lines().next().unwrap().ends_with(": retired"));
-    old.stop();
+    for how in [&["up"][..], &["up", "--detach"]] {
+        let refused = command().args(how).args(["--data-dir", &folder.at("old")]).finish();
+        let said = text(&refused.stderr);
+        assert_eq!(refused.status.code(), Some(8), "{how:?}: {said}");
+        assert!(said.contains("was retired") && said.contains("knhk-mesh join"), "{said}");
+    }
     let (again, _) = joined(&folder, "old", "cy", &ada);
     again.await_members(3);
 
@@ -94,7 +95,7 @@ fn down_fails_for_an_ephemeral_machine_that_holds_the_only_copy_and_a_restart_ha
     let down = job.ask(&["down"]);
     assert_eq!(down.status.code(), Some(1));
     assert!(text(&down.stderr).contains("its 1 record"), "{}", text(&down.stderr));
-    assert_eq!(job.exit_code(), Some(0));
+    assert_eq!(job.exit_code(), Some(1));
 
     let (ada, _) = member(&folder, "ada", "ada", &["up"]);
     let (job, _) = member(&folder, "job", "job", &["up", "--seeds", &ada.address]);
@@ -104,6 +105,24 @@ fn down_fails_for_an_ephemeral_machine_that_holds_the_only_copy_and_a_restart_ha
     });
     job.tell(&["down"]);
     ada.await_members(1);
+}
+
+#[test]
+fn an_ephemeral_machine_fails_to_put_a_file_and_to_stop_while_no_permanent_one_runs() {
+    let folder = Folder::new();
+    let (ada, _) = member(&folder, "ada", "ada", &["up"]);
+    let invitation = ada.tell(&["invite", "--ephemeral"]);
+    let (job, _) = member(&folder, "job", "job", &["join", invitation.trim()]);
+    job.await_members(2);
+    ada.stop();
+
+    std::fs::write(folder.path("artifact"), "the build").unwrap();
+    let put = job.ask(&["file", "put", "artifact", &folder.at("artifact")]);
+    assert_eq!(put.status.code(), Some(3), "{}", text(&put.stderr));
+    assert!(text(&put.stderr).contains("ephemeral"), "{}", text(&put.stderr));
+
+    job.signal(Signal::TERM);
+    assert_eq!(job.exit_code(), Some(1));
 }
 
 #[test]

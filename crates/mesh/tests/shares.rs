@@ -74,8 +74,8 @@ async fn fill(node: &Mesh, prefix: &str) -> usize {
     for n in 0..10 {
         let name = format!("{prefix}/{n}");
         let content = name.bytes().cycle().take(10_000).collect::<Vec<u8>>();
-        let stored = node.put_file(&name, &content[..], None).await.unwrap();
-        if stored.shortfall.is_some_and(|why| why.contains("ada has no space")) {
+        if let Err(why) = node.put_file(&name, &content[..], None).await {
+            assert!(why.to_string().contains("ada has no space"), "{why}");
             return n;
         }
     }

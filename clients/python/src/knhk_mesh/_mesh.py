@@ -40,7 +40,7 @@ from ._queues import NewTask
 from ._session import Session
 from ._streams import events
 from ._time import Duration, seconds
-from ._update import Edit, JsonEdit, Update
+from ._update import CONDITION_TIMEOUT, Edit, JsonEdit, Update
 from ._values import encode_plain
 from .models import (
     Changes,
@@ -214,12 +214,16 @@ class Mesh(Functions):
         """Sets a value, for good or for `ttl` seconds. Of two writes, the later one wins.
 
         Anything but a text or bytes is stored as JSON. The code is `precondition_failed` if the key
-        has another version than `if_version`, or with `if_absent` has a value. That is checked at
-        this node only, so agents at several nodes edit one value with `update`.
+        has another version than `if_version`, or with `if_absent` has a value. Of such writes on
+        one version, at most one succeeds in the mesh. They take the lock of `update`, and fail as
+        that does.
         """
         header = self._precondition(if_version, if_absent)
         path, body = f"keys/{escape(key)}", encode_plain(value)
-        await self._client.ask("PUT", path, body, repeat="keyed", header=header, ttl_ms=ms(ttl))
+        waiting = CONDITION_TIMEOUT if header else 0
+        await self._client.ask(
+            "PUT", path, body, repeat="keyed", header=header, waiting=waiting, ttl_ms=ms(ttl)
+        )
 
     def _precondition(self, if_version: str | None, if_absent: bool) -> str:
         if if_version is None and not if_absent:
@@ -322,6 +326,7 @@ class Mesh(Functions):
         """Stores the file at a path, some bytes, or all that can be read from a binary file.
 
         Returns when a second lasting member has a copy. If none takes one, `shortfall` says why.
+        An ephemeral node fails with `unavailable` unless one permanent member has a copy.
         """
         return await _files.put(self._client, name, source, ms(ttl))
 
@@ -804,7 +809,10 @@ class Mesh(Functions):
         repeat: Repeat = "always" if method == "GET" else "keyed"
         try:
             path = f"keys/{escape(key)}"
-            return await self._client.ask(method, path, body, repeat=repeat, header=header)
+            waiting = CONDITION_TIMEOUT if header else 0
+            return await self._client.ask(
+                method, path, body, repeat=repeat, header=header, waiting=waiting
+            )
         except MeshError as error:
             if error.code != "not_found":
                 raise

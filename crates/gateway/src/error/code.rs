@@ -111,7 +111,7 @@ codes! {
         TooLate = "too_late",
         /// The disk has no room for the file. Nothing of it was kept.
         DiskFull = "disk_full",
-        /// No node that is here sends the right bytes of the file.
+        /// No node that is online sends the right bytes of the file, or takes a permanent copy.
         Unavailable = "unavailable",
     }
     PRECONDITION_FAILED {

@@ -8,11 +8,15 @@ use data_encoding::HEXLOWER;
 use futures_util::{StreamExt, stream};
 use http_body_util::BodyExt;
 use knhk_mesh::identity::NodeId;
-use knhk_mesh::{FileError, FileInfo, FileWriter, MAX_FILE_NAME, Mesh, Verb};
+use knhk_mesh::{FileError, FileInfo, FileWriter, MAX_FILE_NAME, Mesh, ReplaceError, Verb};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::file_access::{readable_files, require_file};
+use super::tasks::LEADER_ERRORS;
+use super::tasks::LEADER_ERRORS;
+use super::updates::failed_write;
 use crate::error::{Code, Error};
 use crate::operation::{Call, Cursor, Download, Needs, Upload, drain, operation};
 
@@ -119,6 +123,11 @@ pub(super) fn failed(error: FileError) -> Error {
             Code::Unavailable,
             "start a node that holds it, and try again; if no intact copy is left, put it again",
         ),
+        FileError::NoPermanentCopy(_) => (
+            Code::Unavailable,
+            "put it again when a permanent member is online and has capacity; until then, keep \
+             this node running",
+        ),
         _ => (Code::Failed, "see the message and the log of the node"),
     };
     Error::with_code(code, error, help)
@@ -137,7 +146,7 @@ operation! {
             after: Option<String>,
         },
         answer: Vec<File>,
-        errors: [],
+        errors: [; LEADER_ERRORS],
         needs: Needs::Look,
         handler: list_files,
     }
@@ -148,8 +157,8 @@ async fn list_files(wanted: ListFiles, call: Call) -> Result<Vec<File>, Error> {
     let after = Vec::read(after.as_deref().unwrap_or_default())?;
     // Fetch one extra item to learn whether there is a next page.
     let fetch_limit = if limit == 0 { usize::MAX } else { limit.saturating_add(1) };
-    let found =
-        call.node.files_after(&prefix, &String::from_utf8_lossy(&after), fetch_limit).await?;
+    let after = String::from_utf8_lossy(&after);
+    let found = readable_files(&call, &prefix, &after, fetch_limit).await?;
     let found = call.answer.page(found, (limit, None), |file| file.name.as_bytes().to_vec())?;
     let names = call.node.labels().await?;
     Ok(found.into_iter().map(|info| File::new(info, &names)).collect())
@@ -165,21 +174,64 @@ operation! {
             ttl_ms: Option<u64> = json!({ "minimum": 1 }),
             /// Whether the file is a program, to be saved with the executable bit.
             executable: bool,
+            /// A precondition: the hash of the file that is replaced, or `none` for a new name.
+            replaces: Option<String> = json!({ "pattern": "^(none|[0-9a-f]{64})$" }),
+            /// Checks the precondition at this node only, so that two nodes can both succeed.
+            local: bool,
         },
         body: { content: Upload },
         answer: File,
-        errors: [NoStore, DiskFull, Conflict; Code::WRITE_ERRORS],
+        errors: [NoStore, DiskFull, Taken, Lost, Unavailable; LEADER_ERRORS, Code::WRITE_ERRORS],
         needs: Needs::Right("write:NAME", |op, may| may.require(Verb::Write, &op.name)),
         handler: put_file,
     }
 }
 
-async fn put_file(put: PutFile, call: Call) -> Result<File, Error> {
-    let PutFile { name, ttl_ms, executable, content } = put;
+async fn put_file(put: PutFile, mut call: Call) -> Result<File, Error> {
+    let PutFile { name, ttl_ms, executable, replaces, local, content } = put;
+    if local {
+        call.node = call.node.checking_locally();
+    }
+
+    let replaces = match replaces.as_deref().map(expected_hash).transpose() {
+        Ok(replaces) => replaces,
+        Err(error) => {
+            drain(content.into_body());
+            return Err(error);
+        }
+    };
+
     let mut writer = receive(create(&call.node, name, ttl_ms).await, content).await?;
     writer.set_executable(executable);
-    let stored = writer.finish().await.map_err(failed)?;
+    let stored = match replaces {
+        None => writer.finish().await.map_err(failed)?,
+        Some(hash) => match writer.finish_replacing(hash).await {
+            Ok(stored) => stored,
+            Err(error) => return Err(not_replaced(&call, error).await),
+        },
+    };
     Ok(File { shortfall: stored.shortfall, ..File::new(stored.file, &*call.node.labels().await?) })
+}
+
+/// Parses `replaces`. `None` stands for a new name.
+fn expected_hash(text: &str) -> Result<Option<[u8; 32]>, Error> {
+    if text == "none" {
+        return Ok(None);
+    }
+
+    let hash = HEXLOWER.decode(text.as_bytes()).ok().and_then(|bytes| bytes.try_into().ok());
+    hash.map(Some).ok_or_else(|| Error::usage("replaces must be the hash of a file, or none"))
+}
+
+async fn not_replaced(call: &Call, error: ReplaceError) -> Error {
+    match error {
+        ReplaceError::File(error) => failed(error),
+        ReplaceError::Name(error) => failed_write(call, error).await,
+        error => {
+            let help = "nothing was stored: get the file and its hash again";
+            Error::with_code(Code::PreconditionFailed, error, help)
+        }
+    }
 }
 
 async fn create(node: &Mesh, name: Vec<u8>, ttl_ms: Option<u64>) -> Result<FileWriter, Error> {
@@ -225,14 +277,17 @@ operation! {
             hash: Option<String>,
         },
         answer: Download,
-        errors: [KeyLength, Conflict, Unavailable, Busy],
+        errors: [KeyLength, Unavailable; LEADER_ERRORS],
         needs: Needs::Look,
         handler: get_file,
     }
 }
 
 async fn get_file(GetFile { name, offset, hash }: GetFile, call: Call) -> Result<Download, Error> {
-    let mut reader = call.node.open_file(&text_of(name)?).await.map_err(failed)?;
+    let name = text_of(name)?;
+    require_file(&call, Some(&name)).await?;
+
+    let mut reader = call.node.open_file(&name).await.map_err(failed)?;
     let (size, actual) = (reader.info().size, HEXLOWER.encode(&reader.info().hash));
     if hash.is_some_and(|hash| !hash.eq_ignore_ascii_case(&actual)) {
         let message = "the file has another hash, so it has been replaced";

@@ -5,15 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use knhk_mesh_base::future::BoxFuture;
+use knhk_mesh_base::future::{BoxFuture, boxed};
 use knhk_mesh_core::admission::Verb;
-use knhk_mesh_core::crdt::{Key, Op};
+use knhk_mesh_core::crdt::{Key, Op, Store};
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::time::WallMs;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::Mesh;
 use super::tasks::payloads::{hash_in_name, require_sha256};
+use super::update::UpdateError;
 use crate::blobs::catalogue::{self, Named};
 use crate::blobs::download::Download;
 use crate::blobs::replicate::COPIES;
@@ -121,6 +122,7 @@ pub struct StoredFile {
 impl Mesh {
     /// Stores all bytes of `source` under `name`, for good or for `ttl`. Returns when a second
     /// permanent member has a copy, or with a [shortfall](StoredFile::shortfall) if none takes one.
+    /// On an ephemeral node, it fails unless one permanent member has a copy.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -138,7 +140,8 @@ impl Mesh {
     /// ```
     ///
     /// # Errors
-    /// [`FileError`]; an older file of this name is unchanged, unless a write error says otherwise.
+    /// [`FileError`]; an older file of this name is unchanged, unless a write error says otherwise,
+    /// or the error is [`FileError::NoPermanentCopy`].
     pub async fn put_file(
         &self,
         name: &str,
@@ -278,6 +281,30 @@ impl Mesh {
     }
 }
 
+/// Why [`FileWriter::finish_replacing`] failed.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ReplaceError {
+    /// The file is not the expected one. Nothing was stored.
+    #[error("the file has changed, or does not have the expected hash")]
+    Unmet,
+    /// The name was not written, unless the cause says otherwise.
+    #[error(transparent)]
+    Name(UpdateError),
+    /// The bytes could not be stored.
+    #[error(transparent)]
+    File(#[from] FileError),
+}
+
+impl From<UpdateError> for ReplaceError {
+    fn from(error: UpdateError) -> Self {
+        match error {
+            UpdateError::Unmet { .. } => ReplaceError::Unmet,
+            error => ReplaceError::Name(error),
+        }
+    }
+}
+
 /// A file that is being put: [`Mesh::create_file`]. If it is dropped, or one of its methods fails
 /// or is cancelled, nothing of the file remains.
 pub struct FileWriter {
@@ -328,7 +355,8 @@ impl FileWriter {
     /// wait is cancelled, the file stays and is copied all the same.
     ///
     /// # Errors
-    /// Fails as [`FileWriter::write`] does, or if the node cannot write the name.
+    /// Fails as [`FileWriter::write`] does, if the node cannot write the name, or if it is
+    /// ephemeral and no permanent member takes a copy.
     pub async fn finish(mut self) -> Result<StoredFile, FileError> {
         let intake = self.take()?;
         let intake = self.flush(intake).await?;
@@ -337,6 +365,43 @@ impl FileWriter {
             Target::File { name, ttl } => self.name_and_secure(pin.content, name, *ttl).await,
             Target::Task(stem) => return self.secure_for_task(pin.content, stem).await,
         };
+        drop(pin);
+        self.mesh.inner.blobs.changed.notify_one();
+        stored
+    }
+
+    /// Like [`FileWriter::finish`], if the file of this name has the hash `replaces`, or for `None`
+    /// if there is no such file. That is checked like a [`Condition`](crate::Condition).
+    ///
+    /// # Errors
+    /// The condition is false, its lock has failed, or the file could not be stored.
+    pub async fn finish_replacing(
+        mut self,
+        replaces: Option<[u8; 32]>,
+    ) -> Result<StoredFile, ReplaceError> {
+        let Target::File { name, ttl } = &self.target else { return Ok(self.finish().await?) };
+        let (name, ttl) = (name.clone(), *ttl);
+        let intake = self.take()?;
+        let intake = self.flush(intake).await?;
+        let pin = blocking(move || intake.finish()).await?;
+
+        let storing = async {
+            let scope = self.mesh.scope;
+            let key = catalogue::key_of(&name)?;
+            let naming = catalogue::naming(key.clone(), &pin.content, ttl, self.executable);
+            let check = move |store: &Store, now| {
+                let old = catalogue::named_in(store, scope, &key, now);
+                let is_expected = old.map(|old| old.content.hash) == replaces;
+                if is_expected { None } else { Some(UpdateError::Unmet { key, version: None }) }
+            };
+            let named = boxed(self.mesh.write_under_lock((None, naming.into()), check)).await;
+            named.map_err(UpdateError::from)?;
+
+            // If this fails, the background repair repeats it.
+            let _ = self.mesh.inner.blobs.announce(vec![(pin.content, true)]).await;
+            Ok::<_, ReplaceError>(self.secure(pin.content, &name, ttl).await?)
+        };
+        let stored = storing.await;
         drop(pin);
         self.mesh.inner.blobs.changed.notify_one();
         stored
@@ -362,15 +427,28 @@ impl FileWriter {
         Box::pin(async move {
             let mesh = &self.mesh;
             let key = catalogue::key_of(name)?;
-            let blobs = &mesh.inner.blobs;
-            let own = mesh.node_id();
             let (announced, named) = tokio::join!(
-                blobs.announce(vec![(content, true)]),
+                mesh.inner.blobs.announce(vec![(content, true)]),
                 mesh.write(catalogue::naming(key, &content, ttl, self.executable)),
             );
             // If only the announcement failed, the background repair repeats it.
             drop(announced);
             named?;
+            self.secure(content, name, ttl).await
+        })
+    }
+
+    /// Waits for the copies of a file that has got its name.
+    fn secure<'a>(
+        &'a self,
+        content: Content,
+        name: &'a str,
+        ttl: Option<Duration>,
+    ) -> BoxFuture<'a, Result<StoredFile, FileError>> {
+        Box::pin(async move {
+            let mesh = &self.mesh;
+            let blobs = &mesh.inner.blobs;
+            let own = mesh.node_id();
             mesh.inner.monitor.counters.add(Deed::FilePut, 1);
             let now = mesh.handle().mesh_time().await.ok_or(Stopped)?;
 
@@ -387,6 +465,10 @@ impl FileWriter {
                     true => "there is no other lasting member in its scope".into(),
                     false => replicated.refusals.join(", "),
                 });
+            if holders.is_empty() {
+                return Err(FileError::NoPermanentCopy(shortfall.unwrap_or_default()));
+            }
+
             let life = |ttl: Duration| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
             let file = FileInfo {
                 name: name.into(),

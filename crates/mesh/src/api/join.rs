@@ -107,7 +107,7 @@ async fn run(
 
     let untaken = slot.lock().take();
     match untaken {
-        Some(mesh) if mesh.inner.startup.has_disposable_key => mesh.close().await,
+        Some(mesh) if mesh.inner.startup.has_disposable_key => _ = mesh.close().await,
         // An ephemeral node must not leave, because the next start needs its membership.
         Some(mesh) => mesh.close_as_member().await,
         None => {}

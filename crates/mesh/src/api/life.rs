@@ -14,7 +14,7 @@ use crate::dropped::Dropped;
 use crate::error::Stopped;
 use crate::leaders::group::hand_over::give_up_seats;
 use crate::life::{
-    Handover, LINK_TIMEOUT, Undelivered, await_link, await_members, flush_mail, flush_records,
+    Handover, LINK_TIMEOUT, LeftBehind, await_link, await_members, flush_mail, flush_records,
     hand_over, hand_over_topics, lacks_region_peer, return_unread,
 };
 use crate::members::members;
@@ -107,13 +107,24 @@ impl Mesh {
 
     /// Delivers what this node has written, and stops it. It remains a member and can start again
     /// with its data folder; until then it does not count for the quorum. Afterwards the address
-    /// and the folder are free. Does nothing if the node has stopped.
+    /// and the folder are free. If the node has stopped, this does and returns nothing.
     ///
     /// The call waits until a peer holds the node's values, topic messages and files, and until the
     /// receivers that are online have their direct messages: up to 5 s for a link, and up to 29 s
-    /// in all while data arrives. What stays behind is logged as a warning, and the log also says
-    /// if the node has the last copy of tasks or files. A node without peers stops at once. Writes
-    /// that begin meanwhile fail with [`WriteError::Stopped`].
+    /// in all while data arrives. It returns what stays behind, and logs that as a warning. The log
+    /// also says if the node has the last copy of tasks or files. A node without peers stops at
+    /// once. Writes that begin meanwhile fail with [`WriteError::Stopped`].
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let mesh = knhk_mesh::Mesh::builder().join().await?;
+    /// mesh.set("result", "42").await?;
+    /// let left = mesh.close().await;
+    /// assert!(left.is_empty(), "no peer has confirmed {left:?}");
+    /// # Ok(())
+    /// # }
+    /// ```
     ///
     /// Two kinds of nodes leave the mesh instead, which can take as long as [`Mesh::depart`]:
     ///
@@ -121,14 +132,15 @@ impl Mesh {
     ///   another member has a folder. Its key ends with it, so it could never return.
     /// - An ephemeral one, unless something would be lost by that. Then it can start again within
     ///   ten minutes. Call [`Mesh::depart`] first to learn which it is.
-    pub async fn close(&self) {
+    pub async fn close(&self) -> LeftBehind {
         let _closing = self.begin_closing().await;
-        if self.is_ephemeral().await == Ok(true) {
-            self.depart_if_nothing_is_lost().await;
+        let left = if self.is_ephemeral().await == Ok(true) {
+            self.depart_if_nothing_is_lost().await
         } else {
-            self.flush_before_close().await;
-        }
+            self.flush_before_close().await
+        };
         self.close_as_member().await;
+        left
     }
 
     /// The first step of [`Mesh::close`]: refuses new writes until the result is dropped.
@@ -137,34 +149,37 @@ impl Mesh {
         self.handle().begin_closing().await
     }
 
-    fn depart_if_nothing_is_lost(&self) -> BoxFuture<'_, ()> {
+    fn depart_if_nothing_is_lost(&self) -> BoxFuture<'_, LeftBehind> {
         Box::pin(async move {
             await_link(self.handle(), true).await;
-            if let Err(why @ LeaveError::WouldLose(_)) = self.depart(false).await {
-                let has_disk = self.inner.blobs.store.is_some();
-                let outcome = if has_disk { "" } else { "; without a data folder, that is lost" };
-                tracing::warn!(target: "knhk_mesh", "{why}{outcome}");
-            }
+            let Err(why) = self.depart(false).await else { return LeftBehind::default() };
+            let LeaveError::WouldLose(handover) = &why else { return LeftBehind::default() };
+
+            let has_disk = self.inner.blobs.store.is_some();
+            let outcome = if has_disk { "" } else { "; without a data folder, that is lost" };
+            tracing::warn!(target: "knhk_mesh", "{why}{outcome}");
+            LeftBehind::from(&**handover)
         })
     }
 
     /// The second step of [`Mesh::close`] for a permanent member: delivers what it has written, and
     /// leaves if it can never return.
     #[doc(hidden)]
-    pub fn flush_before_close(&self) -> impl Future<Output = ()> + Send {
+    pub fn flush_before_close(&self) -> impl Future<Output = LeftBehind> + Send {
         boxed(async move {
-            let Some(mut undelivered) = self.flush().await else { return };
+            let Some(mut left) = self.flush().await else { return LeftBehind::default() };
             if self.inner.startup.has_disposable_key
                 && self.query(others_have_disk).await == Ok(true)
             {
-                self.depart_without_disk(&mut undelivered).await;
+                self.depart_without_disk(&mut left).await;
             }
-            undelivered.log(self.inner.blobs.store.is_some());
+            left.log(self.inner.blobs.store.is_some());
+            left
         })
     }
 
     /// Leaves if any peer hears that, and updates what stays behind.
-    async fn depart_without_disk(&self, undelivered: &mut Undelivered) {
+    async fn depart_without_disk(&self, left: &mut LeftBehind) {
         if self.query(|view| view.has_links()).await != Ok(true) {
             tracing::warn!(
                 target: "knhk_mesh",
@@ -177,13 +192,14 @@ impl Mesh {
 
         let Ok(handover) = self.depart(true).await else { return };
         // A member has taken the other messages, and forwards them.
-        undelivered.direct_messages = handover.mail_undelivered.values().sum();
+        left.direct_messages = handover.mail_undelivered.values().sum();
 
         // The peer that had confirmed the writes may be leaving too.
         let losses = handover.losses();
-        if undelivered.is_empty() && !losses.is_empty() {
+        if left.is_empty() && !losses.is_empty() {
             let losses = losses.join(", and ");
             tracing::warn!(target: "knhk_mesh", "this node has left the mesh, although {losses}");
+            *left = LeftBehind::from(&handover);
         }
     }
 
@@ -205,7 +221,7 @@ impl Mesh {
     }
 
     /// Returns what no peer has confirmed in time, or `None` if the node has stopped.
-    async fn flush(&self) -> Option<Undelivered> {
+    async fn flush(&self) -> Option<LeftBehind> {
         let deadline = Instant::now() + FLUSH_TIMEOUT;
         let handle = self.handle();
         let blobs = &self.inner.blobs;
@@ -225,15 +241,15 @@ impl Mesh {
         let _ = timeout_at(deadline, flushing).await;
 
         let files = files.len();
-        let undelivered = self.query(move |view| {
-            let mut undelivered = Undelivered::of(view);
-            undelivered.topic_messages = undelivered.topic_messages.max(topic_messages);
+        let left = self.query(move |view| {
+            let mut left = LeftBehind::of(view);
+            left.topic_messages = left.topic_messages.max(topic_messages);
             if others_have_disk(view) {
-                undelivered.files = files;
+                left.files = files;
             }
-            undelivered
+            left
         });
-        undelivered.await.ok()
+        left.await.ok()
     }
 
     /// The last step of [`Mesh::close`]: gives up the seats and stops, without a handover.
@@ -276,7 +292,7 @@ impl Mesh {
         self.handle().is_ephemeral().await.ok_or(Stopped)
     }
 
-    /// Whether a later process uses this node's key, and this one is still passing its records to
+    /// Whether another process keeps this node's key, and this one is still passing its records to
     /// it. That takes five seconds or a little more, in which the node should not be closed.
     #[doc(hidden)]
     pub async fn is_yielding(&self) -> bool {

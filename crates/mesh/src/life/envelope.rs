@@ -100,6 +100,7 @@ mod tests {
             to_agent: "coder".into(),
             time: WallMs(5),
             payload: vec![b'x'; *len].into(),
+            written: Default::default(),
         };
         lengths.iter().zip(0..).map(mail).collect()
     }

@@ -11,6 +11,8 @@ use tokio::time::timeout;
 use super::handover::{
     Handover, STEP_TIMEOUT, await_members, hand_records, lasting_peers, wait_while,
 };
+#[cfg(doc)]
+use crate::api::Mesh;
 use crate::members::{knows_other_nodes, members};
 use crate::node_task::{NodeHandle, NodeView};
 
@@ -21,33 +23,52 @@ pub(crate) const LINK_TIMEOUT: Duration = Duration::from_secs(5);
 /// each run of a program that only reads would pay for it while its peers are offline.
 const SHORT_LINK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What a node has written, and no peer has confirmed.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Undelivered {
-    pub(crate) writes: usize,
-    pub(crate) topic_messages: usize,
-    pub(crate) direct_messages: usize,
-    pub(crate) files: usize,
+/// What a node has written, and no peer has confirmed when it stops: [`Mesh::close`]. With a data
+/// folder, the next start sends it. Otherwise it is lost, unless it has arrived unconfirmed.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct LeftBehind {
+    /// The number of writes, deletions included.
+    pub writes: usize,
+    /// The number of messages on topics.
+    pub topic_messages: usize,
+    /// The number of direct messages that neither their receiver nor a forwarder has taken.
+    pub direct_messages: usize,
+    /// The number of files without a copy at another permanent member.
+    pub files: usize,
 }
 
-impl Undelivered {
+impl From<&Handover> for LeftBehind {
+    fn from(handover: &Handover) -> Self {
+        LeftBehind {
+            writes: handover.records_unconfirmed,
+            topic_messages: handover.topic_messages_unconfirmed,
+            direct_messages: handover.mail_undelivered.values().sum(),
+            files: handover.files_unconfirmed,
+        }
+    }
+}
+
+impl LeftBehind {
     /// What the node task knows of. That leaves out files, and topic messages that had a link.
     pub(crate) fn of(view: &NodeView<'_>) -> Self {
         let node = view.node;
         let direct_messages = node.outbox().queued().filter(|(to, _)| **to != node.id()).count();
-        let mut undelivered = Undelivered { direct_messages, ..Undelivered::default() };
+        let mut left = LeftBehind { direct_messages, ..LeftBehind::default() };
 
         for scope in Scope::ALL.into_iter().filter(|scope| has_audience(view, *scope)) {
             if has_own_records(node, scope) {
-                undelivered.writes += view.unconfirmed_writes().count(scope);
+                left.writes += view.unconfirmed_writes().count(scope);
             }
-            undelivered.topic_messages += view.unconfirmed_writes().published_offline(scope);
+            left.topic_messages += view.unconfirmed_writes().published_offline(scope);
         }
-        undelivered
+        left
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        *self == Undelivered::default()
+    /// Whether everything has arrived.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        *self == LeftBehind::default()
     }
 
     /// Warns of what stays behind, if anything does.
@@ -56,7 +77,7 @@ impl Undelivered {
             return;
         }
 
-        let Undelivered { writes, topic_messages, direct_messages, files } = *self;
+        let LeftBehind { writes, topic_messages, direct_messages, files } = *self;
         let outcome = if has_disk {
             "it stays in the data folder, and the next start sends it"
         } else {
@@ -135,7 +156,7 @@ pub(crate) async fn await_link(handle: &NodeHandle, is_needed: bool) -> Option<(
 
         if !is_member || !lasting_peers(view.node).is_empty() || !may_get_link(view) {
             None
-        } else if is_needed || !Undelivered::of(view).is_empty() {
+        } else if is_needed || !LeftBehind::of(view).is_empty() {
             Some(LINK_TIMEOUT)
         } else if !view.has_had_link() && (has_published || unconfirmed_scopes(view) != [false; 2])
         {

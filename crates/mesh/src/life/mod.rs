@@ -12,9 +12,8 @@ pub(crate) mod forwarder;
 mod handover;
 mod topics;
 
-pub(crate) use flush::{
-    LINK_TIMEOUT, Undelivered, await_link, flush_mail, flush_records, lacks_region_peer,
-};
+pub use flush::LeftBehind;
+pub(crate) use flush::{LINK_TIMEOUT, await_link, flush_mail, flush_records, lacks_region_peer};
 pub use handover::Handover;
 pub(crate) use handover::{await_members, hand_over, holdings, return_unread};
 pub(crate) use topics::hand_over_topics;

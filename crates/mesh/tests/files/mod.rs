@@ -379,6 +379,22 @@ async fn an_ephemeral_node_gets_two_lasting_ones_to_hold_its_file() {
 }
 
 #[tokio::test]
+async fn an_ephemeral_node_reports_what_no_permanent_one_holds() {
+    let site = Site::new();
+    let [ada] = mesh([site.node("ada")]).await;
+    let invitation = ada.invite_ephemeral(Grant::default()).await.unwrap();
+    let job = site.node("job").invitation(invitation).join().await.unwrap();
+    linked(&[ada.clone(), job.clone()]).await;
+    assert!(put(&job, "one copy", b"early").await.is_some());
+    assert!(ada.close().await.is_empty());
+
+    let refused = job.put_file("no copy", &b"late"[..], None).await;
+    assert!(matches!(refused, Err(FileError::NoPermanentCopy(_))), "{refused:?}");
+    let left = job.close().await;
+    assert!(left.files > 0 && left.writes > 0, "{left:?}");
+}
+
+#[tokio::test]
 async fn a_holder_that_has_lost_its_bytes_gets_them_again() {
     let site = Site::new();
     let [ada, bob] = mesh([site.node("ada"), site.node("bob")]).await;

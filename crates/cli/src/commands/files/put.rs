@@ -39,13 +39,12 @@ pub(super) async fn run(link: &Link, put: &Put, json: bool) -> Result<(), Failur
         return print_json(&answer);
     }
     let File { holders, shortfall, .. } = without_controls(&answer)?;
-    if let Some(why) = shortfall {
-        let copies = match holders.first() {
-            Some(holder) => format!("there is only one copy, at {holder}"),
-            None => "the only copy is at this node, which is ephemeral".into(),
-        };
+    if let Some(why) = shortfall
+        && let Some(holder) = holders.first()
+    {
         eprint(&format!(
-            "warning: {copies}: {why}. Another is made as soon as a member takes it.\n"
+            "warning: there is only one copy, at {holder}: {why}. Another is made as soon as a \
+             member takes it.\n"
         ));
     }
     Ok(())

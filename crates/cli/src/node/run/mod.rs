@@ -9,7 +9,7 @@
 mod changes;
 pub(crate) mod entry;
 mod join_progress;
-mod joined;
+pub(super) mod joined;
 mod notify;
 mod options;
 mod problems;
@@ -28,7 +28,7 @@ use knhk_mesh::data_folder::{self, Verdict};
 use knhk_mesh::identity::NodeId;
 use knhk_mesh::storage::Health;
 use knhk_mesh::transport::{BindError, DialError};
-use knhk_mesh::{LeaveError, Mesh, Problem};
+use knhk_mesh::{LeaveError, LeftBehind, Mesh, Problem};
 use knhk_mesh_core::node::Phase;
 use knhk_mesh_gateway::Nodes;
 use tokio::signal::unix::{Signal, SignalKind};
@@ -242,7 +242,7 @@ pub(crate) async fn serve(
     };
     export.stop().await;
     log_stopped(log, stopped);
-    Ok(reason.exit_code())
+    Ok(reason.exit_code_after(service.has_only_copy))
 }
 
 fn log_stopped(log: Log, is_complete: bool) {
@@ -331,6 +331,14 @@ impl StopReason {
         }
     }
 
+    /// The exit code after the shutdown, which has failed if the node still `has_only_copy`.
+    fn exit_code_after(self, has_only_copy: bool) -> ExitCode {
+        if has_only_copy && self == StopReason::Terminated {
+            return ExitCode::FAILURE;
+        }
+        self.exit_code()
+    }
+
     fn exit_code(self) -> ExitCode {
         match self {
             StopReason::Terminated | StopReason::Left => ExitCode::SUCCESS,
@@ -371,6 +379,8 @@ struct Service<'a> {
     backups: Schedule,
     /// Whether the node was retired; `None` before the first check.
     is_retired: Option<bool>,
+    /// Whether the node is ephemeral, and stops with data that no permanent member has confirmed.
+    has_only_copy: bool,
 }
 
 impl<'a> Service<'a> {
@@ -395,6 +405,7 @@ impl<'a> Service<'a> {
             warnings: warnings::Warnings::default(),
             backups,
             is_retired: None,
+            has_only_copy: false,
         }
     }
 
@@ -466,9 +477,10 @@ impl<'a> Service<'a> {
     }
 
     /// Makes `down` fail, unless the mesh has excluded the node and so wants nothing from it.
-    async fn report_failed_handover(&self, why: &str) {
+    async fn report_failed_handover(&mut self, why: &str) {
         let problems = self.mesh.recent_health().await.map(|it| it.problems).unwrap_or_default();
         if problems.contains(&Problem::Removed) {
+            self.has_only_copy = false;
             return self.log.warn("nothing was handed over, because this node was removed", &[]);
         }
         // A refusal may end, so it does not prove a removal.
@@ -516,7 +528,7 @@ impl<'a> Service<'a> {
     }
 
     /// Leaves the mesh, or says why the node remains a member.
-    async fn depart(&self) -> Result<(), String> {
+    async fn depart(&mut self) -> Result<(), String> {
         let began = Instant::now();
         let departing = async {
             let first = self.mesh.depart(false).await;
@@ -525,17 +537,25 @@ impl<'a> Service<'a> {
             }
             self.mesh.depart(false).await
         };
-        match timeout(HANDOVER_TIMEOUT, departing).await {
-            Ok(Err(why @ LeaveError::WouldLose(_))) => Err(why.to_string()),
-            Err(_) if !self.mesh.has_left() => Err(format!(
-                "this node has not left, because its handover took more than {} s",
-                HANDOVER_TIMEOUT.as_secs()
-            )),
+        let outcome = timeout(HANDOVER_TIMEOUT, departing).await;
+
+        match &outcome {
+            Ok(Err(why @ LeaveError::WouldLose(handover))) => {
+                self.has_only_copy = !LeftBehind::from(&**handover).is_empty();
+                Err(why.to_string())
+            }
+            Err(_) if !self.mesh.has_left() => {
+                self.has_only_copy = true;
+                Err(format!(
+                    "this node has not left, because its handover took more than {} s",
+                    HANDOVER_TIMEOUT.as_secs()
+                ))
+            }
             _ => Ok(()),
         }
     }
 
-    async fn stop_node(&self, handover_failure: Option<String>) {
+    async fn stop_node(&mut self, handover_failure: Option<String>) {
         // `down` reads the record of a failed handover once the folder is unlocked, so it is
         // written before the node closes.
         if let Some(why) = handover_failure {
