@@ -213,8 +213,8 @@ impl Cluster {
                 let invited = inviter.call(|mesh| async move {
                     let grant = Grant { uses: Some(1), ..Grant::default() };
                     if node.is_guest {
-                        let rights =
-                            ["write:guest*", "claim:guest*", "add:guest*"].map(String::from);
+                        let rights = ["write:guest*", "claim:guest*", "add:guest*", "work:guest*"]
+                            .map(String::from);
                         let rights = Rights::parse(&rights, &[]).map_err(text)?;
                         mesh.invite_limited(grant, rights).await.map_err(text)
                     } else if node.is_ephemeral {

@@ -80,6 +80,10 @@ pub(crate) enum Work {
     Subtasks,
     /// Tasks that share keys.
     Keys,
+    /// Writes that are followed by a lock, a message, a question or a task.
+    Handovers,
+    /// Writes with a precondition.
+    Conditions,
 }
 
 /// A fault or an act of the operator after which nothing may be lost.
@@ -215,6 +219,10 @@ pub enum Focus {
     Subtasks,
     /// Tasks that share keys
     Keys,
+    /// Writes that are followed by a lock, a message, a question or a task
+    Handovers,
+    /// Writes with a precondition
+    Conditions,
 }
 
 impl Focus {
@@ -252,6 +260,8 @@ impl Focus {
             Focus::Updates => work.contains(&Work::Updates),
             Focus::Subtasks => work.contains(&Work::Subtasks),
             Focus::Keys => work.contains(&Work::Keys),
+            Focus::Handovers => work.contains(&Work::Handovers),
+            Focus::Conditions => work.contains(&Work::Conditions),
             Focus::Swarm => work.contains(&Work::Swarm),
             Focus::Expiry => layout.retention.is_some(),
             Focus::Upgrade => layout.protocol < PROTOCOL_VERSION,
@@ -353,10 +363,14 @@ impl Plan {
             Kind::Faults => {
                 plan.layout.add_age();
                 plan.add_swarm();
+                plan.add_handovers();
             }
             Kind::Disasters => plan.add_disasters(),
             Kind::Outage => plan.add_outage(),
-            Kind::Region => plan.layout.regions = plan.layout.regions.max(2),
+            Kind::Region => {
+                plan.layout.regions = plan.layout.regions.max(2);
+                plan.add_handovers();
+            }
             Kind::RollingRestart => {
                 plan.layout.nodes = plan.layout.nodes.min(5);
                 plan.layout.has_one_voter = false;
@@ -372,10 +386,7 @@ impl Plan {
                 plan.layout.size_divisor = 16;
                 plan.work = vec![Claims];
             }
-            Kind::Rights => {
-                plan.layout.is_read_only = false;
-                plan.work = vec![Rights];
-            }
+            Kind::Rights => plan.add_rights(),
             Kind::Absences => plan.add_absences(),
             Kind::Replacement => plan.add_replacement(),
         }
@@ -385,6 +396,11 @@ impl Plan {
             plan.layout.slots_per_pool = u32::MAX;
         }
         plan
+    }
+
+    /// Whether the node with this number works in the scope of the run.
+    pub(crate) fn is_in_scope(&self, node: usize) -> bool {
+        self.kind != Kind::Region || node.is_multiple_of(self.layout.regions)
     }
 
     fn add_work(&mut self, work: Work) {
@@ -407,6 +423,20 @@ impl Plan {
             if chance(0.5) {
                 self.add_work(Work::Keys);
             }
+        }
+    }
+
+    /// Adds the work that relies on positions. Those need protocol version 8, and the work needs
+    /// many slots. It meets no disaster, which may cost the writes.
+    fn add_handovers(&mut self) {
+        if self.layout.protocol < PROTOCOL_VERSION || self.layout.may_displace_records() {
+            return;
+        }
+
+        self.work.extend(some_of(&[Work::Handovers, Work::Conditions], 0.7));
+        // Only a node that is behind can be overtaken.
+        if chance(0.7) {
+            self.faults.push(one_of(&[Fault::Partition, Fault::NarrowLine, Fault::Loss]));
         }
     }
 
@@ -455,6 +485,15 @@ impl Plan {
         // The task that reports a loss would expire too.
         if !(is_alone && first == FlippedBit) {
             self.layout.add_age();
+        }
+    }
+
+    fn add_rights(&mut self) {
+        self.layout.is_read_only = false;
+        self.work = vec![Work::Rights];
+        // A thief sets its clock back only in a run with this fault.
+        if chance(0.5) {
+            self.faults.push(Fault::ClockStep);
         }
     }
 

@@ -116,6 +116,12 @@ rules! {
     NAMES_FOLLOW_AGENTS: "docs/reference/agents.md", "A name resolves to a running agent";
     TOTALS_ARE_EXACT: "docs/reference/agents.md", "Only agents that are attached and awake count";
     ROLLOUTS_LOSE_NOTHING: "docs/FLEETS.md", "until it has its tasks, long results and files";
+    WRITES_COME_FIRST: "docs/internals/explore.md",
+        "reads what the node of its sender had written before";
+    ONE_WRITE_PER_VERSION: "docs/internals/explore.md",
+        "Of the conditional writes and updates on one version, at most one succeeds";
+    DENIALS_KEEP: "docs/internals/explore.md", "keeps exactly what the denying node held";
+    KEPT_UNTIL_READ: "docs/internals/explore.md", "is delivered again or returns to its sender";
     NO_PANIC: "docs/internals/explore.md", "No thread panics, spins or hangs";
 }
 

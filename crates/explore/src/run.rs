@@ -87,7 +87,7 @@ async fn main_event(
             sleep(Duration::from_secs(3)).await;
             bursts::inject(cluster, workload).await;
         }
-        Kind::Rights => work::administer_guest(cluster).await,
+        Kind::Rights => work::administer_guest(cluster, plan).await,
         Kind::Absences | Kind::Replacement => {}
         Kind::Faults | Kind::Region | Kind::RollingRestart | Kind::TopicBursts => {
             sleep(plan.duration).await;

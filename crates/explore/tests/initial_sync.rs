@@ -90,7 +90,7 @@ async fn slow_file() {
 
     sleep(20 * SECOND).await;
     assert_lacks(new, "1 file (2.0 MB) whose only copy is on n").await;
-    assert_eq!(health(new).await.problems, [], "`status --check` passes");
+    assert_eq!(health(new).await.problems, [], "it is no problem");
     new.cut_power();
     sleep(10 * SECOND).await;
     assert_lacks(new, "1 file").await;

@@ -36,6 +36,7 @@ mod found;
 mod healing;
 mod initial_sync;
 mod keys;
+mod locks;
 mod machines;
 mod overload;
 mod repeated_terms;

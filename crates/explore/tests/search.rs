@@ -55,6 +55,7 @@ fn each_rule_has_a_planted_fault() {
         include_str!("../planted/core.patch"),
         include_str!("../planted/freeing.patch"),
         include_str!("../planted/mesh.patch"),
+        include_str!("../planted/safety.patch"),
         include_str!("../planted/store.patch"),
         include_str!("../planted/table.patch")
     );

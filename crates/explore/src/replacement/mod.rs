@@ -2,6 +2,7 @@
 //! empty disk takes its place. The operator waits for nothing but the readiness of that one.
 
 mod data;
+mod messages;
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -21,6 +22,7 @@ use crate::random::{below, chance, one_of, up_to_ms};
 use crate::rules::{REPAIRS_WORK, ROLLOUTS_LOSE_NOTHING, on_host, text};
 use crate::timeline::note;
 use data::Data;
+use messages::Unread;
 
 /// How long a node may be unready. The data of a run needs two minutes on the narrowest line.
 const READY_WITHIN: Duration = Duration::from_secs(240);
@@ -58,6 +60,7 @@ pub(crate) async fn run(cluster: &'static Cluster) {
         if chance(0.5) {
             rollout.data.add(one_of(&cluster.running())).await;
         }
+        let unread = Unread::send(cluster, node).await;
         if new_starts_first {
             rollout.add_member().await;
             rollout.retire(node).await;
@@ -67,6 +70,7 @@ pub(crate) async fn run(cluster: &'static Cluster) {
         } else {
             rollout.replace_disk(node).await;
         }
+        unread.check().await;
     }
 
     drop(slow_lines);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use knhk_mesh::{MailId, MailState};
+use knhk_mesh::{MailId, MailState, PROTOCOL_VERSION};
 use knhk_mesh_machine::now;
 use parking_lot::Mutex;
 use tokio::time::sleep;
@@ -32,6 +32,8 @@ struct Message {
     removed: Option<Duration>,
     /// A disaster has destroyed the copy that was to deliver it.
     may_be_lost: bool,
+    /// A disaster has destroyed the copy of its receiver, and its sender has to have one.
+    depends_on_sender: bool,
 }
 
 static HISTORY: Mutex<BTreeMap<u64, Message>> = Mutex::new(BTreeMap::new());
@@ -52,12 +54,21 @@ pub(crate) fn note_destroyed_messages(cluster: &Cluster, victim: &Node, since: D
             continue;
         }
 
-        // A sender drops its copy when the receiver has one. Any node may be the forwarder of a
-        // sender that has left.
+        // Any node may be the forwarder of a sender that has left.
         let needle = message.needle();
         let receiver = cluster.node(message.to);
         let is_at_receiver = !receiver.is_gone() && needle.survives_at(receiver);
-        if needle.was_synced_by(victim) && !needle.survives_at(victim) && !is_at_receiver {
+        if !needle.was_synced_by(victim) || needle.survives_at(victim) || is_at_receiver {
+            continue;
+        }
+
+        // Before protocol version 8, a sender drops its copy when the receiver has one.
+        let sender = cluster.node(message.from);
+        let keeps_copies = cluster.layout.protocol == PROTOCOL_VERSION;
+        if keeps_copies && !sender.is_gone() && needle.survives_at(sender) {
+            note!("message #{number} was on the disk of {victim}, and {sender} has a copy");
+            message.depends_on_sender = true;
+        } else {
             note!("exception: message #{number} was on the disk of {victim}");
             message.may_be_lost = true;
         }
@@ -172,7 +183,7 @@ fn check_arrival(agent: &Agent, number: u64) {
     }
 
     let is_first = !std::mem::replace(&mut message.has_arrived, true);
-    if !is_first || message.may_be_lost {
+    if !is_first || message.may_be_lost || message.depends_on_sender {
         return;
     }
 
@@ -184,15 +195,33 @@ fn check_arrival(agent: &Agent, number: u64) {
     }
 }
 
-pub(super) fn check(agent: &Agent) -> Result<(), String> {
+impl Message {
+    fn is_settled(&self, cluster: &Cluster) -> bool {
+        let may_return = self.depends_on_sender || may_return_messages(cluster.node(self.to));
+        !self.is_acknowledged
+            || self.may_be_lost
+            || self.has_arrived
+            || (self.has_returned && may_return)
+    }
+}
+
+pub(super) fn check(Agent { cluster, .. }: &Agent) -> Result<(), String> {
     for (number, message) in HISTORY.lock().iter() {
-        let is_settled = message.has_arrived
-            || (message.has_returned && may_return_messages(agent.cluster.node(message.to)));
         // Nothing returns to a sender that has left.
-        let has_no_way =
-            agent.cluster.node(message.from).is_gone() && agent.cluster.node(message.to).is_gone();
-        if message.is_acknowledged && !message.may_be_lost && !is_settled && !has_no_way {
+        let has_no_way = cluster.node(message.from).is_gone() && cluster.node(message.to).is_gone();
+        if !message.depends_on_sender && !message.is_settled(cluster) && !has_no_way {
             return Err(format!("#{number} has neither arrived nor returned: {message:?}"));
+        }
+    }
+    Ok(())
+}
+
+/// Checks the messages that only their senders had after a disaster.
+pub(super) fn check_unread(Agent { cluster, .. }: &Agent) -> Result<(), String> {
+    for (number, message) in HISTORY.lock().iter() {
+        let has_sender = !cluster.node(message.from).is_gone();
+        if message.depends_on_sender && has_sender && !message.is_settled(cluster) {
+            return Err(format!("#{number} was lost with the disk of its receiver: {message:?}"));
         }
     }
     Ok(())

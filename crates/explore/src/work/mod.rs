@@ -4,7 +4,9 @@
 
 mod agent;
 mod claims;
+mod conditions;
 mod files;
+mod handovers;
 mod health;
 mod keys;
 mod messages;
@@ -13,6 +15,7 @@ mod subtasks;
 mod swarm;
 mod task_calls;
 mod tasks;
+mod theft;
 mod topics;
 mod updates;
 mod values;
@@ -73,7 +76,7 @@ impl Workload {
     }
 
     fn is_in_scope(&self, node: &Node) -> bool {
-        self.plan.kind != Kind::Region || node.number.is_multiple_of(self.plan.layout.regions)
+        self.plan.is_in_scope(node.number)
     }
 
     fn agent(&'static self, node: &'static Node, mesh: &Mesh) -> Agent {
@@ -106,6 +109,8 @@ impl Workload {
                 Work::Swarm => boxed(swarm::run(agent)),
                 Work::Subtasks => boxed(subtasks::run(agent)),
                 Work::Keys => boxed(keys::run(agent)),
+                Work::Handovers => boxed(handovers::run(agent)),
+                Work::Conditions => boxed(conditions::run(agent)),
             });
         }
         tokio::spawn(boxed(health::run(agent)));
@@ -179,12 +184,7 @@ impl Workload {
                     })
                     .await;
                 }
-                Work::Messages => {
-                    self.at_one(rules::MESSAGES_ONCE, |it| {
-                        boxed(async move { messages::check(&it) })
-                    })
-                    .await;
-                }
+                Work::Messages => self.check_messages().await,
                 Work::Files => self.at_one(rules::FILES_STAY, |it| boxed(files::check(it))).await,
                 Work::Claims => {
                     self.at_one(rules::DONE_STAYS_DONE, |it| boxed(claims::check_done(it))).await;
@@ -200,24 +200,37 @@ impl Workload {
                 Work::Keys => {
                     self.at_one(rules::KEYS_GO_IN_ORDER, |it| boxed(keys::check(it))).await;
                 }
+                Work::Handovers => {
+                    self.at_each(rules::WORK_GOES_ON, |it| boxed(handovers::check(it))).await;
+                }
+                Work::Conditions => {
+                    self.at_each(rules::WORK_GOES_ON, |it| boxed(conditions::check(it))).await;
+                }
                 Work::Rights => {
-                    self.at_each(rules::FREEZES_HIDE, |it| boxed(rights::check(it))).await;
+                    self.at_each(rights::final_rule(), |it| boxed(rights::check(it))).await;
                 }
                 Work::TaskCalls => {
                     self.at_one(rules::WORK_GOES_ON, |it| boxed(task_calls::check(it))).await;
                 }
-                Work::Tasks => {
-                    self.at_one(rules::TASKS_STAY, |it| boxed(tasks::check_kept(it))).await;
-                    self.at_one(rules::WORK_GOES_ON, |it| boxed(tasks::check_finished(it))).await;
-                    self.at_one(rules::ONE_RESULT, |it| boxed(tasks::check_results(it))).await;
-                    self.at_one(rules::CHECKPOINTS_STAY, |it| boxed(tasks::check_parked(it))).await;
-                    self.at_one(rules::THROTTLES_HOLD, |it| boxed(tasks::check_throttles(it)))
-                        .await;
-                    self.at_one(rules::RESULTS_EXPIRE, |it| boxed(tasks::check_expired(it))).await;
-                }
+                Work::Tasks => self.check_tasks().await,
             }
         }
         self.at_each(rules::NODES_RESTART, |it| boxed(health::check_no_problem(it))).await;
+    }
+
+    async fn check_messages(&'static self) {
+        self.at_one(rules::MESSAGES_ONCE, |it| boxed(async move { messages::check(&it) })).await;
+        self.at_one(rules::KEPT_UNTIL_READ, |it| boxed(async move { messages::check_unread(&it) }))
+            .await;
+    }
+
+    async fn check_tasks(&'static self) {
+        self.at_one(rules::TASKS_STAY, |it| boxed(tasks::check_kept(it))).await;
+        self.at_one(rules::WORK_GOES_ON, |it| boxed(tasks::check_finished(it))).await;
+        self.at_one(rules::ONE_RESULT, |it| boxed(tasks::check_results(it))).await;
+        self.at_one(rules::CHECKPOINTS_STAY, |it| boxed(tasks::check_parked(it))).await;
+        self.at_one(rules::THROTTLES_HOLD, |it| boxed(tasks::check_throttles(it))).await;
+        self.at_one(rules::RESULTS_EXPIRE, |it| boxed(tasks::check_expired(it))).await;
     }
 
     async fn check_swarm(&'static self) {

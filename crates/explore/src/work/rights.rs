@@ -12,10 +12,14 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use super::agent::Agent;
+use super::theft;
 use crate::cluster::Cluster;
 use crate::disks::{Needle, Part};
-use crate::random::{below, chance, next_number, one_of, up_to_ms};
-use crate::rules::{FREEZES_HIDE, RIGHTS_HOLD, SYNCED_FIRST, WORK_GOES_ON, text};
+use crate::plan::Plan;
+use crate::random::{any_of, below, chance, next_number, one_of, up_to_ms};
+use crate::rules::{
+    DENIALS_KEEP, FREEZES_HIDE, RIGHTS_HOLD, Rule, SYNCED_FIRST, WORK_GOES_ON, text,
+};
 use crate::timeline::note;
 
 const FORBIDDEN: &str = "forbidden";
@@ -27,11 +31,16 @@ const QUEUE: &str = "guest";
 enum Standing {
     Member,
     Frozen,
+    /// After a freeze.
     Denied,
+    /// Denied without a freeze.
+    Stolen,
 }
 
 static GUEST: OnceLock<NodeId> = OnceLock::new();
 static STANDING: Mutex<Standing> = Mutex::new(Standing::Member);
+/// The decisions about the guest, in their order.
+static DECISIONS: OnceLock<&[Standing]> = OnceLock::new();
 /// The acknowledged keys and tasks of the guest.
 static KEYS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 static TASKS: Mutex<Vec<String>> = Mutex::new(Vec::new());
@@ -48,18 +57,31 @@ pub(super) async fn prepare(cluster: &'static Cluster) {
     }
 }
 
-pub(crate) async fn administer_guest(cluster: &Cluster) {
-    use Standing::{Denied, Frozen, Member};
+pub(crate) async fn administer_guest(cluster: &Cluster, plan: &Plan) {
+    use Standing::{Denied, Frozen, Member, Stolen};
 
     let Some(&guest) = GUEST.get() else { return };
+    let Some(machine) = cluster.all().into_iter().find(|node| node.is_guest) else { return };
     // The founder has the key of the operator, and no pass of an admin.
     let admin = cluster.node(1);
-    let plans: [&[Standing]; _] =
-        [&[Frozen], &[Frozen, Member], &[Frozen, Member], &[Frozen, Denied], &[Denied]];
-    for &standing in one_of(&plans) {
+    let choices: [&[Standing]; _] = [
+        &[Frozen],
+        &[Frozen, Member],
+        &[Frozen, Member],
+        &[Frozen, Denied],
+        &[Stolen],
+        &[Stolen],
+        &[Stolen],
+        &[Stolen, Frozen],
+    ];
+    for &standing in *DECISIONS.get_or_init(|| one_of(&choices)) {
         sleep(Duration::from_secs(2) + up_to_ms(6_000)).await;
         let asked = now();
-        WORK_GOES_ON.eventually(|| admin.call(|mesh| decide(mesh, guest, standing))).await;
+        if standing == Stolen {
+            theft::steal_and_deny(cluster, plan, admin, machine).await;
+        } else {
+            WORK_GOES_ON.eventually(|| admin.call(|mesh| decide(mesh, guest, standing))).await;
+        }
         note!("the guest is {standing:?}");
         *STANDING.lock() = standing;
 
@@ -74,7 +96,7 @@ async fn decide(mesh: Mesh, guest: NodeId, standing: Standing) -> Result<bool, S
     match standing {
         Standing::Member => mesh.unfreeze(guest, None).await.map_err(text),
         Standing::Frozen => mesh.freeze(guest, None).await.map_err(text),
-        Standing::Denied => {
+        Standing::Denied | Standing::Stolen => {
             let denial = mesh.sign_denial(guest, true).await.map_err(text)?;
             mesh.deny(denial).await.map_err(text)
         }
@@ -93,7 +115,21 @@ pub(super) async fn run_guest(agent: Agent) {
         let added = mesh.queue(QUEUE).add(NewTask::new("").id(&name)).await.map(drop);
         note!("write {name}: {overwritten:?}, add it: {added:?}");
         if added.is_ok() {
-            TASKS.lock().push(name);
+            TASKS.lock().push(name.clone());
+        }
+        if chance(0.5) {
+            let done = Box::pin(theft::do_task(mesh, &name)).await;
+            note!("do the task {name}: {done:?}");
+        }
+
+        let old = any_of(&KEYS.lock());
+        if let Some(old) = old {
+            let changed = if theft::has_happened() && chance(0.5) {
+                mesh.delete(&old).await.map(drop)
+            } else {
+                mesh.set(&old, &name).await.map(drop)
+            };
+            note!("change {old}: {changed:?}");
         }
 
         let (call, has_succeeded) = match below(4) {
@@ -123,13 +159,20 @@ async fn check_reads(Agent { mesh, node, .. }: &Agent) -> Result<bool, String> {
     let was_excluded = mesh.is_excluded(guest).await.map_err(text)?;
     let is_shown = mesh.get(SHARED).await.map_err(text)?.is_some_and(|it| it.author == guest);
     let is_excluded = mesh.is_excluded(guest).await.map_err(text)?;
-    if was_excluded && is_shown && is_excluded {
+    // What a denial keeps is checked at the end.
+    let may_be_kept = DECISIONS.get().is_some_and(|all| all.contains(&Standing::Stolen));
+    if was_excluded && is_shown && is_excluded && !may_be_kept {
         FREEZES_HIDE.broken(format!("{node} has excluded the guest, and shows its value"));
     }
     Ok(is_excluded)
 }
 
-/// All that the guest did is there if it is a member, and else nothing.
+/// The rule that [`check`] applies.
+pub(super) fn final_rule() -> Rule {
+    if *STANDING.lock() == Standing::Stolen { DENIALS_KEEP } else { FREEZES_HIDE }
+}
+
+/// All that the guest did is there if it is a member, and nothing after a freeze.
 pub(super) async fn check(agent: Agent) -> Result<(), String> {
     let standing = *STANDING.lock();
     let is_member = standing == Standing::Member;
@@ -138,13 +181,21 @@ pub(super) async fn check(agent: Agent) -> Result<(), String> {
     }
     agent.mesh.get(SHARED).await.map_err(text)?.ok_or("the overwritten value is not back")?;
 
-    let keys = KEYS.lock().clone();
-    for key in keys {
-        if agent.mesh.get(&key).await.map_err(text)?.is_some() != is_member {
-            return Err(format!("the key {key} does not fit a guest that is {standing:?}"));
+    if standing == Standing::Stolen {
+        theft::check(&agent.mesh, *GUEST.get().ok_or("there is no guest")?).await?;
+    } else {
+        let keys = KEYS.lock().clone();
+        for key in keys {
+            if agent.mesh.get(&key).await.map_err(text)?.is_some() != is_member {
+                return Err(format!("the key {key} does not fit a guest that is {standing:?}"));
+            }
+        }
+        if !is_member && let Some(id) = theft::results(&agent.mesh).await?.first() {
+            return Err(format!("the result of {id} does not fit a guest that is {standing:?}"));
         }
     }
 
+    // These tasks are unfinished, so no denial keeps them.
     let tasks = TASKS.lock().clone();
     let listed = agent.mesh.queue(QUEUE).list(None, 0, usize::MAX).await.map_err(text)?;
     for id in tasks {
