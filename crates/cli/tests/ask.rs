@@ -470,7 +470,8 @@ fn what_another_node_wrote_forges_no_rows_and_steers_no_terminal() {
     let region = "x\n\u{1b}[2J\u{9b}1A\u{202e}";
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let _hostile = runtime.block_on(async {
-        let hostile = on_loopback().region(region).seed(&node.address).join().await.unwrap();
+        let hostile = on_loopback().user_key(knhk_mesh_testkit::key_of_commands());
+        let hostile = hostile.region(region).seed(&node.address).join().await.unwrap();
         hostile.set("k", region).await.unwrap();
         hostile
     });

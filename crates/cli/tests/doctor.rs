@@ -10,7 +10,7 @@ use crate::common::{free_port, run};
 use knhk_mesh::admission::Grant;
 use knhk_mesh::clock::WallClock;
 use knhk_mesh_core::time::WallMs;
-use knhk_mesh_testkit::{Folder, Node, command, json, on_loopback, text};
+use knhk_mesh_testkit::{Folder, Node, command, json, key_of_commands, on_loopback, text};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -188,7 +188,7 @@ async fn a_seed_answers_and_its_clock_is_compared() {
     let seed = |off: i64| {
         let wall = WallMs(now_ms().saturating_add_signed(off));
         let clock = if off == 0 { WallClock::system() } else { WallClock::manual(wall) };
-        on_loopback().clock(clock).join()
+        on_loopback().user_key(key_of_commands()).clock(clock).join()
     };
     let right = seed(0).await.unwrap();
     let checks = json(&doctor(&seeded_by(&folder, &right.local_addr().to_string())).stdout);

@@ -3,17 +3,19 @@
 
 use std::sync::Arc;
 
+use knhk_mesh::admission::{UserAdmission, Users};
 use knhk_mesh::identity::Keypair;
 use knhk_mesh::transport::{EVENT_CAPACITY, Event, Profile, Settings, Target, Transport};
 use knhk_mesh_core::identity::Signer;
 use knhk_mesh_core::messages::Lane;
-use knhk_mesh_testkit::{Folder, Node, TIMEOUT, until};
+use knhk_mesh_testkit::{Folder, Node, TIMEOUT, key_of_commands, until};
 use serde_json::Value;
 
 /// Connects to `node` with `key`, and sends this many invalid messages.
 async fn send_garbage(node: &Node, key: Keypair, times: usize) {
     let mesh = node.json(&["status"])["mesh"].as_str().unwrap().parse().unwrap();
-    let settings = Settings::new(Arc::new(key), mesh, Profile::Normal);
+    let user = Some(UserAdmission { key: key_of_commands(), users: Users::Own });
+    let settings = Settings { user, ..Settings::new(Arc::new(key), mesh, Profile::Normal) };
     let (sender, mut events) = tokio::sync::mpsc::channel(EVENT_CAPACITY);
     let transport = Transport::quic(settings, sender).unwrap();
     transport.dial(Target { node: None, addr: node.address.parse().unwrap() });

@@ -81,7 +81,7 @@ fn the_genesis_decides_the_mesh_id_and_admission_by_list_does_not() {
     assert_eq!(same["mesh"], plain["mesh"]);
     assert_ne!(mesh("mesh:\n  name: b\n")["mesh"], plain["mesh"]);
     let told = text(&run("genesis").stdout);
-    assert!(told.contains("wire version") && told.contains("admission      open"), "{told}");
+    assert!(told.contains("wire version") && told.contains("admission      user"), "{told}");
     let bad = folder.write("bad.yaml", "mesh:\n  nmae: a\n");
     assert_eq!(run(&format!("genesis -c {bad}")).status.code(), Some(78));
 }

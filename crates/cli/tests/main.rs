@@ -9,6 +9,7 @@
 mod addresses;
 mod admission;
 mod ask;
+mod backups;
 mod branches;
 mod chaos;
 mod claims;
@@ -67,6 +68,7 @@ mod telemetry;
 mod three_machines;
 mod trust;
 mod unsupported_release;
+mod users;
 #[cfg(target_os = "linux")]
 mod work;
 mod work_lists;

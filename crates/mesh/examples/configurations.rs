@@ -36,7 +36,7 @@ fn load(file: &Path) -> Result<NodeConfig, Box<dyn Error>> {
 }
 
 async fn start(config: &NodeConfig) -> Result<Vec<Mesh>, Box<dyn Error>> {
-    // Invitations need QUIC. Over TCP, a mesh admits every node on this machine.
+    // Invitations need QUIC. Over TCP, a mesh admits the nodes of this user.
     let is_open = config.network.transport == Transport::Tcp;
     let builder = config.builder()?;
     let first = if is_open { builder.join().await? } else { builder.found().join().await? };

@@ -33,6 +33,8 @@ pub use knhk_mesh_net::admission::{
     StandingTerms, Terms, invitation_id,
 };
 #[doc(hidden)]
+pub use knhk_mesh_net::admission::{UserAdmission, UserKey, Users};
+#[doc(hidden)]
 pub use knhk_mesh_net::transport::NoAnswerCause;
 
 /// Whether the mesh has an operator's key, and `signature` is that key's for `statement`.

@@ -21,8 +21,8 @@
 //! # Share values
 //!
 //! Every node has a copy of the values of the mesh. A read is local, and a write reaches the other
-//! nodes in the background. Without any setting, a node listens on loopback, admits every node
-//! there and keeps nothing on disk.
+//! nodes in the background. Without any setting, a node listens on loopback, admits only the
+//! nodes of its own user, and keeps no data on disk.
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")]
@@ -374,8 +374,8 @@ pub use api::address::Address;
 pub use api::agents::{AggregateError, Attached};
 pub use api::audit::{MAX_CHANGES, NodeChange, NodeChanges};
 pub use api::condition::{Condition, NotAVersion, Version};
-pub use api::files::{FileInfo, FileReader, FileWriter, ReplaceError, StoredFile};
 pub use api::denying::DenialOutcome;
+pub use api::files::{FileInfo, FileReader, FileWriter, ReplaceError, StoredFile};
 pub use api::freezing::{FreezeError, ValueChange};
 pub use api::health::Overview;
 pub use api::inbox::{Consumer, Inbox};

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 use knhk_mesh::transport::memory::MemoryHub;
-use knhk_mesh::{JoinError, Mesh, MeshBuilder};
+use knhk_mesh::{JoinError, MeshBuilder};
 
 fn durable_node(folder: &TempDir) -> MeshBuilder {
     on(&MemoryHub::new(), 1).data_dir(folder.path())
@@ -103,7 +103,7 @@ const FOLDER: &str = "KNHK_MESH_TEST_FOLDER";
 #[ignore = "the entry point of the child process that the next test kills"]
 async fn writer_to_be_killed() {
     let folder = std::env::var_os(FOLDER).unwrap();
-    durable::write_for_ever(Mesh::builder().data_dir(folder)).await.unwrap();
+    durable::write_for_ever(knhk_mesh_testkit::on_loopback().data_dir(folder)).await.unwrap();
 }
 
 /// Runs the writer until `lines` writes are acknowledged, kills it, and returns what it printed.

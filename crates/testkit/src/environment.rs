@@ -1,10 +1,13 @@
 //! The environment of child processes, which is the same however the tests were started.
 
 use std::ffi::OsStr;
+use std::fs::DirBuilder;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
-use std::sync::Once;
+use std::sync::{LazyLock, Once};
 
+use knhk_mesh::admission::UserKey;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Variables with these prefixes configure a node.
@@ -30,10 +33,28 @@ pub fn command() -> Command {
 /// A [`program`] with a temporary home, so that it neither finds the nodes of this machine nor
 /// leaves files in the real home.
 pub fn isolated(name: impl AsRef<OsStr>) -> Command {
-    let home = std::env::temp_dir().join(format!("knhk-home-{}", std::process::id()));
+    // A node makes no key in a home that does not exist.
+    key_of_commands();
+
+    let home = shared_home();
     let mut command = program(name);
     command.env("XDG_RUNTIME_DIR", &home).env("XDG_DATA_HOME", &home).env("HOME", home);
     command
+}
+
+/// The home of all [`isolated`] programs of this process.
+fn shared_home() -> PathBuf {
+    std::env::temp_dir().join(format!("knhk-home-{}", std::process::id()))
+}
+
+/// The key by which the nodes of all [`isolated`] programs of this process admit each other.
+pub fn key_of_commands() -> UserKey {
+    static KEY: LazyLock<UserKey> = LazyLock::new(|| {
+        let home = shared_home();
+        DirBuilder::new().recursive(true).mode(0o700).create(&home).unwrap();
+        UserKey::of_home(&home).unwrap()
+    });
+    KEY.clone()
 }
 
 /// Any program, with empty input, and without the variables that configure a node or a proxy.

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use knhk_mesh::admission::Grant;
+use knhk_mesh::admission::{Grant, UserKey};
 use knhk_mesh::clock::{WallClock, WallMs};
 use knhk_mesh::status::Phase;
 use knhk_mesh::transport::memory::MemoryHub;
@@ -21,10 +21,11 @@ pub fn virtual_clock() -> WallClock {
     WallClock::virtual_from(START)
 }
 
-/// A node with real sockets: QUIC at a free port on loopback.
+/// A node with real sockets: QUIC at a free port on loopback. It admits the nodes of this process,
+/// and leaves the home folder alone.
 pub fn on_loopback() -> MeshBuilder {
     keep_alive();
-    Mesh::builder()
+    Mesh::builder().user_key(UserKey::of_process().unwrap())
 }
 
 /// A node on `hub`, which passes messages in memory. `seed` fixes its random choices.

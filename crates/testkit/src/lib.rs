@@ -27,7 +27,7 @@ mod wait;
 mod watchdog;
 
 pub use child_node::{Node, await_agreement};
-pub use environment::{binary, command, isolated, program};
+pub use environment::{binary, command, isolated, key_of_commands, program};
 pub use folder::Folder;
 pub use in_process::{
     START, agree, await_members, invited, on, on_loopback, over, problem_names, started, swarm,

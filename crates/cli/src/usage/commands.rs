@@ -100,8 +100,8 @@ enum Command {
     /// Run one node as a service, with a configuration file
     ///
     /// With a file, it starts only as a member, with an invitation in KNHK_MESH_INVITATION or
-    /// --invitation-file, or with --secret-file. Without a file, a node that is no member starts an
-    /// open mesh on loopback.
+    /// --invitation-file, or with --secret-file. Without a file, a node that is no member listens
+    /// on loopback, and admits the nodes of its own user.
     ///
     /// Flags override KNHK_MESH_* variables, which override the file, which overrides the defaults.
     /// SIGTERM and Ctrl-C stop it. SIGHUP reads the configuration again.

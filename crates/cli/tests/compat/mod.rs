@@ -6,6 +6,7 @@ mod accidents;
 mod additions;
 #[cfg(target_os = "linux")]
 mod alone;
+mod default_nodes;
 #[cfg(target_os = "linux")]
 mod folders;
 #[cfg(target_os = "linux")]

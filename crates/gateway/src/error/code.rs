@@ -99,7 +99,7 @@ codes! {
         NoChaos = "no_chaos",
         /// This fault needs links over QUIC.
         NeedsQuic = "needs_quic",
-        /// The mesh admits every node, so it has no invitations.
+        /// The mesh was not founded with `up`, so it has no invitations.
         OpenMesh = "open_mesh",
         /// The file could not be written.
         Output = "output",

@@ -37,7 +37,7 @@ impl Role {
     }
 }
 
-/// # Inviting and denying
+/// # Inviting
 impl Mesh {
     /// Makes an invitation, which this node exchanges for passes. So it works while this node runs,
     /// also after a restart.
@@ -170,16 +170,6 @@ impl Mesh {
         .await
     }
 
-    /// Denies a node for ever, or its records up to an incarnation. All members delete the records
-    /// that become void. Returns when the denial is on this node's disk, with false if it was
-    /// known. Also call [`Mesh::end_invitations`] if that node has seen one.
-    ///
-    /// # Errors
-    /// [`AdmissionError`]; nobody was denied.
-    pub async fn deny(&self, denial: Denial) -> Result<bool, AdmissionError> {
-        self.handle().deny(denial).await
-    }
-
     /// Ends every invitation that this node made, so that a denied node cannot come back with one
     /// and a new key. Returns whether there were any.
     ///
@@ -188,7 +178,7 @@ impl Mesh {
     pub async fn end_invitations(&self) -> Result<bool, AdmissionError> {
         let trust = self.handle().trust().await.ok_or(AdmissionError::Stopped)?;
         let ended = trust.state.lock().invitations.end_all();
-        trust.save_invitations().await?;
+        crate::invitations::save_ends(self.handle(), &trust).await?;
         Ok(ended)
     }
 

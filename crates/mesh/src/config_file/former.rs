@@ -280,7 +280,7 @@ fn node_ids(value: &Value) -> Option<Vec<NodeId>> {
 /// # Release 5034089
 impl NodeConfig {
     /// Whether release 5034089 has used the data folder. Without `mesh.admission`, such a node
-    /// admits every node on loopback, as it did then. Blocks on the disk.
+    /// needs no membership on loopback, as before. Blocks on the disk.
     #[must_use]
     pub fn is_from_5034089(&self) -> bool {
         self.node.data_dir.as_deref().is_some_and(legacy::has_used)
@@ -331,7 +331,9 @@ impl NodeConfig {
         match self.mesh.admission {
             Admission::Pass => settings,
             // The caller has changed `mesh.admission` since the file was read.
-            Admission::Open | Admission::Ca => Former { listed: None, token: None, ..settings },
+            Admission::User | Admission::Open | Admission::Ca => {
+                Former { listed: None, token: None, ..settings }
+            }
         }
     }
 }

@@ -274,6 +274,7 @@ impl NodeConfig {
         builder.advertised = self.other_hosts.clone();
         builder.data_dir = self.node.data_dir.clone();
         builder.seeds_per_region = self.bootstrap.seeds_per_region.unwrap_or(0);
+        builder.open_admission = self.open_admission();
         builder.former = self.former();
         builder.members_only =
             self.mesh.admission == Admission::Pass && !builder.former.restricts();
@@ -348,10 +349,18 @@ impl NodeConfig {
         }
     }
 
+    fn open_admission(&self) -> Option<bool> {
+        match self.mesh.admission {
+            Admission::Open => Some(true),
+            Admission::User if self.is_given("mesh.admission") => Some(false),
+            Admission::User | Admission::Pass | Admission::Ca => None,
+        }
+    }
+
     fn credentials(&self) -> Credentials {
         match self.mesh.admission {
             // The builder finds the membership in the data folder.
-            Admission::Open | Admission::Pass => Credentials::None,
+            Admission::User | Admission::Open | Admission::Pass => Credentials::None,
             Admission::Ca => Credentials::Certificate {
                 roots: self.mesh.ca_file.clone().unwrap_or_default(),
                 certificate: self.certificate().unwrap_or_default(),

@@ -86,7 +86,7 @@ impl Rules<'_> {
             self.conflict(&[path], format!("`{path}` has no effect: {always}"));
         }
         let admission = self.config.mesh.admission;
-        if !quic && admission != Admission::Open {
+        if !quic && matches!(admission, Admission::Pass | Admission::Ca) {
             let message = format!("admission by {admission} needs encrypted links: {always}");
             self.conflict(&["mesh.admission"], message);
         }

@@ -68,8 +68,10 @@ pub enum Compression {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Admission {
-    /// Every node.
+    /// The nodes of the user who runs this one.
     #[default]
+    User,
+    /// Every node.
     Open,
     /// Nodes that joined with an invitation.
     Pass,

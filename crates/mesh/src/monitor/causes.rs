@@ -44,7 +44,7 @@ pub(super) fn explain(
     }
     // The voters of a refused node are not lost, and must not be recovered. This comes last,
     // because the refusal may itself be a symptom.
-    if problems.iter().any(|it| matches!(it, Problem::Refused(_))) {
+    if problems.iter().any(|it| matches!(it, Problem::Refused(_) | Problem::OtherUser(_))) {
         problems.retain(|problem| !lacks_leader(problem));
     }
 }

@@ -272,7 +272,10 @@ impl Monitor {
         let is_refused = problems.iter().any(|problem| {
             matches!(
                 problem,
-                Problem::Refused(_) | Problem::RenewerDenied | Problem::PassEnded { .. }
+                Problem::Refused(_)
+                    | Problem::OtherUser(_)
+                    | Problem::RenewerDenied
+                    | Problem::PassEnded { .. }
             )
         });
         let takes_part = matches!(status.phase, Phase::Recovering | Phase::Starting | Phase::Ready)

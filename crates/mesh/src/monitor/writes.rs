@@ -1,5 +1,6 @@
 //! Whether this node is a member, has its records and can write, and why not.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use knhk_mesh_core::config::Mode;
@@ -21,6 +22,15 @@ const REFUSAL_COUNTS: Duration = Duration::from_secs(5);
 
 /// How many members a problem names.
 const MAX_NAMED: usize = 10;
+
+fn refused(view: &NodeView<'_>, by: SocketAddr) -> Problem {
+    // Without an operator's key nobody is denied, so only the user can be the cause.
+    let has_operator = view.node.settings().genesis.admission_key.is_some();
+    if view.trust().users().is_some() && !has_operator {
+        return Problem::OtherUser(by);
+    }
+    Problem::Refused(by)
+}
 
 pub(super) fn problems(
     view: &NodeView<'_>,
@@ -46,7 +56,7 @@ pub(super) fn problems(
     let has_met_others = view.node.store(Scope::Mesh).author_count() > 1;
     if takes_part && status.links == 0 {
         if let Some(refusal) = dialler.refused_by() {
-            problems.push(Problem::Refused(refusal));
+            problems.push(refused(view, refusal));
         } else if let Some(unreached) = unreached(view, status)
             && is_alone()
             && !has_met_others

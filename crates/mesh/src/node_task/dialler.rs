@@ -318,7 +318,7 @@ impl Dialler {
         now: Instant,
     ) -> Option<NodeId> {
         match why {
-            DialError::NotAdmitted => self.refused_by = Some(target.addr),
+            DialError::NotAdmitted | DialError::OtherUser => self.refused_by = Some(target.addr),
             DialError::OtherVersion(version) => {
                 self.note_version(target.node, target.addr, *version, now);
             }

@@ -30,9 +30,11 @@ mod intake;
 mod link_limit;
 mod mail_traces;
 pub mod observer;
+mod open_upgrade;
 mod overload;
 mod peer_cache;
 pub(crate) mod position;
+pub(crate) mod positions;
 pub(crate) mod questions;
 mod reachability;
 mod receive_queue;
@@ -137,6 +139,7 @@ struct NodeTask {
     /// The callers of [`NodeHandle::sleep_coalesced`], each with its earliest time.
     sleepers: Vec<(Instant, oneshot::Sender<()>)>,
     trust: Arc<Trust>,
+    open_upgrade: open_upgrade::OpenUpgrade,
     peer_cache: PeerCache,
     watchdog: Watchdog,
     /// The key file, if the key has never been used. It is marked as used with the first commit.
@@ -260,6 +263,7 @@ impl NodeTask {
         self.follow_up();
         if Instant::now() >= *next_refresh {
             *next_refresh = Instant::now() + REFRESH_EVERY;
+            self.follow_open_upgrade();
             self.cap_links();
             self.refresh_links();
             self.report_live_records();
@@ -270,6 +274,8 @@ impl NodeTask {
         self.check_catch_up();
         self.report_expiries();
         self.run_functions();
+        self.context().check_positions();
+        self.follow_up();
         self.context().serve_inboxes();
         self.follow_up();
         self.wake_waiters();
@@ -308,6 +314,7 @@ impl NodeTask {
         let others = [
             dial,
             self.effects.questions.next_due,
+            self.effects.positions.next_due(),
             self.effects.withheld.next_deadline(),
             self.effects.throttle.next_deadline(),
             self.effects.catch_up.as_ref().and_then(|catch_up| catch_up.deadline),
@@ -358,6 +365,7 @@ impl NodeTask {
                     Some(peer) => {
                         self.effects.links.insert(peer, link);
                         self.effects.has_had_link = true;
+                        self.effects.positions.link_up();
                         self.effects.unconfirmed.published_offline = [0; 2];
                         if let Some(catch_up) = &mut self.effects.catch_up {
                             catch_up.link_up(peer, self.node.mesh_time(self.clock.now()));
@@ -403,6 +411,8 @@ impl NodeTask {
                 // The handshake may have ended meanwhile.
                 let _ = reply.send(self.node.outdated_version(&node));
             }
+            // The handshake may have ended meanwhile.
+            Event::OtherUser { node, reply } => _ = reply.send(self.admit_other_user(node)),
             Event::Find { member, reply } => {
                 // Strangers ask this in order to join, so they only need inviters.
                 let found = addresses_of_inviter(&self.node, &member);
@@ -491,7 +501,7 @@ impl NodeTask {
                 self.send_requests(to);
             }
             Some(Command::Answer { to, call }) => self.send_call(to, call),
-            Some(Command::Deny { denial, reply }) => self.deny(&denial, reply),
+            Some(Command::Deny { denial, keeping, reply }) => self.deny(&denial, keeping, reply),
             Some(Command::RunNow(function)) => {
                 function(&mut self.context());
                 self.follow_up();

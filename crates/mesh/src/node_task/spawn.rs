@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use knhk_mesh_core::identity::Scope;
 use knhk_mesh_core::node::{Contacts, Node};
 use tokio::sync::{Notify, mpsc};
 
@@ -68,9 +69,10 @@ impl Parts {
 
         let hello_digest = transport.hello_digest();
         let has_seeds = dialler.contacts() != Contacts::None;
-        let hub = self.commands.events;
+        let hub = (self.commands.events, self.commands.handle);
         let mut effects =
             Effects::new(store, others, dialler, requests, hello_digest, self.shared, hub);
+        effects.positions.begin(node.id(), node.settings().scope_id(Scope::Region));
         effects.reporter = Reporter::new(&node);
         effects.has_started_by_joining = self.is_joining;
         effects.catch_up = CatchUp::begin(&mut node, has_seeds);
@@ -79,6 +81,7 @@ impl Parts {
         let task = NodeTask {
             caught_up: self.commands.caught_up,
             was_recovering: node.is_recovering(),
+            open_upgrade: super::open_upgrade::OpenUpgrade::of_restored(&node),
             watchdog: Watchdog::begin(&mut node, &clock, self.is_copy),
             node,
             effects,

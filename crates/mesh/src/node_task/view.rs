@@ -67,6 +67,11 @@ impl NodeView<'_> {
             && self.node.behind(self.now).is_none()
     }
 
+    /// Whether the node still waits for the records of its first peers, which ends in any case.
+    pub(crate) fn is_catching_up(&self) -> bool {
+        self.effects.catch_up.as_ref().is_some_and(|catch_up| catch_up.deadline.is_some())
+    }
+
     /// Whether the node was started with an invitation, and knew no other member then.
     pub(crate) const fn has_started_by_joining(&self) -> bool {
         self.effects.has_started_by_joining

@@ -11,7 +11,9 @@ use knhk_mesh_core::peer_registry::PeerInfo;
 
 use super::JoinError;
 use super::legacy::Former;
-use crate::admission::{Credentials, Invitation, Membership, NodeSecret, StandingInvitation};
+use crate::admission::{
+    Credentials, Invitation, Membership, NodeSecret, StandingInvitation, UserKey,
+};
 #[cfg(doc)]
 use crate::api::Mesh;
 use crate::clock::WallClock;
@@ -48,8 +50,10 @@ pub enum Identity {
 /// The settings of a node. [`Mesh::builder`] returns a builder, and [`MeshBuilder::join`] starts
 /// the node.
 ///
-/// Without any setting, a node listens on a free port of loopback, admits every node there, and
-/// keeps its key and its records in memory. On a network, it has to be a member of a mesh:
+/// Without any setting, a node listens on a free port of loopback, admits only the nodes of its own
+/// user, and keeps its key and its records in memory. Those nodes share the secret in
+/// `~/.local/state/knhk-mesh/user.key`, which the first one creates. Without a home folder, only
+/// the nodes of one process share one. On a network, a node has to be a member of a mesh:
 ///
 /// ```no_run
 /// # async fn start() -> Result<(), Box<dyn std::error::Error>> {
@@ -85,6 +89,9 @@ pub struct MeshBuilder {
     pub(crate) file_quota: u64,
     pub(crate) identity: Identity,
     pub(crate) credentials: Credentials,
+    /// `None` unless the program or its configuration has chosen.
+    pub(crate) open_admission: Option<bool>,
+    pub(crate) user_key: Option<UserKey>,
     /// Whether the node starts only as a member.
     pub(crate) members_only: bool,
     /// How many members of each region the peer cache holds at least.
@@ -130,6 +137,8 @@ impl MeshBuilder {
             file_quota: FILE_QUOTA,
             identity: Identity::default(),
             credentials: Credentials::default(),
+            open_admission: None,
+            user_key: None,
             members_only: false,
             seeds_per_region: 0,
             found: false,
@@ -289,6 +298,23 @@ impl MeshBuilder {
     /// Sets what proves that the node is admitted, in place of the membership in its data folder.
     pub fn credentials(mut self, credentials: Credentials) -> Self {
         self.credentials = credentials;
+        self
+    }
+
+    /// Sets whether a node without a membership admits the nodes of every user of the machine, who
+    /// can then read and change all data. Both ends of such a link need this.
+    ///
+    /// By default it does so only beyond loopback, which needs [`MeshBuilder::insecure`], and while
+    /// its mesh is being upgraded from release 0.1.6. With `false`, it never does.
+    pub const fn open_admission(mut self, is_open: bool) -> Self {
+        self.open_admission = Some(is_open);
+        self
+    }
+
+    /// Sets the key of the node's user in place of the one in the home folder, for tests.
+    #[doc(hidden)]
+    pub fn user_key(mut self, key: UserKey) -> Self {
+        self.user_key = Some(key);
         self
     }
 

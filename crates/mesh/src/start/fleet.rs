@@ -35,6 +35,8 @@ use crate::admission::{
 use crate::fs::key_file::{self, KEY_FILE, KeyFileError};
 use crate::fs::{StoreError, blocking, new_file};
 use crate::host::USUAL_PORT;
+use crate::invitations;
+use crate::members::knows_other_nodes;
 use crate::node_task::NodeHandle;
 use crate::transport::quic::ask::{Answer, Asker, Question};
 use crate::transport::{DialError, Settings, Target};
@@ -274,10 +276,17 @@ pub(super) async fn receive_applications(handle: NodeHandle, is_of_fleet: bool) 
                 true => None,
                 false => node.verified_pass(&signer).map(|pass| pass.terms().until),
             };
-            (
-                has_seen,
-                Outlook { is_informed, inviters, is_signer_gone, is_pass_refused, member_until },
-            )
+            let outlook = Outlook {
+                is_informed,
+                inviters,
+                is_signer_gone,
+                is_pass_refused,
+                member_until,
+                has_invitation_ended: invitations::has_ended(view, &signer),
+                may_lack_own_records: view.is_catching_up()
+                    || (node.is_recovering() && knows_other_nodes(node)),
+            };
+            (has_seen, outlook)
         });
         let (has_seen, outlook) = query.await?;
         had_seen = has_seen;

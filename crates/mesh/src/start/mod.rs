@@ -18,6 +18,7 @@ mod lookups;
 mod membership;
 mod open;
 pub(crate) mod region;
+mod user;
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -40,7 +41,7 @@ use tokio::task::JoinSet;
 use self::cancellation::{Cancellation, OwnerGuard};
 use self::discovery::Discovery;
 use crate::admission::legacy::Gate;
-use crate::admission::{AdmissionError, Credentials, Trust};
+use crate::admission::{AdmissionError, Credentials, Trust, UserAdmission};
 use crate::agents::Agents;
 #[cfg(doc)]
 use crate::api::Mesh;
@@ -173,6 +174,8 @@ pub(crate) fn node(
         if has_pass {
             let receive = fleet::receive_applications(running.handle.clone(), secret.is_some());
             running.tasks.spawn(running.handle.background.watch("admission of new nodes", receive));
+            let ends = crate::invitations::replicate_ends(running.handle.clone());
+            running.tasks.spawn(running.handle.background.watch("ends of invitations", ends));
         }
         if let Some((Some(first), until)) =
             secret.map(|secret| (secret.first_group, secret.founding_ends))
@@ -236,10 +239,11 @@ async fn launch(
     let folder = options.data_dir.clone();
     let mesh = options.config.genesis.mesh_id();
     let current = options.config.region.clone();
+    let user = options.user_admission().await?;
     let opened =
         open_in(folder.clone(), Arc::clone(&keypair), mesh, current.clone(), open_store).await?;
     let Opened { store, others, restored, kept, is_copy } = opened;
-    let (transport, events) = match bind(&options, &keypair, operator.as_ref(), &gate) {
+    let (transport, events) = match bind(&options, &keypair, operator.as_ref(), user, &gate) {
         Ok(bound) => bound,
         Err(error) => return Err(give_up(error.into(), others, store).await),
     };
@@ -418,15 +422,17 @@ fn bind(
     options: &MeshBuilder,
     keypair: &Arc<Keypair>,
     operator: Option<&Arc<Keypair>>,
+    user: Option<UserAdmission>,
     gate: &Gate,
 ) -> Result<(Transport, mpsc::Receiver<Event>), BindError> {
     let mesh = options.config.genesis.mesh_id();
     let (event, events) = mpsc::channel(transport::EVENT_CAPACITY);
+    let own =
+        Settings { operator: operator.cloned(), user, ..options.transport_settings(keypair, mesh) };
     let mut bind = options.bind;
     let mut fallbacks = options.fallback_binds.iter();
     let transport = loop {
-        let operator = operator.cloned();
-        let settings = Settings { operator, bind, ..options.transport_settings(keypair, mesh) };
+        let settings = Settings { bind, ..own.clone() };
         let kind = options.transport.clone();
         match Transport::bind_with_gate(gate.clone(), kind, settings, event.clone()) {
             Err(BindError::Socket { addr, source }) if source.kind() == ErrorKind::AddrInUse => {

@@ -108,6 +108,7 @@ async fn flood(transport: Transport, mut events: mpsc::Receiver<Event>, mut floo
                 }
                 Event::Batch { .. }
                 | Event::Find { .. }
+                | Event::OtherUser { .. }
                 | Event::OtherVersion { .. }
                 | Event::Unversioned { .. } => {}
             }

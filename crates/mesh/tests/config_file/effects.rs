@@ -320,7 +320,10 @@ fn the_key_of_the_node_is_the_one_of_its_file() {
 
 /// Starts two nodes from two files. Returns whether a write of one reaches the other in time.
 async fn meet(first: &str, second: &str, timeout_ms: u64) -> bool {
-    let node = |file| right(file).builder().unwrap().bind(([127, 0, 0, 1], 0)).random_seed(7);
+    let node = |file| {
+        let key = knhk_mesh::admission::UserKey::of_process().unwrap();
+        right(file).builder().unwrap().user_key(key).bind(([127, 0, 0, 1], 0)).random_seed(7)
+    };
     let ada = node(first).join().await.unwrap();
     let bob = node(second).seed(ada.local_addr()).join().await.unwrap();
     let mut watch = bob.watch("key").await.unwrap();

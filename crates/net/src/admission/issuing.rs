@@ -30,6 +30,7 @@ impl Trust {
         if is_retired || self.is_excluded(&self.own) || self.check_node(&invitation).is_err() {
             return Err(InvitationRefused::Ended);
         }
+        self.check_stored(invitation).await?;
         let granted = self.state.lock().invitations.redeem(secret, node, self.now())?;
         // If saving fails, the use stays reserved for the node, which can retry.
         let what = "the use of an invitation cannot be stored";
@@ -214,6 +215,10 @@ impl Trust {
     /// Writes the open invitations to the disk.
     pub async fn save_invitations(self: &Arc<Self>) -> Result<(), AdmissionError> {
         let Some(folder) = &self.folder else { return Ok(()) };
+        if !self.ended_invitations().is_empty() {
+            self.invitation_ended.notify_one();
+        }
+
         let path = folder.join(invitations::FILE);
         let trust = Arc::clone(self);
         let write = move || {

@@ -15,6 +15,7 @@ pub mod authority;
 pub(crate) mod certificates;
 mod chain;
 mod doubts;
+mod ended;
 mod ends;
 mod invitations;
 mod inviters;
@@ -28,6 +29,8 @@ mod renewals;
 mod rights;
 mod standing;
 mod trust;
+mod user_key;
+mod users;
 
 use std::path::PathBuf;
 
@@ -59,6 +62,9 @@ pub use rights::of_query as rights_of_query;
 pub use standing::{Application, Outlook};
 pub use trust::Trust;
 pub(crate) use trust::TrustSettings;
+pub use user_key::UserKey;
+pub(crate) use user_key::{Role, UserProof};
+pub use users::{UserAdmission, Users};
 
 /// The file with the operator's key, in the data folder of the founder.
 pub const OPERATOR_FILE: &str = "operator.key";
@@ -66,7 +72,8 @@ pub const OPERATOR_FILE: &str = "operator.key";
 /// What proves that a node is admitted.
 #[derive(Clone, Debug, Default)]
 pub enum Credentials {
-    /// Nothing: every node is admitted, so this is for loopback.
+    /// No membership, so this is for loopback. The node admits the nodes of its own user, unless
+    /// its admission is open.
     #[default]
     None,
     /// The pass of a membership. The data folder keeps it.
@@ -183,6 +190,12 @@ pub enum AdmissionError {
          of a pass cannot be withdrawn. Run `knhk-mesh leave` here, and then join again"
     )]
     WiderRights,
+    /// The key that admits the nodes of this user cannot be read or created.
+    #[error(
+        "the key of this user cannot be used: {0}. If you delete that file and restart this \
+         user's nodes, they make a new one"
+    )]
+    UserKey(KeyFileError),
 }
 
 impl AdmissionError {

@@ -188,6 +188,10 @@ pub struct Outlook {
     pub is_pass_refused: bool,
     /// When the pass in its member record expires; `None` if it is unknown or a former member.
     pub member_until: Option<WallMs>,
+    /// If the id is that of an invitation: whether a record of this node says that it has ended.
+    pub has_invitation_ended: bool,
+    /// Whether peers may still return records of this node, which its disk has lost.
+    pub may_lack_own_records: bool,
 }
 
 /// Admits any number of nodes, at any inviter, until it ends or is revoked. It holds no address, so

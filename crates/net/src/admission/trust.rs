@@ -21,8 +21,10 @@ use webpki::KeyUsage;
 
 use super::chain::{self, Anchors};
 use super::doubts::{Doubt, Doubts};
+use super::ended::Seen;
 use super::legacy::Gate;
 use super::renewals::Renewals;
+use super::users::{UserAdmission, UserPeers};
 use super::{
     AdmissionError, Credentials, Invitations, Membership, Outlook, Proven, Unproven, certificates,
 };
@@ -56,6 +58,8 @@ pub struct Trust {
     pub operator: Option<Arc<Keypair>>,
     /// What admits this node.
     pub credentials: Credentials,
+    /// What admits it in place of credentials.
+    pub(crate) user: Option<UserAdmission>,
     /// The rules of release 5034089.
     pub gate: Gate,
     clock: WallClock,
@@ -70,6 +74,8 @@ pub struct Trust {
     pub(super) changes: watch::Sender<u64>,
     /// Notifies the node task of a new own proof or a denial of this node.
     pub update: Notify,
+    /// Notified when an invitation may have ended.
+    pub invitation_ended: Notify,
     /// What this process has last written into the file of invitations.
     pub(super) saved_invitations: Mutex<Vec<u8>>,
     /// Whether the stored denials have been loaded through [`Trust::deny`].
@@ -89,6 +95,7 @@ pub struct State {
     own_denial: Option<Denial>,
     /// This node's open invitations.
     pub invitations: Invitations,
+    pub(super) seen_invitations: Seen,
     pub(super) renewals: Renewals,
     pub(super) pass: Option<Pass>,
     /// The rights in this node's certificate.
@@ -103,6 +110,7 @@ pub struct State {
     pub(crate) roots_end: Option<WallMs>,
     /// The valid passes that peers presented.
     pub(super) peer_passes: HashMap<NodeId, Pass>,
+    pub(super) user_peers: UserPeers,
     /// When each denied node was last sent its denial.
     denial_sent: HashMap<NodeId, Instant>,
 }
@@ -140,6 +148,7 @@ pub(crate) struct TrustSettings {
     pub(crate) admission_key: Option<NodeId>,
     pub(crate) operator: Option<Arc<Keypair>>,
     pub(crate) credentials: Credentials,
+    pub(crate) user: Option<UserAdmission>,
     pub(crate) clock: WallClock,
     pub(crate) folder: Option<PathBuf>,
 }
@@ -147,8 +156,7 @@ pub(crate) struct TrustSettings {
 impl Trust {
     /// Reads the open invitations from the data folder. Blocks on the disk.
     pub(crate) fn open(settings: TrustSettings, gate: Gate) -> Result<Arc<Self>, AdmissionError> {
-        let TrustSettings { keypair, mesh, admission_key, operator, credentials, clock, folder } =
-            settings;
+        let TrustSettings { keypair, mesh, admission_key, operator, credentials, .. } = settings;
         let trust = Trust {
             own: keypair.node_id(),
             keypair,
@@ -156,14 +164,16 @@ impl Trust {
             admission_key,
             operator,
             credentials,
+            user: settings.user,
             gate,
-            clock,
-            folder,
+            clock: settings.clock,
+            folder: settings.folder,
             state: Mutex::default(),
             doubts: Mutex::default(),
             anchors: RwLock::new(Arc::new(Anchors::SelfSigned)),
             changes: watch::Sender::new(0),
             update: Notify::new(),
+            invitation_ended: Notify::new(),
             saved_invitations: Mutex::default(),
             knows_denials: AtomicBool::new(false),
             outlook: OnceLock::new(),
@@ -177,6 +187,7 @@ impl Trust {
                 let mut state = trust.state.lock();
                 state.pass = Some(membership.pass.clone());
                 state.invitations = trust.load_invitations()?;
+                state.seen_invitations = Seen::at_start(&state.invitations, trust.now());
                 state.renewals = trust.folder.as_deref().map(Renewals::open).unwrap_or_default();
             }
             Credentials::Certificate { roots, .. } => {
@@ -245,6 +256,9 @@ impl Trust {
     /// Whether a node that proved its key is admitted now, and until when.
     pub(crate) fn admits(&self, node: &NodeId) -> Result<WallMs, NotAdmitted> {
         self.check_node(node)?;
+        if !self.admits_user_of(node) {
+            return Err(NotAdmitted::OtherNode);
+        }
         if !self.uses_passes() {
             return Ok(NEVER);
         }

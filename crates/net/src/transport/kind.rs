@@ -46,10 +46,18 @@ impl Settings {
     pub(super) fn trust(&self, gate: Gate) -> Result<Arc<Trust>, AdmissionError> {
         let Settings { keypair, mesh, admission_key, operator, credentials, clock, folder, .. } =
             self.clone();
-        Trust::open(
-            TrustSettings { keypair, mesh, admission_key, operator, credentials, clock, folder },
-            gate,
-        )
+        let user = self.user.clone();
+        let settings = TrustSettings {
+            keypair,
+            mesh,
+            admission_key,
+            operator,
+            credentials,
+            user,
+            clock,
+            folder,
+        };
+        Trust::open(settings, gate)
     }
 }
 

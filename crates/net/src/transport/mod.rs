@@ -25,6 +25,7 @@ pub mod quic;
 mod state;
 pub mod tcp;
 mod tls;
+mod user_check;
 
 use std::io;
 use std::net::SocketAddr;
@@ -38,7 +39,7 @@ use knhk_mesh_core::identity::{Keypair, MeshId, NodeId};
 use knhk_mesh_core::messages::{Close, Lane};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::admission::{AdmissionError, Credentials, Trust};
+use crate::admission::{AdmissionError, Credentials, Trust, UserAdmission};
 use crate::clock::WallClock;
 use crate::error::Stopped;
 use state::TransportState;
@@ -80,6 +81,9 @@ pub struct Settings {
     pub mesh: MeshId,
     /// How this node proves that it is admitted, and what it asks of others.
     pub credentials: Credentials,
+    /// The user's key, for QUIC or TCP without credentials. `None` shows none and asks for none.
+    #[doc(hidden)]
+    pub user: Option<UserAdmission>,
     /// The id of the operator's key, which signs passes and denials.
     pub admission_key: Option<NodeId>,
     /// The operator's key, at the node that founded the mesh.
@@ -132,6 +136,7 @@ impl Settings {
             keypair,
             mesh,
             credentials: Credentials::None,
+            user: None,
             admission_key: None,
             operator: None,
             folder: None,
@@ -243,6 +248,13 @@ pub enum Event {
         /// Takes the protocol version in its member record, if that is too old for a link.
         reply: oneshot::Sender<Option<u8>>,
     },
+    /// A handshake has not shown that `node` has this user's key.
+    OtherUser {
+        /// The peer.
+        node: NodeId,
+        /// Takes whether the owner has admitted it, because the mesh is being upgraded.
+        reply: oneshot::Sender<bool>,
+    },
     /// A node that wants to join asks for the addresses of a member.
     Find {
         /// The member.
@@ -343,7 +355,16 @@ pub enum DialError {
     /// The pass of the target has expired.
     #[error("its pass has expired")]
     PassEnded,
+    /// One end admits only the nodes of its own user, and the other has not shown that user's key.
+    #[error("the two nodes have not shown the same user's key. {OTHER_USER_REMEDY}")]
+    OtherUser,
 }
+
+/// What to do about [`DialError::OtherUser`].
+#[doc(hidden)]
+pub const OTHER_USER_REMEDY: &str = "Run both as one user with one home folder, and upgrade a \
+    node of 0.1.6. Nodes of different users need an invitation (`knhk-mesh up`, `invite` and \
+    `join`), or `mesh.admission: open` on both (in Rust, `open_admission`)";
 
 /// Says which of two nodes to upgrade, if the other one speaks `theirs`.
 fn other_version(theirs: u8) -> String {

@@ -59,6 +59,8 @@ const RECENT: Duration = Duration::from_secs(3);
 const SLOW_ANSWER: Duration = Duration::from_millis(500);
 /// How long a link stays open after one on a cheaper path has replaced it.
 const SWITCH_OVER_DELAY: Duration = Duration::from_secs(2);
+/// Any user of the machine can cause that line of the log, and a refused node dials again.
+const LOG_OTHER_USER_EVERY: Duration = Duration::from_secs(60);
 
 pub(crate) struct TransportState {
     pub(crate) own: NodeId,
@@ -74,6 +76,7 @@ pub(crate) struct TransportState {
     /// The same for the messages of byte streams.
     pub(super) streams: OnceLock<StreamHandler>,
     handshakes: Arc<Handshakes>,
+    other_user_logged: Mutex<Option<Instant>>,
 }
 
 impl TransportState {
@@ -91,6 +94,7 @@ impl TransportState {
             hello_digest: Arc::default(),
             exchange: OnceLock::new(),
             streams: OnceLock::new(),
+            other_user_logged: Mutex::new(None),
         }
     }
 
@@ -208,7 +212,9 @@ impl TransportState {
     pub(crate) fn count_failure(&self, why: &DialError) {
         let reason = match why {
             DialError::WrongKey => Refusal::WrongKey,
-            DialError::NotAdmitted | DialError::PassEnded => Refusal::NotAdmitted,
+            DialError::NotAdmitted | DialError::PassEnded | DialError::OtherUser => {
+                Refusal::NotAdmitted
+            }
             DialError::OtherMesh | DialError::OtherVersion(_) => Refusal::OtherMesh,
             DialError::Myself => Refusal::Myself,
             DialError::Full => Refusal::Full,
@@ -223,6 +229,21 @@ impl TransportState {
             | DialError::Unreachable(_) => return,
         };
         self.counters.count(reason);
+    }
+
+    /// Counts a failed handshake that a peer began. For another user it also logs the remedy, which
+    /// the dialler has in its error.
+    pub(crate) fn accept_failed(&self, error: &DialError) {
+        self.count_failure(error);
+        if *error != DialError::OtherUser {
+            return;
+        }
+
+        let mut logged = self.other_user_logged.lock();
+        if logged.is_none_or(|at| at.elapsed() >= LOG_OTHER_USER_EVERY) {
+            *logged = Some(Instant::now());
+            tracing::warn!(target: "knhk_mesh", %error, "a link was refused");
+        }
     }
 
     /// Closes the links of peers that are no longer admitted: when their credentials expire, and

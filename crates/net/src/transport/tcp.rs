@@ -4,14 +4,15 @@
 //!
 //! ```text
 //! dialler ──► magic; mesh, id, nonce
-//!         ◄── status; if good: mesh, id, nonce; signature
-//!         ──► status; if good: signature
+//!         ◄── status; if good: mesh, id, nonce; signature; proof of the user
+//!         ──► status; if good: signature; proof of the user
 //!         ◄── status: a full node or a duplicate link is refused here
 //! both    ──► batches ... ──► 0xff, close code
 //! ```
 //!
 //! Each signature covers both ids, both nonces, the mesh, and the role of the signer. So it is
-//! valid for one end of one connection only.
+//! valid for one end of one connection only. The proof of a user also covers the addresses of both
+//! sockets. Otherwise a stranger could forward the handshake, and then use the link itself.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -31,9 +32,11 @@ use tokio::time::{Instant, timeout};
 use super::limits::HalfOpen;
 use super::link::{Connection, Link};
 use super::state::{Dial, TransportState};
+use super::user_check::{self, Peer, Socket};
 use super::{BindError, DialError, Down, Event, Settings, Target};
-use crate::admission::Trust;
+use crate::admission::{Role, Trust, UserProof};
 use crate::dropped::Dropped;
+use crate::host::canonical;
 use crate::protocol::batch::{self, BatchError, HEADER_BYTES, Header};
 
 /// A link ends if its peer reads nothing for this long.
@@ -156,7 +159,7 @@ async fn accept(
     let handshake = accept_handshake(&local, &mut stream);
     let node = match timeout(local.settings.handshake_timeout, handshake).await {
         Ok(Ok(node)) => node,
-        Ok(Err(why)) => return local.count_failure(&why),
+        Ok(Err(why)) => return local.accept_failed(&why),
         Err(_) => return local.count_failure(&DialError::TimedOut),
     };
     drop(half_open);
@@ -311,13 +314,19 @@ const DOMAIN: &[u8] = b"knhk-mesh tcp hello v1\0";
 /// The status byte is zero, or the position in [`FAULTS`] plus one, or a close code with [`CLOSE`].
 const GOOD: u8 = 0;
 const CLOSE: u8 = 0x80;
-const FAULTS: [DialError; 5] = [
+const FAULTS: [DialError; 6] = [
     DialError::OtherMesh,
     DialError::NotAdmitted,
     DialError::WrongKey,
     DialError::Myself,
     DialError::AlreadyLinked,
+    DialError::OtherUser,
 ];
+/// The status of [`DialError::AlreadyLinked`].
+const LINKED: u8 = 5;
+/// Ends the nonce of a node that has a user's key. Protocol version 7 reads no further field, and
+/// the signatures keep anybody from removing this.
+const HAS_USER_KEY: &[u8; 8] = b"userkey1";
 
 struct Hello {
     mesh: [u8; 32],
@@ -329,6 +338,9 @@ impl Hello {
     fn own(local: &TransportState) -> Result<Self, DialError> {
         let mut nonce = [0; 32];
         getrandom::fill(&mut nonce).map_err(|error| DialError::Handshake(error.to_string()))?;
+        if local.trust.user.is_some() {
+            nonce[32 - HAS_USER_KEY.len()..].copy_from_slice(HAS_USER_KEY);
+        }
         Ok(Hello { mesh: local.settings.mesh.0, node: local.own.0, nonce })
     }
 
@@ -349,10 +361,61 @@ impl Hello {
     }
 }
 
-#[derive(Clone, Copy)]
-enum Role {
-    Dialler,
-    Acceptor,
+/// The exchange of the users' proofs on one connection.
+struct UserProofs {
+    /// Whether both ends have a key, so that each sends a proof behind its signature.
+    are_sent: bool,
+    binding: Vec<u8>,
+    peer_addr: SocketAddr,
+}
+
+impl UserProofs {
+    /// For the end that has `role`.
+    fn new(stream: &TcpStream, role: Role, hellos: [&Hello; 2]) -> Result<Self, DialError> {
+        let own_addr = canonical(stream.local_addr().map_err(io_error)?);
+        let peer_addr = canonical(stream.peer_addr().map_err(io_error)?);
+        let addresses = match role {
+            Role::Dialler => format!("{own_addr} {peer_addr}"),
+            Role::Acceptor => format!("{peer_addr} {own_addr}"),
+        };
+
+        let [dialler, acceptor] = hellos.map(Hello::to_bytes);
+        let binding = [&dialler[..], &acceptor[..], addresses.as_bytes()].concat();
+        let are_sent = hellos.iter().all(|hello| hello.nonce.ends_with(HAS_USER_KEY));
+        Ok(UserProofs { are_sent, binding, peer_addr })
+    }
+
+    /// What the end with `role` sends behind its signature.
+    fn own(&self, local: &TransportState, role: Role) -> Vec<u8> {
+        match &local.trust.user {
+            Some(user) if self.are_sent => user.key.prove(role, &self.binding).to_vec(),
+            _ => Vec::new(),
+        }
+    }
+
+    /// Reads and checks the proof of `node`, which has `role`. A refusal is sent to it.
+    async fn check(
+        &self,
+        local: &TransportState,
+        stream: &mut TcpStream,
+        node: NodeId,
+        role: Role,
+    ) -> Result<(), DialError> {
+        let mut proof: Option<UserProof> = None;
+        if self.are_sent {
+            stream.read_exact(proof.insert([0; 32])).await.map_err(io_error)?;
+        }
+
+        let old_socket = proof.is_none().then_some(Socket::Tcp(self.peer_addr));
+        let peer = Peer { node, role, proof, binding: &self.binding, old_socket };
+        let checked = user_check::check(local, peer).await;
+        if let Err(why) = &checked {
+            // Protocol version 7 does not know the status of another user.
+            let status = status_of(if self.are_sent { why } else { &DialError::NotAdmitted });
+            stream.write_all(&[status]).await.map_err(io_error)?;
+        }
+        checked
+    }
 }
 
 /// What the end with this `role` signs.
@@ -380,7 +443,7 @@ async fn dial_handshake(
         return Err(no_proof());
     } else if expected.is_some_and(|expected| expected != node) {
         Some(DialError::WrongKey)
-    } else if local.trust.admits(&node).is_err() {
+    } else if local.trust.check_node(&node).is_err() {
         Some(DialError::NotAdmitted)
     } else {
         dial.set_node(node).err()
@@ -389,8 +452,13 @@ async fn dial_handshake(
         stream.write_all(&[status_of(&why)]).await.map_err(io_error)?;
         return Err(why);
     }
+
+    let proofs = UserProofs::new(stream, Role::Dialler, [&own, &theirs])?;
+    proofs.check(local, stream, node, Role::Acceptor).await?;
+
     let signature = local.settings.keypair.sign(&signed_bytes(Role::Dialler, &own, &theirs));
-    stream.write_all(&[&[GOOD], signature.as_slice()].concat()).await.map_err(io_error)?;
+    let answer = [&[GOOD], signature.as_slice(), &proofs.own(local, Role::Dialler)].concat();
+    stream.write_all(&answer).await.map_err(io_error)?;
     read_status(stream).await?;
     Ok(node)
 }
@@ -412,7 +480,7 @@ async fn accept_handshake(
         Some(DialError::OtherMesh)
     } else if node == local.own {
         Some(DialError::Myself)
-    } else if local.trust.admits(&node).is_err() {
+    } else if local.trust.check_node(&node).is_err() {
         Some(DialError::NotAdmitted)
     } else {
         None
@@ -422,16 +490,19 @@ async fn accept_handshake(
         return Err(why);
     }
     let signature = local.settings.keypair.sign(&signed_bytes(Role::Acceptor, &theirs, &own));
-    let answer = [&[GOOD], own.to_bytes().as_slice(), &signature].concat();
+    let proofs = UserProofs::new(stream, Role::Acceptor, [&theirs, &own])?;
+    let proof = proofs.own(local, Role::Acceptor);
+    let answer = [&[GOOD], own.to_bytes().as_slice(), &signature, &proof].concat();
     stream.write_all(&answer).await.map_err(io_error)?;
     read_status(stream).await?;
     let mut signature = [0; 64];
     stream.read_exact(&mut signature).await.map_err(io_error)?;
-    if node.has_signed(&signed_bytes(Role::Dialler, &theirs, &own), &signature) {
-        Ok(node)
-    } else {
-        Err(no_proof())
+    if !node.has_signed(&signed_bytes(Role::Dialler, &theirs, &own), &signature) {
+        return Err(no_proof());
     }
+
+    proofs.check(local, stream, node, Role::Dialler).await?;
+    Ok(node)
 }
 
 async fn read_status(stream: &mut TcpStream) -> Result<(), DialError> {
@@ -451,7 +522,7 @@ async fn read_status(stream: &mut TcpStream) -> Result<(), DialError> {
 fn status_of(why: &DialError) -> u8 {
     let fault = FAULTS.iter().position(|fault| fault == why);
     // All other faults mean that there is a link or a dial already.
-    fault.unwrap_or(FAULTS.len() - 1) as u8 + 1
+    fault.map_or(LINKED, |at| at as u8 + 1)
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "map_err passes the error by value")]

@@ -16,7 +16,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use knhk_mesh::admission::Credentials;
+use knhk_mesh::admission::{AdmissionError, Credentials, UserAdmission};
 use knhk_mesh::config_file::{NodeConfig, Transport as Wire};
 use knhk_mesh::identity::{Keypair, ScopeId};
 use knhk_mesh::key_file;
@@ -96,9 +96,13 @@ pub(super) async fn check(
         let help = "repair the key first: the seeds admit known keys only";
         return only(Check::warn(SEED, "not checked: there is no usable key", help));
     };
+    let user = match user_admission(config).await {
+        Ok(user) => user,
+        Err(why) => return only(Check::fail(SEED, why.to_string(), "repair that key first")),
+    };
     let resolved = resolve(&names).await;
     let (event, events) = mpsc::channel(EVENT_CAPACITY);
-    match bind(config, key, event) {
+    match bind(config, key, user, event) {
         Ok(transport) => {
             let tried = resolved.iter().filter_map(|(_, found)| found.as_ref().ok()).flatten();
             let tried = tried.filter(|addr| !port.is_ours(addr)).copied().chain(holder);
@@ -137,15 +141,26 @@ fn credentials(config: &NodeConfig) -> Credentials {
     config.membership().map_or(Credentials::None, Credentials::Membership)
 }
 
+/// The user's key that the node presents instead, if it has no membership.
+async fn user_admission(config: &NodeConfig) -> Result<Option<UserAdmission>, AdmissionError> {
+    match config.builder_without_warnings() {
+        Ok(builder) if config.membership().is_none() => builder.user_admission().await,
+        // The check of the node's key reports a builder that fails.
+        Ok(_) | Err(_) => Ok(None),
+    }
+}
+
 fn bind(
     config: &NodeConfig,
     key: Keypair,
+    user: Option<UserAdmission>,
     event: mpsc::Sender<Event>,
 ) -> Result<Transport, knhk_mesh::transport::BindError> {
     let core = config.core_config();
     let own = port::candidates(config).next().map(|addr| addr.ip());
     let settings = Settings {
         credentials: credentials(config),
+        user,
         admission_key: core.genesis.admission_key,
         bind: SocketAddr::new(own.unwrap_or(Ipv4Addr::LOCALHOST.into()), 0),
         insecure: config.network.insecure,
@@ -233,7 +248,10 @@ impl Attempts {
                 }
             }
             // Dropping the question answers it with no address.
-            Event::Find { .. } | Event::OtherVersion { .. } | Event::Unversioned { .. } => {}
+            Event::Find { .. }
+            | Event::OtherUser { .. }
+            | Event::OtherVersion { .. }
+            | Event::Unversioned { .. } => {}
         }
     }
 
@@ -324,6 +342,7 @@ fn answered<'a>(name: &str, answers: impl Iterator<Item = (SocketAddr, &'a Answe
 fn seed_help(why: &DialError) -> &'static str {
     match why {
         DialError::NotAdmitted => "join the mesh with an invitation; only members get an answer",
+        DialError::OtherUser => "run `doctor` as the user of the node, with the same home folder",
         DialError::OtherMesh => "compare the output of `knhk-mesh genesis` on both machines",
         DialError::TimedOut | DialError::Unreachable(_) => {
             "start the seed, or check its address, port and transport; firewalls must allow UDP"

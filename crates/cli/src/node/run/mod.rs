@@ -151,7 +151,7 @@ pub(crate) fn check(file: &Path, flags: &NodeFlags) -> Result<(), Failure> {
     start::check_entry(&load(&run)?, &entry)
 }
 
-/// The port that the image exposes does not lead to the open mesh that the defaults start.
+/// The port that the image exposes does not lead to the local mesh that the defaults start.
 fn warn_of_loopback(log: Log, run: &Run, mesh: &Mesh) {
     if run.in_container && mesh.local_addr().ip().is_loopback() {
         let help = "a member listens on all interfaces: start the container with a new volume and \

@@ -63,7 +63,8 @@ fn addresses(
             return Err(not_joined(&error.into()));
         }
         let help = "join a mesh with `knhk-mesh join INVITATION` and the same --data-dir, or set \
-                    KNHK_MESH_INVITATION; `mesh.admission: open` admits every node on this machine";
+                    KNHK_MESH_INVITATION; `mesh.admission: user` admits your nodes on this \
+                    machine, and `mesh.admission: open` those of every user";
         let message = "this node is not a member of a mesh";
         return Err(Failure::new(Local::NotAMember, &message, help));
     }

@@ -293,7 +293,7 @@ pub(super) async fn request(
     question: Question,
 ) -> Result<Answer, DialError> {
     let pass = if question == Question::Renew { trust.pass() } else { None };
-    let sent = Hello { pass, question: Some(question), digest: None }.send(connection).await;
+    let sent = Hello { pass, question: Some(question), ..Hello::default() }.send(connection).await;
     let stream = connection.accept_uni().await.map_err(|error| dial_error(&error));
     if matches!(stream, Err(DialError::Dates)) {
         trust.dates_refused_by(peer);

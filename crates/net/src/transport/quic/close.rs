@@ -22,6 +22,9 @@ use crate::transport::{DialError, Down};
 /// The part of QUIC's error codes that carries TLS alerts (RFC 9001, 4.8).
 const ALERTS: std::ops::RangeInclusive<u64> = 0x100..=0x1ff;
 
+/// The reason of [`Close::Denied`] for a peer without the user's key. No denial is this short.
+const OTHER_USER: &[u8] = b"user";
+
 pub(super) fn code(why: Close) -> VarInt {
     VarInt::from_u32(why.code())
 }
@@ -41,6 +44,11 @@ pub(super) fn close(connection: &Connection, why: Close, trust: &Trust) {
         _ => None,
     };
     connection.close(code(why), &denial.unwrap_or_default());
+}
+
+/// Closes a connection whose peer has not shown this user's key.
+pub(super) fn refuse_other_user(connection: &Connection) {
+    connection.close(code(Close::Denied), OTHER_USER);
 }
 
 /// If the peer closed the connection with a denial of this node, gives it to `trust`.
@@ -66,7 +74,7 @@ pub(super) fn link_error(connection: &Connection) -> Down {
 /// The close code for a handshake that failed at this end.
 pub(super) fn close_for(why: &DialError) -> Close {
     match why {
-        DialError::NotAdmitted | DialError::PassEnded => Close::Denied,
+        DialError::NotAdmitted | DialError::PassEnded | DialError::OtherUser => Close::Denied,
         DialError::OtherVersion(_) => Close::Version,
         DialError::AlreadyLinked | DialError::AlreadyDialling | DialError::Myself => {
             Close::Duplicate
@@ -96,6 +104,11 @@ pub(super) fn dial_error(error: &ConnectionError) -> DialError {
             if close_of(close.error_code) == Some(Close::Version) && !close.reason.is_empty() =>
         {
             DialError::OtherVersion(close.reason[0])
+        }
+        ConnectionError::ApplicationClosed(close)
+            if close_of(close.error_code) == Some(Close::Denied) && close.reason == OTHER_USER =>
+        {
+            DialError::OtherUser
         }
         ConnectionError::ApplicationClosed(close) => close_of(close.error_code).map_or_else(
             || DialError::Handshake(format!("closed with code {}", close.error_code)),

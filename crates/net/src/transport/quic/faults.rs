@@ -248,7 +248,9 @@ impl Network {
         Ok(Arc::new(Socket { network: self.clone(), inbox, system }))
     }
 
-    pub(super) const fn is_in_memory(&self) -> bool {
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn is_in_memory(&self) -> bool {
         !self.udp
     }
 

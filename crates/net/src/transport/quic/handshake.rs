@@ -37,8 +37,8 @@ use super::super::{DialError, Down, Event, Link, LinkId, Path, Target};
 use super::carrier::is_mapped;
 use super::close::{self, close_for, code, dial_error, malformed};
 use super::hello::Hello;
-use super::{QuicConnection, Shared, ask, endpoint, relay, streams, version};
-use crate::admission::Proven;
+use super::{QuicConnection, Shared, ask, endpoint, relay, streams, user, version};
+use crate::admission::{Proven, Role};
 use crate::host::canonical;
 
 /// The capacity of the queue for digests and heartbeats, on a link that supports relaying.
@@ -60,9 +60,13 @@ fn hello_with_digest(local: &TransportState, reply: bool) -> Hello {
     Hello::of_digest(local.hello_digest.encode(reply, local.trust.now()))
 }
 
-/// Creates a hello with the pass of this node, if it has one.
-fn hello_with_pass(local: &TransportState, reply: bool) -> Hello {
-    Hello { pass: local.trust.pass(), ..hello_with_digest(local, reply) }
+/// Creates a hello with the pass of this node, or the proof of its user, if it has one.
+fn hello_with_credentials(local: &TransportState, connection: &Connection, role: Role) -> Hello {
+    Hello {
+        pass: local.trust.pass(),
+        user_proof: user::proof(local, connection, role),
+        ..hello_with_digest(local, matches!(role, Role::Acceptor))
+    }
 }
 
 /// Accepts connections until the endpoint closes.
@@ -108,7 +112,7 @@ async fn accept(shared: Arc<Shared>, half_open: HalfOpen, incoming: Incoming) {
                 // If the node has stopped, nobody needs to know.
                 let _ = local.events.send(other).await;
             }
-            return local.count_failure(&why);
+            return local.accept_failed(&why);
         }
         Err(_) => {
             connection.close(code(Close::Leaving), b"");
@@ -132,7 +136,8 @@ async fn accept(shared: Arc<Shared>, half_open: HalfOpen, incoming: Incoming) {
     };
     if !admitted.answered {
         // A new connection has flow control credit, so this does not wait.
-        if hello_with_pass(local, true).send(&connection).await.is_err() {
+        let hello = hello_with_credentials(local, &connection, Role::Acceptor);
+        if hello.send(&connection).await.is_err() {
             link.end(Down::Lost);
         }
     }
@@ -196,6 +201,7 @@ async fn accept_hello(
     if hello.pass.is_some() {
         check_pass(shared, node, &hello)?;
     }
+    user::check(local, connection, node, Role::Dialler, hello.user_proof).await?;
     let peer = shared.admitted(connection).map_err(|_| DialError::NotAdmitted)?;
     Ok(Some(Admitted { peer, hello, early, answered }))
 }
@@ -291,6 +297,7 @@ const fn is_refused_by_target(why: &DialError) -> bool {
             | DialError::AlreadyDialling
             | DialError::NotAdmitted
             | DialError::PassEnded
+            | DialError::OtherUser
             | DialError::OtherVersion(_)
             | DialError::Full
     )
@@ -452,7 +459,8 @@ async fn exchange_hellos(
     let peer = shared.identify(connection).map_err(|_| DialError::NotAdmitted)?;
     version::check(&shared.local, connection, peer.node).await?;
     dial.take_turn(peer.node).await?;
-    let sent = hello_with_pass(&shared.local, false).send(connection).await;
+    let own = hello_with_credentials(&shared.local, connection, Role::Dialler);
+    let sent = own.send(connection).await;
     let hello = Hello::receive(connection).await;
     if matches!(hello, Err(DialError::Dates)) {
         shared.local.trust.dates_refused_by(peer.node);
@@ -464,6 +472,7 @@ async fn exchange_hellos(
         return Err(DialError::Handshake("it is still joining".into()));
     }
     check_pass(shared, peer.node, &hello)?;
+    user::check(&shared.local, connection, peer.node, Role::Acceptor, hello.user_proof).await?;
     let peer = shared.admitted(connection).map_err(|_| DialError::NotAdmitted)?;
     Ok(Admitted { peer, hello, early: false, answered: true })
 }

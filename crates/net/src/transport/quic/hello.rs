@@ -1,6 +1,6 @@
-//! The hello: the first stream that each end of a connection sends. It holds the node's pass and
-//! its newest digest, or a question. With the digest, two nodes know whether they differ as soon as
-//! they are linked.
+//! The hello: the first stream that each end of a connection sends. It holds the node's pass or
+//! the proof of its user, and its newest digest or a question. With the digest, two nodes know
+//! whether they differ as soon as they are linked.
 //!
 //! Its first byte is the version of the protocol. All versions begin like this, so that two nodes
 //! can say which of them is outdated.
@@ -20,7 +20,7 @@ use quinn::{Connection, RecvStream};
 use super::ask::Question;
 use super::close::{dial_error, malformed};
 use super::writer::write_stream;
-use crate::admission::Application;
+use crate::admission::{Application, UserProof};
 use crate::protocol::batch::{self, BatchError};
 use crate::transport::DialError;
 use crate::transport::link::outbox::Priority;
@@ -31,14 +31,16 @@ const RENEW: u8 = 35;
 const FIND: u8 = 36;
 const RELAY: u8 = 37;
 const APPLY: u8 = 38;
+const USER_PROOF: u8 = 39;
 const MAX_BYTES: usize = 4_096;
-/// A pass, and a digest or a question.
+/// A pass or the proof of a user, and a digest or a question.
 const MAX_MESSAGES: usize = 2;
 
 /// The first stream of one end.
 #[derive(Default)]
 pub(super) struct Hello {
     pub(super) pass: Option<Pass>,
+    pub(super) user_proof: Option<UserProof>,
     /// If set, the connection serves only this request and does not become a link.
     pub(super) question: Option<Question>,
     pub(super) digest: Option<Bytes>,
@@ -56,6 +58,7 @@ impl Hello {
         let tagged = |tag: u8, bytes: &[u8]| Bytes::from([&[tag][..], bytes].concat());
         let mut messages = Vec::new();
         messages.extend(self.pass.iter().map(|pass| tagged(PASS, &pass.encode())));
+        messages.extend(self.user_proof.iter().map(|proof| tagged(USER_PROOF, proof)));
         messages.extend(self.question.iter().map(|question| match question {
             Question::Redeem(secret) => tagged(REDEEM, secret),
             Question::Renew => tagged(RENEW, &[]),
@@ -86,6 +89,9 @@ impl Hello {
             match *tag {
                 PASS if lane == Lane::Control && hello.pass.is_none() => {
                     hello.pass = Some(Pass::decode(rest).map_err(|_| BatchError::Unknown)?);
+                }
+                USER_PROOF if lane == Lane::Control && hello.user_proof.is_none() => {
+                    hello.user_proof = Some(rest.try_into().map_err(unknown)?);
                 }
                 REDEEM | RENEW | FIND | RELAY | APPLY
                     if lane == Lane::Control && hello.question.is_none() =>
@@ -201,6 +207,7 @@ mod tests {
         let hellos = [
             Hello { pass: Some(pass()), ..Hello::of_digest(Some(digest())) },
             Hello { pass: Some(pass()), ..ask(Question::Renew) },
+            Hello { user_proof: Some([7; 32]), ..Hello::of_digest(Some(digest())) },
             ask(Question::Redeem([7; 16])),
             ask(Question::Find(NodeId([7; 32]))),
             ask(Question::Relay(NodeId([7; 32]))),
@@ -219,6 +226,14 @@ mod tests {
         let smuggled = batch::encode(Lane::Digest, &[smuggled.into()], false);
         let smuggled = [&[WIRE_VERSION][..], &smuggled].concat();
         assert!(Hello::decode(&smuggled.into(), true).is_err());
+    }
+
+    #[test]
+    fn the_proof_of_a_user_has_these_bytes() {
+        let hello = Hello { user_proof: Some([7; 32]), ..Hello::default() }.encode();
+        let (lane, messages) = batch::decode(&Bytes::from(hello).slice(1..)).unwrap();
+        assert_eq!(lane, Lane::Control);
+        assert_eq!(messages, [[&[39][..], &[7; 32]].concat()]);
     }
 
     #[test]

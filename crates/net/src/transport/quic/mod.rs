@@ -24,6 +24,7 @@ pub mod reverse;
 mod streams;
 #[cfg(test)]
 mod tests;
+mod user;
 mod version;
 pub mod websocket;
 mod writer;

@@ -94,7 +94,7 @@ fn text_that_a_peer_sends_is_not_part_of_the_error_of_a_dial() {
 }
 
 /// Dials `server` with the ALPN names of the releases up to protocol version 7.
-async fn unversioned_client(server: &Quic) -> (Endpoint, Connection) {
+pub(super) async fn unversioned_client(server: &Quic) -> (Endpoint, Connection) {
     let settings = settings(66);
     let mut tls = Tls::new(&settings, &settings.trust(Default::default()).unwrap()).unwrap();
     let names = &mut Arc::make_mut(&mut tls.client).alpn_protocols;

@@ -24,6 +24,7 @@ mod moving;
 mod relayed;
 mod relays;
 mod slow_lines;
+mod users;
 
 const MESH: MeshId = MeshId([5; 32]);
 
