@@ -88,7 +88,7 @@ async fn close_waits_for_a_backlog_and_for_the_writes_of_other_tasks() {
             sleep(Duration::from_millis(1)).await;
         }
     };
-    let ((acknowledged, why), ()) = tokio::join!(writing, program.close());
+    let ((acknowledged, why), _) = tokio::join!(writing, program.close());
 
     assert_eq!(why, WriteError::Stopped);
     assert_eq!(server.list("result/").await.unwrap().len(), 5_000);
