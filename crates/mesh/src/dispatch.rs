@@ -9,6 +9,7 @@
 
 mod description;
 mod handlers;
+mod held;
 mod limits;
 
 use std::sync::{Arc, Weak};
@@ -26,6 +27,7 @@ use crate::leaders::group::bootstrap::knows_no_group;
 use crate::leaders::refusal::RefusalCause;
 use crate::monitor::Monitor;
 use crate::node_task::NodeHandle;
+use crate::protocol::positions::Writes;
 use crate::protocol::{Answer, Request};
 use crate::refusals::RefusalLog;
 use crate::survey;
@@ -59,7 +61,7 @@ impl Dispatcher {
             // A finished task stays in the set until it is joined.
             while answering.try_join_next().is_some() {}
 
-            let (request, permit) = match self.admit(&mut open, &from, &body) {
+            let (request, writes, permit) = match self.admit(&mut open, &from, &body) {
                 Ok(admitted) => admitted,
                 Err(cause) => {
                     // Without an answer, its sender would wait.
@@ -70,7 +72,7 @@ impl Dispatcher {
 
             let dispatcher = self.clone();
             answering.spawn(boxed(async move {
-                let answer = dispatcher.answer(&from, request).await;
+                let answer = dispatcher.answer(&from, request, writes).await;
                 dispatcher.handle.answer(from.node, id, &answer).await;
                 drop(permit);
             }));
@@ -83,15 +85,16 @@ impl Dispatcher {
         &self.leaders.context.refusals
     }
 
-    /// Decodes a request and takes its permits, or logs why that fails.
+    /// Decodes a request with the position that may follow it, and takes its permits, or logs why
+    /// that fails.
     fn admit(
         &self,
         open: &mut OpenRequests,
         from: &Caller,
         body: &[u8],
-    ) -> Result<(Request, OwnedSemaphorePermit), RefusalCause> {
-        let request = match postcard::from_bytes(body) {
-            Ok(request) => request,
+    ) -> Result<(Request, Option<Writes>, OwnedSemaphorePermit), RefusalCause> {
+        let (request, rest) = match postcard::take_from_bytes(body) {
+            Ok(decoded) => decoded,
             Err(error) => {
                 let cause = RefusalCause::Malformed(error.into());
                 self.refusals().record(from.node, "unknown", &cause);
@@ -106,15 +109,15 @@ impl Dispatcher {
             }
             return Err(cause);
         };
-        Ok((request, permit))
+        Ok((request, postcard::from_bytes(rest).ok(), permit))
     }
 
     /// Handles a request. A refusal is logged, and becomes an answer.
-    async fn answer(&self, from: &Caller, request: Request) -> Answer {
+    async fn answer(&self, from: &Caller, request: Request, writes: Option<Writes>) -> Answer {
         // The handler consumes the request, so it is described before.
         let description = if RefusalLog::is_enabled() { describe(&request) } else { "".into() };
 
-        match self.route(from, request).await {
+        match self.route(from, request, writes).await {
             Ok(answer) => answer,
             Err(cause) => {
                 self.refusals().record(from.node, description, &cause);
@@ -124,7 +127,7 @@ impl Dispatcher {
     }
 
     /// Passes a request to the part of the node that it concerns.
-    async fn route(&self, from: &Caller, request: Request) -> Answered {
+    async fn route(&self, from: &Caller, request: Request, writes: Option<Writes>) -> Answered {
         let Dispatcher { handle, leaders, agents, .. } = self;
         let Leaders { voters, recoveries, .. } = &**leaders;
         let asker = from.node;
@@ -140,9 +143,10 @@ impl Dispatcher {
                 report.map(Answer::Survey).ok_or(RefusalCause::NotHere("a report from that path"))
             }
             Request::Holdings => self.holdings(asker).await,
+            Request::CompareRecords(query) => self.record_page(asker, (*query).into()).await,
             Request::SeenAt => self.seen_at(asker).await,
             Request::Leader { region, query } => {
-                let answer = voters.on_query(from, &region, query).await?;
+                let answer = voters.on_query(from, &region, query, writes).await?;
                 Ok(leaders.context.verifier.tampered(answer))
             }
             Request::Seat { region, voter: id } => {
@@ -168,6 +172,7 @@ impl Dispatcher {
             Request::EndInvitations { id, operator } => {
                 self.end_invitations(asker, id, operator).await
             }
+            Request::HeldInRegion(query) => self.held_in_region(asker, *query).await,
             Request::Usage => self.usage().await,
             Request::Reachability { unanswered, heard } => {
                 handle.note_reachability(asker, unanswered, heard).await.ok_or(Stopped)?;
@@ -178,6 +183,7 @@ impl Dispatcher {
 
             // Raft tolerates no liars, so the rest is for nodes whose pass allows them to lead.
             _ if !from.may_lead => Err(RefusalCause::MayNotLead),
+            Request::HasReached(positions) => self.has_reached(positions).await,
             Request::Recover { region } => recoveries.on_recover(asker.0, &region).await,
             Request::CopyPart { region, copy, offset } => {
                 recoveries.on_copy_part(asker.0, &region, copy, offset).await

@@ -12,6 +12,7 @@ mod table;
 mod tasks;
 
 mod blocks;
+mod positions;
 mod sorted;
 
 pub mod protocol;

@@ -12,6 +12,7 @@ mod export;
 mod merge;
 mod outages;
 mod paths;
+mod positions;
 mod regions;
 mod renewals;
 mod requests;
@@ -212,6 +213,7 @@ impl Table {
                 self.tasks.change_budget(change, unix_ms);
             }
             Command::Exclude(nodes) => self.exclude(nodes),
+            Command::Keep(chunk) => self.tasks.keep(*chunk),
             Command::Moved { region } => self.forget_region(&region),
             Command::Begin { random } => {
                 self.is_version_2 = true;
@@ -227,6 +229,10 @@ impl Table {
             Command::VerifiedTime { unix_ms } => self.set_verified_time(unix_ms),
             Command::ForgottenFailures(chunk) => self.import_failures(chunk),
             Command::Contents(chunk) => self.import_contents(chunk),
+            Command::Version8 { is_on } => self.tasks.set_version_8(is_on),
+            Command::Positions(_) | Command::Settled(_) | Command::ImportPositions(_) => {
+                self.execute_on_positions(command);
+            }
             Command::Tick => {}
             // The table is open already, or lacks the protocol version for these.
             Command::Import(_) | Command::Tasks(_) | Command::Events(_) => {}
@@ -365,7 +371,10 @@ impl Table {
     }
 
     fn end(&mut self, name: &Name, state: ClaimState) {
-        if let Some(StoredLease { name, holder, fence, .. }) = self.remove(name) {
+        if let Some(StoredLease { name, holder, fence, state: before, .. }) = self.remove(name) {
+            if before == ClaimState::Held {
+                self.note_end_of_lease(&name, &holder, fence, state);
+            }
             self.claim_events.done.remove(&name);
             self.note(Lease { name, holder, fence, state, left: Duration::ZERO });
         }
@@ -439,9 +448,14 @@ impl Table {
     /// Starts the fences of `epoch` at a number that grows with the wall clock. The same copy of a
     /// table may be recovered twice, and the second recovery may know nothing of the first.
     pub fn skip_fences(&mut self, epoch: u16, unix_ms: u64) {
+        self.last_fence = self.last_fence.max(Self::fence_at(epoch, unix_ms));
+    }
+
+    /// The fence of `epoch` that stands for a time.
+    pub fn fence_at(epoch: u16, unix_ms: u64) -> u64 {
         // 128 fences for each millisecond from late 2023 on, which lasts for 60 years.
         let by_time = unix_ms.saturating_sub(1_700_000_000_000).min(0x1c0 << 32) << 7;
-        self.last_fence = self.last_fence.max(u64::from(epoch) << 48 | by_time);
+        u64::from(epoch) << 48 | by_time
     }
 
     /// Starts the fences of `epoch` at a number that grows with `random`, of the group's id. If two

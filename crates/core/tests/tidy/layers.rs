@@ -24,7 +24,7 @@ const CORE: Crate = Crate {
     layers: &[
         &["error", "time", "rng", "codec", "hash", "digest"],
         &["identity", "config", "telemetry", "token_bucket", "backoff", "capacity", "phase"],
-        &["admission", "frame", "peer_registry"],
+        &["admission", "frame", "peer_registry", "position"],
         &["crdt", "topology", "topics", "mail", "partition", "summary"],
         &["links", "messages", "security"],
         &[
@@ -39,7 +39,7 @@ const CORE: Crate = Crate {
         ],
         &["access"],
         &["presence"],
-        &["mesh_version", "pubsub", "records"],
+        &["mesh_version", "pubsub", "reached", "records"],
         &["mailbox"],
         &["node"],
     ],
@@ -84,7 +84,7 @@ const NET: Crate =
 
 const TABLE: Crate = Crate {
     root: "crates/table/src/lib.rs",
-    layers: &[&["protocol", "sorted"], &["blocks"], &["tasks"], &["table"]],
+    layers: &[&["protocol", "sorted"], &["blocks", "positions"], &["tasks"], &["table"]],
     beside: &[],
 };
 

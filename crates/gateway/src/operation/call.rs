@@ -145,22 +145,13 @@ impl Call {
         };
         Ok(caught_up?)
     }
-
-    /// The precondition of a write. With one, this waits for the values to compare it with.
-    pub(crate) async fn condition(&self) -> Result<knhk_mesh::Condition, Error> {
-        let condition = self.headers.condition();
-        if condition != knhk_mesh::Condition::default() {
-            self.until_caught_up(Duration::MAX).await?;
-        }
-        Ok(condition)
-    }
 }
 
 impl FromContext for Call {
     fn from_context(context: Context) -> Result<Self, Error> {
         let Context { served, caller, may, headers, answer } = context;
         let Caller { node: number, scope, agent } = caller;
-        let mut node = served.node(number)?;
+        let mut node = served.node(number)?.with_patience(CATCH_UP_WAIT);
         let host = served.nodes.host(number).ok_or(Stopped)?;
         if scope == Scope::Region {
             node = node.region();

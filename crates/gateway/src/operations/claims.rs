@@ -14,7 +14,7 @@ use serde_json::json;
 
 use super::tasks::LEADER_ERRORS;
 use crate::error::{Code, Error};
-use crate::operation::{Call, JsonBody, Needs, operation};
+use crate::operation::{Call, JsonBody, Kind, Needs, operation};
 use crate::types::key_schema;
 
 type Names = BTreeMap<NodeId, String>;
@@ -126,6 +126,9 @@ impl From<ClaimError> for Error {
         let (code, help) = match error {
             ClaimError::Stopped(stopped) => return stopped.into(),
             ClaimError::MissingRight(missing) => return missing.into(),
+            ClaimError::FetchingWrites => {
+                return Error { message: error.to_string(), ..Error::catching_up() };
+            }
             ClaimError::Invalid(_) => (Code::Usage, "choose another value"),
             ClaimError::Lost => (Code::Lost, "stop the work, and take the claim again"),
             ClaimError::Unavailable => {
@@ -147,6 +150,11 @@ impl From<ClaimError> for Error {
                 "nothing was added: start a member in this region that was invited without \
                  --no-lead, --ephemeral or --allow, or use the scope of the mesh",
             ),
+            ClaimError::MissingWrites { .. } => (
+                Code::Unavailable,
+                "the claim was not taken: start or reconnect that node. To go on without its \
+                 writes, run `knhk-mesh reopen NAME`",
+            ),
             ClaimError::NoLeaders => {
                 (Code::NoLeaders, "run `knhk-mesh leaders init` once, on one node")
             }
@@ -162,6 +170,12 @@ impl From<ClaimError> for Error {
 
 /// Converts `error`. If no leader answered, the message names the current cause.
 pub(super) async fn explained(call: &Call, error: ClaimError) -> Error {
+    if let ClaimError::MissingWrites { author, .. } = error {
+        let name = name_of(&author, &call.node.labels().await.unwrap_or_default());
+        let message = format!("an earlier holder at {name} has writes that have not arrived");
+        return Error { message, ..error.into() }.with(&json!({ "missing_writes": name }));
+    }
+
     match obstacle_behind(call, &error).await {
         Some(obstacle) => Error { message: obstacle.cause, help: obstacle.remedy, ..error.into() },
         None => error.into(),
@@ -180,7 +194,7 @@ pub(super) async fn explained_for_tasks(call: &Call, error: ClaimError) -> Error
 
 /// Why no leader has answered, if that says more than `error`.
 async fn obstacle_behind(call: &Call, error: &ClaimError) -> Option<Obstacle> {
-    if !error.is_transient() || *error == ClaimError::Busy {
+    if !error.is_transient() || matches!(error, ClaimError::Busy | ClaimError::FetchingWrites) {
         return None;
     }
 
@@ -219,7 +233,7 @@ operation! {
         },
         body: { act: Act },
         answer: Acted,
-        errors: [KeyLength, Taken, Done, Lost, QuotaExceeded; LEADER_ERRORS],
+        errors: [KeyLength, Taken, Done, Lost, QuotaExceeded, Unavailable; LEADER_ERRORS],
         needs: Needs::Right("claim:NAME", |op, may| may.require(knhk_mesh::Verb::Claim, &op.name)),
         handler: act_on_claim,
     }
@@ -342,17 +356,20 @@ operation! {
         },
         answer: Vec<Claim>,
         errors: [NoMajority, NoLeaders],
-        needs: Needs::Look,
+        needs: Needs::Read(|op, may| may.readable(Kind::Claim).require_listing(&op.prefix)),
         handler: list_claims,
     }
 }
 
 async fn list_claims(wanted: ListClaims, call: Call) -> Result<Vec<Claim>, Error> {
     let ListClaims { prefix, limit, after } = wanted;
-    let claims = match call.node.claims(&prefix).await {
+    let mut claims = match call.node.claims(&prefix).await {
         Ok(claims) => claims,
         Err(error) => return Err(explained(&call, error).await),
     };
+    let readable = call.may.readable(Kind::Claim);
+    claims.retain(|claim| readable.has(&claim.name));
+
     let claims =
         call.answer.page(claims, (limit, after.as_deref()), |claim| Vec::from(&*claim.name))?;
     let names = call.node.labels().await?;

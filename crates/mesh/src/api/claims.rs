@@ -19,7 +19,8 @@ use crate::protocol::{Action, ClaimError, ClaimInfo, Holder, Name};
 /// # Claims
 ///
 /// A claim has one holder at a time. It needs a majority of the [leaders](Mesh::leaders), and a
-/// node that has [caught up](Mesh::until_caught_up).
+/// node that has [caught up](Mesh::until_caught_up). A holder can read all that the nodes of the
+/// earlier holders had written when they freed it.
 impl Mesh {
     /// Takes the claim `name` for `ttl`, which is between one second and one day.
     ///
@@ -90,7 +91,8 @@ impl Mesh {
     ) -> Result<Option<u64>, ClaimError> {
         let name = self.name_of_claim(name);
         let holder = self.holder(nonce);
-        self.with_catch_up(action, self.inner.leaders.client.act(&name, &holder, action)).await
+        let request = self.inner.leaders.client.act_within(&name, &holder, action, self.patience);
+        self.with_catch_up(action, request).await
     }
 
     /// Marks the claim of the holder with this `nonce` as done for `time`, which is between one
@@ -109,7 +111,9 @@ impl Mesh {
         self.inner.leaders.client.act_by_op(name, holder, TaskOp::DoneFor(time)).await.map(drop)
     }
 
-    /// Frees a claim that is done, whoever did it. Returns false if it was free.
+    /// Frees a claim that is done, whoever did it. Returns false if it was free; then its next
+    /// holder does not wait for the writes of earlier ones, which ends a
+    /// [`ClaimError::MissingWrites`].
     ///
     /// # Errors
     /// [`ClaimError::Taken`] if somebody holds it.
@@ -170,11 +174,13 @@ impl Mesh {
         nonce: u64,
         action: Action,
     ) -> Result<Option<u64>, ClaimError> {
-        let op = TaskOp::Paths { paths: Mesh::claims_of_paths(project, paths)?, action };
+        let paths = Mesh::claims_of_paths(project, paths)?;
         let root = format!("path:{}", project.to_lowercase());
         let name = self.name_of_claim(&root);
         let holder = self.holder(nonce);
-        self.with_catch_up(action, self.inner.leaders.client.act_by_op(name, holder, op)).await
+        let client = &self.inner.leaders.client;
+        let request = client.act_on_paths(&name, &holder, &paths, action, self.patience);
+        self.with_catch_up(action, boxed(request)).await
     }
 
     /// The sorted names of the claims that reserve `paths`, such as `path:shop/src`. A right has to

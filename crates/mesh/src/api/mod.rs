@@ -17,6 +17,7 @@ mod backup;
 mod backup_files;
 mod claims;
 pub(crate) mod condition;
+pub(crate) mod denying;
 mod events;
 pub(crate) mod files;
 pub(crate) mod freezing;
@@ -24,6 +25,8 @@ pub(crate) mod health;
 pub(crate) mod inbox;
 pub(crate) mod invitations;
 pub(crate) mod join;
+mod key_lock;
+mod key_version;
 mod leaders;
 pub(crate) mod life;
 pub(crate) mod locked_update;
@@ -33,6 +36,8 @@ mod members;
 mod merge;
 mod network;
 pub mod peer_registry;
+#[cfg(test)]
+mod position_tests;
 pub(crate) mod questions;
 pub(crate) mod retire;
 mod rights;
@@ -49,6 +54,7 @@ mod writes;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use knhk_mesh_core::digest::Root;
 use knhk_mesh_core::identity::{MeshId, NodeId, Scope};
@@ -84,6 +90,11 @@ pub struct Mesh {
     pub(crate) agent: Arc<str>,
     /// Whether that agent gets only a share of the slots for large values.
     is_limited: bool,
+    /// Whether its conditions are checked at this node only.
+    checks_locally: bool,
+    /// How long it waits for the writes before a claim, a task or a result; `None` for as long as
+    /// they arrive.
+    patience: Option<Duration>,
     /// The idempotency key of its writes.
     once: Option<KeyHash>,
     /// The trace that its requests continue.
@@ -116,6 +127,8 @@ impl Mesh {
             scope: Scope::Mesh,
             agent: Arc::default(),
             is_limited: false,
+            patience: None,
+            checks_locally: false,
             once: None,
             trace: None,
         }
@@ -134,6 +147,15 @@ impl Mesh {
     #[doc(hidden)]
     pub fn within_share(&self) -> Mesh {
         Mesh { is_limited: true, ..self.clone() }
+    }
+
+    /// Returns a handle that waits only so long for the writes before a claim, a task or a result.
+    /// Then it fails with a transient error. It is
+    /// for a client that would take a longer wait for a node that hangs.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn with_patience(&self, patience: Duration) -> Mesh {
+        Mesh { patience: Some(patience), ..self.clone() }
     }
 
     /// Returns a handle for the state of the node's region. Its writes reach only the nodes of that

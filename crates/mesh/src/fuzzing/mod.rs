@@ -6,11 +6,15 @@ mod attachment_vectors;
 #[cfg(test)]
 mod clear_vectors;
 #[cfg(test)]
+mod kept_vectors;
+#[cfg(test)]
 mod key_vectors;
 #[cfg(test)]
 mod merge_vectors;
 #[cfg(test)]
 mod outage_vectors;
+#[cfg(test)]
+mod position_vectors;
 #[cfg(test)]
 mod progress_vectors;
 #[cfg(test)]
@@ -19,6 +23,8 @@ mod result_vectors;
 mod settings_vectors;
 #[cfg(test)]
 mod subtask_vectors;
+#[cfg(test)]
+mod table_position_vectors;
 #[cfg(test)]
 mod task_vectors;
 #[cfg(test)]

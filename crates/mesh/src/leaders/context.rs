@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock, Weak};
 
+use knhk_mesh_core::PROTOCOL_VERSION;
 use knhk_mesh_core::config::Settings;
 use knhk_mesh_core::identity::{NodeId, Scope};
 use knhk_mesh_core::node::Node;
@@ -75,6 +76,17 @@ impl MissingContents {
     }
 }
 
+/// The highest protocol version that all members read that may lead.
+fn read_by_candidates(node: &Node) -> u8 {
+    let mut lowest = PROTOCOL_VERSION;
+    for (member, told) in node.announced_by_members() {
+        if told.protocol < lowest && node.may_lead(&member) {
+            lowest = told.protocol;
+        }
+    }
+    lowest
+}
+
 impl Context {
     pub(crate) fn new(
         node: &Node,
@@ -142,14 +154,19 @@ impl Context {
         self.handle.read(|view| view.node.may_lead(&view.node.id())).await.ok_or(Stopped)
     }
 
-    /// The highest protocol version that the mesh has and all its members read. Any of them may get
-    /// the log, so that takes no later command.
+    /// The highest protocol version that the mesh has, and all members read that may lead. Any of
+    /// them may get the log, so that takes no later command.
     pub(crate) async fn common_version(&self) -> Result<u8, Stopped> {
-        let lowest = self.handle.read_versions(|view| {
-            let of_members = view.node.announced_by_members().map(|(_, told)| told.protocol);
-            of_members.fold(view.node.mesh_version(), u8::min)
-        });
+        let lowest = self
+            .handle
+            .read_versions(|view| view.node.mesh_version().min(read_by_candidates(view.node)));
         lowest.await.ok_or(Stopped)
+    }
+
+    /// Whether a member that may lead runs the last release.
+    pub(crate) async fn has_older_candidate(&self) -> Result<bool, Stopped> {
+        let lowest = self.handle.read(|view| read_by_candidates(view.node));
+        Ok(lowest.await.ok_or(Stopped)? < PROTOCOL_VERSION)
     }
 
     pub(crate) async fn name_of(&self, node: NodeKey) -> Result<String, Stopped> {

@@ -3,10 +3,12 @@
 //! Whatever changes the node is a named method; the submodules group them by subject. Other modules
 //! can also run a read-only query with [`NodeHandle::read`].
 
+mod comparison;
 mod lifecycle;
 mod mail;
 mod members;
 mod network;
+mod positions;
 mod questions;
 mod records;
 mod timers;
@@ -20,15 +22,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use knhk_mesh_base::background::Background;
 use knhk_mesh_base::future::BoxFuture;
+use knhk_mesh_core::crdt::keep_list::KeepList;
 use knhk_mesh_core::error::WriteError;
-use knhk_mesh_core::identity::NodeId;
+use knhk_mesh_core::identity::{Keypair, NodeId};
 use knhk_mesh_core::mail::MailId;
 use knhk_mesh_core::messages::{Call, Receipt};
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::budget::{Class, LinkBudgets};
 use super::guarded::{Guarded, Write};
+use super::positions::Cache;
 use super::throttle::Held;
 use super::{NodeView, TaskContext};
 use crate::admission::{AdmissionError, Denial};
@@ -73,6 +78,8 @@ pub(super) enum Command {
     /// Denies a node. The reply comes when the denial is on disk, and tells whether it is new.
     Deny {
         denial: Denial,
+        /// The key that has signed it, and what it keeps besides the frames of this replica.
+        keeping: Option<Box<(Arc<Keypair>, KeepList)>>,
         reply: oneshot::Sender<Result<bool, AdmissionError>>,
     },
     /// Runs a function with access to the node, as soon as the state shows everything that was
@@ -128,6 +135,8 @@ pub(crate) struct CommandQueue {
     pub(super) limits_writes: Arc<AtomicBool>,
     pub(super) caught_up: watch::Sender<bool>,
     pub(super) events: HubOwner,
+    /// For the work that the task starts by itself.
+    pub(super) handle: NodeHandle,
 }
 
 /// Keeps the node task running. Writes use it directly, which saves upgrading a weak handle.
@@ -139,25 +148,30 @@ pub(crate) struct NodeOwner {
     budgets: Arc<LinkBudgets>,
     background: Background,
     events: Arc<EventHub>,
+    positions: Arc<Mutex<Cache>>,
 }
 
 impl NodeOwner {
     /// Makes the command queue of a new node.
     pub(crate) fn new(budgets: Arc<LinkBudgets>, background: Background) -> (Self, CommandQueue) {
         let (sender, receiver) = mpsc::channel(MAX_COMMANDS);
-        let limits_writes = Arc::<AtomicBool>::default();
-        let caught_up = watch::Sender::new(false);
-        let events = Arc::<EventHub>::default();
+        let owner = NodeOwner {
+            commands: sender,
+            caught_up: watch::Sender::new(false),
+            limits_writes: Arc::default(),
+            budgets,
+            background,
+            events: Arc::default(),
+            positions: Arc::default(),
+        };
         let queue = CommandQueue {
             receiver,
-            limits_writes: Arc::clone(&limits_writes),
-            caught_up: caught_up.clone(),
-            events: HubOwner(Arc::clone(&events)),
+            limits_writes: Arc::clone(&owner.limits_writes),
+            caught_up: owner.caught_up.clone(),
+            events: HubOwner(Arc::clone(&owner.events)),
+            handle: owner.handle(),
         };
-        (
-            NodeOwner { commands: sender, caught_up, limits_writes, budgets, background, events },
-            queue,
-        )
+        (owner, queue)
     }
 
     pub(crate) fn is_caught_up(&self) -> bool {
@@ -184,6 +198,7 @@ impl NodeOwner {
             budgets: Arc::clone(&self.budgets),
             background: self.background.clone(),
             events: Arc::clone(&self.events),
+            positions: Arc::clone(&self.positions),
         }
     }
 
@@ -225,6 +240,7 @@ pub(crate) struct NodeHandle {
     /// Watches the long-lived tasks of the node.
     pub(crate) background: Background,
     pub(crate) events: Arc<EventHub>,
+    pub(super) positions: Arc<Mutex<Cache>>,
 }
 
 impl NodeHandle {
@@ -334,8 +350,17 @@ impl NodeHandle {
         request: &Request,
         limit: Duration,
     ) -> BoxFuture<'_, Result<Answer, RequestError>> {
-        let body: Bytes = encode(request).into();
-        let may_resend = request.may_resend();
+        self.ask_encoded(to, encode(request).into(), request.may_resend(), limit)
+    }
+
+    /// Like [`NodeHandle::ask_untyped`], for the bytes of a request.
+    pub(crate) fn ask_encoded(
+        &self,
+        to: NodeKey,
+        body: Bytes,
+        may_resend: bool,
+        limit: Duration,
+    ) -> BoxFuture<'_, Result<Answer, RequestError>> {
         Box::pin(async move {
             let asked =
                 self.call(|reply| Command::Request { to: NodeId(to), body, may_resend, reply });

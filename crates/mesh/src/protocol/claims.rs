@@ -46,6 +46,18 @@ pub(crate) enum Query {
     ChangeBudget { name: Name, change: BudgetChange },
 }
 
+impl Query {
+    /// Whether it hands something on to others, who have to find what its node has written.
+    pub(crate) fn hands_on(&self) -> bool {
+        match self {
+            Query::Claim { action, .. } => action.ttl().is_none(),
+            Query::Claims(all) => all.iter().any(|claim| claim.action.ttl().is_none()),
+            Query::TaskRequests(all) => all.iter().any(|request| request.op.hands_on()),
+            _ => false,
+        }
+    }
+}
+
 /// One of the actions of a [`Query::Claims`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct ClaimRequest {
@@ -135,6 +147,19 @@ pub enum ClaimError {
     /// More requests arrive than the leader can commit. Nothing has changed.
     #[error("more requests arrive than the leader can commit; this one had no effect")]
     Busy,
+    /// An earlier holder has made writes that no running member has, so the claim was freed again.
+    /// Start the node `author`, or give those writes up with [`Mesh::reopen_claim`].
+    #[error("an earlier holder has made writes at {}, which have not arrived", .author.short())]
+    #[non_exhaustive]
+    MissingWrites {
+        /// The node that made them.
+        author: NodeId,
+    },
+    /// The writes before a claim, a task or a result are still arriving, and the caller has asked
+    /// not to wait longer. It holds nothing, and may repeat its request.
+    #[doc(hidden)]
+    #[error("this node is still fetching what was written before the claim, task or result")]
+    FetchingWrites,
 }
 
 impl ClaimError {
@@ -154,6 +179,7 @@ impl ClaimError {
     /// less load, or once this node has heard of the voters.
     #[must_use]
     pub const fn is_transient(&self) -> bool {
-        matches!(self, ClaimError::Unavailable | ClaimError::NoLeaders | ClaimError::Busy)
+        use ClaimError::{Busy, FetchingWrites, NoLeaders, Unavailable};
+        matches!(self, Unavailable | NoLeaders | Busy | FetchingWrites)
     }
 }

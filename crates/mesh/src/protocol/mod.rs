@@ -7,8 +7,10 @@
 
 mod agents;
 mod claims;
+mod comparison;
 pub(crate) mod copies;
 mod groups;
+pub(crate) mod held;
 mod inbox;
 pub(crate) mod raft_log_filter;
 pub(crate) mod raft_runtime;
@@ -16,6 +18,7 @@ pub(crate) mod snapshot;
 pub(crate) mod streams;
 pub(crate) mod survey;
 pub(crate) mod typed;
+pub(crate) mod update_claims;
 
 use std::net::SocketAddr;
 
@@ -34,8 +37,8 @@ pub use knhk_mesh_table::protocol::{Action, ClaimState, NotATraceparent, TraceCo
 pub(crate) use knhk_mesh_table::protocol::{
     Batch, Command, DecodeError, Holder, Import, Lease, Name, Outcome, PAGE, Refusal, StoredName,
     VoterAddress, VoterId, attachments, attempts, changes, decode, encode, forgotten, inspection,
-    lists, merge, options, progress, quotas, renewals, results, settings, signatures, subtasks,
-    tasks, throttle, transitions,
+    kept, lists, merge, options, positions, progress, quotas, renewals, results, settings,
+    signatures, subtasks, tasks, throttle, transitions,
 };
 use openraft::error::InstallSnapshotError;
 use openraft::raft::{AppendEntriesResponse, InstallSnapshotResponse, VoteResponse};
@@ -154,6 +157,13 @@ pub(crate) enum Request {
     /// From any member to an aggregator: a page of what the nodes after this one report under a
     /// key.
     TotalsByNode { key: String, after: Option<NodeKey> },
+    /// From any member to any other: the records of one author that the sender lacks.
+    CompareRecords(Box<comparison::RecordQuery>),
+    /// From a leader to any member: which of these positions it has reached.
+    HasReached(Vec<(NodeKey, [u64; 5])>),
+    /// From a member with all rights to one of another region: what that holds there of a node
+    /// that is about to be denied.
+    HeldInRegion(Box<held::HeldQuery>),
 }
 
 impl Request {
@@ -280,10 +290,14 @@ pub(crate) enum Answer {
     Usage(Usage),
     LogComparison(Box<copies::LogComparison>),
     GroupQuotas(Box<quotas::GroupQuotas>),
-    /// One for each blob of a [`Request::HoldsBlobs`].
+    /// One for each blob of a [`Request::HoldsBlobs`], or position of a [`Request::HasReached`].
     Held(Vec<bool>),
     /// Those that are open, or those that were ended.
     Invitations(Vec<OpenInvitation>),
+    RecordPage(Box<comparison::RecordPage>),
+    /// What an agent has answered to a question, with the position of its node.
+    ReplyAfter(Vec<u8>, [u64; 5]),
+    HeldInRegion(Box<held::HeldPage>),
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ mod lists;
 mod load;
 mod merge;
 mod outages;
+mod positions;
 mod prefetch;
 mod recovery;
 mod refusals;

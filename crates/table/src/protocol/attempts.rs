@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::changes::Marks;
+use super::positions::{NodePosition, POSITION_BYTES};
 use super::progress::{Checkpoint, Progress};
 use super::signatures::Signature;
 use super::tasks::{Payload, TaskOp, TaskSpec};
@@ -73,6 +74,9 @@ pub struct Details {
     /// In a box, because most tasks have none. A task encodes it apart from the other fields.
     #[serde(skip)]
     pub progress: Option<Box<Progress>>,
+    /// What a node has to reach before it hands the task out. Only the copy in an answer has them.
+    #[serde(skip)]
+    pub positions: Box<[NodePosition]>,
 }
 
 impl Details {
@@ -90,7 +94,11 @@ impl Details {
     pub(crate) fn weight(&self) -> usize {
         let batches: usize = self.after_batches.iter().map(|name| name.len() + 2).sum();
         let progress = self.progress.as_deref().map_or(0, Progress::weight);
-        batches + progress + self.history.iter().map(AttemptRecord::weight).sum::<usize>()
+        let positions = POSITION_BYTES * self.positions.len();
+        batches
+            + progress
+            + positions
+            + self.history.iter().map(AttemptRecord::weight).sum::<usize>()
     }
 
     /// The signatures of the task and of its result, as far as it has them.

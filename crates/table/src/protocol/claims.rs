@@ -9,11 +9,13 @@ use serde::{Deserialize, Serialize};
 use super::attachments::ContentChunk;
 use super::changes::Excluded;
 use super::forgotten::ForgottenFailures;
+use super::kept::KeepChunk;
 use super::merge::EventChunk;
+use super::positions::{EarlierHolders, NodePosition, POSITION_BYTES, PositionChunk};
 use super::quotas::{BudgetChange, Size};
 use super::renewals::Renewals;
 use super::settings::Settings;
-use super::tasks::{PART_BYTES, Part, Task, TaskOutcome, TaskRequest};
+use super::tasks::{PART_BYTES, Part, Task, TaskOp, TaskOutcome, TaskRequest};
 use super::throttle::Throttle;
 use super::{NodeKey, VoterId};
 
@@ -241,9 +243,33 @@ pub enum Command {
     /// A chunk of the contents of a new group, after its tasks. It marks the table as one of
     /// version 7.
     Contents(ContentChunk),
+    /// Raises the table to version 8, or drops all that this version adds. The commands that follow
+    /// here change only a table that has it.
+    Version8 {
+        /// False if a member of the last release may get the log.
+        is_on: bool,
+    },
+    /// The positions that the following requests of these nodes hand on.
+    Positions(Vec<NodePosition>),
+    /// Forgets the positions up to these, for which no member has to wait any more.
+    Settled(Vec<NodePosition>),
+    /// A chunk of the positions of a new group.
+    ImportPositions(PositionChunk),
+    /// A chunk of what the denial of a node keeps.
+    Keep(Box<KeepChunk>),
 }
 
 impl Command {
+    /// Whether a node of the last release cannot decode it.
+    pub const fn needs_version_8(&self) -> bool {
+        match self {
+            Command::TaskRequest(request) => matches!(request.op, TaskOp::ClearEnded { .. }),
+            Command::Version8 { .. } | Command::ImportPositions(_) => true,
+            Command::Positions(_) | Command::Settled(_) | Command::Keep(_) => true,
+            _ => false,
+        }
+    }
+
     /// An estimate of its encoded length in bytes.
     pub fn weight(&self) -> usize {
         match self {
@@ -253,9 +279,11 @@ impl Command {
             Command::Renew(renewals) => renewals.weight(),
             Command::TaskRequest(request) => request.weight(),
             Command::Tasks(part) => part.tasks.iter().map(Task::weight).sum(),
+            Command::Keep(chunk) => 128 + size_of_val(&chunk.hashes[..]),
             Command::Exclude(nodes) => 64 + 33 * nodes.len(),
             Command::Events(_) | Command::Throttles(_) | Command::Settings(_) => PART_BYTES,
-            Command::ForgottenFailures(_) => PART_BYTES,
+            Command::ForgottenFailures(_) | Command::ImportPositions(_) => PART_BYTES,
+            Command::Positions(all) | Command::Settled(all) => 8 + POSITION_BYTES * all.len(),
             Command::Contents(chunk) => 64 + chunk.weight(),
             _ => 64,
         }
@@ -293,6 +321,14 @@ pub enum Outcome {
     },
     /// Too many commands wait, so the leader did not put the request into its log. Since version 6.
     Busy,
+    /// A leader answers this in place of [`Outcome::Granted`] if the caller's node has to wait for
+    /// writes. No table gives it. Since version 8.
+    GrantedAfter {
+        /// Greater than that of every earlier holder.
+        fence: u64,
+        /// What they have written.
+        earlier: Box<EarlierHolders>,
+    },
 }
 
 /// Why a leader refuses a request for good.

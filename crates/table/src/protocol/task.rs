@@ -7,6 +7,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::attempts::Details;
 use super::changes::Marks;
+use super::positions::NodePosition;
 use super::progress::Progress;
 use super::signatures::Signature;
 use super::tasks::{FIXED_BYTES, Payload, TaskSpec, TaskState};
@@ -234,12 +235,20 @@ enum EncodedDetails<'a> {
     BlockedBy(Cow<'a, str>),
     All(Cow<'a, Details>),
     WithProgress(Cow<'a, Details>, Cow<'a, Progress>),
+    /// Only in answers, since version 8.
+    WithPositions(Cow<'a, Details>, Option<Cow<'a, Progress>>, Cow<'a, [NodePosition]>),
 }
 
 impl Serialize for Task {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         // A task gets the oldest encoding that holds it, so that its stored bytes never change.
-        let details = if let Some(progress) = &self.details.progress {
+        let details = if !self.details.positions.is_empty() {
+            EncodedDetails::WithPositions(
+                Cow::Borrowed(&self.details),
+                self.details.progress.as_deref().map(Cow::Borrowed),
+                Cow::Borrowed(&self.details.positions),
+            )
+        } else if let Some(progress) = &self.details.progress {
             EncodedDetails::WithProgress(Cow::Borrowed(&self.details), Cow::Borrowed(progress))
         } else if self.details.needs_version_3() {
             EncodedDetails::All(Cow::Borrowed(&self.details))
@@ -278,6 +287,11 @@ impl<'de> Deserialize<'de> for Task {
             EncodedDetails::WithProgress(details, progress) => {
                 Details { progress: Some(Box::new(progress.into_owned())), ..details.into_owned() }
             }
+            EncodedDetails::WithPositions(details, progress, positions) => Details {
+                progress: progress.map(|progress| Box::new(progress.into_owned())),
+                positions: positions.into(),
+                ..details.into_owned()
+            },
         };
 
         Ok(Task {

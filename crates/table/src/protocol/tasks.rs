@@ -297,6 +297,20 @@ impl TaskOp {
         }
     }
 
+    /// Whether it hands something on to others, who have to find what its node has written.
+    pub const fn hands_on(&self) -> bool {
+        match self {
+            TaskOp::Act { action, .. } => {
+                !matches!(action, TaskAction::Renew(..) | TaskAction::Cancel)
+            }
+            TaskOp::Paths { action, .. } => action.ttl().is_none(),
+            TaskOp::Add(_) | TaskOp::Submit(_) | TaskOp::GiveBack | TaskOp::DoneFor(_) => true,
+            TaskOp::Finish { .. } | TaskOp::FinishAndTake(_) => true,
+            TaskOp::Checkpoint { .. } | TaskOp::Reply { .. } => true,
+            _ => false,
+        }
+    }
+
     /// The signatures that its sender makes.
     pub fn own_signatures(&mut self) -> Vec<&mut Signature> {
         match self {

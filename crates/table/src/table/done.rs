@@ -16,6 +16,7 @@ impl Table {
             return Outcome::Full;
         }
 
+        self.note_end_of_lease(&held.name, &held.holder, held.fence, ClaimState::Done);
         let done = Lease { state: ClaimState::Done, left, ..held };
         let event = self.tasks.events_mut().next();
         self.claim_events.note_done(&done.name, event);

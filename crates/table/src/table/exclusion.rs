@@ -1,5 +1,6 @@
-//! What the freeze or the denial of a node does to claims (ADR 0098). Its leases stay, because it
-//! may still be working under them: they expire, or an admin revokes them.
+//! What the freeze or the denial of a node does to claims (ADR 0098). A denial with a keep list
+//! ends those that it holds. Otherwise they stay, because it may still be working under them: they
+//! expire, or an admin revokes them.
 
 use super::Table;
 use crate::protocol::changes::{ChangesQuery, Excluded};
@@ -27,6 +28,8 @@ impl Table {
             }
         }
 
+        self.end_claims_of_denied(&nodes);
+
         for node in nodes.keys().filter(|node| !before.contains_key(*node)) {
             for done in self.tasks.journal.reopened_by(node) {
                 if done.expires_at > self.clock && !self.leases.contains_key(&done.name) {
@@ -39,9 +42,33 @@ impl Table {
         self.tasks.exclude(nodes, self.clock);
     }
 
+    /// Ends the held claims of those of `nodes` that have a keep list.
+    fn end_claims_of_denied(&mut self, nodes: &Excluded) {
+        let mut denied = self.tasks.keep_lists();
+        denied.retain(|node, _| nodes.contains_key(node));
+        if denied.is_empty() {
+            return;
+        }
+
+        let mut held = Vec::new();
+        for lease in self.leases.values() {
+            if lease.state == ClaimState::Held && denied.contains_key(&lease.holder.node) {
+                held.push(lease.name.clone());
+            }
+        }
+        for name in held {
+            self.end(&name, ClaimState::Expired);
+        }
+    }
+
     /// Frees a claim that is done, or that is held with the fence `revoked`.
     pub(super) fn reopen(&mut self, name: &Name, by: &Holder, revoked: Option<u64>) -> Outcome {
-        let Some(lease) = self.leases.get(name).cloned() else { return Outcome::Lost };
+        let Some(lease) = self.leases.get(name).cloned() else {
+            if revoked.is_none() {
+                self.end_positions(name);
+            }
+            return Outcome::Lost;
+        };
         let is_held = lease.state == ClaimState::Held;
         let may_reopen = match revoked {
             Some(fence) => fence == lease.fence,

@@ -142,6 +142,9 @@ impl Table {
             // This marks the table as one of version 7. The contents follow later.
             commands.push(Command::Contents(ContentChunk::default()));
         }
+        if let Some(version_8) = self.tasks.version_8() {
+            commands.extend(version_8.export(|candidate| self.exports(region, candidate)));
+        }
         if commands.is_empty() && self.tasks.lost() > 0 {
             // Only a table of version 5 replaces placeholders.
             commands.push(Command::Settings(Vec::new()));

@@ -10,7 +10,7 @@ impl Table {
         let leased = self.leases.range(&all..).next().map(|(name, _)| name);
         let reopened = self.claim_events.reopened.range(&all..).next().map(|(name, _)| name);
         let mut names = leased.into_iter().chain(reopened).chain(self.changed_names());
-        names.any(|name| name.region == region)
+        names.any(|name| name.region == region) || self.has_positions_of(|other| other == region)
     }
 
     /// Whether [`Table::has_claims_of`] holds for any region. Their names sort last.
@@ -18,7 +18,11 @@ impl Table {
         let leased = self.leases.keys().next_back();
         let reopened = self.claim_events.reopened.keys().next_back();
         let mut names = leased.into_iter().chain(reopened).chain(self.changed_names());
-        names.any(|name| !name.region.is_empty())
+        names.any(|name| !name.region.is_empty()) || self.has_positions_of(|_| true)
+    }
+
+    fn has_positions_of(&self, is_wanted: impl Fn(&str) -> bool) -> bool {
+        self.tasks.positions().is_some_and(|positions| positions.claims.has_region(is_wanted))
     }
 
     /// The names in the changes for watchers, without those that were erased.
@@ -35,6 +39,9 @@ impl Table {
 
         for lease in self.leases_of(region) {
             self.remove(&lease.name);
+        }
+        if let Some(positions) = self.tasks.positions_mut() {
+            positions.claims.forget_region(region);
         }
         self.claim_events.done.retain(|name, _| name.region != region);
         self.claim_events.reopened.retain(|name, _| name.region != region);

@@ -1,8 +1,9 @@
 //! The two encodings of a table. Both are written and read piece by piece (ADR 0119).
 //!
 //! ```text
-//!   whole   claims | queues with their tasks | versions 3 to 6 | contents
-//!   index   mark | claims | blocks | queues with their tasks' places | versions 3 to 6 | contents
+//!   whole   claims | queues with their tasks | later
+//!   index   mark | claims | blocks | queues with their tasks' places | later
+//!   later   versions 3 to 6 | contents | version 8
 //! ```
 //!
 //! The whole table is what nodes send each other. It ends with the last part that its protocol
@@ -54,6 +55,8 @@ pub struct Frozen {
     version_4: Option<Version4>,
     /// `None` before version 7.
     contents: Option<Contents>,
+    /// Empty in older versions.
+    version_8: Arc<[u8]>,
     fault: Fault,
 }
 
@@ -173,7 +176,7 @@ impl Frozen {
         events: Vec<(Name, TaskMap)>,
         is_whole: bool,
     ) -> Encoded {
-        let Frozen { queues, version_3, version_4, contents, fault, .. } = self;
+        let Frozen { queues, version_3, version_4, contents, version_8, fault, .. } = self;
         let mut sections: Vec<Pieces> = vec![Box::new(once(head))];
 
         if let Some(queues) = queues {
@@ -192,6 +195,7 @@ impl Frozen {
         if let Some(contents) = contents {
             sections.push(Box::new(content_rows(contents, is_whole)));
         }
+        sections.push(Box::new(once(version_8.to_vec())));
 
         let pieces = Box::new(sections.into_iter().flatten());
         Encoded { pieces, piece: io::Cursor::default(), fault }
@@ -330,6 +334,7 @@ impl Table {
             version_3: Arc::default(),
             version_4: None,
             contents: self.tasks.has_version_7().then(|| self.tasks.contents().clone()),
+            version_8: self.tasks.version_8().map(encode).unwrap_or_default().into(),
             fault: paging.fault.clone(),
         };
         for block in paging.blocks() {
@@ -528,7 +533,7 @@ impl Table {
         self.tasks.check_store()
     }
 
-    /// Reads what version 7 adds, and verifies the contents in `blocks`.
+    /// Reads what versions 7 and 8 add, and verifies the contents in `blocks`.
     fn read_contents(
         &mut self,
         from: &mut Decoder<impl Read>,
@@ -563,6 +568,10 @@ impl Table {
             self.tasks.check_store()?;
         }
         self.tasks.remove_unused_contents();
+
+        if !from.is_at_end()? {
+            self.tasks.restore_version_8(from.value()?);
+        }
         Ok(())
     }
 }

@@ -8,12 +8,14 @@ use super::Table;
 
 impl Table {
     /// The last protocol version that has changed the rules of a table. A leader raises its table
-    /// to this one.
-    pub const NEWEST_VERSION: u8 = 7;
+    /// to this one, once the mesh has it.
+    pub const NEWEST_VERSION: u8 = 8;
 
     /// The protocol version whose rules the table follows.
     pub fn version(&self) -> u8 {
-        if self.tasks.has_version_4() && self.tasks.has_version_7() {
+        if self.tasks.has_version_8() {
+            8
+        } else if self.tasks.has_version_4() && self.tasks.has_version_7() {
             7
         } else if self.tasks.has_version_4() && self.tasks.has_version_6() {
             6

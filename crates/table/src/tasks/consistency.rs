@@ -73,7 +73,7 @@ impl Tasks {
             ],
             except [
                 budget, origin_ms, events, paging, removals, buckets, change_times, is_version_5,
-                origins, is_version_7, content_store, clock, transitions
+                origins, is_version_7, version_8, content_store, clock, transitions
             ]
         );
         self.check_contents()

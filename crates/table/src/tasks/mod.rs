@@ -20,6 +20,7 @@ mod forgotten;
 mod ids;
 mod inspection;
 pub(crate) mod journal;
+mod kept;
 mod keys;
 mod lists;
 pub(crate) mod lost;
@@ -29,6 +30,7 @@ mod merge_progress;
 mod merge_version_3;
 pub(crate) mod outages;
 pub(crate) mod paging;
+mod positions;
 pub(crate) mod prefetch;
 mod progress;
 mod queue;
@@ -48,6 +50,7 @@ pub(crate) mod throttle;
 mod timers;
 mod transitions;
 pub(crate) mod version_6;
+pub(crate) mod version_8;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Add, Bound, Sub};
@@ -158,6 +161,8 @@ struct Totals {
     origins: Option<Origins>,
     /// Whether the table follows the rules of protocol version 7.
     is_version_7: bool,
+    /// A table follows the rules of version 8 while it has this.
+    version_8: Option<version_8::Version8>,
     /// The time of the last batch.
     clock: Duration,
     /// Those of the batch that is being applied.
@@ -281,6 +286,8 @@ impl Tasks {
         if matches!(op, TaskOp::Merge(_)) {
             self.exclusions.is_stale = true;
         }
+
+        self.note_position(&name, &holder, &op, clock);
 
         // The note depends on the state of the task before the operation.
         let note_if_applied = self.journal_note_for(&name, &op);
@@ -530,6 +537,7 @@ impl Tasks {
                 return self.questions_reply(name, id.as_deref(), after.as_ref());
             }
             TaskQuery::QuestionDigest { .. } => return self.question_digest(),
+            TaskQuery::FinishedWork(query) => return self.work_reply(name, query),
             TaskQuery::LastHour => return self.last_hour(name, clock),
             TaskQuery::Tasks { state, after } => {
                 queue.map(|queue| queue.page(*state, *after, Detail::Version2, clock))

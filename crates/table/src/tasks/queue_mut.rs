@@ -182,6 +182,9 @@ impl QueueMut<'_> {
     }
 
     pub(super) fn insert(&mut self, mut task: Task) {
+        // A merged task may be the copy from an answer.
+        task.details.positions = Box::default();
+
         // `obstacle` needs the indexes of the batches that the task waits for.
         self.queue.add_to_batches(&task);
 

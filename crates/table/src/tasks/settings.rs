@@ -160,6 +160,7 @@ impl Tasks {
             change_times,
             // A recovery carries these in chunks of their own. A backup does without them.
             events: _,
+            version_8: _,
             // Each group has its own.
             origin_ms: _,
             clock: _,

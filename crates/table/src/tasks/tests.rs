@@ -13,6 +13,7 @@ mod keys;
 mod merge;
 mod outages;
 mod paging;
+mod positions;
 mod progress;
 mod results;
 mod subtasks;

@@ -322,7 +322,9 @@ impl Queue {
         let lease = self.lease(options.nonce);
         // The link with the leader may be new, and show that this node has missed more.
         self.mesh.until_caught_up().await.map_err(ClaimError::from)?;
-        let task = self.verified(vec![task], Source::Take).await?.pop();
+        let mut tasks = vec![task];
+        self.hold_until_writes(&mut tasks, &[options.nonce], options.ttl).await?;
+        let task = self.verified(tasks, Source::Take).await?.pop();
         let task = task.ok_or(ClaimError::Unavailable)?;
         let Some(rejection) = task.rejected.clone() else {
             lease.keep();

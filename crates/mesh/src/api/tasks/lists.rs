@@ -284,6 +284,8 @@ impl Queue {
         }
 
         self.mesh.until_caught_up().await.map_err(ClaimError::from)?;
+        let nonces = Vec::from_iter(positions.iter().map(|position| request.take[*position]));
+        self.hold_until_writes(&mut granted, &nonces, request.ttl).await?;
         let verified = self.verified(granted, Source::Take).await?;
         let mut tasks = Vec::with_capacity(first + verified.len());
         let mut releases = Vec::new();

@@ -323,7 +323,16 @@ async fn store_when_abandoned(
 
         // This handle acts as the node itself.
         let agent = Arc::default();
-        let mesh = Mesh { inner, scope, agent, is_limited: false, once: None, trace: None };
+        let mesh = Mesh {
+            inner,
+            scope,
+            agent,
+            is_limited: false,
+            patience: None,
+            checks_locally: false,
+            once: None,
+            trace: None,
+        };
         let queue = Queue { mesh, name: name.clone(), authors: Arc::default() };
         match queue.get(&id).await {
             Ok(task) if task.state == TaskState::Held && task.fence == fence => {}

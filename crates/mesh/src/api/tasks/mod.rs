@@ -60,6 +60,7 @@ mod logs;
 mod next;
 mod observed;
 pub(super) mod payloads;
+mod positions;
 mod progress;
 mod replay;
 mod results;

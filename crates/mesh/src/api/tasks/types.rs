@@ -231,6 +231,10 @@ pub struct TaskInfo {
     pub parent_fence: u64,
     /// Whether its body is a [line](NewTask::line).
     pub is_line: bool,
+    /// A node whose writes this one could not get in time. Otherwise a worker can read all that was
+    /// written by the nodes that have handed the task on, and the reader of a result all that its
+    /// worker's node had written.
+    pub missing_writes: Option<NodeId>,
     /// The [call](super::SubtaskWait) that has added it, if that is known.
     #[doc(hidden)]
     pub call: Option<u32>,
@@ -374,6 +378,7 @@ impl From<Task> for TaskInfo {
         let waits_for_subtasks = task.waits_for_subtasks();
         let parent = parent_of(&task);
         let is_lost = task.is_lost();
+        let missing_writes = task.details.positions.first().map(|position| NodeId(position.node));
         let key_holder = task.key_holder().filter(|id| check_id(id).is_ok()).map(String::from);
         let Task { number, spec, status, attempts, holder, fence, result, error, .. } = task;
         let Details { author, added_ms, priority, after_batches, history, progress, .. } =
@@ -403,6 +408,7 @@ impl From<Task> for TaskInfo {
             is_lost,
             key: spec.key().filter(|key| TaskSpec::is_key(key)),
             key_holder,
+            missing_writes,
             checkpoint_fence,
             parent_fence: spec.parent().map_or(0, |parent| parent.fence),
             is_line: spec.options.get(LINE).unwrap_or(false),

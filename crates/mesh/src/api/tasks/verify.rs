@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use knhk_mesh_base::future::BoxFuture;
 use knhk_mesh_core::admission::{MissingRight, Verb};
+use knhk_mesh_core::crdt::keep_list::KeepList;
 use knhk_mesh_core::hash::Hash;
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::node::Node;
@@ -17,6 +18,7 @@ use super::{BACKOFF, Payload, Queue, TakeOptions, TaskAction, TaskError, TaskInf
 use crate::api::files::FileInfo;
 use crate::blobs::catalogue;
 use crate::error::Stopped;
+use crate::leaders::client::positions::within;
 use crate::leaders::verifier::{
     Verifier, accepts_unsigned, is_forgotten, may_have_dropped_passes, older_members,
 };
@@ -114,6 +116,8 @@ struct Origin {
     is_signed: bool,
     /// The right that it needs.
     verb: Verb,
+    /// Whether the denial of that node keeps it.
+    is_kept: bool,
 }
 
 /// Whether something that is accepted counts as signed.
@@ -128,7 +132,10 @@ impl Origin {
     /// `worker` has the authors that a worker has named, and is `None` for a reader.
     fn judge(self, node: &Node, queue: &str, worker: Option<&[NodeKey]>) -> Verdict {
         if let Some(id) = self.node {
-            if node.is_excluded(&id) {
+            if node.awaits_keep_list(&id) {
+                return Err(RejectionCause::UnknownSigner(id));
+            }
+            if node.is_excluded(&id) && !self.is_kept {
                 return Err(RejectionCause::Excluded(id));
             }
 
@@ -184,10 +191,39 @@ fn judge_each(
     verdicts
 }
 
-/// Looks up the verdict on `origin`, where `None` stands for a forgery.
-fn verdict_on(origin: Option<Origin>, judged: &BTreeMap<Origin, Verdict>) -> Verdict {
-    let Some(origin) = origin else { return Err(RejectionCause::Forged) };
-    judged.get(&origin).cloned().unwrap_or(Err(RejectionCause::Forged))
+/// The verdicts on some origins, and the keep lists of those that are denied.
+#[derive(Default)]
+struct Judged {
+    verdicts: BTreeMap<Origin, Verdict>,
+    keep_lists: BTreeMap<NodeId, Arc<KeepList>>,
+}
+
+impl Judged {
+    fn add(&mut self, origin: Origin, node: &Node, queue: &str, worker: Option<&[NodeKey]>) {
+        self.verdicts.insert(origin, origin.judge(node, queue, worker));
+
+        if let Some(id) = origin.node
+            && let Some(list) = node.keep_list(&id)
+        {
+            let kept = Origin { is_kept: true, ..origin };
+            self.verdicts.insert(kept, kept.judge(node, queue, worker));
+            self.keep_lists.insert(id, Arc::clone(list));
+        }
+    }
+
+    /// Looks up the verdict on `origin`, where `None` stands for a forgery. `leaf` says how a keep
+    /// list would name the task or the result.
+    fn verdict_on(
+        &self,
+        origin: Option<Origin>,
+        leaf: impl FnOnce() -> Option<(NodeKey, Hash)>,
+    ) -> Verdict {
+        let Some(mut origin) = origin else { return Err(RejectionCause::Forged) };
+        if let Some(list) = origin.node.and_then(|id| self.keep_lists.get(&id)) {
+            origin.is_kept = leaf().is_some_and(|(_, leaf)| list.has_work(&leaf));
+        }
+        self.verdicts.get(&origin).cloned().unwrap_or(Err(RejectionCause::Forged))
+    }
 }
 
 /// The origins of a task and of its result, if it has one. `None` stands for a forgery.
@@ -279,7 +315,7 @@ impl Queue {
         if !self.verifier().verify(&self.mesh.inner.mesh, &node, leaf, signature) {
             return None;
         }
-        Some(Origin { node: Some(node), is_signed: true, verb })
+        Some(Origin { node: Some(node), is_signed: true, verb, is_kept: false })
     }
 
     /// The origin of a checkpoint or a reply. A worker that has named authors accepts only theirs,
@@ -385,7 +421,7 @@ impl Queue {
         let Details { author, priority, after_batches, signature, .. } = &task.details;
         let Some(signature) = signature.as_deref() else {
             let node = author.as_ref().map(|author| NodeId(author.node));
-            return Some(Origin { node, is_signed: false, verb: Verb::Add });
+            return Some(Origin { node, is_signed: false, verb: Verb::Add, is_kept: false });
         };
 
         let author = author.as_ref()?;
@@ -407,7 +443,7 @@ impl Queue {
     fn result_origin(&self, task: &Task, result: &Payload) -> Option<Origin> {
         let node = task.holder.as_ref().map(|holder| NodeId(holder.node));
         let Some(signature) = task.details.result_signature.as_deref() else {
-            return Some(Origin { node, is_signed: false, verb: Verb::Work });
+            return Some(Origin { node, is_signed: false, verb: Verb::Work, is_kept: false });
         };
 
         let leaf = signature.leaf_of_result(&self.attempt_of(task, task.fence), result);
@@ -467,9 +503,9 @@ impl Queue {
         let queue = self.name.text.clone();
         let worker = self.named_authors(source);
         let judged = self.mesh.handle().read_now(move |view| {
-            let mut judged = BTreeMap::new();
+            let mut judged = Judged::default();
             for origin in distinct {
-                judged.insert(origin, origin.judge(view.node, &queue, worker.as_deref()));
+                judged.add(origin, view.node, &queue, worker.as_deref());
             }
             judged
         });
@@ -485,10 +521,11 @@ impl Queue {
             }
 
             let on_result = match of_result {
-                Some(origin) => verdict_on(*origin, &judged),
+                Some(origin) => judged.verdict_on(*origin, || task.kept_as_result(&self.name)),
                 None => Ok(false),
             };
-            let mut both = [verdict_on(*of_task, &judged), on_result];
+            let on_task = judged.verdict_on(*of_task, || task.kept_as_task(&self.name));
+            let mut both = [on_task, on_result];
 
             // Only the file that the caller is about to read counts: the body after a take, and the
             // result after a get. The hashes are updated for every source.
@@ -511,6 +548,13 @@ impl Queue {
         source: Source,
     ) -> BoxFuture<'_, Result<Vec<TaskInfo>, ClaimError>> {
         Box::pin(async move {
+            // A worker has waited already, under its lease.
+            let client = &self.mesh.inner.leaders.client;
+            if source != Source::Take && client.drop_reached(&mut tasks) {
+                let wait = Box::pin(client.until_writes_before(&mut tasks, Duration::MAX));
+                within(self.mesh.patience, wait).await?;
+            }
+
             let origins: Vec<_> = tasks.iter().map(|task| self.origins(task, source)).collect();
 
             // Passes and the names of files arrive by gossip, and so may come after their task.

@@ -11,6 +11,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::{JoinSet, yield_now};
 use tokio::time::{Instant, timeout_at};
 
+use super::positions::ask_with_position;
 use crate::leaders::announcements::Leader;
 use crate::leaders::context::Context;
 use crate::leaders::verifier::Verifier;
@@ -101,9 +102,8 @@ impl Batcher {
         let signing = Signing { mesh: context.node.mesh, verifier: Arc::clone(&context.verifier) };
         sign_requests(list.iter_mut(), &key, &signing);
 
-        let request = typed::batch(Query::TaskRequests(list)).for_group(to.region);
         let limit = context.settings.longest_wait();
-        let outcomes = context.handle.ask(to.node, request, limit).await.ok()?;
+        let outcomes = ask_batch(&context.handle, to, Query::TaskRequests(list), limit).await?;
         if outcomes.iter().all(|outcome| *outcome == Some(Outcome::Busy)) {
             return Some(Answer::Outcome(Outcome::Busy));
         }
@@ -114,6 +114,18 @@ impl Batcher {
         }
         Some(Answer::Outcomes(outcomes))
     }
+}
+
+/// Sends claims or task requests at once. The reply has `None` for each one that was refused.
+pub(super) async fn ask_batch(
+    handle: &NodeHandle,
+    leader: Leader,
+    query: Query,
+    limit: Duration,
+) -> Option<Vec<Option<Outcome>>> {
+    let request = typed::batch(query).for_group(leader.region);
+    let answer = ask_with_position(handle, leader.node, request.body, limit).await.ok()?;
+    (request.read_reply)(answer)
 }
 
 async fn send_all(
@@ -213,7 +225,6 @@ async fn send(handle: NodeHandle, leader: Leader, all: Vec<Waiting>, time_limit:
         Err(claims) if requests.is_empty() => Query::Claims(claims),
         Err(_) => Query::TaskRequests(requests),
     };
-    let request = typed::batch(query).for_group(leader.region);
     let given_up = async {
         for reply in &mut replies {
             reply.closed().await;
@@ -223,9 +234,9 @@ async fn send(handle: NodeHandle, leader: Leader, all: Vec<Waiting>, time_limit:
         biased;
         // A request that still waits for a link must not take a claim that nobody wants any more.
         () = given_up => return,
-        answer = handle.ask(leader.node, request, time_limit) => answer,
+        answer = ask_batch(&handle, leader, query, time_limit) => answer,
     };
-    let Some(outcomes) = answer.ok().filter(|all| all.len() == replies.len()) else { return };
+    let Some(outcomes) = answer.filter(|all| all.len() == replies.len()) else { return };
     for (reply, outcome) in replies.into_iter().zip(outcomes) {
         if let Some(outcome) = outcome {
             // The caller may have stopped waiting.

@@ -53,6 +53,10 @@ impl Claim {
         let result = client.act_with(name, holder, Action::Take(ttl), take).await;
         claim.note_result(&result);
         claim.fence = result?.ok_or(ClaimError::Unavailable)?;
+        if claim.take.was_renewed.load(Relaxed) {
+            // Its deadline counts from the first request.
+            claim.renew().await.map_err(|_| ClaimError::Unavailable)?;
+        }
         claim.check_in_time()?;
         Ok(claim)
     }

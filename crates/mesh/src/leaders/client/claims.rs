@@ -1,15 +1,20 @@
 //! Requests and queries about claims.
 
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
 use knhk_mesh_base::future::{BoxFuture, boxed};
 use knhk_mesh_core::admission::{MissingRight, Verb};
 use knhk_mesh_core::identity::{NodeId, Scope, Signer};
 use tokio::time::Instant;
 
+use super::positions::{while_renewing, within};
 use super::renewer::{Grant, LeaseKey};
 use super::{Client, Sending};
 use crate::error::Stopped;
 use crate::leaders::rights::revocation;
 use crate::leaders::validation::check_claim;
+use crate::protocol::positions::EarlierHolders;
 use crate::protocol::tasks::{TaskOp, TaskRequest};
 use crate::protocol::{
     Action, ClaimError, GroupId, Holder, Lease, Name, Outcome, PAGE, Position, Typed, typed,
@@ -23,11 +28,22 @@ impl Client {
         holder: &'a Holder,
         action: Action,
     ) -> BoxFuture<'a, Result<Option<u64>, ClaimError>> {
+        self.act_within(name, holder, action, None)
+    }
+
+    /// Like [`Client::act`]. A take waits for the writes of earlier holders only for `patience`.
+    pub(crate) fn act_within<'a>(
+        &'a self,
+        name: &'a Name,
+        holder: &'a Holder,
+        action: Action,
+        patience: Option<Duration>,
+    ) -> BoxFuture<'a, Result<Option<u64>, ClaimError>> {
         Box::pin(async move {
             let is_clean_up =
                 action == Action::Release && !self.renewer.knows(&LeaseKey::of_claim(name, holder));
-            self.act_with(name, holder, action, &Sending { is_clean_up, ..Sending::default() })
-                .await
+            let sending = Sending { is_clean_up, patience, ..Sending::default() };
+            self.act_with(name, holder, action, &sending).await
         })
     }
 
@@ -70,19 +86,93 @@ impl Client {
             return Ok(Some(fence));
         }
 
-        let Typed { body, read_reply } = typed::claim(name.clone(), holder.clone(), action);
-        let answer = match self.ask_with_permit(&name.region, body, sending).await {
+        let outcome = match self.send_action(name, holder, action, sending).await {
             // Clients repeat a take that was granted late, and release nothing after `Busy`.
             Err(ClaimError::Busy)
                 if matches!(action, Action::Take(_)) && self.renewer.knows(key) =>
             {
                 return Err(ClaimError::Unavailable);
             }
-            answer => answer?,
+            outcome => outcome?,
         };
-        match read_reply(answer).ok_or(ClaimError::Unavailable)? {
-            Outcome::Refused(_) => Err(MissingRight::new(Verb::Claim, &name.text).into()),
-            outcome => fence_in(outcome),
+        match (outcome, action) {
+            (Outcome::Refused(_), _) => Err(MissingRight::new(Verb::Claim, &name.text).into()),
+            (Outcome::GrantedAfter { fence, earlier }, Action::Take(ttl)) => {
+                let send = |action| {
+                    boxed(async move {
+                        self.send_action(name, holder, action, &Sending::default()).await
+                    })
+                };
+                let accepted = self.accept_grant(fence, &earlier, ttl, sending.patience, send);
+                let was_renewed = boxed(accepted).await?;
+                sending.was_renewed.store(was_renewed, Relaxed);
+                Ok(Some(fence))
+            }
+            (outcome, _) => fence_in(outcome),
+        }
+    }
+
+    async fn send_action(
+        &self,
+        name: &Name,
+        holder: &Holder,
+        action: Action,
+        sending: &Sending,
+    ) -> Result<Outcome, ClaimError> {
+        let Typed { body, read_reply } = typed::claim(name.clone(), holder.clone(), action);
+        let answer = self.ask_with_permit(&name.region, body, sending).await?;
+        read_reply(answer).ok_or(ClaimError::Unavailable)
+    }
+
+    /// Keeps a claim until this node has the writes of its earlier holders, and frees it if they
+    /// cannot be had. `send` acts on it. Returns whether its lease has just been renewed.
+    async fn accept_grant<'a>(
+        &self,
+        fence: u64,
+        earlier: &EarlierHolders,
+        ttl: Duration,
+        patience: Option<Duration>,
+        send: impl Fn(Action) -> BoxFuture<'a, Result<Outcome, ClaimError>> + Sync,
+    ) -> Result<bool, ClaimError> {
+        let renew = || {
+            let renewed = send(Action::Renew(ttl));
+            async move { Ok(renewed.await? == Outcome::Granted { fence }) }
+        };
+
+        let wait = within(patience, boxed(self.until_earlier_holders(earlier)));
+        match while_renewing(wait, ttl, renew).await {
+            Ok(((), was_renewed)) => Ok(was_renewed),
+            Err(error @ (ClaimError::MissingWrites { .. } | ClaimError::FetchingWrites)) => {
+                // If this fails, the claim expires.
+                drop(send(Action::Release).await);
+                Err(error)
+            }
+            // The claim may be held, so the caller has to repeat its request or free it.
+            Err(error) if error.is_transient() => Err(ClaimError::Unavailable),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Like [`Client::act_within`], for the claims that stand for `paths` of the project `name`.
+    pub(crate) async fn act_on_paths(
+        &self,
+        name: &Name,
+        holder: &Holder,
+        paths: &[String],
+        action: Action,
+        patience: Option<Duration>,
+    ) -> Result<Option<u64>, ClaimError> {
+        let send = |action| {
+            let op = TaskOp::Paths { paths: paths.to_vec(), action };
+            self.request(TaskRequest { name: name.clone(), holder: holder.clone(), op })
+        };
+
+        match (send(action).await?, action) {
+            (Outcome::GrantedAfter { fence, earlier }, Action::Take(ttl)) => {
+                boxed(self.accept_grant(fence, &earlier, ttl, patience, send)).await?;
+                Ok(Some(fence))
+            }
+            (outcome, _) => fence_in(outcome),
         }
     }
 

@@ -7,6 +7,7 @@ mod claims;
 mod holds;
 mod idle_workers;
 mod permits;
+pub(crate) mod positions;
 pub(crate) mod prefetcher;
 pub(crate) mod probe;
 mod renewer;
@@ -31,10 +32,11 @@ use super::timeouts::{grace_period, until_overdue};
 use crate::error::Stopped;
 use crate::leaders::announcements::Leader;
 use crate::protocol::tasks::{TaskOp, TaskOutcome, TaskRequest};
-use crate::protocol::{Action, Answer, ClaimError, NodeKey, Outcome, Query, Request, Typed, typed};
-use batcher::{Batcher, Op};
+use crate::protocol::{Action, Answer, ClaimError, NodeKey, Outcome, Query, Request, Typed};
+use batcher::{Batcher, Op, ask_batch};
 use holds::Holds;
 use permits::{Permits, Priority, is_renewal, longest_queue_time};
+use positions::{ComparedLeases, ask_with_position};
 use probe::Probes;
 use renewer::Renewer;
 use subscriptions::Subscriptions;
@@ -56,6 +58,10 @@ pub(super) struct Sending {
     is_clean_up: bool,
     /// Set once a leader may have carried the request out, also if the caller has stopped waiting.
     may_have_effect: AtomicBool,
+    /// Set if the lease that it has taken was renewed during the wait for earlier holders' writes.
+    was_renewed: AtomicBool,
+    /// The limit of that wait.
+    patience: Option<Duration>,
 }
 
 /// Sends the requests of this node about claims and tasks.
@@ -67,6 +73,7 @@ pub(crate) struct Client {
     pub(crate) tasks: TaskRequests,
     subscriptions: Subscriptions,
     probes: Probes,
+    compared_leases: ComparedLeases,
     pub(crate) holds: Holds,
     pub(crate) seen_queues: SeenQueues,
     pub(crate) update_queues: UpdateQueues,
@@ -85,6 +92,7 @@ impl Client {
             tasks: TaskRequests::default(),
             subscriptions: Subscriptions::default(),
             probes: Probes::default(),
+            compared_leases: ComparedLeases::default(),
             holds: Holds::default(),
             seen_queues: SeenQueues::default(),
             update_queues: UpdateQueues::default(),
@@ -288,18 +296,20 @@ impl Client {
             Query::TaskRequests(mut all) if all.len() == 1 => match all.pop()? {
                 // A long poll would hold up the answers of its batch.
                 request @ TaskRequest { op: TaskOp::Prefetch(_), .. } => {
-                    let request = typed::batch(Query::TaskRequests(vec![request]));
+                    let query = Query::TaskRequests(vec![request]);
+                    let leader = Leader { node, region: group };
                     let limit = self.context.settings.longest_wait();
-                    let outcomes =
-                        boxed(self.context.handle.ask(node, request.for_group(group), limit)).await;
-                    return outcomes.ok()?.pop()?.map(Answer::Outcome);
+                    let outcomes = boxed(ask_batch(&self.context.handle, leader, query, limit));
+                    return outcomes.await?.pop()?.map(Answer::Outcome);
                 }
                 request => Op::TaskRequest(request),
             },
             query => {
                 let request = Request::Leader { region: group, query };
                 let limit = self.context.settings.longest_wait();
-                return self.context.handle.ask_untyped(node, &request, limit).await.ok();
+                return boxed(ask_with_position(&self.context.handle, node, request, limit))
+                    .await
+                    .ok();
             }
         };
         self.batcher.ask(Leader { node, region: group }, op).await.map(Answer::Outcome)

@@ -15,7 +15,7 @@ mod queries;
 mod workers;
 
 use knhk_mesh_base::future::{BoxFuture, boxed};
-use knhk_mesh_table::Table;
+use knhk_mesh_core::OLDEST_PROTOCOL_VERSION;
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
@@ -151,7 +151,7 @@ impl Client {
 
         match boxed(self.context.name_of(leader.node)).await {
             Ok(name) => {
-                let needed = Table::NEWEST_VERSION;
+                let needed = OLDEST_PROTOCOL_VERSION;
                 VersionError::Outdated { needed, machines: vec![name] }.into()
             }
             Err(stopped) => stopped.into(),

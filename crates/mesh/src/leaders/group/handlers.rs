@@ -12,6 +12,7 @@ use crate::leaders::raft::contents::until_fetched;
 use crate::leaders::raft::log::Source;
 use crate::leaders::refusal::RefusalCause;
 use crate::protocol::copies::{LogComparison, LogEnd, LogReport};
+use crate::protocol::positions::Writes;
 use crate::protocol::{Answer, GroupId, NodeKey, Query, Rpc, VoterId};
 
 impl Voters {
@@ -21,8 +22,10 @@ impl Voters {
         from: &Caller,
         region: &str,
         query: Query,
+        writes: Option<Writes>,
     ) -> Result<Answer, RefusalCause> {
-        self.find(|owner| owner.group.region == region)?.service.on_query(from, query).await
+        let service = &self.find(|owner| owner.group.region == region)?.service;
+        service.on_query(from, query, writes).await
     }
 
     /// A message of Raft for the voter `id`.

@@ -25,7 +25,7 @@ use crate::leaders::folder::stem_of;
 use crate::leaders::merge::superseded::Superseded;
 use crate::leaders::raft::log::{self, DamagedLog, Found, Log, Owner, Source};
 use crate::leaders::raft::log_copy::LogCopy;
-use crate::leaders::raft::voter::Voter;
+use crate::leaders::raft::voter::{Voter, positions};
 use crate::leaders::raft::{compaction, contents, learners, rollback, task_log};
 use crate::leaders::refusal::RefusalCause;
 use crate::leaders::server::Service;
@@ -225,6 +225,7 @@ impl Voters {
                 ("rollback check", boxed(rollback::at_start(Arc::clone(&voter)))),
                 ("missing task contents", boxed(contents::find_missing(Arc::clone(&voter)))),
                 ("copies of task contents", boxed(contents::confirm_copies(Arc::clone(&voter)))),
+                ("settled positions", boxed(positions::settle(Arc::clone(&voter)))),
                 ("log of task changes", boxed(task_log::follow(Arc::clone(&voter)))),
             ];
             for (name, task) in parts {

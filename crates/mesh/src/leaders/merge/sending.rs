@@ -304,6 +304,7 @@ impl<'a> TaskPages<'a> {
             };
             for task in &mut page {
                 task.remove_marks_of_waits();
+                task.details.positions = Box::default();
             }
             if let Some(last) = page.last().filter(|last| last.number > self.after) {
                 self.after = last.number;

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use knhk_mesh_base::simulation;
-use knhk_mesh_core::PROTOCOL_VERSION;
 use knhk_mesh_table::CACHE_BYTES;
 use tokio::time::{sleep, timeout};
 
@@ -36,10 +35,11 @@ async fn take_snapshot(voter: &Voter) -> Result<bool, Stopped> {
 }
 
 /// A node of the last release may join a mesh whose log has newer commands. It can read the table
-/// that they have made, so a snapshot replaces them.
+/// that they have made, once that is back at version 7, so a snapshot replaces them.
 pub(crate) async fn purge_for_older_members(voter: &Voter) -> Result<(), Stopped> {
+    voter.follow_members_version().await?;
     let Some(until) = voter.log.state().newer_entries_until() else { return Ok(()) };
-    if voter.context.common_version().await? == PROTOCOL_VERSION {
+    if !voter.context.has_older_candidate().await? {
         return Ok(());
     }
 

@@ -40,7 +40,6 @@ use crate::fs::blocking;
 use crate::leaders::folder::read_table;
 use crate::protocol::copies::{LogPosition, Origin};
 use crate::protocol::snapshot::SnapshotData;
-use crate::protocol::tasks::{TaskOp, TaskRequest};
 use crate::protocol::{self, Command, GroupId, NodeKey, Outcome, Types, VoterId};
 use crate::storage::block_file::BlockFile;
 use crate::storage::rows::{RowFile, Rows};
@@ -338,9 +337,7 @@ impl Log {
 
 fn needs_version_8(entry: &Entry<Types>) -> bool {
     let EntryPayload::Normal(batch) = &entry.payload else { return false };
-    batch.commands.iter().any(|command| {
-        matches!(command, Command::TaskRequest(TaskRequest { op: TaskOp::ClearEnded { .. }, .. }))
-    })
+    batch.commands.iter().any(Command::needs_version_8)
 }
 
 impl RaftLogReader<Types> for Log {

@@ -6,6 +6,7 @@
 mod attachment_window;
 mod elections;
 mod outages;
+pub(crate) mod positions;
 mod proposals;
 mod round_trips;
 mod rpc;
@@ -37,6 +38,7 @@ use crate::protocol::raft_log_filter::RaftLogFilter;
 use crate::protocol::raft_runtime::RAFT_TASKS;
 use crate::protocol::{NodeKey, Types, VoterId};
 use attachment_window::AttachmentWindow;
+use positions::ToldPositions;
 use proposals::Proposal;
 
 /// The most commands that wait for the log: about seven full commits of claims.
@@ -60,6 +62,7 @@ pub(crate) struct Voter {
     /// The encoded length of the proposals that wait, without those that have attachments.
     proposed_bytes: AtomicUsize,
     attachments: Mutex<AttachmentWindow>,
+    positions: ToldPositions,
     timers: Mutex<Timers>,
     /// Notified when the election timer is reset, so that an idle follower wakes up only for
     /// heartbeats.
@@ -215,6 +218,7 @@ impl Voter {
             proposals,
             proposed_bytes: AtomicUsize::new(0),
             attachments: Mutex::default(),
+            positions: ToldPositions::default(),
             timers,
             postponed: Notify::new(),
             learners: LearnerState::default(),

@@ -5,6 +5,7 @@ mod batch_log;
 #[cfg(test)]
 mod fairness_tests;
 mod merge_check;
+mod positions;
 mod prefetches;
 mod queues;
 mod regions;
@@ -21,6 +22,7 @@ use super::raft::learners::until_copied;
 use super::raft::log::State;
 use super::raft::voter::Voter;
 use super::refusal::{CommitError, RefusalCause};
+use crate::protocol::positions::{NodePosition, Writes};
 use crate::protocol::quotas::{BudgetChange, Size};
 use crate::protocol::tasks::{PART_BYTES, TaskQuery, TaskRequest};
 use crate::protocol::{Action, Answer, ClaimRequest, Command, Name, Outcome, Position, Query};
@@ -29,6 +31,7 @@ use access::{
     rights_of,
 };
 use batch_log::{BatchLog, describe_claim, describe_task_request};
+use positions::Subjects;
 use queues::QueueService;
 use regions::{Adds, keep_in_region};
 
@@ -46,11 +49,13 @@ impl Service {
         Service { queues: QueueService::new(Arc::clone(&voter)), voter }
     }
 
-    /// Answers a query of any member. A refused part of a batch does not fail the others.
+    /// Answers a query of any member. A refused part of a batch does not fail the others. `writes`
+    /// is its position; a node of the last release tells none, and gets none.
     pub(crate) async fn on_query(
         &self,
         from: &Caller,
         query: Query,
+        writes: Option<Writes>,
     ) -> Result<Answer, RefusalCause> {
         self.voter.comparison.until_started().await;
 
@@ -61,11 +66,17 @@ impl Service {
                 | Query::GroupQuotas { .. }
                 | Query::Changes { since: None, .. }
         );
-        let answer = self.answer(from, query).await?;
+        let mut subjects = Subjects::None;
+        if let Some(writes) = writes {
+            self.voter.note_position(NodePosition { node: from.node.0, writes });
+            subjects = Subjects::of(&query);
+        }
+        let mut answer = self.answer(from, query).await?;
 
         // A task that cannot be read looks like one that does not exist.
         let applied = {
             let state = self.voter.log.state();
+            subjects.add_positions(&state.table, &from.node.0, &mut answer);
             state.table.tasks.check_store()?;
             state.last_applied()
         };

@@ -66,7 +66,8 @@ impl Client {
             // A refused reservation leaves the paths that the agent had before.
             (TaskOp::Paths { .. }, Outcome::Taken(_) | Outcome::Full) => {}
             (TaskOp::Paths { paths, action }, _) => {
-                let is_granted = matches!(outcome, Outcome::Granted { .. });
+                let is_granted =
+                    matches!(outcome, Outcome::Granted { .. } | Outcome::GrantedAfter { .. });
                 let ttl = if is_granted { action.ttl() } else { None };
                 for path in paths {
                     self.holds.note(&holder.agent, path, holder.nonce, ttl);

@@ -6,6 +6,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
+use knhk_mesh_core::OLDEST_PROTOCOL_VERSION;
 use knhk_mesh_table::Table;
 use openraft::Vote;
 use postcard::serialized_size;
@@ -18,8 +19,9 @@ use super::Voter;
 use crate::dropped::Dropped;
 use crate::leaders::raft::log::BYTES_PER_APPEND;
 use crate::leaders::refusal::CommitError;
-use crate::protocol::tasks::{TaskOp, TaskOutcome};
-use crate::protocol::{Action, Batch, Command, Outcome, VoterId};
+use crate::protocol::merge::{Merge, MergeTerms};
+use crate::protocol::tasks::{TaskOp, TaskOutcome, TaskRequest};
+use crate::protocol::{Action, Batch, Command, Holder, Name, Outcome, VoterId};
 
 /// A leader has a backlog if this many full commits wait. Each takes a round trip to a majority.
 const BACKLOG_COMMITS: usize = 4;
@@ -145,6 +147,23 @@ impl Voter {
         results
     }
 
+    /// The command with which a single voter raises its fences by the clock after a start. It is a
+    /// merge without items, which every protocol version applies in the same way.
+    fn fence_skip_command(&self) -> Option<Command> {
+        if !self.comparison.must_skip_fences.load(Relaxed) {
+            return None;
+        }
+
+        let epoch = self.log.state().table.epoch();
+        let last_fence = Table::fence_at(epoch, self.context.clock.now().0);
+        let terms = MergeTerms { last_fence, ..MergeTerms::default() };
+        Some(Command::TaskRequest(TaskRequest {
+            name: Name { region: self.log.owner.group.region.clone(), text: String::new() },
+            holder: Holder { node: self.context.me, agent: String::new(), nonce: 0 },
+            op: TaskOp::MergeCopy(Merge { items: Vec::new(), terms }.into()),
+        }))
+    }
+
     /// Whether a new command would wait for several commits.
     pub(crate) fn has_backlog(&self) -> bool {
         self.proposed_bytes.load(Relaxed) >= BACKLOG_COMMITS * BYTES_PER_APPEND
@@ -171,6 +190,9 @@ impl Voter {
             // Other requests of the same packets have not run yet, and can share this commit.
             yield_now().await;
             let commit = self.fill_commit(&mut waiting, &mut proposed);
+
+            // The positions of very many callers need batches of their own.
+            while self.has_position_backlog() && self.write(Vec::new()).await.is_ok() {}
 
             // Even an empty batch is written, which shows that this voter still leads.
             let began = Instant::now();
@@ -307,6 +329,9 @@ impl Voter {
         self.until_applied(vote).await?;
         let mut prefix = self.version_commands(vote).await;
         let begins = matches!(prefix.first(), Some(Command::Begin { .. }));
+        let positions = self.position_command(&prefix);
+        let has_positions = positions.is_some();
+        prefix.extend(positions);
 
         self.hear_leader();
         let (after, last_batch) = {
@@ -318,6 +343,7 @@ impl Voter {
 
         let unix_ms = self.leader_time_ms();
         prefix.extend(self.log.state().table.leader_time_command(unix_ms, elapsed));
+        prefix.extend(self.fence_skip_command());
         let prefix_len = prefix.len();
         commands.splice(..0, prefix);
 
@@ -330,12 +356,18 @@ impl Voter {
         let what = "a batch of claims was not committed";
         let written = written.or_debug(what).ok_or(CommitError::Overdue)?;
         let written = written.or_debug(what).ok_or(CommitError::Rejected)?;
+        if self.log.state().table.batches == after + 1 {
+            self.comparison.must_skip_fences.store(false, Relaxed);
+        }
         {
             let mut timers = self.timers.lock();
             timers.committed = Some(vote);
             if begins {
                 timers.begun = Some(vote);
             }
+        }
+        if has_positions {
+            self.positions.committed.notify_one();
         }
         let mut state = self.log.state();
         if state.table.batches == after + 1 && now.elapsed() < self.outage() {
@@ -363,7 +395,7 @@ impl Voter {
             return Ok(());
         }
         // Among several voters, the wait takes a round trip.
-        if self.seats().len() > 1 && self.table_version() == Table::NEWEST_VERSION {
+        if self.seats().len() > 1 && self.table_version() >= OLDEST_PROTOCOL_VERSION {
             return Ok(());
         }
 

@@ -23,7 +23,7 @@ const fn carries_settings(command: &Command) -> bool {
     matches!(
         command,
         Begin { .. } | Throttles(_) | Settings(_) | ForgottenFailures(_) | Contents(_)
-    )
+    ) || matches!(command, Command::Version8 { is_on: true } | Command::ImportPositions(_))
 }
 
 impl Voter {

@@ -6,6 +6,7 @@ use knhk_mesh_table::Table;
 use openraft::Vote;
 
 use super::Voter;
+use crate::error::Stopped;
 use crate::protocol::attachments::ContentChunk;
 use crate::protocol::{Command, VoterId};
 
@@ -30,12 +31,12 @@ impl Voter {
         commands
     }
 
-    /// The commands that raise a table from `version` to the newest one. Every node that links with
-    /// this one reads them.
+    /// The commands that raise a table from `version` to the newest one that the mesh has. Every
+    /// node that links with this one reads those up to version 7.
     pub(super) async fn upgrade_commands(&self, version: u8) -> Vec<Command> {
         const {
             assert!(
-                Table::NEWEST_VERSION == 7,
+                Table::NEWEST_VERSION == 8,
                 "a new version needs its command here, and has to wait until the mesh has it"
             );
         };
@@ -54,10 +55,33 @@ impl Voter {
         if version < 7 {
             commands.push(Command::Contents(ContentChunk::default()));
         }
+        if version < 8 && self.context.common_version().await.is_ok_and(|common| common >= 8) {
+            commands.push(Command::Version8 { is_on: true });
+        }
         commands
     }
 
-    pub(super) fn table_version(&self) -> u8 {
+    /// Raises an idle table when the mesh has moved. If a member of the last release may get the
+    /// log, this returns the table to version 7, whose rules are all that this member has.
+    pub(crate) async fn follow_members_version(&self) -> Result<(), Stopped> {
+        if self.table_version() == Table::NEWEST_VERSION {
+            if self.context.has_older_candidate().await? {
+                self.propose_best_effort(Command::Version8 { is_on: false }).await;
+            }
+            return Ok(());
+        }
+
+        // A leader that is not current yet writes a batch anyway.
+        let has_moved = self.context.common_version().await? >= Table::NEWEST_VERSION;
+        let is_open = self.log.state().table.is_open;
+        if has_moved && is_open && self.is_current() && self.table_version() < Table::NEWEST_VERSION
+        {
+            self.propose_best_effort(Command::Tick).await;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn table_version(&self) -> u8 {
         self.log.state().table.version()
     }
 }
@@ -86,6 +110,7 @@ mod tests {
             vec![begin()],
             vec![begin(), Command::Settings(Vec::new())],
             vec![begin(), Command::Settings(Vec::new()), Command::LeaderTime { unix_ms: 1 }],
+            vec![begin(), Command::Contents(ContentChunk::default())],
         ];
 
         let mut tables = Vec::new();

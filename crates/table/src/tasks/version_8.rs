@@ -1,0 +1,67 @@
+//! The mark of protocol version 8, and all that this version adds to a table.
+//!
+//! It is the last section of a snapshot, which the last release ignores. So a table can return to
+//! version 7 by dropping it, if a node of that release has to get the log.
+
+use serde::{Deserialize, Serialize};
+
+use super::Tasks;
+use super::kept::KeptWork;
+use crate::positions::Positions;
+use crate::protocol::Command;
+
+#[derive(Clone, Default, Debug, Serialize, Deserialize)]
+pub(crate) struct Version8 {
+    pub(crate) positions: Positions,
+    pub(super) kept: KeptWork,
+}
+
+impl Version8 {
+    /// The commands that carry it into a new group, for the regions that are wanted.
+    pub(crate) fn export(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<Command> {
+        // Every field is named, so that a new one does not compile before it has its place here.
+        // The next leader takes what denials keep from their lists again.
+        let Version8 { positions, kept: _ } = self;
+
+        let mut commands = Vec::new();
+        commands.extend(positions.chunks(is_wanted).into_iter().map(Command::ImportPositions));
+        if !commands.is_empty() {
+            commands.insert(0, Command::Version8 { is_on: true });
+        }
+        commands
+    }
+}
+
+impl Tasks {
+    /// Whether the table follows the rules of protocol version 8.
+    pub(crate) const fn has_version_8(&self) -> bool {
+        self.totals.version_8.is_some()
+    }
+
+    /// Raises a table of version 4 or later to version 8, or returns it to version 7.
+    pub(crate) fn set_version_8(&mut self, is_on: bool) {
+        if !is_on {
+            self.totals.version_8 = None;
+            self.drop_batch_ends();
+        } else if self.has_version_4() {
+            self.enable_version_7();
+            self.totals.version_8.get_or_insert_default();
+        }
+    }
+
+    pub(crate) const fn version_8(&self) -> Option<&Version8> {
+        self.totals.version_8.as_ref()
+    }
+
+    pub(crate) fn restore_version_8(&mut self, saved: Version8) {
+        self.totals.version_8 = Some(saved);
+    }
+
+    pub(crate) fn positions(&self) -> Option<&Positions> {
+        Some(&self.version_8()?.positions)
+    }
+
+    pub(crate) fn positions_mut(&mut self) -> Option<&mut Positions> {
+        Some(&mut self.totals.version_8.as_mut()?.positions)
+    }
+}
