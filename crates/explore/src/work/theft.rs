@@ -87,7 +87,7 @@ async fn deny(mesh: Mesh, guest: NodeId, reads_results: bool) -> Result<Kept, St
     Ok(Kept { values, results, since: now() })
 }
 
-/// Denies `guest` at `admin`, which is mostly cut off, so that the others go on believing the thief.
+/// Denies `guest` at `admin`, which is mostly cut off, so that the others still believe the thief.
 pub(super) async fn steal_and_deny(cluster: &Cluster, plan: &Plan, admin: &Node, guest: &Node) {
     let Some(&id) = guest.id.get() else { return };
     let copied = now();
