@@ -6,7 +6,7 @@ use std::process::Command;
 
 use knhk_mesh_testkit::{Folder, Node, Run, command, text, until};
 
-const KEY: &str = ".local/state/knhk-mesh/user.key";
+const KEY: &str = ".local/state/knhk-mesh-user/user.key";
 
 fn command_of(home: &Folder) -> Command {
     let mut command = command();

@@ -41,7 +41,7 @@ pub(crate) fn add(folder: &Path) -> Option<()> {
         let _ = fs::remove_file(&default);
         let _ = symlink(&folder, default);
     }
-    for link in links().filter(|link| !link.exists()) {
+    for link in links().filter(|link| link.is_symlink() && !link.exists()) {
         let _ = fs::remove_file(link);
     }
     Some(())
@@ -52,9 +52,7 @@ fn links() -> impl Iterator<Item = PathBuf> {
         registry_dir().filter(|registry_dir| socket::check_private(registry_dir).is_ok());
     let entries =
         registry_dir.and_then(|registry_dir| fs::read_dir(registry_dir).ok()).into_iter().flatten();
-    // The folder also has the user's key.
-    let paths = entries.flatten().take(MAX_ENTRIES).map(|entry| entry.path());
-    paths.filter(|path| path.is_symlink())
+    entries.flatten().take(MAX_ENTRIES).map(|entry| entry.path())
 }
 
 /// The registered folders that exist and belong to this user. Another user could have recreated one

@@ -52,8 +52,8 @@ pub enum Identity {
 ///
 /// Without any setting, a node listens on a free port of loopback, admits only the nodes of its own
 /// user, and keeps its key and its records in memory. Those nodes share the secret in
-/// `~/.local/state/knhk-mesh/user.key`, which the first one creates. Without a home folder, only
-/// the nodes of one process share one. On a network, a node has to be a member of a mesh:
+/// `~/.local/state/knhk-mesh-user/user.key`, which the first one creates. Without a home folder,
+/// only the nodes of one process share one. On a network, a node has to be a member of a mesh:
 ///
 /// ```no_run
 /// # async fn start() -> Result<(), Box<dyn std::error::Error>> {

@@ -15,8 +15,9 @@ use super::AdmissionError;
 use crate::fs::key_file::{self, KeyFileError};
 
 /// The folder of the key, below the home folder. It depends on no `XDG_*` variable, because cron,
-/// systemd and MCP clients start programs without them.
-const FOLDER: &str = ".local/state/knhk-mesh";
+/// systemd and MCP clients start programs without them. It is not `knhk-mesh`, in which the clients
+/// take each entry for a data folder.
+const FOLDER: &str = ".local/state/knhk-mesh-user";
 const FILE: &str = "user.key";
 const DOMAIN: &[u8] = b"knhk-mesh user proof v1\0";
 
