@@ -74,6 +74,8 @@ export interface Attempt extends Claim {
     readonly priority: number;
     /** The key by which the task is ordered, or null. */
     readonly key: string | null;
+    /** The name of a node whose writes from before the task have not arrived in time, or null. */
+    readonly missingWrites: string | null;
     /** For a subtask: the queue of the task that has added it, a `/`, and its id. Or else null. */
     readonly parent: string | null;
     /** 1 for the first attempt. */
@@ -320,6 +322,10 @@ export class AttemptLease extends Lease implements Attempt {
 
     get key(): string | null {
         return this.#task?.key ?? null;
+    }
+
+    get missingWrites(): string | null {
+        return this.#task?.missing_writes ?? null;
     }
 
     get parent(): string | null {

@@ -28,6 +28,11 @@ export async function outcomeOf(
 ): Promise<unknown> {
     const { id, state } = task;
     if (state === "done") {
+        // A bare result has no field that could say so.
+        if (task.missing_writes) {
+            const what = `writes of ${task.missing_writes} from before the result of ${id}`;
+            client.warn(`${what} in ${queue} have not arrived`);
+        }
         const data = await load(client, task, "result", signal);
         onLoaded(data?.length ?? 0);
         try {
@@ -66,6 +71,8 @@ export function withdrawal(queue: string, ids: string[], forget: boolean): Actio
 
 /** A task that `submit` has added. It stays in its queue like any other. */
 export class Future<T = unknown> {
+    /** After `result`: the worker's node, if its earlier writes have not arrived in time. */
+    missingWrites: string | null = null;
     readonly #client: Client;
     /** The done task that `asCompleted` has read, until `result` takes it. */
     #prefetched: Wire["Task"] | undefined;
@@ -91,6 +98,7 @@ export class Future<T = unknown> {
         checkOptions(options, "timeout");
         const task = this.#prefetched ?? (await this.#finished(options));
         this.#prefetched = undefined;
+        this.missingWrites = task.missing_writes ?? null;
         const outcome = await outcomeOf(this.#client, this.queue, task, options.signal);
         if (outcome instanceof Error) throw outcome;
         return outcome as T;

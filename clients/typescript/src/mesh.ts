@@ -34,7 +34,13 @@ import { within, type WaitOptions } from "./stalls.js";
 import { Events, type Stream, type StreamOptions } from "./streams.js";
 import { abortable, ms, type Abortable, type Duration } from "./time.js";
 import { KeyOrder } from "./key-order.js";
-import { CONDITION_TIMEOUT, update, type JsonEdit, type Edit, type UpdateOptions } from "./update.js";
+import {
+    CONDITION_TIMEOUT,
+    update,
+    type JsonEdit,
+    type Edit,
+    type UpdateOptions,
+} from "./update.js";
 import { encodeValue, serialize } from "./values.js";
 import { work, type WorkOptions } from "./worker.js";
 

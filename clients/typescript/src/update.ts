@@ -21,6 +21,8 @@ import {
 
 /** The node retries a commit through an election, for so long beyond the usual timeout. */
 const COMMIT_TIMEOUT = 20_000;
+/** A conditional write also waits for the lock, and for the last write of another node. */
+export const CONDITION_TIMEOUT = 60_000;
 
 export interface UpdateOptions extends Abortable {
     /** After so long the new value expires. By default it stays. */

@@ -1,10 +1,12 @@
 //! Idempotency keys, preconditions and the headers of answers, over both kinds of connection.
 
 use knhk_mesh_gateway::operations::{
-    ChangeKey, DeleteKey, GetKey, GetOpenApi, GetStatus, Publish, SendMail, SetKey,
+    ChangeKey, DeleteKey, GetKey, GetOpenApi, GetStatus, ListFiles, Publish, PutFile, SendMail,
+    SetKey,
 };
 use knhk_mesh_gateway::{Change, Code, Error, Method, Request};
-use knhk_mesh_testkit::InTime;
+use knhk_mesh_testkit::{InTime, on_loopback};
+use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
@@ -67,6 +69,25 @@ async fn a_write_whose_precondition_is_false_changes_nothing() {
         let read = client.if_none_match(tag).call_json(GetKey::new("k")).await.unwrap();
         client.if_match(read.etag().unwrap()).call(DeleteKey::new("k")).await.unwrap();
     }
+}
+
+#[tokio::test]
+async fn a_file_is_put_only_over_the_one_that_its_request_names() {
+    let folder = TempDir::new().unwrap();
+    let node = Node::of(on_loopback().data_dir(folder.path()).join().await.unwrap());
+    let put = async |content: &'static str, replaces: &str| {
+        let request = PutFile::new("f", content).replaces(replaces.to_owned());
+        node.client().await.call(request).await
+    };
+
+    let first = put("first", "none").await.unwrap();
+    assert_eq!(code(put("other", "none").await), Some(Code::PreconditionFailed));
+    let second = put("second", &first.hash).await.unwrap();
+    assert_eq!(code(put("other", &first.hash).await), Some(Code::PreconditionFailed));
+    assert_eq!(code(put("other", "12").await), Some(Code::Usage));
+
+    let files = node.client().await.call(ListFiles::new()).await.unwrap();
+    assert_eq!(files[0].hash, second.hash);
 }
 
 #[tokio::test]

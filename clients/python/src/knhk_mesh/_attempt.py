@@ -228,6 +228,11 @@ class Attempt(Claim):
         return cast(str | None, self._task.get("key"))
 
     @property
+    def missing_writes(self) -> str | None:
+        """The name of a node whose writes from before the task have not arrived in time."""
+        return cast(str | None, self._task.get("missing_writes"))
+
+    @property
     def parent(self) -> str | None:
         """For a subtask: the queue of the task that has added it, a `/`, and its id."""
         return cast(str | None, self._task.get("parent"))

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from typing import Any, NoReturn
 
 from . import _completions, _logs, _payloads, _queues, _stalls
-from ._client import Client, Json
+from ._client import Client, Json, logger
 from ._completions import warn_of_question as warn_of_question
 from ._errors import MeshError, TaskFailed, WaitTimeout, printable
 from ._queues import OPEN_STATES, Fields, NewTask
@@ -60,6 +60,13 @@ async def failure_of(client: Client, queue: str, task: Json) -> TaskFailed:
     return TaskFailed(state, message, help, id=id, queue=queue, traceback=traceback)
 
 
+def warn_of_missing_writes(queue: str, task: Json) -> None:
+    """A bare result has no field that could say so."""
+    if node := task.get("missing_writes"):
+        message = "writes of %s from before the result of %s in %s have not arrived"
+        logger.warning(message, node, task["id"], queue)
+
+
 class _Answer:
     """An awaitable that is no condition. A coroutine would make `if future.done()` always true."""
 
@@ -79,6 +86,8 @@ class Future:
     def __init__(self, client: Client, queue: str, id: str, decode: Decoder) -> None:
         self.queue = queue
         self.id = id
+        self.missing_writes: str | None = None
+        """After `result`: the worker's node, if its earlier writes have not arrived in time."""
         self._client, self._decode = client, decode
         # The done task that `as_completed` has read, until `result` takes it.
         self._prefetched: Json = None
@@ -107,6 +116,8 @@ class Future:
             task = await _stalls.within(client, queue, timeout, waiting, self.id)
         if task["state"] != "done":
             raise await failure_of(client, queue, task)
+        self.missing_writes = task.get("missing_writes")
+        warn_of_missing_writes(queue, task)
         data = await _payloads.load(client, task, "result")
         return self._decode(data or "", task.get("result_type"))
 

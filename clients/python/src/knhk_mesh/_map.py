@@ -371,6 +371,8 @@ class Mapper:
         while self._bytes_read - self._bytes_consumed > MAX_BYTES:
             self._notify()
             await self._on_space.wait()
+        for task in tasks:
+            _futures.warn_of_missing_writes(self._queue, task)
         outcomes: list[tuple[Data, str | None] | TaskFailed]
         if all(it["state"] == "done" and not _payloads.is_file(it, "result") for it in tasks):
             outcomes = [

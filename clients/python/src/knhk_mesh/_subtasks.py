@@ -393,6 +393,7 @@ class Subtasks:
             failure.details["is_subtask"] = True
             return None, failure
 
+        _futures.warn_of_missing_writes(queue, task)
         data = await _payloads.load(self._client, task, "result")
         try:
             return decode(data or "", task.get("result_type")), None

@@ -21,6 +21,8 @@ from .models import Data
 
 # The node retries a commit through an election, for so many seconds beyond the usual timeout.
 COMMIT_TIMEOUT = 20
+# A conditional write also waits for the lock, and for the last write of another node.
+CONDITION_TIMEOUT = 60
 
 Edit = Callable[[Data | None], object]
 """Makes the new value of the current one, which is None if there is none."""

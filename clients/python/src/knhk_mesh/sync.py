@@ -247,6 +247,11 @@ class Future:
     def __repr__(self) -> str:
         return f"<Future of the task {self.id} of {self.queue}>"
 
+    @property
+    def missing_writes(self) -> str | None:
+        """After `result`: the worker's node, if its earlier writes have not arrived in time."""
+        return self._future.missing_writes
+
     def done(self) -> bool:
         """Asks whether `result` would not wait: the task is done, failed, cancelled or gone."""
         return self._loop.call(self._future.done)

@@ -98,6 +98,17 @@ pub(crate) fn unreadable(path: &dyn std::fmt::Display, error: &io::Error) -> Fai
 pub(crate) async fn upload(
     link: &Link,
     (name, ttl): (&str, Option<Duration>),
+    source: (Source, &str),
+    progress: impl Fn(u64) + Send + 'static,
+) -> Result<(knhk_mesh_gateway::Json<File>, Vec<String>), Failure> {
+    let request = PutFile::new(name, Bytes::new()).ttl_ms(ttl.map(millis));
+    upload_with(link, (name, request), source, progress).await
+}
+
+/// Like [`upload`], with a `request` for `name` that has further parameters.
+pub(crate) async fn upload_with(
+    link: &Link,
+    (name, request): (&str, PutFile),
     (mut source, path): (Source, &str),
     progress: impl Fn(u64) + Send + 'static,
 ) -> Result<(knhk_mesh_gateway::Json<File>, Vec<String>), Failure> {
@@ -115,7 +126,7 @@ pub(crate) async fn upload(
         // Nobody receives if the node has refused the file.
         let _ = (report.send(result), send.blocking_send(last));
     });
-    let request = PutFile::new(name, Bytes::new()).ttl_ms(ttl.map(millis)).executable(executable);
+    let request = request.executable(executable);
     let answer = link.per_request().client().await?.upload(request, size, pieces).await;
     let mut warnings = Vec::new();
     if outcome.try_recv().unwrap_or(Ok(false)).map_err(|error| unreadable(&path, &error))? {

@@ -54,3 +54,11 @@ impl Page {
         answer
     }
 }
+
+/// Adds the field `missing_writes` to a message or a task, with what it means.
+pub(super) fn add_missing_writes(item: &mut serde_json::Value, node: Option<&str>) {
+    if let Some(node) = node {
+        item["missing_writes"] = node.into();
+        item["note"] = crate::output::missing_writes(node).into();
+    }
+}

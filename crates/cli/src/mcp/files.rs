@@ -7,9 +7,9 @@ use std::fs;
 use std::io::{self, Seek, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
-use std::time::Duration;
 
-use knhk_mesh_gateway::operations::ListFiles;
+use hyper::body::Bytes;
+use knhk_mesh_gateway::operations::{ListFiles, PutFile};
 use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, mkdirat, openat};
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -19,7 +19,7 @@ use super::access::Needs;
 use super::answer::{Answer, MAX_ITEMS, Page, refuse_pattern};
 use super::caller::Owner;
 use super::secrets;
-use super::seen::{self, Shared, UNCHECKED};
+use super::seen::{self, MAX_TRIES, Shared, UNCHECKED};
 use super::session::Session;
 use super::tool::{Call, Tool};
 use super::workspace::{Located, START_IN_PROJECT, Workspace, expand};
@@ -158,26 +158,25 @@ fn locate(
     }
 }
 
-/// Returns `file`, unless putting it as `name` would destroy a content that the caller has not got.
-async fn unless_unread(
+/// Returns the hash of the file that putting `file` as `name` replaces, or `none`. Fails if that
+/// would destroy a content that the caller has not got.
+async fn replaced_hash(
     call: &Call,
     name: &str,
     path: &str,
-    mut file: fs::File,
-) -> Result<fs::File, Failure> {
-    let Some(old) = transfer::find(&call.session.link, name).await? else { return Ok(file) };
+    file: &fs::File,
+) -> Result<String, Failure> {
+    let Some(old) = transfer::find(&call.session.link, name).await? else {
+        return Ok("none".into());
+    };
     if seen::was_known(call, Shared::File(name.into()), &old.hash) {
-        return Ok(file);
+        return Ok(old.hash);
     }
 
-    let hash_file = move || {
-        let hash = blake3::Hasher::new().update_reader(&file)?.finalize();
-        file.rewind()?;
-        Ok((file, hash))
-    };
-    let (file, hash) = on_disk(path, hash_file).await?;
-    if hash.to_string() == old.hash {
-        return Ok(file);
+    let file = rewound(file).map_err(|error| unusable(path, error))?;
+    let hash_file = move || Ok(blake3::Hasher::new().update_reader(&file)?.finalize());
+    if on_disk(path, hash_file).await?.to_string() == old.hash {
+        return Ok(old.hash);
     }
 
     let message = format!("the shared file {name:?} has a content that you have not read");
@@ -185,25 +184,44 @@ async fn unless_unread(
     Err(Failure::new(Code::PreconditionFailed, &message, help))
 }
 
+/// Another handle of `file`, at its start.
+fn rewound(file: &fs::File) -> io::Result<fs::File> {
+    let mut file = file.try_clone()?;
+    file.rewind()?;
+    Ok(file)
+}
+
 async fn file_put(call: Call, Put { name, path, days }: Put) -> Answer {
     let session = &call.session;
     let (folder, last) = locate(&Workspace::find(&session.roots).await?, &path, false)?;
     let file = open(&folder, &last).map_err(|error| unusable(&path, error))?;
     let file = without_secrets(&session.link, &path, file).await?;
+    let ttl_ms = days.filter(|days| *days > 0).map(|days| u64::from(days) * 86_400_000);
 
-    // A key may have the file's name. With a suffix, a right such as `write:docs/*` still fits.
-    let lock = seen::lock(session, &format!("{name}#file")).await?;
-    let file = unless_unread(&call, &name, &path, file).await?;
-    let source = Source::new(file).map_err(|error| unusable(&path, error))?;
-    let ttl = days.filter(|days| *days > 0);
-    let ttl = ttl.map(|days| Duration::from_secs(u64::from(days) * 86_400));
-    let upload = transfer::upload(&session.link, (&name, ttl), (source, &path), |_| ());
-    let (file, warnings) = upload.await?;
+    let mut is_local = !seen::has_voters(session).await?;
+    let mut tries = 0;
+    let (file, warnings) = loop {
+        let replaces = replaced_hash(&call, &name, &path, &file).await?;
+        let request = PutFile::new(name.as_str(), Bytes::new());
+        let request = request.ttl_ms(ttl_ms).replaces(replaces).local(is_local);
+        let source =
+            rewound(&file).and_then(Source::new).map_err(|error| unusable(&path, error))?;
+
+        let upload =
+            transfer::upload_with(&session.link, (&name, request), (source, &path), |_| ());
+        tries += 1;
+        match upload.await {
+            Err(why) if seen::lacks_voters(&why) && !is_local => is_local = true,
+            // The node has the other file now, so the next try decides about that one.
+            Err(why) if why.is(Code::PreconditionFailed) && tries < MAX_TRIES => {}
+            result => break result?,
+        }
+    };
     let file = file.parse()?;
     seen::show(&call, vec![(Shared::File(name), file.hash)]);
 
     let mut answer = json!({ "saved": true, "bytes": file.size, "copies": file.holders.len() });
-    if lock.is_none() {
+    if is_local {
         answer["help"] = UNCHECKED.into();
     }
     if !warnings.is_empty() {

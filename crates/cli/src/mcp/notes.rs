@@ -1,14 +1,14 @@
 //! The tools for notes, which are the keys of `get`, `set` and `list`.
 
 use knhk_mesh_gateway::Item;
-use knhk_mesh_gateway::operations::{CommitUpdate, DeleteKey, GetKey, GetNode, ListKeys, SetKey};
+use knhk_mesh_gateway::operations::{DeleteKey, GetKey, GetNode, ListKeys, SetKey};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
 
 use super::access::Needs;
 use super::answer::{Answer, Page, WARNING, refuse_pattern};
-use super::seen::{self, LOCK_TIMEOUT, Shared, UNCHECKED};
+use super::seen::{self, LOCK_TIMEOUT, MAX_TRIES, Shared, UNCHECKED};
 use super::session::Session;
 use super::tool::{Call, Tool};
 use crate::control::link::Precondition;
@@ -19,8 +19,6 @@ use crate::output::formatting::{address, age};
 const PREVIEW: usize = 200;
 /// The version of a note that does not exist.
 const ABSENT: &str = "none";
-/// How often a write is tried while plain writes, which take no lock, come between.
-const MAX_TRIES: usize = 8;
 
 pub(super) fn tools() -> Vec<Tool> {
     let get = "Returns a shared note and its version. Use it to read a plan in full.";
@@ -68,7 +66,7 @@ struct NoteList {
 enum Outcome {
     Written {
         has_changed: bool,
-        /// Whether the writes of other nodes had to wait for it.
+        /// Whether it was checked in the whole mesh.
         was_locked: bool,
     },
     /// The note is not in the state that the caller knows.
@@ -182,37 +180,50 @@ fn may_replace(call: &Call, wanted: &NoteSet, current: &Current) -> bool {
 async fn replace(call: &Call, wanted: &NoteSet) -> Result<Outcome, Failure> {
     let session = &call.session;
     let (key, value) = (wanted.key.as_str(), wanted.value.as_str());
+    let mut is_local = !seen::has_voters(session).await?;
+    let mut may_have_written = false;
+    let mut has_waited = is_local;
     let mut tries = 0;
     loop {
-        let lock = seen::lock(session, key).await?;
         let current = Current::read(session, key).await?;
-        if !may_replace(call, wanted, &current) {
-            return Ok(Outcome::Refused(Box::new(current)));
+        let written = if value.is_empty() { Json::Null } else { value.into() };
+        if may_have_written && current.value() == written {
+            return Ok(Outcome::Written { has_changed: true, was_locked: false });
         }
 
-        // The condition ensures that `current` is what the write replaces.
-        let link = match current.version.as_str() {
-            ABSENT => session.link.with_condition(Precondition::Absent),
-            version => session.link.with_condition(Precondition::Version(version.into())),
+        let version = if may_replace(call, wanted, &current) {
+            current.version
+        } else if !has_waited && wanted.version.parse::<knhk_mesh::Version>().is_ok() {
+            // That may be the version of another node, for whose write this one waits under the
+            // lock.
+            wanted.version.clone()
+        } else {
+            return Ok(Outcome::Refused(Box::new(current)));
         };
-        let written = match (value, &lock) {
-            ("", _) => link.call(DeleteKey::new(key)).await,
-            (_, Some(lock)) => {
-                let commit = CommitUpdate::new(key, value.to_owned()).id(lock.id.clone());
-                session.link.with_extra_timeout(LOCK_TIMEOUT).call(commit).await
-            }
-            (_, None) => link.call(SetKey::new(key, value.to_owned())).await,
+        has_waited = true;
+
+        // The condition ensures that this version is what the write replaces.
+        let condition = match version.as_str() {
+            ABSENT => Precondition::Absent,
+            _ => Precondition::Version(version),
+        };
+        let link = session.link.with_condition(condition).with_extra_timeout(LOCK_TIMEOUT);
+        let result = match value {
+            "" => link.call(DeleteKey::new(key).local(is_local)).await,
+            _ => link.call(SetKey::new(key, value.to_owned()).local(is_local)).await,
         };
 
-        // A plain write has arrived, or the node is catching up.
-        let passing = [Code::PreconditionFailed, Code::Lost, Code::Busy];
         tries += 1;
-        match written {
-            Err(why) if why.is_any(&passing) && tries < MAX_TRIES => {}
+        match result {
+            Err(why) if seen::lacks_voters(&why) && !is_local => {
+                is_local = true;
+                may_have_written = true;
+            }
+            Err(why)
+                if why.is_any(&[Code::PreconditionFailed, Code::Busy]) && tries < MAX_TRIES => {}
             Err(why) if !why.is(Code::NotFound) => return Err(why),
-            written => {
-                let (has_changed, was_locked) = (written.is_ok(), lock.is_some());
-                return Ok(Outcome::Written { has_changed, was_locked });
+            result => {
+                return Ok(Outcome::Written { has_changed: result.is_ok(), was_locked: !is_local });
             }
         }
     }

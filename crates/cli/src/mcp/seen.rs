@@ -5,9 +5,7 @@
 use std::collections::HashMap;
 use std::time::{Duration, SystemTime};
 
-use knhk_mesh_gateway::EventStream;
-use knhk_mesh_gateway::operations::updates::BegunUpdate;
-use knhk_mesh_gateway::operations::{BeginUpdate, ListLeaders};
+use knhk_mesh_gateway::operations::ListLeaders;
 use parking_lot::Mutex;
 use rmcp::model::RequestId;
 use serde::{Deserialize, Serialize};
@@ -20,8 +18,10 @@ use crate::failure::{Code, Failure};
 
 /// A session that has seen so many forgets them, and has to read them again.
 const MAX_SEEN: usize = 4_096;
-/// The node asks the voters for 10 s, and waits 15 s for the last write of another node.
-pub(super) const LOCK_TIMEOUT: Duration = Duration::from_secs(20);
+/// The node waits 30 s for the lock, and 15 s for the last write of another node.
+pub(super) const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
+/// How often a write is tried while others come between the read and its check.
+pub(super) const MAX_TRIES: usize = 8;
 pub(super) const UNCHECKED: &str = "Only this node has checked for other writes. Read it again \
                                     later, to check that yours was kept.";
 
@@ -122,28 +122,13 @@ pub(super) fn show(call: &Call, contents: Vec<(Shared, String)>) {
     });
 }
 
-/// The lock of a name, which ends with its stream.
-pub(super) struct Lock {
-    pub(super) id: String,
-    _stream: EventStream<BegunUpdate>,
+/// Whether there are voters to check a write in the whole mesh. Otherwise only the node checks it,
+/// and the answer says so with [`UNCHECKED`].
+pub(super) async fn has_voters(session: &Session) -> Result<bool, Failure> {
+    Ok(!session.link.call(ListLeaders::new()).await?.is_empty())
 }
 
-/// Gets the lock of [`BeginUpdate`], so that no other agent writes between a check and a write. Its
-/// holder has the last update of any node. Returns `None` if there are no voters to grant it, or
-/// the caller has no right to it. The write itself still needs its right.
-pub(super) async fn lock(session: &Session, name: &str) -> Result<Option<Lock>, Failure> {
-    // The request for the lock would be retried until its timeout, in case voters appear.
-    if session.link.call(ListLeaders::new()).await?.is_empty() {
-        return Ok(None);
-    }
-
-    let link = session.link.with_extra_timeout(LOCK_TIMEOUT);
-    match link.stream(BeginUpdate::new(name)).await {
-        Ok(mut stream) => {
-            let id = stream.next().await?.parse()?.id;
-            Ok(Some(Lock { id, _stream: stream }))
-        }
-        Err(why) if why.is_any(&[Code::NoLeaders, Code::NoMajority, Code::Denied]) => Ok(None),
-        Err(why) => Err(why),
-    }
+/// Whether a conditional write has failed because the voters do not answer.
+pub(super) fn lacks_voters(why: &Failure) -> bool {
+    why.is_any(&[Code::NoLeaders, Code::NoMajority])
 }

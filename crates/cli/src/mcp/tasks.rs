@@ -17,7 +17,7 @@ use serde_json::{Value as Json, json};
 use tokio::time::Instant;
 
 use super::access::Needs;
-use super::answer::{Answer, MAX_ITEMS, Page, WARNING};
+use super::answer::{Answer, MAX_ITEMS, Page, WARNING, add_missing_writes};
 use super::caller::Owner;
 use super::kept::{Grant, Holding, still_holds};
 use super::session::Session;
@@ -312,6 +312,7 @@ async fn task_take(Call { session, id, owner, .. }: Call, take: Take) -> Answer 
     session.tasks.0.lock().insert(format!("{queue}/{}", task.id), held);
     let mut shown = json!({ "id": task.id, "attempt": task.attempts, "author": author(task) });
     shown["minutes"] = (task.limit_ms / 60_000).into();
+    add_missing_writes(&mut shown, task.missing_writes.as_deref());
     shown["untrusted"] = in_full(&session, task).await;
     Ok(answer_with(shown))
 }
@@ -494,6 +495,7 @@ async fn task_list(Call { session, .. }: Call, List { queue, id, state, after }:
         if let Some(holder) = &task.key_holder {
             shown["key_holder"] = json!(holder);
         }
+        add_missing_writes(&mut shown, task.missing_writes.as_deref());
         shown["untrusted"] = untrusted;
         if !task.subtask_questions.is_empty() {
             let questions = task.subtask_questions.iter().take(MAX_ITEMS);

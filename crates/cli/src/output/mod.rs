@@ -34,6 +34,17 @@ pub(crate) fn warning_line(text: &str, json: bool) -> String {
     }
 }
 
+/// What people are told about the field `missing_writes`, which names `node`.
+pub(crate) fn missing_writes(node: &str) -> String {
+    format!("earlier writes of {node} have not arrived, so values and files here may be outdated")
+}
+
+/// The line for standard error that says so. It is empty without a `node`.
+pub(crate) fn missing_writes_warning(node: Option<&str>) -> String {
+    let Some(node) = node else { return String::new() };
+    warning_line(&format!("warning: {}", missing_writes(node)), false)
+}
+
 /// The lines for standard error that show a question.
 pub(crate) fn question_lines(queue: &str, id: &str, question: &str, json: bool) -> String {
     if json {

@@ -297,6 +297,7 @@ impl<'a> Attempt<'a> {
             ("KNHK_TASK".into(), Some(id.clone())),
             ("KNHK_ATTEMPT".into(), Some(attempts.to_string())),
             ("KNHK_FENCE".into(), Some(fence.to_string())),
+            ("KNHK_MISSING_WRITES".into(), self.task.missing_writes.clone()),
             // This is for the edit hook.
             ("KNHK_WORKTREE".into(), worktree.map(|folder| folder.display().to_string())),
         ];
@@ -507,12 +508,19 @@ pub(super) fn given_up() -> Line {
 
 fn format_line(shared: &Shared, task: &Task, (outcome, why): &Line, denied: Vec<String>) -> String {
     let Task { id, attempts, max_attempts, .. } = task;
-    let note = denial(&denied).map(|it| format!("; {it}")).unwrap_or_default();
+    let mut note = denial(&denied).map(|it| format!("; {it}")).unwrap_or_default();
+    if let Some(node) = &task.missing_writes {
+        note += &format!("; earlier writes of {node} were missing");
+    }
+
     match why {
         _ if shared.json => {
             let mut told = json!({ "id": id, "attempt": attempts, "outcome": outcome, "why": why });
             if !denied.is_empty() {
                 told["denied"] = denied.into();
+            }
+            if let Some(node) = &task.missing_writes {
+                told["missing_writes"] = node.as_str().into();
             }
             escaped_json(&told.to_string())
         }

@@ -118,7 +118,7 @@ fn processes_that_keep_their_holdings_share_what_they_have_read() {
 }
 
 #[test]
-fn a_member_with_only_the_right_to_write_is_checked_at_its_own_node() {
+fn a_member_with_only_the_right_to_write_is_checked_in_the_whole_mesh() {
     let folder = Folder::new();
     let up = |name, args: &[&str]| Node::named(&folder.path(name), name, args, &mut command()).0;
     let ada = up("ada", &["up"]);
@@ -126,13 +126,36 @@ fn a_member_with_only_the_right_to_write_is_checked_at_its_own_node() {
     let bob = up("bob", &["join", invitation.trim()]);
     let [mut ann, mut ben] = ["ann", "ben"].map(|name| agent(&folder, &bob, name, &[]));
 
-    assert_eq!(set(&mut ann, "a")["saved"], true);
+    assert_eq!(set(&mut ann, "a"), json!({ "saved": true }));
     assert_eq!(set(&mut ben, "b")["error"]["code"], "precondition_failed");
     let other = ann.call("note_set", json!({ "key": "other", "value": "a" }));
     assert_eq!(other["error"]["code"], "denied");
 
     folder.write("of-ann/a", "of ann");
     assert_eq!(ann.call("file_put", json!({ "name": "plan.md", "path": "a" }))["saved"], true);
+}
+
+#[test]
+fn of_two_agents_at_two_nodes_that_put_a_new_name_one_is_refused() {
+    let folder = Folder::new();
+    let up = |name, args: &[&str]| Node::named(&folder.path(name), name, args, &mut command()).0;
+    let ada = up("ada", &["up"]);
+    let bob = up("bob", &["join", ada.tell(&["invite", "--no-lead"]).trim()]);
+    let mut ann = agent(&folder, &ada, "ann", &[]);
+    let mut ben = agent(&folder, &bob, "ben", &[]);
+    folder.write("of-ann/a", "of ann");
+    folder.write("of-ben/a", "of ben");
+
+    for name in ["a", "b", "c"] {
+        let file = json!({ "name": name, "path": "a" });
+        ann.begin("file_put", file.clone());
+        ben.begin("file_put", file);
+
+        let answers = [ann.answer(), ben.answer()];
+        let refused = answers.iter().filter(|it| it["error"]["code"] == "precondition_failed");
+        let saved = answers.iter().filter(|it| it["saved"] == true);
+        assert_eq!((saved.count(), refused.count()), (1, 1), "{answers:?}");
+    }
 }
 
 #[test]

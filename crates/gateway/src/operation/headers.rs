@@ -27,12 +27,11 @@ const VOLATILE_KEY_DOC: &str = "A random text. A repetition of the request under
     no second effect and gets the same answer, until the node stops.";
 const TRACEPARENT_DOC: &str = "The request continues this trace (W3C Trace Context). A value that \
     is not valid is ignored.";
-const IF_MATCH_DOC: &str = "The value has to have one of these ETags, or with `*` to exist. This \
-                            is checked at this node only: a write at another node can race with \
-                            this one.";
+const IF_MATCH_DOC: &str = "The value has to have one of these ETags, or with `*` to exist. Of the \
+    writes with a precondition on one version, at most one succeeds in the mesh. That needs the \
+    voters, unless the node is alone.";
 const IF_NONE_MATCH_DOC: &str = "The value has to have none of these ETags, or with `*` to be \
-                                 absent. This is checked at this node only: a write at another \
-                                 node can race with this one.";
+    absent. A write checks that in the whole mesh, as for `If-Match`.";
 
 /// The parsed request headers.
 #[derive(Clone, Debug, Default)]

@@ -15,7 +15,6 @@ use serde_json::{Value, json};
 
 use super::file_access::{readable_files, require_file};
 use super::tasks::LEADER_ERRORS;
-use super::tasks::LEADER_ERRORS;
 use super::updates::failed_write;
 use crate::error::{Code, Error};
 use crate::operation::{Call, Cursor, Download, Needs, Upload, drain, operation};

@@ -8,8 +8,10 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use super::tasks::LEADER_ERRORS;
+use super::updates::failed_write;
 use crate::error::{Code, Error};
-use crate::operation::{Call, Cursor, JsonBody, Needs, operation};
+use crate::operation::{Call, Cursor, JsonBody, Kind, Needs, operation};
 use crate::types::{Content, Data, key_schema};
 
 /// Limit on the keys and values in one answer.
@@ -102,7 +104,7 @@ operation! {
         },
         answer: Item,
         errors: [KeyLength],
-        needs: Needs::Look,
+        needs: Needs::Read(|op, may| may.readable(Kind::Key).require(&op.key)),
         handler: get_key,
     }
 }
@@ -154,7 +156,7 @@ operation! {
         },
         answer: Vec<Item>,
         errors: [],
-        needs: Needs::Look,
+        needs: Needs::Read(|op, may| may.readable(Kind::Key).require_listing(&op.prefix)),
         handler: list_keys,
     }
 }
@@ -164,7 +166,13 @@ async fn list_keys(wanted: ListKeys, call: Call) -> Result<Vec<Item>, Error> {
     let start = Vec::read(after.as_deref().unwrap_or_default())?;
     // Fetch one extra item to learn whether there is a next page.
     let fetch_limit = if limit == 0 { usize::MAX } else { limit.saturating_add(1) };
-    let found = call.node.list_after(prefix, start, fetch_limit).await?;
+    let mut found = Vec::new();
+    for pattern in call.may.readable(Kind::Key).within(&prefix) {
+        let wanted = pattern.items_to_fetch(fetch_limit);
+        let items = call.node.list_after(&pattern.start, &start, wanted).await?;
+        found.extend(items.into_iter().filter(|item| pattern.matches(item.key.as_bytes())));
+    }
+
     let found = call.answer.page(found, (limit, None), |found| found.key.as_bytes().to_vec())?;
     let size: usize = found.iter().map(size).sum();
     if size > MAX_LIST_BYTES {
@@ -221,17 +229,23 @@ operation! {
             kind as "type": Option<String> = json!({ "enum": ["lww", "multi"] }),
             /// The time after which the value is no longer shown.
             ttl_ms: Option<u64>,
+            /// Checks the precondition at this node only, so that two nodes can both succeed.
+            local: bool,
         },
         body: { value: Bytes },
         answer: Written,
-        errors: [Conflict; Code::WRITE_ERRORS],
+        errors: [Taken, Lost, Unavailable; LEADER_ERRORS, Code::WRITE_ERRORS],
         needs: Needs::Right("write:KEY", |op, may| may.require(Verb::Write, &op.key)),
         handler: set_key,
     }
 }
 
-async fn set_key(set: SetKey, call: Call) -> Result<Written, Error> {
-    let SetKey { key, kind, ttl_ms, value } = set;
+async fn set_key(set: SetKey, mut call: Call) -> Result<Written, Error> {
+    let SetKey { key, kind, ttl_ms, local, value } = set;
+    if local {
+        call.node = call.node.checking_locally();
+    }
+
     let ttl = ttl_ms.map(Duration::from_millis);
     match kind.as_deref() {
         None | Some("lww") => write(&call, key, Update::Set { value, ttl }, None).await,
@@ -246,12 +260,19 @@ async fn write(
     update: Update,
     ttl: Option<Duration>,
 ) -> Result<Written, Error> {
-    let condition = call.condition().await?;
-    let receipt = match ttl {
-        None => call.node.update_if(key, update, condition).await?,
-        Some(ttl) => call.node.update_for(key, update, ttl, condition).await?,
+    let condition = call.headers.condition();
+    let result = match ttl {
+        None => call.node.update_if(key, update, condition).await,
+        Some(ttl) => call.node.update_for(key, update, ttl, condition).await,
     };
-    Ok(written(&call.node, &receipt))
+    answer(call, result).await
+}
+
+async fn answer(call: &Call, result: Result<Receipt, UpdateError>) -> Result<Written, Error> {
+    match result {
+        Ok(receipt) => Ok(written(&call.node, &receipt)),
+        Err(error) => Err(failed_write(call, error).await),
+    }
 }
 
 /// A change of a value that several nodes write together: `{"increment":5}`, `{"add":"ada"}`.
@@ -284,7 +305,7 @@ operation! {
         },
         body: { change: Change },
         answer: Written,
-        errors: [Conflict; Code::WRITE_ERRORS],
+        errors: [Taken, Lost, Unavailable; LEADER_ERRORS, Code::WRITE_ERRORS],
         needs: Needs::Right("write:KEY", |op, may| may.require(Verb::Write, &op.key)),
         handler: change_key,
     }
@@ -317,15 +338,25 @@ operation! {
     DeleteKey {
         route: delete("/v1/keys/{*key}").in_scope().by_agent().once().conditional(),
         path: { key: Vec<u8> = key_schema() },
+        query: {
+            /// Checks the precondition at this node only, so that two nodes can both succeed.
+            local: bool,
+        },
         answer: Written,
-        errors: [Conflict; Code::WRITE_ERRORS],
+        errors: [Taken, Lost, Unavailable; LEADER_ERRORS, Code::WRITE_ERRORS],
         needs: Needs::Right("write:KEY", |op, may| may.require(Verb::Write, &op.key)),
         handler: delete_key,
     }
 }
 
-async fn delete_key(DeleteKey { key }: DeleteKey, call: Call) -> Result<Written, Error> {
-    Ok(written(&call.node, &call.node.delete_if(key, call.condition().await?).await?))
+async fn delete_key(wanted: DeleteKey, mut call: Call) -> Result<Written, Error> {
+    let DeleteKey { key, local } = wanted;
+    if local {
+        call.node = call.node.checking_locally();
+    }
+
+    let result = call.node.delete_if(key, call.headers.condition()).await;
+    answer(&call, result).await
 }
 
 impl From<UpdateError> for Error {

@@ -79,6 +79,9 @@ pub struct Letter {
     /// Present if it was handed out: how often, including to the reader that has it now.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub deliveries: Option<u32>,
+    /// Present if this node may lack what the sender's node had written before: that node's name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub missing_writes: Option<String>,
 }
 
 impl Letter {
@@ -268,7 +271,12 @@ async fn get_inbox(GetInbox { wait, alone }: GetInbox, call: Call) -> Result<Unr
 }
 
 pub(super) fn letter(message: DirectMessage, sender_name: Option<String>) -> Letter {
+    let missing_writes = message.missing_writes.map(|node| match &sender_name {
+        Some(name) if node == message.sender => name.clone(),
+        _ => node.short(),
+    });
     Letter {
+        missing_writes,
         id: message.id.to_string(),
         sender: message.sender.to_string(),
         sender_name,

@@ -50,7 +50,7 @@ operation! {
         path: { project: String = json!({ "pattern": NAME }) },
         body: { reservation: Reservation },
         answer: Acted,
-        errors: [Taken, Lost, QuotaExceeded; LEADER_ERRORS],
+        errors: [Taken, Lost, QuotaExceeded, Unavailable; LEADER_ERRORS],
         needs: Needs::Right("claim:path:PROJECT/PATH", may_reserve),
         handler: act_on_paths,
     }

@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 
 pub use super::attempts::{GiveBackTask, Paused, Rejected, TakeTask, Taken, Taking};
 use super::claims::explained_for_tasks;
+use super::file_access::require_file;
 use super::inline::{Wanted, describe_inline};
 use super::progress::Reply;
 pub use super::subtasks::{
@@ -23,7 +24,7 @@ pub use super::subtasks::{
 };
 use super::subtasks::{questions_below, tree_of};
 use crate::error::{Code, Error};
-use crate::operation::{Authority, Call, JsonBody, Needs, operation};
+use crate::operation::{Authority, Call, JsonBody, Kind, Needs, operation};
 use crate::types::{Data, NAME};
 
 /// The pattern for the id of a task.
@@ -160,6 +161,10 @@ pub struct Task {
     /// of a command adds a newline.
     #[serde(default, skip_serializing_if = "is_default")]
     pub line: bool,
+    /// Present if this node may lack what was written before the task was added, for its worker, or
+    /// before its result, for its reader: the name of the node that wrote it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub missing_writes: Option<String>,
 }
 
 impl Task {
@@ -252,6 +257,7 @@ pub(super) async fn describe(call: &Call, all: Vec<TaskInfo>) -> Result<Vec<Task
         workers
             .chain(task.replies.iter().map(|reply| reply.node))
             .chain(task.node)
+            .chain(task.missing_writes)
             .chain(task.author.as_ref().map(|(node, _)| *node))
     });
     let nodes: BTreeSet<_> = nodes.collect();
@@ -291,6 +297,7 @@ fn describe_one(names: &Names, task: TaskInfo) -> Task {
         parent_fence: Some(task.parent_fence).filter(|fence| *fence > 0),
         call: task.call,
         line: task.is_line,
+        missing_writes: task.missing_writes.map(|node| names.address(node, "")),
         subtask_questions: Vec::new(),
         signed_by: task.author.as_ref().map(|(node, _)| node.to_string()),
         result_signed_by: match task.node {
@@ -426,7 +433,7 @@ operation! {
         },
         answer: Vec<Task>,
         errors: [; LEADER_ERRORS],
-        needs: Needs::Look,
+        needs: Needs::Read(|op, may| op.queue.iter().try_for_each(|it| may.read_queue(it))),
         handler: list_tasks,
     }
 }
@@ -463,7 +470,7 @@ operation! {
         path: { task: String = task_schema() },
         answer: Task,
         errors: [; LEADER_ERRORS],
-        needs: Needs::Look,
+        needs: Needs::Read(|op, may| may.read_task(&op.task)),
         handler: get_task,
     }
 }
@@ -472,8 +479,12 @@ async fn get_task(GetTask { task }: GetTask, call: Call) -> Result<Task, Error> 
     let (queue, id) = queue_and_id(&task)?;
     let queue = call.node.queue(queue);
     let found = with_advice(&call, queue.get(id).await).await?;
-    let tree = with_advice(&call, tree_of(&queue, &found).await).await?;
-    let subtask_questions = with_advice(&call, questions_below(&queue, &found).await).await?;
+    let mut tree = with_advice(&call, tree_of(&queue, &found).await).await?;
+    let mut subtask_questions = with_advice(&call, questions_below(&queue, &found).await).await?;
+
+    let readable = call.may.readable(Kind::Queue);
+    tree.retain(|row| readable.has(&row.queue));
+    subtask_questions.retain(|asked| readable.has(&asked.queue));
 
     let task = describe_inline(&call, &queue, vec![found], Wanted::All).await?.pop();
     let task = task.ok_or(ClaimError::Unavailable)?;
@@ -617,7 +628,8 @@ pub(super) fn may_add_or_manage(may: &Authority, queue: &str) -> Result<(), Erro
 /// Without the right to manage the queue, a token has to be the author of the task. The voters
 /// check the same for the node.
 pub(super) async fn check_author(call: &Call, queue: &str, id: &str) -> Result<(), Error> {
-    let Some(token) = call.may.token().filter(|it| !it.rights.allows(Verb::Manage, queue)) else {
+    let Some(token) = call.may.token().filter(|it| !it.rights.actions.allows(Verb::Manage, queue))
+    else {
         return Ok(());
     };
     let task = with_advice(call, call.node.queue(queue).get(id).await).await?;
@@ -638,6 +650,7 @@ pub(super) async fn check_holder(call: &Call, task: (&str, &str), fence: u64) ->
 
 async fn act_on_task(ActOnTask { task, act }: ActOnTask, call: Call) -> Result<(), Error> {
     let (queue, id) = queue_and_id(&task)?;
+    require_file(&call, act.result_file.as_deref()).await?;
     let TaskAct {
         action,
         fence,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use hyper::body::Bytes;
 use knhk_mesh::leaders::ClaimError;
-use knhk_mesh::{LockedUpdateError, Verb};
+use knhk_mesh::{LockedUpdateError, UpdateError, Verb};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -93,10 +93,18 @@ async fn commit_update(wanted: CommitUpdate, call: Call) -> Result<Written, Erro
     }
 }
 
+/// Converts the error of a write that may have had a precondition, and so a lock.
+pub(super) async fn failed_write(call: &Call, error: UpdateError) -> Error {
+    match error {
+        UpdateError::Lock(error) => failed(call, *error).await,
+        error => error.into(),
+    }
+}
+
 async fn failed(call: &Call, error: LockedUpdateError) -> Error {
     let names = call.node.labels().await.unwrap_or_default();
-    let wait_longer = "nothing was written: wait longer, and begin no update inside another one \
-                       of the same key";
+    let wait_longer = "nothing was written: try again, and begin no update or conditional write \
+                       inside an update of the same key";
 
     match error {
         LockedUpdateError::Update(error) => error.into(),
@@ -115,7 +123,8 @@ async fn failed(call: &Call, error: LockedUpdateError) -> Error {
                 "nothing was written: start or reconnect {name}. To discard its edit, write the \
                  key with `set`"
             );
-            Error::with_code(Code::Unavailable, message, &help)
+            let details = serde_json::json!({ "missing_writes": name });
+            Error::with_code(Code::Unavailable, message, &help).with(&details)
         }
         LockedUpdateError::Interrupted => {
             Error::with_code(Code::Lost, error, "nothing was written: begin the update again")

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::crdt::{Edit, Key, Op, Store, ValueKind};
 use knhk_mesh_core::error::WriteError;
 use knhk_mesh_core::messages::Receipt;
@@ -11,11 +12,14 @@ use knhk_mesh_core::time::WallMs;
 
 use super::Mesh;
 use super::condition::{Condition, Version};
+use super::key_lock::KeyedEdit;
+use super::locked_update::LockedUpdateError;
 use super::values::{held, key_of};
 use super::writes::{batch, single};
 use crate::error::Stopped;
 use crate::node_task::dedup::{Completes, IdempotencyKey};
 use crate::node_task::watch::Change;
+use crate::protocol::ClaimError;
 
 /// The precedence of the types, if a key has values of several.
 const PRECEDENCE: [ValueKind; 6] = [
@@ -85,7 +89,7 @@ pub enum UpdateError {
     #[error("{:?} has no value to delete", .0.to_string())]
     NoValue(Key),
     /// The [`Condition`] is false. Nothing was written.
-    #[error("the condition is false for {:?} at this node", .key.to_string())]
+    #[error("the condition is false for {:?}", .key.to_string())]
     Unmet {
         /// The key.
         key: Key,
@@ -95,6 +99,20 @@ pub enum UpdateError {
     /// The node refused the write, or could not store it.
     #[error(transparent)]
     Write(#[from] WriteError),
+    /// A write with a [`Condition`] takes the lock of its key, and that has failed. The cause says
+    /// whether something was written.
+    #[error(transparent)]
+    Lock(Box<LockedUpdateError>),
+}
+
+impl From<LockedUpdateError> for UpdateError {
+    fn from(error: LockedUpdateError) -> Self {
+        match error {
+            LockedUpdateError::Update(error) => error,
+            LockedUpdateError::Lock(ClaimError::Stopped(_)) => WriteError::Stopped.into(),
+            error => UpdateError::Lock(Box::new(error)),
+        }
+    }
 }
 
 fn type_in_words(kind: ValueKind) -> &'static str {
@@ -134,8 +152,8 @@ impl Mesh {
         self.update_if(key, update, Condition::default()).await
     }
 
-    /// Writes as [`Mesh::update`] does, if `condition` is true. No other write at this node comes
-    /// between the check and the write.
+    /// Writes as [`Mesh::update`] does, if `condition` is true. The check and the write happen
+    /// under the lock of [`Mesh::update_with`], which needs the voters unless the node is alone.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -180,12 +198,12 @@ impl Mesh {
         self.write_update(key_of(&key)?, update, Some(ttl), condition).await
     }
 
-    /// The old values of a node that has just started would meet a condition that no longer holds.
-    async fn until_comparable(&self, condition: &Condition) -> Result<(), WriteError> {
-        if *condition == Condition::default() {
-            return Ok(());
-        }
-        self.until_caught_up().await.map_err(|_| WriteError::Stopped)
+    /// Returns a handle whose conditions are checked at this node only, so that two nodes can both
+    /// succeed. It is for a caller that goes on without the voters, and tells its user so.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn checking_locally(&self) -> Mesh {
+        Mesh { checks_locally: true, ..self.clone() }
     }
 
     async fn write_update(
@@ -195,7 +213,6 @@ impl Mesh {
         ttl: Option<Duration>,
         condition: Condition,
     ) -> Result<Receipt, UpdateError> {
-        self.until_comparable(&condition).await?;
         let (kind, op) = update.into_op(key.clone());
         let is_removal = matches!(op, Op::Remove { .. });
         let completes = if is_removal { Completes::IfChanged } else { Completes::Always };
@@ -226,8 +243,6 @@ impl Mesh {
         condition: Condition,
     ) -> Result<Receipt, UpdateError> {
         let key = key_of(&key)?;
-        self.until_comparable(&condition).await?;
-
         let idempotency = self.idempotency_key(|request| {
             condition.describe(request.part(key.as_bytes()).part("clear"))
         });
@@ -246,16 +261,14 @@ impl Mesh {
     async fn write_if(
         &self,
         key: &Key,
-        write: (Option<IdempotencyKey>, Edit),
+        write: KeyedEdit,
         wanted: Option<ValueKind>,
         condition: Condition,
     ) -> Result<Receipt, UpdateError> {
         let (scope, key) = (self.scope, key.clone());
-        let (mut guarded, answers) = batch([write], |op, reply| self.edit(op, reply));
-        guarded.settled = (!condition.is_always_true()).then(|| (scope, key.clone()));
-        let results = self.submit_checked((guarded, answers), move |node, now| {
-            let store = node.store(scope);
-            if !condition.is_always_true() {
+        let has_condition = !condition.is_always_true();
+        let check = move |store: &Store, now| {
+            if has_condition {
                 let shown =
                     PRECEDENCE.into_iter().find_map(|kind| held(store, key.clone(), kind, now));
                 let version = shown.map(|shown| shown.version());
@@ -265,7 +278,14 @@ impl Mesh {
             }
             let shown = other_type(store, &key, wanted?, now)?;
             Some(UpdateError::OtherType { key, shown })
-        });
+        };
+
+        if has_condition {
+            return Ok(boxed(self.write_under_lock(write, check)).await?);
+        }
+
+        let write = batch([write], |op, reply| self.edit(op, reply));
+        let results = self.submit_checked(write, move |node, now| check(node.store(scope), now));
         Ok(single(results.await?)?)
     }
 }

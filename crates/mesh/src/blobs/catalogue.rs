@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use knhk_mesh_core::crdt::value::{Body, Payload};
-use knhk_mesh_core::crdt::{Entry, Key, Op, ValueKind};
+use knhk_mesh_core::crdt::{Entry, Key, Op, Store, ValueKind};
 use knhk_mesh_core::error::WriteError;
 use knhk_mesh_core::frame::Record;
 use knhk_mesh_core::identity::{NodeId, Scope};
@@ -108,7 +108,11 @@ pub(super) fn restorable(view: &NodeView<'_>) -> BTreeMap<Content, WallMs> {
 }
 
 pub(crate) fn named(view: &NodeView<'_>, scope: Scope, key: &Key) -> Option<Named> {
-    decode(scope, key, entry(view, scope, key)?)
+    named_in(view.node.store(scope), scope, key, view.mesh_time())
+}
+
+pub(crate) fn named_in(store: &Store, scope: Scope, key: &Key, now: WallMs) -> Option<Named> {
+    decode(scope, key, store.get(key, now)?)
 }
 
 fn decode(scope: Scope, key: &Key, entry: Entry) -> Option<Named> {

@@ -1,9 +1,10 @@
 //! The rights that requests about claims and tasks need (ADR 0098).
 
-use knhk_mesh_core::admission::{MissingRight, Verb};
+use knhk_mesh_core::admission::{MissingRight, Rights, Verb};
 use knhk_mesh_core::identity::MeshId;
 
 use crate::protocol::tasks::{TaskAction, TaskOp, TaskRequest};
+use crate::protocol::update_claims::follows_from_write;
 use crate::protocol::{Action, ClaimError, Name, Refusal, encode};
 
 const REVOKE_DOMAIN: &[u8] = b"knhk-mesh revoke v1\0";
@@ -30,6 +31,11 @@ pub(crate) const fn needed(op: &TaskOp) -> Option<Verb> {
             Verb::Claim
         }
     })
+}
+
+/// Whether `rights` allow `verb` for `name`. Who may write a key may also take its lock.
+pub(crate) fn allows(rights: &Rights, verb: Verb, name: &str) -> bool {
+    rights.allows(verb, name) || (verb == Verb::Claim && follows_from_write(rights, name))
 }
 
 /// The names for which a request needs its verb.

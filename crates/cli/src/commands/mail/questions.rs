@@ -11,7 +11,7 @@ use crate::control::running::selecting_flag;
 use crate::failure::{Code, Failure, exit};
 use crate::flags::ConnectionFlags;
 use crate::output::formatting::{seconds_until, standalone_value};
-use crate::output::stdout;
+use crate::output::{eprint, missing_writes_warning, stdout};
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -63,7 +63,10 @@ pub(super) async fn ask(ask: Ask, json: bool) -> Result<(), Failure> {
     if json {
         return print_json(&answer);
     }
-    stdout::write(&standalone_value(&answer.parse()?.message, stdout::is_terminal())).map(drop)
+
+    let answer = answer.parse()?;
+    eprint(&missing_writes_warning(answer.missing_writes.as_deref()));
+    stdout::write(&standalone_value(&answer.message, stdout::is_terminal())).map(drop)
 }
 
 pub(super) async fn reply(reply: Reply, json: bool) -> Result<(), Failure> {

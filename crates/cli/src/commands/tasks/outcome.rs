@@ -15,6 +15,7 @@ use crate::control::payloads::Payload;
 use crate::failure::{Code, Failure};
 use crate::git::task::{GitTask, prompt};
 use crate::output::formatting::{standalone_value, task_state};
+use crate::output::missing_writes_warning;
 use crate::output::stdout;
 use crate::output::terminal::{continued, escaped, escaped_json};
 use crate::process::spawn;
@@ -157,7 +158,8 @@ impl Outcome {
                 if !output.is_empty() && stdout::is_terminal() {
                     output = standalone_value(&output[..].into(), true);
                 }
-                return Outcome { end, output, remark: String::new() };
+                let remark = missing_writes_warning(task.missing_writes.as_deref());
+                return Outcome { end, output, remark };
             }
             End::Failed => format!("failed: {}", abridged(error)),
             End::Cancelled => "was cancelled".into(),

@@ -86,6 +86,7 @@ fn facts(task: &Task) -> Vec<[String; 2]> {
         ("worker", (task.state == "done").then(|| worker(task))),
         ("error", if task.state == "done" { None } else { task.error.clone() }),
         ("warning", replaced_subtasks(task)),
+        ("warning", task.missing_writes.as_deref().map(crate::output::missing_writes)),
     ];
     let row = |(name, text): (&str, Option<String>)| Some([name.into(), escaped(text?.trim_end())]);
     let replies = task.replies.iter().flat_map(|it| {

@@ -1,21 +1,31 @@
-//! The queues in which the updates of one key at this node wait for each other.
+//! The queues in which the updates and conditional writes of one key at this node wait for each
+//! other.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 
 use knhk_mesh_core::identity::Scope;
 use parking_lot::Mutex;
 
+use crate::storage::repeats::KeyHash;
+
+/// Beyond so many unconfirmed writes, any write may be one of them.
+const MAX_UNCONFIRMED: usize = 65_536;
+
 /// A fair lock, which is held for one update.
 type Queue = tokio::sync::Mutex<()>;
 
 #[derive(Default)]
-pub(crate) struct UpdateQueues(Mutex<BTreeMap<(Scope, String), Weak<Queue>>>);
+pub(crate) struct UpdateQueues {
+    queues: Mutex<BTreeMap<(Scope, String), Weak<Queue>>>,
+    /// The idempotency keys of the writes that the voters have not confirmed in time.
+    unconfirmed: Mutex<BTreeSet<KeyHash>>,
+}
 
 impl UpdateQueues {
     /// The queue of a key. It exists for as long as an update uses it.
     pub(crate) fn get(&self, key: (Scope, String)) -> Arc<Queue> {
-        let mut queues = self.0.lock();
+        let mut queues = self.queues.lock();
         if let Some(queue) = queues.get(&key).and_then(Weak::upgrade) {
             return queue;
         }
@@ -24,5 +34,17 @@ impl UpdateQueues {
         let queue = Arc::default();
         queues.insert(key, Arc::downgrade(&queue));
         queue
+    }
+
+    pub(crate) fn note_unconfirmed(&self, write: KeyHash) {
+        let mut unconfirmed = self.unconfirmed.lock();
+        if unconfirmed.len() < MAX_UNCONFIRMED {
+            unconfirmed.insert(write);
+        }
+    }
+
+    pub(crate) fn may_be_unconfirmed(&self, write: &KeyHash) -> bool {
+        let unconfirmed = self.unconfirmed.lock();
+        unconfirmed.len() >= MAX_UNCONFIRMED || unconfirmed.contains(write)
     }
 }

@@ -16,7 +16,7 @@ use crate::leaders::context::Context;
 use crate::leaders::raft::learners::trailer;
 use crate::leaders::raft::voter::Voter;
 use crate::leaders::refusal::RefusalCause;
-use crate::leaders::rights::{names, needed, revocation};
+use crate::leaders::rights::{allows, names, needed, revocation};
 use crate::leaders::validation::{check_budget, check_claim, check_request};
 use crate::protocol::attempts::Submission;
 use crate::protocol::copies::Origin;
@@ -83,7 +83,7 @@ pub(super) fn admit_claim(
     check_claim(name, holder, action).map_err(RefusalCause::Invalid)?;
     check_name(voter, from, name)?;
 
-    if action != Action::Release && !rights.allows(Verb::Claim, &name.text) {
+    if action != Action::Release && !allows(rights, Verb::Claim, &name.text) {
         return Err(RefusalCause::MissingRight { verb: Verb::Claim, position: 0 });
     }
     Ok(())
@@ -104,7 +104,7 @@ pub(super) async fn admit_task_request(
     check_name(voter, from, &request.name)?;
 
     if let Some(verb) = needed(&request.op)
-        && let Some(position) = names(request).iter().position(|name| !rights.allows(verb, name))
+        && let Some(position) = names(request).iter().position(|name| !allows(rights, verb, name))
     {
         // The right `manage` is needed only for tasks that other nodes have added.
         let manages_own_tasks = verb == Verb::Manage && narrow_to_own_tasks(voter, request)?;

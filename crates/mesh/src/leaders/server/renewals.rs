@@ -7,6 +7,7 @@ use knhk_mesh_core::messages::sink::Caller;
 use super::Service;
 use super::access::{check_name, rights_of};
 use crate::leaders::refusal::RefusalCause;
+use crate::leaders::rights::allows;
 use crate::leaders::validation::check_renewals;
 use crate::protocol::renewals::Renewals;
 use crate::protocol::tasks::{TaskOp, TaskRequest};
@@ -59,7 +60,7 @@ impl Service {
 }
 
 fn check_right(rights: &Rights, verb: Verb, name: &Name) -> Result<(), RefusalCause> {
-    if !rights.allows(verb, &name.text) {
+    if !allows(rights, verb, &name.text) {
         return Err(RefusalCause::MissingRight { verb, position: 0 });
     }
     Ok(())
