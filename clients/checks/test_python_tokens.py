@@ -6,7 +6,8 @@ from test_python import fails
 
 def test_a_token_fixes_the_name_and_the_rights_until_it_is_revoked(ada):
     with connect(data_dir=ada.data_dir) as owner:
-        made = owner.create_token("linter", allow=["write:lint/*"], roles=["worker:lint"])
+        allow = ["write:lint/*", "read:news"]
+        made = owner.create_token("linter", allow=allow, roles=["worker:lint"])
         assert made.token not in repr(made)
         assert [(it.id, it.rights) for it in owner.tokens()] == [(made.id, made.rights)]
         task = owner.add_task("lint", "a.py")
@@ -25,6 +26,8 @@ def test_a_token_fixes_the_name_and_the_rights_until_it_is_revoked(ada):
             with fails("denied"):
                 linter.create_token("linter", allow=["write:*"])
             assert [(it.key, it.agent) for it in owner.items()] == [("lint/state", "linter")]
+            with fails("denied"):
+                linter.get("release")
             with linter.subscribe("news") as messages:
                 assert [it.id for it in owner.revoke_token("linter")] == [made.id]
                 with fails("unauthorized"):

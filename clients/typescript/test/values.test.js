@@ -136,7 +136,7 @@ scenario("durations have units", 1, async ({ mesh }) => {
 
 scenario("a token fixes the name and the rights until it is revoked", 1, async ({ ada, mesh }) => {
     const made = await mesh.createToken("linter", {
-        allow: ["write:lint/*"],
+        allow: ["write:lint/*", "read:news"],
         roles: ["worker:lint"],
     });
     assert.ok(!inspect(made).includes(made.token));
@@ -161,6 +161,7 @@ scenario("a token fixes the name and the rights until it is revoked", 1, async (
         (await mesh.items()).map((it) => [it.key, it.agent]),
         [["lint/state", "linter"]],
     );
+    await fails(linter.get("release"), "denied");
     const messages = await linter.subscribe("news");
     assert.deepEqual(
         (await mesh.revokeToken("linter")).map((it) => it.id),

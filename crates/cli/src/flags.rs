@@ -67,8 +67,8 @@ impl ConnectionFlags {
 /// The rights of an agent.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct AgentRights {
-    /// A right of the agent, such as 'write:notes/*'; can be repeated. The verbs are write, pub,
-    /// send, claim, report, add, work, manage and call
+    /// A right of the agent, such as 'write:notes/*'; can be repeated. The verbs are read, write,
+    /// pub, send, claim, report, add, work, manage and call
     #[arg(long, value_name = "VERB:NAME")]
     pub(crate) allow: Vec<String>,
     /// The rights of a role: reader or worker:QUEUE; can be repeated

@@ -128,5 +128,6 @@ function allows(rights, verb, name) {
 export const may = (verb, name) =>
     allows(session.rights.node, verb, name) && allows(session.rights.token?.rights, verb, name);
 
-export const isReadOnly = () => session.rights?.token?.rights.length === 0;
+export const isReadOnly = () =>
+    session.rights?.token?.rights.every((right) => right.startsWith("read:")) ?? false;
 export const useStatus = () => useGet("status", {}, { every: 3000 });

@@ -68,5 +68,5 @@ pub use operations::{
 };
 pub use proxy::{Forwarder, PoolOptions};
 pub use server::{Loopback, Token, serve};
-pub use state::{AGENT_TOKEN_PREFIX, MAX_CONNECTIONS, MAX_TOKENS, Nodes, Served};
+pub use state::{AGENT_TOKEN_PREFIX, MAX_CONNECTIONS, MAX_TOKENS, Nodes, Served, TokenRights};
 pub use types::{Access, Content, Copies, Data, Problem, Recovery, faults};

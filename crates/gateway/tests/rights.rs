@@ -76,17 +76,17 @@ fn samples() -> Vec<Sample> {
     ]
 }
 
-struct Declared {
-    id: String,
+pub(crate) struct Declared {
+    pub(crate) id: String,
     method: Method,
     path: String,
-    right: String,
+    pub(crate) right: String,
     /// Whether it is a long poll.
     waits: bool,
 }
 
 impl Declared {
-    fn request(&self, end: &str, body: &Value) -> Request {
+    pub(crate) fn request(&self, end: &str, body: &Value) -> Request {
         let target = match self.path.split_once('{') {
             Some((start, _)) => format!("{start}{end}"),
             None => self.path.clone(),
@@ -100,7 +100,7 @@ impl Declared {
 }
 
 /// All operations, from the OpenAPI document.
-async fn declared(node: &Node) -> Vec<Declared> {
+pub(crate) async fn declared(node: &Node) -> Vec<Declared> {
     let request = Request::new(Method::GET, "/v1/openapi.json");
     let document = ask(&mut node.client().await, request).await.unwrap();
     let mut all = Vec::new();

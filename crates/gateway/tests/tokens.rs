@@ -147,6 +147,7 @@ async fn tokens_and_revocations_outlast_a_restart_and_a_changed_file_grants_noth
     let mut eve = client(&node, &kept).await;
     eve.call(SetKey::new("a", "1")).await.unwrap();
     assert_eq!(eve.call(SetKey::new("b", "1")).await.unwrap_err().kind(), Code::Denied);
+    assert_eq!(eve.call(GetKey::new("b")).await.unwrap_err().kind(), Code::Denied);
     assert_eq!(status_error(&node, &ended).await, Some(Code::Unauthorized));
 
     for changed in [text.replace("write:a", "write:*"), text[..text.len() / 2].into(), "{".into()] {

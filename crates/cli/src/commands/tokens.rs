@@ -26,8 +26,9 @@ pub(crate) enum Command {
     ///
     /// For example: `knhk-mesh token create linter --role worker:lint --allow 'pub:lint/*'`
     ///
-    /// With the token, a program uses HTTP or Python under this name and with these rights. Without
-    /// --allow and --role, it is read-only. The node cannot show the token again.
+    /// With the token, a program uses HTTP or Python under this name and with these rights. It
+    /// reads only the names in them, and `--allow 'read:PREFIX*'` adds more. Without --allow and
+    /// --role, it reads everything and changes nothing. The node cannot show the token again.
     ///
     /// Whoever can open the socket of the node has all rights, so run the program as another user
     /// or in a container.

@@ -7,6 +7,7 @@ use knhk_mesh_gateway::tokens::NewToken;
 
 use crate::control::link::Link;
 use crate::failure::Failure;
+use crate::flags::AgentRights;
 
 /// What a tool needs to be of any use.
 #[derive(Clone, Copy)]
@@ -57,6 +58,8 @@ fn is_read_only(rights: &Rights) -> bool {
 pub(super) struct Access {
     /// The rights of the session's token; all if it has none.
     pub(super) own: Rights,
+    /// The same as texts, with those that only let it read; `None` without a token.
+    pub(super) texts: Option<Vec<String>>,
     /// The rights of the node when the session began.
     pub(super) node: Rights,
     /// The id of the token, and the link without it, on which it can be revoked.
@@ -69,17 +72,24 @@ impl Access {
         owner: Link,
         agent: &str,
         own: Rights,
+        flags: &AgentRights,
     ) -> Result<(Access, Link), Failure> {
         let link = owner.clone().persistent().for_agent(Some(agent.into()));
         let node = owner.call(GetRights::new()).await?.node.map_or_else(Rights::all, |texts| {
             let known = texts.iter().filter_map(|text| text.parse().ok());
             Rights::only(known).unwrap_or_default()
         });
-        let Some(allow) = own.texts() else { return Ok((Access { own, node, token: None }, link)) };
+        if own.is_all() {
+            return Ok((Access { own, texts: None, node, token: None }, link));
+        }
+
         let mut wanted = NewToken::new(agent);
-        (wanted.allow, wanted.session) = (allow, true);
+        wanted.allow.clone_from(&flags.allow);
+        wanted.roles.clone_from(&flags.roles);
+        wanted.session = true;
         let created = owner.call(CreateToken::new(wanted)).await?;
-        let access = Access { own, node, token: Some((created.info.id, owner)) };
+        let texts = Some(created.info.rights);
+        let access = Access { own, texts, node, token: Some((created.info.id, owner)) };
         Ok((access, link.with_token(&created.token)))
     }
 

@@ -63,11 +63,11 @@ async fn whoami(Call { session, owner, .. }: Call, Whoami {}: Whoami) -> Answer 
         }
     }
 
-    for (field, rights) in [("rights", &session.access.own), ("node_rights", &session.access.node)]
-    {
-        if let Some(texts) = rights.texts() {
-            answer[field] = texts.into();
-        }
+    if let Some(texts) = &session.access.texts {
+        answer["rights"] = texts.clone().into();
+    }
+    if let Some(texts) = session.access.node.texts() {
+        answer["node_rights"] = texts.into();
     }
     Ok(answer)
 }

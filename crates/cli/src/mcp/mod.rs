@@ -42,6 +42,7 @@ use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use knhk_mesh::Rights;
 use knhk_mesh::config::is_name;
+use knhk_mesh_gateway::TokenRights;
 use rmcp::model::{
     CallToolRequestParams, CallToolResponse, CallToolResult, CancelledNotificationParam,
     ContentBlock, DiscoverResult, Implementation, ListToolsResult, PaginatedRequestParams,
@@ -132,8 +133,12 @@ pub(crate) fn run(mut options: Mcp) -> Result<(), Failure> {
     if shortened < options.connection.request_timeout() {
         options.connection.timeout.get_or_insert(shortened);
     }
-    let rights = Rights::parse(&options.rights.allow, &options.rights.roles)
-        .map_err(|why| Failure::new(Code::Usage, &why, "see `knhk-mesh mcp --help`"))?;
+    let AgentRights { allow, roles } = &options.rights;
+    let rights = if allow.is_empty() && roles.is_empty() {
+        Rights::all()
+    } else {
+        TokenRights::parse(allow, roles)?.actions().clone()
+    };
     if io::stdin().is_terminal() {
         eprint("(coding agents start this command: `claude mcp add mesh -- knhk-mesh mcp`)\n");
     }

@@ -102,7 +102,7 @@ impl Session {
         // If this fails, the only effect is that the hook does not find the agent.
         let _ = Started::here(client, None).in_project(names.project()).write(&lock);
 
-        let (access, link) = Access::open(owner, &name, rights.clone()).await?;
+        let (access, link) = Access::open(owner, &name, rights.clone(), &options.rights).await?;
         let session = Arc::new(Session {
             link,
             access,

@@ -393,7 +393,7 @@ fn a_session_has_only_its_rights_and_their_tools_until_its_token_is_revoked() {
     let folder = Folder::new();
     let up = || Node::named(&folder.path("ada"), "ada", &["up"], &mut command()).0;
     let ada = up();
-    assert_eq!(ada.ask(&["mcp", "--allow", "read:x"]).status.code(), Some(2));
+    assert_eq!(ada.ask(&["mcp", "--allow", "look:x"]).status.code(), Some(2));
     let mut reader = Client::start(&ada.data, &["--name", "reader", "--role", "reader"]);
     assert_eq!(tool_names(&mut reader), "whoami agents read note_get note_list task_list file_get");
     assert_eq!(reader.address(), "reader@ada");
@@ -425,6 +425,9 @@ fn a_session_has_only_its_rights_and_their_tools_until_its_token_is_revoked() {
     assert_eq!(ada.json(&["task", "show", "lint", "a"])["state"], "done");
     let unlisted = eve.call("publish", json!({ "topic": "t", "text": "x" }));
     assert_eq!(unlisted["error"]["right"], "pub:t", "{unlisted}");
+    ada.tell(&["set", "plan", "private"]);
+    let unread = eve.call("note_get", json!({ "key": "plan" }));
+    assert_eq!(unread["error"]["right"], "read:plan", "{unread}");
 
     ada.stop();
     let ada = up();

@@ -5,14 +5,18 @@ use std::sync::Arc;
 
 use knhk_mesh::{Rights, Verb};
 
+use super::readable::{Kind, Readable};
 use crate::error::{Code, Error};
 use crate::state::AgentToken;
 use crate::state::workers::ConnectedWorkers;
 
 /// What a client needs for the operation `O`.
 pub enum Needs<O> {
-    /// Nothing, because the operation only reads.
+    /// Nothing. The operation only describes the mesh, or its handler leaves out the names that the
+    /// client may not read.
     Look,
+    /// The operation only reads, and the function checks that the client may read those names.
+    Read(fn(&O, &Authority) -> Result<(), Error>),
     /// Any right, if the client has an agent token. The operation changes only what belongs to the
     /// agent itself, such as its inbox.
     Own,
@@ -31,7 +35,7 @@ impl<O> Needs<O> {
     /// Returns the value of `x-right` in the OpenAPI document.
     pub(crate) const fn name(&self) -> &'static str {
         match self {
-            Needs::Look => "look",
+            Needs::Look | Needs::Read(_) => "look",
             Needs::Own => "own",
             Needs::Right(name, _) => name,
             Needs::Node => "node",
@@ -43,7 +47,7 @@ impl<O> Needs<O> {
     /// Checks all that does not depend on the parameters.
     pub(super) fn admit(&self, may: &Authority) -> Result<(), Error> {
         match self {
-            Needs::Look | Needs::Right(..) => Ok(()),
+            Needs::Look | Needs::Read(_) | Needs::Right(..) => Ok(()),
             Needs::Own => may.act(),
             Needs::Node => may.without_agent_token(),
             Needs::Socket => may.socket(),
@@ -53,7 +57,10 @@ impl<O> Needs<O> {
 
     /// Checks the rest.
     pub(super) fn check(&self, operation: &O, may: &Authority) -> Result<(), Error> {
-        if let Needs::Right(_, check) = self { check(operation, may) } else { Ok(()) }
+        match self {
+            Needs::Right(_, check) | Needs::Read(check) => check(operation, may),
+            _ => Ok(()),
+        }
     }
 }
 
@@ -99,6 +106,21 @@ impl Authority {
         self.token().is_some() || !self.pass.is_all()
     }
 
+    /// The names of this kind that the request may read.
+    pub(crate) fn readable(&self, kind: Kind) -> Readable {
+        Readable::of(self.token(), kind)
+    }
+
+    /// Checks that the request may read the tasks of `queue`.
+    pub(crate) fn read_queue(&self, queue: &str) -> Result<(), Error> {
+        self.readable(Kind::Queue).require(queue)
+    }
+
+    /// The same for the queue of `QUEUE/ID`.
+    pub(crate) fn read_task(&self, task: &str) -> Result<(), Error> {
+        self.read_queue(task.split_once('/').map_or(task, |(queue, _)| queue))
+    }
+
     /// Checks for the right to do `verb` with `name`.
     pub(crate) fn require(&self, verb: Verb, name: impl AsRef<[u8]>) -> Result<(), Error> {
         self.require_bytes(verb, name.as_ref())
@@ -107,7 +129,7 @@ impl Authority {
     fn require_bytes(&self, verb: Verb, name: &[u8]) -> Result<(), Error> {
         self.pass.require_bytes(verb, name)?;
         let Some(token) = self.token() else { return Ok(()) };
-        token.rights.require_bytes(verb, name).map_err(|missing| {
+        token.rights.actions.require_bytes(verb, name).map_err(|missing| {
             let message = format!("{missing} in the token of {}", token.agent);
             let help = "nothing was changed; the user of the node can grant it, with --allow for \
                         `knhk-mesh token create` or `knhk-mesh mcp`";
@@ -117,7 +139,7 @@ impl Authority {
 
     /// Checks that `verb` is allowed for some name. A refusal names `name`.
     pub(crate) fn require_any(&self, verb: Verb, name: &str) -> Result<(), Error> {
-        let has_verb = self.token().is_none_or(|token| token.rights.allows_any(verb));
+        let has_verb = self.token().is_none_or(|token| token.rights.actions.allows_any(verb));
         if has_verb && self.pass.allows_any(verb) { Ok(()) } else { self.require(verb, name) }
     }
 
@@ -130,11 +152,12 @@ impl Authority {
 
     /// Checks that the request may do more than look.
     pub(crate) fn act(&self) -> Result<(), Error> {
-        let Some(token) = self.token().filter(|token| token.rights.iter().next().is_none()) else {
+        let Some(token) = self.token().filter(|token| token.rights.actions.iter().next().is_none())
+        else {
             return Ok(());
         };
-        let message = format!("the token of {} has no rights, so it is read-only", token.agent);
-        Err(Error::with_code(Code::Denied, message, "use a token with at least one right"))
+        let message = format!("the token of {} is read-only", token.agent);
+        Err(Error::with_code(Code::Denied, message, "use a token with a right besides `read`"))
     }
 
     fn without_agent_token(&self) -> Result<(), Error> {

@@ -12,7 +12,7 @@ use serde_json::json;
 use tokio::task::JoinSet;
 
 use crate::error::{Code, Error};
-use crate::operation::{Call, JsonBody, Needs, operation};
+use crate::operation::{Call, JsonBody, Kind, Needs, operation};
 pub use crate::types::Attach;
 use crate::types::{NAME, StateName};
 
@@ -86,9 +86,19 @@ async fn find_agents(wanted: FindAgents, call: Call) -> Result<Found, Error> {
     // A search stops once it has enough agents, in no particular order. So paging has to fetch all
     // of them.
     let is_paged = after.is_some() && limit > 0;
-    let filter = Filter { skill, state, region, limit: if is_paged { MAX_LISTED } else { limit } };
+    let readable = call.may.readable(Kind::Agent);
+    let fetch_limit = if is_paged || !readable.is_all() { MAX_LISTED } else { limit };
+    let filter = Filter { skill, state, region, limit: fetch_limit };
     let start = tokio::time::Instant::now();
-    let knhk_mesh::Found { total, agents, asked, unanswered } = call.node.find(filter).await?;
+    let knhk_mesh::Found { mut total, mut agents, asked, unanswered } =
+        call.node.find(filter).await?;
+
+    if !readable.is_all() {
+        agents.retain(|found| readable.has(&found.agent.name));
+        total = agents.len() as u64;
+        agents.truncate(if is_paged { MAX_LISTED } else { limit });
+    }
+
     let page = if is_paged { (limit, after.as_deref()) } else { (0, None) };
     let agents = call.answer.page(agents, page, |agent| Vec::from(&*agent.address))?;
     let took_us = start.elapsed().as_micros() as u64;
@@ -119,9 +129,14 @@ operation! {
         path: { name: String = super::mail::address_schema() },
         answer: Located,
         errors: [Ambiguous],
-        needs: Needs::Look,
+        needs: Needs::Read(|op, may| may.readable(Kind::Agent).require(name_in(&op.name))),
         handler: get_agent,
     }
+}
+
+/// The agent in `agent@node`.
+fn name_in(address: &str) -> &str {
+    address.split_once('@').map_or(address, |(name, _)| name)
 }
 
 async fn get_agent(GetAgent { name }: GetAgent, call: Call) -> Result<Located, Error> {
@@ -272,17 +287,17 @@ operation! {
         path: { key: String },
         answer: Summary,
         errors: [NoLeaders, NoMajority],
-        needs: Needs::Look,
+        needs: Needs::Read(|op, may| may.readable(Kind::Report).require(&op.key)),
         handler: get_summary,
     }
 }
 
 async fn get_summary(GetSummary { key }: GetSummary, call: Call) -> Result<Summary, Error> {
-    summary_of(&call.node, key).await
+    summary_of(&call, key).await
 }
 
-async fn summary_of(node: &Mesh, key: String) -> Result<Summary, Error> {
-    let all = node.aggregate().await.map_err(|error| match error {
+async fn summary_of(call: &Call, key: String) -> Result<Summary, Error> {
+    let all = call.node.aggregate().await.map_err(|error| match error {
         AggregateError::NoLeaders => {
             Error::with_code(Code::NoLeaders, error, "see `knhk-mesh leaders`")
         }
@@ -293,7 +308,8 @@ async fn summary_of(node: &Mesh, key: String) -> Result<Summary, Error> {
     })?;
     // Only "not found" if every node has reported, because a missing one may have the key.
     if !all.mesh.keys.contains_key(&key) && all.mesh.nodes == all.mesh.expected_nodes {
-        let keys: Vec<_> = all.mesh.keys.into_keys().collect();
+        let readable = call.may.readable(Kind::Report);
+        let keys: Vec<_> = all.mesh.keys.into_keys().filter(|it| readable.has(it)).collect();
         let help = format!("a report takes three seconds to arrive; the keys are {keys:?}");
         return Err(Error::with_code(Code::NotFound, format!("no agent reports {key:?}"), &help));
     }
@@ -343,13 +359,13 @@ operation! {
         path: { key: String },
         answer: Reports,
         errors: [NoLeaders, NoMajority],
-        needs: Needs::Look,
+        needs: Needs::Read(|op, may| may.readable(Kind::Report).require(&op.key)),
         handler: list_reports,
     }
 }
 
 async fn list_reports(ListReports { key }: ListReports, call: Call) -> Result<Reports, Error> {
-    let summary = summary_of(&call.node, key.clone()).await?;
+    let summary = summary_of(&call, key.clone()).await?;
     let mut asked = JoinSet::new();
     for region in summary.regions.keys() {
         let (node, region, key) = (call.node.clone(), region.clone(), key.clone());

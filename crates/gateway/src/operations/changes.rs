@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::error::{Code, Error};
-use crate::operation::{Call, Needs, operation};
+use crate::operation::{Call, Kind, Needs, operation};
 use crate::types::Data;
 
 const DEFAULT_LIMIT: usize = 20_000;
@@ -79,11 +79,12 @@ async fn list_changes(wanted: ListChanges, call: Call) -> Result<MadeChanges, Er
     }
     let node = match super::life::find(&call.node, &name).await {
         Ok(node) => node,
-        // A denial deletes the member record, but tasks and claims still show the short id.
+        // A denial may delete the member record, but tasks and claims still show the short id.
         Err(mut error) => {
             let denials = call.node.denials().await?;
             if error.kind() == Code::NotFound && !denials.is_empty() {
-                error.help += "; a denied node has only its id, which `knhk-mesh denied` lists";
+                error.help +=
+                    "; a denied node may have only its id, which `knhk-mesh denied` lists";
             }
             denials
                 .into_iter()
@@ -92,7 +93,15 @@ async fn list_changes(wanted: ListChanges, call: Call) -> Result<MadeChanges, Er
                 .ok_or(error)?
         }
     };
-    let all = call.node.changes_by(node, WallMs(since_ms.unwrap_or(0)), limit).await?;
+    let mut all = call.node.changes_by(node, WallMs(since_ms.unwrap_or(0)), limit).await?;
+    let [keys, queues, claims] =
+        [Kind::Key, Kind::Queue, Kind::Claim].map(|it| call.may.readable(it));
+    all.changes.retain(|change| match change.kind {
+        "task" => queues.has(&change.name),
+        "claim" => claims.has(&change.name),
+        _ => keys.has(&change.name),
+    });
+
     let describe = |change: NodeChange| MadeChange {
         scope: if change.scope == Scope::Mesh { "mesh" } else { "region" }.into(),
         kind: change.kind.into(),

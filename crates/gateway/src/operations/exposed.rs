@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::error::Error;
-use crate::operation::{Call, JsonBody, Needs, Streamed, operation};
+use crate::operation::{Call, JsonBody, Kind, Needs, Streamed, operation};
 use crate::proxy::ServerUrl;
 pub use crate::proxy::health::Suspicion;
 pub use crate::proxy::members::SERVER_SKILL;
@@ -145,6 +145,8 @@ operation! {
 async fn list_exposed(_: ListExposed, call: Call) -> Result<Vec<Listed>, Error> {
     let (mut all, limited) =
         (members::exposed(&call.node).await?, call.node.limited_members().await?);
+    let readable = call.may.readable(Kind::Agent);
+    all.retain(|found| readable.has(&found.agent.name));
     all.sort_unstable_by(|a, b| a.address.cmp(&b.address));
     let describe = |FoundAgent { address, node: at, agent, .. }| {
         let (node, limited) = (call.node.clone(), limited.contains_key(&at));

@@ -4,6 +4,7 @@
 use knhk_mesh::Stopped;
 use knhk_mesh::tasks::{Payload, Queue, TaskInfo};
 
+use super::file_access::note_payloads;
 use super::tasks::{Task, describe};
 use crate::operation::Call;
 use crate::types::Data;
@@ -29,6 +30,7 @@ pub(super) async fn describe_inline(
     wanted: Wanted,
 ) -> Result<Vec<Task>, Stopped> {
     let mut tasks = describe(call, tasks).await?;
+    note_payloads(call, queue.name(), &tasks);
     if !call.headers.prefers_inline {
         return Ok(tasks);
     }

@@ -46,7 +46,7 @@ operation! {
         },
         answer: Matches,
         errors: [; LEADER_ERRORS],
-        needs: Needs::Look,
+        needs: Needs::Read(|op, may| may.read_queue(&op.queue)),
         handler: search_tasks,
     }
 }
@@ -83,7 +83,7 @@ operation! {
         path: { queue: String = json!({ "pattern": NAME }) },
         answer: Vec<FailureGroup>,
         errors: [; LEADER_ERRORS],
-        needs: Needs::Look,
+        needs: Needs::Read(|op, may| may.read_queue(&op.queue)),
         handler: list_failures,
     }
 }
@@ -133,7 +133,7 @@ operation! {
         path: { queue: String = json!({ "pattern": NAME }) },
         answer: Activity,
         errors: [; LEADER_ERRORS],
-        needs: Needs::Look,
+        needs: Needs::Read(|op, may| may.read_queue(&op.queue)),
         handler: get_activity,
     }
 }

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::attempts::{PROCESSES, keep, processes, queue_of_worker};
+use super::file_access::require_file;
 use super::inline::{Wanted, describe_inline};
 use super::tasks::{ID, LEADER_ERRORS, MEDIA_TYPE, Task, payload, ttl, with_advice};
 use crate::error::Error;
@@ -126,6 +127,7 @@ async fn exchange_tasks(wanted: ExchangeTasks, call: Call) -> Result<Exchanged, 
     let mut fences = Vec::with_capacity(exchange.finish.len());
     for listed in std::mem::take(&mut exchange.finish) {
         let ListedResult { id, fence, result, result_file, result_type } = listed;
+        require_file(&call, result_file.as_deref()).await?;
         let result = payload(result, result_file)?.with_type(result_type.as_deref());
         request.finish.push(ListResult { id, fence, result });
         fences.push(fence);

@@ -113,7 +113,7 @@ operation! {
         },
         answer: Log,
         errors: [Unavailable; LEADER_ERRORS],
-        needs: Needs::Look,
+        needs: Needs::Read(|op, may| may.read_task(&op.task)),
         handler: get_log,
     }
 }

@@ -13,6 +13,7 @@ pub mod claims;
 pub mod contacts;
 pub mod exposed;
 mod faults;
+mod file_access;
 pub mod files;
 pub mod freezes;
 pub mod health;

@@ -5,6 +5,7 @@ use knhk_mesh::tasks::Queue;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::file_access::require_file;
 use super::tasks::{
     LEADER_ERRORS, MEDIA_TYPE, PAYLOAD_ERRORS, check_author, may_add_or_manage, payload,
     queue_and_id, task_schema, with_advice,
@@ -91,6 +92,7 @@ async fn save_checkpoint(
     call: Call,
 ) -> Result<(), Error> {
     let (queue, id) = queue_and_id(&task)?;
+    require_file(&call, saved.checkpoint_file.as_deref()).await?;
     let state = payload(saved.checkpoint, saved.checkpoint_file)?
         .with_type(saved.checkpoint_type.as_deref());
     with_advice(&call, call.node.queue(queue).save_checkpoint(id, saved.fence, state).await).await

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use super::tasks::{ID, LEADER_ERRORS, queue_and_id, task_schema, with_advice};
 use super::waits::time_to_wait;
 use crate::error::Error;
-use crate::operation::{Call, Needs, operation};
+use crate::operation::{Call, Kind, Needs, operation};
 use crate::types::NAME;
 
 /// The attempt that adds subtasks.
@@ -138,7 +138,7 @@ operation! {
         },
         answer: SubtaskQuestions,
         errors: [; LEADER_ERRORS],
-        needs: Needs::Look,
+        needs: Needs::Read(|op, may| may.read_queue(&op.name)),
         handler: wait_for_questions,
     }
 }
@@ -158,7 +158,9 @@ async fn wait_for_questions(
         Err(_) => queue.question_digest(None).await,
     };
     let next = with_advice(&call, digest).await?.to_string();
-    let questions = with_advice(&call, questions_of(&queue, id.as_deref()).await).await?;
+    let mut questions = with_advice(&call, questions_of(&queue, id.as_deref()).await).await?;
+    let readable = call.may.readable(Kind::Queue);
+    questions.retain(|asked| readable.has(&asked.queue));
     Ok(SubtaskQuestions { questions, next })
 }
 
@@ -191,7 +193,7 @@ operation! {
         },
         answer: EarlierStarts,
         errors: [; LEADER_ERRORS],
-        needs: Needs::Look,
+        needs: Needs::Read(|op, may| may.read_task(&op.task)),
         handler: get_earlier_starts,
     }
 }

@@ -1,24 +1,24 @@
 //! `/v1/tokens` makes, lists and revokes agent tokens. `/v1/rights` tells a client what it may do.
 
 use knhk_mesh::config::is_name;
-use knhk_mesh::{Rights, SendError, Stopped};
+use knhk_mesh::{SendError, Stopped};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
-use crate::error::{Code, Error};
+use crate::error::Error;
 use crate::operation::{Call, JsonBody, Needs, operation};
-use crate::state::{AgentToken, Served};
+use crate::state::{AgentToken, Served, TokenRights};
 use crate::types::NAME;
 
 /// The longest life of a token that ends: ten years.
 const MAX_TTL_MS: u64 = 3_650 * 86_400_000;
 /// The patterns of a right and of a role.
 const RIGHT: &str =
-    r"^(write|pub|send|claim|report|add|work|manage|call):([^*\x00-\x1f\x7f]+\*?|\*)$";
+    r"^(read|write|pub|send|claim|report|add|work|manage|call):([^*\x00-\x1f\x7f]+\*?|\*)$";
 const ROLE: &str = r"^(reader|worker:([^*\x00-\x1f\x7f]+\*?|\*))$";
 
-/// The token to make. Without rights and roles, it is read-only.
+/// The token to make. Without rights and roles, it reads everything and changes nothing.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
@@ -26,7 +26,8 @@ pub struct NewToken {
     /// The agent in whose name all its requests are made.
     #[schemars(pattern(NAME))]
     pub agent: String,
-    /// Its rights, such as `write:notes/*`.
+    /// Its rights, such as `write:notes/*`. It reads only the names in them, and `read:PREFIX*`
+    /// adds more.
     #[serde(default)]
     #[schemars(inner(pattern(RIGHT)))]
     pub allow: Vec<String>,
@@ -76,7 +77,7 @@ fn describe(token: &AgentToken) -> TokenInfo {
     TokenInfo {
         id: token.id().into(),
         agent: token.agent.clone(),
-        rights: token.rights.texts().unwrap_or_default(),
+        rights: token.rights.texts(),
         created_ms: token.created_ms,
         until_ms: token.until_ms,
         session: token.is_session,
@@ -118,11 +119,9 @@ async fn create_token(create: CreateToken, call: Call) -> Result<CreatedToken, E
             "the TTL of a token must be from 1 ms to ten years; without one, it never expires",
         ));
     }
-    let rights = Rights::parse(&allow, &roles)
-        .map_err(|why| Error::with_code(Code::Usage, why, "no token was made"))?;
-    let rights = if rights.is_all() { Rights::none() } else { rights };
+    let rights = TokenRights::parse(&allow, &roles)?;
     // A right that the node's pass lacks could never be used.
-    rights.iter().try_for_each(|right| call.may.require(right.verb(), right.name()))?;
+    rights.actions.iter().try_for_each(|right| call.may.require(right.verb(), right.name()))?;
     let url = call.served.access.as_ref().map(|access| format!("http://{}", access.address));
     let tokens = call.served.tokens;
     let created = spawn_blocking(move || tokens.create(agent, rights, ttl_ms, session)).await;

@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::keys::{Written, written};
 use crate::error::{Code, Error};
-use crate::operation::{Call, Needs, Resumable, Streamed, operation};
+use crate::operation::{Authority, Call, Kind, Needs, Readable, Resumable, Streamed, operation};
 use crate::types::{Data, key_schema};
 
 /// A message on a topic.
@@ -97,8 +97,16 @@ operation! {
         },
         answer: Streamed<Heard>,
         errors: [KeyLength, TopicName, Busy],
-        needs: Needs::Look,
+        needs: Needs::Read(may_subscribe),
         handler: subscribe,
+    }
+}
+
+fn may_subscribe(wanted: &Subscribe, may: &Authority) -> Result<(), Error> {
+    let readable = may.readable(Kind::Topic);
+    match wanted.topic.strip_suffix(b"*") {
+        Some(prefix) => readable.require_some(&String::from_utf8_lossy(prefix)),
+        None => readable.require(&wanted.topic),
     }
 }
 
@@ -114,12 +122,15 @@ async fn subscribe(wanted: Subscribe, call: Call) -> Result<Streamed<Heard>, Err
         (None, Some(ms)) => call.node.subscribe_since(topics, Duration::from_millis(ms)).await?,
         (None, None) => call.node.subscribe(topics).await?,
     };
-    let source = Source { subscription, node: call.node, names: BTreeMap::new(), pending: None };
+    let readable = call.may.readable(Kind::Topic);
+    let source =
+        Source { subscription, readable, node: call.node, names: BTreeMap::new(), pending: None };
     Ok(Streamed::resumable(source, permit))
 }
 
 struct Source {
     subscription: Subscription,
+    readable: Readable,
     node: Mesh,
     names: BTreeMap<NodeId, String>,
     /// A message whose sender's name is being looked up, and the position before it. Keeping it
@@ -131,9 +142,10 @@ impl Resumable for Source {
     type Event = Heard;
 
     async fn next(&mut self) -> Option<Heard> {
-        if self.pending.is_none() {
+        while self.pending.is_none() {
             let before = self.subscription.position();
             match self.subscription.next().await? {
+                Ok(message) if !self.readable.has(message.topic.as_bytes()) => {}
                 Ok(message) => self.pending = Some((before, message)),
                 Err(SubscribeError::Missed { author, messages }) => {
                     let sender = author.map(|author| author.to_string());

@@ -37,7 +37,7 @@ operation! {
         },
         answer: Queue,
         errors: [; LEADER_ERRORS],
-        needs: Needs::Look,
+        needs: Needs::Read(|op, may| may.read_queue(&op.name)),
         handler: wait_for_queue,
     }
 }
@@ -75,7 +75,7 @@ operation! {
         },
         answer: Task,
         errors: [; LEADER_ERRORS],
-        needs: Needs::Look,
+        needs: Needs::Read(|op, may| may.read_task(&op.task)),
         handler: wait_for_task,
     }
 }
@@ -109,7 +109,7 @@ operation! {
         },
         answer: Log,
         errors: [Unavailable; LEADER_ERRORS],
-        needs: Needs::Look,
+        needs: Needs::Read(|op, may| may.read_task(&op.task)),
         handler: wait_for_log,
     }
 }

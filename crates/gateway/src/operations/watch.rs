@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::keys::Item;
 use crate::error::Error;
-use crate::operation::{Call, Needs, Resumable, Streamed, operation};
+use crate::operation::{Call, Kind, Needs, Readable, Resumable, Streamed, operation};
 
 /// An event of a watch.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
@@ -34,7 +34,7 @@ operation! {
         },
         answer: Streamed<Event>,
         errors: [Busy],
-        needs: Needs::Look,
+        needs: Needs::Read(|op, may| may.readable(Kind::Key).require_some(&op.prefix)),
         handler: watch,
     }
 }
@@ -46,21 +46,29 @@ async fn watch(wanted: WatchKeys, call: Call) -> Result<Streamed<Event>, Error> 
         None if wanted.existing => call.node.watch_with_existing(wanted.prefix).await?,
         None => call.node.watch(wanted.prefix).await?,
     };
-    Ok(Streamed::resumable(watch, permit))
+    Ok(Streamed::resumable(Source { watch, readable: call.may.readable(Kind::Key) }, permit))
 }
 
-impl Resumable for Watch {
+struct Source {
+    watch: Watch,
+    readable: Readable,
+}
+
+impl Resumable for Source {
     type Event = Event;
 
     async fn next(&mut self) -> Option<Event> {
-        match Watch::next(self).await? {
-            Ok(change) => Some(Event::Changed(Box::new(Item::from(&change)))),
-            Err(WatchError::Lagged(lagged)) => Some(Event::Lagged { lagged }),
-            Err(WatchError::Stopped) => None,
+        loop {
+            match self.watch.next().await? {
+                Ok(change) if !self.readable.has(change.key.as_bytes()) => {}
+                Ok(change) => return Some(Event::Changed(Box::new(Item::from(&change)))),
+                Err(WatchError::Lagged(lagged)) => return Some(Event::Lagged { lagged }),
+                Err(WatchError::Stopped) => return None,
+            }
         }
     }
 
     fn position(&self) -> Position {
-        Watch::position(self)
+        self.watch.position()
     }
 }

@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::tasks::{LEADER_ERRORS, Names, with_advice};
 use crate::error::Error;
-use crate::operation::{Call, Needs, operation};
+use crate::operation::{Call, Kind, Needs, operation};
 use crate::types::NAME;
 
 /// A process that waits for a task of a queue, or holds one.
@@ -38,7 +38,7 @@ operation! {
         },
         answer: Vec<Worker>,
         errors: [; LEADER_ERRORS],
-        needs: Needs::Look,
+        needs: Needs::Read(|op, may| op.queue.iter().try_for_each(|it| may.read_queue(it))),
         handler: list_workers,
     }
 }
@@ -51,7 +51,10 @@ async fn list_workers(
         Some(queue) => call.node.queue(&queue).workers().await,
         None => call.node.workers().await,
     };
-    let all = with_advice(&call, all).await?;
+    let mut all = with_advice(&call, all).await?;
+    let readable = call.may.readable(Kind::Queue);
+    all.retain(|worker| readable.has(&worker.queue));
+
     let names = Names::of(&call, all.iter().map(|worker| worker.node).collect()).await?;
     let describe = |worker: WorkerInfo| Worker {
         name: names.address(worker.node, &worker.agent),

@@ -6,6 +6,7 @@ mod nodes;
 mod page_tokens;
 mod processes;
 mod seen;
+mod token_rights;
 mod tokens;
 pub(crate) mod updates;
 pub(crate) mod workers;
@@ -22,6 +23,7 @@ use tokio::time::Instant;
 pub(crate) use host::Host;
 pub use nodes::Nodes;
 use page_tokens::LazySecret;
+pub use token_rights::TokenRights;
 pub use tokens::{AGENT_TOKEN_PREFIX, MAX_TOKENS};
 pub(crate) use tokens::{AgentToken, Tokens};
 

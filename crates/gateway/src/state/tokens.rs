@@ -16,14 +16,17 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::page_tokens::{LazySecret, new_secret};
+use super::token_rights::TokenRights;
 use crate::error::{Code, Error};
 
 /// Every agent token begins with this, and goes on with 32 hexadecimal digits.
 pub const AGENT_TOKEN_PREFIX: &str = "knhka1";
 /// Limit on the agent tokens of a node.
 pub const MAX_TOKENS: usize = 1_024;
-/// Limit on the file. A line has less than 4 KiB.
-const MAX_FILE_BYTES: u64 = 4_096 * MAX_TOKENS as u64;
+/// Limit on the file. A line has less than 5 KiB.
+const MAX_FILE_BYTES: u64 = 5_120 * MAX_TOKENS as u64;
+/// Limit on the payloads whose tasks a token remembers: those of two full pages.
+const MAX_PAYLOAD_HINTS: usize = 4_096;
 /// How often the end of a token in use is compared with the wall clock, which may jump.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a session has for its first connection, before another may replace its token.
@@ -37,8 +40,9 @@ const READ_ONLY_AGENT: &str = "read-only-page";
 pub(crate) struct AgentToken {
     hash: String,
     pub(crate) agent: String,
-    /// Always a list, and never [`Rights::all`].
-    pub(crate) rights: Rights,
+    pub(crate) rights: TokenRights,
+    /// For files that its tasks have as payloads: the queue and the id of such a task.
+    payload_hints: Mutex<HashMap<String, (String, String)>>,
     pub(crate) created_ms: u64,
     pub(crate) until_ms: Option<u64>,
     /// Whether only one running program has the secret.
@@ -55,6 +59,10 @@ struct Line {
     hash: String,
     agent: String,
     rights: Vec<String>,
+    /// Absent if the token reads everything, as do all that were stored up to release 0.1.6. Those
+    /// releases refuse a file with this field, and so never widen a token.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    reads: Option<Vec<String>>,
     created_ms: u64,
     until_ms: Option<u64>,
     session: bool,
@@ -73,7 +81,8 @@ impl AgentToken {
         AgentToken {
             hash: hash_of(secret),
             agent: READ_ONLY_AGENT.into(),
-            rights: Rights::none(),
+            rights: TokenRights::reader(),
+            payload_hints: Mutex::default(),
             created_ms: 0,
             until_ms: None,
             is_session: true,
@@ -90,6 +99,20 @@ impl AgentToken {
     /// Names the token in the log.
     pub(crate) fn describe(&self) -> String {
         format!("{} (token {})", self.agent, self.id())
+    }
+
+    /// Remembers which task has `file` as a payload, which spares its download a search.
+    pub(crate) fn note_payload(&self, file: &str, queue: &str, id: &str) {
+        let mut hints = self.payload_hints.lock();
+        if hints.len() >= MAX_PAYLOAD_HINTS {
+            hints.clear();
+        }
+        hints.insert(file.into(), (queue.into(), id.into()));
+    }
+
+    /// The queue and the id of a task that had `file` as a payload. It may be gone by now.
+    pub(crate) fn payload_hint(&self, file: &str) -> Option<(String, String)> {
+        self.payload_hints.lock().get(file).cloned()
     }
 
     fn is_about_to_connect(&self) -> bool {
@@ -119,10 +142,10 @@ impl AgentToken {
     }
 
     fn from_line(line: &str) -> Option<Self> {
-        let Line { hash, agent, rights, created_ms, until_ms, session } =
+        let Line { hash, agent, rights, reads, created_ms, until_ms, session } =
             serde_json::from_str(line).ok()?;
         let rights: Option<Vec<_>> = rights.iter().map(|right| right.parse().ok()).collect();
-        let rights = Rights::only(rights?).ok()?;
+        let rights = TokenRights { actions: Rights::only(rights?).ok()?, reads };
         let is_revoked = watch::Sender::new(false);
         let is_session = session;
         let is_unused = false.into();
@@ -130,6 +153,7 @@ impl AgentToken {
             hash,
             agent,
             rights,
+            payload_hints: Mutex::default(),
             created_ms,
             until_ms,
             is_session,
@@ -142,7 +166,8 @@ impl AgentToken {
         let line = Line {
             hash: self.hash.clone(),
             agent: self.agent.clone(),
-            rights: self.rights.texts().unwrap_or_default(),
+            rights: self.rights.actions.texts().unwrap_or_default(),
+            reads: self.rights.reads.clone(),
             created_ms: self.created_ms,
             until_ms: self.until_ms,
             session: self.is_session,
@@ -233,7 +258,7 @@ impl Tokens {
     pub(crate) fn create(
         &self,
         agent: String,
-        rights: Rights,
+        rights: TokenRights,
         ttl_ms: Option<u64>,
         is_session: bool,
     ) -> Result<(String, Arc<AgentToken>), Error> {
@@ -257,6 +282,7 @@ impl Tokens {
             hash: hash_of(&secret),
             agent,
             rights,
+            payload_hints: Mutex::default(),
             created_ms,
             until_ms: ttl_ms.map(|ttl| created_ms.saturating_add(ttl)),
             is_session,

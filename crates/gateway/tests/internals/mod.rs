@@ -18,6 +18,8 @@ mod seen;
 mod short_path;
 #[path = "../../src/proxy/slots.rs"]
 mod slots;
+#[path = "../../src/state/token_rights.rs"]
+mod token_rights;
 #[path = "../../src/state/tokens.rs"]
 mod tokens;
 #[path = "../../src/server/unix_socket.rs"]

@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout};
 use super::claims::{self, Claim};
 use super::faults;
 use crate::error::{Code, Error};
-use crate::operation::{Call, Needs, operation};
+use crate::operation::{Call, Kind, Needs, operation};
 use crate::state::{AGENT_TOKEN_PREFIX, Served};
 use crate::types::Access;
 use crate::types::faults::Order;
@@ -127,7 +127,7 @@ operation! {
 /// Unreachable leaders are reported in `problem`, for the page to show, and not as an error.
 async fn get_picture_claims(
     _: GetPictureClaims,
-    Call { node, .. }: Call,
+    Call { node, may, .. }: Call,
 ) -> Result<PictureClaims, Error> {
     let names = node.names().await?;
     let mut all = PictureClaims::default();
@@ -138,6 +138,9 @@ async fn get_picture_claims(
             Err(error) => all.problem = Some(format!("{}; {}", error.message, error.help)),
         }
     }
+    let readable = may.readable(Kind::Claim);
+    all.claims.retain(|claim| readable.has(&claim.name));
+
     all.claims.sort_by_key(|claim| claim.state != "held");
     all.held = all.claims.partition_point(|claim| claim.state == "held");
     all.done = all.claims.len() - all.held;
