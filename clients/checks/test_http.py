@@ -80,7 +80,8 @@ def test_the_token_is_private_and_ends_with_its_process(ada):
     assert (ada.data_dir / "token").stat().st_mode & 0o777 == 0o600
     ada.run("down")
     assert token not in (ada.data_dir / "log").read_text()
-    assert token not in ada.json("up", "--detach")["page"]
+    assert "token" not in ada.json("up", "--detach")["page"]
+    assert ada.json("page")["token"] != token
 
 
 def test_a_node_runs_although_it_cannot_serve_loopback(ada):

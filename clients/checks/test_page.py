@@ -1,7 +1,6 @@
 """The page in headless Chromium. Screenshots are saved in target/page."""
 
 import os
-import re
 import subprocess
 import time
 
@@ -46,8 +45,8 @@ def shows_verdict(page, start, verdict, limit):
 def test_ten_nodes_appear_within_3_s_and_a_killed_one_within_2_s(machine, page):
     start = time.monotonic()
     dev = machine.spawn("dev", stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
-    urls = (re.search(r"http://\S+#token=\S+", line) for line in dev.stdout)
-    page.goto(next(url for url in urls if url)[0])
+    next(line for line in dev.stdout if "To see the mesh" in line)
+    page.goto(machine.json("page")["url"])
     shows_verdict(page, start, "10 of 10 nodes converged", 3)
     expect(page.locator(".place")).to_have_count(10)
     assert "token" not in page.url

@@ -22,7 +22,7 @@ def found(space: Namespace, releases: list[str], version: str = "new") -> None:
     program = space.cluster.top / version / "knhk-mesh"
     names = " ".join(f"{release}-{i}" for release in releases for i in range(3))
     space.shell(f"{program} fleet found fleet {names}")
-    space.shell(f"{program} fleet invite fleet --ephemeral >invitation")
+    space.shell(f"{program} fleet invite fleet >invitation")
     for release in releases:
         space.shell(f"kubectl create secret generic {release}-nodes --from-file=fleet/nodes")
         space.shell(f"kubectl create secret generic {release}-invitation --from-file=invitation")

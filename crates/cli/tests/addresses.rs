@@ -1,6 +1,5 @@
 //! `--advertise`, `--via`, and an invitation for a member that has lost the others.
 
-use knhk_mesh::admission::Invitation;
 use knhk_mesh_testkit::{text, until};
 use serde_json::{Value, json};
 
@@ -49,7 +48,7 @@ fn a_name_is_advertised_with_the_own_port_is_remembered_and_follows_the_invitati
     start(&home, "bob", &join);
     let kept = home.read("bob/node.yaml");
     assert!(kept.contains("127.0.0.8:7") && kept.contains(&named), "{kept}");
-    assert!(second["invitation"].as_str().unwrap().ends_with(&named), "bob passes it on");
+    assert_eq!(second["invitation"], Value::Null);
     home.tell("down --data-dir ada");
     let plain = home.json("up --detach --data-dir ada --advertise=");
     assert!(!plain["invitation"].as_str().unwrap().contains('@'));
@@ -105,19 +104,4 @@ fn a_fresh_invitation_reconnects_a_stopped_and_a_running_member() {
     until("eve misses nobody", || {
         text(&home.run(&join).stderr).contains("already runs").then_some(())
     });
-}
-
-#[test]
-fn a_new_member_passes_its_invitation_on_with_the_time_that_is_left() {
-    let home = Home::new();
-    start(&home, "ada", "up --bind 127.0.0.1:0");
-    let made = home.json("invite --within 5h --data-dir ada");
-    let invitation = made["invitation"].as_str().unwrap();
-    let joined = start(&home, "bob", &format!("join {invitation} --bind 127.0.0.1:0"));
-    let mut expired: Invitation = invitation.parse().unwrap();
-    assert_eq!(joined["invitation_until_ms"], expired.until.0);
-
-    home.tell("down --data-dir bob");
-    expired.until.0 -= 6 * 3_600_000;
-    assert_eq!(start(&home, "bob", &format!("join {expired}"))["invitation"], Value::Null);
 }

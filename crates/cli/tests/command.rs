@@ -75,7 +75,7 @@ fn a_swarm_without_updates_shows_its_nodes() {
     assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
     let out = text(&output.stdout);
     assert_eq!(out.lines().filter(|line| line.contains(" 127.0.0.1:")).count(), 3, "{out}");
-    assert!(out.contains("/#token="), "{out}");
+    assert!(out.contains("`knhk-mesh page") && !out.contains("token="), "{out}");
     assert!(out.contains("a first update was at every node after"), "{out}");
     assert!(output.stderr.is_empty(), "progress is for terminals");
 }

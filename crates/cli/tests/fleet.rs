@@ -118,14 +118,19 @@ fn a_service_waits_for_an_inviter_and_a_revoked_invitation_admits_nobody() {
 }
 
 #[test]
-fn only_an_invitation_for_permanent_members_warns_of_machines_that_come_and_go() {
+fn a_standing_invitation_is_for_ephemeral_members_unless_it_says_otherwise() {
     let folder = Folder::new();
-    printed(&format!("fleet found {} a b c", folder.at("f")));
-    for (flag, warns) in [("", true), (" --ephemeral", false)] {
-        let output = run(&format!("fleet invite {}{flag}", folder.at("f")));
-        assert_eq!(text(&output.stderr).contains("warning: without --ephemeral"), warns);
-        assert_eq!(text(&output.stdout).lines().count(), 1);
+    let (ada, _) = Node::named(&folder.path("ada"), "ada", &["up"], &mut command());
+
+    for (name, flag, is_ephemeral) in [("job", "", true), ("bob", " --permanent", false)] {
+        let invitation = printed(&format!("fleet invite {}{flag}", folder.at("ada")));
+        let join = ["join", invitation.trim(), "--via", &ada.address];
+        let (_node, greeting) = Node::named(&folder.path(name), name, &join, &mut command());
+        assert_eq!(greeting["ephemeral"], is_ephemeral, "{name}");
     }
+
+    let both = run(&format!("fleet invite {} --ephemeral --permanent", folder.at("ada")));
+    assert_eq!(both.status.code(), Some(2));
 }
 
 #[test]
@@ -159,7 +164,8 @@ fn a_warning_is_in_the_status_the_log_and_the_metrics_until_it_ends() {
     };
     bob.stop();
     await_metric(1);
-    let status = ada.json(&["status", "--check"]);
+    until("a check that passes", || ada.ask(&["status", "--check"]).status.success().then_some(()));
+    let status = ada.json(&["status"]);
     assert_eq!(status["warnings"][0]["code"], "one_copy");
     assert_eq!(ada.logged("member offline")["name"], "bob");
     while ada.logged("warning")["code"] != "one_copy" {}

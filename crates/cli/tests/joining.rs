@@ -26,8 +26,8 @@ pub(crate) fn three_members_need_no_invitation_again(binary: &dyn Fn() -> Comman
         |name: &str, how: &[&str]| member(name, &[how, &["--name", name], bind].concat());
     let (ada, first) = new_member("ada", &["up"]);
     let (bob, second) = new_member("bob", &["join", invitation(&first)]);
-    // Any member shows the line for the next machine.
-    let (eve, third) = new_member("eve", &["join", invitation(&second)]);
+    assert_eq!(second["invitation"], Value::Null, "`join` repeats none");
+    let (eve, third) = new_member("eve", &["join", invitation(&first)]);
     assert_eq!((&first["name"], &third["name"]), (&"ada".into(), &"eve".into()));
     assert_eq!(first["mesh"], third["mesh"]);
     assert!(folder.path("ada/operator.key").exists());
@@ -104,14 +104,15 @@ impl Drop for User {
 }
 
 #[test]
-fn no_log_gets_an_invitation_and_the_first_member_of_a_region_is_told() {
+fn no_log_gets_a_secret_and_the_first_member_of_a_region_is_told() {
     let user = User::new();
     let log = user.folder.path("log");
     let mut founder = user.command(&["up"]).stdout(std::fs::File::create(&log).unwrap()).start();
     let said = until("the greeting", || {
         std::fs::read_to_string(&log).ok().filter(|said| said.contains("To add a machine"))
     });
-    assert!(!said.contains("knhk1"), "{said}");
+    assert!(!said.contains("knhk1") && !said.contains("token"), "{said}");
+    assert!(said.contains("`knhk-mesh page`"), "{said}");
     user.tell(&["down"]);
     founder.wait();
 
@@ -124,8 +125,29 @@ fn no_log_gets_an_invitation_and_the_first_member_of_a_region_is_told() {
         let folder = user.folder.at(name);
         let said =
             user.tell(&["join", line.trim(), "--detach", "--region", "eu", "--data-dir", &folder]);
-        assert!(!said.contains("knhk1"), "{said}");
+        assert!(!said.contains("knhk1") && !said.contains("token"), "{said}");
         assert_eq!(said.contains("first member of region eu"), is_first, "{said}");
+    }
+}
+
+#[test]
+fn json_has_an_invitation_only_after_up_and_never_the_token() {
+    let user = User::new();
+    let founded = user.tell(&["up", "--detach", "-o", "json"]);
+    assert!(founded.contains("knhk1") && !founded.contains("token"), "{founded}");
+
+    let line = user.tell(&["invite"]);
+    for form in ["text", "json"] {
+        let refused = user.fail(&["up", line.trim(), "-o", form], 2);
+        assert!(refused.contains("knhk1") && !refused.contains(&line[..20]), "{refused}");
+    }
+
+    // An admin could make an invitation of its own.
+    for (name, terms) in [("bob", "--uses=5"), ("eve", "--admin")] {
+        let (line, folder) = (user.tell(&["invite", terms]), user.folder.at(name));
+        let said =
+            user.tell(&["join", line.trim(), "--detach", "-o", "json", "--data-dir", &folder]);
+        assert!(!said.contains("knhk1") && !said.contains("token"), "{said}");
     }
 }
 

@@ -138,7 +138,8 @@ fn an_ephemeral_machine_that_is_refused_says_so_and_is_not_told_to_recover() {
 
     ada.tell(&["deny", "bob", "--yes"]);
     bob.kill();
-    assert!(text(&ada.ask(&["changes", "--by", "bob"]).stderr).contains("`knhk-mesh denied`"));
+    ada.tell(&["changes", "--by", "bob"]);
+    assert!(text(&ada.ask(&["changes", "--by", "eve"]).stderr).contains("`knhk-mesh denied`"));
     let refusal =
         until("the refusal", || Some(ci.logged("problem")).filter(|it| it["code"] == "refused"));
     assert!(refusal["message"].as_str().unwrap().contains("`knhk-mesh join`"));

@@ -81,7 +81,8 @@ fn a_colleague_who_leaves_reads_nothing_new_and_cannot_join_while_the_work_stays
     await_problem(&bob, "was retired");
     refused(&folder, "new", &his_own);
     bob.stop();
-    let bob = start(&folder, "bob", &["up"]);
+    // `up` would end by itself.
+    let bob = Node::start(&folder.path("bob"), &[]);
     until("bob has a link", || (bob.json(&["status"])["links"] != 0).then_some(()));
     ada.tell(&["set", "later", "secret"]);
     assert!(refused(&folder, "new", &his).contains("revoked"));

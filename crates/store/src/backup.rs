@@ -1,5 +1,5 @@
 //! Backups, and how to restore them. A backup holds the records of its node and of all others, the
-//! node's direct messages, the claims, the files, and on request the keys. Its store is marked as
+//! node's direct messages, the claims, the files, and the key of the node. Its store is marked as
 //! outdated. A node that starts with a marked store gets its newest records back from its peers
 //! before it writes, like a node that lost its data folder. So an old backup can neither fork the
 //! node's chain nor reset a counter.
@@ -8,6 +8,7 @@
 //!   running node ──back_up──> FILE (marked) ──restore──> DIR/state.redb (marked) ──start──> peers
 //! ```
 
+use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -40,6 +41,78 @@ pub enum Keys {
     /// It holds the node's key, and from its data folder the membership or certificate, the
     /// operator's key and the options. Whoever reads the file can act as the node and the operator.
     Included,
+    /// The same without the operator's key. A node that has that key is restored as an admin, so
+    /// that it can still recover its queues. Whoever reads the file can act as that node.
+    OfNode,
+}
+
+/// What a backup lacks. It is complete if it lacks nothing.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub struct Gaps {
+    /// The number of files that no node has sent, or that exceed the quota.
+    pub files: u64,
+    /// The number of tasks that a damaged disk has lost.
+    pub tasks: u64,
+    /// The number of lines in the node's `unmerged.jsonl`.
+    pub unmerged: u64,
+    /// Whether it lacks all claims and tasks, although the mesh has voters.
+    pub queues: bool,
+    /// Whether it may lack values, because its node was behind its peers or could not write.
+    pub records: bool,
+}
+
+impl Gaps {
+    /// Whether the backup is complete.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        *self == Gaps::default()
+    }
+
+    /// What to do before the next backup.
+    #[must_use]
+    pub fn remedy(&self) -> String {
+        let mut steps = Vec::new();
+        if self.records || self.queues {
+            steps.push("follow what `knhk-mesh status` says");
+        }
+        if self.files > 0 {
+            steps.push("start the holders of the files, or raise `storage.file_quota_mib` here");
+        }
+        if self.tasks > 0 {
+            steps.push("add the lost tasks again, and clear their placeholders");
+        }
+        if self.unmerged > 0 {
+            steps.push("run `knhk-mesh leaders merge` with unmerged.jsonl, and delete that file");
+        }
+        format!("keep earlier backups; {}; then back up again", steps.join("; "))
+    }
+}
+
+/// Lists the gaps, to follow "it lacks".
+impl fmt::Display for Gaps {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let counted = [
+            (self.files, "file", ""),
+            (self.tasks, "task", " that a damaged disk has lost"),
+            (self.unmerged, "line", " of unmerged.jsonl"),
+        ];
+
+        let mut parts = Vec::new();
+        for (count, noun, rest) in counted {
+            if count > 0 {
+                let plural = if count == 1 { "" } else { "s" };
+                parts.push(format!("{count} {noun}{plural}{rest}"));
+            }
+        }
+        if self.queues {
+            parts.push("the claims and tasks, because no leader answered".into());
+        }
+        if self.records {
+            parts.push("the values that its node had not caught up with".into());
+        }
+        f.write_str(&parts.join(", and "))
+    }
 }
 
 /// All that a backup holds.
@@ -62,11 +135,14 @@ pub struct Contents {
     pub files: u64,
     /// The number of files that it names and lacks: no node sent them, or they exceed the quota.
     pub files_missing: u64,
-    /// The number of tasks that a damaged disk has lost. Only the node that writes it counts them.
+    /// The number of tasks that a damaged disk has lost.
     pub lost_tasks: u64,
-    /// The number of lines in the node's `unmerged.jsonl`, which no backup includes. Only the node
-    /// that writes it counts them.
+    /// The number of lines in the node's `unmerged.jsonl`, which no backup includes.
     pub unmerged: u64,
+    /// See [`Gaps::queues`].
+    lacks_queues: bool,
+    /// See [`Gaps::records`].
+    lacks_records: bool,
 }
 
 impl Contents {
@@ -83,6 +159,32 @@ impl Contents {
             files_missing: 0,
             lost_tasks: 0,
             unmerged: 0,
+            lacks_queues: false,
+            lacks_records: false,
+        }
+    }
+
+    /// What the backup lacks. One that release 0.1.6 or an earlier one wrote tells only its files.
+    #[must_use]
+    pub const fn gaps(&self) -> Gaps {
+        Gaps {
+            files: self.files_missing,
+            tasks: self.lost_tasks,
+            unmerged: self.unmerged,
+            queues: self.lacks_queues,
+            records: self.lacks_records,
+        }
+    }
+
+    /// Takes all gaps but the files, which [`Contents::with_files`] counts.
+    #[doc(hidden)]
+    pub const fn with_gaps(self, gaps: Gaps) -> Self {
+        Contents {
+            lost_tasks: gaps.tasks,
+            unmerged: gaps.unmerged,
+            lacks_queues: gaps.queues,
+            lacks_records: gaps.records,
+            ..self
         }
     }
 
@@ -92,10 +194,13 @@ impl Contents {
     }
 }
 
-/// Why there is no backup. No file was left behind.
+/// Why there is no complete backup. Only [`BackupError::Incomplete`] leaves a file behind.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BackupError {
+    /// The file was written and can be restored, but must not replace a complete one.
+    #[error("the backup is incomplete: it lacks {0}")]
+    Incomplete(Gaps),
     /// The node has no data folder.
     #[error("the node has no data folder: there is nothing to back up")]
     NoStore,
@@ -224,7 +329,8 @@ pub fn inspect(from: &Path) -> Result<Option<Contents>, RestoreError> {
             return Err(file::damaged(from, &"it was never used"));
         };
         let own = Summary { records: found.records.len() as u64, incarnation };
-        Ok(Contents::new(node, mesh, own, &check_note(copy, from)?, packed.has_keys()))
+        let contents = Contents::new(node, mesh, own, &check_note(copy, from)?, packed.has_keys());
+        Ok(contents.with_gaps(packed.gaps()))
     };
     Ok(Some(read_database(from, describe)?.with_files(head.unwrap_or_default())))
 }

@@ -5,7 +5,8 @@
 //! |---|---|---|
 //! | `others.log` | the records in memory | both are kept |
 //! | `restored` | the voters | it is replaced |
-//! | `peers`, and on request keys and credentials | the data folder | it is kept |
+//! | `peers`, keys and credentials | the data folder | it is kept |
+//! | `gaps-1`, if the backup is incomplete | the node | it is never unpacked |
 
 use std::collections::BTreeMap;
 use std::io::{self, BufWriter, Read, Write};
@@ -15,7 +16,7 @@ use bytes::Bytes;
 use knhk_mesh_core::identity::{Keypair, MeshId};
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
 
-use super::backup::Keys;
+use super::backup::{Gaps, Keys};
 use super::database::{self, CACHE_BYTES, ChunkReader};
 use super::others;
 use super::restored::{self, NoteHead};
@@ -28,11 +29,15 @@ const FILES: TableDefinition<'_, (&str, u32), &[u8]> = TableDefinition::new("fil
 /// With its key, this fills a page of redb whose size is a power of two.
 const CHUNK_BYTES: usize = (256 << 10) - 1_024;
 const PEERS: &str = "peers";
+const MEMBERSHIP: &str = "membership";
+const OPERATOR_KEY: &str = "operator.key";
+/// Format 1 of what the backup lacks besides files: four numbers of 8 bytes, in little endian.
+const GAPS: &str = "gaps-1";
 /// The node's credentials and settings, besides its key. `invitations` is left out, because
 /// restoring it would make used invitations valid again.
 const KEYS: [&str; 8] = [
-    "membership",
-    "operator.key",
+    MEMBERSHIP,
+    OPERATOR_KEY,
     "node.yaml",
     "node.crt",
     "ca.crt",
@@ -61,10 +66,13 @@ impl PackedFiles {
         let mut packed = PackedFiles::default();
         packed.0.insert(others::FILE_NAME.into(), log);
         let mut names = vec![PEERS];
-        if keys == Keys::Included {
+        if keys != Keys::LeftOut {
             // The key may be in a file elsewhere, or in none.
             packed.0.insert(KEY_FILE.into(), key_file::text_of(keypair));
             names.extend(KEYS);
+        }
+        if keys != Keys::Included {
+            names.retain(|name| *name != OPERATOR_KEY);
         }
         for name in names {
             let bytes = new_file::read(&folder.join(name), MAX_BYTES);
@@ -72,6 +80,32 @@ impl PackedFiles {
             packed.0.extend(bytes.map(|bytes| (name.into(), bytes)));
         }
         Ok(packed)
+    }
+
+    /// Packs `bytes` in place of the membership of the data folder.
+    pub fn set_membership(&mut self, bytes: Vec<u8>) {
+        self.0.insert(MEMBERSHIP.into(), bytes);
+    }
+
+    /// Records what the backup lacks, so that its restore can say so.
+    pub fn set_gaps(&mut self, gaps: Gaps) {
+        if !gaps.is_empty() {
+            let numbers = [gaps.tasks, gaps.unmerged, gaps.queues.into(), gaps.records.into()];
+            self.0.insert(GAPS.into(), numbers.map(u64::to_le_bytes).concat());
+        }
+    }
+
+    pub(super) fn gaps(&self) -> Gaps {
+        let Some(bytes) = self.0.get(GAPS) else { return Gaps::default() };
+        let (numbers, _) = bytes.as_chunks::<8>();
+        let number = |at: usize| numbers.get(at).copied().map_or(0, u64::from_le_bytes);
+        Gaps {
+            files: 0,
+            tasks: number(0),
+            unmerged: number(1),
+            queues: number(2) != 0,
+            records: number(3) != 0,
+        }
     }
 
     pub(super) fn read(backup: &Database) -> Result<Self, redb::Error> {

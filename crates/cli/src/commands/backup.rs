@@ -1,6 +1,5 @@
 //! `backup`: lets a running node copy what it holds into a file, or into object storage.
 
-use std::fmt::Write as _;
 use std::io::{self, IsTerminal, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -8,17 +7,18 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use knhk_mesh::storage::{aside, new_file};
-use knhk_mesh_gateway::operations::{BackUp, GetStatus};
+use knhk_mesh_gateway::operations::GetStatus;
 use tokio::time::{Instant, sleep};
 
-use super::{absolute_path, print_json, until_interrupted};
+use super::{absolute_path, until_interrupted};
+use crate::control::backup::{self, Written};
 use crate::control::link::Link;
 use crate::control::socket;
 use crate::failure::{Code, Failure};
 use crate::flags::ConnectionFlags;
 use crate::node::config::{self, NodeFlags};
 use crate::node::node_yaml;
-use crate::output::formatting::counted;
+use crate::output::terminal::escaped_json;
 use crate::output::{eprint, stdout};
 use crate::s3::staging::Staged;
 use crate::s3::{self, S3Flags};
@@ -31,11 +31,12 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) enum Command {
     /// Back up a running node to a new file or a bucket
     ///
-    /// The file has the records of all members, the node's messages, the claims and the files. With
-    /// --with-keys, `knhk-mesh restore` needs no other file of the data folder. The command
-    /// takes as long as it needs, unless --timeout is given.
+    /// The file has the records of all members, the node's messages, the claims, the files and the
+    /// node's key, so it is a secret. `knhk-mesh restore` needs nothing else. If the backup lacks
+    /// something, it is kept, and the exit code is 3. The command takes as long as it needs, unless
+    /// --timeout is given.
     ///
-    /// With s3://BUCKET/PREFIX, the backup has the keys, is encrypted with the secret, and gets a
+    /// With s3://BUCKET/PREFIX, the backup has all keys, is encrypted with the secret, and gets a
     /// new name under the prefix, which is printed. The section `backup` of the configuration makes
     /// such backups on a schedule.
     Backup(Backup),
@@ -45,8 +46,7 @@ pub(crate) enum Command {
 pub(crate) struct Backup {
     /// The new file, /dev/stdout or s3://BUCKET/PREFIX; an existing file is not overwritten
     file: PathBuf,
-    /// Add the node's key, its membership, the operator's key and node.yaml. The file is then a
-    /// secret
+    /// Add the operator's key, if the node has it
     #[arg(long)]
     with_keys: bool,
     /// With s3://, the configuration with the section `backup` [default: $KNHK_MESH_CONFIG, else
@@ -65,10 +65,7 @@ pub(crate) fn run(Command::Backup(backup): Command, json: bool) -> Result<(), Fa
         None if backup.file == Path::new("/dev/stdout") => {
             backup.s3.refuse().and_then(|()| until_interrupted(to_stdout(backup)))
         }
-        None => backup
-            .s3
-            .refuse()
-            .and_then(|()| until_interrupted(to_file(&backup, &backup.file, json))),
+        None => backup.s3.refuse().and_then(|()| until_interrupted(to_file(&backup, json))),
     }
 }
 
@@ -98,11 +95,14 @@ async fn to_stdout(backup: Backup) -> Result<(), Failure> {
     }
     let folder = staging_folder(&backup, &link_for(&backup.connection)?)?;
     let staged = Staged::new(&folder, &std::process::id().to_string());
-    to_file(&backup, &staged.path(), false).await?;
+    let written = write(&backup, &staged.path()).await?;
+    warn_of_secret(&backup, &written);
+
     let copy = |(mut file, _)| io::copy(&mut file, &mut io::stdout());
     staged.take().and_then(copy).and_then(|_| io::stdout().flush()).map_err(|why| {
         Failure::new(Code::Output, &format!("the backup is incomplete: {why}"), "back up again")
-    })
+    })?;
+    written.require_complete()
 }
 
 fn to_bucket(backup: &Backup, url: &str, json: bool) -> Result<(), Failure> {
@@ -110,18 +110,12 @@ fn to_bucket(backup: &Backup, url: &str, json: bool) -> Result<(), Failure> {
     let folder = staging_folder(backup, &link)?;
     let file = config::named(backup.config.as_deref()).or_else(|| node_yaml::find(&folder));
     let config = config::load_with(file.as_deref(), &NodeFlags::default(), backup.s3.values())?;
-    let answer = s3::back_up(link, &folder, url, &config.backup)?;
+    let (answer, written) = s3::back_up(link, &folder, url, &config.backup)?;
     if json {
-        return stdout::print_line(&answer);
+        stdout::print_line(&answer)?;
+        return written.require_complete();
     }
-    if answer["complete"] == false {
-        eprint(&format!(
-            "The backup is incomplete: it lacks {}, and may lack claims or records. Follow what \
-             `knhk-mesh status` says, start the holders of the files, and back up again.\n",
-            counted(answer["files_missing"].as_u64().unwrap_or_default() as usize, "file")
-        ));
-    }
-    warn_of_unmerged(answer["unmerged"].as_u64().unwrap_or_default());
+
     if s3::has_operator_key(&folder) {
         eprint(&format!(
             "The backup contains the operator's key, so whoever has it and the secret controls the \
@@ -129,54 +123,32 @@ fn to_bucket(backup: &Backup, url: &str, json: bool) -> Result<(), Failure> {
             s3::MOVE_OPERATOR_KEY
         ));
     }
-    stdout::print_line(&answer["file"].as_str().unwrap_or_default())
+    stdout::print_line(&answer["file"].as_str().unwrap_or_default())?;
+    written.require_complete()
 }
 
-async fn to_file(backup: &Backup, file: &Path, json: bool) -> Result<(), Failure> {
-    let file = absolute_path(file)?;
-    let wanted = knhk_mesh_gateway::Backup::new(file.display().to_string(), backup.with_keys);
-    let link = link_for(&backup.connection)?;
-    let mut writing = link.clone();
-    if link.connection.timeout.is_none() {
-        // A node that does not answer now gets only the usual time.
-        link.json(GetStatus::new()).await?;
-        writing.connection.timeout = Some(Duration::MAX);
-    }
-    let answer = tokio::select! {
-        answer = writing.json(BackUp::new(wanted)) => answer?,
-        failure = show_progress(link, &file) => return Err(failure),
-    };
-
+async fn to_file(backup: &Backup, json: bool) -> Result<(), Failure> {
+    let written = write(backup, &backup.file).await?;
     if json {
-        return print_json(&answer);
+        stdout::print_line(&escaped_json(&serde_json::json!(written.answer).to_string()))?;
+    } else {
+        warn_of_secret(backup, &written);
     }
-    eprint(&remarks(backup, answer.parse()?.claims.is_none()));
-    if let lost @ 1.. = answer.parse()?.lost_tasks {
-        eprint(&format!(
-            "warning: the backup lacks {} that a damaged disk has lost. Keep earlier backups.\n",
-            counted(lost as usize, "task")
-        ));
-    }
-    if let missing @ 1.. = answer.parse()?.files_missing {
-        eprint(&format!(
-            "The backup lacks {}: start the holders, or raise `storage.file_quota_mib` on this \
-             node, and back up again.\n",
-            counted(missing as usize, "file")
-        ));
-    }
-    warn_of_unmerged(answer.parse()?.unmerged);
-    Ok(())
+    written.require_complete()
 }
 
-fn warn_of_unmerged(lines: u64) {
-    if lines > 0 {
-        eprint(&format!(
-            "warning: the backup lacks the {} of unmerged.jsonl in the data folder. Run \
-             `knhk-mesh leaders merge` with that file, delete it once all its lines are merged, \
-             and back up again. Until then, keep a copy of it and of the folder `unmerged` with \
-             the backup.\n",
-            counted(lines as usize, "line")
-        ));
+/// Lets the node write `file`, and shows the progress.
+async fn write(backup: &Backup, file: &Path) -> Result<Written, Failure> {
+    let file = absolute_path(file)?;
+    let link = link_for(&backup.connection)?;
+    // A node that does not answer now gets only the usual time.
+    let status = link.call(GetStatus::new()).await?;
+
+    let mut writing = link.clone();
+    writing.connection.timeout.get_or_insert(Duration::MAX);
+    tokio::select! {
+        written = backup::write(&writing, &status, &file, backup.with_keys) => written,
+        failure = show_progress(link, &file) => Err(failure),
     }
 }
 
@@ -206,21 +178,12 @@ async fn show_progress(mut link: Link, file: &Path) -> Failure {
     }
 }
 
-/// What a person has to know about the file.
-fn remarks(backup: &Backup, lacks_claims: bool) -> String {
-    let mut text = String::new();
-    // Writing to a string cannot fail.
-    if backup.with_keys {
-        let _ = writeln!(
-            text,
-            "{} is a secret: whoever reads it can act as this node, and as the operator if the \
-             node has operator.key.",
-            backup.file.display()
-        );
-    }
-    if lacks_claims {
-        text += "The backup has no claims, because no leader answered. If this mesh uses claims, \
-                 back up again when `knhk-mesh claims` works.\n";
-    }
-    text
+fn warn_of_secret(backup: &Backup, written: &Written) {
+    let operator = if written.answer.with_keys {
+        ", and as the operator if the node has operator.key"
+    } else {
+        ""
+    };
+    let file = backup.file.display();
+    eprint(&format!("{file} is a secret: whoever reads it can act as this node{operator}.\n"));
 }

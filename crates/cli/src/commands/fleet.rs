@@ -22,7 +22,7 @@ use crate::failure::{Code, Failure, Local, exit};
 use crate::flags::{ConnectionFlags, MemberRights};
 use crate::node::run::entry;
 use crate::operator::{key, keygen};
-use crate::output::{eprint, stdout, warn};
+use crate::output::{eprint, stdout};
 
 /// The subfolder that holds one secret for each permanent node, and nothing else.
 const NODES: &str = "nodes";
@@ -39,7 +39,7 @@ pub(crate) enum Command {
     /// Print a long-lived (standing) invitation, which any inviter accepts
     ///
     /// It is a secret. Nodes use it with `knhk-mesh run --invitation-file FILE` or with `knhk-mesh
-    /// join`, and need --seeds or --via.
+    /// join`, and need --seeds or --via. They are ephemeral, unless --permanent is given.
     Invite(Invite),
     /// Revoke a standing invitation; the nodes that have joined stay
     ///
@@ -82,9 +82,14 @@ pub(crate) struct Invite {
     /// Never let the machines become voters, which are trusted with claims
     #[arg(long)]
     no_lead: bool,
-    /// For short-lived machines: they never count for a quorum, and are gone when they stop
+    /// For short-lived machines, which is the default: they never count for a quorum, and are gone
+    /// when they stop
     #[arg(long)]
     ephemeral: bool,
+    /// For machines that keep their disks and return: each counts for the quorum for an hour after
+    /// it stops, so losing many stops all writes
+    #[arg(long, conflicts_with = "ephemeral")]
+    permanent: bool,
     #[command(flatten)]
     rights: MemberRights,
 }
@@ -220,7 +225,8 @@ fn invite(options: Invite, json: bool) -> Result<(), Failure> {
     let until = options.within.map(after);
     let mut terms = StandingTerms::default();
     (terms.until, terms.region) = (until.unwrap_or(NEVER), options.region);
-    (terms.may_lead, terms.ephemeral) = (!options.no_lead, options.ephemeral);
+    terms.may_lead = !options.no_lead;
+    terms.ephemeral = options.ephemeral || !options.permanent;
     (terms.rights, terms.uses) = (rights.clone(), options.uses);
     let signed = match authority {
         Authority::Operator(key, genesis) => {
@@ -239,12 +245,6 @@ fn invite(options: Invite, json: bool) -> Result<(), Failure> {
             "check --region",
         ),
     })?;
-    if !options.ephemeral {
-        let warning = "warning: without --ephemeral, a machine that is gone counts for the quorum \
-                       for an hour, so a few lost ones stop all writes. Give --ephemeral for \
-                       spot machines and auto-scaling groups";
-        warn(warning, json);
-    }
 
     let (id, invitation) = (invitation.id().to_string(), invitation.to_string());
     if json {

@@ -1,6 +1,7 @@
 //! Finds the nodes of this machine, and sends requests to them. Each node serves its API on a Unix
 //! socket, the control socket. That grants full access, so only the node's user can open it.
 
+pub(crate) mod backup;
 pub(crate) mod batch;
 pub(crate) mod claimant;
 pub(crate) mod former_member;

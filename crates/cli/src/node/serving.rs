@@ -90,6 +90,14 @@ impl Serving {
     }
 }
 
+/// The paragraph that leads a person to the page. `url` has the token, so only a terminal gets it.
+pub(crate) fn how_to_see_page(url: Option<&str>, flag: &str) -> String {
+    match url {
+        Some(url) => format!("\nTo see the mesh, open {url}\n"),
+        None => format!("\nTo see the mesh, open the address from `knhk-mesh page{flag}`.\n"),
+    }
+}
+
 /// Prepares to serve `nodes`. Raises the limit of open files for the connections of agents. If the
 /// system allows too few, those connections are capped, so that the nodes never run out.
 pub(crate) fn served(nodes: Nodes, faults: Option<mpsc::Sender<Asked>>) -> Served {

@@ -10,7 +10,6 @@ use super::key;
 use crate::control::former_member::{AGENT_TOKENS_FILE, IDENTITY_FILES};
 use crate::control::socket;
 use crate::failure::{Code, Failure, Local};
-use crate::output::eprint;
 
 /// Fails if a node runs in `folder`.
 pub(super) fn require_stopped(folder: &Path) -> Result<(), Failure> {
@@ -80,10 +79,8 @@ impl Replaced {
         }
 
         // The node will delete the stored files that the backup does not name.
-        if !names.is_empty()
-            && let Err(why) = aside::link_all(&self.folder.join("files"), &self.aside.join("files"))
-        {
-            eprint(&format!("warning: files that are newer than the backup are not kept: {why}\n"));
+        if !names.is_empty() {
+            aside::link_all(&self.folder.join("files"), &self.aside.join("files"))?;
         }
         for name in names {
             aside::move_durably(&self.folder.join(&name), &self.aside.join(&name))?;

@@ -9,7 +9,7 @@ use knhk_mesh::config_file::{FlagValue, NodeConfig, edit};
 use knhk_mesh::identity::Signer;
 use knhk_mesh::key_file::{self, KeyFileError};
 use knhk_mesh::storage::StoreError;
-use knhk_mesh::storage::backup::{self, Contents, RestoreError, Trust};
+use knhk_mesh::storage::backup::{self, Contents, Gaps, RestoreError, Trust};
 use knhk_mesh::storage::{RESTORING, text_file};
 use serde_json::{Value, json};
 
@@ -118,10 +118,7 @@ fn where_from(origin: &Value) -> String {
     let skipped =
         skipped.map(|url| format!("warning: {url} is damaged or forged, and was skipped\n"));
     let from = name(&origin["from"]).map(|url| format!("Restoring {url}\n"));
-    let complete = name(&origin["last_complete"]).map(|url| {
-        format!("warning: it may lack files, claims or records. The last complete one is {url}\n")
-    });
-    skipped.chain(from).chain(complete).collect()
+    skipped.chain(from).collect()
 }
 
 fn no_folder() -> Failure {
@@ -154,6 +151,9 @@ fn from_file(
     };
     let trust = if restore.newest { Trust::Newest } else { Trust::AskPeers };
     let key = config.key_file().unwrap_or_else(|| folder.join(key_file::KEY_FILE));
+    if let Some(contents) = contents.filter(|contents| contents.has_keys) {
+        require_same_node(config, &contents)?;
+    }
     let replaced =
         replaces(restore, &folder).then(|| Replaced::begin(&folder, file)).transpose()?;
     let restored = if has_keys {
@@ -201,7 +201,8 @@ fn from_file(
         for (name, value) in origin.as_object().into_iter().flatten() {
             result[name] = value.clone();
         }
-        return stdout::print_line(&result);
+        stdout::print_line(&result)?;
+        return require_complete(contents, &origin);
     }
     let next = if asks { "; at its start, the node takes newer ones from its peers" } else { "" };
     stdout::print_line(&format!("{records} records of node {node} restored{next}"))?;
@@ -209,7 +210,36 @@ fn from_file(
     if has_keys && config.file.is_none() {
         eprint(&what_is_missing(&folder).unwrap_or_default());
     }
+    require_complete(contents, &origin)
+}
+
+/// The node starts with the key that `--identity` names, and not with that of the backup.
+fn require_same_node(config: &NodeConfig, contents: &Contents) -> Result<(), Failure> {
+    let Some(file) = &config.node.identity else { return Ok(()) };
+    if key_file::load(file).is_ok_and(|key| key.node_id() != contents.node) {
+        let message = format!("the backup belongs to another node than {}", file.display());
+        let help = "name the key of that node, or none: the backup has it";
+        return Err(Failure::new(Code::Conflict, &message, help));
+    }
     Ok(())
+}
+
+/// Fails if the backup that was restored lacks something.
+fn require_complete(contents: Option<Contents>, origin: &Value) -> Result<(), Failure> {
+    let gaps = contents.as_ref().map_or_else(Gaps::default, Contents::gaps);
+    // An object of 0.1.6 or before shows most gaps only in its name.
+    let is_named_so = origin["from"].as_str().is_some_and(|it| it.ends_with("-incomplete.backup"));
+    let message = match (gaps.is_empty(), is_named_so) {
+        (true, false) => return Ok(()),
+        (true, true) => "the backup was restored, but may lack claims, tasks or values".into(),
+        (false, _) => format!("the backup was restored, but lacks {gaps}"),
+    };
+
+    let mut help = "the node can start, and gets what its peers still have".to_owned();
+    if let Some(url) = origin["last_complete"].as_str() {
+        help += &format!(". The last complete backup is {}", escaped(url));
+    }
+    Err(Failure::new(Code::Unavailable, &message, &help))
 }
 
 /// Like [`from_file`], for `--queues`.
@@ -246,12 +276,14 @@ fn queues_from_file(
         result["node"] = node.to_string().into();
         result["claims"] = claims.into();
         result["recover"] = recover.into();
-        return stdout::print_line(&result);
+        stdout::print_line(&result)?;
+        return require_complete(contents, &result);
     }
     stdout::print_line(&format!(
         "The queues and claims of the backup are restored, and are used unless a member has a \
          newer copy. Start the node, and if tasks are stopped, run:\n\n  {recover}"
-    ))
+    ))?;
+    require_complete(contents, &result)
 }
 
 fn what_is_next(contents: Option<Contents>, start: &str, recover: &str) -> String {
@@ -267,10 +299,9 @@ fn what_is_next(contents: Option<Contents>, start: &str, recover: &str) -> Strin
                 .into()
         }
     };
-    let files = match contents.map_or((0, 0), |contents| (contents.files, contents.files_missing)) {
-        (0, 0) => String::new(),
-        (files, 0) => format!("Files in the backup: {files}.\n"),
-        (files, missing) => format!("Files in the backup: {files}. It lacks {missing} more.\n"),
+    let files = match contents.map_or(0, |contents| contents.files) {
+        0 => String::new(),
+        files => format!("Files in the backup: {files}.\n"),
     };
     let when = match contents.is_some_and(|contents| contents.was_alone) {
         true => {
@@ -317,8 +348,7 @@ fn no_key(error: &KeyFileError, file: &Path) -> Failure {
     }
     match error {
         KeyFileError::Io { source, .. } if source.kind() == ErrorKind::NotFound => {
-            let help = "put the key file of the node back first: this backup was made without \
-                        --with-keys";
+            let help = "put the key file of the node back first: this backup has no key";
             Failure::new(Code::NotFound, error, help)
         }
         _ => Failure::new(Local::Identity, error, "repair the key file of the node"),

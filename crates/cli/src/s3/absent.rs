@@ -7,6 +7,7 @@ use knhk_mesh::config_file::NodeConfig;
 use knhk_mesh::config_file::sections::Backup;
 use serde_json::Value;
 
+use crate::control::backup::Written;
 use crate::control::link::Link;
 use crate::failure::{Failure, Local};
 
@@ -15,7 +16,7 @@ fn absent() -> Failure {
     Failure::new(Local::Backup, &message, "install a build with the default features")
 }
 
-pub(crate) fn back_up(_: Link, _: &Path, _: &str, _: &Backup) -> Result<Value, Failure> {
+pub(crate) fn back_up(_: Link, _: &Path, _: &str, _: &Backup) -> Result<(Value, Written), Failure> {
     Err(absent())
 }
 

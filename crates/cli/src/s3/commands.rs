@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use indicatif::ProgressBar;
 use knhk_mesh::config_file::sections::Backup;
-use knhk_mesh_gateway::Status;
-use knhk_mesh_gateway::operations::{BackUp, GetStatus};
+use knhk_mesh_gateway::operations::GetStatus;
 use serde_json::{Value, json};
 
 use super::bucket::{Bucket, Owner};
@@ -16,6 +15,7 @@ use super::encryption::{DecryptError, Decryptor, HEADER_LEN, Secret};
 use super::names;
 use super::staging::Staged;
 use super::transfer::{PART_SIZE, PendingUpload, Snapshot, unreadable};
+use crate::control::backup::{self, Written};
 use crate::control::link::Link;
 use crate::failure::{Code, Failure, Local};
 use crate::output::bar;
@@ -37,7 +37,7 @@ pub(crate) fn back_up(
     folder: &Path,
     url: &str,
     keys: &Backup,
-) -> Result<Value, Failure> {
+) -> Result<(Value, Written), Failure> {
     let bucket = Bucket::open(url, keys)?;
     block_on_current_thread(async {
         let mut pending = PendingUpload::default();
@@ -52,9 +52,9 @@ async fn upload(
     folder: &Path,
     bucket: &Bucket,
     pending: &mut PendingUpload,
-) -> Result<Value, Failure> {
-    let Status { name, node: id, health, .. } = link.call(GetStatus::new()).await?;
-    let owner = Owner { name, id };
+) -> Result<(Value, Written), Failure> {
+    let status = link.call(GetStatus::new()).await?;
+    let owner = Owner { name: status.name.clone(), id: status.node.clone() };
     let spinner = ProgressBar::new_spinner().with_finish(indicatif::ProgressFinish::AndClear);
     spinner.set_message("looking at the bucket");
     spinner.enable_steady_tick(Duration::from_millis(100));
@@ -62,26 +62,23 @@ async fn upload(
     spinner.set_message("the node writes its copy");
     let staged = Staged::new(folder, &std::process::id().to_string());
     link.connection.timeout.get_or_insert(Duration::MAX);
-    let wanted = knhk_mesh_gateway::Backup::new(staged.path().display().to_string(), true);
-    let done = link.call(BackUp::new(wanted)).await?;
+    let written = backup::write(&link, &status, &staged.path(), true).await?;
     let file = staged.take().map_err(|error| unreadable(&error))?;
     drop(spinner);
     let snapshot = Snapshot {
         file,
         at: names::time_after(before.first().and_then(|one| one.name.as_ref())),
         is_scheduled: false,
-        could_write: health.can_write,
-        has_claims: (done.claims.is_some() || health.claims == "off") && done.lost_tasks == 0,
-        files_missing: done.files_missing,
+        is_complete: written.incomplete.is_none(),
     };
     let bar = bar("uploading", Some(0));
     let uploaded = bucket.upload_snapshot(&owner, snapshot, pending, &bar).await?;
-    let mut answer = json!(done);
+    let mut answer = json!(written.answer);
     answer["file"] = uploaded.url.into();
     answer["bytes"] = uploaded.bytes.into();
     answer["has_operator_key"] = super::has_operator_key(folder).into();
-    answer["complete"] = uploaded.is_complete.into();
-    Ok(answer)
+    answer["complete"] = written.incomplete.is_none().into();
+    Ok((answer, written))
 }
 
 /// Decrypts the backup that `source` names into `folder`. Calls `then` with the decrypted file and

@@ -9,7 +9,6 @@ use jiff::Timestamp;
 use knhk_mesh::Mesh;
 use knhk_mesh::config_file::NodeConfig;
 use knhk_mesh::config_file::sections::Backup;
-use knhk_mesh::health::Claims;
 use knhk_mesh::storage::backup::Keys;
 use knhk_mesh_core::backoff::Backoff;
 use tokio::sync::oneshot;
@@ -26,6 +25,17 @@ use crate::failure::{Failure, Local};
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(900));
 /// How long a backup waits for a node that is not ready, as after its start.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
+
+const INCOMPLETE: &str = "the newest one is incomplete";
+const INCOMPLETE_HELP: &str = "the log says what it lacks; this ends with the next complete one";
+
+/// The state of the backups after a look at the bucket.
+struct Round {
+    /// The time until the next backup is due.
+    pause: Duration,
+    /// Whether the newest scheduled backup is complete.
+    is_complete: bool,
+}
 
 pub(crate) struct Schedule(Option<(oneshot::Sender<()>, JoinHandle<()>)>);
 
@@ -88,8 +98,9 @@ impl Scheduler {
             let result = self.back_up_if_due(pending).await;
             pending.abort().await;
             let pause = match result {
-                Ok(pause) => {
-                    self.mesh.report_backups(None);
+                Ok(Round { pause, is_complete }) => {
+                    let problem = (INCOMPLETE.into(), INCOMPLETE_HELP.into());
+                    self.mesh.report_backups(if is_complete { None } else { Some(problem) });
                     backoff.reset();
                     pause
                 }
@@ -103,9 +114,9 @@ impl Scheduler {
         }
     }
 
-    /// Makes a backup if one is due, and returns the time until the next. The time of the last one
-    /// comes from the bucket, so a restart neither adds nor delays a backup.
-    async fn back_up_if_due(&self, pending: &mut PendingUpload) -> Result<Duration, Failure> {
+    /// Makes a backup if one is due. The time of the last one comes from the bucket, so a restart
+    /// neither adds nor delays a backup.
+    async fn back_up_if_due(&self, pending: &mut PendingUpload) -> Result<Round, Failure> {
         let began = Instant::now();
         // The secret and the credentials are read each time, so that they can be replaced.
         let (url, keys) = (self.url.clone(), self.keys.clone());
@@ -117,14 +128,19 @@ impl Scheduler {
             .and_then(|one| one.name.as_ref())
             .and_then(|name| Duration::try_from(Timestamp::now().duration_since(name.at)).ok());
         let left = age.and_then(|age| self.interval().checked_sub(age));
-        let pause = match left.zip(last) {
+        let round = match left.zip(last) {
             // A backup that the current secret cannot decrypt does not count.
-            Some((left, last)) if bucket.decryptor(last).await?.is_ok() => left,
+            Some((left, last)) if bucket.decryptor(last).await?.is_ok() => {
+                let is_complete = last.name.as_ref().is_some_and(|name| name.is_complete);
+                Round { pause: left, is_complete }
+            }
             _ => {
                 let at = names::time_after(before.first().and_then(|one| one.name.as_ref()));
-                self.back_up(&bucket, &owner, at, pending).await?;
+                let is_complete = self.back_up(&bucket, &owner, at, pending).await?;
                 // Backups that take longer than the interval must not follow without a pause.
-                self.interval().saturating_sub(began.elapsed()).max(self.interval() / 10)
+                let pause =
+                    self.interval().saturating_sub(began.elapsed()).max(self.interval() / 10);
+                Round { pause, is_complete }
             }
         };
         let deleted = bucket
@@ -137,16 +153,17 @@ impl Scheduler {
         if deleted > 0 {
             tracing::info!(deleted, "old backups deleted");
         }
-        Ok(pause)
+        Ok(round)
     }
 
+    /// Returns whether the backup is complete.
     async fn back_up(
         &self,
         bucket: &Bucket,
         owner: &Owner,
         at: Timestamp,
         pending: &mut PendingUpload,
-    ) -> Result<(), Failure> {
+    ) -> Result<bool, Failure> {
         let Some(folder) = self.folder.clone() else {
             let help = "start the node with --data-dir";
             return Err(Failure::new(Local::DataDir, &"the node has no data folder", help));
@@ -160,24 +177,23 @@ impl Scheduler {
         let failed = |why: &dyn std::fmt::Display| {
             Failure::new(Local::Backup, why, "the data folder needs space for a copy of the backup")
         };
-        let health = self.mesh.health().await.map_err(|why| failed(&why))?;
         let staged = blocking(move || Staged::new(&folder, "schedule")).await?;
         let done = self.mesh.back_up_with(staged.path(), Keys::Included).await;
         let file = blocking(move || staged.take()).await?;
         let done = done.map_err(|why| failed(&why))?;
         let file = file.map_err(|error| unreadable(&error))?;
-        let has_claims =
-            (done.claims.is_some() || health.claims == Claims::Off) && done.lost_tasks == 0;
-        let (could_write, files_missing) = (health.can_write, done.files_missing);
-        let snapshot =
-            Snapshot { file, at, is_scheduled: true, could_write, has_claims, files_missing };
-        let Uploaded { url, bytes, is_complete } =
+        let gaps = done.gaps();
+        let snapshot = Snapshot { file, at, is_scheduled: true, is_complete: gaps.is_empty() };
+        let Uploaded { url, bytes } =
             bucket.upload_snapshot(owner, snapshot, pending, &ProgressBar::hidden()).await?;
+
         let to = url.as_str();
-        match is_complete {
-            true => tracing::info!(to, bytes, "backed up"),
-            false => tracing::warn!(to, bytes, files_missing, has_claims, "backed up partially"),
+        if gaps.is_empty() {
+            tracing::info!(to, bytes, "backed up");
+        } else {
+            let (lacks, help) = (gaps.to_string(), gaps.remedy());
+            tracing::warn!(to, bytes, lacks, help, "backed up partially");
         }
-        Ok(())
+        Ok(gaps.is_empty())
     }
 }

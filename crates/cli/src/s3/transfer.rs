@@ -60,18 +60,13 @@ pub(super) struct Snapshot {
     pub(super) file: (File, u64),
     pub(super) at: Timestamp,
     pub(super) is_scheduled: bool,
-    /// Whether the node accepted writes. If not, it may have lacked records.
-    pub(super) could_write: bool,
-    /// Whether the file has all claims and tasks, or the mesh has none.
-    pub(super) has_claims: bool,
-    pub(super) files_missing: u64,
+    pub(super) is_complete: bool,
 }
 
 /// A [`Snapshot`] in the bucket.
 pub(super) struct Uploaded {
     pub(super) url: String,
     pub(super) bytes: u64,
-    pub(super) is_complete: bool,
 }
 
 impl Bucket {
@@ -83,12 +78,11 @@ impl Bucket {
         pending: &mut PendingUpload,
         bar: &ProgressBar,
     ) -> Result<Uploaded, Failure> {
-        let Snapshot { file, at, is_scheduled, could_write, has_claims, files_missing } = snapshot;
-        let is_complete = could_write && has_claims && files_missing == 0;
+        let Snapshot { file, at, is_scheduled, is_complete } = snapshot;
         let name = Name { at, node: names::short(&owner.id).into(), is_scheduled, is_complete };
         let path = self.folder_of(owner).join(name.to_string());
         let bytes = self.upload(file, &path, pending, bar).await?;
-        Ok(Uploaded { url: self.url(&path), bytes, is_complete })
+        Ok(Uploaded { url: self.url(&path), bytes })
     }
 
     /// Encrypts `file` into the object at `path`, and returns the size of that.

@@ -11,7 +11,7 @@ use clap::error::ErrorKind;
 use serde_json::json;
 
 use crate::failure::{Code, Failure, exit};
-use crate::output::{failed, stdout};
+use crate::output::{eprint, failed, stdout};
 use commands::Cli;
 
 /// Runs the command that `arguments` name, and returns the exit code.
@@ -22,18 +22,38 @@ pub(crate) fn run(arguments: Vec<OsString>) -> ExitCode {
         Ok(cli) => return cli.run(),
         Err(error) => error,
     };
+
+    let text = error.render().to_string();
+    let masked = without_secrets(&text);
     match error.kind() {
         ErrorKind::DisplayVersion if json => match stdout::print_line(&version()) {
             Ok(()) => ExitCode::SUCCESS,
             Err(failure) => failed(&failure, json),
         },
-        _ if json && error.use_stderr() => failed(&usage_error(&error.render().to_string()), json),
+        _ if json && error.use_stderr() => failed(&usage_error(&masked), json),
+        _ if error.use_stderr() && masked != text => {
+            eprint(&masked);
+            ExitCode::from(exit::WRONG_USAGE)
+        }
         _ => {
             // If nobody reads the text, this is no failure.
             let _ = error.print();
             ExitCode::from(if error.use_stderr() { exit::WRONG_USAGE } else { 0 })
         }
     }
+}
+
+/// Shortens the invitations and tokens in an error, which quotes the argument that it refuses, and
+/// may end up in a log.
+fn without_secrets(text: &str) -> String {
+    let mut masked = text.to_owned();
+    for word in text.split(|c: char| !c.is_ascii_alphanumeric()) {
+        // They all begin with `knhk`, and are longer than any word of a help text.
+        if word.len() > 32 && word[..4].eq_ignore_ascii_case("knhk") {
+            masked = masked.replace(word, &format!("{}...", &word[..6]));
+        }
+    }
+    masked
 }
 
 /// Whether the arguments ask for JSON. They are scanned here, because clap returns no matches after

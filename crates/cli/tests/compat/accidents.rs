@@ -151,6 +151,11 @@ fn rights_stay_in_tokens_passes_and_invitations() {
         write("lint/allowed").unwrap();
         assert_eq!(write("other"), Err("denied".into()));
 
+        // A stored token reads beyond its rights, as it always did.
+        kim.tell(&["set", "other", "x", "--timeout", "1m"]);
+        let get = knhk_mesh_gateway::Request::new(knhk_mesh_gateway::Method::GET, "/v1/keys/other");
+        ask(&kim, get.header("authorization", &bearer)).unwrap();
+
         let max = old.up("max", Some(&kim));
         max.tell(&["set", "max/allowed", "x", "--timeout", "1m"]);
         kim.await_value("max/allowed", "x");
@@ -221,15 +226,16 @@ fn the_list_of_unmerged_work_stays_a_problem() {
 }
 
 #[test]
-fn a_backup_warns_that_it_lacks_the_list_of_unmerged_work() {
+fn a_backup_fails_if_it_lacks_the_list_of_unmerged_work() {
     for old in all() {
         let lines = unmerged(&old).as_array().unwrap().len();
         let ray = old.up("ray", None);
         await_unmerged_problem(&ray);
 
-        let warning = text(&ray.ask(&["backup", &old.folder.at("first")]).stderr);
-        assert!(warning.contains("of unmerged.jsonl"), "{warning}");
-        assert_eq!(ray.json(&["backup", &old.folder.at("second")])["unmerged"], lines);
+        let incomplete = ray.ask(&["backup", &old.folder.at("first"), "-o", "json"]);
+        assert_eq!(incomplete.status.code(), Some(3));
+        assert!(text(&incomplete.stderr).contains("of unmerged.jsonl"));
+        assert_eq!(knhk_mesh_testkit::json(&incomplete.stdout)["unmerged"], lines);
     }
 }
 

@@ -267,7 +267,7 @@ const ROWS: &[Row] = &[
         "token-create",
         "token create t-N --allow pub:t --data-dir A",
         "token url id agent rights created_ms until_ms session",
-        "token create t --allow read:t --data-dir A",
+        "token create t --allow look:t --data-dir A",
         2,
         "usage",
     ),

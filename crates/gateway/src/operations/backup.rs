@@ -6,6 +6,7 @@ use knhk_mesh::Stopped;
 use knhk_mesh::storage::backup::{BackupError, Keys};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 
 use crate::error::{Code, Error};
 use crate::operation::{Call, JsonBody, Needs, operation};
@@ -18,13 +19,13 @@ use crate::operation::{Call, JsonBody, Needs, operation};
 pub struct Backup {
     /// The absolute path, because a node and its clients have different working directories.
     pub file: String,
-    /// Whether the file also holds the keys of the node and the operator, which are secrets.
+    /// Whether the file also holds the operator's key. It always has that of the node.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub with_keys: bool,
 }
 
 impl Backup {
-    /// Returns a backup into `file`, with or without the keys.
+    /// Returns a backup into `file`, with or without the operator's key.
     #[must_use]
     pub fn new(file: impl Into<String>, with_keys: bool) -> Self {
         Backup { file: file.into(), with_keys }
@@ -45,7 +46,7 @@ pub struct BackedUp {
     pub incarnation: u64,
     /// The number of claims; null if no leader answered and the node has no log of them.
     pub claims: Option<u64>,
-    /// Whether the file holds the keys.
+    /// Whether the file holds the operator's key, if the node has that.
     pub with_keys: bool,
     /// The number of files in it. Those with the same bytes count as one.
     pub files: u64,
@@ -58,12 +59,13 @@ pub struct BackedUp {
 }
 
 operation! {
-    /// Writes a backup into a new file.
+    /// Writes a backup into a new file, which is a secret. If it is incomplete, the file stays, and
+    /// the error `unavailable` describes it as `backup`.
     BackUp {
         route: post("/v1/backup"),
         body: { backup: Backup },
         answer: BackedUp,
-        errors: [Conflict, NoStore, Output, Busy, DiskFailed],
+        errors: [Conflict, NoStore, Output, Busy, DiskFailed, Unavailable],
         needs: Needs::Socket,
         handler: back_up,
     }
@@ -74,9 +76,9 @@ async fn back_up(BackUp { backup }: BackUp, call: Call) -> Result<BackedUp, Erro
     if !Path::new(&file).is_absolute() {
         return Err(Error::usage("file has to be the absolute path of the new file"));
     }
-    let keys = if with_keys { Keys::Included } else { Keys::LeftOut };
+    let keys = if with_keys { Keys::Included } else { Keys::OfNode };
     let done = call.node.back_up_with(&file, keys).await.map_err(|error| failed(&error))?;
-    Ok(BackedUp {
+    let answer = BackedUp {
         file,
         records: done.own.records,
         incarnation: done.own.incarnation.0,
@@ -86,7 +88,15 @@ async fn back_up(BackUp { backup }: BackUp, call: Call) -> Result<BackedUp, Erro
         files_missing: done.files_missing,
         lost_tasks: done.lost_tasks,
         unmerged: done.unmerged,
-    })
+    };
+
+    let gaps = done.gaps();
+    if !gaps.is_empty() {
+        let error =
+            Error::with_code(Code::Unavailable, BackupError::Incomplete(gaps), &gaps.remedy());
+        return Err(error.with(&json!({ "backup": answer })));
+    }
+    Ok(answer)
 }
 
 fn failed(error: &BackupError) -> Error {

@@ -1,41 +1,54 @@
 //! Writes the backup of a running node.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use knhk_mesh_base::future::{BoxFuture, boxed};
-use knhk_mesh_core::identity::{NodeId, Scope};
+use knhk_mesh_core::admission::Pass;
+use knhk_mesh_core::identity::{Keypair, NodeId, Scope};
 use knhk_mesh_core::membership::Presence;
 use knhk_mesh_core::node::Node;
+use tokio::time::timeout;
 
 use super::Mesh;
 use super::backup_files::needed_contents;
+use crate::admission::Membership;
 use crate::error::Stopped;
 use crate::fs::blocking;
 use crate::fs::new_file::NewFile;
+use crate::health::Problem;
 use crate::leaders::recovery::backup::{SaveError, save_claims};
-use crate::storage::backup::{BackupError, Contents, Keys, Summary, own_records};
+use crate::storage::backup::{BackupError, Contents, Gaps, Keys, Summary, own_records};
 use crate::storage::packed::PackedFiles;
 use crate::storage::restored::Note;
 
 /// The node task encodes about this many bytes of records before it does other work.
 const BYTES_PER_TURN: usize = 256 << 10;
+/// How long a backup waits for a node that has just started to catch up with its peers.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// # Backups
 impl Mesh {
     /// Writes the new file `to`, with the records of this node and of all others, its direct
-    /// messages, the claims and the files, but without keys: see [`Mesh::back_up_with`]. It has
-    /// every write that was acknowledged before. [`crate::storage::backup::restore`] restores it.
+    /// messages, the claims, the files and [its key](Keys::OfNode), so the file is a secret. It has
+    /// every write that was acknowledged before. [`crate::storage::backup::restore_with_keys`]
+    /// restores it.
     ///
     /// # Errors
-    /// [`BackupError`]; no file is left behind.
+    /// [`BackupError::Incomplete`] if the file lacks something. Other errors leave no file behind.
     pub async fn back_up(&self, to: impl Into<PathBuf>) -> Result<Summary, BackupError> {
-        Ok(self.back_up_with(to, Keys::LeftOut).await?.own)
+        let contents = self.back_up_with(to, Keys::OfNode).await?;
+        if !contents.gaps().is_empty() {
+            return Err(BackupError::Incomplete(contents.gaps()));
+        }
+        Ok(contents.own)
     }
 
-    /// Does what [`Mesh::back_up`] does, with or without the keys, and says what the file holds.
-    /// The claims are those of the leader, or those in this node's log if no leader answers.
+    /// Does what [`Mesh::back_up`] does, with a choice of keys, and says what the file holds and
+    /// [lacks](Contents::gaps). The claims are those of the leader, or those in this node's log if
+    /// no leader answers.
     ///
     /// # Errors
     /// [`BackupError`]; no file is left behind.
@@ -63,6 +76,7 @@ impl Mesh {
             let failed = |reason: String| BackupError::Io { path: to.clone(), reason };
             let new = NewFile::named(&to).map_err(|error| failed(error.to_string()))?;
             let part = new.temporary().to_owned();
+            let lacks_records = self.may_lack_records().await.map_err(stopped)?;
             let pause = self.inner.blobs.store.as_ref().map(|store| store.pause_removal());
             // The claims come first, so that the backup has every write that preceded a claim's
             // completion.
@@ -91,12 +105,15 @@ impl Mesh {
             let node = self.node_id();
             let mesh = self.mesh_id();
 
-            let mut contents =
-                Contents::new(node, mesh, summary, &note.head(), keys == Keys::Included);
-            contents.lost_tasks = note.claims.as_ref().map_or(0, |saved| saved.tasks.lost);
-            contents.unmerged = self.report_unmerged();
+            let gaps = self.gaps(&note, lacks_records);
+            let contents = Contents::new(node, mesh, summary, &note.head(), keys != Keys::LeftOut);
             let pack = move || {
-                let files = PackedFiles::gather(&folder, &trust.keypair, mesh, &messages, keys)?;
+                let mut files =
+                    PackedFiles::gather(&folder, &trust.keypair, mesh, &messages, keys)?;
+                files.set_gaps(gaps);
+                if let (Keys::OfNode, Some(operator)) = (keys, &trust.operator) {
+                    pack_admin_pass(&mut files, &folder, operator)?;
+                }
                 files.add_to(new.temporary(), note.content()).map_err(io::Error::other)?;
                 drop((files, staged));
                 // The running node has changed since, so the list of files comes from the backup's
@@ -112,7 +129,7 @@ impl Mesh {
                 blocking(move || new.finish()).await.map(|()| head)
             };
             match finish.await {
-                Ok(head) => Ok(contents.with_files(head)),
+                Ok(head) => Ok(contents.with_gaps(gaps).with_files(head)),
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
                     Err(BackupError::Exists { path: to })
                 }
@@ -121,14 +138,30 @@ impl Mesh {
         })
     }
 
-    /// Returns the number of lines in `unmerged.jsonl`, and warns that a backup lacks them.
-    fn report_unmerged(&self) -> u64 {
-        let lines = self.inner.leaders.voters.superseded.unmerged.lines();
-        if lines > 0 {
-            let help = "until all its lines are merged, keep a copy of it and of `unmerged/`";
-            tracing::warn!(target: "knhk_mesh", lines, help, "the backup lacks unmerged.jsonl");
-        }
-        lines
+    /// Whether the peers may have values that this node lacks. One that has just started gets a
+    /// moment to catch up.
+    async fn may_lack_records(&self) -> Result<bool, Stopped> {
+        let Ok(caught_up) = timeout(CATCH_UP_TIMEOUT, self.until_caught_up()).await else {
+            return Ok(true);
+        };
+        caught_up?;
+
+        let health = self.health().await?;
+        let status = self.status().await?;
+        let is_behind = health.problems.iter().any(|it| matches!(it, Problem::Behind { .. }));
+        let is_filling = health.initial_sync().is_some() && status.links > 0 && !status.converged;
+        Ok(!health.can_write || is_behind || is_filling)
+    }
+
+    /// What a backup with `note` lacks, besides files.
+    fn gaps(&self, note: &Note, lacks_records: bool) -> Gaps {
+        let leaders = &self.inner.leaders;
+        let mut gaps = Gaps::default();
+        gaps.tasks = note.claims.as_ref().map_or(0, |saved| saved.tasks.lost);
+        gaps.unmerged = leaders.voters.superseded.unmerged.lines();
+        gaps.queues = note.claims.is_none() && leaders.context.announced("").is_some();
+        gaps.records = lacks_records;
+        gaps
     }
 
     /// Exports all records of other nodes as messages. Also returns whether this node is the only
@@ -165,4 +198,17 @@ impl Mesh {
         }
         Ok((messages, is_alone))
     }
+}
+
+/// Makes the restored node an admin. Without the operator's key, it could not recover its queues,
+/// and as the only member it would never write again.
+fn pack_admin_pass(files: &mut PackedFiles, folder: &Path, operator: &Keypair) -> io::Result<()> {
+    let Some(mut membership) = Membership::read(folder).map_err(io::Error::other)? else {
+        return Ok(());
+    };
+
+    let node = membership.pass.terms().node;
+    membership.pass = Pass::for_admin(operator, None, &membership.mesh_id(), node);
+    files.set_membership(membership.to_file());
+    Ok(())
 }

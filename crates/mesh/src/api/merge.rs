@@ -30,6 +30,22 @@ const CONTENT_MISSING: &str = "its long body or result is missing or damaged in 
     `unmerged` beside the file, and the mesh lacks it too";
 
 impl Mesh {
+    /// Whether this node has a log that the mesh has replaced, and that is not merged or listed
+    /// yet.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_superseded_log(&self) -> bool {
+        let voters = &self.inner.leaders.voters;
+        for scope in knhk_mesh_core::identity::Scope::ALL {
+            let Some(voter) = voters.voter(scope) else { continue };
+            let own = &voter.log.owner.group;
+            if voters.context.announced(&own.region).is_some_and(|known| known.group != *own) {
+                return true;
+            }
+        }
+        !voters.superseded.is_empty()
+    }
+
     /// Merges the `unmerged.jsonl` of any node of this mesh, or that file in the folder `path`. Its
     /// results and done claims are taken over, and its unfinished tasks are added. A second call
     /// changes nothing. `operator` is needed unless this node is an admin or holds that key.

@@ -3,7 +3,7 @@
 
 use super::{Quota, QuotaKind};
 
-/// Something that puts data or availability at risk. `status --check` ignores it.
+/// Something that puts data or availability at risk. Only the initial sync fails `status --check`.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Warning {

@@ -1,5 +1,5 @@
 //! Backups, and how to restore them. A backup holds the records of its node and of all others, the
-//! node's direct messages, the claims, the files, and on request the keys. Its store is marked as
+//! node's direct messages, the claims, the files, and the key of the node. Its store is marked as
 //! outdated. A node that starts with a marked store gets its newest records back from its peers
 //! before it writes, like a node that lost its data folder. So an old backup can neither fork the
 //! node's chain nor reset a counter.
@@ -22,14 +22,15 @@ use std::path::Path;
 use knhk_mesh_core::identity::Signer;
 pub(crate) use knhk_mesh_store::backup::*;
 pub use knhk_mesh_store::backup::{
-    BackupError, Contents, Keys, RestoreError, Summary, Trust, inspect, restore, restore_queues,
+    BackupError, Contents, Gaps, Keys, RestoreError, Summary, Trust, inspect, restore,
+    restore_queues,
 };
 
 use super::database;
 use crate::admission::Membership;
 use crate::fs::key_file::{self, KEY_FILE};
 
-/// Restores a backup that has [`Keys::Included`] in `folder`, which need not exist. Keys that are
+/// Restores a backup that has the key of its node in `folder`, which need not exist. Keys that are
 /// there already have to be those of the same node and mesh.
 ///
 /// # Errors

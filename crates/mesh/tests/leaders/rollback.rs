@@ -109,7 +109,7 @@ async fn a_voter_goes_on_without_its_learner_and_merges_that_copy_when_it_return
     let began = Instant::now();
     roll_back(&mut cluster, 0, &before, false).await;
     let cloud = cluster.nodes[0].clone();
-    assert!(work(&cloud, "meanwhile").await < fence && began.elapsed() >= seconds(5));
+    assert!(work(&cloud, "meanwhile").await > fence && began.elapsed() >= seconds(5));
     let is_told = |it: String| it.contains("not compared with that of n1");
     eventually(|| async { copies(&cloud).await.unwrap().warning.is_some_and(is_told) }).await;
 
@@ -124,6 +124,22 @@ async fn a_voter_goes_on_without_its_learner_and_merges_that_copy_when_it_return
     cluster.kill(0).await;
     ada.recover_leaders(None).await.unwrap();
     assert!(has_work(&ada, "meanwhile").await, "the learner has the new log");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lone_voter_issues_no_fence_twice_however_often_its_disk_goes_back() {
+    let mut cluster = Cluster::new("A", 1, 1).await;
+    work(&cluster.nodes[0], "old").await;
+    let before = snapshot(&mut cluster, 0).await;
+
+    let mut last = work(&cluster.nodes[0], "lost").await;
+    for _ in 0..2 {
+        sleep(seconds(1)).await;
+        roll_back(&mut cluster, 0, &before, false).await;
+        let fence = work(&cluster.nodes[0], "lost").await;
+        assert!(fence > last, "{fence} follows {last}");
+        last = fence;
+    }
 }
 
 #[tokio::test(start_paused = true)]

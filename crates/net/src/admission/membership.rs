@@ -84,6 +84,13 @@ impl Membership {
         written.map_err(|source| AdmissionError::Io { path, source })
     }
 
+    /// The file that [`Membership::write`] would write.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn to_file(&self) -> Vec<u8> {
+        self.encode()
+    }
+
     pub(crate) fn encode(&self) -> Vec<u8> {
         [self.genesis.encode(), self.pass.encode()].concat()
     }

@@ -45,7 +45,7 @@ pub(crate) struct Options {
     /// gossip prefers
     #[arg(long)]
     explain: bool,
-    /// Exit with code 1 if there is a problem
+    /// Exit with code 1 if there is a problem, or if the node is not ready yet
     #[arg(long)]
     check: bool,
     #[command(flatten)]
@@ -248,11 +248,18 @@ fn partition(status: &Status) -> &'static str {
     "partitioned: too few members answer. Their writes and this node's merge when they are back\n"
 }
 
-/// Fails if the node has a problem.
+/// Fails if the node has a problem or is not ready, so that a rollout may go on after a success.
 fn check(status: &Status) -> Result<(), Failure> {
     let codes: Vec<_> = status.problems.iter().map(|problem| &problem.code[..]).collect();
     let message = match codes[..] {
-        [] => return Ok(()),
+        [] if status.health.ready => return Ok(()),
+        [] => {
+            let sync = status.warnings.iter().find(|warning| warning.code == "initial_sync");
+            let cause = sync.map(|warning| format!(": {}", warning.message)).unwrap_or_default();
+            let message = format!("the node is not ready{cause}");
+            let help = "keep the other machines running, and check again";
+            return Err(Failure::new(Local::Unhealthy, &message, help));
+        }
         [code] => format!("the node has a problem: {code}"),
         _ => format!("the node has {} problems: {}", codes.len(), codes.join(", ")),
     };
@@ -363,6 +370,18 @@ mod tests {
         let mut refused = sample();
         refused["state"] = "refused".into();
         assert!(shown(&refused).starts_with("ada is NOT a member"));
+    }
+
+    #[test]
+    fn the_check_fails_until_the_node_is_ready() {
+        let mut syncing = sample();
+        syncing["problems"] = json!([]);
+        check(&from_value(syncing.clone()).unwrap()).unwrap();
+
+        syncing["health"]["ready"] = false.into();
+        syncing["warnings"] = json!([{ "code": "initial_sync", "message": "it lacks the tasks" }]);
+        let failure = check(&from_value(syncing).unwrap()).unwrap_err();
+        assert_eq!(failure.message, "the node is not ready: it lacks the tasks");
     }
 
     #[test]

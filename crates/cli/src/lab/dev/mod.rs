@@ -391,8 +391,10 @@ fn first_update(report: &Report, control: &Control, plan: &Plan) -> Result<(), F
             "commands do not work: {why}; choose another socket with --control-socket PATH\n"
         ));
     }
-    if let Control::Open { page: Some(page), .. } = control {
-        out.push_str(&format!("\nTo see the mesh, open {page}\n"));
+    if let Control::Open { page: Some(page), flag } = control {
+        let is_terminal = std::io::IsTerminal::is_terminal(&std::io::stdout());
+        let url = is_terminal.then_some(page.as_str());
+        out.push_str(&crate::node::serving::how_to_see_page(url, flag));
     }
     out.push_str("\nTry next:\n");
     if let Control::Open { flag, .. } = control {

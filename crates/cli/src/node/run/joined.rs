@@ -15,6 +15,8 @@ use crate::failure::{Failure, Local, exit};
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// A refusal counts after this time, because other members may still accept the node.
 const REFUSAL_GRACE: Duration = Duration::from_secs(2);
+/// How long a retired node may take to list the tasks and claims of its log.
+const LISTING_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Returns false if the node was retired. It has then handed over its records and stopped, and the
@@ -26,14 +28,7 @@ pub(super) async fn confirm(mesh: &Mesh, folder: Option<&Path>) -> Result<bool, 
     let help = match exclusion(mesh).await {
         None => return Ok(true),
         Some(Problem::Retired) => {
-            let is_sending = |status: knhk_mesh_core::node::Status| {
-                status.phase != Phase::Denied && status.links > 0
-            };
-            while mesh.status().await.is_ok_and(is_sending) {
-                sleep(POLL_INTERVAL).await;
-            }
-            mesh.vanish().await;
-            former_member::mark(folder, true).await;
+            end_retired(mesh, folder).await;
             return Ok(false);
         }
         Some(Problem::Frozen) => {
@@ -50,6 +45,24 @@ pub(super) async fn confirm(mesh: &Mesh, folder: Option<&Path>) -> Result<bool, 
     mesh.vanish().await;
     Err(Failure::new(Local::Admission, &"the mesh refuses this node", help)
         .with_exit_code(exit::DENIED))
+}
+
+/// Stops a retired node, once it has handed over its records and listed its tasks and claims.
+pub(crate) async fn end_retired(mesh: &Mesh, folder: Option<&Path>) {
+    let is_sending =
+        |status: knhk_mesh_core::node::Status| status.phase != Phase::Denied && status.links > 0;
+    while mesh.status().await.is_ok_and(is_sending) {
+        sleep(POLL_INTERVAL).await;
+    }
+
+    // A list that cannot be written now is written at the next start.
+    let began = Instant::now();
+    while mesh.has_superseded_log() && began.elapsed() < LISTING_TIMEOUT {
+        sleep(POLL_INTERVAL).await;
+    }
+
+    mesh.vanish().await;
+    former_member::mark(folder, true).await;
 }
 
 /// Waits until a member answers a request, which it does only for members, or refuses the node.

@@ -12,6 +12,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{ExitCode, Stdio};
 
+use clap::ValueEnum as _;
 use serde_json::Value as Json;
 
 use super::Up;
@@ -43,8 +44,8 @@ pub(super) fn start(
     let mut file = options.open(&path).map_err(failed)?;
     let begin = file.metadata().map_err(failed)?.len();
     let mut command = up.command(entry, true).map_err(failed)?;
-    if !greeter.invites {
-        command.arg("--no-invitation");
+    if let Some(secrets) = greeter.secrets.to_possible_value() {
+        command.args(["--secrets", secrets.get_name()]);
     }
     if !has_log_format {
         // The log is for people.
@@ -61,8 +62,11 @@ pub(super) fn start(
         BufReader::new(output).read_line(&mut line).map_err(failed)?;
     }
     match serde_json::from_str::<Greeting>(&line) {
-        Ok(greeting) => greeter.print(&greeting).map(|()| ExitCode::SUCCESS),
-        Err(_) => {
+        Ok(greeting) if !greeting.retired => greeter.print(&greeting).map(|()| ExitCode::SUCCESS),
+        ended => {
+            if let Ok(greeting) = ended {
+                greeter.print(&greeting)?;
+            }
             let code = child.wait().map_err(failed)?.code().unwrap_or_default();
             let mut output_text = String::new();
             file.seek(SeekFrom::Start(begin)).map_err(failed)?;

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use clap::ValueEnum;
 use indicatif::ProgressBar;
 use knhk_mesh::admission::{Grant, Invitation, InvitationLine, InviteError};
 use knhk_mesh::config_file::NodeConfig;
@@ -14,8 +15,19 @@ use super::options::Options;
 use crate::control::service_mark::ServiceMark;
 use crate::control::{OPERATOR_FILE, former_member, running, socket};
 use crate::failure::{Code, Failure, Local};
+use crate::node::run::joined::end_retired;
+use crate::node::serving;
 use crate::output::formatting::{rights_in_words, seconds_until};
 use crate::output::stdout;
+
+/// The secrets that a greeting has.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
+pub(super) enum Secrets {
+    None,
+    Page,
+    Invitation,
+    Both,
+}
 
 /// The node, as the one line of JSON describes it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -24,7 +36,7 @@ pub(super) struct Greeting {
     node: String,
     mesh: String,
     addresses: Vec<String>,
-    /// For further machines. Null if this node does not know one.
+    /// For further machines. Null unless it was asked for, and this node may invite.
     invitation: Option<String>,
     /// When it expires, in milliseconds since 1970.
     #[serde(default)]
@@ -37,14 +49,14 @@ pub(super) struct Greeting {
     advice: Option<String>,
     /// The number of members that may invite others.
     inviters: usize,
-    /// The address of the page, with the token.
+    /// The address of the page. Only a terminal gets it with the token.
     page: Option<String>,
     /// Unambiguous names of the absent members that have the same name as this node.
     #[serde(default)]
     absent_namesakes: Vec<String>,
-    /// Whether the node knows already that it was retired.
+    /// Whether the node was retired. It has then stopped, and the command fails.
     #[serde(default)]
-    retired: bool,
+    pub(super) retired: bool,
     /// Whether the node leaves the mesh when it stops.
     #[serde(default)]
     ephemeral: bool,
@@ -68,14 +80,12 @@ pub(crate) struct Greeter {
     pub(super) json: bool,
     /// Whether the node became a member just now.
     pub(super) is_new: bool,
-    /// Whether the greeting has an invitation. Otherwise none is made.
-    pub(super) invites: bool,
+    /// An invitation is made only if the greeting has it.
+    pub(super) secrets: Secrets,
     /// The node that the data folder held before this start.
     pub(super) former: Option<NodeId>,
     /// Whether it was started with an invitation.
     pub(super) is_invited: bool,
-    /// The invitation that it used, if others may use it as well.
-    pub(super) joined_with: Option<Invitation>,
     pub(super) folder: PathBuf,
     pub(super) options: Options,
     /// The spinner that is shown until the greeting.
@@ -129,7 +139,7 @@ impl Greeter {
             invitation_addresses: line.as_ref().map(InvitationLine::addresses).unwrap_or_default(),
             advice: line.as_ref().and_then(InvitationLine::advice),
             inviters: mesh.inviters().await.map_or(0, |inviters| inviters.len()),
-            page,
+            page: page.map(|url| self.page_address(url)),
             retired: mesh.is_retired().await == Ok(true),
             ephemeral: mesh.is_ephemeral().await == Ok(true),
             admin: mesh.admins().await.is_ok_and(|admins| admins.contains(&mesh.node_id())),
@@ -138,12 +148,39 @@ impl Greeter {
             first_of_region: if self.is_new { region_if_first(mesh).await } else { None },
             warnings,
         };
+        if greeting.retired {
+            return self.refuse_retired(mesh, &greeting).await;
+        }
         self.print(&greeting)
+    }
+
+    /// Lets a retired node hand over its last work, stops it, and fails.
+    async fn refuse_retired(&self, mesh: &Mesh, greeting: &Greeting) -> Result<(), Failure> {
+        end_retired(mesh, Some(&self.folder)).await;
+        self.print(greeting)?;
+
+        let flag = running::selecting_flag(&socket::in_folder(&self.folder));
+        let mut help = format!("to come back, run `knhk-mesh join INVITATION{flag}`");
+        let unmerged = self.folder.join("unmerged.jsonl");
+        if unmerged.exists() {
+            let file = unmerged.display();
+            help += &format!(". {file} has its tasks and claims, for `knhk-mesh leaders merge`");
+        }
+        let message = format!("{} was retired, and is not a member", greeting.name);
+        Err(Failure::new(Code::Denied, &message, &help))
+    }
+
+    /// The `url` of the page, without its token if the greeting must not have that.
+    fn page_address(&self, url: String) -> String {
+        match (self.secrets, url.split_once('#')) {
+            (Secrets::None | Secrets::Invitation, Some((address, _))) => address.into(),
+            _ => url,
+        }
     }
 
     /// The invitation of the greeting. Fails if the node was denied for good.
     async fn invitation(&self, mesh: &Mesh) -> Result<Option<Invitation>, Failure> {
-        let made = if self.invites {
+        let made = if matches!(self.secrets, Secrets::Invitation | Secrets::Both) {
             mesh.invite(Grant::default()).await
         } else if is_removed(mesh).await {
             Err(InviteError::Denied)
@@ -153,10 +190,9 @@ impl Greeter {
 
         match made {
             Ok(invitation) => Ok(Some(invitation)),
-            Err(InviteError::NotAnInviter | InviteError::NotNeeded) => {
-                Ok(self.invitation_to_pass_on(mesh))
+            Err(InviteError::NotAnInviter | InviteError::NotNeeded | InviteError::Frozen) => {
+                Ok(None)
             }
-            Err(InviteError::Frozen) => Ok(None),
             // It keeps running for a moment, to hand over what it wrote last.
             Err(InviteError::Denied) if mesh.is_retired().await == Ok(true) => Ok(None),
             // It keeps running, because the denial may be revoked.
@@ -176,20 +212,15 @@ impl Greeter {
         }
     }
 
-    /// The invitation with which this node has joined, unless it has expired or limits rights.
-    fn invitation_to_pass_on(&self, mesh: &Mesh) -> Option<Invitation> {
-        let invitation = self.joined_with.as_ref()?;
-        if seconds_until(invitation.until.0) == 0 || !mesh.rights().is_all() {
-            return None;
-        }
-        Some(invitation.clone())
-    }
-
     pub(super) fn print(&self, greeting: &Greeting) -> Result<(), Failure> {
         self.progress.finish_and_clear();
         if self.json {
             // A struct of texts and numbers can always be written as JSON.
             return stdout::print_line(&serde_json::to_string(greeting).unwrap_or_default());
+        }
+        if greeting.retired {
+            // The error says it all.
+            return Ok(());
         }
         stdout::print(&greeting.text(self.is_new, self.is_new && !self.is_invited, &self.folder))
     }
@@ -232,12 +263,6 @@ impl Greeting {
     fn text(&self, is_new: bool, founds: bool, folder: &Path) -> String {
         let Greeting { name, invitation, inviters, .. } = self;
         let flag = running::selecting_flag(&socket::in_folder(folder));
-        if self.retired {
-            return format!(
-                "{name} was retired, and is not a member. To come back, run\n\n  knhk-mesh \
-                 down{flag}\n  knhk-mesh join INVITATION{flag}\n"
-            );
-        }
         let founded = founds && folder.join(OPERATOR_FILE).exists();
         let mut text = match (founded, is_new) {
             (true, _) => format!("{name} is up, the first node of a new mesh.\n"),
@@ -264,7 +289,8 @@ impl Greeting {
             text.push_str(&format!("\nBut {warning}.\n"));
         }
         if let Some(page) = &self.page {
-            text.push_str(&format!("\nTo see the mesh, open {page}\n"));
+            let has_token = page.contains('#');
+            text.push_str(&serving::how_to_see_page(has_token.then_some(page.as_str()), &flag));
         }
         if let Some((invitation, until_ms)) = invitation.as_ref().zip(self.invitation_until_ms) {
             let left = knhk_mesh::in_words(Duration::from_secs(seconds_until(until_ms)));

@@ -37,6 +37,7 @@ use crate::node::node_yaml;
 use crate::node::run::{self, Entry, Run};
 use crate::node::service::marking;
 use crate::process::{block_on_current_thread, block_on_node_runtime, host_name};
+use greeting::Secrets;
 pub(crate) use greeting::{Greeter, describe_addresses};
 use invitation::Given;
 use options::Options;
@@ -50,9 +51,9 @@ pub(crate) struct Up {
     /// Leave the node running in the background, and return when it is a member
     #[arg(long)]
     detach: bool,
-    /// Make no invitation. `--detach` passes this on if it would not print one.
-    #[arg(long, hide = true)]
-    no_invitation: bool,
+    /// What the greeting has. `--detach` passes this on, because its process prints into a pipe.
+    #[arg(long, hide = true, value_enum)]
+    secrets: Option<Secrets>,
     #[command(flatten)]
     run: Run,
 }
@@ -151,7 +152,6 @@ fn start_in(
     {
         marking::warn_of_up(&mark, log);
     }
-    let joined_with = entry.invitation().filter(|invitation| invitation.for_many).cloned();
     let progress = progress(entry.invitation(), &config.reach.via);
     if let Some(invitation) = entry.invitation()
         && !is_up
@@ -172,11 +172,10 @@ fn start_in(
     let former = Membership::read(folder).ok().flatten().map(|kept| kept.pass.terms().node);
     let greeter = Greeter {
         json,
-        invites: up.invites(is_new && !is_invited, json),
+        secrets: up.secrets(is_up && json, is_new && !is_invited),
         former,
         is_new,
         is_invited,
-        joined_with,
         folder: folder.into(),
         options,
         progress,
@@ -249,10 +248,19 @@ fn is_new(folder: &Path, entry: &Entry) -> Result<bool, Failure> {
 }
 
 impl Up {
-    /// Whether the greeting has an invitation. JSON always has one. Text may end up in a log, so it
-    /// has one only if the node `founds` a mesh, and prints to a terminal.
-    fn invites(&self, founds: bool, json: bool) -> bool {
-        !self.no_invitation && (json || (founds && io::stdout().is_terminal()))
+    /// The secrets of the greeting. Output may end up in a log, so only a terminal gets the token
+    /// of the page, and the invitation of a node that `founds` a mesh. `up -o json` asks for one.
+    fn secrets(&self, asks_for_invitation: bool, founds: bool) -> Secrets {
+        if let Some(secrets) = self.secrets {
+            return secrets;
+        }
+
+        match (io::stdout().is_terminal(), asks_for_invitation) {
+            (true, _) if asks_for_invitation || founds => Secrets::Both,
+            (true, _) => Secrets::Page,
+            (false, true) => Secrets::Invitation,
+            (false, false) => Secrets::None,
+        }
     }
 
     /// The command of this process without `--detach`, and with the invitation in its environment.

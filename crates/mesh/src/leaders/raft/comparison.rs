@@ -31,6 +31,9 @@ pub(crate) struct Comparison {
     pub(crate) unanswered: Mutex<BTreeSet<NodeKey>>,
     /// Whether the group has gone on with another history, so that this log has to be given up.
     pub(crate) is_outdated: AtomicBool,
+    /// Whether the fences have yet to skip those that a lost part of this log may have issued. No
+    /// comparison rules that out, because the copies may all have been offline at that time.
+    pub(crate) must_skip_fences: AtomicBool,
 }
 
 impl Comparison {
@@ -46,6 +49,8 @@ impl Comparison {
             stage: watch::Sender::new(Stage::Asking),
             agreed: Mutex::new(Some(BTreeSet::new())),
             members_at_start: *members.log_id(),
+            // A group that is being founded has issued none.
+            must_skip_fences: state.table.is_open.into(),
             ..Comparison::default()
         }
     }
