@@ -14,7 +14,7 @@ write_files:
       bootstrap:
         # This name has the addresses of all permanent nodes, ready or not.
         seeds: ["mesh.internal.example.org:9000"]
-      # From `fleet invite --ephemeral`. Otherwise each killed machine counts for the quorum for an hour.
+      # From `fleet invite`. With `--permanent`, each killed machine counts for the quorum for an hour.
       invitation_file: /etc/knhk-mesh/invitation
       # Point the health check of the group at /livez. With /readyz, it would replace every machine
       # while the permanent nodes have no majority. But /livez does not tell that a permanent machine

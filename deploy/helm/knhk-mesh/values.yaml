@@ -67,7 +67,7 @@ lasting:
 ephemeral:
   # With null, the chart leaves the number to an autoscaler or to `kubectl scale`.
   replicas: 0
-  # A Secret whose key `invitation` is from `knhk-mesh fleet invite --ephemeral` [RELEASE-invitation].
+  # A Secret whose key `invitation` is from `knhk-mesh fleet invite` [RELEASE-invitation].
   # The nodes get the rights in it: add `--role worker:QUEUE` or `--allow VERB:NAME` to limit them.
   secret: ""
   config: {}
@@ -81,7 +81,7 @@ ephemeral:
   #   invitation limits it. The command `knhk-mesh` and its MCP server need the socket.
   # - With `token`, no socket, but an agent token with the container's name and only the rights of
   #   `roles` and `allow`. It is in the file $MESH_TOKEN_FILE, for HTTP, Python and TypeScript at
-  #   $MESH_URL. `token: {}` can only read.
+  #   $MESH_URL. It reads only the names in its rights; `token: {}` reads all, and changes nothing.
   # For example:
   #   - name: worker
   #     image: registry.example.org/reviewer
