@@ -98,11 +98,12 @@ async fn the_holder_of_a_path_reads_what_was_written_under_its_folder() {
 
     wake(&cluster).await;
     // A client of the gateway is told to ask again, and holds nothing meanwhile.
-    let client = bob.with_patience(seconds(1));
+    let client = bob.with_patience(Duration::from_millis(10));
     let mut was_told = false;
     while let Err(error) = client.act_on_paths("shop", &["src/main.rs"], 2, take).await {
         assert!(error.is_transient(), "{error}");
         was_told |= error == ClaimError::FetchingWrites;
+        sleep(Duration::from_millis(50)).await;
     }
     assert!(was_told);
     assert_has_all(bob, "start,ada").await;
