@@ -91,6 +91,11 @@ impl Replacements {
     }
 }
 
+/// The newer value that has to precede `entry`, if that is such a deletion.
+pub(crate) fn value_before(store: &Store, entry: EntryIx, now: WallMs) -> Option<EntryIx> {
+    Replacements::among(store, &[entry], now, |_| true).value_by_deletion.remove(&entry)
+}
+
 /// Exports the `entries` of frames that a peer has asked for, and keeps the frames whole. One with
 /// a deletion comes last if another one has the newer value.
 pub(super) fn export_frames(

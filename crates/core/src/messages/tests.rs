@@ -92,7 +92,14 @@ fn any_mail() -> impl Strategy<Value = Mail> {
     (any::<[u64; 3]>(), agent(), agent(), payload).prop_map(
         |([start, seq, time], from_agent, to_agent, payload)| {
             let id = MailId { incarnation: Incarnation(start), seq: Seq(seq) };
-            Mail { id, from_agent, to_agent, time: WallMs(time), payload: payload.into() }
+            Mail {
+                id,
+                from_agent,
+                to_agent,
+                time: WallMs(time),
+                payload: payload.into(),
+                written: Default::default(),
+            }
         },
     )
 }

@@ -4,7 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Node;
-use crate::access::{Interruption, MAX_RETIRED, NotRetired, denial_rows, freeze_row};
+use crate::access::{
+    Interruption, MAX_RETIRED, NotRetired, deleted_part_rows, denial_rows, freeze_row,
+};
 use crate::admission::Denial;
 use crate::error::WriteError;
 use crate::frame::{Kind, RecordHead, Slot};
@@ -59,7 +61,7 @@ impl Node {
         }
 
         let mut erased = Vec::new();
-        if denial.admin().is_some() && denial.node != self.id() {
+        if denial.admin().is_some() && denial.node != self.id() && !denial.keeps() {
             // The node's own records must not push what it has erased out of the archive.
             erased = self.records.archive.take(&denial.node);
             self.archive_author(now, &denial.node);
@@ -73,17 +75,22 @@ impl Node {
         let was_void = store.voids(&denial.node, denial.up_to);
         let was_final = store.denial_of(&denial.node).is_some_and(|held| held.is_final());
         let revoked = store.revoked_by(denial);
+        let outdated_lists = deleted_part_rows(store, &[&[denial.node], &revoked[..]].concat());
 
         if !self.merge_denial(now, denial, via, sink) {
             return;
         }
         self.store_denial(denial, &revoked, &freezes, sink);
+        if !outdated_lists.is_empty() {
+            self.persist(Vec::new(), outdated_lists, sink);
+        }
         self.drop_denied_messages(denial);
 
         if !was_void {
             self.make_void(denial, sink);
-        } else if denial.is_exclusion() && !was_final {
-            // The signer has changed, on which the passes and denials of the node depend.
+        } else if denial.is_exclusion() && (!was_final || denial.list_root().is_some()) {
+            // The signer has changed, on which the passes and denials of the node depend, or what
+            // is kept.
             sink.emit(Event::Denied(denial.node));
         }
         self.update_invited(now, denial, &revoked, sink);
@@ -117,7 +124,11 @@ impl Node {
 
         let (gossip, mut context) = self.gossip_context(Scope::Mesh, now, sink);
         gossip.note_changes(&mut context, &[entry]);
-        gossip.push(&mut context, &Message::Denial(denial.clone()), via);
+
+        // The parts of a keep list carry their denial.
+        if !denial.keeps() {
+            gossip.push(&mut context, &Message::Denial(denial.clone()), via);
+        }
         true
     }
 
@@ -182,7 +193,8 @@ impl Node {
             }
         }
 
-        for node in self.policy().invited_by(revoked) {
+        // A revoked denial may have kept the member record of its node.
+        for node in [revoked.to_vec(), self.policy().invited_by(revoked)].concat() {
             self.retirements_changed(now, &node, sink);
             self.member_changed(now, &node, sink);
         }
@@ -204,6 +216,7 @@ impl Node {
     fn denial_changed(&mut self, now: Now, node: &NodeId, sink: &mut dyn Sink) {
         self.restore_archived(now, node, sink);
         self.update_access(now, node, sink);
+        self.note_limits(node);
         if *node != self.id() {
             let (mailbox, mut context) = self.mailbox_context(now, sink);
             mailbox.on_exclusion_changed(&mut context, node);
@@ -462,7 +475,14 @@ mod tests {
         fn receive(&mut self, seq: u64) {
             let id = MailId { incarnation: Incarnation(1), seq: Seq(seq) };
             let (from_agent, to_agent) = (String::new(), String::new());
-            let mail = Mail { id, from_agent, to_agent, time: NOW.wall, payload: "text".into() };
+            let mail = Mail {
+                id,
+                from_agent,
+                to_agent,
+                time: NOW.wall,
+                payload: "text".into(),
+                written: Default::default(),
+            };
             let (mailbox, mut context) = self.node.mailbox_context(NOW, &mut self.disk);
             mailbox.receive(&mut context, SENDER, &[mail]);
         }

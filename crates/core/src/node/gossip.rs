@@ -64,6 +64,7 @@ impl Node {
         if let Message::Digest(digest) = message {
             if !is_recovering {
                 self.note_root(now, scope, via, digest);
+                self.reach_by_root(scope, via, digest, sink);
                 self.note_refetched(now, scope, digest.count as usize);
             }
             self.notice_joining(now);

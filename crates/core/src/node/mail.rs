@@ -5,10 +5,11 @@ use core::ops::RangeInclusive;
 use super::Node;
 use crate::error::WriteError;
 use crate::identity::{NodeId, PeerIx};
-use crate::mail::{Draft, Inbox, Mail, MailId, Outbox};
+use crate::mail::{Draft, Inbox, Mail, MailId, Outbox, TO_FORWARD};
 use crate::messages::sink::WriteId;
 use crate::messages::{Close, Message, Sink};
 use crate::phase::Phase;
+use crate::position::Written;
 use crate::records::write::MAX_WAITING;
 use crate::time::Now;
 
@@ -87,9 +88,14 @@ impl Node {
             return sink.done(id, Err(WriteError::Busy { waiting }));
         }
 
+        // An envelope has the positions of the messages in it.
+        let is_envelope = draft.to_agent == TO_FORWARD || draft.from_agent == TO_FORWARD;
+        let written =
+            if is_envelope { Written::default() } else { self.position_for(now, &draft.to, sink) };
+
         self.send_deferred(now, sink);
         let (mailbox, mut context) = self.mailbox_context(now, sink);
-        mailbox.send(&mut context, id, draft.clone());
+        mailbox.send(&mut context, id, draft.clone(), written);
     }
 
     /// Handles a batch of direct messages, or a status.

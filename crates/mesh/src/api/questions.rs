@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::crdt::op::MAX_VALUE;
 use knhk_mesh_core::mail::MailId;
+use knhk_mesh_core::position::{Position, Written};
 use knhk_mesh_core::time::WallMs;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
@@ -14,6 +16,7 @@ use crate::error::Stopped;
 use crate::members::FindError;
 use crate::node_task::Begun;
 use crate::node_task::inboxes::{DirectMessage, ReplyError};
+use crate::node_task::positions::Unreached;
 use crate::node_task::questions::{LONGEST_WAIT, Outgoing, Tried};
 use crate::node_task::spans::Step;
 use crate::protocol::{Question, Unanswerable};
@@ -117,14 +120,23 @@ impl Mesh {
         let asking = timeout_at(deadline, self.put_question(address, question)).await;
         let answer = asking.unwrap_or(Err(AskError::Timeout(timeout)));
         span.end(answer.is_ok());
-        answer
+        let (mut answer, written) = answer?;
+
+        // An answer that has come in time is not lost because the writes before it are slow.
+        let position = [Position { author: answer.sender, written }];
+        match timeout_at(deadline, boxed(self.handle().reach(&position))).await {
+            Ok(Ok(())) => {}
+            Ok(Err(Unreached::Stopped)) => return Err(Stopped.into()),
+            Ok(Err(Unreached::Missing(_))) | Err(_) => answer.missing_writes = Some(answer.sender),
+        }
+        Ok(answer)
     }
 
     async fn put_question(
         &self,
         address: &str,
         question: Question,
-    ) -> Result<DirectMessage, AskError> {
+    ) -> Result<(DirectMessage, Written), AskError> {
         if !self.rights().is_all() {
             Box::pin(self.require_send(address)).await?;
         }
@@ -143,8 +155,9 @@ impl Mesh {
             Begun::Sending(node, agent, sending) => (Address { node, agent }, sending),
             Begun::Unresolved(open, question) => {
                 let to = self.settle(address, open?).await.map_err(SendError::from)?;
-                let outgoing =
-                    Outgoing::question(Question { to_agent: to.agent.clone(), ..question });
+                let question = Question { to_agent: to.agent.clone(), ..question };
+                let written = self.handle().position().await.ok_or(Stopped)?;
+                let outgoing = Outgoing::question(question, written);
                 let sending =
                     self.handle().send_question(to.node, outgoing).await.ok_or(Stopped)?;
                 (to, sending)
@@ -161,14 +174,21 @@ impl Mesh {
                 Err(cause) => break Err(cause),
             }
         };
-        let payload = match answered {
-            Ok(payload) => payload,
+        let (payload, written) = match answered {
+            Ok(answer) => answer,
             Err(cause) => return Err(self.unanswerable(&to, cause).await?),
         };
         let time = WallMs(wall.0 + began.elapsed().as_millis() as u64);
-        let id = MailId::default();
-        let agent = self.agent.to_string();
-        Ok(DirectMessage { id, sender: to.node, sender_agent: to.agent, agent, time, payload })
+        let answer = DirectMessage {
+            id: MailId::default(),
+            sender: to.node,
+            sender_agent: to.agent,
+            agent: self.agent.to_string(),
+            time,
+            payload,
+            missing_writes: None,
+        };
+        Ok((answer, written))
     }
 
     /// Fails if this node may not send to `address`.
@@ -196,7 +216,9 @@ impl Mesh {
         if len > MAX_VALUE {
             return Err(ReplyError::TooLarge { len, max: MAX_VALUE });
         }
-        let mut answer = Outgoing::answer(payload.as_ref().to_vec());
+        let payload = payload.as_ref().to_vec();
+        let written = self.handle().position().await.ok_or(Stopped)?;
+        let mut answer = Outgoing::answer(payload, written);
         loop {
             let tried = self.handle().send_answer(self.agent.clone(), id, answer);
             match tried.await.ok_or(Stopped)?? {

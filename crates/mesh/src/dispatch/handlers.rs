@@ -2,6 +2,8 @@
 
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::messages::sink::Caller;
+use knhk_mesh_core::position::{Position, Written};
+use knhk_mesh_core::reached::comparison;
 use knhk_mesh_core::summary::Aggregate;
 use tokio::time::timeout;
 
@@ -52,6 +54,21 @@ impl Dispatcher {
 
         let monitor = self.monitor.upgrade().ok_or(Stopped)?;
         Ok(Answer::Held(monitor.blobs.holds_task_contents(region, blobs)))
+    }
+
+    pub(super) async fn record_page(&self, asker: NodeId, query: comparison::Query) -> Answered {
+        let page = self.handle.page_for(asker, query).await.ok_or(Stopped)?;
+        let page = page.ok_or(RefusalCause::NotHere("those records"))?;
+        Ok(Answer::RecordPage(Box::new(page.into())))
+    }
+
+    pub(super) async fn has_reached(&self, asked: Vec<([u8; 32], [u64; 5])>) -> Answered {
+        let mut positions = Vec::new();
+        for (author, words) in asked {
+            positions
+                .push(Position { author: NodeId(author), written: Written::from_words(words) });
+        }
+        Ok(Answer::Held(self.handle.confirm_positions(positions).await.ok_or(Stopped)?))
     }
 
     pub(super) async fn list_invitations(

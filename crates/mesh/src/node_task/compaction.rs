@@ -60,7 +60,8 @@ impl NodeTask {
             let of = |scope| self.node.store(scope).entries_of_others(&me).into_iter();
             let all = Scope::ALL.into_iter().flat_map(|scope| of(scope).map(move |e| (scope, e)));
             self.compaction.unwritten = all.collect();
-            self.compaction.unwritten_archive = self.node.archived().collect();
+            self.compaction.unwritten_archive =
+                self.node.archived().chain(self.node.position_notes()).collect();
             self.compaction.unwritten_archive.reverse();
             if let Some(others) = &self.effects.others {
                 self.node.besides_records().iter().for_each(|message| others.keep(message));

@@ -18,7 +18,6 @@ use knhk_mesh_core::telemetry::{Event, Operation};
 use knhk_mesh_core::topics::Delivery;
 use tokio::sync::{Notify, oneshot};
 
-use super::Shared;
 use super::arrivals::Arrivals;
 use super::catch_up::CatchUp;
 use super::dedup::{Dedup, IdempotencyKey};
@@ -28,6 +27,7 @@ use super::inboxes::Inboxes;
 use super::mail_traces::MailTraces;
 use super::observer::{Observer, Services};
 use super::overload::{Overload, OverloadMeter};
+use super::positions::Positions;
 use super::questions::Questions;
 use super::reachability::Reachability;
 use super::relays::Needs;
@@ -41,6 +41,7 @@ use super::unlisted::Unlisted;
 use super::watch::Watchers;
 use super::withheld::Withheld;
 use super::writes::Writes;
+use super::{NodeHandle, Shared};
 use crate::admission::AdmissionError;
 use crate::events::HubOwner;
 use crate::protocol::files::is_reserved;
@@ -61,6 +62,7 @@ pub(super) struct Effects {
     pub(super) arrivals: Arrivals,
     pub(super) inboxes: Arc<Inboxes>,
     pub(super) questions: Questions,
+    pub(super) positions: Positions,
     pub(super) spans: Arc<Spans>,
     pub(super) mail_traces: MailTraces,
     /// The caller's trace of each unfinished write that has one.
@@ -131,7 +133,7 @@ impl Effects {
         requests: Requests,
         hello_digest: Arc<HelloDigest>,
         shared: Shared,
-        events: HubOwner,
+        (events, handle): (HubOwner, NodeHandle),
     ) -> Self {
         Effects {
             links: Links::default(),
@@ -141,6 +143,7 @@ impl Effects {
             arrivals: Arrivals::default(),
             inboxes: shared.inboxes,
             questions: Questions::default(),
+            positions: Positions::new(handle),
             spans: shared.spans,
             mail_traces: MailTraces::default(),
             write_traces: HashMap::new(),
@@ -372,6 +375,7 @@ impl Sink for Effects {
     }
 
     fn drop_kept(&mut self) {
+        self.positions.forget_reached();
         if let Some(others) = &self.others {
             others.drop_kept();
         }
@@ -391,6 +395,7 @@ impl Sink for Effects {
 
     fn done(&mut self, id: WriteId, result: Result<Receipt, WriteError>) {
         self.observe(|observer| observer.written(result.as_ref().map(|_| ())));
+        self.positions.forget_own();
         self.writes.ended(&result);
         self.unconfirmed.end(id, result.is_ok());
         self.dedup.end(id, &result);

@@ -16,6 +16,7 @@ use tokio::time::Instant;
 use super::NodeTask;
 use super::observer::Handled;
 use super::receive_queue::Received;
+use crate::transport::Link;
 
 /// Most messages that are handled before other tasks run: about 2 ms of signature checks. A long
 /// one counts as [several](weight_of).
@@ -136,7 +137,7 @@ impl NodeTask {
             return;
         }
 
-        let message = match Message::decode(bytes) {
+        let mut message = match Message::decode(bytes) {
             Ok(message) => message,
             Err(why) => {
                 self.input(Input::Refused(via, why));
@@ -155,6 +156,13 @@ impl NodeTask {
             && let Some(link) = self.effects.links.get(via)
         {
             self.effects.meter.note_records(link.node(), batch.len(), waited, Duration::ZERO);
+        }
+
+        if let Message::Mail(batch) = &mut message
+            && let Some(sender) = self.effects.links.get(via).map(Link::node)
+            && self.context().holds_batch(sender, batch)
+        {
+            return;
         }
 
         // A digest has the time of its sender, from which the health report learns of wrong clocks.

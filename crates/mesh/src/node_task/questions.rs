@@ -21,6 +21,7 @@ use knhk_mesh_core::mail::MailId;
 use knhk_mesh_core::messages::sink::Caller;
 use knhk_mesh_core::messages::{Call, Lane, Message, Sink};
 use knhk_mesh_core::node::Phase;
+use knhk_mesh_core::position::{Position, Written};
 use knhk_mesh_core::time::WallMs;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -28,6 +29,7 @@ use tokio::time::Instant;
 use super::TaskContext;
 use super::budget::Class;
 use super::inboxes::{Asker, DirectMessage, Ending, ReplyError};
+use super::positions::Waiting;
 use super::spans::Step;
 use super::withheld::Barrier;
 use crate::protocol::{Answer, InboxRequest, Question, Request, Unanswerable, encode};
@@ -46,7 +48,8 @@ const BARRIER_POLL: Duration = Duration::from_micros(500);
 const WATCH_EVERY: Duration = Duration::from_millis(250);
 const NEW_LINK: Duration = Duration::from_secs(2);
 
-pub(crate) type Answered = Result<Bytes, Unanswerable>;
+/// An answer with the position of its node, or why there is none.
+pub(crate) type Answered = Result<(Bytes, Written), Unanswerable>;
 
 /// The part that only the node task uses.
 #[derive(Default)]
@@ -70,7 +73,12 @@ impl Questions {
 /// Decodes the answer to a question.
 pub(super) fn read_answer(body: &[u8]) -> Answered {
     match postcard::from_bytes(body) {
-        Ok(Answer::Reply(Ok(answer))) if answer.len() <= MAX_VALUE => Ok(answer.into()),
+        Ok(Answer::Reply(Ok(answer))) if answer.len() <= MAX_VALUE => {
+            Ok((answer.into(), Written::default()))
+        }
+        Ok(Answer::ReplyAfter(answer, words)) if answer.len() <= MAX_VALUE => {
+            Ok((answer.into(), Written::from_words(words)))
+        }
         Ok(Answer::Reply(Err(why))) => Err(why),
         _ => Err(Unanswerable::NodeOutdated),
     }
@@ -87,12 +95,22 @@ pub(crate) struct Outgoing {
 }
 
 impl Outgoing {
-    pub(crate) fn question(question: Question) -> Self {
-        Outgoing::new(encode(&Request::Inbox(InboxRequest::Question(question))))
+    pub(crate) fn question(question: Question, written: Written) -> Self {
+        let request = if written.is_empty() {
+            InboxRequest::Question(question)
+        } else {
+            InboxRequest::QuestionAfter(question, written.to_words())
+        };
+        Outgoing::new(encode(&Request::Inbox(request)))
     }
 
-    pub(crate) fn answer(payload: Vec<u8>) -> Self {
-        Outgoing::new(encode(&Answer::Reply(Ok(payload))))
+    pub(crate) fn answer(payload: Vec<u8>, written: Written) -> Self {
+        let answer = if written.is_empty() {
+            Answer::Reply(Ok(payload))
+        } else {
+            Answer::ReplyAfter(payload, written.to_words())
+        };
+        Outgoing::new(encode(&answer))
     }
 
     fn new(body: Vec<u8>) -> Self {
@@ -282,11 +300,13 @@ impl TaskContext<'_> {
         let from = asker.0;
         match request {
             Some(InboxRequest::Question(question)) if is_valid(&question) => {
-                if let Err(why) = self.take_question(asker, question) {
-                    self.refuse(asker, why);
-                }
+                self.receive_question(asker, question, Written::default());
+            }
+            Some(InboxRequest::QuestionAfter(question, words)) if is_valid(&question) => {
+                self.receive_question(asker, question, Written::from_words(words));
             }
             Some(InboxRequest::Withdraw { request_id: id }) => {
+                self.effects.positions.drop_questions(&from, |waiting| waiting == id);
                 self.effects.inboxes.lock().end_of(from, id..=id, Ending::Late);
             }
             Some(InboxRequest::Standing { agent }) => {
@@ -297,7 +317,31 @@ impl TaskContext<'_> {
         }
     }
 
-    fn take_question(&mut self, (from, id): Asker, it: Question) -> Result<(), Unanswerable> {
+    /// Serves a question as soon as this node has reached the position of its asker.
+    fn receive_question(&mut self, asker: Asker, question: Question, written: Written) {
+        let position = Position { author: asker.0, written };
+        if !self.holds_question(&position) {
+            self.serve_question(asker, question, None);
+        } else if self.has_capacity_for_question(&asker.0) {
+            self.wait_for(position, Waiting::Question(asker.1, question));
+        } else {
+            self.refuse(asker, Unanswerable::Full);
+        }
+    }
+
+    /// Puts a question into its inbox, or refuses it.
+    pub(super) fn serve_question(&mut self, asker: Asker, it: Question, missing: Option<NodeId>) {
+        if let Err(why) = self.take_question(asker, it, missing) {
+            self.refuse(asker, why);
+        }
+    }
+
+    fn take_question(
+        &mut self,
+        (from, id): Asker,
+        it: Question,
+        missing_writes: Option<NodeId>,
+    ) -> Result<(), Unanswerable> {
         // The link may have ended in the turn in which the question arrived.
         if !self.is_linked(&from) {
             return Err(Unanswerable::LinkLost);
@@ -321,7 +365,15 @@ impl TaskContext<'_> {
             self.effects.spans.receive(place, parent, Step::QuestionReceived(from));
         }
         let payload = payload.into();
-        let message = DirectMessage { id: place, sender: from, sender_agent, agent, time, payload };
+        let message = DirectMessage {
+            id: place,
+            sender: from,
+            sender_agent,
+            agent,
+            time,
+            payload,
+            missing_writes,
+        };
         self.effects.inboxes.lock().ask(id, message, deadline)?;
         self.watch_link(&from);
         Ok(())
@@ -367,6 +419,7 @@ impl TaskContext<'_> {
     /// Ends the questions to `node` and those from it, because the link with it is lost. If only
     /// this end thinks so, the other one is told.
     pub(super) fn lose_questions(&mut self, node: NodeId) {
+        self.effects.positions.drop_questions(&node, |_| true);
         let open: Vec<Asker> = self.effects.requests.questions_to(node).collect();
         for asker in open {
             if let Some(waiting) = self.effects.requests.remove_question(asker) {

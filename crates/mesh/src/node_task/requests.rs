@@ -289,7 +289,7 @@ mod tests {
         assert_eq!(table.questioned_nodes().collect::<Vec<_>>(), [B]);
         let body = encode(&Answer::Reply(Ok(vec![42]))).into();
         table.complete(B, &Call { id: key.1, is_answer: true, body });
-        assert_eq!(answered.try_recv().unwrap(), Ok(vec![42].into()));
+        assert_eq!(answered.try_recv().unwrap(), Ok((vec![42].into(), Default::default())));
         assert_eq!(table.open_questions(), 0);
     }
 }

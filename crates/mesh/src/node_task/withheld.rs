@@ -69,6 +69,11 @@ impl Withheld {
         self.batches.push_back((batch, earliest));
     }
 
+    /// The last batch with keys that is not stored yet.
+    pub(super) fn last_batch(&self) -> Option<PersistId> {
+        self.batches.back().map(|(batch, _)| *batch)
+    }
+
     /// Makes later requests and answers follow the messages that wait now.
     pub(super) fn set_barrier(&mut self) {
         let deadline = Instant::now() + BARRIER_TIMEOUT;

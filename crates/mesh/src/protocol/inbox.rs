@@ -18,6 +18,8 @@ pub(crate) enum InboxRequest {
     },
     /// The trace contexts of the direct messages that follow. This has no answer.
     Traces(Vec<MailTrace>),
+    /// A question, with the position of the node that asks.
+    QuestionAfter(Question, [u64; 5]),
 }
 
 /// The trace context of the direct message whose id has this incarnation and sequence number.

@@ -3,6 +3,7 @@
 
 use std::net::SocketAddr;
 
+use knhk_mesh_core::reached::comparison;
 use knhk_mesh_net::admission::OpenInvitation;
 use openraft::error::InstallSnapshotError;
 use openraft::raft::{
@@ -16,7 +17,9 @@ use super::attempts::{Fingerprint, Logs, Novelty, WorkerRow};
 use super::changes::{ChangePage, ChangesQuery};
 use super::copies::{LogComparison, LogEnd, LogPosition, Offer};
 use super::forgotten::ForgottenFailures;
+use super::held::{HeldPage, HeldQuery};
 use super::inspection::{BatchQuery, FailureGroup, LastHour, Search, SearchStep};
+use super::kept::{WorkPage, WorkQuery};
 use super::merge::EventRow;
 use super::quotas::{BudgetChange, GroupQuotas};
 use super::renewals::Renewals;
@@ -106,6 +109,10 @@ macro_rules! typed {
 
 // Requests to any member.
 
+pub(crate) fn held_in_region(query: HeldQuery) -> Typed<HeldPage> {
+    typed!(Request::HeldInRegion(Box::new(query)), Answer::HeldInRegion(page) => *page)
+}
+
 pub(crate) fn agents(filter: Filter, after: String) -> Typed<Vec<Agent>> {
     typed!(Request::Agents { filter, after }, Answer::Agents(page) => page)
 }
@@ -128,6 +135,16 @@ pub(crate) fn survey(path: Vec<NodeKey>) -> Typed<Report> {
 
 pub(crate) fn holdings() -> Typed<Holdings> {
     typed!(Request::Holdings, Answer::Holdings(holdings) => holdings)
+}
+
+pub(crate) fn compare_records(query: comparison::Query) -> Typed<comparison::Page> {
+    let request = Request::CompareRecords(Box::new(query.into()));
+    typed!(request, Answer::RecordPage(page) => (*page).into())
+}
+
+pub(crate) fn has_reached(positions: &[knhk_mesh_core::position::Position]) -> Typed<Vec<bool>> {
+    let positions = positions.iter().map(|it| (it.author.0, it.written.to_words())).collect();
+    typed!(Request::HasReached(positions), Answer::Held(reached) => reached)
 }
 
 pub(crate) fn usage() -> Typed<super::Usage> {
@@ -374,6 +391,11 @@ pub(crate) fn batch_page(query: BatchQuery) -> Typed<SearchStep, TaskQuery> {
 
 pub(crate) fn failures() -> Typed<Vec<FailureGroup>, TaskQuery> {
     typed!(TaskQuery::Failures, Answer::TaskReply(TaskReply::Failures(groups)) => groups)
+}
+
+pub(crate) fn finished_work(query: WorkQuery) -> Typed<WorkPage, TaskQuery> {
+    let query = TaskQuery::FinishedWork(Box::new(query));
+    typed!(query, Answer::TaskReply(TaskReply::FinishedWork(page)) => *page)
 }
 
 pub(crate) fn last_hour() -> Typed<LastHour, TaskQuery> {

@@ -239,17 +239,45 @@ impl Store {
             }
         }
 
-        for frame in &dead {
-            for entry in self.frames[*frame as usize].live() {
-                self.remove_entry(entry, on);
-            }
-        }
-        self.remove_head_of(author, &dead);
+        self.drop_frames(author, &dead, on);
 
         // The list is sorted by incarnation, so these frames come first.
         self.authors[author as usize].frames.drain(..dead.len());
-        for frame in dead {
+    }
+
+    /// Drops `frames` with their records. The caller removes them from the list of their author.
+    pub(super) fn drop_frames(&mut self, author: u32, frames: &[u32], on: OnChange<'_>) {
+        for &frame in frames {
+            for entry in self.frames[frame as usize].live() {
+                self.remove_entry(entry, on);
+            }
+        }
+        self.remove_head_of(author, frames);
+
+        for &frame in frames {
             self.frames.remove(frame as usize);
+        }
+    }
+
+    /// Drops all proofs of forks of `author`.
+    pub(super) fn drop_convictions(&mut self, author: u32, on: OnChange<'_>) {
+        self.remove_conviction_entries(author, on);
+        self.authors[author as usize].convictions.clear();
+    }
+
+    fn remove_conviction_entries(&mut self, author: u32, on: OnChange<'_>) {
+        if self.authors[author as usize].convicted() == 0 {
+            return;
+        }
+
+        let mut markers = Vec::new();
+        for (ix, entry) in &self.entries {
+            if entry.author == author && entry.is_marker() {
+                markers.push(ix as EntryIx);
+            }
+        }
+        for marker in markers {
+            self.remove_entry(marker, on);
         }
     }
 
@@ -261,17 +289,7 @@ impl Store {
         self.drop_incarnations(author, Some(up_to), on);
 
         // The entries of the convictions are removed, and then built from the remaining proofs.
-        let mut markers = Vec::new();
-        if self.authors[author as usize].convicted() > 0 {
-            for (ix, entry) in &self.entries {
-                if entry.author == author && entry.is_marker() {
-                    markers.push(ix as EntryIx);
-                }
-            }
-        }
-        for marker in markers {
-            self.remove_entry(marker, on);
-        }
+        self.remove_conviction_entries(author, on);
         let who = &mut self.authors[author as usize];
         who.convictions.retain(|conviction| conviction.incarnation > up_to);
 
@@ -293,7 +311,7 @@ impl Store {
         self.vacate(author);
     }
 
-    fn vacate(&mut self, author: u32) {
+    pub(super) fn vacate(&mut self, author: u32) {
         let who = &self.authors[author as usize];
         if who.is_vacant() || !who.frames.is_empty() || who.convicted() > 0 {
             return;
@@ -421,6 +439,11 @@ impl FrameState {
 
     pub(super) fn live(&self) -> Vec<EntryIx> {
         self.live.list().iter().map(|&(_, entry)| entry).collect()
+    }
+
+    /// The index in the frame, and the entry, of each live record.
+    pub(super) fn live_list(&self) -> &[(u16, EntryIx)] {
+        self.live.list()
     }
 
     pub(super) fn live_count(&self) -> usize {

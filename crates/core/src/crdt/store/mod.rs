@@ -15,6 +15,7 @@
 //! Whether a record is accepted depends only on the record, and on the floor and convictions of its
 //! author.
 
+mod ages;
 mod author;
 mod denials;
 mod departed;
@@ -24,6 +25,7 @@ pub(crate) mod forgotten;
 mod freezes;
 mod ignored;
 mod index;
+mod keep_lists;
 mod keys;
 mod listing;
 mod read;

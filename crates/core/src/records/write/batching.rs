@@ -3,7 +3,7 @@
 //!
 //! A batch is due when the interval of its scope has passed since the last one, and no frames wait
 //! for the rate limit of a peer. So a write after a pause leaves at once. So does a full batch, and
-//! one with a record of the node itself.
+//! one with a record of the node itself, and one whose position was handed on (ADR 0167).
 
 use core::time::Duration;
 
@@ -20,10 +20,13 @@ pub(super) struct Batch {
     pub(super) last_sent: Time,
     /// When the next batch is due; never unless it has to wait.
     pub(super) due: Time,
+    /// Whether a position with its writes was handed on, so that a receiver waits for it.
+    pub(super) is_awaited: bool,
 }
 
 impl Batch {
-    pub(super) const NEW: Batch = Batch { last_sent: Time::ZERO, due: Time::NEVER };
+    pub(super) const NEW: Batch =
+        Batch { last_sent: Time::ZERO, due: Time::NEVER, is_awaited: false };
 }
 
 /// How busy a scope and the links are.
@@ -38,7 +41,8 @@ pub(crate) struct Load {
 impl Writer {
     /// Decides whether the batch of `scope`, which is not empty, has to wait.
     pub(crate) fn schedule_batch(&mut self, now: Time, scope: Scope, load: Load, size: usize) {
-        let mut interval = load.interval;
+        let is_awaited = self.outgoing.batches[scope as usize].is_awaited;
+        let mut interval = if is_awaited { Duration::ZERO } else { load.interval };
         if load.is_rate_limited {
             // This is decided again whenever the pacer has sent something.
             interval = interval.max(MAX_BATCH_INTERVAL);
@@ -52,6 +56,16 @@ impl Writer {
     /// Lets the batch of `scope` leave with the next signature.
     pub(crate) const fn release_batch(&mut self, scope: Scope) {
         self.outgoing.batches[scope as usize].due = Time::NEVER;
+        self.outgoing.batches[scope as usize].is_awaited = false;
+    }
+
+    /// Ends the interval of the batch of `scope`, if it has acknowledged writes.
+    pub(crate) fn hurry_batch(&mut self, scope: Scope, has_disk: bool) {
+        let has_unsigned = !has_disk && self.end_of_unsigned_values(scope).is_some();
+        if has_unsigned || self.deferred_in(scope).next().is_some() {
+            self.release_batch(scope);
+            self.outgoing.batches[scope as usize].is_awaited = true;
+        }
     }
 
     /// Whether `scope` has writes or messages that are not sent yet.

@@ -8,10 +8,13 @@
 use core::time::Duration;
 
 use super::{SendContext, Writer};
+use crate::config::Settings;
 use crate::crdt::{Store, ValueKind, key_of};
 use crate::frame::Record;
+use crate::frame::header::MAX_BODY;
 use crate::identity::{Incarnation, NodeId, Scope, Seq};
 use crate::records::next_frame::Unsigned;
+use crate::records::slots::is_for_values;
 
 /// The most bytes of deferred records. With its header, their frame stays within the 4 KiB for
 /// which peers charge one token.
@@ -104,16 +107,41 @@ impl Writer {
         self.outgoing.deferred.iter().any(|deferred| !self.batch_waits(deferred.scope))
     }
 
+    /// Whether the deferred and the next records of `scope` may take more than one frame.
+    pub(crate) fn overflows(&self, scope: Scope, batch_size: usize) -> bool {
+        let next = self.next_records(scope);
+        self.deferred_in(scope).count() + next.records().len() > batch_size
+            || self.deferred_bytes(scope) + next.size() > MAX_BODY
+    }
+
+    /// Where the next records of `scope` end at the least, if there is a value among them.
+    pub(crate) fn end_of_unsigned_values(&self, scope: Scope) -> Option<(Incarnation, Seq)> {
+        let next = self.next_records(scope);
+        let last = next.records().iter().rposition(|record| is_for_values(record.slot))?;
+        Some((next.chain.incarnation, Seq(next.chain.next.0 + last as u64 + 1)))
+    }
+
     /// Puts the deferred records of `scope` at the start of its next frame, except replaced ones.
-    pub(crate) fn repeat_deferred(&mut self, scope: Scope, store: &Store, me: &NodeId) -> Repeated {
+    /// If `names_unsent`, the header of that frame says so.
+    pub(crate) fn repeat_deferred(
+        &mut self,
+        scope: Scope,
+        (store, me): (&Store, &NodeId),
+        settings: &Settings,
+        names_unsent: bool,
+    ) -> Repeated {
+        // The first frame has to stand in for all deferred records, so no later one replaces any.
+        let overflows = self.overflows(scope, settings.batch_size);
         let next = &mut self.scopes[scope as usize].own.next;
+        let mut unsent: usize = 0;
         let mut records = Vec::new();
         for deferred in self.outgoing.deferred.extract_if(.., |deferred| deferred.scope == scope) {
+            unsent += usize::from(deferred.position.0 == next.chain.incarnation);
             let slot = deferred.record.slot;
             let Some(stored) = store.record_in(me, slot) else { continue };
             let is_newest = (stored.incarnation, stored.seq) == deferred.position
                 && stored.incarnation == next.chain.incarnation
-                && next.records().iter().all(|record| record.slot != slot);
+                && (overflows || next.records().iter().all(|record| record.slot != slot));
             if is_newest || deferred.record.is_trace() {
                 records.push(deferred.record);
             }
@@ -129,6 +157,10 @@ impl Writer {
         }
 
         next.prepend(records);
+        if names_unsent && !next.is_empty() {
+            // With a gap that is not named, receivers compare their records instead.
+            next.unsent = u8::try_from(unsent).unwrap_or(0);
+        }
         repeated
     }
 }

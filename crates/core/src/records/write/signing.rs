@@ -261,6 +261,7 @@ impl Writer {
     /// other messages.
     pub(crate) fn note_sent(&mut self, now: Time, scope: Scope, price: Duration, has_links: bool) {
         self.outgoing.batches[scope as usize].last_sent = now;
+        self.outgoing.batches[scope as usize].is_awaited = false;
 
         // Without links, nobody gets the frame, so there is no rate limit to keep.
         if has_links {

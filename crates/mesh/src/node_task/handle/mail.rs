@@ -116,6 +116,10 @@ impl NodeHandle {
         sender: NodeId,
         mails: Vec<Mail>,
     ) -> Option<Forwarded> {
+        // Nothing is fetched for an unknown sender, whose messages are not stored either.
+        let is_known = self.read(move |view| view.node.member(&sender).is_some()).await?;
+        let mails = if is_known { self.after_writes(sender, mails).await? } else { mails };
+
         self.run(move |task| {
             let Some(last) = mails.last().map(|mail| mail.id) else { return Forwarded::Settled };
             let is_void = task.node.store(Scope::Mesh).voids(&sender, last.incarnation);
@@ -123,7 +127,7 @@ impl NodeHandle {
                 return Forwarded::Settled;
             }
             // Anybody can make up a key, but only an admitted node has a member record.
-            if task.node.member(&sender).is_none() {
+            if !is_known {
                 return Forwarded::InDoubt;
             }
             task.node.take_forwarded(task.now, sender, &mails, task.effects);

@@ -70,8 +70,9 @@ impl NodeHandle {
             let receiver = resolve(&task.view());
             let begun = match receiver {
                 Ok((node, agent)) => {
-                    let outgoing =
-                        Outgoing::question(Question { to_agent: agent.clone(), ..question });
+                    let question = Question { to_agent: agent.clone(), ..question };
+                    let written = task.node.position_for(task.now, &node, task.effects);
+                    let outgoing = Outgoing::question(question, written);
                     Begun::Sending(node, agent, send(task, handle, node, outgoing))
                 }
                 Err(why) => Begun::Unresolved(why, question),

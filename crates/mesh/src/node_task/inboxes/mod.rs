@@ -51,6 +51,9 @@ pub struct DirectMessage {
     pub time: WallMs,
     /// The content.
     pub payload: Bytes,
+    /// Usually `None`: this node can read all that the sender's node had written before. Otherwise
+    /// that node, whose writes no running member had when the message arrived.
+    pub missing_writes: Option<NodeId>,
 }
 
 impl DirectMessage {
@@ -63,6 +66,7 @@ impl DirectMessage {
             agent: mail.to_agent.clone(),
             time: mail.time,
             payload: mail.payload.clone(),
+            missing_writes: (!mail.written.is_empty()).then_some(received.sender),
         }
     }
 }
