@@ -97,7 +97,7 @@ fn members_of_an_authority_meet_and_a_denied_one_is_out_everywhere_and_for_good(
     let eve = start(&folder, &config, "eve", Some(&bob));
     ada.await_members(3);
     eve.tell(&["set", "by-eve", "1"]);
-    bob.await_value("by-eve", "1");
+    [&ada, &bob].iter().for_each(|node| node.await_value("by-eve", "1"));
     // A running node reads a renewed certificate and keeps its links.
     let certificate = folder.at("ada/node.crt");
     printed(&format!("cert rotate {certificate} --dir {authority} --days 60"));
@@ -114,7 +114,8 @@ fn members_of_an_authority_meet_and_a_denied_one_is_out_everywhere_and_for_good(
     ada.tell(&["deny", "eve", "--key", &key]);
     until("eve is out", || (eve.json(&["status"])["links"] == 0).then_some(()));
     knows_that_it_is_denied(&eve);
-    until("eve's records are gone", || bob.get("by-eve").is_none().then_some(()));
+    until("bob has the denial", || (!bob.tell(&["denied"]).is_empty()).then_some(()));
+    assert_eq!(bob.get("by-eve").as_deref(), Some("1"));
     assert_eq!(bob.tell(&["denied"]), format!("denied     {}\n", ids[2]));
     until("two are left", || (bob.json(&["status"])["members"] == 2).then_some(()));
     // The denial survives restarts of both nodes.

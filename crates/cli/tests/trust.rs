@@ -54,6 +54,8 @@ fn the_guide_admits_limits_and_undoes_and_the_log_names_each_step() {
     follow(&ada, "unfreeze ci");
     logged("node unfrozen");
     ada.await_value("ci/report", "bad");
+    follow(&ada, "freeze ci");
+    logged("node frozen");
     follow(&ada, "deny ci");
     logged("node denied");
     ada.await_value("ci/report", "good");

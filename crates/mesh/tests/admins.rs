@@ -127,8 +127,10 @@ async fn the_operators_key_revokes_the_denials_and_passes_of_an_admin() {
     agree(&[&cloud, &eve, &friend, &bob, &guest].map(Mesh::clone)).await;
 
     assert!(matches!(deny(&friend, &eve).await, Err(AdmissionError::OwnInviter)));
+    assert!(friend.freeze(bob.node_id(), None).await.unwrap());
     assert!(deny(&friend, &bob).await.unwrap());
     await_members(&cloud, 3).await;
+    eventually(|| async { cloud.records_of(bob.node_id()).await.unwrap() == 0 }).await;
     assert_eq!(cloud.get("by-bob").await.unwrap(), None);
     eventually(|| async { bob.status().await.unwrap().phase == Phase::Denied }).await;
 
@@ -147,7 +149,8 @@ async fn the_operators_key_revokes_the_denials_and_passes_of_an_admin() {
 
     cloud.close().await;
     let cloud = started(founder().join().await.unwrap()).await;
-    assert_eq!(cloud.denials().await.unwrap(), [revocation]);
+    let denials = cloud.denials().await.unwrap();
+    assert!(matches!(&denials[..], [one] if one.node == revocation.node && one.is_final()));
 }
 
 #[tokio::test(start_paused = true)]

@@ -23,6 +23,7 @@ mod ghosts;
 mod hierarchy;
 mod hostile;
 mod idle;
+mod keep_lists;
 mod leaders;
 mod lives;
 mod load;

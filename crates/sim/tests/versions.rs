@@ -11,7 +11,7 @@ use knhk_mesh_core::time::Hlc;
 use knhk_mesh_core::{OLDEST_PROTOCOL_VERSION as OLDEST, PROTOCOL_VERSION};
 use knhk_mesh_sim::{Network, World};
 
-use crate::common::{Author, incr, ms, neighbour, seconds, settled};
+use crate::common::{Author, incr, ms, neighbour, seconds, settled, shown};
 
 /// Gives all linked nodes a member record of `author`. Without `versions`, it is one of protocol
 /// version 1.
@@ -102,6 +102,55 @@ fn a_mesh_moves_when_its_last_outdated_member_is_forgotten() {
     world.deny(0, outdated[0].key.node_id(), Incarnation(1));
     world.run_for(seconds(10));
     assert_eq!(versions(&world), [PROTOCOL_VERSION; 4]);
+}
+
+/// Lets `author` set the key `k`, and waits until all nodes have that.
+fn write_as(world: &mut World, author: &mut Author) {
+    let frame = author.set(world, 16, "k", "v");
+    world.inject(neighbour(world, 0), 0, Lane::Bulk, &frame);
+    assert!(world.run_until(world.now() + seconds(60), World::agrees));
+}
+
+fn shown_by_all(world: &World) -> Vec<bool> {
+    (0..world.len()).map(|i| shown(world, i, "k").is_some()).collect()
+}
+
+#[test]
+fn a_denied_member_keeps_its_records_and_holds_no_upgrade_up() {
+    let mut outdated = [Author::new(&[1; 32], 1)];
+    let mut world = mixed(&mut outdated, 5);
+    write_as(&mut world, &mut outdated[0]);
+
+    assert!(world.deny_keeping(0, outdated[0].key.node_id()));
+    assert_eq!(shown_by_all(&world), [true; 4]);
+    world.run_for(seconds(10));
+    assert_eq!(versions(&world), [PROTOCOL_VERSION; 4]);
+    assert_eq!(shown_by_all(&world), [true; 4]);
+}
+
+#[test]
+fn what_a_denial_keeps_waits_on_disk_until_the_other_members_read_keep_lists() {
+    let mut outdated = [1, 2].map(|secret| Author::new(&[secret; 32], 1));
+    let mut world = mixed(&mut outdated, 5);
+    write_as(&mut world, &mut outdated[0]);
+    let laptop = outdated[0].key.node_id();
+
+    assert!(world.deny_keeping(0, laptop));
+    world.run_for(seconds(10));
+    assert!(!world.node(1).denial_of(&laptop).unwrap().keeps());
+    assert_eq!(shown_by_all(&world), [false; 4]);
+
+    world.kill(0);
+    world.restart(0, true, &[1]);
+    world.run_for(seconds(10));
+    announce(&mut world, &mut outdated[1], Some(Announced::new(OLDEST)));
+    world.run_for(seconds(60));
+    assert_eq!(shown_by_all(&world), [true; 4]);
+
+    world.kill(0);
+    world.restart(0, true, &[1]);
+    assert!(!world.node(0).is_keeping_postponed(&laptop));
+    assert_eq!(shown_by_all(&world), [true; 4]);
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! The commands that begin and end a membership. `leave` and `retire` keep what the member wrote,
-//! `freeze` hides it, and `forget` and `deny` delete it.
+//! The commands that begin and end a membership. `leave`, `retire` and `deny` keep what the member
+//! wrote, `freeze` hides it, and `forget` deletes it, like `deny` after `freeze`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -31,6 +31,8 @@ use crate::process::block_on_current_thread;
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(45);
 const WITHHELD_RESULTS: &str =
     "The tasks that it has finished count as failed, and their results cannot be read.\n";
+const POSTPONED: &str = "A member runs release 0.1.6, so its records and results are hidden until \
+    all members are upgraded. Only this node holds the records meanwhile: keep its data folder.\n";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -54,16 +56,20 @@ pub(crate) enum Command {
     ///
     /// Run this on an admin, or with the operator's key. What the node overwrote or deleted in the
     /// last seven days shows again, and its unread messages are held back. Nothing is deleted.
+    /// This also undoes what `deny` has kept of a node.
     Freeze(Freeze),
     /// Undo `freeze`
     ///
     /// The node is a member again, and what it wrote counts again.
     Unfreeze(Freeze),
-    /// Exclude a node from the mesh for good, and delete what it wrote
+    /// Exclude a node from the mesh for good, and keep its finished work
     ///
     /// Run this on an admin, or with the operator's key. It is for a machine that was stolen or
-    /// does harm, which needs a new key to return. A denial with the operator's key is final. If it
-    /// excludes an admin, it also revokes that admin's denials.
+    /// does harm, which needs a new key to return. The values, files and results that this node
+    /// holds of it stay, and nothing else counts. After `freeze`, everything is deleted.
+    ///
+    /// A denial with the operator's key is final. If it excludes an admin, it also revokes that
+    /// admin's denials.
     Deny(Deny),
     /// Delete what a node wrote until now
     ///
@@ -134,8 +140,8 @@ pub(crate) fn run(command: Command, json: bool) -> Result<(), Failure> {
         Command::Unfreeze(options) => until_interrupted(freeze(&options, false, json)),
         // These wait for an answer on the terminal, which a handler of Ctrl-C would not end.
         Command::Leave(options) => block_on_current_thread(leave(&options, json)),
-        Command::Deny(options) => block_on_current_thread(deny(&options, true, json)),
-        Command::Forget(options) => block_on_current_thread(deny(&options, false, json)),
+        Command::Deny(options) => block_on_current_thread(deny(&options, json)),
+        Command::Forget(options) => block_on_current_thread(forget(&options, json)),
     }
 }
 
@@ -284,7 +290,7 @@ fn frozen_in_words(answer: Frozen) -> String {
         text += &format!(
             "  knhk-mesh changes --by {node}   lists what it did\n  \
              knhk-mesh unfreeze {node}       undoes the freeze\n  \
-             knhk-mesh deny {node}           makes it final\n"
+             knhk-mesh deny {node}           makes it final, and deletes what it wrote\n"
         );
     }
     if frozen && inviter {
@@ -293,70 +299,160 @@ fn frozen_in_words(answer: Frozen) -> String {
     text
 }
 
-/// Signs a denial, for ever or up to now. The node says which mesh it is for.
-async fn deny(options: &Deny, for_ever: bool, json: bool) -> Result<(), Failure> {
-    let link = Link::to(&with_default_timeout(&options.connection))?;
-    let own_key = link.socket.with_file_name(OPERATOR_FILE);
-    let status = link.call(GetStatus::new()).await?;
-    let key = options.key.as_ref().or(own_key.exists().then_some(&own_key));
-    if key.is_none() && !status.admin {
-        let help = "run the command on an admin or on the machine that founded the mesh, or name a \
-                    copy of its operator.key: --key FILE";
-        let message =
-            "only an admin or the operator's key can remove nodes, and this node has neither";
-        return Err(Failure::new(Code::Denied, &message, help));
+/// The node that `deny` or `forget` is about.
+struct Target {
+    link: Link,
+    status: Status,
+    /// The file of the operator's key; `None` if the node signs as an admin.
+    key: Option<PathBuf>,
+    node: NodeId,
+    /// Such as "3 records of bob".
+    records: String,
+}
+
+impl Target {
+    async fn find(options: &Deny) -> Result<Target, Failure> {
+        let link = Link::to(&with_default_timeout(&options.connection))?;
+        let own_key = link.socket.with_file_name(OPERATOR_FILE);
+        let status = link.call(GetStatus::new()).await?;
+        let key = options.key.clone().or(own_key.exists().then_some(own_key));
+        if key.is_none() && !status.admin {
+            let help = "run the command on an admin or on the machine that founded the mesh, or \
+                        name a copy of its operator.key: --key FILE";
+            let message =
+                "only an admin or the operator's key can remove nodes, and this node has neither";
+            return Err(Failure::new(Code::Denied, &message, help));
+        }
+
+        // The key may come through a pipe, so it is read here only for the error.
+        if let Some(file) = &key
+            && !file.exists()
+        {
+            operator::key::load(file)?;
+        }
+
+        let node = node_id(&link, &options.node).await?;
+        // This fails for a node that is known only by its id.
+        let held = link.call(GetAuthor::new(node.to_string())).await.ok();
+        let records = held.map_or("the records".into(), |held| counted(held.records, "record"));
+        let records = format!("{records} of {}", escaped(&options.node));
+        Ok(Target { link, status, key, node, records })
     }
-    let Status { mesh, node: own, .. } = status;
-    let key = key.map(|file| operator::key::load(file)).transpose()?;
-    let mesh = mesh.parse().map_err(|error| Failure::other_version(&error))?;
-    let node = node_id(&link, &options.node).await?;
-    // This fails for a node that is known only by its id.
-    let author = GetAuthor::new(node.to_string());
-    let held = link.call(author.clone()).await.ok();
-    let records = held.map_or("the records".into(), |held| counted(held.records, "record"));
-    let what = format!("{records} of {}", escaped(&options.node));
-    let is_of_admin =
-        for_ever && link.call(GetNode::new(node.to_string())).await.is_ok_and(|peer| peer.admin);
-    let invited =
-        if is_of_admin { " The machines that this admin invited are excluded too." } else { "" };
-    let tasks = if for_ever { WITHHELD_RESULTS } else { "" };
-    let question = format!(
-        "This deletes {what} on all machines, and cannot be undone. Values that they replaced or \
-         deleted can come back.{invited}\n{tasks}`knhk-mesh retire` removes a machine that is \
-         gone, and keeps what it wrote.\nDelete them?"
-    );
-    // The node refuses to remove itself, so there is nothing to confirm.
-    confirm(&question, options.yes || own == node.to_string())?;
+
+    fn confirm(&self, question: &str, yes: bool) -> Result<(), Failure> {
+        // The node refuses to remove itself, so there is nothing to confirm.
+        confirm(question, yes || self.status.node == self.node.to_string())
+    }
+
+    fn deletion_warning(&self) -> String {
+        format!(
+            "This deletes {} on all machines, and cannot be undone. Values that they replaced or \
+             deleted can come back.\n",
+            self.records
+        )
+    }
+}
+
+/// Signs a denial of what the node wrote until now. The running node says which mesh it is for.
+async fn forget(options: &Deny, json: bool) -> Result<(), Failure> {
+    let target = Target::find(options).await?;
+    let Target { link, node, .. } = &target;
+    let key = target.key.as_deref().map(operator::key::load).transpose()?;
+    let mesh = target.status.mesh.parse().map_err(|error| Failure::other_version(&error))?;
+    let question = target.deletion_warning()
+        + "`knhk-mesh retire` removes a machine that is gone, and keeps what it wrote.\n\
+           Delete them?";
+    target.confirm(&question, options.yes)?;
+
     let answer = match &key {
         Some(key) => {
             let now = operator::key::now();
             // Asked again, because the confirmation takes time.
-            let so_far = link.call(author).await.ok().and_then(|held| held.forget_up_to);
+            let held = link.call(GetAuthor::new(node.to_string())).await.ok();
+            let so_far = held.and_then(|held| held.forget_up_to);
             let so_far = so_far.map_or_else(|| Incarnation::after(None, now), Incarnation);
-            let up_to = if for_ever { Denial::FOR_EVER } else { so_far };
-            let denial = Denial::up_to(key, &mesh, node, up_to, now).encode();
+            let denial = Denial::up_to(key, &mesh, *node, so_far, now).encode();
             link.json(operations::Deny::new(denial)).await?
         }
-        None => link.json(DenyNode::new(node.to_string(), Exclusion::new(!for_ever))).await?,
+        None => link.json(DenyNode::new(node.to_string(), Exclusion::new(true))).await?,
     };
     if json {
         return print_json(&answer);
     }
-    eprint(&format!("Deleted {what}.\n{}", side_effects(&without_controls(&answer)?)));
-    if for_ever {
-        eprint(&format!(
-            "It is excluded for good. `knhk-mesh changes --by {}` lists what is left.\n\
-             {WITHHELD_RESULTS}",
-            node.short()
-        ));
+    eprint(&format!("Deleted {}.\n{}", target.records, side_effects(&without_controls(&answer)?)));
+    Ok(())
+}
+
+/// The running node signs the denial, because that names the records which it holds then.
+async fn deny(options: &Deny, json: bool) -> Result<(), Failure> {
+    let target = Target::find(options).await?;
+    let Target { link, node, .. } = &target;
+    let peer = link.call(GetNode::new(node.to_string())).await.ok();
+    let is_admin = peer.as_ref().is_some_and(|peer| peer.admin);
+
+    let mut question = match &peer {
+        Some(peer) if !peer.frozen => format!(
+            "This excludes {} for good. Its results and {} stay, as this node holds them. If it \
+             has done harm, run `knhk-mesh freeze` first.\n",
+            escaped(&options.node),
+            target.records
+        ),
+        Some(_) => target.deletion_warning() + WITHHELD_RESULTS,
+        None => format!(
+            "This excludes it for good. If it is frozen, it also deletes {}.\n",
+            target.records
+        ),
+    };
+    if is_admin {
+        question += "The machines that this admin invited are excluded too.\n";
     }
-    if is_of_admin && key.is_none() {
+    target.confirm(&(question + "Go on?"), options.yes)?;
+
+    let for_node = target.key.as_deref().map(KeyPath::of).transpose()?;
+    let how = Exclusion::new(false).with_key(for_node.as_ref().map(|key| key.path.clone()));
+    let answer = link.json(DenyNode::new(node.to_string(), how)).await?;
+    if json {
+        return print_json(&answer);
+    }
+
+    let denied = without_controls(&answer)?;
+    eprint(&format!(
+        "{}{}It is excluded for good. `knhk-mesh changes --by {}` lists what is left.\n",
+        what_is_kept(&denied, &target),
+        side_effects(&denied),
+        node.short()
+    ));
+    if is_admin && target.key.is_none() {
         eprint(&format!(
             "It was an admin. Only the operator's key revokes the denials that it signs:\n  \
              knhk-mesh deny {node} --key operator.key\n"
         ));
     }
     Ok(())
+}
+
+fn what_is_kept(denied: &Denied, target: &Target) -> String {
+    let mut text = if denied.postponed {
+        POSTPONED.to_owned()
+    } else if denied.records > 0 && denied.kept == 0 {
+        format!("Deleted {}.\n{WITHHELD_RESULTS}", target.records)
+    } else {
+        format!(
+            "Kept {}. For seven days, `knhk-mesh freeze {}` undoes what is kept.\n",
+            counted(denied.kept, "record"),
+            target.node.short()
+        )
+    };
+
+    if denied.results_missing {
+        text += "NOT KEPT: its results, because no leader has answered.\n";
+    }
+    if let Some(region) = &denied.region_not_reached {
+        text += &format!(
+            "NOT KEPT: what it did in the region {region}, because no member there has answered.\n"
+        );
+    }
+    text
 }
 
 /// What a denial has changed besides the denied node.
@@ -387,6 +483,7 @@ async fn node_id(link: &Link, text: &str) -> Result<NodeId, Failure> {
     if let Ok(id) = text.parse() {
         return Ok(id);
     }
-    let found = link.call(GetNode::new(text)).await?;
+    // This also finds a node that is no member any more.
+    let found = link.call(GetAuthor::new(text)).await?;
     found.node.parse().map_err(|error| Failure::other_version(&error))
 }

@@ -4,6 +4,7 @@
 //!
 //! ```text
 //!   for ever              links close, records are refused; the node itself enters Phase::Denied
+//!   with a keep list      the same, but the listed frames stay, and count unless it is frozen
 //!   up to an incarnation  records are dropped; a running process starts a higher incarnation
 //!   by itself             links close; nobody can go on with the key of a node that left
 //!   a freeze              links close; views ignore the records; unread messages are held back
@@ -23,8 +24,11 @@ use bytes::Bytes;
 
 use super::Policy;
 use crate::admission::{Denial, Pass};
+use crate::crdt::Store;
+use crate::crdt::keep_list::KeepListPart;
 use crate::error::Refused;
 use crate::frame::header::MAX_AHEAD;
+use crate::frame::{SignedHeader, Tag};
 use crate::identity::{Incarnation, NodeId};
 use crate::messages::Message;
 use crate::messages::sink::Stored;
@@ -45,6 +49,26 @@ pub(crate) fn denial_rows(denial: &Denial, revoked: &[NodeId], freezes: &[Denial
     let bytes = Message::Denial(denial.clone()).encode();
     rows.push(Stored { key: denial_key(&denial.node), bytes });
     rows
+}
+
+/// The row that stores a part of a keep list.
+pub(crate) fn part_row(part: &KeepListPart) -> Stored {
+    Stored { key: part_key(&part.denial.node, part.index), bytes: part.encode().into() }
+}
+
+/// The rows that delete the stored keep lists of `nodes`.
+pub(crate) fn deleted_part_rows(store: &Store, nodes: &[NodeId]) -> Vec<Stored> {
+    let mut rows = Vec::new();
+    for node in nodes {
+        for index in store.stored_parts(node) {
+            rows.push(Stored { key: part_key(node, index), bytes: Bytes::new() });
+        }
+    }
+    rows
+}
+
+fn part_key(node: &NodeId, index: u16) -> Bytes {
+    [&b"keep list"[..], &node.0, &index.to_be_bytes()].concat().into()
 }
 
 fn denial_key(node: &NodeId) -> Bytes {
@@ -70,6 +94,23 @@ impl Policy<'_> {
             Some(key) if denial.check(key, &self.settings.mesh).is_ok() => Ok(()),
             _ => Err(Refused::Signature),
         }
+    }
+
+    /// Checks that no denial makes the records of a signed message void.
+    pub(crate) fn check_frame(&self, tag: Tag, header: &SignedHeader) -> Result<(), Refused> {
+        let author = &header.fields.author;
+        if !self.store.keeps(author) {
+            return self.check_not_void(author, header.fields.incarnation);
+        }
+
+        // A thief can fork any kept frame, and the proof of that would drop all of them.
+        let list = self.store.keep_list(author);
+        if tag == Tag::Conviction
+            || list.is_some_and(|list| !list.has_frame(&header.id(&self.settings.mesh)))
+        {
+            return Err(Refused::NotAdmitted);
+        }
+        Ok(())
     }
 
     /// Checks that no denial covers this incarnation of `author`.

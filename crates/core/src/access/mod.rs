@@ -4,6 +4,7 @@
 //!   proofs.rs         the proofs with which authors were admitted
 //!   rights.rs         what a proof allows, and which records of an author count
 //!   denials.rs        denials and freezes, which the store of the mesh replicates
+//!   postponed.rs      what denials keep until the mesh has version 8
 //!   own_exclusion.rs  the exclusions of this node that can end
 //!   retirement.rs     the lists of members that are gone for good
 //!   handover.rs       what this node sends after its own retirement
@@ -15,6 +16,7 @@
 mod denials;
 mod handover;
 mod own_exclusion;
+mod postponed;
 mod proofs;
 mod retirement;
 mod rights;
@@ -32,9 +34,10 @@ use crate::membership::Member;
 use crate::time::WallMs;
 use retirement::Retirements;
 
-pub(crate) use denials::{denial_rows, freeze_row};
+pub(crate) use denials::{deleted_part_rows, denial_rows, freeze_row, part_row};
 pub(crate) use handover::Handover;
 pub(crate) use own_exclusion::Interruption;
+pub(crate) use postponed::Postponed;
 pub(crate) use proofs::{may_prove_admission, proof_in};
 pub(crate) use retirement::MAX_RETIRED;
 pub use retirement::NotRetired;
@@ -54,6 +57,7 @@ pub(crate) struct AccessControl {
     is_own_pass_void: bool,
     /// An admin's denial of this node.
     interruption: Option<Box<Interruption>>,
+    postponed: Option<Box<Postponed>>,
 }
 
 /// What access control reads during one call.
@@ -84,12 +88,25 @@ impl AccessControl {
             ignores_own_rights: false,
             is_own_pass_void: false,
             interruption: None,
+            postponed: None,
         }
     }
 
     pub(crate) const fn policy<'a>(&'a self, context: Context<'a>) -> Policy<'a> {
         let Context { me, settings, store } = context;
         Policy { control: self, me, settings, store }
+    }
+
+    pub(crate) fn postponed(&self) -> Option<&Postponed> {
+        self.postponed.as_deref()
+    }
+
+    pub(crate) fn postponed_mut(&mut self) -> &mut Postponed {
+        self.postponed.get_or_insert_default()
+    }
+
+    pub(crate) const fn take_postponed(&mut self) -> Option<Box<Postponed>> {
+        self.postponed.take()
     }
 
     pub(crate) const fn own_proof(&self) -> &Bytes {

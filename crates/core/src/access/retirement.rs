@@ -156,7 +156,7 @@ impl AccessControl {
         context: Context<'_>,
         author: &NodeId,
     ) -> Vec<NodeId> {
-        // An author that is denied or dropped has no records, and leaves nothing here.
+        // An author whose records were dropped leaves nothing here.
         if context.store.head(author).is_none() {
             self.retirements.singles.remove(author);
         }
@@ -249,7 +249,7 @@ impl Policy<'_> {
             None => return None,
         };
 
-        if !pass.terms().inviter || self.is_of_denied(&pass) {
+        if !pass.terms().inviter || self.is_of_denied(&pass) || self.store.keeps(author) {
             return None;
         }
         Some(pass.terms().region.clone())
@@ -325,6 +325,7 @@ impl Policy<'_> {
         let mut list = List::new();
         if (all.is_none() && singles.is_none())
             || self.is_frozen(author)
+            || self.store.keeps(author)
             || self.settings.genesis.admission_key.is_none()
         {
             return list;

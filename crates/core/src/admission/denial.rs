@@ -4,6 +4,7 @@
 //!
 //! ```text
 //!   by the operator, for ever              no links, no membership, no records
+//!   the same with a keep list              no links, no membership; the listed records stay
 //!   by the operator, up to incarnation 7   records up to there are void; from 8 on it is a member
 //!   by the node itself, which leaves       no links, no membership; its records stay
 //! ```
@@ -25,9 +26,25 @@ use crate::time::WallMs;
 const DOMAIN: &[u8] = b"knhk-mesh denial v2\0";
 const LEFT_DOMAIN: &[u8] = b"knhk-mesh left v1\0";
 const FREEZE_DOMAIN: &[u8] = b"knhk-mesh freeze v1\0";
-/// The values of the encoded incarnation that mark a freeze and an unfreeze.
+const LIST_DOMAIN: &[u8] = b"knhk-mesh denial with list v1\0";
+/// The values of the encoded incarnation that mark a freeze, an unfreeze and a keep list.
 const FREEZES: u64 = u64::MAX - 1;
 const UNFREEZES: u64 = u64::MAX - 2;
+const HAS_LIST: u64 = u64::MAX - 3;
+
+/// How a denial names its keep list (ADR 0170).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ListRoot {
+    /// The root of the Merkle tree over the parts.
+    pub hash: [u8; 32],
+    /// The number of parts.
+    pub parts: u16,
+}
+
+impl ListRoot {
+    /// The list of a denial that deletes what an earlier one has kept.
+    pub(crate) const EMPTY: ListRoot = ListRoot { hash: [0; 32], parts: 0 };
+}
 
 /// A statement that certain incarnations of a node are void. The operator or an admin signs it,
 /// or the node itself when it leaves. A node that is denied for ever needs a new key to join again.
@@ -47,6 +64,8 @@ pub struct Denial {
     pass: Option<Box<Pass>>,
     /// See [`Denial::freezes`].
     freezes: Option<bool>,
+    /// Only a denial for ever can have one.
+    list: Option<Box<ListRoot>>,
 }
 
 impl Denial {
@@ -54,6 +73,8 @@ impl Denial {
     pub(crate) const TAG: u8 = 5;
     /// The same for a freeze or an unfreeze.
     pub(crate) const FREEZE_TAG: u8 = 7;
+    /// The same for a denial with a keep list.
+    pub(crate) const LIST_TAG: u8 = 8;
     /// The value of `up_to` that makes a denial permanent.
     pub const FOR_EVER: Incarnation = Incarnation(u64::MAX);
 
@@ -77,7 +98,7 @@ impl Denial {
 
     const fn unsigned(node: NodeId, up_to: Incarnation, at: WallMs) -> Self {
         let from = Incarnation(0);
-        Denial { node, from, up_to, at, signature: [0; 64], pass: None, freezes: None }
+        Denial { node, from, up_to, at, signature: [0; 64], pass: None, freezes: None, list: None }
     }
 
     /// Signs that `node` is `frozen`, or no longer, with the operator's key or with the key of an
@@ -114,6 +135,22 @@ impl Denial {
         Self::unsigned(node, up_to, at).signed_as_admin(key, own, mesh)
     }
 
+    /// Signs this denial for ever again with a keep list. `key` is the one that has signed it.
+    pub(crate) fn with_list(
+        &self,
+        key: &impl Signer,
+        mesh: &MeshId,
+        root: ListRoot,
+        at: WallMs,
+    ) -> Self {
+        let list = Some(Box::new(root));
+        let unsigned = Denial { list, ..Self::unsigned(self.node, Self::FOR_EVER, at) };
+        match self.admin() {
+            Some(own) => unsigned.signed_as_admin(key, own.clone(), mesh),
+            None => unsigned.signed(key, mesh),
+        }
+    }
+
     fn signed_as_admin(self, key: &impl Signer, own: Pass, mesh: &MeshId) -> Self {
         let signature = own.sign_as_admin(key, &self.statement(mesh));
         Denial { signature, pass: Some(Box::new(own)), ..self }
@@ -142,10 +179,22 @@ impl Denial {
 
     fn statement(&self, mesh: &MeshId) -> Vec<u8> {
         let mut w = Writer::with_capacity(128);
-        let domain = if self.is_of_itself() { LEFT_DOMAIN } else { DOMAIN };
-        w.bytes(if self.freezes.is_some() { FREEZE_DOMAIN } else { domain }).bytes(&mesh.0);
+        let domain = match (self.freezes, &self.list) {
+            (Some(_), _) => FREEZE_DOMAIN,
+            (None, Some(_)) => LIST_DOMAIN,
+            (None, None) if self.is_of_itself() => LEFT_DOMAIN,
+            (None, None) => DOMAIN,
+        };
+        w.bytes(domain).bytes(&mesh.0);
         self.write_fields(&mut w);
+        self.write_list(&mut w);
         w.into_vec()
+    }
+
+    fn write_list(&self, w: &mut Writer) {
+        if let Some(list) = &self.list {
+            w.bytes(&list.hash).u16(list.parts);
+        }
     }
 
     /// The encoding can hold one incarnation: the last void one in an operator's denial, the
@@ -155,6 +204,7 @@ impl Denial {
         let incarnation = match self.freezes {
             Some(true) => FREEZES,
             Some(false) => UNFREEZES,
+            None if self.list.is_some() => HAS_LIST,
             None if self.is_of_itself() => stays,
             None => self.up_to.0,
         };
@@ -191,6 +241,7 @@ impl Denial {
         let mut w = Writer::with_capacity(512);
         self.write_fields(&mut w);
         w.bytes(&self.signature);
+        self.write_list(&mut w);
         if let Some(pass) = &self.pass {
             w.bytes(&pass.encode());
         }
@@ -207,7 +258,24 @@ impl Denial {
         let incarnation = Incarnation(r.u64()?);
         let at = WallMs(r.u64()?);
         let signature = r.array()?;
-        let pass = (r.remaining() > 0).then(|| Pass::decode(r.rest()).map(Box::new)).transpose()?;
+        let rest = r.rest();
+
+        // A node that leaves may name any incarnation, also the one that marks a list.
+        if incarnation.0 == HAS_LIST
+            && !Pass::decode(rest).is_ok_and(|pass| pass.terms().node == node)
+        {
+            let mut r = Reader::new(rest);
+            let list = Some(Box::new(ListRoot { hash: r.array()?, parts: r.u16()? }));
+            let pass = optional_pass(r.rest())?;
+            return Ok(Denial {
+                signature,
+                pass,
+                list,
+                ..Self::unsigned(node, Self::FOR_EVER, at)
+            });
+        }
+
+        let pass = optional_pass(rest)?;
         if pass.as_ref().is_none_or(|pass| pass.terms().node != node) {
             let freezes =
                 matches!(incarnation.0, FREEZES | UNFREEZES).then_some(incarnation.0 == FREEZES);
@@ -226,7 +294,26 @@ impl Denial {
 
     /// The first byte of the message that contains it.
     pub(crate) const fn tag(&self) -> u8 {
-        if self.freezes.is_some() { Self::FREEZE_TAG } else { Self::TAG }
+        if self.freezes.is_some() {
+            Self::FREEZE_TAG
+        } else if self.list.is_some() {
+            Self::LIST_TAG
+        } else {
+            Self::TAG
+        }
+    }
+
+    /// The root of its keep list, if it has one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn list_root(&self) -> Option<ListRoot> {
+        self.list.as_deref().copied()
+    }
+
+    /// Whether it keeps what the denying node held, instead of deleting all records of the node.
+    #[must_use]
+    pub fn keeps(&self) -> bool {
+        self.list_root().is_some_and(|root| root.parts > 0)
     }
 
     /// The id of the admin that signed it; `None` for the operator's key and the node itself.
@@ -323,12 +410,23 @@ impl Denial {
     /// Whether this denial replaces `held`, another denial of the same node. The order is total, so
     /// that all nodes keep the same one: the higher `up_to` wins, then the operator's, then an
     /// admin's, then the one that leaves fewer records valid. A thief of a departed node's key can
-    /// thus void its records, but cannot make the key valid again.
+    /// thus void its records, but cannot make the key valid again. Between signers of one kind, a
+    /// denial with a list wins, and of two such the later one.
     #[must_use]
     pub(crate) fn supersedes(&self, held: &Denial) -> bool {
-        let rank = |d: &Denial| (Reverse(d.up_to), d.pass.is_some(), d.from, d.at, d.signature);
+        let rank = |d: &Denial| {
+            let date = if d.list.is_some() { u64::MAX - d.at.0 } else { d.at.0 };
+            (Reverse(d.up_to), d.pass.is_some(), d.from, d.list.is_none(), date, d.signature)
+        };
         rank(self) < rank(held)
     }
+}
+
+fn optional_pass(bytes: &[u8]) -> Result<Option<Box<Pass>>, NotAdmitted> {
+    if bytes.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some(Box::new(Pass::decode(bytes)?)))
 }
 
 #[cfg(test)]
@@ -356,12 +454,17 @@ mod tests {
             Denial::by_admin(&admin, own.clone(), &MESH, id, Incarnation(up_to), WallMs(0))
         };
         // From the strongest to the weakest.
+        let root = ListRoot { hash: [7; 32], parts: 1 };
         let all = [
+            up_to(u64::MAX, 0).with_list(&operator, &MESH, ListRoot::EMPTY, WallMs(5)),
+            up_to(u64::MAX, 0).with_list(&operator, &MESH, root, WallMs(4)),
             up_to(u64::MAX, 2),
             up_to(u64::MAX, 3),
+            by_admin(u64::MAX).with_list(&admin, &MESH, root, WallMs(9)),
             by_admin(u64::MAX),
             left(3),
             left(7),
+            left(HAS_LIST),
             left(u64::MAX - 1),
             up_to(9, 2),
             up_to(9, 3),
@@ -370,6 +473,7 @@ mod tests {
         ];
         for (at, strong) in all.iter().enumerate() {
             assert_eq!(strong.check(&operator.node_id(), &MESH), Ok(()));
+            assert_eq!(Denial::decode(&strong.encode()).as_ref(), Ok(strong));
             assert!(all[at + 1..].iter().all(|weak| strong.supersedes(weak)));
             assert!(all[at..].iter().all(|weak| !weak.supersedes(strong)));
         }

@@ -19,7 +19,7 @@ mod pass;
 mod rights;
 
 pub use admitted::{Admitted, Proof};
-pub use denial::Denial;
+pub use denial::{Denial, ListRoot};
 pub use invitation::{Invitation, NotAnInvitation};
 pub use pass::{Pass, Terms};
 pub use rights::{CATALOGUE, InvalidRight, Right, Rights};

@@ -18,6 +18,7 @@
 mod clear;
 pub(crate) mod drafting;
 pub(crate) mod hlc;
+pub mod keep_list;
 mod needed;
 pub mod op;
 pub(crate) mod seen;

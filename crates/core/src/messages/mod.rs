@@ -19,6 +19,7 @@ pub use sink::{Input, Persist, Receipt, Sink};
 
 use crate::admission::{Denial, Proof};
 use crate::codec::{Reader, Writer};
+use crate::crdt::keep_list::KeepListPart;
 use crate::digest::{Position, Prefix, Root, Summary};
 use crate::error::Refused;
 use crate::frame::{FrameRef, Slot, Tag};
@@ -65,6 +66,8 @@ pub enum Message {
     Reachable(NodeId),
     /// A denial or a freeze. It carries its own signature, so any node can forward it.
     Denial(Denial),
+    /// A denial with a part of its keep list. Since version 8.
+    KeepList(Box<KeepListPart>),
     /// Proofs that the authors of the following records were admitted.
     Proofs(Vec<Proof>),
     /// Direct messages to the receiver.
@@ -161,6 +164,7 @@ impl Message {
             Message::ProbeRequest(node) => drop(w.u8(PROBE_REQUEST).bytes(&node.0)),
             Message::Reachable(node) => drop(w.u8(REACHABLE).bytes(&node.0)),
             Message::Denial(denial) => drop(w.u8(denial.tag()).bytes(&denial.encode())),
+            Message::KeepList(part) => return part.encode().into(),
             Message::Proofs(proofs) => {
                 w.u8(PROOFS);
                 proofs.iter().for_each(|proof| proof.write(&mut w));
@@ -225,7 +229,8 @@ impl Message {
             ROLL_CALL => Message::RollCall,
             PROBE_REQUEST => Message::ProbeRequest(NodeId(r.array()?)),
             REACHABLE => Message::Reachable(NodeId(r.array()?)),
-            tag @ (Denial::TAG | Denial::FREEZE_TAG) => {
+            KeepListPart::TAG => return Ok(Message::KeepList(KeepListPart::decode(bytes)?.into())),
+            tag @ (Denial::TAG | Denial::FREEZE_TAG | Denial::LIST_TAG) => {
                 let denial = Denial::decode(r.rest()).ok().filter(|denial| denial.tag() == tag);
                 Message::Denial(denial.ok_or(Refused::Malformed)?)
             }

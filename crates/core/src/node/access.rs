@@ -52,11 +52,13 @@ impl Node {
         self.policy().may_send(to, agent)
     }
 
-    /// The encoded index of the agents of `node`. That of a reader or a frozen node does not count.
+    /// The encoded index of the agents of `node`. That of a reader or an excluded node is ignored.
     #[must_use]
     pub fn agent_index(&self, node: &NodeId) -> Option<&[u8]> {
         let live = self.store(Scope::Mesh).record(node, Slot::AGENTS)?;
-        (!self.is_reader(node) && !self.is_frozen(node)).then_some(live.record.payload)
+        let is_ignored =
+            self.is_reader(node) || self.is_frozen(node) || self.store(Scope::Mesh).keeps(node);
+        (!is_ignored).then_some(live.record.payload)
     }
 
     /// Whether the pass of `node` allows it to lead. In a mesh without passes, every node with all

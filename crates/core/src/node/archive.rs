@@ -6,6 +6,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::Node;
+use crate::access::Postponed;
+use crate::admission::CATALOGUE;
 use crate::frame::{Job, Tag, Unverified, verify};
 use crate::identity::{NodeId, Scope};
 use crate::messages::{Message, Sink};
@@ -26,7 +28,11 @@ impl Node {
 
     /// The archived messages that may have records of the file catalogue. Their files have to stay.
     pub fn archived_catalogue(&self) -> impl Iterator<Item = Unverified> {
-        self.records.archive.catalogue()
+        let postponed = self.access.postponed().into_iter().flat_map(Postponed::messages);
+        let postponed = postponed
+            .filter(|message| message.windows(CATALOGUE.len()).any(|part| part == CATALOGUE))
+            .filter_map(|message| Unverified::read(message).ok());
+        self.records.archive.catalogue().chain(postponed)
     }
 
     /// Archives all records of `node`, which an admin's denial is about to drop.
@@ -79,7 +85,7 @@ impl Node {
         let Ok(message) = Unverified::read(bytes) else { return };
         let header = Arc::clone(message.header());
         let author = header.fields.author;
-        let Ok(scope) = self.scope_for(&header.fields) else {
+        let Ok(scope) = self.scope_for(message.tag(), &header) else {
             return self.archive_if_revocable(now, &author, bytes);
         };
 

@@ -57,7 +57,9 @@ impl Node {
 
     /// Updates the slot limits of `author` from its member record.
     pub(super) fn note_limits(&mut self, author: &NodeId) {
-        let counts = *author != self.id() && self.member(author).is_none_or(|member| !member.left);
+        let counts = *author != self.id()
+            && !self.is_denied(author)
+            && self.member(author).is_none_or(|member| !member.left);
         let announced = if counts { self.announced_by(author) } else { None };
         self.records.slot_limits.update(author, announced.as_ref());
     }

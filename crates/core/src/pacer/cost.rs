@@ -59,6 +59,7 @@ pub(crate) fn approximate_len(message: &Message) -> usize {
         Message::Mail(batch) => {
             batch.iter().map(Mail::wire_len).sum::<usize>() / MAIL_DISCOUNT as usize
         }
+        Message::KeepList(part) => part.hashes_len(),
         Message::Report(report) => report.wire_len(),
         _ => 64,
     }

@@ -129,6 +129,7 @@ impl Roster<'_> {
 
             let (member, announced, at) = self.member_record(author)?;
             let is_member = !member.left
+                && !policy.store.keeps(author)
                 && (self.registry.is_known(author)
                     || (!policy.is_ephemeral(author) && policy.admits(author, &member, at)));
             is_member.then(|| (*author, self.corrected(author, announced)))

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use hyper::body::Bytes;
 use knhk_mesh::admission::{self, AdmissionError, Denial, InviteError, NotAdmitted};
+use knhk_mesh::clock::WallClock;
 use knhk_mesh::identity::Keypair;
 use knhk_mesh::{Rights, key_file};
 use schemars::JsonSchema;
@@ -80,6 +81,17 @@ pub struct Denied {
     pub invitations_ended: bool,
     /// The number of records of the node that this one has deleted.
     pub records: usize,
+    /// The number of its records that this one keeps. A denial after a freeze keeps none.
+    pub kept: usize,
+    /// Whether the deleted records and the results come back when all members run release 0.1.7 or
+    /// a later one. This node holds them until then.
+    pub postponed: bool,
+    /// Whether results are not kept, because no leader has answered and this node has no copy of
+    /// the tasks.
+    pub results_missing: bool,
+    /// The region of the node, if that is another one and none of its members has answered. What
+    /// the node did in the scope of that region is not kept.
+    pub region_not_reached: Option<String>,
     /// The names of the members that are excluded too, because their passes depend on the node.
     pub also_excluded: Vec<String>,
     /// The ids of the nodes whose denials are revoked, because they depend on this former admin.
@@ -89,20 +101,29 @@ pub struct Denied {
     pub joined_with: Invitations,
 }
 
-/// How an admin denies a node.
+/// How a node is denied.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct Exclusion {
     /// Whether only what the node wrote until now is void, so that it can start again.
     pub forget: bool,
+    /// The file of the operator's key on the node's machine. An admin needs none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key: Option<PathBuf>,
 }
 
 impl Exclusion {
     /// Returns an exclusion for ever, unless `forget` is set.
     #[must_use]
     pub fn new(forget: bool) -> Self {
-        Exclusion { forget }
+        Exclusion { forget, key: None }
+    }
+
+    /// Lets the operator's key in the file `key` sign it.
+    #[must_use]
+    pub fn with_key(self, key: Option<PathBuf>) -> Self {
+        Exclusion { key, ..self }
     }
 }
 
@@ -199,7 +220,8 @@ async fn invite(Invite { grant }: Invite, call: Call) -> Result<Invited, Error> 
 }
 
 operation! {
-    /// Passes the body, a denial that the operator signed, to the mesh.
+    /// Passes the body, a denial that the operator signed, to the mesh. It keeps what the node
+    /// wrote only if this node has the operator's key.
     Deny {
         route: post("/v1/denials"),
         body: { signed: Bytes },
@@ -213,36 +235,45 @@ operation! {
 async fn deny(Deny { signed }: Deny, call: Call) -> Result<Denied, Error> {
     let denial = Denial::decode(&signed).ok().filter(|denial| denial.freezes().is_none());
     let denial = denial.ok_or_else(|| Error::usage("the body is not a signed denial"))?;
-    apply(denial, &call).await
+    apply(denial, None, &call).await
 }
 
 impl JsonBody for Exclusion {}
 
 operation! {
-    /// Denies the node with this name or id. The node that is asked has to be an admin.
+    /// Denies the node with this name or id, and keeps its records and results unless it is frozen.
+    /// Without the operator's key, the node that is asked has to be an admin.
     DenyNode {
         route: post("/v1/denials/{name}").optional_body(),
         path: { name: String },
         body: { how: Exclusion },
         answer: Denied,
-        errors: [Ambiguous, Conflict, NotStored],
+        errors: [Ambiguous, Conflict, NoAdmissionKey, NotStored],
         needs: Needs::Socket,
         handler: deny_node,
     }
 }
 
 async fn deny_node(DenyNode { name, how }: DenyNode, call: Call) -> Result<Denied, Error> {
+    let key = load_operator_key(how.key)?;
     let node = super::life::find(&call.node, &name).await?;
-    let denial = call.node.sign_denial(node, !how.forget).await.map_err(|error| failed(&error))?;
-    apply(denial, &call).await
+
+    let denial = if let Some(key) = &key {
+        let so_far = call.node.incarnation_so_far(node).await?;
+        let up_to = if how.forget { so_far } else { Denial::FOR_EVER };
+        Denial::up_to(key, &call.node.mesh_id(), node, up_to, WallClock::system().now())
+    } else {
+        call.node.sign_denial(node, !how.forget).await.map_err(|error| failed(&error))?
+    };
+    apply(denial, key, &call).await
 }
 
 /// A permanent denial also ends the invitations of this node, because the denied one may know them.
-async fn apply(denial: Denial, call: &Call) -> Result<Denied, Error> {
+async fn apply(denial: Denial, key: Option<Keypair>, call: &Call) -> Result<Denied, Error> {
     if denial.node == call.node.node_id() {
         let help = "run the command on another admin, or on another machine with a copy of the \
                     operator's key: --key FILE";
-        let message = "a node cannot remove itself: everything that it wrote would be deleted";
+        let message = "a node cannot remove itself: everything that it wrote could be lost";
         return Err(Error::with_code(Code::Conflict, message, help));
     }
     let denied = denial.node.to_string();
@@ -256,19 +287,23 @@ async fn apply(denial: Denial, call: &Call) -> Result<Denied, Error> {
         true => used_by(&call.node, node).await?,
         false => Invitations::default(),
     };
-    let new = call.node.deny(denial).await.map_err(|error| failed(&error))?;
+    let outcome = call.node.deny_with_key(denial, key).await.map_err(|error| failed(&error))?;
     let remaining = call.node.member_states().await?;
     let remaining: BTreeSet<_> = remaining.iter().map(|member| member.id).chain([node]).collect();
     excluded.retain(|member| !remaining.contains(&member.id));
     let also_excluded = excluded.into_iter().map(|member| member.name).collect();
-    let records = held.saturating_sub(call.node.records_of(node).await?);
+    let kept = call.node.records_of(node).await?;
     let ended =
         is_permanent && call.node.end_invitations().await.map_err(|error| failed(&error))?;
     Ok(Denied {
         node: denied,
-        new,
+        new: outcome.is_new,
         invitations_ended: ended,
-        records,
+        records: held.saturating_sub(kept),
+        kept,
+        postponed: outcome.is_postponed,
+        results_missing: outcome.lacks_results,
+        region_not_reached: outcome.unreached_region,
         also_excluded,
         revoked,
         joined_with,

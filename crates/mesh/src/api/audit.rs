@@ -107,7 +107,7 @@ impl Mesh {
     /// write to each value and file, and what the voters know of its tasks and claims. Returns the
     /// newest `limit` changes, and at most [`MAX_CHANGES`].
     ///
-    /// A denial deletes the writes and the tasks of a node, so ask while it is only frozen.
+    /// The denial of a frozen node deletes its writes and its tasks, so ask before.
     ///
     /// # Errors
     /// Fails only if the node has stopped. See also [`NodeChanges::leaders_error`].

@@ -31,7 +31,7 @@ pub enum FreezeError {
     /// Nothing is known of the node.
     #[error("this node knows no member with the id {0}")]
     Unknown(NodeId),
-    /// The node was denied, which an unfreeze does not take back.
+    /// The node was denied and nothing of it is kept. An unfreeze does not take that back.
     #[error("the node {0} is denied, so it cannot be frozen or unfrozen")]
     Denied(NodeId),
     /// The statement was not stored. After a failure of the disk, it holds until the next start.
@@ -88,7 +88,8 @@ impl ValueChange {
 ///
 /// A frozen member has no links, and every node ignores its records and holds back its unread
 /// messages. What it overwrote or deleted in the last seven days shows again. Nothing is deleted,
-/// so [`Mesh::unfreeze`] takes all that back, and [`Mesh::deny`] makes it final.
+/// so [`Mesh::unfreeze`] takes all that back, and [`Mesh::deny`] makes it final. Freezing a node
+/// that is denied already does the same to what its denial has kept.
 impl Mesh {
     /// Freezes `node`. `operator` is needed unless this node is an admin or has the operator's key.
     /// Returns when that is on this node's disk, with false if the node was frozen already.
@@ -126,7 +127,7 @@ impl Mesh {
         });
         let (was_frozen, statement) = signed.await?;
         if let Some(statement) = statement? {
-            self.handle().deny(statement).await?;
+            self.handle().deny(statement, None).await?;
         }
         Ok(was_frozen != frozen)
     }
@@ -149,8 +150,8 @@ impl Mesh {
     }
 
     /// The last write of `node` to each value, member of a set and file of both scopes, from the
-    /// time `since` on, the oldest first. A node that lies chooses these times. A denial deletes
-    /// the writes, so list them while the node is only frozen.
+    /// time `since` on, the oldest first. A node that lies chooses these times. The denial of a
+    /// frozen node deletes the writes, so list them before.
     ///
     /// # Errors
     /// Fails only if the node has stopped.
@@ -197,7 +198,9 @@ fn sign(
         None if !view.node.is_admin(&own) => return Err(FreezeError::NotAllowed),
         None => (&*trust.keypair, Some(trust.admin_pass().ok_or(FreezeError::NotAllowed)?)),
     };
-    if store.denial_of(&node).is_some_and(|it| it.is_exclusion()) {
+    if store.denial_of(&node).is_some_and(|it| it.is_exclusion() && !it.keeps())
+        && !view.node.is_keeping_postponed(&node)
+    {
         return Err(FreezeError::Denied(node));
     }
     let held = store.freeze_of(&node);

@@ -4,11 +4,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use knhk_mesh_base::future::boxed;
-use knhk_mesh_core::identity::{NodeId, Scope};
+use knhk_mesh_core::crdt::keep_list::KeepList;
+use knhk_mesh_core::identity::{Keypair, NodeId, Scope};
 use knhk_mesh_core::messages::{Close, Input};
 use tokio::sync::oneshot;
 
-use super::NodeTask;
+use super::{NodeTask, NodeView};
 use crate::admission::{
     AdmissionError, Denial, NotAdmitted, Pass, Trust, addresses_of_inviter, inviters,
 };
@@ -23,30 +24,43 @@ const MAX_INVITERS: usize = 8;
 /// expired pass cannot be replaced, so otherwise it keeps the void one.
 const MIN_ORIGINAL_MS: u64 = 7 * 24 * 3_600_000;
 
+impl NodeView<'_> {
+    /// Checks the signature of `denial`, and that its signer is not excluded.
+    pub(crate) fn check_denial(&self, denial: &Denial) -> Result<(), AdmissionError> {
+        let settings = self.node.settings();
+        let key = settings.genesis.admission_key.as_ref().ok_or(AdmissionError::NoKey)?;
+        if denial.admin().is_some_and(|admin| self.trust().excludes(admin)) {
+            return Err(AdmissionError::Refused(NotAdmitted::Denied));
+        }
+        denial.check(key, &settings.mesh).map_err(AdmissionError::Refused)
+    }
+}
+
 impl NodeTask {
     /// Checks a signed denial, gives it to the node, and replies when it is on disk.
     pub(super) fn deny(
         &mut self,
         denial: &Denial,
+        keeping: Option<Box<(Arc<Keypair>, KeepList)>>,
         reply: oneshot::Sender<Result<bool, AdmissionError>>,
     ) {
-        let genesis = &self.node.settings().genesis;
-        let checked = match &genesis.admission_key {
-            None => Err(AdmissionError::NoKey),
-            Some(_) if denial.admin().is_some_and(|admin| self.trust.excludes(admin)) => {
-                Err(AdmissionError::Refused(NotAdmitted::Denied))
-            }
-            Some(key) => {
-                denial.check(key, &self.node.settings().mesh).map_err(AdmissionError::Refused)
-            }
-        };
-        if let Err(why) = checked {
+        if let Err(why) = self.context().view().check_denial(denial) {
             // The caller may have stopped waiting.
             let _ = reply.send(Err(why));
             return;
         }
-        let is_new = self.node.store(Scope::Mesh).is_news(denial);
-        self.input(Input::Deny(denial));
+
+        let is_new = if let Some(keeping) = keeping {
+            let (key, list) = *keeping;
+            let now = self.clock.now();
+            let is_new = self.node.deny_keeping(now, (denial, &*key), list, &mut self.effects);
+            self.follow_up();
+            is_new
+        } else {
+            let is_new = self.node.store(Scope::Mesh).is_news(denial);
+            self.input(Input::Deny(denial));
+            is_new
+        };
         self.effects.reply_when_stored(reply, is_new);
     }
 

@@ -97,6 +97,7 @@ async fn the_tasks_of_a_frozen_member_are_hidden_and_only_an_admin_revokes_its_c
     ada.unfreeze(id, None).await.unwrap();
     eventually(|| async { queue.counts().await.unwrap().ready == 1_001 }).await;
     let key = key_file::load(&folder.path().join("operator.key")).unwrap();
+    ada.freeze(id, None).await.unwrap();
     ada.deny(Denial::sign(&key, &ada.mesh_id(), id, WallMs(1))).await.unwrap();
     sleep(Duration::from_secs(1)).await;
     assert_eq!(queue.take().await.unwrap().task().body, "good".into());

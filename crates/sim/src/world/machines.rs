@@ -10,6 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use knhk_mesh_core::admission::{Denial, NEVER as NEVER_ENDS, Pass, Rights, Terms};
 use knhk_mesh_core::config::{Admission, Config, Settings};
+use knhk_mesh_core::crdt::keep_list::KeepList;
 use knhk_mesh_core::identity::{Incarnation, Keypair, MeshId, NodeId, Signer as _};
 use knhk_mesh_core::messages::Input;
 use knhk_mesh_core::node::{Node, Restored};
@@ -189,6 +190,21 @@ impl World {
         let Operator { key, mesh, .. } = &self.operator;
         let denial = Denial::up_to(key, mesh, node, up_to, self.clock().wall);
         self.handle(i, Input::Deny(&denial));
+    }
+
+    /// Node `i` denies `node` with the operator's key, and keeps what it holds of that node.
+    /// Returns whether that has changed anything.
+    pub fn deny_keeping(&mut self, i: NodeIx, node: NodeId) -> bool {
+        let key = Keypair::from_secret(&self.operator.key.secret());
+        let plain = Denial::sign(&key, &self.operator.mesh, node, self.clock().wall);
+
+        let now = self.engine.now;
+        let (shard, local, shared) = self.engine.place(i);
+        let is_new = shard.with_node(now, local, shared, |own, now, sink| {
+            own.deny_keeping(now, (&plain, &key), KeepList::default(), sink)
+        });
+        self.after_call(i);
+        is_new
     }
 
     /// The operator freezes or unfreezes `node`, and gives the statement to node `i`.

@@ -8,6 +8,7 @@ use super::attempts::{Fingerprint, Novelty, WorkerRow};
 use super::changes::{ChangePage, ChangesQuery};
 use super::forgotten::ForgottenFailures;
 use super::inspection::{BatchQuery, FailureGroup, LastHour, Search, SearchStep};
+use super::kept::{WorkPage, WorkQuery};
 use super::merge::EventRow;
 use super::results::{FinishedIds, LogTime, ResultPage, ResultQuery};
 use super::settings::Settings;
@@ -164,6 +165,8 @@ pub enum TaskQuery {
         /// The leader waits while it is this one.
         known: Option<u64>,
     },
+    /// A page of what a denial of a node would keep in the region. Since version 8.
+    FinishedWork(Box<WorkQuery>),
 }
 
 impl TaskQuery {
@@ -179,6 +182,7 @@ impl TaskQuery {
             Self::ForgottenFailures { .. } | Self::Tree { .. } => 6,
             Self::Contents(_) | Self::EarlierStarts { .. } => 7,
             Self::SubtaskQuestions { .. } | Self::QuestionDigest { .. } => 7,
+            Self::FinishedWork(_) => 8,
             _ => 3,
         }
     }
@@ -259,6 +263,8 @@ pub enum TaskReply {
     SubtaskQuestions(Box<QuestionPage>),
     /// The present one.
     QuestionDigest(u64),
+    /// A page of it.
+    FinishedWork(Box<WorkPage>),
 }
 
 /// The reply to a [`TaskQuery::InUse`].

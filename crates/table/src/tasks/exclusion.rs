@@ -10,7 +10,8 @@
 //!   retried it                                                 was taken
 //! ```
 //!
-//! A sweep visits all tasks in their order, some with each batch of the log.
+//! A sweep visits all tasks in their order, some with each batch of the log. It spares the done
+//! tasks and the results that a denial keeps (`kept.rs`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -63,6 +64,11 @@ impl Tasks {
         !self.exclusions.is_stale && self.exclusions.nodes == *nodes
     }
 
+    /// How the table excludes `node`, if it does.
+    pub fn exclusion_of(&self, node: &NodeKey) -> Option<Exclusion> {
+        self.exclusions.nodes.get(node).copied()
+    }
+
     /// Whether the excluded nodes have yet to be applied to some tasks, which takes further
     /// batches.
     pub const fn is_sweeping(&self) -> bool {
@@ -99,9 +105,23 @@ impl QueueMut<'_> {
         self.queue.tasks.get(number)
     }
 
+    /// Whether a denial keeps `task`, although its author is excluded.
+    fn is_task_kept(&self, task: &Task) -> bool {
+        let Some(version_8) = &self.totals.version_8 else { return false };
+        version_8.kept.has(|| task.kept_as_task(self.name))
+    }
+
+    /// Whether a denial keeps the result of `task`, although its worker is excluded.
+    fn is_result_kept(&self, task: &Task) -> bool {
+        let Some(version_8) = &self.totals.version_8 else { return false };
+        version_8.kept.has(|| task.kept_as_result(self.name))
+    }
+
     fn apply_exclusions(&mut self, number: u64, nodes: &Excluded) {
         let Some(task) = self.task(number) else { return };
-        if let Some(exclusion) = task.author().and_then(|author| nodes.get(&author)) {
+        if let Some(exclusion) = task.author().and_then(|author| nodes.get(&author))
+            && !self.is_task_kept(&task)
+        {
             self.hide(number);
             if *exclusion == Exclusion::Final {
                 self.remove(number);
@@ -113,7 +133,8 @@ impl QueueMut<'_> {
         if let Some(task) = self.task(number)
             && let Some(undone) = task.marks().undone
         {
-            if nodes.contains_key(&undone.by) {
+            let is_kept = undone.state == Done && self.is_result_kept(&task);
+            if nodes.contains_key(&undone.by) && !is_kept {
                 return;
             }
             self.redo(number, undone.state, undone.attempts);
@@ -195,6 +216,7 @@ impl QueueMut<'_> {
                 self.release(number);
                 return;
             }
+            (Done, Some(_), _) if self.is_result_kept(&task) => return,
             // The work may have had effects, so a person decides whether it runs again.
             (Done, Some(by), _) => (by, Failed),
             (Waiting | Failed | Cancelled, _, Some(managed)) => (managed.by, managed.state_before),

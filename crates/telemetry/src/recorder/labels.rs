@@ -18,7 +18,9 @@ pub(super) fn frame(lane: Lane) -> MessageType {
 
 pub(super) fn message(lane: Lane, message: &Message) -> MessageType {
     match message {
-        Message::Signed(_) | Message::Denial(_) | Message::Proofs(_) => frame(lane),
+        Message::Signed(_) | Message::Denial(_) | Message::KeepList(_) | Message::Proofs(_) => {
+            frame(lane)
+        }
         Message::Digest(_) => MessageType::Digest,
         Message::Have(..)
         | Message::Want(..)

@@ -6,6 +6,7 @@
 
 use sha2::{Digest as _, Sha256};
 
+use super::keep_lists::StoredList;
 use super::{EntryIx, Hash, NodeId, OnChange, Slot, Store};
 use crate::admission::Denial;
 use crate::digest::{Position, author_salt};
@@ -83,6 +84,10 @@ impl Store {
         let entry = self.put_denial(id, bytes.into());
         self.denials.insert(denial.node, (denial.void(), entry));
         self.drop_denied(denial, on);
+        if denial.keeps() {
+            let lists = &mut self.restrictions.get_or_insert_default().keep_lists;
+            lists.insert(denial.node, StoredList::default());
+        }
 
         if denial.is_of_itself() {
             let left = &mut self.restrictions.get_or_insert_default().left;
@@ -99,6 +104,11 @@ impl Store {
     /// Drops the records that `denial` makes void. If somebody kept using the key of a node that
     /// left, this drops all of the node's records, and repair brings back the valid ones.
     pub(crate) fn drop_denied(&mut self, denial: &Denial, on: OnChange<'_>) {
+        // Its list decides, once that is complete.
+        if denial.keeps() {
+            return;
+        }
+
         let last = self.head(&denial.node).map(|head| head.fields.incarnation);
         if !denial.is_of_itself() || last.is_some_and(|last| last >= denial.from) {
             self.drop_up_to(&denial.node, denial.up_to, on);
@@ -111,6 +121,7 @@ impl Store {
         {
             self.restrictions.get_or_insert_default().left.remove(&(held.at, *node));
             self.remove_entry(entry, on);
+            self.remove_keep_list(node);
         }
     }
 

@@ -49,6 +49,8 @@ pub(super) enum Content {
     Denial(Box<[u8]>),
     /// An encoded freeze or unfreeze, and its position in the digest tree.
     Freeze(Box<(Position, Vec<u8>)>),
+    /// The message of a part of a keep list, and its position in the digest tree.
+    KeepList(Box<(Position, Vec<u8>)>),
 }
 
 impl Entry {
@@ -56,7 +58,7 @@ impl Entry {
         match &self.content {
             Content::Conviction(at) => *at,
             Content::Denial(statement) => denials::position(statement),
-            Content::Freeze(freeze) => freeze.0,
+            Content::Freeze(stored) | Content::KeepList(stored) => stored.0,
             _ => Position::on_page(authors[self.author as usize].salt, self.on_page()),
         }
     }
@@ -71,14 +73,14 @@ impl Entry {
     }
 
     pub(super) const fn is_marker(&self) -> bool {
-        matches!(self.content, Content::Conviction(_) | Content::Denial(_) | Content::Freeze(_))
+        !matches!(self.content, Content::Record(_) | Content::Head)
     }
 
     /// The record or the denial; empty for headers and convictions.
     pub(super) fn bytes(&self) -> &[u8] {
         match &self.content {
             Content::Record(bytes) | Content::Denial(bytes) => bytes,
-            Content::Freeze(freeze) => &freeze.1,
+            Content::Freeze(stored) | Content::KeepList(stored) => &stored.1,
             Content::Head | Content::Conviction(_) => &[],
         }
     }

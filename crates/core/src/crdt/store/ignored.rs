@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::forgotten::ShortId;
+use super::keep_lists::StoredList;
 use super::{EntryIx, NodeId, OnChange, Store, ValueKind};
 use crate::admission::{Denial, Rights};
 use crate::crdt::LiveRecord;
@@ -15,6 +16,8 @@ use crate::time::WallMs;
 pub(super) struct Restrictions {
     /// The latest freeze or unfreeze and its entry, by node and admin.
     pub(super) freezes: BTreeMap<(NodeId, Option<NodeId>), (Denial, EntryIx)>,
+    /// The keep lists of denied nodes.
+    pub(super) keep_lists: BTreeMap<NodeId, StoredList>,
     /// The authors whose access is not [`Access::ALL`].
     access: BTreeMap<NodeId, Access>,
     /// The nodes that denied themselves when they left, and when.

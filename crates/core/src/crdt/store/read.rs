@@ -372,6 +372,9 @@ impl Store {
                 Slot::HEAD if frames_sent.binary_search(&frame).is_ok() => {}
                 Slot::HEAD => out.push(write_head(&self.frames[frame as usize].header, None)),
                 Slot::CONVICTION => self.export_conviction(first, &mut out),
+                Slot::DENIAL if matches!(first.content, Content::KeepList(_)) => {
+                    out.push(Bytes::copy_from_slice(first.bytes()));
+                }
                 Slot::DENIAL => out.push(denial_message(first.bytes())),
                 _ => {
                     self.export_records(group, budget, &mut out);

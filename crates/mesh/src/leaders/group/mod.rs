@@ -7,6 +7,7 @@ pub(crate) mod duties;
 mod exclusion;
 #[cfg(test)]
 mod failure_tests;
+pub(crate) mod finished_work;
 pub(crate) mod following;
 pub(crate) mod hand_over;
 mod handlers;

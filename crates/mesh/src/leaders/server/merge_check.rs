@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use knhk_mesh_core::admission::Verb;
+use knhk_mesh_core::hash::Hash;
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::node::Node;
 use tokio::time::timeout_at;
@@ -25,14 +26,24 @@ struct Source {
     /// What it needs in the queue; `None` for the holder of a claim.
     verb: Option<Verb>,
     is_signed: bool,
+    /// How the keep list of a denial would name the item.
+    leaf: Option<Hash>,
 }
 
 impl Source {
     /// By the rules of readers (ADR 0097). Returns `None` while the pass of the node is unknown.
     fn is_accepted(self, own: &Node, queue: &str) -> Option<bool> {
         let id = self.node.map(NodeId);
-        if id.is_some_and(|id| own.is_excluded(&id)) {
-            return Some(false);
+        if let Some(id) = id
+            && own.is_excluded(&id)
+        {
+            if own.awaits_keep_list(&id) {
+                return None;
+            }
+            let list = own.keep_list(&id);
+            if !list.zip(self.leaf).is_some_and(|(list, leaf)| list.has_work(&leaf)) {
+                return Some(false);
+            }
         }
 
         let Some(verb) = self.verb else { return Some(true) };
@@ -76,7 +87,8 @@ fn sources_of(voter: &Voter, queue: &Name, task: &Task) -> Option<Vec<Source>> {
         }
     }
     let is_signed = details.signature.is_some();
-    let mut sources = vec![Source { node: task.author(), verb: Some(Verb::Add), is_signed }];
+    let leaf = task.kept_as_task(queue).map(|(_, leaf)| leaf);
+    let mut sources = vec![Source { node: task.author(), verb: Some(Verb::Add), is_signed, leaf }];
 
     let node = task.holder.as_ref().map(|holder| holder.node);
     if task.state() == TaskState::Done {
@@ -90,9 +102,10 @@ fn sources_of(voter: &Voter, queue: &Name, task: &Task) -> Option<Vec<Source>> {
             }
         }
         let is_signed = details.result_signature.is_some();
-        sources.push(Source { node, verb: Some(Verb::Work), is_signed });
+        let leaf = task.kept_as_result(queue).map(|(_, leaf)| leaf);
+        sources.push(Source { node, verb: Some(Verb::Work), is_signed, leaf });
     } else if task.state() == TaskState::Failed {
-        sources.push(Source { node, verb: None, is_signed: false });
+        sources.push(Source { node, verb: None, is_signed: false, leaf: None });
     }
 
     Some(sources)
@@ -101,7 +114,8 @@ fn sources_of(voter: &Voter, queue: &Name, task: &Task) -> Option<Vec<Source>> {
 /// Like [`sources_of`], for any item of a merge.
 fn sources_of_item(voter: &Voter, queue: &Name, item: &MergeItem) -> Option<Vec<Source>> {
     if let MergeItem::Done { lease, .. } = item {
-        return Some(vec![Source { node: Some(lease.holder.node), verb: None, is_signed: false }]);
+        let node = Some(lease.holder.node);
+        return Some(vec![Source { node, verb: None, is_signed: false, leaf: None }]);
     }
 
     match item.task() {

@@ -1,5 +1,8 @@
 //! The members: the peer registry, protocol versions, denials, and what this node announces.
 
+use std::sync::Arc;
+
+use knhk_mesh_core::crdt::keep_list::KeepList;
 use knhk_mesh_core::error::WriteError;
 use knhk_mesh_core::identity::{Keypair, NodeId, Signer};
 use knhk_mesh_core::messages::Input;
@@ -119,8 +122,15 @@ impl NodeHandle {
     }
 
     /// Denies a node, and waits until that is on disk. Returns whether the denial is new.
-    pub(crate) async fn deny(&self, denial: Denial) -> Result<bool, AdmissionError> {
-        self.call(|reply| Command::Deny { denial, reply }).await.ok_or(AdmissionError::Stopped)?
+    /// See [`Node::deny_keeping`] for `keeping`.
+    pub(crate) async fn deny(
+        &self,
+        denial: Denial,
+        keeping: Option<(Arc<Keypair>, KeepList)>,
+    ) -> Result<bool, AdmissionError> {
+        let keeping = keeping.map(Box::new);
+        let denied = self.call(|reply| Command::Deny { denial, keeping, reply });
+        denied.await.ok_or(AdmissionError::Stopped)?
     }
 
     /// Retires `node`, and waits until that is on disk. Without `operator`, this node's copy of the

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::protocol::changes::{ChangePage, ChangesQuery, Exclusion, WorkKind};
+use crate::protocol::kept::{KeepChunk, WorkQuery};
 use crate::protocol::quotas::Use;
 use crate::protocol::tasks::Payload;
 use crate::protocol::{Action, ClaimState};
@@ -109,6 +110,56 @@ fn a_freeze_undoes_what_a_node_did_to_tasks_and_its_end_brings_that_back() {
     }
     bench.exclude(&[(BAD, Exclusion::Final)]);
     assert!(bench.0.tasks.queues[&name()].find("own").is_none());
+}
+
+#[test]
+fn a_denial_keeps_the_listed_results_and_done_tasks_and_ends_held_claims() {
+    let mut bench = of_version_3();
+    let raise = vec![Command::Begin { random: 1 << 20 }, Command::Version8 { is_on: true }];
+    bench.apply(Duration::ZERO, raise);
+    bench.add(GOOD, "honest", &[]);
+    bench.work(BAD, finish);
+    bench.add(BAD, "added", &[]);
+    bench.work(GOOD, finish);
+    bench.add(GOOD, "stolen", &[]);
+    bench.add(BAD, "unfinished", &[]);
+    let claim = |node| Command::Claim {
+        name: Name { region: String::new(), text: "deploy".into() },
+        holder: holder(node, ""),
+        action: Action::Take(TTL),
+    };
+    bench.apply(Duration::ZERO, vec![claim(BAD)]);
+
+    let page = bench.0.tasks.finished_work("", &WorkQuery::first([BAD; 32]));
+    assert_eq!((page.hashes.len(), page.next.is_none()), (2, true));
+    bench.work(BAD, finish);
+
+    // The list may come after the exclusion, and a freeze takes it back.
+    let withheld = "honest:failed stolen:failed";
+    let kept = "honest:done! added:done! stolen:failed";
+    for (list, expected) in [(None, withheld), (Some([1; 32]), kept), (None, withheld)] {
+        let chunk = KeepChunk { node: [BAD; 32], list, hashes: page.hashes.clone(), is_last: true };
+        bench.apply(Duration::ZERO, vec![Command::Keep(chunk.into())]);
+        bench.exclude(&[(BAD, Exclusion::Reversible)]);
+        assert_eq!(bench.shown(), expected);
+    }
+    let taken = bench.apply(Duration::ZERO, vec![claim(GOOD)]);
+    assert!(matches!(taken[..], [Outcome::Granted { .. }]), "{taken:?}");
+}
+
+#[test]
+fn a_denial_finds_the_results_of_a_long_queue_in_pages() {
+    let mut bench = of_version_3();
+    for number in 0..2_100 {
+        bench.add(GOOD, &number.to_string(), &[]);
+        bench.work(BAD, finish);
+    }
+
+    let first = bench.0.tasks.finished_work("", &WorkQuery::first([BAD; 32]));
+    let second = bench.0.tasks.finished_work("", first.next.as_ref().unwrap());
+    assert!(second.next.is_none());
+    let all = std::collections::BTreeSet::from_iter(first.hashes.iter().chain(&second.hashes));
+    assert_eq!(all.len(), 2_100);
 }
 
 #[test]

@@ -1,0 +1,223 @@
+//! Denying a member, and collecting what its denial keeps (ADR 0170).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use knhk_mesh_base::future::BoxFuture;
+use knhk_mesh_core::crdt::keep_list::KeepList;
+use knhk_mesh_core::identity::{Keypair, NodeId, Scope, Signer as _};
+use knhk_mesh_core::membership::Presence;
+use knhk_mesh_core::node::Node;
+
+use super::Mesh;
+use crate::admission::{AdmissionError, Denial};
+use crate::leaders::group::finished_work::WorkReader;
+use crate::node_task::NodeView;
+use crate::protocol::held::HeldQuery;
+use crate::protocol::kept::WorkQuery;
+use crate::protocol::typed;
+
+/// How long a member of another region may take for a page. It may wait for its leader.
+const REGION_TIMEOUT: Duration = Duration::from_secs(7);
+/// The members of that region that are tried.
+const MAX_ASKED: usize = 3;
+/// A member that sends more pages lies: a keep list could not hold them.
+const MAX_PAGES: usize = 16_384;
+
+/// What [`Mesh::deny_with_key`] has done.
+#[derive(Clone, Default, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct DenialOutcome {
+    /// False if the denial was in force already.
+    pub is_new: bool,
+    /// Whether what is kept shows again only when all members run release 0.1.7 or a later one.
+    /// This node holds it until then.
+    pub is_postponed: bool,
+    /// Whether results are not kept, because no leader has answered and this node has no copy of
+    /// the tasks.
+    pub lacks_results: bool,
+    /// The region of the denied node, if that is another one and none of its members has answered.
+    /// What the node did in the scope of that region is not kept.
+    pub unreached_region: Option<String>,
+}
+
+/// Whom a denial asks about the region of its node.
+struct OtherRegion {
+    name: String,
+    /// Those that run, the best first.
+    members: Vec<NodeId>,
+}
+
+/// # Denying
+///
+/// A denial for ever keeps the records, done tasks and results of the node that the denying node
+/// holds. Nothing else of it counts, and its unfinished tasks, unread messages and held claims go.
+/// If the node is [frozen](Mesh::freeze), the denial deletes everything.
+impl Mesh {
+    /// Denies a node for ever, or deletes its records up to an incarnation. Returns when the denial
+    /// is on this node's disk, with false if it was known. Also call [`Mesh::end_invitations`] if
+    /// that node has seen one.
+    ///
+    /// What is kept has to be signed too. So if the operator's key has signed the denial and this
+    /// node lacks that key, use [`Mesh::deny_with_key`]: here, such a denial keeps nothing.
+    ///
+    /// # Errors
+    /// [`AdmissionError`]; nobody was denied.
+    pub async fn deny(&self, denial: Denial) -> Result<bool, AdmissionError> {
+        Ok(self.deny_with_key(denial, None).await?.is_new)
+    }
+
+    /// Like [`Mesh::deny`], with the `operator`'s key for a denial that it has signed.
+    ///
+    /// # Errors
+    /// [`AdmissionError`]; nobody was denied.
+    pub fn deny_with_key(
+        &self,
+        denial: Denial,
+        operator: Option<Keypair>,
+    ) -> BoxFuture<'_, Result<DenialOutcome, AdmissionError>> {
+        Box::pin(async move {
+            let node = denial.node;
+            let signed = denial.clone();
+            let planned = self.handle().read(move |view| {
+                view.check_denial(&signed)?;
+                let key = key_for_list(view, &signed, operator);
+                Ok::<_, AdmissionError>((key, needs_list(view.node, &node)))
+            });
+            let (key, needs_list) = planned.await.ok_or(AdmissionError::Stopped)??;
+
+            let mut outcome = DenialOutcome::default();
+            let Some(key) = key else {
+                outcome.is_new = self.handle().deny(denial, None).await?;
+                return Ok(outcome);
+            };
+
+            // The node task adds the own frames as it denies, so that none is replaced in between.
+            let mut list = KeepList::default();
+            if needs_list {
+                outcome.lacks_results = !self.add_work(node, &mut list).await;
+                outcome.unreached_region = self.add_other_region(node, &mut list).await;
+            }
+            outcome.is_new = self.handle().deny(denial, Some((key, list))).await?;
+
+            let is_postponed = self.handle().read(move |view| {
+                view.node.is_keeping_postponed(&node) && !view.node.is_frozen(&node)
+            });
+            outcome.is_postponed = is_postponed.await == Some(true);
+            Ok(outcome)
+        })
+    }
+
+    /// Adds the done tasks and the results of `node`. Returns whether all could be read.
+    async fn add_work(&self, node: NodeId, list: &mut KeepList) -> bool {
+        let ((mesh, has_mesh), (region, has_region)) = tokio::join!(
+            self.read_work_of(node, Scope::Mesh),
+            self.read_work_of(node, Scope::Region)
+        );
+        list.work.extend(mesh.into_iter().chain(region));
+        has_mesh && has_region
+    }
+
+    /// The leaves of the work of `node` in `scope`, and whether they are all.
+    async fn read_work_of(&self, node: NodeId, scope: Scope) -> (Vec<[u8; 32]>, bool) {
+        let leaders = &self.inner.leaders;
+        let mut reader = WorkReader::new(&leaders.client, &leaders.voters, &leaders.context);
+
+        let mut hashes = Vec::new();
+        let mut query = WorkQuery::first(node.0);
+        for _ in 0..MAX_PAGES {
+            let Some(page) = reader.page(scope, &query).await else { break };
+            hashes.extend(page.hashes);
+            let Some(next) = page.next else { return (hashes, true) };
+            query = next;
+        }
+        (hashes, false)
+    }
+
+    /// If `node` is in another region, adds what a member there holds of it. Returns the name of
+    /// the region if none answers.
+    async fn add_other_region(&self, node: NodeId, list: &mut KeepList) -> Option<String> {
+        let region = self.handle().read(move |view| other_region(view.node, &node)).await??;
+        for &member in region.members.iter().take(MAX_ASKED) {
+            // Two members may hold the two sides of a fork, so the frames of only one are kept.
+            let (held, is_complete) = self.ask_for_held(member, node).await;
+            if is_complete || !held.is_empty() {
+                list.frames.extend(held.frames);
+                list.work.extend(held.work);
+                return if is_complete { None } else { Some(region.name) };
+            }
+        }
+        Some(region.name)
+    }
+
+    /// What `member` holds of `node` in their region, and whether it has sent all of that.
+    async fn ask_for_held(&self, member: NodeId, node: NodeId) -> (KeepList, bool) {
+        let mut held = KeepList::default();
+        let mut query = HeldQuery::Frames { node: node.0, after: None };
+        for _ in 0..MAX_PAGES {
+            let is_work = matches!(query, HeldQuery::Work(_));
+            let asked = self.handle().ask(member.0, typed::held_in_region(query), REGION_TIMEOUT);
+            let Ok(page) = asked.await else { break };
+
+            let set = if is_work { &mut held.work } else { &mut held.frames };
+            set.extend(page.hashes);
+            let Some(next) = page.next else { return (held, true) };
+            query = next;
+        }
+        (held, false)
+    }
+}
+
+/// The key that has signed `denial`, if that may get a keep list and this node has the key.
+fn key_for_list(
+    view: &NodeView<'_>,
+    denial: &Denial,
+    operator: Option<Keypair>,
+) -> Option<Arc<Keypair>> {
+    if !denial.is_exclusion() || denial.list_root().is_some() {
+        return None;
+    }
+
+    let trust = view.trust();
+    let signer = denial.signer().or(view.node.settings().genesis.admission_key)?;
+    let keys = [operator.map(Arc::new), trust.operator.clone(), Some(Arc::clone(&trust.keypair))];
+    keys.into_iter().flatten().find(|key| key.node_id() == signer)
+}
+
+/// Whether a denial of `node` may keep something that no earlier one has decided about.
+fn needs_list(own: &Node, node: &NodeId) -> bool {
+    own.awaits_keep_list(node) || (own.member(node).is_some() && !own.is_excluded(node))
+}
+
+/// The region of `node`, if this node is outside it and it has further members.
+fn other_region(own: &Node, node: &NodeId) -> Option<OtherRegion> {
+    let name = own.member(node)?.region;
+    if name == own.settings().region {
+        return None;
+    }
+
+    let mut members = Vec::new();
+    for id in own.store(Scope::Mesh).authors() {
+        if id != node
+            && own.member(id).is_some_and(|member| member.region == name)
+            && own.presence(id).is_some_and(|presence| presence != Presence::Gone)
+        {
+            members.push(*id);
+        }
+    }
+    if members.is_empty() {
+        return None;
+    }
+
+    // The answer decides what counts, so it has to come from a member that could write the same,
+    // and that the thief has not invited.
+    members.retain(|id| {
+        let pass = own.verified_pass(id);
+        own.peer(id).is_some()
+            && own.presence(id) == Some(Presence::Running)
+            && !own.is_limited(id)
+            && !pass.is_some_and(|pass| pass.inviters().any(|inviter| inviter == *node))
+    });
+    members.sort_by_key(|id| (!own.is_admin(id), !own.is_always_on(id), own.is_ephemeral(id), *id));
+    Some(OtherRegion { name, members })
+}

@@ -1,0 +1,31 @@
+//! The samples of what protocol version 8 adds for denials that keep.
+
+use super::vectors::{Samples, batch, name};
+use crate::protocol::held::{HeldPage, HeldQuery};
+use crate::protocol::kept::{KeepChunk, WorkPage, WorkQuery};
+use crate::protocol::tasks::{TaskQuery, TaskReply};
+use crate::protocol::{Answer, Command, Query, Request, encode};
+
+pub(super) fn all() -> [(&'static str, Samples); 3] {
+    let (node, hashes) = ([9; 32], vec![[7; 32]]);
+    let work = WorkQuery { node, queue: "q".into(), number: 3 };
+
+    let query = TaskQuery::FinishedWork(work.clone().into());
+    let query = Query::ReadQueue { name: name(""), query };
+    let frames = HeldQuery::Frames { node, after: Some((1, 2)) };
+    let requests = vec![
+        ("finished_work", encode(&Request::Leader { region: "eu".into(), query })),
+        ("held_in_region", encode(&Request::HeldInRegion(frames.into()))),
+    ];
+
+    let page = WorkPage { hashes: hashes.clone(), next: Some(work.clone()) };
+    let held = HeldPage { hashes: hashes.clone(), next: Some(HeldQuery::Work(work)) };
+    let answers = vec![
+        ("finished_work", encode(&Answer::TaskReply(TaskReply::FinishedWork(page.into())))),
+        ("held_in_region", encode(&Answer::HeldInRegion(held.into()))),
+    ];
+
+    let keep = Command::Keep(KeepChunk { node, list: Some([8; 32]), hashes, is_last: true }.into());
+    let entries = vec![("keep", encode(&batch(vec![keep])))];
+    [("request", requests), ("answer", answers), ("entry", entries)]
+}
