@@ -41,7 +41,7 @@ pub struct Node {
     /// Whether it has only the rights of a guest.
     pub(crate) is_guest: bool,
     /// Whether its next process has the old protocol version of the layout.
-    pub(crate) is_outdated: AtomicBool,
+    pub is_outdated: AtomicBool,
     /// How many of its processes have ended after their start.
     pub(crate) ended_processes: AtomicU64,
     /// Set after its first start.

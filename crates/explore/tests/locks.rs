@@ -1,12 +1,14 @@
 //! A lock protects a value, also for a node that has just woken.
 
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use knhk_mesh::Mesh;
+use knhk_mesh::{Mesh, OLDEST_PROTOCOL_VERSION};
 use knhk_mesh_explore::cluster::Cluster;
 use knhk_mesh_explore::network::LineFault;
 use knhk_mesh_explore::node::Node;
 use knhk_mesh_explore::plan::Layout;
+use knhk_mesh_explore::raft;
 use tokio::time::sleep;
 
 const APPENDS: usize = 1_000;
@@ -44,6 +46,36 @@ async fn sleeping_in_turn() {
     for node in cluster.members() {
         let found = node.call(|mesh| async move { mesh.get("list").await }).await.unwrap();
         assert!(found.unwrap().value == expected, "{node} lacks appends");
+    }
+}
+
+simulated!(a_lock_protects_again_after_an_outdated_voter_has_joined_and_upgraded, 2, late_voter);
+async fn late_voter() {
+    // Only the first nodes of a layout begin with its protocol version, and this one has none.
+    let cluster = Cluster::new(Layout { protocol: OLDEST_PROTOCOL_VERSION, ..Layout::of(0) });
+    raft::observe(cluster, false);
+    for _ in 0..2 {
+        cluster.add(false).until_running().await;
+    }
+    append(cluster.node(1), 0).await;
+
+    // The table returns to the old version, in which a lock passes no position on.
+    let late = cluster.add(false);
+    late.is_outdated.store(true, Relaxed);
+    late.until_running().await;
+    cluster.until_copied().await;
+    cluster.until_converged().await;
+    append(late, 1).await;
+
+    late.is_outdated.store(false, Relaxed);
+    late.stop().await;
+    sleep(60 * SECOND).await;
+    cluster.until_copied().await;
+
+    for number in 2..8 {
+        let [writer, next] = [0, 1].map(|offset| cluster.node((number + offset) % 3));
+        let _behind = cluster.lines.impair(&[next.number], LineFault::Cut);
+        append(writer, number).await;
     }
 }
 
