@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::clock::{WallClock, WallMs};
 use crate::node_task::positions::Unreached;
+use crate::protocol::{Answer, decode, encode};
 use crate::transport::quic::faults::{Conditions, Network};
 use crate::{Agent, Identity, Mesh, TransportKind};
 
@@ -50,7 +51,12 @@ async fn lose_frames(node: &Mesh) {
 /// No record leaves `node` in any way.
 async fn withhold_records(node: &Mesh) {
     let lie = |message: &Message| match message {
-        Message::Signed(_) | Message::Call(Call { is_answer: true, .. }) => NO_NEWS,
+        Message::Signed(_) => NO_NEWS,
+        Message::Call(call)
+            if call.is_answer && matches!(decode(&call.body), Ok(Answer::RecordPage(_))) =>
+        {
+            Message::Call(Call { body: encode(&Answer::No).into(), ..call.clone() })
+        }
         _ => message.clone(),
     };
     node.handle().set_lie(Some(lie)).await.unwrap();
