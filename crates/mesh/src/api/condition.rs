@@ -58,9 +58,9 @@ impl Change {
     }
 }
 
-/// A precondition on the value that a key [shows](crate::Mesh::shown). Of the writes with a condition
-/// and the updates that check one version, at most one succeeds in the mesh. A write without a
-/// condition does not take part, and may replace the winner's value.
+/// A precondition on the value that a key [shows](crate::Mesh::shown). Of the writes with a
+/// condition and the updates that check one version, at most one succeeds in the mesh. A write
+/// without a condition does not take part, and may replace the winner's value.
 ///
 /// The default is always true.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

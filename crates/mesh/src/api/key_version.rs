@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use knhk_mesh_base::future::boxed;
 use knhk_mesh_core::crdt::{Key, Store, ValueKind};
 use knhk_mesh_core::frame::header::MAX_AHEAD;
 use knhk_mesh_core::identity::{Incarnation, NodeId, Seq};
@@ -12,6 +13,7 @@ use tokio::time::{Instant, timeout};
 
 use super::Mesh;
 use super::locked_update::LockedUpdateError;
+use crate::error::Stopped;
 use crate::protocol::Lease;
 use crate::protocol::files::is_reserved;
 
@@ -19,6 +21,8 @@ use crate::protocol::files::is_reserved;
 const VERSION_TIMEOUT: Duration = Duration::from_secs(15);
 /// Gossip fills a gap between the frames of an author within this time.
 const GAP_TIMEOUT: Duration = Duration::from_secs(3);
+/// The protocol version from which a node can ask for the records of one author.
+const COMPARISON_VERSION: u8 = 8;
 /// Ends the name of the version of a deletion. Release 0.1.6 ignores it.
 const DELETION: &str = "-d";
 
@@ -102,6 +106,7 @@ impl Mesh {
         let scope = self.scope;
         let mut changes = self.watch(key).await?;
         let began = Instant::now();
+        let mut has_fetched = false;
         loop {
             let read = key.clone();
             let state = self.query(move |view| {
@@ -116,7 +121,14 @@ impl Mesh {
 
             // A value that was deleted or has expired leaves no record in the end.
             if may_be_freed && !is_behind && began.elapsed() >= GAP_TIMEOUT {
-                return Ok(());
+                if has_fetched {
+                    return Ok(());
+                }
+
+                // On a bad line, the record may only be late.
+                self.fetch_records_of(author).await?;
+                has_fetched = true;
+                continue;
             }
             if began.elapsed() >= VERSION_TIMEOUT && (!is_behind || Instant::now() >= end) {
                 return Err(LockedUpdateError::MissingVersion { author });
@@ -133,5 +145,15 @@ impl Mesh {
                 let _ = timeout(GAP_TIMEOUT, changes.next()).await;
             }
         }
+    }
+
+    /// Fetches all records of `author` that it or another running member has.
+    async fn fetch_records_of(&self, author: NodeId) -> Result<(), Stopped> {
+        let version = self.query(|view| view.node.mesh_version()).await?;
+        if version >= COMPARISON_VERSION && author != self.node_id() {
+            // If the author is offline, what the others have is all that there is.
+            let _ = boxed(self.handle().reach_latest(author)).await;
+        }
+        Ok(())
     }
 }
