@@ -259,7 +259,8 @@ fn after_one_comparison_frames_alone_reach_each_position_also_across_deferred_on
             }
             assert!(end > NOTHING && bob.reached() >= end && bob.shows(&writes), "round {round}");
         }
-        assert!(unsent > 0, "no write was deferred");
+        // Without a disk, a write is acknowledged unsigned, so the budget defers none.
+        assert_eq!(unsent > 0, has_disk);
 
         let reached = bob.reached();
         assert_eq!(bob.restart().reached(), reached);
