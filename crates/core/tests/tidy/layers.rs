@@ -229,7 +229,7 @@ const GIT: Crate = Crate {
         &["python"],
         &["base", "checkout", "include"],
         &["dependencies", "trees"],
-        &["markers", "replay", "secrets"],
+        &["markers", "redaction", "replay", "secrets"],
         &["worktree"],
         &["kept", "leaks", "left_behind"],
         &["capture"],
