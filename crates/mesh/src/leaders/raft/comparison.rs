@@ -49,8 +49,7 @@ impl Comparison {
             stage: watch::Sender::new(Stage::Asking),
             agreed: Mutex::new(Some(BTreeSet::new())),
             members_at_start: *members.log_id(),
-            // A group that is being founded has issued none.
-            must_skip_fences: state.table.is_open.into(),
+            must_skip_fences: true.into(),
             ..Comparison::default()
         }
     }
