@@ -6,7 +6,7 @@ use knhk_mesh_gateway::operations::{CreateToken, GetRights, RevokeToken};
 use knhk_mesh_gateway::tokens::NewToken;
 
 use crate::control::link::Link;
-use crate::failure::Failure;
+use crate::failure::{Code, Failure};
 use crate::flags::AgentRights;
 
 /// What a tool needs to be of any use.
@@ -91,6 +91,18 @@ impl Access {
         let texts = Some(created.info.rights);
         let access = Access { own, texts, node, token: Some((created.info.id, owner)) };
         Ok((access, link.with_token(&created.token)))
+    }
+
+    /// Checks that the token may write `name`. A tool that reads before it writes would otherwise
+    /// name the right to read as the missing one.
+    pub(super) fn require_write(&self, name: &str) -> Result<(), Failure> {
+        let Err(missing) = self.own.require(Verb::Write, name) else { return Ok(()) };
+
+        let message = format!("{missing} in the token of this session");
+        let help = "nothing was changed; the user can grant it, with --allow for `knhk-mesh mcp`";
+        let mut details = serde_json::Map::new();
+        details.insert("right".to_owned(), format!("write:{name}").into());
+        Err(Failure::new(Code::Denied, &message, help).with_details(details))
     }
 
     /// Whether the agent can change nothing, not even attach itself.

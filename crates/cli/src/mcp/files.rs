@@ -193,6 +193,8 @@ fn rewound(file: &fs::File) -> io::Result<fs::File> {
 
 async fn file_put(call: Call, Put { name, path, days }: Put) -> Answer {
     let session = &call.session;
+    session.access.require_write(&name)?;
+
     let (folder, last) = locate(&Workspace::find(&session.roots).await?, &path, false)?;
     let file = open(&folder, &last).map_err(|error| unusable(&path, error))?;
     let file = without_secrets(&session.link, &path, file).await?;

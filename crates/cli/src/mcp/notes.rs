@@ -132,6 +132,8 @@ async fn note_get(call: Call, NoteGet { key }: NoteGet) -> Answer {
 }
 
 async fn note_set(call: Call, wanted: NoteSet) -> Answer {
+    call.session.access.require_write(&wanted.key)?;
+
     let (has_changed, was_locked) = match replace(&call, &wanted).await? {
         Outcome::Written { has_changed, was_locked } => (has_changed, was_locked),
         Outcome::Refused(current) => {
