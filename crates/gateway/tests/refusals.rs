@@ -49,7 +49,7 @@ fn refused_requests() -> Vec<[String; 4]> {
 async fn a_refusal_over_http_is_logged_once_with_its_caller_and_cause() {
     capture();
     let node = Node::start().await;
-    let token = node.token("coder", &["write:own/*"]).await;
+    let token = node.token("coder", &["write:own/*", "read:*"]).await;
     let head = format!("authorization: Bearer {token}");
     let socket = || async { UnixStream::connect(&node.socket).await.unwrap() };
     let process = format!("from process {}", std::process::id());
@@ -76,7 +76,7 @@ async fn a_refusal_over_http_is_logged_once_with_its_caller_and_cause() {
 async fn a_refusal_on_the_long_connection_is_logged_once_with_its_caller_and_cause() {
     capture();
     let node = Node::start().await;
-    let token = node.token("coder", &["write:own/*"]).await;
+    let token = node.token("coder", &["write:own/*", "read:*"]).await;
     let connect = || async {
         let mut request = "ws://node/v1/connection".into_client_request().unwrap();
         request.headers_mut().insert("authorization", format!("Bearer {token}").parse().unwrap());
