@@ -24,7 +24,7 @@ async fn send(mut stream: impl AsyncRead + AsyncWrite + Unpin, line: &str, head:
     let _ = stream.read_to_end(&mut Vec::new()).in_time().await;
 }
 
-/// Requests that the token of `coder` with the right `write:own/*` does not get through: the
+/// Requests that the token of `coder` with the right to write `own/*` does not get through: the
 /// request line, the body, and the request and the cause in the log.
 fn refused_requests() -> Vec<[String; 4]> {
     let large = SECRET.repeat(MAX_BODY / SECRET.len() + 1);
