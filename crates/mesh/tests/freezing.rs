@@ -134,8 +134,13 @@ async fn a_freeze_survives_restarts_until_it_is_taken_back_or_its_admin_is_revok
     assert!(eve.freeze(id, None).await.unwrap());
     is_frozen(&cloud, &bob, true).await;
     let key = key_file::load(&folders[0].path().join("operator.key")).unwrap();
-    cloud.deny(Denial::sign(&key, &cloud.mesh_id(), eve.node_id(), WallMs(1))).await.unwrap();
+    let denial = Denial::sign(&key, &cloud.mesh_id(), eve.node_id(), WallMs(1));
+    cloud.deny(denial.clone()).await.unwrap();
     is_frozen(&cloud, &bob, false).await;
+
+    // A denied node can be frozen and unfrozen only as long as something of it is kept.
+    assert!(cloud.freeze(eve.node_id(), None).await.unwrap());
+    assert!(cloud.deny(denial).await.unwrap());
     assert!(matches!(cloud.unfreeze(eve.node_id(), None).await, Err(FreezeError::Denied(_))));
     cloud.close().await;
     let cloud = started(founder().join().await.unwrap()).await;

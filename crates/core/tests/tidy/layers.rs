@@ -152,6 +152,7 @@ const GROUP: Crate = Crate {
         &["duties", "regions"],
         &["reconfigurer"],
         &["voters"],
+        &["finished_work"],
         &["bootstrap", "following", "hand_over", "handlers", "rebuild", "repair"],
     ],
     beside: &[],
