@@ -22,7 +22,7 @@ async fn sleeping_in_turn() {
     let cluster = Cluster::start(Layout { has_one_voter: true, ..Layout::of(4) }).await;
     cluster.until_copied().await;
     let laptops = [1, 2, 3].map(|number| cluster.node(number));
-    let _delay = cluster.lines.impair(&[0], LineFault::DelayMs(2));
+    let _delay = cluster.lines.impair(&[0], LineFault::DelayMs(4));
 
     for turn in 0..APPENDS / APPENDS_PER_SLEEP {
         // The one that has just woken appends first.

@@ -5,9 +5,8 @@ use std::time::Duration;
 use knhk_mesh::admission::Grant;
 use knhk_mesh::tasks::NewTask;
 use knhk_mesh::{Mesh, Rights};
-use knhk_mesh_core::messages::{Call, Message};
 use knhk_mesh_gateway::{Method, Request};
-use knhk_mesh_testkit::{agree, eventually, on_loopback};
+use knhk_mesh_testkit::{agree, eventually, on_loopback, withhold_records};
 use serde_json::json;
 
 use crate::{Node, ask};
@@ -23,13 +22,7 @@ async fn with_stranded_write() -> (Node, Mesh) {
     }
     agree(&[ada.mesh.clone(), bob.clone()]).await;
 
-    let withhold_records = |message: &Message| match message {
-        Message::Signed(_) | Message::Call(Call { is_answer: true, .. }) => {
-            Message::Heartbeat { heard: true, answer: false }
-        }
-        _ => message.clone(),
-    };
-    bob.set_lie(Some(withhold_records)).await.unwrap();
+    withhold_records(&bob).await;
     bob.set("draft", "stranded").await.unwrap();
     (ada, bob)
 }

@@ -119,7 +119,7 @@ async fn the_document_has_the_parameters_and_errors_of_each_operation() {
     let set = &document["paths"]["/v1/keys/{key}"]["put"];
     let names = set["parameters"].as_array().unwrap().iter().filter(|one| one["in"] != "header");
     let names = names.map(|one| one["name"].clone());
-    assert_eq!(Vec::from_iter(names), ["key", "type", "ttl_ms", "node", "scope", "agent"]);
+    assert_eq!(Vec::from_iter(names), ["key", "type", "ttl_ms", "local", "node", "scope", "agent"]);
     let codes = set["x-error-codes"].as_array().unwrap();
     assert!(codes.contains(&json!("partitioned")) && !codes.contains(&json!("taken")));
     for code in Code::ALL {

@@ -7,8 +7,7 @@ use knhk_mesh::transport::quic::faults::{Conditions, Network};
 use knhk_mesh::{
     ClaimError, Condition, LockedUpdateError, Mesh, Receipt, Rights, Update, UpdateError,
 };
-use knhk_mesh_core::messages::Message;
-use knhk_mesh_testkit::{agree, await_members, invited, over};
+use knhk_mesh_testkit::{agree, await_members, invited, over, withhold_records};
 use tokio::time::{Instant, sleep};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -110,20 +109,16 @@ async fn a_write_that_changes_nothing_holds_no_later_one_up() {
     let exists = Condition::default().exists();
     ada.update_if("k", Update::Max(5), absent()).await.unwrap();
 
-    let lower = bob.update_if("k", Update::Max(3), exists.clone()).await.unwrap();
+    let lower = ada.update_if("k", Update::Max(3), exists.clone()).await.unwrap();
     assert_eq!(lower.seq, None);
-    ada.update_if("k", Update::Max(7), exists).await.unwrap();
+    bob.update_if("k", Update::Max(7), exists).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_write_that_lacks_the_last_version_fails_and_names_its_node() {
     let nodes = three_nodes(&Network::in_memory(1)).await;
     let [_, ada, bob] = &nodes;
-    let withhold_records = |message: &Message| match message {
-        Message::Signed(_) => Message::RollCall,
-        other => other.clone(),
-    };
-    ada.set_lie(Some(withhold_records)).await.unwrap();
+    withhold_records(ada).await;
     ada.update_if("k", set("a"), absent()).await.unwrap();
 
     let Err(UpdateError::Lock(error)) = bob.update_if("k", set("b"), absent()).await else {

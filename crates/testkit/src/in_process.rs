@@ -9,6 +9,7 @@ use knhk_mesh::status::Phase;
 use knhk_mesh::transport::memory::MemoryHub;
 use knhk_mesh::transport::quic::faults::Network;
 use knhk_mesh::{Mesh, MeshBuilder, Problem, TransportKind};
+use knhk_mesh_core::messages::{Call, Message};
 
 use crate::wait::{END_TIMEOUT, eventually};
 use crate::watchdog::keep_alive;
@@ -93,4 +94,17 @@ pub fn agree(nodes: &[Mesh]) -> impl Future<Output = ()> {
 /// The names of the problems that `node` reports now.
 pub async fn problem_names(node: &Mesh) -> Vec<&'static str> {
     node.health().await.unwrap().problems.iter().map(Problem::name).collect()
+}
+
+/// From now on, no record leaves `node`: not by gossip, and not in an answer. It still sends its
+/// messages and requests.
+pub async fn withhold_records(node: &Mesh) {
+    let lie = |message: &Message| match message {
+        Message::Call(call) if call.is_answer => {
+            Message::Call(Call { body: Vec::new().into(), ..call.clone() })
+        }
+        Message::Signed(_) => Message::Heartbeat { heard: true, answer: false },
+        _ => message.clone(),
+    };
+    node.set_lie(Some(lie)).await.unwrap();
 }

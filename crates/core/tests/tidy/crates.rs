@@ -36,7 +36,7 @@ const ARROWS: [(&str, &[&str]); 13] = [
             "knhk-mesh-telemetry",
         ],
     ),
-    ("testkit", &["knhk-mesh"]),
+    ("testkit", &["knhk-mesh", "knhk-mesh-core"]),
     ("machine", &["knhk-mesh-core"]),
     (
         "explore",
