@@ -97,7 +97,7 @@ pub(crate) async fn save_ends(
 }
 
 fn key_of_end(id: &NodeId) -> Result<Key, WriteError> {
-    Ok(Key::new([CATALOGUE, ENDED, &id.0].concat())?)
+    Key::new([CATALOGUE, ENDED, &id.0].concat())
 }
 
 /// Whether a record says that this node's invitation `id` has ended. Only its own counts, because

@@ -59,7 +59,7 @@ async fn replace(agent: &Agent, key: &str, number: u64) -> Result<(), String> {
     }
     let update = Update::Set { value: number.to_string().into(), ttl: None };
     agent.mesh.update_if(key, update, condition).await.map_err(text)?;
-    record_winner(agent, (key.into(), replaced), number);
+    record_winner(agent, &(key.into(), replaced), number);
     Ok(())
 }
 
@@ -67,11 +67,11 @@ async fn update(agent: &Agent, key: &str, number: u64) -> Result<(), String> {
     let update = agent.mesh.begin_update(key, WAIT).await.map_err(text)?;
     let replaced = update.value().map(|entry| entry.value.clone());
     update.commit(number.to_string(), None).await.map_err(text)?;
-    record_winner(agent, (key.into(), replaced), number);
+    record_winner(agent, &(key.into(), replaced), number);
     Ok(())
 }
 
-fn record_winner(agent: &Agent, version: Version, number: u64) {
+fn record_winner(agent: &Agent, version: &Version, number: u64) {
     let earlier = WINNERS.lock().insert(version.clone(), (number, agent.node));
 
     // The position of a node ends when it cannot return.

@@ -228,7 +228,7 @@ async fn a_position_that_was_lost_or_whose_author_has_left_has_ended() {
 async fn in_a_busy_mesh_a_message_does_not_wait_for_the_batch_of_its_writes() {
     let nodes: [Mesh; 16] = start(&Network::in_memory(7)).await;
     let load = async {
-        for n in 0.. {
+        for n in 0..usize::MAX {
             nodes[n % 16].set(format!("load/{}", n % 160), n.to_string()).await.unwrap();
             sleep(Duration::from_millis(2)).await;
         }

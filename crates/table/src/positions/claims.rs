@@ -25,7 +25,7 @@ pub(crate) struct ClaimPositions {
 
 impl ClaimPosition {
     fn expired_at(&self, now: u64) -> Option<u64> {
-        self.expired.filter(|_| now.saturating_sub(self.changed_at) < EXPIRED_FOR)
+        if now.saturating_sub(self.changed_at) < EXPIRED_FOR { self.expired } else { None }
     }
 }
 
