@@ -5,9 +5,9 @@ use std::time::Duration;
 use knhk_mesh::admission::Grant;
 use knhk_mesh::tasks::NewTask;
 use knhk_mesh::{Mesh, Rights};
-use knhk_mesh_gateway::{Method, Request};
+use knhk_mesh_gateway::{Client, Error, Method, Request};
 use knhk_mesh_testkit::{agree, eventually, on_loopback, withhold_records};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::{Node, ask};
 
@@ -27,6 +27,19 @@ async fn with_stranded_write() -> (Node, Mesh) {
     (ada, bob)
 }
 
+/// Repeats a request while the node is still fetching the writes, as the clients do.
+async fn ask_until_decided(
+    client: &mut Client,
+    request: impl Fn() -> Request,
+) -> Result<Value, Error> {
+    loop {
+        match ask(client, request()).await {
+            Err(error) if error.code == "busy" => {}
+            answer => return answer,
+        }
+    }
+}
+
 #[tokio::test]
 async fn a_message_and_a_task_name_the_node() {
     let (ada, bob) = with_stranded_write().await;
@@ -38,8 +51,8 @@ async fn a_message_and_a_task_name_the_node() {
     let unread = ask(&mut client, inbox).await.unwrap();
     assert_eq!(unread["messages"][0]["missing_writes"], "bob", "{unread}");
 
-    let take = Request::new(Method::POST, "/v1/attempts/q").json(&json!({ "nonce": 1 }));
-    let taken = ask(&mut client, take).await.unwrap();
+    let take = || Request::new(Method::POST, "/v1/attempts/q").json(&json!({ "nonce": 1 }));
+    let taken = ask_until_decided(&mut client, take).await.unwrap();
     assert_eq!(taken["task"]["missing_writes"], "bob", "{taken}");
 }
 
@@ -53,11 +66,11 @@ async fn a_lock_fails_with_the_name_of_the_node_until_it_is_reopened() {
         let body = json!({ "action": "take", "nonce": nonce, "ttl_ms": 600_000 });
         Request::named(Method::POST, "/v1/claims", "lock").json(&body)
     };
-    let refused = ask(&mut client, take(1)).await.unwrap_err();
+    let refused = ask_until_decided(&mut client, || take(1)).await.unwrap_err();
     assert_eq!(refused.code, "unavailable");
     assert_eq!(refused.details["missing_writes"], "bob");
 
     eventually(|| async { ada.mesh.claims("lock").await.unwrap().is_empty() }).await;
     ask(&mut client, Request::named(Method::DELETE, "/v1/claims", "lock")).await.unwrap();
-    ask(&mut client, take(2)).await.unwrap();
+    ask_until_decided(&mut client, || take(2)).await.unwrap();
 }
