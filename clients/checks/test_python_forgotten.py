@@ -42,7 +42,8 @@ def test_the_forgotten_end_of_a_batch_is_missed_and_other_batches_are_whole(ada)
                 cursors[batch] = [task.cursor for task in results]
 
         mesh.add_tasks("q", ["x"] * 597, batch="later")
-        ada.run("task", "cancel", "q", "--all")
+        # If these were cancelled, the budget would take one of them.
+        ada.run("work", "q", "--until-empty", "--", "cat")
         ada.run("task", "budget", "--tasks", "600", "--force")
 
         with pytest.raises(Incomplete) as raised:
