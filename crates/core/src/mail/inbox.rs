@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::marks::{AgentTag, MAX_BEHIND, Marks, Progress, left_out};
 use super::{CAPACITY, Entry, MAX_BATCH, MAX_UNREAD, Mail, MailId, OnDisk, RECEIVED, Status};
 use super::{Holes, LateReads, deleted, expiry_cutoff, key_of, key_of_last};
-use crate::identity::NodeId;
+use crate::identity::{Incarnation, NodeId, Seq};
 use crate::time::{Time, WallMs};
 
 /// Fair sharing: a sender may use an eighth of the free capacity. So one sender gets 7 MiB, and 40
@@ -60,6 +60,35 @@ pub struct Inbox {
     read: BTreeSet<NodeId>,
     /// The frozen and denied senders, and their messages on disk, which no reader sees.
     held: BTreeMap<NodeId, Vec<(MailId, Mail)>>,
+}
+
+/// An inbox that takes memory from its first change on. Many nodes never get a message.
+#[derive(Default)]
+pub(crate) struct LazyInbox(Option<Box<Inbox>>);
+
+impl core::ops::Deref for LazyInbox {
+    type Target = Inbox;
+
+    fn deref(&self) -> &Inbox {
+        const EMPTY: &Inbox = &Inbox {
+            unread: BTreeMap::new(),
+            places: BTreeMap::new(),
+            newest: MailId { incarnation: Incarnation(0), seq: Seq(0) },
+            senders: BTreeMap::new(),
+            size: 0,
+            refused: BTreeSet::new(),
+            with_full: BTreeSet::new(),
+            read: BTreeSet::new(),
+            held: BTreeMap::new(),
+        };
+        self.0.as_deref().unwrap_or(EMPTY)
+    }
+}
+
+impl core::ops::DerefMut for LazyInbox {
+    fn deref_mut(&mut self) -> &mut Inbox {
+        self.0.get_or_insert_default()
+    }
 }
 
 #[derive(Debug, Default)]

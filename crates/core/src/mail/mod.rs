@@ -34,6 +34,7 @@ use crate::time::WallMs;
 
 pub(crate) use copies::Copies;
 pub(crate) use holes::Holes;
+pub(crate) use inbox::LazyInbox;
 pub use inbox::{Inbox, Received, Taken};
 pub(crate) use late_reads::{LATE_READS_VERSION, LateReads};
 pub(crate) use marks::{Marks, Progress};

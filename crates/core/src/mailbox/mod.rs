@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use crate::error::Refused;
 use crate::identity::{NodeId, PeerIx};
-use crate::mail::{Copies, Draft, Entry, Holes, Inbox, MailId, Marks, Outbox};
+use crate::mail::{Copies, Draft, Entry, Holes, Inbox, LazyInbox, MailId, Marks, Outbox};
 use crate::messages::sink::WriteId;
 use crate::phase::Phase;
 use crate::position::Written;
@@ -38,7 +38,7 @@ pub(crate) use status::is_progress;
 #[derive(Default)]
 pub(crate) struct Mailbox {
     outbox: Outbox,
-    inbox: Inbox,
+    inbox: LazyInbox,
     reading: Reading,
     /// The last id of a message that was sent, or the last place in the inbox.
     last_id: MailId,
@@ -60,7 +60,7 @@ pub(crate) struct Mailbox {
 }
 
 impl Mailbox {
-    pub(crate) const fn inbox(&self) -> &Inbox {
+    pub(crate) fn inbox(&self) -> &Inbox {
         &self.inbox
     }
 

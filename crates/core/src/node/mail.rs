@@ -16,7 +16,7 @@ use crate::time::Now;
 impl Node {
     /// The direct messages that nobody has read yet.
     #[must_use]
-    pub const fn inbox(&self) -> &Inbox {
+    pub fn inbox(&self) -> &Inbox {
         self.mailbox.inbox()
     }
 
