@@ -74,8 +74,13 @@ async fn fill(node: &Mesh, prefix: &str) -> usize {
     for n in 0..10 {
         let name = format!("{prefix}/{n}");
         let content = name.bytes().cycle().take(10_000).collect::<Vec<u8>>();
-        if let Err(why) = node.put_file(&name, &content[..], None).await {
-            assert!(why.to_string().contains("ada has no space"), "{why}");
+        // Only an ephemeral node fails without a copy.
+        let shortfall = match node.put_file(&name, &content[..], None).await {
+            Ok(stored) => stored.shortfall,
+            Err(why) => Some(why.to_string()),
+        };
+        if let Some(why) = shortfall {
+            assert!(why.contains("ada has no space"), "{why}");
             return n;
         }
     }
