@@ -296,7 +296,9 @@ fn assert_kept(ada: &Node, lost: &str, damage: Damage) {
             let of_batch = text(&ada.ask(&["task", "results", "q", "--batch", "t"]).stderr);
             assert!(of_batch.contains(&format!("{failed} failed")), "{of_batch}");
             let backups = Folder::new();
-            assert_eq!(ada.json(&["backup", &backups.at("backup")])["lost_tasks"], failed);
+            let backup = ada.ask(&["backup", &backups.at("backup"), "-o", "json"]);
+            assert_eq!(backup.status.code(), Some(3), "{}", text(&backup.stderr));
+            assert_eq!(json(&backup.stdout)["lost_tasks"], failed);
         }
         ("leaders.wal", Damage::Flip) => assert_eq!((waiting, latest), (TASKS, 2)),
         ("leaders.wal" | "leaders.redb", _) => assert_eq!(waiting, TASKS),
