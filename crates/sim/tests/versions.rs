@@ -198,7 +198,7 @@ fn a_node_that_has_not_seen_its_mesh_does_not_move() {
 fn unknown_messages_cost_no_reputation_and_count_against_the_rate_limit() {
     let mut world = settled(3, Config { rate_limit_per_peer: 100, ..Config::default() }, 9);
     let from = neighbour(&world, 0);
-    let tags = (8..=15).chain([32]).chain(37..=39).chain(42..=255);
+    let tags = (10..=15).chain([32]).chain(37..=39).chain(42..=255);
     let unknown: Vec<Bytes> = tags.map(|tag| vec![tag, 1, 2, 3].into()).collect();
     unknown.iter().for_each(|message| world.inject(from, 0, Lane::Control, message));
     world.run_for(seconds(1));
