@@ -389,14 +389,12 @@ impl FileWriter {
             let scope = self.mesh.scope;
             let key = catalogue::key_of(&name)?;
             let naming = catalogue::naming(key.clone(), &pin.content, ttl, self.executable);
-            // The payload of a task is listed under its name, but the catalogue does not have it.
+            // The name of a task's payload stands for its hash, whatever the catalogue has.
             let payload = FileInfo::of_task(&name).map(|payload| payload.hash);
             let check = move |store: &Store, now| {
                 let old = catalogue::named_in(store, scope, &key, now);
-                let is_expected = match old {
-                    Some(old) => replaces == Some(old.content.hash),
-                    None => replaces.is_none() || replaces == payload,
-                };
+                let is_expected = old.map(|old| old.content.hash) == replaces
+                    || (payload.is_some() && payload == replaces);
                 if is_expected { None } else { Some(UpdateError::Unmet { key, version: None }) }
             };
             let named = boxed(self.mesh.write_under_lock((None, naming.into()), check)).await;
