@@ -398,6 +398,8 @@ export interface components {
             id: string;
             /** @description The content. */
             message: components["schemas"]["Data"];
+            /** @description Present if this node may lack what the sender's node had written before: that node's name. */
+            missing_writes?: string | null;
             /** @description The node that sent it. */
             sender: string;
             /** @description The agent of that node which sent it; null if it was the node itself. */
