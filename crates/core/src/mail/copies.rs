@@ -176,6 +176,10 @@ impl Copies {
         }
     }
 
+    pub(super) fn has_check(&self, to: &NodeId) -> bool {
+        self.checks.contains_key(to)
+    }
+
     pub(super) fn next_check(&self) -> Time {
         self.checks.values().map(|(due, _)| *due).min().unwrap_or(Time::NEVER)
     }

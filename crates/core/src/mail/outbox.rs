@@ -376,6 +376,11 @@ impl Outbox {
         self.copies.check(to);
     }
 
+    /// Whether `to` has yet to answer a check.
+    pub(crate) fn awaits_status_of(&self, to: &NodeId) -> bool {
+        self.copies.has_check(to)
+    }
+
     /// The receivers that have to be asked for their status now.
     pub(crate) fn due_checks(&mut self, now: Time) -> Vec<NodeId> {
         self.copies.due_checks(now)
@@ -499,7 +504,11 @@ impl Outbox {
 
     /// `to` has a new link, so it may have restarted with an older disk.
     pub(crate) fn expect_losses_at(&mut self, to: &NodeId) {
-        self.copies.check(to);
+        // A check keeps its backoff. Otherwise a node that closes each link at once, as it does
+        // with a frozen member, would be dialled without a pause.
+        if !self.copies.has_check(to) {
+            self.copies.check(to);
+        }
         for (sent, loss) in &mut self.sent {
             if sent.to == *to && *loss == Loss::RuledOut {
                 *loss = Loss::None;

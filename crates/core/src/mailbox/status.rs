@@ -157,11 +157,16 @@ impl Mailbox {
                 continue;
             }
 
-            if let Some(peer) = context.roster.linked_peer(&to) {
-                context.sink.send(&[peer], Lane::Bulk, &Message::Mail(Vec::new()));
-            } else if context.roster.presence(&to) == Some(Presence::Running) {
-                self.dial(context, to);
-            }
+            self.ask_for_status(context, &to);
+        }
+    }
+
+    /// Sends an empty batch, or dials a running node so that the new link carries one.
+    pub(super) fn ask_for_status(&mut self, context: &mut Context<'_>, to: &NodeId) {
+        if let Some(peer) = context.roster.linked_peer(to) {
+            context.sink.send(&[peer], Lane::Bulk, &Message::Mail(Vec::new()));
+        } else if context.roster.presence(to) == Some(Presence::Running) {
+            self.dial(context, *to);
         }
     }
 
