@@ -128,7 +128,7 @@ impl Node {
     }
 
     /// Checks and merges one message of a page from `via`. This node has asked for it, so it does
-    /// not count for the peer's rate limit a second time.
+    /// not count for the peer's rate limit a second time. Returns the frame, if it is new.
     ///
     /// # Errors
     /// Returns the reason if its records are still missing. The page then proves nothing.
@@ -138,19 +138,21 @@ impl Node {
         via: PeerIx,
         bytes: &Bytes,
         sink: &mut dyn Sink,
-    ) -> Result<(), Refused> {
+    ) -> Result<Option<Verified>, Refused> {
         // Recovery counts the messages that it receives, so other repair has to wait.
         if self.is_recovering() || self.links.get(via).is_none() {
             return Err(Refused::UnknownPeer);
         }
         if let Message::Proofs(proofs) = Message::decode(bytes)? {
-            return self.access.on_proofs(&self.settings, &proofs);
+            return self.access.on_proofs(&self.settings, &proofs).map(|()| None);
         }
 
         let job = match self.check_content(now, via, bytes) {
             Ok(Checked::Verify(job)) => job,
             // This node has those records, or never accepts them.
-            Ok(_) | Err(Refused::Floored | Refused::Convicted | Refused::Version) => return Ok(()),
+            Ok(_) | Err(Refused::Floored | Refused::Convicted | Refused::Version) => {
+                return Ok(None);
+            }
             Err(why) => return Err(why),
         };
         let message = verify(*job).inspect_err(|why| self.on_refused(now, via, *why, sink))?;
@@ -161,7 +163,10 @@ impl Node {
         }
 
         self.paced(now, sink, |node, sink| node.on_verified(now, via, Lane::Bulk, &message, sink));
-        if self.policy().is_admitted(&fields.author) { Ok(()) } else { Err(Refused::NotAdmitted) }
+        if !self.policy().is_admitted(&fields.author) {
+            return Err(Refused::NotAdmitted);
+        }
+        Ok(Some(message))
     }
 
     /// Notes that this node has merged all pages of a node that had reached `end` of `author`.

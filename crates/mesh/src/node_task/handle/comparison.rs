@@ -7,16 +7,17 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use knhk_mesh_core::identity::{NodeId, Scope};
-use knhk_mesh_core::messages::Sink;
+use knhk_mesh_core::identity::{NodeId, PeerIx, Scope};
+use knhk_mesh_core::messages::{Lane, Sink};
 use knhk_mesh_core::position::{EVERYTHING, End, NOTHING};
 use knhk_mesh_core::reached::comparison::{MAX_RUNS, Page, Query};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::NodeHandle;
-use crate::node_task::NodeView;
+use crate::node_task::observer::Handled;
 use crate::node_task::positions::{Ends, covers};
+use crate::node_task::{NodeView, TaskContext};
 use crate::protocol::{RequestError, typed};
 
 /// A node is given up after this time without progress.
@@ -242,9 +243,7 @@ impl NodeHandle {
             let part = part.to_vec();
             let merged = self.run_now(move |task| {
                 let Some(via) = task.node.peer(&source) else { return false };
-                part.iter().all(|message| {
-                    task.node.merge_from_page(task.now, via, message, task.effects).is_ok()
-                })
+                part.iter().all(|message| merge_message(task, via, message))
             });
             if !merged.await? {
                 return Some(false);
@@ -272,6 +271,23 @@ impl NodeHandle {
         }
         Some(page)
     }
+}
+
+/// Returns whether this node now has the records of a message of a page.
+fn merge_message(task: &mut TaskContext<'_>, via: PeerIx, bytes: &Bytes) -> bool {
+    let Ok(merged) = task.node.merge_from_page(task.now, via, bytes, task.effects) else {
+        return false;
+    };
+
+    // This node passes the frame on, so its span is the parent of those at the next nodes.
+    if let Some(message) = &merged {
+        let mut records = message.leaves().iter().filter_map(|leaf| message.record(leaf));
+        let is_traced = records.any(|record| record.head.trace_context().is_some());
+        let (node, now) = (&*task.node, task.now);
+        let handled = Handled { node, now, via, lane: Lane::Bulk, message, is_traced };
+        task.effects.observe(|observer| observer.frame_handled(&handled));
+    }
+    true
 }
 
 /// Whether `node` is offline, and does not only seem so because this one has just woken.
