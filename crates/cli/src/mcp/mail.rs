@@ -223,8 +223,16 @@ async fn inbox(Call { session, id, .. }: Call, Wait { wait_seconds }: Wait) -> A
     let mut newer_call = std::pin::pin!(session.inbox.newer_call.notified());
     let mut input = session.input.clone();
     let mut first = Letters::default();
+    let mut retry = Retry::until(end);
     loop {
-        let page = session.take_unread(&id, first).await?;
+        // The wait outlasts a restart of the node, also one that interrupts a removal.
+        let page = match session.take_unread(&id, std::mem::take(&mut first)).await {
+            Ok(page) => page,
+            Err(why) => {
+                retry.after(why).await?;
+                continue;
+            }
+        };
         if !page.is_empty() {
             return Ok(page.into_answer("messages"));
         }
