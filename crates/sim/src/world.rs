@@ -60,6 +60,7 @@ pub struct World {
     seed: u64,
     /// How many dials and writes there were.
     count: u64,
+    dials_begun: u64,
 }
 
 impl World {
@@ -96,6 +97,7 @@ impl World {
             rng: Rng::new(seed),
             seed,
             count: 0,
+            dials_begun: 0,
         }
     }
 

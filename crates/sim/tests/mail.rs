@@ -364,3 +364,29 @@ fn an_unread_message_returns_once_if_its_receiver_is_retired() {
     let notices = read(&mut world, 0);
     assert!(notices.len() == 1 && notices[0].ends_with("gone for good: unread"), "{notices:?}");
 }
+
+/// The dials in the minute after node 1 was frozen, with a message for node 0 in this `state`.
+fn dials_of_frozen_sender(state: Option<State>) -> u64 {
+    let mut world = settled(3, Config { admission: Admission::Passes, ..Config::default() }, 1);
+    if state.is_some() {
+        world.send_mail(1, world.id(0), "unread");
+    }
+    if state == Some(State::Delivered) {
+        world.run_for(seconds(1));
+    }
+
+    let before = world.dials_begun();
+    world.freeze(0, world.id(1), true);
+    world.run_for(seconds(60));
+    assert_eq!(states(&world, 1), Vec::from_iter(state));
+    world.dials_begun() - before
+}
+
+#[test]
+fn a_frozen_sender_pauses_between_its_dials() {
+    let without_messages = dials_of_frozen_sender(None);
+    for state in [State::Queued, State::Delivered] {
+        let dials = dials_of_frozen_sender(Some(state));
+        assert!(dials <= without_messages + 100, "{state:?}: {dials}, {without_messages} without");
+    }
+}

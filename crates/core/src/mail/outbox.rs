@@ -155,6 +155,8 @@ struct Queue {
     /// When the first message was queued, the last one was delivered, or the receiver came back.
     since: Time,
     is_full: bool,
+    /// Whether the next batch is due because a link has come up.
+    has_new_link: bool,
 }
 
 /// The messages for one agent.
@@ -179,6 +181,7 @@ impl Queue {
             backoff,
             since: now,
             is_full,
+            has_new_link: false,
         }
     }
 
@@ -226,6 +229,7 @@ impl Queue {
         self.next = self.paced.max(now);
         self.backoff.reset();
         self.since = now;
+        self.has_new_link = false;
     }
 
     fn batch(&self) -> Vec<Mail> {
@@ -407,7 +411,12 @@ impl Outbox {
             let batch = (reach(to) == Reach::Linked).then(|| queue.batch());
             let sent = batch.as_deref().unwrap_or_default();
             queue.schedule_retry(now, sent, has_token);
-            steps.push((*to, batch));
+
+            // If the new link has ended already, another dial at once would repeat that for ever.
+            let had_new_link = core::mem::take(&mut queue.has_new_link);
+            if batch.is_some() || !had_new_link {
+                steps.push((*to, batch));
+            }
         }
         steps
     }
@@ -495,7 +504,15 @@ impl Outbox {
         self.queues.get(to).map_or(0, |queue| queue.size)
     }
 
-    /// Sends to `node` at once, because a link with it came up or it is back.
+    /// Sends to `node` at once over a new link, but does not dial at once if that link ends first.
+    pub(crate) fn retry_on_new_link(&mut self, now: Time, node: &NodeId) {
+        if let Some(queue) = self.queues.get_mut(node) {
+            queue.send_now(now);
+            queue.has_new_link = true;
+        }
+    }
+
+    /// Sends to `node` or dials it at once, because it may be back.
     pub(crate) fn retry(&mut self, now: Time, node: &NodeId) {
         if let Some(queue) = self.queues.get_mut(node) {
             queue.send_now(now);

@@ -602,3 +602,18 @@ fn a_position_stays_with_its_message_on_the_wire_and_on_disk() {
     let entry = Entry::Received(id, Received { sender: SENDER, mail });
     assert_eq!(Entry::decode(&entry.encode().1), Ok(entry));
 }
+
+#[test]
+fn a_link_that_ends_before_its_first_batch_is_not_dialled_again_at_once() {
+    let mut outbox = Outbox::default();
+    outbox.push(Time::ZERO, RECEIVER, mail(id(1), 10));
+    assert_eq!(outbox.due(Time::ZERO, false, |_| Reach::Away), [(RECEIVER, None)]);
+
+    let linked = Time::from_ms(10);
+    outbox.retry_on_new_link(linked, &RECEIVER);
+    assert!(outbox.due(linked, false, |_| Reach::Away).is_empty());
+
+    let later = linked + Duration::from_secs(2);
+    assert_eq!(outbox.next_timeout(), later);
+    assert_eq!(outbox.due(later, false, |_| Reach::Away), [(RECEIVER, None)]);
+}

@@ -125,7 +125,7 @@ impl Mailbox {
 
     /// On a new link, sends the inbox status and whatever is queued for `node`.
     pub(crate) fn on_link_up(&mut self, context: &mut Context<'_>, node: &NodeId) {
-        self.outbox.retry(context.now, node);
+        self.outbox.retry_on_new_link(context.now, node);
         if self.outbox.awaits_status_of(node) && !self.outbox.waits_for(node) {
             self.ask_for_status(context, node);
         }

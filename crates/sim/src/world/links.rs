@@ -34,8 +34,15 @@ impl World {
         self.links.iter().copied()
     }
 
+    /// How many dials all nodes have begun.
+    #[must_use]
+    pub const fn dials_begun(&self) -> u64 {
+        self.dials_begun
+    }
+
     /// Node `a` dials node `b`.
     pub fn dial(&mut self, a: NodeIx, b: NodeIx) {
+        self.dials_begun += 1;
         self.count += 1;
         let ms = self.engine.now + self.handshake_ms(a, b).min(HANDSHAKE_TIMEOUT);
         self.dials.push(Reverse(Dial { ms, order: self.count, from: a, to: b }));
