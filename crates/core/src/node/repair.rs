@@ -408,6 +408,11 @@ impl Node {
             return false;
         }
 
+        // A person has put this process in the place of the original, which may boot at any time.
+        if self.records.writer.process.is_restored {
+            return true;
+        }
+
         // An earlier process whose clock was ahead looks the same, and has to be outranked too.
         let age_of_twin_ms = self.mesh_time(now).0.saturating_sub(fields.incarnation.started_ms());
         age_of_twin_ms < self.records.repair.twin.online_ms()

@@ -225,3 +225,19 @@ fn a_process_that_slept_with_its_links_gives_way_to_its_replacement() {
     sleeper.learn_from(&replacement);
     assert!(sleeper.node.is_yielding());
 }
+
+#[test]
+fn a_restored_process_keeps_the_key_although_it_had_no_peer_when_the_original_booted() {
+    let original = first();
+    let mut restored = Process::start(10_000, &Restored { outdated: true, ..original.copy() });
+    restored.node.end_recovery(&mut restored.disk);
+    restored.wait(10);
+    let mut stale = Process::start(60_000, &original.copy());
+    stale.wait(60_000);
+
+    restored.learn_from(&stale);
+    restored.wait(10);
+    assert_eq!(restored.set("plan", "kept"), Some(Ok(())));
+    stale.learn_from(&restored);
+    assert!(stale.node.is_yielding());
+}

@@ -209,6 +209,7 @@ impl Node {
         let process = &mut self.records.writer.process;
         process.knows_past = (is_first || restored.incarnation.is_some()) && !restored.outdated;
         process.has_past = !restored.new_key || restored.incarnation.is_some();
+        process.is_restored = restored.outdated;
 
         let incarnation = Process::first_incarnation(restored.incarnation.max(signed), now.wall);
         let me = self.id();

@@ -1,7 +1,7 @@
 //! Twins: two processes with one key, caused by a copied folder or a cloned machine. In each slot
 //! the records of the higher incarnation win, so the process with the lower one yields. A process
-//! that was online when its twin started keeps the key: it takes an incarnation above the twin's
-//! (ADR 0026).
+//! that was online when its twin started, or was restored from a backup, keeps the key: it takes an
+//! incarnation above the twin's (ADR 0026).
 //!
 //! ```text
 //!   a record of the twin arrives ──> writes are refused ──5 s──> Phase::KeyInUse, links end

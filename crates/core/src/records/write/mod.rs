@@ -61,7 +61,12 @@ impl Writer {
             messages: ids.map(|id| NextFrame::start(id.topics(), incarnation)),
             outgoing: Outgoing::new(),
             clock: Clock::default(),
-            process: Process { started: now.mono, knows_past: false, has_past: false },
+            process: Process {
+                started: now.mono,
+                knows_past: false,
+                has_past: false,
+                is_restored: false,
+            },
             disk: DiskState::default(),
         }
     }

@@ -19,6 +19,8 @@ pub(crate) struct Process {
     pub(crate) knows_past: bool,
     /// Whether an earlier process may have used the node's key.
     pub(crate) has_past: bool,
+    /// Whether it has started from a restored backup.
+    pub(crate) is_restored: bool,
 }
 
 impl Process {
