@@ -140,8 +140,8 @@ impl Mesh {
     /// ```
     ///
     /// # Errors
-    /// [`FileError`]; an older file of this name is unchanged, unless a write error says otherwise,
-    /// or the error is [`FileError::NoPermanentCopy`].
+    /// [`FileError`]; an older file of this name is unchanged, unless a write error says otherwise.
+    /// After [`FileError::NoPermanentCopy`], it has its name again, with this node as its author.
     pub async fn put_file(
         &self,
         name: &str,
@@ -430,6 +430,9 @@ impl FileWriter {
         Box::pin(async move {
             let mesh = &self.mesh;
             let key = catalogue::key_of(name)?;
+            let (scope, old_key) = (mesh.scope, key.clone());
+            let old = mesh.query(move |view| catalogue::named(view, scope, &old_key)).await?;
+
             let (announced, named) = tokio::join!(
                 mesh.inner.blobs.announce(vec![(content, true)]),
                 mesh.write(catalogue::naming(key, &content, ttl, self.executable)),
@@ -437,8 +440,35 @@ impl FileWriter {
             // If only the announcement failed, the background repair repeats it.
             drop(announced);
             named?;
-            self.secure(content, name, ttl).await
+
+            let stored = self.secure(content, name, ttl).await;
+            if let (Err(FileError::NoPermanentCopy(_)), Some(old)) = (&stored, old) {
+                self.give_name_back(old, content).await?;
+            }
+            stored
         })
+    }
+
+    /// Gives its name back to the `old` file, which a `failed` put has replaced. A member copies
+    /// only what has a name, so the put could not wait with that.
+    async fn give_name_back(&self, old: Named, failed: Content) -> Result<(), FileError> {
+        let key = catalogue::key_of(&old.name)?;
+        let naming = self.mesh.query(move |view| {
+            let is_latest = catalogue::named(view, failed.scope, &key)?.content == failed;
+            let has_copy = !catalogue::holders(view, &old.content).is_empty();
+            if !is_latest || !has_copy || old.content == failed {
+                return None;
+            }
+
+            let now = view.mesh_time();
+            let ttl = old.expires.map(|at| Duration::from_millis(at.0.saturating_sub(now.0)));
+            Some(catalogue::naming(key, &old.content, ttl, old.executable))
+        });
+
+        if let Some(naming) = naming.await? {
+            self.mesh.write(naming).await?;
+        }
+        Ok(())
     }
 
     /// Waits for the copies of a file that has got its name.

@@ -395,6 +395,21 @@ async fn an_ephemeral_node_reports_what_no_permanent_one_holds() {
 }
 
 #[tokio::test]
+async fn a_put_that_gets_no_permanent_copy_leaves_the_older_file() {
+    let site = Site::new();
+    let [ada] = mesh([site.node("ada").file_quota(100_000)]).await;
+    put(&ada, "f", b"old").await;
+    let invitation = ada.invite_ephemeral(Grant::default()).await.unwrap();
+    let job = site.node("job").invitation(invitation).join().await.unwrap();
+    linked(&[ada.clone(), job.clone()]).await;
+
+    let refused = job.put_file("f", &bytes(2 * RANGE, 1)[..], None).await;
+    assert!(matches!(refused, Err(FileError::NoPermanentCopy(_))), "{refused:?}");
+    agree(&[ada.clone(), job.clone()]).await;
+    assert_eq!(get(&ada, "f").await.unwrap(), b"old");
+}
+
+#[tokio::test]
 async fn a_holder_that_has_lost_its_bytes_gets_them_again() {
     let site = Site::new();
     let [ada, bob] = mesh([site.node("ada"), site.node("bob")]).await;

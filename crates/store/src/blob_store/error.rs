@@ -63,8 +63,8 @@ pub enum FileError {
     /// The file of a task does not have the hash that is in its name, or that was signed.
     #[error("the file {0:?} has been replaced since its task got it")]
     Replaced(String),
-    /// The node is ephemeral, and no permanent member has taken a copy. The text says why. The file
-    /// has its name, and the node keeps trying while it runs.
+    /// The node is ephemeral, and no permanent member has taken a copy. The text says why. Unless
+    /// an older file has got the name back, the node keeps trying while it runs.
     #[error("the only copy of the file is at this node, which is ephemeral: {0}")]
     NoPermanentCopy(String),
 }
