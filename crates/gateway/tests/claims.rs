@@ -85,6 +85,24 @@ async fn an_update_holds_the_lock_of_its_key_until_it_has_written() {
 }
 
 #[tokio::test]
+async fn a_conditional_deletion_does_not_wait_for_the_update_of_its_own_caller() {
+    let node = leader().await;
+    node.mesh.set("plan", "old").await.unwrap();
+    let begin = Request::named(Method::GET, "/v1/updates", "plan");
+    let mut update = node.client().await.events(begin).await.unwrap();
+    let begun: Value = serde_json::from_str(&update.next().await.unwrap()).unwrap();
+
+    let mut client = node.client().await;
+    let delete = Request::named(Method::DELETE, "/v1/keys", "plan").header("if-match", "*");
+    ask(&mut client, delete).await.unwrap();
+
+    let id = begun["id"].as_str().unwrap();
+    let commit = Request::named(Method::PUT, "/v1/updates", "plan").with("id", id);
+    assert_eq!(ask(&mut client, commit.body("edited")).await.unwrap_err().code, "lost");
+    assert_eq!(node.mesh.get("plan").await, Ok(None));
+}
+
+#[tokio::test]
 async fn an_update_without_its_lock_writes_nothing() {
     let node = leader().await;
     let mut client = node.client().await;

@@ -1,5 +1,6 @@
 //! Of the conditional writes and updates on one version, at most one succeeds in the mesh.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use knhk_mesh::admission::Grant;
@@ -8,6 +9,7 @@ use knhk_mesh::{
     ClaimError, Condition, LockedUpdateError, Mesh, Receipt, Rights, Update, UpdateError,
 };
 use knhk_mesh_testkit::{agree, await_members, invited, over, withhold_records};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -139,6 +141,45 @@ async fn a_repetition_gets_the_first_answer_although_another_node_has_written_si
 
     assert_eq!(ada.once("a").update_if("k", set("a"), absent()).await, Ok(first));
     assert_eq!(ada.get("k").await.unwrap().unwrap().value, "b");
+}
+
+/// Creates the keys with these numbers, 64 at a time.
+async fn create_keys(node: &Mesh, numbers: Range<usize>) {
+    for first in numbers.step_by(64) {
+        let mut writes = JoinSet::new();
+        for number in first..first + 64 {
+            let (node, key) = (node.clone(), format!("k{number}"));
+            writes.spawn(async move { node.update_if(key, set("a"), absent()).await.unwrap() });
+        }
+        writes.join_all().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn versions_stay_while_a_member_lacks_their_writes_and_are_removed_afterwards() {
+    let net = Network::in_memory(1);
+    let nodes = three_nodes(&net).await;
+    let [voter, ada, bob] = &nodes;
+    let versions = async || voter.claims("update:").await.unwrap().len();
+
+    net.cut([bob.local_addr()], false);
+    create_keys(voter, 0..1_024).await;
+    sleep(60 * SECOND).await;
+    assert_eq!(versions().await, 1_024);
+
+    // The first question makes a member fetch the writes, and the second one finds that done.
+    net.heal();
+    for numbers in [1_024..2_048, 2_048..3_072] {
+        agree(&nodes).await;
+        sleep(30 * SECOND).await;
+        create_keys(voter, numbers).await;
+    }
+    sleep(300 * SECOND).await;
+    assert!(versions().await <= 1_024, "{}", versions().await);
+
+    for node in [ada, bob] {
+        assert!(is_unmet(&node.update_if("k0", set("b"), absent()).await));
+    }
 }
 
 #[tokio::test(start_paused = true)]

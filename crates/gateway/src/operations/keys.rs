@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::tasks::LEADER_ERRORS;
-use super::updates::failed_write;
+use super::updates::{failed_write, interrupt_own_update};
 use crate::error::{Code, Error};
 use crate::operation::{Call, Cursor, JsonBody, Kind, Needs, operation};
 use crate::types::{Content, Data, key_schema};
@@ -260,6 +260,7 @@ async fn write(
     update: Update,
     ttl: Option<Duration>,
 ) -> Result<Written, Error> {
+    interrupt_own_update(call, &key).await?;
     let condition = call.headers.condition();
     let result = match ttl {
         None => call.node.update_if(key, update, condition).await,
@@ -355,6 +356,7 @@ async fn delete_key(wanted: DeleteKey, mut call: Call) -> Result<Written, Error>
         call.node = call.node.checking_locally();
     }
 
+    interrupt_own_update(&call, &key).await?;
     let result = call.node.delete_if(key, call.headers.condition()).await;
     answer(&call, result).await
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use hyper::body::Bytes;
 use knhk_mesh::leaders::ClaimError;
-use knhk_mesh::{LockedUpdateError, UpdateError, Verb};
+use knhk_mesh::{Condition, LockedUpdateError, UpdateError, Verb};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -91,6 +91,25 @@ async fn commit_update(wanted: CommitUpdate, call: Call) -> Result<Written, Erro
         Ok(receipt) => Ok(written(&call.node, &receipt)),
         Err(error) => Err(failed(&call, error).await),
     }
+}
+
+/// Ends the caller's own update of `key` if the precondition of its write is true. The write would
+/// otherwise wait for its caller's lock. The update begins again, as after a plain write.
+pub(super) async fn interrupt_own_update(call: &Call, key: &[u8]) -> Result<(), Error> {
+    let condition = call.headers.condition();
+    if condition == Condition::default() {
+        return Ok(());
+    }
+
+    let subject = subject(call, key.to_vec());
+    let Some(id) = call.host.updates.id_of(&subject) else { return Ok(()) };
+    let version = call.node.shown(key).await?.map(|shown| shown.version());
+    if !condition.holds_for(version) {
+        return Ok(());
+    }
+
+    drop(call.host.updates.take(&id, &subject));
+    Ok(())
 }
 
 /// Converts the error of a write that may have had a precondition, and so a lock.

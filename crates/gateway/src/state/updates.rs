@@ -42,6 +42,13 @@ impl Updates {
         }
         updates.remove(id).map(|waiting| waiting.update)
     }
+
+    /// The id of the update about `subject` that has its lock, if there is one.
+    pub(crate) fn id_of(&self, subject: &Subject) -> Option<String> {
+        let updates = self.0.lock();
+        let (id, _) = updates.iter().find(|(_, waiting)| waiting.subject == *subject)?;
+        Some(id.clone())
+    }
 }
 
 /// Frees the lock of an update when it is dropped, unless a commit has taken that.

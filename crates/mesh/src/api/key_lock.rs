@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use knhk_mesh_base::future::{BoxFuture, boxed};
 use knhk_mesh_core::admission::Verb;
-use knhk_mesh_core::crdt::{Edit, Key, Op, Store};
+use knhk_mesh_core::crdt::{Edit, Key, Op, Store, ValueKind};
 use knhk_mesh_core::error::WriteError;
 use knhk_mesh_core::frame::header::MAX_AHEAD;
 use knhk_mesh_core::identity::Scope;
 use knhk_mesh_core::messages::Receipt;
 use knhk_mesh_core::node::Node;
+use knhk_mesh_core::position::Position;
 use knhk_mesh_core::time::WallMs;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout_at};
@@ -373,6 +374,17 @@ impl KeyLock {
                 return Err(LockedUpdateError::Unconfirmed);
             }
 
+            // The version of the winner is removed once every member has its write.
+            let (scope, key, time) = (mesh.scope, write.1.key().clone(), receipt.hlc);
+            let has_later_write = mesh.query(move |view| {
+                let store = view.node.store(scope);
+                let last = ValueKind::ALL.map(|kind| store.last_write(kind, &key));
+                last.into_iter().flatten().any(|(_, written)| written > time)
+            });
+            if has_later_write.await? {
+                return Err(LockedUpdateError::Unconfirmed);
+            }
+
             let lock = lock.into_claim().await.ok_or(Stopped)?;
             let writing = boxed(std::future::ready(Ok(receipt)));
             mesh.confirm_and_release(lock, versions, &write, writing).await
@@ -498,12 +510,39 @@ impl Mesh {
         let needed_for = ttl.map_or(VERSION_DONE_FOR, |ttl| ttl.saturating_add(2 * MAX_AHEAD));
         let _ = self.mark_claim_done(&name, 0, needed_for.min(VERSION_DONE_FOR)).await;
         for lease in earlier {
-            let name = lease.name.text;
-            if let Err(ClaimError::Taken(by)) = self.reopen_claim(&name).await
-                && by.node == self.node_id()
-            {
-                let _ = self.act_on_claim(&name, 0, Action::Release).await;
-            }
+            self.remove_version(&lease.name.text).await;
+            self.inner.leaders.client.own_versions.lock().remove(self.scope, lease.name.text);
+        }
+        boxed(self.remove_settled_versions(name)).await;
+    }
+
+    async fn remove_version(&self, name: &str) {
+        if let Err(ClaimError::Taken(by)) = self.reopen_claim(name).await
+            && by.node == self.node_id()
+        {
+            let _ = self.act_on_claim(name, 0, Action::Release).await;
+        }
+    }
+
+    /// Notes the version `name`. If that fills a batch, removes the versions of this node whose
+    /// writes every member has, because nobody has to wait for those.
+    async fn remove_settled_versions(&self, name: String) {
+        let own = &self.inner.leaders.client.own_versions;
+        let batch = own.lock().add(self.scope, name);
+        let Some(batch) = batch else { return };
+
+        // There are no positions before the mesh has version 8, so the claims have to expire.
+        let written = self.handle().position().await.unwrap_or_default();
+        if written.is_empty() {
+            return;
+        }
+
+        let positions = own.lock().keep(Position { author: self.node_id(), written }, batch);
+        let settled = self.handle().settled(positions).await;
+        let versions = own.lock().take(&settled);
+        for (scope, name) in versions {
+            let node = Mesh { scope, ..self.clone() };
+            node.remove_version(&name).await;
         }
     }
 }

@@ -6,6 +6,7 @@ pub(crate) mod claim;
 mod claims;
 mod holds;
 mod idle_workers;
+mod own_versions;
 mod permits;
 pub(crate) mod positions;
 pub(crate) mod prefetcher;
@@ -35,6 +36,7 @@ use crate::protocol::tasks::{TaskOp, TaskOutcome, TaskRequest};
 use crate::protocol::{Action, Answer, ClaimError, NodeKey, Outcome, Query, Request, Typed};
 use batcher::{Batcher, Op, ask_batch};
 use holds::Holds;
+use own_versions::OwnVersions;
 use permits::{Permits, Priority, is_renewal, longest_queue_time};
 use positions::{ComparedLeases, ask_with_position};
 use probe::Probes;
@@ -77,6 +79,7 @@ pub(crate) struct Client {
     pub(crate) holds: Holds,
     pub(crate) seen_queues: SeenQueues,
     pub(crate) update_queues: UpdateQueues,
+    pub(crate) own_versions: parking_lot::Mutex<OwnVersions>,
     /// Notified when a request gets no answer from a leader.
     leader_missed: Notify,
 }
@@ -96,6 +99,7 @@ impl Client {
             holds: Holds::default(),
             seen_queues: SeenQueues::default(),
             update_queues: UpdateQueues::default(),
+            own_versions: parking_lot::Mutex::default(),
             leader_missed: Notify::new(),
         }
     }
