@@ -154,6 +154,24 @@ fn what_a_denial_keeps_waits_on_disk_until_the_other_members_read_keep_lists() {
 }
 
 #[test]
+fn an_outdated_member_that_has_joined_a_newer_mesh_gets_a_denial_that_it_reads() {
+    let mut world = settled(4, Config::default(), 5);
+    world.run_for(seconds(10));
+    assert_eq!(versions(&world), [PROTOCOL_VERSION; 4]);
+    let [mut laptop, mut outdated] = [1, 2].map(|secret| Author::new(&[secret; 32], 1));
+    announce(&mut world, &mut outdated, None);
+    write_as(&mut world, &mut laptop);
+
+    assert!(world.deny_keeping(0, laptop.key.node_id()));
+    world.run_for(seconds(10));
+    assert!(!world.node(1).denial_of(&laptop.key.node_id()).unwrap().keeps());
+
+    announce(&mut world, &mut outdated, Some(Announced::new(OLDEST)));
+    world.run_for(seconds(60));
+    assert_eq!(shown_by_all(&world), [true; 4]);
+}
+
+#[test]
 fn members_that_lie_about_the_version_of_the_mesh_do_not_move_it() {
     let mut world = mixed(&mut [Author::new(&[1; 32], 1)], 6);
     for liar in 2..7 {

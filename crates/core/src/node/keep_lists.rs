@@ -119,12 +119,9 @@ impl Node {
         }
     }
 
-    /// Whether the members that are left without `denied` read keep lists.
+    /// Whether the members that are left without `denied` read keep lists. The version of the mesh
+    /// does not tell: an outdated member may have joined since, and would go on serving a thief.
     fn are_keep_lists_read(&self, denied: &NodeId) -> bool {
-        if self.mesh_version() >= SINCE_VERSION {
-            return true;
-        }
-
         let invited = self.policy().invited_by(&[*denied]);
         self.announced_by_members().all(|(member, announced)| {
             announced.protocol >= SINCE_VERSION || member == *denied || invited.contains(&member)
@@ -144,9 +141,13 @@ impl Node {
         self.persist(Vec::new(), rows, sink);
     }
 
-    /// Brings back what was set aside, once the mesh has the version for it.
+    /// Brings back what was set aside, once the mesh and all its members have the version for it.
     pub(super) fn resume_keeping(&mut self, now: Now, sink: &mut dyn Sink) {
-        if self.mesh_version() < SINCE_VERSION || !self.phase.takes_part() {
+        if self.access.postponed().is_none()
+            || self.mesh_version() < SINCE_VERSION
+            || !self.phase.takes_part()
+            || self.announced_by_members().any(|(_, member)| member.protocol < SINCE_VERSION)
+        {
             return;
         }
         let Some(postponed) = self.access.take_postponed() else { return };

@@ -51,7 +51,7 @@ struct OtherRegion {
 /// # Denying
 ///
 /// A denial for ever keeps the records, done tasks and results of the node that the denying node
-/// holds. Nothing else of it counts, and its unfinished tasks, unread messages and held claims go.
+/// holds. Nothing else of it counts, and its unfinished tasks, unread messages and claims go.
 /// If the node is [frozen](Mesh::freeze), the denial deletes everything.
 impl Mesh {
     /// Denies a node for ever, or deletes its records up to an incarnation. Returns when the denial

@@ -1,5 +1,5 @@
 //! What the freeze or the denial of a node does to claims (ADR 0098). A denial with a keep list
-//! ends those that it holds. Otherwise they stay, because it may still be working under them: they
+//! ends all of its claims. Otherwise they stay, because it may still be working under them: they
 //! expire, or an admin revokes them.
 
 use super::Table;
@@ -42,7 +42,8 @@ impl Table {
         self.tasks.exclude(nodes, self.clock);
     }
 
-    /// Ends the held claims of those of `nodes` that have a keep list.
+    /// Ends the claims of those of `nodes` that have a keep list. Done ones go too: no list names
+    /// them, and a thief could stop work with them.
     fn end_claims_of_denied(&mut self, nodes: &Excluded) {
         let mut denied = self.tasks.keep_lists();
         denied.retain(|node, _| nodes.contains_key(node));
@@ -50,13 +51,13 @@ impl Table {
             return;
         }
 
-        let mut held = Vec::new();
+        let mut names = Vec::new();
         for lease in self.leases.values() {
-            if lease.state == ClaimState::Held && denied.contains_key(&lease.holder.node) {
-                held.push(lease.name.clone());
+            if denied.contains_key(&lease.holder.node) {
+                names.push(lease.name.clone());
             }
         }
-        for name in held {
+        for name in names {
             self.end(&name, ClaimState::Expired);
         }
     }

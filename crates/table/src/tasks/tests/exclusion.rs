@@ -113,7 +113,7 @@ fn a_freeze_undoes_what_a_node_did_to_tasks_and_its_end_brings_that_back() {
 }
 
 #[test]
-fn a_denial_keeps_the_listed_results_and_done_tasks_and_ends_held_claims() {
+fn a_denial_keeps_the_listed_results_and_done_tasks_and_ends_claims() {
     let mut bench = of_version_3();
     let raise = vec![Command::Begin { random: 1 << 20 }, Command::Version8 { is_on: true }];
     bench.apply(Duration::ZERO, raise);
@@ -123,12 +123,16 @@ fn a_denial_keeps_the_listed_results_and_done_tasks_and_ends_held_claims() {
     bench.work(GOOD, finish);
     bench.add(GOOD, "stolen", &[]);
     bench.add(BAD, "unfinished", &[]);
-    let claim = |node| Command::Claim {
-        name: Name { region: String::new(), text: "deploy".into() },
+    let claim = |node, text: &str, action| Command::Claim {
+        name: Name { region: String::new(), text: text.into() },
         holder: holder(node, ""),
-        action: Action::Take(TTL),
+        action,
     };
-    bench.apply(Duration::ZERO, vec![claim(BAD)]);
+    let take_both = |node| Vec::from(["held", "done"].map(|it| claim(node, it, Action::Take(TTL))));
+    bench.apply(Duration::ZERO, take_both(BAD));
+    bench.apply(Duration::ZERO, vec![claim(BAD, "done", Action::Done)]);
+    let taken = bench.apply(Duration::ZERO, take_both(GOOD));
+    assert!(matches!(taken[..], [Outcome::Taken(_), Outcome::Taken(_)]), "{taken:?}");
 
     let page = bench.0.tasks.finished_work("", &WorkQuery::first([BAD; 32]));
     assert_eq!((page.hashes.len(), page.next.is_none()), (2, true));
@@ -143,8 +147,8 @@ fn a_denial_keeps_the_listed_results_and_done_tasks_and_ends_held_claims() {
         bench.exclude(&[(BAD, Exclusion::Reversible)]);
         assert_eq!(bench.shown(), expected);
     }
-    let taken = bench.apply(Duration::ZERO, vec![claim(GOOD)]);
-    assert!(matches!(taken[..], [Outcome::Granted { .. }]), "{taken:?}");
+    let taken = bench.apply(Duration::ZERO, take_both(GOOD));
+    assert!(matches!(taken[..], [Outcome::Granted { .. }, Outcome::Granted { .. }]), "{taken:?}");
 }
 
 #[test]
