@@ -68,6 +68,29 @@ fn a_default_mesh_is_upgraded_node_by_node_and_then_refuses_other_users() {
 
 #[test]
 #[ignore = "make compat"]
+fn an_old_member_that_is_offline_can_return_and_keeps_nothing_open_for_strangers() {
+    let (home, other) = (Folder::new(), Folder::new());
+    let ada = start(&home, "ada", last_release, &[]);
+    let bob = start(&other, "bob", last_release, &["--seeds", &ada.address]);
+    tell_old(&bob, &["set", "before", "1"]);
+    await_at_old(&ada, "before");
+    bob.stop();
+    let ada = upgrade(&home, "ada", ada);
+    ada.tell(&["set", "plan", "private"]);
+
+    let open = other.write("open.yaml", "mesh:\n  admission: open\n");
+    let options = ["-c", &open, "--bind", "127.0.0.1:0", "--seeds", &ada.address];
+    let stranger = start(&other, "stranger", command, &options);
+    ada.logged("a link was refused");
+    assert_eq!(ada.json(&["status"])["links"], 0);
+    stranger.kill();
+
+    let bob = start(&other, "bob", last_release, &["--seeds", &ada.address]);
+    await_at_old(&bob, "plan");
+}
+
+#[test]
+#[ignore = "make compat"]
 fn an_old_node_that_dials_a_new_mesh_is_refused() {
     let (home, other) = (Folder::new(), Folder::new());
     let new = start(&home, "new", command, &[]);

@@ -411,8 +411,7 @@ impl NodeTask {
                 // The handshake may have ended meanwhile.
                 let _ = reply.send(self.node.outdated_version(&node));
             }
-            // The handshake may have ended meanwhile.
-            Event::OtherUser { node, reply } => _ = reply.send(self.admit_other_user(node)),
+            Event::OtherUser { node, is_expected, reply } => self.admit(node, is_expected, reply),
             Event::Find { member, reply } => {
                 // Strangers ask this in order to join, so they only need inviters.
                 let found = addresses_of_inviter(&self.node, &member);

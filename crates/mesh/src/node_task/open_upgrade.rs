@@ -2,10 +2,12 @@
 //! have no user's key and admit everybody anyway (ADR 0172).
 //!
 //! Only member records count, which the node has from its own disk or from admitted peers. So
-//! nothing that a stranger claims in a handshake opens a node.
+//! nothing that a stranger claims in a handshake opens a node. An old member that is offline may
+//! never return, so it keeps the node open only for members, and not for strangers.
 
 use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::node::Node;
+use tokio::sync::oneshot;
 
 use super::NodeTask;
 
@@ -37,14 +39,25 @@ impl OpenUpgrade {
 }
 
 impl NodeTask {
-    /// Admits `node`, which has not shown this user's key, if the upgrade is under way.
-    pub(super) fn admit_other_user(&mut self, node: NodeId) -> bool {
-        let is_admitted = self.open_upgrade.is_under_way(&self.node);
+    /// Answers whether the upgrade admits `node`, which has not shown this user's key.
+    pub(super) fn admit(&mut self, node: NodeId, is_expected: bool, reply: oneshot::Sender<bool>) {
+        let is_admitted =
+            self.open_upgrade.is_under_way(&self.node) && (is_expected || self.is_open_to(&node));
         if is_admitted {
             self.open_upgrade.has_admitted = true;
             self.trust.admit_during_upgrade(node);
         }
-        is_admitted
+
+        // The handshake may have ended meanwhile.
+        let _ = reply.send(is_admitted);
+    }
+
+    /// Whether `peer` is a member, or could get everything from an old member anyway.
+    fn is_open_to(&self, peer: &NodeId) -> bool {
+        self.node.announced_by_members().any(|(member, announced)| {
+            let is_old = announced.protocol < USER_KEYS;
+            member == *peer || (is_old && self.effects.links.iter().any(|it| it.node() == member))
+        })
     }
 
     /// Ends the links with other users once the upgrade is over.

@@ -252,6 +252,8 @@ pub enum Event {
     OtherUser {
         /// The peer.
         node: NodeId,
+        /// Whether this node has dialled it, or it is an old node that this user runs.
+        is_expected: bool,
         /// Takes whether the owner has admitted it, because the mesh is being upgraded.
         reply: oneshot::Sender<bool>,
     },

@@ -42,15 +42,21 @@ pub(super) async fn check(local: &TransportState, peer: Peer<'_>) -> Result<(), 
 
     let has_key =
         peer.proof.is_some_and(|proof| user.key.has_made(&proof, peer.role, peer.binding));
-    if has_key || is_old_node_of_own_user(local, &peer).await {
+    let is_own_and_old = !has_key && is_old_node_of_own_user(&peer).await;
+
+    // Old nodes dial a node that they know. With a data folder, that one would know them too.
+    let is_dialler = matches!(peer.role, Role::Dialler);
+    let would_be_known = is_dialler && local.settings.folder.is_some();
+    if has_key || (is_own_and_old && !would_be_known) {
         trust.admit_as_own_user(peer.node);
         return Ok(());
     }
 
     if user.users == Users::OwnAfterUpgrade {
         let (reply, is_admitted) = oneshot::channel();
+        let is_expected = is_own_and_old || !is_dialler;
         // If the node has stopped, there is no reply.
-        let _ = local.events.send(Event::OtherUser { node: peer.node, reply }).await;
+        let _ = local.events.send(Event::OtherUser { node: peer.node, is_expected, reply }).await;
         if is_admitted.await == Ok(true) {
             return Ok(());
         }
@@ -60,13 +66,8 @@ pub(super) async fn check(local: &TransportState, peer: Peer<'_>) -> Result<(), 
 
 /// A node that starts without records cannot know that its mesh is being upgraded, and anybody can
 /// claim an old version. So the system has to say whose socket the peer has.
-async fn is_old_node_of_own_user(local: &TransportState, peer: &Peer<'_>) -> bool {
+async fn is_old_node_of_own_user(peer: &Peer<'_>) -> bool {
     let Some(socket) = peer.old_socket else { return false };
-
-    // Old nodes dial a node that they know. With a data folder, that one would know them too.
-    if matches!(peer.role, Role::Dialler) && local.settings.folder.is_some() {
-        return false;
-    }
     tokio::task::spawn_blocking(move || is_own(socket)).await.unwrap_or(false)
 }
 

@@ -16,8 +16,9 @@ use crate::Telemetry;
 #[ignore = "a measurement"]
 async fn latency_under_load_and_the_cost_of_measuring_it() {
     let telemetry = Telemetry::start(Default::default(), Default::default()).await.unwrap();
-    let writer = Mesh::builder().join().await.unwrap();
-    let reader = Mesh::builder().seed(writer.local_addr()).join().await.unwrap();
+    let node = || Mesh::builder().user_key(knhk_mesh::admission::UserKey::of_process().unwrap());
+    let writer = node().join().await.unwrap();
+    let reader = node().seed(writer.local_addr()).join().await.unwrap();
     telemetry.observe(&reader).await.unwrap();
     let write = |i: u32| {
         let writer = writer.clone();

@@ -97,7 +97,8 @@ async fn a_peer_that_claims_version_7_links_only_during_an_upgrade() {
         let (_endpoint, connection) = unversioned_client(&server).await;
         accept_version(&mut events).await;
         let event = next(&mut events).await;
-        let Event::OtherUser { node, reply } = event else { panic!("{event:?}") };
+        let Event::OtherUser { node, is_expected, reply } = event else { panic!("{event:?}") };
+        assert_eq!(is_expected, cfg!(target_os = "linux"), "this user has the socket");
         if !is_upgrading {
             reply.send(false).unwrap();
             assert_refused(&connection).await;
