@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use knhk_mesh::tasks::{NewTask, Payload};
 use knhk_mesh_gateway::operations::{
-    CreateToken, GetFile, GetKey, ListFiles, ListKeys, Subscribe, WatchKeys,
+    CreateToken, GetFile, GetKey, ListFiles, ListKeys, PutPayload, Subscribe, WatchKeys,
 };
 use knhk_mesh_gateway::tokens::NewToken;
 use knhk_mesh_gateway::{Client, Code, Event, Heard, Method, Request};
@@ -180,4 +180,36 @@ async fn a_file_is_readable_while_a_task_of_the_token_has_it_and_no_task_can_fet
     let other = Client::connect_with(&ada.socket, Some(&token)).await.unwrap();
     assert_eq!(other.download(GetFile::new(long)).await.err().unwrap().kind(), Code::Denied);
     assert_eq!(eve.call(ListFiles::new().prefix("input")).await.unwrap_err().kind(), Code::Denied);
+}
+
+#[tokio::test]
+async fn a_payload_of_another_queue_stays_unreadable_under_the_name_of_the_own_one() {
+    let folder = TempDir::new().unwrap();
+    let ada = founder_with_files(&folder).await;
+    let queue = ada.mesh.queue("other");
+    queue.add_all(task("t", vec![b'x'; 100_000])).await.unwrap();
+    let Payload::File(name) = queue.get("t").await.unwrap().body else { panic!() };
+    let renamed = name.replace("tasks/other/", "tasks/q/");
+
+    let token = ada.token("eve", &["add:q"]).await;
+    let connect = async || Client::connect_with(&ada.socket, Some(&token)).await.unwrap();
+    let add = |file: &str| {
+        let tasks = json!({ "tasks": [{ "body_file": file }] });
+        Request::new(Method::POST, "/v1/queues/q").json(&tasks)
+    };
+
+    let mut eve = connect().await;
+    let refusals = [
+        connect().await.download(GetFile::new(renamed.as_str())).await.err().unwrap(),
+        eve.call(ListFiles::new().prefix(renamed.as_str())).await.unwrap_err(),
+        ask(&mut eve, add(&renamed)).await.unwrap_err(),
+    ];
+    assert_eq!(refusals.map(|error| error.kind()), [Code::Denied; 3]);
+
+    // What it stores itself, it can give to a task.
+    let (send, pieces) = tokio::sync::mpsc::channel(1);
+    send.send(Ok(vec![b'y'; 100_000].into())).await.unwrap();
+    drop(send);
+    let stored = eve.upload(PutPayload::new("q", ""), Some(100_000), pieces).in_time().await;
+    ask(&mut eve, add(&stored.unwrap().parse().unwrap().file)).await.unwrap();
 }

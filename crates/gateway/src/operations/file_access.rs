@@ -13,33 +13,23 @@ const STORED_PAYLOADS: &str = "tasks/";
 /// How many tasks a search reads at a time.
 const PAGE: usize = 1_000;
 
-/// The files that a request may read, as far as their names tell.
-struct ByName {
-    files: Readable,
-    queues: Readable,
+/// The queue that the name of a payload mentions. Anybody can put another one there, so this may
+/// filter a list, but must not allow a download.
+fn queue_in(name: &str) -> Option<&str> {
+    let (queue, rest) = name.strip_prefix(STORED_PAYLOADS)?.split_once('/')?;
+    (rest.starts_with("body-") || rest.starts_with("result-")).then_some(queue)
 }
 
-impl ByName {
-    fn of(call: &Call) -> Self {
-        ByName { files: call.may.readable(Kind::Key), queues: call.may.readable(Kind::Queue) }
-    }
-
-    fn has(&self, name: &str) -> bool {
-        if self.files.has(name) {
-            return true;
-        }
-
-        let stored = name.strip_prefix(STORED_PAYLOADS).and_then(|rest| rest.split_once('/'));
-        let Some((queue, rest)) = stored else { return false };
-        self.queues.has(queue) && (rest.starts_with("body-") || rest.starts_with("result-"))
-    }
+/// Whether `name` stands for the bytes with the hash in it, and so never for any others.
+fn is_stored_name(name: &str) -> bool {
+    Payload::File(name.into()).stored().is_some()
 }
 
 /// Checks that the request may read the file `name`, if there is one. Whoever names a file as a
 /// payload needs that too, because it could read the file through its task afterwards.
 pub(super) async fn require_file(call: &Call, name: Option<&str>) -> Result<(), Error> {
     let Some(name) = name else { return Ok(()) };
-    if ByName::of(call).has(name) || is_payload(call, name).await? {
+    if call.may.readable(Kind::Key).has(name) || is_payload(call, name).await? {
         return Ok(());
     }
     Err(unreadable(name))
@@ -52,26 +42,37 @@ pub(super) async fn readable_files(
     after: &str,
     limit: usize,
 ) -> Result<Vec<FileInfo>, Error> {
-    let by_name = ByName::of(call);
-    if by_name.files.is_all() {
+    let readable = call.may.readable(Kind::Key);
+    if readable.is_all() {
         return Ok(call.node.files_after(prefix, after, limit).await?);
     }
 
+    // Clients look a file up by its whole name before they download it.
+    if is_stored_name(prefix) {
+        require_file(call, Some(prefix)).await?;
+        return Ok(call.node.files_after(prefix, after, 1).await?);
+    }
+
+    let is_below_tasks = prefix.starts_with(STORED_PAYLOADS);
     let mut found = Vec::new();
-    if prefix.starts_with(STORED_PAYLOADS) {
+    if is_below_tasks {
+        let queues = call.may.readable(Kind::Queue);
         found = call.node.files_after(prefix, after, usize::MAX).await?;
-        found.retain(|file| by_name.has(&file.name));
+        found.retain(|file| {
+            readable.has(&file.name) || queue_in(&file.name).is_some_and(|it| queues.has(it))
+        });
     } else {
-        for pattern in by_name.files.within(prefix) {
+        for pattern in readable.within(prefix) {
             let wanted = pattern.items_to_fetch(limit);
             let files = call.node.files_after(&pattern.start, after, wanted).await?;
             found.extend(files.into_iter().filter(|file| pattern.matches(&file.name)));
         }
     }
 
-    // Clients look a file up by its whole name before they download it.
+    // The same lookup, for an ordinary file that a task has.
     if !prefix.is_empty()
-        && !by_name.has(prefix)
+        && !readable.has(prefix)
+        && found.first().is_none_or(|first| first.name != prefix)
         && let Some(file) = call.node.files_after(prefix, after, 1).await?.pop()
         && file.name == prefix
         && is_payload(call, prefix).await?
@@ -79,9 +80,8 @@ pub(super) async fn readable_files(
         found.insert(0, file);
     }
 
-    let is_below_tasks = prefix.starts_with(STORED_PAYLOADS);
     if found.is_empty() && !is_below_tasks {
-        by_name.files.require_listing(prefix)?;
+        readable.require_listing(prefix)?;
     }
     Ok(found)
 }
@@ -89,12 +89,12 @@ pub(super) async fn readable_files(
 /// Lets the token remember the payloads of `tasks` that only their tasks make readable.
 pub(super) fn note_payloads(call: &Call, queue: &str, tasks: &[Task]) {
     let Some(token) = call.may.token() else { return };
-    let by_name = ByName::of(call);
+    let readable = call.may.readable(Kind::Key);
 
     for task in tasks {
         for file in [&task.body_file, &task.result_file, &task.checkpoint_file] {
             if let Some(file) = file
-                && !by_name.has(file)
+                && !readable.has(file)
             {
                 token.note_payload(file, queue, &task.id);
             }
@@ -102,7 +102,16 @@ pub(super) fn note_payloads(call: &Call, queue: &str, tasks: &[Task]) {
     }
 }
 
-/// Whether a task in a readable queue has the file `name` as a payload.
+/// Lets the token give the payload that it has just stored for `queue` to a task.
+pub(super) fn note_upload(call: &Call, queue: &str, name: &str) {
+    if let Some(token) = call.may.token()
+        && !call.may.readable(Kind::Key).has(name)
+    {
+        token.note_payload(name, queue, "");
+    }
+}
+
+/// Whether a task in a readable queue has the file `name` as a payload, or the token has stored it.
 async fn is_payload(call: &Call, name: &str) -> Result<bool, Error> {
     let Some(token) = call.may.token() else { return Ok(false) };
     let queues = call.may.readable(Kind::Queue);
@@ -110,8 +119,13 @@ async fn is_payload(call: &Call, name: &str) -> Result<bool, Error> {
         return Ok(false);
     }
 
-    // Usually the client has just got the task.
-    if let Some((queue, id)) = token.payload_hint(name)
+    // Usually the client has just got the task. An ordinary file may have been replaced since, so
+    // it is readable only while that task still has it.
+    let hint = token.payload_hint(name);
+    if is_stored_name(name) && (hint.is_some() || queues.is_all()) {
+        return Ok(true);
+    }
+    if let Some((queue, id)) = hint
         && let Ok(task) = Box::pin(call.node.queue(&queue).get(&id)).await
         && has_payload(&task, name)
     {
@@ -136,7 +150,11 @@ async fn search(call: &Call, queues: &Readable, name: &str) -> Result<bool, Task
         loop {
             let page = queue.list(None, after, PAGE).await?;
             let Some(last) = page.last() else { break };
-            if page.iter().any(|task| has_payload(task, name)) {
+            if let Some(task) = page.iter().find(|task| has_payload(task, name)) {
+                // The download follows its lookup.
+                if let Some(token) = call.may.token() {
+                    token.note_payload(name, queue.name(), &task.id);
+                }
                 return Ok(true);
             }
             after = last.number;

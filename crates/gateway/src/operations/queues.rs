@@ -9,7 +9,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::file_access::require_file;
+use super::file_access::{note_upload, require_file};
 use super::files::{failed, receive};
 use super::subtasks::ParentAttempt;
 use super::tasks::{
@@ -369,6 +369,7 @@ async fn put_payload(put: PutPayload, call: Call) -> Result<StoredPayload, Error
         with_advice(&call, call.node.queue(&queue).create_payload(purpose).await).await
     };
     let stored = receive(writer.await, content).await?.finish().await.map_err(failed)?;
+    note_upload(&call, &queue, &stored.file.name);
     Ok(StoredPayload { file: stored.file.name })
 }
 

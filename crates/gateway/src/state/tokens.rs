@@ -25,7 +25,7 @@ pub const AGENT_TOKEN_PREFIX: &str = "knhka1";
 pub const MAX_TOKENS: usize = 1_024;
 /// Limit on the file. A line has less than 5 KiB.
 const MAX_FILE_BYTES: u64 = 5_120 * MAX_TOKENS as u64;
-/// Limit on the payloads whose tasks a token remembers: those of two full pages.
+/// A token remembers at least so many of its latest payloads, and at most twice as many.
 const MAX_PAYLOAD_HINTS: usize = 4_096;
 /// How often the end of a token in use is compared with the wall clock, which may jump.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -41,8 +41,7 @@ pub(crate) struct AgentToken {
     hash: String,
     pub(crate) agent: String,
     pub(crate) rights: TokenRights,
-    /// For files that its tasks have as payloads: the queue and the id of such a task.
-    payload_hints: Mutex<HashMap<String, (String, String)>>,
+    payload_hints: Mutex<PayloadHints>,
     pub(crate) created_ms: u64,
     pub(crate) until_ms: Option<u64>,
     /// Whether only one running program has the secret.
@@ -50,6 +49,13 @@ pub(crate) struct AgentToken {
     /// Whether this process has made it, and no connection has used it yet.
     is_unused: AtomicBool,
     is_revoked: watch::Sender<bool>,
+}
+
+/// For the files that a token has stored, or has seen in a task: the queue and the id of that task.
+#[derive(Debug, Default)]
+struct PayloadHints {
+    newer: HashMap<String, (String, String)>,
+    older: HashMap<String, (String, String)>,
 }
 
 /// A line of the file.
@@ -104,15 +110,16 @@ impl AgentToken {
     /// Remembers which task has `file` as a payload, which spares its download a search.
     pub(crate) fn note_payload(&self, file: &str, queue: &str, id: &str) {
         let mut hints = self.payload_hints.lock();
-        if hints.len() >= MAX_PAYLOAD_HINTS {
-            hints.clear();
+        if hints.newer.len() >= MAX_PAYLOAD_HINTS {
+            hints.older = std::mem::take(&mut hints.newer);
         }
-        hints.insert(file.into(), (queue.into(), id.into()));
+        hints.newer.insert(file.into(), (queue.into(), id.into()));
     }
 
     /// The queue and the id of a task that had `file` as a payload. It may be gone by now.
     pub(crate) fn payload_hint(&self, file: &str) -> Option<(String, String)> {
-        self.payload_hints.lock().get(file).cloned()
+        let hints = self.payload_hints.lock();
+        hints.newer.get(file).or_else(|| hints.older.get(file)).cloned()
     }
 
     fn is_about_to_connect(&self) -> bool {
