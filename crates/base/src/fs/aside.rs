@@ -75,7 +75,8 @@ pub fn move_durably(from: &Path, to: &Path) -> io::Result<()> {
     sync_folder_of(from)
 }
 
-/// Makes hard links of all that is in the folder `from`, if that exists. It can be repeated.
+/// Makes hard links of all that is in the folder `from`, if that exists, or copies on a file system
+/// without links. It can be repeated.
 pub fn link_all(from: &Path, to: &Path) -> io::Result<()> {
     if from.is_dir() {
         fs::create_dir_all(to)?;
@@ -83,8 +84,9 @@ pub fn link_all(from: &Path, to: &Path) -> io::Result<()> {
             let name = entry?.file_name();
             link_all(&from.join(&name), &to.join(&name))?;
         }
-    } else if from.exists() && !to.exists() {
-        fs::hard_link(from, to)?;
+    } else if from.exists() && !to.exists() && fs::hard_link(from, to).is_err() {
+        // The copy gets its name only when it is whole.
+        new_file::replace_with(to, |copy| io::copy(&mut fs::File::open(from)?, copy).map(drop))?;
     }
     Ok(())
 }

@@ -106,7 +106,7 @@ impl Drop for Replaced {
             let _ = fs::rename(self.aside.join(name), self.folder.join(name));
         }
         if self.owns_marker {
-            // It has only links.
+            // It has only links or copies.
             let _ = fs::remove_dir_all(self.aside.join("files"));
             let _ = fs::remove_file(self.folder.join(RESTORING));
         }

@@ -129,7 +129,16 @@ fn a_node_starts_and_is_backed_up_and_restored_without_hard_links() {
     node.tell(&["backup", &backup, "--with-keys"]);
     assert!(!node.ask(&["backup", &taken]).status.success());
     assert_eq!(std::fs::read_to_string(&taken).unwrap(), "mine");
+    node.tell(&["file", "put", "newer", &folder.write("newer", "newer than the backup")]);
     node.stop();
+
+    without_links()
+        .args(["restore", &backup, "--replace", "--data-dir", &folder.at("a")])
+        .succeed();
+    let mut grep = std::process::Command::new("grep");
+    let holders = grep.args(["-rl", "newer than the backup", &folder.at("a")]).succeed();
+    assert!(holders.contains("/replaced-"), "the newer file is kept: {holders}");
+
     let again = folder.path("again");
     without_links().args(["restore", &backup, "--newest", "--data-dir"]).arg(&again).succeed();
     assert_eq!(Node::start_with(&again, &[], &mut without_links()).get("k").as_deref(), Some("v"));
