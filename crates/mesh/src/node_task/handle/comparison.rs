@@ -77,6 +77,17 @@ impl NodeHandle {
 
     async fn fetch_scope(&self, wanted: Wanted) -> Option<bool> {
         let Wanted { author, scope, .. } = wanted;
+
+        // A retired node answers no request, although its link may never fall silent. It sends its
+        // records by itself, and its messages have to be stored before it closes that link.
+        let is_handing_over =
+            self.run_now(move |task| task.is_linked(&author) && task.node.is_retired(&author));
+        if is_handing_over.await? {
+            sleep(STALL_TIMEOUT).await;
+            self.fetch_from_others(wanted).await?;
+            return Some(true);
+        }
+
         let state = self.run_now(move |task| {
             let is_gone = !task.is_linked(&author) && task.is_gone(&author);
             let region = &task.node.settings().region;
