@@ -182,7 +182,7 @@ fn warn_of_secret(backup: &Backup, written: &Written) {
     let operator = if written.answer.with_keys {
         ", and as the operator if the node has operator.key"
     } else {
-        ""
+        ", and as an admin if the node has operator.key"
     };
     let file = backup.file.display();
     eprint(&format!("{file} is a secret: whoever reads it can act as this node{operator}.\n"));
