@@ -68,6 +68,12 @@ async fn finished_work_stays_until_a_freeze_and_the_rest_goes() {
     };
     assert!(cloud.deny(denial(&cloud, &folder, &laptop)).await.unwrap());
     shows(true).await;
+    // A task that is only hidden would be listed, and would count for the budget.
+    eventually(|| async {
+        let all = ada.changes_by(id, WallMs(0), 100).await.unwrap();
+        all.changes.iter().filter(|change| change.action == "added").count() == 1
+    })
+    .await;
     drop(ada.claim("deploy", HOUR).await.unwrap());
 
     assert!(cloud.freeze(id, None).await.unwrap());

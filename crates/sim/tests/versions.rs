@@ -154,6 +154,22 @@ fn what_a_denial_keeps_waits_on_disk_until_the_other_members_read_keep_lists() {
 }
 
 #[test]
+fn a_denial_after_a_freeze_deletes_what_waits_for_the_upgrade() {
+    let mut outdated = [1, 2].map(|secret| Author::new(&[secret; 32], 1));
+    let mut world = mixed(&mut outdated, 5);
+    write_as(&mut world, &mut outdated[0]);
+    let laptop = outdated[0].key.node_id();
+    assert!(world.deny_keeping(0, laptop));
+
+    world.freeze(0, laptop, true);
+    assert!(world.deny_keeping(0, laptop));
+    world.run_for(seconds(10));
+    world.kill(0);
+    world.restart(0, true, &[1]);
+    assert!(!world.node(0).is_keeping_postponed(&laptop));
+}
+
+#[test]
 fn an_outdated_member_that_has_joined_a_newer_mesh_gets_a_denial_that_it_reads() {
     let mut world = settled(4, Config::default(), 5);
     world.run_for(seconds(10));

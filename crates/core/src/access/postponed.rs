@@ -23,6 +23,10 @@ fn row_key(node: &NodeId, number: usize) -> Bytes {
     [&b"postponed"[..], &node.0, &(number as u64).to_be_bytes()].concat().into()
 }
 
+fn deleting_rows_of(node: &NodeId, count: usize) -> impl Iterator<Item = Stored> {
+    (0..count).map(move |number| Stored { key: row_key(node, number), bytes: Bytes::new() })
+}
+
 impl Postponed {
     /// Sets `message` aside, and returns the row that stores it.
     pub(crate) fn add(&mut self, node: NodeId, message: Bytes) -> Stored {
@@ -48,13 +52,17 @@ impl Postponed {
         self.by_node.values().flatten()
     }
 
+    /// Drops what was set aside of `node`, and returns the rows that delete it from the disk.
+    pub(crate) fn remove(&mut self, node: &NodeId) -> Vec<Stored> {
+        let count = self.by_node.remove(node).map_or(0, |messages| messages.len());
+        deleting_rows_of(node, count).collect()
+    }
+
     /// The rows that delete all of it from the disk.
     pub(crate) fn deleting_rows(&self) -> Vec<Stored> {
         let mut rows = Vec::new();
         for (node, messages) in &self.by_node {
-            for number in 0..messages.len() {
-                rows.push(Stored { key: row_key(node, number), bytes: Bytes::new() });
-            }
+            rows.extend(deleting_rows_of(node, messages.len()));
         }
         rows
     }

@@ -51,8 +51,10 @@ impl Node {
         sink: &mut impl Sink,
     ) -> bool {
         let held = self.store(Scope::Mesh).denial_of(&plain.node);
+        let was_postponed = self.is_keeping_postponed(&plain.node);
         self.paced(now, sink, |node, sink| node.deny_with_list(now, (plain, key), list, sink));
         held != self.store(Scope::Mesh).denial_of(&plain.node)
+            || was_postponed != self.is_keeping_postponed(&plain.node)
     }
 
     fn deny_with_list(
@@ -73,6 +75,10 @@ impl Node {
             at = at.max(WallMs(held.at.0.saturating_add(1)));
         }
 
+        if self.is_frozen(&node) && self.is_keeping_postponed(&node) {
+            let rows = self.access.postponed_mut().remove(&node);
+            self.persist(Vec::new(), rows, sink);
+        }
         if self.is_frozen(&node) && self.store(Scope::Mesh).keeps(&node) {
             return self.deny(now, &plain.with_list(key, &mesh, ListRoot::EMPTY, at), None, sink);
         }

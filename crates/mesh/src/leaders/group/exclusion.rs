@@ -52,7 +52,8 @@ fn excluded(node: &Node) -> Exclusions {
         }
 
         // A final exclusion removes tasks, which an unfreeze or version 8 could not bring back.
-        let is_final = denial.is_final() && !denial.keeps() && !node.is_keeping_postponed(&id);
+        let may_return = (denial.keeps() && node.is_frozen(&id)) || node.is_keeping_postponed(&id);
+        let is_final = denial.is_final() && !may_return;
         all.nodes.insert(id.0, if is_final { Exclusion::Final } else { Exclusion::Reversible });
     }
     all
@@ -69,6 +70,11 @@ pub(super) async fn excluded_nodes(context: &Context) -> Option<Exclusions> {
 
 /// Gives the table the exclusions if it has others, and applies them to all tasks.
 pub(super) async fn apply_exclusions(voter: &Voter, exclusions: &Exclusions) {
+    // A sweep that has begun under other lists could remove what is kept.
+    if !finish_sweep(voter).await {
+        return;
+    }
+
     // Otherwise the sweep would withhold results that are kept.
     for chunk in missing_chunks(voter, exclusions) {
         if voter.propose(Command::Keep(Box::new(chunk))).await.is_err() {
@@ -80,16 +86,31 @@ pub(super) async fn apply_exclusions(voter: &Voter, exclusions: &Exclusions) {
     let is_due = {
         let table = &voter.log.state().table;
         for node in &exclusions.awaited {
-            nodes.extend(table.tasks.exclusion_of(node).map(|as_before| (*node, as_before)));
+            if table.tasks.exclusion_of(node).is_some() {
+                nodes.insert(*node, Exclusion::Reversible);
+            }
+        }
+
+        // A table of version 7 cannot tell which tasks are kept, so it only hides them.
+        let in_table = table.tasks.keep_lists();
+        for (node, (root, _)) in &exclusions.kept {
+            if in_table.get(node) != Some(&Some(*root)) {
+                nodes.insert(*node, Exclusion::Reversible);
+            }
         }
         table.is_open && !table.tasks.excludes(&nodes)
     };
     if is_due {
         voter.propose_best_effort(Command::Exclude(nodes)).await;
     }
+    finish_sweep(voter).await;
+}
 
+/// Applies the exclusions of the table to its remaining tasks. Returns whether none is left.
+async fn finish_sweep(voter: &Voter) -> bool {
     let is_sweeping = || voter.log.state().table.tasks.is_sweeping();
     while is_sweeping() && voter.propose(Command::Tick).await.is_ok() {}
+    !is_sweeping()
 }
 
 /// The chunks after which the table keeps what the denials do.
