@@ -107,7 +107,7 @@ impl Mesh {
 
     /// Delivers what this node has written, and stops it. It remains a member and can start again
     /// with its data folder; until then it does not count for the quorum. Afterwards the address
-    /// and the folder are free. If the node has stopped, this does and returns nothing.
+    /// and the folder are free. If the node has stopped, what it has left is unknown.
     ///
     /// The call waits until a peer holds the node's values, topic messages and files, and until the
     /// receivers that are online have their direct messages: up to 5 s for a link, and up to 29 s
@@ -153,7 +153,7 @@ impl Mesh {
         Box::pin(async move {
             await_link(self.handle(), true).await;
             let Err(why) = self.depart(false).await else { return LeftBehind::default() };
-            let LeaveError::WouldLose(handover) = &why else { return LeftBehind::default() };
+            let LeaveError::WouldLose(handover) = &why else { return LeftBehind::unknown() };
 
             let has_disk = self.inner.blobs.store.is_some();
             let outcome = if has_disk { "" } else { "; without a data folder, that is lost" };
@@ -167,7 +167,7 @@ impl Mesh {
     #[doc(hidden)]
     pub fn flush_before_close(&self) -> impl Future<Output = LeftBehind> + Send {
         boxed(async move {
-            let Some(mut left) = self.flush().await else { return LeftBehind::default() };
+            let Some(mut left) = self.flush().await else { return LeftBehind::unknown() };
             if self.inner.startup.has_disposable_key
                 && self.query(others_have_disk).await == Ok(true)
             {

@@ -36,6 +36,8 @@ pub struct LeftBehind {
     pub direct_messages: usize,
     /// The number of files without a copy at another permanent member.
     pub files: usize,
+    /// Whether the node had stopped before it could count them.
+    pub is_unknown: bool,
 }
 
 impl From<&Handover> for LeftBehind {
@@ -45,11 +47,16 @@ impl From<&Handover> for LeftBehind {
             topic_messages: handover.topic_messages_unconfirmed,
             direct_messages: handover.mail_undelivered.values().sum(),
             files: handover.files_unconfirmed,
+            is_unknown: false,
         }
     }
 }
 
 impl LeftBehind {
+    pub(crate) fn unknown() -> Self {
+        LeftBehind { is_unknown: true, ..LeftBehind::default() }
+    }
+
     /// What the node task knows of. That leaves out files, and topic messages that had a link.
     pub(crate) fn of(view: &NodeView<'_>) -> Self {
         let node = view.node;
@@ -65,7 +72,7 @@ impl LeftBehind {
         left
     }
 
-    /// Whether everything has arrived.
+    /// Whether everything is known to have arrived.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         *self == LeftBehind::default()
@@ -77,7 +84,7 @@ impl LeftBehind {
             return;
         }
 
-        let LeftBehind { writes, topic_messages, direct_messages, files } = *self;
+        let LeftBehind { writes, topic_messages, direct_messages, files, .. } = *self;
         let outcome = if has_disk {
             "it stays in the data folder, and the next start sends it"
         } else {

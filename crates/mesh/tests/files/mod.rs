@@ -387,6 +387,7 @@ async fn an_ephemeral_node_reports_what_no_permanent_one_holds() {
     linked(&[ada.clone(), job.clone()]).await;
     assert!(put(&job, "one copy", b"early").await.is_some());
     assert!(ada.close().await.is_empty());
+    assert!(ada.close().await.is_unknown, "a node that has stopped cannot tell");
 
     let refused = job.put_file("no copy", &b"late"[..], None).await;
     assert!(matches!(refused, Err(FileError::NoPermanentCopy(_))), "{refused:?}");

@@ -33,6 +33,8 @@ const MAX_SERVERS: usize = 1_000;
 /// Printed messages are removed in batches of at most this size and age.
 const BATCH_SIZE: usize = 256;
 const BATCH_AGE: Duration = Duration::from_millis(100);
+/// What a pipe surely holds, so that a reader that takes nothing does not block this command.
+const MAX_UNTAKEN_BYTES: usize = 16 << 10;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -199,8 +201,13 @@ async fn print_and_remove(
             Delivery::ReaderGone => return Ok(()),
             Delivery::TimedOut => {
                 // The reader may be waiting for the end of this command. The first is in the pipe.
-                let rest: String = letters.all.iter().take(wanted).skip(1).map(&text).collect();
-                stdout::write(rest.as_bytes())?;
+                let mut bytes = 0;
+                for (index, line) in letters.all.iter().take(wanted).map(&text).enumerate() {
+                    bytes += line.len();
+                    if index > 0 && bytes <= MAX_UNTAKEN_BYTES {
+                        stdout::write(line.as_bytes())?;
+                    }
+                }
                 return Err(not_taken());
             }
         }
