@@ -1,6 +1,6 @@
 //! `--advertise`, `--via`, and an invitation for a member that has lost the others.
 
-use knhk_mesh_testkit::{text, until};
+use knhk_mesh_testkit::{Run, text, until};
 use serde_json::{Value, json};
 
 use crate::common::home::Home;
@@ -104,4 +104,50 @@ fn a_fresh_invitation_reconnects_a_stopped_and_a_running_member() {
     until("eve misses nobody", || {
         text(&home.run(&join).stderr).contains("already runs").then_some(())
     });
+}
+
+#[test]
+fn join_refuses_new_options_for_a_running_node_and_accepts_those_that_it_has() {
+    let home = Home::new();
+    let options = "--bind 127.0.0.3:0 --advertise 127.0.0.3 --zone z --http-token-file secret";
+    start(&home, "ada", "up --bind 127.0.0.1:0");
+    start(&home, "bob", &format!("join {} {options}", invitation(&home)));
+    await_value(&home, "bob", "hello");
+
+    // Both move while the other is stopped, so only an invitation connects them again.
+    home.tell("down --data-dir bob");
+    home.tell("down --data-dir ada");
+    start(&home, "ada", "up --bind 127.0.0.2:0");
+    let options = options.replace("127.0.0.3", "127.0.0.4");
+    start(&home, "bob", &format!("up {options}"));
+    let (join, kept) = (format!("join {}", invitation(&home)), home.read("bob/node.yaml"));
+
+    home.folder.write("mesh.yaml", "partition: {mode: read_only}\n");
+    for new in ["--name eve", "--bind 127.0.0.5:0", "--always-on", "--config mesh.yaml"] {
+        let refused = home.run(&format!("{join} --data-dir bob {new}"));
+        let said = text(&refused.stderr);
+        assert_eq!(refused.status.code(), Some(6), "{said}");
+        assert!(said.contains(new.split(' ').next().unwrap()), "{said}");
+    }
+    assert_eq!(home.read("bob/node.yaml"), kept);
+
+    assert_eq!(start(&home, "bob", &format!("{join} {options}"))["reconnected"], true);
+}
+
+#[test]
+fn options_that_are_pasted_with_an_invitation_are_refused() {
+    let home = Home::new();
+    start(&home, "ada", "up --bind 127.0.0.1:0");
+    let line = invitation(&home);
+    let pasted = format!("knhk-mesh join {line} --detach --name bob");
+    let join = "join --detach --bind 127.0.0.1:0 --data-dir bob";
+
+    let refused = home.command(join).arg(&pasted).finish();
+    let said = text(&refused.stderr);
+    assert_eq!(refused.status.code(), Some(2), "{said}");
+    assert!(said.contains("--name") && !said.contains(&line), "{said}");
+    assert!(!home.folder.path("bob").exists());
+
+    let joined = home.command(join).arg(&pasted).arg("--name=bob").finish();
+    assert!(joined.status.success(), "{}", text(&joined.stderr));
 }

@@ -9,7 +9,6 @@ use knhk_mesh::config::is_name;
 use knhk_mesh::storage::text_file;
 
 use crate::failure::{Failure, Local, exit};
-use crate::node::log::Log;
 
 /// The variable with an invitation.
 pub(crate) const VARIABLE: &str = "KNHK_MESH_INVITATION";
@@ -20,21 +19,23 @@ pub(crate) enum Given {
     Standing(Box<StandingInvitation>),
 }
 
-/// The invitation in the argument, else in the variable, else on standard input.
-pub(super) fn read(argument: Option<&str>, json: bool) -> Result<Given, Failure> {
-    if argument.is_none()
-        && let Some(invitation) = from_environment()?
-    {
-        return Ok(invitation);
-    }
-    let text =
-        argument.filter(|text| *text != "-").map_or_else(from_input, |text| Ok(text.into()))?;
+/// The invitation in the argument, else in the variable, else on standard input. `options` are
+/// those of this command, as `--name=value`.
+pub(super) fn read(argument: Option<&str>, options: &[String]) -> Result<Given, Failure> {
+    let text = match (argument, variable()) {
+        (Some("-"), _) | (None, None) => from_input()?,
+        (Some(text), _) => text.to_owned(),
+        (None, Some(text)) => text,
+    };
     let invitation = parse(&text)?;
-    let options = options_in(&text);
-    if !options.is_empty() {
-        let help = ("help", "to use them, pass them as options of `knhk-mesh join`".into());
-        let fields = [("options", options.into()), help];
-        Log::of_up(None, json)?.warn("the options pasted with the invitation are ignored", &fields);
+
+    // Whoever wrote the text does not get to choose the files and ports of this node.
+    let pasted = further_options_in(&text, options);
+    if !pasted.is_empty() {
+        let message = format!("options are pasted with the invitation: {}", pasted.join(", "));
+        let help = "give only the invitation, and pass them as options of `knhk-mesh join`";
+        let failure = Failure::new(Local::Invitation, &message, help);
+        return Err(failure.with_exit_code(exit::WRONG_USAGE));
     }
     Ok(invitation)
 }
@@ -54,18 +55,42 @@ pub(crate) fn via(line: &InvitationLine, flag: Option<&str>) -> Option<String> {
     (!hosts.is_empty()).then(|| hosts.join(","))
 }
 
-/// The names of the options in the line of a pasted command.
-fn options_in(text: &str) -> Vec<&str> {
-    let lines = text.lines().filter(|line| line.to_ascii_lowercase().contains("knhk1"));
-    let words = lines.flat_map(str::split_whitespace).filter_map(|word| word.split('=').next());
-    let is_option = |word: &&str| word.strip_prefix("--").is_some_and(is_name);
-    words.filter(is_option).collect()
+/// The names of the options in the line of a pasted command, unless `given` has the same.
+fn further_options_in<'a>(text: &'a str, given: &[String]) -> Vec<&'a str> {
+    let mut names = Vec::new();
+    for line in text.lines() {
+        // The line of `up -o json` is no command, but its advice names options.
+        if !line.to_ascii_lowercase().contains("knhk1") || line.starts_with('{') {
+            continue;
+        }
+
+        let words = line.split_whitespace().map(|word| word.trim_matches(['`', '"', '\'']));
+        let words: Vec<_> = words.collect();
+        for (at, &word) in words.iter().enumerate() {
+            let name = word.split_once('=').map_or(word, |(name, _)| name);
+            if !name.strip_prefix("--").is_some_and(is_name) {
+                continue;
+            }
+
+            // A value follows `=` or a space, and a switch such as `--always-on` means true.
+            let next = words.get(at + 1).copied().unwrap_or_default();
+            let forms = [word.to_owned(), format!("{word}={next}"), format!("{word}=true")];
+            if !forms.iter().any(|form| given.contains(form)) {
+                names.push(name);
+            }
+        }
+    }
+    names
 }
 
 /// The invitation in the environment, if there is one.
 pub(crate) fn from_environment() -> Result<Option<Given>, Failure> {
-    let text = std::env::var_os(VARIABLE).filter(|text| !text.is_empty());
-    text.map(|text| parse(&text.to_string_lossy())).transpose()
+    variable().map(|text| parse(&text)).transpose()
+}
+
+fn variable() -> Option<String> {
+    let text = std::env::var_os(VARIABLE).filter(|text| !text.is_empty())?;
+    Some(text.to_string_lossy().into_owned())
 }
 
 fn from_input() -> Result<String, Failure> {
@@ -103,4 +128,31 @@ pub(crate) fn parse(text: &str) -> Result<Given, Failure> {
     }
     let help = "`knhk-mesh invite` prints invitations; give only one";
     text.parse().map(Given::Line).map_err(|error| wrong(&error, help))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_pasted_options_that_the_command_lacks_count() {
+        let pasted = "`$ knhk-mesh join KNHK1abc --name bob --zone=z --always-on --detach`";
+        let all = ["--name", "--zone", "--always-on", "--detach"];
+        assert_eq!(further_options_in(pasted, &[]), all);
+
+        let mut given =
+            ["--name=bob", "--zone=z", "--always-on=true", "--detach"].map(String::from);
+        assert!(further_options_in(pasted, &given).is_empty());
+        given[0] = "--name=eve".into();
+        assert_eq!(further_options_in(pasted, &given), ["--name"]);
+    }
+
+    #[test]
+    fn the_advice_in_the_output_of_up_is_no_pasted_option() {
+        let json = r#"{"invitation":"knhk1abc","advice":"start it with --advertise HOST"}"#;
+        let text = "  knhk-mesh join knhk1abc\n\nstart it with --advertise HOST\n";
+        for output in [json, text] {
+            assert!(further_options_in(output, &[]).is_empty(), "{output}");
+        }
+    }
 }

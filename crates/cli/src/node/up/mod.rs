@@ -84,7 +84,11 @@ pub(crate) fn join(join: &Join, json: bool) -> Result<ExitCode, Failure> {
     } else {
         None
     };
-    let entry = match invitation::read(argument.as_deref(), json)? {
+    let mut options = up.run.arguments();
+    if up.detach {
+        options.push("--detach".into());
+    }
+    let entry = match invitation::read(argument.as_deref(), &options)? {
         Given::Line(line) => {
             let configured = || (!line.hosts.is_empty()).then(|| configured_via(&up.run))?;
             up.run.node.via =
@@ -161,11 +165,12 @@ fn start_in(
             folder,
             invitation,
             &config.reach.via,
+            &options.unsaved(&config),
             &progress,
             json,
         ))?
     {
-        options.save_via(&config, log);
+        options.save_via(&config)?;
         return Ok(ExitCode::SUCCESS);
     }
     let is_invited = !matches!(entry, Entry::Found);

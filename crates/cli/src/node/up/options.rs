@@ -12,7 +12,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use knhk_mesh::config_file::{FlagValue, NodeConfig, Origin, edit, keys};
+use knhk_mesh::config_file::{self, FlagValue, NodeConfig, Origin, edit, keys};
 use knhk_mesh::storage::text_file;
 use serde_json::{Value as Json, json};
 
@@ -133,26 +133,56 @@ impl Options {
         log.warn(&what, &[("keys", paths.into()), ("help", help.into())]);
     }
 
-    /// Saves `--via` for a node that was running already, and warns that it ignores all other
-    /// options.
-    pub(super) fn save_via(&self, config: &NodeConfig, log: Log) {
-        let keys: Vec<_> = self.run.flags().into_iter().map(|flag| flag.key).collect();
-        let write = || {
-            let text = node_yaml::upgraded(&node_yaml::read(&self.folder)?);
-            node_yaml::write(&self.folder, &edit::set(&text, "reach.via", &json!(config.reach.via)))
-        };
-        if keys.contains(&"reach.via")
-            && let Err(why) = write()
+    /// The given options that only a start could apply: those that `node.yaml` does not have with
+    /// the value that they have in `config`.
+    pub(super) fn unsaved(&self, config: &NodeConfig) -> Vec<String> {
+        let text = node_yaml::upgraded(&node_yaml::read(&self.folder).unwrap_or_default());
+        let name = node_yaml::path(&self.folder).display().to_string();
+        let folder =
+            FlagValue::new("node.data_dir", "--data-dir", self.folder.display().to_string());
+        // The variables of this process say nothing about the running node.
+        let saved = config_file::parse(&name, &text, &[folder], []);
+        let saved = saved.map(|saved| saved.values()).unwrap_or_default();
+
+        // Port 0 asks for any port, and the one that the node has found was saved.
+        let mut wanted = config.values();
+        if let Some(bind) = config.node.bind
+            && bind.port() == 0
+            && let Some(Ok(found)) = saved["node"]["bind"].as_str().map(str::parse::<SocketAddr>)
         {
-            log.warn("--via applies only until the node stops", &[("why", why.to_string().into())]);
+            wanted["node"]["bind"] = json!(SocketAddr::new(bind.ip(), found.port()));
         }
-        let others = keys.into_iter().filter(|key| !["reach.via", "node.data_dir"].contains(key));
-        let others: Vec<_> = others.collect();
-        if !others.is_empty() {
-            let help = "run `knhk-mesh down`, and give them to `knhk-mesh up`";
-            let fields = [("keys", others.into()), ("help", help.into())];
-            log.warn("the options of a running node cannot be changed", &fields);
+
+        let mut unsaved = Vec::new();
+        if self.run.config.is_some() && self.is_new_file(&text) {
+            unsaved.push("--config".to_owned());
         }
+        for FlagValue { key, flag, .. } in self.run.flags() {
+            let is_used_by_join = ["reach.via", "node.data_dir", "invitation_file"].contains(&key);
+            if !is_used_by_join && value_to_save(&wanted, key) != value_to_save(&saved, key) {
+                unsaved.push(flag);
+            }
+        }
+        unsaved
+    }
+
+    /// Saves `--via` for a node that was running already.
+    pub(super) fn save_via(&self, config: &NodeConfig) -> Result<(), Failure> {
+        if self.run.node.via.is_none() {
+            return Ok(());
+        }
+
+        let written = node_yaml::read(&self.folder).and_then(|text| {
+            let via = json!(config.reach.via);
+            let text = edit::set(&node_yaml::upgraded(&text), "reach.via", &via);
+            node_yaml::write(&self.folder, &text)
+        });
+        written.map_err(|error| {
+            let file = node_yaml::path(&self.folder);
+            let message = format!("cannot save the new hosts in {}: {error}", file.display());
+            let help = "the node forgets them when it stops, so give --via to its next start";
+            Failure::new(Local::DataDir, &message, help).caused_by(&error)
+        })
     }
 
     /// Writes the options of a node that has started with `config`, and listens on `port`.
@@ -165,17 +195,7 @@ impl Options {
         let mut values = config.values();
         let bind = config.node.bind.map(|bind| SocketAddr::new(bind.ip(), port));
         values["node"]["bind"] = json!(bind);
-        let value = |path: &str| {
-            let value = values.pointer(&format!("/{}", path.replace('.', "/")));
-            let value = value.cloned().unwrap_or_default();
-            if PATHS.contains(&path)
-                && let Some(file) = value.as_str()
-                && let Ok(whole) = std::path::absolute(file)
-            {
-                return whole.display().to_string().into();
-            }
-            value
-        };
+        let value = |path: &str| value_to_save(&values, path);
         let flags = self.run.flags();
         let is_flag = |path: &str| flags.iter().any(|flag| flag.key == path);
         let mut automatic = Vec::from_iter(bind.is_none().then(|| ("network.port", port.into())));
@@ -205,6 +225,19 @@ impl Options {
     }
 }
 
+/// The value of the key `path` in `values`, as `node.yaml` keeps it.
+fn value_to_save(values: &Json, path: &str) -> Json {
+    let value = values.pointer(&format!("/{}", path.replace('.', "/")));
+    let value = value.cloned().unwrap_or_default();
+    if PATHS.contains(&path)
+        && let Some(file) = value.as_str()
+        && let Ok(whole) = std::path::absolute(file)
+    {
+        return whole.display().to_string().into();
+    }
+    value
+}
+
 /// The keys that `--otel` has overridden besides its own.
 fn replaced<'a>(
     flags: &[FlagValue],
@@ -218,4 +251,22 @@ fn replaced<'a>(
 /// Whether `file` will exist at the next start, unlike a pipe or a descriptor of this process.
 fn is_regular_file(file: &Path) -> bool {
     file.is_file() && !file.starts_with("/dev/fd") && !file.starts_with("/dev/stdin")
+}
+
+#[cfg(test)]
+mod tests {
+    use knhk_mesh_testkit::Folder;
+
+    use super::*;
+
+    #[test]
+    fn hosts_that_cannot_be_saved_are_an_error() {
+        let folder = Folder::new();
+        std::fs::create_dir(node_yaml::path(folder.root())).unwrap();
+        let mut run = Run::default();
+        run.node.via = Some("127.0.0.8:7".into());
+        let config = config_file::load(None, &run.flags(), []).unwrap();
+
+        assert!(Options::new(&run, folder.root()).save_via(&config).is_err());
+    }
 }

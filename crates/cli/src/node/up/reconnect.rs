@@ -25,11 +25,13 @@ const TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Gives the addresses to the node in `folder`, and waits until it reaches somebody new. Returns
-/// false if no node runs there that misses members.
+/// false if no node runs there that misses members. `unsaved` are the given options that the node
+/// would need a new start for.
 pub(super) async fn running_node(
     folder: &Path,
     invitation: &Invitation,
     via: &[Host],
+    unsaved: &[String],
     progress: &ProgressBar,
     json: bool,
 ) -> Result<bool, Failure> {
@@ -66,6 +68,12 @@ pub(super) async fn running_node(
             help,
         ));
     }
+    if !unsaved.is_empty() {
+        let message = format!("a running node cannot take new options: {}", unsaved.join(", "));
+        let help = "leave them out, or run `knhk-mesh down`, and then this command again";
+        return Err(Failure::new(Code::Conflict, &message, help));
+    }
+
     let addresses = invitation.addresses.iter().map(ToString::to_string);
     let contacts = Contacts::new(via.iter().map(ToString::to_string).chain(addresses));
     link.call(AddContacts::new(contacts)).await?;
