@@ -103,7 +103,11 @@ impl Mailbox {
 
         let mut progress = self.inbox.progress(sender);
         progress.late_reads = self.inbox.take_late_reads(sender);
-        if context.version.current() < LATE_READS_VERSION {
+
+        // The version of the mesh is not enough: a node of an older release may join later.
+        if !progress.late_reads.is_empty()
+            && context.roster.announced_by(sender).is_none_or(|it| it.protocol < LATE_READS_VERSION)
+        {
             while !progress.late_reads.is_empty() {
                 progress.late_reads = self.inbox.take_late_reads(sender);
             }

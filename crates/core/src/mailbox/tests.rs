@@ -101,3 +101,31 @@ fn a_member_without_a_link_is_dialled_and_a_stranger_is_refused() {
     assert_eq!(around.effects.dialled, [id(2)]);
     assert!(mailbox.has_dialled(&id(2)));
 }
+
+#[test]
+fn late_reads_go_only_to_a_sender_whose_release_reads_them() {
+    for protocol in [7, 8] {
+        let (mut around, mut mailbox) = (Surroundings::new(), Mailbox::default());
+        let mut announced = Announced::new(1);
+        announced.protocol = protocol;
+        around.mesh.add_linked_with(2, &announced);
+
+        // The ids between the unread messages were read.
+        for seq in (0..40).step_by(2) {
+            let place = MailId { incarnation: Incarnation(1), seq: Seq(seq) };
+            let mail = Mail {
+                id: place,
+                from_agent: String::new(),
+                to_agent: String::new(),
+                time: TIMES.mesh,
+                payload: "text".into(),
+                written: Default::default(),
+            };
+            mailbox.inbox.restore(place, crate::mail::Received { sender: id(2), mail });
+        }
+
+        mailbox.on_link_up(&mut around.at(0), &id(2));
+        let is_plain = matches!(&around.effects.sent[..], [Message::MailStatus(_)]);
+        assert_eq!((around.effects.sent.len(), is_plain), (1, protocol == 7));
+    }
+}

@@ -76,7 +76,12 @@ impl Mesh {
 
     /// Adds a member that reads the newest version, and a link with it.
     pub(crate) fn add_linked(&mut self, secret: u8) -> PeerIx {
-        let peer = self.add(secret, &Announced::new(1));
+        self.add_linked_with(secret, &Announced::new(1))
+    }
+
+    /// Adds a member whose record says `announced`, and a link with it.
+    pub(crate) fn add_linked_with(&mut self, secret: u8, announced: &Announced) -> PeerIx {
+        let peer = self.add(secret, announced);
         self.links.add(Link::new(peer, false));
         peer
     }
