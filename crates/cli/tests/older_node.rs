@@ -146,7 +146,12 @@ fn the_steps_of_an_upgrade_work_with_an_older_node() {
     );
     assert_eq!(json(mock.command("status -o json").succeed().as_bytes())["release"], "0.1.6");
 
-    mock.command("backup copy").succeed();
+    // That release packs all keys or none, and this node may have the operator's.
+    let plain = mock.command("backup plain -o json").finish();
+    assert_eq!(plain.status.code(), Some(3), "{}", text(&plain.stderr));
+    assert_eq!(json(&plain.stdout)["with_keys"], false);
+    assert!(mock.folder.path("plain").exists() && text(&plain.stderr).contains("--with-keys"));
+    mock.command("backup copy --with-keys").succeed();
     assert!(mock.folder.path("copy").exists());
 
     // Only the node knows that it has no such member.

@@ -7,7 +7,7 @@ use knhk_mesh_gateway::operations::BackUp;
 use knhk_mesh_gateway::{BackedUp, Backup, Status};
 
 use super::link::Link;
-use super::release;
+use super::{OPERATOR_FILE, release};
 use crate::failure::{Code, Failure};
 
 /// A backup file that the node has written.
@@ -33,11 +33,12 @@ pub(crate) async fn write(
 ) -> Result<Written, Failure> {
     // An upgrade begins with a backup of the last release, which packs all keys or none.
     let is_older = release::is_older(&status.versions.release);
-    let wanted = Backup::new(file.display().to_string(), with_operator_key || is_older);
+    let with_keys = with_operator_key || (is_older && surely_lacks_operator_key(link));
+    let wanted = Backup::new(file.display().to_string(), with_keys);
 
     match link.call(BackUp::new(wanted)).await {
         Ok(answer) => {
-            let incomplete = if is_older { check_gaps(&answer, status).err() } else { None };
+            let incomplete = if is_older { check_older(&answer, status).err() } else { None };
             Ok(Written { answer, incomplete })
         }
         Err(failure) => match serde_json::from_value(failure.to_json()["backup"].take()) {
@@ -47,8 +48,22 @@ pub(crate) async fn write(
     }
 }
 
+/// Whether the socket is in a data folder, and that has no operator's key.
+fn surely_lacks_operator_key(link: &Link) -> bool {
+    link.socket.with_file_name("state.redb").exists()
+        && matches!(link.socket.with_file_name(OPERATOR_FILE).try_exists(), Ok(false))
+}
+
 /// The last release answers with a success whatever the file lacks.
-fn check_gaps(answer: &BackedUp, status: &Status) -> Result<(), Failure> {
+fn check_older(answer: &BackedUp, status: &Status) -> Result<(), Failure> {
+    if !answer.with_keys {
+        let message = "the backup is incomplete: it lacks the key of its node, whose release packs \
+                       that only together with operator.key";
+        let help = "back up again with --with-keys, or keep copies of node.key and membership \
+                    from the data folder with this file";
+        return Err(Failure::new(Code::Unavailable, &message, help));
+    }
+
     let mut gaps = Gaps::default();
     gaps.files = answer.files_missing;
     gaps.tasks = answer.lost_tasks;
