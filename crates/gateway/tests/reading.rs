@@ -174,6 +174,10 @@ async fn a_file_is_readable_while_a_task_of_the_token_has_it_and_no_task_can_fet
 
     // The token has seen the task, and loses the file with it all the same.
     ask(&mut eve, Request::new(Method::GET, "/v1/tasks/q/named")).await.unwrap();
+    ada.mesh.delete_file("input").await.unwrap();
+    let lookup = eve.call(ListFiles::new().prefix("input")).await.unwrap();
+    assert_eq!(lookup, [], "a name that has not arrived is not refused");
+    ada.mesh.put_file("input", &b"input"[..], None).await.unwrap();
     queue.cancel_all(None).await.unwrap();
     queue.clear().await.unwrap();
     let token = ada.token("eve", &["work:other"]).await;

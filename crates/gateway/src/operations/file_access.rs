@@ -73,11 +73,14 @@ pub(super) async fn readable_files(
     if !prefix.is_empty()
         && !readable.has(prefix)
         && found.first().is_none_or(|first| first.name != prefix)
-        && let Some(file) = call.node.files_after(prefix, after, 1).await?.pop()
-        && file.name == prefix
         && is_payload(call, prefix).await?
     {
-        found.insert(0, file);
+        // Its name may arrive after its task, and the client waits for that unless it is refused.
+        let first = call.node.files_after(prefix, after, 1).await?.pop();
+        if let Some(file) = first.filter(|file| file.name == prefix) {
+            found.insert(0, file);
+        }
+        return Ok(found);
     }
 
     if found.is_empty() && !is_below_tasks {
@@ -130,6 +133,14 @@ async fn is_payload(call: &Call, name: &str) -> Result<bool, Error> {
         && has_payload(&task, name)
     {
         return Ok(true);
+    }
+
+    // A search reads all tasks, which a name without a file is not worth.
+    if !is_stored_name(name) {
+        let first = call.node.files_after(name, "", 1).await?.pop();
+        if first.is_none_or(|file| file.name != name) {
+            return Ok(false);
+        }
     }
 
     match Box::pin(search(call, &queues, name)).await {
