@@ -7,7 +7,8 @@
 //! ```
 //!
 //! The tag is an HMAC with a key that only this node can derive, so the signatures need not be
-//! checked again. A start drops the entries that are not valid, and keeps those after them.
+//! checked again. A start drops the entries that are not valid, and keeps those after them. It
+//! then drops the notes of reached positions too, which may vouch for records that are lost.
 //!
 //! The version in a batch header is the file's format version. A file with an entry of a newer
 //! version is not opened.
@@ -25,6 +26,7 @@ use std::path::Path;
 use bytes::Bytes;
 use knhk_mesh_core::identity::{Keypair, MeshId};
 use knhk_mesh_core::messages::Lane;
+use knhk_mesh_core::reached::is_note;
 use ring::hmac;
 
 use super::database::unusable;
@@ -94,10 +96,15 @@ impl Log {
     fn repair_and_open(folder: &Path, key: hmac::Key, found: Read) -> io::Result<(Log, Contents)> {
         let path = folder.join(FILE_NAME);
         let Read { mut valid, uncompressed, damaged, salvaged } = found;
-        if !salvaged.is_empty() {
-            let mut intact = File::open(&path)?.take(valid).chain(&salvaged[..]);
-            new_file::replace_with(&path, |file| io::copy(&mut intact, file).map(drop))?;
-            valid += salvaged.len() as u64;
+
+        // A compaction puts a note before some of its records, so those before the damage go too.
+        // A file that was only cut and has no note needs no copy, for which the disk may be full.
+        let has_false_notes = damaged > 0
+            && Messages::of(File::open(&path)?, valid, key.clone()).any(|it| is_note(&it));
+        if has_false_notes || !salvaged.is_empty() {
+            let mut intact = BufReader::new(File::open(&path)?.take(valid)).chain(&salvaged[..]);
+            new_file::replace_with(&path, |file| copy_without_notes(&mut intact, &key, file))?;
+            valid = fs::metadata(&path)?.len();
         }
 
         let file = private().write(true).open(&path)?;
@@ -209,6 +216,22 @@ impl Log {
         }
         self.bytes = end;
         Ok(())
+    }
+}
+
+/// Copies valid entries, but leaves the notes of reached positions out.
+fn copy_without_notes(from: &mut impl io::Read, key: &hmac::Key, to: &mut File) -> io::Result<()> {
+    loop {
+        let bytes = next_entry(from)?;
+        let Ok(Some(batch)) = entry(&bytes, key) else { return Ok(()) };
+
+        let mut messages = messages_of(&batch);
+        if messages.iter().any(|message| is_note(message)) {
+            messages.retain(|message| !is_note(message));
+            to.write_all(&encode(key, &messages))?;
+        } else {
+            to.write_all(&bytes)?;
+        }
     }
 }
 

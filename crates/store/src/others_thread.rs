@@ -20,6 +20,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use knhk_mesh_base::background::Background;
 use knhk_mesh_core::identity::{Keypair, MeshId};
+use knhk_mesh_core::reached::is_note;
 use parking_lot::{Condvar, Mutex};
 use ring::hmac;
 use tokio::sync::mpsc;
@@ -330,7 +331,7 @@ impl Worker {
     fn run(mut self) {
         loop {
             let retry = if self.has_pending_request { None } else { self.retry };
-            let work = self.queue.next(retry.into_iter().chain(self.sync_at).min());
+            let mut work = self.queue.next(retry.into_iter().chain(self.sync_at).min());
             if work.incomplete {
                 self.compact_later();
             }
@@ -340,6 +341,10 @@ impl Worker {
                     self.log = None;
                     self.fail(&error);
                 }
+            }
+            if self.retry.is_some() {
+                // Until its compaction, the log may lack records for which a note would vouch.
+                work.merged.retain(|message| !is_note(message));
             }
             self.append(&work.merged);
             self.sync_if_due(work.sync);

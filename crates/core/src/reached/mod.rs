@@ -127,6 +127,13 @@ impl Reached {
     }
 }
 
+/// Whether `message` is a note of a reached position. It is only true in a file that has lost none
+/// of the other messages.
+#[must_use]
+pub fn is_note(message: &[u8]) -> bool {
+    read_note(message).is_ok()
+}
+
 fn note(scope: ScopeId, author: &NodeId, (incarnation, seq): End) -> Bytes {
     let mut w = Writer::default();
     w.u8(NOTE_TAG).u64(scope.0).bytes(&author.0).u64(incarnation.0).u64(seq.0);

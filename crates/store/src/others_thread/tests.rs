@@ -88,6 +88,54 @@ async fn a_cut_entry_is_normal_and_a_changed_one_is_damage() {
     }
 }
 
+/// A note that the position of some author is reached.
+fn position_note() -> Bytes {
+    let note = Bytes::from([&[0xeb][..], &[1; 56]].concat());
+    assert!(is_note(&note));
+    note
+}
+
+#[tokio::test]
+async fn a_damaged_file_loses_its_notes_of_positions_for_good() {
+    for damaged_entry in 0..3 {
+        let folder = TempDir::new().unwrap();
+        let mut starts = Vec::new();
+        for number in 0..3 {
+            let (others, found) = open(&folder, 1);
+            assert_eq!(found.len(), 2 * number as usize, "an intact file keeps its notes");
+            starts.push(size(&folder) as usize);
+            others.keep(&message(number));
+            others.keep(&position_note());
+            others.close().await;
+        }
+
+        let path = folder.path().join(FILE_NAME);
+        let mut bytes = std::fs::read(&path).unwrap();
+        bytes[starts[damaged_entry]] ^= 1;
+        std::fs::write(&path, bytes).unwrap();
+
+        let mut expected = vec![message(0), message(1), message(2)];
+        expected.remove(damaged_entry);
+        for is_first_start in [true, false] {
+            let (others, found) = open(&folder, 1);
+            assert_eq!(found, expected);
+            assert_eq!(others.status().damaged > 0, is_first_start);
+            others.close().await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn no_note_of_a_position_follows_a_dropped_message() {
+    let folder = TempDir::new().unwrap();
+    let (others, _) = open(&folder, 1);
+    others.keep(&vec![0; MAX_QUEUED_BYTES + 1]);
+    others.keep(&position_note());
+    others.keep(&message(1));
+    others.close().await;
+    assert_eq!(open(&folder, 1).1, [message(1)]);
+}
+
 /// Returns the bytes of a file with two entries, and the offset of the second.
 async fn two_entries(folder: &TempDir) -> (Vec<u8>, usize) {
     let mut second = 0;
