@@ -145,6 +145,43 @@ async fn without_the_writes_messages_questions_and_answers_go_on_and_name_the_no
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_sender_that_answers_no_fetch_on_a_busy_link_holds_its_message_only_for_seconds() {
+    let [ada, bob] = start(&Network::in_memory(8)).await;
+
+    // Each frame becomes an answer that nobody waits for.
+    let lie = |message: &Message| match message {
+        Message::Signed(frame) => {
+            Message::Call(Call { id: u64::MAX, is_answer: true, body: frame.clone() })
+        }
+        Message::Call(call)
+            if call.is_answer && matches!(decode(&call.body), Ok(Answer::RecordPage(_))) =>
+        {
+            NO_NEWS
+        }
+        _ => message.clone(),
+    };
+    ada.handle().set_lie(Some(lie)).await.unwrap();
+
+    let began = Instant::now();
+    ada.set("draft", "1").await.unwrap();
+    ada.send("n2", "ready").await.unwrap();
+    let load = async {
+        for n in 0..usize::MAX {
+            ada.set("load", n.to_string()).await.unwrap();
+            sleep(Duration::from_millis(20)).await;
+        }
+    };
+
+    let mut inbox = bob.inbox();
+    tokio::select! {
+        biased;
+        message = inbox.next() => assert_eq!(message.unwrap().missing_writes, Some(ada.node_id())),
+        () = load => unreachable!("the load has no end"),
+    }
+    assert!(began.elapsed() < 10 * SECOND, "{:?}", began.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
 async fn after_a_sleep_a_message_follows_two_megabytes_over_a_slow_line() {
     let net = Network::in_memory(4);
     let [ada, bob] = start(&net).await;

@@ -131,6 +131,28 @@ struct Queue {
 }
 
 impl Queue {
+    fn add(&mut self, ends: Ends, waiting: Waiting) {
+        // A leader adds one for each request of the author, and each addition scans them all. So
+        // those that come during a fetch, which may take minutes, share the next one.
+        if self.is_fetching
+            && matches!(waiting, Waiting::Nobody)
+            && let Some(last) = self.waiters.last_mut()
+            && matches!(last.waiting, Waiting::Nobody)
+            && !last.is_in_fetch
+        {
+            last.ends = later(last.ends, ends);
+            return;
+        }
+
+        self.question_bytes += waiting.question_bytes();
+        self.has_batch |= matches!(waiting, Waiting::Batch(_));
+        self.checked = None;
+        self.waiters.push(Waiter { ends, since: Instant::now(), is_in_fetch: false, waiting });
+
+        // The turn may be past its check.
+        self.fetch_at = Some(Instant::now());
+    }
+
     fn take_if(&mut self, mut goes: impl FnMut(&Waiter) -> bool) -> Vec<Waiter> {
         let taken: Vec<Waiter> = self.waiters.extract_if(.., |waiter| goes(waiter)).collect();
         for waiter in &taken {
@@ -231,14 +253,7 @@ impl TaskContext<'_> {
     /// Lets `waiting` go on at the end of the first turn in which `position` is reached.
     pub(super) fn wait_for(&mut self, position: Position, waiting: Waiting) {
         let ends = self.ends_of(position.written);
-        let queue = self.effects.positions.queues.entry(position.author).or_default();
-        queue.question_bytes += waiting.question_bytes();
-        queue.has_batch |= matches!(waiting, Waiting::Batch(_));
-        queue.checked = None;
-        queue.waiters.push(Waiter { ends, since: Instant::now(), is_in_fetch: false, waiting });
-
-        // The turn may be past its check.
-        queue.fetch_at = Some(Instant::now());
+        self.effects.positions.queues.entry(position.author).or_default().add(ends, waiting);
     }
 
     /// Empties the positions in `batch` that are reached. Returns the latest of the others.
@@ -417,5 +432,27 @@ impl TaskContext<'_> {
         } else if self.node.member(&author).is_some() {
             self.node.take_forwarded(self.now, author, &batch, self.effects);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use knhk_mesh_core::identity::{Incarnation, Seq};
+
+    use super::*;
+
+    #[test]
+    fn the_positions_that_a_leader_hears_during_a_fetch_share_one_waiter() {
+        let at = |seq| [(Incarnation(1), Seq(seq)), NOTHING];
+        let mut queue = Queue::default();
+        queue.add(at(1), Waiting::Nobody);
+        queue.waiters[0].is_in_fetch = true;
+        queue.is_fetching = true;
+
+        for seq in 2..=1_000 {
+            queue.add(at(seq), Waiting::Nobody);
+        }
+        let ends = Vec::from_iter(queue.waiters.iter().map(|waiter| waiter.ends));
+        assert_eq!(ends, [at(1), at(1_000)]);
     }
 }

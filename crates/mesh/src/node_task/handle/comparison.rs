@@ -219,6 +219,7 @@ impl NodeHandle {
         query: Query,
         patience: Duration,
     ) -> Result<Page, RequestError> {
+        let probe = Query::probe(query.scope, query.author);
         let silence = async {
             let mut before = self.received_from(source).await?;
             loop {
@@ -235,6 +236,26 @@ impl NodeHandle {
             biased;
             page = self.ask(source.0, typed::compare_records(query), PAGE_TIMEOUT) => page,
             _ = silence => Err(RequestError::Timeout),
+            () = self.until_unanswered(source, probe, patience) => Err(RequestError::Timeout),
+        }
+    }
+
+    /// Returns once `source` has left a `probe` unanswered, and its line does not explain that.
+    /// Over QUIC, a short answer overtakes all records, and a backlog comes in large batches.
+    async fn until_unanswered(&self, source: NodeId, probe: Query, patience: Duration) {
+        loop {
+            sleep(patience).await;
+
+            // A link without a round trip is one of TCP, where an answer waits behind all else.
+            let link = self.current_link(source.0).await;
+            let Some(link) = link.filter(|link| link.rtt().is_some()) else { continue };
+
+            let before = link.large_batch_bytes();
+            let request = typed::compare_records(probe.clone());
+            let answer = self.ask(source.0, request, STALL_TIMEOUT).await;
+            if matches!(answer, Err(RequestError::Timeout)) && link.large_batch_bytes() == before {
+                return;
+            }
         }
     }
 
