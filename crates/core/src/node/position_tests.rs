@@ -15,6 +15,7 @@ use crate::messages::sink::{PersistId, WriteId};
 use crate::messages::{Close, Input, Lane, Message, Persist, Receipt, Sink};
 use crate::position::{EVERYTHING, End, NOTHING, VERSION};
 use crate::reached::comparison::Query;
+use crate::records::Tuning;
 use crate::rng::Rng;
 use crate::telemetry::Event;
 use crate::time::{Now, Time, WallMs};
@@ -79,10 +80,10 @@ fn key_of(write: u64) -> Key {
 impl Side {
     fn new(number: u8, has_disk: bool) -> Self {
         let now = Now { mono: Time::ZERO, wall: WallMs(1_000_000) };
-        Self::start(number, has_disk, Driver::default(), now)
+        Self::start(number, has_disk, Driver::default(), now, VERSION)
     }
 
-    fn start(number: u8, has_disk: bool, driver: Driver, now: Now) -> Self {
+    fn start(number: u8, has_disk: bool, driver: Driver, now: Now, protocol: u8) -> Self {
         let restored = Restored {
             incarnation: driver.incarnation,
             records: driver.own_records.values().cloned().collect(),
@@ -92,6 +93,7 @@ impl Side {
         };
         let settings = Settings::new(Config { has_disk, ..Config::default() }).unwrap();
         let mut node = Node::new(settings, Box::new(keypair(number)), &restored, 1, now);
+        node.set_tuning(Tuning { protocol, ..Tuning::default() });
         node.version.found(&node.settings, &keypair(1), VERSION);
 
         let mut side = Side { number, node, driver: Driver { unanswered: None, ..driver }, now };
@@ -107,7 +109,7 @@ impl Side {
 
     /// Kills the node, and starts it from its disk.
     fn restart(self) -> Self {
-        Self::start(self.number, true, self.driver, self.now)
+        Self::start(self.number, true, self.driver, self.now, VERSION)
     }
 
     fn handle(&mut self, input: Input<'_>) {
@@ -321,4 +323,28 @@ fn nobody_can_declare_writes_as_reached_that_are_not_signed_yet() {
     author.write(0, 8);
     author.pass(5);
     assert!(bob.reached() < author.position().0);
+}
+
+#[test]
+fn a_member_of_the_last_release_gets_no_position_after_the_mesh_has_moved() {
+    let mut author = Side::new(1, true);
+    author.write(0, 8);
+    author.pass(5);
+
+    for (number, protocol) in [(2, VERSION - 1), (3, VERSION)] {
+        let mut receiver = Side::start(number, true, Driver::default(), author.now, protocol);
+        receiver.handle(Input::Timeout);
+        receiver.pass(5);
+
+        let query = Query::new(author.node.store(Scope::Mesh), id(number), NOTHING);
+        let asker = receiver.node.peer(&id(1)).unwrap();
+        let via = author.node.peer(&id(number)).unwrap();
+        for message in receiver.node.answer_query(receiver.now, asker, &query).unwrap().messages {
+            author.node.merge_from_page(author.now, via, &message, &mut author.driver).unwrap();
+        }
+        assert_eq!(author.node.announced_by(&id(number)).unwrap().protocol, protocol);
+
+        let written = author.node.position_for(author.now, &id(number), &mut author.driver);
+        assert_eq!(written.is_empty(), protocol < VERSION);
+    }
 }

@@ -36,17 +36,29 @@ impl Node {
         self.written(now, sink)
     }
 
-    /// Like [`Node::position`], for a message or a question to `receiver`. A new process, which may
-    /// not know the version of its mesh yet, goes by that of the receiver.
+    /// Like [`Node::position`], for a message, a question or an answer to `receiver`. A new
+    /// process, which may not know the version of its mesh yet, goes by that of the receiver.
     pub fn position_for(&mut self, now: Now, receiver: &NodeId, sink: &mut dyn Sink) -> Written {
         if *receiver == self.id() {
             return Written::default();
         }
 
-        let is_understood = self.mesh_version() >= VERSION
-            || (self.is_new_process(now)
-                && self.roster().announced_by(receiver).is_some_and(|it| it.protocol >= VERSION));
-        if is_understood { self.written(now, sink) } else { Written::default() }
+        let has_moved = self.mesh_version() >= VERSION;
+        if !has_moved && !self.is_new_process(now) {
+            return Written::default();
+        }
+
+        let written = self.written(now, sink);
+        if written.is_empty() {
+            return written;
+        }
+
+        // A node of the last release may join after the mesh has moved. It refuses a position.
+        let is_understood = match self.announced_by(receiver) {
+            Some(announced) => announced.protocol >= VERSION,
+            None => has_moved,
+        };
+        if is_understood { written } else { Written::default() }
     }
 
     fn is_new_process(&self, now: Now) -> bool {

@@ -156,7 +156,7 @@ impl Mesh {
             Begun::Unresolved(open, question) => {
                 let to = self.settle(address, open?).await.map_err(SendError::from)?;
                 let question = Question { to_agent: to.agent.clone(), ..question };
-                let written = self.handle().position().await.ok_or(Stopped)?;
+                let written = self.handle().position_for(to.node).await.ok_or(Stopped)?;
                 let outgoing = Outgoing::question(question, written);
                 let sending =
                     self.handle().send_question(to.node, outgoing).await.ok_or(Stopped)?;
@@ -217,15 +217,13 @@ impl Mesh {
             return Err(ReplyError::TooLarge { len, max: MAX_VALUE });
         }
         let payload = payload.as_ref().to_vec();
-        let written = self.handle().position().await.ok_or(Stopped)?;
-        let mut answer = Outgoing::answer(payload, written);
+        let mut tried = self.handle().begin_answer(self.agent.clone(), id, payload).await;
         loop {
-            let tried = self.handle().send_answer(self.agent.clone(), id, answer);
-            match tried.await.ok_or(Stopped)?? {
+            match tried.ok_or(Stopped)?? {
                 Tried::Sent(()) => return Ok(()),
                 Tried::Later { at, question: again } => {
                     sleep_until(at).await;
-                    answer = again;
+                    tried = self.handle().send_answer(self.agent.clone(), id, again).await;
                 }
             }
         }

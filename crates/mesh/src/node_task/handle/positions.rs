@@ -30,6 +30,11 @@ impl NodeHandle {
         self.run_now(|task| task.own_position()).await
     }
 
+    /// The same for a question to `receiver`. It is empty if that cannot read one.
+    pub(crate) async fn position_for(&self, receiver: NodeId) -> Option<Written> {
+        self.run_now(move |task| task.node.position_for(task.now, &receiver, task.effects)).await
+    }
+
     /// Whether `position` is known to be reached. If not, [`NodeHandle::reach`] finds out.
     pub(crate) fn has_reached(&self, position: &Position) -> bool {
         position.written.is_empty() || self.positions.lock().has_reached(position)

@@ -88,7 +88,22 @@ impl NodeHandle {
         self.run_now(move |task| send(task, handle, to, question)).await
     }
 
-    /// Makes one attempt to send the answer of `agent` to the question `id` in its inbox.
+    /// Makes the first attempt to send the answer of `agent` to the question `id` in its inbox.
+    pub(crate) async fn begin_answer(
+        &self,
+        agent: Arc<str>,
+        id: MailId,
+        payload: Vec<u8>,
+    ) -> Option<Result<Tried<()>, ReplyError>> {
+        self.run_now(move |task| {
+            let (asker, _) = task.effects.inboxes.lock().asker(&agent, id)?;
+            let written = task.node.position_for(task.now, &asker, task.effects);
+            task.send_answer(&agent, id, Outgoing::answer(payload, written))
+        })
+        .await
+    }
+
+    /// Makes a further one.
     pub(crate) async fn send_answer(
         &self,
         agent: Arc<str>,
