@@ -499,8 +499,9 @@ export class Mesh implements AsyncDisposable {
     }
 
     /**
-     * Frees a claim that is done, and returns false if it was free already. On the socket of an admin,
-     * it also frees one that a frozen or denied node holds.
+     * Frees a claim that is done, and returns false if it was free already; its next holder then no
+     * longer waits for the writes of earlier ones. On the socket of an admin, it also frees one that
+     * a frozen or denied node holds.
      */
     async reopen(name: string, options: Abortable = {}): Promise<boolean> {
         const { signal } = checkOptions(options);

@@ -104,6 +104,7 @@ fn orphans_are_reaped_and_a_done_claim_can_be_reopened() {
     assert_eq!(claim(&ada, &["task", "--wait", "--done-for", "90d"], orphan), (0, String::new()));
     assert!(ada.tell(&["claims"]).contains("90 days left"));
     assert_eq!(ada.json(&["reopen", "task"])["reopened"], true);
+    assert!(ada.tell(&["reopen", "task"]).contains("no longer waits for the writes"));
     assert_eq!(claim(&ada, &["task"], "true").0, 0);
 }
 

@@ -500,7 +500,8 @@ class Mesh(Functions):
         return Claim(self._session, name, seconds(ttl), ms(done_for))._hold(seconds(wait), lock)
 
     async def reopen(self, name: str) -> bool:
-        """Frees a claim that is done. Returns False if it was free already.
+        """Frees a claim that is done. Returns False if it was free already; its next holder then
+        no longer waits for the writes of earlier ones.
 
         On the socket of an admin, it also frees one that a frozen or denied node holds.
         """

@@ -135,7 +135,10 @@ async fn reopen(Reopen { name, at }: Reopen, json: bool) -> Result<(), Failure> 
                  a resource that refuses fences up to {fence} is safe from it\n"
             ));
         }
-        if answer.reopened { "the claim is free again\n" } else { "the claim was free already\n" }
+        if answer.reopened {
+            return "the claim is free again\n".into();
+        }
+        "the claim was free; its next holder no longer waits for the writes of earlier ones\n"
             .into()
     })
     .await
