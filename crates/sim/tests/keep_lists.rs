@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use knhk_mesh_core::admission::{Denial, ListRoot, Pass};
 use knhk_mesh_core::config::Config;
 use knhk_mesh_core::crdt::Op;
 use knhk_mesh_core::identity::{Incarnation, Keypair, Scope, Signer as _};
-use knhk_mesh_core::messages::Lane;
+use knhk_mesh_core::messages::{Lane, Message};
 use knhk_mesh_core::time::WallMs;
 use knhk_mesh_sim::World;
 
@@ -157,6 +158,34 @@ fn a_later_freeze_undoes_what_was_kept_and_a_denial_after_it_deletes_that() {
     for i in all {
         assert_eq!(world.node(i).store(Scope::Mesh).entries_by(&laptop), [0; 0]);
         assert_eq!(view(&world, i), before);
+    }
+}
+
+#[test]
+fn a_node_that_reads_no_keep_lists_gets_no_link_once_there_is_one() {
+    let mut world = settled(3, Config::default(), 4);
+    let (laptop, runner) = (world.id(2), Keypair::from_secret(&SECRET).node_id());
+    assert_eq!(world.node(1).outdated_version(&runner), None);
+
+    world.kill(2);
+    assert!(world.deny_keeping(0, laptop));
+    agree_within(&mut world, seconds(60));
+    assert_eq!(world.node(1).outdated_version(&runner), Some(0));
+    assert_eq!(world.node(1).outdated_version(&laptop), None);
+}
+
+#[test]
+fn a_list_that_an_admin_has_dated_in_the_future_is_refused() {
+    let mut world = settled(3, Config::default(), 5);
+    let (admin, mesh) = (Keypair::from_secret(&SECRET), world.node(0).settings().mesh);
+    let pass = Pass::for_admin(world.operator(), None, &mesh, admin.node_id());
+    let (node, now) = (world.id(2), world.clock().wall);
+    let plain = Denial::by_admin(&admin, pass, &mesh, node, Denial::FOR_EVER, now);
+
+    for (at, is_taken) in [(WallMs(u64::MAX), false), (now, true)] {
+        let denial = plain.with_list(&admin, &mesh, ListRoot { hash: [1; 32], parts: 2 }, at);
+        world.inject(0, 1, Lane::Bulk, &Message::Denial(denial).encode());
+        assert_eq!(world.node(1).is_denied(&node), is_taken);
     }
 }
 

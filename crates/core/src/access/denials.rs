@@ -84,9 +84,11 @@ impl Policy<'_> {
     /// Checks the date and the signature of a denial that a peer has sent.
     pub(crate) fn check_denial(&self, denial: &Denial, mesh_time: WallMs) -> Result<(), Refused> {
         // Only the latest departures are kept, so one dated in the future would displace others.
-        // A freeze with such a date could not be taken back.
+        // A freeze with such a date could not be taken back, and no admin could replace such a list.
         let latest = mesh_time.0.saturating_add(MAX_AHEAD.as_millis() as u64);
-        if (denial.is_of_itself() || denial.freezes().is_some()) && denial.at.0 > latest {
+        let is_list_of_admin = denial.list_root().is_some() && denial.admin().is_some();
+        let is_dated = denial.is_of_itself() || denial.freezes().is_some() || is_list_of_admin;
+        if is_dated && denial.at.0 > latest {
             return Err(Refused::Future);
         }
 

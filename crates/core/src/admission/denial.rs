@@ -136,7 +136,9 @@ impl Denial {
     }
 
     /// Signs this denial for ever again with a keep list. `key` is the one that has signed it.
-    pub(crate) fn with_list(
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_list(
         &self,
         key: &impl Signer,
         mesh: &MeshId,

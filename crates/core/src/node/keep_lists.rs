@@ -67,8 +67,12 @@ impl Node {
         let (node, mesh) = (plain.node, self.settings.mesh);
         let held = self.store(Scope::Mesh).denial_of(&node).filter(Denial::is_exclusion);
 
-        // Of two denials with lists, the later one is in force.
+        // Of two denials with lists, the later one is in force. Peers refuse an admin's that is
+        // dated in their future, and this clock may be ahead.
         let mut at = plain.at;
+        if plain.admin().is_some() {
+            at = at.min(self.verified_time(now));
+        }
         if let Some(held) = &held
             && held.list_root().is_some()
         {

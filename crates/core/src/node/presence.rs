@@ -72,11 +72,23 @@ impl Node {
         self.roster().announced_by(node)
     }
 
-    /// The protocol version in the member record of `node`, if it is too old for a link.
+    /// For a peer that reads at most protocol version 7: the version in its member record, if that
+    /// is too old for a link, or 0 if all such versions are.
     #[must_use]
     pub fn outdated_version(&self, node: &NodeId) -> Option<u8> {
-        let protocol = self.announced_by(node)?.protocol;
-        (protocol < OLDEST_PROTOCOL_VERSION).then_some(protocol)
+        if let Some(announced) = self.announced_by(node)
+            && announced.protocol < OLDEST_PROTOCOL_VERSION
+        {
+            return Some(announced.protocol);
+        }
+
+        // It skips a denial with a keep list. So it would serve the denied node, and never agree
+        // with its peers. A node that is denied itself gets that as the reason.
+        let mut denials = self.store(Scope::Mesh).denials();
+        if !self.is_denied(node) && denials.any(|denial| denial.list_root().is_some()) {
+            return Some(0);
+        }
+        None
     }
 
     /// The other members and what they announce. Members that failed are included, because they may

@@ -7,6 +7,7 @@ use knhk_mesh_core::hash::Hash;
 use serde::{Deserialize, Serialize};
 
 use super::Tasks;
+use crate::protocol::changes::Exclusion;
 use crate::protocol::kept::{KeepChunk, WorkPage, WorkQuery};
 use crate::protocol::tasks::TaskReply;
 use crate::protocol::{Name, NodeKey};
@@ -58,6 +59,15 @@ impl Tasks {
 
         // The leader then excludes the nodes again, which begins a sweep.
         self.exclusions.is_stale = true;
+    }
+
+    /// Call it before the lists are dropped: a sweep that is under way would remove what they keep.
+    pub(super) fn spare_kept_tasks(&mut self) {
+        for node in self.keep_lists().into_keys() {
+            if let Some(exclusion) = self.exclusions.nodes.get_mut(&node) {
+                *exclusion = Exclusion::Reversible;
+            }
+        }
     }
 
     /// The nodes that have a keep list, each with its root if the table has all of it.

@@ -41,6 +41,7 @@ impl Tasks {
     /// Raises a table of version 4 or later to version 8, or returns it to version 7.
     pub(crate) fn set_version_8(&mut self, is_on: bool) {
         if !is_on {
+            self.spare_kept_tasks();
             self.totals.version_8 = None;
             self.drop_batch_ends();
         } else if self.has_version_4() {

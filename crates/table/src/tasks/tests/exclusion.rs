@@ -152,6 +152,20 @@ fn a_denial_keeps_the_listed_results_and_done_tasks_and_ends_claims() {
 }
 
 #[test]
+fn a_table_that_drops_its_keep_lists_only_hides_the_tasks_of_their_nodes() {
+    let mut bench = of_version_3();
+    let chunk =
+        KeepChunk { node: [BAD; 32], list: Some([1; 32]), hashes: Vec::new(), is_last: true };
+    let raise = vec![Command::Begin { random: 1 << 20 }, Command::Version8 { is_on: true }];
+    bench.apply(Duration::ZERO, raise);
+    bench.apply(Duration::ZERO, vec![Command::Keep(chunk.into())]);
+    bench.exclude(&[(BAD, Exclusion::Final)]);
+
+    bench.apply(Duration::ZERO, vec![Command::Version8 { is_on: false }]);
+    assert_eq!(bench.0.tasks.exclusion_of(&[BAD; 32]), Some(Exclusion::Reversible));
+}
+
+#[test]
 fn a_denial_finds_the_results_of_a_long_queue_in_pages() {
     let mut bench = of_version_3();
     for number in 0..2_100 {
