@@ -84,7 +84,7 @@ impl Policy<'_> {
     /// Checks the date and the signature of a denial that a peer has sent.
     pub(crate) fn check_denial(&self, denial: &Denial, mesh_time: WallMs) -> Result<(), Refused> {
         // Only the latest departures are kept, so one dated in the future would displace others.
-        // A freeze with such a date could not be taken back, and no admin could replace such a list.
+        // A freeze with such a date could not be taken back, nor a list be replaced by an admin.
         let latest = mesh_time.0.saturating_add(MAX_AHEAD.as_millis() as u64);
         let is_list_of_admin = denial.list_root().is_some() && denial.admin().is_some();
         let is_dated = denial.is_of_itself() || denial.freezes().is_some() || is_list_of_admin;

@@ -138,13 +138,7 @@ impl Denial {
     /// Signs this denial for ever again with a keep list. `key` is the one that has signed it.
     #[doc(hidden)]
     #[must_use]
-    pub fn with_list(
-        &self,
-        key: &impl Signer,
-        mesh: &MeshId,
-        root: ListRoot,
-        at: WallMs,
-    ) -> Self {
+    pub fn with_list(&self, key: &impl Signer, mesh: &MeshId, root: ListRoot, at: WallMs) -> Self {
         let list = Some(Box::new(root));
         let unsigned = Denial { list, ..Self::unsigned(self.node, Self::FOR_EVER, at) };
         match self.admin() {
