@@ -1,6 +1,7 @@
 //! A node of the last release and one of this release form a mesh, whichever of them founds it.
 
 use std::os::unix::fs::PermissionsExt;
+use std::process::Stdio;
 
 use data_encoding::HEXLOWER;
 use knhk_mesh_gateway::{Method, Request};
@@ -9,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::member::Member;
 use super::{Binary, last_release, protocol_of};
-use crate::common::Connection;
+use crate::common::{Connection, set};
 
 /// More than one repair carries.
 const KEYS: usize = 20_000;
@@ -173,6 +174,62 @@ fn an_old_node_that_joins_late_reads_reused_slots_and_the_shares_of_counters_and
     // The table of `list` has ages, which may change between the two calls. Its JSON has times.
     assert_eq!(old.json(&["list"]), ada.json(&["list"]));
     assert_eq!([old.get("count"), old.get("gone-1")], [Some("3".into()), None]);
+}
+
+/// Sends a message and a question to the node `name`, which answers.
+fn assert_converses(from: &Member, to: &Member, name: &str) {
+    await_success(from, &["send", name, "ready"]);
+    until("the message", || to.tell(&["inbox"]).contains("ready").then_some(()));
+
+    let start = |member: &Member, args: &[&str]| {
+        member.command_of(member.binary, args).stdout(Stdio::piped()).start()
+    };
+    let mut reader = start(to, &["inbox", "--wait", "--keep", "-o", "json"]);
+    let ask = ["ask", name, "why?", "--timeout", "2m"];
+    let mut asking = start(from, &ask);
+    until("the question", || {
+        // A question fails until the reader is there.
+        if asking.try_wait().is_some() {
+            asking = start(from, &ask);
+        }
+        reader.try_wait()
+    });
+
+    let question: Value = text(&reader.finish().stdout).parse().unwrap();
+    to.tell(&["reply", question["id"].as_str().unwrap(), "because"]);
+    assert_eq!(text(&asking.finish().stdout), "because\n");
+}
+
+#[test]
+#[ignore = "make compat"]
+fn an_old_runner_that_joins_late_gets_fast_writes_messages_questions_answers_and_tasks() {
+    const WRITES: usize = 3_000;
+    let folder = Folder::new();
+    let ada = Member::start(&folder, "ada", &["up"], command);
+    let _bob = ada.admit(&folder, "bob", &["--no-lead"], command);
+    ada.await_links(1);
+
+    // Writes that follow each other faster than the send budget allows are deferred.
+    let write_fast = |prefix: &str| {
+        let mut connection = Connection::open(&ada.node.data).unwrap();
+        for number in 0..WRITES {
+            connection.ask(set(&format!("{prefix}/{number}"), "value"), TIMEOUT).unwrap();
+        }
+    };
+    write_fast("before");
+    let old = ada.admit(&folder, "old", &["--no-lead"], last_release);
+    write_fast("after");
+    assert_eq!(ada.json(&["status"])["mesh_version"], protocol_of(command));
+    until("equal roots", || (old.tell(&["digest"]) == ada.tell(&["digest"])).then_some(()));
+    assert_eq!(old.get(&format!("after/{}", WRITES - 1)).as_deref(), Some("value"));
+
+    assert_converses(&ada, &old, "old");
+    assert_converses(&old, &ada, "ada");
+
+    ada.tell(&["task", "add", "q", "of ada", "--id", "new"]);
+    await_success(&old, &["task", "list"]);
+    work(&old, &[]);
+    assert_eq!(ada.tell(&["task", "result", "q", "new"]), "of ada");
 }
 
 #[test]

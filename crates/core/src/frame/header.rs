@@ -27,9 +27,6 @@ pub struct Header {
     pub seq_lo: Seq,
     /// The number of records, 1-256.
     pub count: u16,
-    /// The number of records directly before this frame that the author has not sent. This frame
-    /// repeats or replaces them, so a receiver misses nothing. Zero before protocol version 8.
-    pub unsent: u8,
     /// The length of all records together in bytes.
     pub body_len: u32,
     /// The latest timestamp among the records.
@@ -88,15 +85,17 @@ impl SignedHeader {
         if r.u8()? != crate::WIRE_VERSION {
             return Err(Refused::Version);
         }
-        let unsent = r.u8()?;
+        let reserved = r.u8()?;
         let count = r.u16()?;
         let body_len = r.u32()?;
+        if reserved != 0 {
+            return Err(Refused::Malformed);
+        }
         if usize::from(count) > MAX_RECORDS || body_len as usize > MAX_BODY {
             return Err(Refused::Oversize);
         }
         let fields = Header {
             count,
-            unsent,
             body_len,
             scope: ScopeId(r.u64()?),
             author: NodeId(r.array()?),
@@ -154,8 +153,7 @@ impl SignedHeader {
 
 impl Header {
     fn write(&self, w: &mut Writer) {
-        w.u8(crate::WIRE_VERSION).u8(self.unsent).u16(self.count).u32(self.body_len);
-        w.u64(self.scope.0);
+        w.u8(crate::WIRE_VERSION).u8(0).u16(self.count).u32(self.body_len).u64(self.scope.0);
         w.bytes(&self.author.0).u64(self.incarnation.0).u64(self.seq_lo.0).u64(self.hlc_max.0);
         w.u64(self.floor.0.0).u64(self.floor.1.0).bytes(&self.prev_root).bytes(&self.root);
     }
@@ -178,9 +176,6 @@ impl Header {
         let first = self.seq_lo.0 == 0;
         let overflows = self.seq_lo.0.checked_add(u64::from(self.count)).is_none();
         if self.count == 0 || overflows || first != (self.prev_root == [0; 32]) {
-            return Err(Refused::Malformed);
-        }
-        if u64::from(self.unsent) > self.seq_lo.0 {
             return Err(Refused::Malformed);
         }
         // Incarnation zero is reserved to mean "no record of this node".

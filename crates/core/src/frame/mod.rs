@@ -472,17 +472,6 @@ pub fn sign_frame(
     mesh: &MeshId,
     signer: &(impl Signer + ?Sized),
 ) -> Verified {
-    sign_frame_after(chain, 0, records, mesh, signer)
-}
-
-/// Like [`sign_frame`], for a frame that stands in for the `unsent` records before it.
-pub(crate) fn sign_frame_after(
-    chain: &mut Chain,
-    unsent: u8,
-    records: &[Vec<u8>],
-    mesh: &MeshId,
-    signer: &(impl Signer + ?Sized),
-) -> Verified {
     assert!(!records.is_empty() && records.len() <= MAX_RECORDS, "a frame has 1-256 records");
     let body_len: usize = records.iter().map(Vec::len).sum();
     assert!(body_len <= MAX_BODY, "a body has at most {MAX_BODY} bytes");
@@ -494,7 +483,6 @@ pub(crate) fn sign_frame_after(
         incarnation: chain.incarnation,
         seq_lo: chain.next,
         count: records.len() as u16,
-        unsent,
         body_len: body_len as u32,
         hlc_max: hlc_max.unwrap_or(Hlc(0)),
         floor: chain.floor,

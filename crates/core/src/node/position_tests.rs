@@ -240,12 +240,12 @@ fn a_reached_position_shows_its_writes_under_loss_disorder_and_restarts() {
 }
 
 #[test]
-fn after_one_comparison_frames_alone_reach_each_position_also_across_deferred_ones() {
+fn after_one_comparison_frames_alone_reach_each_position_unless_writes_were_deferred() {
     for has_disk in [false, true] {
         let (mut author, mut bob) = (Side::new(1, has_disk), Side::new(2, true));
         bob.compare(&author);
 
-        let mut unsent = 0;
+        let mut comparisons = 0;
         for round in 0..10 {
             author.use_up_tokens();
             for number in 3 * round..3 * round + 3 {
@@ -256,13 +256,16 @@ fn after_one_comparison_frames_alone_reach_each_position_also_across_deferred_on
             author.pass(30);
 
             for frame in core::mem::take(&mut author.driver.frames) {
-                unsent += Unverified::read(&frame).unwrap().header().fields.unsent;
                 bob.receive(&frame, author.now);
+            }
+            if bob.reached() < end {
+                bob.compare(&author);
+                comparisons += 1;
             }
             assert!(end > NOTHING && bob.reached() >= end && bob.shows(&writes), "round {round}");
         }
         // Without a disk, a write is acknowledged unsigned, so the budget defers none.
-        assert_eq!(unsent > 0, has_disk);
+        assert_eq!(comparisons > 0, has_disk);
 
         let reached = bob.reached();
         assert_eq!(bob.restart().reached(), reached);

@@ -161,12 +161,9 @@ impl Node {
             }
 
             let me = self.id();
-            // A signed frame stays, so a version that is only assumed is not enough.
-            let names_unsent = self.version.reached() >= crate::position::VERSION;
             let replica = &mut self.replicas[scope as usize];
             replica.gossip.note_sent();
-            let (writer, own) = (&mut self.records.writer, (&replica.store, &me));
-            let mut repeated = writer.repeat_deferred(scope, own, &self.settings, names_unsent);
+            let mut repeated = self.records.writer.repeat_deferred(scope, &replica.store, &me);
             while !self.records.writer.next_records(scope).is_empty() {
                 let repeated = core::mem::take(&mut repeated);
                 self.sign_records(now, scope, Sending::Now { repeated }, sink);

@@ -80,8 +80,8 @@ impl Reached {
 
     /// Notes that `store` has merged the whole frame with these `fields`.
     pub(crate) fn note_frame(&mut self, store: &Store, fields: &Header) {
-        let first = Seq(fields.seq_lo.0.saturating_sub(fields.unsent.into()));
-        let (start, end) = ((fields.incarnation, first), (fields.incarnation, fields.seq_end()));
+        let start = (fields.incarnation, fields.seq_lo);
+        let end = (fields.incarnation, fields.seq_end());
         self.progress_mut(store, fields.author).add(start, end);
     }
 

@@ -3,7 +3,7 @@
 use crate::config::Settings;
 use crate::crdt::Key;
 use crate::frame::header::MAX_BODY;
-use crate::frame::{Chain, Slot, SlotId, Verified, sign_frame_after};
+use crate::frame::{Chain, Slot, SlotId, Verified, sign_frame};
 use crate::identity::{Incarnation, ScopeId, Seq, Signer};
 use crate::messages::Receipt;
 use crate::messages::sink::WriteId;
@@ -15,8 +15,6 @@ pub(crate) const FRAME_BYTES: usize = 96 * 1_024;
 /// The next frame of a chain.
 pub(crate) struct NextFrame {
     pub(crate) chain: Chain,
-    /// See [`crate::frame::Header::unsent`].
-    pub(crate) unsent: u8,
     records: Vec<Unsigned>,
     size: usize,
 }
@@ -40,7 +38,7 @@ impl Unsigned {
 impl NextFrame {
     pub(crate) const fn start(scope: ScopeId, incarnation: Incarnation) -> Self {
         let chain = Chain::start(scope, incarnation, (Incarnation(0), Seq(0)));
-        NextFrame { chain, unsent: 0, records: Vec::new(), size: 0 }
+        NextFrame { chain, records: Vec::new(), size: 0 }
     }
 
     pub(crate) fn records(&self) -> &[Unsigned] {
@@ -77,7 +75,6 @@ impl NextFrame {
     /// Removes all records.
     pub(crate) fn take(&mut self) -> Vec<Unsigned> {
         self.size = 0;
-        self.unsent = 0;
         core::mem::take(&mut self.records)
     }
 
@@ -110,7 +107,6 @@ impl NextFrame {
             bytes.push(record.bytes);
         }
 
-        let unsent = core::mem::take(&mut self.unsent);
-        (sign_frame_after(&mut self.chain, unsent, &bytes, &settings.mesh, signer), writes)
+        (sign_frame(&mut self.chain, &bytes, &settings.mesh, signer), writes)
     }
 }

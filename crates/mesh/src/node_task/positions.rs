@@ -351,8 +351,18 @@ impl TaskContext<'_> {
         }
         let Some(first) = queue.waiters.first() else { return };
 
-        let due = first.since + if self.is_linked(&author) { GRACE } else { GRACE_WITHOUT_LINK };
-        if Instant::now() < due && first.ends[0] != EVERYTHING {
+        // Deferred writes leave a gap that no frame fills. So once the last frame is here, a wait
+        // for further ones would only cost time.
+        let is_linked = self.is_linked(&author);
+        let newest = Scope::ALL.map(|scope| self.node.store(scope).end_of_records(&author));
+        let is_behind_gap = |waiter: &Waiter| {
+            !matches!(waiter.waiting, Waiting::Nobody) && covers(newest, waiter.ends)
+        };
+        let is_urgent =
+            first.ends[0] == EVERYTHING || (is_linked && queue.waiters.iter().any(is_behind_gap));
+
+        let due = first.since + if is_linked { GRACE } else { GRACE_WITHOUT_LINK };
+        if Instant::now() < due && !is_urgent {
             queue.fetch_at = Some(due);
             return;
         }

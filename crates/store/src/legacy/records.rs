@@ -129,7 +129,6 @@ impl Signing<'_> {
             incarnation,
             seq_lo,
             count: 1,
-            unsent: 0,
             body_len: 0,
             hlc_max: newest.hlc_max,
             floor: self.floor(newest.floor),

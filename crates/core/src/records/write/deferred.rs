@@ -8,7 +8,6 @@
 use core::time::Duration;
 
 use super::{SendContext, Writer};
-use crate::config::Settings;
 use crate::crdt::{Store, ValueKind, key_of};
 use crate::frame::Record;
 use crate::frame::header::MAX_BODY;
@@ -122,26 +121,15 @@ impl Writer {
     }
 
     /// Puts the deferred records of `scope` at the start of its next frame, except replaced ones.
-    /// If `names_unsent`, the header of that frame says so.
-    pub(crate) fn repeat_deferred(
-        &mut self,
-        scope: Scope,
-        (store, me): (&Store, &NodeId),
-        settings: &Settings,
-        names_unsent: bool,
-    ) -> Repeated {
-        // The first frame has to stand in for all deferred records, so no later one replaces any.
-        let overflows = self.overflows(scope, settings.batch_size);
+    pub(crate) fn repeat_deferred(&mut self, scope: Scope, store: &Store, me: &NodeId) -> Repeated {
         let next = &mut self.scopes[scope as usize].own.next;
-        let mut unsent: usize = 0;
         let mut records = Vec::new();
         for deferred in self.outgoing.deferred.extract_if(.., |deferred| deferred.scope == scope) {
-            unsent += usize::from(deferred.position.0 == next.chain.incarnation);
             let slot = deferred.record.slot;
             let Some(stored) = store.record_in(me, slot) else { continue };
             let is_newest = (stored.incarnation, stored.seq) == deferred.position
                 && stored.incarnation == next.chain.incarnation
-                && (overflows || next.records().iter().all(|record| record.slot != slot));
+                && next.records().iter().all(|record| record.slot != slot);
             if is_newest || deferred.record.is_trace() {
                 records.push(deferred.record);
             }
@@ -157,10 +145,6 @@ impl Writer {
         }
 
         next.prepend(records);
-        if names_unsent && !next.is_empty() {
-            // With a gap that is not named, receivers compare their records instead.
-            next.unsent = u8::try_from(unsent).unwrap_or(0);
-        }
         repeated
     }
 }

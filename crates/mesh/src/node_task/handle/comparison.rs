@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use knhk_mesh_core::identity::{NodeId, PeerIx, Scope};
 use knhk_mesh_core::messages::{Lane, Sink};
-use knhk_mesh_core::position::{EVERYTHING, End, NOTHING};
+use knhk_mesh_core::position::{EVERYTHING, End, NOTHING, VERSION};
 use knhk_mesh_core::reached::comparison::{MAX_RUNS, Page, Query};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -93,8 +93,14 @@ impl NodeHandle {
             let region = &task.node.settings().region;
             let has_moved = scope == Scope::Region
                 && task.node.member(&author).is_some_and(|member| member.region != *region);
+
+            // A member of the last release tells no position, and would refuse each query.
+            let is_older = wanted.end == EVERYTHING
+                && task.node.announced_by(&author).is_some_and(|it| it.protocol < VERSION);
+
             let view = task.view();
-            (is_gone || has_moved, view.is_offline(&author), is_surely_offline(&view, &author))
+            let has_ended = is_gone || has_moved || is_older;
+            (has_ended, view.is_offline(&author), is_surely_offline(&view, &author))
         });
         let (has_ended, is_offline, is_surely_offline) = state.await?;
 
