@@ -12,6 +12,7 @@ use knhk_mesh::storage::text_file;
 use knhk_mesh_gateway::{Loopback, Token};
 use tokio::net::TcpListener;
 
+use super::log::{Log, text};
 use crate::failure::{Failure, Local};
 
 #[derive(Default)]
@@ -52,14 +53,13 @@ impl FixedAccess {
     }
 }
 
-/// Whether all users can read `file`, which needs a way through each folder above it.
-fn is_public(file: &Path) -> bool {
-    let Ok(file) = file.canonicalize() else { return false };
-    others_may(&file, 0o004) && file.ancestors().skip(1).all(|folder| others_may(folder, 0o001))
-}
-
-fn others_may(path: &Path, permission: u32) -> bool {
-    fs::metadata(path).is_ok_and(|about| about.permissions().mode() & permission != 0)
+/// Warns if all users can read the file with the token.
+pub(crate) fn warn_if_public(log: Log, config: &NodeConfig) {
+    let Some(file) = &config.http.token_file else { return };
+    if fs::metadata(file).is_ok_and(|file| file.permissions().mode() & 0o004 != 0) {
+        let fields = [("file", text(&file.display())), ("help", "use `chmod 600` on it".into())];
+        log.warn("the token file is readable by all users", &fields);
+    }
 }
 
 fn no_port(port: u16, error: &io::Error, token_file: Option<&Path>) -> Failure {
@@ -90,12 +90,6 @@ fn token_in(file: &Path) -> Result<Token, Failure> {
     let bytes = read.map_err(|error| {
         failed(&error, "name a file that this user can read or create").caused_by(&error)
     })?;
-
-    if is_public(file) {
-        let help = "run `chmod o-r` on it, or delete it, and the node makes a new token";
-        return Err(failed(&"all users can read this file, and use the node with its token", help));
-    }
-
     str::from_utf8(bytes.trim_ascii()).ok().and_then(Token::new).ok_or_else(|| {
         let why = "a token must have 16 to 256 ASCII characters, and no spaces";
         failed(&why, "name a file that does not exist, and the node makes a token")
@@ -110,25 +104,4 @@ fn create_if_missing(file: &Path) -> io::Result<()> {
     let mut new = OpenOptions::new().write(true).create_new(true).mode(0o600).open(file)?;
     new.write_all(format!("{:032x}", u128::from_be_bytes(secret)).as_bytes())?;
     new.sync_all()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_token_that_all_users_can_read_is_refused() {
-        // The folder in `TMPDIR` may be private.
-        let folder = tempfile::tempdir_in("/tmp").unwrap();
-        let file = folder.path().join("token");
-        fs::write(&file, "a-token-of-enough-characters").unwrap();
-
-        for (of_folder, of_file, is_accepted) in
-            [(0o755, 0o644, false), (0o755, 0o640, true), (0o700, 0o644, true)]
-        {
-            fs::set_permissions(folder.path(), fs::Permissions::from_mode(of_folder)).unwrap();
-            fs::set_permissions(&file, fs::Permissions::from_mode(of_file)).unwrap();
-            assert_eq!(token_in(&file).is_ok(), is_accepted, "{of_folder:o} {of_file:o}");
-        }
-    }
 }

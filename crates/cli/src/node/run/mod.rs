@@ -40,7 +40,7 @@ use crate::control::running::{self, Kind};
 use crate::control::{former_member, socket};
 use crate::failure::{Failure, exit};
 use crate::node::config::{NodeFlags, placement};
-use crate::node::fixed_access::FixedAccess;
+use crate::node::fixed_access::{self, FixedAccess};
 use crate::node::log::{LibraryEvents, LineLimit, Log, LogFormat, text};
 use crate::node::node_yaml;
 use crate::node::probes::Probes;
@@ -293,6 +293,7 @@ fn warn_of_former_keys(log: Log, config: &NodeConfig) {
 
 /// Logs the saved zone and the damaged files without which the node has started.
 fn warn_of_files(log: Log, config: &NodeConfig, mesh: &Mesh) {
+    fixed_access::warn_if_public(log, config);
     if let Some(zone) = placement::dropped_zone(config) {
         let help = "list it in `regions[].zones`, or give a zone with --zone";
         log.warn(
