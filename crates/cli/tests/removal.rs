@@ -198,6 +198,25 @@ fn a_fleets_invitation_is_named_by_deny_and_ends_only_when_it_is_revoked() {
 }
 
 #[test]
+fn deny_excludes_a_member_whose_results_it_cannot_read_and_exits_with_3() {
+    let folder = Folder::new();
+    let ada = start(&folder, "ada", &["up", "--always-on"]);
+    let bob = start(&folder, "bob", &["join", &invitation(&ada, &["--no-lead"])]);
+    let ci = start(&folder, "ci", &["join", &invitation(&ada, &["--no-lead"])]);
+    ci.tell(&["set", "of-ci", "kept"]);
+    bob.await_value("of-ci", "kept");
+    bob.tell(&["task", "add", "jobs", "input", "--timeout", "1m"]);
+    ada.kill();
+
+    let denied = bob.ask(&["deny", "ci", "--key", &folder.at("ada/operator.key")]);
+    let said = text(&denied.stderr);
+    assert_eq!(denied.status.code(), Some(3), "{said}");
+    assert!(said.contains("NOT KEPT: its results"), "{said}");
+    assert!(!bob.tell(&["denied"]).is_empty());
+    bob.await_value("of-ci", "kept");
+}
+
+#[test]
 fn those_whom_a_stolen_admin_denied_or_invited_come_back_with_their_data() {
     let folder = Folder::new();
     let ada = start(&folder, "ada", &["up", "--always-on"]);

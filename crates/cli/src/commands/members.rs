@@ -411,11 +411,12 @@ async fn deny(options: &Deny, json: bool) -> Result<(), Failure> {
     let for_node = target.key.as_deref().map(KeyPath::of).transpose()?;
     let how = Exclusion::new(false).with_key(for_node.as_ref().map(|key| key.path.clone()));
     let answer = link.json(DenyNode::new(node.to_string(), how)).await?;
+    let denied = without_controls(&answer)?;
     if json {
-        return print_json(&answer);
+        print_json(&answer)?;
+        return check_all_kept(&denied);
     }
 
-    let denied = without_controls(&answer)?;
     eprint(&format!(
         "{}{}It is excluded for good. `knhk-mesh changes --by {}` lists what is left.\n",
         what_is_kept(&denied, &target),
@@ -428,7 +429,19 @@ async fn deny(options: &Deny, json: bool) -> Result<(), Failure> {
              knhk-mesh deny {node} --key operator.key\n"
         ));
     }
-    Ok(())
+    check_all_kept(&denied)
+}
+
+/// Fails if the denial is in force, but could not keep everything. During a rolling upgrade, it
+/// succeeds as in release 0.1.6, whose nodes cannot say what they hold.
+fn check_all_kept(denied: &Denied) -> Result<(), Failure> {
+    if denied.postponed || (!denied.results_missing && denied.region_not_reached.is_none()) {
+        return Ok(());
+    }
+
+    let message = "the node is excluded, but a part of its work is not kept";
+    let help = "do that work again: `knhk-mesh task retry QUEUE --all` repeats failed tasks";
+    Err(Failure::new(Code::Unavailable, &message, help))
 }
 
 fn what_is_kept(denied: &Denied, target: &Target) -> String {

@@ -191,7 +191,9 @@ fn a_retirement_stays_and_a_denial_ends_the_invitation_that_the_member_has_used(
         };
         assert_has(&used_by_xia().unwrap(), &json!({ "used": 1, "no_lead": true }));
         // Only the disk of una says who has used it.
-        val.tell(&["deny", "xia", "--timeout", "2m"]);
+        // It ends with 3 if the voter has not started yet, so that no results can be read.
+        let denied = val.ask(&["deny", "xia", "--timeout", "2m"]);
+        assert!(matches!(denied.status.code(), Some(0 | 3)), "{denied:?}");
         until("the end of the invitation", || used_by_xia().is_none().then_some(()));
     }
 }

@@ -115,7 +115,12 @@ impl Mesh {
             self.read_work_of(node, Scope::Region)
         );
         list.work.extend(mesh.into_iter().chain(region));
-        has_mesh && has_region
+
+        // A node of another region has no results in this one.
+        let is_near = self.handle().read(move |view| {
+            view.node.member(&node).is_none_or(|it| it.region == view.node.settings().region)
+        });
+        has_mesh && (has_region || is_near.await == Some(false))
     }
 
     /// The leaves of the work of `node` in `scope`, and whether they are all.

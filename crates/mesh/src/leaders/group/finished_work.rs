@@ -38,6 +38,11 @@ impl<'a> WorkReader<'a> {
             None => (self.context.announced(""), self.voters.voter(Scope::Mesh)),
         };
 
+        // A mesh that has never had voters has no tasks.
+        if group.is_none() && copy.is_none() {
+            return Some(WorkPage::default());
+        }
+
         // If the leader may be a thief, the copy is the better source.
         let prefers_copy = copy.is_some() && group.is_some_and(|group| group.leader == query.node);
         if self.asks_leader && !prefers_copy {
