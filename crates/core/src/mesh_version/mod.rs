@@ -95,11 +95,6 @@ impl MeshVersion {
         announced
     }
 
-    /// The version to which the mesh has moved. Unlike the one in use, it never falls.
-    pub(crate) const fn reached(&self) -> u8 {
-        self.reached
-    }
-
     /// The version that is in use.
     pub(crate) const fn current(&self) -> u8 {
         if self.assumed > self.reached { self.assumed } else { self.reached }
