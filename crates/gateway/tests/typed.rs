@@ -121,7 +121,7 @@ async fn the_document_has_the_parameters_and_errors_of_each_operation() {
     let names = names.map(|one| one["name"].clone());
     assert_eq!(Vec::from_iter(names), ["key", "type", "ttl_ms", "local", "node", "scope", "agent"]);
     let codes = set["x-error-codes"].as_array().unwrap();
-    assert!(codes.contains(&json!("partitioned")) && !codes.contains(&json!("taken")));
+    assert!(codes.contains(&json!("partitioned")) && !codes.contains(&json!("no_store")));
     for code in Code::ALL {
         assert_eq!(Code::named(code.name()), Some(*code), "two codes have one name");
     }
