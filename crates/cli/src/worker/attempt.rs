@@ -157,7 +157,7 @@ impl<'a> Attempt<'a> {
 
     /// Ends an attempt whose result is sent with those of its list.
     pub(super) async fn send_logs(self) {
-        self.logs.flush(true).await;
+        let _ = self.logs.flush(true).await;
     }
 
     /// Returns when the command has to end, with the reason.
@@ -486,7 +486,7 @@ impl<'a> Attempt<'a> {
     }
 
     async fn give_back(&self) {
-        self.logs.flush(false).await;
+        let _ = self.logs.flush(false).await;
         self.worker.give_back().await;
     }
 
@@ -494,7 +494,8 @@ impl<'a> Attempt<'a> {
         let link = self.shared.link.with_extra_timeout(LONG_POLL);
         let end = async || {
             let is_result = act.action == TaskVerb::Finish && self.shared.repository.is_none();
-            self.logs.flush(is_result).await;
+            // A node that is back a moment later must not get the outcome without the logs.
+            self.logs.flush(is_result).await?;
             link.call(self.worker.request(&self.task.id, act.clone())).await
         };
         self.shared.retry(end).await

@@ -8,7 +8,7 @@ use knhk_mesh_gateway::operations::AppendLog;
 use tokio::time::sleep;
 
 use crate::control::link::Link;
-use crate::failure::Failure;
+use crate::failure::{Code, Failure};
 use crate::git::redaction::Redactor;
 use crate::output::formatting::last_bytes;
 use crate::supervisor::Stream;
@@ -81,13 +81,19 @@ impl<'a> Logs<'a> {
     }
 
     /// Sends both tails again in full, because the node may have restarted. If standard output
-    /// `is_result`, it is sent only to complete a part that was streamed. Errors are ignored, so
-    /// that logs never block an outcome.
-    pub(super) async fn flush(&self, is_result: bool) {
+    /// `is_result`, it is sent only to complete a part that was streamed. It fails only for
+    /// what would hold an outcome up too, so that logs never block one.
+    pub(super) async fn flush(&self, is_result: bool) -> Result<(), Failure> {
         for tail in [&self.stdout, &self.stderr] {
             tail.borrow_mut().sent = 0;
         }
-        let _ = self.send(!is_result || self.has_streamed.get()).await;
+
+        match self.send(!is_result || self.has_streamed.get()).await {
+            Err(why) if why.is_node_down() || why.is_any(&[Code::NoMajority, Code::NoLeaders]) => {
+                Err(why)
+            }
+            _ => Ok(()),
+        }
     }
 
     async fn send(&self, with_stdout: bool) -> Result<(), Failure> {
