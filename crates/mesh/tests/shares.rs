@@ -74,14 +74,15 @@ async fn fill(node: &Mesh, prefix: &str) -> usize {
     for n in 0..10 {
         let name = format!("{prefix}/{n}");
         let content = name.bytes().cycle().take(10_000).collect::<Vec<u8>>();
-        // Only an ephemeral node fails without a copy.
-        let shortfall = match node.put_file(&name, &content[..], None).await {
-            Ok(stored) => stored.shortfall,
-            Err(why) => Some(why.to_string()),
-        };
-        if let Some(why) = shortfall {
-            assert!(why.contains("ada has no space"), "{why}");
-            return n;
+        let is_refusal = |why: &str| why.contains("ada has no space");
+        match node.put_file(&name, &content[..], None).await {
+            Ok(stored) if stored.shortfall.as_deref().is_some_and(is_refusal) => return n,
+            Ok(_) => {}
+            // An ephemeral node fails without a copy.
+            Err(why) => {
+                assert!(is_refusal(&why.to_string()), "{why}");
+                return n;
+            }
         }
     }
     10
