@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::common::{Connection, set};
 use knhk_mesh_testkit::{
-    Folder, Node, Run, TIMEOUT, await_agreement, binary, command, json, program, text, until,
+    Folder, Node, Run, TIMEOUT, await_agreement, binary, command, isolated, json, text, until,
     until_within,
 };
 use rustix::process::Signal;
@@ -319,7 +319,7 @@ fn limit_files(node: &Node, bytes: Option<u64>) {
 fn a_full_disk_refuses_writes_says_so_and_is_used_again_when_it_has_room() {
     let folder = Folder::new();
     // Without the trap, a signal would end the process at the limit.
-    let mut asked = program("sh");
+    let mut asked = isolated("sh");
     asked.args(["-c", "trap '' XFSZ; exec \"$@\"", "sh"]).arg(binary());
     let node = Node::start_with(&folder.path("a"), &[], &mut asked);
     node.tell(&["set", "k", "v"]);
