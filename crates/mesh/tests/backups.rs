@@ -304,3 +304,18 @@ async fn a_clone_and_its_original_lose_no_write_that_they_acknowledged() {
         assert!(ada.get(&key).await.unwrap().is_some(), "{key} is lost");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_backup_of_a_member_that_reaches_nobody_is_incomplete() {
+    let site = Site::new();
+    let [ada, bob] = site.two().await;
+    eventually(|| async { ada.copies().await.unwrap()[0].current.len() == 2 }).await;
+
+    // It ends as in a crash, without handing the lead over.
+    drop(ada);
+    sleep(Duration::from_secs(120)).await;
+
+    let error = bob.back_up(site.path("file")).await.unwrap_err();
+    assert!(matches!(error, backup::BackupError::Incomplete(gaps) if gaps.records), "{error}");
+    assert!(site.path("file").exists());
+}

@@ -205,7 +205,7 @@ fn from_file(
         return require_complete(contents, &origin);
     }
     let next = if asks { "; at its start, the node takes newer ones from its peers" } else { "" };
-    stdout::print_line(&format!("{records} records of node {node} restored{next}"))?;
+    stdout::print_line(&format!("node {node} restored, with {records} records of its own{next}"))?;
     eprint(&what_is_next(contents, &start, &recover));
     if has_keys && config.file.is_none() {
         eprint(&what_is_missing(&folder).unwrap_or_default());
@@ -301,7 +301,7 @@ fn what_is_next(contents: Option<Contents>, start: &str, recover: &str) -> Strin
     };
     let files = match contents.map_or(0, |contents| contents.files) {
         0 => String::new(),
-        files => format!("Files in the backup: {files}.\n"),
+        files => format!("Files in the backup, counting equal ones once: {files}.\n"),
     };
     let when = match contents.is_some_and(|contents| contents.was_alone) {
         true => {

@@ -150,7 +150,17 @@ impl Mesh {
         let status = self.status().await?;
         let is_behind = health.problems.iter().any(|it| matches!(it, Problem::Behind { .. }));
         let is_filling = health.initial_sync().is_some() && status.links > 0 && !status.converged;
-        Ok(!health.can_write || is_behind || is_filling)
+
+        // A single voter has all tasks and claims, and its laptops may sleep at every backup. Any
+        // other node cannot tell what it has missed while it reaches nobody.
+        let context = &self.inner.leaders.context;
+        let has_other_voters = match context.announced("") {
+            Some(known) => known.voters.iter().any(|voter| voter.node != context.me),
+            None => false,
+        };
+        let is_cut_off = has_other_voters && status.links == 0;
+
+        Ok(!health.can_write || is_behind || is_filling || is_cut_off)
     }
 
     /// What a backup with `note` lacks, besides files.
