@@ -126,6 +126,37 @@ async fn what_a_thief_does_before_the_leader_hears_of_the_denial_does_not_count(
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_node_that_was_away_keeps_what_others_hold_or_says_that_it_could_not_ask() {
+    for is_back in [true, false] {
+        let (net, folder) = (Network::in_memory(4), TempDir::new().unwrap());
+        let cloud = founder(&net, &folder).await;
+        let invitation = cloud.invite_admin(Grant::default()).await.unwrap();
+        let ada = over(&net, 2).region("us").invitation(invitation).join().await.unwrap();
+        let laptop = invited(over(&net, 3).region("us"), &cloud).await;
+        agree(&[&cloud, &ada, &laptop].map(Mesh::clone)).await;
+
+        net.cut([ada.local_addr()], false);
+        for number in 0..20 {
+            laptop.set(format!("k/{number}"), "v").await.unwrap();
+        }
+        eventually(|| async { cloud.list("k/").await.unwrap().len() == 20 }).await;
+        sleep(Duration::from_secs(1)).await;
+        if is_back {
+            net.heal();
+        }
+
+        let denial = ada.sign_denial(laptop.node_id(), true).await.unwrap();
+        let outcome = ada.deny_with_key(denial, None).await.unwrap();
+        assert_eq!(outcome.may_lack_records, !is_back);
+        if is_back {
+            eventually(|| async { cloud.denials().await.unwrap().len() == 1 }).await;
+            agree(&[&cloud, &ada].map(Mesh::clone)).await;
+            assert_eq!(cloud.list("k/").await.unwrap().len(), 20);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_member_of_another_region_says_what_is_kept_there() {
     for is_reached in [true, false] {
         let (net, folder) = (Network::in_memory(3), TempDir::new().unwrap());

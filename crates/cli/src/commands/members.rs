@@ -392,8 +392,8 @@ async fn deny(options: &Deny, json: bool) -> Result<(), Failure> {
 
     let mut question = match &peer {
         Some(peer) if !peer.frozen => format!(
-            "This excludes {} for good. Its results and {} stay, as this node holds them. If it \
-             has done harm, run `knhk-mesh freeze` first.\n",
+            "This excludes {} for good. Its results and {} stay. Its unfinished tasks, unread \
+             messages and claims go. If it has done harm, run `knhk-mesh freeze` first.\n",
             escaped(&options.node),
             target.records
         ),
@@ -418,7 +418,8 @@ async fn deny(options: &Deny, json: bool) -> Result<(), Failure> {
     }
 
     eprint(&format!(
-        "{}{}It is excluded for good. `knhk-mesh changes --by {}` lists what is left.\n",
+        "{}{}It is excluded for good. `knhk-mesh changes --by {}` lists what is left.\n\
+         Make new backups: one from before this denial would admit it again.\n",
         what_is_kept(&denied, &target),
         side_effects(&denied),
         node.short()
@@ -435,7 +436,9 @@ async fn deny(options: &Deny, json: bool) -> Result<(), Failure> {
 /// Fails if the denial is in force, but could not keep everything. During a rolling upgrade, it
 /// succeeds as in release 0.1.6, whose nodes cannot say what they hold.
 fn check_all_kept(denied: &Denied) -> Result<(), Failure> {
-    if denied.postponed || (!denied.results_missing && denied.region_not_reached.is_none()) {
+    let is_incomplete =
+        denied.results_missing || denied.members_not_reached || denied.region_not_reached.is_some();
+    if denied.postponed || !is_incomplete {
         return Ok(());
     }
 
@@ -449,14 +452,24 @@ fn what_is_kept(denied: &Denied, target: &Target) -> String {
         POSTPONED.to_owned()
     } else if denied.records > 0 && denied.kept == 0 {
         format!("Deleted {}.\n{WITHHELD_RESULTS}", target.records)
+    } else if denied.kept == 0 {
+        "It has no records to keep.\n".to_owned()
     } else {
         format!(
-            "Kept {}. For seven days, `knhk-mesh freeze {}` undoes what is kept.\n",
+            "Kept {}. `knhk-mesh freeze {}` hides what is kept.\n",
             counted(denied.kept, "record"),
             target.node.short()
         )
     };
 
+    text += "Its unfinished tasks and its unread messages are gone.\n";
+    if denied.kept > 0 {
+        text += "Its claims are free, also those that it had marked as done.\n";
+    }
+
+    if denied.members_not_reached {
+        text += "NOT KEPT: what only other members hold of it, because none has answered.\n";
+    }
     if denied.results_missing {
         text += "NOT KEPT: its results, because no leader has answered.\n";
     }

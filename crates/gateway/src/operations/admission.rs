@@ -89,6 +89,8 @@ pub struct Denied {
     /// Whether results are not kept, because no leader has answered and this node has no copy of
     /// the tasks.
     pub results_missing: bool,
+    /// Whether records that only other members hold are not kept, because none has answered.
+    pub members_not_reached: bool,
     /// The region of the node, if that is another one and none of its members has answered. What
     /// the node did in the scope of that region is not kept.
     pub region_not_reached: Option<String>,
@@ -303,6 +305,7 @@ async fn apply(denial: Denial, key: Option<Keypair>, call: &Call) -> Result<Deni
         kept,
         postponed: outcome.is_postponed,
         results_missing: outcome.lacks_results,
+        members_not_reached: outcome.may_lack_records,
         region_not_reached: outcome.unreached_region,
         also_excluded,
         revoked,

@@ -8,6 +8,8 @@ use knhk_mesh_core::crdt::keep_list::KeepList;
 use knhk_mesh_core::identity::{Keypair, NodeId, Scope, Signer as _};
 use knhk_mesh_core::membership::Presence;
 use knhk_mesh_core::node::Node;
+use knhk_mesh_core::position;
+use tokio::time::timeout;
 
 use super::Mesh;
 use crate::admission::{AdmissionError, Denial};
@@ -23,6 +25,11 @@ const REGION_TIMEOUT: Duration = Duration::from_secs(7);
 const MAX_ASKED: usize = 3;
 /// A member that sends more pages lies: a keep list could not hold them.
 const MAX_PAGES: usize = 16_384;
+/// The most members that are asked for records of the node which this one lacks.
+const MAX_SOURCES: usize = 16;
+/// How long such a member may take for its first answer, and how long all of that may take.
+const SOURCE_TIMEOUT: Duration = Duration::from_secs(5);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// What [`Mesh::deny_with_key`] has done.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
@@ -36,6 +43,8 @@ pub struct DenialOutcome {
     /// Whether results are not kept, because no leader has answered and this node has no copy of
     /// the tasks.
     pub lacks_results: bool,
+    /// Whether records that only other members hold are not kept, because none has sent them.
+    pub may_lack_records: bool,
     /// The region of the denied node, if that is another one and none of its members has answered.
     /// What the node did in the scope of that region is not kept.
     pub unreached_region: Option<String>,
@@ -51,7 +60,8 @@ struct OtherRegion {
 /// # Denying
 ///
 /// A denial for ever keeps the records, done tasks and results of the node that the denying node
-/// holds. Nothing else of it counts, and its unfinished tasks, unread messages and claims go.
+/// holds, after it has compared them with other members. Nothing else of it counts, and its
+/// unfinished tasks, unread messages and claims go.
 /// If the node is [frozen](Mesh::freeze), the denial deletes everything.
 impl Mesh {
     /// Denies a node for ever, or deletes its records up to an incarnation. Returns when the denial
@@ -95,7 +105,10 @@ impl Mesh {
             // The node task adds the own frames as it denies, so that none is replaced in between.
             let mut list = KeepList::default();
             if needs_list {
-                outcome.lacks_results = !self.add_work(node, &mut list).await;
+                let (has_records, has_results) =
+                    tokio::join!(self.fetch_held_by_others(node), self.add_work(node, &mut list));
+                outcome.may_lack_records = !has_records;
+                outcome.lacks_results = !has_results;
                 outcome.unreached_region = self.add_other_region(node, &mut list).await;
             }
             outcome.is_new = self.handle().deny(denial, Some((key, list))).await?;
@@ -106,6 +119,25 @@ impl Mesh {
             outcome.is_postponed = is_postponed.await == Some(true);
             Ok(outcome)
         })
+    }
+
+    /// Gets the records of `node` that other members hold, because this node may have slept.
+    /// Returns false if none has sent them, although one should have answered.
+    async fn fetch_held_by_others(&self, node: NodeId) -> bool {
+        let planned = self.handle().read(move |view| sources(view.node, &node));
+        let Some(Sources { all, near, is_needed }) = planned.await else { return false };
+
+        let handle = self.handle();
+        let both = async {
+            tokio::join!(
+                handle.fetch_from_any(node, Scope::Mesh, &all, SOURCE_TIMEOUT),
+                handle.fetch_from_any(node, Scope::Region, &near, SOURCE_TIMEOUT)
+            )
+        };
+        match timeout(FETCH_TIMEOUT, both).await {
+            Ok((of_mesh, _)) => of_mesh == Some(true) || !is_needed,
+            Err(_) => false,
+        }
     }
 
     /// Adds the done tasks and the results of `node`. Returns whether all could be read.
@@ -192,6 +224,45 @@ fn key_for_list(
 /// Whether a denial of `node` may keep something that no earlier one has decided about.
 fn needs_list(own: &Node, node: &NodeId) -> bool {
     own.awaits_keep_list(node) || (own.member(node).is_some() && !own.is_excluded(node))
+}
+
+/// The members that may hold records of a node which this one lacks.
+struct Sources {
+    all: Vec<NodeId>,
+    /// Those in this region, if the node is in it too.
+    near: Vec<NodeId>,
+    /// Whether one of them has to answer. Laptops may sleep while an always-on machine denies.
+    is_needed: bool,
+}
+
+fn sources(own: &Node, node: &NodeId) -> Sources {
+    let mut all = Vec::new();
+    for (id, announced) in own.announced_by_members() {
+        let pass = own.verified_pass(&id);
+        let is_invited = pass.is_some_and(|pass| pass.inviters().any(|inviter| inviter == *node));
+        let should_run = own.presence(&id) == Some(Presence::Running) || own.is_always_on(&id);
+
+        // A member of the last release would refuse the comparison.
+        if id != *node
+            && announced.protocol >= position::VERSION
+            && should_run
+            && !is_invited
+            && !own.is_excluded(&id)
+            && !own.is_ephemeral(&id)
+        {
+            all.push(id);
+        }
+    }
+    all.sort_by_key(|id| (!own.is_always_on(id), own.peer(id).is_none(), *id));
+    all.truncate(MAX_SOURCES);
+
+    let is_always_on = own.is_always_on(&own.id());
+    let is_needed = all.iter().any(|id| !is_always_on || own.is_always_on(id));
+
+    let is_near = |id: &NodeId| own.member(id).is_some_and(|it| it.region == own.settings().region);
+    let mut near = all.clone();
+    near.retain(|id| is_near(id) && is_near(node));
+    Sources { all, near, is_needed }
 }
 
 /// The region of `node`, if this node is outside it and it has further members.

@@ -173,6 +173,39 @@ impl NodeHandle {
         Some(())
     }
 
+    /// Gets the records of `author` in `scope` from the first of `sources` that answer, within
+    /// `patience`. Returns whether one has sent all that it holds.
+    pub(crate) async fn fetch_from_any(
+        &self,
+        author: NodeId,
+        scope: Scope,
+        sources: &[NodeId],
+        patience: Duration,
+    ) -> Option<bool> {
+        let wanted = Wanted { author, scope, end: EVERYTHING };
+        let scope_id = self.read_now(move |view| view.node.settings().scope_id(scope)).await?;
+
+        let mut probes = JoinSet::new();
+        for &peer in sources {
+            let (handle, query) = (self.clone(), Query::probe(scope_id, author));
+            probes.spawn(async move {
+                let page = handle.ask(peer.0, typed::compare_records(query), patience).await;
+                page.map(|_| peer)
+            });
+        }
+
+        let mut compared = 0;
+        while compared < MAX_SOURCES
+            && let Some(probe) = probes.join_next().await
+        {
+            let Ok(Ok(peer)) = probe else { continue };
+            if self.compare(peer, wanted, STALL_TIMEOUT).await? {
+                compared += 1;
+            }
+        }
+        Some(compared > 0)
+    }
+
     /// Gets all records of the author that `source` holds. Returns false if that has stalled.
     async fn compare(&self, source: NodeId, wanted: Wanted, patience: Duration) -> Option<bool> {
         let Wanted { author, scope, end } = wanted;
