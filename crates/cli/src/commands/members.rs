@@ -453,7 +453,7 @@ fn what_is_kept(denied: &Denied, target: &Target) -> String {
     } else if denied.records > 0 && denied.kept == 0 {
         format!("Deleted {}.\n{WITHHELD_RESULTS}", target.records)
     } else if denied.kept == 0 {
-        "It has no records to keep.\n".to_owned()
+        "Kept no records.\n".to_owned()
     } else {
         format!(
             "Kept {}. `knhk-mesh freeze {}` hides what is kept.\n",
