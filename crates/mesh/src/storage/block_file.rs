@@ -225,6 +225,8 @@ impl BlockFile {
             } else {
                 state.file = None;
                 std::fs::remove_file(&self.path)?;
+                // A power loss must not bring the file back without its mark.
+                sync_folder_of(&self.path)?;
                 self.unmark_as_scratch()?;
             }
             end = start;
