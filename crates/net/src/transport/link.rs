@@ -193,7 +193,7 @@ impl Link {
         self.0.connection.addr()
     }
 
-    /// The number of ACKs received from the peer. While it grows, the path works in both
+    /// The number of packets that the peer has acknowledged. While it grows, the path works in both
     /// directions.
     #[doc(hidden)]
     pub fn acknowledged(&self) -> u64 {

@@ -66,6 +66,13 @@ impl RecentRtts {
     }
 }
 
+/// The packets that the peer has acknowledged on the current path. The number of its ACK frames
+/// would not do: a peer that no longer hears this node repeats old ones in its own packets.
+pub(super) fn acknowledged_packets(connection: &Connection) -> u64 {
+    let controller = connection.congestion_state().into_any().downcast::<DelayBased>();
+    controller.map_or(0, |controller| controller.acknowledged)
+}
+
 /// Builds the controller of each path.
 pub(super) struct Factory;
 
@@ -82,6 +89,7 @@ impl ControllerFactory for Factory {
             was_idle: false,
             is_local: true,
             last_backoff: None,
+            acknowledged: 0,
         })
     }
 }
@@ -100,6 +108,8 @@ struct DelayBased {
     was_idle: bool,
     is_local: bool,
     last_backoff: Option<Instant>,
+    /// How many packets the peer has acknowledged on this path.
+    acknowledged: u64,
 }
 
 impl DelayBased {
@@ -125,6 +135,7 @@ impl Controller for DelayBased {
         rtt: &RttEstimator,
     ) {
         self.cubic.on_ack(now, sent, bytes, app_limited, rtt);
+        self.acknowledged += 1;
         let sample = now.saturating_duration_since(sent);
         let was_idle = std::mem::take(&mut self.was_idle);
         self.base_rtt = if was_idle { sample } else { self.base_rtt.min(sample) };

@@ -285,7 +285,7 @@ impl LinkConnection for QuicConnection {
     }
 
     fn acknowledged(&self) -> u64 {
-        self.connection.stats().frame_rx.acks
+        congestion::acknowledged_packets(&self.connection)
     }
 
     fn rtt(&self) -> Option<Duration> {
