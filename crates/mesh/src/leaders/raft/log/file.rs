@@ -12,6 +12,7 @@ use tokio::task::spawn_blocking;
 
 use super::snapshots::{LastSnapshot, read_parts};
 use super::{INHERITED, Log, Meta, OWNER, Owner, SNAPSHOT, Source, State, VOTE, decode};
+use crate::fs::new_file::sync_folder_of;
 use crate::fs::{StoreError, blocking};
 use crate::leaders::folder::{LogFolder, move_to};
 use crate::protocol::{DecodeError, GroupId, VoterId, encode};
@@ -94,12 +95,18 @@ pub(crate) fn remove(folder: &LogFolder, scope: Scope) -> io::Result<()> {
     if folder.blocks(scope).path.exists() {
         folder.blocks(scope).mark_as_scratch()?;
     }
+
+    // Closing has deleted the write-ahead log. If a power loss brought only that back, the next
+    // start would take it for the rest of a lost log.
+    sync_folder_of(&path)?;
     std::fs::remove_file(&path)?;
     folder.blocks(scope).unpin_all();
+
     // It is left only after an error of the disk.
     match rows::log_of(&path).remove() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed,
+        Err(error) => Err(error),
+        Ok(()) => sync_folder_of(&path),
     }
 }
 
