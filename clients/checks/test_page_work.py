@@ -2,80 +2,30 @@
 
 import json
 import os
-import socket
-import struct
 import subprocess
 import sys
 import time
-from concurrent.futures import ThreadPoolExecutor
-from http.client import HTTPConnection
 from pathlib import Path
 
-import httpx
 import pytest
-from conftest import PATIENCE
 from knhk_mesh import NeedsInput, sync
-from page_tools import PHONE, check_looks, go, shows
+from page_tools import (
+    PHONE,
+    add,
+    check_looks,
+    end,
+    go,
+    http,
+    node_pid,
+    press,
+    shows,
+    take,
+    work_off,
+)
 from playwright.sync_api import expect
 from test_python import eventually
 
 MARKUP = "<img src=x onerror=alert(1)><script>alert(2)</script>"
-
-
-def http(machine, *options):
-    access = machine.json("page", *options)
-    headers = {"Authorization": f"Bearer {access['token']}"}
-    url = f"http://{access['address']}/v1/"
-    return httpx.Client(base_url=url, headers=headers, trust_env=False, timeout=PATIENCE)
-
-
-def add(node, queue, tasks):
-    for at in range(0, len(tasks), 250):
-        node.post(f"queues/{queue}", json={"tasks": tasks[at : at + 250]}).raise_for_status()
-
-
-def take(node, queue):
-    nonce = int.from_bytes(os.urandom(6), "big")
-    taking = {"nonce": nonce, "ttl_ms": 600_000}
-    return node.post(f"attempts/{queue}", json=taking).raise_for_status().json()["task"]
-
-
-def end(node, queue, task, **act):
-    act |= {"action": "fail" if "error" in act else "finish", "fence": task["fence"]}
-    node.post(f"tasks/{queue}/{task['id']}", json=act).raise_for_status()
-
-
-def work_off(node, queue, outcome):
-    """Does all ready tasks. `outcome` gives a task's result or error. Many requests share a commit,
-    and httpx would need more processor time than the node."""
-    headers = {"Authorization": node.headers["Authorization"], "Content-Type": "application/json"}
-
-    def work(_):
-        connection = HTTPConnection(node.base_url.host, node.base_url.port, timeout=PATIENCE)
-
-        def post(path, body):
-            connection.request("POST", f"/v1/{path}", json.dumps(body).encode(), headers)
-            response = connection.getresponse()
-            answer = response.read()
-            assert response.status < 300, answer
-            return answer
-
-        while True:
-            taking = {"nonce": int.from_bytes(os.urandom(6), "big"), "ttl_ms": 600_000}
-            if not (task := json.loads(post(f"attempts/{queue}", taking))["task"]):
-                return connection.close()
-            act = outcome(task)
-            act |= {"action": "fail" if "error" in act else "finish", "fence": task["fence"]}
-            post(f"tasks/{queue}/{task['id']}", act)
-            if task["number"] % 10_000 == 0:
-                print(f"{task['number']} tasks are finished", flush=True)
-
-    with ThreadPoolExecutor(48) as pool:
-        list(pool.map(work, range(48)))
-
-
-def press(page, name, within="main"):
-    page.locator(within).get_by_role("button", name=name, exact=True).click()
 
 
 def test_the_one_failure_among_10000_tasks_is_read_and_retried_in_three_clicks(ada, bob, page, axe):
@@ -331,10 +281,8 @@ def test_a_rejected_result_counts_as_failed(ada, page):
 
 
 def cpu_share(machine, page, seconds=20):
-    """The share of a core that the node uses. Its socket tells its process id."""
-    with socket.socket(socket.AF_UNIX) as control:
-        control.connect(str(machine.data_dir / "control.sock"))
-        pid = struct.unpack("3i", control.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[0]
+    """The share of a core that the node uses."""
+    pid = node_pid(machine)
 
     def used():
         fields = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()
