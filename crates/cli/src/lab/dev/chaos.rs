@@ -212,6 +212,9 @@ impl Chaos {
             }
             Whom::Share(_) => return Err(usage("the share must be from 0 to 1")),
         };
+        if running.len() == 1 {
+            return Err(usage("cannot select the only node that runs"));
+        }
         if count == 0 || count >= running.len() {
             let most = running.len().saturating_sub(1);
             return Err(usage(&format!(
