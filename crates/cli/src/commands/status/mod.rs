@@ -21,6 +21,7 @@ use crate::flags::{ConnectionFlags, InScope};
 use crate::output::formatting::{member_state, rights_in_words, short};
 use crate::output::stdout;
 use crate::output::table::{Column, in_columns};
+use crate::output::terminal::escaped_json;
 
 /// How many absent members `status` names.
 const MAX_NAMED: usize = 3;
@@ -67,18 +68,32 @@ pub(crate) struct PageOptions {
 pub(crate) async fn run(command: Command, json: bool) -> Result<(), Failure> {
     match command {
         Command::Status(options) => show_status(&options, json).await,
-        Command::Page(PageOptions { read_only, allow_freeze, connection }) => {
-            let (link, url) = (Link::to(&connection)?, |access: Access| access.url + "\n");
-            match (read_only, allow_freeze) {
-                (true, _) => show(&link, GetPageAs::new("read-only"), json, url).await,
-                (_, true) => show(&link, GetPageAs::new("freeze"), json, url).await,
-                _ => show(&link, GetPage::new(), json, url).await,
-            }
-        }
+        Command::Page(options) => show_page(&options, json).await,
         Command::Digest(at) => {
             let text = |Digest { scope, root, count }| format!("{scope} {root} {count}\n");
             show(&Link::in_scope(&at)?, GetDigest::new(), json, text).await
         }
+    }
+}
+
+async fn show_page(options: &PageOptions, json: bool) -> Result<(), Failure> {
+    let link = Link::to(&options.connection)?;
+    let mut access: Access = match (options.read_only, options.allow_freeze) {
+        (true, _) => link.call(GetPageAs::new("read-only")).await?,
+        (_, true) => link.call(GetPageAs::new("freeze")).await?,
+        _ => link.call(GetPage::new()).await?,
+    };
+
+    // The nodes of `dev` share one page, which takes the number from its address.
+    let number = options.connection.number;
+    if number > 0 {
+        access.url = format!("{}&node={number}", access.url);
+    }
+
+    if json {
+        stdout::print_line(&escaped_json(&serde_json::json!(access).to_string()))
+    } else {
+        stdout::print_line(&access.url)
     }
 }
 
