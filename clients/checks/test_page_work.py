@@ -195,7 +195,7 @@ def test_tasks_are_added_by_keyboard_and_what_loses_work_asks_first(ada, page, a
         return [task["state"] for task in ada.json("task", "list", "q")]
 
     press(page, "Cancel", "#tasks tr:has-text('one')")
-    shows(page, "dialog", "Tasks that depend on it fail")
+    shows(page, "dialog", "If a task was added with --after")
     assert states() == ["waiting"] * 3
     press(page, "Cancel task", "dialog")
     shows(page, "#tasks tr:has-text('one')", "cancelled")

@@ -2,12 +2,14 @@
 
 import { encode, get, invalidate, may, post, request, session } from "./api.js";
 import { $, fill, html } from "./dom.js";
-import { count, plain, sentence } from "./format.js";
+import { codesOf } from "./failures.js";
+import { clip, count, plain, sentence } from "./format.js";
 import { queueHref } from "./route.js";
-import { actions, button, prose } from "./widgets.js";
+import { actions, block, button, prose } from "./widgets.js";
 import { gitTaskOf } from "./work.js";
 
 const TOAST_MS = 6000;
+const MAX_CELL_LINES = 4;
 const TASKS_PER_REQUEST = 100;
 const NAME = "[A-Za-z0-9][A-Za-z0-9._\\-]{0,63}";
 
@@ -19,7 +21,7 @@ function toast(text) {
     toastTimer = setTimeout(() => fill("toast"), TOAST_MS);
 }
 
-function openDialog(title, content, buttons, onsubmit) {
+export function openDialog(title, content, buttons, onsubmit) {
     const dialog = $("dialog");
     dialog.replaceChildren(
         html(
@@ -36,6 +38,17 @@ function openDialog(title, content, buttons, onsubmit) {
         ),
     );
     if (!dialog.open) dialog.showModal();
+}
+
+// A text for a cell of a table. If it is long, a button opens all of it.
+export function expandable(title, text, most) {
+    const whole = plain(text);
+    const start = clip(whole.split("\n", MAX_CELL_LINES).join("\n"), most);
+    const open = () => openDialog(title, block("Whole text", whole));
+    return [
+        html("span", { class: "mono text" }, start),
+        start !== whole.trimEnd() && start !== whole && [" ", button("Show all", open)],
+    ];
 }
 
 // Runs `act` when the person confirms. After an error, the dialog stays open with all that was typed.
@@ -78,16 +91,43 @@ const actOnTask = ({ name, scope }, id, action) =>
 // Whoever may add can retry and cancel its own tasks.
 const mayManage = ({ name }) => may("manage", name) || may("add", name);
 
-export function taskButton(queue, { id, state, rejected }, kind) {
+function effectsOfCancelling({ id, state, fence, waits_for, key, key_holder, parent }) {
+    const effects = [];
+    if (state === "held") effects.push("Its worker stops, and the work of this attempt is lost.");
+
+    // Only a task that has begun can have subtasks.
+    if (waits_for === "subtasks") {
+        effects.push("Its unfinished subtasks are cancelled too, with all their descendants.");
+    } else if (fence > 0) {
+        effects.push("If it has unfinished subtasks, they are cancelled too.");
+    }
+
+    if (key_holder) {
+        effects.push(`The other tasks with the key "${key}" keep their order.`);
+    } else if (key) {
+        const when = state === "held" ? " once the worker has stopped" : "";
+        effects.push(`The next task with the key "${key}" can start${when}.`);
+    }
+
+    if (parent) effects.push(`Its parent ${parent} gets a failure in place of the result.`);
+    effects.push(`If a task was added with --after for ${id} or its batch, that task fails.`);
+    return effects.map((effect) => html("p", {}, effect));
+}
+
+export function taskButton(queue, task, kind) {
+    const { id, state, rejected } = task;
     if (!mayManage(queue) || state === "done" || (rejected && state === "failed")) return null;
     const act = (action, said) => () => actOnTask(queue, id, action).then(() => `${id} ${said}.`);
     if (state === "failed" || state === "cancelled") {
         return button("Retry", () => run(act("retry", "is in the queue again")), kind);
     }
-    const stop = state === "held" ? "Its worker stops, and the work of this attempt is lost. " : "";
-    const text = prose(`${stop}Tasks that depend on it fail.`);
     return button("Cancel", () =>
-        ask(`Cancel ${id}?`, text, "Cancel task", act("cancel", "is cancelled")),
+        ask(
+            `Cancel ${id}?`,
+            effectsOfCancelling(task),
+            "Cancel task",
+            act("cancel", "is cancelled"),
+        ),
     );
 }
 
@@ -98,7 +138,10 @@ export function replyButton({ name, scope }, { id, question, fence }) {
         html("p", { class: "text" }, plain(question)),
         html("label", {}, "Your reply", field),
     ];
-    const act = async ({ text }) => {
+    const act = async (fields) => {
+        // Enter adds a line break that nobody sees, and a program compares the reply with "yes".
+        const text = fields.text.trim();
+        if (!text) throw new Error("the reply is empty, so nothing was sent");
         await post(`replies/${encode(name)}/${encode(id)}`, { scope }, { text, fence });
         return `${id} goes on.`;
     };
@@ -108,13 +151,16 @@ export function replyButton({ name, scope }, { id, question, fence }) {
     );
 }
 
-async function retryAll(queue, cause, progress) {
+async function retryAll(queue, { cause, codes }, progress) {
     let [after, retried, blocked] = [0, 0, 0];
     while (after !== null) {
         const query = { scope: queue.scope, state: "failed", cause, after };
         const { tasks, next } = await get(`search/${encode(queue.name)}`, query);
-        // An empty cause cannot be a parameter.
-        for (const { id } of tasks.filter((task) => cause || !task.error?.trim())) {
+        for (const { id, error } of tasks) {
+            // An empty cause cannot be a parameter.
+            if (!cause && error?.trim()) continue;
+            if (codes && codesOf(error) !== codes) continue;
+
             progress(`${count(retried, "task")} retried`);
             try {
                 await actOnTask(queue, id, "retry");
@@ -133,9 +179,9 @@ async function retryAll(queue, cause, progress) {
 export function retryAllButton(queue, group) {
     const text = [
         "Each task whose error fits this pattern gets all its attempts again. A * fits any value.",
-        group.cause,
+        group.codes ? `${group.cause}, code ${group.codes}` : group.cause,
     ];
-    const act = (_, progress) => retryAll(queue, group.cause, progress);
+    const act = (_, progress) => retryAll(queue, group, progress);
     const content = text.map((line) => html("p", {}, line));
     const open = () =>
         ask(`Retry ${count(group.count, "task")}?`, content, "Retry", act, "primary");
@@ -143,8 +189,12 @@ export function retryAllButton(queue, group) {
 }
 
 // The ids are chosen before the first try, so that a second one adds nothing twice.
-async function addTasks(queue, bodies, batch, progress) {
-    const tasks = bodies.map((body, i) => ({ body, id: `${batch}-${i + 1}` }));
+async function addTasks(queue, text, isList, batch, progress) {
+    // As in a list of `task add`, the white space at the end of a line is left out.
+    const bodies = (isList ? text.split("\n") : [text]).map((body) => body.trimEnd());
+    const tasks = bodies
+        .filter(Boolean)
+        .map((body, i) => ({ body, id: `${batch}-${i + 1}`, line: isList }));
     if (tasks.length === 0) throw new Error("all lines are empty, so nothing was added");
     // The queue may not exist yet. Any other error comes again below.
     const first = await get(`search/${encode(queue.name)}`, { scope: queue.scope, limit: 1 }).catch(
@@ -195,10 +245,8 @@ export function addButton({ name, scope } = {}) {
                 "One task for each line",
             ),
         ];
-        const add = ({ queue, body, lines }, progress) => {
-            const bodies = lines ? body.split("\n").filter((line) => line.trim()) : [body];
-            return addTasks({ name: queue, scope }, bodies, batch, progress);
-        };
+        const add = ({ queue, body, lines }, progress) =>
+            addTasks({ name: queue, scope }, body, Boolean(lines), batch, progress);
         ask("Add tasks", fields, "Add", add, "primary");
     };
     return may("add", name) && button("Add tasks", open, "primary");
@@ -219,7 +267,7 @@ export function freezeButton({ name, node, frozen }) {
     const effect = frozen
         ? "It gets its links back, and all that it wrote counts again."
         : "It loses its links, its tasks are hidden, and all nodes ignore what it wrote, until you " +
-          "unfreeze it.";
+          "unfreeze it. The unfinished subtasks of its tasks are cancelled.";
     const act = async () => {
         await post(`freezes/${encode(node)}`, {}, { frozen: !frozen });
         return `${name} is ${frozen ? "unfrozen" : "frozen"}.`;

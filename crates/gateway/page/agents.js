@@ -128,7 +128,7 @@ function claimTable(claims) {
 }
 
 export function agentsView({ query: { state = "", prefix } }) {
-    const found = useGet("agents", { state, limit: MAX_ROWS });
+    const found = useGet("agents", { state, limit: MAX_ROWS }, { mayBeSlow: true });
     const { agents, total, unanswered } = found.data ?? {};
     const servers = useGet("exposed", {}, { every: 3000 }).data ?? [];
     const states = { "": "any state", ...Object.fromEntries(STATES.map((name) => [name, name])) };

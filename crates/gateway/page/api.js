@@ -5,6 +5,8 @@ import { withQuery } from "./route.js";
 
 const TIMEOUT_MS = 30_000;
 const UNUSED_MS = 30_000;
+// What the page shows counts as out of date once its next answer takes longer than this.
+const OVERDUE_MS = 3000;
 // After a slow answer, the next request waits this many times as long, up to a limit.
 // Requests with a version are those that scan a queue.
 const [SLOWDOWN, SCAN_SLOWDOWN] = [10, 30];
@@ -13,8 +15,11 @@ const LONG_POLL_S = 20;
 // The shortest time between the starts of two long polls.
 const LONG_POLL_GAP_MS = 1000;
 
-// `node` is the number of the node in `knhk-mesh dev`.
-export const session = { node: 0, rights: null, isReachable: true };
+// The number that `knhk-mesh page --node` has put into the address.
+export const chosenNode = () => Number(sessionStorage.node) || 0;
+
+// `node` is the number of the node in `knhk-mesh dev` that gets the requests.
+export const session = { node: chosenNode(), rights: null, isReachable: true };
 const cache = new Map();
 let longPoll;
 
@@ -45,12 +50,14 @@ export const post = (path, query, body) =>
 
 async function refresh(entry, load, version) {
     const start = performance.now();
-    Object.assign(entry, { isLoading: true, isInvalid: false, version });
+    const controller = new AbortController();
+    Object.assign(entry, { isLoading: true, isInvalid: false, version, start, controller });
     try {
-        Object.assign(entry, { data: await load(entry.data), error: undefined });
+        Object.assign(entry, { data: await load(entry.data, controller.signal), error: undefined });
     } catch (error) {
+        if (controller.signal.aborted) entry.isInvalid = true;
         // While the node is away, the last state stays on the screen.
-        if (session.isReachable || entry.data === undefined) entry.error = error;
+        else if (session.isReachable || entry.data === undefined) entry.error = error;
     }
     const at = performance.now();
     const slowdown = version === undefined ? SLOWDOWN : SCAN_SLOWDOWN;
@@ -60,13 +67,16 @@ async function refresh(entry, load, version) {
 }
 
 // Returns `{ data, error }` as last loaded, and loads it again after `every` ms. While `version`
-// stays the same, it waits `unchanged` ms instead. `load` gets the previous data.
-export function use(key, load, { every = 2000, version, unchanged = 30_000, isCheap } = {}) {
+// stays the same, it waits `unchanged` ms instead. `load` gets the previous data, and a signal that
+// aborts when the data is no longer drawn. With `mayBeSlow`, a late answer is no sign of trouble.
+export function use(key, load, options = {}) {
+    const { every = 2000, version, unchanged = 30_000, isCheap } = options;
+    const { mayBeSlow = version !== undefined } = options;
     if (!cache.has(key)) cache.set(key, { isInvalid: true });
     const [entry, now] = [cache.get(key), performance.now()];
     const isSame = version !== undefined && version === entry.version && !entry.error;
     const wait = Math.max(isSame ? unchanged : every, isCheap ? 0 : entry.pause);
-    entry.usedAt = now;
+    Object.assign(entry, { usedAt: now, isDrawn: true, mayBeSlow });
     if (!entry.isLoading && (entry.isInvalid || now >= entry.at + wait))
         refresh(entry, load, version);
     return entry;
@@ -99,6 +109,24 @@ export function refreshWhen(entry, path, query) {
 // Whether a request is on its way whose answer has never been drawn.
 export const awaitsFirstAnswer = () => [...cache.values()].some(({ at }) => at === undefined);
 
+// Whether something that was just drawn should have been replaced by now. A node that hangs, or
+// waits for its leader, leaves its connections open, so no request fails until its timeout.
+export function isOverdue() {
+    for (const { data, isDrawn, isLoading, mayBeSlow, start } of cache.values()) {
+        if (data === undefined || !isDrawn || !isLoading || mayBeSlow) continue;
+        if (performance.now() - start > OVERDUE_MS) return true;
+    }
+    return false;
+}
+
+// Stops loading what was not drawn since the last call.
+export function stopUndrawn() {
+    for (const entry of cache.values()) {
+        if (entry.isLoading && !entry.isDrawn) entry.controller.abort();
+        entry.isDrawn = false;
+    }
+}
+
 export function dropUnused() {
     for (const [key, entry] of cache) {
         if (entry.usedAt < performance.now() - UNUSED_MS) cache.delete(key);
@@ -112,7 +140,7 @@ export function invalidate() {
 
 export function resetSession() {
     cache.clear();
-    Object.assign(session, { node: 0, rights: null });
+    Object.assign(session, { node: chosenNode(), rights: null });
 }
 
 function allows(rights, verb, name) {

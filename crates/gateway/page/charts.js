@@ -2,7 +2,7 @@
 // the Content Security Policy forbids the `style` attribute.
 
 import { html, svg } from "./dom.js";
-import { clock, count, duration, number } from "./format.js";
+import { clock, count, duration, number, taskState } from "./format.js";
 import { taskHref } from "./route.js";
 import { badge, prose, quiet } from "./widgets.js";
 import { STATES, openOf, totalOf } from "./work.js";
@@ -166,7 +166,11 @@ export function timeline(queue, { now_ms, age, attempts }) {
                 width: percent(Math.max(0.003, (to - from) / span)),
                 onclick: () => (location.hash = taskHref(queue, task)),
             },
-            svg("title", {}, `${task}, attempt ${attempt}: ${state}, ${duration(to - from)}`),
+            svg(
+                "title",
+                {},
+                `${task}, attempt ${attempt}: ${taskState(state)}, ${duration(to - from)}`,
+            ),
         );
     const workers = [...new Set(all.map((it) => it.worker))].sort();
     const row = (worker) => {

@@ -24,7 +24,8 @@ import {
 const MAX_ROWS = 100;
 const IN_BYTES = ["outbox", "inbox", "files", "disk", "tasks", "finished_tasks"];
 
-export const useUsage = (node) => useGet(`usage/${encode(node)}`, {}, { every: 5000 });
+export const useUsage = (node) =>
+    useGet(`usage/${encode(node)}`, {}, { every: 5000, mayBeSlow: true });
 
 function useMachines() {
     const [status, peers] = [useStatus(), useGet("nodes", {}, { every: 3000 })];
@@ -43,13 +44,16 @@ function useMachines() {
         state: "here",
         isOwn: true,
     };
-    const asleep = new Map(others.map((other) => [other.name, other.asleep_s]));
+    // The two answers are of different moments, so the state and its time come from the same one.
+    const presence = new Map(
+        others.map(({ name, state, asleep_s }) => [name, { state, asleep_s }]),
+    );
     const all = peers.data
         .sort((a, b) => a.name.localeCompare(b.name))
         .map((peer) => ({
             ...peer,
             addresses: [peer.address].filter(Boolean),
-            asleep_s: asleep.get(peer.name),
+            ...presence.get(peer.name),
         }));
     const copiesOf = (machine) =>
         copies.flatMap((of) => {
@@ -65,7 +69,8 @@ const stateOf = ({ frozen, state }) =>
 
 function lastContact({ state, asleep_s }) {
     if (state === "here") return "now";
-    return asleep_s == null ? "before this node started" : `${duration(asleep_s * 1000)} ago`;
+    if (asleep_s == null) return "unknown";
+    return `${duration(Math.max(1, asleep_s) * 1000)} ago`;
 }
 
 const describe = (machine) => ({

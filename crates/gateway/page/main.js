@@ -3,10 +3,13 @@
 import { agentsView } from "./agents.js";
 import {
     awaitsFirstAnswer,
+    chosenNode,
     dropUnused,
+    isOverdue,
     isReadOnly,
     resetSession,
     session,
+    stopUndrawn,
     useGet,
     useStatus,
 } from "./api.js";
@@ -37,6 +40,7 @@ const NO_TOKEN = "This tab has no valid token. Open the address that `knhk-mesh 
 const UNREACHABLE =
     "The node does not answer, so this may be out of date. If it has stopped, `knhk-mesh up` starts " +
     "it. After a restart it has a new address, which `knhk-mesh page` prints.";
+const OVERDUE = "The node takes long to answer, so this may be out of date.";
 
 let isPaused = false;
 let isScheduled = false;
@@ -45,9 +49,10 @@ let shownCause;
 
 // Removes the token from the address bar, where a screenshot would show it.
 function takeToken() {
-    const token = new URLSearchParams(location.hash.slice(1)).get("token");
+    const { token, node = 0 } = Object.fromEntries(new URLSearchParams(location.hash.slice(1)));
     if (!token) return;
     sessionStorage.setItem("token", token);
+    sessionStorage.setItem("node", node);
     history.replaceState(null, "", location.pathname + (sessionStorage.wanted ?? ""));
     sessionStorage.removeItem("wanted");
     resetSession();
@@ -63,9 +68,11 @@ function content() {
     }
     const rights = useGet("rights", {}, { version: true, unchanged: 60_000, every: 500 });
     session.rights = rights.data;
-    // In `knhk-mesh dev`, the first node may have been killed.
+    // In `knhk-mesh dev`, the chosen node may have been killed.
     const needsPicture =
-        rights.data?.faults || rights.error?.code === "unreachable" || session.node > 0;
+        rights.data?.faults ||
+        rights.error?.code === "unreachable" ||
+        session.node !== chosenNode();
     if (needsPicture) usePicture();
     if (!rights.data) return [loaded(rights), []];
     if (!location.hash && rights.data.faults) history.replaceState(null, "", href(["network"]));
@@ -74,7 +81,8 @@ function content() {
     const view = views[Math.max(0, Math.min(route.parts.length, views.length) - 1)];
     if (view !== messagesView) stopListening();
     const picture = view === networkView ? usePicture().data : null;
-    const node = picture ?? useStatus().data;
+    // The picture is always that of the first node that runs.
+    const node = picture?.viewer_number === session.node ? picture : useStatus().data;
     // The picture of the network has no list of warnings.
     const warnings =
         node?.warnings?.map((it) => it.message) ?? node?.copies?.map((it) => it.warning) ?? [];
@@ -98,12 +106,19 @@ function content() {
 
 function draw() {
     isScheduled = false;
-    if (isPaused || document.hidden) return stopListening();
+    if (isPaused || document.hidden) {
+        stopListening();
+        stopUndrawn();
+        return;
+    }
+
     const [view, problems] = content();
     const isReturning = followHistory();
     const { parts } = currentRoute();
     const path = parts.join("/");
-    const isStale = !session.isReachable && Boolean(sessionStorage.token);
+    const isUnreachable = !session.isReachable && Boolean(sessionStorage.token);
+    const isStale = isUnreachable || isOverdue();
+    if (isStale) problems.unshift(OVERDUE);
     fill(
         "nav",
         [...SECTIONS].map(([name, { title }]) =>
@@ -116,10 +131,11 @@ function draw() {
     );
     fill(
         "problems",
-        (isStale ? [UNREACHABLE] : problems).map((text) => prose(text, "warning")),
+        (isUnreachable ? [UNREACHABLE] : problems).map((text) => prose(text, "warning")),
     );
     fill("view", html("div", { class: isStale ? "stack stale" : "stack", "data-key": path }, view));
     drawNetwork();
+    stopUndrawn();
     dropUnused();
     const title = document.querySelector("h1");
     document.title = `${title?.textContent ?? "Connecting"} · knhk-mesh`;

@@ -1,7 +1,7 @@
 // The picture of the network with its tables, and the faults of `knhk-mesh dev`.
 
 import { run } from "./actions.js";
-import { post, request, session, useGet } from "./api.js";
+import { chosenNode, invalidate, post, request, session, useGet } from "./api.js";
 import { $, html, svg } from "./dom.js";
 import { count, isIndirect, number, pathOf, sentence, some, sum, words } from "./format.js";
 import { draw, replay } from "./picture.js";
@@ -26,11 +26,19 @@ const choose = (chosen) => replaceQuery({ chosen });
 const badges = (counts) =>
     Object.entries(counts).map(([state, n]) => badge(state, `${number(n)} ${words(state)}`));
 
-// In `knhk-mesh dev`, all views ask the node that the picture names, which is one that runs.
+// In `knhk-mesh dev`, all views ask the chosen node. While that is killed, they ask the node that
+// the picture names, which is one that runs.
 export function usePicture() {
     const found = useGet("picture", {}, { every: picture?.refresh_ms ?? 400, isCheap: true });
     picture = found.data;
-    if (picture) session.node = picture.viewer_number;
+    if (!picture) return found;
+
+    const isKilled = picture.faults?.killed.includes(chosenNode());
+    const node = isKilled ? picture.viewer_number : chosenNode();
+    if (node !== session.node) {
+        session.node = node;
+        invalidate();
+    }
     return found;
 }
 
@@ -85,7 +93,7 @@ function whom(random) {
 function drills() {
     const control = (id, text, act) =>
         html("button", { id, onclick: () => run(() => act().then(() => "")) }, text);
-    const sender = () => ({ node: chosenAmong(picture.nodes)?.number ?? picture.viewer_number });
+    const sender = () => ({ node: chosenAmong(picture.nodes)?.number ?? session.node });
     return html(
         "span",
         { id: "drills" },

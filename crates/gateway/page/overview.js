@@ -4,7 +4,10 @@ import { addButton } from "./actions.js";
 import { encode, useGet, useStatus } from "./api.js";
 import { progressBar, sparkline } from "./charts.js";
 import { html } from "./dom.js";
-import { clip, count, duration, number, plain } from "./format.js";
+import { useFailures } from "./failures.js";
+import { clip, count, duration, number, plain, taskState } from "./format.js";
+import { usePace } from "./pace.js";
+import { questionWarning } from "./questions.js";
 import { changedHref, queueHref, taskHref } from "./route.js";
 import {
     actions,
@@ -23,17 +26,15 @@ import {
 } from "./widgets.js";
 import {
     STATES,
-    bodyPreview,
+    errorPreview,
     keyOf,
     obstaclesOf,
     openOf,
-    outcomePreview,
-    paceOf,
     totalOf,
     useActivity,
     useAudited,
+    useBodyPreview,
     useBothScopes,
-    useFailures,
     useWorkers,
     versionOf,
 } from "./work.js";
@@ -64,24 +65,28 @@ const firstSteps = () =>
 
 function queueRow(queue, workers) {
     const [{ data: activity }, { data: failures }] = [useActivity(queue), useFailures(queue)];
-    const { rate, left } = paceOf(queue, activity);
+    const { rate, left, obstacle } = usePace(queue, activity, workers);
     const [total, open] = [totalOf(queue), openOf(queue)];
     const counts = STATES.filter((state) => queue[state]).map((state) =>
-        link(queueHref(queue, { state }), badge(state, `${number(queue[state])} ${state}`)),
+        link(
+            queueHref(queue, { state }),
+            badge(state, `${number(queue[state])} ${taskState(state)}`),
+        ),
     );
-    const failure = ({ cause, count: n, example }) =>
+    const failure = ({ cause, codes, count: n, example, remark }) =>
         html(
             "p",
             { class: "failure" },
             quiet(`${number(n)} ×`),
             link(
-                queueHref(queue, { state: "failed", cause }),
+                queueHref(queue, { state: "failed", cause, codes }),
                 mono(clip(plain(example), 200) || "(no error)"),
+                remark && quiet(` ${remark}`),
             ),
         );
-    const pace = left
-        ? [bold(`${left} left`), quiet(rate)]
-        : quiet(open ? "no estimate yet" : "finished");
+    const outlook = left
+        ? bold(`${left} left`)
+        : quiet(obstacle ?? (open ? "no estimate yet" : "finished"));
     return html(
         "article",
         { class: "queue", "data-key": keyOf(queue) },
@@ -90,7 +95,7 @@ function queueRow(queue, workers) {
             { class: "head" },
             html("h3", {}, link(queueHref(queue), queue.name)),
             quiet(`${number(total - open)} of ${count(total, "task")}`, queue.scope && " · region"),
-            html("p", { class: "pace" }, pace),
+            html("p", { class: "pace" }, outlook, rate && quiet(rate)),
         ),
         activity && sparkline(activity),
         progressBar(queue),
@@ -98,6 +103,7 @@ function queueRow(queue, workers) {
         queue.unchecked > 1000 &&
             quiet(`The signatures of ${count(queue.unchecked, "result")} are not checked yet.`),
         failures?.slice(0, 2).map(failure),
+        questionWarning(queue),
         obstaclesOf(queue, workers).map((text) => prose(text, "warning")),
     );
 }
@@ -130,7 +136,7 @@ function runningRows(queue, workers) {
                 ? badge("waiting", `${holder} (offline)`)
                 : badge("held", holder),
             link(taskHref(queue, task.id), `${queue.name}/${task.id}`),
-            mono(task.rejected ? outcomePreview(task) : bodyPreview(task)),
+            mono(task.rejected ? errorPreview(task) : useBodyPreview(queue, task)),
             `${task.attempts} of ${task.max_attempts}`,
             attempt ? duration(Math.max(1000, runningMs)) : quiet("–"),
         ];
@@ -148,8 +154,9 @@ export function overview({ query }) {
     const [shown, to] = [queues.slice(from, from + QUEUES_PER_PAGE), from + QUEUES_PER_PAGE];
     const all = (state) => queues.reduce((sum, queue) => sum + queue[state], 0);
     const figure = (state) => html("span", { class: all(state) ? state : "" }, number(all(state)));
-    const busy = queues.filter((queue) => queue.held).slice(0, QUEUES_PER_PAGE);
-    const running = busy.flatMap((queue) => runningRows(queue, workers));
+    const busy = queues.filter((queue) => queue.held);
+    const running = busy.slice(0, QUEUES_PER_PAGE).flatMap((queue) => runningRows(queue, workers));
+    const isCut = all("held") > MAX_RUNNING || busy.length > QUEUES_PER_PAGE;
     const here = status && 1 + status.others.filter((other) => other.state === "here").length;
     return [
         heading([], "Work", actions(addButton())),
@@ -191,7 +198,7 @@ export function overview({ query }) {
             card(
                 "running",
                 "Running now",
-                all("held") > MAX_RUNNING && quiet(`${running.length} of ${number(all("held"))}`),
+                isCut && quiet(`${running.length} of ${number(all("held"))}`),
                 table(
                     ["Worker", "Task", "Body", "Attempt", "Running for"],
                     running,

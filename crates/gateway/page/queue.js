@@ -1,11 +1,15 @@
 // One queue: its progress, its last hour, its failures, and its tasks.
 
 import { addButton, retryAllButton, taskButton } from "./actions.js";
-import { encode, get, refreshWhen, use, useGet } from "./api.js";
+import { encode, refreshWhen, useGet } from "./api.js";
 import { hourChart, progressBar, timeline } from "./charts.js";
 import { html } from "./dom.js";
-import { count, number, plain } from "./format.js";
+import { useFailures } from "./failures.js";
+import { clip, clock, count, number, plain, size, taskState } from "./format.js";
+import { usePace } from "./pace.js";
+import { questionCard, useSubtaskQuestions } from "./questions.js";
 import { changedHref, href, replaceQuery, taskHref } from "./route.js";
+import { MAX_READ_BYTES, PAGE_SIZE, useFound } from "./search.js";
 import {
     actions,
     badge,
@@ -20,64 +24,49 @@ import {
     quiet,
     searchBox,
     table,
+    taskBadge,
 } from "./widgets.js";
 import {
-    bodyPreview,
-    keyOf,
+    errorPreview,
     obstaclesOf,
     openOf,
-    outcomePreview,
-    paceOf,
     totalOf,
     useActivity,
     useAudited,
-    useFailures,
+    useBodyPreview,
+    useResultPreview,
     useWorkers,
-    versionOf,
+    waitOf,
 } from "./work.js";
 
-const PAGE_SIZE = 25;
-// After this many steps, a search shows what it has, and offers the rest as its next page.
-const MAX_STEPS = 32;
 const TYPING_MS = 200;
 
 let typedAt = 0;
 let lastFound = {};
 
-async function find(queue, filter) {
-    const found = { tasks: [], next: filter.after ?? 0 };
-    for (let step = 0; step < MAX_STEPS && !document.hidden; step += 1) {
-        const query = { ...filter, after: found.next, limit: PAGE_SIZE - found.tasks.length };
-        const { tasks, next } = await get(`search/${encode(queue.name)}`, query);
-        found.tasks.push(...tasks);
-        found.next = next;
-        if (next === null || found.tasks.length >= PAGE_SIZE) break;
-    }
-    return found;
-}
-
 // While somebody types, the last result stays.
-function useFound(queue, filter) {
-    if (performance.now() < typedAt + TYPING_MS) return lastFound;
-    const options = { version: versionOf(queue), unchanged: 10_000 };
-    lastFound = use(JSON.stringify([keyOf(queue), filter]), () => find(queue, filter), options);
+function useSearch(queue, filter) {
+    if (performance.now() >= typedAt + TYPING_MS) lastFound = useFound(queue, filter);
     return lastFound;
 }
 
 function type(text) {
     typedAt = performance.now();
-    replaceQuery({ text, after: null });
+    replaceQuery({ text, everything: null, after: null });
 }
+
+// The address of the same view with another filter, which begins at its first page.
+const filterHref = (changes) => changedHref({ cause: null, codes: null, after: null, ...changes });
 
 function stateTabs(queue, chosen) {
     const tab = (state) =>
         html(
             "a",
             {
-                href: changedHref({ state, cause: null, after: null }),
+                href: filterHref({ state }),
                 "aria-current": state === chosen && "true",
             },
-            state === "held" ? "running" : (state ?? "all"),
+            taskState(state ?? "all"),
             " ",
             bold(number(state ? queue[state] : totalOf(queue))),
         );
@@ -85,26 +74,69 @@ function stateTabs(queue, chosen) {
     return html("nav", { class: "tabs", "aria-label": "State" }, states.map(tab));
 }
 
-function taskTable(queue, { tasks, next }, { state, text, cause, after }) {
+function stateCell(queue, task) {
+    const wait = waitOf(queue, task);
+    return [taskBadge(task.state), wait && html("div", { class: "quiet" }, " for ", wait)];
+}
+
+function outcomeCell(queue, task, subtaskQuestions) {
+    if (task.state === "done") return mono(useResultPreview(queue, task));
+    if (task.question) return mono(clip(`asks: ${plain(task.question)}`, 240));
+
+    const asked = subtaskQuestions?.find(({ ancestor }) => ancestor === task.id);
+    if (asked) return mono(clip(`a subtask asks: ${plain(asked.question)}`, 240));
+    if (!task.error) return null;
+
+    const isEarlier = task.state !== "failed" && !task.rejected;
+    return [
+        isEarlier && quiet("last error: "),
+        html("span", { class: "mono error" }, errorPreview(task)),
+    ];
+}
+
+// Says what a search has left out, so that a partial answer does not look complete.
+function searchNote({ files, startedMs }, coverage, { everything }) {
+    if (coverage === "growing") return "Still searching keys, questions, replies and long texts…";
+    const offer = link(changedHref({ everything: 1, after: null }), "Search everything");
+    if (coverage === "short") {
+        const leftOut = "keys, questions, replies, and bodies and results above 4 KiB";
+        return [`In a queue of this size, the search leaves out ${leftOut}. `, offer];
+    }
+
+    const outcomes = [...files.values()];
+    const unreadable = outcomes.filter((outcome) => outcome === "unreadable").length;
+    const cut = outcomes.filter((outcome) => outcome === "cut").length;
+    const note = [];
+    if (everything) note.push(`This is the result of ${clock(startedMs)}. `);
+    if (unreadable > 0) note.push(`${count(unreadable, "long text")} could not be read. `);
+    if (cut > 0) {
+        const part = `only the first ${size(MAX_READ_BYTES)}`;
+        note.push(`Of ${count(cut, "long text")}, the search has read ${part}. `, offer);
+    }
+    return note.length > 0 ? note : null;
+}
+
+function taskTable(queue, found, coverage, filter) {
+    const [{ tasks, next }, { state, text, cause, after }] = [found, filter];
     // The voters have the rejected results among the done tasks.
     const isFirstOfFailed = state === "failed" && !text && !cause && !after;
     const rejected = isFirstOfFailed ? [...queue.rejected.values()].slice(0, PAGE_SIZE) : [];
+    const subtaskQuestions = useSubtaskQuestions(queue);
     const row = (task) => [
         link(taskHref(queue, task.id), task.id),
-        task.state === "held" ? badge("held", "running") : badge(task.state),
-        mono(bodyPreview(task)),
-        html(
-            "span",
-            { class: task.state === "done" ? "mono" : "mono error" },
-            outcomePreview(task),
-        ),
+        stateCell(queue, task),
+        mono(useBodyPreview(queue, task)),
+        outcomeCell(queue, task, subtaskQuestions),
         task.holder,
         taskButton(queue, task),
     ];
     const rows = [...rejected, ...tasks.filter((task) => !state || task.state === state)].map(row);
-    const ifEmpty =
-        next === null ? "No task matches." : "No match so far. The next page searches on.";
+
+    const note = text && searchNote(found, coverage, filter);
+    let ifEmpty = note ? "No match in what was searched." : "No task matches.";
+    if (next !== null) ifEmpty = "No match so far. The next page searches on.";
     return [
+        note && html("p", { id: "search-note", class: "filter" }, note),
         table(["Task", "State", "Body", "Result or error", "Worker", "Action"], rows, ifEmpty),
         (after || next !== null) &&
             html(
@@ -120,12 +152,13 @@ function taskTable(queue, { tasks, next }, { state, text, cause, after }) {
 
 function failureTable(queue, groups) {
     const row = (group) => ({
-        key: group.cause,
+        key: `${group.cause} ${group.codes}`,
         cells: [
             badge("failed", number(group.count)),
             link(
-                changedHref({ state: "failed", cause: group.cause, text: null, after: null }),
+                filterHref({ state: "failed", cause: group.cause, codes: group.codes, text: null }),
                 mono(plain(group.example) || "(no error)"),
+                group.remark && quiet(` ${group.remark}`),
             ),
             link(taskHref(queue, group.task), group.task),
             retryAllButton(queue, group),
@@ -138,15 +171,13 @@ function failureTable(queue, groups) {
             html(
                 "p",
                 { class: "footer" },
-                link(
-                    changedHref({ state: "failed", cause: null, after: null }),
-                    `${number(rest)} more`,
-                ),
+                link(filterHref({ state: "failed" }), `${number(rest)} more`),
             ),
     ];
 }
 
-export function queueView({ parts: [, name], query: { scope, state, text, cause, after } }) {
+export function queueView({ parts: [, name], query }) {
+    const { scope, state, text, everything, cause, codes, after } = query;
     const counted = useGet(`queues/${encode(name)}`, { scope }, { every: 1000 });
     const head = heading(
         [link(href([]), "Work")],
@@ -156,15 +187,22 @@ export function queueView({ parts: [, name], query: { scope, state, text, cause,
     );
     if (!counted.data || counted.error) return [head, loaded(counted)];
     const unfinished = openOf(counted.data);
-    if (unfinished > 0) refreshWhen(counted, `queues/${encode(name)}`, { scope, unfinished });
+    // As a text, because a parameter of 0 would be left out.
+    const questions = String(counted.data.questions ?? 0);
+    if (unfinished > 0) {
+        refreshWhen(counted, `queues/${encode(name)}`, { scope, unfinished, questions });
+    }
+
     const [queue] = useAudited([{ ...counted.data, scope }]);
     const [activity, failures] = [useActivity(queue), useFailures(queue)];
     const workers = useWorkers();
-    const { rate, left } = paceOf(queue, activity.data);
-    const [total, filter] = [totalOf(queue), { scope, state, text, cause, after }];
+    const { rate, left, obstacle } = usePace(queue, activity.data, workers);
+    const [total, filter] = [totalOf(queue), { state, text, everything, cause, codes, after }];
+    const search = useSearch(queue, filter);
     return [
         head,
-        obstaclesOf(queue, workers).map((obstacle) => prose(obstacle, "warning")),
+        obstaclesOf(queue, workers).map((warning) => prose(warning, "warning")),
+        questionCard(queue),
         html(
             "section",
             { id: "progress", class: "card content", "aria-label": "Progress" },
@@ -174,7 +212,7 @@ export function queueView({ parts: [, name], query: { scope, state, text, cause,
                     Running: number(queue.held),
                     Failed: number(queue.failed),
                     Rate: rate ?? "–",
-                    "Time left": left ?? "–",
+                    "Time left": left ?? obstacle ?? "–",
                     Forgotten: queue.forgotten && number(queue.forgotten),
                 },
                 "facts large",
@@ -204,20 +242,17 @@ export function queueView({ parts: [, name], query: { scope, state, text, cause,
         card(
             "tasks",
             "Tasks",
-            [
-                stateTabs(queue, state),
-                searchBox("search", "Search id, body, result, error", text, type),
-            ],
+            [stateTabs(queue, state), searchBox("search", "Search the tasks", text, type)],
             cause &&
                 html(
                     "p",
                     { class: "filter" },
                     "Error: ",
                     mono(plain(cause)),
-                    " ",
-                    link(changedHref({ cause: null, after: null }), "Show all errors"),
+                    codes ? [", code ", mono(codes), " "] : " ",
+                    link(filterHref({}), "Show all errors"),
                 ),
-            loaded(useFound(queue, filter), (found) => taskTable(queue, found, filter)),
+            loaded(search, (found) => taskTable(queue, found, search.coverage, filter)),
         ),
     ];
 }

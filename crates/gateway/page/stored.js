@@ -1,31 +1,67 @@
 // The keys and the files of a scope.
 
-import { useGet } from "./api.js";
-import { address, clip, count, date, number, preview, size } from "./format.js";
-import { replaceQuery } from "./route.js";
+import { expandable, openDialog } from "./actions.js";
+import { request, use } from "./api.js";
+import { fill, html } from "./dom.js";
+import { address, count, date, exact, number, sentence, size, some } from "./format.js";
+import { MAX_BYTES, payload, readStart, savingHint } from "./payloads.js";
+import { changedHref, replaceQuery, withQuery } from "./route.js";
 import {
     actions,
     bold,
+    button,
     card,
     heading,
+    link,
     loaded,
     mono,
+    prose,
     quiet,
     searchBox,
     select,
     table,
 } from "./widgets.js";
 
-// Limit on the rows of each list. One extra is fetched, to learn whether there are more.
-const MAX_ROWS = 50;
+const PAGE_SIZE = 50;
+const MAX_VALUE_LENGTH = 160;
+const NUMBER_TYPES = ["counter", "max", "min"];
 
-const text = (data) => preview(data, 80);
+const text = (data) => (typeof data === "string" ? data : `(base64) ${data.base64}`);
 const author = ({ agent, author: id, author_name }) =>
     address(agent, author_name ?? id?.slice(0, 8) ?? "");
 
-function valueOf({ value }) {
-    if (typeof value === "number") return number(value);
-    return Array.isArray(value) ? clip(value.slice(0, 40).map(text).join(", "), 80) : text(value);
+// Keeps the digits of a value, because a JavaScript number is exact only up to 2^53.
+const withDigits = (name, value, context) =>
+    name === "value" && typeof value === "number" ? context.source : value;
+
+// `next` is the `after` of the next page, if there is one.
+async function readPage(path, query) {
+    const response = await request(path, query);
+    const next = /[?&]after=([^>]*)>/.exec(response.headers.get("Link") ?? "")?.[0].slice(1, -1);
+    return {
+        items: JSON.parse(await response.text(), withDigits),
+        next: new URLSearchParams(next).get("after"),
+    };
+}
+
+function valueOf({ key, type, value }) {
+    if (NUMBER_TYPES.includes(type)) return mono(number(BigInt(value)));
+    const whole = Array.isArray(value) ? value.map(text).join("\n") : text(value);
+    return expandable(text(key), whole, MAX_VALUE_LENGTH);
+}
+
+async function openFile(scope, { name, hash }) {
+    const content = html("div", { id: "file" }, prose("Loading…", "empty"));
+    openDialog(name, [content, html("p", {}, savingHint(scope, { name }))]);
+
+    let shown;
+    try {
+        shown = payload("Content", await readStart(scope, { name, hash }, MAX_BYTES));
+    } catch (error) {
+        shown = prose(sentence(error.message), "empty");
+    }
+    // Another dialog may have been opened meanwhile.
+    if (content.isConnected) fill("file", shown);
 }
 
 const KEYS = {
@@ -34,8 +70,8 @@ const KEYS = {
     noun: "key",
     titles: ["Key", "Value", "Type", "Author", "Written"],
     row: (key) => [
-        bold(text(key.key)),
-        mono(valueOf(key)),
+        bold(exact(text(key.key))),
+        valueOf(key),
         quiet(key.type === "lww" ? "value" : key.type),
         author(key),
         key.at_ms ? quiet(date(key.at_ms)) : null,
@@ -47,46 +83,63 @@ const FILES = {
     path: "files",
     title: "Files",
     noun: "file",
-    titles: ["Name", "Size", "Copies", "Author", "Written", "Expires"],
-    row: (file) => [
-        bold(text(file.name)),
+    titles: ["Name", "Size", "Copies", "Author", "Written", "Expires", "Action"],
+    row: (file, scope) => [
+        bold(exact(file.name)),
         size(file.size),
-        clip(file.holders.join(", "), 80) || "none",
+        some(file.holders, 6) || "none",
         author(file),
         quiet(date(file.at_ms)),
         quiet(file.expires_ms ? date(file.expires_ms) : "never"),
+        button("Open", () => openFile(scope, file)),
     ],
     ifEmpty: "No files. `knhk-mesh file put NAME PATH` stores one.",
 };
 
-export function storedView({ query: { prefix, scope = "mesh" } }) {
-    const list = ({ path, title, noun, titles, row, ifEmpty }) => {
-        const found = useGet(path, { prefix, scope, limit: MAX_ROWS + 1 });
-        const length = found.data?.length;
-        const amount =
-            length > MAX_ROWS ? `the first ${MAX_ROWS}` : length > 0 && count(length, noun);
-        const none = prefix ? `No ${noun} begins like this.` : ifEmpty;
-        return card(
-            path,
-            title,
-            quiet(amount),
-            loaded(found, (all) => table(titles, all.slice(0, MAX_ROWS).map(row), none)),
-        );
-    };
+// Each list has its own parameter for its page in the address.
+function listCard({ path, title, noun, titles, row, ifEmpty }, scope, route) {
+    const parameter = `${path}_after`;
+    const query = { prefix: route.prefix, scope, limit: PAGE_SIZE, after: route[parameter] };
+    const found = use(withQuery(path, query), () => readPage(path, query));
+    const { items = [], next } = found.data ?? {};
+    const hasPages = Boolean(query.after || next);
+    const amount = count(items.length, noun) + (hasPages ? " on this page" : "");
+    const none = query.prefix ? `No ${noun} begins like this.` : ifEmpty;
+    const rows = items.map((item) => row(item, scope));
+
+    return card(
+        path,
+        title,
+        items.length > 0 && quiet(amount),
+        loaded(found, () => table(titles, rows, query.after ? `No further ${noun}.` : none)),
+        hasPages &&
+            html(
+                "div",
+                { class: "footer" },
+                actions(
+                    query.after && link(changedHref({ [parameter]: null }), "First page"),
+                    next && link(changedHref({ [parameter]: next }), "Next page"),
+                ),
+            ),
+    );
+}
+
+const search = (changes) => replaceQuery({ ...changes, keys_after: null, files_after: null });
+
+export function storedView({ query }) {
+    const { prefix, scope = "mesh" } = query;
     const scopes = { mesh: "mesh", region: "region" };
     return [
         heading(
             [],
             "Data",
             actions(
-                searchBox("prefix", "Search by prefix", prefix, (it) =>
-                    replaceQuery({ prefix: it }),
-                ),
+                searchBox("prefix", "Search by prefix", prefix, (it) => search({ prefix: it })),
                 select("scope", "Scope of keys and files", scopes, scope, (it) =>
-                    replaceQuery({ scope: it }),
+                    search({ scope: it }),
                 ),
             ),
         ),
-        [KEYS, FILES].map(list),
+        [KEYS, FILES].map((list) => listCard(list, scope, query)),
     ];
 }

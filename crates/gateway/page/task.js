@@ -1,9 +1,23 @@
 // One task: its body, its attempts with their output, and its result or its branch.
 
 import { replyButton, taskButton } from "./actions.js";
-import { encode, get, refreshWhen, request, use, useGet } from "./api.js";
+import { encode, get, refreshWhen, use, useGet } from "./api.js";
 import { html } from "./dom.js";
-import { bytesOf, count, date, decode, duration, lastLine, plain, size } from "./format.js";
+import {
+    bytesOf,
+    clip,
+    count,
+    date,
+    decode,
+    decodePart,
+    duration,
+    exact,
+    join,
+    mainLine,
+    plain,
+} from "./format.js";
+import { MAX_BYTES, payload, savingHint, useStart } from "./payloads.js";
+import { questionTable } from "./questions.js";
 import { changedHref, href, queueHref, taskHref } from "./route.js";
 import {
     actions,
@@ -18,72 +32,26 @@ import {
     prose,
     quiet,
     table,
+    taskBadge,
 } from "./widgets.js";
-import { GIT_RESULT, gitTaskOf, parseMarked, textOf } from "./work.js";
+import { GIT_RESULT, fileOf, gitTaskOf, parseMarked, textOf, waitOf } from "./work.js";
 
-// How much of a body, a result or an output is shown. The head and the diff of a branch fit.
-const MAX_BYTES = 128 << 10;
 const MAX_DIFF_LINES = 3000;
 const STREAMS = { stdout: "Standard output", stderr: "Standard error" };
 
-const WAITS_FOR = {
-    delay: "its delay",
-    retry: "its next attempt",
-    input: "a reply",
-    throttle: "the throttle of its queue",
-    subtasks: "its subtasks",
-};
-
 const SUBTASK_COUNTS = { failed: "failed or cancelled", unfinished: "unfinished", done: "done" };
 
-const join = (a, b) => {
-    const both = new Uint8Array(a.length + b.length);
-    both.set(a);
-    both.set(b, a.length);
-    return both;
-};
-
-async function readStart(file, query) {
-    const response = await request(`files/${encode(file)}`, query);
-    const reader = response.body.getReader();
-    let bytes = new Uint8Array();
-    while (bytes.length < MAX_BYTES) {
-        const { value, done } = await reader.read();
-        if (done) break;
-        bytes = join(bytes, value);
-    }
-    await reader.cancel();
-    return {
-        bytes: bytes.slice(0, MAX_BYTES),
-        length: Number(response.headers.get("Content-Length")),
-    };
+// `part` is `body` or `result`. `data` is its content, unless a file has that.
+function usePayload({ scope }, task, part, data) {
+    const file = fileOf(task, part);
+    if (file) return useStart(scope, file, MAX_BYTES);
+    const bytes = bytesOf(data ?? "");
+    return { data: { bytes, length: bytes.length } };
 }
 
-// `part` is `body` or `result`. With the hash, the node refuses a file that was replaced.
-function usePayload({ scope }, task, part) {
-    const [file, hash] = [task[`${part}_file`], task[`${part}_hash`]];
-    if (!file) return { data: { bytes: bytesOf(task[part] ?? ""), length: 0 } };
-    const options = { version: file, unchanged: Infinity };
-    return use(`file ${scope} ${hash} ${file}`, () => readStart(file, { scope, hash }), options);
-}
-
-function payload(label, { bytes, length }, file) {
-    if (bytes.length === 0) return prose("Empty.", "empty");
-    const rest = file ? ` All of it is in the file ${file}.` : "";
-    if (bytes.includes(0)) {
-        return html(
-            "p",
-            { class: "empty" },
-            `${size(length || bytes.length)} that are not text.${rest}`,
-        );
-    }
-    return html(
-        "div",
-        { class: "content" },
-        block(label, plain(decode(bytes))),
-        length > bytes.length &&
-            quiet(`The first ${size(bytes.length)} of ${size(length)}.${rest}`),
-    );
+function hintFor({ scope }, task, part) {
+    const file = fileOf(task, part);
+    return file && savingHint(scope, file);
 }
 
 function diffLines(diff) {
@@ -99,7 +67,7 @@ function diffLines(diff) {
 
 function result(queue, task, content) {
     const git = gitTaskOf(task) && parseMarked(decode(content.bytes), GIT_RESULT);
-    if (!git) return payload("Result", content, task.result_file);
+    if (!git) return payload("Result", content, hintFor(queue, task, "result"));
     const amount = (value) => (Number.isSafeInteger(value) ? value : 0);
     const start = content.bytes.indexOf(10) + 1;
     const diff = decode(content.bytes.slice(start, start + amount(git.diff_bytes))).trimEnd();
@@ -140,7 +108,7 @@ async function readLog(path, query, known) {
 const isWorthShowing = (bytes) => bytes.length > 0 && !decode(bytes).startsWith(GIT_RESULT);
 
 function output({ scope }, path, { fence, end }) {
-    const options = { every: 1000, ...(end && { version: end, unchanged: 5000 }) };
+    const options = { every: 1000, mayBeSlow: true, ...(end && { version: end, unchanged: 5000 }) };
     const load = (known) =>
         known?.ended ? known : readLog(`logs/${path}`, { scope, fence }, known);
     return loaded(use(`log ${scope} ${path} ${fence}`, load, options), (log) => {
@@ -156,38 +124,52 @@ function output({ scope }, path, { fence, end }) {
                     title,
                     log[name].end > log[name].bytes.length && quiet(" (its end)"),
                 ),
-                block(title, plain(decode(log[name].bytes)), "end"),
+                block(title, plain(decodePart(log[name].bytes)), "end"),
             ]),
         );
     });
 }
 
+// The `error` of a released attempt is no error, but says why its task went back to wait.
 function attemptTable(history, chosen) {
-    const row = ({ number, fence, worker, started_ms, duration_ms, end, error }) => ({
-        key: fence,
-        cells: [
-            html(
-                "a",
-                { href: changedHref({ fence }), "aria-current": fence === chosen?.fence && "true" },
-                `Attempt ${number}`,
-            ),
-            badge(end ?? "held", end ?? "running"),
-            worker,
-            date(started_ms),
-            duration(duration_ms),
-            mono(lastLine(error ?? "")),
-        ],
-    });
+    const row = ({ number, fence, worker, started_ms, duration_ms, end, error }) => {
+        const line = mainLine(error ?? "");
+        const reason = end === "released" && clip(plain(error ?? ""), 240);
+        return {
+            key: fence,
+            cells: [
+                html(
+                    "a",
+                    {
+                        href: changedHref({ fence }),
+                        "aria-current": fence === chosen?.fence && "true",
+                    },
+                    `Attempt ${number}`,
+                ),
+                [taskBadge(end ?? "held"), reason && html("div", { class: "quiet text" }, reason)],
+                worker,
+                date(started_ms),
+                duration(duration_ms),
+                end !== "released" && line && mono(line),
+            ],
+        };
+    };
     const titles = ["Output of", "End", "Worker", "Started", "Took", "Error"];
     return table(titles, history.map(row), "None is recorded.");
 }
 
-function replyTable(replies) {
+function replyCard(replies) {
     const row = ({ number, question, text, by }) => ({
         key: number,
-        cells: [plain(question), plain(text), by],
+        cells: [
+            html("span", { class: "text" }, plain(question)),
+            html("span", { class: "text" }, exact(text)),
+            by,
+        ],
     });
-    return table(["Question", "Reply", "By"], replies.map(row));
+    const total = replies.at(-1).number;
+    const remark = total > replies.length && quiet(`the last ${replies.length} of ${total}`);
+    return card("replies", "Replies", remark, table(["Question", "Reply", "By"], replies.map(row)));
 }
 
 function treeTable({ scope }, tree) {
@@ -201,7 +183,7 @@ function treeTable({ scope }, tree) {
                 link(taskHref({ name: queue, scope }, id), id),
             ),
             link(queueHref({ name: queue, scope }), queue),
-            badge(state),
+            taskBadge(state),
             Object.entries(SUBTASK_COUNTS)
                 .filter(([name]) => counts[name] > 0)
                 .map(([name, label]) => `${counts[name]} ${label}`)
@@ -216,22 +198,6 @@ function treeCard(queue, tree) {
     const leftOut = all - (tree.length - 1);
     const remark = leftOut > 0 && quiet(`${count(leftOut, "further subtask")} not shown`);
     return card("subtasks", "Subtasks", remark, treeTable(queue, tree));
-}
-
-function subtaskQuestionCard({ scope }, questions) {
-    const row = (asked) => {
-        const queue = { name: asked.queue, scope };
-        return {
-            key: `${asked.queue}/${asked.id}`,
-            cells: [
-                link(taskHref(queue, asked.id), asked.id),
-                html("span", { class: "text" }, plain(asked.question)),
-                replyButton(queue, asked),
-            ],
-        };
-    };
-    const rows = table(["Subtask", "Question", "Reply"], questions.map(row));
-    return card("subtask-questions", "Questions of subtasks", null, rows);
 }
 
 function parentLink({ scope }, parent) {
@@ -249,10 +215,7 @@ function details(queue, task, path, fence) {
     const uncounted = history.length - task.attempts;
     const chosen = history.find((attempt) => String(attempt.fence) === fence) ?? history.at(-1);
     const git = gitTaskOf(task);
-    const body_hash = git?.prompt_hash && textOf(git.prompt_hash);
-    const body = body_hash
-        ? usePayload(queue, { body_file: `git/prompts/${body_hash}`, body_hash }, "body")
-        : usePayload(queue, git ? { body: textOf(git.prompt) } : task, "body");
+    const body = usePayload(queue, task, "body", git ? textOf(git.prompt) : task.body);
     const blocker = /^its dependency (\S+) failed/.exec(task.error ?? "")?.[1];
     return [
         html(
@@ -270,10 +233,8 @@ function details(queue, task, path, fence) {
                 "Time limit": duration(task.limit_ms),
                 Priority: task.priority || null,
                 Weight: task.weight,
-                Key: task.key && mono(plain(task.key)),
-                "Waits for": task.key_holder
-                    ? ["the key of ", link(taskHref(queue, task.key_holder), task.key_holder)]
-                    : WAITS_FOR[task.waits_for],
+                Key: task.key && mono(exact(task.key)),
+                "Waits for": waitOf(queue, task),
                 "Ready in":
                     task.state === "waiting" && task.left_ms ? duration(task.left_ms) : null,
                 "Based on": git && mono(textOf(git.base).slice(0, 12)),
@@ -291,9 +252,15 @@ function details(queue, task, path, fence) {
                     html("p", { class: "text" }, plain(task.question)),
                 ),
             ),
-        task.subtask_questions && subtaskQuestionCard(queue, task.subtask_questions),
+        task.subtask_questions &&
+            card(
+                "subtask-questions",
+                "Questions of subtasks",
+                null,
+                questionTable(queue, task.subtask_questions),
+            ),
         task.tree && treeCard(queue, task.tree),
-        task.replies && card("replies", "Replies", null, replyTable(task.replies)),
+        task.replies && replyCard(task.replies),
         task.error &&
             task.state !== "done" &&
             card(
@@ -307,14 +274,14 @@ function details(queue, task, path, fence) {
                 "body",
                 git ? "Prompt" : "Body",
                 null,
-                loaded(body, (it) => payload("Body", it, task.body_file)),
+                loaded(body, (it) => payload("Body", it, hintFor(queue, task, "body"))),
             ),
         task.state === "done" &&
             card(
                 "result",
                 "Result",
                 null,
-                loaded(usePayload(queue, task, "result"), (content) =>
+                loaded(usePayload(queue, task, "result", task.result), (content) =>
                     result(queue, task, content),
                 ),
             ),
@@ -339,7 +306,7 @@ export function taskView({ parts: [, name, ...rest], query: { scope, fence } }) 
         heading(
             [link(href([]), "Work"), link(queueHref(queue), name)],
             id,
-            task && [badge(task.state), actions(taskButton(queue, task, "primary"))],
+            task && [taskBadge(task.state), actions(taskButton(queue, task, "primary"))],
         ),
         loaded(found, () => details(queue, task, path, fence)),
     ];

@@ -1,7 +1,7 @@
 // The elements that all views share.
 
 import { html } from "./dom.js";
-import { sentence, words } from "./format.js";
+import { sentence, taskState, words } from "./format.js";
 
 export const quiet = (...text) => html("span", { class: "quiet" }, text);
 export const bold = (text) => html("b", {}, text);
@@ -9,6 +9,7 @@ export const mono = (text) => html("span", { class: "mono" }, text);
 export const link = (href, ...text) => html("a", { href }, text);
 export const badge = (state, text = words(state)) =>
     html("span", { class: `state ${state}` }, text);
+export const taskBadge = (state) => badge(state, taskState(state));
 export const button = (text, onclick, kind) =>
     html("button", { type: "button", class: kind, onclick, "data-key": text }, text);
 
@@ -49,7 +50,7 @@ export function table(titles, rows, ifEmpty) {
     const row = (cells) =>
         html(
             "tr",
-            { "data-key": cells.key ?? cells[0].textContent },
+            { "data-key": cells.key ?? (cells.cells ?? cells)[0].textContent },
             (cells.cells ?? cells).map((cell, i) => html("td", { "data-title": titles[i] }, cell)),
         );
     const head = html(

@@ -1,21 +1,30 @@
-// What the views of queues and tasks know about the work: counts, rates, bodies and results.
+// What the views of queues and tasks know about the work: counts, waits, bodies and results.
 
 import { encode, get, use, useGet } from "./api.js";
-import { clip, count, duration, lastLine, number, plain, preview } from "./format.js";
+import { clip, count, duration, mainLine, preview } from "./format.js";
+import { PREVIEW_LENGTH, useFilePreview } from "./payloads.js";
+import { taskHref } from "./route.js";
+import { link } from "./widgets.js";
 
 export const STATES = ["done", "failed", "cancelled", "held", "waiting"];
 // The mesh is the default scope.
 const SCOPES = [undefined, "region"];
 export const GIT_RESULT = '{"knhk_mesh_git_result":1,';
 const GIT_TASK = '{"knhk_mesh_git_task":1,';
-// Attempts before a longer gap belong to an earlier job, and do not count for the rate.
-const IDLE_MS = 30_000;
-const MAX_LISTED_ATTEMPTS = 200;
+const WAITS_FOR = new Map([
+    ["delay", "its delay"],
+    ["retry", "its next attempt"],
+    ["input", "a reply"],
+    ["throttle", "the throttle"],
+    ["subtasks", "its subtasks"],
+]);
 
 export const keyOf = ({ name, scope }) => `${scope ?? "mesh"}/${name}`;
 export const totalOf = (queue) => STATES.reduce((sum, state) => sum + queue[state], 0);
 export const openOf = (queue) => queue.waiting + queue.held;
-export const versionOf = (queue) => STATES.map((state) => queue[state]).join();
+// A task can run and wait again between two looks, which changes only the last two counts.
+export const versionOf = (queue) =>
+    [...STATES, "ready", "questions"].map((name) => queue[name]).join();
 
 // Joins the lists of both scopes.
 export function useBothScopes(path, options, query = {}) {
@@ -84,48 +93,6 @@ export function useActivity(queue) {
     return { data: data && { ...data, age: performance.now() - at }, error };
 }
 
-export function useFailures(queue) {
-    if (queue.failed === 0) return { data: [] };
-    const options = { version: queue.failed, every: 3000 };
-    return useGet(`failures/${encode(queue.name)}`, { scope: queue.scope }, options);
-}
-
-// Tasks done in a millisecond: during the last half minute, or, if those are few, since the work
-// last began.
-function rateOf({ now_ms, interval_ms, done, attempts }) {
-    const last = done.slice(-4);
-    const inLast = last.reduce((a, b) => a + b);
-    if (inLast >= attempts.length && inLast > 100) {
-        return inLast / ((3 - last.findIndex(Boolean)) * interval_ms + (now_ms % interval_ms) + 1);
-    }
-    let [start, finished] = [now_ms, 0];
-    for (const { started_ms, duration_ms, end } of attempts) {
-        if (started_ms + duration_ms < start - IDLE_MS) break;
-        start = Math.min(start, started_ms);
-        if (end === "done") finished += 1;
-    }
-    // The list is limited, so it may lack attempts that ended before its last one.
-    const oldest = attempts.at(MAX_LISTED_ATTEMPTS - 1);
-    if (oldest?.end) start = Math.max(start, oldest.started_ms + oldest.duration_ms);
-    return finished / Math.max(1, now_ms - start);
-}
-
-export function paceOf(queue, activity) {
-    const rate = activity && openOf(queue) > 0 ? rateOf(activity) : 0;
-    if (rate === 0) return {};
-    const units = [
-        [1000, "s"],
-        [60_000, "min"],
-        [3_600_000, "h"],
-    ];
-    const [ms, unit] = units.find(([length]) => rate * length >= 2) ?? units[2];
-    const left = Number((openOf(queue) / rate / 1000).toPrecision(2)) * 1000;
-    return {
-        rate: `${number(Number((rate * ms).toPrecision(2)))}/${unit}`,
-        left: duration(Math.max(1000, left > 300_000 ? Math.round(left / 60_000) * 60_000 : left)),
-    };
-}
-
 // Returns the object in the first line of `text` if that begins with `prefix`. Any member can write
 // it, so its fields may have any type.
 export function parseMarked(text, prefix) {
@@ -141,36 +108,63 @@ export const textOf = (value) =>
     typeof value === "string" ? value : (JSON.stringify(value) ?? "");
 export const gitTaskOf = (task) => parseMarked(task.body, GIT_TASK);
 
-export function bodyPreview(task) {
-    if (task.body_file) return "(in a file)";
+// The file that has the `body` or the `result` of a task, if that is not in the task itself.
+export function fileOf(task, part) {
+    const promptHash = part === "body" && gitTaskOf(task)?.prompt_hash;
+    if (promptHash) return { name: `git/prompts/${textOf(promptHash)}`, hash: textOf(promptHash) };
+
+    const name = task[`${part}_file`];
+    return name ? { name, hash: task[`${part}_hash`] } : null;
+}
+
+export function useBodyPreview({ scope }, task) {
+    if (task.body_file) return useFilePreview(scope, fileOf(task, "body"));
     const git = gitTaskOf(task);
-    return preview(git ? textOf(git.prompt) : (task.body ?? ""), 160);
+    return preview(git ? textOf(git.prompt) : (task.body ?? ""), PREVIEW_LENGTH);
 }
 
-export function outcomePreview(task) {
-    if (task.question) return clip(`asks: ${plain(task.question)}`, 240);
-    if (task.state !== "done") return clip(lastLine(task.error ?? ""), 240);
+export function useResultPreview({ scope }, task) {
     if (gitTaskOf(task) && typeof task.result !== "string") return "(open it for its branch)";
-    if (task.result_file) return "(in a file)";
+    if (task.result_file) return useFilePreview(scope, fileOf(task, "result"));
     const git = parseMarked(task.result, GIT_RESULT);
-    return preview(git ? textOf(git.message) : (task.result ?? ""), 160);
+    return preview(git ? textOf(git.message) : (task.result ?? ""), PREVIEW_LENGTH);
 }
 
-// What keeps a queue from finishing. `workers` are those of all queues, if they are known.
+export const errorPreview = (task) => clip(mainLine(task.error ?? ""), 240);
+
+// What a waiting task waits for, unless that is only a worker.
+export function waitOf(queue, task) {
+    if (task.state !== "waiting") return null;
+    if (task.key_holder) {
+        return ["the key of ", link(taskHref(queue, task.key_holder), task.key_holder)];
+    }
+    if (task.waits_for) return WAITS_FOR.get(task.waits_for) ?? task.waits_for;
+
+    // The task does not say whether its dependencies are done.
+    return task.after.length > 0 && task.fence === 0 ? "its dependencies, or a worker" : null;
+}
+
+const workersOf = (queue, workers) =>
+    workers?.filter((it) => it.queue === queue.name && it.scope === queue.scope);
+
+export const hasNoWorker = (queue, workers) =>
+    queue.ready > 0 && queue.held === 0 && workersOf(queue, workers)?.length === 0;
+
+// What keeps a queue from finishing, besides questions. `workers` are those of all queues, if they
+// are known.
 export function obstaclesOf(queue, workers) {
-    const own = workers?.filter((it) => it.queue === queue.name && it.scope === queue.scope);
-    const all = (own ?? [])
+    const all = (workersOf(queue, workers) ?? [])
         .filter((worker) => worker.paused_ms)
         .map(
             (worker) =>
                 `${worker.name} pauses for ${duration(worker.paused_ms)}: ${count(worker.failures, "attempt")} ` +
                 "failed there in a row.",
         );
+    const scope = queue.scope ? " --scope region" : "";
     const { rate, concurrency } = queue.throttle ?? {};
     if (concurrency === 0) {
-        all.push(
-            `It is paused. \`knhk-mesh task throttle ${queue.name} --concurrency off\` resumes it.`,
-        );
+        const command = `knhk-mesh task throttle ${queue.name}${scope} --concurrency off`;
+        all.push(`It is paused. \`${command}\` resumes it.`);
     } else if (queue.throttle && queue.waiting > 0) {
         const limits = [rate, concurrency && `${count(concurrency, "task")} at a time`];
         all.push(`It is throttled to ${limits.filter(Boolean).join(" and ")}.`);
@@ -179,12 +173,7 @@ export function obstaclesOf(queue, workers) {
         all.push(
             `${queue.hold.worker} has asked to retry later, so it waits for ${duration(queue.hold.left_ms)}.`,
         );
-    if (queue.questions)
-        all.push(
-            `${count(queue.questions, "task")} ${queue.questions === 1 ? "needs" : "need"} a reply.`,
-        );
-    if (queue.ready > 0 && queue.held === 0 && own?.length === 0) {
-        const scope = queue.scope ? " --scope region" : "";
+    if (hasNoWorker(queue, workers)) {
         all.push(
             `No worker serves this queue. \`knhk-mesh work ${queue.name}${scope} -- COMMAND\` starts one.`,
         );
