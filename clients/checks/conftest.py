@@ -192,7 +192,13 @@ def page(browser):
     def check_conflict(response):
         # The body is gone if the page has moved on.
         with contextlib.suppress(PlaywrightError):
-            if response.status == 409 and response.json()["error"]["code"] != "no_majority":
+            if response.status != 409:
+                return
+
+            error = response.json()["error"]
+            # In `dev`, the page asks a killed node until the picture shows that it is gone.
+            has_stopped = re.fullmatch(r"node \d+ was killed|the node stopped", error["message"])
+            if error["code"] != "no_majority" and not has_stopped:
                 errors.append(f"{response.url}: {response.text()}")
 
     page.on("console", lambda it: it.type == "error" and errors.append(f"{it.text} {it.location}"))

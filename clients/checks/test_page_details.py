@@ -187,16 +187,31 @@ def test_a_group_that_is_too_large_to_divide_shows_its_commonest_code(ada, page)
     shows(page, ".failure", "1,100 ×HTTP 429 and similar: 750 of the first 1,000 have this code")
 
 
+def change_activity(page, change):
+    """Lets `change` edit each activity that the page gets."""
+
+    def answer(route):
+        response = route.fetch()
+        # A busy machine may delay the voter, and then the page asks again.
+        if not response.ok:
+            route.fulfill(response=response)
+            return
+
+        activity = response.json()
+        change(activity)
+        route.fulfill(json=activity)
+
+    page.route("**/v1/activity/**", answer)
+
+
 def let_attempts_take_a_second(page):
     """Gives the attempts of the node the times of one worker that needs a second for each."""
 
-    def retime(route):
-        activity = route.fetch().json()
+    def retime(activity):
         for age, attempt in enumerate(activity["attempts"], 1):
             attempt |= {"started_ms": activity["now_ms"] - 1000 * age, "duration_ms": 1000}
-        route.fulfill(json=activity)
 
-    page.route("**/v1/activity/**", retime)
+    change_activity(page, retime)
 
 
 @pytest.fixture
@@ -226,16 +241,14 @@ def test_the_time_left_counts_failed_tasks_but_not_failures_that_are_retried(ada
 
 
 def test_the_rate_of_a_fast_job_counts_failed_tasks_too(ada, page, job):
-    def speed_up(route):
-        activity = route.fetch().json()
+    def speed_up(activity):
         # The last interval has just begun.
         activity["now_ms"] -= activity["now_ms"] % activity["interval_ms"]
         activity["done"][-4:], activity["failed"][-4:] = [200, 200, 200, 0], [800, 800, 800, 0]
         for attempt in activity["attempts"]:
             attempt["started_ms"] = activity["now_ms"]
-        route.fulfill(json=activity)
 
-    page.route("**/v1/activity/**", speed_up)
+    change_activity(page, speed_up)
     open_at(page, ada, "/queues/q")
     expect(fact(page, "Rate")).to_have_text("100/s")
 
@@ -444,6 +457,8 @@ def test_the_address_of_a_node_of_dev_shows_that_node_while_it_runs(machine, pag
 
 def test_the_last_node_of_dev_is_not_killed(machine):
     machine.dev("--agents", "2")
+    # Orders wait until the start is over, which may take longer than a command's timeout.
+    eventually(lambda: machine.run("chaos", "show", check=False).returncode == 0)
     machine.run("chaos", "kill", "1")
     refused = http(machine).post("faults", json={"kill": {"count": 1}})
     assert refused.json()["error"]["message"] == "cannot select the only node that runs"
