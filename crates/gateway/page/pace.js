@@ -98,12 +98,19 @@ function obstacleOf(queue, workers, subtaskQuestions) {
 // Returns the texts `rate`, and `left` or `obstacle`, as far as they are known.
 export function usePace(queue, activity, workers) {
     if (openOf(queue) === 0) return {};
-    const [waiting, subtaskQuestions] = [useWaiting(queue), useSubtaskQuestions(queue)];
+    const subtaskQuestions = useSubtaskQuestions(queue);
     const obstacle = obstacleOf(queue, workers, subtaskQuestions);
-    if (!activity || !waiting || !subtaskQuestions) return { obstacle };
+    if (!activity || !subtaskQuestions) return { obstacle };
+
+    // An idle queue has no rate, so the node need not list and verify its waiting tasks.
+    const isIdle = currentRun(activity).run.length === 0 || (obstacle && queue.held === 0);
+    if (isIdle) return { obstacle };
+
+    const waiting = useWaiting(queue);
+    if (!waiting) return { obstacle };
 
     const rate = rateOf(queue, activity, waiting);
-    if (rate === 0 || (obstacle && queue.held === 0)) return { obstacle };
+    if (rate === 0) return { obstacle };
     if (obstacle) return { rate: rateText(rate), obstacle };
 
     // However fast the others are, a task with a delay does not begin before its time.
