@@ -82,19 +82,24 @@ function unreadRow(receiver, text, action) {
 // The node counts a look into the inbox of an agent as a sign that the agent is there, so that a
 // question to it waits in place of failing. So the page looks only when somebody asks for it.
 function agentInboxes(node, unreadCounts) {
+    // Once a count has changed, the same count may later stand for other messages.
+    for (const [receiver, { agent, unread }] of openedInboxes) {
+        if (unreadCounts[agent] !== unread) openedInboxes.delete(receiver);
+    }
+
     const [summaries, messages] = [[], []];
     for (const [agent, unread] of Object.entries(unreadCounts)) {
         const receiver = address(agent, node);
         const open = async () => {
             const inbox = await get("inbox", { agent, alone: true });
-            openedInboxes.set(receiver, { unread, ...inbox });
+            openedInboxes.set(receiver, { ...inbox, agent, unread });
             return "";
         };
         const action = [" ", button("Show", () => run(open))];
 
         let text = count(unread, "unread message");
         const inbox = openedInboxes.get(receiver);
-        if (inbox?.unread === unread) {
+        if (inbox) {
             messages.push(...inbox.messages.map((message) => messageRow(message, receiver)));
             if (inbox.left > 0) text += `, of which the oldest ${inbox.messages.length} are below`;
         }

@@ -9,6 +9,8 @@ import { card, link, prose, quiet, table } from "./widgets.js";
 import { versionOf } from "./work.js";
 
 const MAX_ROWS = 10;
+// The node stops looking for the questions of subtasks when it has found this many.
+const MAX_LISTED = 1000;
 
 // The questions below the tasks of a queue, each with its `ancestor` there. Undefined until they
 // are loaded.
@@ -31,7 +33,8 @@ function useQuestionsElsewhere(queue) {
 function summary(own, ofSubtasks) {
     const askers = [];
     if (own > 0) askers.push(count(own, "task"));
-    if (ofSubtasks > 0) askers.push(count(ofSubtasks, "subtask"));
+    if (ofSubtasks >= MAX_LISTED) askers.push(`${number(ofSubtasks)} or more subtasks`);
+    else if (ofSubtasks > 0) askers.push(count(ofSubtasks, "subtask"));
     return `${askers.join(" and ")} ${own + ofSubtasks === 1 ? "needs" : "need"} a reply`;
 }
 
@@ -69,7 +72,7 @@ export function questionCard(queue) {
     }
     questions.push(...ofSubtasks);
 
-    const rest = `${number(total - MAX_ROWS)} more follow as these get their replies.`;
+    const rest = "More follow as these get their replies.";
     return card(
         "questions",
         "Questions",
