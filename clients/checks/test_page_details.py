@@ -455,6 +455,12 @@ def test_the_address_of_a_node_of_dev_shows_that_node_while_it_runs(machine, pag
     shows(page, "#viewer", "node-003")
 
 
+def test_a_node_that_dev_lacks_has_no_address(machine):
+    machine.dev("--agents", "2")
+    refused = machine.run("page", "--node", "9", check=False)
+    assert (refused.returncode, refused.stdout) == (5, "")
+
+
 def test_the_last_node_of_dev_is_not_killed(machine):
     machine.dev("--agents", "2")
     # Orders wait until the start is over, which may take longer than a command's timeout.

@@ -87,6 +87,8 @@ async fn show_page(options: &PageOptions, json: bool) -> Result<(), Failure> {
     // The nodes of `dev` share one page, which takes the number from its address.
     let number = options.connection.number;
     if number > 0 {
+        // The page would show another node in place of one that does not exist.
+        link.call(GetDigest::new()).await?;
         access.url = format!("{}&node={number}", access.url);
     }
 
