@@ -39,6 +39,9 @@ pub struct Question {
     pub queue: String,
     /// The id of its task.
     pub id: String,
+    /// The `fence` that a reply to this question passes.
+    #[serde(default)]
+    pub fence: u64,
     /// What the task has asked.
     pub question: String,
 }
@@ -46,7 +49,8 @@ pub struct Question {
 pub(super) async fn open_questions(call: &Call, queue: &Queue) -> Result<Vec<Question>, Error> {
     let tasks = with_advice(call, queue.questions(0, MAX_QUESTIONS).await).await?.into_iter();
     let questions = tasks.filter_map(|task| {
-        Some(Question { queue: queue.name().into(), id: task.id, question: task.question? })
+        let question = task.question?;
+        Some(Question { queue: queue.name().into(), id: task.id, fence: task.fence, question })
     });
     Ok(questions.collect())
 }
@@ -106,7 +110,7 @@ pub struct NewReply {
     /// Up to 4,096 bytes.
     pub text: String,
     /// The `fence` that the task had with the question. With it, the request answers no later
-    /// question, and can be repeated.
+    /// question, and can be repeated. Only a task's first question can be answered without it.
     pub fence: Option<u64>,
 }
 

@@ -376,6 +376,11 @@ pub(super) async fn with_advice<T>(call: &Call, result: Result<T, TaskError>) ->
         TaskError::NoQuestion => {
             (Code::Conflict, "`knhk-mesh task show QUEUE ID` shows its question and its replies")
         }
+        TaskError::FenceRequired => (
+            Code::Conflict,
+            "pass the `fence` that the task had with the question; `knhk-mesh task show QUEUE ID` \
+             shows the open question, and the command that answers it",
+        ),
         TaskError::StaleCursor => (Code::Conflict, "read the results from the start"),
         TaskError::Overloaded => (Code::Busy, "`knhk-mesh status` says how far it is behind"),
         TaskError::TooDeep => (Code::TooLarge, "end the recursion sooner, with wider levels"),

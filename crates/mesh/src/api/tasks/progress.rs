@@ -5,10 +5,11 @@ use knhk_mesh_core::identity::NodeId;
 use super::verify::Source;
 use super::{Payload, Purpose, Queue, TaskError, TaskInfo};
 use crate::leaders::validation::check_queue;
-use crate::protocol::attempts::Author;
+use crate::protocol::attempts::{AttemptEnd, Author};
 use crate::protocol::progress::{self, Checkpoint};
+use crate::protocol::reasons::NEEDS_INPUT;
 use crate::protocol::signatures::{Signature, leaf_of_checkpoint, leaf_of_reply};
-use crate::protocol::tasks::{TaskOp, TaskQuery};
+use crate::protocol::tasks::{Task, TaskOp, TaskQuery};
 use crate::protocol::typed;
 
 /// A question of a task, and its answer.
@@ -25,6 +26,16 @@ pub struct Reply {
     pub node: NodeId,
     /// Its agent; empty for the node itself.
     pub agent: String,
+}
+
+/// Whether the open question of `task` is not its first. An earlier one has no reply if the task
+/// was cancelled and retried, so the history counts too.
+fn has_asked_before(task: &Task) -> bool {
+    let has_replies = task.details.progress.as_ref().is_some_and(|it| !it.replies.is_empty());
+    let questions = task.details.history.iter().filter(|attempt| {
+        attempt.end == Some(AttemptEnd::Released) && attempt.error.starts_with(NEEDS_INPUT)
+    });
+    has_replies || questions.count() > 1
 }
 
 impl Queue {
@@ -86,16 +97,21 @@ impl Queue {
         Ok(tasks)
     }
 
-    /// Answers the question of a task, which then runs again. With the [`TaskInfo::fence`] that
-    /// came with the question, it answers no later one, and can be repeated.
+    /// Answers the question of a task, which then runs again. `fence` is the [`TaskInfo::fence`]
+    /// that came with the question, so the reply answers no later one, and can be repeated. Only
+    /// the first question of a task can be answered without it.
     ///
     /// # Errors
-    /// [`TaskError::NoQuestion`] if the task does not wait for that reply. It needs the right
+    /// [`TaskError::NoQuestion`] if the task does not wait for that reply, and
+    /// [`TaskError::FenceRequired`] for a later question without `fence`. It needs the right
     /// `manage`, or `add` at the node that has added the task.
     pub async fn reply(&self, id: &str, fence: Option<u64>, text: &str) -> Result<(), TaskError> {
         check_queue(&self.name.text)?;
         let task = Box::pin(self.unverified(id)).await?;
         let progress = task.details.progress.as_deref().cloned().unwrap_or_default();
+        if fence.is_none() && progress.question.is_some() && has_asked_before(&task) {
+            return Err(TaskError::FenceRequired);
+        }
         let fence = fence.unwrap_or(task.fence);
 
         let is_repeated =

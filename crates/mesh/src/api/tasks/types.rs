@@ -494,6 +494,9 @@ pub enum TaskError {
     /// The task has asked nothing, or its question has a reply already.
     #[error("the task does not wait for a reply, or somebody else has replied")]
     NoQuestion,
+    /// The reply has no fence, and its author may have seen an earlier question.
+    #[error("the task has asked more than one question, so a reply has to name the one it answers")]
+    FenceRequired,
     /// The queue has no rate to which a burst could belong.
     #[error("a burst needs a rate")]
     NoRate,
