@@ -39,6 +39,7 @@ from ._logs import LogWriter, Output
 from ._queues import Fields, NewTask
 from ._release import OLDER_NODE
 from ._session import Session
+from ._start import Start, cancel_function
 from ._subtask_ids import Items, Options
 from ._subtasks import Subtasks
 from ._time import Duration
@@ -67,10 +68,8 @@ MAX_REMEMBERED = 1_024
 
 T = TypeVar("T")
 
-# The threads of one function may call `subtasks` at the same moment.
-_creating_subtasks = threading.Lock()
-# The asyncio task in which `work` awaits the function.
-function_task: ContextVar[asyncio.Task[Any] | None] = ContextVar("function_task", default=None)
+# The threads of one function may make their first calls at the same moment.
+_creating = threading.Lock()
 _cancellations: dict[tuple[int, str, int], int] = {}
 # When the pause of a worker ends, for each queue.
 _pauses: dict[tuple[int, str], float] = {}
@@ -91,21 +90,6 @@ def running_task() -> "Attempt | None":
         return None
     attempt = current_task()
     return None if attempt._has_left or attempt._client.is_inherited else attempt
-
-
-def _cancel_function() -> None:
-    """`gather(return_exceptions=True)` would let an async function go on without its results."""
-    function = function_task.get()
-    is_same_loop = function and function.get_loop() is asyncio.get_running_loop()
-    if function and is_same_loop and function is not asyncio.current_task():
-        function.cancel()
-
-
-def _is_in_branch(call: object) -> bool:
-    """Whether the coroutine `call` is awaited by a task that the function has started."""
-    function, current = function_task.get(), asyncio.current_task()
-    # The calls that are passed to `gather` themselves all begin at once.
-    return bool(function and current and current is not function and current.get_coro() is not call)
 
 
 def set_current(attempt: Callable[[], "Attempt"], traceparent: str | None) -> None:
@@ -175,6 +159,7 @@ class Attempt(Claim):
         self._is_loop = is_loop
         self._worker = session.process.loop_worker if is_loop else session.process.worker
         self._ending_raised: Ending | None = None
+        self._start: Start | None = None
         self._subtasks: Subtasks | None = None
         self._saving: asyncio.Future[None] | None = None
         if isinstance(authors, str):
@@ -296,29 +281,29 @@ class Attempt(Claim):
 
         task = NewTask("", None, (), attempts, limit, priority)
         options = Options(task, weight, batch, returns, return_exceptions, stop_if_changed)
-        with _creating_subtasks:
+        start = self._open_start()
+        with _creating:
             if self._subtasks is None:
                 self._subtasks = Subtasks(
                     self._client,
                     self._queue,
                     self._task,
-                    self._began,
+                    start,
                     lambda: self._has_read_checkpoint,
                 )
         subtasks, preparer = self._subtasks, self._subtasks.preparer(queue, items, options)
 
         async def in_async_code() -> list[Any]:
-            subtasks.not_awaited -= 1
-            subtasks.has_branches |= _is_in_branch(call)
+            start.note_awaited("subtasks", call)
             await preparer.add_all(items)
             results = await self._on_own_loop(subtasks.run(queue, preparer, options))
             if results is None:
-                _cancel_function()
-                raise subtasks.leave()
+                cancel_function()
+                raise start.leave()
             return results
 
         if is_in_async_code():
-            subtasks.not_awaited += 1
+            start.not_awaited.append("subtasks")
             call = in_async_code()
             return call
         if isinstance(items, AsyncIterable):
@@ -328,7 +313,7 @@ class Attempt(Claim):
 
         results = self._block_on(subtasks.run(queue, preparer, options))
         if results is None:
-            raise subtasks.leave()
+            raise start.leave()
         return results
 
     def save_checkpoint(self, value: object) -> Any:  # noqa: ANN401
@@ -344,8 +329,16 @@ class Attempt(Claim):
 
     def _note_checkpoint(self) -> None:
         """A function that has caught `WaitingForSubtasks` would save what it has made of that."""
+        if self._start:
+            self._start.leave_again()
         if self._subtasks:
             self._subtasks.note_checkpoint()
+
+    def _open_start(self) -> Start:
+        with _creating:
+            if self._start is None:
+                self._start = Start(self._began)
+            return self._start
 
     async def _on_own_loop(self, work: Coroutine[None, None, T]) -> T:
         """A plain function may run an event loop of its own."""
@@ -370,12 +363,12 @@ class Attempt(Claim):
     @property
     def _awaited(self) -> Ending | None:
         """The ending of a function that has left to wait for subtasks, or should have."""
-        return self._subtasks.ending if self._subtasks else None
+        return self._start.ending if self._start else None
 
     def _ending_instead_of_result(self) -> Ending | None:
         """Why the result that the function has returned must not count."""
-        if self._subtasks and self._subtasks.not_awaited and not self._awaited:
-            return GiveUp("the function has not awaited `subtasks`")
+        if self._start and self._start.not_awaited and not self._awaited:
+            return GiveUp(f"the function has not awaited `{self._start.not_awaited[0]}`")
         return self._awaited
 
     def _open_output(self) -> Output:

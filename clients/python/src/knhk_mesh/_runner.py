@@ -11,10 +11,11 @@ from dataclasses import dataclass
 from functools import partial
 
 from . import _faults
-from ._attempt import Attempt, function_task
+from ._attempt import Attempt
 from ._calls import Call, Function, Outcome, Threads
 from ._client import logger
 from ._health import Health
+from ._start import function_task
 from ._watchdog import Watchdog
 
 # So many seconds after its limit, a call counts as hung.

@@ -19,11 +19,11 @@ from ._endings import (
     NeedsInput,
     RetryLater,
     SubtaskFailed,
-    WaitingForSubtasks,
 )
 from ._errors import MeshError
 from ._queues import MAX_BATCH_TASKS, MAX_GROUP_BYTES, OPEN_STATES, PARALLEL_TRANSFERS, NewTask
 from ._replay import Replay, Reuse
+from ._start import Start
 from ._subtask_ids import ITEMS_PER_TURN, Options, Preparer, short_hash
 from ._values import Decoder
 
@@ -32,9 +32,6 @@ MAX_READ_CALLS = 256
 # Other branches get twice the time of the longest earlier start to ask for their subtasks again,
 # and so many seconds more.
 BRANCH_MARGIN = 2.0
-# A start with branches ends when none has made a call for as long as it has run, within these
-# seconds. Its subtasks run meanwhile. A branch that is cut off makes its call in the next start.
-MIN_QUIET, MAX_QUIET = 0.2, 2.0
 
 REPEATED = (
     "this call of `subtasks` has the same items as one before the last checkpoint, so the next "
@@ -90,18 +87,11 @@ class Subtasks:
         client: Client,
         parent_queue: str,
         parent: Json,
-        began: float,
+        start: Start,
         has_read_checkpoint: Callable[[], bool],
     ) -> None:
         self._client, self._parent_queue, self._parent = client, parent_queue, parent
-        self.ending: Ending | None = None
-        """Once it is set, the attempt ends with it, whatever its function goes on to do."""
-        self.has_left = False
-        """Whether the function was told to leave. What it does afterwards lacks the results."""
-        self.not_awaited = 0
-        """How many calls async code has made, and not awaited."""
-        self.has_branches = False
-        """Whether a call was made by an asyncio task that may have siblings."""
+        self._start = start
 
         self._replay = Replay(parent.get("checkpoint_fence", 0))
         self._has_read_checkpoint = has_read_checkpoint
@@ -116,29 +106,15 @@ class Subtasks:
         self._asked: dict[str, tuple[int, int]] = {}
         self._checkpoints = 0
 
-        self._running = 0
-        self._began = self._last_call_at = min(began, time.monotonic())
-        # Those who wait for the progress of other calls.
-        self._progress = asyncio.Event()
-
     def note_checkpoint(self) -> None:
-        self.leave_again()
+        self._start.leave_again()
         self._checkpoints += 1
         # A checkpoint beside a running call is that of one branch.
-        if not self._running:
+        if not self._start.running:
             self._replay.note_end_of_round()
 
-    def leave_again(self) -> None:
-        if self.has_left:
-            raise self.leave()
-
-    def leave(self) -> WaitingForSubtasks:
-        assert self.ending is not None
-        self.has_left = True
-        return WaitingForSubtasks(self.ending)
-
     def preparer(self, queue: str, items: object, options: Options) -> Preparer:
-        self.leave_again()
+        self._start.leave_again()
         _queues.check_name(queue)
         if isinstance(items, str | bytes):
             raise TypeError("items must be a list, and not a text: put a single item into one")
@@ -150,41 +126,16 @@ class Subtasks:
 
     async def run(self, queue: str, preparer: Preparer, options: Options) -> list[Any] | None:
         """Returns None if the function has to leave."""
-        self._running += 1
-        try:
+        with self._start.call():
             finished = await self._read_or_add(queue, preparer, options)
             # A call with results returns them also while others wait, so that its branch goes on.
             if finished is not None:
                 outcomes = iter(await self._outcomes(queue, finished, options))
                 entries = preparer.entries
                 return [it if isinstance(it, Exception) else next(outcomes) for it in entries]
-        finally:
-            self._running -= 1
-            self._last_call_at = time.monotonic()
-            self._note_progress()
 
-        await self._until_others_have_added()
+        await self._start.until_others_have_ended()
         return None
-
-    def _note_progress(self) -> None:
-        self._progress.set()
-        self._progress = asyncio.Event()
-
-    async def _wait_for_progress(self, timeout: float | None) -> None:
-        with suppress(asyncio.TimeoutError):
-            await asyncio.wait_for(self._progress.wait(), timeout)
-
-    async def _until_others_have_added(self) -> None:
-        """Lets the subtasks of all branches run side by side."""
-        while True:
-            quiet = min(max(self._last_call_at - self._began, MIN_QUIET), MAX_QUIET)
-            left = self._last_call_at + quiet - time.monotonic()
-            if self._running:
-                await self._progress.wait()
-            elif self.has_branches and left > 0 and isinstance(self.ending, AwaitSubtasks):
-                await asyncio.sleep(left)
-            else:
-                return
 
     async def _read_or_add(
         self, queue: str, preparer: Preparer, options: Options
@@ -207,8 +158,8 @@ class Subtasks:
         if await self._may_add(queue, missing, options):
             await self._add(queue, call, missing)
             # The next start names only its last calls, so the wait names the last one too.
-            if not isinstance(self.ending, GiveUp):
-                self.ending = self.ending or AwaitSubtasks(self._wait_fields)
+            if not isinstance(self._start.ending, GiveUp):
+                self._start.ending = self._start.ending or AwaitSubtasks(self._wait_fields)
                 self._awaited_call = call
         return None
 
@@ -231,10 +182,10 @@ class Subtasks:
         if self._has_read_checkpoint():
             self._replay.note_checkpoint_read()
         reuse = self._replay.note_read(queue, call, options.batch is not None, finished)
-        self._note_progress()
+        self._start.note_progress()
 
         # The checkpoint of one branch ends no round of another.
-        if reuse == Reuse.EARLIER_ROUND and not self.has_branches:
+        if reuse == Reuse.EARLIER_ROUND and not self._start.has_branches:
             raise GiveUp(REPEATED)
         if reuse != Reuse.NONE and self._parent_queue not in _warned_of_sharing:
             _warned_of_sharing.add(self._parent_queue)
@@ -261,23 +212,23 @@ class Subtasks:
         existing = await self._existing(queue, [it.id for it in missing])
         for id in existing:
             replay.note_asked(queue, id)
-        self._note_progress()
+        self._start.note_progress()
 
         # Other branches may not have reached their calls yet.
         patience = 2 * earlier["longest_ms"] / 1000 + BRANCH_MARGIN
-        deadline = self._began + min(patience, self._parent["limit_ms"] / 2000)
+        deadline = self._start.began + min(patience, self._parent["limit_ms"] / 2000)
         while replay.unread(earlier) and time.monotonic() < deadline:
-            await self._wait_for_progress(deadline - time.monotonic())
+            await self._start.wait_for_progress(deadline - time.monotonic())
             earlier = await self._earlier_starts()
 
         is_first, id = not replay.replaced, self._parent["id"]
         count = replay.note_adding(queue, earlier) if len(existing) < len(missing) else 0
         if count and options.stop_if_changed and not earlier["may_replace"]:
             task = f"{self._parent_queue} {id}"
-            self.ending = SubtaskFailed(STOPPED.format(count=count, queue=queue, task=task))
+            self._start.ending = SubtaskFailed(STOPPED.format(count=count, queue=queue, task=task))
         elif count and is_first:
             logger.warning(REPLACES, id, self._parent_queue, count, queue)
-        return not isinstance(self.ending, GiveUp)
+        return not isinstance(self._start.ending, GiveUp)
 
     def _wait_fields(self) -> dict[str, object]:
         calls = self._read_calls
