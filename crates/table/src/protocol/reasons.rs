@@ -94,6 +94,11 @@ impl AttemptRecord {
         self.end == Some(AttemptEnd::Failed) && error.starts_with(STOPPED_BEFORE_REPLACING)
     }
 
+    /// Whether it has ended with a question.
+    pub fn has_asked(&self) -> bool {
+        self.end == Some(AttemptEnd::Released) && self.error.starts_with(NEEDS_INPUT)
+    }
+
     /// Whether it has ended with a question or a postponement.
     pub(crate) fn has_paused(&self) -> bool {
         let has_reason = self.error.starts_with(RETRY_LATER) || self.error.starts_with(NEEDS_INPUT);

@@ -5,9 +5,8 @@ use knhk_mesh_core::identity::NodeId;
 use super::verify::Source;
 use super::{Payload, Purpose, Queue, TaskError, TaskInfo};
 use crate::leaders::validation::check_queue;
-use crate::protocol::attempts::{AttemptEnd, Author};
+use crate::protocol::attempts::Author;
 use crate::protocol::progress::{self, Checkpoint};
-use crate::protocol::reasons::NEEDS_INPUT;
 use crate::protocol::signatures::{Signature, leaf_of_checkpoint, leaf_of_reply};
 use crate::protocol::tasks::{Task, TaskOp, TaskQuery};
 use crate::protocol::typed;
@@ -32,9 +31,7 @@ pub struct Reply {
 /// was cancelled and retried, so the history counts too.
 fn has_asked_before(task: &Task) -> bool {
     let has_replies = task.details.progress.as_ref().is_some_and(|it| !it.replies.is_empty());
-    let questions = task.details.history.iter().filter(|attempt| {
-        attempt.end == Some(AttemptEnd::Released) && attempt.error.starts_with(NEEDS_INPUT)
-    });
+    let questions = task.details.history.iter().filter(|attempt| attempt.has_asked());
     has_replies || questions.count() > 1
 }
 
