@@ -83,6 +83,8 @@ impl Streak {
 enum Ending {
     Success,
     Failure,
+    /// The worker says that the task cannot be done.
+    GiveUp,
     Stop,
 }
 
@@ -103,11 +105,11 @@ impl AttemptReport {
             }
             TaskOp::Act {
                 id,
-                action:
-                    TaskAction::Fail(fence, _)
-                    | TaskAction::GiveUp(fence, _)
-                    | TaskAction::Decline(fence, _),
+                action: TaskAction::Fail(fence, _) | TaskAction::Decline(fence, _),
             } => (id, *fence, Ending::Failure),
+            TaskOp::Act { id, action: TaskAction::GiveUp(fence, _) } => {
+                (id, *fence, Ending::GiveUp)
+            }
             TaskOp::Act { id, action: TaskAction::Release(fence) } => (id, *fence, Ending::Stop),
             TaskOp::Finish { id, fence, .. } => (id, *fence, Ending::Success),
             TaskOp::FinishAndTake(both) => (&both.id, both.fence, Ending::Success),
@@ -466,7 +468,7 @@ impl Workers {
                 }
             }
             // The task also fails at a worker that can succeed, so it is the task's fault.
-            Ending::Failure
+            Ending::Failure | Ending::GiveUp
                 if worker.succeeded_at.is_some()
                     && worker.streak.is_none()
                     && !earlier.is_empty() =>
@@ -479,7 +481,10 @@ impl Workers {
                     }
                 }
             }
-            Ending::Failure => worker.count_failure(report.fence, now),
+            // A worker that has succeeded is believed. One that never has may be set up wrongly,
+            // and would fail the whole queue for good.
+            Ending::GiveUp if worker.succeeded_at.is_some() => {}
+            Ending::Failure | Ending::GiveUp => worker.count_failure(report.fence, now),
         }
     }
 
