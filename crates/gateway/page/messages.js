@@ -79,8 +79,7 @@ function unreadRow(receiver, text, action) {
     return { key: `unread ${receiver}`, cells: [null, receiver, [quiet(text), action], null] };
 }
 
-// The node counts a look into the inbox of an agent as a sign that the agent is there, so that a
-// question to it waits in place of failing. So the page looks only when somebody asks for it.
+// Each inbox costs a request, so the page reads one only when somebody asks for it.
 function agentInboxes(node, unreadCounts) {
     // Once a count has changed, the same count may later stand for other messages.
     for (const [receiver, { agent, unread }] of openedInboxes) {
@@ -91,7 +90,7 @@ function agentInboxes(node, unreadCounts) {
     for (const [agent, unread] of Object.entries(unreadCounts)) {
         const receiver = address(agent, node);
         const open = async () => {
-            const inbox = await get("inbox", { agent, alone: true });
+            const inbox = await get("inbox", { agent, alone: true, peek: true });
             openedInboxes.set(receiver, { ...inbox, agent, unread });
             return "";
         };

@@ -238,6 +238,8 @@ operation! {
             wait: bool,
             /// Whether to leave `others` empty, which is faster if many agents have messages.
             alone: bool,
+            /// Whether somebody else looks, so that the agent does not count as present.
+            peek: bool,
         },
         answer: Unread,
         errors: [Busy],
@@ -246,7 +248,7 @@ operation! {
     }
 }
 
-async fn get_inbox(GetInbox { wait, alone }: GetInbox, call: Call) -> Result<Unread, Error> {
+async fn get_inbox(GetInbox { wait, alone, peek }: GetInbox, call: Call) -> Result<Unread, Error> {
     if wait {
         let _permit = call.served.stream_permit()?;
         tokio::time::timeout(call.headers.wait_limit(), call.node.until_unread())
@@ -256,7 +258,8 @@ async fn get_inbox(GetInbox { wait, alone }: GetInbox, call: Call) -> Result<Unr
     if call.headers.wait.is_some() || !wait {
         call.until_caught_up(Duration::MAX).await?;
     }
-    let (messages, left) = call.node.unread().await?;
+    let (messages, left) =
+        if peek { call.node.peek_unread().await? } else { call.node.unread().await? };
     messages.iter().for_each(|one| call.host.seen.add(one.sender, &one.sender_agent));
     let names = if messages.is_empty() { Default::default() } else { call.node.labels().await? };
     let describe = |message: DirectMessage| {

@@ -45,6 +45,12 @@ impl Mesh {
     /// Fails only if the node has stopped.
     pub async fn unread(&self) -> Result<(Vec<DirectMessage>, usize), Stopped> {
         let _reading = Reading::begin(self);
+        self.peek_unread().await
+    }
+
+    /// Like [`Mesh::unread`], for somebody who only looks: it is no sign that the agent is there.
+    #[doc(hidden)]
+    pub async fn peek_unread(&self) -> Result<(Vec<DirectMessage>, usize), Stopped> {
         self.until_caught_up().await?;
         self.handle().unread(self.agent.clone()).await.ok_or(Stopped)
     }
