@@ -9,7 +9,7 @@ import { crashReport, perform, storeResult, type Action } from "./actions.js";
 import type { CallerContext } from "./context.js";
 import { decode, escape, nonce, requireList, toJson } from "./data.js";
 import type { Data, Input, Wire } from "./data.js";
-import { Ending, GiveUp, tail } from "./endings.js";
+import { chooseEnding, GiveUp, membersOf, tail, type Ending } from "./endings.js";
 import { Empty, hasCode, Lost, MeshError, STOPPING, TRANSIENT } from "./errors.js";
 import { MAX_SHARED_RESULT } from "./exchanges.js";
 import type { Stop } from "./exit.js";
@@ -110,7 +110,12 @@ export interface TakeOptions extends Abortable {
 export const TAKE_OPTIONS = ["wait", "untilEmpty", "ttl", "authors"] as const;
 
 function describe(error: unknown): string {
-    return tail(error instanceof Error ? `${error.name}: ${error.message}` : inspect(error));
+    const show = (it: unknown): string =>
+        it instanceof Error ? `${it.name}: ${it.message}` : inspect(it);
+    // The message of a group, such as "All promises were rejected", names no cause.
+    if (error instanceof AggregateError && error.errors.length > 0)
+        return tail(`${show(error)} (${membersOf(error).map(show).join("; ")})`);
+    return tail(show(error));
 }
 
 export class AttemptLease extends Lease implements Attempt {
@@ -228,8 +233,9 @@ export class AttemptLease extends Lease implements Attempt {
             if (this.#subtasks) this.ending = await this.#subtasks.settle();
             if (this.ending) return;
 
-            const error = this.#subtasks ? this.#subtasks.asFinal(thrown) : thrown;
-            if (!(error instanceof Ending)) throw error;
+            const members = membersOf(thrown).map((it) => this.#subtasks?.asFinal(it) ?? it);
+            const error = chooseEnding(members);
+            if (!error) throw thrown;
             await this.#subtasks?.warnIfStale(error);
             if (error.checkpoint !== undefined) await this.saveCheckpoint(error.checkpoint);
             if (error instanceof GiveUp)

@@ -45,13 +45,18 @@ export async function nextFinished(
         if (!isOpen(first.state)) return tasks;
         if (first.question && first.fence !== fence) {
             fence = first.fence;
-            client.warn(describeQuestion({ queue, id: first.id, question: first.question }));
+            client.warn(describeQuestion({ queue, id: first.id, question: first.question, fence }));
         }
     }
 }
 
-export function describeQuestion({ queue, id, question }: Wire["Question"]): string {
-    return `${id} asks ${JSON.stringify(question)}; answer with \`knhk-mesh task reply ${queue} ${id} TEXT\``;
+/** The command that answers this question, and no later one. */
+export function replyCommand({ queue, id, fence }: Wire["Question"]): string {
+    return `\`knhk-mesh task reply ${queue} ${id} TEXT --fence ${fence}\``;
+}
+
+export function describeQuestion(asked: Wire["Question"]): string {
+    return `${asked.id} asks ${JSON.stringify(asked.question)}; answer with ${replyCommand(asked)}`;
 }
 
 /** The task as it is now, or undefined if the queue does not have it. */

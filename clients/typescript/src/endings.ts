@@ -77,3 +77,23 @@ export class WaitingForSubtasks extends Ending {
         this.fields = { action: "await_subtasks" };
     }
 }
+
+/** What an `AggregateError` has collected, also in nested ones. Any other error is its only member. */
+export function membersOf(error: unknown): unknown[] {
+    if (!(error instanceof AggregateError) || error.errors.length === 0) return [error];
+    return (error.errors as unknown[]).flatMap(membersOf);
+}
+
+/** The one of several errors that ends the attempt, or undefined if any of them is a failure. */
+export function chooseEnding(errors: unknown[]): Ending | undefined {
+    if (!errors.every((it) => it instanceof Ending)) return undefined;
+
+    // The other branches raise theirs again at the next start.
+    const urgent =
+        errors.find((it) => it instanceof GiveUp) ?? errors.find((it) => it instanceof NeedsInput);
+    if (urgent) return urgent;
+
+    const delayOf = (it: Ending): number => Number(it.fields.delay_ms ?? 0);
+    const postponements = errors.filter((it) => it instanceof RetryLater);
+    return postponements.sort((a, b) => delayOf(b) - delayOf(a))[0] ?? errors[0];
+}

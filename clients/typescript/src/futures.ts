@@ -69,7 +69,7 @@ export function withdrawal(queue: string, ids: string[], forget: boolean): Actio
     return { method: "POST", path: `withdrawals/${escape(queue)}`, json: { ids, forget } };
 }
 
-/** A task that `submit` has added. It stays in its queue like any other. */
+/** A task, as `submit` and `future` return it. It stays in its queue like any other. */
 export class Future<T = unknown> {
     /** After `result`: the worker's node, if its earlier writes have not arrived in time. */
     missingWrites: string | null = null;
@@ -149,7 +149,7 @@ export async function* asCompleted<T>(
     const limit = ms(timeout ?? Infinity);
     const unique = [...new Set(futures)];
     if (!unique.every((it) => it instanceof Future))
-        throw new TypeError("pass futures from `await mesh.submit`");
+        throw new TypeError("pass futures from `await mesh.submit`, or from `mesh.future`");
     signal?.throwIfAborted();
 
     const stop = new AbortController();

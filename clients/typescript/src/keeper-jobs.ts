@@ -27,6 +27,9 @@ export interface Job extends Terms {
     /** For `attempt`. */
     limit?: AttemptDuty["limit"];
     limitTimer?: NodeJS.Timeout;
+    watchTimer?: NodeJS.Timeout;
+    /** Ends the wait for a cancellation. */
+    watching?: AbortController;
     /** For `take`. */
     endsWithProcess?: boolean;
     task?: UnusedTask;
@@ -67,6 +70,8 @@ export function drop(id: number, adopted?: Fence): void {
     jobs.delete(id);
     clearTimeout(job.timer);
     clearTimeout(job.limitTimer);
+    clearTimeout(job.watchTimer);
+    job.watching?.abort();
     job.isOver = true;
     job.adopted = adopted;
     releaseUnused(job);

@@ -645,24 +645,26 @@ export class Mesh implements AsyncDisposable {
         });
     }
 
-    /** Answers the question of a task, which then runs again. */
+    /** Returns what waits for the result of a task that any program has added. It asks nothing yet. */
+    future<T = unknown>(queue: string, id: string): Future<T> {
+        if (typeof queue !== "string" || typeof id !== "string")
+            throw new TypeError("pass the queue and the id of a task, both as texts");
+        return new Future<T>(this.#client, queue, id);
+    }
+
+    /**
+     * Answers the question of a task, which then runs again. `fence` names the question: pass that of
+     * the task that was shown. Without it, only the first question of a task can be answered.
+     */
     async replyToTask(
         queue: string,
         id: string,
         text: string,
-        options: Abortable = {},
+        options: With<{ fence?: models.Fence }> = {},
     ): Promise<void> {
-        const [client, { signal }] = [this.#client, checkOptions(options)];
-        // With the fence, a repetition answers no later question.
-        const { fence } = await client.askRetrying<Wire["Task"]>(
-            "GET",
-            taskPath("tasks", queue, id),
-            { signal },
-        );
-        await client.askRetrying("POST", taskPath("replies", queue, id), {
-            json: { text, fence },
-            signal,
-        });
+        const { fence, signal } = checkOptions(options, "fence");
+        const request = { json: { text, fence }, signal };
+        await this.#client.askRetrying("POST", taskPath("replies", queue, id), request);
     }
 
     /** Limits a queue for all its workers together, and returns it. */

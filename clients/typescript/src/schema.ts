@@ -593,6 +593,11 @@ export interface components {
         };
         /** @description A question without a reply. */
         Question: {
+            /**
+             * Format: uint64
+             * @description The fence of the attempt that has asked.
+             */
+            fence: number | bigint;
             /** @description The id of its task. */
             id: string;
             /** @description What the task has asked. */

@@ -1,6 +1,7 @@
 // Tells a program that waits for tasks why nothing happens, and ends its wait at a timeout.
 
 import type { Client } from "./client.js";
+import { replyCommand } from "./completions.js";
 import { escape, type Wire } from "./data.js";
 import { MeshError, printable } from "./errors.js";
 import { ignore, MAX_TIMER, ms, now, onAbort, type Abortable, type Duration } from "./time.js";
@@ -33,9 +34,8 @@ async function questionBelow(
     const [first, ...others] = answer?.questions ?? [];
     if (!first) return undefined;
 
-    const reply = `\`knhk-mesh task reply ${first.queue} ${first.id} TEXT\``;
     const asks = `asks ${printable(JSON.stringify(first.question))}`;
-    const text = `a subtask of ${first.ancestor} in ${queue} ${asks}: use ${reply}`;
+    const text = `a subtask of ${first.ancestor} in ${queue} ${asks}: use ${replyCommand(first)}`;
     return others.length > 0 ? `${text}; ${others.length} more subtasks need a reply` : text;
 }
 
