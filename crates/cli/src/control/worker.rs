@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 use std::time::Duration;
 
+use indicatif::ProgressBar;
 use knhk_mesh::clock::WallClock;
 use knhk_mesh::identity::NodeId;
 use knhk_mesh::lease::{Deadline, Renewal};
 use knhk_mesh_gateway::operations::{
-    ActOnTask, AddTasks, GetAuthor, GetTask, GiveBackTask, ReplyToTask, TakeTask,
+    ActOnTask, AddTasks, GetAuthor, GiveBackTask, ReplyToTask, TakeTask, WaitForTask,
 };
 use knhk_mesh_gateway::progress::NewReply;
 use knhk_mesh_gateway::queues::{Added, NewTask, NewTasks};
@@ -24,6 +25,8 @@ use crate::process::boxed;
 /// Limits of one request, whose tasks are added atomically.
 const MAX_TASKS_PER_REQUEST: usize = 256;
 const MAX_BYTES_PER_REQUEST: usize = 40_000;
+/// How long the node holds the wait for the end of a running task.
+const LONG_POLL: Duration = Duration::from_secs(30);
 
 /// Tells the leader which attempts belong to this process.
 static WORKER_ID: LazyLock<u64> = LazyLock::new(|| (random_nonce() >> 11).max(1));
@@ -107,11 +110,15 @@ pub(crate) async fn ids_of_authors(
     Ok(Some(ids.join(",")))
 }
 
-/// Answers the question that a task has now.
-pub(crate) async fn reply(link: &Link, path: &str, text: String) -> Result<(), Failure> {
+/// Answers the question that a task had with `fence`, or without one its first question.
+pub(crate) async fn reply(
+    link: &Link,
+    path: &str,
+    fence: Option<u64>,
+    text: String,
+) -> Result<(), Failure> {
     let mut reply = NewReply::default();
-    // With the fence, a repetition answers no later question.
-    reply.fence = Some(link.call_retrying(GetTask::new(path)).await?.fence);
+    reply.fence = fence;
     reply.text = text;
     link.call_retrying(ReplyToTask::new(path, reply)).await
 }
@@ -180,6 +187,17 @@ impl Worker {
         });
         let deadline = Deadline::after(self.ttl, WallClock::system());
         Held::new(deadline, OnExpiry::KeepTrying { ttl: self.ttl }, renew)
+    }
+
+    /// Returns when the task `id` is finished, as after a cancellation, or cannot be read.
+    pub(crate) async fn until_finished(&self, id: &str) {
+        let link = self.link.with_extra_timeout(LONG_POLL).reporting_outages(false);
+        let wait = WaitForTask::new(format!("{}/{id}", self.queue)).wait_ms(millis(LONG_POLL));
+        while let Ok(task) = link.call_until_answered(&ProgressBar::hidden(), wait.clone()).await {
+            if !["waiting", "held"].contains(&task.state.as_str()) {
+                return;
+            }
+        }
     }
 
     /// Asks once to extend an attempt.

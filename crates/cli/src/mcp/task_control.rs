@@ -33,6 +33,8 @@ struct Reply {
     queue: String,
     id: String,
     text: String,
+    /// The `fence` that was shown with the question.
+    fence: Option<u64>,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -48,8 +50,11 @@ struct Throttle {
     lift_hold: bool,
 }
 
-async fn task_reply(Call { session, .. }: Call, Reply { queue, id, text }: Reply) -> Answer {
-    worker::reply(&session.link, &format!("{queue}/{id}"), text).await?;
+async fn task_reply(Call { session, .. }: Call, reply: Reply) -> Answer {
+    let Reply { queue, id, text, fence } = reply;
+    // Some clients fill each optional number with 0.
+    let fence = fence.filter(|fence| *fence > 0);
+    worker::reply(&session.link, &format!("{queue}/{id}"), fence, text).await?;
     Ok(json!({ "replied": true }))
 }
 

@@ -492,6 +492,9 @@ async fn task_list(Call { session, .. }: Call, List { queue, id, state, after }:
         if let Some(what) = &task.waits_for {
             shown["waits_for"] = json!(what);
         }
+        if task.question.is_some() {
+            shown["fence"] = task.fence.into();
+        }
         if let Some(holder) = &task.key_holder {
             shown["key_holder"] = json!(holder);
         }

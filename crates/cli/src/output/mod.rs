@@ -46,13 +46,24 @@ pub(crate) fn missing_writes_warning(node: Option<&str>) -> String {
 }
 
 /// The lines for standard error that show a question.
-pub(crate) fn question_lines(queue: &str, id: &str, question: &str, json: bool) -> String {
+pub(crate) fn question_lines(
+    queue: &str,
+    id: &str,
+    fence: u64,
+    question: &str,
+    json: bool,
+) -> String {
     if json {
-        let asked = json!({ "question": { "queue": queue, "id": id, "question": question } });
-        return format!("{}\n", escaped_json(&asked.to_string()));
+        let asked = json!({ "queue": queue, "id": id, "fence": fence, "question": question });
+        return format!("{}\n", escaped_json(&json!({ "question": asked }).to_string()));
     }
     let (id, question) = (escaped(id), continued(question.trim_end()));
-    format!("{id} asks: {question}\n  help: knhk-mesh task reply {queue} {id} TEXT\n")
+    format!("{id} asks: {question}\n  help: {}\n", reply_command(queue, &id, fence))
+}
+
+/// The command that answers the question that a task has with `fence`, and no later one.
+pub(crate) fn reply_command(queue: &str, id: &str, fence: u64) -> String {
+    format!("knhk-mesh task reply {queue} {id} TEXT --fence {fence}")
 }
 
 /// Asks a person for a yes or a no. Returns `None` without a terminal.

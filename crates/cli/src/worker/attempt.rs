@@ -1,6 +1,7 @@
 //! One attempt at a task: runs the command, keeps the lease, and reports the outcome.
 
 use std::cell::{Cell, RefCell};
+use std::convert::Infallible;
 use std::ffi::OsString;
 use std::io;
 use std::os::unix::process::ExitStatusExt;
@@ -14,7 +15,7 @@ use knhk_mesh_gateway::tasks::{Task, TaskAct, TaskVerb};
 use rustix::process::Signal;
 use serde_json::json;
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::client::Transcript;
 use super::logs::Logs;
@@ -39,6 +40,8 @@ use crate::supervisor::{self, End, Request, Stream};
 pub(super) const SAVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// When a signal goes to all processes, the worker may get it this much later than its command.
 const SIGNAL_DELAY: Duration = Duration::from_secs(1);
+/// An attempt listens for its cancellation only after this time, so a short one costs no request.
+const LISTEN_AFTER: Duration = Duration::from_millis(250);
 /// How long a result waits for storage space, which a node frees some seconds after `task clear`.
 const SPACE_TIMEOUT: Duration = Duration::from_secs(10);
 const SPACE_RETRY: Duration = Duration::from_secs(2);
@@ -167,7 +170,16 @@ impl<'a> Attempt<'a> {
             () = sleep_until(self.limit) => Outcome::TimedOut,
             () = self.lease.lost() => Outcome::Lost,
             () = self.shared.until(Phase::Stopping) => Outcome::Interrupted,
+            never = self.listen_for_cancellation() => match never {},
         }
+    }
+
+    /// Renews the lease as soon as the task is finished. Only the refusal stops the command.
+    async fn listen_for_cancellation(&self) -> Infallible {
+        sleep(LISTEN_AFTER).await;
+        Box::pin(self.worker.until_finished(&self.task.id)).await;
+        Box::pin(self.renew_now()).await;
+        std::future::pending().await
     }
 
     async fn load_body(&self) -> Result<Vec<u8>, Failure> {

@@ -44,8 +44,9 @@ impl Shared {
             result = result.and(ended);
         }
         result?;
-        for Question { queue, id, question, .. } in self.questions.take() {
-            self.stderr.write(question_lines(&queue, &id, &question, self.json).as_bytes()).await;
+        for Question { queue, id, fence, question, .. } in self.questions.take() {
+            let lines = question_lines(&queue, &id, fence, &question, self.json);
+            self.stderr.write(lines.as_bytes()).await;
         }
         if self.is_in(Phase::Stopping) { Err(Failure::interrupted()) } else { Ok(()) }
     }

@@ -118,7 +118,7 @@ pub(crate) enum Task {
     Retry(Chosen),
     /// Cancel waiting or running tasks
     ///
-    /// Tasks that depend on them fail. A worker notices it within a third of its lease.
+    /// Tasks that depend on them fail. A worker hears of it within a second.
     Cancel(Chosen),
     /// Answer the question of a task, which then runs again
     ///

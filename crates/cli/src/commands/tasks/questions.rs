@@ -20,7 +20,7 @@ use crate::failure::{Code, Failure, Local};
 use crate::flags::{InScope, QUEUE_SCOPE};
 use crate::git::task::{GitTask, branch};
 use crate::output::terminal::{escaped, escaped_lines};
-use crate::output::{eprint, question_lines, stdout};
+use crate::output::{eprint, question_lines, reply_command, stdout};
 
 /// How much of standard input is read, which is more than the node takes.
 const MAX_INPUT: u64 = 64 << 10;
@@ -35,12 +35,16 @@ pub(crate) struct Reply {
     /// The answer, up to 4,096 bytes; - reads standard input to its end
     #[arg(allow_negative_numbers = true)]
     text: String,
+    /// The number that was shown with the question, so that this answers no later one. Only the
+    /// first question of a task can be answered without it
+    #[arg(long, value_name = "N")]
+    fence: Option<u64>,
     #[command(flatten)]
     at: InScope,
 }
 
 pub(super) async fn reply(
-    Reply { queue, id, mut text, at }: Reply,
+    Reply { queue, id, mut text, fence, at }: Reply,
     json: bool,
 ) -> Result<(), Failure> {
     if text == "-" {
@@ -54,7 +58,11 @@ pub(super) async fn reply(
     let (link, path) = (Link::in_scope(&at)?, format!("{queue}/{id}"));
     let task = link.call_retrying(GetTask::new(&path)).await?;
     let is_finished = !["waiting", "held"].contains(&&*task.state);
-    if is_finished && let Some(git) = GitTask::of(&task) {
+    // With a fence, it was meant for a question, and is no review.
+    if is_finished
+        && fence.is_none()
+        && let Some(git) = GitTask::of(&task)
+    {
         let new = Box::pin(follow_up::add(&link, &queue, &task, &git, &text)).await?;
         if json {
             return stdout::print_line(&json!({ "replied": id, "added": new }).to_string());
@@ -67,13 +75,13 @@ pub(super) async fn reply(
     }
 
     // A reply is not passed on, because the subtask that asks may be another one by then.
-    if let (None, Some(asked)) = (&task.question, task.subtask_questions.first()) {
+    if let (None, None, Some(asked)) = (fence, &task.question, task.subtask_questions.first()) {
         let message = format!("{id} has no question of its own, but its subtask has one");
-        let help = format!("knhk-mesh task reply {} {} TEXT", asked.queue, asked.id);
+        let help = reply_command(&asked.queue, &asked.id, asked.fence);
         return Err(Failure::new(Code::Conflict, &message, &help));
     }
 
-    worker::reply(&link, &path, text).await?;
+    worker::reply(&link, &path, fence, text).await?;
     match json {
         true => stdout::print_line(&json!({ "replied": id }).to_string()),
         false => stdout::print_line(&escaped(&format!("{id} has its reply, and runs again"))),
@@ -116,7 +124,8 @@ async fn announce_those_of_subtasks(
             // `announce_own` shows a subtask that is wanted itself.
             let is_own = asked.queue == queue && is_wanted(&asked.id);
             if is_wanted(&asked.ancestor) && !is_own && !shown.contains(&asked.fence) {
-                let lines = question_lines(&asked.queue, &asked.id, &asked.question, json);
+                let lines =
+                    question_lines(&asked.queue, &asked.id, asked.fence, &asked.question, json);
                 bar.suspend(|| eprint(&lines));
             }
         }
@@ -154,7 +163,8 @@ async fn announce_own(
                 if let Some(question) = task.question
                     && !shown.contains(&task.fence)
                 {
-                    bar.suspend(|| eprint(&question_lines(queue, &task.id, &question, json)));
+                    let lines = question_lines(queue, &task.id, task.fence, &question, json);
+                    bar.suspend(|| eprint(&lines));
                 }
                 open.insert(task.fence);
             }

@@ -23,7 +23,7 @@ use crate::git::task::has_unfinished_work;
 use crate::output::formatting::{age, counted, task_state};
 use crate::output::table::aligned;
 use crate::output::terminal::{escaped, escaped_json};
-use crate::output::{eprint, question_lines, stdout};
+use crate::output::{eprint, question_lines, reply_command, stdout};
 
 /// How much of a long body or result is shown.
 const PREVIEW_BYTES: usize = 1_000;
@@ -183,6 +183,9 @@ pub(super) async fn task(OneTask { queue, id, at }: OneTask, json: bool) -> Resu
         previews::load(&link, tasks, PREVIEW_BYTES, previews::TIME_LIMIT).await;
     }
     let mut rows = facts(&task);
+    if task.question.is_some() {
+        rows.push(["to answer".into(), escaped(&reply_command(&queue, &id, task.fence))]);
+    }
     rows.extend(git.iter().flat_map(|git| git.facts(&queue, &id)));
     let fetch = format!("is saved; `knhk-mesh task fetch {queue} --failed` makes it a branch");
     rows.extend(has_work.then(|| ["unfinished work".into(), fetch]));
@@ -197,7 +200,8 @@ pub(super) async fn task(OneTask { queue, id, at }: OneTask, json: bool) -> Resu
         text += &format!("\n{}", tree(&task.tree));
     }
     for asked in &task.subtask_questions {
-        text += &format!("\n{}", question_lines(&asked.queue, &asked.id, &asked.question, false));
+        let lines = question_lines(&asked.queue, &asked.id, asked.fence, &asked.question, false);
+        text += &format!("\n{lines}");
     }
     stdout::print(&text)?;
     loaded

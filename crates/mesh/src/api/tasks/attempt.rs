@@ -1,5 +1,6 @@
 //! The worker's side of a queue: waits for a task, renews its lease, and ends the attempt.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use knhk_mesh_base::future::{BoxFuture, boxed};
@@ -24,6 +25,8 @@ pub(super) const FOREVER: Duration = Duration::from_secs(u32::MAX as u64);
 pub(super) const RESERVED_CHECK: Duration = Duration::from_millis(200);
 /// How often a paused worker asks whether its pause is over.
 const PAUSE_CHECK: Duration = Duration::from_secs(1);
+/// An attempt listens for its cancellation only after this time, so a short one costs no request.
+const LISTEN_AFTER: Duration = Duration::from_millis(250);
 
 /// How a worker in another process asks for a task: see [`Queue::take_with`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -402,6 +405,12 @@ impl Queue {
         Ok(())
     }
 
+    /// Returns when the task `id` is finished or cannot be read. It listens from `start` on.
+    async fn until_finished(&self, id: &str, start: Option<Instant>) {
+        sleep_until(start.unwrap_or_else(Instant::now)).await;
+        drop(Box::pin(self.wait(id)).await);
+    }
+
     /// Frees the task that was taken with this nonce, if there is one. The attempt does not count.
     ///
     /// # Errors
@@ -452,6 +461,8 @@ pub struct Attempt {
     task: TaskInfo,
     guard: ReleaseGuard,
     renew_at: Instant,
+    /// From when it listens for its cancellation; `None` once it has heard all that it can.
+    listen_at: Option<Instant>,
     ends: Instant,
     /// The bytes of each output stream so far.
     written: [u64; 2],
@@ -482,8 +493,9 @@ impl Drop for Attempt {
 impl Attempt {
     pub(super) fn new(task: TaskInfo, guard: ReleaseGuard, until_empty: bool) -> Self {
         let renew_at = Instant::now() + TTL / 3;
+        let listen_at = Some(Instant::now() + LISTEN_AFTER);
         let ends = Instant::now() + task.limit;
-        Attempt { task, guard, renew_at, ends, written: [0; 2], until_empty }
+        Attempt { task, guard, renew_at, listen_at, ends, written: [0; 2], until_empty }
     }
 
     /// The task.
@@ -526,7 +538,8 @@ impl Attempt {
 
     /// Renews the lease, and returns when the work has to stop: the task or its slot in a throttle
     /// has gone to another worker, it was cancelled, or the attempt has reached its limit. A task
-    /// may run twice anyway, so the work goes on while no leader answers. Cancel safe.
+    /// may run twice anyway, so the work goes on while no leader answers. A cancellation is heard within
+    /// a second. Cancel safe.
     pub async fn keep(&mut self) {
         let queue = &self.guard.queue;
         let TaskInfo { id, fence, .. } = &self.task;
@@ -534,8 +547,18 @@ impl Attempt {
         let renewing = async {
             let renewer = &queue.mesh.inner.leaders.client.renewer;
             let mut backoff = BACKOFF;
+            // It lives across the renewals, so that each of them costs no further read.
+            let mut finished = pin!(queue.until_finished(id, self.listen_at));
             loop {
-                sleep_until(renewer.schedule(self.renew_at, TTL)).await;
+                tokio::select! {
+                    biased;
+                    () = sleep_until(renewer.schedule(self.renew_at, TTL)) => {}
+                    // Only a refused renewal ends the attempt, so this makes one due at once.
+                    () = &mut finished, if self.listen_at.is_some() => {
+                        self.listen_at = None;
+                        self.renew_at = Instant::now();
+                    }
+                }
 
                 let asked_at = Instant::now();
                 match queue.act(id, TaskAction::Renew(*fence, TTL)).await {
