@@ -199,6 +199,17 @@ fn a_worker_pauses_while_another_one_does_not_fail_and_until_it_succeeds() {
 }
 
 #[test]
+fn a_worker_does_not_pause_for_the_tasks_that_it_gives_up() {
+    let refused = ["a", "b", "c", "d", "e", "f", "g"];
+    let mut leader = Leader::with(&[&["own"], &refused[..]].concat());
+    assert_eq!(leader.take(1), "own");
+    for id in refused {
+        assert_eq!(leader.take(2), id);
+        leader.end(id, |fence| TaskAction::GiveUp(fence, "status 400".into()));
+    }
+}
+
+#[test]
 fn nobody_pauses_if_the_tasks_fail_everywhere() {
     let ids = Vec::from_iter((0..20).map(|n| n.to_string()));
     let mut leader = Leader::with(&ids.iter().map(String::as_str).collect::<Vec<_>>());

@@ -481,10 +481,9 @@ impl Workers {
                     }
                 }
             }
-            // A worker that has succeeded is believed. One that never has may be set up wrongly,
-            // and would fail the whole queue for good.
-            Ending::GiveUp if worker.succeeded_at.is_some() => {}
-            Ending::Failure | Ending::GiveUp => worker.count_failure(report.fence, now),
+            Ending::Failure => worker.count_failure(report.fence, now),
+            // Otherwise the refused inputs of one user would pause the workers of all.
+            Ending::GiveUp => {}
         }
     }
 
