@@ -32,7 +32,7 @@ from ._client import (
     logger,
     ms,
 )
-from ._endings import Ending, GiveUp, Misfit, WaitingForSubtasks, tail
+from ._endings import Ending, GiveUp, Misfit, tail
 from ._errors import Empty, Lost, MeshError
 from ._keeper import wait_for_thread
 from ._logs import LogWriter, Output
@@ -49,6 +49,9 @@ from .models import Data, Reply, as_bytes
 WAIT = 60
 # How often new output is sent to the node.
 LOG_INTERVAL = 0.25
+# An attempt that has run for so many seconds listens for the cancellation of its task. Shorter
+# ones send no request for that.
+LISTEN_AFTER = 0.3
 # A cancellation has no known cause. It costs an attempt only if the task has run for MIN_RUN
 # seconds, and this process has already released it FREE_CANCELLATIONS times.
 MIN_RUN, FREE_CANCELLATIONS = 0.1, 2
@@ -138,7 +141,6 @@ class Attempt(Claim):
     _checkpoint: Any = None
     _has_read_checkpoint = False
     _promises_exclusion = False
-    _endings = (Ending, WaitingForSubtasks)
 
     def __init__(
         self,
@@ -387,12 +389,22 @@ class Attempt(Claim):
 
     async def _keep(self) -> None:
         logging_stack = asyncio.create_task(self._log_stack())
+        listening = asyncio.create_task(self._listen_for_cancellation())
         await super()._keep()
         logging_stack.cancel()
+        listening.cancel()
         # The event loop may be blocked.
         self._report_limit()
         if self._lost and self._call:
             self._call.note_loss()
+
+    async def _listen_for_cancellation(self) -> None:
+        await asyncio.sleep(self._renewed[0] + LISTEN_AFTER - time.monotonic())
+        if self._ending is None:
+            await self._session.cancellations.until_ended(self._path, self.fence)
+        # Only a refused renewal ends the attempt, because the leader alone decides that.
+        if self._ending is None:
+            await self._repeat(self._session.spare, "renew")
 
     def _until_stack_is_due(self) -> float:
         lead: float = min(STACK_LEAD, self._task["limit_ms"] / 4000)
@@ -613,10 +625,12 @@ class Attempt(Claim):
     def _context(self) -> AbstractContextManager[object]:
         return Running(self, self.traceparent)
 
-    def _note_ending(self, ending: BaseException) -> None:
-        if isinstance(ending, WaitingForSubtasks):
-            ending = ending.ending
-        assert isinstance(ending, Ending)
+    def _accept_ending(self, raised: BaseException) -> bool:
+        if ending := _faults.ending_in(raised):
+            self._note_ending(ending)
+        return ending is not None
+
+    def _note_ending(self, ending: Ending) -> None:
         self._ending_raised = ending
         if isinstance(ending, GiveUp):
             self._log_traceback(ending)
@@ -751,7 +765,24 @@ class Attempt(Claim):
         return count > FREE_CANCELLATIONS
 
     def _releases_at_once(self) -> bool:
-        return not self._is_abandoned and super()._releases_at_once()
+        if self._is_abandoned or self._thread_after_loss():
+            return False
+        return super()._releases_at_once()
+
+    def _thread_after_loss(self) -> asyncio.Future[Any] | None:
+        """The end of a plain function that goes on although its task is cancelled."""
+        ended = self._call.ended if self._call else None
+        if ended and not ended.done() and self._lost and self._until_stack_is_due() > 0:
+            return ended
+        return None
+
+    def _end_later(self) -> None:
+        end = super()._end_later
+        if ended := self._thread_after_loss():
+            # The end of the attempt frees the key, and lets the next task run beside the thread.
+            ended.add_done_callback(lambda _: end())
+        else:
+            end()
 
     def _note_stop(self, cause: BaseException | None, is_exit: bool) -> None:
         """A generator that yields tasks does not see the exceptions of the loop that reads it."""

@@ -36,8 +36,6 @@ class Claim:
     fence: int
     """Greater than the fences of all earlier holders, so that a resource can refuse those."""
     _promises_exclusion = True
-    # The exceptions that end the block as a result would.
-    _endings: tuple[type[BaseException], ...] = ()
 
     def __init__(
         self, session: Session, name: str, ttl: float, done_for: int | None = None
@@ -189,8 +187,9 @@ class Claim:
         """Surrounds the block."""
         return nullcontext()
 
-    def _note_ending(self, ending: BaseException) -> None:
-        """Is called if the block has raised one of `_endings`."""
+    def _accept_ending(self, raised: BaseException) -> bool:
+        """Whether this exception ends the block as a result would."""
+        return False
 
     async def _note_error(self, error: BaseException) -> None:
         """Is called if the block or its completion has raised `error`."""
@@ -207,8 +206,9 @@ class Claim:
                 await self._prepare()
                 with self._context():
                     yield self
-            except self._endings as ending:
-                self._note_ending(ending)
+            except BaseException as raised:
+                if not self._accept_ending(raised):
+                    raise
             finally:
                 self._owner = None
             if not self._client.is_inherited:

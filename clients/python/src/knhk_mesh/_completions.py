@@ -34,9 +34,12 @@ def _vanished(queue: str, id: str) -> MeshError:
     return MeshError("not_found", message, help)
 
 
-def warn_of_question(queue: str, id: str, question: str) -> None:
-    what = (id, question, queue, id)
-    logger.warning("%s asks %r; answer with `knhk-mesh task reply %s %s TEXT`", *what)
+def reply_command(queue: str, id: str, fence: int) -> str:
+    return f"`knhk-mesh task reply {queue} {id} TEXT --fence {fence}`"
+
+
+def warn_of_question(queue: str, id: str, question: str, fence: int) -> None:
+    logger.warning("%s asks %r; answer with %s", id, question, reply_command(queue, id, fence))
 
 
 async def next_finished(client: Client, queue: str, ids: Sequence[str]) -> list[Json]:
@@ -55,7 +58,7 @@ async def next_finished(client: Client, queue: str, ids: Sequence[str]) -> list[
             return tasks
         if "question" in first and first["fence"] != fence:
             fence = first["fence"]
-            warn_of_question(queue, ids[0], first["question"])
+            warn_of_question(queue, ids[0], first["question"], fence)
 
 
 async def read(client: Client, queue: str, id: str) -> Json:

@@ -1,16 +1,16 @@
 """Tells a fault of a task, which costs it an attempt, from a stop of its worker, which does not."""
 
 import asyncio
-import builtins
 import gc
 import inspect
 import signal
 import sys
 import traceback
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from types import CoroutineType, FrameType, MethodType
+from typing import cast
 
-from ._endings import Ending, GiveUp, SubtaskFailed, WaitingForSubtasks
+from ._endings import Ending, GiveUp, NeedsInput, RetryLater, SubtaskFailed, WaitingForSubtasks
 from ._errors import TaskFailed
 
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
@@ -28,20 +28,62 @@ class Failure(Exception):
         self._trace = trace
 
 
+def _members(error: BaseException) -> Sequence[BaseException]:
+    """Those of an exception group. Under Python 3.10, anyio has a class of its own for that."""
+    if any(kind.__name__ == "BaseExceptionGroup" for kind in type(error).__mro__):
+        return cast(Sequence[BaseException], getattr(error, "exceptions", ()))
+    return ()
+
+
+def _leaves(error: BaseException) -> list[BaseException]:
+    return [leaf for member in _members(error) for leaf in _leaves(member)] or [error]
+
+
+def _precedence(ending: Ending) -> tuple[bool, bool, bool, int]:
+    delay = ending._delay_ms or 0 if isinstance(ending, RetryLater) else 0
+    gives_up, asks = isinstance(ending, GiveUp), isinstance(ending, NeedsInput)
+    return gives_up, asks, isinstance(ending, RetryLater), delay
+
+
+def ending_in(error: BaseException, *, includes_failed_subtasks: bool = False) -> Ending | None:
+    """The ending that `error` is. A group, as from a `TaskGroup`, must hold nothing else."""
+    endings: list[Ending] = []
+    for leaf in _leaves(error):
+        if isinstance(leaf, WaitingForSubtasks):
+            endings.append(leaf.ending)
+        elif isinstance(leaf, Ending):
+            endings.append(leaf)
+        elif includes_failed_subtasks and _is_failed_subtask(leaf):
+            endings.append(SubtaskFailed(cast(TaskFailed, leaf).message))
+            endings[-1].__cause__ = leaf
+        else:
+            return None
+    return max(endings, key=_precedence)
+
+
+def _is_failed_subtask(error: BaseException) -> bool:
+    return isinstance(error, TaskFailed) and bool(error.details.get("is_subtask"))
+
+
+def _keep_trace(error: BaseException) -> None:
+    if isinstance(error, GiveUp):
+        error._trace = format_trace(error, is_loop=True)
+
+
 def detach(error: BaseException) -> Exception:
     """Returns what stands for `error` without holding the locals of the failed call."""
     if isinstance(error, WaitingForSubtasks):
         return error.ending
-    if isinstance(error, TaskFailed) and error.details.get("is_subtask"):
-        final = SubtaskFailed(error.message)
-        final.__cause__ = error
-        error = final
+    if ending := ending_in(error, includes_failed_subtasks=True):
+        if ending is not error:
+            _keep_trace(ending)
+            drop_frames(error)
+        error = ending
     if not isinstance(error, Exception) or isinstance(error, StopIteration | StopAsyncIteration):
         cause, error = error, RuntimeError(describe(error))
         error.__cause__ = cause
 
-    if isinstance(error, GiveUp):
-        error._trace = format_trace(error, is_loop=True)
+    _keep_trace(error)
     detached: Exception = error
     if not isinstance(error, Ending):
         detached = Failure(describe(error), format_trace(error, is_loop=True))
@@ -61,8 +103,7 @@ def drop_frames(error: BaseException) -> None:
         seen.add(id(one))
         one.with_traceback(None)
         waiting += (one.__cause__, one.__context__)
-        if sys.version_info >= (3, 11) and isinstance(one, builtins.BaseExceptionGroup):
-            waiting += one.exceptions
+        waiting += _members(one)
 
 
 def format_trace(error: BaseException, is_loop: bool) -> str:
@@ -82,6 +123,10 @@ def describe(error: BaseException) -> str:
         return str(error)
     if isinstance(error, SystemExit):
         return f"SystemExit: the task called sys.exit({error.code!r})"
+    if _members(error):
+        # The text of a group only counts its members.
+        described = dict.fromkeys(map(describe, _leaves(error)))
+        return f"{type(error).__name__}: {'; '.join(described)}"
     try:
         return f"{type(error).__name__}: {error}"
     except Exception:

@@ -185,18 +185,27 @@ class Functions:
                 id = await _futures.add(self._client, queue, task)
         return Future(self._client, queue, id, decode)
 
+    def future(self, queue: str, id: str, *, returns: object = None) -> Future:
+        """The future of a task that any program has added. This sends no request."""
+        _queues.check_name(queue)
+        return Future(self._client, queue, id, _values.Decoder(returns))
+
     async def save_checkpoint(self, value: object, task: Attempt | None = None) -> None:
         """Saves a value that later attempts get as `Attempt.checkpoint`, for the current task."""
         task = task or current_task()
         task._note_checkpoint()
         await task._save(self._client, _values.encode_checkpoint(value))
 
-    async def reply_to_task(self, queue: str, id: str, text: str) -> None:
-        """Answers the question of a task, which then runs again."""
-        path = f"{escape(queue)}/{escape(id)}"
-        # With the fence, a repetition answers no later question.
-        fence = (await insist(self._client, "GET", f"tasks/{path}"))["fence"]
-        await insist(self._client, "POST", f"replies/{path}", {"text": text, "fence": fence})
+    async def reply_to_task(
+        self, queue: str, id: str, text: str, *, fence: int | None = None
+    ) -> None:
+        """Answers the question of a task, which then runs again.
+
+        `fence` is the one that the task had when it showed the question, so that a late reply
+        answers no later question. Only the first question of a task can be answered without it.
+        """
+        path = f"replies/{escape(queue)}/{escape(id)}"
+        await insist(self._client, "POST", path, {"text": text, "fence": fence})
 
     async def throttle(
         self,

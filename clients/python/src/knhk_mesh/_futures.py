@@ -8,7 +8,6 @@ from typing import Any, NoReturn
 
 from . import _completions, _logs, _payloads, _queues, _stalls
 from ._client import Client, Json, logger
-from ._completions import warn_of_question as warn_of_question
 from ._errors import MeshError, TaskFailed, WaitTimeout, printable
 from ._queues import OPEN_STATES, Fields, NewTask
 from ._time import Duration, seconds
@@ -81,7 +80,7 @@ class _Answer:
 
 
 class Future:
-    """A task that `Mesh.submit` has added. It stays in its queue like any other."""
+    """A task from `Mesh.submit` or `Mesh.future`. It stays in its queue like any other."""
 
     def __init__(self, client: Client, queue: str, id: str, decode: Decoder) -> None:
         self.queue = queue

@@ -6,7 +6,7 @@ One input can leave a process broken, as a CUDA assertion does. Every later call
 from collections.abc import Callable
 
 from ._attempt import Attempt
-from ._endings import GiveUp, Misfit, RetryLater, SubtaskFailed
+from ._endings import RetryLater
 from ._faults import Failure
 
 # So many tasks that fail in a row replace a process. The number doubles with each replacement that
@@ -26,7 +26,8 @@ def _is_failure(attempt: Attempt, error: Exception) -> bool:
     """Whether the end of an attempt may be the fault of its process."""
     if attempt._lost:
         return attempt._has_reported_limit
-    return isinstance(error, Failure | GiveUp) and not isinstance(error, Misfit | SubtaskFailed)
+    # With `GiveUp`, the function itself blames the input.
+    return isinstance(error, Failure)
 
 
 class Health:

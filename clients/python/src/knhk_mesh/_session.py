@@ -10,6 +10,7 @@ from typing import Protocol
 
 from . import _process
 from ._answers import Answers
+from ._cancellations import Cancellations
 from ._client import RETRY, Client, escape, logger, ms
 from ._errors import MeshError
 from ._keeper import wait_for_thread
@@ -50,6 +51,7 @@ class Session:
         # The keeper adds the tasks of maps on another connection, so that those long requests
         # delay no renewal or withdrawal.
         self.adder = client.clone(self.keeper.loop)
+        self.cancellations = Cancellations(self.spare)
         # Until when each map that ends waits for the next answer of the node.
         self.deadlines: dict[object, float] = {}
         self.publisher = Publisher(client)
@@ -211,6 +213,7 @@ class Session:
         self.process.sessions.discard(self)
         self.spare.close()
         self.adder.close()
+        self.cancellations.close()
         self._on_end()
 
     async def stop(self, cause: BaseException | None, is_exit: bool = True) -> None:

@@ -8,6 +8,7 @@ from contextvars import ContextVar
 from typing import TypeVar
 
 from ._client import Client, escape, logger
+from ._completions import reply_command
 from ._errors import MeshError, WaitTimeout
 from ._time import Duration, seconds
 
@@ -46,7 +47,7 @@ async def _question_below(client: Client, queue: str, id: str | None) -> str | N
         return None
 
     first, others = questions[0], len(questions) - 1
-    reply = f"`knhk-mesh task reply {first['queue']} {first['id']} TEXT`"
+    reply = reply_command(first["queue"], first["id"], first["fence"])
     text = f"a subtask of {first['ancestor']} in {queue} asks {first['question']!r}: use {reply}"
     return f"{text}; {others} more subtasks need a reply" if others else text
 

@@ -5,7 +5,7 @@ Each report is a line on a pipe:
     ready         it has imported the function, and is connected
     deadline T    it has to be killed at this time of `time.monotonic`, unless it reports another
     replaced N    its successor follows so many replacements for failures since the last success
-    retiring      it has a free slot, and takes no more tasks
+    retiring K    it has a free slot, and takes no more tasks; its functions are `async` or `plain`
     empty         it ends, because no task is left
     retired       it ends, and may be replaced
     hung          the same, but a thread hangs, so it has to be killed
@@ -124,7 +124,9 @@ class _Reporter:
     def _note_retiring(self) -> None:
         if not self._is_retiring:
             self._is_retiring = True
-            self._link.report("retiring")
+            runner = self._worker.runner
+            is_async = all(map(runner.is_on_loop, runner.functions))
+            self._link.report("retiring async" if is_async else "retiring plain")
 
 
 def _report_failure(link: Link, error: BaseException) -> None:

@@ -28,6 +28,12 @@ DUMP_TIMEOUT, EXIT_TIMEOUT = 1.0, 10.0
 MAX_BACKOFF = 30.0
 # The command ends if so many replacements in a row cannot start. A GPU may be free a bit later.
 MAX_FAILED_STARTS = 3
+# A retiring process gets so many seconds to end before its replacement starts beside it. So short
+# calls need no memory for two models, and a long call leaves no slots unused.
+RETIRING_ALONE = 1.0
+# So many retiring processes finish their calls beside a replacement. Async functions mostly wait
+# for an API, and hold no model.
+MAX_RETIRING, MAX_RETIRING_IF_ASYNC = 1, 4
 # `timeout` sends its signal twice, so a second one counts only after this time.
 SAME_SIGNAL = 1.0
 # The characters of a crash report that become part of the errors of tasks.
@@ -68,7 +74,8 @@ class Child:
         self.has_called = False
         self.exited = asyncio.Event()
         self.is_overdue = asyncio.Event()
-        """It is set when the process has been retiring for the time of `--drain`."""
+        """It is set when the process has been retiring for `RETIRING_ALONE`."""
+        self.max_retiring = MAX_RETIRING
         self.status = 0
         self._settings = settings
         self._kill_reason: str | None = None
@@ -118,7 +125,9 @@ class Child:
         elif word == "retiring":
             # With one call at a time, the process leaves no capacity unused.
             if self._settings.work["concurrency"] > 1:
-                self._loop.call_later(self._settings.work["drain"], self.is_overdue.set)
+                self._loop.call_later(RETIRING_ALONE, self.is_overdue.set)
+            if value == "async":
+                self.max_retiring = MAX_RETIRING_IF_ASYNC
         elif word == "ready":
             self.state, self.was_ready = word, True
         else:
@@ -239,7 +248,7 @@ class Supervisor:
 
     async def _keep_running(self, number: int) -> None:
         child: Child | None = None
-        retiring: asyncio.Task[None] | None = None
+        retiring: list[asyncio.Task[None]] = []
         backoff, starts_left = 0.0, 1
         while not self._stopping.is_set():
             try:
@@ -254,14 +263,17 @@ class Supervisor:
             await asyncio.wait([ending, overdue], return_when=asyncio.FIRST_COMPLETED)
             overdue.cancel()
 
-            # An overdue process finishes its calls beside its replacement, but only one does. So
+            # An overdue process finishes its calls beside its replacement, but only few do. So
             # a replacement that finds no memory beside it gets its next try when that is free.
-            if retiring and not (child.was_ready and ending.done()):
-                await retiring
+            retiring = [it for it in retiring if not it.done()]
+            if retiring and not child.was_ready:
+                await asyncio.wait(retiring, return_when=asyncio.FIRST_COMPLETED)
+            elif len(retiring) >= child.max_retiring:
+                await asyncio.wait([*retiring, ending], return_when=asyncio.FIRST_COMPLETED)
             if child.exited.is_set():
                 await ending
             else:
-                retiring = ending
+                retiring.append(ending)
 
             starts_left = MAX_FAILED_STARTS if child.was_ready else starts_left - 1
             if child.state == "empty":
@@ -271,8 +283,7 @@ class Supervisor:
             with suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(self._stopping.wait(), backoff)
 
-        if retiring:
-            await retiring
+        await asyncio.gather(*retiring)
 
     async def _await_exit(self, child: Child, number: int, may_start_again: bool) -> None:
         await child.exited.wait()

@@ -19,10 +19,10 @@ from ._attempt import Attempt
 from ._calls import Call, Outcome
 from ._calls import Function as Function
 from ._chunks import Chunker
-from ._client import escape, logger
+from ._client import Json, escape, logger
+from ._completions import warn_of_question
 from ._endings import Ending, GiveUp, Misfit
 from ._errors import Empty, Lost, MeshError, printable
-from ._futures import warn_of_question
 from ._lists import Lists
 from ._runner import Runner
 from ._session import Session
@@ -106,7 +106,7 @@ class Worker:
         # A list from one of several queues would ignore their order of preference.
         self._has_lists = lists and chunk_size is None and len(functions) == 1
         self.finished = 0
-        self._questions: list[dict[str, str]] = []
+        self._questions: list[Json] = []
         # The current attempt of each slot.
         self._attempts: dict[asyncio.Task[None], Attempt] = {}
         self.is_draining = False
@@ -171,7 +171,7 @@ class Worker:
             await asyncio.gather(*tasks, return_exceptions=True)
 
         for it in self._questions:
-            warn_of_question(it["queue"], it["id"], it["question"])
+            warn_of_question(it["queue"], it["id"], it["question"], it["fence"])
         return self.finished
 
     def _check_retiring(self) -> None:

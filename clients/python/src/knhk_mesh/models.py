@@ -156,6 +156,7 @@ class SubtaskQuestion(BaseModel):
 
     queue: str
     id: str
+    fence: int
     question: str
 
 

@@ -237,7 +237,7 @@ def _map_method(
 
 
 class Future:
-    """A task that `Mesh.submit` has added. It stays in its queue like any other."""
+    """A task from `Mesh.submit` or `Mesh.future`. It stays in its queue like any other."""
 
     def __init__(self, loop: _Loop, future: _futures.Future) -> None:
         self.queue = future.queue
@@ -339,6 +339,11 @@ class Mesh:
     def close(self) -> None:
         """Gives back all that this connection holds, and ends it. The end of its block does too."""
         self.__exit__(None, None, None)
+
+    def future(self, queue: str, id: str, *, returns: object = None) -> Future:
+        return Future(self._loop, self._mesh.future(queue, id, returns=returns))
+
+    future.__doc__ = _Async.future.__doc__
 
     @overload
     def update(
