@@ -21,6 +21,7 @@ pub use blocks::{BLOCK_BYTES, BlockStore, CACHE_BYTES};
 pub use table::{ClaimCounts, Commands, Decoder, Encoded, Frozen, Renewal, Salvage, Table};
 pub use tasks::contents::Contents;
 pub use tasks::difference::Difference;
+pub use tasks::file_eviction::FileUse;
 pub use tasks::prefetch::Pending;
 pub use tasks::retention::simulate_retention;
 pub use tasks::{FORGOTTEN_AT_ONCE, Parts, Queue, Tasks};

@@ -233,6 +233,7 @@ impl Table {
             Command::Positions(_) | Command::Settled(_) | Command::ImportPositions(_) => {
                 self.execute_on_positions(command);
             }
+            Command::EvictFiles(limit) => self.tasks.evict_files(limit, self.clock),
             Command::Tick => {}
             // The table is open already, or lacks the protocol version for these.
             Command::Import(_) | Command::Tasks(_) | Command::Events(_) => {}

@@ -257,6 +257,8 @@ pub enum Command {
     ImportPositions(PositionChunk),
     /// A chunk of what the denial of a node keeps.
     Keep(Box<KeepChunk>),
+    /// Forgets some finished tasks, if their files exceed these bytes or this number.
+    EvictFiles(Size),
 }
 
 impl Command {
@@ -266,6 +268,7 @@ impl Command {
             Command::TaskRequest(request) => matches!(request.op, TaskOp::ClearEnded { .. }),
             Command::Version8 { .. } | Command::ImportPositions(_) => true,
             Command::Positions(_) | Command::Settled(_) | Command::Keep(_) => true,
+            Command::EvictFiles(_) => true,
             _ => false,
         }
     }

@@ -14,6 +14,7 @@ pub mod kept;
 pub mod lists;
 pub mod merge;
 pub mod options;
+pub mod output;
 mod payload;
 pub mod positions;
 pub mod progress;

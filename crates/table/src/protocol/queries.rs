@@ -10,6 +10,7 @@ use super::forgotten::ForgottenFailures;
 use super::inspection::{BatchQuery, FailureGroup, LastHour, Search, SearchStep};
 use super::kept::{WorkPage, WorkQuery};
 use super::merge::EventRow;
+use super::output::{AttemptPage, AttemptQuery};
 use super::results::{FinishedIds, LogTime, ResultPage, ResultQuery};
 use super::settings::Settings;
 use super::subtasks::{EarlierStarts, QuestionPage, TreeRow};
@@ -167,6 +168,8 @@ pub enum TaskQuery {
     },
     /// A page of what a denial of a node would keep in the region. Since version 8.
     FinishedWork(Box<WorkQuery>),
+    /// Some attempts of a task and of its descendants, also as a long poll. Since version 8.
+    TreeAttempts(Box<AttemptQuery>),
 }
 
 impl TaskQuery {
@@ -183,6 +186,7 @@ impl TaskQuery {
             Self::Contents(_) | Self::EarlierStarts { .. } => 7,
             Self::SubtaskQuestions { .. } | Self::QuestionDigest { .. } => 7,
             Self::FinishedWork(_) => 8,
+            Self::TreeAttempts(_) => 8,
             _ => 3,
         }
     }
@@ -265,6 +269,8 @@ pub enum TaskReply {
     QuestionDigest(u64),
     /// A page of it.
     FinishedWork(Box<WorkPage>),
+    /// `None` if the task is unknown.
+    TreeAttempts(Option<Box<AttemptPage>>),
 }
 
 /// The reply to a [`TaskQuery::InUse`].

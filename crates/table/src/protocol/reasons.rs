@@ -24,6 +24,8 @@ const PROCESS_ENDED: &str = "the process of the worker has ended";
 const TIME_LIMIT: &str = "time limit";
 /// The error of an attempt that the table ends at its time limit. Python workers look for it.
 pub(crate) const TIMED_OUT: &str = "the attempt reached its time limit";
+/// Since version 8, it replaces the error of the first attempt if earlier ones were removed.
+pub(crate) const FOLLOWS_REMOVED: &str = "earlier attempts are no longer listed";
 
 /// What the history knows of an attempt that has ended to wait for subtasks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -103,6 +105,11 @@ impl AttemptRecord {
     pub(crate) fn has_paused(&self) -> bool {
         let has_reason = self.error.starts_with(RETRY_LATER) || self.error.starts_with(NEEDS_INPUT);
         self.end == Some(AttemptEnd::Released) && has_reason
+    }
+
+    /// Whether the history has lost the attempts before this one.
+    pub(crate) fn follows_removed(&self) -> bool {
+        self.error == FOLLOWS_REMOVED
     }
 
     /// Whether it was lost because its lease has expired, while its worker may still run.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::exclusion::keep_undone;
 use super::millis;
+use super::output::trim_history_leaving_marks;
 use super::prefetch::{is_prefetched, set_prefetched};
 use super::queue::Detail;
 use super::queue_mut::QueueMut;
@@ -26,9 +27,9 @@ pub(super) const MAX_BACKOFF: Duration = Duration::from_secs(300);
 const RELEASES_WITHOUT_BACKOFF: usize = 2;
 const MAX_BACKOFF_AFTER_RELEASE: Duration = Duration::from_secs(30);
 /// Beyond these bytes, the oldest attempts lose their errors and logs, and then their records.
-const MAX_HISTORY_BYTES: usize = 24 << 10;
+pub(super) const MAX_HISTORY_BYTES: usize = 24 << 10;
 /// So many of the last attempts keep their errors and logs.
-const KEPT_WHOLE: usize = 3;
+pub(super) const KEPT_WHOLE: usize = 3;
 
 impl QueueMut<'_> {
     pub(super) fn take(
@@ -80,6 +81,7 @@ impl QueueMut<'_> {
         let clock = self.clock;
         let unix_ms = self.totals.unix_ms(clock);
         let worker = worker_key(&holder, take.worker);
+        let trim = self.history_trimmer();
 
         // Without an id, several processes may look like one worker.
         let also_held: Vec<u64> = if take.worker == 0 {
@@ -117,7 +119,7 @@ impl QueueMut<'_> {
                     error: String::new(),
                     logs: None,
                 });
-                trim_history(task);
+                trim(task);
             }
 
             task.holder = Some(holder);
@@ -271,11 +273,17 @@ impl QueueMut<'_> {
         });
         let Some(position) = position else { return Outcome::Lost };
 
+        let trim = self.history_trimmer();
         self.change(task.number, |task| {
             task.details.history[position].logs = Some(logs);
-            trim_history(task);
+            trim(task);
         });
         Outcome::Applied
+    }
+
+    /// How a table of this version shortens a long history.
+    const fn history_trimmer(&self) -> fn(&mut Task) {
+        if self.totals.version_8.is_some() { trim_history_leaving_marks } else { trim_history }
     }
 
     /// The lease, the backoff or the delay of a task is over, or the retention of a hidden one.

@@ -69,7 +69,7 @@ impl Tasks {
             Totals, &self.totals, rebuilt.totals,
             [
                 timers, finished, with_expired, open, finished_size, shares, in_use, in_use_digest,
-                open_bodies, families, question_digest
+                open_bodies, files, families, question_digest
             ],
             except [
                 budget, origin_ms, events, paging, removals, buckets, change_times, is_version_5,

@@ -5,7 +5,8 @@
 //! oldest goes first. From version 4 on, the oldest of the largest queue does, and last come the
 //! batches that are unfinished or have ended within a day (ADR 0120). From version 6 on, so do the
 //! tasks and batches that an unfinished task depends on, and other overdue tasks go before those of
-//! the last day (ADR 0154).
+//! the last day (ADR 0154). From version 8 on, an awaited task is never forgotten, and new tasks
+//! are refused instead (ADR 0177).
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -18,12 +19,16 @@ use super::shares::{DONE, FAILED, FINISHED_BYTES_3, QueueShare, Unit};
 use super::timers::{Due, Timer, nanos};
 use super::{FORGOTTEN_AT_ONCE, Tasks};
 use crate::protocol::Name;
+use crate::protocol::tasks::TaskOp;
 use crate::protocol::tasks::TaskState::{Done, Held, Waiting};
 
 /// For this long after its end, a batch counts as unread.
 const UNREAD_FOR: Duration = Duration::from_secs(24 * 3_600);
 /// One step frees this fraction of the capacity beyond the excess, because it scans all timers.
 const HEADROOM_DIVISOR: u64 = 2_048;
+/// Awaited tasks may exceed their capacity by this fraction of the budget. An ordinary batch adds
+/// less, so its requests need no scan.
+const EXCESS_DIVISOR: u64 = 16;
 
 /// The tasks that one pass over the timers may choose. The first pass that finds any decides.
 #[derive(Clone, Copy, PartialEq)]
@@ -34,6 +39,7 @@ enum Pass {
     Overdue,
     /// Neither awaited nor in an unread batch.
     Read,
+    /// From version 8 on, all but the awaited ones.
     All,
 }
 
@@ -142,7 +148,40 @@ impl Tasks {
 
     /// Whether further batches have to forget finished tasks, as after a cut of the budget.
     pub fn exceeds_budget(&self) -> bool {
-        self.exceeded_unit().is_some()
+        self.exceeded_unit().is_some_and(|unit| !self.has_only_awaited(unit))
+    }
+
+    /// Whether none of the finished tasks that exceed their capacity in `unit` may be forgotten.
+    fn has_only_awaited(&self, unit: Unit) -> bool {
+        self.has_version_8() && self.next_for_budget(unit, self.totals.clock).is_empty()
+    }
+
+    /// Whether `op` adds a new task, and the budget has no room because of awaited results.
+    pub(super) fn is_full_of_awaited(&self, name: &Name, op: &TaskOp) -> bool {
+        let Some(unit) = self.exceeded_unit() else { return false };
+        let excess = unit.of(self.totals.all_finished()) - unit.of(self.totals.finished_capacity());
+        if excess <= unit.of(self.totals.budget()) / EXCESS_DIVISOR {
+            return false;
+        }
+
+        // A parent asks for its subtasks again in order to read them, which makes room.
+        let is_new = |id: &str| self.queues.get(name).is_none_or(|queue| queue.find(id).is_none());
+        let adds_new_task = match op {
+            TaskOp::Submit(tasks) => tasks.iter().any(|task| is_new(&task.spec.id)),
+            TaskOp::Add(specs) => specs.iter().any(|spec| is_new(&spec.id)),
+            _ => false,
+        };
+        adds_new_task && self.has_only_awaited(unit)
+    }
+
+    /// The tasks that the next step towards the budget would forget.
+    fn next_for_budget(&self, unit: Unit, clock: Duration) -> Vec<(Name, u64)> {
+        let kind = self.kind_to_evict(unit, unit.of(self.totals.finished_capacity()));
+        let order = self.eviction_order(unit, kind, clock);
+        if order.is_empty() && self.has_version_8() {
+            return self.eviction_order(unit, if kind == DONE { FAILED } else { DONE }, clock);
+        }
+        order
     }
 
     /// Takes one step towards the budget, at the end of a batch.
@@ -150,9 +189,8 @@ impl Tasks {
         let Some(unit) = self.exceeded_unit() else { return };
         let capacity = unit.of(self.totals.finished_capacity());
         let target = capacity - capacity / HEADROOM_DIVISOR;
-        let kind = self.kind_to_evict(unit, capacity);
 
-        for (queue, number) in self.eviction_order(unit, kind, clock) {
+        for (queue, number) in self.next_for_budget(unit, clock) {
             if unit.of(self.totals.all_finished()) <= target {
                 break;
             }
@@ -235,7 +273,7 @@ impl Tasks {
                 if *tag != 0 && spared.contains(tag) {
                     continue;
                 }
-                if spares_awaited && queue.is_awaited(due.number) {
+                if (spares_awaited || self.has_version_8()) && queue.is_awaited(due.number) {
                     continue;
                 }
                 order.push((name.clone(), due.number));

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::ids::{NameHash, hash_of};
+use super::output::AttemptIndex;
 use super::queue::{Queue, ready_key};
 use super::queue_mut::QueueMut;
 use super::subtasks::Cascade;
@@ -69,6 +70,7 @@ pub(super) struct Relatives {
     pub(super) waiting: SortedSet<u64>,
     /// The families whose subtasks are kept, because their parent is unfinished.
     kept: SortedSet<FamilyKey>,
+    pub(super) attempts: AttemptIndex,
 }
 
 fn family_key(region: &str, queue: &str, id: &str, added_ms: u64) -> FamilyKey {
@@ -85,6 +87,13 @@ impl Parent {
 impl Relatives {
     pub(super) fn family_of(&self, subtask: u64) -> Option<FamilyKey> {
         self.family_of_subtask.get(&subtask).copied()
+    }
+
+    /// Notes whether a task has subtasks, if it is a subtask itself.
+    fn set_parent(&mut self, number: u64, is_parent: bool) {
+        if let Some(family) = self.family_of(number) {
+            self.attempts.parents.set((family, number), is_parent);
+        }
     }
 
     /// Whether a task is the subtask of an unfinished one, which will read its result.
@@ -130,6 +139,7 @@ impl QueueMut<'_> {
         let Some(key) = self.queue.relatives.family_of(task.number) else { return };
         let Some(family) = self.totals.families.all.get_mut(&key) else { return };
 
+        self.queue.relatives.attempts.index(key, task, is_in);
         let stage = Stage::of(task.state());
         self.queue.relatives.subtasks.set((key, stage, task.number), is_in);
         let counts = &mut Arc::make_mut(family).counts;
@@ -186,6 +196,7 @@ impl QueueMut<'_> {
         let families = &mut self.totals.families;
         if let Some(own) = self.queue.relatives.family_of_parent.remove(&number) {
             self.queue.relatives.waiting.set(number, false);
+            self.queue.relatives.set_parent(number, false);
             families.changed.insert(own);
         }
 
@@ -233,6 +244,7 @@ impl Tasks {
                 && let Some(queue) = self.queues.get_mut(&family.parent_queue)
             {
                 queue.set_waiting_for_subtasks(&parent, is_unfinished && is_busy);
+                queue.relatives.set_parent(parent.number, !is_empty);
                 if is_empty {
                     queue.relatives.family_of_parent.remove(&parent.number);
                 } else {

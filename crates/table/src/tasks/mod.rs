@@ -16,6 +16,7 @@ mod eviction;
 mod exclusion;
 mod expiry;
 mod families;
+pub(crate) mod file_eviction;
 mod forgotten;
 mod ids;
 mod inspection;
@@ -29,6 +30,7 @@ pub(crate) mod merge;
 mod merge_progress;
 mod merge_version_3;
 pub(crate) mod outages;
+mod output;
 pub(crate) mod paging;
 mod positions;
 pub(crate) mod prefetch;
@@ -61,6 +63,7 @@ use contents::ContentStore;
 use events::EventSet;
 use exclusion::Exclusions;
 use families::Families;
+use file_eviction::FileUse;
 use journal::{Journal, Note};
 use outages::Origins;
 use paging::Paging;
@@ -130,6 +133,7 @@ struct Totals {
     with_expired: BTreeSet<Name>,
     open: Size,
     finished_size: [Size; 2],
+    files: FileUse,
     /// Set if the operator has chosen one.
     budget: Option<Size>,
     /// By author.
@@ -275,6 +279,9 @@ impl Tasks {
             self.totals.enable_version_3();
         }
         if op.adds_tasks() && !self.admits_to_queue(&name, holder.node) {
+            return Outcome::Full;
+        }
+        if self.is_full_of_awaited(&name, &op) {
             return Outcome::Full;
         }
         if let Some(refusal) = self.refuse_subtasks(&name, &holder, &op) {
@@ -538,6 +545,7 @@ impl Tasks {
             }
             TaskQuery::QuestionDigest { .. } => return self.question_digest(),
             TaskQuery::FinishedWork(query) => return self.work_reply(name, query),
+            TaskQuery::TreeAttempts(query) => return self.attempts_reply(name, query),
             TaskQuery::LastHour => return self.last_hour(name, clock),
             TaskQuery::Tasks { state, after } => {
                 queue.map(|queue| queue.page(*state, *after, Detail::Version2, clock))

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 
+use super::file_eviction::FileShare;
 use super::ids::{NameHash, tag_of};
 use super::queue_mut::{QueueMut, set, size_of_task};
 use super::timers::{Due, Timer, set_timer};
@@ -67,6 +68,7 @@ pub(super) struct QueueShare {
     pub(super) timers: [SortedMap<Due, u32>; 2],
     /// The same for those whose retention has ended, and that their job keeps.
     pub(super) overdue: [SortedMap<Due, u32>; 2],
+    pub(super) files: FileShare,
     pub(super) finished_size: [Size; 2],
 }
 
@@ -126,6 +128,7 @@ impl QueueMut<'_> {
         let share = totals.shares.entry(author).or_default();
         let queue_share = self.queue.shares.entry(author).or_default();
 
+        queue_share.files.index(&mut totals.files, task, batch.map_or(0, tag_of), is_in);
         adjust(&mut queue_share.tasks, 1, is_in);
         if is_in && queue_share.tasks == 1 {
             share.queues += 1;

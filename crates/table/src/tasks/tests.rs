@@ -12,6 +12,7 @@ mod inspection;
 mod keys;
 mod merge;
 mod outages;
+mod output;
 mod paging;
 mod positions;
 mod progress;

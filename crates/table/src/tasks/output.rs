@@ -1,0 +1,161 @@
+//! Finds the attempts in the tree of a task for the readers of their output, and shortens a
+//! history so that those readers notice (ADR 0177).
+
+use std::collections::BTreeMap;
+
+use super::Tasks;
+use super::attempts::{KEPT_WHOLE, MAX_HISTORY_BYTES};
+use super::families::FamilyKey;
+use crate::protocol::Name;
+use crate::protocol::attempts::{AttemptEnd, AttemptRecord, Tail};
+use crate::protocol::output::{
+    AttemptPage, AttemptQuery, AttemptRow, MAX_FOLLOWED_ATTEMPTS, MAX_FOLLOWED_PARENTS,
+};
+use crate::protocol::reasons::FOLLOWS_REMOVED;
+use crate::protocol::tasks::{Payload, Task, TaskReply};
+use crate::sorted::{SortedMap, SortedSet};
+
+/// Leaves room for the error of the running attempt, so that its end trims nothing.
+const TRIMMED_HISTORY_BYTES: usize = MAX_HISTORY_BYTES - 2_048;
+/// So much of the reason of a release stays. It tells whether the task has waited.
+const KEPT_REASON_BYTES: usize = 48;
+
+/// The attempts of the subtasks in one queue.
+#[derive(Clone, Default, Debug)]
+pub(super) struct AttemptIndex {
+    /// The number of the subtask, by its family and the fence of the attempt.
+    by_fence: SortedMap<(FamilyKey, u64), u64>,
+    /// The subtasks that have subtasks themselves.
+    pub(super) parents: SortedSet<(FamilyKey, u64)>,
+}
+
+impl AttemptIndex {
+    /// Enters the attempts of a subtask, or takes them out.
+    pub(super) fn index(&mut self, family: FamilyKey, task: &Task, is_in: bool) {
+        for attempt in &task.details.history {
+            if is_in {
+                self.by_fence.insert((family, attempt.fence), task.number);
+            } else {
+                self.by_fence.remove(&(family, attempt.fence));
+            }
+        }
+    }
+
+    /// The fences and task numbers of the open attempts of `family`, and of all that follow.
+    fn wanted(&self, family: FamilyKey, query: &AttemptQuery) -> impl Iterator<Item = (u64, u64)> {
+        let open = query.open.iter().take(MAX_FOLLOWED_ATTEMPTS);
+        let open =
+            open.filter_map(move |&fence| Some((fence, *self.by_fence.get(&(family, fence))?)));
+
+        let first = (family, query.after.saturating_add(1));
+        let later = self.by_fence.range(first..=(family, u64::MAX));
+        open.chain(later.map(|&((_, fence), number)| (fence, number)))
+    }
+}
+
+impl Tasks {
+    /// The wanted attempts of a task and of its descendants; `None` if the task is unknown.
+    pub(super) fn attempts_reply(&self, name: &Name, query: &AttemptQuery) -> TaskReply {
+        TaskReply::TreeAttempts(self.tree_attempts(name, query).map(Box::new))
+    }
+
+    fn tree_attempts(&self, name: &Name, query: &AttemptQuery) -> Option<AttemptPage> {
+        let queue = self.queues.get(name)?;
+        let root = queue.find_shown(&query.id)?;
+        let mut page = AttemptPage::of_task(&name.text, &root, query);
+
+        let family = queue.relatives.family_of_parent.get(&root.number).copied();
+        let Some(found) = self.attempts_below(family, query) else {
+            page.is_too_large = true;
+            return Some(page);
+        };
+        for (fence, (name, number)) in found {
+            if let Some(task) = self.queues.get(name).and_then(|queue| queue.tasks.get(number))
+                && let Some(position) = task.details.history.iter().position(|it| it.fence == fence)
+            {
+                page.rows.push(AttemptRow::of(&name.text, &task, position));
+            }
+        }
+
+        page.rows.sort_by_key(|row| row.fence);
+        page.rows.truncate(MAX_FOLLOWED_ATTEMPTS);
+        Some(page)
+    }
+
+    /// The first wanted attempts in `family` and below it, each with its queue and the number of
+    /// its task. `None` if there are too many families.
+    fn attempts_below(
+        &self,
+        family: Option<FamilyKey>,
+        query: &AttemptQuery,
+    ) -> Option<BTreeMap<u64, (&Name, u64)>> {
+        let mut found = BTreeMap::new();
+        let mut pending = Vec::from_iter(family);
+        let mut parent_count = 0;
+
+        while let Some(key) = pending.pop() {
+            let Some(family) = self.totals.families.all.get(&key) else { continue };
+            for name in family.queues.keys().filter(|name| !name.is_for_steps()) {
+                let Some(queue) = self.queues.get(name) else { continue };
+                let index = &queue.relatives.attempts;
+
+                // Only a hidden task is in none of these sets.
+                let is_shown = |number: &u64| queue.by_state.iter().any(|all| all.contains(number));
+                let wanted = index.wanted(key, query).filter(|(_, number)| is_shown(number));
+                for (fence, number) in wanted.take(MAX_FOLLOWED_ATTEMPTS) {
+                    found.insert(fence, (name, number));
+                    if found.len() > MAX_FOLLOWED_ATTEMPTS {
+                        found.pop_last();
+                    }
+                }
+
+                for (_, number) in index.parents.keys_in((key, 0)..=(key, u64::MAX)) {
+                    parent_count += 1;
+                    if parent_count > MAX_FOLLOWED_PARENTS {
+                        return None;
+                    }
+                    pending.extend(queue.relatives.family_of_parent.get(&number).copied());
+                }
+            }
+        }
+        Some(found)
+    }
+}
+
+/// Shortens a long history in a table of version 8. An old attempt keeps the lengths of its output,
+/// and the first one tells if others were before it.
+pub(super) fn trim_history_leaving_marks(task: &mut Task) {
+    let history = &mut task.details.history;
+    let mut bytes: usize = history.iter().map(AttemptRecord::weight).sum();
+
+    let old = history.len().saturating_sub(KEPT_WHOLE);
+    for attempt in &mut history[..old] {
+        if bytes <= TRIMMED_HISTORY_BYTES {
+            return;
+        }
+        bytes -= attempt.weight();
+        drop_texts(attempt);
+        bytes += attempt.weight();
+    }
+
+    let count = history.len();
+    while bytes > TRIMMED_HISTORY_BYTES && history.len() > KEPT_WHOLE {
+        bytes -= history.remove(0).weight();
+    }
+    if history.len() < count {
+        history[0].error = FOLLOWS_REMOVED.into();
+    }
+}
+
+fn drop_texts(attempt: &mut AttemptRecord) {
+    if attempt.end == Some(AttemptEnd::Released) || attempt.follows_removed() {
+        attempt.error.truncate(attempt.error.floor_char_boundary(KEPT_REASON_BYTES));
+    } else {
+        attempt.error = String::new();
+    }
+
+    for tail in attempt.logs.iter_mut().flat_map(|logs| logs.iter_mut()) {
+        let size = tail.bytes.stored().map_or(tail.bytes.weight() as u64, |stored| stored.size);
+        *tail = Tail { start: tail.start.saturating_add(size), bytes: Payload::Bytes(Vec::new()) };
+    }
+}
