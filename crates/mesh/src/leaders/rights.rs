@@ -20,6 +20,8 @@ pub(crate) const fn needed(op: &TaskOp) -> Option<Verb> {
         TaskOp::Reply { .. } | TaskOp::Throttle(_) | TaskOp::LiftHold => Verb::Manage,
         TaskOp::ChangeThrottle(_) => Verb::Manage,
         TaskOp::Withdraw { .. } => Verb::Add,
+        TaskOp::Step(_) => Verb::Work,
+        TaskOp::Signal(_) => Verb::Manage,
         TaskOp::Checkpoint { .. } | TaskOp::WorkerEnded { .. } | TaskOp::WorkerCrashed { .. } => {
             Verb::Work
         }

@@ -74,6 +74,9 @@ impl TaskOp {
             | TaskOp::Act { action: TaskAction::Finish(_, result), .. } => vec![result],
             TaskOp::FinishAndTake(both) => vec![&both.result],
             TaskOp::Checkpoint { checkpoint, .. } => vec![&checkpoint.state],
+            TaskOp::Step(new) | TaskOp::Signal(new) => {
+                new.result.iter().map(|(result, _)| result).collect()
+            }
             TaskOp::Merge(tasks) => tasks.iter().flat_map(Task::payloads).collect(),
             TaskOp::MergeCopy(merge) => {
                 merge.items.iter().filter_map(MergeItem::task).flat_map(Task::payloads).collect()
@@ -91,6 +94,9 @@ impl TaskOp {
             | TaskOp::Act { action: TaskAction::Finish(_, result), .. } => vec![result],
             TaskOp::FinishAndTake(both) => vec![&mut both.result],
             TaskOp::Checkpoint { checkpoint, .. } => vec![&mut checkpoint.state],
+            TaskOp::Step(new) | TaskOp::Signal(new) => {
+                new.result.iter_mut().map(|(result, _)| result).collect()
+            }
             TaskOp::Merge(tasks) => tasks.iter_mut().flat_map(Task::payloads_mut).collect(),
             TaskOp::MergeCopy(merge) => {
                 let tasks = merge.items.iter_mut().filter_map(MergeItem::task_mut);

@@ -26,6 +26,7 @@ pub mod results;
 pub mod settings;
 pub mod signatures;
 mod spec;
+pub mod steps;
 mod stored_name;
 pub mod subtasks;
 mod task;

@@ -18,8 +18,10 @@ pub const KEY: Tag = 8;
 pub const CALL: Tag = 10;
 /// A `bool`: the body is a line without its end. Since protocol version 8.
 pub const LINE: Tag = 12;
+/// A [`Step`](super::steps::Step). Since protocol version 8.
+pub const STEP: Tag = 20;
 /// The tags that this release knows.
-const KNOWN: &[Tag] = &[WEIGHT, PARENT, KEY, CALL, LINE];
+const KNOWN: &[Tag] = &[WEIGHT, PARENT, KEY, CALL, LINE, STEP];
 
 /// Names an option. An odd one is critical: a worker that does not know it must not run the task.
 pub type Tag = u16;

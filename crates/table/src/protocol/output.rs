@@ -69,9 +69,9 @@ impl AttemptRow {
             _ => false,
         };
         let end_of = |attempt: &AttemptRecord| attempt.end.unwrap_or(AttemptEnd::Lost);
-        let previous = history[..position].last().map(|previous| {
-            (end_of(previous), previous.has_awaited_subtasks() || previous.has_paused())
-        });
+        let previous = history[..position]
+            .last()
+            .map(|previous| (end_of(previous), previous.has_awaited() || previous.has_paused()));
         let is_plain = task.result.as_ref().is_some_and(|result| result.media_type().is_none());
 
         AttemptRow {

@@ -13,6 +13,7 @@ use super::merge::EventRow;
 use super::output::{AttemptPage, AttemptQuery};
 use super::results::{FinishedIds, LogTime, ResultPage, ResultQuery};
 use super::settings::Settings;
+use super::steps::StepRow;
 use super::subtasks::{EarlierStarts, QuestionPage, TreeRow};
 use super::tasks::{Counts, Task, TaskState};
 use super::throttle::Obstacles;
@@ -170,6 +171,13 @@ pub enum TaskQuery {
     FinishedWork(Box<WorkQuery>),
     /// Some attempts of a task and of its descendants, also as a long poll. Since version 8.
     TreeAttempts(Box<AttemptQuery>),
+    /// A page of the steps and waits of a task. Since version 8.
+    Steps {
+        /// Its id.
+        id: String,
+        /// Only those with a greater number.
+        after: u64,
+    },
 }
 
 impl TaskQuery {
@@ -185,7 +193,7 @@ impl TaskQuery {
             Self::ForgottenFailures { .. } | Self::Tree { .. } => 6,
             Self::Contents(_) | Self::EarlierStarts { .. } => 7,
             Self::SubtaskQuestions { .. } | Self::QuestionDigest { .. } => 7,
-            Self::FinishedWork(_) => 8,
+            Self::FinishedWork(_) | Self::Steps { .. } => 8,
             Self::TreeAttempts(_) => 8,
             _ => 3,
         }
@@ -271,6 +279,10 @@ pub enum TaskReply {
     FinishedWork(Box<WorkPage>),
     /// `None` if the task is unknown.
     TreeAttempts(Option<Box<AttemptPage>>),
+    /// A page, and whether more follow; `None` if the task is unknown.
+    Steps(Option<(Vec<Task>, bool)>),
+    /// Like [`TaskReply::Tree`], with the [`TreeRow::step`] of each row.
+    TreeWithSteps(Vec<(TreeRow, Option<StepRow>)>),
 }
 
 /// The reply to a [`TaskQuery::InUse`].

@@ -15,6 +15,10 @@ const NOT_READ: &str = ", and has not read those of its last start";
 /// Since version 7, these come before the two numbers of [`RecordedWait::skipped`].
 const SKIPPED: &str = ", skips ";
 const REPLACED: &str = " of earlier starts, and adds others in place of ";
+/// Since version 8, this begins the reason of an attempt that waits, but not for subtasks.
+pub(crate) const WAITS_FOR_SIGNALS: &str = "waits for a signal or a deadline";
+/// Since version 8, this comes before the number of open waits, at the end of both reasons.
+const OPEN_WAITS: &str = "; open waits: ";
 /// These begin the reasons of a postponement and of a question.
 pub(crate) const RETRY_LATER: &str = "retry later";
 pub(crate) const NEEDS_INPUT: &str = "needs input";
@@ -60,6 +64,11 @@ impl RecordedWait {
     }
 }
 
+/// Adds the number of open waits to the `reason` of an attempt that ends to wait.
+pub(crate) fn with_open_waits(reason: &str, count: u64) -> String {
+    format!("{reason}{OPEN_WAITS}{count}")
+}
+
 fn number_after(text: &str, words: &str) -> Option<u64> {
     let (_, rest) = text.split_once(words)?;
     rest.split([' ', ',']).next()?.parse().ok()
@@ -82,6 +91,17 @@ impl AttemptRecord {
     /// Whether it has ended to wait for subtasks.
     pub fn has_awaited_subtasks(&self) -> bool {
         self.subtask_wait().is_some()
+    }
+
+    /// The number of open waits with which it has ended, if it has ended to wait for those too.
+    pub(crate) fn open_waits(&self) -> Option<u64> {
+        if self.has_awaited() { number_after(&self.error, OPEN_WAITS) } else { None }
+    }
+
+    /// Whether it has ended to wait for subtasks, signals or deadlines.
+    pub fn has_awaited(&self) -> bool {
+        let is_released = self.end == Some(AttemptEnd::Released);
+        self.has_awaited_subtasks() || (is_released && self.error.starts_with(WAITS_FOR_SIGNALS))
     }
 
     /// In place of how many finished subtasks it has added others.

@@ -141,6 +141,10 @@ fn sign_tree(pending: &mut [&mut Signature], mesh: &MeshId, key: &dyn Signer) ->
 /// What a result answers: the attempt of `agent` with `fence` at this body. It has only what a
 /// worker gets in every protocol version.
 pub fn hash_of_attempt(queue: &Name, spec: &TaskSpec, fence: u64, agent: &str) -> Hash {
+    // A signal may come before its wait, so it names only the id. That covers parent and name.
+    if queue.is_for_steps() {
+        return hash(&ATTEMPT, &(queue, &spec.id, agent));
+    }
     hash(&ATTEMPT, &(queue, &spec.id, spec.body.without_attachment(), fence, agent))
 }
 

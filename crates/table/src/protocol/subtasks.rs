@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Name;
 use super::options::{CALL, PARENT};
+use super::steps::StepRow;
 use super::tasks::{Task, TaskSpec, TaskState};
 
 /// The most levels of subtasks below a task that has no parent.
@@ -143,6 +144,10 @@ pub struct SubtaskQuestion {
     pub fence: u64,
     /// What it has asked.
     pub question: String,
+    /// If a wait has asked: its name. The answer is then a signal to the task `id`, which may be
+    /// the ancestor itself.
+    #[serde(skip)]
+    pub signal: Option<String>,
 }
 
 /// One step of the search for such questions.
@@ -204,6 +209,10 @@ pub struct TreeRow {
     pub id: String,
     /// Its state.
     pub state: TaskState,
-    /// All its subtasks, of which the tree may have only some.
+    /// All its subtasks, steps and waits, of which the tree may have only some.
     pub subtasks: SubtaskCounts,
+    /// Present if it is a step or a wait. Its queue is then that of its parent, and its id names no
+    /// task there.
+    #[serde(skip)]
+    pub step: Option<StepRow>,
 }

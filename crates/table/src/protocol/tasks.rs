@@ -15,6 +15,7 @@ use super::progress::{Checkpoint, Reply, RetryLater};
 pub use super::queries::{ContentUse, TaskQuery, TaskReply};
 use super::signatures::Signature;
 pub use super::spec::TaskSpec;
+use super::steps::{NewStep, SignalRefusal};
 use super::subtasks::{Skipped, SubtaskLimit, SubtaskWait};
 pub use super::task::{Status, Task};
 use super::throttle::{Throttle, ThrottleChange};
@@ -237,6 +238,10 @@ pub enum TaskOp {
         /// Only the tasks that the holder's node has added, as with [`TaskOp::ClearOwn`].
         only_own: bool,
     },
+    /// Stores a step of a running attempt, or opens a wait. Since version 8, like the next one.
+    Step(Box<NewStep>),
+    /// Ends a wait with a value, or keeps that until the task waits for it.
+    Signal(Box<NewStep>),
 }
 
 impl TaskOp {
@@ -245,6 +250,7 @@ impl TaskOp {
         use TaskOp::{Act, Add, Clear, DoneFor, GiveBack, Paths, Reopen, Take};
         match self {
             TaskOp::ClearEnded { .. } => 8,
+            _ if self.is_about_steps() => 8,
             _ if self.has_attachments() || self.has_keys() => 7,
             Act { action: TaskAction::AwaitOtherSubtasks(..), .. } => 7,
             TaskOp::MergeCopy(merge) if merge.items.iter().any(MergeItem::needs_version_6) => 6,
@@ -275,6 +281,16 @@ impl TaskOp {
         }
     }
 
+    /// Whether it is about a step, a wait or a signal, which only a table of version 8 has.
+    pub const fn is_about_steps(&self) -> bool {
+        matches!(
+            self,
+            TaskOp::Step(_)
+                | TaskOp::Signal(_)
+                | TaskOp::Act { action: TaskAction::AwaitSignals(_), .. }
+        )
+    }
+
     /// Whether it has a task with a key, which an older table would run out of order.
     fn has_keys(&self) -> bool {
         let has_key = |spec: &TaskSpec| spec.key().is_some();
@@ -293,6 +309,7 @@ impl TaskOp {
     pub fn adds_tasks(&self) -> bool {
         match self {
             TaskOp::MergeCopy(merge) => merge.items.iter().any(|item| item.task().is_some()),
+            TaskOp::Step(_) | TaskOp::Signal(_) => true,
             _ => matches!(self, TaskOp::Add(_) | TaskOp::Submit(_) | TaskOp::Merge(_)),
         }
     }
@@ -307,6 +324,7 @@ impl TaskOp {
             TaskOp::Add(_) | TaskOp::Submit(_) | TaskOp::GiveBack | TaskOp::DoneFor(_) => true,
             TaskOp::Finish { .. } | TaskOp::FinishAndTake(_) => true,
             TaskOp::Checkpoint { .. } | TaskOp::Reply { .. } => true,
+            TaskOp::Step(_) | TaskOp::Signal(_) => true,
             _ => false,
         }
     }
@@ -321,6 +339,7 @@ impl TaskOp {
             TaskOp::FinishAndTake(both) => vec![&mut *both.signature],
             TaskOp::Checkpoint { checkpoint, .. } => vec![&mut *checkpoint.signature],
             TaskOp::Reply { reply, .. } => vec![&mut *reply.signature],
+            TaskOp::Step(new) | TaskOp::Signal(new) => new.signatures(),
             _ => Vec::new(),
         }
     }
@@ -378,6 +397,9 @@ pub enum TaskAction {
     /// The same, if the attempt has skipped subtasks of earlier ones. Since protocol version 7.
     #[doc(hidden)]
     AwaitOtherSubtasks(u64, SubtaskWait, Skipped),
+    /// Ends the attempt with this fence so that it does not count. The task is ready again when one
+    /// of its waits has ended. Since protocol version 8.
+    AwaitSignals(u64),
 }
 
 /// What a [`TaskAction`] does to its attempt if it is applied.
@@ -418,6 +440,7 @@ impl TaskAction {
             | TaskAction::RetryLater(fence, _)
             | TaskAction::AwaitSubtasks(fence, _)
             | TaskAction::AwaitOtherSubtasks(fence, ..)
+            | TaskAction::AwaitSignals(fence)
             | TaskAction::NeedsInput(fence, _) => Some((*fence, AttemptChange::Released)),
             TaskAction::Retry | TaskAction::Cancel => None,
         }
@@ -450,6 +473,7 @@ impl TaskRequest {
             TaskOp::CancelAll { batch, .. } => batch.as_ref().map_or(0, String::len),
             TaskOp::Checkpoint { id, checkpoint } => id.len() + checkpoint.weight(),
             TaskOp::Reply { id, reply } => id.len() + reply.weight(),
+            TaskOp::Step(new) | TaskOp::Signal(new) => new.weight(),
             TaskOp::Act { id, .. } | TaskOp::Confirm { id, .. } => id.len(),
             TaskOp::Submit(tasks) => tasks.iter().map(Submission::weight).sum(),
             TaskOp::Finish { id, result, signature, .. } => {
@@ -544,13 +568,18 @@ pub enum TaskOutcome {
     /// The leader did not put the request into its log, because it has no room for the attached
     /// contents. Since version 7.
     NotAttached,
+    /// The wait of a [`TaskOp::Step`], or a step that has another result already. Since version 8,
+    /// like the next one.
+    Step(Box<Task>),
+    /// A [`TaskOp::Signal`] has changed nothing.
+    SignalRefused(SignalRefusal),
 }
 
 impl TaskOutcome {
     /// An upper bound of the encoded length of the tasks that it grants, in bytes.
     pub fn taken_bytes(&self) -> usize {
         match self {
-            TaskOutcome::Taken(task) => task.weight(),
+            TaskOutcome::Taken(task) | TaskOutcome::Step(task) => task.weight(),
             TaskOutcome::TakenList(tasks) => {
                 tasks.iter().flatten().map(|task| task.weight()).sum::<usize>() + tasks.len()
             }

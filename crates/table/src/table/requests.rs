@@ -18,6 +18,10 @@ impl Table {
             return Outcome::Elsewhere;
         }
 
+        if request.op.is_about_steps() && !self.tasks.has_version_8() {
+            return Outcome::Outdated;
+        }
+
         let version = request.op.version();
         if version >= 5 {
             if !self.tasks.has_version_4() {

@@ -12,8 +12,8 @@ use super::queue_mut::QueueMut;
 use crate::protocol::attempts::{AttemptEnd, AttemptRecord, Logs, TakeRequest, worker_key};
 use crate::protocol::reasons::{TIMED_OUT, reports_time_limit};
 use crate::protocol::tasks::TaskAction::{
-    AwaitOtherSubtasks, AwaitSubtasks, Cancel, Decline, Fail, Finish, GiveUp, NeedsInput, Release,
-    Renew, Retry, RetryLater,
+    AwaitOtherSubtasks, AwaitSignals, AwaitSubtasks, Cancel, Decline, Fail, Finish, GiveUp,
+    NeedsInput, Release, Renew, Retry, RetryLater,
 };
 use crate::protocol::tasks::TaskState::{Cancelled, Done, Failed, Held, Waiting};
 use crate::protocol::tasks::{Status, Task, TaskAction, TaskOutcome};
@@ -67,6 +67,7 @@ impl QueueMut<'_> {
         let mut seen = detail.of(&task, self.clock);
         seen.spec.after.clear();
         seen.details.after_batches.clear();
+        self.totals.mark_steps(self.queue, &mut seen);
         Outcome::Task(TaskOutcome::Taken(Box::new(seen)))
     }
 
@@ -194,6 +195,7 @@ impl QueueMut<'_> {
             (GiveUp(_, error), Held) => self.give_up(number, error),
             (Decline(_, error), Held) => self.decline(&task, error),
             (NeedsInput(_, question), Held) => self.ask(number, question),
+            (AwaitSignals(_), Held) => self.await_signals(&task),
             (AwaitSubtasks(_, wait), Held) => self.await_subtasks(&task, &wait, None),
             (AwaitOtherSubtasks(_, wait, skipped), Held) => {
                 self.await_subtasks(&task, &wait, Some(skipped));
@@ -244,7 +246,7 @@ impl QueueMut<'_> {
     }
 
     /// Whether the last attempt has only lost its lease, and nothing has happened since.
-    fn can_resume(&self, task: &Task) -> bool {
+    pub(super) fn can_resume(&self, task: &Task) -> bool {
         if task.state() != Waiting || self.clock >= task.deadline || task.marks().undone.is_some() {
             return false;
         }
@@ -291,6 +293,10 @@ impl QueueMut<'_> {
         let Some(task) = self.queue.tasks.get(number) else { return };
         if task.is_hidden() {
             self.remove(number);
+            return;
+        }
+        if task.state() == Waiting && self.has_waits() {
+            self.time_out(number);
             return;
         }
         if task.is_stopping() {
@@ -376,6 +382,7 @@ fn repeats_end(action: &TaskAction, task: &Task) -> bool {
             | Decline(..)
             | AwaitSubtasks(..)
             | AwaitOtherSubtasks(..)
+            | AwaitSignals(..)
     );
     let last_end = task.details.history.last().and_then(|last| last.end);
     has_reason && matches!(last_end, Some(AttemptEnd::Released | AttemptEnd::Failed))

@@ -29,6 +29,7 @@ impl Tasks {
         let mut rebuilt = Tasks::default();
         rebuilt.totals.origins = self.totals.origins;
         rebuilt.totals.is_version_7 = self.totals.is_version_7;
+        rebuilt.totals.version_8 = self.totals.version_8.clone();
         rebuilt.totals.families.cascades = self.totals.families.cascades.clone();
         for (name, queue) in &self.queues {
             for (number, slot) in queue.tasks.slots.iter() {

@@ -45,9 +45,31 @@ pub(super) struct Family {
     pub(super) parent_queue: Name,
     parent_id: String,
     parent_added_ms: u64,
+    /// These include its steps and waits.
     pub(super) counts: SubtaskCounts,
+    pub(super) steps: StepCounts,
     /// How many subtasks it has in each queue.
     pub(super) queues: BTreeMap<Name, u64>,
+}
+
+/// How many of the subtasks of a family are in the queue for steps (ADR 0174).
+#[derive(Clone, Copy, Default, Debug)]
+pub(super) struct StepCounts {
+    pub(super) all: u64,
+    pub(super) waits: u64,
+    pub(super) open_waits: u64,
+}
+
+impl StepCounts {
+    fn count(&mut self, task: &Task, is_in: bool) {
+        adjust(&mut self.all, 1, is_in);
+        if task.spec.has_id_of_wait() {
+            adjust(&mut self.waits, 1, is_in);
+            if !task.state().is_finished() {
+                adjust(&mut self.open_waits, 1, is_in);
+            }
+        }
+    }
 }
 
 /// The families of all queues.
@@ -58,6 +80,8 @@ pub(super) struct Families {
     pub(super) cascades: BTreeMap<FamilyKey, Cascade>,
     /// Those that the present edit has touched.
     pub(super) changed: BTreeSet<FamilyKey>,
+    /// Those of them in which a wait or the last subtask has ended.
+    pub(super) ended: BTreeSet<FamilyKey>,
 }
 
 /// The parents and subtasks of one queue, by their numbers.
@@ -70,6 +94,8 @@ pub(super) struct Relatives {
     pub(super) waiting: SortedSet<u64>,
     /// The families whose subtasks are kept, because their parent is unfinished.
     kept: SortedSet<FamilyKey>,
+    /// The families whose steps outlast their retention, because a retry of the parent needs them.
+    retained: SortedSet<FamilyKey>,
     pub(super) attempts: AttemptIndex,
 }
 
@@ -121,6 +147,13 @@ impl Queue {
         }
     }
 
+    fn retain_steps(&mut self, family: FamilyKey, is_retained: bool) {
+        if self.relatives.retained.contains(&family) != is_retained {
+            self.relatives.retained.set(family, is_retained);
+            self.expiry.refer_to_group(family, is_retained);
+        }
+    }
+
     fn set_waiting_for_subtasks(&mut self, parent: &Task, is_waiting: bool) {
         if self.relatives.waiting.contains(&parent.number) == is_waiting {
             return;
@@ -142,7 +175,14 @@ impl QueueMut<'_> {
         self.queue.relatives.attempts.index(key, task, is_in);
         let stage = Stage::of(task.state());
         self.queue.relatives.subtasks.set((key, stage, task.number), is_in);
-        let counts = &mut Arc::make_mut(family).counts;
+        let Family { counts, steps, .. } = Arc::make_mut(family);
+        if self.name.is_for_steps() {
+            steps.count(task, is_in);
+        }
+        // The parent may wait for the last subtask beside open waits, or for any of those.
+        if steps.waits > 0 || (self.name.is_for_steps() && task.spec.has_id_of_wait()) {
+            self.totals.families.changed.insert(key);
+        }
         match stage {
             Stage::Failed => adjust(&mut counts.failed, 1, is_in),
             Stage::Done => adjust(&mut counts.done, 1, is_in),
@@ -177,6 +217,7 @@ impl QueueMut<'_> {
                 parent_id: parent.id,
                 parent_added_ms: parent.added_ms,
                 counts: SubtaskCounts::default(),
+                steps: StepCounts::default(),
                 queues: BTreeMap::new(),
             };
             families.all.insert(key, Arc::new(family));
@@ -193,6 +234,10 @@ impl QueueMut<'_> {
 
     /// The reverse, after its state has left the indexes.
     pub(super) fn remove_relative(&mut self, number: u64) {
+        if let Some(&own) = self.queue.relatives.family_of_parent.get(&number) {
+            self.begin_step_removal(own);
+        }
+
         let families = &mut self.totals.families;
         if let Some(own) = self.queue.relatives.family_of_parent.remove(&number) {
             self.queue.relatives.waiting.set(number, false);
@@ -210,6 +255,7 @@ impl QueueMut<'_> {
             queues.remove(self.name);
             families.changed.insert(key);
             self.queue.keep_family(key, false);
+            self.queue.retain_steps(key, false);
         }
     }
 }
@@ -234,12 +280,18 @@ impl Tasks {
             // An older table knows no parents, and its log has to replay alike.
             let parent = if self.has_version_6() { self.parent_of(&family) } else { None };
             let is_unfinished = parent.as_ref().is_some_and(|task| !task.state().is_finished());
+            let may_run_again = parent.as_ref().is_some_and(|task| task.state() != TaskState::Done);
             for name in family.queues.keys() {
-                self.edit_queue(name, clock, |edit| edit.queue.keep_family(key, is_unfinished));
+                self.edit_queue(name, clock, |edit| {
+                    let retains_steps = may_run_again && edit.has_waits();
+                    edit.queue.keep_family(key, is_unfinished);
+                    edit.queue.retain_steps(key, retains_steps);
+                });
             }
+            self.update_woken(key, parent.as_deref().filter(|_| !is_empty));
 
-            let is_busy =
-                family.counts.unfinished > 0 || self.totals.families.cascades.contains_key(&key);
+            let is_busy = self.totals.families.cascades.contains_key(&key)
+                || parent.as_ref().is_some_and(|it| self.totals.keeps_parent_waiting(&family, it));
             if let Some(parent) = parent
                 && let Some(queue) = self.queues.get_mut(&family.parent_queue)
             {

@@ -43,6 +43,8 @@ pub(crate) mod retention;
 mod select;
 pub(crate) mod settings;
 mod shares;
+mod step_removal;
+mod steps;
 mod subtask_questions;
 mod subtasks;
 pub(crate) mod task_map;
@@ -53,6 +55,7 @@ mod timers;
 mod transitions;
 pub(crate) mod version_6;
 pub(crate) mod version_8;
+mod waits;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Add, Bound, Sub};
@@ -298,7 +301,11 @@ impl Tasks {
 
         // The note depends on the state of the task before the operation.
         let note_if_applied = self.journal_note_for(&name, &op);
-        let outcome = self.at(&name, clock, |edit| edit.execute(op, &holder, fence));
+        let outcome = match op {
+            TaskOp::Step(new) => self.add_step(&name, &holder, *new, clock),
+            TaskOp::Signal(new) => self.signal(&name, &holder, *new, clock),
+            op => self.at(&name, clock, |edit| edit.execute(op, &holder, fence)),
+        };
 
         let note = match outcome {
             Outcome::Applied => note_if_applied,
@@ -483,6 +490,7 @@ impl Tasks {
         let clock = self.totals.clock.saturating_add(elapsed);
         self.queues
             .keys()
+            .filter(|name| !name.is_for_steps())
             .map(move |name| (&name.text[..], self.counts_at(name, clock)))
             .filter(|(_, counts)| counts.total() > 0)
     }
@@ -538,7 +546,8 @@ impl Tasks {
                 return TaskReply::Failures(queue.map(Queue::failures).unwrap_or_default());
             }
             TaskQuery::ForgottenFailures { from } => return self.failures_page(name, from.clone()),
-            TaskQuery::Tree { id } => return TaskReply::Tree(self.tree(name, id)),
+            TaskQuery::Tree { id } => return self.tree_reply(name, id, clock),
+            TaskQuery::Steps { id, after } => return self.step_page(name, id, *after, clock),
             TaskQuery::EarlierStarts { id, since } => return self.starts_reply(name, id, *since),
             TaskQuery::SubtaskQuestions { id, after } => {
                 return self.questions_reply(name, id.as_deref(), after.as_ref());
@@ -557,7 +566,7 @@ impl Tasks {
             TaskQuery::Task { id } | TaskQuery::Attempt { id, .. } => {
                 queue.map(|queue| queue.lookup(id, Detail::Version2, clock))
             }
-            TaskQuery::TaskInFull { id } => queue.map(|queue| queue.lookup(id, Detail::All, clock)),
+            TaskQuery::TaskInFull { id } => return self.task_in_full(name, id, clock),
             TaskQuery::Sample => queue.map(|queue| queue.sample(Detail::Version2, clock)),
             TaskQuery::SampleInFull => queue.map(|queue| queue.sample(Detail::NoHistory, clock)),
         };
@@ -567,6 +576,17 @@ impl Tasks {
             self.mark_waits(name, &mut tasks, clock);
         }
         TaskReply::Tasks(tasks)
+    }
+
+    fn task_in_full(&self, name: &Name, id: &str, clock: Duration) -> TaskReply {
+        let Some(queue) = self.queues.get(name) else { return TaskReply::Tasks(Vec::new()) };
+
+        let mut found = queue.lookup(id, Detail::All, clock);
+        self.mark_waits(name, &mut found, clock);
+        for task in &mut found {
+            self.totals.mark_steps(queue, task);
+        }
+        TaskReply::Tasks(found)
     }
 
     fn counts_with_forgotten(&self, name: &Name, clock: Duration) -> TaskReply {
@@ -641,7 +661,7 @@ impl Tasks {
                 break;
             }
             // A queue that has only hidden tasks is not listed.
-            if queue.counts().total() > 0 {
+            if queue.counts().total() > 0 && !later.is_for_steps() {
                 page.push((later.text.clone(), self.counts(later)));
             }
         }

@@ -44,6 +44,9 @@ impl Tasks {
             TaskOp::FinishAndTake(both) => Some(both.fence),
             TaskOp::Checkpoint { checkpoint, .. } => Some(checkpoint.fence),
             TaskOp::Reply { reply, .. } => Some(reply.fence),
+            TaskOp::Step(new) | TaskOp::Signal(new) => {
+                Some(self.queues.get(name)?.find(&new.spec.parent()?.id)?.fence)
+            }
             _ => None,
         }
     }
@@ -58,12 +61,13 @@ impl Tasks {
         let Some(positions) = self.positions().filter(|all| !all.has_no_nodes()) else {
             return Vec::new();
         };
-        let Some(task) = self.queues.get(name).and_then(|queue| queue.tasks.get(number)) else {
-            return Vec::new();
-        };
+        let Some(queue) = self.queues.get(name) else { return Vec::new() };
+        let Some(task) = queue.tasks.get(number) else { return Vec::new() };
 
-        // A batch may have millions of members, so the workers of the queue stand for them.
-        let follows_others = task.has_dependencies() || task.spec.key().is_some();
+        // A batch may have millions of members, so the workers of the queue stand for them. They also
+        // stand for those who have added steps and signals.
+        let has_steps = self.totals.family_with_steps(queue, number).is_some();
+        let follows_others = task.has_dependencies() || task.spec.key().is_some() || has_steps;
         let mut all = if follows_others { positions.of_workers(name) } else { BTreeMap::new() };
 
         if let Some(author) = task.author() {

@@ -60,7 +60,7 @@ pub(super) enum Detail {
 }
 
 impl Detail {
-    fn page(self, tasks: impl Iterator<Item = Arc<Task>>, clock: Duration) -> Vec<Task> {
+    pub(super) fn page(self, tasks: impl Iterator<Item = Arc<Task>>, clock: Duration) -> Vec<Task> {
         let mut page = Vec::new();
         let mut bytes = 0;
         for task in tasks {

@@ -116,8 +116,10 @@ impl QueueMut<'_> {
         if task.details.question().is_some() {
             queue.asking.set(task.number, is_in);
             if queue.relatives.family_of(task.number).is_some() {
-                let fence = if is_in { task.fence } else { task.fence.wrapping_neg() };
-                totals.question_digest = totals.question_digest.wrapping_add(fence);
+                // A wait has had no attempt.
+                let term = if task.fence == 0 { task.details.added_ms } else { task.fence };
+                let term = if is_in { term } else { term.wrapping_neg() };
+                totals.question_digest = totals.question_digest.wrapping_add(term);
             }
         }
         queue.update_counters(task, is_in);
@@ -164,6 +166,7 @@ impl QueueMut<'_> {
         if self.totals.is_version_7 && changed.spec.key().is_some() {
             changed.note_key_change(status_before, was_stopping, self.clock);
         }
+        self.prepare_wait(changed);
         // Only a waiting task can get a reply.
         if changed.state() != Waiting && changed.details.question().is_some() {
             changed.details.change_progress(|progress| progress.question = None);
@@ -176,6 +179,7 @@ impl QueueMut<'_> {
         self.index(&task, true);
         self.queue.update_unmet(&task, before);
         self.note_change_of_parent(&task, before);
+        self.note_end_for_parent(&task, before);
         self.record_state(&task, Some(before));
         self.queue.tasks.put(number, Place::Memory(Arc::clone(&task)), &mut self.totals.paging);
         self.pass_key(&task);
@@ -184,6 +188,7 @@ impl QueueMut<'_> {
     pub(super) fn insert(&mut self, mut task: Task) {
         // A merged task may be the copy from an answer.
         task.details.positions = Box::default();
+        self.prepare_wait(&mut task);
 
         // `obstacle` needs the indexes of the batches that the task waits for.
         self.queue.add_to_batches(&task);
@@ -364,7 +369,7 @@ impl QueueMut<'_> {
         None
     }
 
-    fn new_task(&self, number: u64, submission: Submission, by: &Holder) -> Task {
+    pub(super) fn new_task(&self, number: u64, submission: Submission, by: &Holder) -> Task {
         let Submission { mut spec, schedule, signature } = submission;
         let start = if schedule.delay.is_zero() {
             None

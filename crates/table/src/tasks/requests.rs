@@ -45,6 +45,7 @@ impl QueueMut<'_> {
             TaskOp::ClearOwn => self.clear(Some(holder.node)),
             TaskOp::ClearEnded { only_own } => self.clear_ended(only_own.then_some(holder.node)),
             // The table executes these.
+            TaskOp::Step(_) | TaskOp::Signal(_) => Outcome::Applied,
             TaskOp::Paths { .. } | TaskOp::DoneFor(_) | TaskOp::Reopen => Outcome::Applied,
             TaskOp::Revoke { .. } | TaskOp::MergeCopy(_) | TaskOp::CancelAll { .. } => {
                 Outcome::Applied

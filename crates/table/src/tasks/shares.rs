@@ -10,6 +10,7 @@ use super::queue_mut::{QueueMut, set, size_of_task};
 use super::timers::{Due, Timer, set_timer};
 use super::{MAX_QUEUES, Tasks, Totals, adjust};
 use crate::protocol::quotas::{GroupQuotas, Size, Use};
+use crate::protocol::steps::parent_queue;
 use crate::protocol::tasks::{Task, TaskState};
 use crate::protocol::{Name, NodeKey};
 use crate::sorted::SortedMap;
@@ -339,7 +340,7 @@ impl Tasks {
         GroupQuotas {
             tasks: by_bytes.quota,
             task_count: by_count.quota,
-            fullest_queue: fullest.queue.into(),
+            fullest_queue: parent_queue(fullest.queue).into(),
             fullest_author: fullest.author,
             queues: Use { used: queues as u64, limit: max_queues as u64 },
             finished: Use { used: finished.bytes, limit: finished_capacity.bytes },

@@ -43,13 +43,20 @@ impl Tasks {
                     && let Some(task) = queue.tasks.get(number)
                     && let Some(question) = task.details.question()
                 {
-                    bytes += ROW_BYTES + question.len();
+                    let id = match task.spec.parent().zip(task.spec.step()) {
+                        Some((parent, step)) if of.is_for_steps() => {
+                            SubtaskQuestion::id_for_wait(&parent, &step)
+                        }
+                        _ => task.spec.id.clone(),
+                    };
+                    bytes += ROW_BYTES + id.len() + question.len();
                     page.questions.push(SubtaskQuestion {
                         ancestor,
                         queue: of.text.clone(),
-                        id: task.spec.id.clone(),
+                        id,
                         fence: task.fence,
                         question: question.into(),
+                        signal: None,
                     });
                 }
 

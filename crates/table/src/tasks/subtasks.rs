@@ -8,14 +8,16 @@ use serde::{Deserialize, Serialize};
 
 use super::families::{FamilyKey, Stage};
 use super::queue_mut::QueueMut;
+use super::steps::step_row;
 use super::{FORGOTTEN_AT_ONCE, Tasks};
 use crate::protocol::attempts::AttemptRecord;
-use crate::protocol::reasons::RecordedWait;
+use crate::protocol::reasons::{RecordedWait, with_open_waits};
+use crate::protocol::steps::parent_queue;
 use crate::protocol::subtasks::{
     MAX_DEPTH, MAX_SUBTASKS, Skipped, SubtaskCounts, SubtaskLimit, SubtaskWait, TreeRow,
 };
-use crate::protocol::tasks::TaskState::{Cancelled, Failed, Held, Waiting};
-use crate::protocol::tasks::{Task, TaskOp, TaskOutcome, TaskSpec, TaskState};
+use crate::protocol::tasks::TaskState::{Cancelled, Done, Failed, Held, Waiting};
+use crate::protocol::tasks::{Task, TaskOp, TaskOutcome, TaskReply, TaskSpec, TaskState};
 use crate::protocol::{Holder, Name, Outcome};
 
 /// So many starts in a row may leave unread what the one before has waited for, as after a deploy.
@@ -27,6 +29,8 @@ const NEVER_READS: &str = "the function asks for other subtasks at each start, a
 /// The most rows of a tree, and the most subtasks of one task in it.
 const MAX_TREE_ROWS: usize = 200;
 const MAX_SIBLINGS: usize = 10;
+/// The most steps and waits of its root. Of other tasks, it has as many as subtasks.
+const MAX_STEPS_OF_ROOT: usize = 100;
 
 /// What has to be passed on to the subtasks of a task. That takes several batches if they are many.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -38,9 +42,9 @@ pub(crate) struct Cascade {
 
 /// The call for which the attempt before the running one has waited, and how many starts in a row
 /// have not read the results of the one before. An attempt that has ended in another way may have
-/// read them, so it begins the count anew.
+/// read them, so it begins the count anew. So does one that a wait may have woken early.
 pub(super) fn last_wait(history: &[AttemptRecord]) -> Option<(u32, usize)> {
-    let ended = history.iter().rev().skip(1);
+    let ended = history.iter().rev().skip(1).take_while(|it| it.open_waits().is_none());
     let mut waits = ended.map_while(AttemptRecord::subtask_wait).peekable();
 
     let call = waits.peek()?.call?;
@@ -65,7 +69,10 @@ impl QueueMut<'_> {
             has_not_read = true;
         }
 
-        let reason = RecordedWait::encode(wait.call, has_not_read, skipped);
+        let mut reason = RecordedWait::encode(wait.call, has_not_read, skipped);
+        if let Some(open_waits) = self.waits_to_record(task) {
+            reason = with_open_waits(&reason, open_waits);
+        }
         self.suspend(task.number, &reason, None);
         self.fail_if_blocked(task.number);
     }
@@ -78,6 +85,13 @@ impl QueueMut<'_> {
             // Nobody would read their results, or could stop them through their parent.
             (Waiting | Held, Failed | Cancelled) => self.begin_cascade(family, false),
             _ => {}
+        }
+
+        // Nobody should be asked a question whose answer has no effect.
+        let with_steps = self.totals.family_with_steps(self.queue, task.number);
+        let has_open_waits = with_steps.is_some_and(|(_, it)| it.steps.open_waits > 0);
+        if has_open_waits && before != Done && task.state() == Done {
+            self.begin_cascade(family, false);
         }
         self.totals.families.changed.insert(family);
     }
@@ -140,18 +154,20 @@ impl Tasks {
         None
     }
 
-    fn subtask_counts(&self, family: FamilyKey) -> SubtaskCounts {
+    pub(super) fn subtask_counts(&self, family: FamilyKey) -> SubtaskCounts {
         self.totals.families.all.get(&family).map(|family| family.counts).unwrap_or_default()
     }
 
     /// Whether a cancellation or a retry has yet to reach some subtasks, which takes further
     /// batches.
     pub fn is_cascading(&self) -> bool {
-        !self.totals.families.cascades.is_empty()
+        self.is_removing_steps() || !self.totals.families.cascades.is_empty()
     }
 
     /// Takes one step of the cascades, at the end of a batch.
     pub(crate) fn continue_cascades(&mut self, clock: Duration) {
+        self.continue_step_removal(clock);
+
         let mut left = FORGOTTEN_AT_ONCE;
         while left > 0
             && let Some((&family, cascade)) = self.totals.families.cascades.first_key_value()
@@ -194,8 +210,12 @@ impl Tasks {
         }
 
         let stage = if cascade.is_retry { Stage::Failed } else { Stage::Unfinished };
+        // A task that is done ends its waits, and lets its subtasks run.
+        let is_done = self.parent_of(family).is_some_and(|parent| parent.state() == Done);
+        let only_waits = is_done && self.has_version_8();
         for name in family.queues.keys() {
             let after = match &cascade.after {
+                _ if only_waits && !name.is_for_steps() => continue,
                 Some((queue, _)) if name < queue => continue,
                 Some((queue, number)) if name == queue => *number,
                 _ => 0,
@@ -239,13 +259,35 @@ impl Tasks {
         let Some(queue) = self.queues.get(name) else { return };
         for task in tasks {
             if task.state() == Waiting && queue.relatives.waiting.contains(&task.number) {
-                task.mark_as_waiting_for_subtasks();
+                let with_steps = self.totals.family_with_steps(queue, task.number);
+                let has_only_waits = with_steps
+                    .is_some_and(|(_, it)| it.steps.open_waits > 0 && it.running_subtasks() == 0);
+                if has_only_waits {
+                    task.mark_as_waiting_for_signal();
+                } else {
+                    task.mark_as_waiting_for_subtasks();
+                }
             }
         }
     }
 
+    /// A tree without steps keeps the encoding that release 0.1.6 reads.
+    pub(super) fn tree_reply(&self, name: &Name, id: &str, clock: Duration) -> TaskReply {
+        let rows = self.tree(name, id, clock);
+        if rows.iter().all(|row| row.step.is_none()) {
+            return TaskReply::Tree(rows);
+        }
+
+        let mut with_steps = Vec::with_capacity(rows.len());
+        for mut row in rows {
+            let step = row.step.take();
+            with_steps.push((row, step));
+        }
+        TaskReply::TreeWithSteps(with_steps)
+    }
+
     /// The task `id` and some of its descendants: of each task first those that have failed.
-    pub(super) fn tree(&self, name: &Name, id: &str) -> Vec<TreeRow> {
+    pub(super) fn tree(&self, name: &Name, id: &str, clock: Duration) -> Vec<TreeRow> {
         let Some(root) = self.queues.get(name).and_then(|queue| queue.find_shown(id)) else {
             return Vec::new();
         };
@@ -264,31 +306,43 @@ impl Tasks {
             let family = queue.relatives.family_of_parent.get(&number).copied();
             rows.push(TreeRow {
                 level,
-                queue: name.text.clone(),
+                queue: parent_queue(&name.text).into(),
                 id: task.spec.id.clone(),
                 state: task.state(),
                 subtasks: family.map(|family| self.subtask_counts(family)).unwrap_or_default(),
+                step: if name.is_for_steps() { step_row(&task, clock) } else { None },
             });
 
-            if let Some(family) = family
-                && level < MAX_DEPTH
-            {
-                let subtasks = self.first_subtasks(family).into_iter().rev();
-                pending.extend(subtasks.map(|(name, number)| (level + 1, name, number)));
+            let Some(family) = family else { continue };
+            let mut children = Vec::new();
+            if self.has_version_8() {
+                let limit = if level == 0 { MAX_STEPS_OF_ROOT } else { MAX_SIBLINGS };
+                children = self.first_subtasks(family, limit, Name::is_for_steps);
             }
+            if level < MAX_DEPTH {
+                children.extend(self.first_subtasks(family, MAX_SIBLINGS, |it| !it.is_for_steps()));
+            }
+            let below = level.saturating_add(1);
+            pending.extend(children.into_iter().rev().map(|(name, number)| (below, name, number)));
         }
         rows
     }
 
-    fn first_subtasks(&self, key: FamilyKey) -> Vec<(&Name, u64)> {
+    /// Up to `limit` subtasks in the queues that are wanted.
+    fn first_subtasks(
+        &self,
+        key: FamilyKey,
+        limit: usize,
+        is_wanted: fn(&Name) -> bool,
+    ) -> Vec<(&Name, u64)> {
         let Some(family) = self.totals.families.all.get(&key) else { return Vec::new() };
 
         let mut found = Vec::new();
         for stage in [Stage::Failed, Stage::Unfinished, Stage::Done] {
-            for name in family.queues.keys() {
+            for name in family.queues.keys().filter(|name| is_wanted(name)) {
                 let Some(queue) = self.queues.get(name) else { continue };
                 let numbers = queue.relatives.subtasks(key, stage, 0);
-                found.extend(numbers.take(MAX_SIBLINGS - found.len()).map(|it| (name, it)));
+                found.extend(numbers.take(limit - found.len()).map(|it| (name, it)));
             }
         }
         found

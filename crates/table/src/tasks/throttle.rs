@@ -248,12 +248,13 @@ impl Tasks {
         let queue = self.queues.get(name);
         let hold = queue.and_then(|queue| queue.hold_at(clock));
         let bucket = self.totals.buckets.get(name);
+        let asking = queue.into_iter().chain(self.queues.get(&name.for_steps()));
 
         Obstacles {
             queue: name.text.clone(),
             throttle: bucket.map(|bucket| bucket.throttle).unwrap_or_default(),
             hold: hold.map(|hold| Hold { until: hold.until - clock, ..hold.clone() }),
-            questions: queue.map_or(0, |queue| queue.asking.len() as u64),
+            questions: asking.map(|queue| queue.asking.len() as u64).sum(),
         }
     }
 
@@ -270,7 +271,12 @@ impl Tasks {
             if names.len() == PAGE {
                 break;
             }
-            if !queue.asking.is_empty() || queue.hold_at(clock).is_some() {
+            if other.is_for_steps() {
+                continue;
+            }
+            let waits = self.queues.get(&other.for_steps());
+            let asks = !queue.asking.is_empty() || waits.is_some_and(|it| !it.asking.is_empty());
+            if asks || queue.hold_at(clock).is_some() {
                 names.insert(other);
             }
         }

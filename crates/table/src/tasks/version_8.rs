@@ -3,9 +3,12 @@
 //! It is the last section of a snapshot, which the last release ignores. So a table can return to
 //! version 7 by dropping it, if a node of that release has to get the log.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use serde::{Deserialize, Serialize};
 
 use super::Tasks;
+use super::families::FamilyKey;
 use super::kept::KeptWork;
 use crate::positions::Positions;
 use crate::protocol::Command;
@@ -14,6 +17,10 @@ use crate::protocol::Command;
 pub(crate) struct Version8 {
     pub(crate) positions: Positions,
     pub(super) kept: KeptWork,
+    /// The fence of a parent's attempt during which a wait or its last subtask has ended.
+    pub(super) woken: BTreeMap<FamilyKey, u64>,
+    /// The families whose steps have yet to follow their parent out of the table.
+    pub(super) removed_parents: BTreeSet<FamilyKey>,
 }
 
 impl Version8 {
@@ -21,7 +28,9 @@ impl Version8 {
     pub(crate) fn export(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<Command> {
         // Every field is named, so that a new one does not compile before it has its place here.
         // The next leader takes what denials keep from their lists again.
-        let Version8 { positions, kept: _ } = self;
+        // Steps without a parent cannot be read, and end with their retention.
+        // A table that rises to version 8 counts all running parents as woken.
+        let Version8 { woken: _, removed_parents: _, positions, kept: _ } = self;
 
         let mut commands = Vec::new();
         commands.extend(positions.chunks(is_wanted).into_iter().map(Command::ImportPositions));
@@ -44,9 +53,13 @@ impl Tasks {
             self.spare_kept_tasks();
             self.totals.version_8 = None;
             self.drop_batch_ends();
+            self.update_all_waits();
         } else if self.has_version_4() {
             self.enable_version_7();
-            self.totals.version_8.get_or_insert_default();
+            if !self.has_version_8() {
+                self.totals.version_8 = Some(Version8::default());
+                self.resume_waits(self.totals.clock);
+            }
         }
     }
 
@@ -56,6 +69,7 @@ impl Tasks {
 
     pub(crate) fn restore_version_8(&mut self, saved: Version8) {
         self.totals.version_8 = Some(saved);
+        self.update_all_waits();
     }
 
     pub(crate) fn positions(&self) -> Option<&Positions> {

@@ -119,6 +119,8 @@ pub(super) fn describe_task_request(request: &TaskRequest) -> String {
         },
         TaskOp::Checkpoint { .. } => "save checkpoint of task of",
         TaskOp::Reply { .. } => "reply to task of",
+        TaskOp::Step(_) => "add step or wait to task of",
+        TaskOp::Signal(_) => "signal task of",
         TaskOp::Throttle(_) | TaskOp::ChangeThrottle(_) | TaskOp::LiftHold => "throttle queue",
         TaskOp::CancelAll { .. } => "cancel tasks of",
         TaskOp::Withdraw { .. } => "withdraw tasks of",
