@@ -10,6 +10,7 @@ import type { CallerContext } from "./context.js";
 import { decode, escape, nonce, requireList, toJson } from "./data.js";
 import type { Data, Input, Wire } from "./data.js";
 import { chooseEnding, GiveUp, membersOf, tail, type Ending } from "./endings.js";
+import { WaitingForSignal, WaitingForSubtasks } from "./endings.js";
 import { Empty, hasCode, Lost, MeshError, STOPPING, TRANSIENT } from "./errors.js";
 import { MAX_SHARED_RESULT } from "./exchanges.js";
 import type { Stop } from "./exit.js";
@@ -21,6 +22,8 @@ import { Output, taskPath } from "./logs.js";
 import type { Reply } from "./models.js";
 import { load, MAX_INLINE, store } from "./payloads.js";
 import type { Session } from "./session.js";
+import { Start } from "./start.js";
+import { Steps, type WaitForOptions } from "./steps.js";
 import { ignore } from "./time.js";
 import { Subtasks, type SubtaskOptions } from "./subtasks.js";
 import { moment, ms, now, RETRY, sleep, TIMEOUT, type Abortable, type Duration } from "./time.js";
@@ -70,6 +73,20 @@ export interface Attempt extends Claim {
         items: Iterable<I> | AsyncIterable<I>,
         options?: SubtaskOptions<I>,
     ) => Promise<R[]>;
+    /**
+     * Calls `run`, and stores its result under `name`. A later start gets that without the call. The
+     * value is always the stored one, so a `Date` is a text, and undefined is null.
+     *
+     * If `run` throws, nothing is stored. A name can return once in a start: put the round into it.
+     */
+    readonly step: <T>(name: string, run: () => T | Promise<T>) => Promise<T>;
+    /**
+     * Returns the value of the `signal` with this name, or null after `timeout`.
+     *
+     * Until then, it throws `WaitingForSignal` once the running steps are stored, and this task holds
+     * no slot and uses no attempt. **The handler then starts again.**
+     */
+    readonly waitFor: <T = unknown>(name: string, options?: WaitForOptions) => Promise<T | null>;
     /** The priority of the task, which subtasks get only if it is passed on. */
     readonly priority: number;
     /** The key by which the task is ordered, or null. */
@@ -138,6 +155,8 @@ export class AttemptLease extends Lease implements Attempt {
     #task: Wire["Task"] | undefined;
     #path = "";
     #output: Output | undefined;
+    #start: Start | undefined;
+    #steps: Steps | undefined;
     #subtasks: Subtasks | undefined;
     #error: string | undefined;
     #began = Infinity;
@@ -221,16 +240,18 @@ export class AttemptLease extends Lease implements Attempt {
         this.#began = now();
         try {
             const result = await handler(this);
-            if (this.#subtasks) this.ending = await this.#subtasks.settle();
+            if (this.#start) this.ending = await this.#settle(this.#start, false);
             if (this.ending) {
+                const call = this.ending instanceof WaitingForSignal ? "waitFor" : "subtasks";
+                const thrown = call === "waitFor" ? "WaitingForSignal" : "WaitingForSubtasks";
                 this.client.warn(
-                    `the task ${this.id} of ${this.queue} has caught WaitingForSubtasks, or has ` +
-                        "not awaited `subtasks`. Its result is ignored, and it starts again later",
+                    `the task ${this.id} of ${this.queue} has caught ${thrown}, or has not ` +
+                        `awaited \`${call}\`. Its result is ignored, and it starts again later`,
                 );
             }
             return result;
         } catch (thrown) {
-            if (this.#subtasks) this.ending = await this.#subtasks.settle();
+            if (this.#start) this.ending = await this.#settle(this.#start, true);
             if (this.ending) return;
 
             const members = membersOf(thrown).map((it) => this.#subtasks?.asFinal(it) ?? it);
@@ -242,6 +263,12 @@ export class AttemptLease extends Lease implements Attempt {
                 this.stderr.write(`${inspect(error.cause ?? error.message)}\n`);
             this.ending = error;
         }
+    }
+
+    async #settle(start: Start, hasThrown: boolean): Promise<Ending | undefined> {
+        const ending = await start.settle(hasThrown, this.signal);
+        if (ending instanceof WaitingForSubtasks) await this.#subtasks?.describeCalls(ending);
+        return ending;
     }
 
     #completion(result: unknown): Action {
@@ -343,6 +370,7 @@ export class AttemptLease extends Lease implements Attempt {
     }
 
     readonly saveCheckpoint = async (value: Input): Promise<void> => {
+        this.#start?.leaveAgain();
         this.#subtasks?.noteCheckpoint();
         const [{ client, queue, fence, signal }, { data, type }] = [this, encodeValue(value)];
         const json = {
@@ -361,20 +389,49 @@ export class AttemptLease extends Lease implements Attempt {
         items: Iterable<I> | AsyncIterable<I>,
         options: SubtaskOptions<I> = {},
     ): Promise<R[]> => {
-        if (!this.#task) throw new Error("this attempt has no task yet");
-        this.#subtasks ??= new Subtasks(
+        const subtasks = (this.#subtasks ??= new Subtasks(
             this.client,
             this.queue,
-            this.#task,
-            this.#began,
+            this.#takenTask(),
+            this.#openStart(),
             this.signal,
             () => this.#hasReadCheckpoint,
-        );
+        ));
+        return this.#readOrLeave(() => subtasks.readOrAdd(queue, items, options)) as Promise<R[]>;
+    };
+
+    readonly step = <T>(name: string, run: () => T | Promise<T>): Promise<T> =>
+        this.#openSteps().step(name, run) as Promise<T>;
+
+    readonly waitFor = <T>(name: string, options: WaitForOptions = {}): Promise<T | null> =>
+        this.#readOrLeave(() => this.#openSteps().readWait(name, options)) as Promise<T | null>;
+
+    #readOrLeave(read: () => Promise<unknown>): Promise<unknown> {
         // A handler that awaits two calls in turn never gets to the second one. The rejection is
         // handled only at the end, because a second reaction hides the async frames of a stack.
-        const running = this.#subtasks.run(queue, items, options, () => void running.catch(ignore));
-        return running as Promise<R[]>;
-    };
+        const running = this.#openStart().readOrLeave(read, () => void running.catch(ignore));
+        return running;
+    }
+
+    #takenTask(): Wire["Task"] {
+        if (!this.#task) throw new Error("this attempt has no task yet");
+        return this.#task;
+    }
+
+    #openStart(): Start {
+        return (this.#start ??= new Start(this.#began));
+    }
+
+    #openSteps(): Steps {
+        return (this.#steps ??= new Steps(
+            this.client,
+            this.queue,
+            this.#takenTask(),
+            this.#openStart(),
+            this.signal,
+            this.options.authors?.join(","),
+        ));
+    }
 
     get stdout(): Writable {
         return this.#openOutput().stdout;

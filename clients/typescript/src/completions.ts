@@ -50,8 +50,14 @@ export async function nextFinished(
     }
 }
 
-/** The command that answers this question, and no later one. */
-export function replyCommand({ queue, id, fence }: Wire["Question"]): string {
+function shellWord(text: string): string {
+    return /^[\w./:@][\w./:@-]*$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`;
+}
+
+/** The command that answers this question, and no later one. `signal` is the name of its wait. */
+export function replyCommand(asked: Wire["Question"] & { signal?: string | null }): string {
+    const { queue, id, fence, signal } = asked;
+    if (signal) return `\`knhk-mesh task signal ${queue} ${id} ${shellWord(signal)} TEXT\``;
     return `\`knhk-mesh task reply ${queue} ${id} TEXT --fence ${fence}\``;
 }
 

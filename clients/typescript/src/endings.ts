@@ -78,6 +78,17 @@ export class WaitingForSubtasks extends Ending {
     }
 }
 
+/** `waitFor` throws this while its wait is open. A handler that catches it cannot undo it. */
+export class WaitingForSignal extends Ending {
+    override name = "WaitingForSignal";
+
+    /** @internal */
+    constructor() {
+        super("the task waits for a signal, and starts again after it: rethrow this error");
+        this.fields = { action: "await_signals" };
+    }
+}
+
 /** What an `AggregateError` has collected, also in nested ones. Any other error is its only member. */
 export function membersOf(error: unknown): unknown[] {
     if (!(error instanceof AggregateError) || error.errors.length === 0) return [error];

@@ -8,7 +8,7 @@ export type { Attempt, Handler, TakeOptions } from "./attempt.js";
 export type { ClaimOptions, HoldOptions } from "./claim.js";
 export { connect, type ConnectOptions } from "./connect.js";
 export { asBytes, type Data, type Input, type Name } from "./data.js";
-export { GiveUp, NeedsInput, RetryLater, WaitingForSubtasks } from "./endings.js";
+export { GiveUp, NeedsInput, RetryLater, WaitingForSignal, WaitingForSubtasks } from "./endings.js";
 export { Done, Empty, Incomplete, Lost, MeshError, Missed, Taken, TaskFailed } from "./errors.js";
 export type { FileSource } from "./files.js";
 export { asCompleted, type Future } from "./futures.js";
@@ -29,6 +29,7 @@ export type {
 export type * from "./models.js";
 export type { FinishedTask, ResultOptions } from "./results.js";
 export type { WaitOptions } from "./stalls.js";
+export type { WaitForOptions } from "./steps.js";
 export type { Stream, StreamOptions } from "./streams.js";
 export type { SubtaskOptions } from "./subtasks.js";
 export type { Abortable, Duration } from "./time.js";

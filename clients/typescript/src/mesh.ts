@@ -27,6 +27,7 @@ import { toItem, toLetter, toMessage } from "./models.js";
 import type * as models from "./models.js";
 import { checkOptions } from "./options.js";
 import { inOtherProjects, inProject } from "./paths.js";
+import { store } from "./payloads.js";
 import { QueueReader } from "./queues.js";
 import { ResultFollower, type FinishedTask, type ResultOptions } from "./results.js";
 import type { Session } from "./session.js";
@@ -665,6 +666,26 @@ export class Mesh implements AsyncDisposable {
         const { fence, signal } = checkOptions(options, "fence");
         const request = { json: { text, fence }, signal };
         await this.#client.askRetrying("POST", taskPath("replies", queue, id), request);
+    }
+
+    /**
+     * Ends the wait `name` of a task, whose `waitFor` returns `value`. An early signal is kept. The code
+     * is `too_late` after the timeout or the end of the task, and `conflict` after another value.
+     */
+    async signal(
+        queue: string,
+        id: string,
+        name: string,
+        value: NonNullable<Input> = true,
+        options: Abortable = {},
+    ): Promise<void> {
+        const [client, { signal }] = [this.#client, checkOptions(options)];
+        const { data, type: value_type } = encodeValue(value);
+        const json = { name, value_type, ...(await store(client, queue, "value", data, signal)) };
+        await client.askRetrying("POST", `signals/${escape(queue)}/${escape(id)}`, {
+            json,
+            signal,
+        });
     }
 
     /** Limits a queue for all its workers together, and returns it. */

@@ -10,6 +10,10 @@ import { now, RETRY, sleep, TIMEOUT } from "./time.js";
 import { collect, inPieces, upload } from "./transfer.js";
 
 type Field = "body" | "result" | "checkpoint";
+/** A task or a step. */
+type HasPayloads = Partial<
+    Pick<Wire["Task"], Field | `${Field}_file` | "body_hash" | "result_hash">
+>;
 
 /** A longer body or result is uploaded before its request. */
 export const MAX_INLINE = 32 << 10;
@@ -18,17 +22,17 @@ const HASH_TIMEOUT = 3000;
 /** How many long payloads are uploaded or downloaded at a time. */
 export const PARALLEL_LOADS = 8;
 
-/** Returns the field of a request for a body or a result. */
+/** Returns the field of a request for a payload. `value` is that of a signal. */
 export async function store(
     client: Client,
     queue: string,
-    field: Field,
+    field: Field | "value",
     data: Name,
     signal?: AbortSignal,
 ): Promise<Record<string, Wire["Data"]>> {
     if (Buffer.byteLength(data) <= MAX_INLINE) return { [field]: encode(data) };
     const what = {
-        query: { purpose: field === "body" ? field : "result" },
+        query: { purpose: field === "body" || field === "value" ? "body" : "result" },
         body: [...inPieces(asBytes(data))],
         isRepeatable: true,
         signal,
@@ -39,7 +43,7 @@ export async function store(
 
 export async function load(
     client: Client,
-    task: Wire["Task"],
+    task: HasPayloads,
     field: Field,
     signal?: AbortSignal,
     timeout = TIMEOUT,

@@ -591,6 +591,18 @@ export interface components {
             /** @description What is wrong, and what to do about it. */
             message: string;
         };
+        Step: {
+            name: string;
+            kind: string;
+            state: string;
+            timed_out?: boolean;
+            result: components["schemas"]["Data"] | null;
+            result_file: string | null;
+            result_type?: string | null;
+            error?: string | null;
+        };
+        StepPage: { steps: components["schemas"]["Step"][]; next: number | null };
+        SavedStep: { earlier: components["schemas"]["Step"] | null };
         /** @description A question without a reply. */
         Question: {
             /**
@@ -1059,6 +1071,7 @@ export interface components {
         };
         /** @description A subtask that waits for a reply. */
         SubtaskQuestion: {
+            signal?: string | null;
             /** @description The id of its ancestor in the queue that was asked about. */
             ancestor: string;
             /**
@@ -1161,6 +1174,7 @@ export interface components {
         };
         /** @description A task. */
         Task: {
+            may_have_steps?: boolean;
             /**
              * Format: uint64
              * @description When it was added, in milliseconds since 1970; null if `author` is null.

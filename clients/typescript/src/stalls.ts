@@ -35,8 +35,10 @@ async function questionBelow(
     if (!first) return undefined;
 
     const asks = `asks ${printable(JSON.stringify(first.question))}`;
-    const text = `a subtask of ${first.ancestor} in ${queue} ${asks}: use ${replyCommand(first)}`;
-    return others.length > 0 ? `${text}; ${others.length} more subtasks need a reply` : text;
+    const isOwnWait = first.queue === queue && first.id === first.ancestor;
+    const who = isOwnWait ? first.id : `a subtask of ${first.ancestor}`;
+    const text = `${who} in ${queue} ${asks}: use ${replyCommand(first)}`;
+    return others.length > 0 ? `${text}; ${others.length} more questions are open` : text;
 }
 
 /** What a person has to do before the task `id`, or those of the queue, can finish. */

@@ -12,8 +12,9 @@ import { isLost, isOpen } from "./models.js";
 import { requireOptions } from "./options.js";
 import { PARALLEL_LOADS } from "./payloads.js";
 import { Replay } from "./replay.js";
+import type { Start } from "./start.js";
 import { hash, prepare, type Subtask, type SubtaskOptions } from "./subtask-ids.js";
-import { ignore, now, sleep } from "./time.js";
+import { ignore, now } from "./time.js";
 
 export type { SubtaskOptions } from "./subtask-ids.js";
 
@@ -24,11 +25,6 @@ const MAX_READ_CALLS = 256;
  * this much more.
  */
 const BRANCH_MARGIN = 2000;
-/**
- * A start with branches ends when none has made a call for as long as it has run, within these times.
- * Its subtasks run meanwhile. A branch that is cut off makes its call in the next start.
- */
-const [MIN_QUIET, MAX_QUIET] = [200, 2000];
 const REPEATED =
     "this call of `subtasks` has the same items as one before the last checkpoint, so the next " +
     "start could not tell them apart: pass the round as `batch`";
@@ -52,28 +48,8 @@ function callOf(ids: string[]): number {
     return parseInt(hash(ids.join()).slice(0, 8), 16);
 }
 
-/**
- * Whether a function that `Promise.all` or its like awaits is awaiting `run`. Only the async frames of
- * a stack trace tell that. If they do not, the branches need more starts.
- */
-function isInBranch(): boolean {
-    const limit = Error.stackTraceLimit;
-    Error.stackTraceLimit = 32;
-    const { stack } = new Error();
-    Error.stackTraceLimit = limit;
-
-    const frames = String(stack).split("\n");
-    const own = frames.findIndex((frame) => frame.includes("Subtasks.run"));
-    // The calls that are passed to `Promise.all` themselves all begin at once.
-    return own >= 0 && frames.slice(own + 2).some((frame) => frame.includes("at async Promise."));
-}
-
 /** The calls of `subtasks` in one attempt. */
 export class Subtasks {
-    /** Once it is set, the attempt ends with it, whatever its handler goes on to do. */
-    #ending: Ending | undefined;
-    /** Whether the handler was told to leave. What it does afterwards lacks the results. */
-    #hasLeft = false;
     readonly #replay: Replay;
     #earlier: Promise<Wire["EarlierStarts"]> | undefined;
     /** The `since` for which that was asked. */
@@ -84,59 +60,22 @@ export class Subtasks {
     readonly #asked = new Map<string, { times: number; checkpoints: number }>();
     readonly #failures = new WeakSet<Error>();
     #checkpoints = 0;
-    #running = 0;
-    #hasBranches = false;
-    #lastCallAt = now();
-    /** Those who wait for the progress of other calls. */
-    readonly #waiters = new Set<() => void>();
 
     constructor(
         private readonly client: Client,
         private readonly parentQueue: string,
         private readonly parent: Wire["Task"],
-        private readonly began: number,
+        private readonly start: Start,
         private readonly signal: AbortSignal,
         private readonly hasReadCheckpoint: () => boolean,
     ) {
         this.#replay = new Replay(parent.checkpoint_fence ?? 0);
     }
 
-    /** Calls `onLeave` just before it rejects. */
-    async run<I extends Input | bigint>(
-        queue: string,
-        items: Iterable<I> | AsyncIterable<I>,
-        options: SubtaskOptions<I>,
-        onLeave: () => void,
-    ): Promise<unknown[]> {
-        this.#running++;
-        try {
-            // A handler that has caught the wait would ask with what it has made of that.
-            const reading = this.#hasLeft ? undefined : this.#readOrAdd(queue, items, options);
-            const results = await reading;
-            this.#hasBranches ||= isInBranch();
-            // A call with results returns them also while others wait, so that its branch goes on.
-            if (results) return results;
-        } catch (error) {
-            onLeave();
-            throw error;
-        } finally {
-            this.#running--;
-            this.#lastCallAt = now();
-            this.#noteProgress();
-        }
-
-        await this.#untilOthersHaveAdded();
-        this.#hasLeft = true;
-        onLeave();
-        throw this.#ending instanceof WaitingForSubtasks ? this.#ending : new WaitingForSubtasks();
-    }
-
-    /** A handler that has caught the wait must not save what it has made of that. */
     noteCheckpoint(): void {
-        if (this.#hasLeft) throw new WaitingForSubtasks();
         this.#checkpoints++;
         // A checkpoint beside a running call is that of one branch.
-        if (this.#running === 0) this.#replay.noteEndOfRound();
+        if (this.start.running === 0) this.#replay.noteEndOfRound();
     }
 
     /** A further attempt would meet the failure of a subtask again, so that one is final. */
@@ -145,22 +84,17 @@ export class Subtasks {
         return new GiveUp(error.summary, { cause: error });
     }
 
-    /** Lets concurrent calls add their subtasks too, and returns how the attempt has to end. */
-    async settle(): Promise<Ending | undefined> {
-        while (this.#running > 0) await this.#progress();
-        if (!(this.#ending instanceof WaitingForSubtasks)) return this.#ending;
-
+    /** Adds to the ending of a start what the node has to know of its calls. */
+    async describeCalls({ fields }: WaitingForSubtasks): Promise<void> {
         const calls = [...this.#readCalls];
         // A wait names only the last calls, and the voters look for this one.
         const earlier = await this.#earlier?.catch(ignore);
         const last = earlier?.last_call;
         if (last != null && this.#readCalls.has(last)) calls.push(last);
 
-        const { fields } = this.#ending;
         const skipped = earlier ? this.#replay.skipped(earlier) : 0;
         fields.read_calls = calls.slice(-MAX_READ_CALLS);
         if (skipped > 0) Object.assign(fields, { skipped, replaced: this.#replay.replaced });
-        return this.#ending;
     }
 
     /** Warns if the task pauses again, and has only read results of the last time. */
@@ -181,37 +115,8 @@ export class Subtasks {
         this.client.warn(`the task ${this.parent.id} of ${this.parentQueue} ${text}`);
     }
 
-    #noteProgress(): void {
-        for (const wake of this.#waiters) wake();
-    }
-
-    /** Resolves when another call has read its subtasks or has ended, or after `timeout`. */
-    #progress(timeout?: number): Promise<void> {
-        return new Promise((resolve) => {
-            const wake = (): void => {
-                clearTimeout(timer);
-                this.#waiters.delete(wake);
-                resolve();
-            };
-            const timer = timeout === undefined ? undefined : setTimeout(wake, timeout);
-            this.#waiters.add(wake);
-        });
-    }
-
-    /** Lets the subtasks of all branches run side by side. */
-    async #untilOthersHaveAdded(): Promise<void> {
-        for (;;) {
-            const quiet = Math.min(Math.max(this.#lastCallAt - this.began, MIN_QUIET), MAX_QUIET);
-            const left = this.#lastCallAt + quiet - now();
-            const goesOn = !this.#hasLeft && this.#ending instanceof WaitingForSubtasks;
-            if (this.#running > 0) await this.#progress();
-            else if (this.#hasBranches && goesOn && left > 0) await sleep(left);
-            else return;
-        }
-    }
-
     /** Returns undefined if the handler has to leave. */
-    async #readOrAdd<I extends Input | bigint>(
+    async readOrAdd<I extends Input | bigint>(
         queue: string,
         items: Iterable<I> | AsyncIterable<I>,
         options: SubtaskOptions<I>,
@@ -239,12 +144,12 @@ export class Subtasks {
 
         const missing = tasks.slice(finished.length);
         await this.#checkForChanges(queue, missing, options.stopIfChanged ?? false);
-        if (this.#ending instanceof GiveUp) return undefined;
+        if (this.start.ending instanceof GiveUp) return undefined;
 
         await this.#add(queue, call, missing);
-        this.#ending ??= new WaitingForSubtasks();
+        this.start.ending ??= new WaitingForSubtasks();
         // The next start names only its last calls, so the wait names the last one too.
-        if (this.#ending instanceof WaitingForSubtasks) this.#ending.fields.call = call;
+        if (this.start.ending instanceof WaitingForSubtasks) this.start.ending.fields.call = call;
         return undefined;
     }
 
@@ -277,10 +182,10 @@ export class Subtasks {
     #noteRead(queue: string, call: number, hasName: boolean, finished: Wire["Task"][]): void {
         if (this.hasReadCheckpoint()) this.#replay.noteCheckpointRead();
         const reuse = this.#replay.noteRead(queue, call, hasName, finished);
-        this.#noteProgress();
+        this.start.noteProgress();
 
         // The checkpoint of one branch ends no round of another.
-        if (reuse === "earlier round" && !this.#hasBranches) throw new GiveUp(REPEATED);
+        if (reuse === "earlier round" && !this.start.hasBranches) throw new GiveUp(REPEATED);
         if (reuse === "none" || warnedOfSharing.has(this.parentQueue)) return;
 
         warnedOfSharing.add(this.parentQueue);
@@ -313,13 +218,13 @@ export class Subtasks {
             missing.map((it) => it.id),
         );
         for (const id of existing) replay.noteAsked(queue, id);
-        this.#noteProgress();
+        this.start.noteProgress();
 
         // Other branches may not have reached their calls yet.
         const patience = 2 * earlier.longest_ms + BRANCH_MARGIN;
-        const deadline = this.began + Math.min(patience, this.parent.limit_ms / 2);
+        const deadline = this.start.began + Math.min(patience, this.parent.limit_ms / 2);
         while (replay.unread(earlier) > 0 && now() < deadline) {
-            await this.#progress(deadline - now());
+            await this.start.progress(deadline - now());
             earlier = await this.#earlierStarts();
         }
 
@@ -331,7 +236,7 @@ export class Subtasks {
         if (count > 0 && stops && !earlier.may_replace) {
             const retry = `knhk-mesh task retry ${this.parentQueue} ${this.parent.id}`;
             const remedy = `\`${retry}\` lets it continue, and later subtasks can then run again`;
-            this.#ending = new GiveUp(`${STOPPED} ${why}. ${remedy}`);
+            this.start.ending = new GiveUp(`${STOPPED} ${why}. ${remedy}`);
         } else if (count > 0 && isFirst) {
             const remedy = "`stopIfChanged` stops such a task";
             this.#warn(`adds subtasks in place of finished ones ${why}. ${remedy}`);

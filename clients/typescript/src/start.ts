@@ -1,0 +1,172 @@
+// One start of a handler: its calls of `subtasks`, `step` and `waitFor`, and how it leaves.
+
+import { AsyncLocalStorage } from "node:async_hooks";
+import { setImmediate } from "node:timers/promises";
+import { GiveUp, WaitingForSignal, WaitingForSubtasks, type Ending } from "./endings.js";
+import { abortable, now } from "./time.js";
+
+/**
+ * A start with branches ends when none has made a call for as long as it has run, within these times.
+ * Its subtasks run meanwhile. A branch that is cut off makes its call in the next start.
+ */
+const [MIN_QUIET, MAX_QUIET] = [200, 2000];
+
+/** The step in whose function the current code runs. */
+const enclosingStep = new AsyncLocalStorage<{ start: Start; name: string; isRunning: boolean }>();
+
+/**
+ * Whether a function that `Promise.all` or its like awaits is awaiting `readOrLeave`. Only the async
+ * frames of a stack trace tell that. If they do not, the branches need more starts.
+ */
+function isInBranch(): boolean {
+    const limit = Error.stackTraceLimit;
+    Error.stackTraceLimit = 32;
+    const { stack } = new Error();
+    Error.stackTraceLimit = limit;
+
+    const frames = String(stack).split("\n");
+    const own = frames.findIndex((frame) => frame.includes("Start.readOrLeave"));
+    // The calls that are passed to `Promise.all` themselves all begin at once.
+    return own >= 0 && frames.slice(own + 2).some((frame) => frame.includes("at async Promise."));
+}
+
+export class Start {
+    /** Once it is set, the attempt ends with it, whatever its handler goes on to do. */
+    ending: Ending | undefined;
+    /** Whether a call of `waitFor` has found its wait open. */
+    hasOpenWait = false;
+    /** Whether the handler was told to leave. What it does afterwards lacks the results. */
+    hasLeft = false;
+    /** Whether a call was made in a branch of `Promise.all` or its like. */
+    hasBranches = false;
+    /** How many calls are running, with the functions of steps. */
+    running = 0;
+    #hasHandlerEnded = false;
+    #lastCallAt = now();
+    /** Those who wait for the progress of other calls. */
+    readonly #waiters = new Set<() => void>();
+
+    constructor(readonly began: number) {}
+
+    /**
+     * Runs a call of `subtasks` or `waitFor`, whose `read` returns undefined if the handler has to
+     * leave. Calls `onLeave` just before it rejects.
+     */
+    async readOrLeave<T>(read: () => Promise<T | undefined>, onLeave: () => void): Promise<T> {
+        this.running++;
+        try {
+            this.#refuseInsideStep();
+            this.#requireHandler();
+            const found = await read();
+            this.hasBranches ||= isInBranch();
+            // A call with results returns them also while others wait, so that its branch goes on.
+            if (found !== undefined) return found;
+        } catch (error) {
+            onLeave();
+            throw error;
+        } finally {
+            this.#noteEndOfCall();
+        }
+
+        await this.#untilOthersHaveEnded();
+        this.hasLeft = true;
+        onLeave();
+        throw this.#waiting();
+    }
+
+    /** Runs a step. The handler is not told to leave meanwhile, and the attempt does not end. */
+    async runStep<T>(name: string, run: () => Promise<T>): Promise<T> {
+        // A running step has to finish, also if it needs further steps for that.
+        if (this.#stepAround === undefined) this.#requireHandler();
+
+        const step = { start: this, name, isRunning: true };
+        this.running++;
+        try {
+            return await enclosingStep.run(step, run);
+        } finally {
+            step.isRunning = false;
+            this.#noteEndOfCall();
+        }
+    }
+
+    /** A handler that has caught the wait must not store or ask for what it has made of that. */
+    leaveAgain(): void {
+        if (this.hasLeft) throw this.#waiting();
+    }
+
+    /**
+     * Follows the handler. Lets its running calls finish, and returns how the attempt has to end.
+     * `hasThrown` is whether the handler has ended with an error.
+     */
+    async settle(hasThrown: boolean, signal: AbortSignal): Promise<Ending | undefined> {
+        this.#hasHandlerEnded = true;
+        // The error of one branch must not stay unseen until another branch gets its signal.
+        const hasOwnError = hasThrown && !this.hasLeft;
+        while (this.running > 0) await abortable(this.progress(), signal);
+
+        if (this.ending) return this.ending;
+        return this.hasOpenWait && !hasOwnError ? new WaitingForSignal() : undefined;
+    }
+
+    noteProgress(): void {
+        for (const wake of this.#waiters) wake();
+    }
+
+    /** Resolves when another call has read its subtasks or has ended, or after `timeout`. */
+    progress(timeout?: number): Promise<void> {
+        return new Promise((resolve) => {
+            const wake = (): void => {
+                clearTimeout(timer);
+                this.#waiters.delete(wake);
+                resolve();
+            };
+            const timer = timeout === undefined ? undefined : setTimeout(wake, timeout);
+            this.#waiters.add(wake);
+        });
+    }
+
+    get #stepAround(): string | undefined {
+        const step = enclosingStep.getStore();
+        return step?.start === this && step.isRunning ? step.name : undefined;
+    }
+
+    #refuseInsideStep(): void {
+        const name = this.#stepAround;
+        if (name === undefined) return;
+        throw new GiveUp(
+            `the function of the step ${JSON.stringify(name)} calls \`subtasks\` or \`waitFor\`, ` +
+                "which would leave it unfinished: make that call before or after the step",
+        );
+    }
+
+    #requireHandler(): void {
+        this.leaveAgain();
+        if (this.#hasHandlerEnded)
+            throw new Error("the handler of this task has ended: await its calls before that");
+    }
+
+    #waiting(): Ending {
+        if (this.ending instanceof WaitingForSubtasks) return this.ending;
+        return this.ending ? new WaitingForSubtasks() : new WaitingForSignal();
+    }
+
+    #noteEndOfCall(): void {
+        this.running--;
+        this.#lastCallAt = now();
+        this.noteProgress();
+    }
+
+    /** Lets all branches add their subtasks, open their waits, and store their steps. */
+    async #untilOthersHaveEnded(): Promise<void> {
+        for (;;) {
+            // A branch whose call has just ended makes its next one first.
+            await setImmediate();
+            const quiet = Math.min(Math.max(this.#lastCallAt - this.began, MIN_QUIET), MAX_QUIET);
+            const left = this.#lastCallAt + quiet - now();
+            const goesOn = !this.hasLeft && !(this.ending instanceof GiveUp);
+            if (this.running > 0) await this.progress();
+            else if (this.hasBranches && goesOn && left > 0) await this.progress(left);
+            else return;
+        }
+    }
+}

@@ -1,0 +1,162 @@
+// The steps and the waits of one start of a handler (ADR 0174).
+
+import { inspect } from "node:util";
+import type { Client, Request } from "./client.js";
+import { escape, type Data, type Wire } from "./data.js";
+import { GiveUp } from "./endings.js";
+import { hasCode, MeshError, STOPPING, TRANSIENT } from "./errors.js";
+import { requireOptions } from "./options.js";
+import { load, store } from "./payloads.js";
+import type { Start } from "./start.js";
+import { ms, RETRY, sleep, type Duration } from "./time.js";
+import { decodeValue, encodeValue } from "./values.js";
+
+type Step = Wire["Step"];
+
+export interface WaitForOptions {
+    /** Is shown to people, like that of `NeedsInput`. */
+    question?: string;
+    /** After so long, the wait gives null. It counts from the first start that has made this call. */
+    timeout?: Duration;
+}
+
+/** Is checked here too, because the node would refuse a step only after its function has run. */
+function requireName(name: unknown): void {
+    if (typeof name === "string" && /^[^\p{Cc}\p{Cs}]{1,256}$/u.test(name)) return;
+    throw new TypeError(`${inspect(name)} is not a name: pass one line of 1 to 256 characters`);
+}
+
+function usedTwice(kind: "step" | "wait", name: string): GiveUp {
+    const what = `the ${kind} ${JSON.stringify(name)} is used twice in one start`;
+    return new GiveUp(`${what}, and would give the same value: put the round into the name`);
+}
+
+export class Steps {
+    /** What earlier starts have stored, by kind and name. */
+    #stored: Promise<Map<string, Step>> | undefined;
+    /** The steps that are running or have returned. */
+    readonly #usedSteps = new Set<string>();
+    /** The waits that have returned. */
+    readonly #usedWaits = new Set<string>();
+    readonly #path: string;
+
+    constructor(
+        private readonly client: Client,
+        private readonly queue: string,
+        private readonly task: Wire["Task"],
+        private readonly start: Start,
+        private readonly signal: AbortSignal,
+        private readonly authors: string | undefined,
+    ) {
+        this.#path = `${escape(queue)}/${escape(task.id)}`;
+    }
+
+    async step(name: string, run: () => unknown): Promise<unknown> {
+        requireName(name);
+        if (typeof run !== "function")
+            throw new TypeError("a step needs a function, and not its result: write `() => ...`");
+        if (this.#usedSteps.has(name)) throw usedTwice("step", name);
+
+        this.#usedSteps.add(name);
+        try {
+            return await this.start.runStep(name, () => this.#readOrRun(name, run));
+        } catch (error) {
+            this.#usedSteps.delete(name);
+            throw error;
+        }
+    }
+
+    /** Returns undefined while the wait is open, and null after its timeout. */
+    async readWait(name: string, options: WaitForOptions): Promise<unknown> {
+        requireName(name);
+        requireOptions(options, ["question", "timeout"]);
+        const { question, timeout } = options;
+        const timeout_ms = timeout === Infinity ? undefined : ms(timeout);
+
+        let wait = await this.#find("wait", name);
+        if (wait?.state !== "done" && wait?.state !== "waiting") {
+            const json = { fence: this.task.fence, name, question, timeout_ms };
+            const request = { query: { authors: this.authors }, json };
+            wait = await this.#ask<Step>("POST", "signal-waits", request);
+        }
+        if (wait.state === "waiting") {
+            this.start.hasOpenWait = true;
+            return undefined;
+        }
+
+        const value = wait.timed_out ? null : await this.#valueOf(wait);
+        if (this.#usedWaits.has(name)) throw usedTwice("wait", name);
+        this.#usedWaits.add(name);
+        return value;
+    }
+
+    async #readOrRun(name: string, run: () => unknown): Promise<unknown> {
+        const known = await this.#find("step", name);
+        if (known?.state === "done" || known?.error) return this.#valueOf(known);
+
+        this.signal.throwIfAborted();
+        const { data, type } = encodeValue((await run()) ?? null);
+        // The caller gets what a later start will, such as a text in the place of a date.
+        const stored = typeof data === "string" ? data : Buffer.from(data);
+        const { earlier } = await this.#save(name, stored, type);
+        return earlier ? this.#valueOf(earlier) : decodeValue(stored, type);
+    }
+
+    /** A result that has been paid for is also offered once if the attempt has to stop. */
+    async #save(name: string, data: Data, result_type: string): Promise<Wire["SavedStep"]> {
+        const { client, queue } = this;
+        const signal = this.signal.aborted ? undefined : this.signal;
+        const result = await this.#persist(() => store(client, queue, "result", data, signal));
+        const json = { fence: this.task.fence, name, result_type, ...result };
+        return this.#ask("PUT", "steps", { json, signal });
+    }
+
+    async #valueOf(step: Step): Promise<unknown> {
+        if (step.error || step.state !== "done") {
+            const what = `the ${step.kind} ${JSON.stringify(step.name)} has no value`;
+            const help = `see \`knhk-mesh task show ${this.queue} ${this.task.id}\``;
+            throw new MeshError("failed", `${what}: ${step.error ?? step.state}`, help);
+        }
+
+        const data = await this.#persist(() => load(this.client, step, "result", this.signal));
+        return decodeValue(data ?? "", step.result_type);
+    }
+
+    async #find(kind: "step" | "wait", name: string): Promise<Step | undefined> {
+        if (!this.task.may_have_steps) return undefined;
+        this.#stored ??= this.#readAll().catch((error: unknown) => {
+            this.#stored = undefined;
+            throw error;
+        });
+        return (await this.#stored).get(`${kind} ${name}`);
+    }
+
+    async #readAll(): Promise<Map<string, Step>> {
+        const stored = new Map<string, Step>();
+        let after: number | undefined;
+        do {
+            const query = { after, authors: this.authors };
+            const page = await this.#ask<Wire["StepPage"]>("GET", "steps", { query });
+            for (const step of page.steps) stored.set(`${step.kind} ${step.name}`, step);
+            after = page.next ?? undefined;
+        } while (after !== undefined);
+        return stored;
+    }
+
+    #ask<T>(method: string, route: string, request: Request): Promise<T> {
+        const [path, { signal }] = [`${route}/${this.#path}`, this];
+        return this.#persist(() => this.client.ask<T>(method, path, { signal, ...request }));
+    }
+
+    /** Goes on through elections and restarts of the node, which must not make a step run again. */
+    async #persist<T>(request: () => Promise<T>): Promise<T> {
+        for (;;) {
+            try {
+                return await request();
+            } catch (error) {
+                if (!hasCode(error, "unavailable", ...TRANSIENT, ...STOPPING)) throw error;
+            }
+            await sleep(RETRY, this.signal);
+        }
+    }
+}
