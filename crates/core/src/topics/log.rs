@@ -51,6 +51,9 @@ pub(super) struct Log {
     pub(super) next: Seq,
     /// The end of the last gap that was skipped.
     pub(super) skipped_to: Seq,
+    /// No message that was skipped or dropped is later than this, also of the author's logs that
+    /// were removed. `Hlc(0)` if there is none.
+    pub(super) incomplete_until: Hlc,
     /// The frames by their first position.
     frames: BTreeMap<Seq, Kept>,
     /// The bytes used by the frames.
@@ -85,6 +88,7 @@ impl Log {
             head,
             next: Seq(0),
             skipped_to: Seq(0),
+            incomplete_until: Hlc(0),
             frames: BTreeMap::new(),
             size: 0,
             advanced: now,
@@ -189,6 +193,7 @@ impl Log {
         out.extend((self.turn == Turn::Open).then_some(missed));
         self.next = to;
         self.skipped_to = to;
+        self.incomplete_until = self.incomplete_until.max(before);
         self.ask_at = Time::NEVER;
         self.deliver(now, out);
     }
@@ -274,6 +279,7 @@ impl Log {
         }
         if let Some(kept) = self.frames.remove(&oldest) {
             self.size -= FRAME_COST + kept.bytes.len();
+            self.incomplete_until = self.incomplete_until.max(kept.hlc_max);
         }
         true
     }

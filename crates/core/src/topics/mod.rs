@@ -212,6 +212,11 @@ impl Topics {
             let mut keys = self.logs.range(all).map(|(key, _)| *key);
             let (oldest, second) = (keys.next(), keys.next());
             second.into_iter().for_each(|second| self.stop_waiting(second, now, out));
+            if let Some(until) = oldest.map(|oldest| self.logs[&oldest].head.fields.hlc_max)
+                && let Some(next) = second.and_then(|second| self.logs.get_mut(&second))
+            {
+                next.incomplete_until = next.incomplete_until.max(until);
+            }
             self.remove(oldest);
         }
         if self.logs.len() > MAX_LOGS {
@@ -371,6 +376,13 @@ impl Topics {
     /// The frames that were delivered and are kept; those of an author are in order.
     pub fn kept(&self) -> impl Iterator<Item = &Bytes> {
         self.logs.values().flat_map(Log::delivered)
+    }
+
+    /// A time after which [`Topics::kept`] lacks no message that was skipped or dropped; `None` if
+    /// it lacks none at all.
+    #[must_use]
+    pub fn incomplete_until(&self) -> Option<Hlc> {
+        self.logs.values().map(|log| log.incomplete_until).max().filter(|until| *until > Hlc(0))
     }
 
     /// A hash over the ends of all logs.

@@ -483,3 +483,17 @@ fn a_node_that_is_behind_asks_less_often_and_does_not_give_up() {
     }
     assert!((8..=12).contains(&requests), "{requests}");
 }
+
+#[test]
+fn a_node_knows_until_when_it_has_dropped_messages() {
+    let mut ada = Author::new(1, 1);
+    let mut topics = Topics::default();
+    let out = &mut Vec::new();
+    topics.add(START, &ada.frame(&[1_000]), out);
+    assert_eq!(topics.incomplete_until(), None);
+
+    for _ in 0..MAX_OF_AUTHOR / 1_000 {
+        topics.add(START, &ada.frame(&[1_000]), out);
+    }
+    assert_eq!(topics.incomplete_until().map(Hlc::wall), Some(WallMs(1_000)));
+}

@@ -61,7 +61,7 @@ pub struct Message {
 pub enum SubscribeError {
     /// Messages are missing at this point. The subscription continues.
     #[error("{}", match (author, messages) {
-        (None, 0) => "messages may have been missed before the subscription was resumed".into(),
+        (None, 0) => "messages may have been missed: the node no longer keeps them".into(),
         (None, n) => {
             format!("{n} messages were missed, because more than 32 MiB waited to be read")
         }
@@ -71,10 +71,11 @@ pub enum SubscribeError {
         ),
     })]
     Missed {
-        /// Their author, if they did not arrive in time. `None` if they were read too slowly.
+        /// Their author, if they did not arrive in time. `None` if they were read too slowly, or
+        /// are no longer kept.
         author: Option<NodeId>,
         /// Their number. It includes all topics if there is an author. It is 0 if it is not known:
-        /// after a crash of the author, or when a subscription is
+        /// after a crash of the author, or when a subscription begins in the past or is
         /// [resumed](crate::Mesh::resume_subscription).
         messages: u64,
     },
@@ -133,6 +134,12 @@ impl Subscription {
         if replays {
             let copies = &mut task.effects.subscribers.copies[scope as usize];
             queue.replay(&pattern, task.node.kept_messages(scope), copies);
+
+            // The topics of dropped messages are unknown, so any of them may have matched.
+            let incomplete_until = task.node.topics(scope).incomplete_until();
+            if incomplete_until.is_some_and(|until| queue.wants(until.wall())) {
+                queue.begin_with_gap();
+            }
         }
         task.effects.subscribers.add(scope, pattern, &queue);
         Subscription(queue)
@@ -164,10 +171,7 @@ impl Subscription {
                 true => Subscription::begin(task, scope, topics, None),
                 false => Subscription::by_time(task, scope, topics, since, true),
             };
-            let mut state = subscription.0.state.lock();
-            state.has_gap = true;
-            state.read = Cursor::default();
-            drop(state);
+            subscription.0.begin_with_gap();
             return subscription;
         };
         queue.state.lock().read = Cursor { number: Some(number), newest: WallMs(newest) };
@@ -356,6 +360,13 @@ impl Queue {
 
     fn wants(&self, published_at: WallMs) -> bool {
         published_at >= self.since()
+    }
+
+    /// Makes `Missed` the first item.
+    fn begin_with_gap(&self) {
+        let mut state = self.state.lock();
+        state.has_gap = true;
+        state.read = Cursor::default();
     }
 
     fn push(&self, cursor: Cursor, item: Arc<Item>) {
