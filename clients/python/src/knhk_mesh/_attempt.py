@@ -40,6 +40,7 @@ from ._queues import Fields, NewTask
 from ._release import OLDER_NODE
 from ._session import Session
 from ._start import Start, cancel_function
+from ._steps import Steps
 from ._subtask_ids import Items, Options
 from ._subtasks import Subtasks
 from ._time import Duration
@@ -63,9 +64,10 @@ TIME_LIMIT = "the attempt reached its time limit"
 # this many seconds earlier, or a quarter of a short limit.
 STACK_LEAD = 1.0
 CAUGHT = (
-    "the task %s of %s has caught the exception with which `subtasks` leaves it. Its result is "
-    "ignored, and it starts again after its subtasks"
+    "the task %s of %s has caught the exception with which `subtasks` or `wait_for` leaves it. "
+    "Its result is ignored, and it starts again after its wait"
 )
+FORKED = "a forked child cannot act for its parent's attempt"
 # The most entries in each of the two tables below.
 MAX_REMEMBERED = 1_024
 
@@ -162,6 +164,7 @@ class Attempt(Claim):
         self._worker = session.process.loop_worker if is_loop else session.process.worker
         self._ending_raised: Ending | None = None
         self._start: Start | None = None
+        self._steps: Steps | None = None
         self._subtasks: Subtasks | None = None
         self._saving: asyncio.Future[None] | None = None
         if isinstance(authors, str):
@@ -284,6 +287,7 @@ class Attempt(Claim):
         task = NewTask("", None, (), attempts, limit, priority)
         options = Options(task, weight, batch, returns, return_exceptions, stop_if_changed)
         start = self._open_start()
+        start.refuse_in_step("subtasks")
         with _creating:
             if self._subtasks is None:
                 self._subtasks = Subtasks(
@@ -318,6 +322,50 @@ class Attempt(Claim):
             raise start.leave()
         return results
 
+    def step(self, name: str, function: Callable[[], object], *, returns: object = None) -> Any:  # noqa: ANN401
+        """Calls `function` here, and stores its result under `name`. Async code awaits it.
+
+        A later start gets the stored result, and does not call the function. Each start gets it
+        in the same form: decoded as the type `returns`, or else as text, bytes or plain JSON.
+
+        The function has no parameter, and may be async. If it raises, nothing is stored, and the
+        name may be used again. Otherwise a start may use a name only once: a loop puts its round
+        into the name. Steps may run in parallel, and inside each other.
+        """
+        return self._open_steps().step(name, function, returns)
+
+    def wait_for(
+        self,
+        name: str,
+        *,
+        question: str | None = None,
+        timeout: Duration | None = None,
+        returns: object = None,
+    ) -> Any:  # noqa: ANN401
+        """Returns the value of the signal `name`, or None after `timeout`. Async code awaits it.
+
+        Until then, it leaves the function as `subtasks` does, once the running steps are stored.
+        **The function then starts again.** The timeout counts from the first call. People see the
+        `question`, and answer with `Mesh.signal`. A start may use a name only once.
+        """
+        return self._open_steps().wait_for(name, question, timeout, returns)
+
+    def previous(self, returns: object = None) -> Any:  # noqa: ANN401
+        """The result of the newest done task with this key, or None. Async code awaits it.
+
+        From this call on, the queue keeps the last result of the key until that is forgotten.
+        """
+        return self._open_steps().previous(returns)
+
+    def _open_steps(self) -> Steps:
+        if self._client.is_inherited:
+            raise RuntimeError(FORKED)
+        start = self._open_start()
+        with _creating:
+            if self._steps is None:
+                self._steps = Steps(self, start)
+            return self._steps
+
     def save_checkpoint(self, value: object) -> Any:  # noqa: ANN401
         """Saves a value that later attempts get as `checkpoint`. Async code awaits it."""
         self._note_checkpoint()
@@ -339,7 +387,7 @@ class Attempt(Claim):
     def _open_start(self) -> Start:
         with _creating:
             if self._start is None:
-                self._start = Start(self._began)
+                self._start = Start(self._client.loop, self._began)
             return self._start
 
     async def _on_own_loop(self, work: Coroutine[None, None, T]) -> T:
@@ -359,7 +407,7 @@ class Attempt(Claim):
     def _submit(self, work: Coroutine[None, None, T]) -> Future[T]:
         if self._client.is_inherited:
             work.close()
-            raise RuntimeError("a forked child cannot act for its parent's attempt")
+            raise RuntimeError(FORKED)
         return asyncio.run_coroutine_threadsafe(work, self._client.loop)
 
     @property
@@ -371,6 +419,8 @@ class Attempt(Claim):
         """Why the result that the function has returned must not count."""
         if self._start and self._start.not_awaited and not self._awaited:
             return GiveUp(f"the function has not awaited `{self._start.not_awaited[0]}`")
+        if self._steps and not self._awaited and (method := self._steps.not_awaited()):
+            return GiveUp(f"the function has not awaited `{method}`")
         return self._awaited
 
     def _open_output(self) -> Output:
@@ -629,6 +679,13 @@ class Attempt(Claim):
         if ending := _faults.ending_in(raised):
             self._note_ending(ending)
         return ending is not None
+
+    async def _after_block(self, saves_work: bool) -> None:
+        if self._start:
+            self._start.close()
+        # `gather` leaves the other branches running, and the next start would pay them again.
+        if self._start and saves_work and not (self._lost or self._client.is_inherited):
+            await self._start.until_steps_are_stored()
 
     def _note_ending(self, ending: Ending) -> None:
         self._ending_raised = ending

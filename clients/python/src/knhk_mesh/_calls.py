@@ -124,6 +124,9 @@ class Call:
                 raise
             return None, _faults.detach(error)
 
+    def is_on_this_thread(self) -> bool:
+        return self._thread == threading.get_ident()
+
     def interrupt(self) -> None:
         """Raises `Interrupted` in the call. Only the main thread also leaves a system call."""
         with self._leaving:

@@ -92,11 +92,18 @@ class AwaitSubtasks(Ending):
         return {"action": "await_subtasks", **self._wait_fields()}
 
 
+class AwaitSignals(Ending):
+    """Frees the worker, and lets the task wait until one of its waits has ended."""
+
+    def fields(self) -> dict[str, object]:
+        return {"action": "await_signals"}
+
+
 class WaitingForSubtasks(BaseException):
-    """Leaves a function whose subtasks are unfinished. `except Exception` does not catch it."""
+    """Leaves a function that has to wait. `except Exception` does not catch it."""
 
     def __init__(self, ending: Ending) -> None:
-        super().__init__("the task waits for its subtasks, and starts again after them")
+        super().__init__("the task waits for subtasks or signals, and starts again after them")
         self.ending = ending
 
 

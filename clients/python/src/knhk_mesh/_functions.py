@@ -183,12 +183,12 @@ class Functions:
         else:
             async with self._client.key_order.turn(queue, [_queues.check_key(key)]):
                 id = await _futures.add(self._client, queue, task)
-        return Future(self._client, queue, id, decode)
+        return Future(self._client, queue, id, decode, is_own=True)
 
     def future(self, queue: str, id: str, *, returns: object = None) -> Future:
         """The future of a task that any program has added. This sends no request."""
         _queues.check_name(queue)
-        return Future(self._client, queue, id, _values.Decoder(returns))
+        return Future(self._client, queue, id, _values.Decoder(returns), is_own=False)
 
     async def save_checkpoint(self, value: object, task: Attempt | None = None) -> None:
         """Saves a value that later attempts get as `Attempt.checkpoint`, for the current task."""

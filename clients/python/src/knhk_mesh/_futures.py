@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from typing import Any, NoReturn
 
 from . import _completions, _logs, _payloads, _queues, _stalls
-from ._client import Client, Json, logger
+from ._client import Client, Json, escape, insist, logger
 from ._errors import MeshError, TaskFailed, WaitTimeout, printable
 from ._queues import OPEN_STATES, Fields, NewTask
 from ._time import Duration, seconds
@@ -82,12 +82,12 @@ class _Answer:
 class Future:
     """A task from `Mesh.submit` or `Mesh.future`. It stays in its queue like any other."""
 
-    def __init__(self, client: Client, queue: str, id: str, decode: Decoder) -> None:
+    def __init__(self, client: Client, queue: str, id: str, decode: Decoder, is_own: bool) -> None:
         self.queue = queue
         self.id = id
         self.missing_writes: str | None = None
         """After `result`: the worker's node, if its earlier writes have not arrived in time."""
-        self._client, self._decode = client, decode
+        self._client, self._decode, self._is_own = client, decode, is_own
         # The done task that `as_completed` has read, until `result` takes it.
         self._prefetched: Json = None
 
@@ -122,7 +122,16 @@ class Future:
 
     async def cancel(self) -> None:
         """Cancels the task, unless it is finished."""
-        await _queues.withdraw(self._client, self.queue, [self.id], forget=False)
+        if self._is_own:
+            return await _queues.withdraw(self._client, self.queue, [self.id], forget=False)
+
+        # A withdrawal would ignore the task of another program.
+        path = f"tasks/{escape(self.queue)}/{escape(self.id)}"
+        try:
+            await insist(self._client, "POST", path, {"action": "cancel"})
+        except MeshError as error:
+            if error.code != "conflict" or not await self._is_done():
+                raise
 
     async def _wait(self) -> None:
         """Waits until `done` is true, and leaves the errors of the task itself to `result`."""

@@ -29,6 +29,7 @@ from ._attempt import Attempt
 from ._claim import Claim
 from ._client import MAX_BODY, UNPICKLABLE, Client, Repeat, escape, insist, ms
 from ._connection import Address
+from ._conversations import Conversations
 from ._errors import MeshError
 from ._functions import Functions
 from ._inbox import Inbox, Removals, parse_letter
@@ -155,7 +156,7 @@ def connect(
     return Connecting(open)
 
 
-class Mesh(Functions):
+class Mesh(Functions, Conversations):
     """The mesh as one agent or node sees it, which `connect` returns.
 
     All methods raise `MeshError` if they fail.
@@ -608,9 +609,20 @@ class Mesh(Functions):
         """Returns one task with its history, also with a long body or result."""
         return await _queues.whole(self._client, queue, id)
 
-    async def tasks(self, queue: str, state: str | None = None) -> list[Task]:
-        """Returns the tasks of a queue, or those in one state, in the order of their adding."""
-        return await _queues.listed(self._client, queue, state)
+    async def tasks(
+        self,
+        queue: str,
+        state: str | None = None,
+        *,
+        key: str | None = None,
+        key_prefix: str | None = None,
+    ) -> list[Task]:
+        """Returns the tasks of a queue, or those in one state, in the order of their adding.
+
+        `key` selects those of one key, and `key_prefix` those of several, sorted by their keys.
+        """
+        keys = _queues.key_filter(key, key_prefix)
+        return await _queues.listed(self._client, queue, state, **keys)
 
     async def results(self, queue: str, *, batch: str | None = None) -> dict[str, Data]:
         """Returns the results of a queue or a batch by their ids, in the order of their adding.

@@ -102,6 +102,12 @@ def check_key(key: object) -> str:
     return key
 
 
+def key_filter(key: str | None, key_prefix: str | None) -> dict[str, Json]:
+    """The node refuses an empty one, and both at once."""
+    given = {"key": key, "key_prefix": key_prefix}
+    return {name: check_key(it) for name, it in given.items() if it is not None}
+
+
 async def all_fields(client: Client, queue: str, tasks: Sequence[NewTask]) -> list[Fields]:
     """Uploads several long bodies at a time, because each waits for the disks."""
     found: list[Fields] = []
@@ -184,7 +190,9 @@ async def differing(client: Client, queue: str, part: list[Fields]) -> list[str]
 
 
 async def withdraw(client: Client, queue: str, ids: list[str], *, forget: bool) -> None:
-    await insist(client, "POST", f"withdrawals/{escape(queue)}", {"ids": ids, "forget": forget})
+    """Leaves the tasks of others alone, also if the caller may manage the queue."""
+    body = {"ids": ids, "forget": forget, "only_own": True}
+    await insist(client, "POST", f"withdrawals/{escape(queue)}", body)
 
 
 async def add_one(client: Client, queue: str, task: NewTask) -> str:
@@ -286,7 +294,7 @@ async def _refuse_conflicts(
 
 def _refuse(queue: str, ids: list[str]) -> None:
     if ids:
-        message = f"the list is refused, because {queue} has other bodies under {_abbreviate(ids)}"
+        message = f"the list is refused, because {queue} has other bodies under {abbreviate(ids)}"
         raise MeshError("conflict", message, "choose new ids, or clear the queue", ids=ids)
 
 
@@ -295,7 +303,7 @@ def check_name(queue: object) -> None:
         raise TypeError(f"the first argument must be the name of a queue, and not {queue!r:.60}")
 
 
-def _abbreviate(ids: Sequence[str]) -> str:
+def abbreviate(ids: Sequence[str]) -> str:
     return ", ".join(ids[:3]) + (f" and {len(ids) - 3} more" if len(ids) > 3 else "")
 
 
@@ -310,21 +318,29 @@ async def have_failed(client: Client, queue: str, ids: list[str]) -> bool:
 
 
 async def page(
-    client: Client, queue: str, state: str | None, after: int, batch: str | None = None
+    client: Client,
+    queue: str,
+    state: str | None,
+    after: int | None,
+    batch: str | None = None,
+    **keys: Json,
 ) -> Json:
     query: Json = {"queue": queue, "state": state, "after": after, "batch": batch}
-    return await insist(client, "GET", "tasks", limit=PAGE, **query)
+    return await insist(client, "GET", "tasks", limit=PAGE, **query, **keys)
 
 
 async def _list(
-    client: Client, queue: str, state: str | None = None, batch: str | None = None
+    client: Client, queue: str, state: str | None = None, batch: str | None = None, **keys: Json
 ) -> list[Json]:
     found: list[Json] = []
     while True:
-        some = await page(client, queue, state, found[-1]["number"] if found else 0, batch)
+        after = found[-1]["number"] if found else None
+        some = await page(client, queue, state, after, batch, **keys)
         found += some
         if len(some) < PAGE:
             return found
+        if "key_prefix" in keys:
+            keys["after_key"] = found[-1]["key"]
 
 
 def is_lost(task: Json) -> bool:
@@ -368,12 +384,12 @@ async def _with_results(client: Client, found: list[Json]) -> tuple[list[Task], 
     return tasks, unreadable
 
 
-async def listed(client: Client, queue: str, state: str | None) -> list[Task]:
-    tasks, unreadable = await _with_results(client, await _list(client, queue, state))
+async def listed(client: Client, queue: str, state: str | None, **keys: Json) -> list[Task]:
+    tasks, unreadable = await _with_results(client, await _list(client, queue, state, **keys))
     # One file that is gone does not hide the other tasks.
     if unreadable:
         logger.warning(
-            "the results of %s in %s cannot be read", _abbreviate(list(unreadable)), queue
+            "the results of %s in %s cannot be read", abbreviate(list(unreadable)), queue
         )
     return tasks
 
@@ -416,7 +432,7 @@ async def results(client: Client, queue: str, batch: str | None) -> dict[str, Da
         forgotten = max(gaps, counts.forgotten_failed)
     if not (missing or forgotten):
         return done
-    lacks = [f"{_abbreviate(list(missing))} gave no result"] if missing else []
+    lacks = [f"{abbreviate(list(missing))} gave no result"] if missing else []
     lacks += [f"{forgotten} finished tasks were forgotten"] if forgotten else []
     message = f"the results of {queue} are incomplete: {', and '.join(lacks)}"
     help = 'call `wait_for_tasks` first, or retry what failed; details["results"] has the others'

@@ -1,6 +1,7 @@
 """Tells a program that waits for tasks why nothing happens, and ends its wait at a timeout."""
 
 import asyncio
+import shlex
 import time
 from collections.abc import Awaitable, Iterator
 from contextlib import contextmanager, suppress
@@ -33,11 +34,12 @@ async def _queues_of_subtasks(client: Client, queue: str) -> list[str]:
 
     path = f"tasks/{escape(queue)}/{escape(waiting[0]['id'])}"
     tree = (await client.ask("GET", path, patient=False)).get("tree", [])
-    return sorted({it["queue"] for it in tree if it["state"] == "waiting" and not it["unfinished"]})
+    leaves = [it for it in tree if not it["unfinished"] and not it.get("step")]
+    return sorted({it["queue"] for it in leaves if it["state"] == "waiting"})
 
 
 async def _question_below(client: Client, queue: str, id: str | None) -> str | None:
-    """The first question of a descendant of the task `id`, or of any task of the queue."""
+    """The first question in the tree of the task `id`, or of any task of the queue."""
     try:
         path = f"waits/questions/{escape(queue)}"
         questions = (await client.ask("GET", path, patient=False, id=id))["questions"]
@@ -47,8 +49,12 @@ async def _question_below(client: Client, queue: str, id: str | None) -> str | N
         return None
 
     first, others = questions[0], len(questions) - 1
-    reply = reply_command(first["queue"], first["id"], first["fence"])
-    text = f"a subtask of {first['ancestor']} in {queue} asks {first['question']!r}: use {reply}"
+    command = reply_command(first["queue"], first["id"], first["fence"])
+    if name := first.get("signal"):
+        command = f"`knhk-mesh task signal {first['queue']} {first['id']} {shlex.quote(name)}`"
+    is_own = (first["queue"], first["id"]) == (queue, first["ancestor"])
+    who = first["ancestor"] if is_own else f"a subtask of {first['ancestor']}"
+    text = f"{who} in {queue} asks {first['question']!r}: use {command}"
     return f"{text}; {others} more subtasks need a reply" if others else text
 
 

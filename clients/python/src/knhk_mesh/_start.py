@@ -1,12 +1,14 @@
 """One start of a function: its calls of `subtasks`, `step` and `wait_for`, and how it leaves."""
 
 import asyncio
+import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 
-from ._endings import AwaitSubtasks, Ending, WaitingForSubtasks
+from ._endings import Ending, GiveUp, WaitingForSubtasks
+from ._errors import Lost
 
 # A start with branches ends when none has made a call for as long as it has run, within these
 # seconds. Its subtasks run meanwhile. A branch that is cut off makes its call in the next start.
@@ -14,8 +16,8 @@ MIN_QUIET, MAX_QUIET = 0.2, 2.0
 
 # The asyncio task in which `work` awaits the function.
 function_task: ContextVar[asyncio.Task[object] | None] = ContextVar("function_task", default=None)
-# The names of the steps in whose functions this code runs, the outermost first.
-enclosing_steps: ContextVar[tuple[str, ...]] = ContextVar("enclosing_steps", default=())
+# The start to which the step belongs in whose function this code runs.
+_start_of_step: ContextVar["Start | None"] = ContextVar("start_of_step", default=None)
 
 
 def cancel_function() -> None:
@@ -33,10 +35,14 @@ def _is_in_branch(call: object) -> bool:
     return bool(function and current and current is not function and current.get_coro() is not call)
 
 
-class Start:
-    """Its coroutines, and the methods that count calls, run on the client's event loop."""
+def _too_late() -> Lost:
+    return Lost("lost", "the function of the task has ended", "await this call before its end")
 
-    def __init__(self, began: float) -> None:
+
+class Start:
+    """Its coroutines, and `call`, run on the client's event loop."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, began: float) -> None:
         self.ending: Ending | None = None
         """Once it is set, the attempt ends with it, whatever its function goes on to do."""
         self.has_left = False
@@ -46,10 +52,13 @@ class Start:
         self.has_branches = False
         """Whether a call was made by an asyncio task that may have siblings."""
         self.running = 0
-        """How many calls of `subtasks` and `wait_for` are talking to the node."""
+        """How many calls are talking to the node."""
         self.began = min(began, time.monotonic())
 
-        self._running_steps: set[str] = set()
+        self._loop = loop
+        self._running_steps = 0
+        self._counting_steps = threading.Lock()
+        self._waits_for_steps = self._is_over = False
         self._last_call_at = self.began
         self._progress = asyncio.Event()
 
@@ -77,13 +86,34 @@ class Start:
             self.running -= 1
             self._note_end_of_call()
 
-    def note_step(self, name: str) -> None:
-        """No call outside this step leaves the function before `note_end_of_step`."""
-        self._running_steps.add(name)
+    @contextmanager
+    def step(self) -> Iterator[None]:
+        """The same for a step, on any thread."""
+        outer = _start_of_step.get()
+        with self._counting_steps:
+            self.leave_again()
+            if self._is_over and outer is not self:
+                raise _too_late()
+            self._running_steps += 1
+        try:
+            _start_of_step.set(self)
+            yield
+        finally:
+            _start_of_step.set(outer)
+            with self._counting_steps:
+                self._running_steps -= 1
+            self._last_call_at = time.monotonic()
+            if self._waits_for_steps:
+                # The loop may be closed.
+                with suppress(RuntimeError):
+                    self._loop.call_soon_threadsafe(self.note_progress)
 
-    def note_end_of_step(self, name: str) -> None:
-        self._running_steps.discard(name)
-        self._note_end_of_call()
+    def refuse_in_step(self, method: str) -> None:
+        if _start_of_step.get() is self:
+            raise GiveUp(
+                f"`{method}` is called inside a step, whose function would run again after the "
+                "wait: call it before or after the step"
+            )
 
     def _note_end_of_call(self) -> None:
         self._last_call_at = time.monotonic()
@@ -97,19 +127,35 @@ class Start:
         with suppress(asyncio.TimeoutError):
             await asyncio.wait_for(self._progress.wait(), timeout)
 
-    async def until_others_have_ended(self) -> None:
-        """Precedes `leave`, so that all branches add their subtasks, and store their steps."""
-        # The steps around this call cannot end before it.
-        for name in enclosing_steps.get():
-            self.note_end_of_step(name)
+    async def until_others_have_ended(
+        self, ending: Ending | None = None, is_branch: bool = False
+    ) -> None:
+        """Precedes `leave`, so that all branches add their subtasks, and store their steps.
 
+        `ending` counts only once this returns, and only if the start has no other.
+        """
+        self._waits_for_steps = True
         while not self.has_left:
+            if ending and self._is_over:
+                raise _too_late()
             quiet = min(max(self._last_call_at - self.began, MIN_QUIET), MAX_QUIET)
             left = self._last_call_at + quiet - time.monotonic()
+            may_go_on = (self.has_branches or is_branch) and not isinstance(self.ending, GiveUp)
             if self.running or self._running_steps:
                 await self._progress.wait()
-            elif self.has_branches and left > 0 and isinstance(self.ending, AwaitSubtasks):
+            elif may_go_on and left > 0:
                 await asyncio.sleep(left)
             else:
-                # Another thread must begin no step from here on.
-                self.has_left = True
+                with self._counting_steps:
+                    if not self._running_steps:
+                        self.ending, self.has_left = self.ending or ending, True
+
+    def close(self) -> None:
+        """The function has ended. Branches that outlast it begin no further step."""
+        with self._counting_steps:
+            self._is_over = True
+
+    async def until_steps_are_stored(self) -> None:
+        self._waits_for_steps = True
+        while self.running or self._running_steps:
+            await self._progress.wait()

@@ -152,12 +152,54 @@ class Reply(BaseModel):
 
 
 class SubtaskQuestion(BaseModel):
-    """A subtask that waits for `Mesh.reply_to_task`."""
+    """A subtask that waits for `Mesh.reply_to_task`, or a wait that has a question."""
 
     queue: str
     id: str
     fence: int
     question: str
+    signal: str | None = None
+    """For a wait: the name with which `Mesh.signal` answers. The task `id` has that wait."""
+
+
+class TreeStep(BaseModel):
+    """A step or a wait, without its result."""
+
+    name: str
+    kind: Literal["step", "wait"] | str
+    question: str | None = None
+    left_ms: int | None = None
+    """For an open wait: the time until its timeout."""
+    timed_out: bool = False
+
+
+class Step(TreeStep):
+    """A step or a wait of a task. The result of a wait is its signal."""
+
+    state: str
+    """`waiting`, `done`, `failed` or `cancelled`."""
+    result: Data | None = None
+    result_file: str | None = None
+    result_type: str | None = None
+    by: str | None = None
+    """The worker of a step, or the sender of a signal."""
+    added_ms: int | None = None
+    error: str | None = None
+
+
+class TreeTask(BaseModel):
+    """A row of a task's tree. The counts are those of its subtasks, steps and waits."""
+
+    level: int
+    """0 for the root, 1 for its subtasks, and so on."""
+    queue: str
+    id: str
+    state: str
+    unfinished: int
+    done: int
+    failed: int
+    step: TreeStep | None = None
+    """If it is a step or a wait, whose `id` no other call takes."""
 
 
 class Task(BaseModel):
@@ -199,7 +241,7 @@ class Task(BaseModel):
     result_type: str | None = None
     weight: int = 1
     waits_for: str | None = None
-    """`delay`, `retry`, `input`, `throttle` or `subtasks`; None for a worker or a dependency."""
+    """`delay`, `retry`, `input`, `throttle`, `subtasks` or `signal`; else None."""
     question: str | None = None
     """What its last attempt has asked, until that has a reply."""
     replies: list[Reply] = []
@@ -212,7 +254,9 @@ class Task(BaseModel):
     key_holder: str | None = None
     """If it waits for its key: the id of the task that has that, or gets it next."""
     subtask_questions: list[SubtaskQuestion] = []
-    """The open questions of its descendants. Only `Mesh.task` returns them."""
+    """The open questions of its waits and its descendants. Only `Mesh.task` returns them."""
+    tree: list[TreeTask] = []
+    """It and its first subtasks, steps and waits, if it has any. Only `Mesh.task` returns it."""
     missing_writes: str | None = None
     """The name of the worker's node, if what that had written before the result has not arrived."""
 
