@@ -17,7 +17,7 @@ const SEND_INTERVAL: Duration = Duration::from_millis(250);
 /// The maximum number of bytes of each output in one request.
 const CHUNK: usize = 32 << 10;
 /// How much of each output a node keeps.
-const TAIL_BYTES: usize = 64 << 10;
+const TAIL_BYTES: usize = knhk_mesh::tasks::MAX_LOG;
 /// How much of an output goes into the error of a task.
 const ERROR_BYTES: usize = 800;
 

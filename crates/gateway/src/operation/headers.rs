@@ -141,6 +141,11 @@ impl Headers {
         })
     }
 
+    /// Returns the id of the last event that the client has.
+    pub(crate) fn last_event_id(&self) -> Option<&str> {
+        self.last_event_id.as_deref()
+    }
+
     /// Returns where a stream resumes. An invalid id leads to a reported gap.
     pub(crate) fn position(&self) -> Option<Position> {
         self.last_event_id.as_ref().map(|id| id.parse().unwrap_or_default())

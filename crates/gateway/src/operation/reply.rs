@@ -29,7 +29,7 @@ pub enum Reply {
 /// An event, the position after it, or both.
 pub struct StreamItem<T> {
     pub(crate) event: Option<T>,
-    pub(crate) position: Option<Position>,
+    pub(crate) position: Option<String>,
 }
 
 /// An event source that a new stream can resume from a [`Position`].
@@ -64,6 +64,7 @@ impl<S: Resumable> ResumableStream<S> {
             };
             let position = Some(self.source.position());
             if std::mem::replace(&mut self.sent_position, position) != position || event.is_some() {
+                let position = position.as_ref().map(Position::to_string);
                 return Some((StreamItem { event, position }, self));
             }
         }
@@ -106,6 +107,15 @@ impl<T: Send + 'static> Streamed<T> {
         permit: OwnedSemaphorePermit,
     ) -> Self {
         let items = events.map(|event| StreamItem { event: Some(event), position: None });
+        Streamed { events: Box::pin(items), permit }
+    }
+
+    /// Like [`Streamed::new`], for events that each come with their id.
+    pub(crate) fn with_ids(
+        events: impl Stream<Item = (String, T)> + Send + 'static,
+        permit: OwnedSemaphorePermit,
+    ) -> Self {
+        let items = events.map(|(id, event)| StreamItem { event: Some(event), position: Some(id) });
         Streamed { events: Box::pin(items), permit }
     }
 

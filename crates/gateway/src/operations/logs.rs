@@ -54,8 +54,8 @@ fn from_object<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<Chunk
 impl JsonBody for LogAppend {}
 
 operation! {
-    /// Adds to the output of an attempt of this node. The last 64 KiB of each stream are kept, and
-    /// are stored with the task when the attempt ends.
+    /// Adds to the output of an attempt of this node. The last MiB of each stream is kept, and
+    /// is stored with the task when the attempt ends.
     AppendLog {
         route: post("/v1/logs/{*task}").in_scope().by_agent(),
         path: { task: String = task_schema() },
@@ -99,7 +99,7 @@ pub struct Log {
 }
 
 operation! {
-    /// Returns the output of an attempt. To follow it, ask again from the ends of the chunks.
+    /// Returns the output of an attempt. `/v1/streams` follows it.
     GetLog {
         route: get("/v1/logs/{*task}").in_scope(),
         path: { task: String = task_schema() },
@@ -128,4 +128,37 @@ pub(super) fn describe_log(log: &knhk_mesh::tasks::Log) -> Log {
     let chunk = |chunk: &LogChunk| Chunk::new(chunk.offset, &chunk.bytes);
     let (stdout, stderr) = (chunk(&log.stdout), chunk(&log.stderr));
     Log { fence: log.fence, attempt: log.attempt, stdout, stderr, ended: log.has_ended }
+}
+
+/// An event in the output of a task.
+#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct LogEvent {
+    /// `output`; `gap` if output is missing; `attempt` if a task starts again; or `end`.
+    pub kind: String,
+    /// With it as `after`, a request goes on after this event.
+    pub cursor: String,
+    /// The queue of the task or subtask.
+    pub queue: String,
+    /// Its id.
+    pub id: String,
+    /// The fence of its attempt, which is new at each start; 0 at the end.
+    pub fence: u64,
+    /// The number of that attempt, which only a failure increases; 0 if it is unknown.
+    pub attempt: u32,
+    /// Of `output` and `gap`: `stdout` or `stderr`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stream: Option<String>,
+    /// Of `output`: the bytes. They do not end inside a UTF-8 character.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub data: Option<Data>,
+    /// Of `gap`: how many bytes are missing; 0 if that is unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub skipped: Option<u64>,
+    /// Of `attempt`: `waited` if the task has waited, or else the `end` of its last attempt.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+    /// Of `end`: the state of the task.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub state: Option<String>,
 }

@@ -38,6 +38,7 @@ pub mod queues;
 pub mod reservations;
 pub mod results;
 pub mod status;
+mod streams;
 mod subtasks;
 pub mod tasks;
 pub mod throttles;
@@ -88,6 +89,7 @@ table! {
     throttles: SetThrottle;
     inspection: SearchTasks, ListFailures, GetActivity;
     logs: GetLog, AppendLog;
+    streams: FollowLogs;
     results: ListResults, WaitInOrder, WithdrawTasks, CancelTasks;
     waits: WaitForQueue, WaitForTask, WaitForLog;
     subtasks: GetEarlierStarts, WaitForQuestions;

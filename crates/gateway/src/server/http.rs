@@ -154,7 +154,7 @@ fn events_until(
             Ok(item) if Instant::now() < end || item.is_none() => {
                 let StreamItem { event, position } = item?;
                 let data = event.into_iter().fold(Event::default(), Event::data);
-                let both = position.iter().map(ToString::to_string).fold(data, Event::id);
+                let both = position.into_iter().fold(data, Event::id);
                 Some((Ok(both), Some(events)))
             }
             _ => {

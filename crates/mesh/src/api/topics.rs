@@ -63,7 +63,8 @@ impl Mesh {
     }
 
     /// Subscribes like [`Mesh::subscribe`], and first delivers the messages of the last `age` that
-    /// this node keeps, the newest 32 MiB of them at most.
+    /// this node keeps, the newest 32 MiB of them at most. If it has dropped some of that time, on
+    /// any topic, the first item is [`Missed`](crate::SubscribeError::Missed).
     ///
     /// # Errors
     /// Fails only if the node has stopped.

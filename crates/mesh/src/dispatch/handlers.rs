@@ -13,7 +13,7 @@ use crate::error::Stopped;
 use crate::leaders::refusal::RefusalCause;
 use crate::leaders::timeouts::LONG_POLL;
 use crate::protocol::Answer;
-use crate::task_storage::live::AttemptKey;
+use crate::task_storage::live::{AttemptKey, LOG_PAGE};
 use crate::{discovery, invitations, life};
 
 impl Dispatcher {
@@ -25,7 +25,7 @@ impl Dispatcher {
     ) -> Answered {
         check_region(from, &attempt.0.region)?;
 
-        match self.live_logs.read(attempt, offsets) {
+        match self.live_logs.read(attempt, offsets, LOG_PAGE) {
             Some(logs) => Ok(Answer::LiveLog(logs.into())),
             None => Err(RefusalCause::NotHere("that running attempt")),
         }

@@ -11,6 +11,8 @@ use crate::protocol::{
 
 /// The queues on which one peer may wait with a long poll. It polls further ones.
 const MAX_SUBSCRIPTIONS: usize = 1_024;
+/// The same for the attempts and the output that it follows.
+const MAX_LOG_FOLLOWERS: usize = 1_024;
 
 /// The permits of all peers.
 #[derive(Default)]
@@ -58,6 +60,7 @@ impl Class {
         match self {
             Class::Actions => max_actions(),
             Class::Subscription => MAX_SUBSCRIPTIONS,
+            Class::LogFollower => MAX_LOG_FOLLOWERS,
             _ => PAGE,
         }
     }
@@ -90,6 +93,7 @@ impl Class {
             TaskQuery::Wait { .. } | TaskQuery::QuestionDigest { known: Some(_) } => Class::Waiting,
             TaskQuery::Finished { after: Some(_) } => Class::Subscription,
             TaskQuery::Attempt { .. } => Class::LogFollower,
+            TaskQuery::TreeAttempts(query) if query.waits => Class::LogFollower,
             _ if query.is_scan() => Class::Scan,
             _ => Class::Other,
         }

@@ -13,6 +13,7 @@ mod key_vectors;
 mod merge_vectors;
 #[cfg(test)]
 mod outage_vectors;
+mod output_vectors;
 #[cfg(test)]
 mod position_vectors;
 #[cfg(test)]

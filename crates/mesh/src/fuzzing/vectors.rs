@@ -391,6 +391,7 @@ fn samples() -> BTreeSet<String> {
         .chain(super::attachment_vectors::all())
         .chain(super::key_vectors::all())
         .chain(super::kept_vectors::all())
+        .chain(super::output_vectors::all())
         .chain(super::clear_vectors::all())
         .chain(super::table_position_vectors::all())
         .chain(super::position_vectors::all())

@@ -37,7 +37,7 @@ pub use knhk_mesh_table::protocol::{Action, ClaimState, NotATraceparent, TraceCo
 pub(crate) use knhk_mesh_table::protocol::{
     Batch, Command, DecodeError, Holder, Import, Lease, Name, Outcome, PAGE, Refusal, StoredName,
     VoterAddress, VoterId, attachments, attempts, changes, decode, encode, forgotten, inspection,
-    kept, lists, merge, options, positions, progress, quotas, renewals, results, settings,
+    kept, lists, merge, options, output, positions, progress, quotas, renewals, results, settings,
     signatures, subtasks, tasks, throttle, transitions,
 };
 use openraft::error::InstallSnapshotError;

@@ -21,6 +21,7 @@ use super::held::{HeldPage, HeldQuery};
 use super::inspection::{BatchQuery, FailureGroup, LastHour, Search, SearchStep};
 use super::kept::{WorkPage, WorkQuery};
 use super::merge::EventRow;
+use super::output::{AttemptPage, AttemptQuery};
 use super::quotas::{BudgetChange, GroupQuotas};
 use super::renewals::Renewals;
 use super::results::{FinishedIds, LogTime, ResultPage, ResultQuery};
@@ -339,6 +340,11 @@ pub(crate) fn forgotten_failures(from: Option<String>) -> Typed<Vec<ForgottenFai
         TaskQuery::ForgottenFailures { from },
         Answer::TaskReply(TaskReply::ForgottenFailures(page)) => page,
     )
+}
+
+pub(crate) fn tree_attempts(query: AttemptQuery) -> Typed<Option<Box<AttemptPage>>, TaskQuery> {
+    let query = TaskQuery::TreeAttempts(Box::new(query));
+    typed!(query, Answer::TaskReply(TaskReply::TreeAttempts(page)) => page)
 }
 
 pub(crate) fn tree(id: String) -> Typed<Vec<TreeRow>, TaskQuery> {

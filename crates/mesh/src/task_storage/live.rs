@@ -1,6 +1,7 @@
 //! The output of the attempts that run at this node: the last [`MAX_LOG`] bytes of each stream.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -11,6 +12,12 @@ use crate::protocol::tasks::Payload;
 
 /// The most attempts with output.
 pub(crate) const MAX_ATTEMPTS: usize = 1_024;
+/// The most bytes of a stream in one answer. Each stream may always keep as many.
+pub(crate) const LOG_PAGE: usize = 64 << 10;
+/// While all streams together have more bytes, none grows beyond a page.
+const MAX_TOTAL: usize = 256 << 20;
+/// The readers of different attempts wait on different signals, as far as these reach.
+const SIGNALS: usize = 32;
 
 /// A queue, and the fence of an attempt.
 pub(crate) type AttemptKey = (Name, u64);
@@ -28,7 +35,7 @@ impl Buffer {
     }
 
     /// Merges `bytes`, which may repeat or overlap earlier ones. After a gap, only they are kept.
-    fn write(&mut self, offset: u64, bytes: &[u8]) {
+    fn write(&mut self, offset: u64, bytes: &[u8], capacity: usize) {
         let end = offset.saturating_add(bytes.len() as u64);
         if offset > self.end() && !bytes.is_empty() {
             *self = Buffer { start: offset, bytes: VecDeque::new() };
@@ -41,18 +48,19 @@ impl Buffer {
             earlier.iter().rev().for_each(|byte| self.bytes.push_front(*byte));
             self.start = offset;
         }
-        let excess = self.bytes.len().saturating_sub(MAX_LOG);
+        let excess = self.bytes.len().saturating_sub(capacity);
         self.bytes.drain(..excess);
-        self.bytes.shrink_to(MAX_LOG);
+        // Shrinking to the length would copy all bytes at each write.
+        self.bytes.shrink_to(2 * capacity);
         self.start = self.start.saturating_add(excess as u64);
     }
 
-    fn read(&self, offset: u64) -> Tail {
+    fn read(&self, offset: u64, limit: usize) -> Tail {
         let offset = offset.max(self.start);
         let skipped = (offset.min(self.end()) - self.start) as usize;
         Tail {
             start: offset,
-            bytes: Payload::Bytes(self.bytes.range(skipped..).copied().collect()),
+            bytes: Payload::Bytes(self.bytes.range(skipped..).take(limit).copied().collect()),
         }
     }
 }
@@ -60,10 +68,16 @@ impl Buffer {
 #[derive(Default)]
 pub(crate) struct LiveLogs {
     attempts: Mutex<BTreeMap<AttemptKey, [Buffer; 2]>>,
-    written: Notify,
+    /// The bytes in all buffers. It changes only under the lock.
+    total: AtomicUsize,
+    written: [Notify; SIGNALS],
 }
 
 impl LiveLogs {
+    const fn signal(&self, (_, fence): &AttemptKey) -> &Notify {
+        &self.written[(*fence % SIGNALS as u64) as usize]
+    }
+
     /// Appends to one stream. Returns whether the attempt is new, or `None` if there are too many.
     pub(crate) fn write(
         &self,
@@ -77,15 +91,19 @@ impl LiveLogs {
         if is_new && all.len() >= MAX_ATTEMPTS {
             return None;
         }
-        all.entry(key.clone()).or_default()[stream].write(offset, bytes);
-        self.written.notify_waiters();
+
+        let buffer = &mut all.entry(key.clone()).or_default()[stream];
+        let (before, total) = (buffer.bytes.len(), self.total.load(Ordering::Relaxed));
+        buffer.write(offset, bytes, if total < MAX_TOTAL { MAX_LOG } else { before.max(LOG_PAGE) });
+        self.total.store(total - before + buffer.bytes.len(), Ordering::Relaxed);
+        self.signal(key).notify_waiters();
         Some(is_new)
     }
 
     /// Returns when a stream of the attempt is longer than its offset.
     pub(crate) async fn until_written(&self, key: &AttemptKey, [out, err]: [u64; 2]) {
         loop {
-            let written = self.written.notified();
+            let written = self.signal(key).notified();
             if self.ends(key).is_some_and(|ends| ends[0] > out || ends[1] > err) {
                 return;
             }
@@ -93,9 +111,12 @@ impl LiveLogs {
         }
     }
 
-    /// Both streams from these positions on, or from the first ones that are still kept.
-    pub(crate) fn read(&self, key: &AttemptKey, [out, err]: [u64; 2]) -> Option<Logs> {
-        self.attempts.lock().get(key).map(|[stdout, stderr]| [stdout.read(out), stderr.read(err)])
+    /// Up to `limit` bytes of each stream, from these positions on, or from the first ones that are
+    /// still kept.
+    pub(crate) fn read(&self, key: &AttemptKey, offsets: [u64; 2], limit: usize) -> Option<Logs> {
+        let all = self.attempts.lock();
+        let [stdout, stderr] = all.get(key)?;
+        Some([stdout.read(offsets[0], limit), stderr.read(offsets[1], limit)])
     }
 
     /// The lengths of both streams, if the attempt has output.
@@ -104,7 +125,10 @@ impl LiveLogs {
     }
 
     pub(crate) fn remove(&self, key: &AttemptKey) {
-        self.attempts.lock().remove(key);
+        let mut all = self.attempts.lock();
+        for buffer in all.remove(key).into_iter().flatten() {
+            self.total.fetch_sub(buffer.bytes.len(), Ordering::Relaxed);
+        }
     }
 }
 
@@ -123,16 +147,16 @@ mod tests {
             let mut buffer = Buffer::default();
             let mut end = 0;
             for (offset, len) in writes {
-                buffer.write(offset as u64, &stream[offset..offset + len]);
+                buffer.write(offset as u64, &stream[offset..offset + len], LOG_PAGE);
                 end = end.max(offset + len);
-                let Tail { start, bytes } = buffer.read(0);
+                let Tail { start, bytes } = buffer.read(0, usize::MAX);
                 prop_assert!(bytes == stream[start as usize..end].into());
-                prop_assert!(end - start as usize <= MAX_LOG);
+                prop_assert!(end - start as usize <= LOG_PAGE);
             }
-            let start = end.saturating_sub(MAX_LOG);
-            buffer.write(start as u64, &stream[start..end]);
+            let start = end.saturating_sub(LOG_PAGE);
+            buffer.write(start as u64, &stream[start..end], LOG_PAGE);
             let tail = Tail { start: start as u64, bytes: stream[start..end].into() };
-            prop_assert!(buffer.read(0) == tail);
+            prop_assert!(buffer.read(0, usize::MAX) == tail);
         }
     }
 }

@@ -13,7 +13,7 @@ use super::tasks::{Payload, TaskOp, TaskSpec};
 use super::{Holder, NodeKey, hash_prefix};
 
 /// How many bytes of the end of each output stream are kept for an attempt.
-pub const MAX_LOG: usize = 64 << 10;
+pub const MAX_LOG: usize = 1 << 20;
 /// The longest end of a stream that the task itself holds. A longer one is stored like a result.
 pub const MAX_INLINE_LOG: usize = 1_024;
 /// The most other workers that a [`TakeRequest`] names.

@@ -113,7 +113,9 @@ impl AttemptPage {
                 rows.push(AttemptRow::of(queue, task, position));
             }
         }
+        // A merge of diverged copies can repeat a fence.
         rows.sort_by_key(|row| row.fence);
+        rows.dedup_by_key(|row| row.fence);
 
         let (added_ms, state, fence) = (task.details.added_ms, task.state(), task.fence);
         AttemptPage { added_ms, state, fence, rows, is_too_large: false }

@@ -13,7 +13,7 @@ use crate::protocol::output::{
 };
 use crate::protocol::reasons::FOLLOWS_REMOVED;
 use crate::protocol::tasks::{Payload, Task, TaskReply};
-use crate::sorted::{SortedMap, SortedSet};
+use crate::sorted::SortedSet;
 
 /// Leaves room for the error of the running attempt, so that its end trims nothing.
 const TRIMMED_HISTORY_BYTES: usize = MAX_HISTORY_BYTES - 2_048;
@@ -23,8 +23,8 @@ const KEPT_REASON_BYTES: usize = 48;
 /// The attempts of the subtasks in one queue.
 #[derive(Clone, Default, Debug)]
 pub(super) struct AttemptIndex {
-    /// The number of the subtask, by its family and the fence of the attempt.
-    by_fence: SortedMap<(FamilyKey, u64), u64>,
+    /// The family, the fence of the attempt, and the number of the subtask.
+    by_fence: SortedSet<(FamilyKey, u64, u64)>,
     /// The subtasks that have subtasks themselves.
     pub(super) parents: SortedSet<(FamilyKey, u64)>,
 }
@@ -33,23 +33,18 @@ impl AttemptIndex {
     /// Enters the attempts of a subtask, or takes them out.
     pub(super) fn index(&mut self, family: FamilyKey, task: &Task, is_in: bool) {
         for attempt in &task.details.history {
-            if is_in {
-                self.by_fence.insert((family, attempt.fence), task.number);
-            } else {
-                self.by_fence.remove(&(family, attempt.fence));
-            }
+            self.by_fence.set((family, attempt.fence, task.number), is_in);
         }
     }
 
     /// The fences and task numbers of the open attempts of `family`, and of all that follow.
     fn wanted(&self, family: FamilyKey, query: &AttemptQuery) -> impl Iterator<Item = (u64, u64)> {
-        let open = query.open.iter().take(MAX_FOLLOWED_ATTEMPTS);
-        let open =
-            open.filter_map(move |&fence| Some((fence, *self.by_fence.get(&(family, fence))?)));
-
-        let first = (family, query.after.saturating_add(1));
-        let later = self.by_fence.range(first..=(family, u64::MAX));
-        open.chain(later.map(|&((_, fence), number)| (fence, number)))
+        let open = query.open.iter().take(MAX_FOLLOWED_ATTEMPTS).map(|&fence| (fence, fence));
+        let spans = open.chain([(query.after.saturating_add(1), u64::MAX)]);
+        let found = spans.flat_map(move |(first, last)| {
+            self.by_fence.keys_in((family, first, 0)..=(family, last, u64::MAX))
+        });
+        found.map(|(_, fence, number)| (fence, number))
     }
 }
 
@@ -78,6 +73,7 @@ impl Tasks {
         }
 
         page.rows.sort_by_key(|row| row.fence);
+        page.rows.dedup_by_key(|row| row.fence);
         page.rows.truncate(MAX_FOLLOWED_ATTEMPTS);
         Some(page)
     }

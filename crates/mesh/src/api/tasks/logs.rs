@@ -20,6 +20,7 @@ use crate::protocol::tasks::{PayloadRef, TaskOp};
 use crate::protocol::{ClaimError, Name, RequestError, typed};
 use crate::start::Running;
 use crate::storage::blob_store::FileError;
+use crate::task_storage::live::LOG_PAGE;
 
 /// How often the node checks whether an attempt has ended without a report from its worker.
 const CHECK_EVERY: Duration = Duration::from_secs(5);
@@ -31,7 +32,8 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// An output stream of an attempt.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Stream {
-    /// Standard output. If a worker writes none, it is the result.
+    /// Standard output. If a worker writes none, it is the result. For a
+    /// [`LogFollower`](super::LogFollower), that is so only if the result has no media type.
     Stdout,
     /// Standard error.
     Stderr,
@@ -46,6 +48,13 @@ pub struct LogChunk {
     pub offset: u64,
     /// The bytes.
     pub bytes: Vec<u8>,
+}
+
+impl LogChunk {
+    /// The position after its last byte.
+    pub(super) const fn end(&self) -> u64 {
+        self.offset.saturating_add(self.bytes.len() as u64)
+    }
 }
 
 /// The output of an attempt: see [`Queue::log`].
@@ -96,7 +105,7 @@ impl Queue {
     }
 
     /// The output of the attempt with `fence`, or of the last one for 0, from these positions in
-    /// standard output and standard error on. To follow it, ask again from the ends of the chunks.
+    /// standard output and standard error on. [`Queue::follow_logs`] follows it.
     ///
     /// # Errors
     /// [`TaskError::NoLog`] if the attempt is unknown, or its output is at a node that is away.
@@ -115,7 +124,7 @@ impl Queue {
         }
 
         match self.live_log(attempt.node.0, fence, offsets).await? {
-            Some(tails) => self.with_chunks(log, tails, offsets).await,
+            Some([stdout, stderr]) => Ok(Log { stdout, stderr, ..log }),
             // The node may have stored it since the task was read.
             None => self.stored_log(&self.get(id).await?, log, offsets).await,
         }
@@ -147,12 +156,40 @@ impl Queue {
         };
 
         match live {
-            Some(tails) => self.with_chunks(log, tails, offsets).await,
+            Some([stdout, stderr]) => Ok(Log { stdout, stderr, ..log }),
             None => self.stored_log(task, log, offsets).await,
         }
     }
 
-    async fn live_log(
+    /// What the `node` of a worker has in memory from `offsets` on; `None` if it has nothing.
+    pub(super) async fn live_log(
+        &self,
+        node: [u8; 32],
+        fence: u64,
+        offsets: [u64; 2],
+    ) -> Result<Option<[LogChunk; 2]>, TaskError> {
+        let mut chunks = offsets.map(|offset| LogChunk { offset, bytes: Vec::new() });
+        for _ in 0..=MAX_LOG / LOG_PAGE {
+            let ends = chunks.each_ref().map(LogChunk::end);
+            let Some(tails) = self.live_page(node, fence, ends).await? else { return Ok(None) };
+
+            let page = self.chunks(tails, ends).await?;
+            let is_last = page.iter().all(|part| part.bytes.len() < LOG_PAGE);
+            for (chunk, part) in chunks.iter_mut().zip(page) {
+                if part.offset == chunk.end() {
+                    chunk.bytes.extend(part.bytes);
+                } else {
+                    *chunk = part;
+                }
+            }
+            if is_last {
+                break;
+            }
+        }
+        Ok(Some(chunks))
+    }
+
+    async fn live_page(
         &self,
         node: [u8; 32],
         fence: u64,
@@ -189,23 +226,26 @@ impl Queue {
             tails[0].bytes = result.clone();
         }
 
-        self.with_chunks(log, tails, offsets).await
+        let [stdout, stderr] = self.chunks(tails, offsets).await?;
+        Ok(Log { stdout, stderr, ..log })
     }
 
-    async fn with_chunks(
+    pub(super) async fn chunks(
         &self,
-        log: Log,
         [out, err]: Logs,
         offsets: [u64; 2],
-    ) -> Result<Log, TaskError> {
-        let stdout = self.chunk(out, offsets[0]).await?;
-        let stderr = self.chunk(err, offsets[1]).await?;
-        Ok(Log { stdout, stderr, ..log })
+    ) -> Result<[LogChunk; 2], TaskError> {
+        Ok([self.chunk(out, offsets[0]).await?, self.chunk(err, offsets[1]).await?])
     }
 
     /// Reads `tail` from the position `wanted` on, but no more than its last [`MAX_LOG`] bytes.
     async fn chunk(&self, Tail { start, bytes }: Tail, wanted: u64) -> Result<LogChunk, TaskError> {
         let unwanted = wanted.saturating_sub(start);
+        // A reader that has followed the attempt needs no file.
+        if bytes.stored().is_some_and(|stored| stored.size <= unwanted) {
+            return Ok(LogChunk { offset: wanted.max(start), bytes: Vec::new() });
+        }
+
         let (skipped, bytes) = match bytes.borrowed() {
             PayloadRef::Bytes(bytes) => {
                 let skipped = bytes_to_skip(bytes.len() as u64, unwanted);
@@ -233,18 +273,21 @@ impl Queue {
     }
 
     /// Stores the output of an attempt with its task. Standard output is left out if it is the
-    /// `result`. Fails only if the voters do not answer, so that the caller tries again.
+    /// `result`, and that has no media type. Fails only if the voters do not answer, so that the
+    /// caller tries again.
     pub(super) async fn store_log(
         &self,
         id: &str,
         fence: u64,
         result: Option<&Payload>,
     ) -> Result<(), TaskError> {
-        let Some(mut tails) = self.mesh.inner.live_logs.read(&(self.name.clone(), fence), [0; 2])
-        else {
+        let key = (self.name.clone(), fence);
+        let Some(mut tails) = self.mesh.inner.live_logs.read(&key, [0; 2], MAX_LOG) else {
             return Ok(());
         };
-        if result.is_some_and(|result| is_end_of(result, &tails[0])) {
+        if result
+            .is_some_and(|result| result.media_type().is_none() && is_end_of(result, &tails[0]))
+        {
             tails[0] = EMPTY;
         }
 
@@ -278,7 +321,7 @@ impl Queue {
     }
 }
 
-const EMPTY: Tail = Tail { start: 0, bytes: Payload::Bytes(Vec::new()) };
+pub(super) const EMPTY: Tail = Tail { start: 0, bytes: Payload::Bytes(Vec::new()) };
 
 /// Skips the `unwanted` first bytes, and more if over [`MAX_LOG`] of `size` would be left.
 fn bytes_to_skip(size: u64, unwanted: u64) -> u64 {
@@ -289,12 +332,15 @@ const fn is_inline(tail: &Tail) -> bool {
     matches!(tail.bytes, Payload::Bytes(_))
 }
 
-/// Whether a stream is the result. Of a stored result, only the size is compared.
+/// Whether a stream is the result. A stored one and a cut stream are compared by size.
 fn is_end_of(result: &Payload, tail: &Tail) -> bool {
     let size = tail.start.saturating_add(tail.bytes.weight() as u64);
     match (result, &tail.bytes) {
         (Payload::Bytes(result), Payload::Bytes(tail)) => {
             result.len() as u64 == size && result.ends_with(tail)
+        }
+        (_, Payload::Bytes(whole)) if tail.start == 0 => {
+            result.stored().is_some_and(|stored| stored.is_name_of(whole))
         }
         _ => result.stored().is_some_and(|stored| stored.size == size),
     }

@@ -56,6 +56,8 @@ mod inspection;
 #[doc(hidden)]
 pub mod lies;
 mod lists;
+mod log_cursor;
+mod log_follower;
 mod logs;
 mod next;
 mod observed;
@@ -88,6 +90,7 @@ pub use in_order::InOrder;
 pub use inspection::{Activity, Matches};
 #[doc(hidden)]
 pub use lists::{ListAnswer, ListRequest, ListResult};
+pub use log_follower::{LogEvent, LogEventKind, LogFollower};
 pub use logs::{Log, LogChunk, Stream};
 pub use payloads::{Purpose, fits_name};
 pub use progress::Reply;

@@ -16,7 +16,7 @@ use crate::protocol::{ClaimError, typed};
 /// The shortest time between two reports of a queue's progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 /// The pause after a long poll has failed.
-const RETRY_DELAY: Duration = Duration::from_millis(200);
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 fn is_finished(task: &TaskInfo) -> bool {
     task.state.is_finished()
@@ -166,7 +166,7 @@ impl Queue {
     }
 
     /// Returns when the attempt with `fence` at `node` may have output beyond `offsets`.
-    async fn until_written(&self, node: NodeId, fence: u64, offsets: [u64; 2]) {
+    pub(super) async fn until_written(&self, node: NodeId, fence: u64, offsets: [u64; 2]) {
         let handle = &self.mesh.inner.handle;
         let request = typed::wait_for_log(self.name.clone(), fence, offsets);
         if handle.ask(node.0, request, 2 * LONG_POLL).await.is_err() {

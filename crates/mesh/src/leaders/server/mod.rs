@@ -4,6 +4,7 @@ mod access;
 mod batch_log;
 #[cfg(test)]
 mod fairness_tests;
+mod file_quota;
 mod merge_check;
 mod positions;
 mod prefetches;

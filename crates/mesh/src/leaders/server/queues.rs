@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::access::check_decides;
+use super::file_quota::FileQuota;
 use super::prefetches::{WaitingPrefetches, until_settled};
 use super::workers::{AttemptReport, Workers, without_offline};
 use crate::fs::blocking;
@@ -53,6 +54,7 @@ pub(crate) struct QueueService {
     voter: Arc<Voter>,
     workers: Mutex<Workers>,
     prefetches: WaitingPrefetches,
+    file_quota: FileQuota,
     /// No request waits for the prefetches up to this fence.
     overdue_fence: AtomicU64,
     /// Held by a query that reads the whole table.
@@ -65,6 +67,7 @@ impl QueueService {
             voter,
             workers: Mutex::default(),
             prefetches: WaitingPrefetches::default(),
+            file_quota: FileQuota::default(),
             overdue_fence: AtomicU64::new(0),
             scanning: tokio::sync::Mutex::default(),
         }
@@ -153,6 +156,8 @@ impl QueueService {
         // Workers should get no further subtask of a cancelled task, so this waits for no timer.
         let is_cascading = || may_cascade && self.voter.log.state().table.tasks.is_cascading();
         while is_cascading() && self.voter.propose(Command::Tick).await.is_ok() {}
+
+        self.file_quota.make_room(&self.voter).await;
 
         let mut committed = committed.drain(requests_start..requests_end);
         let state = self.voter.log.state();
@@ -382,6 +387,9 @@ fn keeps_waiting(query: &TaskQuery, reply: &TaskReply) -> bool {
         }
         (TaskQuery::QuestionDigest { known }, TaskReply::QuestionDigest(digest)) => {
             *known == Some(*digest)
+        }
+        (TaskQuery::TreeAttempts(query), TaskReply::TreeAttempts(Some(page))) => {
+            query.waits && !page.has_news(query)
         }
         (_, TaskReply::Finished(finished)) => finished.ids.as_ref().is_some_and(Vec::is_empty),
         _ => false,
