@@ -98,6 +98,8 @@ function effectsOfCancelling({ id, state, fence, waits_for, key, key_holder, par
     // Only a task that has begun can have subtasks.
     if (waits_for === "subtasks") {
         effects.push("Its unfinished subtasks are cancelled too, with all their descendants.");
+    } else if (waits_for === "signal") {
+        effects.push("Its open waits are cancelled too, and take no signal any more.");
     } else if (fence > 0) {
         effects.push("If it has unfinished subtasks, they are cancelled too.");
     }
@@ -149,6 +151,29 @@ export function replyButton({ name, scope }, { id, question, fence }) {
         mayManage({ name }) &&
         button("Reply", () => ask(`Reply to ${id}`, content, "Send", act, "primary"), "primary")
     );
+}
+
+// A text stays one, except for these: a program would take the text "false" for a yes.
+const BOOLEANS = ["true", "false"];
+
+// The name of the wait makes sure that the signal answers only what the person has read.
+export function signalButton({ name, scope }, id, wait) {
+    const field = html("textarea", { name: "text", rows: 4, required: true, autofocus: true });
+    const content = [
+        html("p", { class: "text" }, plain(wait.question ?? `It waits for ${wait.name}.`)),
+        html("label", {}, "Your reply", field),
+        prose("The task gets this text, but `true` and `false` as booleans.", "quiet"),
+    ];
+    const act = async (fields) => {
+        const value = fields.text.trim();
+        if (!value) throw new Error("the reply is empty, so nothing was sent");
+        const signal = { name: wait.name, value };
+        if (BOOLEANS.includes(value)) signal.value_type = "application/json";
+        await post(`signals/${encode(name)}/${encode(id)}`, { scope }, signal);
+        return `${id} has the signal ${plain(wait.name)}.`;
+    };
+    const open = () => ask(`Reply to ${id}`, content, "Send", act, "primary");
+    return mayManage({ name }) && button("Reply", open, "primary");
 }
 
 async function retryAll(queue, { cause, codes }, progress) {

@@ -1,6 +1,6 @@
-// The questions that keep tasks from going on: their own, and those of their subtasks.
+// The questions that keep tasks from going on: their own, and those of their waits and subtasks.
 
-import { replyButton } from "./actions.js";
+import { replyButton, signalButton } from "./actions.js";
 import { encode, useGet } from "./api.js";
 import { html } from "./dom.js";
 import { count, number, plain } from "./format.js";
@@ -21,38 +21,50 @@ export function useSubtaskQuestions(queue) {
     return useGet(path, { scope: queue.scope }, { every: 3000 }).data?.questions;
 }
 
-// The queue counts a question of its own tasks already, and a subtask may have several ancestors.
+// A task has one question at a time, but may have several waits.
+const keyOf = ({ queue, id, signal }) => `${queue}/${id} ${signal ?? ""}`;
+
+// The queue counts a question of its own tasks already, but not those of their waits. A subtask
+// may have several ancestors.
 function useQuestionsElsewhere(queue) {
-    const byTask = new Map();
+    const byKey = new Map();
     for (const asked of useSubtaskQuestions(queue) ?? []) {
-        if (asked.queue !== queue.name) byTask.set(`${asked.queue}/${asked.id}`, asked);
+        if (asked.signal || asked.queue !== queue.name) byKey.set(keyOf(asked), asked);
     }
-    return [...byTask.values()];
+    return [...byKey.values()];
 }
 
-function summary(own, ofSubtasks) {
+function summary(own, others) {
     const askers = [];
     if (own > 0) askers.push(count(own, "task"));
-    if (ofSubtasks >= MAX_LISTED) askers.push(`${number(ofSubtasks)} or more subtasks`);
-    else if (ofSubtasks > 0) askers.push(count(ofSubtasks, "subtask"));
-    return `${askers.join(" and ")} ${own + ofSubtasks === 1 ? "needs" : "need"} a reply`;
+
+    const waits = others.filter((asked) => asked.signal).length;
+    for (const [noun, amount] of Object.entries({ subtask: others.length - waits, wait: waits })) {
+        if (amount === 0) continue;
+        const isAll = others.length < MAX_LISTED;
+        askers.push(isAll ? count(amount, noun) : `${number(amount)} or more ${noun}s`);
+    }
+    return `${askers.join(" and ")} ${own + others.length === 1 ? "needs" : "need"} a reply`;
 }
 
 // Leads to the view of the queue, which begins with the questions.
 export function questionWarning(queue) {
-    const [own, ofSubtasks] = [queue.questions ?? 0, useQuestionsElsewhere(queue).length];
-    if (own + ofSubtasks === 0) return null;
-    return html("p", { class: "warning" }, link(queueHref(queue), summary(own, ofSubtasks)), ".");
+    const [own, others] = [queue.questions ?? 0, useQuestionsElsewhere(queue)];
+    if (own + others.length === 0) return null;
+    return html("p", { class: "warning" }, link(queueHref(queue), summary(own, others)), ".");
 }
 
 // `from` is the queue whose view shows the questions.
 export function questionTable(from, questions) {
     const row = (asked) => {
         const queue = { name: asked.queue, scope: from.scope };
-        const key = `${asked.queue}/${asked.id}`;
-        const asker = link(taskHref(queue, asked.id), asked.queue === from.name ? asked.id : key);
+        const label = asked.queue === from.name ? asked.id : `${asked.queue}/${asked.id}`;
+        const asker = link(taskHref(queue, asked.id), label);
         const text = html("span", { class: "text" }, plain(asked.question));
-        return { key, cells: [asker, text, replyButton(queue, asked)] };
+        const reply = asked.signal
+            ? signalButton(queue, asked.id, { name: asked.signal, question: asked.question })
+            : replyButton(queue, asked);
+        return { key: keyOf(asked), cells: [asker, text, reply] };
     };
     return table(["Task", "Question", "Reply"], questions.map(row), "Loading…");
 }
@@ -76,7 +88,7 @@ export function questionCard(queue) {
     return card(
         "questions",
         "Questions",
-        quiet(summary(own, ofSubtasks.length)),
+        quiet(summary(own, ofSubtasks)),
         questionTable(queue, questions.slice(0, MAX_ROWS)),
         total > MAX_ROWS && prose(rest, "footer"),
     );

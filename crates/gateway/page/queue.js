@@ -84,7 +84,10 @@ function outcomeCell(queue, task, subtaskQuestions) {
     if (task.question) return mono(clip(`asks: ${plain(task.question)}`, 240));
 
     const asked = subtaskQuestions?.find(({ ancestor }) => ancestor === task.id);
-    if (asked) return mono(clip(`a subtask asks: ${plain(asked.question)}`, 240));
+    if (asked) {
+        const isOwn = asked.queue === queue.name && asked.id === task.id;
+        return mono(clip(`${isOwn ? "" : "a subtask "}asks: ${plain(asked.question)}`, 240));
+    }
     if (!task.error) return null;
 
     const isEarlier = task.state !== "failed" && !task.rejected;

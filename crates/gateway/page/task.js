@@ -19,6 +19,7 @@ import {
 import { MAX_BYTES, payload, savingHint, useStart } from "./payloads.js";
 import { questionTable } from "./questions.js";
 import { changedHref, href, queueHref, taskHref } from "./route.js";
+import { stepBadge, stepCards } from "./steps.js";
 import {
     actions,
     badge,
@@ -173,30 +174,37 @@ function replyCard(replies) {
 }
 
 function treeTable({ scope }, tree) {
-    const row = ({ level, queue, id, state, ...counts }) => ({
+    const row = ({ level, queue, id, state, step, ...counts }) => ({
         key: `${queue}/${id}`,
         cells: [
             html(
                 "span",
                 {},
                 mono("\u00a0\u00a0\u00a0".repeat(level)),
-                link(taskHref({ name: queue, scope }, id), id),
+                step
+                    ? [quiet(`${step.kind} `), plain(step.name)]
+                    : link(taskHref({ name: queue, scope }, id), id),
             ),
             link(queueHref({ name: queue, scope }), queue),
-            taskBadge(state),
+            step ? stepBadge({ ...step, state }) : taskBadge(state),
             Object.entries(SUBTASK_COUNTS)
                 .filter(([name]) => counts[name] > 0)
                 .map(([name, label]) => `${counts[name]} ${label}`)
                 .join(", "),
         ],
     });
-    return table(["Task", "Queue", "State", "Its subtasks"], tree.map(row));
+    return table(["Task", "Queue", "State", "Its subtasks and steps"], tree.map(row));
 }
+
+// A task with only steps and waits needs no tree. A subtask may be among the rows that are left out.
+const hasSubtasks = ({ tree, history }) =>
+    tree?.some((row) => row.level > 0 && !row.step) ||
+    (tree && history?.some(({ error }) => error?.startsWith("waits for subtasks")));
 
 function treeCard(queue, tree) {
     const all = tree.reduce((sum, task) => sum + task.failed + task.unfinished + task.done, 0);
     const leftOut = all - (tree.length - 1);
-    const remark = leftOut > 0 && quiet(`${count(leftOut, "further subtask")} not shown`);
+    const remark = leftOut > 0 && quiet(`${count(leftOut, "further row")} not shown`);
     return card("subtasks", "Subtasks", remark, treeTable(queue, tree));
 }
 
@@ -217,6 +225,10 @@ function details(queue, task, path, fence) {
     const git = gitTaskOf(task);
     const body = usePayload(queue, task, "body", git ? textOf(git.prompt) : task.body);
     const blocker = /^its dependency (\S+) failed/.exec(task.error ?? "")?.[1];
+    // The task's own waits have a card of their own.
+    const ofSubtasks = (task.subtask_questions ?? []).filter(
+        (asked) => asked.queue !== queue.name || asked.id !== task.id,
+    );
     return [
         html(
             "section",
@@ -252,14 +264,15 @@ function details(queue, task, path, fence) {
                     html("p", { class: "text" }, plain(task.question)),
                 ),
             ),
-        task.subtask_questions &&
+        task.tree && stepCards(queue, task, path),
+        ofSubtasks.length > 0 &&
             card(
                 "subtask-questions",
                 "Questions of subtasks",
                 null,
-                questionTable(queue, task.subtask_questions),
+                questionTable(queue, ofSubtasks),
             ),
-        task.tree && treeCard(queue, task.tree),
+        hasSubtasks(task) && treeCard(queue, task.tree),
         task.replies && replyCard(task.replies),
         task.error &&
             task.state !== "done" &&

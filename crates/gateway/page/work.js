@@ -17,6 +17,7 @@ const WAITS_FOR = new Map([
     ["input", "a reply"],
     ["throttle", "the throttle"],
     ["subtasks", "its subtasks"],
+    ["signal", "a signal"],
 ]);
 
 export const keyOf = ({ name, scope }) => `${scope ?? "mesh"}/${name}`;

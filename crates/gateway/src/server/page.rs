@@ -44,6 +44,7 @@ const FILES: &[(&str, &str, &str)] = &[
     page_file!("route.js", SCRIPT),
     page_file!("scroll.js", SCRIPT),
     page_file!("search.js", SCRIPT),
+    page_file!("steps.js", SCRIPT),
     page_file!("stored.js", SCRIPT),
     page_file!("task.js", SCRIPT),
     page_file!("widgets.js", SCRIPT),
