@@ -130,8 +130,9 @@ def test_replies_keep_their_lines_and_their_column(ada, page, axe):
     node = http(ada)
     add(node, "q", [{"id": "t"}])
     for question, text in (FILLER[:4000], "first\nsecond"), ("Sure?", "yes\n"):
-        act(node, "q", take(node, "q"), "needs_input", question=question)
-        node.post("replies/q/t", json={"text": text}).raise_for_status()
+        task = take(node, "q")
+        act(node, "q", task, "needs_input", question=question)
+        node.post("replies/q/t", json={"text": text, "fence": task["fence"]}).raise_for_status()
 
     open_at(page, ada, "/queues/q/t")
     replies = column(page, "#replies", "Reply")

@@ -60,6 +60,7 @@ mod sim;
 #[cfg(target_os = "linux")]
 mod surroundings;
 mod task_jobs;
+mod task_keys;
 mod task_lists;
 mod tasks;
 #[cfg(feature = "telemetry")]

@@ -167,6 +167,7 @@ const ROWS: &[Row] = &[
     ),
     // tests/tasks.rs and tests/setup.rs show success, because these need a command or a home.
     row("task-reply", "", "", "task reply none a yes --data-dir A", 5, "not_found"),
+    row("task-signal", "", "", "task signal none a name --data-dir A", 5, "not_found"),
     row("task-wait", "", "", "task wait none --data-dir A", 5, "not_found"),
     row("task-result", "", "", "task result q t-1 --data-dir A", 5, "not_found"),
     row("task-run", "", "", "task run q --from DIR/none --data-dir A", 1, "input"),

@@ -277,6 +277,54 @@ fn an_agent_asks_a_person_and_goes_on_from_its_checkpoint() {
 }
 
 #[test]
+fn a_reply_answers_only_the_question_that_its_author_has_seen() {
+    let folder = Folder::new();
+    let ada = leader(&folder);
+    ada.tell(&["task", "add", "q", "release", "--id", "a"]);
+    let mut eve = Client::start(&ada.data, &["--name", "eve"]);
+    let task = json!({ "queue": "q", "id": "a" });
+    let ask = |eve: &mut Client, question: &str| {
+        eve.call("task_take", json!({ "queue": "q" }));
+        eve.call("task_finish", json!({ "queue": "q", "id": "a", "question": question }));
+        eve.call("task_list", task.clone())["task"]["fence"].as_u64().unwrap()
+    };
+
+    let first = ask(&mut eve, "Deploy?").to_string();
+    let command = format!("knhk-mesh task reply q a TEXT --fence {first}");
+    assert!(ada.tell(&["task", "show", "q", "a"]).contains(&command));
+    ada.tell(&["task", "reply", "q", "a", "yes", "--fence", &first]);
+    let second = ask(&mut eve, "Drop the table?");
+
+    ada.tell(&["task", "reply", "q", "a", "yes", "--fence", &first]);
+    assert_eq!(ada.ask(&["task", "reply", "q", "a", "yes"]).status.code(), Some(6));
+    let mut reply = json!({ "queue": "q", "id": "a", "text": "no" });
+    assert_eq!(eve.call("task_reply", reply.clone())["error"]["code"], "conflict");
+    assert_eq!(ada.json(&["task", "show", "q", "a"])["question"], "Drop the table?");
+
+    reply["fence"] = second.into();
+    assert_eq!(eve.call("task_reply", reply)["replied"], true);
+}
+
+#[test]
+fn a_question_after_a_retry_is_not_the_first_although_none_has_a_reply() {
+    let folder = Folder::new();
+    let ada = leader(&folder);
+    ada.tell(&["task", "add", "q", "release", "--id", "a"]);
+    let mut eve = Client::start(&ada.data, &["--name", "eve"]);
+    let mut ask = |question: &str| {
+        eve.call("task_take", json!({ "queue": "q" }));
+        eve.call("task_finish", json!({ "queue": "q", "id": "a", "question": question }));
+    };
+
+    ask("Deploy?");
+    ada.tell(&["task", "cancel", "q", "a"]);
+    ada.tell(&["task", "retry", "q", "a"]);
+    ask("Drop the table?");
+    assert_eq!(ada.ask(&["task", "reply", "q", "a", "yes"]).status.code(), Some(6));
+    assert_eq!(ada.json(&["task", "show", "q", "a"])["question"], "Drop the table?");
+}
+
+#[test]
 fn optional_numbers_that_a_client_fills_with_zero_are_absent() {
     let folder = Folder::new();
     let ada = leader(&folder);

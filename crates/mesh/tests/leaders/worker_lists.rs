@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use knhk_mesh::tasks::{Cursor, NewTask, Queue, Stop, TaskState, Work, Worker};
+use knhk_mesh::tasks::{Cursor, NewTask, Queue, Stop, TaskAction, TaskState, Work, Worker};
 use knhk_mesh_testkit::{InTime, eventually};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
@@ -48,6 +48,26 @@ async fn assert_done_in_one_attempt(queue: &Queue, count: usize) {
     assert_eq!(done.len(), count);
     for task in done {
         assert_eq!((task.attempts, task.result), (1, Some(task.id.into())));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_attempt_hears_of_its_cancellation_within_a_second() {
+    let (_cluster, [author, worker], _) = begin(2).await;
+
+    // The first one is cancelled before it listens, and the second one after a renewal.
+    for running_time in [Duration::ZERO, seconds(12)] {
+        let mut attempt = worker.take().await.unwrap();
+        let id = attempt.task().id.clone();
+        let cancelling = async {
+            sleep(running_time).await;
+            author.act(&id, TaskAction::Cancel).await.unwrap();
+        };
+
+        let began = Instant::now();
+        tokio::join!(attempt.keep(), cancelling);
+        let elapsed = began.elapsed();
+        assert!((running_time..running_time + seconds(1)).contains(&elapsed), "{elapsed:?}");
     }
 }
 
