@@ -87,6 +87,11 @@ export interface Attempt extends Claim {
      * no slot and uses no attempt. **The handler then starts again.**
      */
     readonly waitFor: <T = unknown>(name: string, options?: WaitForOptions) => Promise<T | null>;
+    /**
+     * Returns the result of the newest done task with the same key, or null if there is none. Each start
+     * gets the same. The queue then keeps the last result of this key until it is forgotten.
+     */
+    readonly previous: <T = unknown>() => Promise<T | null>;
     /** The priority of the task, which subtasks get only if it is passed on. */
     readonly priority: number;
     /** The key by which the task is ordered, or null. */
@@ -405,6 +410,9 @@ export class AttemptLease extends Lease implements Attempt {
 
     readonly waitFor = <T>(name: string, options: WaitForOptions = {}): Promise<T | null> =>
         this.#readOrLeave(() => this.#openSteps().readWait(name, options)) as Promise<T | null>;
+
+    readonly previous = <T>(): Promise<T | null> =>
+        this.#openSteps().previous() as Promise<T | null>;
 
     #readOrLeave(read: () => Promise<unknown>): Promise<unknown> {
         // A handler that awaits two calls in turn never gets to the second one. The rejection is

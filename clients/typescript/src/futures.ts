@@ -66,7 +66,8 @@ export async function outcomeOf(
 
 /** Cancels those of the caller's tasks that are unfinished. */
 export function withdrawal(queue: string, ids: string[], forget: boolean): Action {
-    return { method: "POST", path: `withdrawals/${escape(queue)}`, json: { ids, forget } };
+    const json = { ids, forget, only_own: true };
+    return { method: "POST", path: `withdrawals/${escape(queue)}`, json };
 }
 
 /** A task, as `submit` and `future` return it. It stays in its queue like any other. */
@@ -74,6 +75,8 @@ export class Future<T = unknown> {
     /** After `result`: the worker's node, if its earlier writes have not arrived in time. */
     missingWrites: string | null = null;
     readonly #client: Client;
+    /** Whether this client has added the task. */
+    readonly #isOwn: boolean;
     /** The done task that `asCompleted` has read, until `result` takes it. */
     #prefetched: Wire["Task"] | undefined;
 
@@ -82,8 +85,10 @@ export class Future<T = unknown> {
         client: Client,
         readonly queue: string,
         readonly id: string,
+        isOwn: boolean,
     ) {
         this.#client = client;
+        this.#isOwn = isOwn;
     }
 
     /** Asks whether `result` would not wait: the task is done, failed, cancelled or gone. */
@@ -106,11 +111,18 @@ export class Future<T = unknown> {
 
     /** Cancels the task, unless it is finished. */
     async cancel(options: Abortable = {}): Promise<void> {
-        const { method, path, json } = withdrawal(this.queue, [this.id], false);
-        await this.#client.askRetrying(method, path, {
-            json,
-            signal: checkOptions(options).signal,
-        });
+        const [client, { queue, id }, { signal }] = [this.#client, this, checkOptions(options)];
+        const { method, path, json } = withdrawal(queue, [id], false);
+        await client.askRetrying(method, path, { json, signal });
+        if (this.#isOwn || (await this.done({ signal }))) return;
+
+        // A withdrawal skips the task of another node or agent, which needs the right `manage`.
+        try {
+            const request = { json: { action: "cancel" }, signal };
+            await client.askRetrying("POST", taskPath("tasks", queue, id), request);
+        } catch (error) {
+            if (!hasCode(error, "conflict", "not_found")) throw error;
+        }
     }
 
     #finished(options: WaitOptions): Promise<Wire["Task"]> {

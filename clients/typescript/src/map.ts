@@ -306,8 +306,8 @@ export class Mapper<I extends Input | bigint> implements Held {
     async #unsuccessful(): Promise<Set<string>> {
         if (this.options.batch === undefined) return new Set();
         const reader = new QueueReader(this.#client, this.queue, this.#closing.signal);
-        const failed = await reader.list("failed", this.options.batch);
-        const cancelled = await reader.list("cancelled", this.options.batch);
+        const failed = await reader.list({ state: "failed", batch: this.options.batch });
+        const cancelled = await reader.list({ state: "cancelled", batch: this.options.batch });
         return new Set([...failed, ...cancelled].map((it) => it.id));
     }
 

@@ -43,6 +43,7 @@ import {
     type UpdateOptions,
 } from "./update.js";
 import { encodeValue, serialize } from "./values.js";
+import { cancelKeys, forget, keyFields, type Forgotten, type Keys } from "./withdrawals.js";
 import { work, type WorkOptions } from "./worker.js";
 
 export interface WriteOptions extends Abortable {
@@ -642,7 +643,7 @@ export class Mesh implements AsyncDisposable {
             const parts = await toParts(client, queue, tasks, signal);
             const [fields] = parts.flat() as [object];
             const added = await addWithOthers(this.#session, queue, fields, signal);
-            return new Future<T>(client, queue, added.id);
+            return new Future<T>(client, queue, added.id, added.new);
         });
     }
 
@@ -650,7 +651,7 @@ export class Mesh implements AsyncDisposable {
     future<T = unknown>(queue: string, id: string): Future<T> {
         if (typeof queue !== "string" || typeof id !== "string")
             throw new TypeError("pass the queue and the id of a task, both as texts");
-        return new Future<T>(this.#client, queue, id);
+        return new Future<T>(this.#client, queue, id, false);
     }
 
     /**
@@ -707,13 +708,16 @@ export class Mesh implements AsyncDisposable {
         return new QueueReader(this.#client, queue, signal).task(id);
     }
 
-    /** Returns the tasks of a queue, or those in one state, in the order of their adding. */
+    /**
+     * Returns the tasks of a queue in the order of their adding, or only those in one state or with one
+     * key. With `keyPrefix`, they are sorted by key first.
+     */
     async tasks(
         queue: string,
-        options: With<{ state?: models.TaskState }> = {},
+        options: With<{ state?: models.TaskState; key?: string; keyPrefix?: string }> = {},
     ): Promise<models.Task[]> {
-        const { state, signal } = checkOptions(options, "state");
-        return new QueueReader(this.#client, queue, signal).tasks(state);
+        const { state, signal } = checkOptions(options, "state", "key", "keyPrefix");
+        return new QueueReader(this.#client, queue, signal).tasks({ state, ...keyFields(options) });
     }
 
     /**
@@ -797,6 +801,23 @@ export class Mesh implements AsyncDisposable {
         const { signal } = checkOptions(options);
         const request = { json: { action: "cancel" }, signal };
         await this.#client.askRetrying("POST", taskPath("tasks", queue, id), request);
+    }
+
+    /** Cancels the unfinished tasks of a key or a prefix with their subtasks, and returns their number. */
+    async cancelTasks(queue: string, keys: Keys, options: Abortable = {}): Promise<number> {
+        return cancelKeys(this.#client, queue, keys, checkOptions(options).signal);
+    }
+
+    /**
+     * Deletes tasks with their subtasks, steps, logs and payloads: by one id, several ids, a key or a
+     * prefix. Unfinished ones are cancelled first. An unknown id is no error.
+     */
+    async forget(
+        queue: string,
+        which: string | Iterable<string> | Keys,
+        options: Abortable = {},
+    ): Promise<Forgotten> {
+        return forget(this.#client, queue, which, checkOptions(options).signal);
     }
 
     /** Forgets the finished tasks of a queue, except those of running jobs. Returns their number. */

@@ -1,11 +1,11 @@
 // Reads the tasks of a queue and their results, and waits for them.
 
 import { abbreviate } from "./adding.js";
-import type { Client } from "./client.js";
+import type { Client, Query } from "./client.js";
 import { escape, type Data, type Wire } from "./data.js";
 import { hasCode, Incomplete, MeshError } from "./errors.js";
 import { taskPath } from "./logs.js";
-import { hasLostId, isOpen, toTask, type Queue, type Task, type TaskState } from "./models.js";
+import { hasLostId, isOpen, toTask, type Queue, type Task } from "./models.js";
 import { load, loadWhole, PARALLEL_LOADS } from "./payloads.js";
 import { resultPage } from "./results.js";
 import { now, TIMEOUT } from "./time.js";
@@ -24,11 +24,14 @@ export class QueueReader {
         private readonly signal: AbortSignal | undefined,
     ) {}
 
-    async list(state?: TaskState, batch?: string): Promise<Wire["Task"][]> {
+    async list(filter: Query = {}): Promise<Wire["Task"][]> {
         const { client, queue, signal } = this;
         const found: Wire["Task"][] = [];
         for (;;) {
-            const query = { queue, state, batch, limit: PAGE, after: found.at(-1)?.number ?? 0 };
+            const last = found.at(-1);
+            const after_key =
+                filter.key_prefix === undefined ? undefined : (last?.key ?? undefined);
+            const query = { queue, ...filter, limit: PAGE, after: last?.number, after_key };
             const page = await client.askRetrying<typeof found>("GET", "tasks", { query, signal });
             found.push(...page);
             if (page.length < PAGE) return found;
@@ -38,7 +41,7 @@ export class QueueReader {
     async #batch(batch: string): Promise<Wire["Task"][]> {
         const isMember = ({ id }: Wire["Task"]): boolean =>
             id.startsWith(batch) && /^-\d+$/.test(id.slice(batch.length));
-        const tasks = await this.list(undefined, batch);
+        const tasks = await this.list({ batch });
         if (tasks.some(isMember)) return tasks.filter((it) => isMember(it) || hasLostId(it));
         const help =
             "add it first; tasks are forgotten 7 days after their job ends, or over budget";
@@ -78,8 +81,8 @@ export class QueueReader {
         return [pairs.map(([, task]) => task), unreadable];
     }
 
-    async tasks(state?: TaskState): Promise<Task[]> {
-        const [tasks, unreadable] = await this.#withResults(await this.list(state));
+    async tasks(filter: Query): Promise<Task[]> {
+        const [tasks, unreadable] = await this.#withResults(await this.list(filter));
         // One file that is gone does not hide the other tasks.
         if (unreadable.size > 0) {
             const ids = abbreviate([...unreadable.keys()]);

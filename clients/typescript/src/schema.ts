@@ -601,6 +601,9 @@ export interface components {
             result_type?: string | null;
             error?: string | null;
         };
+        Previous: { task: components["schemas"]["Task"] | null };
+        Withdrawn: { forgotten: number; skipped: { id: string; reason: string }[] };
+        Cancellation: { cancelled: number };
         StepPage: { steps: components["schemas"]["Step"][]; next: number | null };
         SavedStep: { earlier: components["schemas"]["Step"] | null };
         /** @description A question without a reply. */

@@ -1,10 +1,12 @@
-// The steps and the waits of one start of a handler (ADR 0174).
+// What one start of a handler reads and stores: steps, waits, and the last result of its key.
+// ADR 0174 and ADR 0175 have the design.
 
 import { inspect } from "node:util";
 import type { Client, Request } from "./client.js";
 import { escape, type Data, type Wire } from "./data.js";
 import { GiveUp } from "./endings.js";
 import { hasCode, MeshError, STOPPING, TRANSIENT } from "./errors.js";
+import { outcomeOf } from "./futures.js";
 import { requireOptions } from "./options.js";
 import { load, store } from "./payloads.js";
 import type { Start } from "./start.js";
@@ -38,6 +40,7 @@ export class Steps {
     readonly #usedSteps = new Set<string>();
     /** The waits that have returned. */
     readonly #usedWaits = new Set<string>();
+    #previous: Wire["Previous"] | undefined;
     readonly #path: string;
 
     constructor(
@@ -88,6 +91,20 @@ export class Steps {
         if (this.#usedWaits.has(name)) throw usedTwice("wait", name);
         this.#usedWaits.add(name);
         return value;
+    }
+
+    /** Each call decodes the result anew, because a handler may change what it has got. */
+    async previous(): Promise<unknown> {
+        const json = { fence: this.task.fence };
+        this.#previous ??= await this.#ask<Wire["Previous"]>("POST", "previous", { json });
+        const { task } = this.#previous;
+        if (!task) return null;
+
+        const outcome = await this.#persist(() =>
+            outcomeOf(this.client, this.queue, task, this.signal),
+        );
+        if (outcome instanceof Error) throw outcome;
+        return outcome;
     }
 
     async #readOrRun(name: string, run: () => unknown): Promise<unknown> {
