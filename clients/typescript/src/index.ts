@@ -14,7 +14,7 @@ export type { FileSource } from "./files.js";
 export { asCompleted, type Future } from "./futures.js";
 export type { Inbox } from "./inbox.js";
 export type { Claim } from "./lease.js";
-export type { Log, LogChunk, LogPart } from "./logs.js";
+export type { FollowLogsOptions, Log, LogChunk, LogPart } from "./logs.js";
 export type { MapOptions } from "./map.js";
 export type {
     DeleteOptions,

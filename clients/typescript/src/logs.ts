@@ -1,18 +1,19 @@
 // The output of attempts: a worker writes it, and anybody reads or follows it.
 
 import { Writable } from "node:stream";
-import { StringDecoder } from "node:string_decoder";
+import { setImmediate } from "node:timers/promises";
 import { perform, type Action } from "./actions.js";
 import type { Client } from "./client.js";
-import { asBytes, decode, encode, escape, type Wire } from "./data.js";
-import { isOpen, type Fence } from "./models.js";
+import type { Call, OnEvent } from "./connection.js";
+import { asBytes, decode, encode, escape, parseJson, type Wire } from "./data.js";
+import type { Fence } from "./models.js";
 import { Reader } from "./streams.js";
-import { sleepInBackground } from "./time.js";
+import { ignore, sleepInBackground, type Abortable } from "./time.js";
 
 /** The bytes that a node keeps of each stream, and that it accepts in one request. */
-const [MAX_KEPT, MAX_CHUNK] = [64 << 10, 32 << 10];
-/** How often new output is sent to the node. */
-const INTERVAL = 250;
+const [MAX_KEPT, MAX_CHUNK] = [1 << 20, 32 << 10];
+/** The pause after the node has not taken output. */
+const RETRY_PAUSE = 250;
 const STREAMS = ["stdout", "stderr"] as const;
 
 /** The end of one output. `skipped` earlier bytes are no longer kept. */
@@ -25,10 +26,30 @@ export interface LogPart {
 /** Both outputs of an attempt. `attempt` is 0 before the first one. */
 export type Log = Omit<Wire["Log"], "stdout" | "stderr"> & { stdout: LogPart; stderr: LogPart };
 
-/** New output of an attempt. */
+/** A piece of `followLogs`. Only output has a text and data. */
 export interface LogChunk extends LogPart {
+    /** `output`; `gap` if output is missing here; or `attempt` if a task starts again. */
+    kind: string;
+    /** With it as `after`, the stream goes on after this piece, at any node. */
+    cursor: string;
+    queue: string;
+    /** That of the task or subtask. */
+    id: string;
+    /** New at each start of a task. */
+    fence: Fence;
     attempt: number;
     stream: "stdout" | "stderr";
+    /** Of a gap: how many bytes are missing, or 0 if that is unknown. */
+    skipped: number;
+    /** Of an attempt: `waited` if the task has waited, or else how its last attempt has ended. */
+    reason?: string;
+}
+
+export interface FollowLogsOptions extends Abortable {
+    /** The `cursor` of the last piece that was read. */
+    after?: string | null;
+    /** Whether the output of the subtasks is wanted too. */
+    tree?: boolean;
 }
 
 export function taskPath(
@@ -41,19 +62,47 @@ export function taskPath(
 
 /** One output of an attempt. It never waits, and stays open when a pipe into it ends. */
 class LogWriter extends Writable {
-    tail = Buffer.alloc(0);
     length = 0;
     sent = 0;
+    /** Its first `#used` bytes are the end of the stream. */
+    #buffer = Buffer.alloc(0);
+    #used = 0;
 
-    constructor() {
+    constructor(private readonly onWrite: () => void) {
         // Otherwise `pipeline` would wait for it to close.
         super({ autoDestroy: false, emitClose: false });
     }
 
+    get tail(): Buffer {
+        return this.#buffer.subarray(Math.max(0, this.#used - MAX_KEPT), this.#used);
+    }
+
     override _write(piece: Buffer, _encoding: string, done: () => void): void {
-        this.tail = Buffer.concat([this.tail, piece.subarray(-MAX_KEPT)]).subarray(-MAX_KEPT);
+        const kept = piece.subarray(-MAX_KEPT);
+        if (this.#used + kept.length > this.#buffer.length) {
+            // Doubling keeps the cost of a byte constant.
+            const { tail } = this;
+            this.#buffer = Buffer.alloc(2 * (tail.length + kept.length));
+            this.#used = tail.copy(this.#buffer);
+        }
+        this.#used += kept.copy(this.#buffer, this.#used);
         this.length += piece.length;
+        this.onWrite();
         done();
+    }
+
+    /** The offsets of the pieces that the node lacks, or of all that are kept. */
+    offsets(isAll: boolean): number[] {
+        const first = this.length - this.tail.length;
+        const isOnePiece = isAll && this.tail.length <= MAX_CHUNK;
+        const sent = isOnePiece ? first : Math.max(first, this.sent);
+
+        const earlier = [];
+        // A node takes an earlier piece only if it touches what the node has.
+        for (let at = first; isAll && at < sent; at += MAX_CHUNK) earlier.unshift(at);
+        const unsent = [];
+        for (let at = sent; at < this.length; at += MAX_CHUNK) unsent.push(at);
+        return [...unsent, ...earlier];
     }
 
     override end(...words: unknown[]): this {
@@ -70,8 +119,9 @@ class LogWriter extends Writable {
 
 /** Both streams of an attempt. */
 export class Output {
-    readonly stdout = new LogWriter();
-    readonly stderr = new LogWriter();
+    readonly stdout = new LogWriter(() => this.#wake());
+    readonly stderr = new LogWriter(() => this.#wake());
+    #wake: () => void = ignore;
 
     constructor(
         private readonly path: string,
@@ -80,30 +130,34 @@ export class Output {
 
     /** The requests for what is new, or for all that is kept, as the node may have restarted. */
     actions(isAll: boolean): Action[] {
-        return STREAMS.flatMap((stream) => {
-            const { tail, length, sent } = this[stream];
-            const [first, actions] = [length - tail.length, []] as [number, Action[]];
-            for (
-                let offset = Math.max(first, isAll ? 0 : sent);
-                offset < length;
-                offset += MAX_CHUNK
-            ) {
-                const data = encode(tail.subarray(offset - first, offset - first + MAX_CHUNK));
+        const actions: Action[] = [];
+        for (const stream of STREAMS) {
+            const { tail, length } = this[stream];
+            for (const offset of this[stream].offsets(isAll)) {
+                const start = offset - (length - tail.length);
+                const data = encode(tail.subarray(start, start + MAX_CHUNK));
                 const json = { fence: this.fence, [stream]: { offset, data } };
                 actions.push({ method: "POST", path: this.path, json });
             }
-            return actions;
-        });
+        }
+        return actions;
     }
 
+    /** Sends what one turn of the event loop has written, with one request at a time. */
     async sendUntil(client: Client, isOver: () => boolean): Promise<void> {
-        for (await sleepInBackground(INTERVAL); !isOver(); await sleepInBackground(INTERVAL)) {
+        for (;;) {
+            if (STREAMS.every((stream) => this[stream].sent === this[stream].length)) {
+                await new Promise<void>((resolve) => (this.#wake = resolve));
+            }
+            await setImmediate();
+            if (isOver()) return;
+
             const lengths = [this.stdout.length, this.stderr.length] as const;
             try {
                 for (const action of this.actions(false)) await perform(client, action);
                 [this.stdout.sent, this.stderr.sent] = lengths;
             } catch {
-                // The next round sends it again.
+                await sleepInBackground(RETRY_PAUSE);
             }
         }
     }
@@ -117,73 +171,71 @@ export function toLog(log: Wire["Log"]): Log {
     return { ...log, stdout: part(log.stdout), stderr: part(log.stderr) };
 }
 
-/** Reads the last attempt and all later ones. */
+function toChunk(event: Wire["LogEvent"]): LogChunk {
+    const { kind, cursor, queue, id, fence, attempt } = event;
+    const data = asBytes(decode(event.data ?? ""));
+    const stream = event.stream === "stderr" ? "stderr" : "stdout";
+    const part = { text: data.toString(), data, skipped: Number(event.skipped ?? 0) };
+    const reason = event.reason ?? undefined;
+    return { kind, cursor, queue, id, fence, attempt, stream, ...part, reason };
+}
+
+interface Received {
+    json: string | undefined;
+    size: number;
+}
+
+/** Reads the events of the node, and asks again from the last one if they break off. */
 export class Follower extends Reader<LogChunk> {
-    readonly #chunks: LogChunk[] = [];
     readonly #closing = new AbortController();
-    #attempt = begin(0);
+    readonly #path: string;
+    readonly #tree: boolean;
+    #cursor: string | undefined;
+    #call: Call | undefined;
+    /** The events of that call. One without JSON marks the end of the call. */
+    #events: Received[] = [];
 
-    constructor(
-        client: Client,
-        private readonly queue: string,
-        private readonly id: string,
-        signal: AbortSignal | undefined,
-    ) {
-        super(client, signal);
+    constructor(client: Client, queue: string, id: string, options: FollowLogsOptions) {
+        super(client, options.signal);
+        this.#path = `streams/${escape(queue)}/${escape(id)}`;
+        this.#tree = options.tree ?? false;
+        this.#cursor = options.after ?? undefined;
     }
 
-    async start(signal: AbortSignal | undefined): Promise<void> {
-        const path = taskPath("logs", this.queue, this.id);
-        this.#add(await this.client.askRetrying("GET", path, { signal }));
-    }
-
-    #add(found: Wire["Log"]): void {
-        const [attempt, log] = [this.#attempt, toLog(found)];
-        [attempt.fence, attempt.hasEnded] = [log.fence, log.ended];
-        for (const stream of STREAMS) {
-            const [{ data, skipped: offset }, decoder] = [log[stream], attempt.decoders[stream]];
-            if (data.length === 0) continue;
-            const text = log.ended ? decoder.end(data) : decoder.write(data);
-            const skipped = offset - attempt.offsets[stream];
-            attempt.offsets[stream] = offset + data.length;
-            this.#chunks.push({ attempt: log.attempt, stream, text, data, skipped });
-        }
+    async start(signal = this.#closing.signal): Promise<void> {
+        const query = { after: this.#cursor, tree: this.#tree };
+        const open = (): Promise<Call> => {
+            // A call that has failed to open must not reach the events of the next one.
+            const events: Received[] = (this.#events = []);
+            const onEvent: OnEvent = (_call, _id, json, size) => {
+                events.push({ json, size });
+                this.wake();
+            };
+            return this.client.send("GET", this.#path, { query, onEvent, signal });
+        };
+        this.#call = await this.client.untilAnswered(open, signal);
+        if (this.isClosed) this.#call.cancel();
     }
 
     protected async read(): Promise<LogChunk | undefined> {
-        const [{ client }, { signal }] = [this, this.#closing];
-        const path = taskPath("tasks", this.queue, this.id);
-        while (this.#chunks.length === 0) {
-            const { fence, hasEnded, offsets } = this.#attempt;
-            if (fence && !hasEnded) {
-                const logs = taskPath("logs", this.queue, this.id);
-                this.#add(await client.wait(`waits/${logs}`, { fence, ...offsets }, signal));
-                continue;
+        while (!this.isClosed) {
+            if (!this.#call) await this.start();
+            const next = this.#events.shift();
+            if (!next) {
+                await this.change();
+            } else if (next.json === undefined) {
+                this.#call = undefined;
+            } else {
+                this.#call?.hasRead(next.size);
+                const event = parseJson<Wire["LogEvent"]>(next.json);
+                this.#cursor = event.cursor;
+                return event.kind === "end" ? undefined : toChunk(event);
             }
-            const get = (): Promise<Wire["Task"]> => client.askRetrying("GET", path, { signal });
-            const task = await client.untilAnswered(get, signal);
-            const later = [...(task.history ?? []), task].find((it) => it.fence > fence);
-            if (later) this.#attempt = begin(later.fence);
-            else if (isOpen(task.state)) await client.wait(`waits/${path}`, { fence }, signal);
-            else return undefined;
         }
-        return this.#chunks.shift();
     }
 
     protected release(): void {
         this.#closing.abort();
+        this.#call?.cancel();
     }
-}
-
-interface Position {
-    fence: Fence;
-    hasEnded: boolean;
-    offsets: Record<LogChunk["stream"], number>;
-    /** A chunk may end in the middle of a character. */
-    decoders: Record<LogChunk["stream"], StringDecoder>;
-}
-
-function begin(fence: Fence): Position {
-    const decoders = { stdout: new StringDecoder(), stderr: new StringDecoder() };
-    return { fence, hasEnded: false, offsets: { stdout: 0, stderr: 0 }, decoders };
 }

@@ -21,7 +21,14 @@ import * as files from "./files.js";
 import { Future } from "./futures.js";
 import { InboxReader, type Inbox } from "./inbox.js";
 import type { Claim } from "./lease.js";
-import { Follower, taskPath, toLog, type Log, type LogChunk } from "./logs.js";
+import {
+    Follower,
+    taskPath,
+    toLog,
+    type FollowLogsOptions,
+    type Log,
+    type LogChunk,
+} from "./logs.js";
 import { MAP_OPTIONS, Mapper, type MapOptions } from "./map.js";
 import { toItem, toLetter, toMessage } from "./models.js";
 import type * as models from "./models.js";
@@ -767,14 +774,17 @@ export class Mesh implements AsyncDisposable {
         return toLog(await this.#client.askRetrying("GET", path, { query: { fence }, signal }));
     }
 
-    /** Opens the output of the last attempt and of later ones, until the task is finished. */
+    /**
+     * Opens the output of all starts of a task, until it is finished. It goes on through restarts
+     * and elections, and a cursor is valid at every node.
+     */
     async followLogs(
         queue: string,
         id: string,
-        options: Abortable = {},
+        options: FollowLogsOptions = {},
     ): Promise<Stream<LogChunk>> {
-        const { signal } = checkOptions(options);
-        return started(new Follower(this.#client, queue, id, signal), signal);
+        const { signal } = checkOptions(options, "after", "tree");
+        return started(new Follower(this.#client, queue, id, options), signal);
     }
 
     /** Returns the workers of one queue or of all, with the tasks that they hold. */

@@ -431,6 +431,20 @@ export interface components {
              */
             stdout: components["schemas"]["Chunk"];
         };
+        /** @description An event in the output of a task. */
+        LogEvent: {
+            attempt: number;
+            cursor: string;
+            data?: components["schemas"]["Data"] | null;
+            fence: number | bigint;
+            id: string;
+            kind: string;
+            queue: string;
+            reason?: string | null;
+            skipped?: number | null;
+            state?: string | null;
+            stream?: string | null;
+        };
         /** @description Something that a node did. */
         MadeChange: {
             /**

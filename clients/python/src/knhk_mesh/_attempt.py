@@ -48,8 +48,6 @@ from .models import Data, Reply, as_bytes
 
 # How long one request waits for a task.
 WAIT = 60
-# How often new output is sent to the node.
-LOG_INTERVAL = 0.25
 # An attempt that has run for so many seconds listens for the cancellation of its task. Shorter
 # ones send no request for that.
 LISTEN_AFTER = 0.3
@@ -427,15 +425,13 @@ class Attempt(Claim):
         if self._client.is_inherited:
             raise RuntimeError("a forked child cannot write the log of its parent's attempt")
         if self._output is None:
-            self._output = Output(self._queue, self.id, self.fence)
-            self._session.keeper.defer(self._send_output)
+            keeper = self._session.keeper
+            self._output = Output(self._queue, self.id, self.fence, keeper.loop)
+            keeper.submit(self._send_output(self._output))
         return self._output
 
-    async def _send_output(self) -> None:
-        while self._output and self._ending is None:
-            with suppress(MeshError):
-                await self._output.send(self._session.spare)
-            await asyncio.sleep(LOG_INTERVAL)
+    async def _send_output(self, output: Output) -> None:
+        await output.send_while(self._session.spare, lambda: self._ending is None)
 
     async def _keep(self) -> None:
         logging_stack = asyncio.create_task(self._log_stack())
@@ -784,7 +780,7 @@ class Attempt(Claim):
 
     def _log_traceback(self, error: BaseException) -> None:
         if self._output is None:
-            self._output = Output(self._queue, self.id, self.fence)
+            self._output = Output(self._queue, self.id, self.fence, self._session.keeper.loop)
         self.stderr.write(_faults.format_trace(error, self._is_loop))
 
     async def _note_error(self, error: BaseException) -> None:

@@ -21,6 +21,11 @@ class _Tee:
             task._open_output().writers[self._stream].write(data)
         return written
 
+    def flush(self) -> None:
+        self._original.flush()
+        if (task := running_task()) and task._output:
+            task._output.writers[self._stream].flush()
+
     def writelines(self, lines: Iterable[str | bytes]) -> None:
         for line in lines:
             self.write(line)

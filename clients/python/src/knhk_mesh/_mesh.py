@@ -653,10 +653,14 @@ class Mesh(Functions, Conversations):
         return await _logs.read(self._client, queue, id, fence)
 
     def follow_logs(
-        self, queue: str, id: str
+        self, queue: str, id: str, *, after: str | None = None, tree: bool = False
     ) -> AbstractAsyncContextManager[AsyncIterator[LogChunk]]:
-        """Opens the output of the last attempt and of later ones, until the task is finished."""
-        return _logs.follow(self._client, queue, id)
+        """Opens the output of all starts of a task, until it is finished.
+
+        With `tree`, it has that of the subtasks too. It begins after the piece whose `cursor` is
+        `after`, which may be from another node, and goes on through restarts and elections.
+        """
+        return _logs.follow(self._client, queue, id, after, tree)
 
     async def workers(self, queue: str | None = None) -> list[Worker]:
         """Returns the workers of one queue or of all, with the tasks that they hold."""

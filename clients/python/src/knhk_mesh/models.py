@@ -303,14 +303,25 @@ class FinishedTask(Task):
 
 
 class LogChunk(BaseModel):
-    """New output of an attempt, as a text and as bytes."""
+    """A piece of `Mesh.follow_logs`. Only output has a text and bytes."""
 
+    kind: str
+    """`output`; `gap` if output is missing here; or `attempt` if a task starts again."""
+    cursor: str
+    """With it as `after`, the stream goes on after this piece, at any node."""
+    queue: str
+    id: str
+    """That of the task or subtask."""
+    fence: int
+    """New at each start of a task."""
     attempt: int
     stream: Stream
     text: str
     data: bytes
     skipped: int
-    """How many bytes before it are no longer kept."""
+    """Of a gap: how many bytes are missing, or 0 if that is unknown."""
+    reason: str | None
+    """Of an attempt: `waited` if the task has waited, or else how its last attempt has ended."""
 
 
 class Change(BaseModel):

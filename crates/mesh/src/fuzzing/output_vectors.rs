@@ -19,6 +19,7 @@ pub(super) fn all() -> [(&'static str, Samples); 3] {
         number: 1,
         node: [9; 32],
         end: Some(AttemptEnd::Done),
+        has_waited: false,
         logs: None,
         has_plain_result: true,
         previous: Some((AttemptEnd::Released, true)),

@@ -47,6 +47,8 @@ pub struct AttemptRow {
     pub node: NodeKey,
     /// `None` while it runs, or may go on after its lease has expired.
     pub end: Option<AttemptEnd>,
+    /// Whether it has ended in order to wait.
+    pub has_waited: bool,
     /// Its stored output.
     pub logs: Option<Box<Logs>>,
     /// Whether it has produced a result without a media type, which stands for standard output.
@@ -69,9 +71,7 @@ impl AttemptRow {
             _ => false,
         };
         let end_of = |attempt: &AttemptRecord| attempt.end.unwrap_or(AttemptEnd::Lost);
-        let previous = history[..position]
-            .last()
-            .map(|previous| (end_of(previous), previous.has_awaited() || previous.has_paused()));
+        let previous = history[..position].last().map(|it| (end_of(it), has_waited(it)));
         let is_plain = task.result.as_ref().is_some_and(|result| result.media_type().is_none());
 
         AttemptRow {
@@ -81,12 +81,17 @@ impl AttemptRow {
             number: attempt.number,
             node: attempt.node,
             end: if may_continue { None } else { Some(end_of(attempt)) },
+            has_waited: has_waited(attempt),
             logs: attempt.logs.clone(),
             has_plain_result: is_last && is_plain,
             previous,
             follows_removed: position == 0 && attempt.follows_removed(),
         }
     }
+}
+
+fn has_waited(attempt: &AttemptRecord) -> bool {
+    attempt.has_awaited() || attempt.has_paused()
 }
 
 /// The answer to an [`AttemptQuery`].

@@ -213,12 +213,12 @@ impl Queue {
         row: &AttemptRow,
         offsets: [u64; 2],
     ) -> Result<Option<[LogChunk; 2]>, TaskError> {
-        use AttemptEnd::{Done, Failed, Lost, Released};
+        use AttemptEnd::{Done, Failed, Lost};
         let mut logs = row.logs.clone();
         let mut may_be_lost = offsets != [0; 2];
 
         // A worker that ends its attempt itself has stored the output before.
-        if logs.is_none() && !matches!(row.end, Some(Done | Failed | Released)) {
+        if logs.is_none() && !row.has_waited && !matches!(row.end, Some(Done | Failed)) {
             match self.live_log(row.node, row.fence, offsets).await {
                 Ok(Some(chunks)) => return Ok(Some(chunks)),
                 Ok(None) => may_be_lost |= row.end == Some(Lost),

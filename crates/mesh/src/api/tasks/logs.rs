@@ -346,6 +346,11 @@ fn is_end_of(result: &Payload, tail: &Tail) -> bool {
     }
 }
 
+fn has_final_log(task: &TaskInfo, fence: u64) -> bool {
+    let attempt = task.history.iter().find(|attempt| attempt.fence == fence);
+    attempt.is_some_and(|attempt| attempt.logs.is_some() || attempt.end == Some(AttemptEnd::Done))
+}
+
 /// Stores the output of an attempt whose worker was killed. Does not keep the node running.
 async fn store_when_abandoned(
     node: Weak<Running>,
@@ -382,6 +387,8 @@ async fn store_when_abandoned(
         let queue = Queue { mesh, name: name.clone(), authors: Arc::default() };
         match queue.get(&id).await {
             Ok(task) if task.state == TaskState::Held && task.fence == fence => {}
+            // A write that arrives after the end of its attempt must not replace the whole output.
+            Ok(task) if stored_ends.is_none() && has_final_log(&task, fence) => break,
             Ok(_) if stored_ends != Some(ends) => {
                 let is_stored = queue.store_log(&id, fence, None).await.is_ok();
                 stored_ends = if is_stored { Some(ends) } else { None };
