@@ -64,7 +64,8 @@ pub use operations::versions::{Release, Versions};
 pub use operations::watch::Event;
 pub use operations::{
     agents, budget, changes, claims, exposed, files, health, inspection, life, lists, logs, merge,
-    peers, progress, queues, reservations, results, tasks, throttles, tokens, topology, workers,
+    peers, progress, queues, reservations, results, steps, tasks, throttles, tokens, topology,
+    workers,
 };
 pub use proxy::{Forwarder, PoolOptions};
 pub use server::{Loopback, Token, serve};

@@ -38,6 +38,7 @@ pub mod queues;
 pub mod reservations;
 pub mod results;
 pub mod status;
+pub mod steps;
 mod streams;
 mod subtasks;
 pub mod tasks;
@@ -86,6 +87,7 @@ table! {
     attempts: TakeTask, GiveBackTask;
     lists: ExchangeTasks;
     progress: SaveCheckpoint, ReplyToTask;
+    steps: ListSteps, SaveStep, OpenWait, SendSignal;
     throttles: SetThrottle;
     inspection: SearchTasks, ListFailures, GetActivity;
     logs: GetLog, AppendLog;

@@ -1,12 +1,13 @@
 //! Subtasks: how a request names their parent, what a start learns of earlier ones, and the tree
 //! and the questions that a task shows.
 
-use knhk_mesh::tasks::{Queue, TaskError, TaskInfo, TreeRow, WaitsFor};
+use knhk_mesh::tasks::{Queue, TaskError, TaskInfo, TreeRow};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::time::timeout;
 
+use super::steps::TreeStep;
 use super::tasks::{ID, LEADER_ERRORS, queue_and_id, task_schema, with_advice};
 use super::waits::time_to_wait;
 use crate::error::Error;
@@ -50,13 +51,17 @@ pub struct TreeTask {
     pub done: u64,
     /// How many have failed or were cancelled.
     pub failed: u64,
+    /// Present if it is a step or a wait. `queue` is then that of its parent, and `id` names no
+    /// task there. The counts of its parent include it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub step: Option<TreeStep>,
 }
 
 /// The tree of a task that was read with its history; empty if it has no subtasks.
 pub(super) async fn tree_of(queue: &Queue, task: &TaskInfo) -> Result<Vec<TreeTask>, TaskError> {
     // Most tasks have none, and should cost no second request to the leader.
     let has_waited = task.history.iter().any(|attempt| attempt.has_awaited_subtasks);
-    if !has_waited && task.waits_for != Some(WaitsFor::Subtasks) {
+    if !has_waited && !task.may_have_steps {
         return Ok(Vec::new());
     }
 
@@ -65,7 +70,7 @@ pub(super) async fn tree_of(queue: &Queue, task: &TaskInfo) -> Result<Vec<TreeTa
         return Ok(Vec::new());
     }
 
-    let describe = |TreeRow { level, queue, id, state, subtasks, .. }| TreeTask {
+    let describe = |TreeRow { level, queue, id, state, subtasks, step, .. }| TreeTask {
         level,
         queue,
         id,
@@ -73,6 +78,7 @@ pub(super) async fn tree_of(queue: &Queue, task: &TaskInfo) -> Result<Vec<TreeTa
         unfinished: subtasks.unfinished,
         done: subtasks.done,
         failed: subtasks.failed,
+        step: step.map(TreeStep::of),
     };
     Ok(rows.into_iter().map(describe).collect())
 }
@@ -91,13 +97,19 @@ pub struct SubtaskQuestion {
     pub fence: u64,
     /// What that has asked.
     pub question: String,
+    /// If a wait has asked: its name. The answer is then a signal to the task `id`, which may be
+    /// the ancestor itself, and `fence` is 0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub signal: Option<String>,
 }
 
 async fn questions_of(queue: &Queue, id: Option<&str>) -> Result<Vec<SubtaskQuestion>, TaskError> {
     let mut questions = Vec::new();
     for found in queue.subtask_questions(id).await? {
-        let knhk_mesh::tasks::SubtaskQuestion { ancestor, queue, id, fence, question, .. } = found;
-        questions.push(SubtaskQuestion { ancestor, queue, id, fence, question });
+        let knhk_mesh::tasks::SubtaskQuestion {
+            ancestor, queue, id, fence, question, signal, ..
+        } = found;
+        questions.push(SubtaskQuestion { ancestor, queue, id, fence, question, signal });
     }
     Ok(questions)
 }
@@ -107,7 +119,7 @@ pub(super) async fn questions_below(
     queue: &Queue,
     task: &TaskInfo,
 ) -> Result<Vec<SubtaskQuestion>, TaskError> {
-    if task.waits_for != Some(WaitsFor::Subtasks) {
+    if task.state.is_finished() || !task.may_have_steps {
         return Ok(Vec::new());
     }
     questions_of(queue, Some(&task.id)).await

@@ -109,8 +109,8 @@ pub struct Task {
     /// How many tokens of a throttle each attempt takes, unless that is 1.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub weight: Option<u32>,
-    /// Why it waits: `delay`, `retry`, `input`, `throttle` or `subtasks`. It is left out if the
-    /// task waits for a worker, a dependency or its key.
+    /// Why it waits: `delay`, `retry`, `input`, `throttle`, `subtasks` or `signal`. It is left out
+    /// if the task waits for a worker, a dependency or its key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub waits_for: Option<String>,
     /// What its last attempt has asked, until that has a reply.
@@ -132,8 +132,8 @@ pub struct Task {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub parent: Option<String>,
     /// If it has subtasks: the task itself and up to 199 descendants, each after its parent. Of one
-    /// task's subtasks it has up to ten, first those that have failed. Only the request for one
-    /// task has this.
+    /// task's subtasks it has up to ten, first those that have failed, and as many steps and
+    /// waits; of the root up to 100. Only the request for one task has this.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tree: Vec<TreeTask>,
     /// True if it is only the placeholder for a task that a damaged disk has lost.
@@ -157,6 +157,10 @@ pub struct Task {
     /// The open questions of its descendants. Only the request for one task has them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub subtask_questions: Vec<SubtaskQuestion>,
+    /// Present in a task that was taken, unless it has no steps and no waits. Its worker reads
+    /// `/v1/steps` only then.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub may_have_steps: bool,
     /// Present if the body is a line without its end. A worker that gives it to the standard input
     /// of a command adds a newline.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -296,6 +300,7 @@ fn describe_one(names: &Names, task: TaskInfo) -> Task {
         checkpoint_fence: Some(task.checkpoint_fence).filter(|fence| *fence > 0),
         parent_fence: Some(task.parent_fence).filter(|fence| *fence > 0),
         call: task.call,
+        may_have_steps: task.may_have_steps,
         line: task.is_line,
         missing_writes: task.missing_writes.map(|node| names.address(node, "")),
         subtask_questions: Vec::new(),
@@ -381,6 +386,10 @@ pub(super) async fn with_advice<T>(call: &Call, result: Result<T, TaskError>) ->
             "pass the `fence` that the task had with the question; `knhk-mesh task show QUEUE ID` \
              shows the open question, and the command that answers it",
         ),
+        TaskError::TooLate => {
+            (Code::TooLate, "`knhk-mesh task show QUEUE ID` shows how it went on")
+        }
+        TaskError::OtherSignal => (Code::Conflict, "the first signal counts; it cannot be changed"),
         TaskError::StaleCursor => (Code::Conflict, "read the results from the start"),
         TaskError::Overloaded => (Code::Busy, "`knhk-mesh status` says how far it is behind"),
         TaskError::TooDeep => (Code::TooLarge, "end the recursion sooner, with wider levels"),
@@ -524,6 +533,8 @@ pub enum TaskVerb {
     Decline,
     /// Ends it so that it does not count. The task is ready again when all its subtasks have ended.
     AwaitSubtasks,
+    /// Ends it so that it does not count. The task is ready again when one of its waits has ended.
+    AwaitSignals,
 }
 
 /// A request about one task. It can be repeated.
@@ -689,6 +700,7 @@ async fn act_on_task(ActOnTask { task, act }: ActOnTask, call: Call) -> Result<(
         TaskVerb::Cancel => TaskAction::Cancel,
         TaskVerb::GiveUp => TaskAction::GiveUp(fence, error.unwrap_or_default()),
         TaskVerb::NeedsInput => TaskAction::NeedsInput(fence, question.unwrap_or_default()),
+        TaskVerb::AwaitSignals => TaskAction::AwaitSignals(fence),
         TaskVerb::AwaitSubtasks => {
             let mut wait = SubtaskWait::new(awaited, &read_calls);
             wait.skipped =

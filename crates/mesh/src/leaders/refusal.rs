@@ -80,6 +80,8 @@ pub(crate) enum RefusalCause {
     DiskFull,
     #[error("a job of the queue still runs, and some member lacks the command that keeps it")]
     JobRuns,
+    #[error("a member that may get the log cannot read the request")]
+    Outdated,
     #[error("the dependency {0} names both a task and a batch")]
     AmbiguousDependency(String),
     #[error("no member of the region can lead its group, and its tasks must not leave it")]
@@ -156,6 +158,7 @@ impl RefusalCause {
                 Some(Outcome::Task(TaskOutcome::Blocked { dependency: name.clone() }))
             }
             Self::JobRuns => Some(Outcome::Task(TaskOutcome::State(TaskState::Waiting))),
+            Self::Outdated => Some(Outcome::Outdated),
             Self::RegionMoves => Some(Outcome::Elsewhere),
             _ => None,
         }

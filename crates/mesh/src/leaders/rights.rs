@@ -3,7 +3,8 @@
 use knhk_mesh_core::admission::{MissingRight, Rights, Verb};
 use knhk_mesh_core::identity::MeshId;
 
-use crate::protocol::tasks::{TaskAction, TaskOp, TaskRequest};
+use crate::protocol::steps::StepKind;
+use crate::protocol::tasks::{Task, TaskAction, TaskOp, TaskRequest};
 use crate::protocol::update_claims::follows_from_write;
 use crate::protocol::{Action, ClaimError, Name, Refusal, encode};
 
@@ -33,6 +34,21 @@ pub(crate) const fn needed(op: &TaskOp) -> Option<Verb> {
             Verb::Claim
         }
     })
+}
+
+/// The verbs that the author of `task` and the signer of its result need. For a step or a wait,
+/// they need them for the queue of its parent.
+pub(crate) fn needed_by_signers(queue: &Name, task: &Task) -> (Verb, Verb) {
+    let step = if queue.is_for_steps() { task.spec.step() } else { None };
+    let Some(step) = step else { return (Verb::Add, Verb::Work) };
+
+    let sender = task.holder.as_ref().map(|holder| holder.node);
+    let of_signal = if sender == step.parent_author { Verb::Add } else { Verb::Manage };
+    match step.kind {
+        StepKind::Step => (Verb::Work, Verb::Work),
+        StepKind::Wait { .. } => (Verb::Work, of_signal),
+        StepKind::EarlySignal => (of_signal, of_signal),
+    }
 }
 
 /// Whether `rights` allow `verb` for `name`. Who may write a key may also take its lock.

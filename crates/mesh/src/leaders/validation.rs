@@ -17,6 +17,7 @@ use crate::protocol::progress::{Checkpoint, MAX_QUESTION, Reply};
 use crate::protocol::quotas::Size;
 use crate::protocol::renewals::Renewals;
 use crate::protocol::signatures::Signature;
+use crate::protocol::steps::{NewStep, StepKind, parent_queue};
 use crate::protocol::subtasks::{MAX_READ_CALLS, Parent};
 use crate::protocol::tasks::{
     MAX_INLINE, PART_BYTES, Payload, PayloadRef, Task, TaskAction, TaskOp, TaskRequest, TaskSpec,
@@ -117,7 +118,7 @@ fn check_throttle_change(change: ThrottleChange) -> Checked {
     change.applied_to(valid).map_or(Ok(()), check_throttle)
 }
 
-fn check_question(text: &str) -> Checked {
+pub(crate) fn check_question(text: &str) -> Checked {
     require((1..=MAX_QUESTION).contains(&text.len()), "a question must have 1 to 4,096 bytes")
 }
 
@@ -128,6 +129,44 @@ fn check_checkpoint(Checkpoint { state, signature, .. }: &Checkpoint) -> Checked
         "a checkpoint must be inline or an uploaded payload, and not an ordinary file",
     )?;
     check_payload(state).and(check_signature(signature))
+}
+
+pub(crate) fn check_step_name(name: &str) -> Checked {
+    require(
+        TaskSpec::is_key(name),
+        "the name of a step, a wait or a signal must be one line of 1 to 256 printable characters",
+    )
+}
+
+/// Checks a step or a wait, or a signal if `is_signal`.
+fn check_step(new: &NewStep, is_signal: bool) -> Checked {
+    const MALFORMED: &str = "the step is malformed";
+
+    let NewStep { spec, signature, result, rejected_sender } = new;
+    let (parent, step) = spec.parent().zip(spec.step()).ok_or(ClaimError::Invalid(MALFORMED))?;
+    check_step_name(&step.name).and(check_id(&parent.id)).and(check_queue(&parent.queue))?;
+    check_signature(signature)?;
+
+    let question = spec.question_of_wait();
+    question.map_or(Ok(()), check_question)?;
+    let is_complete = match step.kind {
+        StepKind::Wait { timeout } => {
+            let fits = timeout.is_none_or(|timeout| timeout <= MAX_DELAY);
+            require(fits, "a wait can have a timeout of up to 365 days")?;
+            result.is_none()
+        }
+        _ => result.is_some() && question.is_none() && rejected_sender.is_none(),
+    };
+    let is_as_made = *spec == step.spec(&parent, question.unwrap_or_default());
+    let has_kind = is_signal == (step.kind == StepKind::EarlySignal);
+    require(is_complete && is_as_made && has_kind, MALFORMED)?;
+
+    let Some((result, signature)) = result else { return Ok(()) };
+    require(
+        matches!(result.borrowed(), PayloadRef::Bytes(_)) || result.stored().is_some(),
+        "a step or a signal must be inline or an uploaded payload, and not an ordinary file",
+    )?;
+    check_payload(result).and(check_signature(signature))
 }
 
 fn check_reply(Reply { question, text, signature, .. }: &Reply) -> Checked {
@@ -239,7 +278,7 @@ fn check_merge_item(queue: &Name, item: &MergeItem) -> Checked {
         MergeItem::Settings(settings) => {
             require(settings.name.region == queue.region, "only settings of the scope are merged")?;
             if !settings.name.text.is_empty() {
-                check_queue(&settings.name.text)?;
+                check_queue(parent_queue(&settings.name.text))?;
             }
             settings.budget.value.map_or(Ok(()), check_budget)?;
             check_throttle(settings.throttle())
@@ -247,7 +286,7 @@ fn check_merge_item(queue: &Name, item: &MergeItem) -> Checked {
         MergeItem::ForgottenFailures(theirs) => {
             require(theirs.queue.region == queue.region, "only counts of the scope are merged")?;
             require(theirs.failures.ids.len() <= MAX_FAILED_IDS, "a count names too many tasks")?;
-            check_queue(&theirs.queue.text)
+            check_queue(parent_queue(&theirs.queue.text))
         }
         MergeItem::Done { lease, .. } => {
             let is_done = lease.state == ClaimState::Done && lease.left <= *DONE_FOR.end();
@@ -289,6 +328,8 @@ pub(crate) fn check_request(request: &TaskRequest) -> Checked {
         TaskOp::Revoke { signature, .. } => {
             require(signature.len() <= 64, "a signature is too long")?;
         }
+        // Only a merge names the queue for the steps of another one.
+        TaskOp::MergeCopy(_) => check_queue(parent_queue(&name.text))?,
         _ => check_queue(&name.text)?,
     }
     check_claim(name, holder, action)?;
@@ -352,6 +393,8 @@ fn check_contents(request: &TaskRequest) -> Checked {
         TaskOp::Reply { id, reply } => {
             check_id(id).and(check_signer(&reply.by, holder)).and(check_reply(reply))
         }
+        TaskOp::Step(new) => check_step(new, false),
+        TaskOp::Signal(new) => check_step(new, true),
         TaskOp::Throttle(throttle) => check_throttle(*throttle),
         TaskOp::ChangeThrottle(change) => check_throttle_change(*change),
         TaskOp::WorkerCrashed { cause, .. } => check_cause(cause),

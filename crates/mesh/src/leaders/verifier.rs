@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::protocol::attempts::Author;
 use crate::protocol::signatures::Signature;
 use crate::protocol::tasks::Task;
-use crate::protocol::{Answer, Name, encode};
+use crate::protocol::{Answer, Name, NodeKey, encode};
 
 /// A cache holds at least so many of its latest entries, and at most twice as many.
 const CACHED: usize = 14_000;
@@ -51,12 +51,27 @@ impl<V: Copy, K: Copy + Eq + std::hash::Hash> Cache<V, K> {
     }
 }
 
+/// What the signature of a step says about its parent, beside the id.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct ParentFacts {
+    pub(crate) added_ms: u64,
+    pub(crate) depth: u8,
+    pub(crate) author: Option<NodeKey>,
+}
+
+impl ParentFacts {
+    pub(crate) fn of(task: &Task) -> Self {
+        let added_ms = task.details.added_ms;
+        ParentFacts { added_ms, depth: task.spec.depth(), author: task.author() }
+    }
+}
+
 #[derive(Default)]
 pub(crate) struct Verifier {
     /// The signed roots, each hashed with its signer.
     roots: Mutex<Cache<()>>,
     /// The hashes of the attempts of this node, by their queue, task and fence.
-    attempts: Mutex<Cache<Hash>>,
+    attempts: Mutex<Cache<(Hash, ParentFacts)>>,
     /// The hash that each ordinary file had to have in the last task that named it.
     files: Mutex<Cache<Option<Hash>>>,
     /// When readers last began to wait for gossip.
@@ -113,17 +128,22 @@ impl Verifier {
 
     /// Remembers what a worker was given, because its result is signed for exactly that. Returns
     /// false if the leader has given another task the same id and fence.
-    pub(crate) fn begin_attempt(&self, queue: &Name, id: &str, fence: u64, of: Hash) -> bool {
-        let key = attempt_key(queue, id, fence);
+    pub(crate) fn begin_attempt(&self, queue: &Name, task: &Task, of: Hash) -> bool {
+        let key = attempt_key(queue, &task.spec.id, task.fence);
         let attempts = &mut self.attempts.lock();
-        let known = attempts.get(&key).unwrap_or(of);
+        let known = attempts.get(&key).unwrap_or_else(|| (of, ParentFacts::of(task)));
         attempts.insert(key, known);
-        known == of
+        known.0 == of
     }
 
     /// The hash of an attempt, unless the node has restarted since it began.
     pub(crate) fn attempt(&self, queue: &Name, id: &str, fence: u64) -> Option<Hash> {
-        self.attempts.lock().get(&attempt_key(queue, id, fence))
+        self.attempts.lock().get(&attempt_key(queue, id, fence)).map(|(hash, _)| hash)
+    }
+
+    /// The same for what the steps of that attempt name.
+    pub(crate) fn parent_facts(&self, queue: &Name, id: &str, fence: u64) -> Option<ParentFacts> {
+        self.attempts.lock().get(&attempt_key(queue, id, fence)).map(|(_, facts)| facts)
     }
 
     pub(crate) fn expect_file(&self, region: &str, name: &str, hash: Option<Hash>) {

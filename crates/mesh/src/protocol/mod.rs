@@ -38,7 +38,7 @@ pub(crate) use knhk_mesh_table::protocol::{
     Batch, Command, DecodeError, Holder, Import, Lease, Name, Outcome, PAGE, Refusal, StoredName,
     VoterAddress, VoterId, attachments, attempts, changes, decode, encode, forgotten, inspection,
     kept, lists, merge, options, output, positions, progress, quotas, renewals, results, settings,
-    signatures, subtasks, tasks, throttle, transitions,
+    signatures, steps, subtasks, tasks, throttle, transitions,
 };
 use openraft::error::InstallSnapshotError;
 use openraft::raft::{AppendEntriesResponse, InstallSnapshotResponse, VoteResponse};

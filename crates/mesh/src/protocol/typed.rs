@@ -26,9 +26,10 @@ use super::quotas::{BudgetChange, GroupQuotas};
 use super::renewals::Renewals;
 use super::results::{FinishedIds, LogTime, ResultPage, ResultQuery};
 use super::settings::Settings;
+use super::steps::StepRow;
 use super::subtasks::{EarlierStarts, QuestionPage, TreeRow};
 use super::survey::Report;
-use super::tasks::{ContentUse, Counts, Task, TaskQuery, TaskReply, TaskRequest};
+use super::tasks::{ContentUse, Counts, Task, TaskQuery, TaskReply, TaskRequest, TaskSpec};
 use super::throttle::Obstacles;
 use super::{
     Action, Agent, Answer, Filter, GroupId, Holder, Holdings, InboxRequest, Lease, Name, NodeKey,
@@ -348,7 +349,28 @@ pub(crate) fn tree_attempts(query: AttemptQuery) -> Typed<Option<Box<AttemptPage
 }
 
 pub(crate) fn tree(id: String) -> Typed<Vec<TreeRow>, TaskQuery> {
-    typed!(TaskQuery::Tree { id }, Answer::TaskReply(TaskReply::Tree(rows)) => rows)
+    typed!(
+        TaskQuery::Tree { id },
+        Answer::TaskReply(TaskReply::Tree(rows)) => rows,
+        Answer::TaskReply(TaskReply::TreeWithSteps(rows)) => join_steps(rows),
+    )
+}
+
+fn join_steps(pairs: Vec<(TreeRow, Option<StepRow>)>) -> Vec<TreeRow> {
+    let mut rows = Vec::with_capacity(pairs.len());
+    for (mut row, step) in pairs {
+        // Language models read the name, so it has to be one that a worker could have chosen.
+        if step.as_ref().is_none_or(|step| TaskSpec::is_key(&step.name)) {
+            row.step = step;
+            rows.push(row);
+        }
+    }
+    rows
+}
+
+/// A page of steps and waits, and whether more follow.
+pub(crate) fn steps(id: String, after: u64) -> Typed<Option<(Vec<Task>, bool)>, TaskQuery> {
+    typed!(TaskQuery::Steps { id, after }, Answer::TaskReply(TaskReply::Steps(page)) => page)
 }
 
 pub(crate) fn earlier_starts(id: String, since: u64) -> Typed<Box<EarlierStarts>, TaskQuery> {

@@ -119,7 +119,7 @@ impl Task {
     }
 
     /// Marks a reader's copy of a task that has steps or waits, unless it has another mark.
-    pub(crate) fn mark_as_having_steps(&mut self) {
+    pub fn mark_as_having_steps(&mut self) {
         self.details.blocked_by.get_or_insert_with(|| HAS_STEPS.into());
     }
 

@@ -659,6 +659,7 @@ impl Attempt {
             Stop::RetryLater(retry) => TaskAction::RetryLater(fence, retry),
             Stop::GiveUp(error) => TaskAction::GiveUp(fence, error),
             Stop::AwaitSubtasks(wait) => TaskAction::await_subtasks(fence, wait),
+            Stop::AwaitSignals => TaskAction::AwaitSignals(fence),
             Stop::NeedsInput(question) => TaskAction::NeedsInput(fence, question),
         };
         self.end(action, None).await.map(drop)

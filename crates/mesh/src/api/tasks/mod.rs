@@ -67,6 +67,8 @@ mod progress;
 mod replay;
 mod results;
 mod several;
+mod step_calls;
+mod steps;
 mod subtask_questions;
 mod subtasks;
 mod throttle;
@@ -96,6 +98,7 @@ pub use payloads::{Purpose, fits_name};
 pub use progress::Reply;
 pub use results::{Cursor, Results};
 pub use several::{MAX_QUEUES_OF_WORKER, take_from_any};
+pub use steps::{StepInfo, Wait};
 pub use throttle::{Hold, Obstacles};
 pub use types::{Added, AttemptInfo, NewTask, TaskError, TaskInfo, WaitsFor, WorkerInfo};
 use verify::Source;
@@ -111,6 +114,8 @@ pub use crate::protocol::inspection::{FailureGroup, MAX_SEARCH, Search};
 #[doc(hidden)]
 pub use crate::protocol::lists::MAX_LIST;
 pub use crate::protocol::progress::RetryLater;
+use crate::protocol::steps::SignalRefusal;
+pub use crate::protocol::steps::StepRow;
 use crate::protocol::subtasks::SubtaskLimit;
 #[doc(hidden)]
 pub use crate::protocol::subtasks::{EarlierStarts, Skipped};
@@ -206,6 +211,7 @@ impl Mesh {
 /// | cancel or retry | [`withdraw`](Self::withdraw), [`act`](Self::act) |
 /// | stop a whole job | [`cancel_all`](Self::cancel_all) |
 /// | hand work to other tasks | [`Work::subtasks`], [`tree`](Self::tree) |
+/// | store what is done, and wait | [`Work::step`], [`Work::wait_for`], [`signal`](Self::signal) |
 /// | answer a task's question | [`questions`](Self::questions), [`reply`](Self::reply) |
 /// | limit the rate | [`set_throttle`](Self::set_throttle) |
 /// | write a worker loop of your own | [`take`](Self::take), [`Attempt`] |
@@ -514,6 +520,10 @@ fn refusal_as_error(outcome: Outcome) -> Result<Outcome, TaskError> {
         Outcome::Task(TaskOutcome::SubtaskLimit(SubtaskLimit::Number)) => {
             Err(TaskError::TooManySubtasks)
         }
+        Outcome::Task(TaskOutcome::SignalRefused(refusal)) => Err(match refusal {
+            SignalRefusal::TooLate => TaskError::TooLate,
+            SignalRefusal::OtherValue => TaskError::OtherSignal,
+        }),
         outcome => Ok(outcome),
     }
 }

@@ -9,8 +9,8 @@ use crate::protocol::{ClaimError, typed};
 const MAX_QUESTIONS: usize = 1_000;
 
 impl Queue {
-    /// The open questions of the descendants of the task `id`, or of all tasks of this queue. It
-    /// returns about 1,000 at most.
+    /// The open questions of the descendants of the task `id`, or of all tasks of this queue, and
+    /// those of their waits. It returns about 1,000 at most.
     ///
     /// # Errors
     /// Fails if no leader with a majority answers in time.
@@ -36,6 +36,8 @@ impl Queue {
             }
             after = page.next;
         }
+
+        questions.iter_mut().for_each(SubtaskQuestion::decode_signal);
 
         // Language models read these names, so a leader must not be able to inject free text.
         questions.retain(|it| {

@@ -49,7 +49,7 @@ struct CallState {
 }
 
 /// Counts a call as running, also if it is cancelled.
-struct RunningCall<'a>(&'a watch::Sender<usize>);
+pub(super) struct RunningCall<'a>(&'a watch::Sender<usize>);
 
 impl Drop for RunningCall<'_> {
     fn drop(&mut self) {
@@ -99,6 +99,18 @@ impl Calls {
 
         self.running.send_modify(|running| *running += 1);
         Ok(RunningCall(&self.running))
+    }
+
+    /// Counts a step, or the opening of a wait, as a running call.
+    pub(super) fn enter(&self) -> RunningCall<'_> {
+        self.running.send_modify(|running| *running += 1);
+        RunningCall(&self.running)
+    }
+
+    /// Returns when no call is running.
+    pub(super) async fn until_idle(&self) {
+        // This cannot fail, because `self` has the sender.
+        drop(self.running.subscribe().wait_for(|running| *running == 0).await);
     }
 
     /// The wait for `call`, when the other calls have returned or have added their subtasks.
@@ -172,6 +184,7 @@ impl Work {
         queue: &str,
         tasks: impl IntoIterator<Item = NewTask>,
     ) -> Result<Vec<TaskInfo>, Stop> {
+        super::step_calls::refuse_inside_step()?;
         let queue = self.queue.mesh.queue(queue);
         let mut tasks = Vec::from_iter(tasks);
         if tasks.len() as u64 > MAX_SUBTASKS {

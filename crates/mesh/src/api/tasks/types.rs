@@ -229,6 +229,9 @@ pub struct TaskInfo {
     pub checkpoint_fence: u64,
     /// For a subtask: the fence of the parent's attempt that has added it, or else 0.
     pub parent_fence: u64,
+    /// False if it has no [steps](super::Queue::steps) or waits. Only a task that was taken, or
+    /// read by its id, tells this.
+    pub may_have_steps: bool,
     /// Whether its body is a [line](NewTask::line).
     pub is_line: bool,
     /// A node whose writes this one could not get in time. Otherwise a worker can read all that was
@@ -254,6 +257,8 @@ pub enum WaitsFor {
     Throttle,
     /// The end of its subtasks.
     Subtasks,
+    /// A [signal](super::Queue::signal), or the deadline of a wait.
+    Signal,
 }
 
 impl WaitsFor {
@@ -266,6 +271,7 @@ impl WaitsFor {
             Self::Input => "input",
             Self::Throttle => "throttle",
             Self::Subtasks => "subtasks",
+            Self::Signal => "signal",
         }
     }
 }
@@ -376,6 +382,7 @@ impl From<Task> for TaskInfo {
     fn from(task: Task) -> Self {
         let state = task.state();
         let waits_for_subtasks = task.waits_for_subtasks();
+        let (waits_for_signal, may_have_steps) = (task.waits_for_signal(), task.has_steps());
         let parent = parent_of(&task);
         let is_lost = task.is_lost();
         let missing_writes = task.details.positions.first().map(|position| NodeId(position.node));
@@ -391,6 +398,7 @@ impl From<Task> for TaskInfo {
         let waits_for = match status {
             Status::Waiting { .. } if question.is_some() => Some(WaitsFor::Input),
             Status::Waiting { .. } if waits_for_subtasks => Some(WaitsFor::Subtasks),
+            Status::Waiting { .. } if waits_for_signal => Some(WaitsFor::Signal),
             Status::Waiting { not_before: Some(_) } if fence == 0 => Some(WaitsFor::Delay),
             Status::Waiting { not_before: Some(_) } => Some(WaitsFor::Retry),
             Status::Waiting { .. } if is_throttled => Some(WaitsFor::Throttle),
@@ -411,6 +419,7 @@ impl From<Task> for TaskInfo {
             missing_writes,
             checkpoint_fence,
             parent_fence: spec.parent().map_or(0, |parent| parent.fence),
+            may_have_steps: may_have_steps || waits_for_subtasks,
             is_line: spec.options.get(LINE).unwrap_or(false),
             call: spec.call(),
             checkpoint_type: type_of(checkpoint.as_ref()),
@@ -512,6 +521,15 @@ pub enum TaskError {
     /// The task would have more subtasks than a task can have.
     #[error("a task can have 500,000 subtasks")]
     TooManySubtasks,
+    /// A signal is refused, because nothing would read it.
+    #[error("the signal comes too late: its wait has timed out, or its task has ended")]
+    TooLate,
+    /// The wait has got a signal with another value.
+    #[error("the wait has got another signal already")]
+    OtherSignal,
+    /// This node does not accept a step or a wait as genuine.
+    #[error("a step or a wait cannot be used: {0}")]
+    StepRejected(Rejection),
     /// The leader has no room for an attached content. The node stores that as a file instead, so
     /// no call returns this.
     #[doc(hidden)]

@@ -14,11 +14,13 @@ use knhk_mesh_core::identity::NodeId;
 use knhk_mesh_core::node::Node;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use super::steps::STEP_VERSION;
 use super::{BACKOFF, Payload, Queue, TakeOptions, TaskAction, TaskError, TaskInfo, TaskState};
 use crate::api::files::FileInfo;
 use crate::blobs::catalogue;
 use crate::error::Stopped;
 use crate::leaders::client::positions::within;
+use crate::leaders::rights::needed_by_signers;
 use crate::leaders::verifier::{
     Verifier, accepts_unsigned, is_forgotten, may_have_dropped_passes, older_members,
 };
@@ -27,6 +29,7 @@ use crate::protocol::progress::Checkpoint;
 use crate::protocol::signatures::{
     Signature, hash_of_attempt, hash_of_dependencies, leaf_of_checkpoint, leaf_of_reply,
 };
+use crate::protocol::steps::parent_queue;
 use crate::protocol::tasks::{PayloadRef, Task, TaskOp};
 use crate::protocol::{ClaimError, NodeKey, Outcome};
 
@@ -139,7 +142,7 @@ impl Origin {
                 return Err(RejectionCause::Excluded(id));
             }
 
-            match node.rights_of(&id).map(|rights| rights.require(self.verb, queue)) {
+            match node.rights_of(&id).map(|rights| rights.require(self.verb, parent_queue(queue))) {
                 Some(Err(missing)) => return Err(RejectionCause::MissingRight(id, missing)),
                 Some(Ok(())) if self.is_signed => return Ok(true),
                 None if self.is_signed => return judge_unknown(node, id, worker),
@@ -196,6 +199,7 @@ fn judge_each(
 struct Judged {
     verdicts: BTreeMap<Origin, Verdict>,
     keep_lists: BTreeMap<NodeId, Arc<KeepList>>,
+    mesh_version: u8,
 }
 
 impl Judged {
@@ -409,6 +413,8 @@ impl Queue {
         let of_task = self.task_origin(task, source);
         let of_result = match (&task.result, task.state()) {
             (Some(result), TaskState::Done) => Some(self.result_origin(task, result)),
+            // A deadline is signed by nobody.
+            (None, _) if self.name.is_for_steps() && task.has_timed_out() => None,
             // A genuine task has a result exactly if it is done.
             (Some(_), _) | (None, TaskState::Done) => Some(None),
             (None, _) => None,
@@ -419,14 +425,15 @@ impl Queue {
     /// Returns `None` if the task is forged.
     fn task_origin(&self, task: &Task, source: Source) -> Option<Origin> {
         let Details { author, priority, after_batches, signature, .. } = &task.details;
+        let (verb, _) = needed_by_signers(&self.name, task);
         let Some(signature) = signature.as_deref() else {
             let node = author.as_ref().map(|author| NodeId(author.node));
-            return Some(Origin { node, is_signed: false, verb: Verb::Add, is_kept: false });
+            return Some(Origin { node, is_signed: false, verb, is_kept: false });
         };
 
         let author = author.as_ref()?;
         let leaf = signature.leaf_of_task(&self.name, &task.spec, &author.agent, *priority);
-        let origin = self.signed_origin(NodeId(author.node), leaf, signature, Verb::Add)?;
+        let origin = self.signed_origin(NodeId(author.node), leaf, signature, verb)?;
 
         // A task comes without its dependencies when it is taken, and in a sample.
         let expected = match source {
@@ -442,12 +449,13 @@ impl Queue {
     /// Returns `None` if the result is forged.
     fn result_origin(&self, task: &Task, result: &Payload) -> Option<Origin> {
         let node = task.holder.as_ref().map(|holder| NodeId(holder.node));
+        let (_, verb) = needed_by_signers(&self.name, task);
         let Some(signature) = task.details.result_signature.as_deref() else {
-            return Some(Origin { node, is_signed: false, verb: Verb::Work, is_kept: false });
+            return Some(Origin { node, is_signed: false, verb, is_kept: false });
         };
 
         let leaf = signature.leaf_of_result(&self.attempt_of(task, task.fence), result);
-        self.signed_origin(node?, leaf, signature, Verb::Work)
+        self.signed_origin(node?, leaf, signature, verb)
     }
 
     /// Whether the files of the body and of the result differ from those that were signed. If the
@@ -503,7 +511,7 @@ impl Queue {
         let queue = self.name.text.clone();
         let worker = self.named_authors(source);
         let judged = self.mesh.handle().read_now(move |view| {
-            let mut judged = Judged::default();
+            let mut judged = Judged { mesh_version: view.node.mesh_version(), ..Judged::default() };
             for origin in distinct {
                 judged.add(origin, view.node, &queue, worker.as_deref());
             }
@@ -518,6 +526,11 @@ impl Queue {
                 *task = Task::lost(task.number, task.spec.id.clone(), Duration::ZERO);
                 verdicts.push([Ok(false), Ok(false)]);
                 continue;
+            }
+
+            if source == Source::Take && judged.mesh_version < STEP_VERSION {
+                // Its worker then reads its steps, and hears of the version before it runs one.
+                task.mark_as_having_steps();
             }
 
             let on_result = match of_result {
@@ -612,7 +625,7 @@ impl Queue {
         }
 
         let attempt = hash_of_attempt(&self.name, &task.spec, task.fence, &self.mesh.agent);
-        let is_only = self.verifier().begin_attempt(&self.name, &task.spec.id, task.fence, attempt);
+        let is_only = self.verifier().begin_attempt(&self.name, task, attempt);
         if is_only { Ok(is_signed) } else { Err(RejectionCause::Forged) }
     }
 }

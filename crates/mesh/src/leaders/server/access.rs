@@ -113,6 +113,13 @@ pub(super) async fn admit_task_request(
         }
     }
 
+    if request.op.is_about_steps()
+        && voter.table_version() < request.op.version()
+        && voter.context.common_version().await? < request.op.version()
+    {
+        return Err(RefusalCause::Outdated);
+    }
+
     match &mut request.op {
         TaskOp::Revoke { fence, signature } => {
             check_revocation(voter, from.node, &request.name, *fence, signature).await?;
@@ -257,6 +264,10 @@ fn narrow_to_own_tasks(voter: &Voter, request: &mut TaskRequest) -> Result<bool,
     let own = Some(request.holder.node);
     if let TaskOp::Act { id, .. } | TaskOp::Reply { id, .. } = &request.op {
         return Ok(queue.find_shown(id).is_some_and(|task| task.author() == own));
+    }
+    if let TaskOp::Signal(new) = &request.op {
+        let parent = new.spec.parent().and_then(|parent| queue.find_shown(&parent.id));
+        return Ok(parent.is_some_and(|task| task.author() == own));
     }
 
     let clears = matches!(request.op, TaskOp::Clear | TaskOp::ClearOwn);

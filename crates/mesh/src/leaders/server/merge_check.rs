@@ -12,10 +12,12 @@ use tokio::time::timeout_at;
 use crate::error::Stopped;
 use crate::leaders::raft::voter::Voter;
 use crate::leaders::refusal::RefusalCause;
+use crate::leaders::rights::needed_by_signers;
 use crate::leaders::verifier::{accepts_unsigned, is_forgotten, may_have_dropped_passes};
 use crate::protocol::attempts::Author;
 use crate::protocol::merge::{Merge, MergeItem, MergeOutcome};
 use crate::protocol::signatures::{hash_of_attempt, hash_of_dependencies};
+use crate::protocol::steps::parent_queue;
 use crate::protocol::tasks::{Task, TaskState};
 use crate::protocol::{Name, NodeKey};
 
@@ -50,7 +52,7 @@ impl Source {
         let Some(id) = id else { return Some(accepts_unsigned(own)) };
         let rights = own.rights_of(&id);
         if let Some(rights) = &rights
-            && !rights.allows(verb, queue)
+            && !rights.allows(verb, parent_queue(queue))
         {
             return Some(false);
         }
@@ -74,6 +76,7 @@ fn sources_of(voter: &Voter, queue: &Name, task: &Task) -> Option<Vec<Source>> {
     let verifier = &voter.context.verifier;
     let mesh = &voter.context.node.mesh;
     let details = &task.details;
+    let (of_author, of_worker) = needed_by_signers(queue, task);
 
     if let Some(signature) = details.signature.as_deref() {
         let Author { node, agent } = details.author.as_ref()?;
@@ -88,10 +91,11 @@ fn sources_of(voter: &Voter, queue: &Name, task: &Task) -> Option<Vec<Source>> {
     }
     let is_signed = details.signature.is_some();
     let leaf = task.kept_as_task(queue).map(|(_, leaf)| leaf);
-    let mut sources = vec![Source { node: task.author(), verb: Some(Verb::Add), is_signed, leaf }];
+    let mut sources = vec![Source { node: task.author(), verb: Some(of_author), is_signed, leaf }];
 
     let node = task.holder.as_ref().map(|holder| holder.node);
-    if task.state() == TaskState::Done {
+    let has_timed_out = queue.is_for_steps() && task.has_timed_out();
+    if task.state() == TaskState::Done && !has_timed_out {
         let result = task.result.as_ref()?;
         if let Some(signature) = details.result_signature.as_deref() {
             let holder = task.holder.as_ref()?;
@@ -103,7 +107,7 @@ fn sources_of(voter: &Voter, queue: &Name, task: &Task) -> Option<Vec<Source>> {
         }
         let is_signed = details.result_signature.is_some();
         let leaf = task.kept_as_result(queue).map(|(_, leaf)| leaf);
-        sources.push(Source { node, verb: Some(Verb::Work), is_signed, leaf });
+        sources.push(Source { node, verb: Some(of_worker), is_signed, leaf });
     } else if task.state() == TaskState::Failed {
         sources.push(Source { node, verb: None, is_signed: false, leaf: None });
     }

@@ -16,6 +16,7 @@ use tokio::time::{sleep, timeout_at};
 
 use self::list::{List, warn_of_refusal};
 use super::several::attempt_from;
+use super::step_calls::StepCalls;
 use super::subtasks::Calls;
 use super::{Attempt, Payload, Queue, RetryLater, SubtaskWait, TaskError, TaskInfo};
 use crate::leaders::validation::MAX_ERROR;
@@ -43,6 +44,9 @@ pub enum Stop {
     /// The task waits for its subtasks, and the attempt does not count. [`Work::subtasks`] returns
     /// this.
     AwaitSubtasks(SubtaskWait),
+    /// The task waits until one of its waits has ended, and the attempt does not count.
+    /// [`Work::wait_for`] returns this.
+    AwaitSignals,
 }
 
 impl Stop {
@@ -93,6 +97,7 @@ pub struct Work {
     /// The bytes of its body.
     pub body: Vec<u8>,
     pub(super) calls: Arc<Calls>,
+    pub(super) steps: Arc<StepCalls>,
 }
 
 impl Work {
@@ -320,7 +325,7 @@ async fn load(mut queue: Queue, task: TaskInfo) -> Result<Work, Stop> {
         match queue.read(&task.body).await {
             Ok(body) => {
                 let calls = Arc::new(Calls::new(&task));
-                return Ok(Work { queue, task, body, calls });
+                return Ok(Work { queue, task, body, calls, steps: Arc::default() });
             }
             // Its holders may come back. The limit of the attempt ends this loop.
             Err(TaskError::File(FileError::Unavailable(_))) => sleep(READ_RETRY).await,

@@ -102,6 +102,7 @@ fn ended_attempt(action: &TaskAction) -> Option<u64> {
         | TaskAction::Decline(fence, _)
         | TaskAction::AwaitSubtasks(fence, _)
         | TaskAction::AwaitOtherSubtasks(fence, ..)
+        | TaskAction::AwaitSignals(fence)
         | TaskAction::NeedsInput(fence, _) => Some(*fence),
         _ => None,
     }

@@ -47,7 +47,7 @@ impl Client {
         self.task_query(name, query).await
     }
 
-    /// The names of all queues of `region`.
+    /// The names of all queues of `region`, and of those that may have the steps of their tasks.
     pub(crate) async fn queue_names(&self, region: &str) -> Result<BTreeSet<Name>, ClaimError> {
         let mut names = BTreeSet::new();
 
@@ -57,7 +57,7 @@ impl Client {
             let known = names.len();
             for (queue, _) in self.task_query(&last, typed::queues()).await? {
                 last.text = queue;
-                names.insert(last.clone());
+                names.extend([last.clone(), last.for_steps()]);
             }
             if names.len() == known {
                 return Ok(names);
