@@ -35,5 +35,5 @@ export type { SubtaskOptions } from "./subtasks.js";
 export type { Abortable, Duration } from "./time.js";
 export { trace } from "./trace.js";
 export type { Edit, JsonEdit, UpdateOptions } from "./update.js";
-export type { Forgotten, Keys } from "./withdrawals.js";
+export type { Keys } from "./withdrawals.js";
 export type { WorkOptions } from "./worker.js";

@@ -50,7 +50,7 @@ import {
     type UpdateOptions,
 } from "./update.js";
 import { encodeValue, serialize } from "./values.js";
-import { cancelKeys, forget, keyFields, type Forgotten, type Keys } from "./withdrawals.js";
+import { cancelKeys, forget, keyFields, type Keys } from "./withdrawals.js";
 import { work, type WorkOptions } from "./worker.js";
 
 export interface WriteOptions extends Abortable {
@@ -715,6 +715,12 @@ export class Mesh implements AsyncDisposable {
         return new QueueReader(this.#client, queue, signal).task(id);
     }
 
+    /** Returns the steps and waits of a task with their results, the oldest first. */
+    async steps(queue: string, id: string, options: Abortable = {}): Promise<models.Step[]> {
+        const { signal } = checkOptions(options);
+        return new QueueReader(this.#client, queue, signal).steps(id);
+    }
+
     /**
      * Returns the tasks of a queue in the order of their adding, or only those in one state or with one
      * key. With `keyPrefix`, they are sorted by key first.
@@ -820,13 +826,13 @@ export class Mesh implements AsyncDisposable {
 
     /**
      * Deletes tasks with their subtasks, steps, logs and payloads: by one id, several ids, a key or a
-     * prefix. Unfinished ones are cancelled first. An unknown id is no error.
+     * prefix. Unfinished ones are cancelled first. Returns their number, without unknown ids.
      */
     async forget(
         queue: string,
         which: string | Iterable<string> | Keys,
         options: Abortable = {},
-    ): Promise<Forgotten> {
+    ): Promise<number> {
         return forget(this.#client, queue, which, checkOptions(options).signal);
     }
 

@@ -22,6 +22,8 @@ export type Letter = With<
 >;
 /** A task. In a list, a long body is null, and `body_file` names the file that has it. */
 export type Task = With<Wire["Task"], { body: Data | null; result: Data | null }>;
+/** A step or a wait of a task. */
+export type Step = With<Wire["Step"], { result: Data | null }>;
 export type TaskState = "waiting" | "held" | "done" | "failed" | "cancelled";
 export type Change = With<Wire["MadeChange"], { name: Data }>;
 export type Changes = With<Wire["MadeChanges"], { changes: Change[] }>;

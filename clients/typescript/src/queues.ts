@@ -5,9 +5,10 @@ import type { Client, Query } from "./client.js";
 import { escape, type Data, type Wire } from "./data.js";
 import { hasCode, Incomplete, MeshError } from "./errors.js";
 import { taskPath } from "./logs.js";
-import { hasLostId, isOpen, toTask, type Queue, type Task } from "./models.js";
+import { hasLostId, isOpen, toTask, type Queue, type Step, type Task } from "./models.js";
 import { load, loadWhole, PARALLEL_LOADS } from "./payloads.js";
 import { resultPage } from "./results.js";
+import { readSteps } from "./steps.js";
 import { now, TIMEOUT } from "./time.js";
 
 const PAGE = 500;
@@ -101,6 +102,19 @@ export class QueueReader {
             },
         );
         return loadWhole(client, found, signal);
+    }
+
+    async steps(id: string): Promise<Step[]> {
+        const { client, signal } = this;
+        const path = `steps/${escape(this.queue)}/${escape(id)}`;
+        const found = await readSteps((after) =>
+            client.askRetrying("GET", path, { query: { after }, signal }),
+        );
+
+        const steps = [];
+        for (const it of found)
+            steps.push({ ...it, result: await load(client, it, "result", signal) });
+        return steps;
     }
 
     async results(batch?: string): Promise<Map<string, Data>> {

@@ -33,6 +33,30 @@ function usedTwice(kind: "step" | "wait", name: string): GiveUp {
     return new GiveUp(`${what}, and would give the same value: put the round into the name`);
 }
 
+/** A further attempt would pay for the function again, and meet the same error. */
+function encodeResult(name: string, result: unknown): ReturnType<typeof encodeValue> {
+    try {
+        return encodeValue(result ?? null);
+    } catch (cause) {
+        const what = `the result of the step ${JSON.stringify(name)} cannot be stored`;
+        throw new GiveUp(`${what}: ${(cause as Error).message}`, { cause });
+    }
+}
+
+/** Reads all pages of the steps and waits of a task. */
+export async function readSteps(
+    readPage: (after: number | undefined) => Promise<Wire["StepPage"]>,
+): Promise<Step[]> {
+    const steps: Step[] = [];
+    let after: number | undefined;
+    do {
+        const page = await readPage(after);
+        steps.push(...page.steps);
+        after = page.next ?? undefined;
+    } while (after !== undefined);
+    return steps;
+}
+
 export class Steps {
     /** What earlier starts have stored, by kind and name. */
     #stored: Promise<Map<string, Step>> | undefined;
@@ -112,7 +136,7 @@ export class Steps {
         if (known?.state === "done" || known?.error) return this.#valueOf(known);
 
         this.signal.throwIfAborted();
-        const { data, type } = encodeValue((await run()) ?? null);
+        const { data, type } = encodeResult(name, await run());
         // The caller gets what a later start will, such as a text in the place of a date.
         const stored = typeof data === "string" ? data : Buffer.from(data);
         const { earlier } = await this.#save(name, stored, type);
@@ -149,15 +173,11 @@ export class Steps {
     }
 
     async #readAll(): Promise<Map<string, Step>> {
-        const stored = new Map<string, Step>();
-        let after: number | undefined;
-        do {
-            const query = { after, authors: this.authors };
-            const page = await this.#ask<Wire["StepPage"]>("GET", "steps", { query });
-            for (const step of page.steps) stored.set(`${step.kind} ${step.name}`, step);
-            after = page.next ?? undefined;
-        } while (after !== undefined);
-        return stored;
+        const { authors } = this;
+        const steps = await readSteps((after) =>
+            this.#ask("GET", "steps", { query: { after, authors } }),
+        );
+        return new Map(steps.map((it) => [`${it.kind} ${it.name}`, it]));
     }
 
     #ask<T>(method: string, route: string, request: Request): Promise<T> {

@@ -9,8 +9,9 @@ import { requireOptions } from "./options.js";
 
 /** The tasks with this key, or with any key that begins with this prefix. Neither is a pattern. */
 export type Keys = { key: string; keyPrefix?: never } | { keyPrefix: string; key?: never };
-/** How many tasks were forgotten, without their subtasks. `skipped` has the ids of unknown ones. */
-export type Forgotten = Wire["Withdrawn"];
+
+/** The node goes through the tasks of a prefix in many commits. */
+const LONG_REQUEST = 600_000;
 
 interface KeyFields {
     key?: string;
@@ -38,10 +39,8 @@ export async function cancelKeys(
     keys: Keys,
     signal: AbortSignal | undefined,
 ): Promise<number> {
-    const [path, request] = [
-        `cancellations/${escape(queue)}`,
-        { query: { ...requireKeys(keys) }, signal },
-    ];
+    const request = { query: { ...requireKeys(keys) }, waiting: LONG_REQUEST, signal };
+    const path = `cancellations/${escape(queue)}`;
     return (await client.askRetrying<Wire["Cancellation"]>("POST", path, request)).cancelled;
 }
 
@@ -50,33 +49,31 @@ export async function forget(
     queue: string,
     which: string | Iterable<string> | Keys,
     signal: AbortSignal | undefined,
-): Promise<Forgotten> {
-    const send = (fields: object): Promise<Forgotten> => {
-        const json = { ...fields, forget: true };
-        return client.askRetrying("POST", `withdrawals/${escape(queue)}`, { json, signal });
+): Promise<number> {
+    const send = (fields: object): Promise<Wire["Withdrawn"]> => {
+        const request = { json: { ...fields, forget: true }, waiting: LONG_REQUEST, signal };
+        return client.askRetrying("POST", `withdrawals/${escape(queue)}`, request);
     };
     if (typeof which !== "string" && !(Symbol.iterator in Object(which)))
-        return send(requireKeys(which as Keys));
+        return (await send(requireKeys(which as Keys))).forgotten;
 
     const ids = typeof which === "string" ? [which] : [...(which as Iterable<string>)];
-    const total: Forgotten = { forgotten: 0, skipped: [] };
+    const total: Wire["Withdrawn"] = { forgotten: 0, skipped: [] };
     for (let at = 0; at < ids.length; at += MAX_BATCH_TASKS) {
         const { forgotten, skipped } = await send({ ids: ids.slice(at, at + MAX_BATCH_TASKS) });
         total.forgotten += forgotten;
-        total.skipped.push(...skipped);
+        total.skipped.push(...skipped.filter((it) => it.reason !== "unknown"));
     }
-    requireAllGone(queue, total);
-    return total;
+    if (total.skipped.length > 0) throw notForgotten(queue, total);
+    return total.forgotten;
 }
 
-function requireAllGone(queue: string, total: Forgotten): void {
-    const kept = total.skipped.filter((it) => it.reason !== "unknown");
-    if (kept.length === 0) return;
-
-    const summary = `${abbreviate(kept.map((it) => it.id))} in ${queue} could not be forgotten`;
-    if (kept.some((it) => it.reason === "not_own")) {
+function notForgotten(queue: string, total: Wire["Withdrawn"]): MeshError {
+    const ids = abbreviate(total.skipped.map((it) => it.id));
+    const summary = `${ids} in ${queue} could not be forgotten`;
+    if (total.skipped.some((it) => it.reason === "not_own")) {
         const help = `the tasks of others need the right \`manage:${queue}\``;
-        throw new MeshError("denied", summary, help, total);
+        return new MeshError("denied", summary, help, total);
     }
-    throw new MeshError("conflict", summary, "try again when their workers have stopped", total);
+    return new MeshError("conflict", summary, "try again when their workers have stopped", total);
 }

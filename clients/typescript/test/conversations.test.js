@@ -45,9 +45,8 @@ scenario("tasks are listed, cancelled and forgotten by key or prefix", 1, async 
     await fails(mesh.cancelTasks("q", {}), TypeError);
     await fails(mesh.forget("q"), TypeError);
 
-    const skipped = [{ id: "unknown", reason: "unknown" }];
-    assert.deepEqual(await mesh.forget("q", [...odd, "unknown"]), { forgotten: 300, skipped });
-    assert.equal((await mesh.forget("q", { keyPrefix: "acme/" })).forgotten, 300);
+    assert.equal(await mesh.forget("q", [...odd, "unknown"]), 300);
+    assert.equal(await mesh.forget("q", { keyPrefix: "acme/" }), 300);
     assert.deepEqual(idsOf(await mesh.tasks("q")), ["other"]);
 });
 
@@ -62,7 +61,7 @@ scenario("another program stops a turn, or forgets its tree", 1, async ({ ada, m
     const turn = ({ subtasks }) => subtasks("tools", ["prompt"]);
     await assert.rejects(mesh.take("q", turn), WaitingForSubtasks);
     async function tool({ signal }) {
-        assert.equal((await other.forget("q", "turn")).forgotten, 1);
+        assert.equal(await other.forget("q", "turn"), 1);
         await aborted(signal);
     }
     await fails(mesh.take("tools", tool), Lost);

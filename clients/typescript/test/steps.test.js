@@ -20,10 +20,13 @@ scenario("each start gets the stored value of a step, of any size", 1, async ({ 
         if (starts.length === 1) throw new RetryLater(0);
     }
 
-    await mesh.submit("q", "", ONCE);
+    const { id } = await mesh.submit("q", "", ONCE);
     assert.equal(await mesh.work("q", handler, { untilEmpty: true }), 1);
     assert.deepEqual(starts, [stored, stored]);
     assert.equal(calls, made.length);
+    const listed = await mesh.steps("q", id);
+    assert.equal(listed.length, made.length);
+    assert.equal(listed.find((it) => it.name === "step 5").result, long[1]);
     assert.deepEqual(
         (await mesh.queues()).map((it) => [it.name, it.done]),
         [["q", 1]],
@@ -59,7 +62,7 @@ scenario("a name returns once in a start, and misuse names its remedy", 1, async
         await fails(step("b", Promise.resolve()), /needs a function/);
         await fails(
             step("b", () => new Map()),
-            TypeError,
+            /the step "b" cannot be stored/,
         );
         await fails(
             step("b", () => waitFor("w")),
