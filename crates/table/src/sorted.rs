@@ -25,7 +25,7 @@ impl<K, V> Default for SortedMap<K, V> {
     }
 }
 
-impl<K: Copy + Ord, V: Clone> SortedMap<K, V> {
+impl<K: Clone + Ord, V: Clone> SortedMap<K, V> {
     pub(crate) const fn len(&self) -> usize {
         self.len
     }
@@ -66,7 +66,7 @@ impl<K: Copy + Ord, V: Clone> SortedMap<K, V> {
 
         // Ascending keys leave full chunks behind.
         if self.chunks.is_empty() || (at == CHUNK && chunk + 1 == self.chunks.len()) {
-            self.chunks.push((key, Arc::new(vec![(key, value)])));
+            self.chunks.push((key.clone(), Arc::new(vec![(key, value)])));
             return;
         }
 
@@ -77,12 +77,12 @@ impl<K: Copy + Ord, V: Clone> SortedMap<K, V> {
             entries.reserve_exact(entries.len().min(GROWTH));
         }
         entries.insert(at, (key, value));
-        *first = entries[0].0;
+        first.clone_from(&entries[0].0);
 
         if entries.len() > CHUNK {
             let upper = entries.split_off(CHUNK / 2);
             shrink(entries);
-            self.chunks.insert(chunk + 1, (upper[0].0, Arc::new(upper)));
+            self.chunks.insert(chunk + 1, (upper[0].0.clone(), Arc::new(upper)));
         }
     }
 
@@ -97,7 +97,7 @@ impl<K: Copy + Ord, V: Clone> SortedMap<K, V> {
             self.chunks.remove(chunk);
             return Some(value);
         }
-        *first = entries[0].0;
+        first.clone_from(&entries[0].0);
 
         if entries.capacity() > entries.len() * 3 / 2 + GROWTH {
             shrink(entries);
@@ -179,7 +179,7 @@ fn shrink<T>(entries: &mut Vec<T>) {
     *entries = smaller;
 }
 
-impl<K: Copy + Ord + fmt::Debug, V: Clone + fmt::Debug> fmt::Debug for SortedMap<K, V> {
+impl<K: Clone + Ord + fmt::Debug, V: Clone + fmt::Debug> fmt::Debug for SortedMap<K, V> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_list().entries(self.iter()).finish()
     }
@@ -187,7 +187,7 @@ impl<K: Copy + Ord + fmt::Debug, V: Clone + fmt::Debug> fmt::Debug for SortedMap
 
 pub(crate) type SortedSet<K> = SortedMap<K, ()>;
 
-impl<K: Copy + Ord> SortedSet<K> {
+impl<K: Clone + Ord> SortedSet<K> {
     /// Adds `key`, or removes it.
     pub(crate) fn set(&mut self, key: K, is_in: bool) {
         if is_in {
@@ -205,11 +205,11 @@ impl<K: Copy + Ord> SortedSet<K> {
         &self,
         range: R,
     ) -> impl DoubleEndedIterator<Item = K> + use<'_, K, R> {
-        self.range(range).map(|(key, ())| *key)
+        self.range(range).map(|(key, ())| key.clone())
     }
 
     pub(crate) fn keys(&self) -> impl DoubleEndedIterator<Item = K> {
-        self.iter().map(|(key, ())| *key)
+        self.iter().map(|(key, ())| key.clone())
     }
 }
 

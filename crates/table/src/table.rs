@@ -131,6 +131,8 @@ impl Table {
 
         self.count_outage();
         self.tasks.continue_cascades(self.clock);
+        self.tasks.continue_deletions(self.clock);
+        self.tasks.free_keys_after_cascades();
         self.tasks.evict_for_budget(self.clock);
         self.tasks.events_mut().end_batch();
         self.tasks.remove_unused_contents();

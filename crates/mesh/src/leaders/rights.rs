@@ -20,7 +20,9 @@ pub(crate) const fn needed(op: &TaskOp) -> Option<Verb> {
         TaskOp::CancelAll { .. } => Verb::Manage,
         TaskOp::Reply { .. } | TaskOp::Throttle(_) | TaskOp::LiftHold => Verb::Manage,
         TaskOp::ChangeThrottle(_) => Verb::Manage,
-        TaskOp::Withdraw { .. } => Verb::Add,
+        TaskOp::Withdraw { .. } | TaskOp::Forget { only_own: true, .. } => Verb::Add,
+        TaskOp::Forget { .. } | TaskOp::EndKeys(_) => Verb::Manage,
+        TaskOp::Previous { .. } => Verb::Work,
         TaskOp::Step(_) => Verb::Work,
         TaskOp::Signal(_) => Verb::Manage,
         TaskOp::Checkpoint { .. } | TaskOp::WorkerEnded { .. } | TaskOp::WorkerCrashed { .. } => {

@@ -266,6 +266,7 @@ impl Command {
     pub const fn needs_version_8(&self) -> bool {
         match self {
             Command::TaskRequest(request) if request.op.is_about_steps() => true,
+            Command::TaskRequest(request) if request.op.is_about_conversations() => true,
             Command::TaskRequest(request) => matches!(request.op, TaskOp::ClearEnded { .. }),
             Command::Version8 { .. } | Command::ImportPositions(_) => true,
             Command::Positions(_) | Command::Settled(_) | Command::Keep(_) => true,

@@ -11,6 +11,7 @@ mod decode_error;
 pub mod forgotten;
 pub mod inspection;
 pub mod kept;
+pub mod keys;
 pub mod lists;
 pub mod merge;
 pub mod options;

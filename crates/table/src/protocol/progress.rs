@@ -84,9 +84,11 @@ pub struct Progress {
     pub question: Option<String>,
     /// The oldest first.
     pub replies: Vec<Reply>,
-    /// How often workers have postponed it since it was added or retried.
+    /// How often workers have postponed it since it was added or retried. In a task with a result,
+    /// it may be a mark of `keys.rs` instead.
     pub postponements: u32,
-    /// Whether only a throttle or a hold keeps it from running. Only a reader's copy has this.
+    /// Whether only a throttle or a hold keeps it from running. Only a reader's copy of a waiting
+    /// task means that. Otherwise it is a mark of `keys.rs`.
     pub is_throttled: bool,
 }
 

@@ -9,6 +9,7 @@ use super::changes::{ChangePage, ChangesQuery};
 use super::forgotten::ForgottenFailures;
 use super::inspection::{BatchQuery, FailureGroup, LastHour, Search, SearchStep};
 use super::kept::{WorkPage, WorkQuery};
+use super::keys::{KeyPage, KeyQuery};
 use super::merge::EventRow;
 use super::output::{AttemptPage, AttemptQuery};
 use super::results::{FinishedIds, LogTime, ResultPage, ResultQuery};
@@ -178,6 +179,8 @@ pub enum TaskQuery {
         /// Only those with a greater number.
         after: u64,
     },
+    /// A page of the tasks of a key or of a prefix. Since version 8.
+    OfKeys(Box<KeyQuery>),
 }
 
 impl TaskQuery {
@@ -194,7 +197,7 @@ impl TaskQuery {
             Self::Contents(_) | Self::EarlierStarts { .. } => 7,
             Self::SubtaskQuestions { .. } | Self::QuestionDigest { .. } => 7,
             Self::FinishedWork(_) | Self::Steps { .. } => 8,
-            Self::TreeAttempts(_) => 8,
+            Self::TreeAttempts(_) | Self::OfKeys(_) => 8,
             _ => 3,
         }
     }
@@ -283,6 +286,8 @@ pub enum TaskReply {
     Steps(Option<(Vec<Task>, bool)>),
     /// Like [`TaskReply::Tree`], with the [`TreeRow::step`] of each row.
     TreeWithSteps(Vec<(TreeRow, Option<StepRow>)>),
+    /// A page of the tasks of some keys.
+    OfKeys(Box<KeyPage>),
 }
 
 /// The reply to a [`TaskQuery::InUse`].

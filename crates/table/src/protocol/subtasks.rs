@@ -84,8 +84,8 @@ impl Task {
     pub fn remove_marks_of_waits(&mut self) {
         if self.state() == TaskState::Waiting {
             self.details.blocked_by = None;
+            self.details.change_progress(|progress| progress.is_throttled = false);
         }
-        self.details.change_progress(|progress| progress.is_throttled = false);
     }
 }
 

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::attempts::{
     FinishAndTake, Logs, Novelty, Pause, Submission, TakeRequest, weight_of_logs,
 };
+use super::keys::{EndKeys, Forgotten, KEY_REQUEST_BYTES, KeyCursor, LastResult};
 use super::lists::TakeList;
 use super::merge::{Merge, MergeItem, MergeOutcome};
 pub use super::payload::{Payload, PayloadRef, byte_string, fingerprint};
@@ -242,6 +243,24 @@ pub enum TaskOp {
     Step(Box<NewStep>),
     /// Ends a wait with a value, or keeps that until the task waits for it.
     Signal(Box<NewStep>),
+    /// Reads the last result of the key of a running task, and marks that key as a conversation.
+    /// Since version 8, like the next two.
+    Previous {
+        /// The id of the task.
+        id: String,
+        /// The fence of its attempt.
+        fence: u64,
+    },
+    /// Forgets tasks in any state, with all their descendants.
+    Forget {
+        /// The outcome lists those that are unknown.
+        ids: Vec<String>,
+        /// Only those that the holder has added. The leader sets it if the node lacks the right to
+        /// manage the queue.
+        only_own: bool,
+    },
+    /// Cancels or forgets some thousand tasks by their keys.
+    EndKeys(Box<EndKeys>),
 }
 
 impl TaskOp {
@@ -250,7 +269,7 @@ impl TaskOp {
         use TaskOp::{Act, Add, Clear, DoneFor, GiveBack, Paths, Reopen, Take};
         match self {
             TaskOp::ClearEnded { .. } => 8,
-            _ if self.is_about_steps() => 8,
+            _ if self.is_about_steps() || self.is_about_conversations() => 8,
             _ if self.has_attachments() || self.has_keys() => 7,
             Act { action: TaskAction::AwaitOtherSubtasks(..), .. } => 7,
             TaskOp::MergeCopy(merge) if merge.items.iter().any(MergeItem::needs_version_6) => 6,
@@ -289,6 +308,11 @@ impl TaskOp {
                 | TaskOp::Signal(_)
                 | TaskOp::Act { action: TaskAction::AwaitSignals(_), .. }
         )
+    }
+
+    /// Whether it is one of the requests of ADR 0175, which only a table of version 8 has.
+    pub const fn is_about_conversations(&self) -> bool {
+        matches!(self, TaskOp::Previous { .. } | TaskOp::Forget { .. } | TaskOp::EndKeys(_))
     }
 
     /// Whether it has a task with a key, which an older table would run out of order.
@@ -474,6 +498,8 @@ impl TaskRequest {
             TaskOp::Checkpoint { id, checkpoint } => id.len() + checkpoint.weight(),
             TaskOp::Reply { id, reply } => id.len() + reply.weight(),
             TaskOp::Step(new) | TaskOp::Signal(new) => new.weight(),
+            TaskOp::Previous { id, .. } => id.len(),
+            TaskOp::EndKeys(_) => KEY_REQUEST_BYTES,
             TaskOp::Act { id, .. } | TaskOp::Confirm { id, .. } => id.len(),
             TaskOp::Submit(tasks) => tasks.iter().map(Submission::weight).sum(),
             TaskOp::Finish { id, result, signature, .. } => {
@@ -490,9 +516,9 @@ impl TaskRequest {
             TaskOp::TakeList(list) => list.take.weight() + 10 * list.nonces.len(),
             TaskOp::RenewList { nonces, .. } => 10 * nonces.len(),
             TaskOp::Revoke { signature, .. } => signature.len(),
-            TaskOp::Paths { paths: names, .. } | TaskOp::Withdraw { ids: names, .. } => {
-                names.iter().map(|name| name.len() + 2).sum()
-            }
+            TaskOp::Paths { paths: names, .. }
+            | TaskOp::Withdraw { ids: names, .. }
+            | TaskOp::Forget { ids: names, .. } => names.iter().map(|name| name.len() + 2).sum(),
             _ => 0,
         };
 
@@ -573,13 +599,25 @@ pub enum TaskOutcome {
     Step(Box<Task>),
     /// A [`TaskOp::Signal`] has changed nothing.
     SignalRefused(SignalRefusal),
+    /// The outcome of a [`TaskOp::Previous`]. Since version 8, like the next two.
+    Previous(LastResult),
+    /// The outcome of a [`TaskOp::Forget`].
+    Forgotten(Forgotten),
+    /// The outcome of a [`TaskOp::EndKeys`].
+    KeysEnded {
+        /// How many tasks it has cancelled or forgotten, without their descendants.
+        count: u64,
+        /// The `before` of the next request, if tasks may be left.
+        next: Option<KeyCursor>,
+    },
 }
 
 impl TaskOutcome {
-    /// An upper bound of the encoded length of the tasks that it grants, in bytes.
+    /// An upper bound of the encoded length of the tasks that it grants or lists, in bytes.
     pub fn taken_bytes(&self) -> usize {
         match self {
             TaskOutcome::Taken(task) | TaskOutcome::Step(task) => task.weight(),
+            TaskOutcome::Forgotten(all) => all.skipped.iter().map(|(id, _)| id.len() + 3).sum(),
             TaskOutcome::TakenList(tasks) => {
                 tasks.iter().flatten().map(|task| task.weight()).sum::<usize>() + tasks.len()
             }

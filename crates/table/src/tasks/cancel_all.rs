@@ -45,6 +45,17 @@ impl Tasks {
             }
         }
 
+        let count = self.cancel_each((name, holder), ids, clock);
+        Outcome::Task(TaskOutcome::Cancelled { count, next })
+    }
+
+    /// Cancels the tasks with these ids in this order, and returns how many are cancelled then.
+    pub(super) fn cancel_each(
+        &mut self,
+        (name, holder): (&Name, &Holder),
+        ids: Vec<String>,
+        clock: Duration,
+    ) -> u64 {
         let mut count = 0;
         for id in ids {
             let op = TaskOp::Act { id, action: TaskAction::Cancel };
@@ -54,6 +65,6 @@ impl Tasks {
                 count += 1;
             }
         }
-        Outcome::Task(TaskOutcome::Cancelled { count, next })
+        count
     }
 }

@@ -69,12 +69,14 @@ impl Queue {
         jobs
     }
 
-    /// Whether a finished task is shown, will not be read by a parent, and does not have its key.
+    /// Whether a finished task is shown, will not be read by a parent or by the next task of its
+    /// conversation, and does not have its key.
     fn is_clearable(&self, number: u64) -> bool {
         let states = [Done, Failed, Cancelled];
         states.into_iter().any(|state| self.by_state[state as usize].contains(&number))
             && !self.relatives.is_kept(number)
             && !self.keys.contains(number)
+            && !self.conversations.is_kept(number)
     }
 
     /// Whether the rule before version 8 would remove a part of a job that still runs, if it
@@ -115,7 +117,7 @@ impl QueueMut<'_> {
 
     fn remove_all(&mut self, numbers: &[u64], resets_forgotten: bool) -> Outcome {
         for &number in numbers {
-            self.remove(number);
+            self.remove_with_subtasks(number);
         }
 
         if resets_forgotten {

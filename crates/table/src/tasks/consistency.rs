@@ -57,7 +57,7 @@ impl Tasks {
                     by_id, by_state, ready, by_author, holders, dependents, with_dependencies,
                     by_batch, unmet, with_batch_dependencies, without_id, expiry, relatives, keys,
                     timers, open, open_batches, with_contents, shares, batches, by_worker,
-                    prefetched, retried, attempts, asking, delayed, lost
+                    prefetched, retried, attempts, asking, delayed, lost, by_key, conversations
                 ],
                 except [
                     tasks, forgotten, forgotten_failures, removals, recent_questions, hold,

@@ -85,11 +85,12 @@ impl Queue {
     }
 
     /// Whether an unfinished task names this one as a dependency, or is its parent; or whether it
-    /// is cancelled and still has its key.
+    /// is cancelled and still has its key, or has the last result of a conversation.
     pub(super) fn is_awaited(&self, number: u64) -> bool {
         let pairs = self.dependents.keys_in((number, 0)..=(number, u64::MAX));
         self.relatives.is_kept(number)
             || self.keys.contains(number)
+            || self.conversations.is_kept(number)
             || pairs.rev().any(|(_, dependent)| self.is_unfinished(dependent))
     }
 }
@@ -289,7 +290,7 @@ impl Tasks {
         let counts_failures = self.has_version_6();
         let notes_ends = self.has_version_8();
         self.at(queue, clock, |edit| {
-            let Some(task) = edit.remove(number) else { return };
+            let Some(task) = edit.remove_with_subtasks(number) else { return };
             if edit.totals.has_version_3() && !task.is_hidden() {
                 edit.queue.forgotten = edit.queue.forgotten.saturating_add(1);
                 if counts_failures && task.state() != Done {

@@ -9,6 +9,7 @@
 //! ```
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::Tasks;
@@ -19,8 +20,13 @@ use super::timers::set_timer;
 use crate::protocol::attempts::{AttemptEnd, WorkerKey};
 use crate::protocol::tasks::TaskState::{Cancelled, Held, Waiting};
 use crate::protocol::tasks::{Status, Task};
-use crate::protocol::{Holder, Name};
+use crate::protocol::{Holder, Name, NodeKey};
 use crate::sorted::{SortedMap, SortedSet};
+
+/// Stands for the first task of a key that `stopping.rs` holds. No task has this number.
+const STOPPING_ATTEMPT: u64 = 0;
+/// The most tasks of such a key that are searched for the one whose attempts are stopping.
+const MAX_SEARCHED: usize = 64;
 
 /// Within a key, the tasks are sorted by this, and then by their numbers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -32,7 +38,7 @@ enum Stage {
 
 /// The index of one queue.
 #[derive(Clone, Default, Debug)]
-pub(super) struct Keys {
+pub(super) struct KeyOrder {
     /// The tasks that need their keys. Before version 7, the other fields stay empty.
     members: SortedSet<u64>,
     order: SortedSet<(NameHash, Stage, u64)>,
@@ -43,7 +49,7 @@ pub(super) struct Keys {
     stopping: BTreeSet<(Holder, u64)>,
 }
 
-impl Keys {
+impl KeyOrder {
     /// The number of the task for which this one has to wait.
     pub(super) fn holder_for(&self, number: u64) -> Option<u64> {
         let first = self.first.get(self.key_of.get(&number)?)?;
@@ -53,6 +59,12 @@ impl Keys {
     /// Whether a task has its key, or waits for it.
     pub(super) fn contains(&self, number: u64) -> bool {
         self.key_of.get(&number).is_some()
+    }
+
+    /// Whether `node` has an attempt of a cancelled task that still has its key.
+    pub(super) fn is_stopping_at(&self, node: NodeKey) -> bool {
+        let first = Holder { node, agent: String::new(), nonce: 0 };
+        self.stopping.range((first, 0)..).next().is_some_and(|(holder, _)| holder.node == node)
     }
 }
 
@@ -104,6 +116,17 @@ impl Task {
 }
 
 impl Queue {
+    /// The task with the number `holder`. For an attempt that is stopping, it is the last finished
+    /// task with the key of `waiting`, unless that is forgotten.
+    fn task_to_name_as_holder(&self, waiting: &Task, holder: u64) -> Option<Arc<Task>> {
+        if holder != STOPPING_ATTEMPT {
+            return self.tasks.get(holder);
+        }
+
+        let mut newest = self.by_key.numbers(&waiting.spec.key()?).rev().take(MAX_SEARCHED);
+        self.tasks.get(newest.find(|number| !self.is_unfinished(*number))?)
+    }
+
     fn update_readiness(&mut self, number: u64) {
         let Some(task) = self.tasks.get(number) else { return };
         let is_ready = self.is_ready(&task);
@@ -146,11 +169,21 @@ impl QueueMut<'_> {
 
     /// Gives the key of `task` to the task that is first now. All tasks have to be stored.
     pub(super) fn pass_key(&mut self, task: &Task) {
-        let Some(key) = task.spec.key().map(|key| hash_of(&key)) else { return };
+        if let Some(key) = task.spec.key() {
+            self.pass_key_with(hash_of(&key));
+        }
+    }
+
+    /// The same for the key with this hash.
+    pub(super) fn pass_key_with(&mut self, key: NameHash) {
+        let is_held = self.is_key_held(key);
         let keys = &mut self.queue.keys;
         let range = (key, Stage::Running, 0)..=(key, Stage::Queued, u64::MAX);
         let new = keys.order.keys_in(range).next().map(|(_, _, number)| number);
         let old = keys.first.get(&key).copied();
+
+        let must_wait = |first: u64| is_held && keys.order.contains(&(key, Stage::Queued, first));
+        let new = if new.is_some_and(must_wait) { Some(STOPPING_ATTEMPT) } else { new };
         if new == old {
             return;
         }
@@ -235,7 +268,7 @@ impl Tasks {
         for task in tasks {
             if task.state() == Waiting
                 && let Some(holder) = queue.keys.holder_for(task.number)
-                && let Some(holder) = queue.tasks.get(holder)
+                && let Some(holder) = queue.task_to_name_as_holder(task, holder)
             {
                 task.mark_as_waiting_for_key(&holder.spec.id);
             }

@@ -4,10 +4,13 @@
 mod attempts;
 mod authors;
 mod batch;
+mod by_key;
 mod cancel_all;
 mod clear;
 mod consistency;
 pub(crate) mod contents;
+mod conversations;
+mod deletion;
 mod dependencies;
 pub(crate) mod difference;
 mod earlier_starts;
@@ -45,6 +48,7 @@ pub(crate) mod settings;
 mod shares;
 mod step_removal;
 mod steps;
+mod stopping;
 mod subtask_questions;
 mod subtasks;
 pub(crate) mod task_map;
@@ -241,6 +245,7 @@ impl Tasks {
         work: impl FnOnce(&mut QueueMut<'_>) -> R,
     ) -> R {
         let result = self.edit_queue(name, clock, work);
+        self.assign_stopping_attempts();
         self.update_families(clock);
         result
     }
@@ -298,12 +303,17 @@ impl Tasks {
         }
 
         self.note_position(&name, &holder, &op, clock);
+        self.note_reported_ends(&name, &holder, &op);
 
         // The note depends on the state of the task before the operation.
         let note_if_applied = self.journal_note_for(&name, &op);
         let outcome = match op {
             TaskOp::Step(new) => self.add_step(&name, &holder, *new, clock),
             TaskOp::Signal(new) => self.signal(&name, &holder, *new, clock),
+            TaskOp::Forget { ids, only_own } => {
+                self.forget_ids((&name, &holder), &ids, only_own, clock)
+            }
+            TaskOp::EndKeys(request) => self.end_keys((&name, &holder), &request, clock),
             op => self.at(&name, clock, |edit| edit.execute(op, &holder, fence)),
         };
 
@@ -437,6 +447,7 @@ impl Tasks {
             self.at(&timer.queue, clock, |edit| edit.on_timer(timer.number));
         }
 
+        self.expire_stopping_attempts(clock);
         self.expire(clock);
     }
 
@@ -445,7 +456,10 @@ impl Tasks {
         if !with_expired.is_empty() || self.is_cascading() {
             return Some(*clock);
         }
-        finished.iter().chain([timers]).filter_map(BTreeSet::first).map(|timer| timer.due).min()
+
+        let first_timers = finished.iter().chain([timers]).filter_map(BTreeSet::first);
+        let stopped = self.version_8().and_then(|version_8| version_8.stopping.next_due());
+        first_timers.map(|timer| timer.due).chain(stopped).min()
     }
 
     /// The counts of the queue, if the request for a task would get none, `elapsed` after the
@@ -555,6 +569,7 @@ impl Tasks {
             TaskQuery::QuestionDigest { .. } => return self.question_digest(),
             TaskQuery::FinishedWork(query) => return self.work_reply(name, query),
             TaskQuery::TreeAttempts(query) => return self.attempts_reply(name, query),
+            TaskQuery::OfKeys(query) => return self.keys_reply(name, query, clock),
             TaskQuery::LastHour => return self.last_hour(name, clock),
             TaskQuery::Tasks { state, after } => {
                 queue.map(|queue| queue.page(*state, *after, Detail::Version2, clock))

@@ -195,6 +195,8 @@ impl Tasks {
             }
             TaskOp::Take { .. } | TaskOp::WorkerEnded { .. } | TaskOp::WorkerCrashed { .. } => true,
             TaskOp::CancelAll { before: u64::MAX, .. } => true,
+            TaskOp::EndKeys(request) => request.before.is_none(),
+            TaskOp::Forget { ids, .. } => ids.iter().any(|id| queue.is_prefetched(id)),
             TaskOp::TakeList(list) => !list.is_prefetch && !prefetches(&list.take),
             TaskOp::TakeAs(take) => {
                 if prefetches(take) {
@@ -225,6 +227,7 @@ impl Tasks {
             }
             TaskQuery::Tasks { after, .. } | TasksInFull { after, .. } => *after == 0,
             TaskQuery::Batch(query) => query.after == 0,
+            TaskQuery::OfKeys(query) => query.after.is_none(),
             Counts | AllCounts | Workers | Sample | SampleInFull => true,
             _ => false,
         };

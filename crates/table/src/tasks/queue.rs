@@ -9,12 +9,14 @@ use std::time::Duration;
 use super::Totals;
 use super::authors::OpenTasks;
 use super::batch::Batch;
+use super::by_key::ByKey;
+use super::conversations::Conversations;
 use super::dependencies::Unmet;
 use super::expiry::Expiry;
 use super::families::Relatives;
 use super::ids::{IdKey, NameHash};
 use super::inspection::AttemptIndex;
-use super::keys::Keys;
+use super::keys::KeyOrder;
 use super::members::Members;
 use super::outages::Origin;
 use super::progress::RecentQuestions;
@@ -84,6 +86,11 @@ impl Detail {
                 seen.result = None;
                 seen.details.result_signature = None;
             }
+
+            // A reader would take the mark of a conversation for that of a throttle.
+            if seen.state() == TaskState::Waiting && seen.is_in_conversation() {
+                seen.details.change_progress(|progress| progress.is_throttled = false);
+            }
         }
 
         match self {
@@ -146,7 +153,9 @@ pub struct Queue {
     pub(super) forgotten_failures: BTreeMap<Option<String>, FailureCount>,
     pub(super) expiry: Expiry,
     pub(super) relatives: Relatives,
-    pub(super) keys: Keys,
+    pub(super) keys: KeyOrder,
+    pub(super) by_key: ByKey,
+    pub(super) conversations: Conversations,
     pub(super) removals: Removals,
     /// The tasks that wait for a reply.
     pub(super) asking: SortedSet<u64>,

@@ -101,11 +101,12 @@ impl Queue {
 
 impl QueueMut<'_> {
     /// Enters a task into the indexes that depend on its state, or takes it out.
-    fn index(&mut self, task: &Task, is_in: bool) {
+    pub(super) fn index(&mut self, task: &Task, is_in: bool) {
         let batch = batch_name(&task.spec.id).map(hash_of);
         self.index_share(task, batch, is_in);
         self.index_in_family(task, is_in);
         self.index_key(task, is_in);
+        self.index_result_of_key(task, is_in);
         let QueueMut { name, queue, totals, .. } = self;
 
         let is_ready = is_in && queue.is_ready(task);
@@ -180,6 +181,7 @@ impl QueueMut<'_> {
         self.queue.update_unmet(&task, before);
         self.note_change_of_parent(&task, before);
         self.note_end_for_parent(&task, before);
+        self.hold_key_after_change(&task, status_before);
         self.record_state(&task, Some(before));
         self.queue.tasks.put(number, Place::Memory(Arc::clone(&task)), &mut self.totals.paging);
         self.pass_key(&task);
@@ -202,6 +204,7 @@ impl QueueMut<'_> {
 
         let task = Arc::new(task);
         self.insert_at(&task, Place::Memory(Arc::clone(&task)));
+        self.replace_last_result(task.number);
     }
 
     pub(super) fn insert_at(&mut self, task: &Task, place: Place) {
@@ -221,6 +224,7 @@ impl QueueMut<'_> {
         self.add_relative(task);
         self.index(task, true);
         self.queue.index_id(&task.spec.id, task.number, true);
+        self.queue.by_key.set(task, true);
         self.queue.tasks.put(task.number, place, &mut self.totals.paging);
         self.pass_key(task);
     }
@@ -238,6 +242,7 @@ impl QueueMut<'_> {
         self.index(&task, false);
         self.queue.removals.note(&task, self.clock);
         self.queue.index_id(&task.spec.id, number, false);
+        self.queue.by_key.set(&task, false);
         self.queue.with_dependencies.set(number, false);
         self.queue.remove_from_batches(&task);
 
@@ -255,6 +260,7 @@ impl QueueMut<'_> {
         self.queue.delay_origins.remove(&number);
         self.queue.prune_forgotten_failures(&task.spec.id);
         self.pass_key(&task);
+        self.note_removed_result(&task);
         Some(task)
     }
 
@@ -411,6 +417,7 @@ impl QueueMut<'_> {
             task.status = Status::new(state, Some(clock.saturating_add(retention())));
         });
         self.note_event(number, |_, _| ());
+        self.replace_last_result(number);
 
         let mut pending = self.queue.dependents_of(number);
         while let Some(number) = pending.pop() {

@@ -39,6 +39,7 @@ impl QueueMut<'_> {
             TaskOp::ChangeThrottle(change) => self.change_throttle(change),
             TaskOp::LiftHold => self.lift_hold(),
             TaskOp::Withdraw { ids, forgets } => self.withdraw(&ids, holder, forgets),
+            TaskOp::Previous { id, fence } => self.read_last_result(&id, holder, fence),
             TaskOp::WorkerEnded { worker } => self.lose_attempts(holder, worker, ""),
             TaskOp::WorkerCrashed { worker, cause } => self.lose_attempts(holder, worker, &cause),
             TaskOp::Clear => self.clear(None),
@@ -46,6 +47,7 @@ impl QueueMut<'_> {
             TaskOp::ClearEnded { only_own } => self.clear_ended(only_own.then_some(holder.node)),
             // The table executes these.
             TaskOp::Step(_) | TaskOp::Signal(_) => Outcome::Applied,
+            TaskOp::Forget { .. } | TaskOp::EndKeys(_) => Outcome::Applied,
             TaskOp::Paths { .. } | TaskOp::DoneFor(_) | TaskOp::Reopen => Outcome::Applied,
             TaskOp::Revoke { .. } | TaskOp::MergeCopy(_) | TaskOp::CancelAll { .. } => {
                 Outcome::Applied

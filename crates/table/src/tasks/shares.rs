@@ -125,6 +125,7 @@ impl QueueMut<'_> {
     pub(super) fn index_share(&mut self, task: &Task, batch: Option<NameHash>, is_in: bool) {
         let size = size_of_task(task);
         let author = task.author();
+        let is_last_result = self.keeps_as_last_result(task);
         let totals = &mut *self.totals;
         let share = totals.shares.entry(author).or_default();
         let queue_share = self.queue.shares.entry(author).or_default();
@@ -137,12 +138,20 @@ impl QueueMut<'_> {
             share.queues -= 1;
         }
 
-        if task.counts_as_finished() {
-            let kind = if task.state() == TaskState::Done { DONE } else { FAILED };
+        // A last result is never evicted, so it limits new tasks as unfinished ones do.
+        let kind = if task.state() == TaskState::Done { DONE } else { FAILED };
+        if task.counts_as_finished() && !is_last_result {
             adjust(&mut totals.finished_size[kind], size, is_in);
             adjust(&mut share.finished_size[kind], size, is_in);
             adjust(&mut queue_share.finished_size[kind], size, is_in);
+        } else {
+            adjust(&mut totals.open, size, is_in);
+            adjust(&mut self.queue.open, size, is_in);
+            adjust(&mut share.open, size, is_in);
+            adjust(&mut queue_share.open, size, is_in);
+        }
 
+        if task.counts_as_finished() {
             if let Some(due) = task.status.timer() {
                 let tag = if is_in { Some(batch.map_or(0, tag_of)) } else { None };
                 if self.queue.expiry.is_overdue(task.number) {
@@ -157,11 +166,6 @@ impl QueueMut<'_> {
                 }
             }
         } else {
-            adjust(&mut totals.open, size, is_in);
-            adjust(&mut self.queue.open, size, is_in);
-            adjust(&mut share.open, size, is_in);
-            adjust(&mut queue_share.open, size, is_in);
-
             let body = task.spec.body.attachable_size();
             adjust(&mut totals.open_bodies, body, is_in);
             adjust(&mut share.open_bodies, body, is_in);

@@ -158,10 +158,10 @@ impl Tasks {
         self.totals.families.all.get(&family).map(|family| family.counts).unwrap_or_default()
     }
 
-    /// Whether a cancellation or a retry has yet to reach some subtasks, which takes further
-    /// batches.
+    /// Whether a cancellation, a retry or a removal has yet to reach some subtasks, which takes
+    /// further batches.
     pub fn is_cascading(&self) -> bool {
-        self.is_removing_steps() || !self.totals.families.cascades.is_empty()
+        self.is_removing_steps() || self.is_deleting() || !self.totals.families.cascades.is_empty()
     }
 
     /// Takes one step of the cascades, at the end of a batch.

@@ -8,8 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::Tasks;
+use super::deletion::Deletions;
 use super::families::FamilyKey;
 use super::kept::KeptWork;
+use super::stopping::Stopping;
 use crate::positions::Positions;
 use crate::protocol::Command;
 
@@ -21,6 +23,8 @@ pub(crate) struct Version8 {
     pub(super) woken: BTreeMap<FamilyKey, u64>,
     /// The families whose steps have yet to follow their parent out of the table.
     pub(super) removed_parents: BTreeSet<FamilyKey>,
+    pub(super) deletions: Deletions,
+    pub(super) stopping: Stopping,
 }
 
 impl Version8 {
@@ -30,7 +34,15 @@ impl Version8 {
         // The next leader takes what denials keep from their lists again.
         // Steps without a parent cannot be read, and end with their retention.
         // A table that rises to version 8 counts all running parents as woken.
-        let Version8 { woken: _, removed_parents: _, positions, kept: _ } = self;
+        // Deletions last for a few batches, and stopping attempts for a lease at most.
+        let Version8 {
+            woken: _,
+            removed_parents: _,
+            deletions: _,
+            stopping: _,
+            positions,
+            kept: _,
+        } = self;
 
         let mut commands = Vec::new();
         commands.extend(positions.chunks(is_wanted).into_iter().map(Command::ImportPositions));
@@ -51,15 +63,33 @@ impl Tasks {
     pub(crate) fn set_version_8(&mut self, is_on: bool) {
         if !is_on {
             self.spare_kept_tasks();
-            self.totals.version_8 = None;
+            self.prolong_last_results();
+            // Nothing could remove the rest of a forgotten tree later.
+            while self.is_deleting() && self.check_store().is_ok() {
+                self.continue_deletions(self.totals.clock);
+            }
+            self.replace_version_8(None);
             self.drop_batch_ends();
             self.update_all_waits();
         } else if self.has_version_4() {
             self.enable_version_7();
             if !self.has_version_8() {
-                self.totals.version_8 = Some(Version8::default());
+                self.replace_version_8(Some(Version8::default()));
                 self.resume_waits(self.totals.clock);
             }
+        }
+    }
+
+    /// Sets the section, and updates the indexes of keys that depend on it.
+    fn replace_version_8(&mut self, new: Option<Version8>) {
+        let both = self.version_8().into_iter().chain(&new);
+        let held_keys = Vec::from_iter(both.flat_map(|it| it.stopping.held_keys()).cloned());
+
+        self.index_last_results(false);
+        self.totals.version_8 = new;
+        self.index_last_results(true);
+        for key in held_keys {
+            self.pass_held_key(&key);
         }
     }
 
@@ -68,7 +98,7 @@ impl Tasks {
     }
 
     pub(crate) fn restore_version_8(&mut self, saved: Version8) {
-        self.totals.version_8 = Some(saved);
+        self.replace_version_8(Some(saved));
         self.update_all_waits();
     }
 
