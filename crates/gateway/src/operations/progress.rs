@@ -44,15 +44,31 @@ pub struct Question {
     pub fence: u64,
     /// What the task has asked.
     pub question: String,
+    /// If a wait has asked: its name. The answer is then a signal, and `fence` is 0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub signal: Option<String>,
 }
 
+/// The first questions of the tasks of a queue, and of their waits.
 pub(super) async fn open_questions(call: &Call, queue: &Queue) -> Result<Vec<Question>, Error> {
-    let tasks = with_advice(call, queue.questions(0, MAX_QUESTIONS).await).await?.into_iter();
-    let questions = tasks.filter_map(|task| {
-        let question = task.question?;
-        Some(Question { queue: queue.name().into(), id: task.id, fence: task.fence, question })
-    });
-    Ok(questions.collect())
+    let mut questions = Vec::new();
+    let mut add = |id, fence, question, signal| {
+        questions.push(Question { queue: queue.name().into(), id, fence, question, signal });
+    };
+
+    for task in with_advice(call, queue.questions(0, MAX_QUESTIONS).await).await? {
+        if let Some(question) = task.question {
+            add(task.id, task.fence, question, None);
+        }
+    }
+    for asked in with_advice(call, queue.subtask_questions(None).await).await? {
+        if asked.signal.is_some() && asked.queue == queue.name() {
+            add(asked.id, asked.fence, asked.question, asked.signal);
+        }
+    }
+
+    questions.truncate(MAX_QUESTIONS);
+    Ok(questions)
 }
 
 /// The state of an attempt.
