@@ -1,6 +1,5 @@
 """The page shows steps and waits, and a person can answer a wait there."""
 
-
 from typing import Any
 
 import httpx

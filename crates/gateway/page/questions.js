@@ -16,22 +16,28 @@ const MAX_LISTED = 1000;
 // are loaded.
 export function useSubtaskQuestions(queue) {
     // A task that waits for subtasks is not ready.
-    if (queue.waiting <= queue.ready) return [];
+    if (queue.waiting <= queue.ready && !queue.questions) return [];
     const path = `waits/questions/${encode(queue.name)}`;
-    return useGet(path, { scope: queue.scope }, { every: 3000 }).data?.questions;
+    // The question of a wait changes the counts of the queue, but not that of a subtask elsewhere.
+    const options = { every: 1000, version: queue.questions ?? 0, unchanged: 3000 };
+    return useGet(path, { scope: queue.scope }, options).data?.questions;
 }
 
 // A task has one question at a time, but may have several waits.
 const keyOf = ({ queue, id, signal }) => `${queue}/${id} ${signal ?? ""}`;
 
-// The queue counts a question of its own tasks already, but not those of their waits. A subtask
-// may have several ancestors.
-function useQuestionsElsewhere(queue) {
+// Returns how many tasks of the queue have a question of their own, and the questions of waits and
+// of subtasks in other queues. A subtask may have several ancestors.
+function useQuestions(queue) {
     const byKey = new Map();
     for (const asked of useSubtaskQuestions(queue) ?? []) {
         if (asked.signal || asked.queue !== queue.name) byKey.set(keyOf(asked), asked);
     }
-    return [...byKey.values()];
+    const others = [...byKey.values()];
+
+    // The count of the queue includes the waits of its tasks.
+    const waits = others.filter((asked) => asked.queue === queue.name).length;
+    return [Math.max(0, (queue.questions ?? 0) - waits), others];
 }
 
 function summary(own, others) {
@@ -49,7 +55,7 @@ function summary(own, others) {
 
 // Leads to the view of the queue, which begins with the questions.
 export function questionWarning(queue) {
-    const [own, others] = [queue.questions ?? 0, useQuestionsElsewhere(queue)];
+    const [own, others] = useQuestions(queue);
     if (own + others.length === 0) return null;
     return html("p", { class: "warning" }, link(queueHref(queue), summary(own, others)), ".");
 }
@@ -70,7 +76,7 @@ export function questionTable(from, questions) {
 }
 
 export function questionCard(queue) {
-    const [own, ofSubtasks] = [queue.questions ?? 0, useQuestionsElsewhere(queue)];
+    const [own, ofSubtasks] = useQuestions(queue);
     const total = own + ofSubtasks.length;
     if (total === 0) return null;
 
