@@ -134,7 +134,11 @@ def test_logs_are_followed_live_through_all_attempts(mesh, bob):
         with mesh.take("q") as task:
             task.stdout.write("again")
         rest = list(chunks)
-    assert [(it.attempt, it.stream) for it in rest] == [(1, "stderr"), (2, "stdout")]
+    assert [(it.kind, it.attempt, it.stream) for it in rest] == [
+        ("output", 1, "stderr"),
+        ("attempt", 2, "stdout"),
+        ("output", 2, "stdout"),
+    ]
 
 
 def test_a_result_is_offered_after_an_outage_that_outlasts_the_lease(ada, caplog):

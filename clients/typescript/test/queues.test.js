@@ -241,8 +241,8 @@ scenario("logs are followed live through all attempts", 2, async ({ ada, bob }) 
     await fails(mesh.take("q", failing), RangeError);
     await mesh.take("q", ({ stdout }) => void stdout.write("again"));
     assert.deepEqual(
-        (await all(chunks)).map((it) => `${it.attempt} ${it.stream}`),
-        ["1 stderr", "2 stdout"],
+        (await all(chunks)).map((it) => `${it.kind} ${it.attempt} ${it.stream}`),
+        ["output 1 stderr", "attempt 2 stdout", "output 2 stdout"],
     );
 });
 

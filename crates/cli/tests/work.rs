@@ -354,7 +354,7 @@ fn both_outputs_reach_the_node_while_the_command_runs_and_after_any_end() {
     let script = r#"case $(cat) in
         cancelled) trap 'echo bye >&2; exit' TERM; echo out; echo err >&2; sleep 600 & wait;;
         done) echo out; echo err >&2;;
-        long) seq 100000; seq 100000 >&2; exit 1;;
+        long) seq 200000; seq 200000 >&2; exit 1;;
         esac"#;
     let worker = site.start("--until-empty --ttl 6s", script);
     let outputs = |id| {
@@ -366,8 +366,8 @@ fn both_outputs_reach_the_node_while_the_command_runs_and_after_any_end() {
     assert_eq!(exit_code(worker), Some(0));
     assert_eq!(outputs("cancelled"), json!(["out\n", "err\nbye\n"]));
     assert_eq!(outputs("done"), json!(["out\n", "err\n"]));
-    let all = String::from_iter((1..=100_000).map(|number| format!("{number}\n")));
-    let end = &all[all.len() - (64 << 10)..];
+    let all = String::from_iter((1..=200_000).map(|number| format!("{number}\n")));
+    let end = &all[all.len() - (1 << 20)..];
     assert!(outputs("long") == json!([end, end]));
 }
 

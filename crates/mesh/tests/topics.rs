@@ -207,3 +207,21 @@ async fn messages_outlast_an_orderly_restart_of_all_nodes_and_keep_their_order()
     assert_eq!(next(&mut all).await, heard("t", "while bob was off"));
     assert_eq!(next(&mut all).await, heard("t", "last"));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_subscription_begins_with_missed_if_dropped_messages_reach_into_its_window() {
+    let clock = virtual_clock();
+    let ada = on(&MemoryHub::new(), 1).clock(clock).join().await.unwrap();
+    ada.publish("calm", "dropped").await.unwrap();
+    for _ in 0..100 {
+        ada.publish("loud", vec![7; 60_000]).await.unwrap();
+    }
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    ada.publish("calm", "kept").await.unwrap();
+
+    let mut all = ada.subscribe_since("calm", Duration::from_secs(600)).await.unwrap();
+    assert_eq!(all.next().await, Some(Err(SubscribeError::Missed { author: None, messages: 0 })));
+    assert_eq!(next(&mut all).await, heard("calm", "kept"));
+    let mut recent = ada.subscribe_since("calm", Duration::from_secs(30)).await.unwrap();
+    assert_eq!(next(&mut recent).await, heard("calm", "kept"));
+}

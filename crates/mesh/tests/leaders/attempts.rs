@@ -123,7 +123,7 @@ async fn output_is_read_from_another_node_while_it_runs_and_after_its_worker_has
     attempt.write_log(Stream::Stderr, b"begun\n").unwrap();
     let log = reader.log("a", 0, [0, 2]).await.unwrap();
     assert_eq!((&log.stderr.bytes[..], log.attempt, log.has_ended), (&b"gun\n"[..], 1, false));
-    let output = Vec::from_iter((0..100_000).map(|at| (at % 251) as u8));
+    let output = Vec::from_iter((0..1_100_000).map(|at| (at % 251) as u8));
     attempt.write_log(Stream::Stdout, &output).unwrap();
     std::mem::forget(attempt);
     assert_eq!(reader.wait("a").in_time().await.unwrap().history[0].end, Some(AttemptEnd::Lost));
@@ -132,9 +132,9 @@ async fn output_is_read_from_another_node_while_it_runs_and_after_its_worker_has
     let log = reader.log("a", 0, [0; 2]).await.unwrap();
     assert_eq!(
         (log.stdout.offset, &log.stderr.bytes[..]),
-        (100_000 - MAX_LOG as u64, &b"begun\n"[..])
+        (1_100_000 - MAX_LOG as u64, &b"begun\n"[..])
     );
-    assert!(log.stdout.bytes == output[100_000 - MAX_LOG..]);
+    assert!(log.stdout.bytes == output[1_100_000 - MAX_LOG..]);
 }
 
 #[tokio::test(start_paused = true)]
