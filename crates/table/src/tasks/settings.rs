@@ -93,6 +93,7 @@ impl Queue {
             removals: _,
             recent_questions: _,
             // These follow from the tasks.
+            files: _,
             by_id: _,
             by_batch: _,
             by_state: _,
@@ -173,6 +174,7 @@ impl Tasks {
             // A cascade ends within its request, and the rest of this follows from the tasks.
             families: _,
             // These follow from the tasks.
+            files: _,
             timers: _,
             finished: _,
             with_expired: _,
