@@ -132,6 +132,11 @@ impl AttemptRecord {
         self.error == FOLLOWS_REMOVED
     }
 
+    /// Whether it has ended with a postponement.
+    pub fn has_postponed(&self) -> bool {
+        self.end == Some(AttemptEnd::Released) && self.error.starts_with(RETRY_LATER)
+    }
+
     /// Whether it was lost because its lease has expired, while its worker may still run.
     pub(crate) fn has_expired(&self) -> bool {
         self.end == Some(AttemptEnd::Lost) && !self.error.starts_with(PROCESS_ENDED)

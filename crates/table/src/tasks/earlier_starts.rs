@@ -54,7 +54,7 @@ impl Tasks {
             && let Some(family) = self.totals.families.all.get(&key)
         {
             // The subtasks in further queues count as read.
-            for name in family.queues.keys().take(PAGE) {
+            for name in family.queues.keys().filter(|name| !name.is_for_steps()).take(PAGE) {
                 let Some(queue) = self.queues.get(name) else { continue };
                 starts
                     .subtasks

@@ -60,6 +60,7 @@ mod log_cursor;
 mod log_follower;
 mod logs;
 mod next;
+mod numbering;
 mod observed;
 pub(super) mod payloads;
 mod positions;
@@ -69,6 +70,7 @@ mod results;
 mod several;
 mod step_calls;
 mod steps;
+mod subtask_ids;
 mod subtask_questions;
 mod subtasks;
 mod throttle;
@@ -94,8 +96,12 @@ pub use inspection::{Activity, Matches};
 pub use lists::{ListAnswer, ListRequest, ListResult};
 pub use log_follower::{LogEvent, LogEventKind, LogFollower};
 pub use logs::{Log, LogChunk, Stream};
+#[doc(hidden)]
+pub use numbering::SubtaskCall;
 pub use payloads::{Purpose, fits_name};
 pub use progress::Reply;
+#[doc(hidden)]
+pub use replay::{CallError, Replay};
 pub use results::{Cursor, Results};
 pub use several::{MAX_QUEUES_OF_WORKER, take_from_any};
 pub use steps::{StepInfo, Wait};

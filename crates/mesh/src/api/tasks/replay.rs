@@ -1,119 +1,523 @@
-//! Compares the calls of `subtasks` in one start of a function with those of its earlier starts
-//! (ADR 0165). The Python and TypeScript clients have the same rules.
+//! Decides which subtasks the calls of one start mean, and whether they may add the missing ones
+//! (ADR 0176). Workers of all languages use this, the others through the HTTP interface.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::time::Duration;
 
-use super::{EarlierStarts, Skipped, TaskInfo};
+use tokio::sync::{Mutex, watch};
+use tokio::time::{Instant, timeout_at};
 
-/// What a call has got that an earlier one has had.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) enum Reuse {
-    None,
-    /// Some results, as a program may intend.
-    Shared,
-    /// The results of the same list, in a round that the checkpoint has let this start skip.
-    EarlierRound,
+use super::numbering::{Item, Numbering, SubtaskCall};
+use super::subtask_ids::{Family, call_of};
+use super::{EarlierStarts, NewTask, Queue, RetryLater, Skipped, SubtaskWait, TaskError, TaskInfo};
+use crate::leaders::validation::MAX_IDS;
+use crate::protocol::attempts::Novelty;
+use crate::protocol::subtasks::{MAX_SUBTASKS, STOPPED_BEFORE_REPLACING};
+use crate::protocol::{ClaimError, typed};
+
+const STALE: &str = "the task pauses again in the same way, and its subtasks have not run since \
+    the last time. If they should, pass the round as `batch` (in Rust, as the id of each task). If \
+    they should run only once, give the call any `batch`";
+const OUT_OF_ORDER: ClaimError =
+    ClaimError::Invalid("all pages of a call must be matched in their order, before any is added");
+/// Other branches get twice the time of the longest earlier start to ask for their subtasks again,
+/// and this much more.
+const BRANCH_MARGIN: Duration = Duration::from_secs(2);
+
+/// Why a call of `subtasks` has no answer.
+#[derive(Debug)]
+pub enum CallError {
+    /// The task has to fail with this error. A further attempt would meet the same.
+    GiveUp(String),
+    /// A request has failed. The call can be repeated.
+    Task(TaskError),
 }
 
-/// The subtasks that one start has asked for.
+impl From<TaskError> for CallError {
+    fn from(error: TaskError) -> Self {
+        match error {
+            TaskError::TooDeep => Self::GiveUp(format!("{error}: end the recursion sooner")),
+            TaskError::TooManySubtasks => {
+                Self::GiveUp(format!("{error}: let subtasks add the items in groups"))
+            }
+            error => Self::Task(error),
+        }
+    }
+}
+
+impl From<&'static str> for CallError {
+    fn from(error: &'static str) -> Self {
+        Self::GiveUp(error.into())
+    }
+}
+
+/// The calls of `subtasks` in one start of a function.
+///
+/// A call is first [matched](Replay::match_page) page by page. If not all its subtasks have
+/// finished, the pages from the first such item on are [added](Replay::add_page). Both can be
+/// repeated, and are cancel safe. Their `parent` is the queue of the function's task.
+#[derive(Debug)]
+pub struct Replay {
+    id: String,
+    fence: u64,
+    added_ms: Option<u64>,
+    limit: Duration,
+    began: Instant,
+    last_question: Option<String>,
+    /// It is locked while a page is matched, so calls are numbered in the order of their arrival.
+    state: Mutex<State>,
+    /// Changes when a page was matched.
+    progress: watch::Sender<()>,
+}
+
 #[derive(Debug, Default)]
-pub(super) struct Replay {
-    /// The fence of the checkpoint with which it has begun, or 0.
+struct State {
+    numbering: Numbering,
+    calls: HashMap<u64, Call>,
+    items: u64,
+    has_unnamed_item: bool,
+    /// How many items have got a subtask with this former id, or a repetition of it.
+    former_uses: HashMap<String, u32>,
+    /// By queue and by the fence of the start that has added them: how many subtasks were found.
+    found: HashMap<String, BTreeMap<u64, u64>>,
+    /// The names of the calls that have added those.
+    found_calls: HashSet<u32>,
+    /// The highest [`SubtaskCall::checkpoint_fence`].
     since: u64,
-    /// Their ids.
-    seen: HashSet<String>,
-    /// By queue: how many of them are not older than the checkpoint.
-    recent: BTreeMap<String, u64>,
-    /// The fence of the attempt that has added the newest subtask that it has read.
-    newest: u64,
-    has_ended_round: bool,
-    /// Whether it has read a subtask from before the checkpoint, and so skips no rounds.
-    reads_from_start: bool,
-    /// In place of how many finished subtasks it has added others.
-    pub(super) replaced: u64,
+    /// By the fence from which on it counts.
+    earlier: HashMap<u64, EarlierStarts>,
+    /// In place of how many finished subtasks others were added.
+    replaced: u64,
+    /// The name of the call for which the task has to wait.
+    awaited: Option<u32>,
+    /// Once a call has failed the task, all others do.
+    failure: Option<String>,
+}
+
+#[derive(Debug, Default)]
+struct Call {
+    items: Vec<Item>,
+    /// How many items at its beginning have finished subtasks.
+    finished: usize,
+}
+
+impl State {
+    fn items_of(&mut self, call: &SubtaskCall) -> &mut Vec<Item> {
+        &mut self.calls.entry(call.number).or_default().items
+    }
+
+    fn check(&self) -> Result<(), CallError> {
+        self.failure.clone().map_or(Ok(()), |error| Err(CallError::GiveUp(error)))
+    }
+
+    /// How many subtasks that starts from `since` on have added to `queue` no call has asked for.
+    fn unasked_in(&self, queue: &str, since: u64) -> u64 {
+        let mut queues = self.earlier.get(&since).into_iter().flat_map(|it| &it.subtasks);
+        let added = queues.find(|(name, _)| name == queue).map_or(0, |(_, count)| *count);
+        let found = self.found.get(queue).into_iter().flat_map(|found| found.range(since..));
+        added.saturating_sub(found.map(|(_, count)| count).sum())
+    }
+
+    fn unasked(&self, earlier: &EarlierStarts) -> u64 {
+        earlier.subtasks.iter().map(|(queue, _)| self.unasked_in(queue, self.since)).sum()
+    }
+
+    /// In place of how many finished subtasks `call` would add others.
+    fn replaced_by(&self, call: &SubtaskCall) -> u64 {
+        let Some(earlier) = self.earlier.get(&self.since) else { return 0 };
+        let Some(Call { items, finished }) = self.calls.get(&call.number) else { return 0 };
+        if !items[*finished..].iter().any(|item| item.is_missing) {
+            return 0;
+        }
+
+        // A function that has not got as far as its checkpoint is repeating the calls before it.
+        let since = if self.numbering.newest_result() < self.since { 0 } else { self.since };
+        let expected = self.unasked(earlier).saturating_sub(earlier.skipped);
+        expected.min(self.unasked_in(&call.queue, since))
+    }
+
+    /// Notes the subtask of the item at `index`, or that the start with `own_fence` will add one.
+    fn note_subtask(
+        &mut self,
+        call: &SubtaskCall,
+        index: usize,
+        subtask: Option<&TaskInfo>,
+        own_fence: u64,
+    ) -> Result<(), &'static str> {
+        let item = self.calls.get_mut(&call.number).and_then(|call| call.items.get_mut(index));
+        let Some(item) = item.filter(|item| item.is_missing) else { return Ok(()) };
+        let fence = subtask.map_or(own_fence, |subtask| subtask.parent_fence);
+
+        if let Some(earlier) = self.earlier.get(&call.checkpoint_fence) {
+            let recent: u64 = earlier.subtasks.iter().map(|(_, count)| count).sum();
+            self.numbering.check_round(call, item, fence, recent > earlier.skipped)?;
+            // After a deploy, the subtasks that replace others are newer than those after them.
+            if earlier.skipped == 0 {
+                self.numbering.check_order(call, item, fence)?;
+            }
+        }
+
+        let Some(subtask) = subtask else { return Ok(()) };
+        item.is_missing = false;
+        self.found_calls.extend(subtask.call);
+        if fence < own_fence {
+            *self.found.entry(call.queue.clone()).or_default().entry(fence).or_default() += 1;
+        }
+        if subtask.state.is_finished() {
+            self.numbering.note_result(call, fence);
+        }
+        Ok(())
+    }
 }
 
 impl Replay {
-    pub(super) fn new(task: &TaskInfo) -> Self {
-        Replay { since: task.checkpoint_fence, ..Replay::default() }
+    /// For the running attempt of `task`.
+    #[must_use]
+    pub fn new(task: &TaskInfo) -> Self {
+        let now = Instant::now();
+        let age = task.history.last().filter(|it| it.end.is_none()).map(|it| it.duration);
+        Replay {
+            id: task.id.clone(),
+            fence: task.fence,
+            added_ms: task.added.map(|time| time.0),
+            limit: task.limit,
+            began: age.and_then(|age| now.checked_sub(age)).unwrap_or(now),
+            last_question: task.replies.last().map(|reply| reply.question.clone()),
+            state: Mutex::default(),
+            progress: watch::Sender::new(()),
+        }
     }
 
-    pub(super) const fn note_end_of_round(&mut self) {
-        self.has_ended_round = self.newest > 0;
+    /// Finds the subtasks of `tasks`, which are the items of `call` from `offset` on. Their ids are
+    /// only the names of their rounds. Returns them up to the call's first one without a result.
+    ///
+    /// # Errors
+    /// [`CallError::GiveUp`] if an item could get the result of another call.
+    pub async fn match_page(
+        &self,
+        parent: &Queue,
+        call: &SubtaskCall,
+        offset: usize,
+        tasks: &[NewTask],
+    ) -> Result<Vec<TaskInfo>, CallError> {
+        let state = &mut *self.state.lock().await;
+        state.check()?;
+        if offset > state.items_of(call).len() {
+            return Err(CallError::Task(OUT_OF_ORDER.into()));
+        }
+
+        let family = Family {
+            parent_queue: parent.name().into(),
+            parent_id: self.id.clone(),
+            added_ms: self.added_ms,
+            queue: call.queue.clone(),
+        };
+        let queue = parent.mesh.queue(&call.queue);
+
+        let mut finished = Vec::new();
+        for (number, tasks) in tasks.chunks(MAX_IDS).enumerate() {
+            let offset = offset + number * MAX_IDS;
+            let page = Page { parent, queue: &queue, family: &family, call, offset, tasks };
+            let matched = Box::pin(self.match_tasks(state, &page)).await;
+            if let Err(CallError::GiveUp(error)) = &matched {
+                state.failure = Some(error.clone());
+            }
+            self.progress.send_replace(());
+            finished.extend(matched?);
+        }
+        Ok(finished)
     }
 
-    /// Notes the finished `tasks` of `call`. `has_name` is whether their ids name their round.
-    pub(super) fn note_read(
-        &mut self,
-        queue: &str,
-        call: u32,
-        has_name: bool,
-        tasks: &[TaskInfo],
-    ) -> Reuse {
-        let skips_rounds = self.has_ended_round && !self.reads_from_start;
-        let mut reuse = Reuse::None;
-        for task in tasks {
-            let is_old = task.parent_fence < self.since;
-            let is_own = task.call == Some(call);
-            let may_be_old_round = is_old && (!has_name || (is_own && self.has_ended_round));
-            if is_old && is_own && skips_rounds && !has_name {
-                reuse = Reuse::EarlierRound;
-            } else if may_be_old_round || self.seen.contains(&task.id) {
-                reuse = reuse.max(Reuse::Shared);
+    async fn match_tasks(
+        &self,
+        state: &mut State,
+        page: &Page<'_>,
+    ) -> Result<Vec<TaskInfo>, CallError> {
+        let Page { parent, queue, call, offset, tasks, .. } = *page;
+        self.learn_of_earlier_starts(state, parent, call.checkpoint_fence).await?;
+        state.since = state.since.max(call.checkpoint_fence);
+
+        let mut ids = page.number(state).await?;
+        let mut indexes = Vec::from_iter(offset..offset + tasks.len());
+        let mut subtasks = queue.read_until_unfinished(&ids).await?;
+        if subtasks.len() < ids.len() || !subtasks.iter().all(has_ended) {
+            self.learn_of_earlier_starts(state, parent, 0).await?;
+            if state.unasked_in(&call.queue, 0) > 0 {
+                (indexes, ids) = page.existing(state, &ids).await?.into_iter().unzip();
+                subtasks = queue.read_until_unfinished(&ids).await?;
+            }
+        }
+
+        // Each unfinished subtask would take a query, so the first stands for those after it. The
+        // start that gets their results looks at each.
+        let unfinished = subtasks.last().filter(|subtask| !subtask.state.is_finished());
+        for index in offset..offset + tasks.len() {
+            let position = indexes.binary_search(&index).ok();
+            let subtask = position.and_then(|at| subtasks.get(at).or(unfinished));
+            // The placeholder of a lost task is replaced by adding it again.
+            state.note_subtask(call, index, subtask.filter(|it| !it.is_lost), self.fence)?;
+        }
+
+        let own = state.calls.entry(call.number).or_default();
+        if own.finished < offset {
+            return Ok(Vec::new());
+        }
+        let is_next =
+            |(at, subtask): &(usize, &TaskInfo)| indexes[*at] == offset + at && has_ended(subtask);
+        let count = subtasks.iter().enumerate().take_while(is_next).count();
+        own.finished = offset + count;
+        subtasks.truncate(count);
+        Ok(subtasks)
+    }
+
+    async fn learn_of_earlier_starts(
+        &self,
+        state: &mut State,
+        parent: &Queue,
+        since: u64,
+    ) -> Result<(), TaskError> {
+        if let Entry::Vacant(entry) = state.earlier.entry(since) {
+            entry.insert(Box::pin(parent.earlier_starts(&self.id, since)).await?);
+        }
+        Ok(())
+    }
+
+    /// If `call` would add subtasks in place of finished ones, this gives other branches the time
+    /// to ask for those. It precedes [`Replay::add_page`].
+    pub async fn wait_for_branches(&self, call: &SubtaskCall) {
+        let mut progress = self.progress.subscribe();
+        loop {
+            let longest_ms = {
+                let state = self.state.lock().await;
+                if state.failure.is_some() || state.replaced_by(call) == 0 {
+                    return;
+                }
+                state.earlier.get(&state.since).map_or(0, |earlier| earlier.longest_ms)
+            };
+
+            let patience = Duration::from_millis(longest_ms).saturating_mul(2) + BRANCH_MARGIN;
+            let deadline = self.began + patience.min(self.limit / 2);
+            if timeout_at(deadline, progress.changed()).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Adds those of `tasks` that have no subtask. They are the items of `call` from `offset` on.
+    ///
+    /// # Errors
+    /// [`CallError::GiveUp`] if they would replace finished subtasks, or exceed a bound.
+    pub async fn add_page(
+        &self,
+        parent: &Queue,
+        call: &SubtaskCall,
+        offset: usize,
+        tasks: &[NewTask],
+    ) -> Result<(), CallError> {
+        let mut missing = Vec::new();
+        let last_call = {
+            let state = &mut *self.state.lock().await;
+            self.check_for_changes(state, parent, call)?;
+
+            let items = state.items_of(call).get(offset..offset.saturating_add(tasks.len()));
+            let items = items.ok_or(CallError::Task(OUT_OF_ORDER.into()))?;
+            for (item, task) in items.iter().zip(tasks).filter(|(item, _)| item.is_missing) {
+                missing.push(task.clone().id(&item.id));
+            }
+            state.earlier.get(&state.since).and_then(|earlier| earlier.last_call)
+        };
+
+        let Some(name) = missing.first().and_then(|task| task.id.as_deref()).map(call_of) else {
+            self.state.lock().await.awaited.get_or_insert(last_call.unwrap_or(0));
+            return Ok(());
+        };
+        let missing = missing.into_iter().map(|task| task.call(name)).collect();
+        let queue = parent.mesh.queue(&call.queue);
+        Box::pin(queue.add_subtasks(parent, &self.id, self.fence, missing)).await?;
+        self.state.lock().await.awaited = Some(name);
+        Ok(())
+    }
+
+    fn check_for_changes(
+        &self,
+        state: &mut State,
+        parent: &Queue,
+        call: &SubtaskCall,
+    ) -> Result<(), CallError> {
+        let replaced = state.replaced_by(call);
+        let may_replace = state.earlier.get(&state.since).is_some_and(|it| it.may_replace);
+        if replaced > 0 && call.stops_if_changed && !may_replace && state.failure.is_none() {
+            state.failure = Some(format!(
+                "{STOPPED_BEFORE_REPLACING} ({replaced} in {}) that it has not asked for again, as \
+                 after a deploy that changes their items, or if those have a time or a random \
+                 part. `knhk-mesh task retry {} {}` lets it continue, and later subtasks can then \
+                 run again",
+                call.queue,
+                parent.name(),
+                self.id
+            ));
+        }
+
+        state.check()?;
+        state.replaced = state.replaced.max(replaced);
+        Ok(())
+    }
+
+    /// The wait with which the attempt has to end, if a page was added.
+    pub async fn wait(&self) -> Option<SubtaskWait> {
+        let state = self.state.lock().await;
+        let (awaited, earlier) = (state.awaited?, state.earlier.get(&state.since)?);
+        let unasked = state.unasked(earlier);
+
+        // The table fails a task whose starts never ask for what the one before has waited for. A
+        // branch that has not got so far, and a wait that has added nothing, do not count as that.
+        let has_slow_branch = state.replaced == 0 && unasked > earlier.skipped;
+        let is_read =
+            |call: &u32| has_slow_branch || *call == 0 || state.found_calls.contains(call);
+        let mut wait = SubtaskWait::new(awaited, earlier.last_call.filter(is_read).as_slice());
+
+        // Only subtasks that were replaced are no longer expected. Otherwise a deploy that puts a
+        // new call before a changed one would pay for that again.
+        let total = if state.replaced > 0 { unasked } else { unasked.min(earlier.skipped) };
+        wait.skipped = (total > 0).then_some(Skipped { total, replaced: state.replaced });
+        Some(wait)
+    }
+
+    /// The error that fails the task in place of this postponement, if it polls an old result.
+    pub async fn refuse_retry(&self, parent: &Queue, retry: &RetryLater) -> Option<String> {
+        // A rate limit says nothing about the results.
+        if retry.holds_queue {
+            return None;
+        }
+        let fence = self.last_pause_with_same_results(parent).await?;
+        let history = Box::pin(parent.unverified(&self.id)).await.ok()?.details.history;
+        history.iter().any(|it| it.fence == fence && it.has_postponed()).then(|| STALE.into())
+    }
+
+    /// The same for a question.
+    pub async fn refuse_question(&self, parent: &Queue, question: &str) -> Option<String> {
+        if self.last_question.as_deref() != Some(question) {
+            return None;
+        }
+        self.last_pause_with_same_results(parent).await.map(|_| STALE.into())
+    }
+
+    /// The fence of the last start that has paused, if it had all results that this one has read,
+    /// and no name says that they are meant to stay.
+    async fn last_pause_with_same_results(&self, parent: &Queue) -> Option<u64> {
+        let state = &mut *self.state.lock().await;
+        let newest = state.numbering.newest_result();
+        if newest == 0 || !state.has_unnamed_item {
+            return None;
+        }
+
+        let since = state.since;
+        self.learn_of_earlier_starts(state, parent, since).await.ok()?;
+        Some(state.earlier.get(&since)?.paused_fence).filter(|paused| *paused > newest)
+    }
+}
+
+fn has_ended(subtask: &TaskInfo) -> bool {
+    subtask.state.is_finished() && !subtask.is_lost
+}
+
+/// Up to [`MAX_IDS`] items of a call, from `offset` on.
+struct Page<'a> {
+    parent: &'a Queue,
+    queue: &'a Queue,
+    family: &'a Family,
+    call: &'a SubtaskCall,
+    offset: usize,
+    tasks: &'a [NewTask],
+}
+
+impl Page<'_> {
+    /// The ids of its items. Those that an earlier request has numbered keep theirs.
+    async fn number(&self, state: &mut State) -> Result<Vec<String>, CallError> {
+        let numbered = state.items_of(self.call).len() - self.offset;
+        for task in self.tasks.iter().skip(numbered) {
+            let key = self.family.key_of(self.queue, task).await?;
+            if state.items == MAX_SUBTASKS {
+                return Err(TaskError::TooManySubtasks.into());
             }
 
-            // Sharing a result says nothing about skipped rounds.
-            self.reads_from_start |= is_old && is_own;
-            self.newest = self.newest.max(task.parent_fence);
-            self.note_seen(queue, &task.id, task.parent_fence);
+            let item = state.numbering.number(self.call, task.id.as_deref(), key)?;
+            state.items_of(self.call).push(item);
+            state.items += 1;
+            state.has_unnamed_item |= task.id.is_none();
         }
-        reuse
+
+        let items = &state.items_of(self.call)[self.offset..][..self.tasks.len()];
+        Ok(items.iter().map(|item| item.id.clone()).collect())
     }
 
-    /// Notes a subtask that exists, and that a call has not read because it has to wait.
-    pub(super) fn note_asked(&mut self, queue: &str, id: &str) {
-        self.note_seen(queue, id, self.since);
-    }
+    /// The index in the call and the id of each item that has a subtask. An item whose subtask an
+    /// earlier release has added gets the id of that.
+    async fn existing(
+        &self,
+        state: &mut State,
+        ids: &[String],
+    ) -> Result<Vec<(usize, String)>, TaskError> {
+        let mut existing = BTreeMap::new();
+        let (mut candidates, mut former_ids) = (Vec::new(), Vec::new());
+        for (at, exists) in self.queue.has_ids(ids).await?.into_iter().enumerate() {
+            let index = self.offset + at;
+            if exists {
+                existing.insert(index, ids[at].clone());
+                continue;
+            }
 
-    fn note_seen(&mut self, queue: &str, id: &str, fence: u64) {
-        if self.seen.insert(id.into()) && fence >= self.since {
-            *self.recent.entry(queue.into()).or_default() += 1;
+            let place = state.items_of(self.call)[index].place;
+            for id in self.family.former_ids(self.queue, &self.tasks[at], place).await? {
+                // The ids of a list that was repeated have ended with its number.
+                former_ids.push(match state.former_uses.get(&id) {
+                    Some(uses) => format!("{id}.{}", uses + 1),
+                    None => id.clone(),
+                });
+                candidates.push((index, id));
+            }
         }
+
+        let are_known = self.queue.has_ids(&former_ids).await?;
+        for (((index, first_id), id), exists) in
+            candidates.into_iter().zip(former_ids).zip(are_known)
+        {
+            if exists && !existing.contains_key(&index) {
+                *state.former_uses.entry(first_id).or_default() += 1;
+                state.items_of(self.call)[index].id.clone_from(&id);
+                existing.insert(index, id);
+            }
+        }
+        Ok(existing.into_iter().collect())
+    }
+}
+
+impl Queue {
+    /// For each of `ids`, whether the queue has such a task.
+    async fn has_ids(&self, ids: &[String]) -> Result<Vec<bool>, TaskError> {
+        let mut are_known = Vec::with_capacity(ids.len());
+        for ids in ids.chunks(MAX_IDS) {
+            let tasks = ids.iter().map(|id| (id.clone(), [0; 16])).collect();
+            let novelties = self.task_query(typed::compare(tasks)).await?;
+            if novelties.len() != ids.len() {
+                return Err(ClaimError::Unavailable.into());
+            }
+            are_known.extend(novelties.into_iter().map(|novelty| novelty != Novelty::New));
+        }
+        Ok(are_known)
     }
 
-    fn unread_in(&self, queue: &str, earlier: &EarlierStarts) -> u64 {
-        let added = earlier.subtasks.iter().find(|(name, _)| name == queue).map_or(0, |it| it.1);
-        added.saturating_sub(self.recent.get(queue).copied().unwrap_or(0))
-    }
-
-    fn all_unread(&self, earlier: &EarlierStarts) -> u64 {
-        earlier.subtasks.iter().map(|(name, _)| self.unread_in(name, earlier)).sum()
-    }
-
-    /// How many subtasks of the earlier starts it is still expected to ask for.
-    pub(super) fn unread(&self, earlier: &EarlierStarts) -> u64 {
-        self.all_unread(earlier).saturating_sub(earlier.skipped)
-    }
-
-    /// Notes that a call adds tasks to `queue` without those. Returns how many they would replace.
-    pub(super) fn note_adding(&mut self, queue: &str, earlier: &EarlierStarts) -> u64 {
-        let replaced = self.unread(earlier).min(self.unread_in(queue, earlier));
-        self.replaced = self.replaced.max(replaced);
-        replaced
-    }
-
-    /// What its wait reports.
-    pub(super) fn skipped(&self, earlier: &EarlierStarts) -> Option<Skipped> {
-        let total = self.all_unread(earlier);
-        (total > 0).then_some(Skipped { total, replaced: self.replaced })
-    }
-
-    /// Whether it has read subtasks, and a start that has ended with a pause had them all.
-    pub(super) const fn has_nothing_new(&self, earlier: &EarlierStarts) -> bool {
-        self.has_read() && self.newest < earlier.paused_fence
-    }
-
-    pub(super) const fn has_read(&self) -> bool {
-        self.newest > 0
+    /// The tasks with up to [`MAX_IDS`] ids, until one is missing, or including an unfinished one.
+    async fn read_until_unfinished(&self, ids: &[String]) -> Result<Vec<TaskInfo>, TaskError> {
+        let mut tasks: Vec<TaskInfo> = Vec::new();
+        while tasks.len() < ids.len() && tasks.last().is_none_or(|task| task.state.is_finished()) {
+            let rest = &ids[tasks.len()..];
+            match Box::pin(self.wait_in_order(rest, None, Duration::ZERO)).await {
+                Err(TaskError::Unknown(_)) => break,
+                page => tasks.extend(page?),
+            }
+        }
+        Ok(tasks)
     }
 }

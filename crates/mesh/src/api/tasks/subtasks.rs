@@ -1,51 +1,28 @@
 //! Tasks that an attempt adds, and for which its own task waits without a slot (ADR 0159).
 
-use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 use knhk_mesh_core::config::is_name;
-use parking_lot::Mutex;
-use tokio::sync::{OnceCell, watch};
-use tokio::time::{Instant, timeout_at};
+use tokio::sync::watch;
 
-use super::replay::{Replay, Reuse};
+use super::numbering::SubtaskCall;
+use super::replay::{CallError, Replay};
 use super::{Added, BACKOFF, EarlierStarts, NewTask, Queue, Stop, TaskError, TaskInfo, Work};
 use crate::leaders::validation::{MAX_IDS, check_id};
-use crate::protocol::options::{CALL, PARENT};
-use crate::protocol::subtasks::STOPPED_BEFORE_REPLACING;
-use crate::protocol::subtasks::{MAX_DEPTH, MAX_SUBTASKS, Parent, SubtaskWait, TreeRow};
+use crate::protocol::options::PARENT;
+use crate::protocol::subtasks::{MAX_DEPTH, MAX_SUBTASKS, Parent, TreeRow};
 use crate::protocol::{ClaimError, typed};
-
-const REPEATED: &str = "this call of `subtasks` has the same tasks as one before the last \
-    checkpoint, so the next start could not tell them apart: put the round into their ids";
-/// Other branches get twice the time of the longest earlier start to ask for their subtasks again,
-/// and this much more.
-const BRANCH_MARGIN: Duration = Duration::from_secs(2);
-
-/// Whether this process has warned of shared results, which a program may intend.
-static HAS_WARNED_OF_SHARING: AtomicBool = AtomicBool::new(false);
 
 /// The calls of [`Work::subtasks`] in one attempt.
 #[derive(Debug)]
 pub(super) struct Calls {
-    began: Instant,
-    state: Mutex<CallState>,
-    /// How many calls are running. It also changes when one has read its subtasks.
-    running: watch::Sender<usize>,
-    earlier: OnceCell<EarlierStarts>,
-}
-
-#[derive(Debug, Default)]
-struct CallState {
-    /// Those that have returned.
-    read: Vec<u32>,
-    /// How often each list was asked for, and how many checkpoints were saved before the first
-    /// time.
-    asked: HashMap<blake3::Hash, (u64, u64)>,
-    checkpoints: u64,
     replay: Replay,
-    stops_if_changed: bool,
+    /// How many calls are running, together with steps and waits.
+    running: watch::Sender<usize>,
+    made: AtomicU64,
+    matched: AtomicU64,
+    saves: AtomicU64,
+    stops_if_changed: AtomicBool,
 }
 
 /// Counts a call as running, also if it is cancelled.
@@ -57,51 +34,23 @@ impl Drop for RunningCall<'_> {
     }
 }
 
-/// The name of a call with these ids, in this order.
-fn call_of(ids: &[String]) -> u32 {
-    let hash = blake3::hash(ids.concat().as_bytes());
-    u32::from_le_bytes(std::array::from_fn(|at| hash.as_bytes()[at]))
-}
-
 impl Calls {
     pub(super) fn new(task: &TaskInfo) -> Self {
         Calls {
-            began: Instant::now(),
-            state: Mutex::new(CallState { replay: Replay::new(task), ..CallState::default() }),
+            replay: Replay::new(task),
             running: watch::Sender::new(0),
-            earlier: OnceCell::new(),
+            made: AtomicU64::new(0),
+            matched: AtomicU64::new(0),
+            saves: AtomicU64::new(0),
+            stops_if_changed: AtomicBool::new(true),
         }
     }
 
     pub(super) fn note_checkpoint(&self) {
-        let mut state = self.state.lock();
-        state.checkpoints += 1;
-        // A checkpoint beside a running call is that of one branch.
-        if *self.running.borrow() == 0 {
-            state.replay.note_end_of_round();
-        }
+        self.saves.fetch_add(1, Relaxed);
     }
 
-    /// Gives a repeated list other ids, so that it runs again.
-    fn begin(&self, ids: &mut [String]) -> Result<RunningCall<'_>, Stop> {
-        let CallState { asked, checkpoints, .. } = &mut *self.state.lock();
-        let list = blake3::hash(ids.concat().as_bytes());
-        let (times, first_checkpoints) = asked.entry(list).or_insert((0, *checkpoints));
-        *times += 1;
-        if first_checkpoints != checkpoints && !ids.is_empty() {
-            return Err(Stop::GiveUp(REPEATED.into()));
-        }
-        if *times > 1 {
-            for id in ids.iter_mut() {
-                *id += &format!(".{times}");
-            }
-        }
-
-        self.running.send_modify(|running| *running += 1);
-        Ok(RunningCall(&self.running))
-    }
-
-    /// Counts a step, or the opening of a wait, as a running call.
+    /// Counts a call, a step or the opening of a wait as running.
     pub(super) fn enter(&self) -> RunningCall<'_> {
         self.running.send_modify(|running| *running += 1);
         RunningCall(&self.running)
@@ -113,34 +62,20 @@ impl Calls {
         drop(self.running.subscribe().wait_for(|running| *running == 0).await);
     }
 
-    /// The wait for `call`, when the other calls have returned or have added their subtasks.
-    async fn wait_for(&self, call: u32) -> SubtaskWait {
-        // This cannot fail, because `self` has the sender.
-        drop(self.running.subscribe().wait_for(|running| *running == 0).await);
-
-        let state = &mut *self.state.lock();
-        // A wait names only the last calls, and the table looks for this one.
-        let last_call = self.earlier.get().and_then(|earlier| earlier.last_call);
-        state.read.extend(last_call.filter(|call| state.read.contains(call)));
-
-        let mut wait = SubtaskWait::new(call, &state.read);
-        wait.skipped = self.earlier.get().and_then(|earlier| state.replay.skipped(earlier));
-        wait
-    }
-
-    /// Warns if a start of the task `id` pauses again, and has only read results of the last time.
-    pub(super) async fn warn_if_stale(&self, queue: &Queue, id: &str, since: u64) {
-        if !self.state.lock().replay.has_read() {
-            return;
-        }
-        let Ok(earlier) = Box::pin(queue.earlier_starts(id, since)).await else { return };
-        if self.state.lock().replay.has_nothing_new(&earlier) {
-            tracing::warn!(
-                target: "knhk_mesh", queue = queue.name(), id,
-                "a task pauses again, and its subtasks have not run since the last time. If they \
-                 should, put the round into their ids"
-            );
-        }
+    /// How the attempt ends whose function has returned `stop`.
+    pub(super) async fn amend(&self, queue: &Queue, stop: Stop) -> Stop {
+        let amended = match &stop {
+            Stop::RetryLater(retry) => {
+                self.replay.refuse_retry(queue, retry).await.map(Stop::GiveUp)
+            }
+            Stop::NeedsInput(question) => {
+                self.replay.refuse_question(queue, question).await.map(Stop::GiveUp)
+            }
+            // The wait for subtasks covers signals too, and tells the next start what was replaced.
+            Stop::AwaitSignals => self.replay.wait().await.map(Stop::AwaitSubtasks),
+            _ => None,
+        };
+        amended.unwrap_or(stop)
     }
 }
 
@@ -154,11 +89,13 @@ impl Work {
     /// example by keeping its plan in its [checkpoint](Work::save_checkpoint).
     ///
     /// Cancelling the task cancels its subtasks, and retrying it retries those that have failed.
-    /// A call that repeats an earlier one runs again. Otherwise a body that an earlier call had
-    /// gives the same result, unless it has another [`NewTask::id`], which is only part of its id.
-    /// So give the tasks of a loop their round as their id. Calls that run side by side, as with
-    /// `try_join_all`, share one wait. A branch that has not reached its call by then makes it in
-    /// the next start.
+    ///
+    /// Equal bodies are numbered across the whole start, so each runs. Where a checkpoint or a
+    /// branch makes that number uncertain, the task fails. Give each task its round as its
+    /// [`NewTask::id`] then, which is only part of its id, and is the `batch` of other languages.
+    ///
+    /// Calls that run side by side, as with `try_join_all`, share one wait. A branch that has not
+    /// reached its call by then makes it in the next start.
     ///
     /// ```
     /// use knhk_mesh::tasks::{NewTask, Stop, Work};
@@ -177,7 +114,8 @@ impl Work {
     /// ```
     ///
     /// # Errors
-    /// [`Stop::GiveUp`] beyond 16 levels or 500,000 subtasks of one task. Other errors are a
+    /// [`Stop::GiveUp`] if a task could get the result of another call, or would replace a finished
+    /// one, and beyond 16 levels or 500,000 subtasks of one task. Other errors are a
     /// [`Stop::Fail`].
     pub async fn subtasks(
         &self,
@@ -185,163 +123,64 @@ impl Work {
         tasks: impl IntoIterator<Item = NewTask>,
     ) -> Result<Vec<TaskInfo>, Stop> {
         super::step_calls::refuse_inside_step()?;
-        let queue = self.queue.mesh.queue(queue);
-        let mut tasks = Vec::from_iter(tasks);
+        let tasks = Vec::from_iter(tasks);
         if tasks.len() as u64 > MAX_SUBTASKS {
             return Err(Stop::GiveUp(TaskError::TooManySubtasks.to_string()));
         }
 
-        let has_name = tasks.iter().all(|task| task.id.is_some());
-        let mut ids = self.ids_of(&queue, &tasks);
-        let running = self.calls.begin(&mut ids)?;
-        // The tasks of a set come in another order in each process.
-        let mut sorted = ids.clone();
-        sorted.sort_unstable();
-        let call = call_of(&sorted);
-        for (task, id) in tasks.iter_mut().zip(&ids) {
-            task.id = Some(id.clone());
-            task.options.set(CALL, &call);
-        }
+        let (calls, replay) = (&*self.calls, &self.calls.replay);
+        let running = calls.enter();
+        let call = SubtaskCall {
+            queue: queue.into(),
+            number: calls.made.fetch_add(1, Relaxed),
+            after: calls.matched.load(Relaxed),
+            saves: calls.saves.load(Relaxed),
+            checkpoint_fence: self.task.checkpoint_fence,
+            stops_if_changed: calls.stops_if_changed.load(Relaxed),
+        };
 
-        let finished = Box::pin(queue.finished_prefix(&ids)).await?;
-        self.note_read(&queue, call, has_name, &finished)?;
-        if finished.len() == ids.len() {
-            // Release 0.1.5 has named its waits by the ids in their order.
-            let mut names = vec![call, call_of(&ids)];
-            names.dedup();
-            self.calls.state.lock().read.extend(names);
+        let finished = self.retry_call(|| replay.match_page(&self.queue, &call, 0, &tasks)).await?;
+        calls.matched.fetch_max(call.number + 1, Relaxed);
+        if finished.len() == tasks.len() {
             return Ok(finished);
         }
 
-        let missing = &tasks[finished.len()..];
-        Box::pin(self.check_for_changes(&queue, missing)).await?;
-        match Box::pin(self.add_until_answered(&queue, missing)).await {
-            Ok(()) => {}
-            Err(error @ (TaskError::TooDeep | TaskError::TooManySubtasks)) => {
-                return Err(Stop::GiveUp(error.to_string()));
-            }
-            Err(error) => return Err(error.into()),
+        Box::pin(replay.wait_for_branches(&call)).await;
+        for offset in (finished.len()..tasks.len()).step_by(MAX_IDS) {
+            let page = &tasks[offset..tasks.len().min(offset + MAX_IDS)];
+            self.retry_call(|| replay.add_page(&self.queue, &call, offset, page)).await?;
         }
 
         drop(running);
-        Err(Stop::AwaitSubtasks(self.calls.wait_for(call).await))
+        calls.until_idle().await;
+        Err(Stop::AwaitSubtasks(replay.wait().await.unwrap_or_default()))
     }
 
-    /// Lets the later calls of [`Work::subtasks`] fail the task if they would add subtasks in place
-    /// of finished ones, as after a deploy that has changed their bodies. Retrying the task lets it
-    /// go on. Without this, they log a warning. Both cover only the subtasks that were added
-    /// since the start that has saved the last checkpoint.
+    /// Lets the later calls of [`Work::subtasks`] add subtasks in place of finished ones, as after
+    /// a deploy that has changed their bodies. Those are then paid again.
+    pub fn continue_if_changed(&self) {
+        self.calls.stops_if_changed.store(false, Relaxed);
+    }
+
+    /// Returns to the default, in which such a call fails the task. Retrying it lets it go on.
     pub fn stop_if_changed(&self) {
-        self.calls.state.lock().stops_if_changed = true;
-    }
-
-    fn note_read(
-        &self,
-        queue: &Queue,
-        call: u32,
-        has_name: bool,
-        finished: &[TaskInfo],
-    ) -> Result<(), Stop> {
-        let reuse =
-            self.calls.state.lock().replay.note_read(queue.name(), call, has_name, finished);
-        self.calls.running.send_modify(|_| ());
-
-        if reuse == Reuse::EarlierRound {
-            return Err(Stop::GiveUp(REPEATED.into()));
-        }
-        if reuse == Reuse::Shared && !HAS_WARNED_OF_SHARING.swap(true, Relaxed) {
-            tracing::warn!(
-                target: "knhk_mesh", queue = self.queue.name(), id = self.task.id,
-                "a call of `subtasks` gets a result that an earlier call has had. If that subtask \
-                 should run again, put the round into its id"
-            );
-        }
-        Ok(())
-    }
-
-    /// Warns or stops if adding the `missing` tasks would replace finished ones.
-    async fn check_for_changes(&self, queue: &Queue, missing: &[NewTask]) -> Result<(), Stop> {
-        let TaskInfo { id, checkpoint_fence, limit, .. } = &self.task;
-        let calls = &*self.calls;
-        let ask = || self.queue.until_answered(|| self.queue.earlier_starts(id, *checkpoint_fence));
-        let earlier = calls.earlier.get_or_try_init(ask).await?;
-        let has_read_all = || calls.state.lock().replay.unread(earlier) == 0;
-        if has_read_all() {
-            return Ok(());
-        }
-
-        let mut adds = false;
-        for task in queue.until_answered(|| queue.compare(missing.into())).await? {
-            adds |= task.is_new;
-            if !task.is_new {
-                calls.state.lock().replay.note_asked(queue.name(), &task.id);
-            }
-        }
-        calls.running.send_modify(|_| ());
-
-        // Other branches may not have reached their calls yet.
-        let patience = Duration::from_millis(earlier.longest_ms).saturating_mul(2) + BRANCH_MARGIN;
-        let mut changes = calls.running.subscribe();
-        let deadline = calls.began + patience.min(*limit / 2);
-        while !has_read_all() && timeout_at(deadline, changes.changed()).await.is_ok() {}
-
-        let state = &mut *calls.state.lock();
-        let is_first = state.replay.replaced == 0;
-        let replaced = if adds { state.replay.note_adding(queue.name(), earlier) } else { 0 };
-        if replaced > 0 && state.stops_if_changed && !earlier.may_replace {
-            return Err(Stop::GiveUp(format!(
-                "{STOPPED_BEFORE_REPLACING} ({replaced} in {}) that it has not asked for again, as \
-                 after a deploy that changes their bodies. `knhk-mesh task retry` lets it \
-                 continue, and later subtasks can then run again",
-                queue.name()
-            )));
-        }
-        if replaced > 0 && is_first {
-            tracing::warn!(
-                target: "knhk_mesh", queue = self.queue.name(), id, replaced,
-                "a task adds subtasks in place of finished ones that it has not asked for again, \
-                 as after a deploy that changes their bodies"
-            );
-        }
-        Ok(())
+        self.calls.stops_if_changed.store(true, Relaxed);
     }
 
     /// An election or a busy leader must not cost an attempt. Its time limit ends the retries.
-    async fn add_until_answered(&self, queue: &Queue, tasks: &[NewTask]) -> Result<(), TaskError> {
-        let TaskInfo { id, fence, .. } = &self.task;
-        for part in tasks.chunks(MAX_IDS) {
-            let mut backoff = BACKOFF;
-            loop {
-                match queue.add_subtasks(&self.queue, id, *fence, part.into()).await {
-                    Ok(_) => break,
-                    Err(error) if error.is_transient() => {
-                        queue.pause_before_retry(&mut backoff).await;
-                    }
-                    Err(error) => return Err(error),
-                }
+    async fn retry_call<T, F>(&self, request: impl Fn() -> F) -> Result<T, Stop>
+    where
+        F: Future<Output = Result<T, CallError>>,
+    {
+        let mut backoff = BACKOFF;
+        loop {
+            match Box::pin(request()).await {
+                Ok(answer) => return Ok(answer),
+                Err(CallError::GiveUp(error)) => return Err(Stop::GiveUp(error)),
+                Err(CallError::Task(error)) if !error.is_transient() => return Err(error.into()),
+                Err(CallError::Task(_)) => self.queue.pause_before_retry(&mut backoff).await,
             }
         }
-        Ok(())
-    }
-
-    /// The id that each task has at every start of this function.
-    fn ids_of(&self, queue: &Queue, tasks: &[NewTask]) -> Vec<String> {
-        let added = self.task.added.map_or(0, |time| time.0);
-        let family = format!("{} {} {added} {}", self.queue.name(), self.task.id, queue.name());
-
-        let mut occurrences = HashMap::new();
-        let mut ids = Vec::with_capacity(tasks.len());
-        for task in tasks {
-            let item = (&task.id, task.body.fingerprint(), task.body.media_type());
-            let item = format!("{family} {item:?}");
-            let occurrence: &mut u64 =
-                occurrences.entry(blake3::hash(item.as_bytes())).or_default();
-            *occurrence += 1;
-
-            let hash = blake3::hash(format!("{item} {occurrence}").as_bytes());
-            ids.push(format!("sub.{}", &hash.to_hex()[..24]));
-        }
-        ids
     }
 }
 
@@ -356,28 +195,6 @@ impl Queue {
             Err(ClaimError::Version(_)) => Ok(EarlierStarts::default()),
             starts => Ok(*starts?),
         }
-    }
-
-    /// The tasks with these ids, up to the first one that is unfinished or missing.
-    async fn finished_prefix(&self, ids: &[String]) -> Result<Vec<TaskInfo>, TaskError> {
-        let mut finished: Vec<TaskInfo> = Vec::new();
-        while finished.len() < ids.len() {
-            let rest = &ids[finished.len()..ids.len().min(finished.len() + MAX_IDS)];
-            let read = || self.wait_in_order(rest, None, Duration::ZERO);
-            let page = match self.until_answered(read).await {
-                Err(TaskError::Unknown(_)) => break,
-                page => page?,
-            };
-
-            for task in page {
-                // The placeholder of a lost task is replaced by adding it again.
-                if !task.state.is_finished() || task.is_lost {
-                    return Ok(finished);
-                }
-                finished.push(task);
-            }
-        }
-        Ok(finished)
     }
 
     /// Adds `tasks` to this queue as subtasks of the task `id` in `parent_queue`, whose last

@@ -292,21 +292,11 @@ where
     let context = crate::otel::context(task.trace);
     let running = async move {
         let work = load(queue, task).await?;
-        let Work { queue, task, calls, .. } = &work;
-        let (queue, calls) = (queue.clone(), Arc::clone(calls));
-        let (id, since) = (task.id.clone(), task.checkpoint_fence);
-        let last_question = task.replies.last().map(|reply| reply.question.clone());
-
-        let outcome = function(work).await.map(R::into);
-        let may_repeat_itself = match &outcome {
-            Err(Stop::RetryLater(_)) => true,
-            Err(Stop::NeedsInput(question)) => last_question.as_ref() == Some(question),
-            _ => false,
-        };
-        if may_repeat_itself {
-            calls.warn_if_stale(&queue, &id, since).await;
+        let (queue, calls) = (work.queue.clone(), Arc::clone(&work.calls));
+        match function(work).await.map(R::into) {
+            Ok(result) => Ok(result),
+            Err(stop) => Err(Box::pin(calls.amend(&queue, stop)).await),
         }
-        outcome
     };
     #[cfg(feature = "opentelemetry")]
     let running = opentelemetry::context::FutureExt::with_context(running, context);
