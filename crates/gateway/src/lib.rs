@@ -63,9 +63,9 @@ pub use operations::topics::{Heard, Message};
 pub use operations::versions::{Release, Versions};
 pub use operations::watch::Event;
 pub use operations::{
-    agents, budget, changes, claims, exposed, files, health, inspection, life, lists, logs, merge,
-    peers, progress, queues, reservations, results, steps, tasks, throttles, tokens, topology,
-    workers,
+    agents, budget, changes, claims, conversations, exposed, files, health, inspection, life,
+    lists, logs, merge, peers, progress, queues, reservations, results, steps, tasks, throttles,
+    tokens, topology, workers,
 };
 pub use proxy::{Forwarder, PoolOptions};
 pub use server::{Loopback, Token, serve};

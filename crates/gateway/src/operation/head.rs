@@ -34,7 +34,7 @@ impl HeadBuilder {
     /// Allocates only for routes with pages or ETags.
     pub(super) fn new(route: &Route, query: &[(String, String)]) -> Self {
         let next = route.is_paged.then(|| {
-            let others = query.iter().filter(|(name, _)| name != "after");
+            let others = query.iter().filter(|(name, _)| name != "after" && name != "after_key");
             let mut query = form_urlencoded::Serializer::new(String::new());
             format!(
                 "{}?{}",
@@ -61,6 +61,14 @@ impl HeadBuilder {
         if not_modified {
             parts.head.status = StatusCode::NOT_MODIFIED;
         }
+    }
+
+    /// Links to the page after an item of a list that is sorted by keys, and then by numbers.
+    pub(crate) fn link_after_key(&self, key: &str, number: u64) {
+        let Some(mut parts) = self.parts() else { return };
+        let key = form_urlencoded::byte_serialize(key.as_bytes()).collect::<String>();
+        let link = format!("<{}{number}&after_key={key}>; rel=\"next\"", parts.next);
+        parts.head.headers.push(("link", link));
     }
 
     /// Returns the page of a list that `limit` and `after` select, and links to the next one.

@@ -11,6 +11,7 @@ pub mod budget;
 pub mod changes;
 pub mod claims;
 pub mod contacts;
+pub mod conversations;
 pub mod exposed;
 mod faults;
 mod file_access;
@@ -88,6 +89,7 @@ table! {
     lists: ExchangeTasks;
     progress: SaveCheckpoint, ReplyToTask;
     steps: ListSteps, SaveStep, OpenWait, SendSignal;
+    conversations: ReadPrevious;
     throttles: SetThrottle;
     inspection: SearchTasks, ListFailures, GetActivity;
     logs: GetLog, AppendLog;

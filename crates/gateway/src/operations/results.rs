@@ -7,12 +7,13 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use super::conversations::{KEY, key_schema, keys_of};
 use super::inline::{Wanted, describe_inline};
 use super::queues::{Queue, queue};
-use super::tasks::{ID, LEADER_ERRORS, Task, is_default, with_advice};
+use super::tasks::{ID, LEADER_ERRORS, Task, is_default, may_add_or_manage, with_advice};
 use super::waits::time_to_wait;
-use crate::error::Error;
-use crate::operation::{Call, JsonBody, Needs, operation};
+use crate::error::{Code, Error};
+use crate::operation::{Authority, Call, JsonBody, Needs, operation};
 use crate::types::NAME;
 
 const CURSOR: &str = "^[0-9]{1,19}-[0-9]{1,19}(-[0-9]{1,20})?(([.][0-9]{1,20}){3})?$";
@@ -134,38 +135,109 @@ async fn wait_in_order(
     Ok(describe_inline(&call, &queue, tasks, Wanted::Result).await?)
 }
 
-/// Tasks that their author no longer wants.
+/// Tasks that are no longer wanted. It has one of `ids`, `key` and `key_prefix`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
+#[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct Withdrawal {
-    /// Those that are gone, or that another node or agent has added, are ignored.
+    /// Without `forget`, those that are gone, or that another node or agent has added, are ignored.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(min = 1, max = 256), inner(pattern(ID)))]
     pub ids: Vec<String>,
-    /// Whether they are forgotten too, with their results.
-    #[serde(default)]
+    /// All tasks with this key. It needs `forget`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(length(min = 1, max = 256), pattern(KEY))]
+    pub key: Option<String>,
+    /// All tasks whose keys begin with this text. It needs `forget`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(length(min = 1, max = 256), pattern(KEY))]
+    pub key_prefix: Option<String>,
+    /// Whether they are forgotten too, with their results, output, steps and descendants.
     pub forget: bool,
+    /// With `forget` and `ids`: skips the tasks that another node or agent has added, as a caller
+    /// without the right `manage` always does.
+    #[serde(skip_serializing_if = "is_default")]
+    pub only_own: bool,
 }
 
 impl JsonBody for Withdrawal {}
 
+/// What was forgotten.
+#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct Withdrawn {
+    /// The number of tasks, without their descendants; 0 without `forget`.
+    pub forgotten: u64,
+    /// With `forget`, those of `ids` that are not among them.
+    pub skipped: Vec<SkippedTask>,
+}
+
+/// A task that was not forgotten.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct SkippedTask {
+    /// Its id.
+    pub id: String,
+    /// `unknown` if the queue lacks it, `not_own` if another node or agent has added it, or
+    /// `stopping` if a mesh with a member of release 0.1.6 keeps it until its attempt has stopped.
+    pub reason: String,
+}
+
 operation! {
-    /// Cancels those of the caller's own tasks that are unfinished, and perhaps forgets them all.
+    /// Cancels those of the caller's own tasks that are unfinished. With `forget`, it forgets tasks
+    /// in any state, by their ids or their keys.
     WithdrawTasks {
         route: post("/v1/withdrawals/{name}").in_scope().by_agent(),
         path: { name: String = json!({ "pattern": NAME }) },
         body: { withdrawal: Withdrawal },
-        answer: (),
+        answer: Withdrawn,
         errors: [; LEADER_ERRORS],
-        needs: Needs::Right("add:QUEUE", |op, may| may.require(Verb::Add, &op.name)),
+        needs: Needs::Right("add:QUEUE, or manage:QUEUE to forget those of others", may_withdraw),
         handler: withdraw_tasks,
     }
 }
 
-async fn withdraw_tasks(wanted: WithdrawTasks, call: Call) -> Result<(), Error> {
-    let (queue, Withdrawal { ids, forget }) = (call.node.queue(&wanted.name), wanted.withdrawal);
-    let withdrawn = if forget { queue.forget(ids).await } else { queue.withdraw(ids).await };
-    with_advice(&call, withdrawn).await
+fn may_withdraw(wanted: &WithdrawTasks, may: &Authority) -> Result<(), Error> {
+    let WithdrawTasks { name, withdrawal } = wanted;
+    if withdrawal.key.is_some() || withdrawal.key_prefix.is_some() {
+        may.require(Verb::Manage, name)
+    } else if withdrawal.forget && !withdrawal.only_own {
+        may_add_or_manage(may, name)
+    } else {
+        may.require(Verb::Add, name)
+    }
+}
+
+async fn withdraw_tasks(wanted: WithdrawTasks, call: Call) -> Result<Withdrawn, Error> {
+    let queue = call.node.queue(&wanted.name);
+    let Withdrawal { ids, key, key_prefix, forget, only_own } = wanted.withdrawal;
+
+    if let Some(keys) = keys_of(key, key_prefix)? {
+        if !ids.is_empty() || only_own {
+            return Err(Error::usage(
+                "a key selects all its tasks, so it takes no ids or only_own",
+            ));
+        }
+        if !forget {
+            let help = "to cancel the tasks of a key, use /v1/cancellations";
+            return Err(Error::with_code(Code::Usage, "a key needs `forget`", help));
+        }
+        let forgotten = with_advice(&call, queue.forget_keys(&keys).await).await?;
+        return Ok(Withdrawn { forgotten, skipped: Vec::new() });
+    }
+    if !forget {
+        with_advice(&call, queue.withdraw(ids).await).await?;
+        return Ok(Withdrawn::default());
+    }
+
+    // The voters check the rights of the node, and know nothing of a token.
+    let only_own = only_own || call.may.require(Verb::Manage, &wanted.name).is_err();
+    let forgotten = if only_own { queue.forget_own(ids).await } else { queue.forget(ids).await };
+    let forgotten = with_advice(&call, forgotten).await?;
+
+    let skipped = forgotten.skipped.into_iter();
+    let skipped = skipped.map(|(id, reason)| SkippedTask { id, reason: reason.name().into() });
+    Ok(Withdrawn { forgotten: forgotten.count, skipped: skipped.collect() })
 }
 
 /// What was cancelled.
@@ -177,13 +249,17 @@ pub struct Cancellation {
 }
 
 operation! {
-    /// Cancels all unfinished tasks of a queue.
+    /// Cancels all unfinished tasks of a queue, of a batch or of some keys.
     CancelTasks {
         route: post("/v1/cancellations/{name}").in_scope().by_agent(),
         path: { name: String = json!({ "pattern": NAME }) },
         query: {
             /// Only the tasks `BATCH-1`, `BATCH-2` and so on.
             batch: Option<String> = json!({ "pattern": ID }),
+            /// Only the tasks with this key, with their subtasks.
+            key: Option<String> = key_schema(),
+            /// The same for the keys that begin with this text.
+            key_prefix: Option<String> = key_schema(),
         },
         answer: Cancellation,
         errors: [; LEADER_ERRORS],
@@ -193,6 +269,12 @@ operation! {
 }
 
 async fn cancel_tasks(wanted: CancelTasks, call: Call) -> Result<Cancellation, Error> {
-    let cancelled = call.node.queue(&wanted.name).cancel_all(wanted.batch.as_deref()).await;
+    let CancelTasks { name, batch, key, key_prefix } = wanted;
+    let queue = call.node.queue(&name);
+    let cancelled = match (keys_of(key, key_prefix)?, batch) {
+        (Some(_), Some(_)) => return Err(Error::usage("give a batch or a key, and not both")),
+        (Some(keys), None) => queue.cancel_keys(&keys).await,
+        (None, batch) => queue.cancel_all(batch.as_deref()).await,
+    };
     Ok(Cancellation { cancelled: with_advice(&call, cancelled).await? })
 }

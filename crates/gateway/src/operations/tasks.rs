@@ -7,7 +7,7 @@ use data_encoding::HEXLOWER;
 use knhk_mesh::config::is_name;
 use knhk_mesh::identity::NodeId;
 use knhk_mesh::tasks::{
-    AttemptInfo, Payload, RetryLater, SubtaskWait, TaskAction, TaskError, TaskInfo, TaskState,
+    AttemptInfo, Keys, Payload, RetryLater, SubtaskWait, TaskAction, TaskError, TaskInfo, TaskState,
 };
 use knhk_mesh::{ClaimError, Stopped, Verb};
 use schemars::JsonSchema;
@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 
 pub use super::attempts::{GiveBackTask, Paused, Rejected, TakeTask, Taken, Taking};
 use super::claims::explained_for_tasks;
+use super::conversations::{key_schema, keys_of};
 use super::file_access::require_file;
 use super::inline::{Wanted, describe_inline};
 use super::progress::Reply;
@@ -358,8 +359,8 @@ pub(super) async fn with_advice<T>(call: &Call, result: Result<T, TaskError>) ->
         TaskError::Lost => (Code::Lost, "stop the work, and take the next task"),
         TaskError::Full => (
             Code::QuotaExceeded,
-            "no task was dropped: start workers or cancel tasks, and add the rest later, or raise \
-             `knhk-mesh task budget`",
+            "no task was dropped: start workers, cancel tasks or forget old conversations, and add \
+             the rest later, or raise `knhk-mesh task budget`",
         ),
         TaskError::DiskFull => (
             Code::DiskFull,
@@ -390,6 +391,11 @@ pub(super) async fn with_advice<T>(call: &Call, result: Result<T, TaskError>) ->
             (Code::TooLate, "`knhk-mesh task show QUEUE ID` shows how it went on")
         }
         TaskError::OtherSignal => (Code::Conflict, "the first signal counts; it cannot be changed"),
+        TaskError::PreviousGone => (
+            Code::Conflict,
+            "`knhk-mesh task list QUEUE --key KEY` shows what is left: retry a task whose result \
+             is withheld, or begin anew with `knhk-mesh task clear QUEUE --key KEY`",
+        ),
         TaskError::StaleCursor => (Code::Conflict, "read the results from the start"),
         TaskError::Overloaded => (Code::Busy, "`knhk-mesh status` says how far it is behind"),
         TaskError::TooDeep => (Code::TooLarge, "end the recursion sooner, with wider levels"),
@@ -427,7 +433,8 @@ pub(super) fn queue_and_id(task: &str) -> Result<(&str, &str), Error> {
 }
 
 operation! {
-    /// Lists the tasks of a queue, in the order in which they were added.
+    /// Lists the tasks of a queue, in the order in which they were added. Those of a prefix are
+    /// sorted by their keys first.
     ListTasks {
         route: get("/v1/tasks").in_scope().paged(),
         query: {
@@ -444,6 +451,12 @@ operation! {
             /// Only the tasks `BATCH-1`, `BATCH-2` and so on, and the placeholders `lost.N` of
             /// tasks whose ids a damaged disk has lost.
             batch: Option<String>,
+            /// Only the tasks with this key.
+            key: Option<String> = key_schema(),
+            /// Only the tasks whose keys begin with this text.
+            key_prefix: Option<String> = key_schema(),
+            /// With `key_prefix` and `after`: the key of that task.
+            after_key: Option<String> = key_schema(),
         },
         answer: Vec<Task>,
         errors: [; LEADER_ERRORS],
@@ -452,8 +465,30 @@ operation! {
     }
 }
 
+/// The key of the task after which a page begins, unless it is the first or has no `keys`.
+fn key_of_cursor(
+    keys: Option<&Keys>,
+    after: u64,
+    after_key: Option<String>,
+) -> Result<Option<String>, Error> {
+    match (keys, after_key) {
+        (None, Some(_)) => Err(Error::usage("after_key needs key_prefix")),
+        (Some(Keys::Exact(key)), None) if after > 0 => Ok(Some(key.clone())),
+        (Some(Keys::Prefix(_)), None) if after > 0 => {
+            Err(Error::usage("with key_prefix, after needs after_key: the key of that task"))
+        }
+        (_, after_key) => Ok(after_key),
+    }
+}
+
 async fn list_tasks(wanted: ListTasks, call: Call) -> Result<Vec<Task>, Error> {
-    let ListTasks { queue, state, limit, after, questions, batch } = wanted;
+    let ListTasks { queue, state, limit, after, questions, batch, key, key_prefix, after_key } =
+        wanted;
+    let keys = keys_of(key, key_prefix)?;
+    let after_key = key_of_cursor(keys.as_ref(), after, after_key)?;
+    if keys.is_some() && batch.is_some() {
+        return Err(Error::usage("give a batch or a key, and not both"));
+    }
     let state = state.as_deref().map(state_named).transpose()?;
     let Some(queue) = queue else { return Ok(Vec::new()) };
     // A filter that no task can match gives an empty list before the library checks the name.
@@ -465,6 +500,18 @@ async fn list_tasks(wanted: ListTasks, call: Call) -> Result<Vec<Task>, Error> {
     let limit = if limit == 0 { MAX_LISTED } else { limit.min(MAX_LISTED) };
     // Fetch one extra item to learn whether there is a next page.
     let queue = call.node.queue(&queue);
+    if let Some(keys) = keys {
+        let after = after_key.as_deref().map(|key| (key, after));
+        let found = queue.list_keys_or_questions(&keys, state, questions, after, limit + 1).await;
+        let mut page = with_advice(&call, found).await?;
+        if page.len() > limit {
+            page.truncate(limit);
+            let last = &page[limit - 1];
+            call.answer.link_after_key(last.key.as_deref().unwrap_or_default(), last.number);
+        }
+        return Ok(describe_inline(&call, &queue, page, Wanted::Result).await?);
+    }
+
     let found = match (&batch, state) {
         (Some(batch), _) => queue.list_batch(batch, state, questions, after, limit + 1).await,
         _ if !questions => queue.list(state, after, limit + 1).await,

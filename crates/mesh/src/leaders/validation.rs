@@ -10,6 +10,7 @@ use crate::protocol::attempts::{
     Author, MAX_AUTHORS, MAX_INLINE_LOG, MAX_OTHERS, Submission, Tail, TakeRequest,
 };
 use crate::protocol::forgotten::MAX_FAILED_IDS;
+use crate::protocol::keys::{EndKeys, Keys};
 use crate::protocol::lists::MAX_LIST;
 use crate::protocol::merge::MergeItem;
 use crate::protocol::options::{KEY, PARENT, WEIGHT};
@@ -231,6 +232,14 @@ pub(crate) fn check_spec(
     after.iter().chain([id]).try_for_each(|id| check_id(id))
 }
 
+/// An empty prefix would select all tasks with keys, most likely because a variable was not set.
+pub(crate) fn check_keys(keys: &Keys) -> Checked {
+    require(
+        TaskSpec::is_key(keys.text()),
+        "a key or its prefix must be one line of 1 to 256 printable characters",
+    )
+}
+
 pub(crate) fn check_budget(budget: Size) -> Checked {
     require(
         Size::MIN_BUDGET.fits(budget) && budget.fits(Size::MAX_BUDGET),
@@ -363,6 +372,11 @@ fn check_submission(Submission { spec, schedule, signature }: &Submission) -> Ch
     check_spec(spec).and(check_payload(&spec.body)).and(check_delay(schedule.delay))
 }
 
+fn check_end_keys(EndKeys { keys, before, .. }: &EndKeys) -> Checked {
+    require(before.iter().all(|before| TaskSpec::is_key(&before.key)), "the cursor is malformed")?;
+    check_keys(keys)
+}
+
 /// Checks what a request carries beside its name and its holder.
 fn check_contents(request: &TaskRequest) -> Checked {
     let TaskRequest { name, holder, op } = request;
@@ -399,7 +413,9 @@ fn check_contents(request: &TaskRequest) -> Checked {
         TaskOp::ChangeThrottle(change) => check_throttle_change(*change),
         TaskOp::WorkerCrashed { cause, .. } => check_cause(cause),
         TaskOp::TakeList(_) | TaskOp::RenewList { .. } => check_nonces(op.listed_nonces()),
-        TaskOp::Withdraw { ids, .. } => check_ids(ids),
+        TaskOp::Withdraw { ids, .. } | TaskOp::Forget { ids, .. } => check_ids(ids),
+        TaskOp::Previous { id, .. } => check_id(id),
+        TaskOp::EndKeys(request) => check_end_keys(request),
         TaskOp::CancelAll { batch, .. } => batch.as_deref().map_or(Ok(()), check_id),
         TaskOp::Act {
             id,

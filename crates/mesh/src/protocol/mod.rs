@@ -37,8 +37,8 @@ pub use knhk_mesh_table::protocol::{Action, ClaimState, NotATraceparent, TraceCo
 pub(crate) use knhk_mesh_table::protocol::{
     Batch, Command, DecodeError, Holder, Import, Lease, Name, Outcome, PAGE, Refusal, StoredName,
     VoterAddress, VoterId, attachments, attempts, changes, decode, encode, forgotten, inspection,
-    kept, lists, merge, options, output, positions, progress, quotas, renewals, results, settings,
-    signatures, steps, subtasks, tasks, throttle, transitions,
+    kept, keys, lists, merge, options, output, positions, progress, quotas, renewals, results,
+    settings, signatures, steps, subtasks, tasks, throttle, transitions,
 };
 use openraft::error::InstallSnapshotError;
 use openraft::raft::{AppendEntriesResponse, InstallSnapshotResponse, VoteResponse};

@@ -20,6 +20,7 @@ use super::forgotten::ForgottenFailures;
 use super::held::{HeldPage, HeldQuery};
 use super::inspection::{BatchQuery, FailureGroup, LastHour, Search, SearchStep};
 use super::kept::{WorkPage, WorkQuery};
+use super::keys::{KeyPage, KeyQuery};
 use super::merge::EventRow;
 use super::output::{AttemptPage, AttemptQuery};
 use super::quotas::{BudgetChange, GroupQuotas};
@@ -415,6 +416,10 @@ pub(crate) fn search(search: &Search, limit: u16) -> Typed<SearchStep, TaskQuery
 
 pub(crate) fn batch_page(query: BatchQuery) -> Typed<SearchStep, TaskQuery> {
     typed!(TaskQuery::Batch(Box::new(query)), Answer::TaskReply(TaskReply::Found(step)) => step)
+}
+
+pub(crate) fn of_keys(query: KeyQuery) -> Typed<KeyPage, TaskQuery> {
+    typed!(TaskQuery::OfKeys(Box::new(query)), Answer::TaskReply(TaskReply::OfKeys(page)) => *page)
 }
 
 pub(crate) fn failures() -> Typed<Vec<FailureGroup>, TaskQuery> {

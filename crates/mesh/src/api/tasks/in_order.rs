@@ -127,12 +127,4 @@ impl Queue {
         }
         Ok(cancelled)
     }
-
-    /// Withdraws tasks, and then forgets these tasks with their results.
-    ///
-    /// # Errors
-    /// Fails like [`Queue::withdraw`].
-    pub async fn forget(&self, ids: Vec<String>) -> Result<(), TaskError> {
-        self.request(0, TaskOp::Withdraw { ids, forgets: true }).await.map(drop)
-    }
 }

@@ -50,6 +50,7 @@ mod add;
 mod attachments;
 mod attempt;
 mod budget;
+mod conversations;
 mod files;
 mod in_order;
 mod inspection;
@@ -117,6 +118,7 @@ use crate::leaders::validation::{MAX_ERROR, check_id, check_queue};
 use crate::dropped::Dropped;
 pub use crate::protocol::attempts::{AttemptEnd, MAX_AUTHORS, MAX_LOG, Pause};
 pub use crate::protocol::inspection::{FailureGroup, MAX_SEARCH, Search};
+pub use crate::protocol::keys::{Forgotten, Keys, SkipReason};
 #[doc(hidden)]
 pub use crate::protocol::lists::MAX_LIST;
 pub use crate::protocol::progress::RetryLater;
@@ -216,6 +218,9 @@ impl Mesh {
 /// | see why tasks fail | [`failures`](Self::failures), [`log`](Self::log) |
 /// | cancel or retry | [`withdraw`](Self::withdraw), [`act`](Self::act) |
 /// | stop a whole job | [`cancel_all`](Self::cancel_all) |
+/// | continue a conversation | [`Work::previous`], [`list_keys`](Self::list_keys) |
+/// | stop it | [`cancel_keys`](Self::cancel_keys) |
+/// | delete tasks | [`forget`](Self::forget), [`forget_keys`](Self::forget_keys) |
 /// | hand work to other tasks | [`Work::subtasks`], [`tree`](Self::tree) |
 /// | store what is done, and wait | [`Work::step`], [`Work::wait_for`], [`signal`](Self::signal) |
 /// | answer a task's question | [`questions`](Self::questions), [`reply`](Self::reply) |
@@ -344,6 +349,7 @@ impl Queue {
     /// Forgets the tasks that are done, failed or cancelled, and returns how many they were. Those
     /// of a job that still runs stay: the members of an unfinished batch, and the dependencies and
     /// subtasks of an unfinished task. To remove them too, [cancel](Queue::cancel_all) first.
+    /// The last result of a conversation stays until it is [forgotten](Queue::forget_keys).
     ///
     /// # Errors
     /// Fails if no leader with a majority answers in time. While a member has release 0.1.6, it

@@ -114,7 +114,7 @@ impl Queue {
         after: u64,
     ) -> Result<(Vec<StepInfo>, Option<u64>), TaskError> {
         check_id(id)?;
-        self.require_steps().await?;
+        self.require_version_8().await?;
 
         let page = self.task_query(typed::steps(id.into(), after)).await?;
         let (tasks, has_more) = page.ok_or_else(|| TaskError::Unknown(id.into()))?;
@@ -171,7 +171,7 @@ impl Queue {
         let mut rejected_sender = None;
         loop {
             let new = NewStep { rejected_sender, ..self.signed_step(&spec, None) };
-            let outcome = self.request_about_steps(TaskOp::Step(Box::new(new))).await?;
+            let outcome = self.request_at_version_8(TaskOp::Step(Box::new(new))).await?;
             let Outcome::Task(TaskOutcome::Step(task)) = outcome else {
                 return Err(ClaimError::Unavailable.into());
             };
@@ -211,15 +211,15 @@ impl Queue {
         if is_json_null(&value) {
             return Err(ClaimError::Invalid(NULL).into());
         }
-        self.require_steps().await?;
+        self.require_version_8().await?;
 
         let facts = ParentFacts::of(&Box::pin(self.unverified(id)).await?);
         let spec = self.step_spec((id, 0), facts, (name, StepKind::EarlySignal), "");
         Box::pin(self.send_value(spec, value, Purpose::Body, TaskOp::Signal)).await.map(drop)
     }
 
-    /// Fails while the mesh, or a member that may get the log, lacks the version for steps.
-    async fn require_steps(&self) -> Result<(), ClaimError> {
+    /// Fails while the mesh, or a member that may get the log, lacks protocol version 8.
+    pub(super) async fn require_version_8(&self) -> Result<(), ClaimError> {
         check_queue(&self.name.text)?;
         if self.mesh.inner.leaders.context.common_version().await? >= STEP_VERSION {
             return Ok(());
@@ -230,11 +230,11 @@ impl Queue {
         Err(versions.pending().map_or(ClaimError::Unavailable, ClaimError::Version))
     }
 
-    async fn request_about_steps(&self, op: TaskOp) -> Result<Outcome, TaskError> {
+    pub(super) async fn request_at_version_8(&self, op: TaskOp) -> Result<Outcome, TaskError> {
         match self.request(0, op).await {
             // The leader has not heard yet of the last upgrade, or this node of an outdated member.
             Err(TaskError::Leaders(ClaimError::Version(_))) => {
-                self.require_steps().await?;
+                self.require_version_8().await?;
                 Err(ClaimError::Unavailable.into())
             }
             outcome => outcome,
@@ -243,7 +243,7 @@ impl Queue {
 
     /// The node remembers these from its take, so that a step is a single request.
     async fn facts_of_attempt(&self, id: &str, fence: u64) -> Result<ParentFacts, TaskError> {
-        self.require_steps().await?;
+        self.require_version_8().await?;
         if let Some(facts) = self.verifier().parent_facts(&self.name, id, fence) {
             return Ok(facts);
         }
@@ -297,7 +297,7 @@ impl Queue {
         loop {
             let new = Box::new(self.signed_step(&spec, Some(value.clone())));
             let uploads = self.uploads([&value]);
-            let outcome = self.with_uploads(&uploads, self.request_about_steps(op(new))).await;
+            let outcome = self.with_uploads(&uploads, self.request_at_version_8(op(new))).await;
             if !self.store_if_declined(&outcome, vec![&mut value], purpose).await? {
                 return outcome;
             }

@@ -530,6 +530,10 @@ pub enum TaskError {
     /// This node does not accept a step or a wait as genuine.
     #[error("a step or a wait cannot be used: {0}")]
     StepRejected(Rejection),
+    /// The last result of the key was forgotten while older ones are kept, or it is withheld or not
+    /// genuine.
+    #[error("the last result of this key was forgotten or is withheld")]
+    PreviousGone,
     /// The leader has no room for an attached content. The node stores that as a file instead, so
     /// no call returns this.
     #[doc(hidden)]

@@ -103,6 +103,9 @@ pub(super) async fn admit_task_request(
     check_request(request).map_err(RefusalCause::Invalid)?;
     check_name(voter, from, &request.name)?;
 
+    if let TaskOp::Forget { only_own, .. } = &mut request.op {
+        *only_own |= !allows(rights, Verb::Manage, &request.name.text);
+    }
     if let Some(verb) = needed(&request.op)
         && let Some(position) = names(request).iter().position(|name| !allows(rights, verb, name))
     {
@@ -113,7 +116,7 @@ pub(super) async fn admit_task_request(
         }
     }
 
-    if request.op.is_about_steps()
+    if (request.op.is_about_steps() || request.op.is_about_conversations())
         && voter.table_version() < request.op.version()
         && voter.context.common_version().await? < request.op.version()
     {

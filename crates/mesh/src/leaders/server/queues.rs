@@ -420,13 +420,16 @@ fn in_group(group: u64, query: &TaskQuery, ask: impl FnOnce(&TaskQuery) -> TaskR
     reply
 }
 
-/// Whether `op` may cancel or retry a task, and with it all its subtasks.
+/// Whether `op` may cancel, retry or remove a task, and with it all its subtasks.
 const fn may_cascade(op: &TaskOp) -> bool {
     matches!(
         op,
         TaskOp::Act { action: TaskAction::Cancel | TaskAction::Retry, .. }
             | TaskOp::Withdraw { .. }
             | TaskOp::CancelAll { .. }
+            | TaskOp::ClearEnded { .. }
+            | TaskOp::Forget { .. }
+            | TaskOp::EndKeys(_)
     )
 }
 
@@ -479,7 +482,8 @@ fn answer_without_commit(
             workers.on_end(&table.tasks, name, key, Instant::now());
 
             let held = table.tasks.queue(name).and_then(|queue| queue.numbers_held_by(key).next());
-            if is_current && held.is_none() {
+            let holds_key = table.tasks.has_stopping_attempt(name, holder, *worker);
+            if is_current && held.is_none() && !holds_key {
                 return Some(Outcome::Applied);
             }
             return None;
