@@ -1,8 +1,9 @@
 //! Reads the tasks of a queue, page by page.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use knhk_mesh_gateway::operations::ListTasks;
+use knhk_mesh_gateway::operations::{ListTasks, WaitForQuestions};
 use knhk_mesh_gateway::queues::Queue;
 use knhk_mesh_gateway::tasks::Task;
 
@@ -32,6 +33,12 @@ impl Pages {
         self
     }
 
+    /// Only the tasks with this key, or with keys that begin so. They are sorted by their keys.
+    pub(crate) fn for_keys(mut self, key: Option<String>, prefix: Option<String>) -> Self {
+        (self.request.key, self.request.key_prefix) = (key, prefix);
+        self
+    }
+
     pub(crate) async fn next(&mut self) -> Result<Option<Vec<Task>>, Failure> {
         if self.has_ended {
             return Ok(None);
@@ -41,6 +48,9 @@ impl Pages {
         self.has_ended = page.len() < PAGE_SIZE;
         let Some(last) = page.last() else { return Ok(None) };
         self.request.after = last.number;
+        if self.request.key_prefix.is_some() {
+            self.request.after_key.clone_from(&last.key);
+        }
         Ok(Some(page))
     }
 
@@ -56,6 +66,29 @@ impl Pages {
         }
         Ok(found)
     }
+}
+
+/// Adds the questions of their open waits to listed tasks, as their `subtask_questions`.
+pub(crate) async fn add_questions_of_waits(
+    link: &Link,
+    queue: &str,
+    tasks: &mut [Task],
+) -> Result<(), Failure> {
+    let may_ask = |task: &Task| matches!(task.waits_for.as_deref(), Some("signal" | "subtasks"));
+    if !tasks.iter().any(may_ask) {
+        return Ok(());
+    }
+
+    let mut by_task: BTreeMap<String, Vec<_>> = BTreeMap::new();
+    for asked in link.call_retrying(WaitForQuestions::new(queue)).await?.questions {
+        if asked.signal.is_some() && asked.queue == queue {
+            by_task.entry(asked.id.clone()).or_default().push(asked);
+        }
+    }
+    for task in tasks {
+        task.subtask_questions = by_task.remove(&task.id).unwrap_or_default();
+    }
+    Ok(())
 }
 
 pub(crate) fn total(queue: &Queue) -> u64 {

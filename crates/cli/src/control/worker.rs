@@ -8,16 +8,19 @@ use indicatif::ProgressBar;
 use knhk_mesh::clock::WallClock;
 use knhk_mesh::identity::NodeId;
 use knhk_mesh::lease::{Deadline, Renewal};
+use knhk_mesh::tasks::Purpose;
 use knhk_mesh_gateway::operations::{
-    ActOnTask, AddTasks, GetAuthor, GiveBackTask, ReplyToTask, TakeTask, WaitForTask,
+    ActOnTask, AddTasks, GetAuthor, GiveBackTask, ReplyToTask, SendSignal, TakeTask, WaitForTask,
 };
 use knhk_mesh_gateway::progress::NewReply;
 use knhk_mesh_gateway::queues::{Added, NewTask, NewTasks};
+use knhk_mesh_gateway::steps::NewSignal;
 use knhk_mesh_gateway::tasks::{Taken, Taking, TaskAct, TaskVerb};
 
 use super::claimant::random_nonce;
 use super::lease::{Held, OnExpiry, Renew};
 use super::link::Link;
+use super::payloads;
 use crate::failure::{Code, Failure};
 use crate::flags::millis;
 use crate::process::boxed;
@@ -121,6 +124,42 @@ pub(crate) async fn reply(
     reply.fence = fence;
     reply.text = text;
     link.call_retrying(ReplyToTask::new(path, reply)).await
+}
+
+/// What a wait is to return.
+pub(crate) enum SignalValue {
+    Text(String),
+    Json(String),
+}
+
+impl SignalValue {
+    /// A text stays one, except for `true` and `false`: a program would take the text `false` for
+    /// a yes.
+    pub(crate) fn typed_by_a_person(text: String) -> Self {
+        if text == "true" || text == "false" { Self::Json(text) } else { Self::Text(text) }
+    }
+}
+
+/// Ends the wait `name` of a task with `value`, or keeps that until the task waits.
+pub(crate) async fn signal(
+    link: &Link,
+    queue: &str,
+    id: &str,
+    name: String,
+    value: SignalValue,
+) -> Result<(), Failure> {
+    let mut signal = NewSignal::default();
+    signal.name = name;
+    let text = match value {
+        SignalValue::Text(text) => text,
+        SignalValue::Json(text) => {
+            signal.value_type = Some("application/json".into());
+            text
+        }
+    };
+    (signal.value, signal.value_file) =
+        payloads::store(link, queue, Purpose::Body, text.into_bytes()).await?;
+    link.call_retrying(SendSignal::new(format!("{queue}/{id}"), signal)).await
 }
 
 /// One take of a task from `queue`, and then the attempt at that task. The nonce identifies it.

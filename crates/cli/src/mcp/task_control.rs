@@ -10,7 +10,7 @@ use serde_json::json;
 use super::access::Needs;
 use super::answer::Answer;
 use super::tool::{Call, Tool};
-use crate::control::worker;
+use crate::control::worker::{self, SignalValue};
 
 pub(super) fn tools() -> Vec<Tool> {
     let reply = "Answers the question of a task, which then runs again.";
@@ -35,6 +35,9 @@ struct Reply {
     text: String,
     /// The `fence` that was shown with the question.
     fence: Option<u64>,
+    /// The `signal` that was shown with it, if any.
+    #[serde(default)]
+    signal: String,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -51,7 +54,13 @@ struct Throttle {
 }
 
 async fn task_reply(Call { session, .. }: Call, reply: Reply) -> Answer {
-    let Reply { queue, id, text, fence } = reply;
+    let Reply { queue, id, text, fence, signal } = reply;
+    if !signal.is_empty() {
+        let value = SignalValue::typed_by_a_person(text);
+        worker::signal(&session.link, &queue, &id, signal, value).await?;
+        return Ok(json!({ "replied": true }));
+    }
+
     // Some clients fill each optional number with 0.
     let fence = fence.filter(|fence| *fence > 0);
     worker::reply(&session.link, &format!("{queue}/{id}"), fence, text).await?;

@@ -24,6 +24,7 @@ use super::session::Session;
 use super::tool::{Call, Tool, seconds, wait_deadline};
 use crate::control::lease::Held;
 use crate::control::payloads::{self, Payload};
+use crate::control::queues::add_questions_of_waits;
 use crate::control::retry::Retry;
 use crate::control::worker::{self, Worker};
 use crate::failure::{Code, Failure};
@@ -513,7 +514,8 @@ async fn task_list(Call { session, .. }: Call, List { queue, id, state, after }:
     }
     let list =
         ListTasks::new().queue(queue.clone()).state(Some(state).filter(|state| !state.is_empty()));
-    let tasks = link.call_retrying(list.limit(MAX_ITEMS + 1).after(after)).await?;
+    let mut tasks = link.call_retrying(list.limit(MAX_ITEMS + 1).after(after)).await?;
+    add_questions_of_waits(link, &queue, &mut tasks).await?;
     let mut page = Page::default();
     let last =
         tasks.iter().take_while(|task| page.add(describe(task, texts(task, PREVIEW)))).last();

@@ -117,3 +117,13 @@ pub(crate) fn task_state(name: &str) -> &str {
 pub(crate) fn member_state(name: &str) -> &str {
     if name == "asleep" { "offline" } else { name }
 }
+
+/// A length of time, such as `2 min 5 s`.
+pub(crate) fn length(ms: u64) -> String {
+    match ms / 1_000 {
+        0 => format!("{ms} ms"),
+        1..60 => format!("{:.1} s", ms as f64 / 1_000.0),
+        s @ 60..3_600 => format!("{} min {} s", s / 60, s % 60),
+        s => format!("{} h {} min", s / 3_600, s / 60 % 60),
+    }
+}

@@ -61,9 +61,26 @@ pub(crate) fn question_lines(
     format!("{id} asks: {question}\n  help: {}\n", reply_command(queue, &id, fence))
 }
 
+/// The same for the question of the wait `name`.
+pub(crate) fn wait_lines(queue: &str, id: &str, name: &str, question: &str, json: bool) -> String {
+    if json {
+        let asked = json!({ "queue": queue, "id": id, "signal": name, "question": question });
+        return format!("{}\n", escaped_json(&json!({ "question": asked }).to_string()));
+    }
+    let help = escaped(&signal_command(queue, id, name));
+    format!("{} asks: {}\n  help: {help}\n", escaped(id), continued(question.trim_end()))
+}
+
 /// The command that answers the question that a task has with `fence`, and no later one.
 pub(crate) fn reply_command(queue: &str, id: &str, fence: u64) -> String {
     format!("knhk-mesh task reply {queue} {id} TEXT --fence {fence}")
+}
+
+/// The command that answers the wait `name` of a task.
+pub(crate) fn signal_command(queue: &str, id: &str, name: &str) -> String {
+    let end_of_options = if name.starts_with('-') { "-- " } else { "" };
+    let name = shlex::try_quote(name).unwrap_or_default();
+    format!("knhk-mesh task signal {queue} {id} {end_of_options}{name} TEXT")
 }
 
 /// Asks a person for a yes or a no. Returns `None` without a terminal.

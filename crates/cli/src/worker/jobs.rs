@@ -18,8 +18,8 @@ use super::shared::{LONG_POLL, Phase, Shared};
 use crate::control::worker::Worker;
 use crate::failure::{Failure, Local};
 use crate::output::formatting::counted;
-use crate::output::question_lines;
 use crate::output::terminal::{escaped, escaped_json};
+use crate::output::{question_lines, wait_lines};
 use crate::supervisor::slot::Slot;
 
 /// The pauses of a job that can do no task: its node has no space, or its agent is unavailable.
@@ -44,8 +44,11 @@ impl Shared {
             result = result.and(ended);
         }
         result?;
-        for Question { queue, id, fence, question, .. } in self.questions.take() {
-            let lines = question_lines(&queue, &id, fence, &question, self.json);
+        for Question { queue, id, fence, question, signal, .. } in self.questions.take() {
+            let lines = match signal {
+                Some(name) => wait_lines(&queue, &id, &name, &question, self.json),
+                None => question_lines(&queue, &id, fence, &question, self.json),
+            };
             self.stderr.write(lines.as_bytes()).await;
         }
         if self.is_in(Phase::Stopping) { Err(Failure::interrupted()) } else { Ok(()) }

@@ -10,7 +10,7 @@ use super::git::view;
 use super::table::TaskTable;
 use super::{previews, throttle};
 use crate::control::link::Link;
-use crate::control::queues::Pages;
+use crate::control::queues::{Pages, add_questions_of_waits};
 use crate::failure::Failure;
 use crate::output::eprint;
 use crate::output::stdout::{self, Reader};
@@ -22,9 +22,10 @@ const PREVIEW_BYTES: usize = 200;
 const ALIGNED_ROWS: usize = 2_000;
 
 /// Prints one array. After an error it stays open, so that no parser takes a part for the whole.
-pub(super) async fn print_json(mut pages: Pages) -> Result<(), Failure> {
+pub(super) async fn print_json(link: &Link, queue: &str, mut pages: Pages) -> Result<(), Failure> {
     let mut is_open = false;
-    while let Some(page) = pages.next().await? {
+    while let Some(mut page) = pages.next().await? {
+        add_questions_of_waits(link, queue, &mut page).await?;
         let mut text = String::new();
         for task in page {
             text.push(if is_open { ',' } else { '[' });
@@ -56,6 +57,7 @@ pub(super) async fn print_table(
             break;
         }
         count += tasks.len();
+        add_questions_of_waits(link, queue, &mut tasks).await?;
         for task in &mut tasks {
             view::for_list(queue, task);
             some_wait |= task.waits_for.is_some();

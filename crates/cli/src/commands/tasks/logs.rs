@@ -11,6 +11,7 @@ use knhk_mesh_gateway::tasks::{PastAttempt, Task};
 use serde_json::json;
 use tokio::time::sleep;
 
+use super::log_tree;
 use super::outcome::End;
 use super::waiting::{self, POLL_INTERVAL};
 use crate::commands::until_timeout;
@@ -38,6 +39,9 @@ pub(crate) struct Logs {
     /// Only the attempt with this fence, since numbers repeat after a stop or a `task retry`
     #[arg(long, value_name = "N", conflicts_with = "attempt")]
     fence: Option<u64>,
+    /// All attempts from the first one, with those of all subtasks; implies --follow
+    #[arg(long, conflicts_with_all = ["attempt", "fence"])]
+    tree: bool,
     #[command(flatten)]
     at: InScope,
 }
@@ -170,7 +174,7 @@ impl Reader {
 }
 
 pub(super) async fn run(logs: Logs, json: bool) -> Result<(), Failure> {
-    let Logs { queue, id, follow, attempt, fence, at } = logs;
+    let Logs { queue, id, follow, attempt, fence, tree, at } = logs;
     // The node may wait that long for the worker's node, before it reports why there is no output.
     let link = Link::in_scope(&at)?.persistent().with_extra_timeout(Duration::from_secs(10));
     let limit = Link::in_scope(&at)?;
@@ -182,7 +186,7 @@ pub(super) async fn run(logs: Logs, json: bool) -> Result<(), Failure> {
         let help = format!("`knhk-mesh task show {queue} {id}` lists its attempts");
         return Err(Failure::new(Code::NotFound, &format!("{id} has no such attempt"), &help));
     }
-    if !follow {
+    if !follow && !tree {
         let mut streams = <[Stream; 2]>::default();
         let log = reader.link.call_retrying(reader.request(chosen.unwrap_or(0), &streams)).await?;
         if log.fence == 0 && !json {
@@ -196,6 +200,7 @@ pub(super) async fn run(logs: Logs, json: bool) -> Result<(), Failure> {
             result = async {
                 match chosen {
                     Some(fence) => reader.follow_attempt(fence).await,
+                    None if tree => log_tree::follow(&reader.link, &reader.path, json).await,
                     None => reader.follow_task(task).await,
                 }
             } => result,

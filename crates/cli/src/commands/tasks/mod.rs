@@ -2,9 +2,12 @@
 
 mod add;
 mod budget;
+mod clear;
 mod git;
+mod key_filter;
 mod lines;
 mod listing;
+mod log_tree;
 mod logs;
 mod new_batch;
 mod outcome;
@@ -15,6 +18,7 @@ mod records;
 mod results;
 mod run;
 mod show;
+mod steps;
 mod table;
 mod throttle;
 mod waiting;
@@ -22,18 +26,18 @@ mod waiting;
 use std::collections::BTreeSet;
 
 use clap::{Args, Subcommand};
-use knhk_mesh_gateway::operations::{ActOnTask, CancelTasks, ClearQueue, GetQueue, GetTask};
+use knhk_mesh_gateway::operations::{ActOnTask, CancelTasks, GetTask};
 use knhk_mesh_gateway::tasks::{TaskAct, TaskVerb};
 use serde_json::json;
 
+use self::key_filter::KeyFilter;
 use super::until_interrupted;
 use crate::control::batch;
 use crate::control::link::Link;
-use crate::control::queues::Pages;
 use crate::failure::{Code, Failure};
 use crate::flags::{InScope, QUEUE_SCOPE};
 use crate::output::formatting::counted;
-use crate::output::{eprint, stdout};
+use crate::output::stdout;
 use crate::process::{block_on_current_thread, spawn};
 use crate::worker;
 
@@ -103,11 +107,11 @@ pub(crate) enum Task {
     /// know. No branch with your commits is moved.
     /// The exit code is 1 if a task is done and gets no branch.
     Fetch(git::fetch::Fetch),
-    /// Show a task with its author, and each attempt with its worker, times and outcome
+    /// Show a task with its author, its attempts, its subtasks, its steps and its open waits
     Show(read::OneTask),
     /// Print what the command of a task has written to standard output and standard error
     ///
-    /// Each goes to the same stream of this command. The last 64 KiB of each are kept, however the
+    /// Each goes to the same stream of this command. The last 1 MiB of each is kept, however the
     /// attempt ends.
     Logs(logs::Logs),
     /// List the workers, with their running tasks and their pauses
@@ -126,6 +130,13 @@ pub(crate) enum Task {
     /// checkpoint of the task. For a finished git task, this adds a new one that starts from your
     /// branch mesh/QUEUE/ID.
     Reply(questions::Reply),
+    /// End a wait of a task with a value
+    ///
+    /// For example: `knhk-mesh task signal turns t-1 refund-7 yes`
+    ///
+    /// `task show` lists the open waits. A signal that comes before its wait is kept. One that
+    /// comes after the deadline, or after a signal with another value, is refused.
+    Signal(steps::Signal),
     /// Show or change how fast the tasks of a queue run, for all its workers together
     ///
     /// For example: `knhk-mesh task throttle summarize --rate 60/m --concurrency 8`
@@ -134,9 +145,12 @@ pub(crate) enum Task {
     Throttle(throttle::Options),
     /// Forget the finished tasks of a queue and their results, unless their job still runs
     ///
+    /// With ids, --key or --key-prefix, it forgets exactly those tasks, with their subtasks, steps
+    /// and logs. Only that forgets the last result of a key whose tasks read it.
+    ///
     /// While a member has release 0.1.6, it fails instead of keeping a running job. A leader of
     /// that release clears such a job too.
-    Clear(Clear),
+    Clear(clear::Clear),
     /// Show or change the storage budget for tasks
     ///
     /// Unfinished tasks get two thirds of the budget, and those of one node in one queue a sixth.
@@ -148,6 +162,7 @@ pub(crate) enum Task {
 
 #[derive(Debug, Args)]
 #[command(mut_arg("scope", |arg| arg.help(QUEUE_SCOPE)))]
+#[command(mut_group("KeyFilter", |keys| keys.conflicts_with_all(["ids", "all", "batch"])))]
 pub(crate) struct Chosen {
     /// The name of the queue
     queue: String,
@@ -161,17 +176,7 @@ pub(crate) struct Chosen {
     #[arg(long, value_name = "NAME", conflicts_with = "ids")]
     batch: Option<String>,
     #[command(flatten)]
-    at: InScope,
-}
-
-#[derive(Debug, Args)]
-#[command(mut_arg("scope", |arg| arg.help(QUEUE_SCOPE)))]
-pub(crate) struct Clear {
-    /// The name of the queue
-    queue: String,
-    /// Clear it even if that drops branches which `task fetch` has not fetched on this machine
-    #[arg(long)]
-    force: bool,
+    keys: KeyFilter,
     #[command(flatten)]
     at: InScope,
 }
@@ -200,40 +205,11 @@ async fn task(command: Task, json: bool) -> Result<(), Failure> {
         Task::Workers(options) => show::workers(options, json).await,
         Task::Retry(chosen) => act(chosen, TaskVerb::Retry, json).await,
         Task::Cancel(chosen) => act(chosen, TaskVerb::Cancel, json).await,
-        Task::Clear(options) => clear(options, json).await,
+        Task::Clear(options) => clear::run(options, json).await,
         Task::Reply(options) => questions::reply(options, json).await,
+        Task::Signal(options) => steps::signal(options, json).await,
         Task::Throttle(options) => throttle::run(options, json).await,
         Task::Budget(options) => budget::run(options, json).await,
-    }
-}
-
-async fn clear(Clear { queue, force, at }: Clear, json: bool) -> Result<(), Failure> {
-    let link = Link::in_scope(&at)?;
-    let markers = if force { Vec::new() } else { git::guards::check_clear(&link, &queue).await? };
-    super::show(&link, ClearQueue::new(&queue), json, |cleared| {
-        format!("forgot {}\n", counted(cleared.removed as usize, "task"))
-    })
-    .await?;
-
-    // A marker that cannot be removed is harmless: an empty file in the cache.
-    markers.iter().for_each(|file| drop(std::fs::remove_file(file)));
-
-    if !json {
-        say_what_is_kept(&link, &queue).await;
-    }
-    Ok(())
-}
-
-/// Explains the finished tasks that a clear has left. It has succeeded, so an error is not told.
-async fn say_what_is_kept(link: &Link, queue: &str) {
-    let Ok(counts) = link.call(GetQueue::new(queue)).await else { return };
-    let finished = counts.done + counts.failed + counts.cancelled;
-    if finished > 0 && counts.waiting + counts.held > 0 {
-        eprint(&format!(
-            "kept {} of a job that still runs. To clear that too, cancel it first: `knhk-mesh task \
-             cancel {queue} --batch NAME`, or `--all`\n",
-            counted(finished as usize, "finished task")
-        ));
     }
 }
 
@@ -257,11 +233,12 @@ async fn applicable_ids(
     Ok(applicable_ids)
 }
 
-/// The ids of the tasks of a queue or a batch that are in one of `states`, the oldest first.
+/// The ids of the tasks of a queue, a batch or some keys that are in one of `states`, the oldest first.
 async fn ids_in_states(
     link: &Link,
     queue: &str,
     batch: Option<&str>,
+    keys: &KeyFilter,
     states: &[&str],
 ) -> Result<Vec<String>, Failure> {
     if let Some(batch) = batch {
@@ -274,7 +251,7 @@ async fn ids_in_states(
 
     let mut found = Vec::new();
     for &state in states {
-        let mut pages = Pages::new(link, queue, Some(state));
+        let mut pages = keys.pages(link, queue, Some(state));
         while let Some(page) = pages.next().await? {
             found.extend(page.into_iter().map(|task| (task.number, task.id)));
         }
@@ -284,16 +261,18 @@ async fn ids_in_states(
 }
 
 async fn act(chosen: Chosen, verb: TaskVerb, json: bool) -> Result<(), Failure> {
-    let Chosen { queue, mut ids, all, batch, at } = chosen;
-    let all = all || batch.is_some();
+    let Chosen { queue, mut ids, all, batch, keys, at } = chosen;
+    let all = all || batch.is_some() || keys.is_given();
     if !all && ids.is_empty() {
-        let help = "give the ids of the tasks, or --all, or --batch NAME";
+        let help = "give the ids of the tasks, or --all, --batch, --key or --key-prefix";
         return Err(Failure::new(Code::Usage, &"no task is named", help));
     }
     let link = Link::in_scope(&at)?.persistent();
     let is_retry = verb == TaskVerb::Retry;
     if all && !is_retry {
-        match link.call_retrying(CancelTasks::new(&queue).batch(batch.clone())).await {
+        let mut cancel = CancelTasks::new(&queue).batch(batch.clone());
+        (cancel.key, cancel.key_prefix) = (keys.key.clone(), keys.key_prefix.clone());
+        match link.call_retrying(cancel).await {
             // For 0, the listing below tells whether the queue or the batch exists.
             Ok(answer) if answer.cancelled == 0 => {}
             Ok(answer) => return print_changed("cancelled", answer.cancelled as usize, json),
@@ -304,7 +283,7 @@ async fn act(chosen: Chosen, verb: TaskVerb, json: bool) -> Result<(), Failure> 
     }
     if all {
         let states = if is_retry { &["failed"][..] } else { &["waiting", "held"] };
-        ids = ids_in_states(&link, &queue, batch.as_deref(), states).await?;
+        ids = ids_in_states(&link, &queue, batch.as_deref(), &keys, states).await?;
         // Dependencies are retried first and cancelled last, so that no other task fails for them.
         if !is_retry {
             ids.reverse();

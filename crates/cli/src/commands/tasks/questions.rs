@@ -7,6 +7,7 @@ use std::io::{self, Read};
 use clap::Args;
 use indicatif::ProgressBar;
 use knhk_mesh_gateway::operations::{GetTask, ListTasks, WaitForQuestions, WaitForQueue};
+use knhk_mesh_gateway::tasks::SubtaskQuestion;
 use serde_json::json;
 use tokio::time::sleep;
 
@@ -20,7 +21,7 @@ use crate::failure::{Code, Failure, Local};
 use crate::flags::{InScope, QUEUE_SCOPE};
 use crate::git::task::{GitTask, branch};
 use crate::output::terminal::{escaped, escaped_lines};
-use crate::output::{eprint, question_lines, reply_command, stdout};
+use crate::output::{eprint, question_lines, reply_command, signal_command, stdout, wait_lines};
 
 /// How much of standard input is read, which is more than the node takes.
 const MAX_INPUT: u64 = 64 << 10;
@@ -43,18 +44,32 @@ pub(crate) struct Reply {
     at: InScope,
 }
 
+/// Returns `text`, or for `-` up to `limit` bytes of standard input without their last line end.
+pub(super) fn text_or_input(text: String, limit: u64) -> Result<String, Failure> {
+    if text != "-" {
+        return Ok(text);
+    }
+    let mut input = String::new();
+    decoded(io::stdin(), limit)
+        .and_then(|text| text.take(limit).read_to_string(&mut input))
+        .map_err(|why| Failure::new(Local::Input, &why, "give a text in UTF-8"))?;
+    Ok(input.trim_end_matches(['\r', '\n']).into())
+}
+
+/// The lines that show the question of a subtask or of a wait.
+pub(super) fn lines(asked: &SubtaskQuestion, json: bool) -> String {
+    let SubtaskQuestion { queue, id, fence, question, signal, .. } = asked;
+    match signal {
+        Some(name) => wait_lines(queue, id, name, question, json),
+        None => question_lines(queue, id, *fence, question, json),
+    }
+}
+
 pub(super) async fn reply(
-    Reply { queue, id, mut text, fence, at }: Reply,
+    Reply { queue, id, text, fence, at }: Reply,
     json: bool,
 ) -> Result<(), Failure> {
-    if text == "-" {
-        let mut input = String::new();
-        let help = "give a text in UTF-8";
-        decoded(io::stdin(), MAX_INPUT)
-            .and_then(|text| text.take(MAX_INPUT).read_to_string(&mut input))
-            .map_err(|why| Failure::new(Local::Input, &why, help))?;
-        text = input.trim_end_matches(['\r', '\n']).into();
-    }
+    let text = text_or_input(text, MAX_INPUT)?;
     let (link, path) = (Link::in_scope(&at)?, format!("{queue}/{id}"));
     let task = link.call_retrying(GetTask::new(&path)).await?;
     let is_finished = !["waiting", "held"].contains(&&*task.state);
@@ -76,8 +91,16 @@ pub(super) async fn reply(
 
     // A reply is not passed on, because the subtask that asks may be another one by then.
     if let (None, None, Some(asked)) = (fence, &task.question, task.subtask_questions.first()) {
-        let message = format!("{id} has no question of its own, but its subtask has one");
-        let help = reply_command(&asked.queue, &asked.id, asked.fence);
+        let (message, help) = match &asked.signal {
+            Some(name) => (
+                format!("{} waits for a signal, and not for a reply", asked.id),
+                signal_command(&asked.queue, &asked.id, name),
+            ),
+            None => (
+                format!("{id} has no question of its own, but its subtask has one"),
+                reply_command(&asked.queue, &asked.id, asked.fence),
+            ),
+        };
         return Err(Failure::new(Code::Conflict, &message, &help));
     }
 
@@ -106,6 +129,14 @@ pub(super) async fn announce(
     std::future::pending().await
 }
 
+/// What tells a question from all others. A wait stays open through later attempts of its task.
+fn identity(asked: &SubtaskQuestion) -> String {
+    match &asked.signal {
+        Some(name) => format!("{} {} {name}", asked.queue, asked.id),
+        None => asked.fence.to_string(),
+    }
+}
+
 async fn announce_those_of_subtasks(
     link: &Link,
     bar: &ProgressBar,
@@ -122,15 +153,13 @@ async fn announce_those_of_subtasks(
         let answer = link.call_until_answered(&ProgressBar::hidden(), request.clone()).await?;
         for asked in &answer.questions {
             // `announce_own` shows a subtask that is wanted itself.
-            let is_own = asked.queue == queue && is_wanted(&asked.id);
-            if is_wanted(&asked.ancestor) && !is_own && !shown.contains(&asked.fence) {
-                let lines =
-                    question_lines(&asked.queue, &asked.id, asked.fence, &asked.question, json);
-                bar.suspend(|| eprint(&lines));
+            let is_own = asked.signal.is_none() && asked.queue == queue && is_wanted(&asked.id);
+            if is_wanted(&asked.ancestor) && !is_own && !shown.contains(&identity(asked)) {
+                bar.suspend(|| eprint(&lines(asked, json)));
             }
         }
 
-        shown = answer.questions.iter().map(|asked| asked.fence).collect();
+        shown = answer.questions.iter().map(identity).collect();
         // Each question of any subtask ends the wait, and the answer lists all others again.
         if request.after.replace(answer.next).is_some() {
             sleep(DISPLAY_INTERVAL).await;
@@ -163,8 +192,8 @@ async fn announce_own(
                 if let Some(question) = task.question
                     && !shown.contains(&task.fence)
                 {
-                    let lines = question_lines(queue, &task.id, task.fence, &question, json);
-                    bar.suspend(|| eprint(&lines));
+                    let text = question_lines(queue, &task.id, task.fence, &question, json);
+                    bar.suspend(|| eprint(&text));
                 }
                 open.insert(task.fence);
             }

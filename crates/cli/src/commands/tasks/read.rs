@@ -10,6 +10,7 @@ use serde_json::json;
 
 use super::git::guards;
 use super::git::view::{self, View};
+use super::key_filter::KeyFilter;
 use super::{listing, questions, throttle, waiting};
 use crate::commands::{show, until_timeout};
 use crate::control::batch;
@@ -34,6 +35,8 @@ pub(crate) struct List {
     #[arg(long, requires = "queue")]
     #[arg(value_parser = ["waiting", "running", "held", "done", "failed", "cancelled"])]
     state: Option<String>,
+    #[command(flatten)]
+    keys: KeyFilter,
     #[command(flatten)]
     at: InScope,
 }
@@ -65,7 +68,7 @@ pub(crate) struct OneTask {
     pub(super) at: InScope,
 }
 
-pub(super) async fn list(List { queue, state, at }: List, json: bool) -> Result<(), Failure> {
+pub(super) async fn list(List { queue, state, keys, at }: List, json: bool) -> Result<(), Failure> {
     let link = Link::in_scope(&at)?;
     let Some(queue) = queue else {
         return show(&link, ListQueues::new(), json, |all| {
@@ -76,14 +79,15 @@ pub(super) async fn list(List { queue, state, at }: List, json: bool) -> Result<
         .await;
     };
     let state = state.map(|state| state.replace("running", "held"));
-    let pages = Pages::new(&link, &queue, state.as_deref());
+    let pages = keys.pages(&link, &queue, state.as_deref());
     if json {
-        return listing::print_json(pages).await;
+        return listing::print_json(&link, &queue, pages).await;
     }
 
     let count = listing::print_table(&link, &queue, pages).await?;
     if count == 0 && state.is_none() {
-        eprint(&format!("the queue {queue} has no tasks\n"));
+        let which = if keys.is_given() { " with such a key" } else { "" };
+        eprint(&format!("the queue {queue} has no tasks{which}\n"));
     }
     Ok(())
 }

@@ -1,29 +1,29 @@
 //! `task show` and `task workers`.
 
 use std::fmt::Write as _;
-use std::time::Duration;
 
 use clap::Args;
 use jiff::Timestamp;
 use knhk_mesh::tasks::Purpose;
 use knhk_mesh_gateway::operations::{GetTask, ListWorkers};
+use knhk_mesh_gateway::steps::Step;
 use knhk_mesh_gateway::tasks::{PastAttempt, Task, TreeTask};
 use knhk_mesh_gateway::workers::Worker;
 use serde_json::json;
 
 use super::git::view::{self, View};
-use super::previews;
 use super::read::OneTask;
 use super::table::{author, payload, worker};
+use super::{previews, questions, steps};
 use crate::control::link::Link;
 use crate::control::payloads::Payload;
-use crate::failure::Failure;
+use crate::failure::{Code, Failure};
 use crate::flags::{InScope, QUEUE_SCOPE};
 use crate::git::task::has_unfinished_work;
-use crate::output::formatting::{age, counted, task_state};
+use crate::output::formatting::{age, counted, length, task_state};
 use crate::output::table::aligned;
 use crate::output::terminal::{escaped, escaped_json};
-use crate::output::{eprint, question_lines, reply_command, stdout};
+use crate::output::{eprint, reply_command, stdout};
 
 /// How much of a long body or result is shown.
 const PREVIEW_BYTES: usize = 1_000;
@@ -43,19 +43,13 @@ fn time(ms: u64) -> String {
     time.map(|time| time.to_string()).unwrap_or_default()
 }
 
-fn length(ms: u64) -> String {
-    match Duration::from_millis(ms).as_secs() {
-        0 => format!("{ms} ms"),
-        1..60 => format!("{:.1} s", ms as f64 / 1_000.0),
-        s @ 60..3_600 => format!("{} min {} s", s / 60, s % 60),
-        s => format!("{} h {} min", s / 3_600, s / 60 % 60),
-    }
-}
-
 fn facts(task: &Task) -> Vec<[String; 2]> {
     let state = match (task.state.as_str(), task.left_ms, &task.holder) {
         ("waiting", ..) if task.waits_for.as_deref() == Some("subtasks") => {
             "waiting for subtasks".into()
+        }
+        ("waiting", ..) if task.waits_for.as_deref() == Some("signal") => {
+            "waiting for a signal".into()
         }
         ("waiting", ..) if task.key_holder.is_some() => {
             format!("waiting for {}, which has its key", task.key_holder.as_deref().unwrap_or(""))
@@ -128,9 +122,9 @@ fn attempts(history: &[PastAttempt]) -> String {
     aligned(&[titles].into_iter().chain(history.iter().map(row)).collect::<Vec<_>>())
 }
 
-/// The descendants of a task, each indented below its parent.
+/// The descendants of a task with their steps and waits, each indented below its parent.
 fn tree(tasks: &[TreeTask]) -> String {
-    let mut rows = vec![["queue and task", "state", "its subtasks"].map(String::from)];
+    let mut rows = vec![["queue and task", "state", "its subtasks and steps"].map(String::from)];
     let mut subtasks = 0;
     for task in tasks {
         let counts = [
@@ -146,14 +140,24 @@ fn tree(tasks: &[TreeTask]) -> String {
             }
         }
 
-        let name = format!("{}{} {}", "  ".repeat(task.level.into()), task.queue, task.id);
-        rows.push([escaped(&name), escaped(task_state(&task.state)), parts.join(", ")]);
+        let (name, state) = match &task.step {
+            Some(step) => (
+                format!("{}: {}", step.kind, step.name),
+                steps::state(&task.state, step.timed_out, step.left_ms),
+            ),
+            None => (format!("{} {}", task.queue, task.id), task_state(&task.state).into()),
+        };
+        let name = "  ".repeat(task.level.into()) + &name;
+        rows.push([escaped(&name), escaped(&state), parts.join(", ")]);
     }
 
     let mut text = aligned(&rows);
     let left_out = subtasks.saturating_sub(tasks.len() as u64 - 1);
     if left_out > 0 {
-        text += &format!("and {left_out} more; `knhk-mesh task list QUEUE` has all of a queue\n");
+        text += &format!(
+            "and {left_out} more; `knhk-mesh task list QUEUE` has all of a queue, and -o json all \
+             steps\n"
+        );
     }
     text
 }
@@ -169,9 +173,15 @@ pub(super) async fn task(OneTask { queue, id, at }: OneTask, json: bool) -> Resu
         None if json => load_whole(&link, &mut task).await,
         None => Ok(()),
     };
+    let listed = own_steps(&link, &queue, &task).await;
+    let steps = listed.as_deref().unwrap_or_default();
     if json {
-        stdout::print_line(&escaped_json(&view::to_json(&task, git.as_ref()).to_string()))?;
-        return loaded;
+        let mut shown = view::to_json(&task, git.as_ref());
+        if !steps.is_empty() {
+            shown["steps"] = json!(steps);
+        }
+        stdout::print_line(&escaped_json(&shown.to_string()))?;
+        return loaded.and(listed.map(drop));
     }
 
     let has_work = git.is_some() && has_unfinished_work(&task);
@@ -199,12 +209,24 @@ pub(super) async fn task(OneTask { queue, id, at }: OneTask, json: bool) -> Resu
     if !task.tree.is_empty() {
         text += &format!("\n{}", tree(&task.tree));
     }
-    for asked in &task.subtask_questions {
-        let lines = question_lines(&asked.queue, &asked.id, asked.fence, &asked.question, false);
-        text += &format!("\n{lines}");
+    text += &steps::open_waits(&queue, &id, steps);
+    for asked in task.subtask_questions.iter().filter(|it| it.queue != queue || it.id != id) {
+        text += &format!("\n{}", questions::lines(asked, false));
     }
     stdout::print(&text)?;
-    loaded
+    loaded.and(listed.map(drop))
+}
+
+/// The tree shows only some children, so this reads all steps and waits of the task itself.
+async fn own_steps(link: &Link, queue: &str, task: &Task) -> Result<Vec<Step>, Failure> {
+    if task.tree.is_empty() {
+        return Ok(Vec::new());
+    }
+    match steps::list(link, queue, &task.id).await {
+        // A mesh that cannot store steps yet has none.
+        Err(why) if why.is(Code::Conflict) => Ok(Vec::new()),
+        listed => listed,
+    }
 }
 
 async fn load_whole(link: &Link, task: &mut Task) -> Result<(), Failure> {

@@ -50,13 +50,15 @@ fn state(task: &Task) -> String {
     }
     match task.waits_for.as_deref() {
         Some(what @ ("input" | "throttle" | "subtasks")) => format!("waiting for {what}"),
+        Some("signal") => "waiting for a signal".into(),
         _ => task_state(&task.state).into(),
     }
 }
 
 fn row(task: &Task) -> [String; 7] {
-    let question =
-        task.question.as_ref().map(|text| escaped(&format!("asks: {}", text.trim_end())));
+    let of_wait = task.subtask_questions.first().map(|asked| &asked.question);
+    let question = task.question.as_ref().or(of_wait);
+    let question = question.map(|text| escaped(&format!("asks: {}", text.trim_end())));
     let error = task.error.as_deref().map(|error| escaped(error.trim_end()));
     let result = payload(task.result.as_ref(), task.result_file.as_deref());
     [

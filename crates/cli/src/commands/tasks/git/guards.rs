@@ -61,7 +61,11 @@ pub(super) fn note_fetched(task: &Task) -> Result<(), Failure> {
 
 /// Fails if clearing the queue could lose a branch. Otherwise returns the markers that it outdates.
 pub(crate) async fn check_clear(link: &Link, queue: &str) -> Result<Vec<PathBuf>, Failure> {
-    let tasks = git_tasks(link, queue).await?;
+    check_forgetting(queue, &git_tasks(link, queue).await?)
+}
+
+/// Does the same for these git tasks of the queue.
+pub(crate) fn check_forgetting(queue: &str, tasks: &[Task]) -> Result<Vec<PathBuf>, Failure> {
     // Scripts rely on clearing a queue after they have fetched its results.
     let is_asked = std::io::stdin().is_terminal();
     let has_failed = |task: &Task| ["failed", "cancelled"].contains(&&*task.state);
