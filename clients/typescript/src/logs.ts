@@ -202,7 +202,7 @@ export class Follower extends Reader<LogChunk> {
         this.#cursor = options.after ?? undefined;
     }
 
-    async start(signal = this.#closing.signal): Promise<void> {
+    async start(signal: AbortSignal = this.#closing.signal): Promise<void> {
         const query = { after: this.#cursor, tree: this.#tree };
         const open = (): Promise<Call> => {
             // A call that has failed to open must not reach the events of the next one.

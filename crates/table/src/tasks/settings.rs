@@ -93,7 +93,6 @@ impl Queue {
             removals: _,
             recent_questions: _,
             // These follow from the tasks.
-            files: _,
             by_id: _,
             by_batch: _,
             by_state: _,
