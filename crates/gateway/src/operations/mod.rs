@@ -41,6 +41,7 @@ pub mod results;
 pub mod status;
 pub mod steps;
 mod streams;
+pub mod subtask_calls;
 mod subtasks;
 pub mod tasks;
 pub mod throttles;
@@ -96,6 +97,7 @@ table! {
     streams: FollowLogs;
     results: ListResults, WaitInOrder, WithdrawTasks, CancelTasks;
     waits: WaitForQueue, WaitForTask, WaitForLog;
+    subtask_calls: CallSubtasks;
     subtasks: GetEarlierStarts, WaitForQuestions;
     budget: GetBudget, SetBudget;
     workers: ListWorkers;

@@ -225,7 +225,7 @@ pub struct NewTask {
 
 impl NewTask {
     /// The task of the library, which has the defaults of the fields that are left out.
-    fn into_task(self) -> Result<tasks::NewTask, Error> {
+    pub(super) fn into_task(self) -> Result<tasks::NewTask, Error> {
         let body = payload(self.body, self.body_file)?.with_type(self.body_type.as_deref());
         let mut task = tasks::NewTask::new(body);
         task.id = self.id;
@@ -259,7 +259,9 @@ pub struct NewTasks {
 }
 
 /// Accepts only objects. serde would also accept an array for a struct.
-fn from_objects<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Vec<NewTask>, D::Error> {
+pub(super) fn from_objects<'de, D: serde::Deserializer<'de>>(
+    from: D,
+) -> Result<Vec<NewTask>, D::Error> {
     let objects = Vec::<serde_json::Map<String, serde_json::Value>>::deserialize(from)?;
     let tasks = objects.into_iter().map(|object| serde_json::from_value(object.into()));
     tasks.collect::<Result<_, _>>().map_err(serde::de::Error::custom)

@@ -20,6 +20,7 @@ use super::conversations::{key_schema, keys_of};
 use super::file_access::require_file;
 use super::inline::{Wanted, describe_inline};
 use super::progress::Reply;
+use super::subtask_calls::{replay_key, unless_stale};
 pub use super::subtasks::{
     EarlierStarts, ParentAttempt, SubtaskQuestion, SubtaskQuestions, TreeTask,
 };
@@ -761,7 +762,12 @@ async fn act_on_task(ActOnTask { task, act }: ActOnTask, call: Call) -> Result<(
             TaskAction::RetryLater(fence, retry)
         }
     };
-    let outcome = call.node.queue(queue).act(id, action).await;
+    let (queue, replay) = (call.node.queue(queue), replay_key(&call, &task, fence));
+    let action = Box::pin(unless_stale(&call, &replay, &queue, action)).await;
+    let outcome = queue.act(id, action).await;
+    if outcome.is_ok() && !is_renewal {
+        call.served.replays.forget(&replay);
+    }
 
     // A request that was refused may have been that of another agent.
     match &outcome {

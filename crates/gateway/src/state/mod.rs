@@ -5,6 +5,7 @@ pub(crate) mod kept;
 mod nodes;
 mod page_tokens;
 mod processes;
+pub(crate) mod replays;
 mod seen;
 mod token_rights;
 mod tokens;
@@ -54,6 +55,7 @@ pub struct Served {
     pub(crate) picture: Arc<Mutex<Option<(Picture, Instant)>>>,
     pub(crate) refusals: Arc<RefusalLog>,
     pub(crate) kept: Arc<kept::KeptAttempts>,
+    pub(crate) replays: Arc<replays::Replays>,
 }
 
 /// A semaphore that fails with `busy` instead of waiting.
@@ -110,6 +112,7 @@ impl Served {
             picture: Arc::default(),
             refusals: Arc::default(),
             kept: Arc::default(),
+            replays: Arc::default(),
         };
         served.report_tokens();
         served

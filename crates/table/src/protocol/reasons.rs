@@ -71,7 +71,7 @@ pub(crate) fn with_open_waits(reason: &str, count: u64) -> String {
 
 fn number_after(text: &str, words: &str) -> Option<u64> {
     let (_, rest) = text.split_once(words)?;
-    rest.split([' ', ',']).next()?.parse().ok()
+    rest.split([' ', ',', ';']).next()?.parse().ok()
 }
 
 fn decode_call(text: &str) -> Option<u32> {
