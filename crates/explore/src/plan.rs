@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use knhk_mesh::{OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION};
 
-use crate::random::{below, chance, one_of, percentile, set_seed};
+use crate::random::{FOR_STEPS, below, chance, one_of, percentile, set_seed};
 
 /// The mesh of a run.
 #[derive(Clone, Debug)]
@@ -84,6 +84,10 @@ pub(crate) enum Work {
     Handovers,
     /// Writes with a precondition.
     Conditions,
+    /// Conversations whose turns have steps and waits.
+    Steps,
+    /// Calls about steps, signals and keys whose answers are known beforehand.
+    StepCalls,
 }
 
 /// A fault or an act of the operator after which nothing may be lost.
@@ -223,6 +227,10 @@ pub enum Focus {
     Handovers,
     /// Writes with a precondition
     Conditions,
+    /// Conversations whose turns have steps and waits
+    Steps,
+    /// Calls about steps, signals and keys whose answers are known
+    StepCalls,
 }
 
 impl Focus {
@@ -262,6 +270,8 @@ impl Focus {
             Focus::Keys => work.contains(&Work::Keys),
             Focus::Handovers => work.contains(&Work::Handovers),
             Focus::Conditions => work.contains(&Work::Conditions),
+            Focus::Steps => work.contains(&Work::Steps),
+            Focus::StepCalls => work.contains(&Work::StepCalls),
             Focus::Swarm => work.contains(&Work::Swarm),
             Focus::Expiry => layout.retention.is_some(),
             Focus::Upgrade => layout.protocol < PROTOCOL_VERSION,
@@ -391,6 +401,8 @@ impl Plan {
             Kind::Replacement => plan.add_replacement(),
         }
 
+        plan.add_steps();
+
         // The holders of files need slots too, which nothing reserves.
         if plan.work.contains(&Files) {
             plan.layout.slots_per_pool = u32::MAX;
@@ -437,6 +449,25 @@ impl Plan {
         // Only a node that is behind can be overtaken.
         if chance(0.7) {
             self.faults.push(one_of(&[Fault::Partition, Fault::NarrowLine, Fault::Loss]));
+        }
+    }
+
+    /// Adds the work with steps, which need protocol version 8.
+    fn add_steps(&mut self) {
+        let share_of_calls = match self.kind {
+            _ if self.layout.protocol < PROTOCOL_VERSION => return,
+            Kind::Faults | Kind::Region => 0.5,
+            Kind::Disasters => 0.25,
+            _ => return,
+        };
+        if FOR_STEPS.chance(share_of_calls) {
+            self.add_work(Work::StepCalls);
+        }
+
+        // A disaster may make a turn run twice, and all turns have to be kept until the end.
+        let keeps_turns = self.kind != Kind::Disasters && self.layout.retention.is_none();
+        if keeps_turns && FOR_STEPS.chance(0.5) {
+            self.add_work(Work::Steps);
         }
     }
 

@@ -10,6 +10,27 @@ use parking_lot::Mutex;
 static RNG: Mutex<Rng> = Mutex::new(Rng::new(0));
 static SEED: AtomicU64 = AtomicU64::new(0);
 
+/// The choices of the work with steps. They leave the plan that a seed draws otherwise as it is.
+pub(crate) static FOR_STEPS: Choices = Choices(Mutex::new(Rng::new(0)));
+
+/// A stream of random numbers beside the main one.
+pub(crate) struct Choices(Mutex<Rng>);
+
+impl Choices {
+    pub(crate) fn chance(&self, share: f64) -> bool {
+        self.0.lock().chance(share)
+    }
+
+    pub(crate) fn below(&self, bound: usize) -> usize {
+        self.0.lock().below(bound as u32) as usize
+    }
+
+    /// Whole milliseconds, from 1 to `most`.
+    pub(crate) fn up_to_ms(&self, most: usize) -> Duration {
+        Duration::from_millis(1 + self.below(most) as u64)
+    }
+}
+
 /// A number below 100. Any 100 seeds in a row have each of them once.
 pub(crate) fn percentile() -> u64 {
     SEED.load(Relaxed) % 100 * 37 % 100
@@ -18,6 +39,7 @@ pub(crate) fn percentile() -> u64 {
 pub(crate) fn set_seed(seed: u64) {
     SEED.store(seed, Relaxed);
     *RNG.lock() = Rng::new(seed);
+    *FOR_STEPS.0.lock() = Rng::new(!seed);
 }
 
 pub(crate) fn chance(share: f64) -> bool {

@@ -112,6 +112,15 @@ rules! {
     KEYS_ARE_HELD: "docs/reference/tasks.md",
         "A task holds its key from its first start until it ends";
     KEYS_GO_IN_ORDER: "docs/reference/tasks.md", "Then the oldest task with that key goes next";
+    KEYS_AWAIT_STOPS: "docs/internals/explore.md",
+        "No task begins while a cancelled or forgotten attempt of its key may still run";
+    LAST_RESULT_IS_NEWEST: "docs/internals/explore.md",
+        "Each start of a task gets the result of the newest done task of its key";
+    STEPS_STAY: "docs/internals/explore.md", "A stored step never runs again, and never changes";
+    SIGNALS_COUNT: "docs/internals/explore.md", "An accepted signal is what its task gets";
+    LATE_SIGNALS_FAIL: "docs/internals/explore.md",
+        "A signal after the timeout, or after the end of its task, is refused";
+    WAITS_END: "docs/internals/explore.md", "A wait that ends makes its task ready";
     EXPIRIES_ARE_SEEN: "docs/reference/values.md", "reports each expiry within a second";
     NAMES_FOLLOW_AGENTS: "docs/reference/agents.md", "A name resolves to a running agent";
     TOTALS_ARE_EXACT: "docs/reference/agents.md", "Only agents that are attached and awake count";

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use knhk_mesh::Mesh;
 use tokio::sync::RwLock;
@@ -31,7 +32,12 @@ impl Agent {
     /// Waits so long that all nodes together act about every `interval_ms`. Returns whether new
     /// work is still wanted.
     pub(super) async fn pause(&self, interval_ms: usize) -> bool {
-        sleep(up_to_ms(2 * interval_ms * self.plan.layout.nodes)).await;
+        self.pause_for(up_to_ms(2 * interval_ms * self.plan.layout.nodes)).await
+    }
+
+    /// Like [`Agent::pause`], with a time that the caller has drawn.
+    pub(super) async fn pause_for(&self, time: Duration) -> bool {
+        sleep(time).await;
         drop(self.gate.read().await);
         !self.is_winding_down.load(Relaxed)
     }

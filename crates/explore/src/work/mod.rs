@@ -11,6 +11,9 @@ mod health;
 mod keys;
 mod messages;
 mod rights;
+mod sequences;
+mod step_calls;
+mod steps;
 mod subtasks;
 mod swarm;
 mod task_calls;
@@ -111,6 +114,8 @@ impl Workload {
                 Work::Keys => boxed(keys::run(agent)),
                 Work::Handovers => boxed(handovers::run(agent)),
                 Work::Conditions => boxed(conditions::run(agent)),
+                Work::Steps => boxed(steps::run(agent)),
+                Work::StepCalls => boxed(step_calls::run(agent)),
             });
         }
         tokio::spawn(boxed(health::run(agent)));
@@ -213,6 +218,10 @@ impl Workload {
                     self.at_one(rules::WORK_GOES_ON, |it| boxed(task_calls::check(it))).await;
                 }
                 Work::Tasks => self.check_tasks().await,
+                Work::Steps => self.at_one(rules::WAITS_END, |it| boxed(steps::check(it))).await,
+                Work::StepCalls => {
+                    self.at_one(rules::WORK_GOES_ON, |it| boxed(step_calls::check(it))).await;
+                }
             }
         }
         self.at_each(rules::NODES_RESTART, |it| boxed(health::check_no_problem(it))).await;

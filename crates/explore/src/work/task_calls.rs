@@ -1,19 +1,18 @@
 //! Short sequences of calls about tasks, whose answers the manual fixes. Many have to be refused.
-//! Each sequence has a queue of its own, and ends at the first call without an answer.
 
-use std::fmt::Debug;
 use std::time::Duration;
 
 use knhk_mesh::tasks::TaskAction::{Cancel, Fail, Finish, NeedsInput, Release, Renew, Retry};
-use knhk_mesh::tasks::{
-    NewTask, Next, Queue, Rate, TakeOptions, TaskError, TaskInfo, TaskState, Throttle,
-};
+use knhk_mesh::tasks::{NewTask, Queue, Rate, TaskError, TaskState, Throttle};
 use knhk_mesh_base::future::boxed;
 use knhk_mesh_machine::now;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use super::agent::Agent;
+use super::sequences::{
+    End, ID, LONG_LEASE, SECOND, add, expect, expect_no_task, expect_refusal, take, try_take,
+};
 use crate::losses::Ack;
 use crate::plan::Disaster;
 use crate::random::{below, chance, next_number, up_to_ms};
@@ -23,44 +22,8 @@ use crate::rules::{
 };
 use crate::timeline::note;
 
-const ID: &str = "task";
-const SECOND: Duration = Duration::from_secs(1);
-/// It outlasts a run.
-const LONG_LEASE: Duration = Duration::from_secs(1_500);
-
 /// The queues whose task was cancelled, retried or cleared last, each with the state that it left.
 static MANAGED: Mutex<Vec<(String, Option<TaskState>, Ack)>> = Mutex::new(Vec::new());
-
-/// Why a sequence ends early.
-enum End {
-    NoAnswer,
-    Wrong(String),
-}
-
-impl From<TaskError> for End {
-    fn from(error: TaskError) -> End {
-        match error {
-            TaskError::Leaders(_) => End::NoAnswer,
-            _ if error.is_transient() => End::NoAnswer,
-            _ => End::Wrong(format!("a call fails with {error:?}")),
-        }
-    }
-}
-
-fn expect<T: PartialEq + Debug + Copy>(what: &str, found: T, wanted: T) -> Result<(), End> {
-    if found != wanted {
-        return Err(End::Wrong(format!("{what} is {found:?}, and not {wanted:?}")));
-    }
-    Ok(())
-}
-
-fn expect_refusal(what: &str, result: Result<(), TaskError>) -> Result<(), End> {
-    match result {
-        Ok(()) => Err(End::Wrong(format!("{what} is accepted"))),
-        Err(TaskError::Lost | TaskError::State(_) | TaskError::NoQuestion) => Ok(()),
-        Err(error) => Err(error.into()),
-    }
-}
 
 pub(super) async fn run(agent: Agent) {
     while agent.pause(700).await {
@@ -95,35 +58,6 @@ async fn run_sequence(agent: Agent) {
     if !may_have_expired && !agent.losses.may_have_diverged_since(began) {
         rule.broken(format!("in {}, {why}", queue.name()));
     }
-}
-
-async fn add(queue: &Queue, ids: &[&str]) -> Result<(), End> {
-    queue.add_all(ids.iter().map(|id| NewTask::new("body").id(*id)).collect()).await?;
-    Ok(())
-}
-
-async fn try_take(queue: &Queue, ttl: Duration) -> Result<Option<TaskInfo>, End> {
-    let mut options = TakeOptions::new(next_number(), 1);
-    options.ttl = ttl;
-    options.wait = Duration::ZERO;
-    match queue.take_with(options).await? {
-        Next::Task(task) => Ok(Some(*task)),
-        _ => Ok(None),
-    }
-}
-
-async fn take(queue: &Queue, ttl: Duration) -> Result<TaskInfo, End> {
-    match try_take(queue, ttl).await? {
-        Some(task) => Ok(task),
-        // A grant that arrives late is not handed out.
-        None if ttl < LONG_LEASE => Err(End::NoAnswer),
-        None => Err(End::Wrong("a task that is ready is not handed out".into())),
-    }
-}
-
-async fn expect_no_task(queue: &Queue) -> Result<(), End> {
-    let next = try_take(queue, LONG_LEASE).await?;
-    expect("the next task", next.as_ref().map(|task| &task.id), None)
 }
 
 async fn expect_result(queue: &Queue, result: &'static str) -> Result<(), End> {
