@@ -5,6 +5,7 @@ one stream of finished tasks for each queue.
 """
 
 import asyncio
+import shlex
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -14,7 +15,7 @@ from itertools import islice
 from weakref import WeakKeyDictionary
 
 from ._client import LONG_POLL, Client, Json, escape, insist, logger, outlast
-from ._errors import MeshError
+from ._errors import MeshError, printable
 from ._queues import OPEN_STATES, result_page
 
 # How many waits have a long poll of their own, which carries no results of other programs.
@@ -34,12 +35,17 @@ def _vanished(queue: str, id: str) -> MeshError:
     return MeshError("not_found", message, help)
 
 
-def reply_command(queue: str, id: str, fence: int) -> str:
-    return f"`knhk-mesh task reply {queue} {id} TEXT --fence {fence}`"
+def answer_command(question: Json) -> str:
+    """`question` has the `queue` and `id` of a task, and its `fence` or the `signal` of a wait."""
+    task = f"{question['queue']} {question['id']}"
+    if name := question.get("signal"):
+        return f"`knhk-mesh task signal {task} {printable(shlex.quote(name))} TEXT`"
+    return f"`knhk-mesh task reply {task} TEXT --fence {question['fence']}`"
 
 
-def warn_of_question(queue: str, id: str, question: str, fence: int) -> None:
-    logger.warning("%s asks %r; answer with %s", id, question, reply_command(queue, id, fence))
+def warn_of_question(question: Json) -> None:
+    what = (question["id"], question["question"], answer_command(question))
+    logger.warning("%s asks %r; answer with %s", *what)
 
 
 async def next_finished(client: Client, queue: str, ids: Sequence[str]) -> list[Json]:
@@ -58,7 +64,7 @@ async def next_finished(client: Client, queue: str, ids: Sequence[str]) -> list[
             return tasks
         if "question" in first and first["fence"] != fence:
             fence = first["fence"]
-            warn_of_question(queue, ids[0], first["question"], fence)
+            warn_of_question(first | {"queue": queue})
 
 
 async def read(client: Client, queue: str, id: str) -> Json:

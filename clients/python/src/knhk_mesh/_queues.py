@@ -191,7 +191,7 @@ async def differing(client: Client, queue: str, part: list[Fields]) -> list[str]
 
 async def withdraw(client: Client, queue: str, ids: list[str], *, forget: bool) -> None:
     """Leaves the tasks of others alone, also if the caller may manage the queue."""
-    body = {"ids": ids, "forget": forget, "only_own": True}
+    body = {"ids": ids, "forget": True, "only_own": True} if forget else {"ids": ids}
     await insist(client, "POST", f"withdrawals/{escape(queue)}", body)
 
 

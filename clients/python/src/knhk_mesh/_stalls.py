@@ -1,7 +1,6 @@
 """Tells a program that waits for tasks why nothing happens, and ends its wait at a timeout."""
 
 import asyncio
-import shlex
 import time
 from collections.abc import Awaitable, Iterator
 from contextlib import contextmanager, suppress
@@ -9,7 +8,7 @@ from contextvars import ContextVar
 from typing import TypeVar
 
 from ._client import Client, escape, logger
-from ._completions import reply_command
+from ._completions import answer_command
 from ._errors import MeshError, WaitTimeout
 from ._time import Duration, seconds
 
@@ -49,12 +48,9 @@ async def _question_below(client: Client, queue: str, id: str | None) -> str | N
         return None
 
     first, others = questions[0], len(questions) - 1
-    command = reply_command(first["queue"], first["id"], first["fence"])
-    if name := first.get("signal"):
-        command = f"`knhk-mesh task signal {first['queue']} {first['id']} {shlex.quote(name)}`"
     is_own = (first["queue"], first["id"]) == (queue, first["ancestor"])
     who = first["ancestor"] if is_own else f"a subtask of {first['ancestor']}"
-    text = f"{who} in {queue} asks {first['question']!r}: use {command}"
+    text = f"{who} in {queue} asks {first['question']!r}: use {answer_command(first)}"
     return f"{text}; {others} more subtasks need a reply" if others else text
 
 

@@ -171,7 +171,7 @@ class Worker:
             await asyncio.gather(*tasks, return_exceptions=True)
 
         for it in self._questions:
-            warn_of_question(it["queue"], it["id"], it["question"], it["fence"])
+            warn_of_question(it)
         return self.finished
 
     def _check_retiring(self) -> None:
