@@ -67,7 +67,8 @@ impl HeadBuilder {
     pub(crate) fn link_after_key(&self, key: &str, number: u64) {
         let Some(mut parts) = self.parts() else { return };
         let key = form_urlencoded::byte_serialize(key.as_bytes()).collect::<String>();
-        let link = format!("<{}{number}&after_key={key}>; rel=\"next\"", parts.next);
+        let start = parts.next.trim_end_matches("after=");
+        let link = format!("<{start}after_key={key}&after={number}>; rel=\"next\"");
         parts.head.headers.push(("link", link));
     }
 

@@ -119,6 +119,8 @@ impl Queue {
             without_id: _,
             relatives: _,
             keys: _,
+            by_key: _,
+            conversations: _,
         } = self;
         (*forgotten, hold.as_ref())
     }
