@@ -135,11 +135,14 @@ def test_all_that_the_last_release_delivered_equal_still_arrives():
             assert outcome(sender, receiver, kind, value) == "equal", (kind, value)
 
 
-def subtask_ids(client, item):
-    options = client._subtask_ids.Options(client.NewTask(""), 1, None, None, False, False)
-    preparer = client._subtask_ids.Preparer(b"parent", options)
-    preparer.add(item)
-    return preparer.entries[0].id, preparer.former_ids
+def forms_of(body):
+    """The forms of a body under which a node looks for the subtask of an earlier release."""
+    forms = [(body.raw, body.media_type)]
+    if body.media_type == "application/json":
+        forms.append((body.raw.rstrip(), body.media_type))
+        if body.raw.startswith(b'"'):
+            forms.append((json.loads(body.raw).encode(), "text/plain"))
+    return forms
 
 
 def test_an_item_has_the_body_and_the_subtask_ids_of_the_last_release():
@@ -151,6 +154,8 @@ def test_an_item_has_the_body_and_the_subtask_ids_of_the_last_release():
             continue
 
         compared += 1
-        assert old._values.encode_body(value, has_id=True)[0] in (body.raw, *body.former)
-        assert subtask_ids(knhk_mesh, value) == subtask_ids(old, value), value
+        raw, media_type, _ = old._values.encode_body(value, has_id=True)
+        assert raw in (body.raw, *body.former)
+        hashed = old._subtask_ids._as_from_checkpoint(value, raw, media_type)
+        assert hashed in forms_of(body), value
     assert compared > COUNT / 2

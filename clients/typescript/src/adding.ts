@@ -80,14 +80,12 @@ export function abbreviate(ids: string[]): string {
     return ids.slice(0, 3).join(", ") + (ids.length > 3 ? ` and ${ids.length - 3} more` : "");
 }
 
-/** All fields but the body. */
-function optionFields(task: Prepared): object {
+/** All fields but the id and the body. */
+export function optionFields(task: Prepared): object {
     requireList("after", task.after);
     if (task.key !== undefined && typeof task.key !== "string")
         throw new TypeError("a key is a text: pass String(key)");
     return {
-        // With an id, a repetition adds nothing twice.
-        id: task.id ?? randomBytes(8).toString("hex"),
         after: task.after,
         attempts: task.attempts,
         limit_ms: ms(task.limit),
@@ -105,7 +103,10 @@ async function toFields(
     task: Prepared,
     signal?: AbortSignal,
 ): Promise<object> {
-    return { ...optionFields(task), ...(await store(client, queue, "body", task.body, signal)) };
+    const options = optionFields(task);
+    // With an id, a repetition adds nothing twice.
+    const id = task.id ?? randomBytes(8).toString("hex");
+    return { id, ...options, ...(await store(client, queue, "body", task.body, signal)) };
 }
 
 function post(

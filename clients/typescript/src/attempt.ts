@@ -66,7 +66,7 @@ export interface Attempt extends Claim {
      *
      * While they are unfinished, it throws `WaitingForSubtasks`, and this task holds no slot and
      * uses no attempt. **The handler then starts again**, and has to ask for the same items. Keep a
-     * model's plan in the checkpoint for that.
+     * model's plan in a step for that.
      */
     readonly subtasks: <R = unknown, I extends Input | bigint = Input>(
         queue: string,
@@ -245,7 +245,7 @@ export class AttemptLease extends Lease implements Attempt {
         this.#began = now();
         try {
             const result = await handler(this);
-            if (this.#start) this.ending = await this.#settle(this.#start, false);
+            if (this.#start) this.ending = await this.#start.settle(false, this.signal);
             if (this.ending) {
                 const call = this.ending instanceof WaitingForSignal ? "waitFor" : "subtasks";
                 const thrown = call === "waitFor" ? "WaitingForSignal" : "WaitingForSubtasks";
@@ -256,24 +256,17 @@ export class AttemptLease extends Lease implements Attempt {
             }
             return result;
         } catch (thrown) {
-            if (this.#start) this.ending = await this.#settle(this.#start, true);
+            if (this.#start) this.ending = await this.#start.settle(true, this.signal);
             if (this.ending) return;
 
             const members = membersOf(thrown).map((it) => this.#subtasks?.asFinal(it) ?? it);
             const error = chooseEnding(members);
             if (!error) throw thrown;
-            await this.#subtasks?.warnIfStale(error);
             if (error.checkpoint !== undefined) await this.saveCheckpoint(error.checkpoint);
             if (error instanceof GiveUp)
                 this.stderr.write(`${inspect(error.cause ?? error.message)}\n`);
             this.ending = error;
         }
-    }
-
-    async #settle(start: Start, hasThrown: boolean): Promise<Ending | undefined> {
-        const ending = await start.settle(hasThrown, this.signal);
-        if (ending instanceof WaitingForSubtasks) await this.#subtasks?.describeCalls(ending);
-        return ending;
     }
 
     #completion(result: unknown): Action {

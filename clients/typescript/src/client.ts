@@ -98,7 +98,7 @@ class Semaphore {
 }
 
 /** With `Prefer: inline`, the tasks of these routes come with their payloads of up to 32 KiB. */
-const TASK_PATHS = /^(?:attempts|lists|previous|results|signal-waits|steps|tasks|waits\/tasks)\b/;
+const TASK_PATHS = /^(?:attempts|lists|previous|results|signal-waits|steps|subtasks|tasks|waits\/tasks)\b/;
 
 /** The client of one node, for one agent and scope. */
 export class Client {

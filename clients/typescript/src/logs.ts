@@ -53,7 +53,7 @@ export interface FollowLogsOptions extends Abortable {
 }
 
 export function taskPath(
-    route: "tasks" | "logs" | "checkpoints" | "replies" | "starts",
+    route: "tasks" | "logs" | "checkpoints" | "replies" | "subtasks",
     queue: string,
     id: string,
 ): string {

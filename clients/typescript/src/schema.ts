@@ -1086,6 +1086,15 @@ export interface components {
             /** @description Its name, for `body_file` or `result_file`. */
             file: string;
         };
+        SubtaskAnswer: {
+            ending?: components["schemas"]["SubtaskEnding"] | null;
+            finished: components["schemas"]["Task"][];
+            repeat?: boolean;
+        };
+        SubtaskEnding: {
+            action: string;
+            error?: string | null;
+        };
         /** @description A subtask that waits for a reply. */
         SubtaskQuestion: {
             signal?: string | null;

@@ -41,7 +41,7 @@ from ._release import OLDER_NODE
 from ._session import Session
 from ._start import Start, cancel_function
 from ._steps import Steps
-from ._subtask_ids import Items, Options
+from ._subtask_items import Items, Options
 from ._subtasks import Subtasks
 from ._time import Duration
 from .models import Data, Reply, as_bytes
@@ -257,7 +257,7 @@ class Attempt(Claim):
         limit: Duration = 1800,
         priority: int = 0,
         weight: int | Callable[[Any], int] = 1,
-        stop_if_changed: bool = False,
+        stop_if_changed: bool = True,
         progress: bool = False,
         window: None = None,
         timeout: None = None,
@@ -266,12 +266,13 @@ class Attempt(Claim):
 
         While they are unfinished, it leaves the function, and this task holds no slot and uses no
         attempt. **The function then starts again**, and has to ask for the same items. Keep a
-        model's plan in the checkpoint for that. A call that repeats an earlier one runs again.
-        Otherwise an item that an earlier call had gives the same result, unless `batch` differs.
-        So a loop passes its round as `batch`.
+        model's plan in a step for that.
 
-        If a start has other items in place of finished ones, as after a deploy, it warns. With
-        `stop_if_changed`, the task fails before they are added, and retrying it lets it go on.
+        Equal items are numbered across the whole start, so each runs. Where a checkpoint or a
+        branch makes that number uncertain, the task fails: pass the round as `batch` then.
+
+        If a start has other items in place of finished ones, as after a deploy, the task fails
+        before they are added, and retrying it lets it go on. `stop_if_changed=False` adds them.
 
         The other options are those of `Mesh.map`. Nobody waits here, so `progress` shows nothing,
         and `window` and `timeout` are refused.
@@ -703,8 +704,6 @@ class Attempt(Claim):
             self._awaited or self._ending_raised or self._ending_instead_of_result()
         )
         if ending := self._ending_raised:
-            if self._subtasks:
-                await self._subtasks.warn_if_stale(client, ending)
             if ending.checkpoint is not None:
                 await self._save(client, _values.encode_checkpoint(ending.checkpoint))
             if isinstance(ending, Misfit):

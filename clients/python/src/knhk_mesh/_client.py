@@ -48,7 +48,16 @@ STARTING = {"partitioned", "no_leaders"}
 # The errors after which a request that was sent may still take effect.
 UNCERTAIN = {"timeout", "no_majority", *STOPPING}
 # With `Prefer: inline`, the tasks of these routes come with their payloads of up to 32 KiB.
-TASK_PATHS = ("attempts/", "lists/", "previous/", "results/", "signal-waits/", "steps/", "tasks")
+TASK_PATHS = (
+    "attempts/",
+    "lists/",
+    "previous/",
+    "results/",
+    "signal-waits/",
+    "steps/",
+    "subtasks/",
+    "tasks",
+)
 PLAIN_NAME = re.compile("[A-Za-z0-9_/-]*")
 ETAG = re.compile(b'^etag: "(.*)"$', re.MULTILINE)
 ENCODER = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"))

@@ -1,7 +1,5 @@
 """The exceptions with which a worker says why an attempt has no result."""
 
-from collections.abc import Callable
-
 from ._client import ms
 from ._time import Duration
 
@@ -83,13 +81,13 @@ class NeedsInput(Ending):
 class AwaitSubtasks(Ending):
     """Frees the worker, and lets the task wait until its subtasks have ended."""
 
-    def __init__(self, wait_fields: Callable[[], dict[str, object]]) -> None:
-        """Other calls may still change what `wait_fields` returns."""
+    def __init__(self, fields: dict[str, object]) -> None:
+        """The node has chosen the `fields`."""
         super().__init__()
-        self._wait_fields = wait_fields
+        self._fields = fields
 
     def fields(self) -> dict[str, object]:
-        return {"action": "await_subtasks", **self._wait_fields()}
+        return dict(self._fields)
 
 
 class AwaitSignals(Ending):

@@ -77,7 +77,7 @@ def _options(attempts: int, limit: Duration, priority: int, delay: Duration) -> 
     return fields
 
 
-def _fields(task: NewTask, random_id: str) -> Fields:
+def option_fields(task: NewTask, random_id: str | None) -> Fields:
     """All but the body."""
     if isinstance(task.after, str):
         raise TypeError(f"after must be a list, such as [{task.after!r}]")
@@ -114,7 +114,7 @@ async def all_fields(client: Client, queue: str, tasks: Sequence[NewTask]) -> li
     long: list[tuple[Fields, Data]] = []
     random_ids = secrets.token_bytes(8 * len(tasks)).hex(" ", 8).split()
     for task, random_id in zip(tasks, random_ids, strict=True):
-        fields, body = _fields(task, random_id), task.body
+        fields, body = option_fields(task, random_id), task.body
         is_long = isinstance(body, str) and len(body) > _payloads.MAX_INLINE
         if is_long or len(raw := plain_bytes(body)) > _payloads.MAX_INLINE:
             long.append((fields, body))
@@ -203,7 +203,7 @@ async def add_one(client: Client, queue: str, task: NewTask) -> str:
 
 
 async def _add_one(client: Client, queue: str, task: NewTask) -> str:
-    fields = _fields(task, os.urandom(8).hex())
+    fields = option_fields(task, os.urandom(8).hex())
     fields |= await _payloads.store(client, queue, "body", plain_bytes(task.body))
     return await add_fields(client, queue, fields)
 
@@ -245,7 +245,7 @@ def _upload_chunks(tasks: list[NewTask]) -> list[list[NewTask]]:
     # A wrong argument in a later chunk has to fail before the first one is added.
     for chunk in chunks[1:]:
         for task in chunk:
-            _fields(task, "")
+            option_fields(task, "")
             if not isinstance(task.body, str | bytes):
                 plain_bytes(task.body)
     return chunks
