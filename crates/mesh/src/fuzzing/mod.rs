@@ -23,6 +23,7 @@ mod result_vectors;
 #[cfg(test)]
 mod settings_vectors;
 #[cfg(test)]
+mod step_vectors;
 mod subtask_vectors;
 #[cfg(test)]
 mod table_position_vectors;

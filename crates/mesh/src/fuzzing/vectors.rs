@@ -392,6 +392,7 @@ fn samples() -> BTreeSet<String> {
         .chain(super::key_vectors::all())
         .chain(super::kept_vectors::all())
         .chain(super::output_vectors::all())
+        .chain(super::step_vectors::all())
         .chain(super::clear_vectors::all())
         .chain(super::table_position_vectors::all())
         .chain(super::position_vectors::all())

@@ -18,6 +18,7 @@ mod regions;
 mod repairs;
 mod rollback;
 mod slow;
+mod steps;
 mod streams;
 mod tasks;
 mod throttles;

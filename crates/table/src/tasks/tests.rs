@@ -17,6 +17,7 @@ mod paging;
 mod positions;
 mod progress;
 mod results;
+mod steps;
 mod subtasks;
 mod throttle;
 

@@ -1,0 +1,410 @@
+//! Steps, waits and signals. Each request goes on from a snapshot, which also checks the indexes.
+
+use super::*;
+use crate::protocol::changes::Exclusion;
+use crate::protocol::merge::{Merge, MergeTerms};
+use crate::protocol::options::PARENT;
+use crate::protocol::steps::{NewStep, SignalRefusal, Step, StepKind};
+use crate::protocol::subtasks::{Parent, SubtaskWait};
+use crate::protocol::tasks::TaskAction::{AwaitSignals, AwaitSubtasks, GiveUp};
+
+/// The nodes of the worker and of whoever sends signals.
+const WORKER: u8 = 1;
+const SENDER: u8 = 2;
+const TOO_LATE: Outcome = Outcome::Task(TaskOutcome::SignalRefused(SignalRefusal::TooLate));
+
+/// A table of version 8 whose task `root` is running.
+struct Run {
+    bench: Bench,
+    /// As its last attempt has got it.
+    root: Task,
+}
+
+fn take_root(bench: &mut Bench) -> Option<Task> {
+    let take = TaskOp::TakeAs(TakeRequest { ttl: TTL, ..TakeRequest::default() });
+    match bench.request_in(WORKER, "q", take) {
+        Outcome::Task(TaskOutcome::Taken(task)) => Some(*task),
+        _ => None,
+    }
+}
+
+impl Run {
+    fn new() -> Self {
+        let mut bench = Bench::of_version_6();
+        let commands =
+            vec![Command::WallClock { unix_ms: START_MS }, Command::Version8 { is_on: true }];
+        bench.apply(Duration::ZERO, commands);
+        bench.submit("root", &[], Duration::ZERO);
+
+        let root = take_root(&mut bench).unwrap();
+        Run { bench, root }
+    }
+
+    /// Takes the root, if it is ready.
+    fn start(&mut self) -> bool {
+        let Some(root) = take_root(&mut self.bench) else { return false };
+        self.root = root;
+        true
+    }
+
+    fn send(&mut self, node: u8, op: TaskOp) -> Outcome {
+        let outcome = self.bench.request_in(node, "q", op);
+        self.bench.reload();
+        outcome
+    }
+
+    fn pass(&mut self, time: Duration) {
+        self.bench.pass(time);
+        self.bench.reload();
+    }
+
+    fn act(&mut self, action: TaskAction) {
+        assert_eq!(self.send(WORKER, TaskOp::Act { id: "root".into(), action }), Outcome::Applied);
+    }
+
+    fn suspend(&mut self) {
+        self.act(AwaitSignals(self.root.fence));
+    }
+
+    fn parent(&self) -> Parent {
+        let (added_ms, fence) = (self.root.details.added_ms, self.root.fence);
+        Parent { queue: "q".into(), id: "root".into(), added_ms, fence, depth: 1 }
+    }
+
+    fn new_step(&self, name: &str, kind: StepKind, result: Option<&str>) -> Box<NewStep> {
+        let step = Step { name: name.into(), kind, parent_author: self.root.author() };
+        let question = if result.is_none() { "Really?" } else { "" };
+        Box::new(NewStep {
+            spec: step.spec(&self.parent(), question),
+            signature: Box::default(),
+            result: result.map(|result| (result.into(), Box::default())),
+            rejected_sender: None,
+        })
+    }
+
+    fn step(&mut self, name: &str, result: &str) -> Outcome {
+        self.send(WORKER, TaskOp::Step(self.new_step(name, StepKind::Step, Some(result))))
+    }
+
+    fn open(&mut self, name: &str, timeout: Option<Duration>) -> Task {
+        let new = self.new_step(name, StepKind::Wait { timeout }, None);
+        match self.send(WORKER, TaskOp::Step(new)) {
+            Outcome::Task(TaskOutcome::Step(wait)) => *wait,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn signal(&mut self, name: &str, value: &str) -> Outcome {
+        self.send(SENDER, TaskOp::Signal(self.new_step(name, StepKind::EarlySignal, Some(value))))
+    }
+
+    fn add_subtask(&mut self, id: &str) {
+        let mut subtask = spec(id, &[]);
+        subtask.options.set(PARENT, &self.parent());
+        let submit = TaskOp::Submit(vec![Submission::new(subtask, Schedule::default())]);
+        self.bench.request_in(WORKER, "sub", submit);
+    }
+
+    fn query(&self, query: &TaskQuery) -> TaskReply {
+        self.bench.0.task_query(&name(), query, Duration::ZERO)
+    }
+
+    fn steps(&self) -> Vec<Task> {
+        let mut all: Vec<Task> = Vec::new();
+        loop {
+            let after = all.last().map_or(0, |last| last.number);
+            let reply = self.query(&TaskQuery::Steps { id: "root".into(), after });
+            let TaskReply::Steps(Some((page, has_more))) = reply else { panic!("{reply:?}") };
+            all.extend(page);
+            if !has_more {
+                return all;
+            }
+        }
+    }
+
+    fn states(&self) -> Vec<TaskState> {
+        self.steps().iter().map(Task::state).collect()
+    }
+
+    fn questions(&self) -> Vec<String> {
+        let reply = self.query(&TaskQuery::SubtaskQuestions { id: None, after: None });
+        let TaskReply::SubtaskQuestions(page) = reply else { panic!("{reply:?}") };
+
+        let mut all = Vec::new();
+        for mut asked in page.questions {
+            asked.decode_signal();
+            let signal = asked.signal.unwrap();
+            all.push(format!("{} {} {signal}: {}", asked.queue, asked.id, asked.question));
+        }
+        all
+    }
+
+    fn set_version_8(&mut self, is_on: bool) {
+        self.bench.apply(Duration::ZERO, vec![Command::Version8 { is_on }]);
+        self.bench.reload();
+    }
+}
+
+#[test]
+fn the_first_result_of_a_step_stays_and_only_the_running_attempt_stores_one() {
+    let mut run = Run::new();
+    assert!(!run.root.has_steps());
+    assert_eq!(
+        [run.step("a", "first"), run.step("a", "first")],
+        [Outcome::Applied, Outcome::Applied]
+    );
+    let Outcome::Task(TaskOutcome::Step(earlier)) = run.step("a", "other") else { panic!() };
+    assert_eq!(earlier.result, Some("first".into()));
+
+    let of_another = TaskOp::Step(run.new_step("b", StepKind::Step, Some("r")));
+    assert_eq!(run.send(SENDER, of_another), Outcome::Lost);
+
+    // The lease has expired, but nobody else has the task.
+    run.pass(TTL);
+    assert_eq!(run.step("b", "r"), Outcome::Applied);
+    let stale = TaskOp::Step(run.new_step("c", StepKind::Step, Some("r")));
+    run.pass(TTL);
+    assert!(run.start() && run.root.has_steps());
+    assert_eq!(run.send(WORKER, stale), Outcome::Lost);
+
+    run.act(Cancel);
+    assert_eq!(run.step("c", "r"), Outcome::Lost);
+    assert_eq!(run.states(), [Done; 2]);
+}
+
+#[test]
+fn steps_and_waits_are_in_the_tree_and_in_no_list_of_queues() {
+    let mut run = Run::new();
+    run.step("plan", "r");
+    run.open("approval", Some(HOUR));
+
+    let queues = Vec::from_iter(run.bench.0.queues().map(|(name, counts)| (name, counts.total())));
+    assert_eq!(queues, [("q", 1)]);
+    assert!(matches!(run.query(&TaskQuery::Queues), TaskReply::Queues(later) if later.is_empty()));
+
+    let TaskReply::TreeWithSteps(rows) = run.query(&TaskQuery::Tree { id: "root".into() }) else {
+        panic!()
+    };
+    let [(_, None), (row, Some(wait)), (_, Some(step))] = &rows[..] else { panic!("{rows:?}") };
+    assert_eq!((&row.queue[..], &step.name[..], step.is_wait), ("q", "plan", false));
+    assert_eq!((wait.question.as_deref(), wait.left), (Some("Really?"), Some(HOUR)));
+    assert_eq!(run.questions(), ["q root approval: Really?"]);
+}
+
+#[test]
+fn many_steps_are_read_in_pages_and_leave_with_their_parent() {
+    let mut run = Run::new();
+    let count = FORGOTTEN_AT_ONCE + 5;
+    for number in 0..count {
+        let step = run.new_step(&number.to_string(), StepKind::Step, Some("r"));
+        run.bench.request_in(WORKER, "q", TaskOp::Step(step));
+    }
+    let names = run.steps().into_iter().map(|task| task.spec.step().unwrap().name);
+    assert!(names.eq((0..count).map(|number| number.to_string())));
+
+    run.act(Finish(run.root.fence, "r".into()));
+    run.send(WORKER, TaskOp::ClearEnded { only_own: true });
+    while run.bench.0.tasks.is_cascading() {
+        run.bench.pass(Duration::ZERO);
+    }
+    assert!(run.bench.0.tasks.queues.is_empty());
+}
+
+#[test]
+fn each_wait_that_ends_wakes_its_parent_once() {
+    let mut run = Run::new();
+    run.open("a", None);
+    run.open("b", Some(HOUR));
+    run.open("c", None);
+    run.suspend();
+    assert!(!run.start());
+
+    assert_eq!(run.signal("a", "yes"), Outcome::Applied);
+    assert!(run.start());
+    run.suspend();
+    run.pass(HOUR - TTL);
+    assert!(!run.start());
+
+    run.pass(TTL);
+    assert!(run.start() && run.root.attempts == 1);
+    assert!(run.open("b", Some(HOUR)).has_timed_out());
+    assert_eq!(run.states(), [Done, Done, Waiting]);
+}
+
+#[test]
+fn a_wait_that_ends_while_its_parent_runs_or_before_a_crash_is_not_missed() {
+    let mut run = Run::new();
+    run.open("a", None);
+    run.open("b", None);
+    run.signal("a", "yes");
+    run.suspend();
+    assert!(run.start());
+
+    // This attempt may have died before it has acted on the signal.
+    run.pass(TTL);
+    run.pass(TTL);
+    assert!(run.start());
+    run.suspend();
+    assert!(!run.start());
+}
+
+#[test]
+fn an_early_signal_is_kept_and_a_late_or_another_one_is_refused() {
+    let mut run = Run::new();
+    assert_eq!(run.signal("early", "yes"), Outcome::Applied);
+    assert_eq!(run.open("early", None).result, Some("yes".into()));
+    assert_eq!(run.signal("early", "yes"), Outcome::Applied);
+    let other = Outcome::Task(TaskOutcome::SignalRefused(SignalRefusal::OtherValue));
+    assert_eq!(run.signal("early", "no"), other);
+
+    run.open("sleep", Some(Duration::ZERO));
+    assert_eq!(run.signal("sleep", "yes"), TOO_LATE);
+
+    run.open("unused", None);
+    run.add_subtask("goes-on");
+    run.act(Finish(run.root.fence, "r".into()));
+    assert_eq!([run.signal("unused", "yes"), run.signal("new", "yes")], [TOO_LATE, TOO_LATE]);
+    assert_eq!(run.states(), [Done, Done, Cancelled]);
+    assert!(run.questions().is_empty());
+    assert_eq!(run.bench.0.tasks.counts(&Name { text: "sub".into(), ..name() }).ready, 1);
+}
+
+#[test]
+fn a_parent_of_waits_and_subtasks_wakes_for_either_and_never_counts_as_not_reading() {
+    let mut run = Run::new();
+    let await_both =
+        |run: &mut Run| run.act(AwaitSubtasks(run.root.fence, SubtaskWait::new(1, &[])));
+    run.add_subtask("slow");
+    for name in ["a", "b", "c", "never"] {
+        run.open(name, None);
+    }
+
+    for name in ["a", "b", "c"] {
+        await_both(&mut run);
+        assert!(!run.start());
+        run.signal(name, "yes");
+        assert!(run.start());
+    }
+
+    await_both(&mut run);
+    run.bench.finish_next("sub");
+    assert!(run.start());
+    run.suspend();
+    assert!(!run.start());
+}
+
+#[test]
+fn a_retry_finds_old_steps_and_reopens_waits_with_their_deadlines() {
+    let mut run = Run::new();
+    run.step("refund", "paid");
+    run.open("long", None);
+    run.suspend();
+    run.pass(2 * RETENTION);
+
+    run.signal("long", "yes");
+    assert!(run.start());
+    run.open("short", Some(TTL));
+    run.open("open", Some(HOUR));
+    run.act(GiveUp(run.root.fence, "no".into()));
+    run.pass(2 * TTL);
+    assert_eq!(run.states(), [Done, Done, Cancelled, Cancelled]);
+
+    run.act(Retry);
+    run.pass(Duration::ZERO);
+    assert_eq!(run.states(), [Done, Done, Done, Waiting]);
+    assert_eq!(run.steps()[3].status.timer(), Some(HOUR - 2 * TTL));
+    assert_eq!(run.questions(), ["q root open: Really?"]);
+    assert!(run.start());
+}
+
+#[test]
+fn a_wait_opens_again_if_its_signal_is_rejected_or_its_sender_is_frozen() {
+    let mut run = Run::new();
+    run.open("a", None);
+    run.signal("a", "yes");
+    let mut again = run.new_step("a", StepKind::Wait { timeout: None }, None);
+    again.rejected_sender = Some([SENDER; 32]);
+    run.send(WORKER, TaskOp::Step(again));
+    assert_eq!(run.states(), [Waiting]);
+
+    run.signal("a", "yes");
+    let frozen = [([SENDER; 32], Exclusion::Reversible)].into();
+    run.bench.0.tasks.exclude(frozen, Duration::ZERO);
+    assert_eq!((run.states(), run.steps()[0].result.clone()), (vec![Failed], None));
+    assert_eq!(run.open("a", None).state(), Waiting);
+}
+
+#[test]
+fn a_table_that_returns_to_version_7_keeps_its_steps_and_later_catches_up() {
+    let mut run = Run::new();
+    run.step("a", "r");
+    run.open("short", Some(TTL));
+    run.open("long", None);
+    run.suspend();
+
+    run.set_version_8(false);
+    run.pass(HOUR);
+    assert_eq!(run.signal("long", "yes"), Outcome::Outdated);
+    assert!(!run.start());
+    assert!(matches!(run.query(&TaskQuery::Tree { id: "root".into() }), TaskReply::Tree(_)));
+
+    run.set_version_8(true);
+    run.pass(Duration::ZERO);
+    assert_eq!(run.states(), [Done, Done, Waiting]);
+    assert!(run.start());
+}
+
+#[test]
+fn a_new_group_goes_on_with_a_waiting_parent_and_with_one_that_was_woken_as_it_ran() {
+    for is_running in [false, true] {
+        let mut run = Run::new();
+        run.step("a", "r");
+        run.open("first", None);
+        run.open("second", None);
+        if is_running {
+            run.signal("first", "yes");
+        } else {
+            run.suspend();
+        }
+
+        let commands = run.bench.0.successor_commands(None, 1, 7).collect();
+        run.bench = Bench(Table::default());
+        run.bench.apply(Duration::ZERO, commands);
+        run.set_version_8(true);
+        if is_running {
+            run.suspend();
+        } else {
+            assert!(!run.start());
+            run.signal("first", "yes");
+        }
+        assert!(run.start() && run.root.has_steps());
+        assert_eq!(run.states(), [Done, Done, Waiting]);
+    }
+}
+
+#[test]
+fn a_merge_brings_the_steps_and_signals_of_a_diverged_copy_and_wakes_the_parent() {
+    let mut run = Run::new();
+    run.open("first", None);
+    run.open("second", None);
+
+    let mut copy = Run { bench: Bench(run.bench.0.clone()), root: run.root.clone() };
+    copy.bench.apply(Duration::ZERO, vec![Command::Begin { random: 7 << 40 }]);
+    copy.step("a", "r");
+    copy.signal("first", "yes");
+    run.suspend();
+
+    let steps = name().for_steps();
+    let events =
+        run.bench.0.task_query(&steps, &TaskQuery::TaskEvents { after: 0 }, Duration::ZERO);
+    let TaskReply::Events(own) = events else { panic!() };
+    let mut difference = copy.bench.0.difference(&steps);
+    difference.compare(&own);
+    let merge = Merge { items: difference.task_items().collect(), terms: MergeTerms::default() };
+    run.bench.request_in(WORKER, &steps.text, TaskOp::MergeCopy(merge.into()));
+    run.bench.reload();
+
+    assert_eq!(run.states(), [Done, Waiting, Done]);
+    assert_eq!(run.steps()[0].result, Some("yes".into()));
+    assert!(run.start());
+}
