@@ -13,6 +13,7 @@ mod key_vectors;
 mod merge_vectors;
 #[cfg(test)]
 mod outage_vectors;
+#[cfg(test)]
 mod output_vectors;
 #[cfg(test)]
 mod position_vectors;
@@ -24,6 +25,7 @@ mod result_vectors;
 mod settings_vectors;
 #[cfg(test)]
 mod step_vectors;
+#[cfg(test)]
 mod subtask_vectors;
 #[cfg(test)]
 mod table_position_vectors;
