@@ -18,7 +18,7 @@ from labs.harness.namespaces import UNSHARE
 from labs.harness.waiting import Failed
 
 from . import processes
-from .rows import ROWS
+from .rows import ROWS, STEPS
 from .run import SYSTEMS, Plan
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -94,9 +94,15 @@ def run(args: argparse.Namespace, system: str, rows: list[str]) -> dict[str, Fig
 
 
 def groups(rows: list[str], system: str, results: Comparison) -> list[list[str]]:
-    """`kill` needs a process of its own, since both it and the backlog use up the workers."""
-    others = [row for row in rows if row != "kill"]
-    found = [others] if others else []
+    """`kill` needs a process of its own, since both it and the backlog use up the workers.
+
+    Workflows have other workers, beside which those for jobs would only poll.
+    """
+    jobs = [row for row in rows if row != "kill" and row not in STEPS]
+    found = [jobs] if jobs and SYSTEMS[system].has_jobs else []
+    workflows = [row for row in rows if row in STEPS]
+    if workflows and SYSTEMS[system].has_workflows:
+        found.append(workflows)
 
     # A peer that does not notice the death of a worker would time out again in each round.
     has_timed_out = any(one.value == math.inf for one in results.runs(system, "kill").values())

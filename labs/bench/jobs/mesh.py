@@ -1,20 +1,36 @@
 """knhk-mesh through its blocking Python client, and through `task run` for shell commands."""
 
+import asyncio
 import json
 import os
 import subprocess
+from functools import partial
 from typing import Any
 
+from . import steps
 from .functions import join, run
-from .system import QUEUE, WORKERS, System, wait_until
+from .system import QUEUE, WORKERS, WORKFLOWS, System, wait_until
 
 # The folder of a run has a link to the build that it measures.
 BINARY = "./knhk-mesh"
 
 
+async def work_on_workflows(folder: str) -> None:
+    from knhk_mesh import connect, current_task
+
+    async def workflow(job: str) -> str:
+        step = current_task().step
+        values = [await step(name, partial(steps.value, name)) for name in steps.names(job)]
+        return steps.result(job, values)
+
+    async with connect(f"worker{os.getpid()}", data_dir=folder) as mesh:
+        await mesh.work(QUEUE, workflow, concurrency=WORKFLOWS)
+
+
 class Knhk(System):
     # The client itself comes from a checkout, and is imported only within a run.
     module = "pydantic"
+    has_workflows = True
 
     def __init__(self, nodes: int) -> None:
         super().__init__()
@@ -46,6 +62,10 @@ class Knhk(System):
 
     def work(self, address: str) -> None:
         from knhk_mesh.sync import connect
+
+        if self.runs_workflows:
+            asyncio.run(work_on_workflows(address))
+            return
 
         self.mesh = connect(f"worker{os.getpid()}", data_dir=address)
         self.mesh.work(QUEUE, self.serve)

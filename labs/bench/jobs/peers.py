@@ -17,9 +17,10 @@ from typing import Any
 
 from labs.bench.clients.servers import free_port
 
+from . import steps
 from .functions import join, print_result, run
 from .processes import require_only_loopback
-from .system import QUEUE, WORKERS, System, wait_until
+from .system import QUEUE, WORKERS, WORKFLOWS, System, wait_until
 
 
 def succeeds(*command: str) -> bool:
@@ -95,13 +96,22 @@ class Ray(System):
 
 class Temporal(System):
     module, programs = "temporalio", ("temporal",)
-    durability = "fsync at 1 server (SQLite with WAL)"
+    has_workflows = True
+
+    def __init__(self, local: bool) -> None:
+        super().__init__()
+        self.is_local = local
+        self.has_jobs = self.can_kill_worker = not local
+        self.durability = "fsync at 1 server (SQLite with WAL)"
+        if local:
+            self.durability += "; steps are stored together, so a crash repeats finished ones"
 
     def start(self) -> None:
         port = free_port()
         server = f"""temporal server start-dev --headless --ip 127.0.0.1 --port {port}
             --db-filename temporal.db --sqlite-pragma journal_mode=WAL
             --dynamic-config-value activity.enableStandalone=true
+            --dynamic-config-value system.enableActivityEagerExecution=true
             --dynamic-config-value frontend.enableServerVersionCheck=false"""
         subprocess.Popen(server.split(), env={**os.environ, "TEMPORAL_VERSION_CHECK_DISABLED": "1"})
         from temporalio.client import Client
@@ -118,11 +128,16 @@ class Temporal(System):
         from temporalio.client import Client
         from temporalio.worker import Worker
 
-        from .workflow import Fan
+        from .workflow import Fan, Steps, step
 
         async def serve() -> None:
+            client = await Client.connect(address)
+            if self.runs_workflows:
+                await Worker(client, task_queue=QUEUE, workflows=[Steps], activities=[step]).run()
+                return
+
             await Worker(
-                await Client.connect(address),
+                client,
                 task_queue=QUEUE,
                 workflows=[Fan],
                 activities=[activity.defn(run), activity.defn(join)],
@@ -143,6 +158,10 @@ class Temporal(System):
     def submit(self, jobs: list[str]) -> list[Any]:
         from .workflow import LONG, SHORT
 
+        if self.runs_workflows:
+            run = partial(self.client.start_workflow, "Steps", task_queue=QUEUE)
+            return self.each(lambda job: run(args=[job, self.is_local], id=uuid.uuid4().hex), jobs)
+
         limit = LONG if jobs[0].startswith("stall:") else SHORT
         start = partial(
             self.client.start_activity, "run", task_queue=QUEUE, start_to_close_timeout=limit
@@ -160,6 +179,7 @@ class Temporal(System):
 class Dbos(System):
     module, programs = "dbos", ("initdb", "postgres")
     durability = "fsync at 1 server (PostgreSQL)"
+    has_workflows = True
     # With its default of 1 s, a worker with one slot would run one task a second.
     poll = 0.01
 
@@ -172,7 +192,7 @@ class Dbos(System):
         server = f"""postgres -D postgres -h 127.0.0.1 -p {port}
             -c unix_socket_directories= -c dynamic_shared_memory_type=sysv"""
         subprocess.Popen(server.split(), user="nobody")
-        from dbos import DBOSClient
+        from dbos import DBOS, DBOSClient
         from sqlalchemy import create_engine
 
         wait_until(
@@ -183,12 +203,29 @@ class Dbos(System):
         wait_until("DBOS has its tables", Path("migrated").exists)
         self.engine = create_engine(url)
         self.client = DBOSClient(system_database_url=url)
+        if self.runs_workflows:
+            self.define(url)
+            DBOS.listen_queues([])
+            DBOS.launch()
+
+    def define(self, url: str) -> None:
+        from dbos import DBOS
+
+        # Otherwise the version is a hash of the workflows, and the submitter has fewer of them.
+        config: Any = {"name": "bench", "application_version": "1", "system_database_url": url}
+        DBOS(config=config | {"executor_id": f"worker{os.getpid()}"})
+        step = DBOS.step(name="step")(steps.value)
+
+        @DBOS.workflow(name="steps")
+        def workflow(job: str) -> str:
+            return steps.result(job, [step(name) for name in steps.names(job)])
+
+        self.workflow = workflow
 
     def work(self, address: str) -> None:
         from dbos import DBOS
 
-        id = f"worker{os.getpid()}"
-        DBOS(config={"name": "bench", "system_database_url": address, "executor_id": id})
+        self.define(address)
         run_flow, join_flow = DBOS.workflow(name="run")(run), DBOS.workflow(name="join")(join)
 
         @DBOS.workflow(name="fan")
@@ -197,18 +234,25 @@ class Dbos(System):
             return str(join_flow(self.collect(handles)))
 
         DBOS.launch()
-        DBOS.register_queue(QUEUE, worker_concurrency=1, polling_interval_sec=self.poll)
-        DBOS.register_queue("parents", polling_interval_sec=10 * self.poll)
+        concurrency = WORKFLOWS if self.runs_workflows else 1
+        DBOS.register_queue(QUEUE, worker_concurrency=concurrency, polling_interval_sec=self.poll)
+        if not self.runs_workflows:
+            DBOS.register_queue("parents", polling_interval_sec=10 * self.poll)
         Path("migrated").touch()
         signal.pause()
 
     def submit(self, jobs: list[str]) -> list[Any]:
-        options: Any = {"queue_name": QUEUE, "workflow_name": "run"}
+        name = "steps" if self.runs_workflows else "run"
+        options: Any = {"queue_name": QUEUE, "workflow_name": name}
         with self.engine.begin() as transaction:
             return [self.client.enqueue_in_transaction(transaction, options, job) for job in jobs]
 
     def collect(self, handles: list[Any]) -> list[str]:
         return [handle.get_result(polling_interval_sec=self.poll) for handle in handles]
+
+    def call(self, job: str) -> str:
+        """A single workflow is fastest without a queue, in the process of its caller."""
+        return str(self.workflow(job)) if self.runs_workflows else super().call(job)
 
     def fan(self, jobs: list[str]) -> str:
         options: Any = {"queue_name": "parents", "workflow_name": "fan"}

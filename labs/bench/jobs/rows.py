@@ -12,13 +12,15 @@ from pathlib import Path
 
 from labs.bench.comparison import Figure, Row
 
-from . import processes
+from . import processes, steps
 from .prose import prose
-from .system import WORKERS, System, wait_until
+from .system import WORKERS, WORKFLOWS, System, wait_until
 
 # The rows of tasks with prose in and out, and its bytes. From 1 KB on, the sweep doubles them.
 PROMPTS = {"6kb": 6_000, "30kb": 30_000}
 SWEEP = {f"size-{size}": size for size in [100, *(1_000 << step for step in range(11))]}
+# The rows of workflows, and the steps of each.
+STEPS = {"workflows": 20, "steps-100": 100, "steps-1000": 1_000}
 
 ROWS = {
     "noop": Row("no-op tasks a second", is_rate=True),
@@ -28,6 +30,9 @@ ROWS = {
     "6kb": Row("tasks with 6 KB in and out, a second", is_rate=True),
     "30kb": Row("tasks with 30 KB in and out, a second", is_rate=True),
     "megabyte": Row("tasks with 1 MB in and out, a second", is_rate=True),
+    "workflows": Row("workflows with 20 steps of 2 KB, a second", is_rate=True),
+    "steps-100": Row("one run of 100 steps of 2 KB, ms"),
+    "steps-1000": Row("one run of 1,000 steps of 2 KB, ms"),
     "trip": Row("round trip of a no-op, ms"),
     "trip-p99": Row("round trip of a no-op, p99, ms"),
     "trip-sleep": Row("round trip of a task of 100 ms, ms"),
@@ -83,6 +88,9 @@ class Measurement:
 
     def measure(self, rows: list[str]) -> dict[str, Figure]:
         """Starts the system, and returns at least these rows."""
+        if self.system.runs_workflows:
+            return self.measure_workflows(rows)
+
         system, figures = self.system, self.start()
         if "noop" in rows:
             figures["noop"] = self.rate(5_000, echo, system.run_all)
@@ -111,6 +119,35 @@ class Measurement:
         if "kill" in rows:
             figures["kill"] = self.failover()
         return figures
+
+    def measure_workflows(self, rows: list[str]) -> dict[str, Figure]:
+        self.system.start()
+        # A worker builds its text at its first step, so no row begins before each has run one.
+        pids: set[str] = set()
+        while len(pids) < WORKERS:
+            pids.update(self.system.map([steps.PROBE] * 2 * WORKFLOWS))
+
+        figures = {}
+        for row in rows:
+            case = partial(steps.case, STEPS[row])
+            if row == "workflows":
+                figures[row] = self.rate(500, case, self.system.map)
+            else:
+                figures[row] = self.single_workflows(case)
+        return figures
+
+    def single_workflows(self, case: Case) -> Figure:
+        """The median milliseconds of a workflow that runs alone. The first is a warm-up."""
+
+        def call(jobs: list[str]) -> list[str]:
+            return [self.system.call(jobs[0])]
+
+        self.time_list(1, case, call)
+        runs: list[tuple[float, float]] = []
+        while not runs or sum(took for took, _ in runs) < self.seconds:
+            runs.append(self.time_list(1, case, call))
+        times, cpu = zip(*runs, strict=True)
+        return Figure(1e3 * statistics.median(times), 1e6 * statistics.mean(cpu), len(runs))
 
     def start(self) -> dict[str, Figure]:
         began = time.perf_counter()

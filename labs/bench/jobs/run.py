@@ -13,7 +13,7 @@ from typing import NamedTuple
 from . import processes
 from .mesh import Knhk
 from .peers import Celery, Dbos, HyperQueue, Ray, Temporal
-from .rows import Measurement
+from .rows import STEPS, Measurement
 from .system import System
 
 SYSTEMS: dict[str, System] = {
@@ -24,7 +24,8 @@ SYSTEMS: dict[str, System] = {
     "baseline-3": Knhk(nodes=3),
     "celery": Celery(fsync=False),
     "celery-fsync": Celery(fsync=True),
-    "temporal": Temporal(),
+    "temporal": Temporal(local=False),
+    "temporal-local": Temporal(local=True),
     "dbos": Dbos(),
     "hyperqueue": HyperQueue(),
 }
@@ -41,6 +42,7 @@ def main() -> None:
     processes.require_only_loopback()
     plan = Plan(*json.loads(Path("plan").read_text()))
     system = SYSTEMS[plan.system]
+    system.runs_workflows = plan.rows[0] in STEPS
     if len(sys.argv) > 1:
         system.work(sys.argv[1])
         return

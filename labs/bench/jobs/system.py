@@ -11,6 +11,8 @@ from .processes import RUN
 # Each worker runs one task at a time.
 WORKERS = 2
 QUEUE = "jobs"
+# In the rows of workflows, each worker runs this many at a time.
+WORKFLOWS = 8
 
 
 def wait_until(what: str, condition: Callable[[], object]) -> None:
@@ -26,11 +28,15 @@ class System:
     programs: tuple[str, ...] = ()
     durability: str
     can_kill_worker = True
+    has_jobs = True
+    has_workflows = False
     # How long its client sleeps between two polls for results.
     poll = 0.0
 
     def __init__(self) -> None:
         self.workers: list[int] = []
+        # Then the workers run only workflows, and each job is one, as `steps.py` describes it.
+        self.runs_workflows = False
 
     def start(self) -> None:
         """Starts the servers and the workers, and connects."""
