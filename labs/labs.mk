@@ -176,6 +176,19 @@ pools: $(LAB_BUILD) $(POOL_TOOLS)/installed ## Loads a pool of mocks, and stream
 pools-ollama: $(LAB_BUILD) $(POOL_TOOLS)/installed ## Calls two Ollama servers, of which one fails; needs ollama; BINARY.
 	$(POOL_TOOLS)/bin/python -B -m labs.pools.ollama $(LAB_BINARY) $(POOL_TOOLS)/model.gguf
 
+.PHONY: chat
+CHAT_TOOLS ?= target/chat
+CHAT_PYTHON = PYTHONPATH=clients/python/src:clients/python/examples $(CHAT_TOOLS)/bin/python -B
+$(CHAT_TOOLS)/installed: labs/chat/requirements.txt
+	$(PYTHON) -m venv $(@D)
+	$(@D)/bin/pip install --quiet --disable-pip-version-check -r $<
+	touch $@
+
+chat: $(LAB_BUILD) $(CHAT_TOOLS)/installed ## Runs pydantic-ai's tests for durable engines, and the guide's chat service under faults; BINARY, CHAT_ARGS.
+	KNHK_MESH_BIN=$(LAB_BINARY) PYDANTIC_AI_REQUIRE_CONFORMANCE_EXTRAS=1 \
+		$(CHAT_PYTHON) -m pytest -q -p no:cacheprovider labs/chat/test_conformance.py
+	$(CHAT_PYTHON) -m labs.chat $(LAB_BINARY) $(CHAT_ARGS)
+
 .PHONY: models
 MODELS_TOOLS ?= target/models
 $(MODELS_TOOLS)/installed: labs/models/requirements.txt

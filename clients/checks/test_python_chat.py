@@ -1,46 +1,43 @@
-"""The chat agent of the guide, against its mock model."""
+"""The chat agent of the guide, against pydantic-ai's mock model, and the guide's recipes.
 
-import os
+`make chat` runs the agent's service under faults.
+"""
+
+import asyncio
+import json
 import re
 import shutil
-import signal
 import subprocess
 import sys
+import time
+from datetime import date, datetime, timedelta
+from functools import partial
+from importlib.util import find_spec
 from pathlib import Path
 
+import pytest
 from conftest import BINARY, PATIENCE, ROOT
-from knhk_mesh import sync
+from knhk_mesh import connect, sync
 from test_python_processes import start as start
-from test_python_trees import three as three
 from test_python_workers import until
 
-EXAMPLE = ROOT / "clients/python/examples/orchestrator.py"
+EXAMPLES = [
+    ROOT / "clients/python/examples/chat.py",
+    ROOT / "clients/python/examples/durability.py",
+]
 GUIDE = (ROOT / "docs/MODELS.md").read_text()
-QUEUES = "turns,model,tools"
-CONVERSATIONS, TURNS = 100 if os.environ.get("KNHK_TEST_LARGE") else 8, 5
-# The example, with a model that logs its calls. The test lets the job go on in quarters, so that
-# each fault meets running calls.
 MODULE = """
-import os, time
-import orchestrator
-from knhk_mesh import current_task
+import os
+os.environ["CHAT_MODEL"] = "test"
+from chat import agent, current_task, take_turn
 
-def ask_model(messages):
-    task = current_task()
-    with open("{log}", "a") as log:
-        print(task.id, task.fence, file=log)
-    with open("{log}") as log:
-        quarter = min(3, len(log.readlines()) * 4 // {calls})
-    while not os.path.exists("{log}." + str(quarter)):
-        task.check()
-        time.sleep(0.05)
+{research}
 
-    answer = orchestrator.ask_model(messages)
-    questions = sum(message["role"] == "user" for message in messages)
-    return answer | dict(content=str(questions))
-
-run = orchestrator.AGENTS | dict(model=ask_model)
+run = dict(turns=take_turn, research=lambda question: "researched")
 """
+needs_pydantic_ai = pytest.mark.skipif(
+    not find_spec("pydantic_ai"), reason="only the default Python has pydantic-ai"
+)
 
 
 def code_in_guide(first_line):
@@ -48,42 +45,47 @@ def code_in_guide(first_line):
     return code
 
 
-def test_a_turn_runs_its_tools_asks_before_a_refund_and_pays_once(ada, start):
-    assert code_in_guide("def take_turn") in EXAMPLE.read_text()
-    shutil.copy(EXAMPLE, ada.home)
-    worker = start(ada, "--capture", queue=QUEUES, target="orchestrator:AGENTS")
-
-    (ada.home / "text").write_text("weather Oslo and refund 7\n")
-    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
-    turn = ada.spawn("task", "run", "turns", "--key", "ada", "--from", "text", **pipes)
-    command = next(line for line in turn.stderr if "task reply" in line)
-    with sync.connect(data_dir=ada.data_dir) as mesh:
-        (root,) = mesh.tasks("turns")
-    at_root = ada.spawn("task", "reply", "turns", root.id, "yes", **pipes)
-    assert command.split("help: ")[1] in at_root.communicate(timeout=PATIENCE)[1]
-
-    ada.run("task", "reply", "tools", re.search(r"sub\.\w+", command)[0], "yes")
-    assert turn.communicate(timeout=PATIENCE)[0] == "it is sunny in Oslo; order 7 is refunded\n"
-
-    worker.terminate()
-    paid = re.findall("paid: (.*)", worker.communicate(timeout=PATIENCE)[0])
-    assert paid == ["model", "refund 7", "model"]
+def test_the_guide_quotes_the_example():
+    for part in code_in_guide("@hooks").split("\n\n"):
+        assert part in EXAMPLES[0].read_text()
 
 
-def test_the_history_keeps_the_last_turns_that_fit(ada, start):
-    shutil.copy(EXAMPLE, ada.home)
-    start(ada, queue=QUEUES, target="orchestrator:AGENTS")
+@needs_pydantic_ai
+def test_a_turn_asks_before_a_refund_and_the_next_one_gets_its_long_history(ada, start):
+    for example in EXAMPLES:
+        shutil.copy(example, ada.home)
+    module = MODULE.format(research=code_in_guide("@agent.tool_plain(durable=False)"))
+    start(ada, module=module, queue="turns,research")
+    (approval,) = re.findall(r"knhk-mesh (task signal turns first .*)", GUIDE)
+    long_text = "Refund my order. " * 20_000
 
     with sync.connect(data_dir=ada.data_dir) as mesh:
-        texts = [f"weather {'x' * size}" for size in [12_000, 12_001, 12_002, 100_000]]
-        turns = [mesh.submit("turns", text, key="ada") for text in texts]
-        assert all(turn.result(PATIENCE).startswith("it is sunny") for turn in turns)
-        history = mesh.update("chat/ada", lambda it: it, json=True)
-        assert [it["id"] for it in history] == [turns[1].id, turns[2].id]
+        first = mesh.submit("turns", long_text, key="bob", id="first")
+        second = mesh.submit("turns", "Thanks", key="bob")
+        until(lambda: mesh.task("turns", "first").subtask_questions)
+        assert not any("refund" in it.name for it in mesh.steps("turns", "first") if it.result)
+        ada.run(*approval.split())
+
+        answer = first.result(PATIENCE)["answer"]
+        assert json.loads(answer) == {
+            "weather": "it is sunny in a",
+            "refund": "order 0 is refunded",
+            "research": ["researched"],
+        }
+        # Two calls of the model and two tools, although the turn has started three times.
+        assert [it.kind for it in mesh.steps("turns", "first")].count("step") == 4
+        assert mesh.logs("turns", "first").stdout.endswith(answer)
+
+        history = json.loads(second.result(PATIENCE)["history"])
+        parts = [part for message in history for part in message["parts"]]
+        prompts = [part["content"] for part in parts if part["part_kind"] == "user-prompt"]
+        assert prompts == [long_text, "Thanks"]
 
 
+@needs_pydantic_ai
 def test_the_test_in_the_guide_passes(machine):
-    shutil.copy(EXAMPLE, machine.home)
+    for example in EXAMPLES:
+        shutil.copy(example, machine.home)
     (machine.home / "test_agent.py").write_text(code_in_guide("# test_agent.py"))
     (machine.home / "bin").mkdir()
     (machine.home / "bin/knhk-mesh").symlink_to(Path(BINARY))
@@ -92,59 +94,39 @@ def test_the_test_in_the_guide_passes(machine):
     env["PATH"] = f"{machine.home}/bin:{env['PATH']}"
     command = [sys.executable, "-B", "-m", "pytest", "--basetemp", machine.home / "tmp"]
     done = subprocess.run(
-        command, env=env, cwd=machine.home, capture_output=True, text=True, timeout=PATIENCE
+        command, env=env, cwd=machine.home, capture_output=True, text=True, timeout=2 * PATIENCE
     )
     assert done.returncode == 0 and "1 passed" in done.stdout, done.stdout
 
 
-def test_conversations_keep_their_order_through_a_kill_a_deploy_and_an_election(
-    three, start, tmp_path
-):
-    log = tmp_path / "calls"
-    log.touch()
-    module = MODULE.format(log=log, calls=2 * CONVERSATIONS * TURNS)
-    leader = three.pop(three["ada"].json("leaders")[0]["leader"])
-    first, second = three.values()
+def test_a_quiet_tenant_goes_before_the_burst_of_another(ada):
+    class StoppedClock:
+        time = staticmethod(lambda: 1e9)
 
-    def calls():
-        return [line.split() for line in log.read_text().splitlines()]
+    names = {"time": StoppedClock}
+    exec(code_in_guide("async def submit_fairly"), names)
 
-    def serve(machine):
-        shutil.copy(EXAMPLE, machine.home)
-        options = ["--concurrency", "4", "--ttl", "5s"]
-        worker = start(machine, *options, module=module, queue=QUEUES)
-        # Nobody else reads its output, and a full pipe would stop it.
-        subprocess.Popen(["cat"], stdin=worker.stdout, stdout=subprocess.DEVNULL)
-        return worker
+    async def order():
+        async with connect(data_dir=ada.data_dir) as mesh:
+            for number, tenant in enumerate(["busy", "busy", "busy", "quiet"]):
+                await names["submit_fairly"](mesh, tenant, str(number), tenant)
+            taken = []
+            await mesh.work("turns", taken.append, until_empty=True)
+            return taken
 
-    def run_quarter(number):
-        log.with_suffix(f".{number}").touch()
-        until(lambda: len(calls()) * 4 >= (number + 1) * 2 * CONVERSATIONS * TURNS)
+    assert asyncio.run(order()) == ["busy", "quiet", "busy", "busy"]
 
-    with sync.connect(data_dir=first.data_dir) as mesh:
-        turns = {
-            (key, turn): mesh.submit("turns", f"weather {turn}", key=str(key), attempts=10)
-            for key in range(CONVERSATIONS)
-            for turn in range(TURNS)
-        }
-        killed, deployed = serve(first), serve(second)
-        run_quarter(0)
-        killed.kill()
-        serve(first)
-        run_quarter(1)
-        deployed.terminate()
-        serve(second)
-        run_quarter(2)
-        os.kill(leader._processes[0].pid, signal.SIGKILL)
-        log.with_suffix(".3").touch()
 
-        # Each turn has seen all earlier ones.
-        for (_, turn), future in turns.items():
-            assert future.result(5 * PATIENCE) == str(turn + 1)
-        for key in range(CONVERSATIONS):
-            history = mesh.update(f"chat/{key}", lambda it: it, json=True)
-            assert [it["id"] for it in history] == [turns[key, it].id for it in range(TURNS)]
-        committed = {task.id: task.fence for task in mesh.tasks("model")}
+def test_a_nightly_job_adds_the_next_one_once(ada):
+    async def make_report(day):
+        return day
 
-    assert len(committed) == 2 * CONVERSATIONS * TURNS
-    assert all(int(fence) <= committed[id] for id, fence in calls())
+    names = {"date": date, "datetime": datetime, "timedelta": timedelta, "time": time}
+    names |= {"connect": partial(connect, data_dir=ada.data_dir), "make_report": make_report}
+    exec(code_in_guide("async def nightly"), names)
+
+    today = date.today()
+    for _ in range(2):
+        asyncio.run(names["nightly"](str(today)))
+    with sync.connect(data_dir=ada.data_dir) as mesh:
+        assert [it.id for it in mesh.tasks("nightly")] == [f"report-{today + timedelta(days=1)}"]
