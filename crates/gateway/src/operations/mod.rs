@@ -43,6 +43,7 @@ pub mod steps;
 mod streams;
 pub mod subtask_calls;
 mod subtasks;
+mod task_errors;
 pub mod tasks;
 pub mod throttles;
 pub mod tokens;

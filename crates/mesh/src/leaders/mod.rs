@@ -35,7 +35,7 @@ mod announcements;
 pub(crate) mod folder;
 pub(crate) mod members;
 pub(crate) mod refusal;
-mod rights;
+pub(crate) mod rights;
 mod settings;
 pub(crate) mod timeouts;
 pub(crate) mod validation;

@@ -288,7 +288,7 @@ impl Tasks {
                     edit.queue.retain_steps(key, retains_steps);
                 });
             }
-            self.update_woken(key, parent.as_deref().filter(|_| !is_empty));
+            self.update_woken(key, if is_empty { None } else { parent.as_deref() });
 
             let is_busy = self.totals.families.cascades.contains_key(&key)
                 || parent.as_ref().is_some_and(|it| self.totals.keeps_parent_waiting(&family, it));

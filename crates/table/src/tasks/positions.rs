@@ -64,8 +64,8 @@ impl Tasks {
         let Some(queue) = self.queues.get(name) else { return Vec::new() };
         let Some(task) = queue.tasks.get(number) else { return Vec::new() };
 
-        // A batch may have millions of members, so the workers of the queue stand for them. They also
-        // stand for those who have added steps and signals.
+        // A batch may have millions of members, so the workers of the queue stand for them. They
+        // also stand for those who have added steps and signals.
         let has_steps = self.totals.family_with_steps(queue, number).is_some();
         let follows_others = task.has_dependencies() || task.spec.key().is_some() || has_steps;
         let mut all = if follows_others { positions.of_workers(name) } else { BTreeMap::new() };

@@ -25,10 +25,11 @@ use proptest::prelude::*;
 
 use super::retention::RETENTION;
 use super::*;
-use crate::protocol::attempts::{Schedule, Submission};
+use crate::protocol::attempts::{Novelty, Schedule, Submission};
+use crate::protocol::inspection::BatchQuery;
 use crate::protocol::tasks::TaskAction::{Cancel, Fail, Finish, Release, Renew, Retry};
 use crate::protocol::tasks::TaskState::{Cancelled, Done, Failed, Held, Waiting};
-use crate::protocol::tasks::{TaskAction, TaskOutcome, TaskSpec, TaskState};
+use crate::protocol::tasks::{TaskAction, TaskOutcome, TaskQuery, TaskReply, TaskSpec, TaskState};
 use crate::protocol::{Batch, Command, Holder};
 use crate::table::Table;
 

@@ -344,7 +344,7 @@ impl Queue {
             name: step.name,
             state: task.state(),
             question: task.spec.question_of_wait().map(String::from),
-            left: task.status.timer().filter(|_| is_open),
+            left: if is_open { task.status.timer() } else { None },
             has_timed_out: task.has_timed_out(),
             result: None,
             result_type: None,
