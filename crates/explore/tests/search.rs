@@ -56,6 +56,7 @@ fn each_rule_has_a_planted_fault() {
         include_str!("../planted/freeing.patch"),
         include_str!("../planted/mesh.patch"),
         include_str!("../planted/safety.patch"),
+        include_str!("../planted/steps.patch"),
         include_str!("../planted/store.patch"),
         include_str!("../planted/table.patch")
     );
