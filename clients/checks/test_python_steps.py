@@ -106,7 +106,7 @@ async def lacks_an_await(task):
     task.step("tool", str)
 
 
-async def tests_a_coroutine(task):
+async def branches_on_a_coroutine(task):
     return "approved" if task.wait_for("ok") else "refused"
 
 
@@ -117,7 +117,7 @@ MISTAKES = [
     (waits_in_a_step, "`wait_for` is called inside a step"),
     (adds_in_a_step, "`subtasks` is called inside a step"),
     (lacks_an_await, "has not awaited `step`"),
-    (tests_a_coroutine, "write `await task.wait_for"),
+    (branches_on_a_coroutine, "write `await task.wait_for"),
     (lambda task: task.step("odd", object), "the result of the step 'odd' cannot be stored"),
     (lambda task: task.step("text", str, returns=Point), "validation error"),
     (lambda task: task.step("two\nlines", sys.exit), "one line of 1 to 256 characters"),

@@ -7,19 +7,17 @@ lost only when the leader says so, or at its time limit.
 import asyncio
 import math
 import os
-import threading
 import time
-from collections.abc import AsyncIterable, Awaitable, Callable, Coroutine, Sequence
-from concurrent.futures import Future
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager, suppress
 from contextvars import ContextVar
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from pydantic_core import to_json
 
 from . import _exchange, _faults, _otel, _payloads, _trace, _values
-from ._calls import Call, is_in_async_code
-from ._claim import FINAL, Claim
+from ._calls import Call
+from ._claim import FINAL
 from ._client import (
     PASSING,
     RETRY,
@@ -28,22 +26,16 @@ from ._client import (
     Client,
     Json,
     escape,
-    insist,
     logger,
     ms,
 )
+from ._durable import DurableCalls
 from ._endings import Ending, GiveUp, Misfit, tail
 from ._errors import Empty, Lost, MeshError
-from ._keeper import wait_for_thread
 from ._logs import LogWriter, Output
-from ._queues import Fields, NewTask
+from ._queues import Fields
 from ._release import OLDER_NODE
 from ._session import Session
-from ._start import Start, cancel_function
-from ._steps import Steps
-from ._subtask_items import Items, Options
-from ._subtasks import Subtasks
-from ._time import Duration
 from .models import Data, Reply, as_bytes
 
 # How long one request waits for a task.
@@ -65,14 +57,9 @@ CAUGHT = (
     "the task %s of %s has caught the exception with which `subtasks` or `wait_for` leaves it. "
     "Its result is ignored, and it starts again after its wait"
 )
-FORKED = "a forked child cannot act for its parent's attempt"
 # The most entries in each of the two tables below.
 MAX_REMEMBERED = 1_024
 
-T = TypeVar("T")
-
-# The threads of one function may make their first calls at the same moment.
-_creating = threading.Lock()
 _cancellations: dict[tuple[int, str, int], int] = {}
 # When the pause of a worker ends, for each queue.
 _pauses: dict[tuple[int, str], float] = {}
@@ -120,7 +107,7 @@ class Running:
         self._parent.clear()
 
 
-class Attempt(Claim):
+class Attempt(DurableCalls):
     """A task that this program holds. `fence`, `lost` and `check` are those of a claim."""
 
     id: str
@@ -138,8 +125,6 @@ class Attempt(Claim):
     replies: list[Reply]
     """The questions of earlier attempts with their answers, the oldest first."""
 
-    _checkpoint: Any = None
-    _has_read_checkpoint = False
     _promises_exclusion = False
 
     def __init__(
@@ -161,10 +146,6 @@ class Attempt(Claim):
         self._is_loop = is_loop
         self._worker = session.process.loop_worker if is_loop else session.process.worker
         self._ending_raised: Ending | None = None
-        self._start: Start | None = None
-        self._steps: Steps | None = None
-        self._subtasks: Subtasks | None = None
-        self._saving: asyncio.Future[None] | None = None
         if isinstance(authors, str):
             raise TypeError(f"authors must be a list, such as [{authors!r}]")
         if authors is not None and not (authors and all(authors)):
@@ -194,16 +175,6 @@ class Attempt(Claim):
     def queue(self) -> str:
         """The queue of the task."""
         return self._queue
-
-    @property
-    def checkpoint(self) -> Any:  # noqa: ANN401
-        """The last value that an attempt has saved, as text, bytes or plain JSON; or None."""
-        self._has_read_checkpoint = True
-        return self._checkpoint
-
-    @checkpoint.setter
-    def checkpoint(self, value: object) -> None:
-        self._checkpoint = value
 
     @property
     def priority(self) -> int:
@@ -244,183 +215,6 @@ class Attempt(Claim):
     def stderr(self) -> LogWriter:
         """The same for errors. The traceback of an exception is added to it."""
         return self._open_output().writers["stderr"]
-
-    def subtasks(
-        self,
-        queue: str,
-        items: Items,
-        *,
-        batch: str | None = None,
-        returns: object = None,
-        return_exceptions: bool = False,
-        attempts: int = 3,
-        limit: Duration = 1800,
-        priority: int = 0,
-        weight: int | Callable[[Any], int] = 1,
-        stop_if_changed: bool = True,
-        progress: bool = False,
-        window: None = None,
-        timeout: None = None,
-    ) -> Any:  # noqa: ANN401
-        """Runs a task for each item, and returns the list of results. Async code awaits it.
-
-        While they are unfinished, it leaves the function, and this task holds no slot and uses no
-        attempt. **The function then starts again**, and has to ask for the same items. Keep a
-        model's plan in a step for that.
-
-        Equal items are numbered across the whole start, so each runs. Where a checkpoint or a
-        branch makes that number uncertain, the task fails: pass the round as `batch` then.
-
-        If a start has other items in place of finished ones, as after a deploy, the task fails
-        before they are added, and retrying it lets it go on. `stop_if_changed=False` adds them.
-
-        The other options are those of `Mesh.map`. Nobody waits here, so `progress` shows nothing,
-        and `window` and `timeout` are refused.
-        """
-        if window is not None or timeout is not None:
-            raise TypeError(
-                "subtasks takes no window or timeout, because nobody waits for them: `limit` "
-                "bounds the time of each, and a throttle of their queue how many run at once"
-            )
-
-        task = NewTask("", None, (), attempts, limit, priority)
-        options = Options(task, weight, batch, returns, return_exceptions, stop_if_changed)
-        start = self._open_start()
-        start.refuse_in_step("subtasks")
-        with _creating:
-            if self._subtasks is None:
-                self._subtasks = Subtasks(
-                    self._client,
-                    self._queue,
-                    self._task,
-                    start,
-                    lambda: self._has_read_checkpoint,
-                )
-        subtasks, preparer = self._subtasks, self._subtasks.preparer(queue, items, options)
-
-        async def in_async_code() -> list[Any]:
-            start.note_awaited("subtasks", call)
-            await preparer.add_all(items)
-            results = await self._on_own_loop(subtasks.run(queue, preparer, options))
-            if results is None:
-                cancel_function()
-                raise start.leave()
-            return results
-
-        if is_in_async_code():
-            start.not_awaited.append("subtasks")
-            call = in_async_code()
-            return call
-        if isinstance(items, AsyncIterable):
-            raise TypeError("only an async function can pass an async iterable")
-        for item in items:
-            preparer.add(item)
-
-        results = self._block_on(subtasks.run(queue, preparer, options))
-        if results is None:
-            raise start.leave()
-        return results
-
-    def step(self, name: str, function: Callable[[], object], *, returns: object = None) -> Any:  # noqa: ANN401
-        """Calls `function` here, and stores its result under `name`. Async code awaits it.
-
-        A later start gets the stored result, and does not call the function. Each start gets it
-        in the same form: decoded as the type `returns`, or else as text, bytes or plain JSON.
-
-        The function has no parameter, and may be async. If it raises, nothing is stored, and the
-        name may be used again. Otherwise a start may use a name only once: a loop puts its round
-        into the name. Steps may run in parallel, and inside each other.
-        """
-        return self._open_steps().step(name, function, returns)
-
-    def wait_for(
-        self,
-        name: str,
-        *,
-        question: str | None = None,
-        timeout: Duration | None = None,
-        returns: object = None,
-    ) -> Any:  # noqa: ANN401
-        """Returns the value of the signal `name`, or None after `timeout`. Async code awaits it.
-
-        Until then, it leaves the function as `subtasks` does, once the running steps are stored.
-        **The function then starts again.** The timeout counts from the first call. People see the
-        `question`, and answer with `Mesh.signal`. A start may use a name only once.
-        """
-        return self._open_steps().wait_for(name, question, timeout, returns)
-
-    def previous(self, returns: object = None) -> Any:  # noqa: ANN401
-        """The result of the newest done task with this key, or None. Async code awaits it.
-
-        From this call on, the queue keeps the last result of the key until that is forgotten.
-        """
-        return self._open_steps().previous(returns)
-
-    def _open_steps(self) -> Steps:
-        if self._client.is_inherited:
-            raise RuntimeError(FORKED)
-        start = self._open_start()
-        with _creating:
-            if self._steps is None:
-                self._steps = Steps(self, start)
-            return self._steps
-
-    def save_checkpoint(self, value: object) -> Any:  # noqa: ANN401
-        """Saves a value that later attempts get as `checkpoint`. Async code awaits it."""
-        self._note_checkpoint()
-        saving = self._save(self._client, _values.encode_checkpoint(value))
-        if not is_in_async_code():
-            return self._block_on(saving)
-
-        # It begins at once, so that a missing `await` loses nothing.
-        self._saving = asyncio.ensure_future(self._on_own_loop(saving))
-        return self._saving
-
-    def _note_checkpoint(self) -> None:
-        """A function that has caught `WaitingForSubtasks` would save what it has made of that."""
-        if self._start:
-            self._start.leave_again()
-        if self._subtasks:
-            self._subtasks.note_checkpoint()
-
-    def _open_start(self) -> Start:
-        with _creating:
-            if self._start is None:
-                self._start = Start(self._client.loop, self._began)
-            return self._start
-
-    async def _on_own_loop(self, work: Coroutine[None, None, T]) -> T:
-        """A plain function may run an event loop of its own."""
-        if asyncio.get_running_loop() is self._client.loop:
-            return await work
-        return await wait_for_thread(self._submit(work))
-
-    def _block_on(self, work: Coroutine[None, None, T]) -> T:
-        running = self._submit(work)
-        try:
-            return running.result()
-        finally:
-            # The thread may have been interrupted.
-            running.cancel()
-
-    def _submit(self, work: Coroutine[None, None, T]) -> Future[T]:
-        if self._client.is_inherited:
-            work.close()
-            raise RuntimeError(FORKED)
-        return asyncio.run_coroutine_threadsafe(work, self._client.loop)
-
-    @property
-    def _awaited(self) -> Ending | None:
-        """The ending of a function that has left to wait for subtasks, or should have."""
-        return self._start.ending if self._start else None
-
-    def _ending_instead_of_result(self) -> Ending | None:
-        """Why the result that the function has returned must not count."""
-        if self._start and self._start.not_awaited and not self._awaited:
-            return GiveUp(f"the function has not awaited `{self._start.not_awaited[0]}`")
-        if self._steps and not self._awaited and (method := self._steps.not_awaited()):
-            return GiveUp(f"the function has not awaited `{method}`")
-        return self._awaited
 
     def _open_output(self) -> Output:
         if self._client.is_inherited:
@@ -677,24 +471,10 @@ class Attempt(Claim):
             self._note_ending(ending)
         return ending is not None
 
-    async def _after_block(self, saves_work: bool) -> None:
-        if self._start:
-            self._start.close()
-        # `gather` leaves the other branches running, and the next start would pay them again.
-        if self._start and saves_work and not (self._lost or self._client.is_inherited):
-            await self._start.until_steps_are_stored()
-
     def _note_ending(self, ending: Ending) -> None:
         self._ending_raised = ending
         if isinstance(ending, GiveUp):
             self._log_traceback(ending)
-
-    async def _save(self, client: Client, value: _values.Encoded) -> None:
-        body = await _payloads.store(client, self._queue, "checkpoint", value.raw)
-        body |= {"fence": self.fence, "checkpoint_type": value.media_type}
-        await insist(client, "PUT", self._path.replace("tasks", "checkpoints", 1), to_json(body))
-        # This attempt sees what a later one would.
-        self.checkpoint = _values.decode(_payloads.to_data(value.raw), value.media_type)
 
     async def _completion(self, client: Client) -> dict[str, object]:
         """The fields of the request that ends the attempt."""

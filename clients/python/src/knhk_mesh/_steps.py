@@ -108,6 +108,7 @@ class _Waiting(Coroutine[Any, Any, Any]):
         self._inner.close()
 
     def __bool__(self) -> NoReturn:
+        self.close()
         raise TypeError("in async code, write `await task.wait_for(...)`")
 
 
