@@ -3,6 +3,7 @@
 
 mod agents;
 mod claims;
+mod conversations;
 mod errors;
 mod exposed;
 mod headers;

@@ -75,6 +75,8 @@ fn samples() -> Vec<Sample> {
         ("send_signal", "x/t", json!({ "name": "a", "value": "yes" }), "manage:x"),
         ("set_throttle", "x", json!({ "concurrency": "off" }), "manage:x"),
         ("withdraw_tasks", "x", json!({ "ids": ["mine"] }), "add:x"),
+        ("withdraw_tasks", "x", json!({ "key": "k", "forget": true }), "manage:x"),
+        ("read_previous", "x/t", json!({ "fence": 1 }), "work:x"),
         ("clear_queue", "x", none(), "manage:x"),
         ("cancel_tasks", "x?batch=none", none(), "manage:x"),
     ]

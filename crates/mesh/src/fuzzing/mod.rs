@@ -6,6 +6,8 @@ mod attachment_vectors;
 #[cfg(test)]
 mod clear_vectors;
 #[cfg(test)]
+mod conversation_vectors;
+#[cfg(test)]
 mod kept_vectors;
 #[cfg(test)]
 mod key_vectors;

@@ -394,6 +394,7 @@ fn samples() -> BTreeSet<String> {
         .chain(super::output_vectors::all())
         .chain(super::step_vectors::all())
         .chain(super::clear_vectors::all())
+        .chain(super::conversation_vectors::all())
         .chain(super::table_position_vectors::all())
         .chain(super::position_vectors::all())
         .chain(of_copies())

@@ -2,6 +2,7 @@
 
 mod attempts;
 mod cluster;
+mod conversations;
 mod copies;
 mod distance;
 mod exclusion;

@@ -4,6 +4,7 @@ mod backup;
 mod budget;
 mod clear;
 mod contents;
+mod conversations;
 mod cost;
 mod exclusion;
 mod expiry;

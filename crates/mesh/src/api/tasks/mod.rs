@@ -303,9 +303,9 @@ impl Queue {
             let outcome = self.send_with_result(id, action, next).await;
 
             if let Some(attempt) = with_output
-                && matches!(outcome, Ok(_) | Err(TaskError::Lost))
+                && matches!(outcome, Ok(_) | Err(TaskError::Lost | TaskError::Unknown(_)))
             {
-                if has_result && outcome.is_err() {
+                if has_result && matches!(outcome, Err(TaskError::Lost)) {
                     // Standard output was left out as the result, which has been refused.
                     Box::pin(self.store_log(id, attempt.1, None)).await?;
                 }
