@@ -234,9 +234,11 @@ class Dbos(System):
             return str(join_flow(self.collect(handles)))
 
         DBOS.launch()
-        concurrency = WORKFLOWS if self.runs_workflows else 1
-        DBOS.register_queue(QUEUE, worker_concurrency=concurrency, polling_interval_sec=self.poll)
-        if not self.runs_workflows:
+        if self.runs_workflows:
+            # Eight workflows last longer than this, and more polls would only cost CPU time.
+            DBOS.register_queue(QUEUE, worker_concurrency=WORKFLOWS, polling_interval_sec=0.1)
+        else:
+            DBOS.register_queue(QUEUE, worker_concurrency=1, polling_interval_sec=self.poll)
             DBOS.register_queue("parents", polling_interval_sec=10 * self.poll)
         Path("migrated").touch()
         signal.pause()

@@ -122,7 +122,7 @@ class Measurement:
 
     def measure_workflows(self, rows: list[str]) -> dict[str, Figure]:
         self.system.start()
-        # A worker builds its text at its first step, so no row begins before each has run one.
+        # No row begins before all workers take workflows.
         pids: set[str] = set()
         while len(pids) < WORKERS:
             pids.update(self.system.map([steps.PROBE] * 2 * WORKFLOWS))

@@ -10,7 +10,7 @@ import traceback
 from pathlib import Path
 from typing import NamedTuple
 
-from . import processes
+from . import processes, steps
 from .mesh import Knhk
 from .peers import Celery, Dbos, HyperQueue, Ray, Temporal
 from .rows import STEPS, Measurement
@@ -43,6 +43,9 @@ def main() -> None:
     plan = Plan(*json.loads(Path("plan").read_text()))
     system = SYSTEMS[plan.system]
     system.runs_workflows = plan.rows[0] in STEPS
+    if system.runs_workflows:
+        # The first step builds the prose, which each thread would otherwise do for itself.
+        steps.value("0")
     if len(sys.argv) > 1:
         system.work(sys.argv[1])
         return

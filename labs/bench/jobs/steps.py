@@ -1,14 +1,13 @@
 """The workflow that all systems run. Its job is `SEED:STEPS`, and each step returns 2 KB."""
 
 import os
-import time
 import zlib
 
 from .prose import prose
 
 STEP_BYTES = 2_000
 # A workflow whose result is the pid of its worker.
-PROBE = "0:1"
+PROBE = "0:5"
 
 
 def names(job: str) -> list[str]:
@@ -18,9 +17,6 @@ def names(job: str) -> list[str]:
 
 
 def value(name: str) -> str:
-    if name == "0":
-        # The probes last long enough to reach each worker.
-        time.sleep(0.02)
     return prose(int(name), STEP_BYTES)
 
 

@@ -13,6 +13,8 @@ from . import steps
 # Temporal has no default for the time limit of an attempt. A job that stalls gets that of
 # knhk-mesh. The others get a short one, so that an attempt that is lost does not stop the run.
 LONG, SHORT = timedelta(minutes=30), timedelta(seconds=5)
+# A step may wait behind those of many other workflows, and no worker dies in their rows.
+STEP = timedelta(minutes=1)
 
 
 @workflow.defn(sandboxed=False)
@@ -34,5 +36,5 @@ class Steps:
     @workflow.run
     async def run(self, job: str, is_local: bool) -> str:
         call = workflow.execute_local_activity if is_local else workflow.execute_activity
-        values = [await call(step, name, start_to_close_timeout=SHORT) for name in steps.names(job)]
+        values = [await call(step, name, start_to_close_timeout=STEP) for name in steps.names(job)]
         return steps.result(job, values)
