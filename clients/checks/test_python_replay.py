@@ -19,7 +19,6 @@ from test_python_workers import until
 @pytest.fixture
 def warnings(caplog):
     """Returns the warnings of the client so far."""
-    _subtasks._warned_of_sharing.clear()
     caplog.set_level(logging.WARNING, "knhk_mesh")
     return lambda: [it.getMessage() for it in caplog.records if it.levelno == logging.WARNING]
 
@@ -74,31 +73,86 @@ def test_a_round_that_repeats_a_skipped_one_fails_with_the_remedy(mesh, between)
         root.result()
 
 
-@pytest.mark.parametrize("saves", [False, True])
-def test_a_result_that_two_rounds_share_is_a_warning(mesh, warnings, saves):
-    root = mesh.submit("q", "")
-    agent = loop([["test", "read"], ["edit"], ["test"]], saves, names_rounds=False)
-    mesh.work({"q": agent, "tools": Tools()}, until_empty=True)
+def test_a_later_round_runs_its_items_again_without_a_name(mesh, warnings):
+    tools, root = Tools(), mesh.submit("q", "")
+    agent = loop([["test", "read"], ["edit"], ["test"]], saves=False, names_rounds=False)
+    mesh.work({"q": agent, "tools": tools}, until_empty=True)
 
-    assert root.result() == ["fail", "pass", "fail"]
-    (warning,) = warnings()
-    assert root.id in warning and "`batch`" in warning
+    assert root.result() == ["fail", "pass", "pass"]
+    assert (tools.calls, warnings()) == ({"test": 2, "read": 1, "edit": 1}, [])
 
 
-def test_rounds_with_one_name_after_a_call_that_is_replayed_are_a_warning(mesh, warnings):
+def shares_an_item_with_a_skipped_round(_):
+    return loop([["test", "read"], ["edit"], ["test"]], saves=True, names_rounds=False)(_)
+
+
+def has_one_name_for_all_rounds(_):
+    task = current_task()
+    task.subtasks("tools", ["set up"], batch="tools")
+    for round in range(task.checkpoint or 0, 3):
+        task.subtasks("tools", [["test", "edit", "test"][round]], batch="tools")
+        task.save_checkpoint(round + 1)
+
+
+def pauses_after_each_round(_):
+    task = current_task()
+    round = task.checkpoint or 0
+    task.subtasks("tools", ["test"])
+    if round < 1:
+        raise RetryLater(0.01, checkpoint=round + 1)
+
+
+def polls(_):
+    current_task().subtasks("tools", ["test"])
+    raise RetryLater(0.01)
+
+
+@pytest.mark.parametrize(
+    "agent",
+    [
+        shares_an_item_with_a_skipped_round,
+        has_one_name_for_all_rounds,
+        pauses_after_each_round,
+        polls,
+    ],
+)
+def test_a_call_that_could_get_an_old_result_fails_with_the_remedy(mesh, agent):
+    tools, root = Tools(), mesh.submit("q", "")
+    mesh.work({"q": agent, "tools": tools}, until_empty=True)
+    with pytest.raises(TaskFailed, match="pass the round as `batch`"):
+        root.result()
+    assert tools.calls["test"] == 1
+
+
+@pytest.mark.parametrize(("batch", "hold_queue"), [("once", False), (None, True)])
+def test_a_named_call_or_a_rate_limit_lets_a_task_pause_often(mesh, batch, hold_queue):
+    starts = []
+
+    def agent(_):
+        starts.append(current_task().subtasks("tools", ["test"], batch=batch))
+        if len(starts) < 4:
+            raise RetryLater(0.01, hold_queue=hold_queue)
+
+    tools, root = Tools(), mesh.submit("q", "")
+    mesh.work({"q": agent, "tools": tools}, until_empty=True)
+    assert (root.result(), tools.calls) == (None, {"test": 1})
+
+
+def test_calls_before_a_checkpoint_can_be_made_again(mesh):
     def agent(_):
         task = current_task()
-        task.subtasks("tools", ["set up"], batch="tools")
-        for round in range(task.checkpoint or 0, 3):
-            task.subtasks("tools", [["test", "edit", "test"][round]], batch="tools")
-            task.save_checkpoint(round + 1)
+        plan = task.checkpoint
+        found = task.subtasks("tools", ["read"])
+        if plan is None:
+            task.save_checkpoint(plan := ["edit"])
+        return found + task.subtasks("tools", plan) + task.subtasks("tools", ["test"])
 
-    mesh.submit("q", "")
-    mesh.work({"q": agent, "tools": Tools()}, until_empty=True)
-    assert ["`batch`" in it for it in warnings()] == [True]
+    tools, root = Tools(), mesh.submit("q", "")
+    mesh.work({"q": agent, "tools": tools}, until_empty=True)
+    assert (root.result(), set(tools.calls.values())) == (["pass"] * 3, {1})
 
 
-def test_the_checkpoints_of_one_branch_do_not_fail_another(mesh):
+def test_the_checkpoints_of_one_branch_do_not_fail_another_with_a_name(mesh):
     async def rounds(task):
         for round in range(task.checkpoint or 0, 3):
             await task.subtasks("tools", ["edit"], batch=str(round))
@@ -106,7 +160,7 @@ def test_the_checkpoints_of_one_branch_do_not_fail_another(mesh):
 
     async def slow(task):
         await asyncio.sleep(0.15)
-        return await task.subtasks("tools", ["read"])
+        return await task.subtasks("tools", ["read"], batch="slow")
 
     async def agent(_):
         return await asyncio.gather(rounds(current_task()), slow(current_task()))
@@ -116,18 +170,45 @@ def test_the_checkpoints_of_one_branch_do_not_fail_another(mesh):
     assert (root.result(), tools.calls) == ([None, ["pass"]], {"edit": 3, "read": 1})
 
 
-def test_a_check_that_is_not_repeated_after_a_pause_is_a_warning(mesh, warnings):
+def test_a_branch_never_finishes_with_the_result_of_another(mesh):
     starts = []
 
-    def polls(_):
-        current_task().subtasks("tools", ["test"])
+    async def agent(_):
+        task, has_tested = current_task(), asyncio.Event()
         starts.append(1)
-        if len(starts) < 3:
-            raise RetryLater(0.01)
 
-    mesh.submit("q", "")
-    mesh.work({"q": polls, "tools": Tools()}, until_empty=True)
-    assert ["have not run since" in it for it in warnings()] == [True]
+        async def tests():
+            # From the second start on, the other branch asks for its test first.
+            if len(starts) > 1:
+                await has_tested.wait()
+            return await task.subtasks("tools", ["test"])
+
+        async def edits_and_tests():
+            await task.subtasks("tools", ["edit"])
+            results = await task.subtasks("tools", ["test"])
+            has_tested.set()
+            return results
+
+        return await asyncio.gather(tests(), edits_and_tests())
+
+    root = mesh.submit("q", "")
+    mesh.work({"q": agent, "tools": Tools()}, until_empty=True)
+    with pytest.raises(TaskFailed, match="pass the branch and the round as `batch`"):
+        root.result()
+
+
+def test_branches_that_run_in_step_may_have_equal_items(mesh):
+    async def branch(number):
+        await current_task().subtasks("tools", ["test"])
+        await current_task().subtasks("tools", ["edit", f"read {number}"])
+
+    async def agent(_):
+        await asyncio.gather(*map(branch, range(4)))
+        return await current_task().subtasks("tools", ["test"])
+
+    tools, root = Tools(), mesh.submit("q", "")
+    mesh.work({"q": agent, "tools": tools}, until_empty=True)
+    assert (root.result(), tools.calls["test"], tools.calls["edit"]) == (["pass"], 5, 4)
 
 
 def test_branches_with_awaits_and_results_of_any_size_pay_once(mesh, warnings):
@@ -141,7 +222,7 @@ def test_branches_with_awaits_and_results_of_any_size_pay_once(mesh, warnings):
         for step in ["fetch", "summarise", "check"]:
             await asyncio.sleep(random.uniform(0, 0.15))
             item = f"{step} {name}"
-            (result,) = await current_task().subtasks("sub", [item], stop_if_changed=True)
+            (result,) = await current_task().subtasks("sub", [item])
         return result.rstrip(".")
 
     async def parent(job):
@@ -189,20 +270,20 @@ def pay_and_wait_for_a_deploy(mesh, tools):
     return root
 
 
-def test_a_deploy_that_pays_again_warns_in_the_log_and_at_the_task(ada, mesh, warnings):
+def test_a_deploy_that_may_pay_again_shows_at_the_task(ada, mesh):
     tools = Tools()
     root = pay_and_wait_for_a_deploy(mesh, tools)
-    mesh.work({"q": refunds({"order": 7, "note": ""}), "tools": tools}, until_empty=True)
+    deployed = refunds({"order": 7, "note": ""}, stop_if_changed=False)
+    mesh.work({"q": deployed, "tools": tools}, until_empty=True)
 
     assert (root.result(), sum(tools.calls.values())) == ("told", 2)
-    assert ["in place of finished ones (1 in tools)" in it for it in warnings()] == [True]
     assert "in place of 1 finished subtask" in ada.run("task", "show", "q", root.id).stdout
 
 
 def test_a_deploy_stops_before_it_pays_again_until_a_person_retries(mesh):
     tools = Tools()
     root = pay_and_wait_for_a_deploy(mesh, tools)
-    agents = {"q": refunds({"order": 7, "note": ""}, stop_if_changed=True), "tools": tools}
+    agents = {"q": refunds({"order": 7, "note": ""}), "tools": tools}
     mesh.work(agents, until_empty=True)
     with pytest.raises(TaskFailed, match=f"task retry q {root.id}"):
         root.result()
@@ -211,6 +292,67 @@ def test_a_deploy_stops_before_it_pays_again_until_a_person_retries(mesh):
     mesh.retry_task("q", root.id)
     mesh.work(agents, until_empty=True)
     assert (root.result(), len(mesh.tasks("tools"))) == ("told", 2)
+
+
+def test_a_new_call_before_a_changed_one_hides_no_deploy(mesh):
+    def deployed(body):
+        current_task().subtasks("audit", ["refund"])
+        return refunds({"order": 7, "note": ""})(body)
+
+    tools = Tools()
+    root = pay_and_wait_for_a_deploy(mesh, tools)
+    mesh.work({"q": deployed, "tools": tools, "audit": str}, until_empty=True)
+    with pytest.raises(TaskFailed, match="in place of finished ones"):
+        root.result()
+    assert len(mesh.tasks("tools")) == 1
+
+
+def test_long_lists_and_long_items_are_found_again(mesh):
+    starts = []
+
+    def agent(_):
+        starts.append(1)
+        long = [{"text": "é" * size, "size": size} for size in (3_000, 60_000, 300_000)]
+        # The keys come in another order in the second start.
+        if len(starts) > 1:
+            long = [dict(reversed(it.items())) for it in long]
+        return current_task().subtasks("sub", [*long, *[{"size": it % 7} for it in range(600)]])
+
+    root = mesh.submit("q", "")
+    mesh.work({"q": agent, "sub": lambda it: it["size"]}, until_empty=True)
+    assert root.result() == [3_000, 60_000, 300_000, *[it % 7 for it in range(600)]]
+    assert (len(starts), len(mesh.tasks("sub"))) == (2, 603)
+
+
+def test_each_request_of_a_call_can_be_repeated(mesh, monkeypatch):
+    insist = _subtasks.insist
+
+    async def twice(*request):
+        await insist(*request)
+        return await insist(*request)
+
+    monkeypatch.setattr(_subtasks, "insist", twice)
+    tools, root = Tools(), mesh.submit("q", "")
+    agent = loop([["test", "test"], ["edit"], ["test"]], saves=False, names_rounds=False)
+    mesh.work({"q": agent, "tools": tools}, until_empty=True)
+    assert (root.result(), tools.calls) == (["fail", "pass", "pass"], {"test": 3, "edit": 1})
+
+
+def test_a_restart_of_the_node_between_two_calls_loses_no_number(ada, mesh):
+    restarts = []
+
+    def agent(_):
+        task = current_task()
+        results = task.subtasks("tools", ["test"]) + task.subtasks("tools", ["edit"])
+        if not restarts:
+            restarts.append(1)
+            ada.run("down")
+            ada.start("up", "--bind", "127.0.0.1:0")
+        return results + task.subtasks("tools", ["test"])
+
+    tools, root = Tools(), mesh.submit("q", "")
+    mesh.work({"q": agent, "tools": tools}, until_empty=True)
+    assert (root.result(), tools.calls) == (["fail", "pass", "pass"], {"test": 2, "edit": 1})
 
 
 class Step(BaseModel):
@@ -235,7 +377,7 @@ def test_an_item_from_a_checkpoint_is_the_same_item(mesh, warnings, item):
         if plan is None:
             plan = [item]
             task.save_checkpoint(plan)
-        return task.subtasks("tools", plan, stop_if_changed=True)
+        return task.subtasks("tools", plan)
 
     root = mesh.submit("q", "")
     mesh.work({"q": parent, "tools": Tools()}, until_empty=True)

@@ -47,7 +47,7 @@ def test_a_tree_of_three_levels_finishes_on_one_slot(mesh):
     assert mesh.task("q", root.id).attempts == 1
 
 
-def test_equal_items_and_equal_calls_run_each_and_other_calls_share_results(mesh):
+def test_equal_items_run_each_whatever_call_has_them(mesh):
     numbers = itertools.count()
 
     def parent(_):
@@ -58,7 +58,7 @@ def test_equal_items_and_equal_calls_run_each_and_other_calls_share_results(mesh
 
     root = mesh.submit("q", "")
     mesh.work({"q": parent, "sub": lambda _: next(numbers)}, until_empty=True)
-    assert root.result() == [[0, 1], [0], [2], [3], []]
+    assert root.result() == [[0, 1], [2], [3], [4], []]
 
 
 def catches_exceptions(_):
@@ -260,7 +260,7 @@ def test_the_tree_is_shown_and_cancelling_its_root_cancels_all_of_it(ada, mesh):
 def test_a_function_that_would_never_end_fails_with_the_cause(mesh, item, cause, tasks):
     def run(body):
         if isinstance(body, int):
-            current_task().subtasks("q", [item(body)], attempts=1)
+            current_task().subtasks("q", [item(body)], attempts=1, stop_if_changed=False)
 
     root = mesh.submit("q", 0, attempts=1)
     mesh.work("q", run, until_empty=True)

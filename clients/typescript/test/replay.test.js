@@ -41,15 +41,16 @@ scenario("rounds with names run each, and without a warning", 1, async ({ ada })
 });
 
 scenario("no round gets the result of an earlier one unawares", 1, async ({ ada }) => {
-    const { mesh, warnings, serve } = await setUp(ada);
+    const { mesh, warnings, calls, serve } = await setUp(ada);
     const repeats = await mesh.submit("repeats", "");
     await serve("repeats", loop([["test"], ["edit"], ["test"]], { saves: true }));
     await fails(repeats.result(), /pass the round as `batch`/);
 
+    const before = calls.length;
     const shares = await mesh.submit("shares", "");
     await serve("shares", loop([["test", "read"], ["edit"], ["test"]], { saves: false }));
-    await shares.result();
-    assert.equal(warnings.filter((it) => it.includes(shares.id) && /`batch`/.test(it)).length, 1);
+    assert.deepEqual([await shares.result(), warnings], [["pass", "pass", "pass"], []]);
+    assert.deepEqual(calls.slice(before).sort(), ["edit", "read", "test", "test"]);
 });
 
 scenario("branches with awaits and results of any size pay once", 1, async ({ ada }) => {
@@ -62,7 +63,7 @@ scenario("branches with awaits and results of any size pay once", 1, async ({ ad
         let result;
         for (const step of ["fetch", "summarise", "check"]) {
             await sleep(Math.random() * 150);
-            [result] = await task.subtasks("tools", [`${step} ${name}`], { stopIfChanged: true });
+            [result] = await task.subtasks("tools", [`${step} ${name}`]);
         }
         return result.replaceAll(".", "");
     }
@@ -84,12 +85,12 @@ scenario("items may change their order, or come from a checkpoint", 1, async ({ 
     async function parent(task) {
         const plan = task.checkpoint ?? [new Date(0), { at: new Date(0) }];
         if (!task.checkpoint) await task.saveCheckpoint(plan);
-        await task.subtasks("tools", plan, { stopIfChanged: true });
+        await task.subtasks("tools", plan);
 
         starts++;
         for (const depth of range(4)) {
             const links = range(5).map((it) => `${depth}/${(it + starts) % 5}`);
-            await task.subtasks("tools", links, { stopIfChanged: true });
+            await task.subtasks("tools", links);
         }
         return "crawled";
     }
@@ -99,8 +100,9 @@ scenario("items may change their order, or come from a checkpoint", 1, async ({ 
     assert.deepEqual([await root.result(), calls.length, warnings], ["crawled", 22, []]);
 });
 
-for (const stopIfChanged of [false, true]) {
-    const outcome = stopIfChanged ? "stops until a person retries" : "warns";
+for (const stopIfChanged of [false, undefined]) {
+    const stops = stopIfChanged !== false;
+    const outcome = stops ? "stops until a person retries" : "does so if it may";
     scenario(`a deploy that would pay again ${outcome}`, 1, async ({ ada }) => {
         const { mesh, warnings, calls, serve } = await setUp(ada);
         const refunds = (item) => (task) => task.subtasks("tools", [item], { stopIfChanged });
@@ -109,15 +111,14 @@ for (const stopIfChanged of [false, true]) {
 
         const deployed = refunds({ order: 7, note: "" });
         await serve("q", deployed);
-        if (stopIfChanged) {
+        if (stops) {
             await fails(root.result(), /task retry q/);
             assert.equal(calls.length, 1);
             await mesh.retryTask("q", root.id);
             await serve("q", deployed);
         }
 
-        assert.deepEqual([await root.result(), calls.length], [["pass"], 2]);
-        assert.equal(warnings.filter((it) => it.includes("in place of finished")).length, 1);
+        assert.deepEqual([await root.result(), calls.length, warnings], [["pass"], 2, []]);
     });
 }
 

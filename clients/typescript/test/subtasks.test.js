@@ -65,7 +65,8 @@ scenario("a failed subtask is thrown, or takes its place in the list", 1, async 
 
 scenario("a handler that asks for other items at each start fails", 1, async ({ mesh }) => {
     let starts = 0;
-    const handler = ({ value, subtasks }) => value === "root" && subtasks("q", [starts++]);
+    const handler = ({ value, subtasks }) =>
+        value === "root" && subtasks("q", [starts++], { stopIfChanged: false });
 
     const root = await mesh.submit("q", "root");
     await mesh.work("q", handler, { untilEmpty: true });

@@ -68,7 +68,55 @@ async fn repeated_round() {
     with_root(|mesh| async move {
         let (root, _) = serve(&mesh, |work| run_rounds(work, false)).await?;
         assert_eq!(root.state, TaskState::Failed);
-        assert!(root.error.unwrap().contains("put the round into their ids"));
+        assert!(root.error.unwrap().contains("as the id of each task"));
+        Ok(())
+    })
+    .await;
+}
+
+simulated!(equal_tasks_of_later_rounds_run_again, 1, equal_tasks);
+async fn equal_tasks() {
+    async fn parent(work: Work) -> Result<(), Stop> {
+        let mut ids = std::collections::BTreeSet::new();
+        for round in [&["test", "read"][..], &["edit"], &["test"], &["test", "test"]] {
+            let tasks = Vec::from_iter(round.iter().copied().map(NewTask::new));
+            let finished = work.subtasks("tools", tasks).await?;
+            ids.extend(finished.into_iter().map(|it| it.id));
+        }
+        assert_eq!(ids.len(), 6);
+        Ok(())
+    }
+
+    with_root(|mesh| async move {
+        let (root, subtasks) = serve(&mesh, parent).await?;
+        assert_eq!((root.state, root.error, subtasks), (TaskState::Done, None, 6));
+        Ok(())
+    })
+    .await;
+}
+
+simulated!(a_branch_that_takes_the_subtask_of_another_fails_the_task, 1, raced_branches);
+async fn raced_branches() {
+    async fn parent(work: Work) -> Result<(), Stop> {
+        let run = |body: &'static str| Box::pin(work.subtasks("tools", [NewTask::new(body)]));
+        let tests = async {
+            // In the second start, the other branch asks for its test first.
+            if work.task.fence > 1 {
+                sleep(Duration::from_secs(1)).await;
+            }
+            run("test").await
+        };
+        let edits_and_tests = async {
+            run("edit").await?;
+            run("test").await
+        };
+        tokio::try_join!(tests, edits_and_tests).map(drop)
+    }
+
+    with_root(|mesh| async move {
+        let (root, subtasks) = serve(&mesh, parent).await?;
+        assert_eq!((root.state, subtasks), (TaskState::Failed, 2));
+        assert!(root.error.unwrap().contains("pass the branch and the round"));
         Ok(())
     })
     .await;
@@ -89,7 +137,6 @@ simulated!(branches_with_awaits_and_tasks_in_any_order_pay_once, 3, branches);
 async fn branches() {
     with_root(|mesh| async move {
         let (root, subtasks) = serve(&mesh, |work| async move {
-            work.stop_if_changed();
             let [a, b, c] = [0, 1, 2].map(|number| Box::pin(run_branch(&work, number)));
             tokio::try_join!(a, b, c).map(drop)
         })
@@ -101,7 +148,6 @@ async fn branches() {
 }
 
 async fn refund(work: Work, body: &str) -> Result<(), Stop> {
-    work.stop_if_changed();
     work.subtasks("tools", [NewTask::new(body)]).await?;
     Ok(())
 }

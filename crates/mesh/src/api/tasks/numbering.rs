@@ -65,6 +65,7 @@ pub(super) struct Numbering {
     names: HashMap<(String, String), u64>,
     /// By call: the fence of the start that has added the newest result up to that call.
     newest_results: BTreeMap<u64, u64>,
+    newest_result: u64,
 }
 
 impl Numbering {
@@ -98,12 +99,13 @@ impl Numbering {
 
     /// Notes that `call` gets the result of a subtask that the start with `fence` has added.
     pub(super) fn note_result(&mut self, call: &SubtaskCall, fence: u64) {
-        self.newest_results.insert(call.number, self.newest_result().max(fence));
+        self.newest_result = self.newest_result.max(fence);
+        self.newest_results.insert(call.number, self.newest_result);
     }
 
     /// The fence of the start that has added the newest result that any call has got, or 0.
-    pub(super) fn newest_result(&self) -> u64 {
-        self.newest_results.values().next_back().copied().unwrap_or(0)
+    pub(super) const fn newest_result(&self) -> u64 {
+        self.newest_result
     }
 
     fn newest_result_before(&self, call: &SubtaskCall) -> u64 {

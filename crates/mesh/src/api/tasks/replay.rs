@@ -22,7 +22,7 @@ const STALE: &str = "the task pauses again in the same way, and its subtasks hav
 const OUT_OF_ORDER: ClaimError =
     ClaimError::Invalid("all pages of a call must be matched in their order, before any is added");
 /// Other branches get twice the time of the longest earlier start to ask for their subtasks again,
-/// and this much more.
+/// and this much more. They also get this much after each call.
 const BRANCH_MARGIN: Duration = Duration::from_secs(2);
 
 /// Why a call of `subtasks` has no answer.
@@ -75,6 +75,9 @@ pub struct Replay {
 struct State {
     numbering: Numbering,
     calls: HashMap<u64, Call>,
+    /// The calls whose last request has got no answer, as during an election. They will repeat it.
+    interrupted: HashSet<u64>,
+    last_match: Option<Instant>,
     items: u64,
     has_unnamed_item: bool,
     /// How many items have got a subtask with this former id, or a repetition of it.
@@ -219,10 +222,16 @@ impl Replay {
         for (number, tasks) in tasks.chunks(MAX_IDS).enumerate() {
             let offset = offset + number * MAX_IDS;
             let page = Page { parent, queue: &queue, family: &family, call, offset, tasks };
+            state.interrupted.insert(call.number);
             let matched = Box::pin(self.match_tasks(state, &page)).await;
             if let Err(CallError::GiveUp(error)) = &matched {
                 state.failure = Some(error.clone());
             }
+            if !matches!(&matched, Err(CallError::Task(error)) if error.is_transient()) {
+                state.interrupted.remove(&call.number);
+            }
+
+            state.last_match = Some(Instant::now());
             self.progress.send_replace(());
             finished.extend(matched?);
         }
@@ -288,20 +297,24 @@ impl Replay {
     pub async fn wait_for_branches(&self, call: &SubtaskCall) {
         let mut progress = self.progress.subscribe();
         loop {
-            let longest_ms = {
-                let state = self.state.lock().await;
-                if state.failure.is_some() || state.replaced_by(call) == 0 {
-                    return;
-                }
-                state.earlier.get(&state.since).map_or(0, |earlier| earlier.longest_ms)
-            };
-
-            let patience = Duration::from_millis(longest_ms).saturating_mul(2) + BRANCH_MARGIN;
-            let deadline = self.began + patience.min(self.limit / 2);
-            if timeout_at(deadline, progress.changed()).await.is_err() {
-                return;
-            }
+            let deadline = self.deadline_of_branches(&*self.state.lock().await, call);
+            let Some(deadline) = deadline.filter(|it| *it > Instant::now()) else { return };
+            _ = timeout_at(deadline, progress.changed()).await;
         }
+    }
+
+    fn deadline_of_branches(&self, state: &State, call: &SubtaskCall) -> Option<Instant> {
+        if state.failure.is_some() || state.replaced_by(call) == 0 {
+            return None;
+        }
+        if !state.interrupted.is_empty() {
+            return Some(self.began + self.limit);
+        }
+
+        let longest = Duration::from_millis(state.earlier.get(&state.since)?.longest_ms);
+        let patience = longest.saturating_mul(2).saturating_add(BRANCH_MARGIN).min(self.limit / 2);
+        let after_last_call = state.last_match? + BRANCH_MARGIN.min(self.limit / 4);
+        Some(after_last_call.max(self.began + patience))
     }
 
     /// Adds those of `tasks` that have no subtask. They are the items of `call` from `offset` on.
