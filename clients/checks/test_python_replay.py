@@ -347,7 +347,7 @@ def test_a_restart_of_the_node_between_two_calls_loses_no_number(ada, mesh):
         if not restarts:
             restarts.append(1)
             ada.run("down")
-            ada.start("up", "--bind", "127.0.0.1:0")
+            ada.start("up")
         return results + task.subtasks("tools", ["test"])
 
     tools, root = Tools(), mesh.submit("q", "")

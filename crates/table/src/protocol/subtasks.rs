@@ -104,7 +104,7 @@ pub struct SubtaskWait {
     pub skipped: Option<Skipped>,
 }
 
-/// The subtasks of earlier starts that a start has not asked for (ADR 0165). Since version 7.
+/// The subtasks of earlier starts that a start has not asked for (ADR 0176). Since version 7.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Skipped {
     /// All of them since the checkpoint. The next start is not expected to ask for them.

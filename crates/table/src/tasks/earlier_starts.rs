@@ -1,5 +1,5 @@
 //! Tells a start of a function what its earlier starts have added, so that it notices if it skips
-//! some of that (ADR 0165).
+//! some of that (ADR 0176).
 
 use super::Tasks;
 use super::families::{FamilyKey, Stage};
