@@ -1,7 +1,7 @@
 //! Nodes that start from files, and their probes.
 
 use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Stdio;
 
@@ -9,11 +9,11 @@ use knhk_mesh_testkit::{
     DETECTION_TIMEOUT, Folder, Node, Run, TIMEOUT, command, json, text, until,
 };
 
-use crate::common::{printed, run};
+use crate::common::{free_port, printed, run};
 use crate::docs::{Detached, blocks, read, shell};
 
 fn free_address() -> String {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string()
+    format!("127.0.0.1:{}", free_port())
 }
 
 /// The status and the body of the answer to a request such as `GET /livez`.

@@ -26,6 +26,18 @@ async fn without_udp() -> (Mesh, UdpSocket) {
     panic!("no port is free for both UDP and TCP");
 }
 
+/// A TCP port, and a socket that loses the UDP of the same number. A node tries UDP first, so it
+/// would otherwise reach whichever test has that port.
+async fn tcp_only_port() -> (tokio::net::TcpListener, UdpSocket) {
+    for _ in 0..100 {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        if let Ok(hole) = UdpSocket::bind(listener.local_addr().unwrap()) {
+            return (listener, hole);
+        }
+    }
+    panic!("no port is free for both UDP and TCP");
+}
+
 /// A node that nobody can dial.
 fn hidden(hole: &UdpSocket, invitation: Invitation) -> MeshBuilder {
     let nowhere = SocketAddr::from(([127, 0, 0, 9], hole.local_addr().unwrap().port()));
@@ -100,7 +112,7 @@ async fn route_by_name(mut client: TcpStream, node: SocketAddr) -> std::io::Resu
 #[tokio::test]
 async fn a_seed_and_a_via_host_get_through_a_router_that_goes_by_names() {
     let (ada, hole) = without_udp().await;
-    let router = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (router, _front_hole) = tcp_only_port().await;
     let (front, node) = (router.local_addr().unwrap(), hole.local_addr().unwrap());
     tokio::spawn(async move {
         while let Ok((client, _)) = router.accept().await {
@@ -119,7 +131,7 @@ async fn a_seed_and_a_via_host_get_through_a_router_that_goes_by_names() {
 
 #[tokio::test]
 async fn the_name_of_a_seed_gets_through_such_a_router_after_a_restart() {
-    let router = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (router, _front_hole) = tcp_only_port().await;
     let front = router.local_addr().unwrap();
     let (ada, node) = within(MINUTE, async || {
         let ada = on_loopback().found().advertise(front).tcp(true).join().await.unwrap();
@@ -146,8 +158,16 @@ async fn the_name_of_a_seed_gets_through_such_a_router_after_a_restart() {
 
 #[tokio::test]
 async fn udp_replaces_tcp_when_it_gets_through() {
-    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-    let ada = on_loopback().found().tcp_port(port).join().await.unwrap();
+    let (ada, port, _tcp_hole) = within(MINUTE, async || {
+        let (_, hole) = tcp_only_port().await;
+        let addr = hole.local_addr().unwrap();
+        let ada = on_loopback().found().tcp_port(addr.port()).join().await.unwrap();
+        if !ada.tcp().await.unwrap().listening.contains(&addr) {
+            return Err("the TCP port is taken".to_owned());
+        }
+        Ok((ada, addr.port(), hole))
+    })
+    .await;
     let mut invitation = ada.invite(Grant::default()).await.unwrap();
     assert_eq!(invitation.addresses, [ada.local_addr(), ([127, 0, 0, 1], port).into()]);
     invitation.addresses.remove(0);

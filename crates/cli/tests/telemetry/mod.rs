@@ -12,7 +12,7 @@ mod traces;
 
 use std::collections::HashMap;
 use std::io::{Write, read_to_string};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
@@ -171,7 +171,7 @@ fn a_collector_that_hangs_holds_up_no_writer_and_each_lost_span_is_counted() {
 fn a_node_serves_metrics_and_dashboards_and_logs_the_state_of_its_collector() {
     let (collector, _runtime) = Collector::start();
     collector.received.lock().mode = Mode::Refuses;
-    let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+    let address = format!("127.0.0.1:{}", crate::common::free_port());
     let folder = Folder::new();
     let mut run = command();
     run.env("KNHK_MESH_OBSERVABILITY__DASHBOARDS", "global_overview");
