@@ -14,7 +14,7 @@ use crate::protocol::keys::{EndKeys, Keys};
 use crate::protocol::lists::MAX_LIST;
 use crate::protocol::merge::MergeItem;
 use crate::protocol::options::{KEY, PARENT, WEIGHT};
-use crate::protocol::progress::{Checkpoint, MAX_QUESTION, Reply};
+use crate::protocol::progress::{Checkpoint, MAX_QUESTION, Reply, RetryLater};
 use crate::protocol::quotas::Size;
 use crate::protocol::renewals::Renewals;
 use crate::protocol::signatures::Signature;
@@ -377,6 +377,14 @@ fn check_end_keys(EndKeys { keys, before, .. }: &EndKeys) -> Checked {
     check_keys(keys)
 }
 
+fn check_retry_later(retry: &RetryLater) -> Checked {
+    require(
+        retry.delay.is_none_or(|delay| delay <= *TIME_LIMIT_RANGE.end()),
+        "a task can be postponed for at most seven days",
+    )?;
+    require(retry.reason.len() <= MAX_ERROR, "a reason can have at most 1,024 bytes")
+}
+
 /// Checks what a request carries beside its name and its holder.
 fn check_contents(request: &TaskRequest) -> Checked {
     let TaskRequest { name, holder, op } = request;
@@ -389,14 +397,7 @@ fn check_contents(request: &TaskRequest) -> Checked {
             check_id(id).and(check_payload(result))
         }
         TaskOp::Act { id, action: TaskAction::RetryLater(_, retry) } => {
-            require(
-                retry.delay.is_none_or(|delay| delay <= *TIME_LIMIT_RANGE.end()),
-                "a task can be postponed for at most seven days",
-            )?;
-            check_id(id).and(require(
-                retry.reason.len() <= MAX_ERROR,
-                "a reason can have at most 1,024 bytes",
-            ))
+            check_retry_later(retry).and(check_id(id))
         }
         TaskOp::Act { id, action: TaskAction::NeedsInput(_, question) } => {
             check_id(id).and(check_question(question))

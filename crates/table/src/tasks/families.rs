@@ -234,10 +234,6 @@ impl QueueMut<'_> {
 
     /// The reverse, after its state has left the indexes.
     pub(super) fn remove_relative(&mut self, number: u64) {
-        if let Some(&own) = self.queue.relatives.family_of_parent.get(&number) {
-            self.begin_step_removal(own);
-        }
-
         let families = &mut self.totals.families;
         if let Some(own) = self.queue.relatives.family_of_parent.remove(&number) {
             self.queue.relatives.waiting.set(number, false);

@@ -47,7 +47,6 @@ pub(crate) mod retention;
 mod select;
 pub(crate) mod settings;
 mod shares;
-mod step_removal;
 mod steps;
 mod stopping;
 mod subtask_questions;

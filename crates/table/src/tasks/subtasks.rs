@@ -161,13 +161,11 @@ impl Tasks {
     /// Whether a cancellation, a retry or a removal has yet to reach some subtasks, which takes
     /// further batches.
     pub fn is_cascading(&self) -> bool {
-        self.is_removing_steps() || self.is_deleting() || !self.totals.families.cascades.is_empty()
+        self.is_deleting() || !self.totals.families.cascades.is_empty()
     }
 
     /// Takes one step of the cascades, at the end of a batch.
     pub(crate) fn continue_cascades(&mut self, clock: Duration) {
-        self.continue_step_removal(clock);
-
         let mut left = FORGOTTEN_AT_ONCE;
         while left > 0
             && let Some((&family, cascade)) = self.totals.families.cascades.first_key_value()

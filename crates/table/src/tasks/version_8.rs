@@ -3,7 +3,7 @@
 //! It is the last section of a snapshot, which the last release ignores. So a table can return to
 //! version 7 by dropping it, if a node of that release has to get the log.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
@@ -21,8 +21,6 @@ pub(crate) struct Version8 {
     pub(super) kept: KeptWork,
     /// The fence of a parent's attempt during which a wait or its last subtask has ended.
     pub(super) woken: BTreeMap<FamilyKey, u64>,
-    /// The families whose steps have yet to follow their parent out of the table.
-    pub(super) removed_parents: BTreeSet<FamilyKey>,
     pub(super) deletions: Deletions,
     pub(super) stopping: Stopping,
 }
@@ -32,17 +30,9 @@ impl Version8 {
     pub(crate) fn export(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<Command> {
         // Every field is named, so that a new one does not compile before it has its place here.
         // The next leader takes what denials keep from their lists again.
-        // Steps without a parent cannot be read, and end with their retention.
         // A table that rises to version 8 counts all running parents as woken.
         // Deletions last for a few batches, and stopping attempts for a lease at most.
-        let Version8 {
-            woken: _,
-            removed_parents: _,
-            deletions: _,
-            stopping: _,
-            positions,
-            kept: _,
-        } = self;
+        let Version8 { woken: _, deletions: _, stopping: _, positions, kept: _ } = self;
 
         let mut commands = Vec::new();
         commands.extend(positions.chunks(is_wanted).into_iter().map(Command::ImportPositions));
