@@ -72,8 +72,8 @@ async fn take_task(queue: &Queue) -> Result<TaskInfo, End> {
     Box::pin(take(queue, LONG_LEASE)).await
 }
 
-fn expect_value(what: &str, found: Option<Payload>) -> Result<(), End> {
-    expect(what, &found, &Some(VALUE.into()))
+fn expect_value(what: &str, found: Option<&Payload>) -> Result<(), End> {
+    expect(what, found, Some(&VALUE.into()))
 }
 
 /// The value of the step or the wait [`NAME`].
@@ -94,10 +94,10 @@ async fn stored_step(queue: &Queue) -> Result<(), End> {
     let late = queue.save_step(ID, old, "late", VALUE).await;
     expect_refusal("an old attempt's step", late.map(drop))?;
     let earlier = queue.save_step(ID, task.fence, NAME, "other").await?;
-    expect_value("the earlier result", earlier.and_then(|step| step.result))?;
+    expect_value("the earlier result", earlier.and_then(|step| step.result).as_ref())?;
 
     queue.clear().await?;
-    expect_value("the step", stored_value(queue).await?)
+    expect_value("the step", stored_value(queue).await?.as_ref())
 }
 
 async fn accepted_signal(queue: &Queue) -> Result<(), End> {
@@ -117,7 +117,7 @@ async fn accepted_signal(queue: &Queue) -> Result<(), End> {
         Err(error) => return Err(error.into()),
     }
     queue.signal(ID, NAME, VALUE).await?;
-    expect_value("the signal", queue.open_wait(ID, fence, &wait).await?.result)
+    expect_value("the signal", queue.open_wait(ID, fence, &wait).await?.result.as_ref())
 }
 
 async fn late_signal(queue: &Queue) -> Result<(), End> {
