@@ -2,7 +2,8 @@
 
 use knhk_mesh::ClaimError;
 use knhk_mesh::tasks::{
-    AttemptEnd, LogEvent, LogEventKind, LogFollower, MAX_LOG, NewTask, Stream, TaskError, TaskState,
+    AttemptEnd, LogEvent, LogEventKind, LogFollower, MAX_LOG, NewTask, Stop, Stream, SubtaskWait,
+    TaskError, TaskState,
 };
 use knhk_mesh_testkit::{InTime, eventually, on_loopback, started};
 use tempfile::TempDir;
@@ -52,8 +53,9 @@ async fn a_tree_is_followed_at_once_and_resumes_from_each_cursor_at_another_node
     let mut turn = worker.take().in_time().await.unwrap();
     turn.write_log(Stream::Stdout, b"one").unwrap();
     events.push(next(&mut follower).await);
-    let waiting = turn.subtasks("tools", [NewTask::new("y")]).await.unwrap_err();
-    turn.stop(waiting).await.unwrap();
+    let (tools, subtasks) = (cluster.nodes[1].queue("tools"), vec![NewTask::new("y").id("tool")]);
+    tools.add_subtasks(&worker, "turn", turn.task().fence, subtasks).await.unwrap();
+    turn.stop(Stop::AwaitSubtasks(SubtaskWait::new(1, &[]))).await.unwrap();
 
     let mut tool = cluster.nodes[2].queue("tools").take().in_time().await.unwrap();
     let began = Instant::now();
