@@ -2,7 +2,7 @@
 
 use knhk_mesh::ClaimError;
 use knhk_mesh::tasks::{
-    Keys, NewTask, Queue, SkipReason, Stop, Stream, TaskError, TaskState, Work, Worker,
+    Keys, NewTask, Queue, SkipReason, Stop, Stream, SubtaskWait, TaskError, TaskState, Work, Worker,
 };
 use knhk_mesh_testkit::{InTime, eventually};
 
@@ -58,10 +58,12 @@ async fn another_node_deletes_a_tenant_with_one_call_while_its_turns_run() {
     let tenant = Keys::prefix("acme/");
     assert_eq!(ids_of(&other, &tenant).await, ["b", "a", "c"]);
 
-    let mut turn = worker.take().in_time().await.unwrap();
-    let waiting = turn.subtasks("tools", [NewTask::new("secret")]).await.unwrap_err();
-    turn.stop(waiting).await.unwrap();
-    let mut tool = cluster.nodes[2].queue("tools").take().in_time().await.unwrap();
+    let tools = cluster.nodes[2].queue("tools");
+    let turn = worker.take().in_time().await.unwrap();
+    let subtasks = vec![NewTask::new("secret")];
+    tools.add_subtasks(&worker, "a", turn.task().fence, subtasks).await.unwrap();
+    turn.stop(Stop::AwaitSubtasks(SubtaskWait::default())).await.unwrap();
+    let mut tool = tools.take().in_time().await.unwrap();
     tool.write_log(Stream::Stdout, b"secret").unwrap();
 
     let empty = other.forget_keys(&Keys::prefix("")).await;
