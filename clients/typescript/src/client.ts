@@ -20,7 +20,7 @@ export const MAX_BODY = 512 << 10;
  */
 const MAX_REQUESTS = 384;
 /** How long the node holds a long poll for tasks, which is its default. */
-const LONG_POLL = 30_000;
+export const LONG_POLL = 30_000;
 /** Waits for tasks must not hold up takes, so they have a share too. Beyond it, they poll. */
 const MAX_WAITS = 128;
 /** The errors of a node that has just started. The request has had no effect. */
@@ -98,7 +98,8 @@ class Semaphore {
 }
 
 /** With `Prefer: inline`, the tasks of these routes come with their payloads of up to 32 KiB. */
-const TASK_PATHS = /^(?:attempts|lists|previous|results|signal-waits|steps|subtasks|tasks|waits\/tasks)\b/;
+const TASK_PATHS =
+    /^(?:attempts|lists|previous|results|signal-waits|steps|subtasks|tasks|waits\/tasks)\b/;
 
 /** The client of one node, for one agent and scope. */
 export class Client {

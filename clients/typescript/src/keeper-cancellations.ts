@@ -1,43 +1,79 @@
 // Tells an attempt at once that its task is cancelled. A renewal would take a third of the lease.
 
 import { perform } from "./actions.js";
-import type { Client } from "./client.js";
-import { finished } from "./completions.js";
+import { Client, LONG_POLL, type Settings } from "./client.js";
+import type { Wire } from "./data.js";
 import { hasCode, STOPPING, TRANSIENT } from "./errors.js";
 import { tell, type Job } from "./keeper-jobs.js";
-import { RETRY, sleep } from "./time.js";
+import { isOpen } from "./models.js";
+import { sleep } from "./time.js";
 
 /** A shorter attempt costs no request. */
 const WATCH_AFTER = 250;
+/** A node takes 1,024 requests of one connection, and counts a cancelled one until it has read that. */
+const MAX_POLLS_PER_CONNECTION = 768;
+/** Follows a failed request. Renewals notice a cancellation meanwhile. */
+const PAUSE = 1000;
 
-/** Watches the task of an attempt until the job is dropped. `watcher` has a connection of its own. */
-export function watchForCancellation(job: Job, watcher: Client): void {
-    job.watchTimer = setTimeout(() => {
-        job.watching = new AbortController();
-        void watch(job, watcher, job.watching.signal);
-    }, WATCH_AFTER);
+/** The long polls of one session. They have connections of their own, and delay no renewal. */
+export class Cancellations {
+    readonly #connections: { client: Client; polls: number }[] = [];
+
+    constructor(private readonly settings: Settings) {}
+
+    /** Watches the task of an attempt until the job is dropped. */
+    watch(job: Job): void {
+        job.watchTimer = setTimeout(() => {
+            job.watching = new AbortController();
+            void this.#poll(job, job.watching.signal);
+        }, WATCH_AFTER);
+    }
+
+    close(): void {
+        for (const { client } of this.#connections) client.close();
+    }
+
+    async #poll(job: Job, signal: AbortSignal): Promise<void> {
+        let connection = this.#connections.find((it) => it.polls < MAX_POLLS_PER_CONNECTION);
+        if (!connection) {
+            connection = { client: new Client(this.settings), polls: 0 };
+            this.#connections.push(connection);
+        }
+
+        connection.polls++;
+        await reportEnd(job, connection.client, signal);
+        connection.polls--;
+    }
 }
 
-async function watch(job: Job, watcher: Client, signal: AbortSignal): Promise<void> {
+async function reportEnd(job: Job, client: Client, signal: AbortSignal): Promise<void> {
     while (!signal.aborted) {
         try {
             // Only the leader's refusal of a renewal ends an attempt.
-            if (await isWithdrawn(job, watcher, signal)) await perform(job.client, job.action);
+            if (await seemsLost(job, client, signal)) await perform(job.client, job.action);
             return;
         } catch (error) {
             if (hasCode(error, "lost", "not_found"))
                 tell({ kind: "failed", id: job.id, code: error.code, message: error.message });
             if (!hasCode(error, ...TRANSIENT, ...STOPPING)) return;
         }
-        await sleep(RETRY);
+        await sleep(PAUSE);
     }
 }
 
-/** Waits for the end of the task, and returns whether it was cancelled or forgotten. */
-async function isWithdrawn(job: Job, watcher: Client, signal: AbortSignal): Promise<boolean> {
-    const [, queue = "", id = ""] = job.action.path.split("/").map(decodeURIComponent);
+/** Waits until the attempt is over, and returns false if it has finished its task. */
+async function seemsLost(job: Job, client: Client, signal: AbortSignal): Promise<boolean> {
+    // Without a fence, the node has one poll at the leader for the whole queue.
+    const [path, request] = [
+        `waits/${job.action.path}`,
+        { waiting: LONG_POLL, once: true, signal },
+    ];
     try {
-        return (await finished(watcher, queue, id, signal)).state === "cancelled";
+        for (;;) {
+            const { state, fence } = await client.ask<Wire["Task"]>("GET", path, request);
+            if (fence !== job.fence) return true;
+            if (!isOpen(state)) return state !== "done";
+        }
     } catch (error) {
         if (!hasCode(error, "not_found")) throw error;
         return true;

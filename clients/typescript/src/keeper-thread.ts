@@ -6,7 +6,7 @@ import { Client } from "./client.js";
 import { parseJson, type Wire } from "./data.js";
 import { closed, FINAL, hasCode, MeshError } from "./errors.js";
 import { guard, pings, watchLimit } from "./keeper-blocked.js";
-import { watchForCancellation } from "./keeper-cancellations.js";
+import { Cancellations } from "./keeper-cancellations.js";
 import { drop, jobs, memory, port, schedule, taskRenewal, tell, type Job } from "./keeper-jobs.js";
 import { STOP_TIMEOUT, takeRequest, type Duty, type ToKeeper } from "./keeper-messages.js";
 import type { EndRequest, MapRequest } from "./keeper-messages.js";
@@ -22,8 +22,7 @@ const slots = new Slots(memory);
 const clients = new Map<number, Client>();
 /** The clients that add the tasks of maps. Each connects at its first request. */
 const adders = new Map<number, Client>();
-/** The clients that wait for cancellations. They give no warnings, because renewals do. */
-const watchers = new Map<number, Client>();
+const cancellations = new Map<number, Cancellations>();
 /** By the prefix of their ids, which is random. */
 const maps = new Map<string, MapTasks>();
 
@@ -143,8 +142,8 @@ async function end({ session, first, rest, last, ended }: EndRequest): Promise<v
 
     adders.get(session)?.close();
     adders.delete(session);
-    watchers.get(session)?.close();
-    watchers.delete(session);
+    cancellations.get(session)?.close();
+    cancellations.delete(session);
     client?.close();
     clients.delete(session);
     Atomics.store(ended, 0, 1);
@@ -172,8 +171,7 @@ function begin(duty: Duty): void {
     if (job.kind === "take") return schedule(job, guard, 0);
 
     schedule(job, renew, Math.min(job.ttl / 6, 1000));
-    const watcher = watchers.get(job.session);
-    if (job.kind === "attempt" && watcher) watchForCancellation(job, watcher);
+    if (job.kind === "attempt") cancellations.get(job.session)?.watch(job);
     // The program counts the limit from when it has read the answer, which may be much later.
     if (job.limit) watchLimit(job, Math.min(job.limit.ends, unused?.ends ?? Infinity));
 }
@@ -186,7 +184,7 @@ function receive(message: ToKeeper): unknown {
             const { session, settings } = message;
             const warn = (text: string): void => tell({ kind: "warning", id: session, text });
             adders.set(session, new Client(settings, warn));
-            watchers.set(session, new Client(settings));
+            cancellations.set(session, new Cancellations(settings));
             return clients.set(session, new Client(settings, warn));
         }
         case "map":

@@ -7,7 +7,7 @@ import { aborted, assert, block, fails, PATIENCE, range, scenario } from "./fixt
 const LONG_LEASE = { ttl: 10 * PATIENCE };
 
 scenario("cancelled handlers hear of it before a renewal, however many", 1, async ({ mesh }) => {
-    const ids = await mesh.addTasks("q", range(80));
+    const ids = await mesh.addTasks("q", range(150));
     const allRun = Promise.withResolvers();
     let running = 0;
     async function handler({ signal }) {
