@@ -63,7 +63,7 @@ async def ask_a_person(context: Context, requests: DeferredToolRequests) -> Defe
         question = f"{call.tool_name} {call.args_as_json_str()}?"
         write(f"[{name}: {question}]\n")
         answer = await current_task().wait_for(name, question=question, timeout="1d")
-        results.approvals[call.tool_call_id] = answer is True
+        results.approvals[call.tool_call_id] = answer in (True, "yes")
     return results
 
 
