@@ -9,7 +9,10 @@ from knhk_mesh import current_task, sync
 
 
 def refund(order: str) -> list[Any]:
-    task = current_task()
+    return look_up_and_ask(current_task(), order)
+
+
+def look_up_and_ask(task: Any, order: str) -> list[Any]:
     price = task.step("look up", lambda: f"price of {order}")
     return [price, task.wait_for("refund 7", question="Refund 5 euros?", timeout="1d")]
 
@@ -20,9 +23,11 @@ def work_off(machine: Machine, functions: dict[str, Any]) -> None:
 
 
 def add_waiting(machine: Machine, *ids: str) -> None:
-    for id in ids:
-        machine.run("task", "add", "q", id, "--id", id)
-    work_off(machine, {"q": refund})
+    with sync.connect(data_dir=machine.data_dir) as mesh:
+        for id in ids:
+            machine.run("task", "add", "q", id, "--id", id)
+            with mesh.take("q") as task:
+                look_up_and_ask(task, id)
 
 
 def test_an_open_wait_is_shown_with_the_command_that_answers_it(ada: Machine) -> None:
