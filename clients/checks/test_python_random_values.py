@@ -139,7 +139,8 @@ def forms_of(body):
     """The forms of a body under which a node looks for the subtask of an earlier release."""
     forms = [(body.raw, body.media_type)]
     if body.media_type == "application/json":
-        forms.append((body.raw.rstrip(), body.media_type))
+        if (bare := body.raw.rstrip()) != body.raw:
+            forms += [(bare, body.media_type), (bare + b"\n", body.media_type)]
         if body.raw.startswith(b'"'):
             forms.append((json.loads(body.raw).encode(), "text/plain"))
     return forms

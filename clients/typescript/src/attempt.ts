@@ -10,7 +10,7 @@ import type { CallerContext } from "./context.js";
 import { decode, escape, nonce, requireList, toJson } from "./data.js";
 import type { Data, Input, Wire } from "./data.js";
 import { chooseEnding, GiveUp, membersOf, tail, type Ending } from "./endings.js";
-import { WaitingForSignal, WaitingForSubtasks } from "./endings.js";
+import { WaitingForSignal } from "./endings.js";
 import { Empty, hasCode, Lost, MeshError, STOPPING, TRANSIENT } from "./errors.js";
 import { MAX_SHARED_RESULT } from "./exchanges.js";
 import type { Stop } from "./exit.js";

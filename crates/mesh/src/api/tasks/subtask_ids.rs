@@ -114,8 +114,12 @@ impl Family {
         let mut forms = vec![(media_type, body)];
         let text = serde_json::from_slice::<String>(body).ok().filter(|_| media_type == JSON);
         forms.extend(text.as_ref().map(|text| (TEXT, text.as_bytes())));
+        let with_newline;
         if media_type == JSON && body.trim_ascii_end() != body {
-            forms.push((JSON, body.trim_ascii_end()));
+            // Of a trailer, only the newline that marks long integers may have been left.
+            let bare = body.trim_ascii_end();
+            with_newline = [bare, b"\n"].concat();
+            forms.extend([(JSON, bare), (JSON, &with_newline[..])]);
         }
 
         // A program may have passed its round as a number.
