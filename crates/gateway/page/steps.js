@@ -12,9 +12,11 @@ const MAX_RESULT_LENGTH = 240;
 export const stepBadge = ({ state, timed_out }) =>
     timed_out ? badge("cancelled", "timed out") : taskBadge(state);
 
-async function readSteps(path, scope) {
-    const steps = [];
-    let after = 0;
+// Returns `{ steps, settled }`. The first pages are `settled` if all in them is done, and are not
+// read again.
+async function readSteps(path, scope, settled = { steps: [], next: 0 }) {
+    const steps = [...settled.steps];
+    let after = settled.next;
     do {
         const page = await get(`steps/${path}`, { scope, after }).catch((error) => {
             // A mesh that cannot store steps yet has none.
@@ -22,9 +24,12 @@ async function readSteps(path, scope) {
             throw error;
         });
         steps.push(...page.steps);
+
+        const isDone = page.next && page.steps.every((step) => step.state === "done");
+        if (isDone && after === settled.next) settled = { steps: [...steps], next: page.next };
         after = page.next;
     } while (after);
-    return steps;
+    return { steps, settled };
 }
 
 const text = (value) => html("span", { class: "text" }, plain(value));
@@ -84,14 +89,16 @@ export function stepCards(queue, task, path) {
     // The counts of the root include its steps and waits, so they are read again only if these change.
     const [{ unfinished, done, failed }] = task.tree;
     const version = [task.state, task.fence, unfinished, done, failed].join();
-    const load = () => readSteps(path, queue.scope);
-    const found = use(`steps ${queue.scope} ${path}`, load, { every: 1000, version });
+    const load = (known) => readSteps(path, queue.scope, known?.settled);
+    // A task that is added again with the same id has another time.
+    const key = `steps ${queue.scope} ${path} ${task.added_ms}`;
+    const found = use(key, load, { every: 1000, version });
     if (found.error) return card("steps", "Steps", null, loaded(found));
     if (!found.data) return null;
 
     const isOpen = (step) => step.kind === "wait" && step.state === "waiting";
-    const waits = found.data.filter(isOpen);
-    const ended = found.data.filter((step) => !isOpen(step));
+    const waits = found.data.steps.filter(isOpen);
+    const ended = found.data.steps.filter((step) => !isOpen(step));
     return [
         waits.length > 0 && waitCard(queue, task, waits, performance.now() - found.at),
         ended.length > 0 && stepCard(ended),

@@ -132,7 +132,7 @@ pub(crate) enum Task {
     Reply(questions::Reply),
     /// End a wait of a task with a value
     ///
-    /// For example: `knhk-mesh task signal turns t-1 refund-7 yes`
+    /// For example: `knhk-mesh task signal turns t-1 refund-7 true`
     ///
     /// `task show` lists the open waits. A signal that comes before its wait is kept. One that
     /// comes after the deadline, or after a signal with another value, is refused.
@@ -146,7 +146,8 @@ pub(crate) enum Task {
     /// Forget the finished tasks of a queue and their results, unless their job still runs
     ///
     /// With ids, --key or --key-prefix, it forgets exactly those tasks, with their subtasks, steps
-    /// and logs. Only that forgets the last result of a key whose tasks read it.
+    /// and logs, and cancels what still runs among them. Only that forgets the last result of a key
+    /// whose tasks read it.
     ///
     /// While a member has release 0.1.6, it fails instead of keeping a running job. A leader of
     /// that release clears such a job too.
@@ -233,7 +234,8 @@ async fn applicable_ids(
     Ok(applicable_ids)
 }
 
-/// The ids of the tasks of a queue, a batch or some keys that are in one of `states`, the oldest first.
+/// The ids of the tasks of a queue, a batch or some keys that are in one of `states`, the oldest
+/// first.
 async fn ids_in_states(
     link: &Link,
     queue: &str,

@@ -173,7 +173,7 @@ pub(super) async fn task(OneTask { queue, id, at }: OneTask, json: bool) -> Resu
         None if json => load_whole(&link, &mut task).await,
         None => Ok(()),
     };
-    let listed = own_steps(&link, &queue, &task).await;
+    let listed = own_steps(&link, &queue, &task, json).await;
     let steps = listed.as_deref().unwrap_or_default();
     if json {
         let mut shown = view::to_json(&task, git.as_ref());
@@ -218,8 +218,14 @@ pub(super) async fn task(OneTask { queue, id, at }: OneTask, json: bool) -> Resu
 }
 
 /// The tree shows only some children, so this reads all steps and waits of the task itself.
-async fn own_steps(link: &Link, queue: &str, task: &Task) -> Result<Vec<Step>, Failure> {
-    if task.tree.is_empty() {
+async fn own_steps(
+    link: &Link,
+    queue: &str,
+    task: &Task,
+    json: bool,
+) -> Result<Vec<Step>, Failure> {
+    // A text needs only the open waits, which count as unfinished.
+    if !task.tree.first().is_some_and(|root| json || root.unfinished > 0) {
         return Ok(Vec::new());
     }
     match steps::list(link, queue, &task.id).await {

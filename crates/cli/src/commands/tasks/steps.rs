@@ -1,7 +1,7 @@
 //! `task signal`, and how `task show` describes steps and waits.
 
 use clap::Args;
-use knhk_mesh_gateway::operations::ListSteps;
+use knhk_mesh_gateway::operations::{GetTask, ListSteps};
 use knhk_mesh_gateway::steps::Step;
 use serde_json::{Value, json};
 
@@ -47,17 +47,15 @@ pub(super) async fn signal(signal: Signal, json: bool) -> Result<(), Failure> {
 
     let link = Link::in_scope(&at)?;
     // The steps only explain the outcome, so a caller without the right to read them goes on.
-    let steps = if json { None } else { list(&link, &queue, &id).await.ok() };
+    let remark = if json { Ok(None) } else { remark_if_early(&link, &queue, &id, &name).await };
     worker::signal(&link, &queue, &id, name.clone(), value).await?;
 
     if json {
         let answer = json!({ "signalled": id, "name": name });
         return stdout::print_line(&escaped_json(&answer.to_string()));
     }
-    if let Some(steps) = steps
-        && !steps.iter().any(|step| step.kind == "wait" && step.name == name)
-    {
-        eprint(&early_signal_remark(&id, &name, &steps));
+    if let Ok(Some(remark)) = remark {
+        eprint(&remark);
     }
     stdout::print_line(&escaped(&format!("{id} has the signal {name}")))
 }
@@ -71,14 +69,30 @@ fn json_value(text: String) -> Result<SignalValue, Failure> {
 }
 
 /// A signal may come before its wait, but a misspelt name looks the same.
-fn early_signal_remark(id: &str, name: &str, steps: &[Step]) -> String {
+async fn remark_if_early(
+    link: &Link,
+    queue: &str,
+    id: &str,
+    name: &str,
+) -> Result<Option<String>, Failure> {
+    // A wait with a question comes with its task, which saves reading all steps.
+    let task = link.call_retrying(GetTask::new(format!("{queue}/{id}"))).await?;
+    let mut own = task.subtask_questions.iter().filter(|it| it.queue == queue && it.id == id);
+    if own.any(|asked| asked.signal.as_deref() == Some(name)) {
+        return Ok(None);
+    }
+    let steps = list(link, queue, id).await?;
+    if steps.iter().any(|step| step.kind == "wait" && step.name == name) {
+        return Ok(None);
+    }
+
     let mut remark = format!("{id} does not wait for {name} yet, so the signal is kept");
     let open = steps.iter().filter(|step| is_open_wait(step)).take(MAX_SHOWN);
     let names = Vec::from_iter(open.map(|step| step.name.as_str()));
     if !names.is_empty() {
         remark += &format!("; it waits for {}", names.join(", "));
     }
-    escaped(&remark) + "\n"
+    Ok(Some(escaped(&remark) + "\n"))
 }
 
 /// All steps and waits of a task, the oldest first.

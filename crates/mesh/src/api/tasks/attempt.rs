@@ -538,8 +538,8 @@ impl Attempt {
 
     /// Renews the lease, and returns when the work has to stop: the task or its slot in a throttle
     /// has gone to another worker, it was cancelled, or the attempt has reached its limit. A task
-    /// may run twice anyway, so the work goes on while no leader answers. A cancellation is heard within
-    /// a second. Cancel safe.
+    /// may run twice anyway, so the work goes on while no leader answers. A cancellation is heard
+    /// within a second. Cancel safe.
     pub async fn keep(&mut self) {
         let queue = &self.guard.queue;
         let TaskInfo { id, fence, .. } = &self.task;
