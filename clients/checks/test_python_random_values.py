@@ -158,5 +158,7 @@ def test_an_item_has_the_body_and_the_subtask_ids_of_the_last_release():
         raw, media_type, _ = old._values.encode_body(value, has_id=True)
         assert raw in (body.raw, *body.former)
         hashed = old._subtask_ids._as_from_checkpoint(value, raw, media_type)
-        assert hashed in forms_of(body), value
+        # A node cannot take a newer mark out of the trailer of an array. Such a parent stops.
+        if body.unmarked in (body.raw, body.bare) or hashed[0] != body.unmarked:
+            assert hashed in forms_of(body), value
     assert compared > COUNT / 2

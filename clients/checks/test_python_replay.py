@@ -124,14 +124,16 @@ def test_a_call_that_could_get_an_old_result_fails_with_the_remedy(mesh, agent):
     assert tools.calls["test"] == 1
 
 
-@pytest.mark.parametrize(("batch", "hold_queue"), [("once", False), (None, True)])
-def test_a_named_call_or_a_rate_limit_lets_a_task_pause_often(mesh, batch, hold_queue):
+@pytest.mark.parametrize(
+    ("batch", "options"), [("once", {}), (None, {"hold_queue": True}), (None, {"reason": "429"})]
+)
+def test_a_named_call_or_another_cause_lets_a_task_pause_often(mesh, batch, options):
     starts = []
 
     def agent(_):
         starts.append(current_task().subtasks("tools", ["test"], batch=batch))
         if len(starts) < 4:
-            raise RetryLater(0.01, hold_queue=hold_queue)
+            raise RetryLater(0.01, **options)
 
     tools, root = Tools(), mesh.submit("q", "")
     mesh.work({"q": agent, "tools": tools}, until_empty=True)
@@ -193,6 +195,26 @@ def test_a_branch_never_finishes_with_the_result_of_another(mesh):
 
     root = mesh.submit("q", "")
     mesh.work({"q": agent, "tools": Tools()}, until_empty=True)
+    with pytest.raises(TaskFailed, match="pass the branch and the round as `batch`"):
+        root.result()
+
+
+def test_a_branch_that_a_signal_wakes_does_not_get_the_result_of_another(mesh):
+    async def branch(name):
+        await current_task().wait_for(name)
+        return await current_task().subtasks("tools", ["test"])
+
+    async def agent(_):
+        return await asyncio.gather(branch("late"), branch("early"))
+
+    def run_start():
+        mesh.work({"q": agent, "tools": Tools()}, until_empty=True)
+
+    root = mesh.submit("q", "")
+    mesh.signal("q", root.id, "early")
+    run_start()
+    mesh.signal("q", root.id, "late")
+    run_start()
     with pytest.raises(TaskFailed, match="pass the branch and the round as `batch`"):
         root.result()
 

@@ -44,6 +44,8 @@ function lengthOf(fields: object): number {
 /** The calls of `subtasks` in one attempt. The node decides which subtasks they mean (ADR 0176). */
 export class Subtasks {
     readonly #failures = new WeakSet<Error>();
+    /** The fields of the tasks with files. The node counts each upload, so it must not be repeated. */
+    readonly #uploaded = new WeakMap<Prepared, object>();
     /** The node numbers equal items in the order of their calls, so those take turns. */
     #matching: Promise<unknown> = Promise.resolve();
     #matchedCalls = 0;
@@ -128,7 +130,7 @@ export class Subtasks {
         let page: Page = { offset, tasks: [] };
         let size = 0;
         for (const task of all.slice(offset)) {
-            const fields = await this.#fieldsOf(queue, task);
+            const fields = this.#uploaded.get(task) ?? (await this.#fieldsOf(queue, task));
             const [length, count] = [lengthOf(fields), page.tasks.length];
             if (count === MAX_BATCH_TASKS || (count > 0 && size + length > MAX_PAGE_BYTES)) {
                 yield page;
@@ -146,7 +148,11 @@ export class Subtasks {
             const fields = { ...options, body: encode(task.body) };
             if (lengthOf(fields) <= MAX_PAGE_BYTES) return fields;
         }
-        return { ...options, ...(await store(this.client, queue, "body", task.body, this.signal)) };
+
+        const file = await store(this.client, queue, "body", task.body, this.signal);
+        const fields = { ...options, ...file };
+        this.#uploaded.set(task, fields);
+        return fields;
     }
 
     /** Returns the finished subtasks of a page, or undefined if no further page is of use. */

@@ -85,26 +85,34 @@ class Subtasks:
         }
 
         finished: list[Json] = []
+        uploaded: dict[int, Fields] = {}
         async with self._matching:
             call["call"] = self._matched_calls
             try:
-                async for page in self._pages(queue, tasks, 0):
+                async for page in self._pages(queue, tasks, 0, uploaded):
                     if (found := await self._send(call | page)) is None:
                         return finished
                     finished += found
             finally:
                 self._matched_calls += 1
 
-        async for page in self._pages(queue, tasks, len(finished)):
+        async for page in self._pages(queue, tasks, len(finished), uploaded):
             if await self._send(call | page | {"add": True}) is None:
                 break
         return finished
 
-    async def _pages(self, queue: str, tasks: list[NewTask], offset: int) -> AsyncIterator[Fields]:
+    async def _pages(
+        self, queue: str, tasks: list[NewTask], offset: int, uploaded: dict[int, Fields]
+    ) -> AsyncIterator[Fields]:
+        """`uploaded` has the tasks with files by position, since the node counts each upload."""
         page: list[Fields] = []
         size = 0
-        for task in tasks[offset:]:
-            fields, length = await self._fields_of(queue, task)
+        for at, task in enumerate(tasks[offset:], offset):
+            fields = uploaded.get(at) or await self._fields_of(queue, task)
+            if "body_file" in fields:
+                uploaded[at] = fields
+
+            length = len(to_json(fields))
             if page and (len(page) == MAX_BATCH_TASKS or size + length > MAX_PAGE_BYTES):
                 yield {"offset": offset, "tasks": page}
                 offset, page, size = offset + len(page), [], 0
@@ -113,16 +121,13 @@ class Subtasks:
         if page:
             yield {"offset": offset, "tasks": page}
 
-    async def _fields_of(self, queue: str, task: NewTask) -> tuple[Fields, int]:
-        """A task as the node takes it, and the length of its JSON."""
+    async def _fields_of(self, queue: str, task: NewTask) -> Fields:
         options, body = _queues.option_fields(task, None), as_bytes(task.body)
         if len(body) <= MAX_PAGE_BYTES:
             fields = options | {"body": _payloads.encode(body)}
-            if (length := len(to_json(fields))) <= MAX_PAGE_BYTES:
-                return fields, length
-
-        fields = options | await _payloads.store(self._client, queue, "body", body)
-        return fields, len(to_json(fields))
+            if len(to_json(fields)) <= MAX_PAGE_BYTES:
+                return fields
+        return options | await _payloads.store(self._client, queue, "body", body)
 
     async def _send(self, page: Fields) -> list[Json] | None:
         """Returns the finished subtasks of a page, or None if no further page is of use."""

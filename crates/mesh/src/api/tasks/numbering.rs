@@ -9,8 +9,8 @@ const REPEATED: &str = "this call of `subtasks` has an item of a call before the
     so it could get the result of an earlier round: pass the round as `batch` (in Rust, as the id \
     of each task). If it is the same call again, give it any `batch`, or keep its results in the \
     checkpoint";
-const RACED: &str = "calls of `subtasks` in several branches have equal items, and have come in \
-    another order than before, so one could get the result of another: pass the branch and the \
+const RACED: &str = "calls of `subtasks` in several branches have equal items, and may come in \
+    another order at each start, so one could get the result of another: pass the branch and the \
     round as `batch` (in Rust, as the id of each task)";
 
 /// What a worker says about one call of `subtasks`.
@@ -56,6 +56,8 @@ struct EqualItems {
     newest: u64,
     /// The oldest such fence of a subtask that was added before a result that its call had seen.
     oldest_overtaken: Option<u64>,
+    /// The number of the call and the fence of the subtask that were checked last.
+    last_checked: Option<(u64, u64)>,
 }
 
 #[derive(Debug, Default)]
@@ -134,14 +136,26 @@ impl Numbering {
     ///
     /// A subtask that was added after all results that its call has seen is new enough for it. So
     /// is one that is as new as all equal ones: their order makes no difference.
+    ///
+    /// If the task `has_steps`, a branch may also have waited for a step or a signal, whose time is
+    /// not known here. So calls that run side by side then need subtasks of the same start.
     pub(super) fn check_order(
         &mut self,
         call: &SubtaskCall,
         item: &Item,
         fence: u64,
+        has_steps: bool,
     ) -> Result<(), &'static str> {
         let is_overtaken = fence <= self.newest_result_before(call);
         let Some(equal) = self.equal.get_mut(&item.key) else { return Ok(()) };
+        if let Some((other_call, other_fence)) = equal.last_checked.replace((call.number, fence))
+            && has_steps
+            && (call.after..call.number).contains(&other_call)
+            && other_fence != fence
+        {
+            return Err(RACED);
+        }
+
         equal.newest = equal.newest.max(fence);
         if is_overtaken {
             equal.oldest_overtaken = Some(equal.oldest_overtaken.unwrap_or(fence).min(fence));

@@ -18,7 +18,7 @@ use crate::protocol::{ClaimError, typed};
 
 const STALE: &str = "the task pauses again in the same way, and its subtasks have not run since \
     the last time. If they should, pass the round as `batch` (in Rust, as the id of each task). If \
-    they should run only once, give the call any `batch`";
+    it waits for something else, give `RetryLater` a reason, or the call any `batch`";
 const OUT_OF_ORDER: ClaimError =
     ClaimError::Invalid("all pages of a call must be matched in their order, before any is added");
 /// Other branches get twice the time of the longest earlier start to ask for their subtasks again,
@@ -65,6 +65,8 @@ pub struct Replay {
     limit: Duration,
     began: Instant,
     last_question: Option<String>,
+    /// Whether the task has steps or waits.
+    has_steps: bool,
     /// It is locked while a page is matched, so calls are numbered in the order of their arrival.
     state: Mutex<State>,
     /// Changes when a page was matched.
@@ -140,37 +142,38 @@ impl State {
         expected.min(self.unasked_in(&call.queue, since))
     }
 
-    /// Notes the subtask of the item at `index`, or that the start with `own_fence` will add one.
+    /// Notes the subtask of the item at `index`, or that the start `own` will add one. Returns
+    /// whether that subtask is news.
     fn note_subtask(
         &mut self,
         call: &SubtaskCall,
         index: usize,
         subtask: Option<&TaskInfo>,
-        own_fence: u64,
-    ) -> Result<(), &'static str> {
+        own: &Replay,
+    ) -> Result<bool, &'static str> {
         let item = self.calls.get_mut(&call.number).and_then(|call| call.items.get_mut(index));
-        let Some(item) = item.filter(|item| item.is_missing) else { return Ok(()) };
-        let fence = subtask.map_or(own_fence, |subtask| subtask.parent_fence);
+        let Some(item) = item.filter(|item| item.is_missing) else { return Ok(false) };
+        let fence = subtask.map_or(own.fence, |subtask| subtask.parent_fence);
 
         if let Some(earlier) = self.earlier.get(&call.checkpoint_fence) {
             let recent: u64 = earlier.subtasks.iter().map(|(_, count)| count).sum();
             self.numbering.check_round(call, item, fence, recent > earlier.skipped)?;
             // After a deploy, the subtasks that replace others are newer than those after them.
             if earlier.skipped == 0 {
-                self.numbering.check_order(call, item, fence)?;
+                self.numbering.check_order(call, item, fence, own.has_steps)?;
             }
         }
 
-        let Some(subtask) = subtask else { return Ok(()) };
+        let Some(subtask) = subtask else { return Ok(false) };
         item.is_missing = false;
         self.found_calls.extend(subtask.call);
-        if fence < own_fence {
+        if fence < own.fence {
             *self.found.entry(call.queue.clone()).or_default().entry(fence).or_default() += 1;
         }
         if subtask.state.is_finished() {
             self.numbering.note_result(call, fence);
         }
-        Ok(())
+        Ok(true)
     }
 }
 
@@ -187,6 +190,7 @@ impl Replay {
             limit: task.limit,
             began: age.and_then(|age| now.checked_sub(age)).unwrap_or(now),
             last_question: task.replies.last().map(|reply| reply.question.clone()),
+            has_steps: task.may_have_steps,
             state: Mutex::default(),
             progress: watch::Sender::new(()),
         }
@@ -265,7 +269,12 @@ impl Replay {
             let position = indexes.binary_search(&index).ok();
             let subtask = position.and_then(|at| subtasks.get(at).or(unfinished));
             // The placeholder of a lost task is replaced by adding it again.
-            state.note_subtask(call, index, subtask.filter(|it| !it.is_lost), self.fence)?;
+            if state.note_subtask(call, index, subtask.filter(|it| !it.is_lost), self)? {
+                // No task will get this upload, which would otherwise be kept for an hour.
+                for upload in queue.uploads([&tasks[index - offset].body]) {
+                    queue.mesh.inner.blobs.end_upload(&upload);
+                }
+            }
         }
 
         let own = state.calls.entry(call.number).or_default();
@@ -399,8 +408,8 @@ impl Replay {
 
     /// The error that fails the task in place of this postponement, if it polls an old result.
     pub async fn refuse_retry(&self, parent: &Queue, retry: &RetryLater) -> Option<String> {
-        // A rate limit says nothing about the results.
-        if retry.holds_queue {
+        // It waits for something else, such as the end of a rate limit.
+        if retry.holds_queue || !retry.reason.is_empty() {
             return None;
         }
         let fence = self.last_pause_with_same_results(parent).await?;
@@ -421,7 +430,8 @@ impl Replay {
     async fn last_pause_with_same_results(&self, parent: &Queue) -> Option<u64> {
         let state = &mut *self.state.lock().await;
         let newest = state.numbering.newest_result();
-        if newest == 0 || !state.has_unnamed_item {
+        // With steps, a function may get on without new subtasks.
+        if newest == 0 || !state.has_unnamed_item || self.has_steps {
             return None;
         }
 
