@@ -107,10 +107,13 @@ impl Tasks {
         if matches!(found.state(), Waiting | Done) { Some(found) } else { None }
     }
 
-    /// Whether the tasks exceed the budget by far, and none may be forgotten. New tasks are refused
-    /// long before, because the work of a step is paid for already.
-    fn is_full_for_steps(&self) -> bool {
-        let limit = self.totals.budget().map(|budget| budget + budget / EXCESS_DIVISOR);
+    /// Whether the tasks exceed the budget, and none may be forgotten. The work of a step is paid
+    /// for already, so it is refused only long after new tasks are.
+    fn is_full_for(&self, kind: StepKind) -> bool {
+        let mut limit = self.totals.budget();
+        if kind != StepKind::EarlySignal {
+            limit = limit.map(|budget| budget + budget / EXCESS_DIVISOR);
+        }
         !self.size().fits(limit) && !self.exceeds_budget()
     }
 
@@ -125,7 +128,7 @@ impl Tasks {
         if self.subtask_counts(parent.family(&steps.region)).total() >= MAX_SUBTASKS {
             return Outcome::Task(TaskOutcome::SubtaskLimit(SubtaskLimit::Number));
         }
-        if !self.admits_to_queue(steps, by.node) || self.is_full_for_steps() {
+        if !self.admits_to_queue(steps, by.node) || self.is_full_for(step.kind) {
             return Outcome::Full;
         }
         self.at(steps, clock, |edit| edit.insert_step(by, new, step))

@@ -19,6 +19,9 @@ use crate::protocol::subtasks::WAITS_FOR_SUBTASKS;
 use crate::protocol::tasks::TaskState::{Done, Waiting};
 use crate::protocol::tasks::{Status, Task, TaskState};
 
+const NO_WAIT: &str = "its attempt has ended with `await_signals`, but the task has no wait. A \
+    worker has to open one first";
+
 impl Family {
     /// How many of its subtasks a worker has yet to finish.
     pub(super) const fn running_subtasks(&self) -> u64 {
@@ -139,7 +142,12 @@ impl QueueMut<'_> {
     /// Ends the running attempt of `task` so that it does not count, until a wait has ended.
     pub(super) fn await_signals(&mut self, task: &Task) {
         let family = self.totals.family_with_steps(self.queue, task.number);
-        let has_subtasks = family.is_some_and(|(_, family)| family.running_subtasks() > 0);
+        let Some((_, family)) = family.filter(|(_, family)| family.steps.waits > 0) else {
+            // It would start again at once, without end.
+            self.give_up(task.number, NO_WAIT.into());
+            return;
+        };
+        let has_subtasks = family.running_subtasks() > 0;
         let start = if has_subtasks { WAITS_FOR_SUBTASKS } else { WAITS_FOR_SIGNALS };
 
         let open_waits = self.waits_to_record(task).unwrap_or(0);

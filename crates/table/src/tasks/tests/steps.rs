@@ -249,6 +249,14 @@ fn a_wait_that_ends_while_its_parent_runs_or_before_a_crash_is_not_missed() {
 }
 
 #[test]
+fn a_task_that_awaits_signals_without_a_wait_fails() {
+    let mut run = Run::new();
+    run.step("a", "r");
+    run.suspend();
+    assert!(run.bench.task("root").error.contains("has no wait") && !run.start());
+}
+
+#[test]
 fn an_early_signal_is_kept_and_a_late_or_another_one_is_refused() {
     let mut run = Run::new();
     assert_eq!(run.signal("early", "yes"), Outcome::Applied);
