@@ -119,8 +119,8 @@ export class Steps {
 
     /** Each call decodes the result anew, because a handler may change what it has got. */
     async previous(): Promise<unknown> {
-        const json = { fence: this.task.fence };
-        this.#previous ??= await this.#ask<Wire["Previous"]>("POST", "previous", { json });
+        const request = { query: { authors: this.authors }, json: { fence: this.task.fence } };
+        this.#previous ??= await this.#ask<Wire["Previous"]>("POST", "previous", request);
         const { task } = this.#previous;
         if (!task) return null;
 

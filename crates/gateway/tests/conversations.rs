@@ -27,7 +27,10 @@ async fn a_worker_reads_the_last_result_of_its_key() {
         let take = post("/v1/attempts/q", &json!({ "nonce": nonce, "wait_ms": 30_000 }));
         let fence = ask(&mut client, take).await.unwrap()["task"]["fence"].take();
         let read = post(&format!("/v1/previous/q/{id}"), &json!({ "fence": fence }));
-        assert_eq!(ask(&mut client, read).await.unwrap()["task"]["result"], last);
+        assert_eq!(
+            ask(&mut client, read.clone().with("authors", "ada")).await.unwrap()["task"]["result"],
+            last
+        );
 
         let finish = json!({ "action": "finish", "fence": fence, "result": id });
         ask(&mut client, post(&format!("/v1/tasks/q/{id}"), &finish)).await.unwrap();

@@ -306,7 +306,8 @@ class Steps:
 
     async def _read_previous(self) -> Stored | None:
         if not self._previous:
-            task = (await self._ask("POST", "previous", {}))["task"]
+            authors = self._parent._authors
+            task = (await self._ask("POST", "previous", {}, authors=authors))["task"]
             if task:
                 _futures.warn_of_missing_writes(self._parent._queue, task)
             self._previous.append(await self._load_result(task) if task else None)

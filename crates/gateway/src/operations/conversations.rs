@@ -6,7 +6,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::attempts::queue_of_worker;
 use super::inline::{Wanted, describe_inline};
+use super::steps::AUTHORS;
 use super::tasks::{LEADER_ERRORS, Task, queue_and_id, task_schema, with_advice};
 use crate::error::Error;
 use crate::operation::{Authority, Call, JsonBody, Needs, operation};
@@ -52,9 +54,13 @@ operation! {
     ReadPrevious {
         route: post("/v1/previous/{*task}").in_scope().by_agent(),
         path: { task: String = task_schema() },
+        query: {
+            /// As for taking a task. The result of a task that another node has added is refused.
+            authors: Option<String> = json!({ "pattern": AUTHORS }),
+        },
         body: { reader: Reader },
         answer: Previous,
-        errors: [Lost; LEADER_ERRORS],
+        errors: [Lost, Ambiguous, NotFound; LEADER_ERRORS],
         needs: Needs::Right("work:QUEUE", may_read_previous),
         handler: read_previous,
     }
@@ -66,7 +72,7 @@ fn may_read_previous(wanted: &ReadPrevious, may: &Authority) -> Result<(), Error
 
 async fn read_previous(wanted: ReadPrevious, call: Call) -> Result<Previous, Error> {
     let (queue, id) = queue_and_id(&wanted.task)?;
-    let queue = call.node.queue(queue);
+    let queue = queue_of_worker(&call, queue, 0, &[], wanted.authors.as_deref()).await?;
     let mut last = with_advice(&call, queue.previous(id, wanted.reader.fence).await).await?;
 
     if let Some(last) = &mut last {

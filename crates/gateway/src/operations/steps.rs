@@ -18,7 +18,7 @@ use crate::error::{Code, Error};
 use crate::operation::{Authority, Call, JsonBody, Needs, operation};
 use crate::types::Data;
 
-const AUTHORS: &str = "^[^,]+(,[^,]+){0,31}$";
+pub(super) const AUTHORS: &str = "^[^,]+(,[^,]+){0,31}$";
 
 /// A step or a wait of a task. A signal that has come early counts as a wait that is done.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
