@@ -178,11 +178,17 @@ impl Tasks {
     /// The tasks that the next step towards the budget would forget.
     fn next_for_budget(&self, unit: Unit, clock: Duration) -> Vec<(Name, u64)> {
         let kind = self.kind_to_evict(unit, unit.of(self.totals.finished_capacity()));
-        let order = self.eviction_order(unit, kind, clock);
-        if order.is_empty() && self.has_version_8() {
-            return self.eviction_order(unit, if kind == DONE { FAILED } else { DONE }, clock);
+        let order = self.eviction_order(unit, kind, true, clock);
+        if !order.is_empty() || !self.has_version_8() {
+            return order;
         }
-        order
+
+        // All of those are awaited, as the steps of a worker's node can be.
+        let order = self.eviction_order(unit, kind, false, clock);
+        if !order.is_empty() {
+            return order;
+        }
+        self.eviction_order(unit, if kind == DONE { FAILED } else { DONE }, false, clock)
     }
 
     /// Takes one step towards the budget, at the end of a batch.
@@ -199,11 +205,16 @@ impl Tasks {
         }
     }
 
-    /// The shares that may lose tasks of a `kind`, the largest first. If an author has more than
-    /// half of those tasks, these are only its shares.
-    fn shares_to_evict(&self, unit: Unit, kind: usize) -> Vec<(&Name, &Queue, &QueueShare)> {
+    /// The shares that may lose tasks of a `kind`, the largest first. With `only_largest`, if an
+    /// author has more than half of those tasks, these are only its shares.
+    fn shares_to_evict(
+        &self,
+        unit: Unit,
+        kind: usize,
+        only_largest: bool,
+    ) -> Vec<(&Name, &Queue, &QueueShare)> {
         let half = unit.of(self.totals.finished_size[kind]) / 2;
-        let mut authors = self.totals.shares.iter();
+        let mut authors = self.totals.shares.iter().filter(|_| only_largest);
         let largest = authors.find(|(_, share)| unit.of(share.finished_size[kind]) > half);
 
         let mut shares = Vec::new();
@@ -221,8 +232,14 @@ impl Tasks {
     }
 
     /// The first tasks of a `kind` that would be forgotten.
-    fn eviction_order(&self, unit: Unit, kind: usize, clock: Duration) -> Vec<(Name, u64)> {
-        let shares = self.shares_to_evict(unit, kind);
+    fn eviction_order(
+        &self,
+        unit: Unit,
+        kind: usize,
+        only_largest: bool,
+        clock: Duration,
+    ) -> Vec<(Name, u64)> {
+        let shares = self.shares_to_evict(unit, kind, only_largest);
         let has_overdue =
             shares.iter().any(|(_, _, share)| share.overdue[kind].iter().next().is_some());
         let passes: &[Pass] = if has_overdue {

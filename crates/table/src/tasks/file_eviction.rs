@@ -1,8 +1,8 @@
 //! Which finished tasks are forgotten because their long bodies, results and logs fill the quota
 //! for files (ADR 0177). Only the leader knows its quota, so it asks for each step in the log.
 //!
-//! The oldest tasks of the largest queue go first. If a node has more than half of the files, only
-//! its tasks go. What is awaited stays, and so do the members of unfinished batches.
+//! The oldest tasks of the largest queue go first. If a node has more than half of the files, its
+//! tasks go first. What is awaited stays, and so do the members of unfinished batches.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -159,10 +159,8 @@ impl Tasks {
         }
 
         let half = unit.of(self.totals.files.finished) / 2;
-        if let Some((largest, _)) = by_author.into_iter().find(|(_, size)| *size > half) {
-            shares.retain(|(_, author, ..)| *author == largest);
-        }
-        shares.sort_by_key(|(size, ..)| Reverse(*size));
+        let largest = by_author.into_iter().find(|(_, size)| *size > half).map(|(it, _)| it);
+        shares.sort_by_key(|(size, author, ..)| (Some(*author) != largest, Reverse(*size)));
 
         let mut order = Vec::new();
         for (rank, (_, _, name, queue, files)) in shares.into_iter().enumerate() {
