@@ -48,6 +48,14 @@ export interface components {
             /** @description The value, with the edits of all earlier updates; null if the key has none. */
             value: components["schemas"]["Data"] | null;
         };
+        /** @description What was cancelled. */
+        Cancellation: {
+            /**
+             * Format: uint64
+             * @description The number of tasks.
+             */
+            cancelled: number;
+        };
         /** @description A part of an output stream. */
         Chunk: {
             /** @description The bytes. */
@@ -182,35 +190,6 @@ export interface components {
             preferred: boolean;
             /** @description Its round-trip times, if any was measured. */
             rtt: components["schemas"]["Rtt"] | null;
-        };
-        /** @description What the earlier starts of a task have left for the running one. */
-        EarlierStarts: {
-            /**
-             * Format: uint32
-             * @description The `call` for which the last start has waited.
-             */
-            last_call: number | null;
-            /**
-             * Format: uint64
-             * @description How long the longest start took that has waited for subtasks.
-             */
-            longest_ms: number;
-            /** @description Whether a start has stopped in place of replacing subtasks, and the task was retried. */
-            may_replace: boolean;
-            /**
-             * Format: uint64
-             * @description The fence of the last start that has asked a question or postponed the task; or 0.
-             */
-            paused_fence: number;
-            /**
-             * Format: uint64
-             * @description How many of those the last start has skipped.
-             */
-            skipped: number;
-            /** @description By queue: how many subtasks they have added, from the start with the fence `since` on. */
-            subtasks: {
-                [key: string]: number;
-            };
         };
         /** @description A file, without its bytes. */
         File: {
@@ -433,16 +412,36 @@ export interface components {
         };
         /** @description An event in the output of a task. */
         LogEvent: {
+            /**
+             * Format: uint32
+             * @description The number of that attempt, which only a failure increases; 0 if it is unknown.
+             */
             attempt: number;
+            /** @description With it as `after`, a request goes on after this event. */
             cursor: string;
+            /** @description Of `output`: the bytes. They do not end inside a UTF-8 character. */
             data?: components["schemas"]["Data"] | null;
+            /**
+             * Format: uint64
+             * @description The fence of its attempt, which is new at each start; 0 at the end.
+             */
             fence: number | bigint;
+            /** @description Its id. */
             id: string;
+            /** @description `output`; `gap` if output is missing; `attempt` if a task starts again; or `end`. */
             kind: string;
+            /** @description The queue of the task or subtask. */
             queue: string;
+            /** @description Of `attempt`: `waited` if the task has waited, or else the `end` of its last attempt. */
             reason?: string | null;
+            /**
+             * Format: uint64
+             * @description Of `gap`: how many bytes are missing; 0 if that is unknown.
+             */
             skipped?: number | null;
+            /** @description Of `end`: the state of the task. */
             state?: string | null;
+            /** @description Of `output` and `gap`: `stdout` or `stderr`. */
             stream?: string | null;
         };
         /** @description Something that a node did. */
@@ -598,6 +597,11 @@ export interface components {
             /** @description Present if other workers have succeeded meanwhile. Otherwise they have only not failed yet. */
             others_succeed?: boolean;
         };
+        /** @description The last result of a key. */
+        Previous: {
+            /** @description The task of the key that was done last; null if there is none. */
+            task: components["schemas"]["Task"] | null;
+        };
         /** @description Something that is wrong. */
         Problem: {
             /** @description A name for programs, which does not change. */
@@ -605,26 +609,12 @@ export interface components {
             /** @description What is wrong, and what to do about it. */
             message: string;
         };
-        Step: {
-            name: string;
-            kind: string;
-            state: string;
-            timed_out?: boolean;
-            result: components["schemas"]["Data"] | null;
-            result_file: string | null;
-            result_type?: string | null;
-            error?: string | null;
-        };
-        Previous: { task: components["schemas"]["Task"] | null };
-        Withdrawn: { forgotten: number; skipped: { id: string; reason: string }[] };
-        Cancellation: { cancelled: number };
-        StepPage: { steps: components["schemas"]["Step"][]; next: number | null };
-        SavedStep: { earlier: components["schemas"]["Step"] | null };
         /** @description A question without a reply. */
         Question: {
             /**
              * Format: uint64
-             * @description The fence of the attempt that has asked.
+             * @description The `fence` that a reply to this question passes.
+             * @default 0
              */
             fence: number | bigint;
             /** @description The id of its task. */
@@ -633,6 +623,8 @@ export interface components {
             question: string;
             /** @description The queue of its task. */
             queue: string;
+            /** @description If a wait has asked: its name. The answer is then a signal, and `fence` is 0. */
+            signal?: string | null;
         };
         /** @description A queue, and how many of its tasks are in each state. */
         Queue: {
@@ -934,12 +926,27 @@ export interface components {
              */
             sample_count: number;
         };
+        /** @description What became of the result of a step. */
+        SavedStep: {
+            /** @description Null if it is stored. Otherwise the step had another result already, which stays. */
+            earlier: components["schemas"]["Step"] | null;
+        };
         /** @description An address at which the node joins the mesh. */
         Seed: {
             /** @description The address. */
             address: string;
             /** @description Why the last attempt to connect failed; null if it succeeded or none has ended. */
             failure: string | null;
+        };
+        /** @description A task that was not forgotten. */
+        SkippedTask: {
+            /** @description Its id. */
+            id: string;
+            /**
+             * @description `unknown` if the queue lacks it, `not_own` if another node or agent has added it, or
+             *     `stopping` if a mesh with a member of release 0.1.6 keeps it until its attempt has stopped.
+             */
+            reason: string;
         };
         /** @description The state of a node. */
         Status: {
@@ -1081,23 +1088,92 @@ export interface components {
                 [key: string]: string;
             };
         };
+        /** @description A step or a wait of a task. A signal that has come early counts as a wait that is done. */
+        Step: {
+            /**
+             * Format: uint64
+             * @description When the step was stored or the wait was opened, in milliseconds since 1970.
+             */
+            added_ms?: number | null;
+            /** @description Who has signed it: the name of a node, or `agent@node`. */
+            by?: string | null;
+            /** @description Why the node does not accept it. It has failed then. */
+            error?: string | null;
+            /** @description `step` or `wait`. */
+            kind: string;
+            /**
+             * Format: uint64
+             * @description The time until the deadline of an open wait.
+             */
+            left_ms?: number | null;
+            /** @description Its name. */
+            name: string;
+            /** @description What a wait asks. */
+            question?: string | null;
+            /**
+             * @description The result of a step, or the value of a signal; null if there is none, or if it is longer
+             *     than 4,096 bytes. With `Prefer: inline`, one of up to 32 KiB may be present beside its name.
+             */
+            result: components["schemas"]["Data"] | null;
+            /** @description In that case, its name in `/v1/files`. */
+            result_file: string | null;
+            /** @description Its media type, if it has one. */
+            result_type?: string | null;
+            /** @description `waiting`, `done`, `failed` or `cancelled`. */
+            state: string;
+            /** @description Present if that deadline has ended it. It is done then, and has no result. */
+            timed_out?: boolean;
+        };
+        /** @description Some steps and waits of a task. */
+        StepPage: {
+            /**
+             * Format: uint64
+             * @description The `after` of the next page; null after the last one.
+             */
+            next: number | null;
+            /** @description The oldest first. */
+            steps: components["schemas"]["Step"][];
+        };
         /** @description A body or a result that the node has stored. */
         StoredPayload: {
             /** @description Its name, for `body_file` or `result_file`. */
             file: string;
         };
+        /** @description What has become of a page. */
         SubtaskAnswer: {
+            /** @description Present once any call has to leave the function. The last one counts. */
             ending?: components["schemas"]["SubtaskEnding"] | null;
+            /** @description Without `add`: its subtasks, up to the first one of the call that is unfinished or missing. */
             finished: components["schemas"]["Task"][];
+            /** @description Present if `add` still waits for other branches. Send the same request again. */
             repeat?: boolean;
         };
+        /** @description The fields with which an attempt has to end, for `POST /v1/tasks`. */
         SubtaskEnding: {
-            action: string;
+            /** @description `await_subtasks`; `give_up`; or `release`, if a restart of the node has lost its calls. */
+            action: components["schemas"]["TaskVerb"];
+            /**
+             * Format: uint32
+             * @description For `await_subtasks`, like the next three.
+             */
+            call?: number;
+            /** @description For `give_up`: the cause and the remedy. */
             error?: string | null;
+            /** @description The calls of earlier attempts that this one has made again. */
+            read_calls?: number[];
+            /**
+             * Format: uint64
+             * @description In place of how many of those it has added others.
+             */
+            replaced?: number;
+            /**
+             * Format: uint64
+             * @description How many subtasks later attempts are not expected to ask for.
+             */
+            skipped?: number;
         };
         /** @description A subtask that waits for a reply. */
         SubtaskQuestion: {
-            signal?: string | null;
             /** @description The id of its ancestor in the queue that was asked about. */
             ancestor: string;
             /**
@@ -1111,6 +1187,11 @@ export interface components {
             question: string;
             /** @description Its own queue. */
             queue: string;
+            /**
+             * @description If a wait has asked: its name. The answer is then a signal to the task `id`, which may be
+             *     the ancestor itself, and `fence` is 0.
+             */
+            signal?: string | null;
         };
         /** @description The open questions of the descendants of the tasks of a queue. */
         SubtaskQuestions: {
@@ -1200,7 +1281,6 @@ export interface components {
         };
         /** @description A task. */
         Task: {
-            may_have_steps?: boolean;
             /**
              * Format: uint64
              * @description When it was added, in milliseconds since 1970; null if `author` is null.
@@ -1282,6 +1362,11 @@ export interface components {
              */
             max_attempts: number;
             /**
+             * @description Present in a task that was taken, unless it has no steps and no waits. Its worker reads
+             *     `/v1/steps` only then.
+             */
+            may_have_steps?: boolean;
+            /**
              * @description Present if this node may lack what was written before the task was added, for its worker, or
              *     before its result, for its reader: the name of the node that wrote it.
              */
@@ -1332,13 +1417,13 @@ export interface components {
             traceparent?: string | null;
             /**
              * @description If it has subtasks: the task itself and up to 199 descendants, each after its parent. Of one
-             *     task's subtasks it has up to ten, first those that have failed. Only the request for one
-             *     task has this.
+             *     task's subtasks it has up to ten, first those that have failed, and as many steps and
+             *     waits; of the root up to 100. Only the request for one task has this.
              */
             tree?: components["schemas"]["TreeTask"][];
             /**
-             * @description Why it waits: `delay`, `retry`, `input`, `throttle` or `subtasks`. It is left out if the
-             *     task waits for a worker, a dependency or its key.
+             * @description Why it waits: `delay`, `retry`, `input`, `throttle`, `subtasks` or `signal`. It is left out
+             *     if the task waits for a worker, a dependency or its key.
              */
             waits_for?: string | null;
             /**
@@ -1347,6 +1432,8 @@ export interface components {
              */
             weight?: number | null;
         };
+        /** @description What to do with a task. */
+        TaskVerb: "renew" | "finish" | "fail" | "release" | "retry" | "cancel" | "retry_later" | "give_up" | "needs_input" | "decline" | "await_subtasks" | "await_signals" | (string & {});
         /** @description The limits of a queue, for all its workers together. */
         Throttle: {
             /**
@@ -1454,6 +1541,22 @@ export interface components {
              */
             sum: number | null;
         };
+        /** @description A step or a wait in a tree. */
+        TreeStep: {
+            /** @description `step` or `wait`. */
+            kind: string;
+            /**
+             * Format: uint64
+             * @description The time until the deadline of an open wait.
+             */
+            left_ms?: number | null;
+            /** @description Its name. */
+            name: string;
+            /** @description The first 200 characters of what a wait asks. */
+            question?: string | null;
+            /** @description Present if that deadline has ended it. */
+            timed_out?: boolean;
+        };
         /** @description One task in a tree of subtasks. */
         TreeTask: {
             /**
@@ -1478,6 +1581,11 @@ export interface components {
             /** @description `waiting`, `held`, `done`, `failed` or `cancelled`. */
             state: string;
             /**
+             * @description Present if it is a step or a wait. `queue` is then that of its parent, and `id` names no
+             *     task there. The counts of its parent include it.
+             */
+            step?: components["schemas"]["TreeStep"] | null;
+            /**
              * Format: uint64
              * @description How many of its own subtasks wait or are running.
              */
@@ -1494,6 +1602,16 @@ export interface components {
             messages: number;
             /** @description The name of the member. */
             to: string;
+        };
+        /** @description What was forgotten. */
+        Withdrawn: {
+            /**
+             * Format: uint64
+             * @description The number of tasks, without their descendants; 0 without `forget`.
+             */
+            forgotten: number;
+            /** @description With `forget`, those of `ids` that are not among them. */
+            skipped: components["schemas"]["SkippedTask"][];
         };
         /** @description A process that waits for a task of a queue, or holds one. */
         Worker: {
