@@ -55,9 +55,7 @@ export class Start {
     async readOrLeave<T>(read: () => Promise<T | undefined>, onLeave: () => void): Promise<T> {
         this.running++;
         try {
-            this.#refuseInsideStep();
-            this.#requireHandler();
-            const found = await read();
+            const found = await this.#readIfAllowed(read);
             this.hasBranches ||= isInBranch();
             // A call with results returns them also while others wait, so that its branch goes on.
             if (found !== undefined) return found;
@@ -128,6 +126,13 @@ export class Start {
     get #stepAround(): string | undefined {
         const step = enclosingStep.getStore();
         return step?.start === this && step.isRunning ? step.name : undefined;
+    }
+
+    /** It rejects and never throws, so that `onLeave` is called after `readOrLeave` has returned. */
+    async #readIfAllowed<T>(read: () => Promise<T>): Promise<T> {
+        this.#refuseInsideStep();
+        this.#requireHandler();
+        return read();
     }
 
     #refuseInsideStep(): void {
