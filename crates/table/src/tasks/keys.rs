@@ -183,12 +183,12 @@ impl QueueMut<'_> {
         let old = keys.first.get(&key).copied();
 
         let must_wait = |first: u64| is_held && keys.order.contains(&(key, Stage::Queued, first));
-        let new = if new.is_some_and(must_wait) { Some(STOPPING_ATTEMPT) } else { new };
-        if new == old {
+        let holder = if new.is_some_and(must_wait) { Some(STOPPING_ATTEMPT) } else { new };
+        if holder == old {
             return;
         }
 
-        if let Some(number) = new {
+        if let Some(number) = holder {
             keys.first.insert(key, number);
         } else {
             keys.first.remove(&key);
