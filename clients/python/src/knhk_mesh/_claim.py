@@ -191,8 +191,8 @@ class Claim:
         """Whether this exception ends the block as a result would."""
         return False
 
-    async def _after_block(self, saves_work: bool) -> None:
-        """With `saves_work`, the block has raised, and a later holder may go on with its work."""
+    async def _after_block(self, has_failed: bool) -> None:
+        """Runs after the block, while the lease is still renewed."""
 
     async def _note_error(self, error: BaseException) -> None:
         """Is called if the block or its completion has raised `error`."""
@@ -211,11 +211,11 @@ class Claim:
                     yield self
             except BaseException as raised:
                 is_ending = self._accept_ending(raised)
-                await self._after_block(saves_work=is_ending or isinstance(raised, Exception))
+                await self._after_block(has_failed=isinstance(raised, Exception))
                 if not is_ending:
                     raise
             else:
-                await self._after_block(saves_work=False)
+                await self._after_block(has_failed=False)
             finally:
                 self._owner = None
             if not self._client.is_inherited:

@@ -38,6 +38,7 @@ class DurableCalls(Claim):
     _authors: str | None
     _began: float
     _call: Call | None
+    _ending_raised: Ending | None
 
     _checkpoint: Any = None
     _has_read_checkpoint = False
@@ -240,11 +241,12 @@ class DurableCalls(Claim):
         # This attempt sees what a later one would.
         self.checkpoint = _values.decode(_payloads.to_data(value.raw), value.media_type)
 
-    async def _after_block(self, saves_work: bool) -> None:
+    async def _after_block(self, has_failed: bool) -> None:
         if self._start:
             self._start.close()
         # `gather` leaves the other branches running, and the next start would pay them again.
-        if self._start and saves_work and not (self._lost or self._client.is_inherited):
+        may_start_again = has_failed or self._ending_raised is not None
+        if self._start and may_start_again and not (self._lost or self._client.is_inherited):
             await self._start.until_steps_are_stored()
 
     def _forget(self) -> None:
