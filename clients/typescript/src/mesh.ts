@@ -655,7 +655,8 @@ export class Mesh implements AsyncDisposable {
     }
 
     /** Returns what waits for the result of a task that any program has added. It asks nothing yet. */
-    future<T = unknown>(queue: string, id: string): Future<T> {
+    future<T = unknown>(queue: string, id: string, options: Abortable = {}): Future<T> {
+        checkOptions(options).signal?.throwIfAborted();
         if (typeof queue !== "string" || typeof id !== "string")
             throw new TypeError("pass the queue and the id of a task, both as texts");
         return new Future<T>(this.#client, queue, id, false);
@@ -677,18 +678,20 @@ export class Mesh implements AsyncDisposable {
     }
 
     /**
-     * Ends the wait `name` of a task, whose `waitFor` returns `value`. An early signal is kept. The code
-     * is `too_late` after the timeout or the end of the task, and `conflict` after another value.
+     * Ends the wait `name` of a task, whose `waitFor` returns `value`, or true without one. An early
+     * signal is kept. The code is `too_late` after the timeout or the end of the task, and `conflict`
+     * after another value.
      */
     async signal(
         queue: string,
         id: string,
         name: string,
-        value: NonNullable<Input> = true,
+        value?: NonNullable<Input>,
         options: Abortable = {},
     ): Promise<void> {
         const [client, { signal }] = [this.#client, checkOptions(options)];
-        const { data, type: value_type } = encodeValue(value);
+        // A value that is undefined by mistake must not approve anything, so the encoder refuses it.
+        const { data, type: value_type } = encodeValue(arguments.length > 3 ? value : true);
         const json = { name, value_type, ...(await store(client, queue, "value", data, signal)) };
         await client.askRetrying("POST", `signals/${escape(queue)}/${escape(id)}`, {
             json,

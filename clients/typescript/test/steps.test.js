@@ -135,6 +135,7 @@ scenario("an early signal is kept, and a late one is refused", 1, async ({ mesh 
     await mesh.signal("q", "t", "early", long);
     await fails(mesh.signal("q", "t", "early", "other"), "conflict");
     await fails(mesh.signal("q", "t", "last", null), "usage");
+    await fails(mesh.signal("q", "t", "last", undefined), TypeError);
     await fails(mesh.signal("q", "unknown", "last"), "not_found");
 
     const drain = new AbortController();
