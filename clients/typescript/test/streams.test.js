@@ -1,5 +1,6 @@
 // The output of a task as a stream that resumes.
 
+import { WaitingForSubtasks } from "knhk-mesh";
 import { all, assert, fails, next, scenario } from "./fixtures.js";
 
 const seen = (chunks) => chunks.map((it) => [it.kind, it.queue, it.text, it.reason]);
@@ -10,7 +11,7 @@ scenario("a tree resumes from each cursor at another node", 2, async ({ mesh, bo
         return (await task.subtasks("tools", [1]))[0];
     };
     await mesh.addTask("turns", "x", { id: "a" });
-    await mesh.take("turns", turn);
+    await fails(mesh.take("turns", turn), WaitingForSubtasks);
     await mesh.take("tools", ({ stdout }) => {
         stdout.write("looking ");
         return { found: "a result, and no output" };
