@@ -201,20 +201,17 @@ def test_a_branch_never_finishes_with_the_result_of_another(mesh):
 
 def test_a_branch_that_a_signal_wakes_does_not_get_the_result_of_another(mesh):
     async def branch(name):
-        await current_task().wait_for(name)
-        return await current_task().subtasks("tools", ["test"])
+        task = current_task()
+        await task.wait_for(name)
+        await task.subtasks("tools", ["test"])
+        await asyncio.to_thread(mesh.signal, "q", task.id, "late")
 
     async def agent(_):
         return await asyncio.gather(branch("late"), branch("early"))
 
-    def run_start():
-        mesh.work({"q": agent, "tools": Tools()}, until_empty=True)
-
     root = mesh.submit("q", "")
     mesh.signal("q", root.id, "early")
-    run_start()
-    mesh.signal("q", root.id, "late")
-    run_start()
+    mesh.work({"q": agent, "tools": Tools()}, until_empty=True)
     with pytest.raises(TaskFailed, match="pass the branch and the round as `batch`"):
         root.result()
 
