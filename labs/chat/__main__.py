@@ -268,7 +268,9 @@ async def run(lab: Lab, conversations: int) -> dict[str, object]:
         await lab.await_start(mesh, http)
         browser = Browser(http, [f"http://127.0.0.1:{port}" for port in lab.ports])
         users = [converse(browser, number) for number in range(conversations)]
+        began = time.monotonic()
         await asyncio.gather(cause_faults(lab, conversations), *users)
+        seconds = time.monotonic() - began
 
         turns = list(browser.turns)
         interrupted = sum([await check_turn(lab, mesh, turn) for turn in turns])
@@ -278,6 +280,7 @@ async def run(lab: Lab, conversations: int) -> dict[str, object]:
 
     return {
         "turns": len(turns),
+        "seconds": round(seconds),
         "interrupted_calls": interrupted,
         "reconnects": browser.reconnects,
         "gaps": sum(start.has_gap for turn in turns for start in turn.starts),
