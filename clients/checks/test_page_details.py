@@ -438,6 +438,7 @@ def test_the_messages_of_an_agent_are_counted_and_shown_on_request(ada, bob, pag
 
     press(page, "Show")
     shows(page, "#messages", "adareviewer@bobplease look")
+    assert "peek=true" in as_agent[0], "otherwise the agent would count as present"
     assert "please look" in bob.run("inbox", "--as", "reviewer").stdout
 
 
