@@ -362,3 +362,21 @@ fn an_old_node_gets_a_copy_of_a_log_that_has_had_newer_commands() {
     ada.tell(&["task", "cancel", "q", "job-2"]);
     assert_eq!(ada.json(&["task", "clear", "q"])["removed"], 2);
 }
+
+#[test]
+#[ignore = "make compat"]
+fn beside_an_old_node_a_task_is_forgotten_by_its_id_and_not_by_its_key() {
+    let folder = Folder::new();
+    let ada = Member::start(&folder, "ada", &["up"], command);
+    ada.tell(&["task", "add", "q", "x", "--id", "a", "--key", "k"]);
+    ada.tell(&["task", "cancel", "q", "--key", "k"]);
+
+    let _bob = ada.admit(&folder, "bob", &[], last_release);
+    until("a second copy", || {
+        (ada.json(&["status"])["copies"][0]["current"] == json!(["ada", "bob"])).then_some(())
+    });
+
+    let refused = ada.ask(&["task", "clear", "q", "--key", "k"]);
+    assert!(!refused.status.success() && text(&refused.stderr).contains("bob"), "{refused:?}");
+    assert_eq!(ada.json(&["task", "clear", "q", "a"])["removed"], 1);
+}
