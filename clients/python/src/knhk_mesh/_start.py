@@ -135,6 +135,7 @@ class Start:
         `ending` counts only once this returns, and only if the start has no other.
         """
         self._waits_for_steps = True
+        paused_after = None
         while not self.has_left:
             if ending and self._is_over:
                 raise _too_late()
@@ -143,8 +144,10 @@ class Start:
             may_go_on = (self.has_branches or is_branch) and not isinstance(self.ending, GiveUp)
             if self.running or self._running_steps:
                 await self._progress.wait()
-            elif may_go_on and left > 0:
-                await asyncio.sleep(left)
+            elif may_go_on and (left > 0 or paused_after != self._last_call_at):
+                # The branches get their turn also if the process has stalled for the whole time.
+                paused_after = self._last_call_at
+                await asyncio.sleep(max(left, MIN_QUIET / 10))
             else:
                 with self._counting_steps:
                     if not self._running_steps:
