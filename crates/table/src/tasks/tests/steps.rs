@@ -320,7 +320,9 @@ fn a_retry_finds_old_steps_and_reopens_waits_with_their_deadlines() {
     run.act(Retry);
     run.pass(Duration::ZERO);
     assert_eq!(run.states(), [Done, Done, Done, Waiting]);
-    assert_eq!(run.steps()[3].status.timer(), Some(HOUR - 2 * TTL));
+    // Each batch moves the clock by at least a nanosecond.
+    let left = run.steps()[3].status.timer().unwrap();
+    assert_eq!(left.abs_diff(HOUR - 2 * TTL).as_millis(), 0);
     assert_eq!(run.questions(), ["q root open: Really?"]);
     assert!(run.start());
 }
