@@ -5,14 +5,14 @@
 //! Of the results of a key, the last has the greatest fence. Numbers do not tell, because a retried
 //! task may finish after later ones.
 
-use super::Tasks;
 use super::ids::{NameHash, hash_of};
 use super::queue_mut::QueueMut;
 use super::retention::retention;
+use super::{Tasks, Totals};
 use crate::protocol::keys::LastResult;
 use crate::protocol::tasks::TaskState::Done;
 use crate::protocol::tasks::{Status, Task, TaskOutcome};
-use crate::protocol::{Holder, Outcome};
+use crate::protocol::{Holder, Name, Outcome};
 use crate::sorted::SortedSet;
 
 /// The index of one queue.
@@ -137,17 +137,20 @@ impl QueueMut<'_> {
 }
 
 impl Tasks {
-    /// Takes the last results out of all indexes before the table gets or loses version 8, or
-    /// enters them again afterwards.
-    pub(super) fn index_last_results(&mut self, is_in: bool) {
-        self.for_last_results(|edit, task| edit.index(task, is_in));
+    /// Runs `change`, which gives the table version 8 or takes that away, while the last results
+    /// are out of all indexes.
+    pub(super) fn reindex_last_results(&mut self, change: impl FnOnce(&mut Totals)) {
+        let all = self.last_results();
+        self.for_each_task(&all, |edit, task| edit.index(task, false));
+        change(&mut self.totals);
+        self.for_each_task(&all, |edit, task| edit.index(task, true));
     }
 
     /// Gives each last result at least half a retention. A table of version 7 does not keep them,
     /// and would forget the overdue ones at once.
     pub(super) fn prolong_last_results(&mut self) {
         let kept_until = Some(self.totals.clock.saturating_add(retention() / 2));
-        self.for_last_results(|edit, task| {
+        self.for_each_task(&self.last_results(), |edit, task| {
             if task.counts_as_finished() && task.status.timer() < kept_until {
                 let status = Status::new(task.state(), kept_until);
                 edit.change(task.number, |task| task.status = status);
@@ -155,11 +158,22 @@ impl Tasks {
         });
     }
 
-    fn for_last_results(&mut self, work: impl Fn(&mut QueueMut<'_>, &Task)) {
-        let queues = self.queues.iter().filter(|(_, queue)| !queue.conversations.marked.is_empty());
-        for name in Vec::from_iter(queues.map(|(name, _)| name.clone())) {
-            self.edit_queue(&name, self.totals.clock, |edit| {
-                for (_, number) in Vec::from_iter(edit.queue.conversations.marked.keys()) {
+    /// The numbers of the tasks that have the last result of a conversation, by queue.
+    fn last_results(&self) -> Vec<(Name, Vec<u64>)> {
+        let mut all = Vec::new();
+        for (name, queue) in &self.queues {
+            let marked = &queue.conversations.marked;
+            if !marked.is_empty() {
+                all.push((name.clone(), marked.keys().map(|(_, number)| number).collect()));
+            }
+        }
+        all
+    }
+
+    fn for_each_task(&mut self, all: &[(Name, Vec<u64>)], work: impl Fn(&mut QueueMut<'_>, &Task)) {
+        for (name, numbers) in all {
+            self.edit_queue(name, self.totals.clock, |edit| {
+                for &number in numbers {
                     if let Some(task) = edit.queue.tasks.get(number) {
                         work(edit, &task);
                     }

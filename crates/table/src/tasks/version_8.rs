@@ -75,9 +75,7 @@ impl Tasks {
         let both = self.version_8().into_iter().chain(&new);
         let held_keys = Vec::from_iter(both.flat_map(|it| it.stopping.held_keys()).cloned());
 
-        self.index_last_results(false);
-        self.totals.version_8 = new;
-        self.index_last_results(true);
+        self.reindex_last_results(|totals| totals.version_8 = new);
         for key in held_keys {
             self.pass_held_key(&key);
         }
