@@ -52,6 +52,7 @@ fn samples() -> Vec<Sample> {
         ("reopen_claim", "x", none(), "claim:x"),
         ("act_on_paths", "Shop", paths, "claim:path:shop/x"),
         ("add_tasks", "x", json!({ "tasks": [{ "id": "mine" }] }), "add:x"),
+        ("call_subtasks", "q/t", json!({ "fence": 1, "queue": "x", "tasks": [] }), "add:x"),
         ("put_payload", "x", none(), "add:x"),
         ("put_payload", "x?purpose=result", none(), "work:x"),
         ("take_task", "x", json!({ "nonce": 1 }), "work:x"),

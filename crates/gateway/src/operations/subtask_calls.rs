@@ -134,13 +134,13 @@ operation! {
         body: { page: SubtaskCall },
         answer: SubtaskAnswer,
         errors: [Lost; LEADER_ERRORS, PAYLOAD_ERRORS, Code::WRITE_ERRORS],
-        needs: Needs::Right("work:QUEUE, and add for the queue of the subtasks", may_call),
+        needs: Needs::Right("add:QUEUE for the queue of the subtasks", may_call),
         handler: call_subtasks,
     }
 }
 
-fn may_call(CallSubtasks { task, page }: &CallSubtasks, may: &Authority) -> Result<(), Error> {
-    may.require(Verb::Work, queue_and_id(task)?.0)?;
+/// Only the holder of the attempt gets an answer, which [`replay_of`] checks.
+fn may_call(CallSubtasks { page, .. }: &CallSubtasks, may: &Authority) -> Result<(), Error> {
     may.require(Verb::Add, &page.queue)?;
     may.read_queue(&page.queue)
 }
@@ -214,7 +214,11 @@ async fn replay_of(
     page: &SubtaskCall,
 ) -> Result<Option<Arc<Replay>>, Error> {
     let (queue, id) = queue_and_id(task)?;
-    check_holder(call, (queue, id), page.fence).await?;
+    if let Err(error) = check_holder(call, (queue, id), page.fence).await {
+        // The caller may have no right to learn which tasks that queue has.
+        let is_unknown = error.kind() == Code::NotFound;
+        return if is_unknown { with_advice(call, Err(TaskError::Lost)).await } else { Err(error) };
+    }
 
     let key = replay_key(call, task, page.fence);
     if let Some(replay) = call.served.replays.get(&key) {
