@@ -112,7 +112,8 @@ impl Family {
         // Release 0.1.5 has hashed a body as it is. Release 0.1.6 has hashed it as it comes back
         // from a checkpoint: without a trailer of white space, and a date as a text.
         let mut forms = vec![(media_type, body)];
-        let text = serde_json::from_slice::<String>(body).ok().filter(|_| media_type == JSON);
+        let text =
+            if media_type == JSON { serde_json::from_slice::<String>(body).ok() } else { None };
         forms.extend(text.as_ref().map(|text| (TEXT, text.as_bytes())));
         let with_newline;
         if media_type == JSON && body.trim_ascii_end() != body {
