@@ -214,13 +214,14 @@ impl Tasks {
         only_largest: bool,
     ) -> Vec<(&Name, &Queue, &QueueShare)> {
         let half = unit.of(self.totals.finished_size[kind]) / 2;
-        let mut authors = self.totals.shares.iter().filter(|_| only_largest);
+        let mut authors = self.totals.shares.iter();
         let largest = authors.find(|(_, share)| unit.of(share.finished_size[kind]) > half);
 
         let mut shares = Vec::new();
         for (name, queue) in &self.queues {
             for (author, share) in &queue.shares {
-                let is_eligible = largest.is_none_or(|(largest, _)| largest == author);
+                let is_eligible =
+                    !only_largest || largest.is_none_or(|(largest, _)| largest == author);
                 if is_eligible && share.oldest_first(kind).next().is_some() {
                     shares.push((name, queue, share));
                 }
