@@ -266,7 +266,7 @@ async fn act(chosen: Chosen, verb: TaskVerb, json: bool) -> Result<(), Failure> 
     let Chosen { queue, mut ids, all, batch, keys, at } = chosen;
     let all = all || batch.is_some() || keys.is_given();
     if !all && ids.is_empty() {
-        let help = "give the ids of the tasks, or --all, --batch, --key or --key-prefix";
+        let help = "give the ids of the tasks, or --all, or --batch, --key or --key-prefix";
         return Err(Failure::new(Code::Usage, &"no task is named", help));
     }
     let link = Link::in_scope(&at)?.persistent();
