@@ -33,9 +33,8 @@ const MAX_PIECE: usize = 32 << 10;
 const NO_OUTPUT_DELAY: Duration = Duration::from_millis(25);
 const STREAMS: [Stream; 2] = [Stream::Stdout, Stream::Stderr];
 
-const NO_CURSOR: &str = "this is no cursor: pass that of the last event, or none to begin anew";
-const OTHER_STREAM: &str =
-    "the cursor belongs to another task, or to another value of `tree`: pass none to begin anew";
+const NO_CURSOR: &str = "`after` must be the cursor of an event, or empty for the beginning";
+const OTHER_STREAM: &str = "the cursor belongs to another task, or to another value of `tree`";
 const TOO_LARGE: &str = "over 10,000 tasks of this tree have subtasks: follow a part of it";
 
 /// One item of a [`LogFollower`].
