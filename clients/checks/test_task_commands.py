@@ -1,6 +1,7 @@
 """The commands for steps, waits, keys and trees of output, beside a worker in Python."""
 
 import json
+import re
 import subprocess
 from typing import Any
 
@@ -46,8 +47,11 @@ def test_an_open_wait_is_shown_with_the_command_that_answers_it(ada: Machine) ->
     assert any(command in line for line in waiting.stderr)
 
     misspelt = ada.run("task", "signal", "q", "t", "refund7", "yes")
-    assert "it waits for refund 7" in misspelt.stderr
+    assert "it waits for refund 7" in misspelt.stdout
     ada.run("task", "signal", "q", "t", "refund 7", "yes")
+    assert re.search(
+        r"refund 7 +ada +Refund 5 euros\? +yes", ada.run("task", "show", "q", "t").stdout
+    )
     assert ada.run("task", "signal", "q", "t", "refund 7", "no", check=False).returncode == 6
     work_off(ada, {"q": refund})
     waiting.communicate(timeout=PATIENCE)
@@ -84,7 +88,7 @@ def test_the_logs_of_a_tree_have_all_starts_and_all_subtasks(ada: Machine) -> No
     work_off(ada, {"q": turn, "tools": tool})
     logs = ada.run("task", "logs", "q", "t", "--tree")
     assert logs.stdout == "thinking\nrunning search\nthinking\n"
-    assert "(tools " in logs.stderr
+    assert "(tools " in logs.stderr and "starts again after a wait" in logs.stderr
 
     lines = ada.run("-o", "json", "task", "logs", "q", "t", "--tree").stdout.splitlines()
     assert json.loads(lines[-1])["state"] == "done"

@@ -1,5 +1,6 @@
 //! `task logs --tree`: the output of all attempts of a task and of its descendants.
 
+use std::collections::BTreeSet;
 use std::io::{self, IsTerminal, Write};
 
 use knhk_mesh_gateway::logs::LogEvent;
@@ -15,7 +16,7 @@ use crate::output::{stdout, warn};
 
 /// Prints the stream of the task at QUEUE/ID until that task is finished.
 pub(super) async fn follow(link: &Link, path: &str, json: bool) -> Result<(), Failure> {
-    let mut printer = Printer { json, cursor: None, last_fence: None, has_open_line: false };
+    let mut printer = Printer { json, ..Printer::default() };
     let mut retry = Retry::forever();
     loop {
         let request = FollowLogs::new(path).after(printer.cursor.clone()).tree(true);
@@ -39,12 +40,15 @@ pub(super) async fn follow(link: &Link, path: &str, json: bool) -> Result<(), Fa
     }
 }
 
+#[derive(Default)]
 struct Printer {
     json: bool,
     /// That of the last event.
     cursor: Option<String>,
     /// The attempt whose output was printed last.
     last_fence: Option<u64>,
+    /// The fences of the attempts that follow a wait, and have printed nothing yet.
+    resumed: BTreeSet<u64>,
     /// Whether the last output has left a line of the terminal unfinished.
     has_open_line: bool,
 }
@@ -59,6 +63,9 @@ impl Printer {
         let LogEvent { queue, id, .. } = event;
         match event.kind.as_str() {
             "output" => return self.print_output(event),
+            "attempt" if event.reason.as_deref() == Some("waited") => {
+                self.resumed.insert(event.fence);
+            }
             "gap" => {
                 let amount = match event.skipped {
                     Some(count @ 1..) => counted(count as usize, "byte"),
@@ -79,7 +86,8 @@ impl Printer {
     fn print_output(&mut self, event: &LogEvent) -> Result<(), Failure> {
         let LogEvent { queue, id, attempt, fence, .. } = event;
         if self.last_fence.replace(*fence) != Some(*fence) {
-            self.remark(&format!("({queue} {id}, attempt {attempt})"));
+            let again = if self.resumed.remove(fence) { ", starts again after a wait" } else { "" };
+            self.remark(&format!("({queue} {id}, attempt {attempt}{again})"));
         }
 
         let is_error = event.stream.as_deref() == Some("stderr");

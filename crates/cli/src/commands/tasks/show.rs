@@ -209,6 +209,7 @@ pub(super) async fn task(OneTask { queue, id, at }: OneTask, json: bool) -> Resu
     if !task.tree.is_empty() {
         text += &format!("\n{}", tree(&task.tree));
     }
+    text += &steps::signals(steps);
     text += &steps::open_waits(&queue, &id, steps);
     for asked in task.subtask_questions.iter().filter(|it| it.queue != queue || it.id != id) {
         text += &format!("\n{}", questions::lines(asked, false));
@@ -224,8 +225,12 @@ async fn own_steps(
     task: &Task,
     json: bool,
 ) -> Result<Vec<Step>, Failure> {
-    // A text needs only the open waits, which count as unfinished.
-    if !task.tree.first().is_some_and(|root| json || root.unfinished > 0) {
+    // A text needs only the waits. One that the tree leaves out has mostly caused another start.
+    let has_waits = |row: &TreeTask| {
+        row.unfinished > 0 || row.step.as_ref().is_some_and(|step| step.kind == "wait")
+    };
+    let has_started_again = task.history.len() > 1;
+    if !task.tree.iter().any(|row| json || has_started_again || has_waits(row)) {
         return Ok(Vec::new());
     }
     match steps::list(link, queue, &task.id).await {

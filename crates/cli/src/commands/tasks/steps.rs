@@ -6,6 +6,7 @@ use knhk_mesh_gateway::steps::Step;
 use serde_json::{Value, json};
 
 use super::questions::text_or_input;
+use super::table::payload;
 use crate::control::link::Link;
 use crate::control::payloads::MAX_PAYLOAD;
 use crate::control::worker::{self, SignalValue};
@@ -14,9 +15,9 @@ use crate::flags::{InScope, QUEUE_SCOPE};
 use crate::output::formatting::{length, task_state};
 use crate::output::table::aligned;
 use crate::output::terminal::{escaped, escaped_json};
-use crate::output::{eprint, signal_command, stdout};
+use crate::output::{signal_command, stdout};
 
-/// How many open waits a text names.
+/// How many open waits a text names, and how many signals.
 const MAX_SHOWN: usize = 20;
 
 #[derive(Debug, Args)]
@@ -55,7 +56,7 @@ pub(super) async fn signal(signal: Signal, json: bool) -> Result<(), Failure> {
         return stdout::print_line(&escaped_json(&answer.to_string()));
     }
     if let Ok(Some(remark)) = remark {
-        eprint(&remark);
+        return stdout::print(&remark);
     }
     stdout::print_line(&escaped(&format!("{id} has the signal {name}")))
 }
@@ -118,6 +119,31 @@ pub(super) fn state(state: &str, has_timed_out: bool, left_ms: Option<u64>) -> S
         Some(left) if state == "waiting" => format!("waiting, for at most {}", length(left)),
         _ => task_state(state).into(),
     }
+}
+
+/// A table of the last signals that a task has got, with their values and their senders.
+pub(super) fn signals(steps: &[Step]) -> String {
+    let is_signal = |step: &&Step| step.kind == "wait" && step.state == "done" && !step.timed_out;
+    let all = Vec::from_iter(steps.iter().filter(is_signal));
+    if all.is_empty() {
+        return String::new();
+    }
+
+    let mut rows = vec![["signal", "by", "question", "value"].map(String::from)];
+    for signal in &all[all.len().saturating_sub(MAX_SHOWN)..] {
+        rows.push([
+            escaped(&signal.name),
+            escaped(signal.by.as_deref().unwrap_or_default()),
+            escaped(signal.question.as_deref().unwrap_or_default().trim_end()),
+            payload(signal.result.as_ref(), signal.result_file.as_deref()).unwrap_or_default(),
+        ]);
+    }
+
+    let mut text = format!("\n{}", aligned(&rows));
+    if all.len() > MAX_SHOWN {
+        text += &format!("and {} earlier signals; -o json has all\n", all.len() - MAX_SHOWN);
+    }
+    text
 }
 
 /// A paragraph for each open wait of a task, with the command that answers it.
