@@ -21,8 +21,8 @@ pub(super) async fn with_advice<T>(call: &Call, result: Result<T, TaskError>) ->
         TaskError::Unknown(_) => (
             Code::NotFound,
             "`knhk-mesh task list QUEUE` shows its tasks; a finished one is forgotten after seven \
-             days, or earlier when `knhk-mesh task budget` is used up or the queue is cleared, and \
-             --after can name only what was added before",
+             days, or earlier when `knhk-mesh task budget` is used up or the queue is cleared. A \
+             new task can depend only on what was added before it",
         ),
         TaskError::Vanished(_) => {
             (Code::NotFound, "add them again; `knhk-mesh task list QUEUE` shows what is left")
