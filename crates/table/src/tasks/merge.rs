@@ -204,7 +204,7 @@ impl Tasks {
 
         // An unfinished task may have been added again under a new id, and would then run twice.
         // So a person has to ask for it.
-        let is_finished = theirs.state().is_finished();
+        let is_finished = theirs.state().is_finished() && !self.is_step_without_task(name, theirs);
         let has_room = self.totals.has_room(size_of_task(theirs));
         let may_add = is_finished || (terms.adds_unfinished && has_room);
         let Some(own) = own else {
@@ -223,6 +223,19 @@ impl Tasks {
                 _ => seen == 0 && !theirs.reuses_id_of(own),
             };
         Step::Nothing(if is_repeated { Known } else { Unmerged })
+    }
+
+    /// Whether `theirs` is a step or a signal of a task that this table lacks. It has to wait for a
+    /// person as its task does, because alone it would be forgotten at the end of its retention.
+    fn is_step_without_task(&self, name: &Name, theirs: &Task) -> bool {
+        if !name.is_for_steps() || !self.has_version_8() {
+            return false;
+        }
+        let Some(parent) = theirs.spec.parent() else { return false };
+
+        let queue = self.queue(&Name { region: name.region.clone(), text: parent.queue });
+        let task = queue.and_then(|queue| queue.find(&parent.id));
+        task.is_none_or(|task| task.details.added_ms != parent.added_ms)
     }
 
     /// The step if both copies have the same adding of a task.
