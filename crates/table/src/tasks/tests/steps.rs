@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::protocol::changes::Exclusion;
-use crate::protocol::merge::{Merge, MergeTerms};
+use crate::protocol::merge::{Merge, MergeOutcome, MergeTerms};
 use crate::protocol::options::PARENT;
 use crate::protocol::steps::{NewStep, SignalRefusal, Step, StepKind};
 use crate::protocol::subtasks::{Parent, SubtaskWait};
@@ -417,4 +417,24 @@ fn a_merge_brings_the_steps_and_signals_of_a_diverged_copy_and_wakes_the_parent(
     assert_eq!(run.states(), [Done, Waiting, Done]);
     assert_eq!(run.steps()[0].result, Some("yes".into()));
     assert!(run.start());
+}
+
+#[test]
+fn a_step_whose_task_is_missing_is_merged_only_if_a_person_asks() {
+    let mut copy = Run::new();
+    copy.bench.apply(Duration::ZERO, vec![Command::Begin { random: 7 << 40 }]);
+    copy.step("a", "r");
+    let mut own = Bench::of_version_6();
+    own.apply(Duration::ZERO, vec![Command::Version8 { is_on: true }]);
+
+    let steps = name().for_steps();
+    for (adds_unfinished, expected) in
+        [(false, MergeOutcome::Unmerged), (true, MergeOutcome::Merged)]
+    {
+        let items = copy.bench.0.difference(&steps).task_items().collect();
+        let terms = MergeTerms { adds_unfinished, ..MergeTerms::default() };
+        let merge = TaskOp::MergeCopy(Merge { items, terms }.into());
+        let outcome = own.request_in(WORKER, &steps.text, merge);
+        assert_eq!(outcome, Outcome::Task(TaskOutcome::Merged(vec![expected])));
+    }
 }
