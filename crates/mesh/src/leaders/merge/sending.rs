@@ -225,12 +225,19 @@ pub(crate) async fn merge_records(
     client: &Client,
     records: &[Record],
 ) -> Result<Vec<MergeOutcome>, ClaimError> {
-    let mut all = Vec::new();
-    for some in records.chunk_by(|a, b| a.queue == b.queue && a.terms == b.terms) {
-        let Record { queue, terms, .. } = &some[0];
-        let items = Vec::from_iter(some.iter().map(|record| record.item.clone()));
+    // A task that came before its steps could be taken at once, and would run them again.
+    let mut ordered: Vec<(usize, &Record)> = records.iter().enumerate().collect();
+    ordered.sort_by_key(|(_, record)| !record.queue.is_for_steps());
+
+    let mut all = vec![MergeOutcome::Unmerged; records.len()];
+    for some in ordered.chunk_by(|a, b| a.1.queue == b.1.queue && a.1.terms == b.1.terms) {
+        let Record { queue, terms, .. } = some[0].1;
+        let items = Vec::from_iter(some.iter().map(|(_, record)| record.item.clone()));
         let terms = MergeTerms { adds_unfinished: true, ..*terms };
-        all.extend(merge_items(client, queue, &items, terms).await?);
+        let outcomes = merge_items(client, queue, &items, terms).await?;
+        for ((position, _), outcome) in some.iter().zip(outcomes) {
+            all[*position] = outcome;
+        }
     }
 
     // A queue has a count of forgotten tasks only once it has tasks, which follow its settings.
