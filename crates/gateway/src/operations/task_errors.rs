@@ -65,8 +65,9 @@ pub(super) async fn with_advice<T>(call: &Call, result: Result<T, TaskError>) ->
         TaskError::PreviousGone => (
             Code::Conflict,
             "`knhk-mesh task list QUEUE --key KEY` shows what is left: retry a task whose result \
-             is withheld, or begin anew with `knhk-mesh task clear QUEUE --key KEY`",
+             is withheld, or begin anew with `knhk-mesh task clear QUEUE --key KEY --force`",
         ),
+        TaskError::NoKey => (Code::Usage, "add the task with the key of its conversation"),
         TaskError::StaleCursor => (Code::Conflict, "read the results from the start"),
         TaskError::Overloaded => (Code::Busy, "`knhk-mesh status` says how far it is behind"),
         TaskError::TooDeep => (Code::TooLarge, "end the recursion sooner, with wider levels"),

@@ -45,7 +45,7 @@ async fn each_turn_gets_the_history_of_its_key_and_never_an_older_one() {
     front.add(NewTask::new("x").id("keyless")).await.unwrap();
     let attempt = other.take().in_time().await.unwrap();
     let refused = other.previous("keyless", attempt.task().fence).await;
-    assert!(matches!(refused, Err(TaskError::Leaders(ClaimError::Invalid(_)))), "{refused:?}");
+    assert!(matches!(refused, Err(TaskError::NoKey)), "{refused:?}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -17,7 +17,7 @@ use crate::failure::{Code, Failure};
 use crate::flags::{InScope, QUEUE_SCOPE};
 use crate::git::task::GitTask;
 use crate::output::formatting::counted;
-use crate::output::{eprint, stdout};
+use crate::output::{eprint, stdout, warn};
 
 /// The most ids that the node takes in one request.
 const IDS_PER_REQUEST: usize = 256;
@@ -47,8 +47,12 @@ pub(super) async fn run(clear: Clear, json: bool) -> Result<(), Failure> {
     }
 
     let markers = check_chosen(&link, &clear).await?;
+    let is_by_key = clear.keys.is_given();
     let removed = forget(&link, clear).await?;
     remove(&markers);
+    if is_by_key && removed == 0 {
+        warn("no task has such a key: --key is a whole key, and --key-prefix takes no `*`", json);
+    }
     if json {
         return stdout::print_line(&json!({ "removed": removed }));
     }

@@ -47,10 +47,8 @@ impl Queue {
     ///
     /// # Errors
     /// [`TaskError::PreviousGone`] instead of an older result, and [`TaskError::Lost`] if the
-    /// attempt is over. It also fails if the task has no key.
+    /// attempt is over. [`TaskError::NoKey`] if the task has no key.
     pub async fn previous(&self, id: &str, fence: u64) -> Result<Option<TaskInfo>, TaskError> {
-        const NO_KEY: &str = "only a task with a key has a previous result: add it with one";
-
         self.require_version_8().await?;
         let outcome = self.request_at_version_8(TaskOp::Previous { id: id.into(), fence }).await?;
         let Outcome::Task(TaskOutcome::Previous(last)) = outcome else {
@@ -60,7 +58,7 @@ impl Queue {
             LastResult::Of { id, fence } => (id, fence),
             LastResult::None => return Ok(None),
             LastResult::Gone => return Err(TaskError::PreviousGone),
-            LastResult::NoKey => return Err(ClaimError::Invalid(NO_KEY).into()),
+            LastResult::NoKey => return Err(TaskError::NoKey),
         };
 
         let task = match Box::pin(self.get(&last_id)).await {

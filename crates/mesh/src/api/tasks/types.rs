@@ -534,6 +534,9 @@ pub enum TaskError {
     /// genuine.
     #[error("the last result of this key was forgotten or is withheld")]
     PreviousGone,
+    /// The task that asks for the last result of its key has no key.
+    #[error("only a task with a key has a previous result")]
+    NoKey,
     /// The leader has no room for an attached content. The node stores that as a file instead, so
     /// no call returns this.
     #[doc(hidden)]
