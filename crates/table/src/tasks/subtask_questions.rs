@@ -4,7 +4,7 @@
 use std::ops::Bound;
 
 use super::Tasks;
-use super::families::FamilyKey;
+use super::families::{FamilyKey, Stage};
 use crate::protocol::Name;
 use crate::protocol::subtasks::{MAX_DEPTH, QuestionPage, SubtaskQuestion};
 use crate::protocol::tasks::PART_BYTES;
@@ -26,6 +26,9 @@ impl Tasks {
         let mut bytes = 0;
         let mut looked_at = 0;
 
+        // A task without subtasks has only the questions of its own waits, however many others ask.
+        let own_waits = id.and_then(|id| self.family_of_only_steps(name, id));
+
         for of in self.names_in(&name.region) {
             let start = match after {
                 Some((queue, _)) if of < queue => continue,
@@ -34,7 +37,14 @@ impl Tasks {
             };
             let Some(queue) = self.queues.get(of) else { continue };
 
-            for number in queue.asking.keys_in((start, Bound::Unbounded)) {
+            let numbers: Box<dyn Iterator<Item = u64> + '_> = match own_waits {
+                Some(family) => {
+                    let last = if let Bound::Excluded(number) = start { number } else { 0 };
+                    Box::new(queue.relatives.subtasks(family, Stage::Unfinished, last))
+                }
+                None => Box::new(queue.asking.keys_in((start, Bound::Unbounded))),
+            };
+            for number in numbers {
                 let family = queue.relatives.family_of(number);
                 let mut ancestors = self.ancestors_in(name, family);
                 ancestors.retain(|ancestor| id.is_none_or(|id| id == ancestor));
@@ -68,6 +78,13 @@ impl Tasks {
             }
         }
         page
+    }
+
+    /// The family of the task `id`, if it has steps or waits, and no other subtask.
+    fn family_of_only_steps(&self, name: &Name, id: &str) -> Option<FamilyKey> {
+        let queue = self.queues.get(name)?;
+        let (key, family) = self.totals.family_with_steps(queue, queue.find_shown(id)?.number)?;
+        if family.steps.all == family.counts.total() { Some(key) } else { None }
     }
 
     /// The ids of the parent of `family` and of its ancestors that are in the queue `name`. The

@@ -189,6 +189,8 @@ fn steps_and_waits_are_in_the_tree_and_in_no_list_of_queues() {
     assert_eq!((&row.queue[..], &step.name[..], step.is_wait), ("q", "plan", false));
     assert_eq!((wait.question.as_deref(), wait.left), (Some("Really?"), Some(HOUR)));
     assert_eq!(run.questions(), ["q root approval: Really?"]);
+    let of_root = run.query(&TaskQuery::SubtaskQuestions { id: Some("root".into()), after: None });
+    assert!(matches!(of_root, TaskReply::SubtaskQuestions(page) if page.questions.len() == 1));
 }
 
 #[test]
