@@ -107,6 +107,11 @@ def polls(_):
     raise RetryLater(0.01)
 
 
+def polls_after_a_step(body):
+    current_task().step("start", lambda: "job")
+    polls(body)
+
+
 @pytest.mark.parametrize(
     "agent",
     [
@@ -114,6 +119,7 @@ def polls(_):
         has_one_name_for_all_rounds,
         pauses_after_each_round,
         polls,
+        polls_after_a_step,
     ],
 )
 def test_a_call_that_could_get_an_old_result_fails_with_the_remedy(mesh, agent):

@@ -12,7 +12,7 @@ use super::numbering::{Item, Numbering, SubtaskCall};
 use super::subtask_ids::{Family, call_of};
 use super::{EarlierStarts, NewTask, Queue, RetryLater, Skipped, SubtaskWait, TaskError, TaskInfo};
 use crate::leaders::validation::MAX_IDS;
-use crate::protocol::attempts::Novelty;
+use crate::protocol::attempts::{AttemptRecord, Novelty};
 use crate::protocol::subtasks::{MAX_SUBTASKS, STOPPED_BEFORE_REPLACING};
 use crate::protocol::{ClaimError, typed};
 
@@ -412,9 +412,8 @@ impl Replay {
         if retry.holds_queue || !retry.reason.is_empty() {
             return None;
         }
-        let fence = self.last_pause_with_same_results(parent).await?;
-        let history = Box::pin(parent.unverified(&self.id)).await.ok()?.details.history;
-        history.iter().any(|it| it.fence == fence && it.has_postponed()).then(|| STALE.into())
+        let paused = self.last_pause_with_same_results(parent).await?;
+        paused.has_postponed().then(|| STALE.into())
     }
 
     /// The same for a question.
@@ -425,19 +424,30 @@ impl Replay {
         self.last_pause_with_same_results(parent).await.map(|_| STALE.into())
     }
 
-    /// The fence of the last start that has paused, if it had all results that this one has read,
-    /// and no name says that they are meant to stay.
-    async fn last_pause_with_same_results(&self, parent: &Queue) -> Option<u64> {
-        let state = &mut *self.state.lock().await;
-        let newest = state.numbering.newest_result();
-        // With steps, a function may get on without new subtasks.
-        if newest == 0 || !state.has_unnamed_item || self.has_steps {
-            return None;
-        }
+    /// The last attempt that has paused, if it had all results that this one has read, and no name
+    /// says that they are meant to stay.
+    async fn last_pause_with_same_results(&self, parent: &Queue) -> Option<AttemptRecord> {
+        let fence = {
+            let state = self.state.lock().await;
+            let newest = state.numbering.newest_result();
+            let paused = state.earlier.get(&state.since)?.paused_fence;
+            if newest == 0 || !state.has_unnamed_item || paused <= newest {
+                return None;
+            }
+            paused
+        };
+        let history = Box::pin(parent.unverified(&self.id)).await.ok()?.details.history;
+        let paused = history.into_iter().find(|attempt| attempt.fence == fence)?;
 
-        let since = state.since;
-        self.learn_of_earlier_starts(state, parent, since).await.ok()?;
-        Some(state.earlier.get(&since)?.paused_fence).filter(|paused| *paused > newest)
+        // With steps and waits, a function gets on without new subtasks.
+        let steps = match Box::pin(parent.steps(&self.id)).await {
+            Err(TaskError::Leaders(ClaimError::Version(_))) => Vec::new(),
+            steps => steps.ok()?,
+        };
+        let has_got_on = steps.iter().any(|step| {
+            !step.state.is_finished() || step.added.is_some_and(|at| at.0 >= paused.started_ms)
+        });
+        if has_got_on { None } else { Some(paused) }
     }
 }
 
