@@ -154,3 +154,24 @@ async fn acknowledged_writes_survive_kill_9() {
         node.close().await;
     }
 }
+
+#[test]
+fn a_start_does_not_wait_for_a_node_with_its_address_on_another_network() {
+    let runtime = || {
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        builder.enable_all().start_paused(true).build().unwrap()
+    };
+    let start = async || {
+        let began = tokio::time::Instant::now();
+        let node = on(&MemoryHub::new(), 1).bind(([127, 0, 0, 1], 2_999)).join().await.unwrap();
+        (node, began.elapsed())
+    };
+
+    // This node cannot finish stopping, because its runtime no longer runs.
+    let halted = runtime();
+    let (dropped, _) = halted.block_on(start());
+    drop(dropped);
+
+    let (_node, waited) = runtime().block_on(start());
+    assert!(waited < Duration::from_secs(1), "{waited:?}");
+}

@@ -71,19 +71,6 @@ pub async fn started(node: Mesh) -> Mesh {
     node
 }
 
-/// Runs `work` while a paused clock goes no faster than the real one. It would otherwise jump to
-/// the timeouts of `work` whenever that waits for the thread of a disk.
-pub async fn at_real_speed<T>(work: impl Future<Output = T>) -> T {
-    const STEP: Duration = Duration::from_millis(1);
-    let mut work = Box::pin(work);
-    loop {
-        if let Ok(output) = tokio::time::timeout(STEP, &mut work).await {
-            return output;
-        }
-        std::thread::sleep(STEP);
-    }
-}
-
 /// Waits until `node` knows `count` members, itself included.
 #[track_caller]
 pub fn await_members(node: &Mesh, count: usize) -> impl Future<Output = ()> {

@@ -30,8 +30,8 @@ pub use child_node::{Node, await_agreement};
 pub use environment::{binary, command, isolated, key_of_commands, program};
 pub use folder::Folder;
 pub use in_process::{
-    START, agree, at_real_speed, await_members, invited, on, on_loopback, over, problem_names,
-    started, swarm, virtual_clock, withhold_records,
+    START, agree, await_members, invited, on, on_loopback, over, problem_names, started, swarm,
+    virtual_clock, withhold_records,
 };
 pub use pipe::{Lines, Pipe, json, text};
 pub use process::{Process, Run};

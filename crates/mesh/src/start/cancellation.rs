@@ -24,14 +24,17 @@ static STOPPING: Mutex<Vec<Resources>> = Mutex::new(Vec::new());
 struct Resources {
     folder: Option<PathBuf>,
     address: SocketAddr,
+    /// The network in memory to which the address belongs.
+    network: Option<usize>,
     /// Its sender is dropped when the node has released them.
     released: watch::Receiver<()>,
 }
 
 impl Resources {
     fn overlap(&self, other: &Resources) -> bool {
+        let is_same_address = self.network == other.network && self.address == other.address;
         (self.folder.is_some() && self.folder == other.folder)
-            || (self.address.port() != 0 && self.address == other.address)
+            || (self.address.port() != 0 && is_same_address)
     }
 }
 
@@ -58,7 +61,8 @@ impl InUse {
     pub(crate) fn new(options: &MeshBuilder) -> (InUse, OwnerGuard) {
         let (sender, released) = watch::channel(());
         let folder = options.data_dir.as_ref().and_then(|it| std::path::absolute(it).ok());
-        let own = Resources { folder, address: options.bind, released };
+        let network = options.transport.network_id();
+        let own = Resources { folder, address: options.bind, network, released };
 
         let earlier = STOPPING.lock().iter().filter(|other| other.overlap(&own)).cloned().collect();
         (InUse { earlier, _released: sender }, OwnerGuard(own))

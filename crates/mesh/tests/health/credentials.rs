@@ -6,7 +6,7 @@ use knhk_mesh::admission::Grant;
 use knhk_mesh::clock::{WallClock, WallMs};
 use knhk_mesh::health::CredentialKind;
 use knhk_mesh::transport::quic::faults::Network;
-use knhk_mesh_testkit::{START, at_real_speed, invited, problem_names, started};
+use knhk_mesh_testkit::{START, invited, problem_names, started};
 
 use super::{is_well, node, shows};
 use tempfile::TempDir;
@@ -23,7 +23,7 @@ async fn a_pass_that_nobody_renews_is_a_problem_until_an_inviter_runs() {
     let folder = TempDir::new().unwrap();
     let at = |i, day| node(&net, i).data_dir(folder.path().join(i.to_string())).clock(on_day(day));
     let ada = started(at(0, 0).found().join().await.unwrap()).await;
-    let bob = at_real_speed(invited(at(1, 0), &ada)).await;
+    let bob = invited(at(1, 0), &ada).await;
     assert_eq!(bob.inviters().await.unwrap(), [ada.node_id()], "the start waits for the members");
     assert_eq!(ada.health().await.unwrap().credentials, [], "that of an inviter never ends");
     bob.close().await;

@@ -30,6 +30,20 @@ pub enum TransportKind {
     QuicOver(Network),
 }
 
+impl TransportKind {
+    /// Tells apart the networks inside this process, each of which has addresses of its own.
+    /// `None` is the machine's network.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn network_id(&self) -> Option<usize> {
+        match self {
+            TransportKind::Quic | TransportKind::Tcp => None,
+            TransportKind::Memory(hub) => Some(hub.id()),
+            TransportKind::QuicOver(network) => network.id(),
+        }
+    }
+}
+
 impl fmt::Debug for TransportKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {

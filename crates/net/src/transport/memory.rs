@@ -45,6 +45,11 @@ impl MemoryHub {
         MemoryHub(Arc::new(Mutex::new(net)))
     }
 
+    /// What its clones share, and no other network has while it exists.
+    pub(super) fn id(&self) -> usize {
+        Arc::as_ptr(&self.0).addr()
+    }
+
     fn node_at(&self, addr: &SocketAddr) -> Option<Arc<TransportState>> {
         self.0.lock().nodes.get(addr).cloned()
     }

@@ -146,6 +146,12 @@ impl Network {
         Network { node, ..self.clone() }
     }
 
+    /// What its clones share, and no other network has while it exists. `None` if it binds the
+    /// machine's ports.
+    pub(crate) fn id(&self) -> Option<usize> {
+        if self.udp { None } else { Some(Arc::as_ptr(&self.switch).addr()) }
+    }
+
     /// Sets how long datagrams take between two nodes, by their numbers. The delay of the
     /// [`Conditions`] is added.
     pub fn set_one_way(
