@@ -141,6 +141,10 @@ fn tree(tasks: &[TreeTask]) -> String {
         }
 
         let (name, state) = match &task.step {
+            // The table does not record whether a wait has asked for a signal that came early.
+            Some(step) if step.kind == "wait" && task.state == "done" && !step.timed_out => {
+                (format!("signal: {}", step.name), "received".into())
+            }
             Some(step) => (
                 format!("{}: {}", step.kind, step.name),
                 steps::state(&task.state, step.timed_out, step.left_ms),
