@@ -287,6 +287,35 @@ def test_a_function_may_go_on_with_the_first_of_two_signals(ada, mesh):
         assert future.result(PATIENCE) == "never"
 
 
+def test_a_race_of_waits_keeps_its_winner_after_the_loser_has_got_its_signal(ada, mesh):
+    ran = []
+
+    async def turn(_):
+        task = current_task()
+        waits = [asyncio.create_task(task.wait_for(it)) for it in ("approve", "withdraw")]
+        (first,), (other,) = await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+        other.cancel()
+        await task.step(first.result(), lambda: ran.append(first.result()))
+        await task.wait_for("booked")
+
+    future = mesh.submit("q", "", id="t")
+    with worker(ada, "q", turn):
+        for name in ("withdraw", "approve", "booked"):
+            until_waiting(mesh, "t")
+            mesh.signal("q", "t", name, name)
+        future.result(PATIENCE)
+    assert ran == ["withdraw"]
+
+
+def test_a_signal_that_does_not_fit_fails_the_task_with_the_remedy(ada, mesh):
+    future = mesh.submit("q", "", id="t")
+    mesh.signal("q", "t", "place", "yes")
+    with worker(ada, "q", lambda _: current_task().wait_for("place", returns=Point)):
+        with pytest.raises(TaskFailed, match=r"the signal 'place' does not fit .* task retry"):
+            future.result(PATIENCE)
+        assert mesh.task("q", "t").attempts == 1
+
+
 def test_a_wait_leaves_a_block_and_names_its_signal(ada, mesh):
     async def take():
         async with knhk_mesh.connect(data_dir=ada.data_dir) as client, client.take("q") as task:

@@ -1097,6 +1097,11 @@ export interface components {
             added_ms?: number | null;
             /** @description Who has signed it: the name of a node, or `agent@node`. */
             by?: string | null;
+            /**
+             * Format: uint64
+             * @description For a wait that is done: it is lower than that of a wait which has ended later.
+             */
+            end_order?: number | null;
             /** @description Why the node does not accept it. It has failed then. */
             error?: string | null;
             /** @description `step` or `wait`. */

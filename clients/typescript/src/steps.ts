@@ -1,6 +1,7 @@
 // What one start of a handler reads and stores: steps, waits, and the last result of its key.
 // ADR 0174 and ADR 0175 have the design.
 
+import { setImmediate } from "node:timers/promises";
 import { inspect } from "node:util";
 import type { Client, Request } from "./client.js";
 import { escape, type Data, type Wire } from "./data.js";
@@ -64,6 +65,8 @@ export class Steps {
     readonly #usedSteps = new Set<string>();
     /** The waits that have returned. */
     readonly #usedWaits = new Set<string>();
+    /** The calls of `waitFor` that have not got their outcome yet. */
+    readonly #runningWaits = new Set<{ name: string; ended: Promise<void> }>();
     #previous: Wire["Previous"] | undefined;
     readonly #path: string;
 
@@ -95,6 +98,35 @@ export class Steps {
 
     /** Returns undefined while the wait is open, and null after its timeout. */
     async readWait(name: string, options: WaitForOptions): Promise<unknown> {
+        const { promise: ended, resolve } = Promise.withResolvers<undefined>();
+        const call = { name, ended };
+        this.#runningWaits.add(call);
+        try {
+            return await this.#readWait(name, options);
+        } finally {
+            this.#runningWaits.delete(call);
+            resolve(undefined);
+        }
+    }
+
+    /** Waits return in the order in which they have ended, so a race has one winner in all starts. */
+    async #untilTurnOf(wait: Step): Promise<void> {
+        const own = wait.end_order ?? undefined;
+        if (own === undefined) return;
+
+        const earlier: Promise<void>[] = [];
+        for (const { name, ended } of [...this.#runningWaits]) {
+            const other = (await this.#find("wait", name))?.end_order ?? Infinity;
+            const isEarlier = other < own || (other === own && name < wait.name);
+            if (isEarlier && name !== wait.name) earlier.push(ended);
+        }
+        if (earlier.length === 0) return;
+        await Promise.all(earlier);
+        // The handler acts on their values first.
+        await setImmediate();
+    }
+
+    async #readWait(name: string, options: WaitForOptions): Promise<unknown> {
         requireName(name);
         requireOptions(options, ["question", "timeout"]);
         const { question, timeout } = options;
@@ -111,6 +143,7 @@ export class Steps {
             return undefined;
         }
 
+        await this.#untilTurnOf(wait);
         const value = wait.timed_out ? null : await this.#valueOf(wait);
         if (this.#usedWaits.has(name)) throw usedTwice("wait", name);
         this.#usedWaits.add(name);

@@ -176,3 +176,19 @@ scenario("an open wait hides neither a failure nor subtasks", 1, async ({ mesh }
     await mesh.take("q", handler);
     assert.deepEqual(await future.result(), [true, [2]]);
 });
+
+scenario("a race of waits keeps its winner after the loser has a signal", 1, async ({ mesh }) => {
+    const ran = [];
+    async function handler({ step, waitFor }) {
+        const winner = await Promise.race([waitFor("approve"), waitFor("withdraw")]);
+        return step(winner, () => (ran.push(winner), winner));
+    }
+
+    const future = await mesh.submit("q", "", { id: "t", ...ONCE });
+    for (const name of ["withdraw", "approve"]) {
+        await assert.rejects(mesh.take("q", handler), WaitingForSignal);
+        await mesh.signal("q", "t", name, name);
+    }
+    await mesh.take("q", handler);
+    assert.deepEqual([await future.result(), ran], ["withdraw", ["withdraw"]]);
+});

@@ -29,6 +29,13 @@ REPEATED = (
     "the {kind} {name!r} {what} in this start, and a later start could not tell the two calls "
     "apart: put the round into the name"
 )
+UNFIT = (
+    "the signal {name!r} does not fit `returns`, and cannot be changed. Deploy a function that "
+    "accepts it or waits under a new name, and run `knhk-mesh task retry`, which keeps the steps: "
+    "{error}"
+)
+# So many turns of the event loop let `asyncio.wait` and its like act on the result of a call.
+TURNS_TO_REACT = 32
 
 T = TypeVar("T")
 # A value and its media type.
@@ -85,6 +92,16 @@ def _encode(name: str, value: object) -> Encoded:
         raise Unstorable(f"the result of the step {name!r} cannot be stored: {error}") from None
 
 
+def _decode_signal(name: str, decode: Decoder, signal: Stored | tuple[()]) -> object:
+    """A further attempt would get the same signal."""
+    if not signal:
+        return None
+    try:
+        return decode(*signal)
+    except (TypeError, ValueError) as error:
+        raise GiveUp(UNFIT.format(name=name, error=str(error)[:600])) from None
+
+
 async def _result_of(value: Awaitable[T]) -> T:
     return await value
 
@@ -126,6 +143,8 @@ class Steps:
         self._reading = asyncio.Lock()
         # A cancelled call leaves its request here, so that the function is not paid again.
         self._saving: dict[str, asyncio.Task[Stored]] = {}
+        # The waits whose calls have not got their outcome yet.
+        self._running_waits: dict[str, asyncio.Event] = {}
         self._previous: list[Stored | None] = []
         # The coroutines that async code has got, with the names of their methods.
         self._handed_out: dict[Coroutine[Any, Any, Any], str] = {}
@@ -262,7 +281,7 @@ class Steps:
                 if wait is None:
                     cancel_function()
                     raise self._start.leave()
-            return decode(*wait) if wait else None
+            return _decode_signal(name, decode, wait)
 
         if is_in_async_code():
             call = run()
@@ -274,23 +293,51 @@ class Steps:
             wait = self._parent._block_on(self._wait(name, fields, is_branch))
             if wait is None:
                 raise self._start.leave()
-        return decode(*wait) if wait else None
+        return _decode_signal(name, decode, wait)
 
     async def _wait(
         self, name: str, fields: dict[str, object], is_branch: bool
     ) -> Stored | tuple[()] | None:
         """Returns the signal, an empty tuple after the timeout, or None if it has to leave."""
-        with self._start.call():
+        with self._start.call(), self._running_wait(name):
             wait = await self._find_earlier("wait", name)
             if wait is None or wait["state"] not in ("waiting", "done"):
                 authors = self._parent._authors
                 wait = await self._ask("POST", "signal-waits", fields, authors=authors)
             if wait["state"] != "waiting":
+                await self._until_turn_of(wait)
                 return () if wait.get("timed_out") else await self._load(wait)
 
         # Until it leaves, the function may cancel this call, and go on without the signal.
         await self._start.until_others_have_ended(AwaitSignals(), is_branch)
         return None
+
+    @contextmanager
+    def _running_wait(self, name: str) -> Iterator[None]:
+        ended = self._running_waits[name] = asyncio.Event()
+        try:
+            yield
+        finally:
+            self._running_waits.pop(name, None)
+            ended.set()
+
+    async def _until_turn_of(self, wait: Json) -> None:
+        """Waits return in the order in which they have ended, so a race has one winner."""
+        if "end_order" not in wait:
+            return
+        # The other branches begin their calls first.
+        await asyncio.sleep(0)
+
+        earlier = []
+        for name, ended in self._running_waits.items():
+            other = (self._earlier or {}).get(("wait", name), {})
+            place = (other.get("end_order", math.inf), name)
+            if name != wait["name"] and place < (wait["end_order"], wait["name"]):
+                earlier.append(ended)
+        for ended in earlier:
+            await ended.wait()
+        for _ in range(TURNS_TO_REACT if earlier else 0):
+            await asyncio.sleep(0)
 
     def previous(self, returns: object) -> object:
         decode = Decoder(returns)

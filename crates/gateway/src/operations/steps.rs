@@ -39,6 +39,9 @@ pub struct Step {
     /// Present if that deadline has ended it. It is done then, and has no result.
     #[serde(default, skip_serializing_if = "is_default")]
     pub timed_out: bool,
+    /// For a wait that is done: it is lower than that of a wait which has ended later.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub end_order: Option<u64>,
     /// The result of a step, or the value of a signal; null if there is none, or if it is longer
     /// than 4,096 bytes. With `Prefer: inline`, one of up to 32 KiB may be present beside its name.
     pub result: Option<Data>,
@@ -106,6 +109,7 @@ fn describe_one(names: &Names, step: StepInfo) -> Step {
         question: step.question,
         left_ms: step.left.map(|left| left.as_millis() as u64),
         timed_out: step.has_timed_out,
+        end_order: step.end_order,
         result,
         result_file,
         result_type: step.result_type,

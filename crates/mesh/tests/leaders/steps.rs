@@ -100,6 +100,29 @@ async fn a_wait_gets_an_early_signal_or_times_out_and_then_refuses_one() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_race_of_waits_has_the_same_winner_after_the_loser_has_got_its_signal() {
+    let node = over(&Network::in_memory(1), 0).found().join().await.unwrap();
+    let queue = node.queue("q");
+    spawn_worker(&queue, |work| async move {
+        let winner = tokio::select! {
+            biased;
+            signal = work.wait_for("approve") => signal?,
+            signal = work.wait_for("withdraw") => signal?,
+        };
+        work.wait_for("booked").await?;
+        Ok(winner.unwrap())
+    });
+
+    queue.add(NewTask::new("").id("t")).await.unwrap();
+    for name in ["withdraw", "approve", "booked"] {
+        until_waiting_for_signal(&queue, "t").await;
+        sleep(seconds(1)).await;
+        queue.signal("t", name, name).await.unwrap();
+    }
+    assert_eq!(queue.wait("t").in_time().await.unwrap().result, Some("withdraw".into()));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_name_that_repeats_or_a_wait_inside_a_step_fails_the_task_with_the_remedy() {
     let node = over(&Network::in_memory(1), 0).found().join().await.unwrap();
     let queue = node.queue("q");

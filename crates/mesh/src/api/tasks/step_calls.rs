@@ -4,7 +4,7 @@
 use std::collections::{HashMap, HashSet};
 
 use parking_lot::Mutex;
-use tokio::sync::OnceCell;
+use tokio::sync::{OnceCell, watch};
 
 use super::{BACKOFF, Payload, StepInfo, Stop, TaskError, TaskState, Wait, Work};
 use crate::leaders::validation::check_step_name;
@@ -25,6 +25,8 @@ pub(super) struct StepCalls {
     stored: OnceCell<HashMap<StepKey, StepInfo>>,
     /// Those that are running, or have returned.
     used: Mutex<HashSet<StepKey>>,
+    /// The waits among them that are running.
+    running_waits: watch::Sender<HashSet<StepKey>>,
 }
 
 /// Frees a name again, unless its call has returned a value.
@@ -36,6 +38,7 @@ struct UsedName<'a> {
 
 impl Drop for UsedName<'_> {
     fn drop(&mut self) {
+        self.calls.running_waits.send_if_modified(|running| running.remove(&self.key));
         if !self.has_returned {
             self.calls.used.lock().remove(&self.key);
         }
@@ -55,7 +58,28 @@ impl StepCalls {
                  its name"
             )));
         }
+        if is_wait {
+            self.running_waits.send_if_modified(|running| running.insert(key.clone()));
+        }
         Ok(UsedName { calls: self, key, has_returned: false })
+    }
+
+    /// Lets the waits that run side by side return in the order in which they have ended. So a race
+    /// of them has the same winner at each start.
+    async fn until_turn_of(&self, wait: &StepInfo) {
+        let Some(stored) = self.stored.get() else { return };
+        let place = |it: &StepInfo| it.end_order.map(|order| (order, it.name.clone()));
+        let own = place(wait);
+        let is_earlier = |key: &StepKey| {
+            let other = stored.get(key).and_then(place);
+            key.1 != wait.name && other.is_some() && other < own
+        };
+
+        // Branches that are polled after this one have not begun their calls yet.
+        tokio::task::yield_now().await;
+        let mut running = self.running_waits.subscribe();
+        // This cannot fail, because `self` has the sender.
+        drop(running.wait_for(|running| !running.iter().any(is_earlier)).await);
     }
 }
 
@@ -135,7 +159,8 @@ impl Work {
     ///
     /// Until then it returns [`Stop::AwaitSignals`], which the function passes on with `?`. Its
     /// task then holds no slot and uses no attempt. When any of its waits ends, **the function
-    /// starts again**. Steps that run beside this call are stored first.
+    /// starts again**. Steps that run beside this call are stored first. Waits that run side by
+    /// side return in the order in which they have ended, so `select!` keeps its winner.
     ///
     /// # Errors
     /// [`Stop::GiveUp`] if the name is not valid or has returned in this start, and inside a step.
@@ -161,6 +186,7 @@ impl Work {
             return Err(Stop::AwaitSignals);
         }
 
+        Box::pin(self.steps.until_turn_of(&known)).await;
         let mut value = None;
         if !known.has_timed_out {
             value = Some(Box::pin(self.result_of_step(&known)).await?);

@@ -72,6 +72,9 @@ pub struct StepInfo {
     pub left: Option<Duration>,
     /// Whether that deadline has ended it.
     pub has_timed_out: bool,
+    /// For a wait that is done: it is lower than that of a wait which has ended later.
+    #[doc(hidden)]
+    pub end_order: Option<u64>,
     /// The result of a step, or the value of a signal.
     pub result: Option<Payload>,
     /// Its [media type](Payload::with_type).
@@ -339,6 +342,9 @@ impl Queue {
         check_step_name(&step.name).ok()?;
 
         let is_open = task.state() == TaskState::Waiting;
+        // All are kept equally long, so the one with less time left has ended earlier.
+        let has_ended = step.is_wait() && task.state() == TaskState::Done;
+        let kept_for = if has_ended { task.status.timer() } else { None };
         Some(StepInfo {
             is_wait: step.is_wait(),
             name: step.name,
@@ -346,6 +352,7 @@ impl Queue {
             question: task.spec.question_of_wait().map(String::from),
             left: if is_open { task.status.timer() } else { None },
             has_timed_out: task.has_timed_out(),
+            end_order: kept_for.map(|time| time.as_micros() as u64),
             result: None,
             result_type: None,
             by: None,
