@@ -9,6 +9,7 @@ use knhk_mesh_explore::network::LineFault;
 use knhk_mesh_explore::node::Node;
 use knhk_mesh_explore::plan::Layout;
 use knhk_mesh_explore::rules::COMMITS_RESUME;
+use knhk_mesh_machine::DiskFault;
 use tokio::time::{sleep, timeout};
 
 use crate::found::{back_up, has, power_cycle, set};
@@ -203,4 +204,29 @@ async fn killed_restore() {
         assert!(has(node, "later").await);
     }
     assert!(unsynced_ends > 0);
+}
+
+simulated!(a_message_that_outlasts_the_writes_before_it_says_so, 2, message_after_full_disk);
+async fn message_after_full_disk() {
+    let cluster = Cluster::start(Layout::of(2)).await;
+    cluster.until_copied().await;
+    let [reader, sender] = [0, 1].map(|number| cluster.node(number));
+
+    // After this, the reader stores messages, but no records of others for 30 s.
+    reader.machine.set_disk_fault(Some(DiskFault::Full));
+    set(sender, "first").await;
+    sleep(SECOND).await;
+    reader.machine.set_disk_fault(None);
+    sleep(5 * SECOND).await;
+
+    set(sender, "plan").await;
+    sender.call(|mesh| async move { mesh.send("n0", "read the plan").await }).await.unwrap();
+    sleep(5 * SECOND).await;
+    sender.kill_for_good();
+    reader.kill();
+    reader.until_running().await;
+
+    let message = reader.call(|mesh| async move { mesh.inbox().next().await }).await.unwrap();
+    assert!(!has(reader, "plan").await, "the scenario has not lost the write");
+    assert!(message.missing_writes.is_some());
 }

@@ -256,16 +256,29 @@ impl TaskContext<'_> {
         self.effects.positions.queues.entry(position.author).or_default().add(ends, waiting);
     }
 
-    /// Empties the positions in `batch` that are reached. Returns the latest of the others.
-    pub(super) fn clear_reached(&self, author: NodeId, batch: &mut [Mail]) -> Written {
+    /// Empties the positions in `batch` that are reached, which the caller may know of all. Returns
+    /// the latest of the others.
+    pub(super) fn clear_reached(
+        &self,
+        author: NodeId,
+        batch: &mut [Mail],
+        are_all_reached: bool,
+    ) -> Written {
         let mut rest = Written::default();
-        for mail in batch {
-            if self.has_reached(&Position { author, written: mail.written }) {
+        for mail in batch.iter_mut().filter(|mail| !mail.written.is_empty()) {
+            if !are_all_reached && !self.has_reached(&Position { author, written: mail.written }) {
+                rest = rest.later(mail.written);
+            } else if !self.has_others_only_in_memory() {
                 mail.written = Written::default();
             }
-            rest = rest.later(mail.written);
         }
         rest
+    }
+
+    /// Whether `others.log` has failed, and is not rewritten yet. A stored message may then outlast
+    /// the writes before it, so it has to say that they may be missing.
+    fn has_others_only_in_memory(&self) -> bool {
+        self.effects.others.as_ref().is_some_and(|others| others.status().failure.is_some())
     }
 
     /// Returns whether a `batch` from `author` has to wait, in which case it is taken.
@@ -279,7 +292,7 @@ impl TaskContext<'_> {
             return true;
         }
 
-        let written = self.clear_reached(author, batch);
+        let written = self.clear_reached(author, batch, false);
         if written.is_empty() {
             return false;
         }
@@ -430,12 +443,7 @@ impl TaskContext<'_> {
             return;
         }
 
-        if is_reached {
-            for mail in &mut batch {
-                mail.written = Written::default();
-            }
-        }
-        self.clear_reached(author, &mut batch);
+        self.clear_reached(author, &mut batch, is_reached);
 
         if let Some(via) = self.node.peer(&author).filter(|peer| self.node.has_link(*peer)) {
             self.node.handle(self.now, Input::Control(via, &Message::Mail(batch)), self.effects);

@@ -166,22 +166,16 @@ impl NodeHandle {
         mut mails: Vec<Mail>,
     ) -> Option<Vec<Mail>> {
         let written = mails.iter().fold(Written::default(), |all, mail| all.later(mail.written));
-        match self.reach(&[Position { author, written }]).await {
-            Ok(()) => {
-                for mail in &mut mails {
-                    mail.written = Written::default();
-                }
-                Some(mails)
-            }
-            Err(Unreached::Missing(_)) => {
-                self.run_now(move |task| {
-                    task.clear_reached(author, &mut mails);
-                    mails
-                })
-                .await
-            }
-            Err(Unreached::Stopped) => None,
-        }
+        let is_reached = match self.reach(&[Position { author, written }]).await {
+            Ok(()) => true,
+            Err(Unreached::Missing(_)) => false,
+            Err(Unreached::Stopped) => return None,
+        };
+        self.run_now(move |task| {
+            task.clear_reached(author, &mut mails, is_reached);
+            mails
+        })
+        .await
     }
 }
 
