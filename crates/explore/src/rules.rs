@@ -106,7 +106,7 @@ rules! {
         "run again if they have failed or were cancelled";
     SUBTASKS_ARE_KEPT: "docs/reference/subtasks.md",
         "keep their results, also through `task clear`";
-    ROUNDS_RUN_AGAIN: "docs/reference/subtasks.md", "A call that repeats a whole list runs again";
+    ROUNDS_RUN_AGAIN: "docs/reference/subtasks.md", "a loop gets new results in every round";
     QUESTIONS_SHOW_AT_ROOTS: "docs/reference/subtasks.md",
         "The question of any subtask shows at its root";
     KEYS_ARE_HELD: "docs/reference/tasks.md",

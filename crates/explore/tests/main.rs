@@ -61,7 +61,10 @@ where
     command.env("KNHK_TEST_SIMULATED_SEED", seed.to_string());
     let mut timeline = Vec::new();
     let report = run_process(&mut command, |line| {
-        timeline.push(line.to_owned());
+        // The test harness of the child writes this after a real minute.
+        if !line.ends_with("has been running for over 60 seconds") {
+            timeline.push(line.to_owned());
+        }
         Ok(())
     });
     (report.unwrap(), timeline)
