@@ -662,7 +662,8 @@ export class AttemptLease extends Lease implements Attempt {
 
     #isAbortedAgain(): boolean {
         if (now() - this.#began < MIN_RUN) return false;
-        const key = `${this.queue}/${this.id}/${this.#task?.number}`;
+        // Another mesh, or a queue that was cleared, can have a task with this id and number.
+        const key = `${this.queue}/${this.id}/${this.#task?.number}/${this.#task?.added_ms}`;
         if (aborts.size >= MAX_REMEMBERED) aborts.clear();
         const count = (aborts.get(key) ?? 0) + 1;
         aborts.set(key, count);

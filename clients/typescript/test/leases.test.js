@@ -216,6 +216,19 @@ scenario(
     },
 );
 
+scenario("the aborts of a task do not count against its namesake", 0, async ({ machine }) => {
+    for (const name of ["ada", "bob"]) {
+        const mesh = await (await machine().up(name)).connect();
+        await add(mesh);
+        for (let round = 0; round < 2; round += 1) {
+            const watchdog = new AbortController();
+            const work = () => sleep(200).then(() => watchdog.abort());
+            await fails(mesh.take("q", work, { signal: watchdog.signal }), ABORTED);
+            assert.deepEqual(await state(mesh), ["waiting", 0]);
+        }
+    }
+});
+
 scenario(
     "an attempt outlasts its lease while nobody answers, but not its limit",
     1,

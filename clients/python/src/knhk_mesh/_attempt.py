@@ -60,7 +60,7 @@ CAUGHT = (
 # The most entries in each of the two tables below.
 MAX_REMEMBERED = 1_024
 
-_cancellations: dict[tuple[int, str, int], int] = {}
+_cancellations: dict[tuple[int, str, int, int | None], int] = {}
 # When the pause of a worker ends, for each queue.
 _pauses: dict[tuple[int, str], float] = {}
 # For a task of a list, it has a function that builds the attempt.
@@ -590,7 +590,9 @@ class Attempt(DurableCalls):
     def _is_cancelled_again(self) -> bool:
         if time.monotonic() - self._began < MIN_RUN:
             return False
-        key = (self._session.process.worker, f"{self._queue}/{self.id}", self._task["number"])
+        # Another mesh, or a queue that was cleared, can have a task with this id and number.
+        number, added_ms = self._task["number"], self._task.get("added_ms")
+        key = (self._session.process.worker, f"{self._queue}/{self.id}", number, added_ms)
         if len(_cancellations) >= MAX_REMEMBERED:
             _cancellations.clear()
         count = _cancellations[key] = _cancellations.get(key, 0) + 1
