@@ -75,6 +75,14 @@ def test_a_wrong_name_of_a_queue_is_refused_with_every_filter(ada):
             assert answer.status_code == 400 and answer.json()["error"]["code"] == "usage", more
 
 
+def test_a_key_without_its_queue_is_refused(ada):
+    transport = httpx.HTTPTransport(uds=str(ada.data_dir / "control.sock"))
+    with httpx.Client(transport=transport, timeout=None, trust_env=False) as http:
+        for name in ["key", "key_prefix"]:
+            answer = http.get(f"http://node/v1/tasks?{name}=acme")
+            assert answer.status_code == 400 and answer.json()["error"]["code"] == "usage", name
+
+
 def test_the_token_is_private_and_ends_with_its_process(ada):
     token = ada.json("page")["token"]
     assert (ada.data_dir / "token").stat().st_mode & 0o777 == 0o600

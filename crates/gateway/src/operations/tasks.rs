@@ -412,6 +412,9 @@ async fn list_tasks(wanted: ListTasks, call: Call) -> Result<Vec<Task>, Error> {
     if keys.is_some() && batch.is_some() {
         return Err(Error::usage("give a batch or a key, and not both"));
     }
+    if keys.is_some() && queue.is_none() {
+        return Err(Error::usage("give the queue of the key"));
+    }
     let state = state.as_deref().map(state_named).transpose()?;
     let Some(queue) = queue else { return Ok(Vec::new()) };
     // A filter that no task can match gives an empty list before the library checks the name.
