@@ -84,7 +84,7 @@ def test_a_task_shows_its_tree_and_a_subtask_leads_to_its_parent(ada, page, axe)
     go(page, "/queues/q/root")
     shows(page, "#about", "its subtasks")
     shows(page, "#subtasks", "12 unfinished")
-    shows(page, "#subtasks", "2 further subtasks")
+    shows(page, "#subtasks", "2 further rows not shown")
     check_looks(page, axe, "tree")
 
     page.locator("#subtasks").get_by_role("link", name="sub.").first.click()
