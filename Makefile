@@ -108,7 +108,7 @@ binary:
 	@$(BUILD_BINARY)
 
 gate-test:
-	$(PYTHON) -B -m unittest -q release.gate.test_run release.gate.test_builds
+	$(PYTHON) -B -m unittest -q release.gate.test_run release.gate.test_builds release.gate.test_coverage
 
 tools-test: ## Runs the tests that need curl, git, Git LFS, promtool and prometheus.
 	@.ci/install curl git git-lfs prometheus
@@ -120,7 +120,7 @@ chart-test: ## Lints and renders the Helm chart; needs helm.
 machines: ## Runs the tests in network namespaces, which need root; TIMED=1 also enforces their time limits.
 	$(CARGO) test $(LOCKED) --workspace --test cli_tests -- --ignored --nocapture three_machines:: namespaces::
 
-coverage: ## Prints the line coverage of each crate, and writes target/coverage/lcov.info.
+coverage: ## Prints the line coverage of each crate, and fails if a library is below 95 %.
 	@.ci/coverage
 
 # The lints use the oldest supported Rust, which checks that promise without a further build.

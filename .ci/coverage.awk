@@ -1,6 +1,10 @@
 # Line coverage per crate from an lcov file. Only shipped code counts: the files of crates/*/src,
 # without the test harnesses and without the modules under `#[cfg(test)]`.
-# usage: awk -f .ci/coverage.awk lcov.info
+# It fails if a library, which is every crate but cli, is below the specified share. The file
+# MISSED gets the lines that no test has run, as PATH:LINE.
+# usage: awk -v missed=MISSED -f .ci/coverage.awk lcov.info
+
+BEGIN { REQUIRED_PERCENT = 95 }
 
 # Marks the lines of the inline test modules of `file`, and the paths of its other test modules.
 function find_tests(file,    folder, text, number, is_test, is_inside, name) {
@@ -55,7 +59,31 @@ function is_test_file(file,    path) {
 }
 
 END {
-    for (crate in lines) {
-        printf "%-10s %6.2f %%  %5d of %5d lines\n", crate, 100 * hit[crate] / lines[crate], hit[crate], lines[crate] | "sort"
+    sort_missed = "sort -t : -k 1,1 -k 2,2n >'" missed "'"
+    printf "" | sort_missed
+    for (line in is_hit) {
+        if (is_hit[line]) continue
+        split(line, field, SUBSEP)
+        match(field[1], /crates\/[^\/]+\/src\//)
+        print substr(field[1], RSTART) ":" field[2] | sort_missed
     }
+    close(sort_missed)
+
+    for (crate in lines) {
+        remark = ""
+        if (crate != "cli" && 100 * hit[crate] < REQUIRED_PERCENT * lines[crate]) {
+            remark = "  FAILED: below " REQUIRED_PERCENT " %"
+            status = 1
+        }
+        printf "%-10s %6.2f %%  %5d of %5d lines%s\n", crate, 100 * hit[crate] / lines[crate],
+            hit[crate], lines[crate], remark | "sort"
+        crates++
+    }
+    close("sort")
+
+    if (!crates) {
+        print "coverage: the profile has no line of any crate"
+        status = 1
+    }
+    exit status
 }
