@@ -49,7 +49,9 @@ impl Node {
         // A fingerprint has a frame of its own, which also changes the author's head.
         let first = changed.first().and_then(|entry| self.store(scope).kind_of(*entry));
         if first != Some(Kind::FINGERPRINT) || changed.len() > 2 {
-            self.records.writer.scope_mut(scope).gc.has_news |= first.is_some();
+            if first.is_some() {
+                self.records.writer.scope_mut(scope).gc.note_news();
+            }
             return;
         }
 
@@ -76,7 +78,7 @@ impl Node {
 
         let writer = &self.records.writer;
         let uptime = now.mono.since(writer.process().started);
-        let (mesh, has_news) = (self.mesh_context(), writer.scope(scope).gc.has_news);
+        let (mesh, has_news) = (self.mesh_context(), writer.scope(scope).gc.has_news());
         let Some(own) = fingerprint::next_own(mesh, scope, self.times(now), uptime, has_news)
         else {
             return;
@@ -85,7 +87,7 @@ impl Node {
         let head = RecordHead::new(Slot::TRACE, Kind::FINGERPRINT, Hlc::default());
         self.place(now, scope, RecordHead { ephemeral: true, ..head }, &own);
         self.sign_pending(now, sink);
-        self.records.writer.scope_mut(scope).gc.has_news = false;
+        self.records.writer.scope_mut(scope).gc.note_fingerprint_signed();
     }
 
     /// The hourly work: compares the stored fingerprints, and computes the settled time.

@@ -12,7 +12,7 @@ use crate::identity::{Incarnation, NodeId, Scope};
 use crate::messages::Sink;
 use crate::records::gc::collector::{self, Plan};
 use crate::records::gc::erasures::{self, Sweep, ToErase};
-use crate::records::gc::{Archive, Due, Gc, forgetting, is_time_confirmed};
+use crate::records::gc::{Archive, Due, forgetting, is_time_confirmed};
 use crate::time::{Hlc, Now};
 
 /// Called with each key whose records were dropped.
@@ -33,7 +33,7 @@ impl Node {
         // A retired node writes nothing: nobody could free those slots again. A frozen one does not
         // see its own records.
         if self.policy().own_exclusion().is_some() {
-            self.records.writer.scope_mut(scope).gc = Gc::default();
+            self.records.writer.scope_mut(scope).gc.stop();
             return;
         }
         if self.phase() != Phase::Ready {

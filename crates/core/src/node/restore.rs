@@ -14,7 +14,6 @@ use crate::identity::Incarnation;
 use crate::mail::{Copies, Entry, Holes, Marks};
 use crate::messages::{Message, Sink};
 use crate::reached::Reached;
-use crate::records::gc::Archive;
 
 impl Node {
     /// Merges one of this node's records, or a denial. Records of a region that the node has left
@@ -157,7 +156,7 @@ impl Node {
         if let Some(reached) = &mut self.reached {
             reached[scope as usize] = Reached::default();
         }
-        self.records.archive = Archive::default();
+        self.records.archive.clear();
         self.rewrite_kept(sink);
     }
 

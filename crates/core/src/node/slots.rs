@@ -51,7 +51,7 @@ impl Node {
         if tuning != *self.tuning {
             // Only the search gets here, and each of its runs is a process.
             self.tuning = Box::leak(Box::new(tuning));
-            self.records.sweep = Default::default();
+            self.records.sweep.restart();
         }
     }
 

@@ -95,6 +95,9 @@ pub use tuning::{RETENTION, Tuning};
 use write::Writer;
 
 /// The state of writing, garbage collection and repair. The signed records are in the stores.
+///
+/// The fields are open so that the node can borrow several at once. Each changes only by its own
+/// methods.
 pub(crate) struct Records {
     /// The own records of both scopes, with their slots and their garbage collection.
     pub(crate) writer: Writer,

@@ -39,7 +39,7 @@ pub(crate) const MAX_SEEDS: usize = 64;
 pub struct Dialler {
     seeds: Vec<Seed>,
     /// Seeds whose names are not resolved yet.
-    pub(crate) unresolved: Vec<SeedStatus>,
+    unresolved: Vec<SeedStatus>,
     /// Sorted, so that members are always dialled in the same order.
     members: BTreeMap<NodeId, Member>,
     /// The last node that refused this one as not admitted. Any new link clears it.
@@ -133,8 +133,16 @@ impl Dialler {
             && self.seeds.iter().all(|seed| seed.is_myself || seed.failure.is_some())
     }
 
-    /// Replaces the seeds. Known ones keep their backoff, new ones are due at once.
-    pub(crate) fn set_seeds(&mut self, seeds: &[SocketAddr], now: Instant) {
+    /// Replaces the seeds. Known ones keep their backoff, new ones are due at once. `unresolved` are
+    /// those whose names have no address yet.
+    pub(crate) fn set_seeds(
+        &mut self,
+        seeds: &[SocketAddr],
+        unresolved: Vec<SeedStatus>,
+        now: Instant,
+    ) {
+        self.unresolved = unresolved;
+
         self.seeds.retain(|seed| seeds.contains(&seed.addr));
         for &addr in seeds {
             if self.seeds.len() == MAX_SEEDS {
@@ -493,7 +501,7 @@ mod tests {
 
     fn new(seeds: &[SocketAddr], now: Instant) -> Dialler {
         let mut dialler = Dialler::new(7);
-        dialler.set_seeds(seeds, now);
+        dialler.set_seeds(seeds, Vec::new(), now);
         dialler
     }
 
@@ -508,11 +516,11 @@ mod tests {
         dialler.dial_failed(seed(1), &DialError::TimedOut, false, now);
         let pause = dialler.seeds[0].state;
         assert!(matches!(pause, State::Due(at) if at > now));
-        dialler.set_seeds(&[addr(1), addr(3), addr(3)], now);
+        dialler.set_seeds(&[addr(1), addr(3), addr(3)], Vec::new(), now);
         assert_eq!(dialler.seeds.len(), 2);
         assert!(dialler.seeds[0].state == pause && dialler.next_due() == Some(now));
         let many: Vec<_> = (1..=1_000).map(addr).collect();
-        dialler.set_seeds(&many, now);
+        dialler.set_seeds(&many, Vec::new(), now);
         assert_eq!(dialler.seeds.len(), MAX_SEEDS);
         dialler.stop();
         assert_eq!(dialler.next_due(), None);

@@ -95,6 +95,16 @@ impl Guarded {
     }
 }
 
+/// The guarded writes that wait until the state is new enough for their checks.
+#[derive(Default)]
+pub(super) struct Unchecked(Vec<(Mark, Guarded)>);
+
+impl Unchecked {
+    pub(super) const fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
 impl NodeTask {
     /// Makes a write now, or when the throttle lets it pass.
     pub(super) fn throttle_write(&mut self, write: Write) {
@@ -184,7 +194,7 @@ impl NodeTask {
                 }
 
                 if self.effects.links.is_empty() {
-                    self.effects.writers.unconfirmed.published_offline[scope as usize] += 1;
+                    self.effects.writers.unconfirmed.note_published_offline(scope);
                 }
                 self.input(Input::Publish(id, scope, &agent, &topic, &payload));
             }
@@ -209,21 +219,21 @@ impl NodeTask {
             return;
         }
 
-        let waiting = self.effects.writers.unchecked.len();
+        let waiting = self.effects.writers.unchecked.0.len();
         if waiting >= MAX_COMMANDS {
             guarded.refuse(&WriteError::Busy { waiting });
             return;
         }
-        self.effects.writers.unchecked.push((mark, guarded));
+        self.effects.writers.unchecked.0.push((mark, guarded));
     }
 
     /// Makes the queued writes for whose checks the state is now new enough.
     pub(super) fn check_waiting(&mut self) {
-        for (mark, guarded) in take(&mut self.effects.writers.unchecked) {
+        for (mark, guarded) in take(&mut self.effects.writers.unchecked.0) {
             if guarded.is_due(mark, &self.node) {
                 self.write_guarded(guarded);
             } else {
-                self.effects.writers.unchecked.push((mark, guarded));
+                self.effects.writers.unchecked.0.push((mark, guarded));
             }
         }
     }

@@ -34,7 +34,7 @@ pub(super) struct Links {
     by_peer: Vec<Option<(PeerIx, Link)>>,
     by_id: HashMap<LinkId, PeerIx>,
     /// Links that were replaced by one on a cheaper path, and stay open for a moment.
-    pub(super) superseded: HashMap<LinkId, NodeId>,
+    superseded: HashMap<LinkId, NodeId>,
     /// The traffic of links that ended.
     ended: Traffic,
     has_had_link: bool,
@@ -188,6 +188,16 @@ impl Links {
         if let Some(link) = self.get(peer) {
             link.close(why);
         }
+    }
+
+    /// Remembers that the replaced `link` leads to `node`, until it is [removed](Links::remove).
+    pub(super) fn note_superseded(&mut self, link: LinkId, node: NodeId) {
+        self.superseded.insert(link, node);
+    }
+
+    /// The node at the other end of `link`, if that was superseded and is still open.
+    pub(super) fn node_of_superseded(&self, link: LinkId) -> Option<&NodeId> {
+        self.superseded.get(&link)
     }
 
     /// Removes a link that ended. Returns its peer, unless another link has replaced it.

@@ -371,7 +371,7 @@ impl NodeTask {
                     Some(peer) => {
                         self.effects.links.insert(peer, link);
                         self.effects.readers.positions.link_up();
-                        self.effects.writers.unconfirmed.published_offline = [0; 2];
+                        self.effects.writers.unconfirmed.link_up();
                         if let Some(catch_up) = &mut self.effects.catch_up {
                             catch_up.link_up(peer, self.node.mesh_time(self.clock.now()));
                         }

@@ -106,7 +106,7 @@ impl NodeTask {
         }
         match (links.remove_node(&node), superseded) {
             (Some(peer), Some(old)) => {
-                links.superseded.insert(old, node);
+                links.note_superseded(old, node);
                 self.input(Input::LinkDown(peer));
             }
             (Some(peer), None) => self.link_down(peer),
@@ -117,7 +117,7 @@ impl NodeTask {
     /// Handles a request or an answer that came over a link that was superseded. All else is sent
     /// again on a new link, and may belong to a session that has ended.
     pub(super) fn late_message(&mut self, link: LinkId, lane: Lane, message: &Bytes) {
-        let node = self.effects.links.superseded.get(&link);
+        let node = self.effects.links.node_of_superseded(link);
         let Some(via) = node.and_then(|node| self.node.peer(node)) else { return };
         if matches!(lane, Lane::Control | Lane::Bulk)
             && matches!(Message::decode(message), Ok(Message::Call(_)))

@@ -21,7 +21,7 @@ pub struct UnconfirmedWrites {
     was_confirmed: [bool; 2],
     /// By scope, the topic messages since the node has had no link. A peer confirms others only
     /// when it is asked.
-    pub(super) published_offline: [usize; 2],
+    published_offline: [usize; 2],
 }
 
 impl UnconfirmedWrites {
@@ -41,6 +41,16 @@ impl UnconfirmedWrites {
     pub(super) const fn confirm(&mut self, scope: Scope) {
         self.acknowledged[scope as usize] = 0;
         self.was_confirmed[scope as usize] = true;
+    }
+
+    /// Counts a topic message that is published while the node has no link.
+    pub(super) const fn note_published_offline(&mut self, scope: Scope) {
+        self.published_offline[scope as usize] += 1;
+    }
+
+    /// Notes that the node has a link, over which those messages are repaired.
+    pub(super) const fn link_up(&mut self) {
+        self.published_offline = [0; 2];
     }
 
     /// Whether a write is accepted, and not answered yet.

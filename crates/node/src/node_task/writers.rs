@@ -7,13 +7,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use knhk_mesh_core::error::{StoreFault, WriteError};
 use knhk_mesh_core::messages::Receipt;
 use knhk_mesh_core::messages::sink::{PersistId, WriteId};
-use knhk_mesh_core::node::Mark;
 use knhk_mesh_net::admission::AdmissionError;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::dedup::{Dedup, IdempotencyKey};
-use super::guarded::Guarded;
+use super::guarded::Unchecked;
 use super::throttle::Throttle;
 use super::unconfirmed::UnconfirmedWrites;
 use crate::protocol::TraceContext;
@@ -34,8 +33,7 @@ pub(super) struct Writers {
     closers: Arc<()>,
 
     pub(super) dedup: Dedup,
-    /// Writes that wait until the state is new enough for their checks.
-    pub(super) unchecked: Vec<(Mark, Guarded)>,
+    pub(super) unchecked: Unchecked,
     pub(super) throttle: Throttle,
     pub(super) unconfirmed: UnconfirmedWrites,
 }
@@ -51,7 +49,7 @@ impl Writers {
             is_leaving: Arc::default(),
             closers: Arc::default(),
             dedup,
-            unchecked: Vec::new(),
+            unchecked: Unchecked::default(),
             throttle: Throttle::default(),
             unconfirmed: UnconfirmedWrites::default(),
         }

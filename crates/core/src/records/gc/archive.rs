@@ -50,6 +50,11 @@ struct Contents {
 }
 
 impl Archive {
+    /// Drops all messages and their dates.
+    pub(crate) fn clear(&mut self) {
+        self.0 = None;
+    }
+
     /// Keeps `message` until [`Archive::take`] is called for `cause`.
     pub(crate) fn add(&mut self, now: Time, cause: NodeId, message: &[u8]) {
         let contents = self.0.get_or_insert_default();

@@ -217,6 +217,11 @@ struct Swept {
 }
 
 impl Sweep {
+    /// Forgets what was swept, so that the next sweep is due at once and repeats all.
+    pub(crate) fn restart(&mut self) {
+        self.0 = None;
+    }
+
     /// Returns true once after each change of the lists of forgotten members.
     pub(crate) fn take_changed_lists(&mut self) -> bool {
         let swept = self.0.get_or_insert_default();

@@ -69,7 +69,7 @@ pub(crate) struct Gc {
     /// The end time up to which expired values were queued.
     queued_until: WallMs,
     /// Whether a record other than a fingerprint has changed since the node signed its last one.
-    pub(crate) has_news: bool,
+    has_news: bool,
     /// Allocated on first use, because a simulation has many nodes.
     queues: Option<Box<Queues>>,
 }
@@ -129,6 +129,26 @@ impl Gc {
             return Some(Due::Pass);
         }
         Some(if is_search_due { Due::Search } else { Due::Batch })
+    }
+
+    /// Drops the timers and all queued work, because the node may not write.
+    pub(crate) fn stop(&mut self) {
+        *self = Gc::default();
+    }
+
+    /// Whether there is news for the next fingerprint.
+    pub(crate) const fn has_news(&self) -> bool {
+        self.has_news
+    }
+
+    /// Notes that a record other than a fingerprint has changed.
+    pub(crate) const fn note_news(&mut self) {
+        self.has_news = true;
+    }
+
+    /// Notes that the node has signed a fingerprint, which covers all news so far.
+    pub(crate) const fn note_fingerprint_signed(&mut self) {
+        self.has_news = false;
     }
 
     fn queues(&mut self) -> &mut Queues {

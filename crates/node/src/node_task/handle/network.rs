@@ -152,8 +152,7 @@ impl NodeHandle {
         unresolved: Vec<SeedStatus>,
     ) -> Option<()> {
         self.run(move |task| {
-            task.effects.peers.dialler.set_seeds(&addresses, Instant::now());
-            task.effects.peers.dialler.unresolved = unresolved;
+            task.effects.peers.dialler.set_seeds(&addresses, unresolved, Instant::now());
         })
         .await
     }
