@@ -8,7 +8,7 @@ from collections import Counter
 
 import pytest
 from conftest import PATIENCE, ROOT
-from knhk_mesh import TaskFailed, _supervisor
+from knhk_mesh import TaskFailed, _attempt, _health, _supervisor
 from test_python_functions import mesh as mesh
 from test_python_workers import until
 
@@ -198,3 +198,15 @@ def test_a_long_stack_is_cut_between_lines():
     line = '  File "model.py", line 1 in forward'
     short = _supervisor._shorten(f"{line}\n" * 100)
     assert len(short) <= _supervisor.MAX_CAUSE and set(short.splitlines()) == {line}
+
+
+def test_a_crash_report_keeps_only_the_stacks_of_python():
+    stack = 'Current thread 0x01 (most recent call first):\n  File "model.py", line 1 in forward'
+    of_c = "Current thread's C stack trace (most recent call first):\n  Binary file"
+    modules = "Extension modules: numpy (total: 1)"
+    assert _supervisor._shorten(f"{stack}\n\n{of_c}\n\n{modules}") == stack
+
+
+def test_the_errors_that_workers_of_other_releases_read_keep_their_words():
+    assert _attempt.TIME_LIMIT == "the attempt reached its time limit"
+    assert _health.REPLACED == "its process was replaced after failures"

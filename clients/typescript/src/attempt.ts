@@ -34,6 +34,8 @@ import { decodeValue, encodeValue, JSON_TYPE, serialize } from "./values.js";
  * process has already given it back FREE_ABORTS times.
  */
 const [MIN_RUN, FREE_ABORTS] = [100, 2];
+/** By these words, the leader knows the error of an attempt that it has ended at its time limit. */
+const TIME_LIMIT = "the attempt reached its time limit";
 /** The most entries in each of the two tables below. */
 const MAX_REMEMBERED = 1024;
 /** Tells this process apart from other workers of the same name. */
@@ -616,7 +618,7 @@ export class AttemptLease extends Lease implements Attempt {
     protected hasExpired(): boolean {
         // The limit does not run out while the leaders are absent, so a result waits for them.
         if (now() < this.#ends || this.completion) return false;
-        this.#error ??= "the attempt reached its time limit";
+        this.#error ??= TIME_LIMIT;
         return true;
     }
 

@@ -42,6 +42,10 @@ const STREAMS = { stdout: "Standard output", stderr: "Standard error" };
 
 const SUBTASK_COUNTS = { failed: "failed or cancelled", unfinished: "unfinished", done: "done" };
 
+// The table stores these errors, so their words never change. No field of an answer has the same.
+const WAITS_FOR_SUBTASKS = "waits for subtasks";
+const FAILED_DEPENDENCY = /^its dependency (\S+) failed/;
+
 // `part` is `body` or `result`. `data` is its content, unless a file has that.
 function usePayload({ scope }, task, part, data) {
     const file = fileOf(task, part);
@@ -199,7 +203,7 @@ function treeTable({ scope }, tree) {
 // A task with only steps and waits needs no tree. A subtask may be among the rows that are left out.
 const hasSubtasks = ({ tree, history }) =>
     tree?.some((row) => row.level > 0 && !row.step) ||
-    (tree && history?.some(({ error }) => error?.startsWith("waits for subtasks")));
+    (tree && history?.some(({ error }) => error?.startsWith(WAITS_FOR_SUBTASKS)));
 
 function treeCard(queue, tree) {
     const all = tree.reduce((sum, task) => sum + task.failed + task.unfinished + task.done, 0);
@@ -224,7 +228,7 @@ function details(queue, task, path, fence) {
     const chosen = history.find((attempt) => String(attempt.fence) === fence) ?? history.at(-1);
     const git = gitTaskOf(task);
     const body = usePayload(queue, task, "body", git ? textOf(git.prompt) : task.body);
-    const blocker = /^its dependency (\S+) failed/.exec(task.error ?? "")?.[1];
+    const blocker = FAILED_DEPENDENCY.exec(task.error ?? "")?.[1];
     // The task's own waits have a card of their own.
     const ofSubtasks = (task.subtask_questions ?? []).filter(
         (asked) => asked.queue !== queue.name || asked.id !== task.id,

@@ -22,6 +22,8 @@ UNIONS = (typing.Union, types.UnionType)
 JSON_KINDS = (Any, object, None, type(None), str, int, float, bool, list, dict)
 # The errors of a model that has `arbitrary_types_allowed`, and reads such a field from JSON.
 NEEDS_OBJECT = ("is_instance_of", "needs_python_object")
+# Pydantic 2.5 says the same only in the text of a `NotImplementedError`.
+CANNOT_CHECK = "Cannot check isinstance"
 
 
 def adapter_for(kind: Kind) -> tuple[TypeAdapter[Any] | None, bool]:
@@ -40,8 +42,7 @@ def adapter_for(kind: Kind) -> tuple[TypeAdapter[Any] | None, bool]:
 
 def needs_builder(error: ValidationError | NotImplementedError) -> bool:
     if isinstance(error, NotImplementedError):
-        # This is how pydantic 2.5 says it.
-        return "Cannot check isinstance" in str(error)
+        return CANNOT_CHECK in str(error)
     return any(it["type"] in NEEDS_OBJECT for it in error.errors())
 
 

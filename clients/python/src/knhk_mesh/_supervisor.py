@@ -40,6 +40,8 @@ SAME_SIGNAL = 1.0
 MAX_CAUSE = 600
 BLOCKED = "a call would block it beyond the time limit or the cancellation of a task"
 CHILD = f"from {__package__}._supervised import main; main()"
+# How `faulthandler` begins the paragraphs of a crash report that are no stacks of Python.
+OTHER_PARAGRAPHS = ("Extension modules:", "Current thread's C stack trace")
 
 
 def _shorten(cause: str) -> str:
@@ -48,7 +50,7 @@ def _shorten(cause: str) -> str:
     stacks = []
     for paragraph in cause.split("\n\n"):
         # Python 3.14 adds the stack of its C functions, which would displace the program's.
-        if not paragraph.startswith(("Extension modules:", "Current thread's C stack trace")):
+        if not paragraph.startswith(OTHER_PARAGRAPHS):
             # The most recent call is first, so the worker's frames follow those of the function.
             stacks.append(re.split(own_frame, paragraph)[0].rstrip())
 

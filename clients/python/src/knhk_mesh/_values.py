@@ -31,6 +31,8 @@ from .models import Data, as_bytes
 
 TEXT, BYTES, JSON = "text/plain", "application/octet-stream", "application/json"
 BINARY = (bytes, bytearray, memoryview)
+# Only this part of its message tells that pydantic has failed on bytes that are not text.
+NOT_TEXT = "utf-8"
 # In JSON that is translated like this, a plain search finds the integers with 16 digits or more.
 NUMBER_SHAPES, LONG_INTEGER = bytes.maketrans(b"123456789[:-", b"000000000,,,"), b"," + b"0" * 16
 CHANGE_HELP = (
@@ -58,7 +60,8 @@ def _to_json(value: object, fallback: Callable[[object], object] = _as_list) -> 
     try:
         return to_json(value, fallback=fallback)
     except PydanticSerializationError as error:
-        hint = "; JSON has no bytes: pass them alone, or as base64" if "utf-8" in str(error) else ""
+        has_bytes = NOT_TEXT in str(error)
+        hint = "; JSON has no bytes: pass them alone, or as base64" if has_bytes else ""
         raise TypeError(f"{error}{hint}") from None
 
 

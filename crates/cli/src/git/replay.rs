@@ -15,6 +15,11 @@ use super::task::Oid;
 use crate::failure::Failure;
 
 const MAX_BASES: usize = 32;
+/// A reflog tells only in its messages why HEAD has moved. Git does not translate them. This one
+/// tells a merge commit from a fast-forward.
+const MERGE_MADE: &str = ": Merge made by";
+/// Precedes the branch or the commit that a checkout has left.
+const CHECKOUT_FROM: &str = "checkout: moving from ";
 
 /// Where HEAD has been.
 pub(super) struct Moves {
@@ -33,7 +38,7 @@ fn makes_commit(message: &str) -> bool {
         .iter()
         .any(|it| action.ends_with(it));
     let verb = action.split(' ').next().unwrap_or_default();
-    let is_merge = ["merge", "pull"].contains(&verb) && message.contains(": Merge made by");
+    let is_merge = ["merge", "pull"].contains(&verb) && message.contains(MERGE_MADE);
     is_step || is_merge || ["commit", "cherry-pick", "revert", "am"].contains(&verb)
 }
 
@@ -100,7 +105,7 @@ impl Checkout<'_> {
     /// Whether the entry of a reflog with this message leaves commits that the command may still
     /// want. With a reset, or by deleting their branch, it has discarded them.
     fn leaves_commits(&self, message: &str) -> bool {
-        let Some(rest) = message.strip_prefix("checkout: moving from ") else { return false };
+        let Some(rest) = message.strip_prefix(CHECKOUT_FROM) else { return false };
         let from = rest.split(' ').next().unwrap_or_default();
         let was_detached = Oid::try_from(from.to_owned()).is_ok();
         was_detached || self.pair.ref_of_command(&format!("refs/heads/{from}")).is_some()
@@ -191,5 +196,17 @@ impl Checkout<'_> {
             changes.push(change);
         }
         Ok((changes, doubtful))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_merge_makes_a_commit_unless_it_is_a_fast_forward() {
+        assert!(makes_commit("merge side: Merge made by the 'ort' strategy."));
+        assert!(!makes_commit("merge side: Fast-forward"));
+        assert!(!makes_commit("checkout: moving from main to side"));
     }
 }

@@ -30,6 +30,10 @@ const PROBE_RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
 /// S3 refuses a client whose clock is further off than this.
 const MAX_CLOCK_SKEW: jiff::SignedDuration = jiff::SignedDuration::from_mins(15);
+/// The code of S3 for an archived object. `object_store` passes it on only in the text of an error.
+const ARCHIVED: &str = "InvalidObjectState";
+/// How `object_store` words the answer of S3 for a bucket in another region. Its type is private.
+const REDIRECTED: &str = "Received redirect";
 
 pub(super) struct Bucket {
     pub(super) store: Arc<dyn ObjectStore>,
@@ -209,7 +213,7 @@ impl Bucket {
             true => Ok(hyper::body::Bytes::new()),
             false => self.store.get_range(&one.path, 0..HEADER_LEN as u64).await,
         };
-        if head.as_ref().is_err_and(|error| error.to_string().contains("InvalidObjectState")) {
+        if head.as_ref().is_err_and(|error| error.to_string().contains(ARCHIVED)) {
             return Ok(Err(DecryptError::Archived));
         }
         let head = head.map_err(|error| self.failed(&error))?;
@@ -286,7 +290,7 @@ impl Bucket {
         if code == "NoSuchBucket" {
             let help = "check its name and the endpoint, or create it";
             Failure::new(Code::NotFound, &format!("the bucket {bucket} does not exist"), help)
-        } else if code == "AuthorizationHeaderMalformed" || text.contains("Received redirect") {
+        } else if code == "AuthorizationHeaderMalformed" || text.contains(REDIRECTED) {
             let message = format!("the bucket {bucket} is in another region");
             Failure::new(Local::Backup, &message, "name it: --s3-region, `backup.region`")
         } else if code == "RequestTimeTooSkewed" {

@@ -45,6 +45,9 @@ const LISTEN_AFTER: Duration = Duration::from_millis(250);
 /// How long a result waits for storage space, which a node frees some seconds after `task clear`.
 const SPACE_TIMEOUT: Duration = Duration::from_secs(10);
 const SPACE_RETRY: Duration = Duration::from_secs(2);
+/// The voters of all releases know by these words that an error belongs to an attempt that they
+/// have ended at its time limit.
+const TIMED_OUT: &str = "the attempt reached its time limit";
 
 /// What is to be reported.
 pub(super) enum Outcome {
@@ -447,7 +450,7 @@ impl<'a> Attempt<'a> {
                 let _ = tokio::time::timeout_at(self.deadline, self.shared.until(Phase::Stopping))
                     .await;
                 // The voters have ended the attempt already, and take only the error.
-                let _ = self.fail(self.logs.error("the attempt reached its time limit")).await;
+                let _ = self.fail(self.logs.error(TIMED_OUT)).await;
                 return stopped("it reached its time limit");
             }
             Outcome::Lost => {

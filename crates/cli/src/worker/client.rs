@@ -59,6 +59,8 @@ const CODEX_OUTAGE: [&str; 9] = [
 const CODEX_DENIAL: [&str; 3] = ["approval", "user cancelled", "user rejected"];
 /// The model has cut its answer, which Codex reports like a broken connection.
 const CODEX_CUT_ANSWER: &str = "incomplete response";
+/// Codex retries for ever after these words.
+const CODEX_OFFLINE: &str = "waiting for network";
 
 /// Why a client can do no task at present.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -282,7 +284,7 @@ impl Transcript {
                 log.push(format!("[error] {cause}"));
                 // Other retries end by themselves. At the start they may be those of a WebSocket,
                 // after which Codex falls back to HTTPS.
-                if (self.has_begun || cause.contains("waiting for network"))
+                if (self.has_begun || cause.contains(CODEX_OFFLINE))
                     && let Some(obstacle) = Obstacle::of_codex(cause)
                 {
                     self.retries += 1;

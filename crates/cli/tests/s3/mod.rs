@@ -118,6 +118,9 @@ fn each_failure_names_its_cause_and_leaves_nothing() {
     site.refuses(&format!("{restore} secret --data-dir new"), "damaged", "were changed");
     site.storage.objects().values_mut().for_each(|bytes| bytes.truncate(1_000));
     site.refuses(&format!("{restore} secret --data-dir new"), "damaged", "end is missing");
+
+    site.storage.refuse(|_| Some((301, "PermanentRedirect")));
+    site.refuses("restore s3://safe --secret-file secret --data-dir new", "backup", "--s3-region");
 }
 
 #[test]

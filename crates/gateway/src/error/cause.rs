@@ -3,6 +3,8 @@
 use super::Error;
 
 const QUOTES: [char; 2] = ['"', '`'];
+/// How serde begins that error, for which it has no kind.
+const MISSING_FIELD: &str = "missing field ";
 
 impl Error {
     /// The code and the message, without what the message quotes and without the path of a URL.
@@ -22,7 +24,7 @@ impl Error {
 fn without_quoted(message: &str) -> String {
     let Some((before, rest)) = message.split_once(QUOTES) else { return message.into() };
     // serde takes that name from our own type.
-    if before.ends_with("missing field ") && rest.matches(QUOTES).count() == 1 {
+    if before.ends_with(MISSING_FIELD) && rest.matches(QUOTES).count() == 1 {
         return message.into();
     }
     let after = rest.rsplit_once(QUOTES).map_or("", |(_, after)| after);

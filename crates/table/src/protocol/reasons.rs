@@ -6,7 +6,7 @@
 //! module reads them, and the rules get typed values.
 
 use super::attempts::{AttemptEnd, AttemptRecord};
-use super::subtasks::{STOPPED_BEFORE_REPLACING, Skipped, WAITS_FOR_SUBTASKS};
+use super::subtasks::{LEFT_OUT_CALLS, STOPPED_BEFORE_REPLACING, Skipped, WAITS_FOR_SUBTASKS};
 
 /// Comes before the call in the reason of a wait. The call has eight hexadecimal digits.
 const CALL: &str = " (call ";
@@ -22,6 +22,8 @@ const OPEN_WAITS: &str = "; open waits: ";
 /// These begin the reasons of a postponement and of a question.
 pub(crate) const RETRY_LATER: &str = "retry later";
 pub(crate) const NEEDS_INPUT: &str = "needs input";
+/// The workers of Python and TypeScript put this before the error with which they give up.
+const GIVE_UP: &str = "GiveUp: ";
 /// Begins the error of an attempt whose worker is known to be dead.
 const PROCESS_ENDED: &str = "the process of the worker has ended";
 /// A part of the error that the workers of all releases send at the time limit of an attempt.
@@ -67,6 +69,11 @@ impl RecordedWait {
 /// Adds the number of open waits to the `reason` of an attempt that ends to wait.
 pub(crate) fn with_open_waits(reason: &str, count: u64) -> String {
     format!("{reason}{OPEN_WAITS}{count}")
+}
+
+/// The error of a parent may quote that of its subtask, so only the beginning counts.
+fn gives_up_with(error: &str, reason: &str) -> bool {
+    error.trim_start_matches(GIVE_UP).starts_with(reason)
 }
 
 fn number_after(text: &str, words: &str) -> Option<u64> {
@@ -116,9 +123,12 @@ impl AttemptRecord {
 
     /// Whether it has failed its task in place of doing that.
     pub(crate) fn has_stopped_before_replacing(&self) -> bool {
-        // The error of a parent may quote that of its subtask, so only the beginning counts.
-        let error = self.error.trim_start_matches("GiveUp: ");
-        self.end == Some(AttemptEnd::Failed) && error.starts_with(STOPPED_BEFORE_REPLACING)
+        self.end == Some(AttemptEnd::Failed) && gives_up_with(&self.error, STOPPED_BEFORE_REPLACING)
+    }
+
+    /// Whether it has failed its task, because it has skipped calls of earlier attempts.
+    pub fn has_left_out_calls(&self) -> bool {
+        gives_up_with(&self.error, LEFT_OUT_CALLS)
     }
 
     /// Whether it has ended with a question.
@@ -164,6 +174,7 @@ pub(crate) fn reports_time_limit(error: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::protocol::subtasks::KEY_HELD_BY;
 
     #[test]
     fn a_wait_is_stored_as_in_protocol_version_6() {
@@ -188,5 +199,37 @@ mod tests {
         assert_eq!(TIMED_OUT, "the attempt reached its time limit");
         assert!(reports_time_limit(TIMED_OUT));
         assert!(!reports_time_limit("exit code 1"));
+    }
+
+    #[test]
+    fn skipped_subtasks_and_open_waits_keep_their_stored_words() {
+        let skipped = Some(Skipped { total: 5, replaced: 2 });
+        let stored = "waits for subtasks (call 00000001), skips 5 of earlier starts, and adds \
+            others in place of 2; open waits: 3";
+        assert_eq!(with_open_waits(&RecordedWait::encode(1, false, skipped), 3), stored);
+
+        let wait = RecordedWait { call: Some(1), has_not_read: false, skipped };
+        assert_eq!(RecordedWait::decode(stored), Some(wait));
+        assert_eq!(number_after(stored, OPEN_WAITS), Some(3));
+    }
+
+    #[test]
+    fn pauses_and_marks_keep_their_stored_words() {
+        assert_eq!(RETRY_LATER, "retry later");
+        assert_eq!(NEEDS_INPUT, "needs input");
+        assert_eq!(WAITS_FOR_SIGNALS, "waits for a signal or a deadline");
+        assert_eq!(FOLLOWS_REMOVED, "earlier attempts are no longer listed");
+        assert_eq!(KEY_HELD_BY, "waits for the key of ");
+    }
+
+    #[test]
+    fn a_stopped_start_is_known_by_its_own_error_in_every_language() {
+        let replacing = "this start would add subtasks in place of finished ones (2 in q)";
+        let left_out = "this start has left out calls of `subtasks` that an earlier one has made,";
+        for (error, reason) in [(replacing, STOPPED_BEFORE_REPLACING), (left_out, LEFT_OUT_CALLS)] {
+            assert!(gives_up_with(error, reason));
+            assert!(gives_up_with(&format!("GiveUp: {error}"), reason));
+            assert!(!gives_up_with(&format!("TaskFailed: GiveUp: {error}"), reason));
+        }
     }
 }

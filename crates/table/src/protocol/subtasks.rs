@@ -19,8 +19,11 @@ pub(crate) const WAITS_FOR_SUBTASKS: &str = "waits for subtasks";
 /// Begins the error with which the workers stop a start in place of replacing subtasks.
 pub const STOPPED_BEFORE_REPLACING: &str =
     "this start would add subtasks in place of finished ones";
+/// Begins the error with which the workers stop a start that has skipped calls of earlier ones.
+pub const LEFT_OUT_CALLS: &str =
+    "this start has left out calls of `subtasks` that an earlier one has made";
 /// Begins the mark of a reader's copy that waits for its key. The id of a task follows.
-const KEY_HELD_BY: &str = "waits for the key of ";
+pub(super) const KEY_HELD_BY: &str = "waits for the key of ";
 
 /// The option of a subtask that names its parent, which is in the same scope.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -516,6 +516,7 @@ impl QueueMut<'_> {
 }
 
 fn block(task: &mut Task, obstacle: String, clock: Duration) {
+    // The table stores these words, and the web page finds the dependency in them.
     task.error = format!("its dependency {obstacle} failed or was cancelled");
     task.details.blocked_by = Some(obstacle);
     task.details.change_progress(|progress| progress.question = None);

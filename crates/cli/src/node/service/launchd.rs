@@ -1,5 +1,6 @@
 //! Calls launchd, the service manager of macOS, as launchctl(1) describes it.
 
+use std::fmt;
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt;
@@ -130,23 +131,43 @@ pub(super) fn label(file: &Path) -> String {
     file.file_stem().unwrap_or_default().display().to_string()
 }
 
+/// What launchd gives as the last exit code of a job whose first process still runs.
+const NEVER_EXITED: &str = "(never exited)";
+
 /// A value in the description of a job. Lines with more tabs belong to its parts.
 fn field<'a>(job: &'a str, name: &str) -> Option<&'a str> {
     job.lines().find_map(|line| line.strip_prefix('\t')?.strip_prefix(name)?.strip_prefix(" = "))
 }
 
-/// The signal or the exit code with which the last process of a job has ended.
-fn last_end(job: &str) -> Option<String> {
-    let code = field(job, "last exit code").filter(|code| *code != "(never exited)");
-    let signal = field(job, "last terminating signal").map(String::from);
-    signal.or_else(|| code.map(|code| format!("exit code {code}")))
+/// How a process has ended, as launchd writes it.
+#[derive(PartialEq, Eq)]
+enum End<'a> {
+    Signal(&'a str),
+    ExitCode(&'a str),
+}
+
+impl fmt::Display for End<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            End::Signal(signal) => f.write_str(signal),
+            End::ExitCode(code) => write!(f, "exit code {code}"),
+        }
+    }
+}
+
+/// The end of the last process of a job.
+fn last_end(job: &str) -> Option<End<'_>> {
+    if let Some(signal) = field(job, "last terminating signal") {
+        return Some(End::Signal(signal));
+    }
+    field(job, "last exit code").filter(|code| *code != NEVER_EXITED).map(End::ExitCode)
 }
 
 fn state_of(job: &str) -> &'static str {
     match field(job, "state") {
         None => "unknown",
         Some("running") => "active",
-        Some(_) if last_end(job).is_some_and(|end| end != "exit code 0") => "failed",
+        Some(_) if last_end(job).is_some_and(|end| end != End::ExitCode("0")) => "failed",
         Some("not running") => "inactive",
         Some("SIGTERMed") => "deactivating",
         Some(_) => "activating",

@@ -7,7 +7,9 @@ use std::ops::Range;
 use std::time::Duration;
 
 use knhk_mesh_leaders::protocol::attempts::{AttemptRecord, Novelty};
-use knhk_mesh_leaders::protocol::subtasks::{MAX_SUBTASKS, STOPPED_BEFORE_REPLACING};
+use knhk_mesh_leaders::protocol::subtasks::{
+    LEFT_OUT_CALLS, MAX_SUBTASKS, STOPPED_BEFORE_REPLACING,
+};
 use knhk_mesh_leaders::protocol::{ClaimError, typed};
 use knhk_mesh_leaders::validation::MAX_IDS;
 use tokio::sync::{Mutex, watch};
@@ -20,10 +22,6 @@ use super::{EarlierStarts, NewTask, Queue, RetryLater, Skipped, SubtaskWait, Tas
 const STALE: &str = "the task pauses again in the same way, and its subtasks have not run since \
     the last time. If they should, pass the round as `batch` (in Rust, as the id of each task). If \
     it waits for something else, such as the end of a rate limit, give the call any `batch`";
-const LEFT_OUT: &str = "this start has left out calls of `subtasks` that an earlier one has made, \
-    so it could have got the result of an earlier round: pass the round as `batch` (in Rust, as \
-    the id of each task). If its results are the right ones, as after a deploy that removes or \
-    reorders calls, `knhk-mesh task retry` lets it continue";
 const OUT_OF_ORDER: ClaimError =
     ClaimError::Invalid("all pages of a call must be matched in their order, before any is added");
 /// Other branches get twice the time of the longest earlier start to ask for their subtasks again,
@@ -97,7 +95,7 @@ impl History {
         let mut history = History::default();
         for attempt in attempts.iter().filter(|attempt| attempt.fence < own.fence) {
             // The person who has retried the task after that error vouches for its calls.
-            if attempt.error.trim_start_matches("GiveUp: ").starts_with(LEFT_OUT) {
+            if attempt.has_left_out_calls() {
                 return History::default();
             }
 
@@ -219,7 +217,7 @@ impl State {
         index: usize,
         subtask: Option<&TaskInfo>,
         own: &Replay,
-    ) -> Result<bool, &'static str> {
+    ) -> Result<bool, CallError> {
         let item = self.calls.get_mut(&call.number).and_then(|call| call.items.get_mut(index));
         let Some(item) = item.filter(|item| item.is_missing) else { return Ok(false) };
         let fence = subtask.map_or(own.fence, |subtask| subtask.parent_fence);
@@ -238,7 +236,7 @@ impl State {
             }
         }
         if !item.has_name_of_round && self.left_out.iter().any(|fences| fences.contains(&fence)) {
-            return Err(LEFT_OUT);
+            return Err(CallError::GiveUp(left_out_error()));
         }
 
         let Some(subtask) = subtask else { return Ok(false) };
@@ -551,7 +549,7 @@ impl Replay {
         let has_ended_early = *fences.max()? < state.history.as_ref()?.awaiting_fence;
         let skipped = state.earlier.get(&state.since)?.skipped;
         let has_left_out = state.unasked_since(state.since) > skipped;
-        (state.has_unnamed_item && has_ended_early && has_left_out).then(|| LEFT_OUT.into())
+        (state.has_unnamed_item && has_ended_early && has_left_out).then(left_out_error)
     }
 
     /// The error that fails the task in place of a postponement, if it may poll an old result.
@@ -598,6 +596,14 @@ impl Replay {
         });
         if has_got_on { None } else { Some(paused) }
     }
+}
+
+fn left_out_error() -> String {
+    format!(
+        "{LEFT_OUT_CALLS}, so it could have got the result of an earlier round: pass the round as \
+         `batch` (in Rust, as the id of each task). If its results are the right ones, as after a \
+         deploy that removes or reorders calls, `knhk-mesh task retry` lets it continue"
+    )
 }
 
 fn has_ended(subtask: &TaskInfo) -> bool {
