@@ -133,8 +133,8 @@ impl Dialler {
             && self.seeds.iter().all(|seed| seed.is_myself || seed.failure.is_some())
     }
 
-    /// Replaces the seeds. Known ones keep their backoff, new ones are due at once. `unresolved` are
-    /// those whose names have no address yet.
+    /// Replaces the seeds. Known ones keep their backoff, new ones are due at once. `unresolved`
+    /// are those whose names have no address yet.
     pub(crate) fn set_seeds(
         &mut self,
         seeds: &[SocketAddr],
