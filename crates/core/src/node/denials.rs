@@ -259,6 +259,11 @@ impl Node {
 
     /// Handles a `denial` that was just stored, which may end an exclusion or begin one.
     fn update_own_exclusion(&mut self, denial: &Denial, sink: &mut dyn Sink) {
+        // A node that has left while it was denied does not return with the revocation.
+        if self.phase() == Phase::Left {
+            return;
+        }
+
         let Some(ended) = self.access.update_own_exclusion(access_context!(self), denial) else {
             return;
         };
@@ -276,9 +281,9 @@ impl Node {
         }
     }
 
-    /// Whether the node is recovering its records, or was when an admin denied it.
+    /// Whether the node is recovering its records, or was when it left or an admin denied it.
     pub(super) fn lacks_own_records(&self) -> bool {
-        self.access.interrupted_phase().unwrap_or(self.phase()) == Phase::Recovering
+        self.is_recovering() || self.access.interrupted_phase() == Some(Phase::Recovering)
     }
 
     /// Applies a freeze or an unfreeze whose signature is valid. Returns whether it was new.

@@ -55,6 +55,8 @@ mod mail;
 mod pacing;
 mod phase;
 #[cfg(test)]
+mod phase_tests;
+#[cfg(test)]
 mod position_tests;
 mod positions;
 mod presence;

@@ -2,6 +2,9 @@
 //!
 //! [`Phase::Recovering`] is not stored. It is the phase of a node that is starting while its
 //! [repair](crate::records::repair) has a recovery, so the two cannot disagree.
+//!
+//! [`Phase::Left`] is final. A node that leaves keeps its links, so its recovery stays unfinished
+//! for good: it must not act towards its peers or its disk as if it had its records.
 
 use super::{Node, Phase, Restored};
 use crate::records::repair::recovery::Recovery;
@@ -55,11 +58,12 @@ impl Node {
         self.records.repair.begin_recovery();
     }
 
-    /// Goes on to [`Phase::Starting`], if a recovery is running. Returns that recovery.
+    /// Goes from [`Phase::Recovering`] on to [`Phase::Starting`]. Returns the recovery.
     pub(super) fn finish_recovery(&mut self) -> Option<Box<Recovery>> {
-        let recovery = self.records.repair.end_recovery()?;
-        self.stage = Stage::Starting;
-        Some(recovery)
+        if self.phase() != Phase::Recovering {
+            return None;
+        }
+        self.records.repair.end_recovery()
     }
 
     /// Makes the writes of a ready node wait until its new incarnation is on disk.
@@ -74,8 +78,12 @@ impl Node {
         self.stage = Stage::Ready;
     }
 
-    /// Stops taking part. That ends a recovery, unless the node leaves: it keeps its links then.
+    /// Stops taking part. That ends a recovery, unless the node leaves.
     pub(super) fn halt(&mut self, why: Stop) {
+        if self.phase() == Phase::Left {
+            return;
+        }
+
         if why != Stop::Left {
             self.records.repair.end_recovery();
         }

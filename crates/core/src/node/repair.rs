@@ -89,6 +89,10 @@ impl Node {
 
     /// Ends the recovery if enough peers have answered.
     pub(super) fn continue_recovery(&mut self, now: Now, sink: &mut dyn Sink) {
+        if self.phase() != Phase::Recovering {
+            return;
+        }
+
         let region = self.settings.scope_id(Scope::Region);
         if self.records.repair.advance_recovery(now.mono, region, sink) {
             self.complete_recovery(sink);

@@ -62,10 +62,9 @@ impl Node {
     #[inline]
     fn timers(&self) -> [(Timer, Time); 17] {
         let [mesh, region] = &self.replicas;
-        let recovery = self.records.repair.recovery();
         [
             (Timer::DelayedFrame, or_never(self.delayed.next_timeout())),
-            (Timer::Recovery, or_never(recovery.and_then(Recovery::next_timeout))),
+            (Timer::Recovery, self.next_recovery()),
             (Timer::EarlyRequests, or_never(self.early_requests_due())),
             (Timer::Incarnation, or_never(self.incarnation_due())),
             (Timer::Twin, or_never(self.records.repair.twin().next_timeout())),
@@ -82,6 +81,13 @@ impl Node {
             (Timer::TopicRepair(Scope::Region), self.pubsub[1].next_timeout()),
             (Timer::Membership, self.membership.next_timeout()),
         ]
+    }
+
+    fn next_recovery(&self) -> Time {
+        if self.phase() != Phase::Recovering {
+            return Time::NEVER;
+        }
+        or_never(self.records.repair.recovery().and_then(Recovery::next_timeout))
     }
 
     fn next_gc(&self, scope: Scope) -> Time {
