@@ -11,11 +11,6 @@ use crate::time::Time;
 /// Fewer links are searched one by one, which saves the memory of an index.
 const INDEXED_FROM: usize = 48;
 
-/// The peer said that it has records of this node's region.
-const HAS_REGION_RECORDS: u8 = 1;
-/// By [`Scope`]: the link was in the tree while frames spread.
-const CARRIED_FRAMES: [u8; 2] = [2, 4];
-
 /// A link with a peer.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Link {
@@ -29,8 +24,8 @@ pub struct Link {
     /// Whether this node dialled the link or decided to keep it.
     chosen: bool,
     standing: Standing,
-    /// [`HAS_REGION_RECORDS`] and [`CARRIED_FRAMES`]. They share a byte, which keeps a link small.
-    flags: u8,
+    /// Whether the peer said that it has records of this node's region.
+    has_region_records: bool,
     /// The state of each scope that the link carries, indexed by [`Scope`].
     scopes: [Option<LinkScope>; 2],
 }
@@ -77,6 +72,9 @@ impl Role {
 pub struct LinkScope {
     /// Whether the link is part of the tree, so that new frames are sent to the peer at once.
     pub(crate) eager: bool,
+    /// Whether frames have spread since the link became eager. Only then can they have pruned the
+    /// other ways to the peer.
+    pub(crate) has_carried_frames: bool,
     /// When the peer last sent something new over the tree.
     pub(crate) last_news: Option<Time>,
     /// The number of digests in a row with an unknown root.
@@ -87,7 +85,13 @@ pub struct LinkScope {
 
 impl LinkScope {
     const fn new(eager: bool) -> Self {
-        LinkScope { eager, last_news: None, unequal: 0, last_root: None }
+        LinkScope { eager, has_carried_frames: false, last_news: None, unequal: 0, last_root: None }
+    }
+
+    /// Removes the link from the tree. Returns whether it was part of it.
+    pub(crate) const fn prune(&mut self) -> bool {
+        self.has_carried_frames = false;
+        core::mem::replace(&mut self.eager, false)
     }
 
     /// Records the root that the peer sent.
@@ -107,7 +111,7 @@ impl Link {
             role: Role::Ordinary,
             chosen,
             standing: Standing::Trusted,
-            flags: 0,
+            has_region_records: false,
             scopes,
         }
     }
@@ -125,8 +129,7 @@ impl Link {
             return false;
         }
 
-        let Some(in_mesh) = self.in_scope_mut(Scope::Mesh) else { return false };
-        core::mem::take(&mut in_mesh.eager)
+        self.in_scope_mut(Scope::Mesh).is_some_and(LinkScope::prune)
     }
 
     /// Whether this node dialled the link or decided to keep it.
@@ -172,12 +175,12 @@ impl Link {
     /// Notes that the peer has records of this node's region. It may say so before this node knows
     /// that the link carries the scope.
     pub(crate) const fn note_records_of_region(&mut self) {
-        self.flags |= HAS_REGION_RECORDS;
+        self.has_region_records = true;
     }
 
     /// Whether the peer may have records of `scope`. In the mesh, it has its member record.
     pub(crate) fn may_have_records(&self, scope: Scope) -> bool {
-        scope == Scope::Mesh || self.flags & HAS_REGION_RECORDS != 0
+        scope == Scope::Mesh || self.has_region_records
     }
 
     /// Whether the link is part of the tree of the mesh.
@@ -188,10 +191,7 @@ impl Link {
 
     /// Whether frames have spread over this link, and the next ones will.
     pub(crate) fn carries_frames(&self) -> bool {
-        Scope::ALL.into_iter().any(|scope| {
-            let is_eager = self.in_scope(scope).is_some_and(|in_scope| in_scope.eager);
-            is_eager && self.flags & CARRIED_FRAMES[scope as usize] != 0
-        })
+        self.scopes.iter().flatten().any(|in_scope| in_scope.has_carried_frames)
     }
 
     /// Whether closing the link could cut the tree of a scope. Every link of a region begins eager,
@@ -289,11 +289,11 @@ impl Links {
         self.get_mut(peer)?.in_scope_mut(scope)
     }
 
-    /// Notes that frames of `scope` have spread over the links that are eager now.
+    /// Notes that a frame of `scope` is spreading over the links that are eager now.
     pub(crate) fn note_frames(&mut self, scope: Scope) {
         for link in &mut self.all {
-            if link.in_scope(scope).is_some_and(|in_scope| in_scope.eager) {
-                link.flags |= CARRIED_FRAMES[scope as usize];
+            if let Some(in_scope) = link.in_scope_mut(scope) {
+                in_scope.has_carried_frames = in_scope.eager;
             }
         }
     }

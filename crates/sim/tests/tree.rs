@@ -2,9 +2,9 @@
 
 use core::time::Duration;
 
-use crate::common::{ms, seconds, set, settled, shown, sized};
+use crate::common::{key, ms, seconds, set, settled, shown, sized};
 use knhk_mesh_core::config::{Config, Detect};
-use knhk_mesh_core::identity::ScopeId;
+use knhk_mesh_core::identity::{Scope, ScopeId};
 use knhk_mesh_core::messages::{Lane, Message};
 use knhk_mesh_core::rng::Rng;
 use knhk_mesh_sim::{Network, World};
@@ -61,6 +61,25 @@ fn links_that_are_replaced_do_not_cut_the_tree() {
         let delay = burst(&mut world, &mut rng, &count.to_string());
         assert!(delay < ms(40), "update {count} took {delay:?}");
         world.run_for(seconds(1));
+    }
+}
+
+/// Above 64 members, nodes dial random ones, and close most of these links after milliseconds. In
+/// a region, a frame of that time takes them, and prunes older links.
+#[test]
+fn links_that_come_and_go_while_a_frame_spreads_do_not_cut_the_tree() {
+    let mut world = settled(72, Config { detect: Detect::Auto, ..Config::default() }, 1);
+    for count in 0..60 {
+        let dials = world.dials_begun();
+        assert!(world.run_until(world.now() + seconds(10), |world| world.dials_begun() > dials));
+
+        let name = format!("key-{count}");
+        world.write_in(count, Scope::Region, &set(&name, "value"));
+        world.run_for(ms(49));
+        for node in 0..world.len() {
+            let value = world.node(node).store(Scope::Region).get(&key(&name), world.clock().wall);
+            assert!(value.is_some(), "node {node} lacks {name}");
+        }
     }
 }
 

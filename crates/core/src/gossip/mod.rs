@@ -327,9 +327,6 @@ impl Gossip {
         if !self.backs_off(context.now.mono) {
             self.end_backoff();
         }
-        if self.changed {
-            context.links.note_frames(self.scope);
-        }
         let late = context.now.mono.since(self.next_round) > context.settings.interval / 8;
         self.late_steps = if late || context.sink.is_overloaded() {
             (self.late_steps + STEPS_PER_DOUBLING).min(MAX_LATE_DOUBLINGS * STEPS_PER_DOUBLING)

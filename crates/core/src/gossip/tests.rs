@@ -30,6 +30,7 @@ pub(super) mod costs;
 mod regional;
 mod replacements;
 mod rounds;
+mod tree;
 
 #[derive(Default)]
 pub(super) struct Wire {

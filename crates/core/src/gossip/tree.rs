@@ -90,6 +90,10 @@ impl Gossip {
             return;
         }
 
+        // Within milliseconds, the duplicates of a frame can make a new link the only way to a part
+        // of the tree. So the link has to count as a part of it before they arrive.
+        context.links.note_frames(self.scope);
+
         let to_all = lane == Lane::Broadcast;
         let mut to: Vec<PeerIx> = Vec::new();
         for (link, in_scope) in context.links.carrying(self.scope) {
@@ -292,7 +296,7 @@ impl Gossip {
         if !has_other || in_scope.is_needed(now) {
             self.request_link(context, from);
         } else {
-            in_scope.eager = false;
+            in_scope.prune();
             let scope = context.settings.scope_id(self.scope);
             context.send(from, Lane::Control, &Message::Prune(scope));
         }
