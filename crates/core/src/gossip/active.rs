@@ -135,19 +135,6 @@ impl Gossip {
         (self.recent.len() - old).clamp(RECENT, MAX_RECENT)
     }
 
-    /// Notes that a link of the tree has ended. [`Gossip::replace_branch`] is due at once.
-    pub(crate) const fn lose_branch(&mut self) {
-        self.has_lost_branch = true;
-    }
-
-    /// Adds another link to the tree. Sessions would notice the gap only after seconds.
-    pub(super) fn replace_branch<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) {
-        if core::mem::take(&mut self.has_lost_branch) && self.is_active(context.now.mono) {
-            self.end_backoff();
-            self.rejoin_tree(context);
-        }
-    }
-
     /// Records entries of this node that are signed, and not sent yet.
     pub(crate) fn note_unsent(&mut self, entries: &[EntryIx]) {
         self.unsent.get_or_insert_default().waiting.extend(entries);

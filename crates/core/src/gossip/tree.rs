@@ -151,6 +151,19 @@ impl Gossip {
         }
     }
 
+    /// Notes that a link of the tree has ended. [`Gossip::replace_branch`] is due at once.
+    pub(crate) const fn lose_branch(&mut self) {
+        self.has_lost_branch = true;
+    }
+
+    /// Adds another link to the tree. Sessions would notice the gap only after seconds.
+    pub(super) fn replace_branch<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) {
+        if core::mem::take(&mut self.has_lost_branch) && self.is_active(context.now.mono) {
+            self.end_backoff();
+            self.rejoin_tree(context);
+        }
+    }
+
     /// Replaces a link that has left the tree by a random one inside the region.
     pub(crate) fn rejoin_tree<S: Sink + ?Sized>(&self, context: &mut Context<'_, S>) {
         let mut lazy = Vec::new();
