@@ -83,6 +83,24 @@ fn links_that_come_and_go_while_a_frame_spreads_do_not_cut_the_tree() {
     }
 }
 
+#[test]
+fn in_a_quiet_scope_a_lost_link_of_the_tree_is_replaced_before_the_next_write() {
+    const NODES: usize = 24;
+    let mut world = settled(NODES, Config::default(), 1);
+    world.write(0, &set("before", "value"));
+    world.run_for(seconds(1));
+
+    let leaf = (1..NODES).find(|&node| world.node(node).links().eager() == 1).unwrap();
+    let parent = world.node(leaf).links().iter().find(|link| link.eager()).unwrap().peer;
+    let parent = (0..NODES).find(|&it| world.node(leaf).peer(&world.id(it)) == Some(parent));
+    world.unlink(leaf, parent.unwrap());
+    world.run_for(ms(2));
+
+    world.write(0, &set("after", "value"));
+    world.run_for(ms(40));
+    assert_eq!(shown(&world, leaf, "after").as_deref(), Some("value"));
+}
+
 /// Each request is answered with one message at most, and a link that belongs to the tree carries
 /// each frame once.
 #[test]

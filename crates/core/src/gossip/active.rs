@@ -43,7 +43,7 @@ pub(super) struct Unsent {
 
 impl Gossip {
     /// Whether the scope has too many members for authors to send their frames to all of them.
-    fn needs_tree<S: Sink + ?Sized>(&self, context: &Context<'_, S>) -> bool {
+    pub(super) fn needs_tree<S: Sink + ?Sized>(&self, context: &Context<'_, S>) -> bool {
         self.peers(context) > MAX_BROADCAST
     }
 

@@ -5,6 +5,7 @@
 //!   news over a link        the link is eager, and is kept for the time in which a frame spreads
 //!   duplicate over a link   "prune": both ends remove the link, unless one of them has to keep it
 //!   repair over a link      "want": the link is eager at both ends
+//!   a link of the tree ends "want" on random links, at both of its ends
 //! ```
 //!
 //! The links that brought a frame connect all nodes that have it. While these links are kept, the
@@ -26,6 +27,9 @@ pub(crate) const MAX_BROADCAST: usize = 15;
 const FIRST_LINKS: usize = 5;
 /// [`FIRST_LINKS`] while updates are arriving, when each further link would duplicate all of them.
 const FIRST_LINKS_IF_BUSY: usize = 2;
+/// The eager links without frames that each end of a lost link needs. If the two parts of the tree
+/// have the same size, none of the six joins them in one case of 64, and otherwise more rarely.
+const SPARE_LINKS: usize = 3;
 /// The time a frame takes to spread over the tree. A link that brought something new is not pruned
 /// for this long.
 const SPREAD_TIME: Duration = Duration::from_millis(300);
@@ -151,15 +155,31 @@ impl Gossip {
         }
     }
 
-    /// Notes that a link of the tree has ended. [`Gossip::replace_branch`] is due at once.
+    /// Notes that a link with frames has ended. [`Gossip::replace_branch`] is due at once.
     pub(crate) const fn lose_branch(&mut self) {
         self.has_lost_branch = true;
     }
 
-    /// Adds another link to the tree. Sessions would notice the gap only after seconds.
+    /// Adds other links to the tree, so that the next frame does not have to wait for repair.
     pub(super) fn replace_branch<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) {
-        if core::mem::take(&mut self.has_lost_branch) && self.is_active(context.now.mono) {
+        if !core::mem::take(&mut self.has_lost_branch) {
+            return;
+        }
+
+        // Each further link would duplicate many frames, and filters find a gap that remains.
+        if self.is_active(context.now.mono) {
             self.end_backoff();
+            return self.rejoin_tree(context);
+        }
+        if !self.needs_tree(context) {
+            return;
+        }
+
+        // A link that frames have left in the tree leads to this node's own part of it. The links
+        // that were added since are random, and a scope at rest has enough of them.
+        let links = context.links.carrying(self.scope);
+        let spare = links.filter(|(_, it)| it.eager && !it.has_carried_frames).count();
+        for _ in spare..SPARE_LINKS {
             self.rejoin_tree(context);
         }
     }

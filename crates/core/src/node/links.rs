@@ -212,7 +212,7 @@ impl Node {
     /// Removes a link from all parts that know of it.
     fn remove_link(&mut self, peer: PeerIx) {
         for scope in Scope::ALL {
-            if self.links.in_scope_mut(peer, scope).is_some_and(|link| link.eager) {
+            if self.links.in_scope_mut(peer, scope).is_some_and(|link| link.has_carried_frames) {
                 self.replicas[scope as usize].gossip.lose_branch();
             }
         }

@@ -49,3 +49,30 @@ fn a_link_counts_for_the_tree_from_its_first_frame_until_it_is_pruned() {
     gossip.graft(&mut context, peers[0]);
     assert_eq!(peers_in_tree(&side), peers[1..]);
 }
+
+/// Reports a lost link of the tree, and returns how many links the node then asks for.
+fn requests_after_loss(side: &mut Side) -> usize {
+    side.wire.sent.clear();
+    let (gossip, mut context) = side.context();
+    gossip.lose_branch();
+    gossip.on_timeout(&mut context);
+    side.wire.sent.iter().filter(|(_, message)| matches!(message, Message::Want(..))).count()
+}
+
+#[test]
+fn a_node_that_loses_a_link_of_the_tree_asks_for_others_until_it_has_three_without_frames() {
+    let mut side = in_region();
+    let peers: Vec<PeerIx> = side.links.iter().map(|link| link.peer).collect();
+    forward_frame(&mut side, peers[0]);
+    for &peer in &peers[5..] {
+        let (gossip, mut context) = side.context();
+        gossip.on_prune(&mut context, peer);
+    }
+
+    assert_eq!(requests_after_loss(&mut side), 3);
+    assert_eq!(requests_after_loss(&mut side), 0);
+
+    forward_frame(&mut side, peers[0]);
+    assert_eq!(peers_in_tree(&side).len(), 5 + 3);
+    assert_eq!(requests_after_loss(&mut side), 3);
+}
