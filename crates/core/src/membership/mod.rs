@@ -69,7 +69,7 @@ pub struct Membership {
     next_rotation: Time,
     /// `None` if partition and failure detection is off; the fields below are then unused.
     detector: Option<Detector>,
-    /// Set in a large region in mode `read_only`.
+    /// Set in mode `read_only`, in a large region or a small one that has just grown.
     sampling: Option<Box<Sampling>>,
     /// When the region last grew by more than a quarter, and how many members it had then.
     grown: (Time, usize),

@@ -1,13 +1,14 @@
-//! Runs partition detection in a large region in mode `read_only`: keeps the witnesses a uniform
-//! sample of the members, and makes the dials and heartbeats of the [`Sampler`].
+//! Runs partition detection in mode `read_only` while the members are not all linked: keeps the
+//! witnesses a uniform sample of them, and makes the dials and heartbeats of the [`Sampler`].
 
 use core::time::Duration;
 
 use super::{Context, Membership};
-use crate::config::Detect;
 use crate::identity::PeerIx;
 use crate::messages::{Lane, Message, Sink};
-use crate::partition::{NEIGHBOURS, OwnVote, PartitionStatus, Population, Region, Sampler};
+use crate::partition::{
+    NEIGHBOURS, OwnVote, PartitionStatus, Population, Region, Sampler, may_sample,
+};
 use crate::rng::{Rng, mix};
 use crate::time::Time;
 
@@ -45,19 +46,40 @@ impl Membership {
         self.sampling.as_mut()?.sampler.as_mut()
     }
 
-    /// Whether many neighbours have fallen silent, and no sample has decided yet.
+    /// Whether several neighbours do not answer, and no sample has decided yet.
     pub(crate) fn suspects_partition(&self) -> bool {
         self.sampler().is_some_and(Sampler::holds_writes)
     }
 
     /// Makes the members with the lowest ranks the witnesses.
     pub(super) fn rank_witnesses<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) {
-        let Some(detector) = &mut self.detector else { return };
+        self.rank_members(context);
+
+        let (Some(detector), Some(sampling)) = (&mut self.detector, &self.sampling) else { return };
+        detector.retain_witnesses(|peer| sampling.first.contains(&peer));
+        for &peer in &sampling.first {
+            detector.add_witness(peer, context.now);
+        }
+    }
+
+    /// Where all members are watched, keeps a running sampler until the detector can replace it.
+    pub(super) fn phase_out_sampler<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) {
+        let is_settled = self.detector.as_ref().is_some_and(|it| it.is_settled(context.now));
+        if self.sampler().is_some_and(|sampler| !is_settled || sampler.holds_writes()) {
+            self.rank_members(context);
+        } else {
+            self.sampling = None;
+        }
+    }
+
+    /// Finds the members with the lowest ranks, and makes the first ones the neighbours.
+    fn rank_members<S: Sink + ?Sized>(&mut self, context: &mut Context<'_, S>) {
+        let Some(detector) = &self.detector else { return };
         let now = context.now;
         let sampling = self.sampling.get_or_insert_with(|| {
             let is_cut_off = matches!(detector.status(), PartitionStatus::Partitioned { .. });
             let sampler = Sampler::new(is_cut_off, now);
-            let sampler = (context.settings.detect == Detect::Auto).then_some(sampler);
+            let sampler = may_sample(context.settings).then_some(sampler);
             let key = context.rng.next_u64();
             Box::new(Sampling { key, first: Vec::new(), next_ranking: now, sampler })
         });
@@ -69,11 +91,9 @@ impl Membership {
             first.sort_by_cached_key(|&peer| {
                 mix(sampling.key ^ context.registry.get(peer).map_or(0, |it| it.id.prefix()))
             });
-            first.truncate(detector.wanted());
-            first.shrink_to_fit();
         }
-        detector.retain_witnesses(|peer| first.contains(&peer));
-        first.iter().for_each(|&peer| detector.add_witness(peer, now));
+        first.truncate(detector.wanted());
+        first.shrink_to_fit();
         if let Some(sampler) = &mut sampling.sampler {
             sampler.set_neighbours(&first[..first.len().min(NEIGHBOURS)], now);
         }

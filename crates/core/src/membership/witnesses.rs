@@ -6,11 +6,11 @@ use std::collections::BTreeSet;
 
 use super::links::{Dials, MAX_URGENT};
 use super::{Context, Membership};
-use crate::config::{Detect, Mode};
+use crate::config::Mode;
 use crate::identity::PeerIx;
 use crate::messages::{Lane, Message, Sink};
 use crate::partition::{
-    Census, Change, Detector, Heartbeat, OwnVote, PartitionStatus, WATCH_ALL_UP_TO,
+    Census, Change, Detector, Heartbeat, OwnVote, PartitionStatus, WATCH_ALL_UP_TO, may_sample,
 };
 use crate::telemetry::{Event, Operation};
 use crate::time::{Now, Time, WallMs};
@@ -284,12 +284,9 @@ impl Membership {
         }
         self.count_members(members, context.now);
         let is_large = context.settings.mode == Mode::ReadOnly && members > WATCH_ALL_UP_TO;
-        // The sampler needs its neighbours also while the region grows.
-        let grows =
-            self.grows(context.now) && !(is_large && context.settings.detect == Detect::Auto);
-        if !is_large || grows {
-            self.sampling = None;
-        }
+        // With a sampler, a large region has the same witnesses while it grows.
+        let may_sample = may_sample(context.settings);
+        let grows = self.grows(context.now) && !(is_large && may_sample);
         let Some(detector) = &mut self.detector else { return };
         self.clocks.update_offset(detector.wanted(), context.now, |peer| detector.is_witness(peer));
         detector.set_members(
@@ -304,12 +301,15 @@ impl Membership {
                 detector.add_witness(peer, context.now);
             }
             detector.set_distant(&distant(context, detector));
+            self.phase_out_sampler(context);
             return;
         }
         detector.set_distant(&[]);
-        match is_large && !grows {
-            true => self.rank_witnesses(context),
-            false => self.sample_witnesses(context, grows, rotate),
+        if may_sample || (is_large && !grows) {
+            self.rank_witnesses(context);
+        } else {
+            self.sampling = None;
+            self.sample_witnesses(context, grows, rotate);
         }
     }
 
@@ -369,6 +369,16 @@ impl Membership {
         let can_wait = detector.watches_all()
             && self.is_healthy()
             && context.links.len() >= context.settings.wanted_links();
+
+        // Writes may wait for new neighbours, so these are dialled first, and without a pause.
+        if let Some(sampler) = self.sampler() {
+            let new: Vec<PeerIx> =
+                unlinked.extract_if(.., |peer| sampler.awaits_link(*peer, context.now)).collect();
+            for peer in new {
+                self.dial(context, peer);
+            }
+        }
+
         while !unlinked.is_empty() {
             if can_wait && context.now < self.next_dial {
                 self.next_check = self.next_check.min(self.next_dial);

@@ -38,9 +38,8 @@ use core::time::Duration;
 use crate::config::{Mode, Settings};
 use crate::identity::PeerIx;
 use crate::time::Time;
-pub(crate) use pace::Pace;
-pub(crate) use pace::THRIFTY_INTERVAL;
 pub use pace::{LARGE_MESH, WATCH_ALL_UP_TO};
+pub(crate) use pace::{Pace, THRIFTY_INTERVAL, may_sample};
 use quorum::Counting;
 pub(crate) use quorum::{OwnVote, is_one_of_enough_zones, may_count_again};
 pub(crate) use sample::Population;
@@ -133,7 +132,7 @@ pub struct Detector {
     pub(crate) own_vote: OwnVote,
     /// Whether the missing members are in one zone, so that a majority is a quorum.
     pub(crate) lacks_one_zone: bool,
-    /// If this is set, it decides instead of the witnesses.
+    /// If this is set, it decides instead of a sample of witnesses.
     verdict: Option<Verdict>,
     /// By peer; at most as many as there may be links and witnesses.
     contacts: Vec<Contact>,
@@ -368,6 +367,12 @@ impl Detector {
     #[must_use]
     pub(crate) const fn watches_all(&self) -> bool {
         self.pace.watches_all
+    }
+
+    /// Whether a cut is noticed in time without a sampler: all members are watched, and none counts
+    /// as reachable without a link.
+    pub(crate) fn is_settled(&self, now: Time) -> bool {
+        self.watches_all() && self.formed && !self.unlinked().any(|peer| self.hears(peer, now))
     }
 
     /// The witnesses, by index.
@@ -609,9 +614,11 @@ impl Detector {
             (self.failed_checks + 1).min(FAILED_CHECKS)
         };
 
-        // A node whose vote is awaited has no quorum, whatever a sample shows.
+        // A node whose vote is awaited has no quorum, whatever a sample shows. Where all members
+        // are watched, the majority that a sample shows may be less than the quorum.
         if self.own_vote != OwnVote::Awaited
             && let Some(verdict) = self.verdict
+            && (verdict.is_cut_off || !self.pace.watches_all)
         {
             if let Some((reachable, required)) = verdict.counts {
                 self.reachable = reachable;

@@ -12,6 +12,7 @@
 
 use core::time::Duration;
 
+use super::NEIGHBOURS;
 use crate::config::{Detect, Mode, Settings};
 
 /// In a mesh of up to this many members a node watches all of them.
@@ -25,6 +26,11 @@ const WITNESSES: usize = 128;
 const FEW_WITNESSES: usize = 24;
 /// The time between two heartbeats of a thrifty detector.
 pub(crate) const THRIFTY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Whether the [`Sampler`](super::Sampler) runs while the members are not all watched.
+pub(crate) fn may_sample(settings: &Settings) -> bool {
+    settings.mode == Mode::ReadOnly && settings.detect == Detect::Auto
+}
 
 /// The number of watched members, and the intervals of heartbeats and checks. Between `interval`
 /// and `silence`, each check asks a late peer for an answer, so that a single lost heartbeat causes
@@ -45,7 +51,7 @@ pub(crate) struct Pace {
 
 impl Pace {
     /// The pace in a mesh of `members`, this node included. While it `grows`, the links that a node
-    /// has anyway are enough.
+    /// has anyway are enough, unless the sampler needs more neighbours.
     #[must_use]
     pub(crate) fn of(settings: &Settings, members: usize, grows: bool) -> Self {
         let others = members.saturating_sub(1).max(1);
@@ -57,7 +63,9 @@ impl Pace {
         };
 
         let links = settings.wanted_links();
-        let limit = if grows {
+        let limit = if grows && may_sample(settings) {
+            links.max(NEIGHBOURS)
+        } else if grows {
             links
         } else if is_small {
             others

@@ -1,10 +1,15 @@
-//! Partition detection in two stages, for a large region in which writes depend on it (ADR 0116).
+//! Partition detection in two stages, for a region in which writes depend on it, and whose members
+//! are not all linked: a large one, or a small one that has just grown (ADR 0116).
 //!
 //! ```text
-//!   16 neighbours, asked every 500 ms   a quarter falls silent   writes wait, and a sample decides
-//!                                       one stays silent         a sample decides; writes go on
-//!   while this node is cut off          two answer again         a sample decides
+//!   16 neighbours, asked every 500 ms   two are new        writes wait for their answers
+//!                                       two fall silent    writes wait, and a sample decides
+//!                                       one stays silent   a sample decides; writes go on
+//!   while this node is cut off          two answer again   a sample decides
 //! ```
+//!
+//! Writes go on only because of recent answers, and never because a neighbour still has time to
+//! answer. So they stop as fast if the neighbours change at the moment of the cut.
 //!
 //! Only a change counts. A neighbour that was already silent when the last sample began is covered
 //! by that verdict, so members that stay silent cost nothing.
@@ -17,8 +22,8 @@ use crate::identity::PeerIx;
 use crate::rng::Rng;
 use crate::time::Time;
 
-/// The number of neighbours. If 55 % of the region are out of reach, one node in 300 loses fewer
-/// than a quarter of them, and goes on writing until its sample has decided.
+/// The number of neighbours. If half of the region is out of reach, at most one node in 3,800 loses
+/// fewer than [`MIN_SILENT`] of them, and goes on writing until its sample has decided.
 pub(crate) const NEIGHBOURS: usize = 16;
 const INTERVAL: Duration = Duration::from_millis(500);
 /// A neighbour that has not answered for this long is asked again at each tick.
@@ -29,8 +34,9 @@ const MAX_ROUND_TRIP: Duration = Duration::from_secs(5);
 /// A new neighbour has to be linked within so many round trips.
 const LINK_TRIPS: u32 = 8;
 const TICK: Duration = Duration::from_millis(50);
-/// Fewer silent neighbours never make writes wait, because lost packets can cause that.
-const MIN_SILENT: usize = 3;
+/// So many silent neighbours make writes wait. One does not, because a crash or lost packets cause
+/// that too often.
+const MIN_SILENT: usize = 2;
 /// A single neighbour causes a sample after so many round trips of silence.
 const LONG_SILENCE_TRIPS: u32 = 12;
 /// So many more neighbours have to answer before a node that is cut off takes a sample.
@@ -54,6 +60,8 @@ pub(crate) struct Sampler {
     /// The number of neighbours that answered when the last sample began.
     answered_before: usize,
     holds_writes: bool,
+    /// Whether the running sample began because [`MIN_SILENT`] neighbours were silent.
+    is_alarmed: bool,
     /// The members and the failed ones when the last sample began.
     sampled_census: [usize; 2],
     retry_at: Time,
@@ -66,6 +74,18 @@ struct Neighbour {
     /// Its last answer. For a new neighbour this is in the future, so it has time to be linked.
     answered: Time,
     has_answered: bool,
+}
+
+impl Neighbour {
+    /// Whether it has answered within `silence`.
+    fn answers(&self, now: Time, silence: Duration) -> bool {
+        self.has_answered && now.since(self.answered) < silence
+    }
+
+    /// From when on it is asked at each tick. A new one is at once, because writes may wait for it.
+    fn late_at(&self) -> Time {
+        if self.has_answered { self.answered + LATE } else { Time::ZERO }
+    }
 }
 
 /// What the sampler needs to know about the region.
@@ -90,6 +110,7 @@ impl Sampler {
             covered: Time::ZERO,
             answered_before: 0,
             holds_writes: false,
+            is_alarmed: false,
             sampled_census: [0; 2],
             retry_at: now,
             retry_delay: FIRST_RETRY,
@@ -108,6 +129,13 @@ impl Sampler {
                 self.next_tick = self.next_tick.min(now);
             }
         }
+
+        self.update_hold(now);
+    }
+
+    /// Whether `peer` is a new neighbour that still has time to be linked.
+    pub(crate) fn awaits_link(&self, peer: PeerIx, now: Time) -> bool {
+        self.neighbours.iter().any(|neighbour| neighbour.peer == peer && neighbour.answered > now)
     }
 
     /// A heartbeat of `peer` says that it hears this node.
@@ -161,7 +189,7 @@ impl Sampler {
         self.verdict
     }
 
-    /// Whether writes have to wait for the verdict of the running sample.
+    /// Whether writes have to wait for answers of the neighbours, or for the verdict of a sample.
     pub(crate) const fn holds_writes(&self) -> bool {
         self.holds_writes
     }
@@ -190,8 +218,19 @@ impl Sampler {
             self.end_sample(now, verdict);
         }
 
+        self.update_hold(now);
         self.schedule_tick(now);
         contacts
+    }
+
+    /// Holds writes while too many watched neighbours have no recent answer. That can outlast a
+    /// sample, whose answers may be older than the cut.
+    fn update_hold(&mut self, now: Time) {
+        let silence = self.silence();
+        let missing = self.watched().filter(|neighbour| !neighbour.answers(now, silence)).count();
+
+        // A node that is cut off refuses writes instead.
+        self.holds_writes = missing >= MIN_SILENT && !self.verdict.is_cut_off;
     }
 
     fn start_sample(&mut self, now: Time, region: &Region<'_>) {
@@ -207,7 +246,7 @@ impl Sampler {
 
     fn end_sample(&mut self, now: Time, verdict: Verdict) {
         self.sample = None;
-        self.holds_writes = false;
+        self.is_alarmed = false;
 
         let is_repeated = verdict.is_cut_off && self.verdict.is_cut_off;
         self.retry_delay =
@@ -216,12 +255,12 @@ impl Sampler {
         self.verdict = verdict;
     }
 
-    /// Between rounds, ticks are needed only while a sample runs or a neighbour is late.
+    /// Between rounds, ticks are needed only while a sample runs or a neighbour is late or new.
     fn schedule_tick(&mut self, now: Time) {
         let mut needed_at = if self.sample.is_some() { now } else { Time::NEVER };
         for neighbour in &self.neighbours {
             if now.since(neighbour.answered) < self.silence() {
-                needed_at = needed_at.min(neighbour.answered + LATE);
+                needed_at = needed_at.min(neighbour.late_at());
             }
         }
 
@@ -247,10 +286,7 @@ impl Sampler {
 
     fn answering(&self, now: Time) -> usize {
         let silence = self.silence();
-        self.neighbours
-            .iter()
-            .filter(|neighbour| neighbour.has_answered && now.since(neighbour.answered) < silence)
-            .count()
+        self.neighbours.iter().filter(|neighbour| neighbour.answers(now, silence)).count()
     }
 
     /// The neighbours that the verdict does not cover: new ones, and those that have answered
@@ -277,17 +313,15 @@ impl Sampler {
             return is_retry || (returned >= MIN_RETURNED && is_stale);
         }
 
-        let watched = self.watched().count();
-        let quarter = MIN_SILENT.max(watched.div_ceil(4));
-        if !self.holds_writes && self.silent_for(self.silence(), now) >= quarter {
-            self.holds_writes = true;
+        if !self.is_alarmed && self.silent_for(self.silence(), now) >= MIN_SILENT {
+            self.is_alarmed = true;
             return true;
         }
 
         // With many failed members, the majority can be lost while all neighbours answer.
         let is_narrow = 3 * region.failed > region.members
             && self.sampled_census != [region.members, region.failed];
-        if is_retry && (watched < MIN_SILENT || is_narrow) {
+        if is_retry && (self.watched().count() < MIN_SILENT || is_narrow) {
             return true;
         }
 
@@ -310,7 +344,7 @@ impl Sampler {
 
             // A new neighbour that has a link needs no more time than the others.
             neighbour.answered = neighbour.answered.min(now);
-            let is_late = (LATE..silence).contains(&now.since(neighbour.answered));
+            let is_late = now >= neighbour.late_at() && now.since(neighbour.answered) < silence;
             if is_round || is_late {
                 contacts.pings.push(neighbour.peer);
             }
