@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use knhk_mesh_core::config::{Config, Detect};
+use knhk_mesh_core::config::{Config, Detect, Mode};
 use knhk_mesh_sim::drill::{Availability, Deployment, Figures, Partition, Side};
+use knhk_mesh_sim::{Network, World};
 
-use crate::common::sized;
+use crate::common::{ms, set, sized};
 
 fn play(drill: &Partition) -> Figures {
     drill.run(&|_| ()).unwrap()
@@ -66,6 +67,41 @@ fn above_64_members_the_smaller_side_stops_within_a_second_whenever_it_joined() 
         assert_eq!((figures.lost_writes, figures.unrecovered), (0, 0), "{all}");
         assert!(writers.wait_ms.p99 <= 2_000 && figures.recovery_ms.max <= 5_000, "{all}");
         assert!((1..=figures.recovery_ms.max).contains(&writers.healthy_ms.max), "{all}");
+    }
+}
+
+#[test]
+fn the_smaller_side_stops_within_a_second_although_the_65th_member_is_hardly_known() {
+    // With this seed and loss, the members are still learning of each other at the cut.
+    let split = ms(1_500);
+    let drill = Partition { agents: 65, minority: 16, seed: 20, split, ..Partition::default() };
+    let (figures, writers) = deployed(&drill, Side::Oldest);
+    assert_eq!((writers.cut_off, writers.late), (16, 0), "{figures:?} {writers:?}");
+}
+
+#[test]
+fn in_a_small_region_that_has_just_grown_only_the_larger_side_writes_after_a_second() {
+    let config = Config { mode: Mode::ReadOnly, detect: Detect::Auto, ..Config::default() };
+    let oldest = Vec::from_iter(0..12);
+
+    // At the first time the nodes do not link with all others yet, and at the second they begin to.
+    for grown_for in [ms(1_500), ms(5_300)] {
+        let mut world = World::new(1, config.clone(), Network::default(), 1);
+        while world.len() < 40 {
+            world.run_for(ms(20));
+            world.add();
+        }
+        world.run_for(grown_for);
+
+        world.cut_off(&oldest);
+        world.run_for(ms(1_000));
+        let writes = Vec::from_iter((0..40).map(|i| world.write(i, &set("key", "value"))));
+        world.run_for(ms(3_000));
+
+        for (i, write) in writes.into_iter().enumerate() {
+            let is_acknowledged = world.outcome(i, write).map(Result::is_ok);
+            assert_eq!(is_acknowledged, Some(!oldest.contains(&i)), "node {i}, {grown_for:?}");
+        }
     }
 }
 

@@ -372,6 +372,97 @@ impl Sampler {
 mod tests {
     use super::*;
 
+    /// A sampler in a region of 65 members. The first 16 others are its neighbours.
+    struct Bench {
+        sampler: Sampler,
+        now: Time,
+        rng: Rng,
+    }
+
+    fn peers(count: usize) -> Vec<PeerIx> {
+        (0..count).map(|index| PeerIx::new(index, 0)).collect()
+    }
+
+    impl Bench {
+        fn new() -> Self {
+            let mut sampler = Sampler::new(false, Time::ZERO);
+            sampler.set_neighbours(&peers(NEIGHBOURS), Time::ZERO);
+            Bench { sampler, now: Time::ZERO, rng: Rng::new(1) }
+        }
+
+        /// Runs for `ms`, in which the members that it `reaches` have links and answer at once.
+        /// Returns when writes last went on, counted from the start of this call.
+        fn run(&mut self, ms: u64, reaches: impl Fn(usize) -> bool) -> Option<u64> {
+            let population = || Population { listed: peers(64), failed: 0, has_self: true };
+            let region = Region {
+                is_linked: &|peer| reaches(peer.index()),
+                round_trip_to: &|_| None,
+                population: &population,
+                members: 65,
+                failed: 0,
+            };
+
+            let mut last_write = None;
+            for passed in 0..ms {
+                if self.now >= self.sampler.next_timeout() {
+                    for peer in self.sampler.tick(self.now, &region, &mut self.rng).pings {
+                        self.sampler.on_answer(peer, self.now);
+                    }
+                }
+                if !self.sampler.holds_writes() && !self.sampler.verdict().is_cut_off {
+                    last_write = Some(passed);
+                }
+                self.now = self.now + Duration::from_millis(1);
+            }
+            last_write
+        }
+    }
+
+    #[test]
+    fn writes_wait_until_new_neighbours_have_answered() {
+        let mut bench = Bench::new();
+        assert!(bench.sampler.holds_writes());
+        assert_eq!(bench.run(100, |_| true), Some(99));
+
+        let mut cut_off = Bench::new();
+        assert_eq!(cut_off.run(6_000, |index| index < 4), None);
+        assert!(cut_off.sampler.verdict().is_cut_off);
+    }
+
+    #[test]
+    fn two_neighbours_beyond_a_cut_stop_writes_within_850_ms_whenever_it_happens() {
+        for before in (1_000..1_500).step_by(25) {
+            let mut bench = Bench::new();
+            bench.run(before, |_| true);
+
+            let last_write = bench.run(6_000, |index| (2..32).contains(&index));
+            assert!(last_write < Some(850), "{before}: {last_write:?}");
+        }
+    }
+
+    #[test]
+    fn one_silent_neighbour_makes_no_write_wait() {
+        let mut bench = Bench::new();
+        bench.run(1_000, |_| true);
+
+        for _ in 0..6_000 {
+            assert_eq!(bench.run(1, |index| index > 0), Some(0));
+        }
+    }
+
+    #[test]
+    fn a_verdict_from_answers_that_are_older_than_the_cut_releases_no_write() {
+        let mut bench = Bench::new();
+        bench.run(1_000, |_| true);
+        let started = bench.now - INTERVAL;
+        bench.run(900, |index| index < 4);
+
+        // A sample that began before the cut gets the last answer that it needs.
+        let population = Population { listed: peers(1), failed: 0, has_self: true };
+        bench.sampler.sample = Some(Sample::new(population, false, MIN_ROUND_TRIP, started));
+        assert_eq!(bench.run(6_000, |index| index < 4), None);
+    }
+
     #[test]
     fn a_majority_that_has_failed_is_noticed_although_all_neighbours_answer() {
         let peers = Vec::from_iter((0..60).map(|index| PeerIx::new(index, 0)));

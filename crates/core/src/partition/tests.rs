@@ -89,6 +89,20 @@ fn a_directory_that_arrives_is_not_a_partition() {
 }
 
 #[test]
+fn the_majority_of_a_sample_does_not_replace_the_quorum_of_a_small_mesh() {
+    for (reached, is_cut_off, is_partitioned) in
+        [(17, false, true), (19, false, false), (29, true, true)]
+    {
+        let mut bench = Bench::in_mode(Mode::ReadOnly, 30);
+        bench.run(500, |_, _| true);
+
+        bench.detector.set_verdict(Some(Verdict { is_cut_off, counts: None }), bench.now);
+        bench.run(2_000, |i, _| i < reached);
+        assert_eq!(bench.is_partitioned(), is_partitioned, "{reached}");
+    }
+}
+
+#[test]
 fn a_peer_that_stops_for_two_seconds_at_a_time_keeps_its_link() {
     let mut bench = Bench::new(10);
     bench.run(500, |_, _| true);
