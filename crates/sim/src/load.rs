@@ -34,7 +34,7 @@ pub const DRAIN: Duration = Duration::from_secs(70);
 /// The time in which the nodes find each other, and then that in which they link with the leaders.
 const JOIN_TIME: Duration = Duration::from_secs(10);
 /// How often the nodes are checked for new values, which is the resolution of the delays.
-const CHECK_MS: u64 = 10;
+const STEP: Duration = Duration::from_millis(1);
 
 /// The options of a run.
 #[derive(Clone, Debug)]
@@ -231,7 +231,7 @@ impl Run<'_> {
         let after = self.totals();
         let stopped = self.world.now();
         while !self.pending.is_empty() && self.world.now() < stopped + DRAIN {
-            self.world.run_for(Duration::from_millis(CHECK_MS));
+            self.world.run_for(STEP);
             self.collect();
             self.show("converging", self.delays.len() as f64 / self.offered as f64);
         }
@@ -304,11 +304,10 @@ impl Run<'_> {
             for &(agent, node) in turns.by_ref().take(due as usize) {
                 self.write(agent, node);
             }
-            self.world.run_for(Duration::from_millis(1));
-            if ms.is_multiple_of(CHECK_MS) {
-                self.collect();
-                self.show("writing", ms as f64 / total_ms as f64);
-            }
+            self.world.run_for(STEP);
+            self.collect();
+            self.show("writing", ms as f64 / total_ms as f64);
+
             if ms.is_multiple_of(1_000) || ms == total_ms {
                 let verified = self.totals().verified;
                 let grown = verified.iter().zip(&last_second).map(|(now, then)| now - then);
