@@ -189,6 +189,11 @@ impl Link {
         self.in_scope(Scope::Mesh).is_some_and(|in_scope| in_scope.eager)
     }
 
+    /// Whether frames may be sent over this link.
+    pub(crate) fn takes_frames(&self) -> bool {
+        !self.distrusted() && !self.is_retired()
+    }
+
     /// Whether frames have spread over this link, and the next ones will.
     pub(crate) fn carries_frames(&self) -> bool {
         self.scopes.iter().flatten().any(|in_scope| in_scope.has_carried_frames)

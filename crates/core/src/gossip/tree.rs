@@ -101,7 +101,7 @@ impl Gossip {
         let to_all = lane == Lane::Broadcast;
         let mut to: Vec<PeerIx> = Vec::new();
         for (link, in_scope) in context.links.carrying(self.scope) {
-            if link.distrusted() || link.is_retired() || Some(link.peer) == from {
+            if !link.takes_frames() || Some(link.peer) == from {
                 continue;
             }
             if to_all || in_scope.eager {
@@ -134,7 +134,7 @@ impl Gossip {
         }
 
         let links = context.links.carrying(self.scope);
-        let usable = links.filter(|(link, _)| !link.distrusted() && !link.is_retired()).count();
+        let usable = links.filter(|(link, _)| link.takes_frames()).count();
         usable >= peers
     }
 
@@ -177,7 +177,7 @@ impl Gossip {
 
         // A link that frames have left in the tree leads to this node's own part of it. The links
         // that were added since are random, and a scope at rest has enough of them.
-        let links = context.links.carrying(self.scope);
+        let links = context.links.carrying(self.scope).filter(|(link, _)| link.takes_frames());
         let spare = links.filter(|(_, it)| it.eager && !it.has_carried_frames).count();
         for _ in spare..SPARE_LINKS {
             self.rejoin_tree(context);
@@ -192,7 +192,7 @@ impl Gossip {
                 Scope::Mesh => link.eager(),
                 Scope::Region => in_region.eager,
             };
-            if !is_eager {
+            if !is_eager && link.takes_frames() {
                 lazy.push(link.peer);
             }
         }
