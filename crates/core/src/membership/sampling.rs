@@ -83,19 +83,19 @@ impl Membership {
             let key = context.rng.next_u64();
             Box::new(Sampling { key, first: Vec::new(), next_ranking: now, sampler })
         });
+        let key = sampling.key;
+        let rank_of = |peer| mix(key ^ context.registry.get(peer).map_or(0, |it| it.id.prefix()));
         let first = &mut sampling.first;
         first.retain(|&peer| context.in_own_region(peer));
         if now >= sampling.next_ranking {
             sampling.next_ranking = now + RANKING_INTERVAL;
             *first = context.counted_peers();
-            first.sort_by_cached_key(|&peer| {
-                mix(sampling.key ^ context.registry.get(peer).map_or(0, |it| it.id.prefix()))
-            });
+            first.sort_by_cached_key(|&peer| rank_of(peer));
         }
         first.truncate(detector.wanted());
         first.shrink_to_fit();
         if let Some(sampler) = &mut sampling.sampler {
-            sampler.set_neighbours(&first[..first.len().min(NEIGHBOURS)], now);
+            sampler.set_neighbours(&first[..first.len().min(NEIGHBOURS)], rank_of, now);
         }
     }
 

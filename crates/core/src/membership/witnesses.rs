@@ -369,16 +369,6 @@ impl Membership {
         let can_wait = detector.watches_all()
             && self.is_healthy()
             && context.links.len() >= context.settings.wanted_links();
-
-        // Writes may wait for new neighbours, so these are dialled first, and without a pause.
-        if let Some(sampler) = self.sampler() {
-            let new: Vec<PeerIx> =
-                unlinked.extract_if(.., |peer| sampler.awaits_link(*peer, context.now)).collect();
-            for peer in new {
-                self.dial(context, peer);
-            }
-        }
-
         while !unlinked.is_empty() {
             if can_wait && context.now < self.next_dial {
                 self.next_check = self.next_check.min(self.next_dial);

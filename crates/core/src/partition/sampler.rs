@@ -8,13 +8,15 @@
 //!   while this node is cut off          two answer again   a sample decides
 //! ```
 //!
-//! Writes go on only because of recent answers, and never because a neighbour still has time to
-//! answer. So they stop as fast if the neighbours change at the moment of the cut.
+//! Writes go on only because of recent answers, and not because a new neighbour still has time to
+//! answer. So they stop as fast if the region grows at the moment of the cut. A member is new only
+//! once, or a few malicious ones could hold writes for ever by leaving and returning.
 //!
 //! Only a change counts. A neighbour that was already silent when the last sample began is covered
 //! by that verdict, so members that stay silent cost nothing.
 
 use core::time::Duration;
+use std::collections::VecDeque;
 
 use super::sample::{Contacts, Population, Sample};
 use super::{PAUSE_THRESHOLD, Verdict};
@@ -22,8 +24,8 @@ use crate::identity::PeerIx;
 use crate::rng::Rng;
 use crate::time::Time;
 
-/// The number of neighbours. If half of the region is out of reach, at most one node in 3,800 loses
-/// fewer than [`MIN_SILENT`] of them, and goes on writing until its sample has decided.
+/// The number of neighbours. If half of the region is cut off at once, at most one node in 3,800
+/// loses fewer than [`MIN_SILENT`] of them, and goes on writing until its sample has decided.
 pub(crate) const NEIGHBOURS: usize = 16;
 const INTERVAL: Duration = Duration::from_millis(500);
 /// A neighbour that has not answered for this long is asked again at each tick.
@@ -46,11 +48,17 @@ const FIRST_RETRY: Duration = Duration::from_secs(4);
 const MAX_RETRY: Duration = Duration::from_secs(32);
 /// It dials so many silent neighbours in each interval, because their links may be backing off.
 const REDIALS: usize = 4;
+/// So many members are remembered as neighbours. Malicious ones cannot fill the list, because only
+/// those that rank before the 16th honest member ever get on it.
+const MAX_REMEMBERED: usize = 4 * NEIGHBOURS;
 
 #[derive(Debug)]
 pub(crate) struct Sampler {
     neighbours: Vec<Neighbour>,
-    round_trip: Duration,
+    /// The ranks of the members that are or were neighbours, the oldest first.
+    remembered: VecDeque<u64>,
+    /// What most neighbours need at least. It is zero until that is known.
+    measured_round_trip: Duration,
     next_round: Time,
     next_tick: Time,
     sample: Option<Sample>,
@@ -74,12 +82,23 @@ struct Neighbour {
     /// Its last answer. For a new neighbour this is in the future, so it has time to be linked.
     answered: Time,
     has_answered: bool,
+    /// Whether it has been a neighbour before.
+    has_returned: bool,
+    needs_dial: bool,
 }
 
 impl Neighbour {
     /// Whether it has answered within `silence`.
     fn answers(&self, now: Time, silence: Duration) -> bool {
         self.has_answered && now.since(self.answered) < silence
+    }
+
+    /// Whether writes wait for it. One that has returned first gets its time to be linked.
+    fn is_missing(&self, now: Time, silence: Duration) -> bool {
+        if self.has_returned {
+            return now.since(self.answered) >= silence;
+        }
+        !self.answers(now, silence)
     }
 
     /// From when on it is asked at each tick. A new one is at once, because writes may wait for it.
@@ -102,7 +121,8 @@ impl Sampler {
     pub(crate) const fn new(is_cut_off: bool, now: Time) -> Self {
         Sampler {
             neighbours: Vec::new(),
-            round_trip: MIN_ROUND_TRIP,
+            remembered: VecDeque::new(),
+            measured_round_trip: Duration::ZERO,
             next_round: now,
             next_tick: now,
             sample: None,
@@ -117,25 +137,47 @@ impl Sampler {
         }
     }
 
-    /// Replaces the neighbours, which have to be a uniform sample of the members.
-    pub(crate) fn set_neighbours(&mut self, peers: &[PeerIx], now: Time) {
+    /// Replaces the neighbours, which have to be a uniform sample of the members. A member keeps
+    /// its rank when it leaves and returns, unlike its index.
+    pub(crate) fn set_neighbours(
+        &mut self,
+        peers: &[PeerIx],
+        rank_of: impl Fn(PeerIx) -> u64,
+        now: Time,
+    ) {
         self.neighbours.retain(|neighbour| peers.contains(&neighbour.peer));
 
         for &peer in peers {
-            if self.neighbours.iter().all(|neighbour| neighbour.peer != peer) {
-                let answered = now + self.link_time();
-                self.neighbours.push(Neighbour { peer, answered, has_answered: false });
-                self.next_round = self.next_round.min(now);
-                self.next_tick = self.next_tick.min(now);
+            if self.neighbours.iter().any(|neighbour| neighbour.peer == peer) {
+                continue;
             }
+
+            let has_returned = self.remember(rank_of(peer));
+            self.neighbours.push(Neighbour {
+                peer,
+                answered: now + self.link_time(),
+                has_answered: false,
+                has_returned,
+                needs_dial: !has_returned,
+            });
+            self.next_round = self.next_round.min(now);
+            self.next_tick = self.next_tick.min(now);
         }
 
         self.update_hold(now);
     }
 
-    /// Whether `peer` is a new neighbour that still has time to be linked.
-    pub(crate) fn awaits_link(&self, peer: PeerIx, now: Time) -> bool {
-        self.neighbours.iter().any(|neighbour| neighbour.peer == peer && neighbour.answered > now)
+    /// Notes that the member with `rank` is a neighbour. Returns whether it has been one before.
+    fn remember(&mut self, rank: u64) -> bool {
+        if self.remembered.contains(&rank) {
+            return true;
+        }
+
+        if self.remembered.len() == MAX_REMEMBERED {
+            self.remembered.pop_front();
+        }
+        self.remembered.push_back(rank);
+        false
     }
 
     /// A heartbeat of `peer` says that it hears this node.
@@ -160,14 +202,24 @@ impl Sampler {
         self.neighbours.iter().any(|neighbour| neighbour.peer == peer)
     }
 
+    fn round_trip(&self) -> Duration {
+        self.measured_round_trip.max(MIN_ROUND_TRIP)
+    }
+
     /// The time for a handshake and a first answer.
     pub(crate) fn link_time(&self) -> Duration {
-        LINK_TRIPS * self.round_trip
+        LINK_TRIPS * self.round_trip()
     }
 
     /// A neighbour that has not answered for this long is silent.
     fn silence(&self) -> Duration {
-        LATE + self.round_trip
+        LATE + self.round_trip()
+    }
+
+    /// Neighbours that are silent for this long cause a sample. On a slow line, one lost heartbeat
+    /// makes a neighbour silent for a moment. That may hold a write, but is not worth a sample.
+    fn alarm_time(&self) -> Duration {
+        self.silence().max(LATE + TICK + 2 * self.measured_round_trip)
     }
 
     /// Takes the time that two thirds of the neighbours need at least. A malicious third of the
@@ -181,7 +233,7 @@ impl Sampler {
         measured.sort_unstable();
 
         if let Some(typical) = measured.get(measured.len() / 3) {
-            self.round_trip = (*typical).clamp(MIN_ROUND_TRIP, MAX_ROUND_TRIP);
+            self.measured_round_trip = MAX_ROUND_TRIP.min(*typical);
         }
     }
 
@@ -227,7 +279,7 @@ impl Sampler {
     /// sample, whose answers may be older than the cut.
     fn update_hold(&mut self, now: Time) {
         let silence = self.silence();
-        let missing = self.watched().filter(|neighbour| !neighbour.answers(now, silence)).count();
+        let missing = self.watched().filter(|neighbour| neighbour.is_missing(now, silence)).count();
 
         // A node that is cut off refuses writes instead.
         self.holds_writes = missing >= MIN_SILENT && !self.verdict.is_cut_off;
@@ -237,7 +289,7 @@ impl Sampler {
         self.sampled_census = [region.members, region.failed];
         let population = (region.population)();
         let is_healing = self.verdict.is_cut_off;
-        self.sample = Some(Sample::new(population, is_healing, self.round_trip, now));
+        self.sample = Some(Sample::new(population, is_healing, self.round_trip(), now));
         self.answered_before = self.answering(now);
 
         // Ask the neighbours at once: their answers show that the verdict does not cover them.
@@ -259,7 +311,7 @@ impl Sampler {
     fn schedule_tick(&mut self, now: Time) {
         let mut needed_at = if self.sample.is_some() { now } else { Time::NEVER };
         for neighbour in &self.neighbours {
-            if now.since(neighbour.answered) < self.silence() {
+            if now.since(neighbour.answered) < self.alarm_time() {
                 needed_at = needed_at.min(neighbour.late_at());
             }
         }
@@ -313,7 +365,7 @@ impl Sampler {
             return is_retry || (returned >= MIN_RETURNED && is_stale);
         }
 
-        if !self.is_alarmed && self.silent_for(self.silence(), now) >= MIN_SILENT {
+        if !self.is_alarmed && self.silent_for(self.alarm_time(), now) >= MIN_SILENT {
             self.is_alarmed = true;
             return true;
         }
@@ -325,7 +377,7 @@ impl Sampler {
             return true;
         }
 
-        self.sample.is_none() && self.silent_for(LONG_SILENCE_TRIPS * self.round_trip, now) > 0
+        self.sample.is_none() && self.silent_for(LONG_SILENCE_TRIPS * self.round_trip(), now) > 0
     }
 
     fn ask_neighbours(
@@ -338,7 +390,12 @@ impl Sampler {
         let is_round = now >= self.next_round;
         let silence = self.silence();
         for neighbour in &mut self.neighbours {
+            let needs_dial = core::mem::take(&mut neighbour.needs_dial);
             if !(region.is_linked)(neighbour.peer) {
+                // Writes wait for it, so it does not queue behind the node's other dials.
+                if needs_dial {
+                    contacts.dials.push(neighbour.peer);
+                }
                 continue;
             }
 
@@ -377,26 +434,40 @@ mod tests {
         sampler: Sampler,
         now: Time,
         rng: Rng,
+        /// What the links report, although the answers come at once.
+        round_trip: Option<Duration>,
+        dials: Vec<PeerIx>,
     }
 
     fn peers(count: usize) -> Vec<PeerIx> {
         (0..count).map(|index| PeerIx::new(index, 0)).collect()
     }
 
+    fn rank_of(peer: PeerIx) -> u64 {
+        peer.index() as u64
+    }
+
     impl Bench {
         fn new() -> Self {
             let mut sampler = Sampler::new(false, Time::ZERO);
-            sampler.set_neighbours(&peers(NEIGHBOURS), Time::ZERO);
-            Bench { sampler, now: Time::ZERO, rng: Rng::new(1) }
+            sampler.set_neighbours(&peers(NEIGHBOURS), rank_of, Time::ZERO);
+            Bench {
+                sampler,
+                now: Time::ZERO,
+                rng: Rng::new(1),
+                round_trip: None,
+                dials: Vec::new(),
+            }
         }
 
         /// Runs for `ms`, in which the members that it `reaches` have links and answer at once.
         /// Returns when writes last went on, counted from the start of this call.
         fn run(&mut self, ms: u64, reaches: impl Fn(usize) -> bool) -> Option<u64> {
             let population = || Population { listed: peers(64), failed: 0, has_self: true };
+            let round_trip = self.round_trip;
             let region = Region {
                 is_linked: &|peer| reaches(peer.index()),
-                round_trip_to: &|_| None,
+                round_trip_to: &|_| round_trip,
                 population: &population,
                 members: 65,
                 failed: 0,
@@ -405,7 +476,9 @@ mod tests {
             let mut last_write = None;
             for passed in 0..ms {
                 if self.now >= self.sampler.next_timeout() {
-                    for peer in self.sampler.tick(self.now, &region, &mut self.rng).pings {
+                    let contacts = self.sampler.tick(self.now, &region, &mut self.rng);
+                    self.dials.extend(contacts.dials);
+                    for peer in contacts.pings {
                         self.sampler.on_answer(peer, self.now);
                     }
                 }
@@ -441,6 +514,48 @@ mod tests {
     }
 
     #[test]
+    fn all_new_neighbours_are_dialled_at_once_and_only_once() {
+        let mut bench = Bench::new();
+        bench.run(1, |_| false);
+        assert_eq!(bench.dials, peers(NEIGHBOURS));
+
+        bench.run(2_000, |_| false);
+        assert_eq!(bench.dials, peers(NEIGHBOURS));
+    }
+
+    #[test]
+    fn members_that_leave_and_return_without_an_answer_hold_writes_only_once() {
+        let mut bench = Bench::new();
+        let is_honest = |index| index >= 5;
+        assert_eq!(bench.run(2_000, is_honest), None);
+
+        for generation in 1..10 {
+            let mut neighbours = peers(NEIGHBOURS);
+            for (index, neighbour) in neighbours.iter_mut().enumerate().take(5) {
+                *neighbour = PeerIx::new(index, generation);
+            }
+            bench.sampler.set_neighbours(&neighbours, rank_of, bench.now);
+
+            for _ in 0..2_000 {
+                assert_eq!(bench.run(1, is_honest), Some(0), "{generation}");
+            }
+        }
+    }
+
+    #[test]
+    fn on_a_slow_line_a_short_silence_holds_writes_but_only_a_longer_one_causes_a_sample() {
+        let mut bench = Bench::new();
+        bench.round_trip = Some(Duration::from_millis(250));
+        bench.run(1, |_| true);
+
+        assert!(bench.run(1_000, |index| index >= 2) < Some(850));
+        assert!(bench.sampler.sample.is_none());
+
+        bench.run(200, |index| index >= 2);
+        assert!(bench.sampler.sample.is_some() || bench.sampler.covered > Time::ZERO);
+    }
+
+    #[test]
     fn one_silent_neighbour_makes_no_write_wait() {
         let mut bench = Bench::new();
         bench.run(1_000, |_| true);
@@ -467,7 +582,7 @@ mod tests {
     fn a_majority_that_has_failed_is_noticed_although_all_neighbours_answer() {
         let peers = Vec::from_iter((0..60).map(|index| PeerIx::new(index, 0)));
         let mut sampler = Sampler::new(false, Time::ZERO);
-        sampler.set_neighbours(&peers[..NEIGHBOURS], Time::ZERO);
+        sampler.set_neighbours(&peers[..NEIGHBOURS], rank_of, Time::ZERO);
         let mut rng = Rng::new(1);
         let mut ticks = (0..).step_by(50).map(Time::from_ms);
         for (failed, is_cut_off) in [(0, false), (50, false), (80, true)] {
