@@ -149,3 +149,20 @@ async fn without_leaders_the_page_gets_the_reason_and_no_error() {
         assert!(all["problem"].as_str().unwrap().contains("leaders"), "{all}");
     }
 }
+
+#[tokio::test]
+async fn the_id_of_an_update_writes_no_other_key() {
+    let node = leader().await;
+    let begin = Request::named(Method::GET, "/v1/updates", "plan");
+    let mut update = node.client().await.events(begin).await.unwrap();
+    let begun: Value = serde_json::from_str(&update.next().await.unwrap()).unwrap();
+    let commit = |key| {
+        let id = begun["id"].as_str().unwrap();
+        Request::named(Method::PUT, "/v1/updates", key).with("id", id).body("edited")
+    };
+    let mut client = node.client().await;
+
+    assert_eq!(ask(&mut client, commit("other")).await.unwrap_err().code, "lost");
+    assert_eq!(node.mesh.get("other").await, Ok(None));
+    ask(&mut client, commit("plan")).await.unwrap();
+}

@@ -72,7 +72,7 @@ pub(crate) async fn write(socket: &mut TcpStream, text: &str) {
     socket.write_all(text.as_bytes()).await.unwrap();
 }
 
-fn ok(json: &Value) -> String {
+pub(crate) fn ok(json: &Value) -> String {
     format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{json}", json.to_string().len())
 }
 
@@ -410,4 +410,58 @@ async fn a_forwarded_port_reaches_the_server_under_a_name_of_loopback() {
         }
         assert!(rest(client).await.contains(if is_allowed { " 200 " } else { " 403 " }), "{host}");
     }
+}
+
+#[tokio::test]
+async fn the_url_and_the_links_of_a_card_of_a2a_0_3_name_the_callers_url() {
+    let pair = Pair::start().await;
+    let card = |base: &str, path: &str| {
+        json!({
+            "url": base,
+            "additionalInterfaces": [{ "url": format!("{path}/rest"), "transport": "HTTP+JSON" }],
+            "iconUrl": format!("{base}/icon.png"),
+            "documentationUrl": format!("{path}/docs"),
+        })
+    };
+    let own = format!("http://{}/a2a", pair.server.local_addr().unwrap());
+
+    let response = pair.answered("/.well-known/agent.json", &ok(&card(&own, "/a2a"))).await;
+    let url = format!("http://{}{}", pair.host, pair.base);
+    assert_eq!(body_of(&response), card(&url, &url));
+}
+
+#[tokio::test]
+async fn the_refusal_of_a_card_is_passed_on_and_too_long_a_card_is_not() {
+    let pair = Pair::start().await;
+    let path = "/.well-known/agent.json";
+
+    let refusal = json!({ "url": "/login" });
+    let response = pair.answered(path, &ok(&refusal).replace("200 OK", "401 X")).await;
+    assert!(response.starts_with("HTTP/1.1 401"), "{response}");
+    assert_eq!(body_of(&response), refusal);
+
+    // With its quotes, the text has one byte too many.
+    let response = pair.answered(path, &ok(&json!("x".repeat((4 << 20) - 1)))).await;
+    assert!(response.starts_with("HTTP/1.1 502"), "{response}");
+    assert_eq!(body_of(&response)["error"]["message"], "the card cannot be read: it is too long");
+}
+
+#[tokio::test]
+async fn a_location_that_is_not_exposed_is_left_out_of_an_answer_that_is_no_redirect() {
+    let pair = Pair::start().await;
+    let created = "HTTP/1.1 201 Created\r\nlocation: /admin/7\r\ncontent-length: 0\r\n\r\n";
+
+    let response = pair.answered("/items", created).await;
+    assert!(response.starts_with("HTTP/1.1 201") && !response.contains("admin"), "{response}");
+}
+
+#[tokio::test]
+async fn a_forwarder_with_a_wrong_name_or_token_calls_nothing() {
+    let node = Node::start().await;
+    let mut misnamed = forwarder(&node, None);
+    misnamed.address = "no name".into();
+
+    assert_eq!(misnamed.probe().await.unwrap_err().kind(), Code::Usage);
+    let refused = forwarder(&node, Some("password".into())).probe().await.unwrap_err();
+    assert_eq!(refused.kind(), Code::Unauthorized);
 }

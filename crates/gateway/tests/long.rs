@@ -182,3 +182,13 @@ async fn the_last_requests_of_a_client_that_is_gone_are_carried_out() {
     drop(socket);
     eventually(|| async { node.mesh.unread().await.unwrap().0.is_empty() }).await;
 }
+
+#[tokio::test]
+async fn a_ping_gets_its_pong_and_a_pong_is_ignored() {
+    let node = Node::start().await;
+    let mut socket = raw(&node).await;
+
+    socket.send(Message::Pong("unasked".into())).await.unwrap();
+    socket.send(Message::Ping("there?".into())).await.unwrap();
+    assert_eq!(socket.next().in_time().await.unwrap().unwrap(), Message::Pong("there?".into()));
+}

@@ -13,6 +13,7 @@ use tokio_tungstenite::client_async;
 use tokio_tungstenite::tungstenite::{self, client::IntoClientRequest};
 
 use crate::Node;
+use crate::virtual_mesh::limit_jumps;
 
 async fn start() -> (Node, Access) {
     let node = Node::start().await;
@@ -154,4 +155,23 @@ async fn a_request_waits_for_as_long_as_its_client_says() {
         stays("GET /v1/topics/t", "Accept: text/event-stream"),
         stays("GET /v1/inbox?wait=true", "Prefer: wait=18446744073709551615"),
     );
+}
+
+#[tokio::test]
+async fn a_request_whose_body_never_comes_ends_with_a_timeout() {
+    let (node, access) = start().await;
+    limit_jumps();
+    tokio::time::pause();
+
+    let answer = send(&access, "PUT /v1/keys/plan", &[HOST, TOKEN, "Content-Length: 5"]).await;
+    assert!(answer.starts_with("409") && answer.contains(r#""code":"timeout""#), "{answer}");
+    assert_eq!(node.mesh.get("plan").await, Ok(None));
+}
+
+#[tokio::test]
+async fn a_fixed_port_has_to_be_on_loopback() {
+    let on_all_addresses = tokio::net::TcpListener::bind("0.0.0.0:0").await.unwrap();
+
+    let refused = Loopback::bind().await.unwrap().with_port(on_all_addresses).err().unwrap();
+    assert_eq!(refused.kind(), std::io::ErrorKind::InvalidInput);
 }

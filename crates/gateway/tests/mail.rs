@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use knhk_mesh_gateway::{Method, Request};
+use knhk_mesh_testkit::{InTime, eventually};
 use serde_json::json;
 
 use crate::{Node, ask};
@@ -88,4 +89,38 @@ async fn mail_to_an_agent_that_was_never_seen_is_sent_with_a_warning() {
     }
     let waiting = ask(&mut client, inbox().with("agent", "Coder").with("wait", true)).await;
     assert_eq!(waiting.unwrap()["messages"][0]["message"], "x");
+}
+
+#[tokio::test]
+async fn a_message_continues_the_trace_of_its_request() {
+    const TRACE: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-";
+    let node = Node::founder().await;
+    eventually(|| async { node.mesh.versions().await.unwrap().mesh >= 8 }).await;
+    let mut client = node.client().await;
+
+    let parent = format!("{TRACE}00f067aa0ba902b7-01");
+    ask(&mut client, send("ada", "traced").header("traceparent", &parent)).await.unwrap();
+    let unread = ask(&mut client, inbox().with("wait", true)).await.unwrap();
+    let received = unread["messages"][0]["traceparent"].as_str();
+    assert!(received.is_some_and(|it| it.starts_with(TRACE)), "{unread}");
+}
+
+#[tokio::test]
+async fn a_message_returns_to_its_sender_after_the_deliveries_that_a_stream_allows() {
+    let node = Node::founder().await;
+    let mut client = node.client().await;
+    ask(&mut client, send("eve@ada", "poison")).await.unwrap();
+    let borrow = async || {
+        let request = Request::new(Method::GET, "/v1/inbox/stream?agent=eve&max_deliveries=1");
+        node.client().await.events(request).await.unwrap()
+    };
+
+    let mut first = borrow().await;
+    assert!(first.next().in_time().await.unwrap().contains("poison"));
+    drop(first);
+    let _second = borrow().await;
+
+    let unread = ask(&mut client, inbox().with("wait", true)).await.unwrap();
+    let notice = unread["messages"][0]["message"].as_str().unwrap();
+    assert!(notice.contains("did not finish it") && notice.ends_with(": poison"), "{notice}");
 }

@@ -1,11 +1,15 @@
 //! The interface, with a real node and a real socket.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test fails by panicking")]
 
+mod administration;
 mod agents;
+mod cards;
+mod changes;
 mod claims;
 mod conversations;
 mod errors;
 mod exposed;
+mod files;
 mod headers;
 mod internals;
 mod limits;
@@ -14,7 +18,10 @@ mod long;
 mod loopback;
 mod mail;
 mod missing_writes;
+mod offline;
+mod output_streams;
 mod pages;
+mod parameters;
 mod picture;
 mod pools;
 mod questions;
@@ -24,10 +31,13 @@ mod refusals;
 mod remedies;
 mod resume;
 mod rights;
+mod tasks;
 mod tokens;
 mod topics;
 mod typed;
+mod updates;
 mod values;
+mod virtual_mesh;
 
 use std::path::PathBuf;
 

@@ -1,11 +1,15 @@
 //! Calls to all servers with one name. The test plays the clients and the servers on TCP.
 
+use std::time::Duration;
+
 use knhk_mesh::Rights;
 use knhk_mesh::admission::Grant;
 use knhk_mesh_gateway::exposed::{Exposed, Load, Server};
 use knhk_mesh_gateway::operations::{Expose, ListExposed};
 use knhk_mesh_gateway::{Code, EventStream, Forwarder, PoolOptions};
-use knhk_mesh_testkit::{InTime, agree, eventually, invited, on_loopback, started};
+use knhk_mesh_testkit::{
+    InTime, TIMEOUT, agree, eventually, invited, on_loopback, started, within,
+};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::mpsc;
@@ -13,6 +17,7 @@ use tokio::task::JoinSet;
 
 use crate::Node;
 use crate::exposed::{forwarder, reach, rest, send, write};
+use crate::virtual_mesh::limit_jumps;
 
 const OK: &str = "HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n";
 
@@ -306,4 +311,95 @@ async fn models_are_listed_while_all_slots_are_taken_and_calls_wait() {
         }
     }
     site.until_load(0, |load| (load.open, load.calls, load.failures) == (1, 7, 0)).await;
+}
+
+#[tokio::test]
+async fn a_pool_with_wrong_options_or_without_a_server_is_refused() {
+    let site = Site::start(&[1]).await;
+    let named = |address: &str| {
+        let mut pool = site.pool(0, |_| ());
+        pool.address = address.into();
+        pool
+    };
+
+    for (pool, code, cause) in [
+        (site.pool(0, |pool| pool.with = vec!["ada".into(); 33]), Code::Usage, "at most 32"),
+        (site.pool(0, |pool| pool.max_waiting = 0), Code::Usage, "1 to 8,192 calls"),
+        (site.pool(0, |pool| pool.wait_ms = 0), Code::Usage, "1 ms to 24 h"),
+        (named("web@ada"), Code::Usage, "cannot include a node"),
+        (named("other"), Code::NotFound, "no server is exposed as \"other\""),
+    ] {
+        let error = pool.probe().await.unwrap_err();
+        assert!(error.kind() == code && error.message.contains(cause), "{error:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_node_at_its_limit_of_pools_refuses_new_ones_until_unused_ones_have_ended() {
+    let site = Site::start(&[1]).await;
+    let probe = async |number: usize| {
+        let mut pool = site.pool(0, |_| ());
+        pool.agent = Some(format!("a{number}"));
+        pool.probe().await
+    };
+    for number in 0..256 {
+        probe(number).await.unwrap();
+    }
+
+    let refused = probe(256).await.unwrap_err();
+    assert!(refused.kind() == Code::Busy && refused.message.contains("256 pools"), "{refused:?}");
+    probe(255).await.unwrap();
+
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(61)).await;
+    tokio::time::resume();
+    eventually(|| async { probe(256).await.is_ok() }).await;
+}
+
+#[tokio::test]
+async fn a_call_that_has_waited_in_vain_names_the_servers_that_are_down() {
+    let mut site = Site::start(&[1]).await;
+    site.servers[0].0.shutdown().await;
+    let url = reach(site.pool(0, |pool| pool.wait_ms = 50)).await;
+
+    // The first calls may end before the pool has heard from the node of the server.
+    within(TIMEOUT, async || match rest(call(&url).await).await {
+        response if response.contains("no server answers: web@ada is down") => Ok(()),
+        response => Err(response),
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_suspicion_tells_failed_statuses_from_streams_that_begin_with_an_error() {
+    let stream = "HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\n\r\nerror: no memory\n\n";
+    for (response, cause) in [
+        (&*OK.replace("200", "500"), "its calls fail with the status 500"),
+        (stream, "its calls get an incomplete answer, or a stream with an error"),
+    ] {
+        let mut site = Site::start(&[1]).await;
+        let url = reach(forwarder(&site.nodes[0], None)).await;
+        for _ in 0..3 {
+            let client = call(&url).await;
+            write(&mut site.arrival().await.1, response).await;
+            rest(client).await;
+        }
+
+        site.until_load(0, |load| load.suspect.is_some_and(|it| it.to_string() == cause)).await;
+    }
+}
+
+#[tokio::test]
+async fn a_call_without_a_pool_waits_a_minute_for_a_slot() {
+    let mut site = Site::start(&[1]).await;
+    let url = reach(forwarder(&site.nodes[0], None)).await;
+    let _first = call(&url).await;
+    let _held = site.arrival().await;
+
+    limit_jumps();
+    tokio::time::pause();
+    let response = rest(call(&url).await).await;
+    assert!(response.starts_with("HTTP/1.1 503"), "{response}");
+    assert!(response.contains("had no free slot for 60s"), "{response}");
+    assert!(site.arrivals.is_empty());
 }

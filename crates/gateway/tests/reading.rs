@@ -38,7 +38,7 @@ async fn client(node: &Node, rights: &[&str]) -> Client {
     Client::connect_long_with(&node.socket, Some(&token)).await.unwrap()
 }
 
-async fn founder_with_files(folder: &TempDir) -> Node {
+pub(crate) async fn founder_with_files(folder: &TempDir) -> Node {
     let node = on_loopback().name("ada").data_dir(folder.path()).found();
     let mesh = started(node.join().await.unwrap()).await;
     mesh.claims("").await.unwrap();

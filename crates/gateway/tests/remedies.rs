@@ -6,7 +6,12 @@ use serde_json::json;
 
 use crate::{Node, ask};
 
-async fn assert_refused(client: &mut Client, request: Request, code: Code, remedy: &str) {
+pub(crate) async fn assert_refused(
+    client: &mut Client,
+    request: Request,
+    code: Code,
+    remedy: &str,
+) {
     let error = ask(client, request).await.unwrap_err();
     assert_eq!(error.kind(), code, "{error:?}");
     assert!(error.help.contains(remedy), "{error:?}");

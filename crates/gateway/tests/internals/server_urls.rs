@@ -47,6 +47,7 @@ fn links_stay_below_the_base_or_lead_to_another_machine() {
         ("http://2130706433:/", None),
         ("http://[::ffff:127.0.0.1]/", None),
         ("http://%6cocalhost/", None),
+        ("http://\u{ff4c}ocalhost\u{3002}/", None),
         ("http://128.1/", Some("http://128.1/")),
         ("http://127.0.0.1:9/", None),
         ("//127.0.0.1:10/a2a", None),
