@@ -185,7 +185,7 @@ def check_job(home: Path) -> None:
 def check_members_without_queues(home: Path) -> None:
     """They share values and files with the node of `home`, get no seat, and hold up no job."""
     members = home / "members"
-    invitation = output_of(home, "invite").split()[0]
+    invitation = output_of(home, "invite", "--admin", "--uses", "2").split()[0]
     program = [str(ROOT / "target/outside/debug/without_queues"), invitation, str(members)]
     output_of(home, "set", "from-command", "hello from cloud")
 

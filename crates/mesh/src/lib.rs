@@ -328,12 +328,14 @@
 //! - It never votes, keeps no copy of tasks, and its agents do not count in totals. The voters do
 //!   not wait for it. A region with only such nodes has no queues of its own.
 //! - A mesh that it founds has no voters, until a member with the feature calls
-//!   [`Mesh::init_leaders`] as an admin, or with the operator's key.
+//!   [`Mesh::init_leaders`] or runs `knhk-mesh leaders init`, as an admin or with the operator's
+//!   key.
 //! - It refuses a data folder that has a voter's log or stored tasks, and the secret of the node
-//!   that starts the first voters of a fleet.
-//! - In a mesh with voters, its backups are incomplete, and its denials keep no results. Make both
-//!   at a member with the feature. A denial that is made in another region keeps the regional
-//!   values of its member only if a member there has the feature.
+//!   that starts the first voters of a fleet. So do not run `knhk-mesh up` on its folder, which
+//!   would store a copy of the tasks there.
+//! - In a mesh with voters, its backups are incomplete, and [`Mesh::deny`] refuses, because it
+//!   could keep no results. Use a member with the feature for both. A denial that is made in
+//!   another region keeps the regional values of its member only if a member there has the feature.
 //! - After a restore, it writes again when a peer has answered. If no other member is left, restore
 //!   it with [`Trust::Newest`](storage::backup::Trust::Newest).
 #![forbid(unsafe_code)]

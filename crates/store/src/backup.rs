@@ -58,6 +58,8 @@ pub struct Gaps {
     pub unmerged: u64,
     /// Whether it lacks all claims and tasks, although the mesh has voters.
     pub queues: bool,
+    /// Whether the cause of that is a node without the feature `queues`. The file does not say so.
+    pub needs_feature: bool,
     /// Whether it may lack values, because its node was behind its peers or could not write.
     pub records: bool,
 }
@@ -73,7 +75,9 @@ impl Gaps {
     #[must_use]
     pub fn remedy(&self) -> String {
         let mut steps = Vec::new();
-        if self.records || self.queues {
+        if self.needs_feature {
+            steps.push("go to a member that has the feature `queues`");
+        } else if self.records || self.queues {
             steps.push("follow what `knhk-mesh status` says");
         }
         if self.files > 0 {
@@ -105,7 +109,9 @@ impl fmt::Display for Gaps {
                 parts.push(format!("{count} {noun}{plural}{rest}"));
             }
         }
-        if self.queues {
+        if self.needs_feature {
+            parts.push("the claims and tasks, because its node lacks the feature `queues`".into());
+        } else if self.queues {
             parts.push("the claims and tasks, because no leader answered".into());
         }
         if self.records {
@@ -168,6 +174,7 @@ impl Contents {
     #[must_use]
     pub const fn gaps(&self) -> Gaps {
         Gaps {
+            needs_feature: false,
             files: self.files_missing,
             tasks: self.lost_tasks,
             unmerged: self.unmerged,

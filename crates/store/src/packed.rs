@@ -100,6 +100,7 @@ impl PackedFiles {
         let (numbers, _) = bytes.as_chunks::<8>();
         let number = |at: usize| numbers.get(at).copied().map_or(0, u64::from_le_bytes);
         Gaps {
+            needs_feature: false,
             files: 0,
             tasks: number(0),
             unmerged: number(1),

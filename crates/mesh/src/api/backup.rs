@@ -38,8 +38,10 @@ impl Mesh {
     /// [`BackupError::Incomplete`] if the file lacks something. Other errors leave no file behind.
     pub async fn back_up(&self, to: impl Into<PathBuf>) -> Result<Summary, BackupError> {
         let contents = self.back_up_with(to, Keys::OfNode).await?;
-        if !contents.gaps().is_empty() {
-            return Err(BackupError::Incomplete(contents.gaps()));
+        let mut gaps = contents.gaps();
+        gaps.needs_feature = gaps.queues && self.inner.queues.cannot_read_work().await;
+        if !gaps.is_empty() {
+            return Err(BackupError::Incomplete(gaps));
         }
         Ok(contents.own)
     }

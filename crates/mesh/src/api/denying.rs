@@ -57,7 +57,8 @@ struct OtherRegion {
 /// If the node is [frozen](Mesh::freeze), the denial deletes everything.
 ///
 /// Without the feature `queues`, a denial keeps no results, and nothing in the scope of another
-/// region. [`DenialOutcome`] says so. Deny at a node that has the feature, if there is one.
+/// region. So in a mesh with voters, [`Mesh::deny`] refuses: deny at a node that has the feature.
+/// If there is none, [`Mesh::deny_with_key`] denies, and its [`DenialOutcome`] names the loss.
 impl Mesh {
     /// Denies a node for ever, or deletes its records up to an incarnation. Returns when the denial
     /// is on this node's disk, with false if it was known. Also call [`Mesh::end_invitations`] if
@@ -69,6 +70,19 @@ impl Mesh {
     /// # Errors
     /// [`AdmissionError`]; nobody was denied.
     pub async fn deny(&self, denial: Denial) -> Result<bool, AdmissionError> {
+        // This call could not report the loss, and no later denial would undo it.
+        if self.inner.queues.cannot_read_work().await {
+            let signed = denial.clone();
+            let keeps_work = self.handle().read(move |view| {
+                view.check_denial(&signed)?;
+                let has_key = key_for_list(view, &signed, None).is_some();
+                Ok::<_, AdmissionError>(has_key && needs_list(view.node, &signed.node))
+            });
+            if keeps_work.await.ok_or(AdmissionError::Stopped)?? {
+                return Err(AdmissionError::NeedsQueues);
+            }
+        }
+
         Ok(self.deny_with_key(denial, None).await?.is_new)
     }
 

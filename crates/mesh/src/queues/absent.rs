@@ -344,6 +344,10 @@ impl Queues {
         false
     }
 
+    pub(crate) async fn cannot_read_work(&self) -> bool {
+        self.has_other_voters().await
+    }
+
     /// Nothing is all, if the mesh has never had voters.
     pub(crate) async fn read_work_of(&self, _: NodeId, _: Scope) -> (Vec<[u8; 32]>, bool) {
         (Vec::new(), !self.has_other_voters().await)

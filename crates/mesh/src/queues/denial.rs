@@ -23,6 +23,11 @@ const MAX_PAGES: usize = 16_384;
 const FRAMES_PER_PAGE: usize = 4_096;
 
 impl Queues {
+    /// Whether there may be tasks that this build can never read.
+    pub(crate) async fn cannot_read_work(&self) -> bool {
+        false
+    }
+
     /// The leaves of the work of `node` in `scope`, and whether they are all.
     pub(crate) async fn read_work_of(&self, node: NodeId, scope: Scope) -> (Vec<[u8; 32]>, bool) {
         let leaders = &self.leaders;

@@ -196,6 +196,13 @@ pub enum AdmissionError {
          user's nodes, they make a new one"
     )]
     UserKey(KeyFileError),
+    /// A denial at this node would withhold the results of the tasks that the member has done.
+    #[error(
+        "this node was built without the feature `queues`, so it cannot keep the results of that \
+         member. Deny it at a node that has the feature, or accept the loss with \
+         `Mesh::deny_with_key`"
+    )]
+    NeedsQueues,
 }
 
 impl AdmissionError {
