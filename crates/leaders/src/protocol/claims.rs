@@ -127,7 +127,7 @@ pub enum ClaimError {
     #[error("no leader has answered in time; the request may still take effect")]
     Unavailable,
     /// This node knows no voters: see `Mesh::init_leaders`.
-    #[error("this node knows no voters; in a mesh without a founder, one node has to start them")]
+    #[error("this node knows no voters; in a mesh that has none, one node has to start them")]
     NoLeaders,
     /// This node holds too many claims, or too many of them are done.
     #[error("the voters have no capacity for more claims of this node")]

@@ -60,7 +60,8 @@ fn obstacle(
     // A log that still votes is the most recent.
     let best = votes.first().or(copy.first()).copied().unwrap_or(&here);
     if voters.is_empty() {
-        let remedy = "in a mesh without a founder, run `knhk-mesh leaders init` once, on one node";
+        let remedy = "if the mesh has none, run `knhk-mesh leaders init` once, on one node; where \
+                      there are admins, on one of them";
         Obstacle::new(ObstacleKind::NoLeaders, "this node knows no voters".into(), remedy.into())
     } else if missing == 0 {
         let mut cause =
