@@ -96,3 +96,23 @@ async fn streams_get_different_letters_and_what_one_has_not_removed_goes_to_the_
     let wrong = eve.stream(BorrowLetters::new().limit(0)).await.unwrap_err();
     assert_eq!(wrong.kind(), Code::Usage);
 }
+
+#[tokio::test]
+async fn a_question_or_an_answer_that_is_too_large_is_refused_and_the_asker_still_waits() {
+    let node = Node::start().await;
+    let (mut adam, mut eve) = (node.client().await, of_eve(&node).await);
+    let mut stream = of_eve(&node).await.stream(BorrowLetters::new()).await.unwrap();
+    let large = vec![0; 100_000];
+    let refused = adam.call(Ask::new("eve", large.clone())).await.unwrap_err();
+    assert_eq!(refused.kind(), Code::TooLarge);
+
+    let answering = async {
+        let question = next(&mut stream).await.unwrap();
+        assert_eq!(question.message, text("why?"));
+        let refused = eve.call(Answer::new(&question.id, large)).await.unwrap_err();
+        assert_eq!(refused.kind(), Code::TooLarge);
+        eve.call(Answer::new(&question.id, "in short")).await.unwrap();
+    };
+    let (answer, ()) = tokio::join!(adam.call(Ask::new("eve", "why?")), answering);
+    assert_eq!(answer.unwrap().message, text("in short"));
+}
