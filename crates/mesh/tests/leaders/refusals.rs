@@ -8,7 +8,7 @@ use knhk_mesh_testkit::{agree, started};
 use super::*;
 
 /// The leader, and a member that may only claim `ci/*`, but does not check that itself.
-async fn leader_and_member(net: &Network) -> (Mesh, Mesh) {
+pub(super) async fn leader_and_member(net: &Network) -> (Mesh, Mesh) {
     let leader = over(net, 1).found().join().await.unwrap();
     let rights = Rights::only(["claim:ci/*".parse().unwrap()]).unwrap();
     let invitation = leader.invite_limited(Grant::default(), rights).await.unwrap();
