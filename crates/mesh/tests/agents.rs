@@ -104,3 +104,32 @@ async fn totals_survive_new_coordinators_and_end_with_the_last_agent() {
     tokio::time::sleep(Duration::from_secs(10)).await;
     assert_eq!(first.aggregate().await.unwrap().mesh.keys.len(), 0);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_number_that_is_withdrawn_leaves_the_totals_and_the_others_stay() {
+    let node = on(&MemoryHub::new(), 0).clock(virtual_clock()).join().await.unwrap();
+    node.init_leaders(None).await.unwrap();
+    let [first, second] = ["a", "b"].map(|name| node.attach(Agent::new(name, &[])).unwrap());
+    first.report("load", 1).unwrap();
+    first.report("cost", 7).unwrap();
+    second.report("load", 3).unwrap();
+    let average = async |key: &str| Some(node.aggregate().await.ok()?.mesh.keys.get(key)?.avg);
+    eventually(|| async { average("load").await == Some(2.0) }).await;
+
+    first.withdraw_number("load");
+    eventually(|| async { average("load").await == Some(3.0) }).await;
+    assert_eq!(average("cost").await, Some(7.0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_refuses_agents_beyond_its_limit_until_one_detaches() {
+    const MOST: usize = 16_384;
+    let node = on(&MemoryHub::new(), 0).join().await.unwrap();
+    let attach = |number: usize| node.attach(Agent::new(number.to_string(), &[]));
+    let mut agents = Vec::from_iter((0..MOST).map(|number| attach(number).unwrap()));
+
+    let refused = attach(MOST).unwrap_err();
+    assert!(matches!(refused, AgentError::TooMany { most: MOST, .. }), "{refused:?}");
+    agents.pop();
+    assert!(attach(MOST).is_ok());
+}

@@ -130,3 +130,26 @@ async fn of_many_writes_under_one_condition_only_one_is_made() {
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_key_tells_apart_all_kinds_of_update_and_their_values() {
+    let node = on(&MemoryHub::new(), 1).join().await.unwrap();
+    let mut updates = Vec::new();
+    for number in [1_i64, 2] {
+        let bytes = || number.to_le_bytes().to_vec().into();
+        updates.extend([Update::Put(bytes()), Update::Add(bytes())]);
+        updates.extend([Update::Increment(number), Update::Max(number), Update::Min(number)]);
+    }
+
+    for (at, update) in updates.iter().enumerate() {
+        let name = format!("k{at}");
+        let once = node.once(&name);
+        let first = once.update(&name, update.clone()).await.unwrap();
+        assert_eq!(once.update(&name, update.clone()).await, Ok(first));
+
+        for other in updates.iter().filter(|other| *other != update) {
+            let reused = once.update(&name, other.clone()).await;
+            assert_eq!(reused, Err(WriteError::KeyReused.into()), "{other:?} after {update:?}");
+        }
+    }
+}

@@ -231,3 +231,23 @@ async fn more_questions_than_a_peer_accepts_are_slowed_down_and_none_is_lost() {
         assert_eq!(node.status().await.unwrap().counters.refused_total(), 0);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn more_answers_than_the_asker_accepts_are_slowed_down_and_none_is_lost() {
+    let (hub, config) = (MemoryHub::new(), Config { rate_limit_per_peer: 10, ..Config::default() });
+    let (ada, bob) =
+        pair_of(|random| on(&hub, random).configure(|all| *all = config.clone())).await;
+    let (mut inbox, answerer) = (bob.inbox(), bob.clone());
+    tokio::spawn(async move {
+        while let Ok(question) = inbox.next().await {
+            answerer.reply(question.id, question.payload.repeat(60_000)).await.unwrap();
+        }
+    });
+
+    let began = Instant::now();
+    for number in 0..80_u8 {
+        assert_eq!(ada.ask("bob", [number], HOUR).await.unwrap().payload, vec![number; 60_000]);
+    }
+    assert!(began.elapsed() > 5 * SECOND, "4.8 MB are more than a peer accepts at once");
+    assert_eq!(ada.status().await.unwrap().counters.refused_total(), 0);
+}
