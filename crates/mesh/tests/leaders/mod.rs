@@ -27,6 +27,7 @@ mod steps;
 mod streams;
 mod tasks;
 mod throttles;
+mod unmerged;
 mod voters;
 mod waiting;
 mod worker_lists;
