@@ -5,6 +5,7 @@ mod builder;
 mod documented;
 mod effects;
 mod layers;
+mod notes;
 mod refused;
 
 use knhk_mesh::config_file::{self, Diagnostics, NodeConfig};

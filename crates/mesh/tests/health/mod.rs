@@ -1,6 +1,7 @@
 //! Each test causes a problem, finds it in the health of a node, and follows its remedy.
 
 mod credentials;
+mod limits;
 mod quotas;
 
 use std::net::SocketAddr;
