@@ -111,6 +111,18 @@ async fn an_update_names_the_holder_for_which_it_has_waited_in_vain() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_commit_after_the_lock_has_expired_says_that_nothing_was_written() {
+    let net = Network::in_memory(1);
+    let [_voter, member] = two_nodes(&net).await;
+    let update = member.begin_update("k", SECOND).await.unwrap();
+
+    net.cut([member.local_addr()], false);
+    sleep(20 * SECOND).await;
+    assert_eq!(update.commit("late", None).await, Err(LockedUpdateError::Interrupted));
+    assert_eq!(member.get("k").await, Ok(None));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_node_that_has_stopped_refuses_a_conditional_write_like_any_other() {
     let node = over(&Network::in_memory(1), 1).found().join().await.unwrap();
     node.close().await;

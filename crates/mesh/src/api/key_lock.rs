@@ -348,6 +348,12 @@ impl KeyLock {
             };
             let lock = lock.into_claim().await.ok_or(Stopped)?;
 
+            // Further down, a lost lock leaves it open whether the write was made.
+            if lock.left().is_zero() {
+                lock.let_expire();
+                return Err(LockedUpdateError::Interrupted);
+            }
+
             // A write that is never confirmed has to be older than that of the next holder, also if
             // this node's clock is ahead. So it is made only while enough of the lease is left.
             let deadline = lock.deadline();
