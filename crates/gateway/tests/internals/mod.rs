@@ -29,6 +29,7 @@ mod updates;
 #[path = "../../src/wire.rs"]
 mod wire;
 
+mod agent_programs;
 mod dormant_agents;
 mod framing;
 mod server_health;
