@@ -91,7 +91,15 @@ impl RaftNetworkFactory<Types> for Peers {
         let remote = Remote::new(&self.handle, id, *node);
         let peers = self.clone();
         let commit_timer = JoinSet::new();
-        Replica { remote, peers, timeouts: 1, was_refused: false, taken: None, commit_timer }
+        Replica {
+            remote,
+            peers,
+            timeouts: 1,
+            was_refused: false,
+            has_matched: false,
+            taken: None,
+            commit_timer,
+        }
     }
 }
 
@@ -103,6 +111,8 @@ pub(crate) struct Replica {
     timeouts: u32,
     /// Whether the receiver has refused the last append, as a node does that has lost this log.
     was_refused: bool,
+    /// Whether the receiver has taken an append. Until then, openraft searches the end of its log.
+    has_matched: bool,
     /// Set if the last append that was sent had only batches, and was taken.
     taken: Option<Taken>,
     /// Sends the append that was held back, unless another one comes first.
@@ -168,16 +178,19 @@ impl Replica {
         }
     }
 
-    /// Sends `request` without its entries. Appends for a log that was lost would otherwise fill
-    /// the line over which the node's new log has to catch up.
-    async fn probe(&self, request: &AppendEntriesRequest<Types>) -> Result<(), RequestError> {
+    /// Sends `request` without its entries. Appends for a log that was lost, or that ends before
+    /// them, would otherwise fill the line over which the node's new log has to catch up.
+    async fn probe(
+        &self,
+        request: &AppendEntriesRequest<Types>,
+    ) -> Result<AppendEntriesResponse<VoterId>, RequestError> {
         let empty = AppendEntriesRequest {
             vote: request.vote,
             prev_log_id: request.prev_log_id,
             entries: Vec::new(),
             leader_commit: None,
         };
-        self.transfer(typed::append(empty), self.timeouts).await.map(drop)
+        self.transfer(typed::append(empty), self.timeouts).await
     }
 
     /// Returns the receiver's vote, and the time that the chunk took.
@@ -290,8 +303,12 @@ impl RaftNetwork<Types> for Replica {
         // A learner is always a few entries behind a busy leader, which is no backlog.
         let is_backlog = (bytes >= BYTES_PER_REQUEST || request.entries.len() >= MIN_BACKLOG)
             && request.entries.last().is_some_and(|last| Some(last.log_id) < request.leader_commit);
-        if self.was_refused && bytes >= BYTES_PER_PROBE {
-            Box::pin(self.probe(&request)).await.map_err(unreachable)?;
+        if (self.was_refused && bytes >= BYTES_PER_PROBE) || (is_backlog && !self.has_matched) {
+            let answer = Box::pin(self.probe(&request)).await.map_err(unreachable)?;
+            // A conflict depends only on the entry before the append.
+            if matches!(answer, AppendEntriesResponse::Conflict) {
+                return Ok(answer);
+            }
         }
 
         self.peers.handle.admit(self.remote.node, Class::Log, bytes).await;
@@ -305,6 +322,7 @@ impl RaftNetwork<Types> for Replica {
             _ => {}
         }
         if matches!(answer, Ok(AppendEntriesResponse::Success)) {
+            self.has_matched = true;
             if is_backlog {
                 self.peers.catch_up.advance();
             }
