@@ -155,6 +155,29 @@ async fn slow_tasks() {
     assert_eq!(counts.await.unwrap().waiting, 600);
 }
 
+simulated!(a_new_disk_gets_its_first_tasks_as_soon_while_the_mesh_commits, 2, busy_search);
+async fn busy_search() {
+    let cluster = start_fleet().await;
+    let added = cluster.node(0).call(|mesh| async move {
+        mesh.queue("q").add_all((0..600).map(|it| NewTask::new(noise(it, 4_000))).collect()).await
+    });
+    added.await.unwrap();
+    let new = cluster.node(1);
+    let _line = cluster.lines.impair(&[new.number], NARROW);
+    replace_disk(new).await;
+
+    // Each commit sends a heartbeat, which the empty log takes.
+    let busy = cluster.node(0).call(|mesh| async move {
+        for number in 0..250 {
+            mesh.queue("small").add_all(vec![NewTask::new(noise(number, 8))]).await?;
+            sleep(SECOND / 10).await;
+        }
+        Ok::<_, TaskError>(())
+    });
+    busy.await.unwrap();
+    assert_lacks(new, " has sent ").await;
+}
+
 simulated!(a_further_member_is_ready_at_once_although_the_others_hold_data, 2, further_member);
 async fn further_member() {
     let cluster = Cluster::start(Layout::of(3)).await;

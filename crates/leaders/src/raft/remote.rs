@@ -96,7 +96,7 @@ impl RaftNetworkFactory<Types> for Peers {
             peers,
             timeouts: 1,
             was_refused: false,
-            has_matched: false,
+            matched: None,
             taken: None,
             commit_timer,
         }
@@ -111,8 +111,9 @@ pub(crate) struct Replica {
     timeouts: u32,
     /// Whether the receiver has refused the last append, as a node does that has lost this log.
     was_refused: bool,
-    /// Whether the receiver has taken an append. Until then, openraft searches the end of its log.
-    has_matched: bool,
+    /// The last entry of the last append that the receiver has taken. An append that begins
+    /// elsewhere is part of openraft's search for the end of the receiver's log.
+    matched: Option<LogId<VoterId>>,
     /// Set if the last append that was sent had only batches, and was taken.
     taken: Option<Taken>,
     /// Sends the append that was held back, unless another one comes first.
@@ -181,7 +182,7 @@ impl Replica {
     /// Sends `request` without its entries. Appends for a log that was lost, or that ends before
     /// them, would otherwise fill the line over which the node's new log has to catch up.
     async fn probe(
-        &self,
+        &mut self,
         request: &AppendEntriesRequest<Types>,
     ) -> Result<AppendEntriesResponse<VoterId>, RequestError> {
         let empty = AppendEntriesRequest {
@@ -190,7 +191,12 @@ impl Replica {
             entries: Vec::new(),
             leader_commit: None,
         };
-        self.transfer(typed::append(empty), self.timeouts).await
+
+        let answer = self.transfer(typed::append(empty), self.timeouts).await;
+        if matches!(answer, Err(RequestError::Timeout)) {
+            self.timeouts = MAX_TIMEOUTS.min(2 * self.timeouts);
+        }
+        answer
     }
 
     /// Returns the receiver's vote, and the time that the chunk took.
@@ -303,7 +309,8 @@ impl RaftNetwork<Types> for Replica {
         // A learner is always a few entries behind a busy leader, which is no backlog.
         let is_backlog = (bytes >= BYTES_PER_REQUEST || request.entries.len() >= MIN_BACKLOG)
             && request.entries.last().is_some_and(|last| Some(last.log_id) < request.leader_commit);
-        if (self.was_refused && bytes >= BYTES_PER_PROBE) || (is_backlog && !self.has_matched) {
+        let is_search = is_backlog && request.prev_log_id != self.matched;
+        if is_search || (self.was_refused && bytes >= BYTES_PER_PROBE) {
             let answer = Box::pin(self.probe(&request)).await.map_err(unreachable)?;
             // A conflict depends only on the entry before the append.
             if matches!(answer, AppendEntriesResponse::Conflict) {
@@ -312,6 +319,7 @@ impl RaftNetwork<Types> for Replica {
         }
 
         self.peers.handle.admit(self.remote.node, Class::Log, bytes).await;
+        let end = request.entries.last().map(|last| last.log_id).or(request.prev_log_id);
         let sent = Instant::now();
         // Boxed, because openraft moves the future of each call several times.
         let answer = Box::pin(self.transfer(typed::append(request), self.timeouts)).await;
@@ -322,7 +330,7 @@ impl RaftNetwork<Types> for Replica {
             _ => {}
         }
         if matches!(answer, Ok(AppendEntriesResponse::Success)) {
-            self.has_matched = true;
+            self.matched = end;
             if is_backlog {
                 self.peers.catch_up.advance();
             }
