@@ -48,7 +48,7 @@ impl Mesh {
 
     /// Does what [`Mesh::back_up`] does, with a choice of keys, and says what the file holds and
     /// [lacks](Contents::gaps). The claims are those of the leader, or those in this node's log if
-    /// no leader answers.
+    /// no leader answers. Without the feature `queues`, it has none.
     ///
     /// # Errors
     /// [`BackupError`]; no file is left behind.

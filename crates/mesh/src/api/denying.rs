@@ -76,7 +76,10 @@ impl Mesh {
             let keeps_work = self.handle().read(move |view| {
                 view.check_denial(&signed)?;
                 let has_key = key_for_list(view, &signed, None).is_some();
-                Ok::<_, AdmissionError>(has_key && needs_list(view.node, &signed.node))
+                // The denial of a frozen node keeps nothing anyway.
+                let keeps =
+                    needs_list(view.node, &signed.node) && !view.node.is_frozen(&signed.node);
+                Ok::<_, AdmissionError>(has_key && keeps)
             });
             if keeps_work.await.ok_or(AdmissionError::Stopped)?? {
                 return Err(AdmissionError::NeedsQueues);
