@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::{SinkExt, StreamExt};
 use knhk_mesh_gateway::operations::{GetPageAs, RevokeToken};
 use knhk_mesh_gateway::{Access, Loopback, Served};
-use knhk_mesh_testkit::{InTime, TIMEOUT};
+use knhk_mesh_testkit::InTime;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -35,7 +35,7 @@ async fn send(access: &Access, request: &str, headers: &[&str]) -> String {
     let mut stream = TcpStream::connect(&access.address).await.unwrap();
     stream.write_all(head.as_bytes()).await.unwrap();
     let mut answer = String::new();
-    timeout(TIMEOUT, stream.read_to_string(&mut answer)).await.unwrap().unwrap();
+    stream.read_to_string(&mut answer).in_time().await.unwrap();
     answer.split_off("HTTP/1.1 ".len())
 }
 

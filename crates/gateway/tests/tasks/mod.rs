@@ -10,7 +10,6 @@ mod waits;
 mod workers;
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
 use knhk_mesh::MeshBuilder;
 use knhk_mesh::transport::quic::faults::Network;
@@ -18,24 +17,16 @@ use knhk_mesh_gateway::{Client, Code, Error, Method, Request};
 use knhk_mesh_testkit::{InTime, over, started, virtual_clock};
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use tokio::time::sleep;
 
 use crate::Node;
+use crate::virtual_mesh::limit_jumps;
 
-/// The longest jump of the paused clock.
-const TICK: Duration = Duration::from_millis(20);
 /// A lease that outlasts each test.
 const LONG_TTL_MS: u64 = 1_200_000;
 
 /// Starts the founder `ada` under a paused clock, and connects to it.
 async fn start() -> (Node, Api) {
-    // The clock jumps to the next timer while a request is in the socket, so one has to be near.
-    tokio::spawn(async {
-        loop {
-            sleep(TICK).await;
-        }
-    });
-
+    limit_jumps();
     connect(founder()).await
 }
 
