@@ -9,6 +9,7 @@ mod subtasks;
 mod waits;
 mod workers;
 
+use std::fmt::Display;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use knhk_mesh::MeshBuilder;
@@ -52,11 +53,11 @@ fn get(path: &str) -> Request {
     Request::new(Method::GET, path)
 }
 
-fn post(path: &str, body: Value) -> Request {
+fn post(path: &str, body: impl Display) -> Request {
     Request::new(Method::POST, path).body(body.to_string())
 }
 
-fn put(path: &str, body: Value) -> Request {
+fn put(path: &str, body: impl Display) -> Request {
     Request::new(Method::PUT, path).body(body.to_string())
 }
 
